@@ -17,7 +17,7 @@ use crate::{Error, Malformed};
 
 /// Largest manifest: of 65,536 shards and 4,096 variables.
 const MANIFEST_BYTES_MAX: u64 = 64 << 20;
-/// Files that are looked for at a time.
+/// Checkpoints, or files of one, that are looked for at a time.
 const LOOKS_AT_ONCE: usize = 32;
 /// Checkpoints that are looked at to find what is left of some.
 const SWEPT_MAX: usize = 100;
@@ -334,12 +334,29 @@ impl Catalog {
         self.look_for(files.collect::<Result<_, _>>()?).await
     }
 
-    /// Objects with their sizes.
+    /// Objects with their sizes. Their folders are listed: a request for each file of a thousand shards and their increments takes a bucket minutes.
     async fn look_for(&self, files: Vec<(String, u64)>) -> Result<(), Error> {
-        let look =
-            |(object, bytes): (String, u64)| async move { self.store.look(&object, bytes).await };
-        let looks = files.into_iter().map(look);
+        let mut folders: BTreeMap<String, Vec<(String, u64)>> = BTreeMap::new();
+        for (object, bytes) in files {
+            let (folder, name) = object.rsplit_once('/').unwrap_or(("", &object));
+            folders.entry(folder.into()).or_default().push((name.into(), bytes));
+        }
+        let looks = folders.into_iter().map(|(folder, files)| self.look_into(folder, files));
         stream::iter(looks).buffer_unordered(LOOKS_AT_ONCE).try_collect().await
+    }
+
+    async fn look_into(&self, folder: String, mut files: Vec<(String, u64)>) -> Result<(), Error> {
+        // A listing may be behind, or fail for the name of a stranger's file: only a file itself says that it is not right.
+        let listed = self.store.sizes(&folder).await.unwrap_or_default();
+        files.retain(|(name, bytes)| listed.get(name) != Some(bytes));
+        let look = |(name, bytes): (String, u64)| {
+            let object = format!("{folder}/{name}");
+            async move { self.store.look(&object, bytes).await }
+        };
+        stream::iter(files.into_iter().map(look))
+            .buffer_unordered(LOOKS_AT_ONCE)
+            .try_collect()
+            .await
     }
 
     /// Reads every byte of a checkpoint and of what it builds on. `progress` is told the bytes of each file that is right.

@@ -4,6 +4,7 @@
 //! A bucket: `If-None-Match: *`; a file too large for one request goes up in parts, which S3 cannot make conditional everywhere: it is looked
 //! for first, and its name, with epoch, position and attempt, is nobody else's.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
@@ -343,6 +344,19 @@ impl Store {
         let mut names: Vec<String> = names.map(str::to_owned).collect();
         names.sort_unstable();
         Ok(names)
+    }
+
+    /// The objects in a folder, by their names in it, with their sizes. A bucket tells a thousand with one answer.
+    ///
+    /// # Errors
+    /// The place failed.
+    pub async fn sizes(&self, folder: &str) -> Result<BTreeMap<String, u64>, Error> {
+        let listed = self.objects.list_with_delimiter(Some(&self.path(folder))).await;
+        let objects = listed.map_err(|source| self.failed(folder, source))?.objects;
+        Ok(objects
+            .iter()
+            .filter_map(|one| Some((one.location.filename()?.to_owned(), one.size)))
+            .collect())
     }
 
     /// Deletes an object.

@@ -33,6 +33,8 @@ async fn in_a_bucket() {
             store.fetch(&name, downpour_checkpoint::store::Stored { crc32: 1, ..stored }, &scratch);
         assert!(matches!(wrong.await, Err(Error::Checksum { .. })));
     }
+    let sizes = [10u64, 40 << 20].map(|bytes| (bytes.to_string(), bytes));
+    assert_eq!(store.sizes("files").await.unwrap(), sizes.into());
     let catalog = Catalog::new(store);
     let full = checkpoint(&catalog, 1, &[], 400).await;
     let one = checkpoint(&catalog, 2, &[&full], 30).await;
