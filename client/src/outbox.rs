@@ -87,7 +87,7 @@ pub(crate) struct Outbox {
     pushes: BTreeMap<PushId, Pending>,
     /// By server and lane.
     links: BTreeMap<(ServerRef, u32), Link>,
-    /// Streams to each server: a shard keeps to one of them, so its parts stay in order.
+    /// Streams to each server: a shard keeps to one of them while any of its parts is on its way, so its parts stay in order.
     lanes: u32,
     /// Shards that may have something to send, now or after their hold.
     ready: BTreeSet<ShardId>,
@@ -112,6 +112,8 @@ struct Queue {
     parts: VecDeque<Part>,
     /// How many from the front were sent in this generation.
     sent: usize,
+    /// That they were sent on.
+    lane: u32,
     generation: u64,
     /// Nothing of this generation was acknowledged yet.
     probing: bool,
@@ -213,6 +215,7 @@ impl Outbox {
             clocks: Clocks::default(),
             parts: VecDeque::new(),
             sent: 0,
+            lane: 0,
             generation: 0,
             probing: false,
             route,
@@ -236,6 +239,11 @@ impl Outbox {
             next_link: 1,
             failed: None,
         }
+    }
+
+    /// Deals shards to so many streams from now on, each as soon as nothing of it is on its way.
+    pub(crate) fn use_lanes(&mut self, lanes: u32) {
+        self.lanes = lanes;
     }
 
     /// Accepts a push that was computed with nothing that was pulled.
@@ -290,11 +298,14 @@ impl Outbox {
                 return true;
             }
             queue.hold_until = None;
+            if queue.sent == 0 {
+                queue.lane = shard.0 % lanes;
+            }
             let end = queue.parts.len().min(if queue.probing { 1 } else { WINDOW });
             for index in queue.sent..end {
                 let part = &queue.parts[index];
                 if !part.done {
-                    let to = (server, shard.0 % lanes);
+                    let to = (server, queue.lane);
                     chosen.push((part.push, to, shard, queue.acknowledged + 1 + index as u64));
                 }
             }

@@ -3,7 +3,8 @@
 use std::ops::Range;
 
 use downpour_core::id::ShardId;
-use downpour_core::routing::shard_of;
+use downpour_core::routing::{all_on, shard_of};
+use downpour_core::tensor_bytes::all_rise;
 use downpour_proto::tensor::Places;
 
 use crate::Error;
@@ -22,6 +23,10 @@ pub struct Arrangement {
 const DIGIT_BITS_MAX: u32 = 11;
 /// Keys of a shard that may share them: these are put right one by one.
 const SAME_DIGIT_MAX: u32 = 32;
+/// Keys of a shard, on average, from which on they are checked together.
+const MANY_KEYS: usize = 64;
+/// Their end is looked for in steps of so many.
+const STRIDE: usize = 16;
 
 impl Arrangement {
     /// Puts keys into this order, each once.
@@ -33,10 +38,8 @@ impl Arrangement {
         let shift = (u64::BITS - highest.leading_zeros()).saturating_sub(digit_bits);
         let digit = |key: u64| (key >> shift) as usize;
         let mut digits = vec![0u32; 1 << digit_bits];
-        let mut starts = vec![0u32; self.shards as usize + 1];
         for &key in &*keys {
             digits[digit(key)] += 1;
-            starts[self.home(key) as usize] += 1;
         }
         let same_max = SAME_DIGIT_MAX.saturating_mul(self.shards);
         let mut sorted = vec![0; keys.len()];
@@ -45,10 +48,16 @@ impl Arrangement {
             sorted.sort_unstable();
         } else {
             sum_before(&mut digits);
-            deal(keys, &mut sorted, &mut digits, digit);
+            deal(keys.iter().map(|&key| (key, digit(key))), &mut sorted, &mut digits);
+        }
+        let mut starts = vec![0u32; self.shards as usize + 1];
+        let homes: Vec<u32> = sorted.iter().map(|&key| self.home(key)).collect();
+        for &home in &homes {
+            starts[home as usize] += 1;
         }
         sum_before(&mut starts);
-        deal(&sorted, keys, &mut starts.clone(), |key| self.home(key) as usize);
+        let homed = sorted.iter().zip(&homes).map(|(&key, &home)| (key, home as usize));
+        deal(homed, keys, &mut starts.clone());
         let mut end = 0;
         for shard in starts.windows(2) {
             end = settle(keys, shard[0] as usize..shard[1] as usize, end);
@@ -62,6 +71,9 @@ impl Arrangement {
 
     /// Where the keys of each shard begin, and where those of the last one end; nothing unless they are arranged.
     fn starts(self, keys: &[u64]) -> Option<Vec<u32>> {
+        if cfg!(target_endian = "little") && keys.len() >= MANY_KEYS * self.shards as usize {
+            return self.starts_of_many(keys);
+        }
         let mut starts = vec![0; self.shards as usize + 1];
         let mut last = (0, None);
         for (at, &key) in (0u32..).zip(keys) {
@@ -78,6 +90,23 @@ impl Arrangement {
         starts[last.0 + 1..].fill(keys.len() as u32);
         Some(starts)
     }
+
+    /// The same by looking for where each shard would end, and then at all its keys at once.
+    fn starts_of_many(self, keys: &[u64]) -> Option<Vec<u32>> {
+        let (mut starts, mut rest) = (Vec::with_capacity(self.shards as usize + 1), keys);
+        starts.push(0);
+        for shard in 0..self.shards {
+            let here = |key: &&u64| self.home(**key) == shard;
+            let strides = rest.iter().skip(STRIDE).step_by(STRIDE).take_while(here).count();
+            let count = strides * STRIDE + rest[strides * STRIDE..].iter().take_while(here).count();
+            let own = bytemuck::cast_slice(rest.split_off(..count)?);
+            if !all_rise(own) || !all_on(ShardId(shard), own, self.salt, self.shards) {
+                return None;
+            }
+            starts.push((keys.len() - rest.len()) as u32);
+        }
+        rest.is_empty().then_some(starts)
+    }
 }
 
 /// Replaces each count by the sum of those before it.
@@ -89,25 +118,32 @@ fn sum_before(counts: &mut [u32]) {
 }
 
 /// Copies keys to where those of their class begin, in their order.
-fn deal(from: &[u64], to: &mut [u64], starts: &mut [u32], class: impl Fn(u64) -> usize) {
-    for &key in from {
-        let next = &mut starts[class(key)];
+fn deal(from: impl Iterator<Item = (u64, usize)>, to: &mut [u64], starts: &mut [u32]) {
+    for (key, class) in from {
+        let next = &mut starts[class];
         to[*next as usize] = key;
         *next += 1;
     }
 }
 
 /// Moves the keys of a shard, nearly all of which rise, down to `first`, rising and each once. Returns where they end.
-fn settle(keys: &mut [u64], shard: Range<usize>, first: usize) -> usize {
-    let (mut end, mut last) = (first, None);
+fn settle(keys: &mut [u64], mut shard: Range<usize>, first: usize) -> usize {
+    let Some(mut last) = shard.next().map(|at| keys[at]) else { return first };
+    keys[first] = last;
+    let mut end = first + 1;
     for at in shard {
         let key = keys[at];
-        if last < Some(key) {
-            (keys[end], last) = (key, Some(key));
-            end += 1;
-        } else if let Err(place) = keys[first..end].binary_search(&key) {
-            keys.copy_within(first + place..end, first + place + 1);
-            keys[first + place] = key;
+        if key >= last {
+            // Written in any case: no processor foresees which keys come again.
+            keys[end] = key;
+            end += usize::from(key > last);
+            last = key;
+            continue;
+        }
+        let place = end - keys[first..end].iter().rev().take_while(|&&one| one >= key).count();
+        if keys[place] != key {
+            keys.copy_within(place..end, place + 1);
+            keys[place] = key;
             end += 1;
         }
     }
@@ -238,6 +274,26 @@ mod tests {
                 expected.sort_unstable_by_key(|&key| (arrangement.home(key), key));
                 expected.dedup();
                 assert!(arranged == expected);
+            }
+        }
+    }
+
+    #[test]
+    fn among_many_keys_one_that_is_out_of_place_or_there_twice_is_noticed() {
+        let arrangement = Arrangement { salt: 5, shards: 3 };
+        let mut keys: Vec<u64> = (0..4 * MANY_KEYS as u64).map(mix64).collect();
+        arrangement.arrange(&mut keys);
+        let before =
+            |shard| keys.iter().filter(|&&key| arrangement.home(key) < shard).count() as u32;
+        assert_eq!(arrangement.starts(&keys), Some((0..=3).map(before).collect()));
+        for at in 1..keys.len() {
+            // The last is in order, but may be of another shard.
+            for wrong in [keys[at - 1], keys[0], keys[at] + 1] {
+                let mut keys = keys.clone();
+                keys[at] = wrong;
+                let in_order =
+                    keys.is_sorted_by(|&a, &b| (arrangement.home(a), a) < (arrangement.home(b), b));
+                assert_eq!(arrangement.starts(&keys).is_some(), in_order, "{wrong} at {at}");
             }
         }
     }

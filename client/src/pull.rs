@@ -208,6 +208,7 @@ impl Puller {
         if reply.parts.len() != message.parts.len() {
             return Err(broken("not as many parts as were asked for".into()));
         }
+        self.servers.heard(reply.crowded);
         let state = self.watched.now();
         let mut again: Option<(Vec<Work>, String)> = None;
         let mut redirects = Vec::new();
@@ -311,7 +312,8 @@ mod tests {
         let mut left = 0;
         for message in messages {
             let request = plan.request(JobId(1), &message, &tables, None);
-            let mut reply = v1::PullReply { parts: request.parts.iter().map(pulled).collect() };
+            let mut reply =
+                v1::PullReply { parts: request.parts.iter().map(pulled).collect(), crowded: false };
             change(&puller, &message, &mut reply);
             let taken =
                 puller.take(&plan, message, reply, &mut tables, None, &mut Pulled::default());

@@ -41,6 +41,8 @@ pub(crate) struct Accepted {
     pub(crate) view_version: u64,
     pub(crate) read: Option<Arc<Pulled>>,
     pub(crate) parts: Vec<OutPart>,
+    /// That pulls take: a push is served by the thread that has read its rows.
+    pub(crate) lanes: u32,
     pub(crate) outcome: oneshot::Sender<Result<PushOutcome, Error>>,
     /// The caller's share of the bytes in flight, given back with the last outcome.
     pub(crate) share: Arc<OwnedSemaphorePermit>,
@@ -174,7 +176,8 @@ impl Pusher {
     fn input(&mut self, input: Input) {
         match input {
             Input::Push(push) => {
-                let Accepted { clock, view_version, read, parts, .. } = push;
+                let Accepted { clock, view_version, read, parts, lanes, .. } = push;
+                self.outbox.use_lanes(lanes);
                 let id = self.outbox.push_read(clock, view_version, read, parts);
                 self.waiting.insert(id, (push.outcome, push.share));
             }

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use downpour_core::id::{ServerRef, SessionId};
 use downpour_proto::frame::{Hello, LANES};
@@ -30,7 +31,7 @@ pub enum Transport {
 }
 
 impl Transport {
-    /// Streams to one of so many servers that shards are dealt to, for as long as a session lasts: in their streams requests stay in order. Several threads of a server then work for one client; where there are several servers they do so
+    /// Streams to one of so many servers that shards are dealt to, at most: in their streams requests stay in order. Several threads of a server then work for one client; where there are several servers they do so
     /// anyway, and each message costs as much as some hundred rows.
     pub(crate) fn lanes(self, servers: usize) -> u32 {
         match self {
@@ -42,7 +43,7 @@ impl Transport {
     /// Size that messages aim at (docs/measurements.md, "What was tried").
     pub(crate) fn message_bytes(self) -> usize {
         match self {
-            Transport::Framed => 128 << 10,
+            Transport::Framed => 256 << 10,
             Transport::Grpc => 1 << 20,
         }
     }
@@ -66,6 +67,8 @@ pub(crate) struct Servers {
     session: SessionId,
     transport: Transport,
     lanes: u32,
+    /// What the last answer to a pull said.
+    crowded: AtomicBool,
     known: Mutex<HashMap<ServerRef, Server>>,
 }
 
@@ -86,12 +89,23 @@ pub(crate) struct Framed {
 
 impl Servers {
     pub(crate) fn new(session: SessionId, transport: Transport, lanes: u32) -> Self {
-        Servers { session, transport, lanes, known: Mutex::default() }
+        Servers {
+            session,
+            transport,
+            lanes,
+            crowded: AtomicBool::new(false),
+            known: Mutex::default(),
+        }
     }
 
-    /// See [`Transport::lanes`].
+    /// Those of [`Transport::lanes`] that are worth their messages now.
     pub(crate) fn lanes(&self) -> u32 {
-        self.lanes
+        if self.crowded.load(Ordering::Relaxed) { 1 } else { self.lanes }
+    }
+
+    /// A server said whether other clients keep its threads at work.
+    pub(crate) fn heard(&self, crowded: bool) {
+        self.crowded.store(crowded, Ordering::Relaxed);
     }
 
     /// Size that messages aim at.

@@ -126,7 +126,7 @@ struct Inner {
     trouble: Arc<Mutex<String>>,
     rolled_back: Arc<Mutex<Vec<RolledBack>>>,
     layouts: Layouts,
-    /// Of a push, what is encoded before it is sent: a message for each lane of each server.
+    /// Of a push, what is encoded for each lane before it is sent: a message for each server.
     group_bytes: usize,
     outgoing: Mutex<Buffers>,
     /// How many seats it took among the clocks of its job, in whatever loop: shard 0 heeds no number that is not above those that were given back.
@@ -171,7 +171,7 @@ impl Session {
         let state = JobState::new(view, nodes);
         let primaries = state.primaries();
         let lanes = options.transport.lanes(primaries);
-        let group_bytes = options.transport.message_bytes() * lanes as usize * primaries;
+        let group_bytes = options.transport.message_bytes() * primaries;
         let outbox = Outbox::new(
             job,
             id,
@@ -487,16 +487,18 @@ impl Session {
         let state = self.state();
         let encoder = Encoder::new(batch, &state.view, &inner.layouts)?;
         let (mut left, mut outcomes) = (encoder.shards(), Vec::new());
+        let lanes = inner.puller.servers.lanes();
+        let group_bytes = inner.group_bytes * lanes as usize;
         // A shard's part is whole in one of them, so the outbox takes each as a push of its own.
         loop {
-            let mut parts = encoder.parts(&mut left, inner.group_bytes, &mut inner.outgoing.lock());
+            let mut parts = encoder.parts(&mut left, group_bytes, &mut inner.outgoing.lock());
             if let Some(round) = &batch.round {
                 parts.iter_mut().for_each(|part| round.mark(&mut part.updates));
             }
             let (outcome, pending) = oneshot::channel();
             let (clock, view_version) = (batch.clock, state.view.version);
             let (share, read) = (Arc::clone(&share), batch.read.clone());
-            let accepted = Accepted { clock, view_version, read, parts, outcome, share };
+            let accepted = Accepted { clock, view_version, read, parts, lanes, outcome, share };
             let refused = inner.pusher.send(Input::Push(accepted)).await.is_err();
             if refused && outcomes.is_empty() {
                 return Err(self.ended().unwrap_or(Error::SessionClosed(inner.id)));

@@ -87,7 +87,7 @@ pub fn init_row(init: &Init, seed: u64, variable_salt: u64, key: u64, out: &mut 
         }
         Init::Normal { mean, std } => {
             let row = NormalRow { stream, mean: mean.into(), std: std.into() };
-            InstructionSet::best().run(&row, out, &mut [], &[]);
+            row.fill(InstructionSet::best(), out);
         }
     }
 }

@@ -11,23 +11,15 @@
 
 #![allow(unsafe_code)]
 
-/// Arithmetic that may be compiled for several instruction sets. `run` and all that it calls must be `#[inline(always)]`: what is
-/// not inlined is compiled for the baseline.
-///
-/// One signature for all of it, since arguments that travel in registers are what makes a call per row cheap (measured: a struct
-/// of them costs 2 ns more).
-pub(crate) trait Work {
-    fn run(&self, weights: &mut [f32], state: &mut [f32], bytes: &[u8]) -> u32;
-}
-
 /// An instruction set that this machine has: only detection makes one other than the baseline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct InstructionSet(Level);
+pub struct InstructionSet(Level);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Level {
     /// What every machine of this architecture has: SSE2 on x86-64, NEON on aarch64.
     Baseline,
+    /// With the instructions on bits that came at the same time.
     #[cfg(target_arch = "x86_64")]
     Avx2,
     #[cfg(all(test, target_arch = "x86_64"))]
@@ -36,31 +28,27 @@ enum Level {
 
 impl InstructionSet {
     /// The best that this machine has. Detection is cached: this costs a load.
-    pub(crate) fn best() -> Self {
+    #[inline]
+    #[must_use]
+    pub fn best() -> Self {
         #[cfg(target_arch = "x86_64")]
-        if std::arch::is_x86_feature_detected!("avx2") {
+        if has_avx2() {
             return Self(Level::Avx2);
         }
         Self(Level::Baseline)
     }
 
-    /// Runs `work` as compiled for this set.
+    /// Runs `work` as compiled for this set. It and all that it calls must be `#[inline(always)]`: what is not inlined is compiled for the baseline.
     #[inline(always)]
-    pub(crate) fn run(
-        self,
-        work: &impl Work,
-        weights: &mut [f32],
-        state: &mut [f32],
-        bytes: &[u8],
-    ) -> u32 {
+    pub fn run<T>(self, work: impl FnOnce() -> T) -> T {
         match self.0 {
-            Level::Baseline => work.run(weights, state, bytes),
-            // SAFETY: a value of this level is made only where the machine was found to have AVX2.
+            Level::Baseline => baseline(work),
+            // SAFETY: a value of this level is made only where the machine was found to have these features.
             #[cfg(target_arch = "x86_64")]
-            Level::Avx2 => unsafe { avx2(work, weights, state, bytes) },
+            Level::Avx2 => unsafe { avx2(work) },
             // SAFETY: a value of this level is made only where the machine was found to have these features.
             #[cfg(all(test, target_arch = "x86_64"))]
-            Level::Avx512 => unsafe { avx512(work, weights, state, bytes) },
+            Level::Avx512 => unsafe { avx512(work) },
         }
     }
 
@@ -68,10 +56,7 @@ impl InstructionSet {
     #[cfg(test)]
     pub(crate) fn all() -> Vec<(String, Option<Self>)> {
         #[cfg(target_arch = "x86_64")]
-        let wider = [
-            (Level::Avx2, std::arch::is_x86_feature_detected!("avx2")),
-            (Level::Avx512, has_avx512()),
-        ];
+        let wider = [(Level::Avx2, has_avx2()), (Level::Avx512, has_avx512())];
         #[cfg(not(target_arch = "x86_64"))]
         let wider = [];
         [(Level::Baseline, true)]
@@ -82,6 +67,14 @@ impl InstructionSet {
     }
 }
 
+#[cfg(target_arch = "x86_64")]
+#[inline]
+fn has_avx2() -> bool {
+    std::arch::is_x86_feature_detected!("avx2")
+        && std::arch::is_x86_feature_detected!("bmi1")
+        && std::arch::is_x86_feature_detected!("bmi2")
+}
+
 #[cfg(all(test, target_arch = "x86_64"))]
 fn has_avx512() -> bool {
     std::arch::is_x86_feature_detected!("avx512f")
@@ -90,14 +83,20 @@ fn has_avx512() -> bool {
         && std::arch::is_x86_feature_detected!("avx512bw")
 }
 
+/// Not inlined, like the others: who chooses among them stays small.
+#[inline(never)]
+fn baseline<T>(work: impl FnOnce() -> T) -> T {
+    work()
+}
+
 #[cfg(target_arch = "x86_64")]
-#[target_feature(enable = "avx2")]
-fn avx2(work: &impl Work, weights: &mut [f32], state: &mut [f32], bytes: &[u8]) -> u32 {
-    work.run(weights, state, bytes)
+#[target_feature(enable = "avx2,bmi1,bmi2")]
+fn avx2<T>(work: impl FnOnce() -> T) -> T {
+    work()
 }
 
 #[cfg(all(test, target_arch = "x86_64"))]
 #[target_feature(enable = "avx512f,avx512vl,avx512dq,avx512bw")]
-fn avx512(work: &impl Work, weights: &mut [f32], state: &mut [f32], bytes: &[u8]) -> u32 {
-    work.run(weights, state, bytes)
+fn avx512<T>(work: impl FnOnce() -> T) -> T {
+    work()
 }

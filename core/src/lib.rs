@@ -5,7 +5,7 @@
 //! Who waits for whom: [`consistency`] (the modes), [`clocks`] (who has finished how many steps).
 //! Exactly once: [`cells`] (what each session last did to a shard), [`lineage`] (which log positions belong to a shard's history), [`ledger`] (who trains which task).
 //! Arithmetic, bit for bit the same on every machine: [`mix`] (hashing), [`init`] (first values), [`optimizer`] (updates),
-//! [`tensor_bytes`] (raw tensors read in place). Speed alone: [`prefetch`] (asking for memory before it is needed), [`find_bytes`] (sixteen at once). For the simulation alone: [`planted`].
+//! [`tensor_bytes`] (raw tensors read in place). Speed alone: [`instruction_set`] (vectors), [`prefetch`] (asking for memory before it is needed), [`find_bytes`] (sixteen at once). For the simulation alone: [`planted`].
 
 // `find_bytes`, `instruction_set` and `prefetch` alone may, and say why.
 #![deny(unsafe_code)]
@@ -18,7 +18,7 @@ pub mod consistency;
 pub mod find_bytes;
 pub mod id;
 pub mod init;
-mod instruction_set;
+pub mod instruction_set;
 pub mod ledger;
 pub mod lineage;
 pub mod mix;

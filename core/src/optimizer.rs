@@ -1,8 +1,8 @@
 //! The arithmetic that a shard applies to a row (or a dense block) when a gradient arrives.
 //!
 //! Follow one push: the primary evaluates [`OptimizerSpec::scalars`] once per update and writes them into the log record;
-//! every replica builds an [`Update`] from the variable's definition and the record's scalars, and calls [`Update::apply`] for
-//! each row with the gradient's bytes where they arrived. `row` has the loop over a row's elements, and each optimizer's file what
+//! every replica builds an [`Update`] from the variable's definition and the record's scalars, and calls [`Update::apply_all`] for
+//! its rows with the gradients' bytes where they arrived. `row` has the loop over a row's elements, and each optimizer's file what
 //! becomes of one element.
 //!
 //! # Bit identity
@@ -46,10 +46,10 @@ pub use schedule::{Course, Schedule};
 pub use sgd::Sgd;
 pub use staleness::{Scaling, Staleness, UnknownScaling};
 
-use crate::instruction_set::{InstructionSet, Work};
+use crate::instruction_set::InstructionSet;
 use crate::parameter::{InvalidParameter, require};
 use crate::tensor_bytes::FLOAT_BYTES;
-use row::{AsItCame, Modified, Row};
+use row::{AsItCame, Gradient, Modified, Row};
 
 /// What a push does to a variable: plain data, part of the variable's definition.
 ///
@@ -331,34 +331,69 @@ impl Update {
     /// If the lengths do not belong together: who decodes a record checks them against the variable's definition.
     pub fn apply(&self, weights: &mut [f32], state: &mut [f32], gradient: &[u8]) -> u32 {
         assert_eq!(gradient.len(), weights.len() * FLOAT_BYTES, "bytes of the gradient");
-        self.instructions.run(self, weights, state, gradient)
+        self.apply_all(&mut Some((weights, state)), gradient) as u32
+    }
+
+    /// [`Update::apply`] for rows whose gradients lie one after the other. The kernel is chosen once for all: for a short row that takes longer than its
+    /// arithmetic.
+    ///
+    /// # Panics
+    ///
+    /// If there are too few gradients, or a row's slots do not belong to its weights.
+    pub fn apply_all(&self, rows: &mut dyn Rows, gradients: &[u8]) -> u64 {
+        match self.kernel {
+            Kernel::Sgd(kernel) => self.run(kernel, rows, gradients),
+            Kernel::Momentum(kernel) => self.run(kernel, rows, gradients),
+            Kernel::Adagrad(kernel) => self.run(kernel, rows, gradients),
+            Kernel::RowwiseAdagrad(kernel) => self.run(kernel, rows, gradients),
+            Kernel::RmsProp(kernel) => self.run(kernel, rows, gradients),
+            Kernel::Adam(kernel) => self.run(kernel, rows, gradients),
+            Kernel::Ftrl(kernel) => self.run(kernel, rows, gradients),
+        }
+    }
+
+    fn run(&self, kernel: impl row::Kernel, rows: &mut dyn Rows, gradients: &[u8]) -> u64 {
+        match self.modified {
+            None => self.run_with(kernel, AsItCame, rows, gradients),
+            Some(modified) => self.run_with(kernel, modified, rows, gradients),
+        }
+    }
+
+    fn run_with(
+        &self,
+        kernel: impl row::Kernel,
+        gradient: impl Gradient,
+        rows: &mut dyn Rows,
+        gradients: &[u8],
+    ) -> u64 {
+        self.instructions.run(
+            #[inline(always)]
+            move || {
+                let (mut rest, mut skipped) = (gradients, 0);
+                while let Some((weights, state)) = rows.next_row() {
+                    let bytes;
+                    (bytes, rest) = rest.split_at(weights.len() * FLOAT_BYTES);
+                    let row = Row { weights, state, bytes };
+                    skipped += match gradient.of_row(&row) {
+                        Some(gradient) => u64::from(kernel.apply(row, gradient)),
+                        None => row.weights.len() as u64,
+                    };
+                }
+                skipped
+            },
+        )
     }
 }
 
-impl Work for Update {
-    #[inline(always)]
-    fn run(&self, weights: &mut [f32], state: &mut [f32], bytes: &[u8]) -> u32 {
-        let row = Row { weights, state, bytes };
-        match &self.kernel {
-            Kernel::Sgd(kernel) => self.run_kernel(kernel, row),
-            Kernel::Momentum(kernel) => self.run_kernel(kernel, row),
-            Kernel::Adagrad(kernel) => self.run_kernel(kernel, row),
-            Kernel::RowwiseAdagrad(kernel) => self.run_kernel(kernel, row),
-            Kernel::RmsProp(kernel) => self.run_kernel(kernel, row),
-            Kernel::Adam(kernel) => self.run_kernel(kernel, row),
-            Kernel::Ftrl(kernel) => self.run_kernel(kernel, row),
-        }
-    }
+/// The rows of one update, lent one at a time.
+pub trait Rows {
+    /// Weights and optimizer slots of the next one.
+    fn next_row(&mut self) -> Option<(&mut [f32], &mut [f32])>;
 }
 
-impl Update {
-    #[inline(always)]
-    fn run_kernel(&self, kernel: &impl row::Kernel, row: Row<'_>) -> u32 {
-        let Some(modified) = self.modified else { return kernel.apply(row, AsItCame) };
-        match modified.of_row(&row) {
-            Some(gradient) => kernel.apply(row, gradient),
-            None => row.weights.len() as u32,
-        }
+impl Rows for Option<(&mut [f32], &mut [f32])> {
+    fn next_row(&mut self) -> Option<(&mut [f32], &mut [f32])> {
+        self.take()
     }
 }
 

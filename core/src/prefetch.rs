@@ -2,8 +2,8 @@
 
 #![allow(unsafe_code)]
 
-/// Floats of a cache line.
-const LINE_FLOATS: usize = 16;
+/// Bytes of a cache line.
+const LINE_BYTES: usize = 64;
 
 /// Which cache a line is brought into, as x86 numbers them.
 const FIRST_CACHE: i32 = 3;
@@ -28,20 +28,20 @@ pub fn prefetch<T>(place: *const T) {
     ask::<SECOND_CACHE, T>(place);
 }
 
-/// Asks for bytes that are read one after the other soon, into the first cache. A processor does that by itself, but not while many other requests are on
-/// their way: then each plain read waits behind them.
+/// The same into the first cache, for what is read in a moment.
 #[inline(always)]
-pub fn prefetch_near(bytes: &[u8]) {
-    for line in (0..bytes.len()).step_by(LINE_FLOATS * size_of::<f32>()) {
-        ask::<FIRST_CACHE, u8>(bytes.as_ptr().wrapping_add(line));
-    }
+pub fn prefetch_near<T>(place: *const T) {
+    ask::<FIRST_CACHE, T>(place);
 }
 
-/// Asks for the row `position` of a matrix with `dim` columns.
+/// [`prefetch_near`] for every line that holds some of the `count` elements from `first` on. They need not exist.
 #[inline(always)]
-pub fn prefetch_row(matrix: &[f32], dim: usize, position: u32) {
-    let start = matrix.as_ptr().wrapping_add(position as usize * dim);
-    for float in (0..dim).step_by(LINE_FLOATS) {
-        prefetch(start.wrapping_add(float));
+pub fn prefetch_range<T>(first: *const T, count: usize) {
+    let mut line = first.cast::<u8>().map_addr(|address| address & !(LINE_BYTES - 1));
+    let end = first.wrapping_add(count).cast();
+    // Not a counted loop: the compiler would unroll it, and then lookups take a third longer (measured).
+    while line < end {
+        prefetch_near(line);
+        line = line.wrapping_add(LINE_BYTES);
     }
 }

@@ -1,14 +1,38 @@
 //! Key → shard, and where each shard is.
 
 use crate::id::{Epoch, ServerRef, ShardId};
+use crate::instruction_set::InstructionSet;
 use crate::mix::mix64;
+use crate::tensor_bytes;
 
 /// The shard of a key (or of a block number of a dense variable). `salt` is [`crate::mix::salt`] of the name of the table's group, or of
 /// the dense variable's name: one hot key in many tables does not land on one shard each time.
+#[inline]
 #[must_use]
 pub fn shard_of(key: u64, salt: u64, shards: u32) -> ShardId {
     let scaled = u128::from(mix64(key ^ salt)) * u128::from(shards);
     ShardId((scaled >> 64) as u32)
+}
+
+/// Whether [`shard_of`] is `shard` for every key of a raw tensor (u64, little-endian). Several keys are looked at at once.
+#[must_use]
+pub fn all_on(shard: ShardId, keys: &[u8], salt: u64, shards: u32) -> bool {
+    if shard.0 >= shards {
+        return keys.is_empty();
+    }
+    let begin = |shard: u32| (u128::from(shard) << 64).div_ceil(shards.into());
+    let (first, last) = (begin(shard.0) as u64, (begin(shard.0 + 1) - 1) as u64);
+    let span = last - first;
+    InstructionSet::best().run(
+        #[inline(always)]
+        move || {
+            let mut strays = 0u64;
+            for key in tensor_bytes::keys(keys) {
+                strays += u64::from(mix64(key ^ salt).wrapping_sub(first) > span);
+            }
+            strays == 0
+        },
+    )
 }
 
 /// Where a shard is: committed state of the coordinator.
@@ -100,6 +124,16 @@ mod tests {
         #[test]
         fn every_key_has_a_shard_below_the_count(key: u64, salt: u64, shards in 1u32..=65_536) {
             prop_assert!(shard_of(key, salt, shards).0 < shards);
+        }
+
+        #[test]
+        fn one_key_of_another_shard_is_found_at_every_place(key: u64, other: u64, salt: u64, shards in 1u32..8, at in 0usize..37) {
+            let mut keys = [key.to_le_bytes(); 37];
+            keys[at] = other.to_le_bytes();
+            for shard in (0..=shards).map(ShardId) {
+                let both = [key, other].map(|key| shard_of(key, salt, shards)) == [shard; 2];
+                prop_assert_eq!(all_on(shard, keys.as_flattened(), salt, shards), both);
+            }
         }
     }
 

@@ -1,6 +1,6 @@
-//! Little-endian f32 tensors read where the network put them: at any alignment, without a copy.
+//! Little-endian tensors of floats and of keys, read where the network put them: at any alignment, without a copy.
 
-use crate::instruction_set::{InstructionSet, Work};
+use crate::instruction_set::InstructionSet;
 
 /// Bytes of one f32.
 pub const FLOAT_BYTES: usize = size_of::<f32>();
@@ -39,17 +39,33 @@ pub fn all_finite(bytes: &[u8]) -> bool {
 }
 
 fn all_finite_by(instructions: InstructionSet, bytes: &[u8]) -> bool {
-    instructions.run(&Exponents, &mut [], &mut [], bytes) & NOT_FINITE == 0
+    let bits = instructions.run(
+        #[inline(always)]
+        || floats(bytes).fold(0, |bits, x| bits | beyond_finite(x)),
+    );
+    bits & NOT_FINITE == 0
 }
 
-/// Or-s [`beyond_finite`] of all floats.
-struct Exponents;
+/// The u64 of a raw tensor, in order.
+#[inline(always)]
+pub(crate) fn keys(bytes: &[u8]) -> impl Iterator<Item = u64> + '_ {
+    bytes.as_chunks().0.iter().map(|key| u64::from_le_bytes(*key))
+}
 
-impl Work for Exponents {
-    #[inline(always)]
-    fn run(&self, _: &mut [f32], _: &mut [f32], bytes: &[u8]) -> u32 {
-        floats(bytes).fold(0, |bits, x| bits | beyond_finite(x))
-    }
+/// Whether every u64 of a raw tensor is above the one before it. No early exit, as in [`all_finite`].
+#[must_use]
+pub fn all_rise(bytes: &[u8]) -> bool {
+    let later = bytes.get(size_of::<u64>()..).unwrap_or_default();
+    InstructionSet::best().run(
+        #[inline(always)]
+        move || {
+            let mut falls = 0u64;
+            for (key, next) in keys(bytes).zip(keys(later)) {
+                falls += u64::from(key >= next);
+            }
+            falls == 0
+        },
+    )
 }
 
 #[cfg(test)]
@@ -73,6 +89,20 @@ mod tests {
                         assert!(found, "{bad} at {place} by {name}");
                     }
                 }
+            }
+        }
+    }
+
+    #[test]
+    fn one_key_that_does_not_rise_is_found_at_every_place() {
+        // Across the highest bit: vectors compare numbers with a sign.
+        let rising: Vec<_> = (0..41u64).map(|key| (key << 58).to_le_bytes()).collect();
+        assert!((0..=41).all(|count| all_rise(rising[..count].as_flattened())));
+        for place in 1..41 {
+            for earlier in [0, place - 1] {
+                let mut keys = rising.clone();
+                keys[place] = keys[earlier];
+                assert!(!all_rise(keys.as_flattened()), "{earlier} at {place}");
             }
         }
     }

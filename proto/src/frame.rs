@@ -17,7 +17,7 @@ pub const MAGIC: [u8; 8] = *b"DOWNPOU1";
 pub const HELLO_BYTES: usize = MAGIC.len() + size_of::<u64>() + size_of::<u32>();
 
 /// Lanes of a client to the only server of its job: each has a connection for pulls and one for pushes. A shard's requests keep to the lane `shard % LANES`, so they stay
-/// in order, and two threads of the server work for one client. Where there are more servers when a session opens, each has one.
+/// in order, and two threads of the server work for one client. Where there are more servers when a session opens, each has one, and so has a server that says that it is crowded.
 pub const LANES: u32 = 2;
 
 /// Set in [`Hello::session`] where a server sends its log: the rest is the number of its node.

@@ -9,12 +9,15 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
-use crate::frame::{self, HEADER_BYTES, Kind};
+use crate::frame::{self, Kind};
 use crate::scattered::{self, Scattered};
 use crate::v1::{self, contribution, pull_part_reply, record, update};
 
 /// A tensor shorter than this is cheaper to copy than to send as a buffer of its own.
 pub const OWN_BUFFER_BYTES: usize = 2048;
+
+/// Memory for all else of messages, taken at once and used again: a buffer that begins empty is made anew behind each tensor.
+const OPEN_BYTES: usize = 64 << 10;
 
 /// Bytes on their way to a socket.
 #[derive(Debug, Default)]
@@ -74,7 +77,12 @@ impl Segments {
     /// If the message is larger than a frame may be; who builds a message checks that.
     pub fn frame(&mut self, kind: Kind, request: u64, message: &impl Gather) {
         let len = message.encoded_len();
-        self.open.reserve(HEADER_BYTES);
+        if !self.open.try_reclaim(OPEN_BYTES)
+            && self.open.capacity() - self.open.len() < OWN_BUFFER_BYTES
+        {
+            self.seal();
+            self.open = BytesMut::with_capacity(OPEN_BYTES);
+        }
         frame::put_header(&mut self.open, kind, request, len);
         message.gather(self);
     }
@@ -219,6 +227,7 @@ impl Gather for v1::PullRows {
 impl Gather for v1::PullReply {
     fn gather(&self, out: &mut Segments) {
         self.parts.iter().for_each(|part| out.message(1, part));
+        out.uint(2, self.crowded);
     }
 }
 
@@ -473,7 +482,8 @@ mod tests {
             parts in prop::collection::vec((any::<u32>(), pulled()), 0..4), lsn: u64,
         ) {
             let parts = parts.into_iter().map(|(shard, result)| v1::PullPartReply { shard, result });
-            same(&v1::PullReply { parts: parts.collect() })?;
+            let parts: Vec<_> = parts.collect();
+            same(&v1::PullReply { crowded: parts.len() % 2 == 1, parts })?;
             let done = v1::PushOutcome { lsn, repeated: true, refusal: None, stale_clocks: Some(lsn) };
             let result = Some(push_part_reply::Result::Done(done));
             let part = v1::PushPartReply { shard: 1, sequence: lsn, result };

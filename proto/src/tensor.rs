@@ -3,9 +3,9 @@
 use std::ops::Range;
 
 use bytes::{BufMut, BytesMut};
-use downpour_core::prefetch::prefetch_row;
+use downpour_core::prefetch::prefetch_range;
 use downpour_core::row_format::{RowFormat, from_bf16, to_bf16};
-use downpour_core::tensor_bytes::{FLOAT_BYTES, floats};
+use downpour_core::tensor_bytes::{FLOAT_BYTES, all_rise, floats};
 
 use crate::Invalid;
 
@@ -26,12 +26,10 @@ impl<'a> Keys<'a> {
             return Err(Invalid::new(field, "must hold whole keys of 8 bytes"));
         }
         let keys = Keys(bytes);
-        let mut previous = None;
-        for key in keys.iter() {
-            if previous.is_some_and(|previous| previous >= key) {
-                return Err(Invalid::new(field, format!("must strictly increase, at key {key}")));
-            }
-            previous = Some(key);
+        if !all_rise(bytes) {
+            let mut pairs = keys.iter().zip(keys.iter().skip(1));
+            let (_, key) = pairs.find(|(previous, key)| previous >= key).unwrap_or_default();
+            return Err(Invalid::new(field, format!("must strictly increase, at key {key}")));
         }
         Ok(keys)
     }
@@ -54,13 +52,29 @@ impl<'a> Keys<'a> {
         self.0.is_empty()
     }
 
+    /// In pieces of `count` keys; the last one may have fewer.
+    #[inline]
+    pub fn chunks(self, count: usize) -> impl Iterator<Item = Keys<'a>> {
+        self.0.chunks(count * KEY_BYTES).map(Keys)
+    }
+
+    /// The key at a place, if there are so many.
+    #[inline]
+    #[must_use]
+    pub fn get(self, place: usize) -> Option<u64> {
+        self.0.as_chunks().0.get(place).copied().map(u64::from_le_bytes)
+    }
+
+    /// As they travel.
+    #[must_use]
+    pub fn as_bytes(self) -> &'a [u8] {
+        self.0
+    }
+
     /// In order.
+    #[inline]
     pub fn iter(self) -> impl ExactSizeIterator<Item = u64> + 'a {
-        self.0.chunks_exact(KEY_BYTES).map(|word| {
-            let mut bytes = [0; KEY_BYTES];
-            bytes.copy_from_slice(word);
-            u64::from_le_bytes(bytes)
-        })
+        self.0.as_chunks().0.iter().copied().map(u64::from_le_bytes)
     }
 }
 
@@ -129,6 +143,7 @@ pub fn put_keys_at(out: &mut BytesMut, keys: &[u64], places: &Places<'_>) {
 }
 
 /// Appends floats to an outgoing buffer.
+#[inline(always)]
 pub fn put_floats(out: &mut BytesMut, values: &[f32]) {
     if cfg!(target_endian = "little") {
         out.extend_from_slice(bytemuck::cast_slice(values));
@@ -284,7 +299,7 @@ const AHEAD_BYTES: usize = 2048;
 fn ahead(matrix: &[f32], dim: usize, positions: &[u32], at: usize) {
     let rows = (AHEAD_BYTES / FLOAT_BYTES / dim.max(1)).clamp(1, 16);
     if let Some(&position) = positions.get(at + rows) {
-        prefetch_row(matrix, dim, position);
+        prefetch_range(matrix.as_ptr().wrapping_add(position as usize * dim), dim);
     }
 }
 

@@ -1,6 +1,8 @@
 //! Rows of one width that never move.
 
-use crate::pool::{self, LARGE_BYTES, LINE_WORDS, MEDIUM_BYTES, PAGE_BYTES, Slab};
+use downpour_core::prefetch::{prefetch, prefetch_range};
+
+use crate::pool::{self, LARGE_BYTES, MEDIUM_BYTES, PAGE_BYTES, Slab};
 
 /// Words of a row's header: key and LSN, low word first.
 pub(crate) const HEADER_WORDS: usize = 4;
@@ -9,7 +11,7 @@ const WORD_BYTES: usize = size_of::<u32>();
 
 /// Rows with a header and a fixed number of floats each, in slabs that grow with the table: growing copies nothing.
 ///
-/// A slab holds the headers of all its rows, then their floats, so that rows of whole cache lines lie in whole cache lines. The number of a
+/// A row's floats follow its header, so both lie in one page of memory: on a virtual machine finding a page takes longer than reading from it. The number of a
 /// row names its slab and its place there; numbers rise with age, but not one by one.
 #[derive(Debug)]
 pub(crate) struct Arena {
@@ -24,8 +26,6 @@ pub(crate) struct Arena {
 #[derive(Debug)]
 struct Rows {
     slab: Slab,
-    /// Word that the floats begin at.
-    floats: usize,
     len: usize,
     capacity: usize,
 }
@@ -44,7 +44,7 @@ impl Arena {
 
     /// Bytes of a row with its header.
     pub(crate) fn row_bytes(&self) -> usize {
-        (HEADER_WORDS + self.width) * WORD_BYTES
+        self.stride() * WORD_BYTES
     }
 
     /// Rows so far.
@@ -65,8 +65,7 @@ impl Arena {
         if self.slabs.last().is_none_or(|rows| rows.len == rows.capacity) {
             let slab = Slab::new(slab_bytes(self.slabs.len(), self.width));
             let capacity = capacity(slab.bytes(), self.width);
-            let floats = (capacity * HEADER_WORDS).next_multiple_of(LINE_WORDS);
-            self.slabs.push(Rows { slab, floats, len: 0, capacity });
+            self.slabs.push(Rows { slab, len: 0, capacity });
         }
         let last = self.slabs.len() - 1;
         let rows = &mut self.slabs[last];
@@ -113,53 +112,48 @@ impl Arena {
     /// The header of a row.
     #[inline]
     pub(crate) fn header(&self, row: u32) -> &[u32] {
-        let (rows, place) = self.at(row);
-        &rows.slab.words()[place * HEADER_WORDS..][..HEADER_WORDS]
+        &self.words(row)[..HEADER_WORDS]
     }
 
     /// The floats of a row.
     #[inline]
     pub(crate) fn floats(&self, row: u32) -> &[f32] {
-        let (rows, place) = self.at(row);
-        bytemuck::cast_slice(&rows.slab.words()[rows.floats + place * self.width..][..self.width])
+        bytemuck::cast_slice(&self.words(row)[HEADER_WORDS..])
     }
 
     /// Header and floats of a row, to change them.
     #[inline]
     pub(crate) fn row_mut(&mut self, row: u32) -> (&mut [u32], &mut [f32]) {
-        let (slab, place) = self.split(row);
-        let rows = &mut self.slabs[slab];
-        let (headers, floats) = rows.slab.words_mut().split_at_mut(rows.floats);
-        let floats = &mut floats[place * self.width..][..self.width];
-        (&mut headers[place * HEADER_WORDS..][..HEADER_WORDS], bytemuck::cast_slice_mut(floats))
+        let ((slab, place), stride) = (self.split(row), self.stride());
+        let words = &mut self.slabs[slab].slab.words_mut()[place * stride..][..stride];
+        let (header, floats) = words.split_at_mut(HEADER_WORDS);
+        (header, bytemuck::cast_slice_mut(floats))
     }
 
     /// Asks for the header of a row and for its first `floats` floats.
     #[inline]
     pub(crate) fn prefetch(&self, row: u32, floats: usize) {
-        let (rows, place) = self.at(row);
-        rows.slab.prefetch(place * HEADER_WORDS);
-        let mut word = rows.floats + place * self.width;
-        let mut left = floats;
-        // Not a counted loop: the compiler would unroll it, and then lookups take a third longer (measured).
-        while left > 0 {
-            rows.slab.prefetch(word);
-            let line = left.min(LINE_WORDS);
-            (word, left) = (word + line, left - line);
-        }
+        let (slab, place) = self.split(row);
+        let header = self.slabs[slab].slab.words().as_ptr().wrapping_add(place * self.stride());
+        prefetch_range(header, HEADER_WORDS + floats);
     }
 
     /// Asks for the header of a row.
     #[inline]
     pub(crate) fn prefetch_header(&self, row: u32) {
-        let (rows, place) = self.at(row);
-        rows.slab.prefetch(place * HEADER_WORDS);
+        prefetch(self.header(row).as_ptr());
     }
 
     #[inline]
-    fn at(&self, row: u32) -> (&Rows, usize) {
+    fn words(&self, row: u32) -> &[u32] {
         let (slab, place) = self.split(row);
-        (&self.slabs[slab], place)
+        &self.slabs[slab].slab.words()[place * self.stride()..][..self.stride()]
+    }
+
+    /// Words of a row with its header.
+    #[inline]
+    fn stride(&self) -> usize {
+        HEADER_WORDS + self.width
     }
 
     /// Slab of a row, and its place there.
@@ -182,10 +176,9 @@ fn slab_bytes(at: usize, width: usize) -> usize {
     pool::slab_bytes(bytes.max(8 * row))
 }
 
-/// Rows of `width` floats that fit into a slab: their headers are followed by less than a line of padding.
+/// Rows of `width` floats that fit into a slab.
 fn capacity(bytes: usize, width: usize) -> usize {
-    let padding = LINE_WORDS - HEADER_WORDS;
-    (bytes / WORD_BYTES - padding) / (HEADER_WORDS + width)
+    bytes / WORD_BYTES / (HEADER_WORDS + width)
 }
 
 #[cfg(test)]
@@ -218,11 +211,11 @@ mod tests {
     }
 
     #[test]
-    fn rows_of_whole_cache_lines_lie_in_whole_cache_lines() {
-        let mut arena = Arena::new(32);
-        for _ in 0..10_000 {
+    fn the_floats_of_a_row_follow_its_header() {
+        let mut arena = Arena::new(16);
+        for _ in 0..20_000 {
             let row = arena.push();
-            assert!(arena.floats(row).as_ptr().addr().is_multiple_of(64));
+            assert_eq!(arena.header(row).as_ptr_range().end, arena.floats(row).as_ptr().cast());
         }
     }
 

@@ -6,10 +6,10 @@ use std::ops::Range;
 use bytes::BytesMut;
 use downpour_core::id::{Lsn, ShardId};
 use downpour_core::optimizer::{OptimizerSpec, StepScalars};
-use downpour_core::routing::shard_of;
+use downpour_core::routing::{all_on, shard_of};
 use downpour_core::spec::DenseSpec;
 use downpour_core::tensor_bytes::{FLOAT_BYTES, floats};
-use downpour_proto::tensor::put_floats;
+use downpour_proto::tensor::{Keys, put_floats};
 
 use crate::cut::{CutId, CutRange};
 
@@ -70,6 +70,10 @@ pub(crate) struct Place {
 impl Place {
     pub(crate) fn has(self, number: u64) -> bool {
         shard_of(number, self.salt, self.shards) == self.shard
+    }
+
+    pub(crate) fn has_all(self, keys: Keys<'_>) -> bool {
+        all_on(self.shard, keys.as_bytes(), self.salt, self.shards)
     }
 }
 

@@ -55,6 +55,8 @@ pub(crate) struct Hosted {
     /// Bytes of its contributions, as its life counts them: of open sessions, and of those that have ended.
     pub(crate) contributed: AtomicUsize,
     pub(crate) left: AtomicUsize,
+    /// And of the rows that they may become.
+    pub(crate) promised: AtomicUsize,
 }
 
 /// How often something was tried for an in-sync set, by epoch and version. Who joins is named by one: another who does has failed at nothing yet.
@@ -102,6 +104,7 @@ impl Hosted {
             removed_at: OnceLock::new(),
             contributed: AtomicUsize::new(0),
             left: AtomicUsize::new(0),
+            promised: AtomicUsize::new(0),
         })
     }
 

@@ -20,11 +20,15 @@ use std::collections::HashMap;
 use std::ops::RangeInclusive;
 
 use downpour_core::find_bytes::find_bytes;
+use downpour_core::prefetch::prefetch_near;
 
 use crate::pool::{Line as Bucket, PAGE_BYTES, PAGE_LINES as BUCKETS, Page};
 
 /// "No row".
 pub(crate) const NONE: u32 = u32::MAX;
+
+/// Most hashes that are looked up at once.
+pub(crate) const BATCH: usize = 256;
 
 /// Pages of a group after it was cut in half. More would make steps rarer in a fuller table: this gives at most 7.1 bytes of index a row, and each row is
 /// spread anew about eight times while its table doubles.
@@ -36,12 +40,13 @@ const PAGE_ROWS: usize = 676;
 
 /// Rows of a bucket.
 const SLOTS: usize = 12;
+const ALL_SLOTS: u32 = (1 << SLOTS) - 1;
 /// Word of the first row number. Before it are the low bytes of the tags, three words, and one with the count of rows, [`PASSED`] and the high bits of the tags.
 const ROWS: usize = 4;
 const STATE: usize = 3;
 /// A row was put into a later bucket because this one was full.
 const PASSED: u32 = 1 << 7;
-/// Bit of the state at which the high bits of the tags begin, two for each slot: three in four of the lookups that a byte alone would lead to another row find
+/// Bit of the state at which the high bits of the tags begin, one for each slot and then the other: three in four of the lookups that a byte alone would lead to another row find
 /// the right one at once.
 const HIGH_TAGS: u32 = 8;
 
@@ -83,31 +88,54 @@ impl Index {
         pages + self.pages.capacity() * size_of::<Option<Page>>() + spilled
     }
 
-    /// Asks for the bucket of a hash, and returns the page that it is on for [`Index::candidate`].
-    #[inline]
-    pub(crate) fn prefetch(&self, hash: u64) -> u32 {
-        let number = self.page_number(hash);
-        if let Some(Some(page)) = self.pages.get(number) {
-            page.prefetch(place(hash, 0));
+    /// Asks for the bucket of a hash.
+    pub(crate) fn prefetch(&self, hash: u64) {
+        if let Some(page) = self.page(hash) {
+            prefetch_near(&page.lines()[place(hash, 0)]);
         }
-        number as u32
     }
 
-    /// The row that most likely has this hash, or [`NONE`]: its tag is right, and the caller looks whether its key is. If not, [`Index::find`] tells.
-    #[inline]
-    pub(crate) fn candidate(&self, hash: u64, page: u32) -> u32 {
-        let Some(Some(page)) = self.pages.get(page as usize) else { return NONE };
-        let buckets = page.lines();
-        for probe in 0..BUCKETS {
-            let bucket = &buckets[place(hash, probe)];
-            if let Some(row) = candidates(bucket, hash).next() {
-                return row;
-            }
-            if bucket[STATE] & PASSED == 0 {
-                break;
-            }
+    /// Writes to `rows` the row that most likely has each of `hashes`, or [`NONE`]: its tag is right, and the caller looks whether its key is. If not,
+    /// [`Index::find`] tells. At most [`BATCH`] hashes, which are overwritten.
+    ///
+    /// Short passes over all of them, and no branch that depends on what a bucket holds: so the processor has many requests to memory on their way.
+    #[inline(always)]
+    pub(crate) fn guess(&self, hashes: &mut [u64], rows: &mut [u32]) {
+        assert!(hashes.len() <= BATCH && hashes.len() == rows.len(), "{} hashes", hashes.len());
+        let pages = &self.pages[..];
+        if pages.is_empty() {
+            return rows.fill(NONE);
         }
-        NONE
+        // The low word names the page and nothing else.
+        for hash in &mut *hashes {
+            *hash = *hash & !0xFFFF_FFFF | self.page_number(*hash) as u64;
+        }
+        let bucket = |hash: u64, probe| {
+            let page = pages[hash as u32 as usize].as_ref();
+            &page.expect("a page that a hash names exists").lines()[place(hash, probe)]
+        };
+        for &hash in &*hashes {
+            prefetch_near(bucket(hash, 0));
+        }
+        // Places whose search goes on. Each is written in any case, and counted or not.
+        let (mut open, mut count) = ([0u8; BATCH], 0);
+        for (at, (&hash, row)) in hashes.iter().zip(&mut *rows).enumerate() {
+            open[count % BATCH] = at as u8;
+            count += usize::from(look(bucket(hash, 0), hash, row));
+        }
+        let mut probe = 1;
+        while count > 0 && probe < BUCKETS {
+            for &at in &open[..count] {
+                prefetch_near(bucket(hashes[usize::from(at)], probe));
+                prefetch_near(bucket(hashes[usize::from(at)], probe + 1));
+            }
+            for turn in 0..std::mem::take(&mut count) {
+                let at = usize::from(open[turn]);
+                open[count] = open[turn];
+                count += usize::from(look(bucket(hashes[at], probe), hashes[at], &mut rows[at]));
+            }
+            probe += 1;
+        }
     }
 
     /// The row of a hash; `same` tells it from others with its tag.
@@ -231,7 +259,7 @@ impl Index {
         let place = (hash & 0xFFFF_FFFF) << self.depth;
         let (group, rest) = ((place >> 32) as usize, place & 0xFFFF_FFFF);
         let pages = self.pages_each + usize::from(group < self.frontier);
-        group * PAGES_MAX + ((rest * pages as u64) >> 32) as usize
+        group * PAGES_MAX + ((rest * u64::from(pages as u32)) >> 32) as usize
     }
 }
 
@@ -248,16 +276,13 @@ fn tag(hash: u64) -> u8 {
     ((hash >> 38) as u8).max(1)
 }
 
-/// The high bits of a tag.
+/// The high bits of a tag where the state has them, as if it were that of every slot.
 #[inline]
-fn high_tag(hash: u64) -> u32 {
-    (hash >> 46) as u32 & 3
-}
-
-/// Where the high bits of a slot's tag are in the state.
-#[inline]
-fn high_tag_at(slot: usize) -> u32 {
-    HIGH_TAGS + 2 * slot as u32
+fn high_tags(hash: u64) -> u32 {
+    const LOW: u32 = ALL_SLOTS << HIGH_TAGS;
+    const HIGH: u32 = LOW << SLOTS;
+    static BITS: [u32; 4] = [0, LOW, HIGH, LOW | HIGH];
+    BITS[(hash >> 46) as usize & 3]
 }
 
 #[inline]
@@ -265,20 +290,31 @@ fn count(bucket: &Bucket) -> usize {
     (bucket[STATE] & (PASSED - 1)) as usize
 }
 
+/// A bit for each slot of a bucket that has the tag of this hash.
+#[inline]
+fn slots_with_tag(bucket: &Bucket, hash: u64) -> u32 {
+    let tags = [bucket[0], bucket[1], bucket[2], bucket[STATE]];
+    let same = !(bucket[STATE] ^ high_tags(hash)) >> HIGH_TAGS;
+    find_bytes(tags, tag(hash)) & same & same >> SLOTS
+}
+
+/// Writes the first row of a bucket with the tag of this hash, or [`NONE`], and says whether the search goes on in the next bucket.
+#[inline(always)]
+fn look(bucket: &Bucket, hash: u64, row: &mut u32) -> bool {
+    let slots = slots_with_tag(bucket, hash);
+    let first = bucket[(ROWS + slots.trailing_zeros() as usize) % bucket.len()];
+    *row = std::hint::select_unpredictable(slots == 0, NONE, first);
+    slots | !bucket[STATE] & PASSED == 0
+}
+
 /// The rows of a bucket that have the tag of this hash.
 #[inline]
 fn candidates(bucket: &Bucket, hash: u64) -> impl Iterator<Item = u32> + '_ {
-    let tags = [bucket[0], bucket[1], bucket[2], bucket[STATE]];
-    let mut matches = find_bytes(tags, tag(hash)) & ((1 << SLOTS) - 1);
+    let mut slots = slots_with_tag(bucket, hash);
     std::iter::from_fn(move || {
-        while matches != 0 {
-            let slot = matches.trailing_zeros() as usize;
-            matches &= matches - 1;
-            if bucket[STATE] >> high_tag_at(slot) & 3 == high_tag(hash) {
-                return Some(bucket[ROWS + slot]);
-            }
-        }
-        None
+        let row = bucket.get(ROWS + slots.trailing_zeros() as usize)?;
+        slots &= slots - 1;
+        Some(*row)
     })
 }
 
@@ -290,7 +326,7 @@ fn put(buckets: &mut [Bucket; BUCKETS], hash: u64, row: u32) -> bool {
         if slot < SLOTS {
             bucket[slot / 4] |= u32::from(tag(hash)) << (slot % 4 * 8);
             bucket[ROWS + slot] = row;
-            bucket[STATE] += 1 + (high_tag(hash) << high_tag_at(slot));
+            bucket[STATE] += 1 + (high_tags(hash) & (1 | 1 << SLOTS) << HIGH_TAGS << slot);
             return true;
         }
         bucket[STATE] |= PASSED;
@@ -328,15 +364,21 @@ mod tests {
         }
 
         fn find(&self, hash: u64) -> Option<u32> {
-            let found = self.index.find(hash, |row| self.hashes[row as usize] == hash);
-            let candidate = self.index.candidate(hash, self.index.page_number(hash) as u32);
-            assert!(candidate == NONE || (candidate as usize) < self.hashes.len());
-            found
+            self.index.find(hash, |row| self.hashes[row as usize] == hash)
         }
 
         fn check(&self) {
             for (row, &hash) in self.hashes.iter().enumerate() {
                 assert_eq!(self.find(hash), Some(row as u32), "{hash:x} of {}", self.hashes.len());
+            }
+            for hashes in self.hashes.chunks(BATCH) {
+                let mut rows = vec![0; hashes.len()];
+                self.index.guess(&mut hashes.to_vec(), &mut rows);
+                for (row, &hash) in rows.into_iter().zip(hashes) {
+                    if !self.index.spilled.contains_key(&hash) {
+                        assert_eq!(Some(row), self.index.find(hash, |_| true), "{hash:x}");
+                    }
+                }
             }
             self.check_near(0..=u32::MAX);
             self.check_near(1 << 30..=3 << 30);

@@ -52,6 +52,7 @@ mod pace;
 mod pool;
 mod promote;
 mod pull;
+mod pulled;
 mod push;
 mod receive;
 pub mod record;

@@ -67,6 +67,8 @@ pub(crate) struct Life {
     /// Bytes of contributions to rounds that they keep: of open sessions, and of those that have ended.
     contributed: AtomicUsize,
     left: AtomicUsize,
+    /// And of the rows that they may become.
+    promised: AtomicUsize,
     /// What the clocks' shards of jobs said last of their rounds.
     pub(crate) rounds: RoundsKnown,
     /// Cancelled when this incarnation ends.
@@ -105,6 +107,7 @@ impl Life {
             log_bytes: AtomicUsize::new(0),
             contributed: AtomicUsize::new(0),
             left: AtomicUsize::new(0),
+            promised: AtomicUsize::new(0),
             rounds: RoundsKnown::default(),
             token,
             shards: DashMap::default(),
@@ -136,6 +139,11 @@ impl Life {
     /// All shards, in no order.
     pub(crate) fn all(&self) -> Vec<Arc<Hosted>> {
         self.shards.iter().map(|hosted| Arc::clone(&hosted)).collect()
+    }
+
+    /// Bytes that the new rows of one push may take here.
+    pub(crate) fn room(&self) -> u64 {
+        self.process.memory.room(self.promised.load(Ordering::Relaxed) as u64)
     }
 
     /// Whether the records that are kept leave no room for more.
@@ -409,11 +417,15 @@ impl Life {
         let result = call(&mut shard);
         // Wraps around on the way and never in the sum.
         let grown = shard.log_size().1.wrapping_sub(kept);
-        self.log_bytes.fetch_add(grown, Ordering::Relaxed);
+        // Adding nothing would take the counter from the caches of all other cores just the same.
+        if grown != 0 {
+            self.log_bytes.fetch_add(grown, Ordering::Relaxed);
+        }
         // Most shards are in no round, ever.
         let (contributed, left) = shard.state().contributed();
         count(&self.contributed, &hosted.contributed, contributed);
         count(&self.left, &hosted.left, left);
+        count(&self.promised, &hosted.promised, shard.state().promised() as usize);
         let effects = shard.take_effects();
         let members: Vec<ServerRef> = match shard.wait_set() {
             Some(_) if effects.send => shard.peers().map(|(peer, _)| peer).collect(),
@@ -421,7 +433,9 @@ impl Life {
         };
         let epoch = shard.epoch();
         drop(shard);
-        self.process.metrics.not_stored_elements.inc_by(effects.not_stored);
+        if effects.not_stored > 0 {
+            self.process.metrics.not_stored_elements.inc_by(effects.not_stored);
+        }
         if let Some(without_room) = effects.without_room {
             self.count_refused(hosted.key, without_room);
         }

@@ -6,7 +6,7 @@
 //!
 //! Only new keys are refused. A dense variable's first values and what backups are sent are always taken: the one is small and known before, the other was
 //! admitted by the primary, to which backups tell their room. Contributions to rounds have a bound of their own, and none here:
-//! a round does not end without them.
+//! a round does not end without them. The rows that they may become count from when they are contributed, once for each session that names a new key.
 
 use std::fs;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -87,10 +87,11 @@ impl Memory {
         self.limit.is_some()
     }
 
-    /// Bytes that the new rows of one push may take.
-    pub(crate) fn room(&self) -> u64 {
-        self.limit
-            .map_or(u64::MAX, |limit| limit.saturating_sub(self.used() + self.margin) / ROOM_SHARE)
+    /// Bytes that the new rows of one push may take, beside those that are `promised` to the ends of rounds.
+    pub(crate) fn room(&self, promised: u64) -> u64 {
+        self.limit.map_or(u64::MAX, |limit| {
+            limit.saturating_sub(self.used() + promised + self.margin) / ROOM_SHARE
+        })
     }
 
     /// Bytes of records that may be kept for other members. At the limit a few have room all the same: some nearly always wait for one.
@@ -198,24 +199,24 @@ mod tests {
         let memory = limited();
         let peak = 1 << 38;
         memory.sample(peak + pool::mapped_bytes());
-        let after_peak = memory.room();
+        let after_peak = memory.room(0);
         memory.sample(pool::mapped_bytes());
-        assert!(memory.room() - after_peak < peak / ROOM_SHARE / 100, "one sample is not all");
+        assert!(memory.room(0) - after_peak < peak / ROOM_SHARE / 100, "one sample is not all");
         (0..2000).for_each(|_| memory.sample(pool::mapped_bytes()));
-        assert!(memory.room() > (1 << 40) / ROOM_SHARE - 1024 * MIB);
+        assert!(memory.room(0) > (1 << 40) / ROOM_SHARE - 1024 * MIB);
     }
 
     #[test]
     fn at_the_limit_there_is_no_room_and_without_one_there_is_all() {
         let memory = limited();
-        assert!(memory.room() > 0 && !memory.is_full());
+        assert!(memory.room(0) > 0 && !memory.is_full());
         assert_eq!(memory.records_max(), usize::MAX);
         memory.sample((1 << 40) + pool::mapped_bytes() + 1024 * MIB);
-        assert_eq!(memory.room(), 0);
+        assert_eq!(memory.room(0), 0);
         assert!(memory.is_full());
         // Where others hold copies some records always wait.
         assert_eq!(memory.records_max() as u64, memory.limit.unwrap() / RECORDS_SHARE);
-        assert_eq!(Memory::unlimited().room(), u64::MAX);
+        assert_eq!(Memory::unlimited().room(0), u64::MAX);
     }
 
     #[test]

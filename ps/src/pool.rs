@@ -12,7 +12,6 @@ mod chunk;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ptr::NonNull;
 
-use downpour_core::prefetch::prefetch;
 use parking_lot::Mutex;
 
 pub(crate) use chunk::{CHUNK_BYTES, mapped_bytes};
@@ -76,12 +75,6 @@ impl Slab {
             std::slice::from_raw_parts_mut(self.start.as_ptr(), self.bytes / size_of::<u32>())
         }
     }
-
-    /// Asks for the cache line of a word. It changes nothing but speed; a word that is not there is ignored.
-    #[inline(always)]
-    pub(crate) fn prefetch(&self, word: usize) {
-        prefetch(self.start.as_ptr().wrapping_add(word));
-    }
 }
 
 /// A slab of one page.
@@ -113,12 +106,6 @@ impl Page {
     pub(crate) fn lines_mut(&mut self) -> &mut [Line; PAGE_LINES] {
         // SAFETY: as in `lines`, and `self` is borrowed mutably.
         unsafe { self.0.as_mut() }
-    }
-
-    /// Asks for a line.
-    #[inline(always)]
-    pub(crate) fn prefetch(&self, line: usize) {
-        prefetch(self.0.as_ptr().cast::<Line>().wrapping_add(line));
     }
 }
 

@@ -50,7 +50,7 @@ pub(crate) async fn answer(
                 redirect(ShardKey { job: JobId(request.job), shard: ShardId(part.shard) }).into(),
             )),
         });
-        return Ok(v1::PullReply { parts: parts.collect() });
+        return Ok(v1::PullReply { parts: parts.collect(), crowded: false });
     };
     out.clear();
     out.reserve(USUAL_BYTES);
@@ -74,7 +74,7 @@ pub(crate) async fn answer(
         pace.rest().await;
     }
     life.process.metrics.pulled_bytes.inc_by((room_for_values - room) as u64);
-    Ok(v1::PullReply { parts })
+    Ok(v1::PullReply { parts, crowded: life.process.threads.crowded() })
 }
 
 /// What a reply to these parts can have of values and numbers of blocks.

@@ -158,7 +158,7 @@ impl Header {
             read: part.read.map(Into::into),
         };
         let contact = life.lease.contact();
-        let room = life.process.memory.room();
+        let room = life.room();
         let pushed = life.with(&hosted, |shard| {
             let room = room.min(life.members_room(shard));
             shard.push(basis, push, contact, room)

@@ -144,8 +144,7 @@ pub(crate) async fn take(
         shards.push(replicate(&life, source, life.lease.contact(), shard));
         pace.rest().await;
     }
-    let memory = &life.process.memory;
-    let room = memory.is_limited().then(|| memory.room());
+    let room = life.process.memory.is_limited().then(|| life.room());
     Ok(v1::ReplicateReply { shards, room })
 }
 

@@ -90,6 +90,11 @@ impl Contributions {
         }
     }
 
+    /// All that is kept.
+    pub(crate) fn updates(&self) -> impl Iterator<Item = &(VariableId, Change)> {
+        self.sessions.values().flat_map(|kept| &kept.updates)
+    }
+
     /// Variables that members of a round contributed to.
     pub(crate) fn variables(&self, round: &Round) -> BTreeSet<VariableId> {
         self.of(round).map(|(variable, _)| *variable).collect()

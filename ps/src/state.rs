@@ -64,6 +64,8 @@ pub struct ShardState {
     board: Board,
     /// To the round that is open.
     contributions: Contributions,
+    /// See [`ShardState::promised`].
+    promised: u64,
     cuts: Cuts,
 }
 
@@ -155,6 +157,7 @@ impl ShardState {
             numbering: Epoch(0),
             board: Board::default(),
             contributions: Contributions::default(),
+            promised: 0,
             cuts: Cuts::default(),
         }
     }
@@ -360,7 +363,7 @@ impl ShardState {
         }
         (self.cells, self.lineage) = (cells, lineage);
         (self.clock, self.numbering, self.board) = (clock, numbering, board);
-        self.contributions = Contributions::default();
+        (self.contributions, self.promised) = Default::default();
         true
     }
 
@@ -440,7 +443,7 @@ impl ShardState {
     ) -> Result<(), CannotPull> {
         let variable = self.variable(id).ok_or(CannotPull::Unknown(id))?;
         match &variable.parameters {
-            Parameters::Table(table) if keys.iter().all(|key| variable.place.has(key)) => {
+            Parameters::Table(table) if variable.place.has_all(keys) => {
                 match variable.row_format() {
                     RowFormat::F32 => table.pull(keys, out),
                     RowFormat::Bf16 => {
@@ -614,7 +617,7 @@ impl ShardState {
         };
         let (fits, floats) = match (&variable.parameters, change) {
             (Parameters::Table(table), Change::Rows { keys, gradients }) => {
-                let here = || Keys::trusted(keys).iter().all(|key| variable.place.has(key));
+                let here = || variable.place.has_all(Keys::trusted(keys));
                 let row_bytes = format.row_bytes(table.dim());
                 (table::fits(keys, gradients, row_bytes) && here(), gradients)
             }
@@ -689,6 +692,7 @@ impl ShardState {
         // Nobody ended since the last such record: it is there for what they left.
         if again {
             self.contributions.drop_closed(self.cells.closed());
+            self.count_promised();
         }
         Ok(Applied::default())
     }

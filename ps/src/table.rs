@@ -3,31 +3,31 @@
 //! A row is key, LSN, weights and optimizer slots in an [`Arena`]. They change as one (docs/protocol.md 2.4), and never move while the table grows. The
 //! [`Index`] holds row numbers and finds keys in the rows themselves.
 //!
-//! A batch is looked up in three stages, each [`GROUP`] keys ahead of the next: hash, and ask for the buckets; read the buckets, and ask for the rows; use
-//! the rows. So the waits for memory overlap, which is most of the speed (docs/performance.md, "The table").
+//! A batch is looked up in short passes over all its keys: the index guesses their rows (for a push the pull before it may know them: [`Pulled`]), the rows are
+//! asked for, their keys are compared, and then they are used. So the waits for memory overlap, which is most of the speed (docs/performance.md, "The table").
 //!
 //! **Price.** 16 bytes of header and about 7 of index beside a row's floats. Growing pauses for some thousand rows at once (0.1 ms), never for all.
 
+use std::cell::RefCell;
 use std::ops::RangeInclusive;
 
 use bytes::BytesMut;
 use downpour_core::id::Lsn;
 use downpour_core::init::{Init, init_row};
+use downpour_core::instruction_set::InstructionSet;
 use downpour_core::mix::mix64;
-use downpour_core::optimizer::{OptimizerSpec, StepScalars};
-use downpour_core::prefetch::prefetch_near;
+use downpour_core::optimizer::{OptimizerSpec, Rows, StepScalars};
 use downpour_core::tensor_bytes::{FLOAT_BYTES, floats};
 use downpour_proto::tensor::{KEY_BYTES, Keys, put_floats};
 
 use crate::arena::Arena;
 use crate::cut::{self, CutId, CutRange, RowCuts, RowsOut};
-use crate::index::{Index, NONE};
+use crate::index::{BATCH, Index, NONE};
+use crate::pool::LINE_WORDS;
+use crate::pulled::Pulled;
 
-/// Keys by which each stage of a lookup is ahead of the next.
-const GROUP: usize = 16;
-
-/// Of the next gradients, how many are asked for: a part of the first cache.
-const SOON_BYTES: usize = 4096;
+/// Of a row, how many floats are asked for at most: those of a batch fit into the second cache.
+const AHEAD_FLOATS_MAX: usize = 256;
 
 /// Bytes of a row in the index, at most (measured by its tests).
 const INDEX_ROW_BYTES: u64 = 8;
@@ -43,6 +43,7 @@ pub(crate) struct Table {
     index: Index,
     arena: Arena,
     cuts: RowCuts,
+    pulled: RefCell<Pulled>,
 }
 
 /// Where the first values of a table come from, and what changes them.
@@ -53,15 +54,6 @@ pub(crate) struct TableRules {
     pub(crate) seed: u64,
     /// Of the variable's name.
     pub(crate) salt: u64,
-}
-
-/// A key on its way to its row.
-#[derive(Clone, Copy, Default)]
-struct Lookup {
-    key: u64,
-    hash: u64,
-    /// First the page of the index that it is on, then the row.
-    at: u32,
 }
 
 impl Table {
@@ -77,6 +69,7 @@ impl Table {
             index: Index::default(),
             arena,
             cuts: RowCuts::default(),
+            pulled: RefCell::default(),
         }
     }
 
@@ -102,23 +95,34 @@ impl Table {
     /// Appends the weights of `keys` to `out`. A key that was never pushed has its initial value, and no row is made for it.
     pub(crate) fn pull(&self, keys: Keys<'_>, out: &mut BytesMut) {
         out.reserve(keys.len() * self.dim * FLOAT_BYTES);
-        let mut keys = keys.iter();
-        let mut lookups = Lookups::default();
-        let mut initial = Vec::new();
-        while let Some(group) = lookups.next(self, &mut keys, self.dim) {
-            for lookup in group {
-                if let Some(row) = self.settle(lookup) {
-                    put_row(out, &self.arena.floats(row)[..self.dim]);
-                } else {
-                    initial.resize(self.dim, 0.0);
-                    init_row(&self.init, self.seed, self.salt, lookup.key, &mut initial);
-                    put_row(out, &initial);
-                }
+        let (mut batch, mut initial) = ([NONE; BATCH], Vec::new());
+        for keys in keys.chunks(BATCH) {
+            let rows = &mut batch[..keys.len()];
+            self.guess(keys, rows);
+            self.settle(keys, rows, self.dim);
+            self.pulled.borrow_mut().keep(keys, rows, self.arena.len());
+            InstructionSet::best().run(
+                #[inline(always)]
+                || self.put_rows(rows, keys, &mut initial, out),
+            );
+        }
+    }
+
+    /// Appends the weights of `rows`, which are those of `keys`. `initial` is room for a row that does not exist.
+    #[inline(always)]
+    fn put_rows(&self, rows: &[u32], keys: Keys<'_>, initial: &mut Vec<f32>, out: &mut BytesMut) {
+        for (&row, key) in rows.iter().zip(keys.iter()) {
+            if row == NONE {
+                initial.resize(self.dim, 0.0);
+                init_row(&self.init, self.seed, self.salt, key, initial);
+                put_floats(out, initial);
+            } else {
+                put_row(out, &self.arena.floats(row)[..self.dim]);
             }
         }
     }
 
-    /// Applies one gradient to each of `keys`. `gradients` holds `dim` floats for each. Returns how many elements were left as they were
+    /// Applies one gradient to each of `keys`, of which none comes twice. `gradients` holds `dim` floats for each. Returns how many elements were left as they were
     /// because they would not be finite.
     pub(crate) fn push(
         &mut self,
@@ -127,48 +131,25 @@ impl Table {
         scalars: &StepScalars,
         lsn: Lsn,
     ) -> u64 {
-        if self.cuts.is_empty() {
-            return self.push_rows(keys, gradients, scalars, lsn, |_, _| ());
-        }
-        let mut cuts = std::mem::take(&mut self.cuts);
-        let save = |arena: &Arena, row| cuts.before_write(arena, row);
-        let skipped = self.push_rows(keys, gradients, scalars, lsn, save);
-        self.cuts = cuts;
-        skipped
-    }
-
-    /// `before` is shown each row that is about to change.
-    fn push_rows(
-        &mut self,
-        keys: Keys<'_>,
-        gradients: &[u8],
-        scalars: &StepScalars,
-        lsn: Lsn,
-        mut before: impl FnMut(&Arena, u32),
-    ) -> u64 {
-        let update = self.optimizer.update(scalars);
-        let width = self.arena.width();
-        let row_bytes = self.dim * FLOAT_BYTES;
-        let (mut keys, mut gradients) = (keys.iter(), gradients);
-        let mut lookups = Lookups::default();
-        let mut skipped = 0;
-        while let Some(group) = lookups.next(self, &mut keys, width) {
-            let (these, rest) = gradients.split_at(group.len() * row_bytes);
-            gradients = rest;
-            prefetch_near(&rest[..rest.len().min(GROUP * row_bytes).min(SOON_BYTES)]);
-            for (lookup, gradient) in group.iter().zip(these.chunks_exact(row_bytes)) {
-                let row = match self.settle(lookup) {
-                    Some(row) => {
-                        before(&self.arena, row);
-                        row
-                    }
-                    None => self.create(lookup),
-                };
-                let (header, floats) = self.arena.row_mut(row);
-                let (weights, state) = floats.split_at_mut(self.dim);
-                skipped += u64::from(update.apply(weights, state, gradient));
-                put_u64(&mut header[2..], lsn.0);
+        let (update, dim) = (self.optimizer.update(scalars), self.dim);
+        let (mut batch, mut skipped) = ([NONE; BATCH], 0);
+        for (keys, gradients) in keys.chunks(BATCH).zip(gradients.chunks(BATCH * dim * FLOAT_BYTES))
+        {
+            let rows = &mut batch[..keys.len()];
+            if !self.pulled.get_mut().take(keys, rows) {
+                self.guess(keys, rows);
             }
+            let all = self.settle(keys, rows, self.arena.width());
+            if !all || !self.cuts.is_empty() {
+                for (row, key) in rows.iter_mut().zip(keys.iter()) {
+                    match *row {
+                        NONE => *row = self.create(key),
+                        row => self.cuts.before_write(&self.arena, row),
+                    }
+                }
+            }
+            skipped += update
+                .apply_all(&mut Changed { arena: &mut self.arena, rows, dim, lsn }, gradients);
         }
         skipped
     }
@@ -176,6 +157,18 @@ impl Table {
     /// Bytes that a new row costs, its place in the index included.
     pub(crate) fn row_cost(&self) -> u64 {
         self.arena.row_bytes() as u64 + INDEX_ROW_BYTES
+    }
+
+    /// Bytes that a push of `keys` would add now.
+    pub(crate) fn growth(&self, keys: Keys<'_>) -> u64 {
+        let mut batch = [NONE; BATCH];
+        let new = keys.chunks(BATCH).map(|keys| {
+            let rows = &mut batch[..keys.len()];
+            self.guess(keys, rows);
+            self.settle(keys, rows, 0);
+            rows.iter().filter(|&&row| row == NONE).count() as u64
+        });
+        new.sum::<u64>() * self.row_cost()
     }
 
     /// Places in `keys` of those that have no row and for which `room`, in bytes, is too small. Takes what the others cost from `room`.
@@ -214,31 +207,61 @@ impl Table {
         }
     }
 
-    /// The row of a key that was looked up.
-    #[inline]
-    fn settle(&self, lookup: &Lookup) -> Option<u32> {
-        if lookup.at != NONE && self.arena.key(lookup.at) == lookup.key {
-            return Some(lookup.at);
-        }
-        self.find(lookup.key)
+    /// Writes the row that each of `keys`, at most [`BATCH`], is likely to have.
+    fn guess(&self, keys: Keys<'_>, rows: &mut [u32]) {
+        InstructionSet::best().run(
+            #[inline(always)]
+            move || {
+                let hashes = &mut [0; BATCH][..keys.len()];
+                for (hash, key) in hashes.iter_mut().zip(keys.iter()) {
+                    *hash = self.hash(key);
+                }
+                self.index.guess(hashes, rows);
+            },
+        );
     }
 
+    /// Turns guesses into the row of each key, or [`NONE`], and asks for the first `floats` of each. True if every key has a row.
+    fn settle(&self, keys: Keys<'_>, rows: &mut [u32], floats: usize) -> bool {
+        let floats = floats.min(AHEAD_FLOATS_MAX);
+        InstructionSet::best().run(
+            #[inline(always)]
+            move || {
+                for (&row, key) in rows.iter().zip(keys.iter()) {
+                    match row {
+                        NONE => self.index.prefetch(self.hash(key)),
+                        row => self.arena.prefetch(row, floats),
+                    }
+                }
+                let mut all = true;
+                for (row, key) in rows.iter_mut().zip(keys.iter()) {
+                    if *row == NONE || self.arena.key(*row) != key {
+                        *row = self.find(key).unwrap_or(NONE);
+                        all &= *row != NONE;
+                    }
+                }
+                all
+            },
+        )
+    }
+
+    #[inline(never)]
     fn find(&self, key: u64) -> Option<u32> {
         self.index.find(self.hash(key), |row| self.arena.key(row) == key)
     }
 
-    fn create(&mut self, lookup: &Lookup) -> u32 {
-        let row = self.add(lookup.key, lookup.hash);
+    fn create(&mut self, key: u64) -> u32 {
+        let row = self.add(key);
         let (_, floats) = self.arena.row_mut(row);
         let (weights, state) = floats.split_at_mut(self.dim);
-        init_row(&self.init, self.seed, self.salt, lookup.key, weights);
+        init_row(&self.init, self.seed, self.salt, key, weights);
         self.optimizer.init_state(state);
         row
     }
 
     /// A row for a key that has none. Its floats and its LSN are arbitrary.
-    fn add(&mut self, key: u64, hash: u64) -> u32 {
-        let row = self.arena.push();
+    fn add(&mut self, key: u64) -> u32 {
+        let (row, hash) = (self.arena.push(), self.hash(key));
         put_u64(self.arena.row_mut(row).0, key);
         let (arena, salt) = (&self.arena, self.salt);
         let soon = |row| arena.prefetch_header(row);
@@ -264,15 +287,19 @@ impl Table {
     ) -> Result<(), u64> {
         let width = self.arena.width();
         let mut rows = lsns.iter().zip(raw.chunks_exact(width * FLOAT_BYTES));
-        let (mut keys, mut lookups) = (keys.iter(), Lookups::default());
-        while let Some(group) = lookups.next(self, &mut keys, width) {
-            for (lookup, (lsn, raw)) in group.iter().zip(&mut rows) {
-                let row = match self.settle(lookup) {
+        let mut batch = [NONE; BATCH];
+        for keys in keys.chunks(BATCH) {
+            let found = &mut batch[..keys.len()];
+            self.guess(keys, found);
+            self.settle(keys, found, width);
+            for ((&row, key), (lsn, raw)) in found.iter().zip(keys.iter()).zip(&mut rows) {
+                // It may have come earlier in this batch.
+                let row = match (row != NONE).then_some(row).or_else(|| self.find(key)) {
                     Some(row) if cut::row_lsn(self.arena.header(row)) > base => {
-                        return Err(lookup.key);
+                        return Err(key);
                     }
                     Some(row) => row,
-                    None => self.add(lookup.key, lookup.hash),
+                    None => self.add(key),
                 };
                 let (header, row) = self.arena.row_mut(row);
                 put_u64(&mut header[2..], lsn);
@@ -307,74 +334,29 @@ impl Table {
     }
 }
 
-/// Keys in the stages of a lookup.
-#[derive(Default)]
-struct Lookups {
-    groups: [([Lookup; GROUP], usize); 3],
-    /// The oldest of them: its rows were asked for.
-    oldest: usize,
-    /// Keys that were taken, but not handed out.
-    waiting: usize,
+/// The rows that a push changes, as its optimizer takes them.
+struct Changed<'a> {
+    arena: &'a mut Arena,
+    /// That are left.
+    rows: &'a [u32],
+    dim: usize,
+    lsn: Lsn,
 }
 
-impl Lookups {
-    /// The next keys whose rows were asked for: header, and the first `floats`. None when all of `keys` were handed out.
-    #[inline]
-    fn next(
-        &mut self,
-        table: &Table,
-        keys: &mut impl ExactSizeIterator<Item = u64>,
-        floats: usize,
-    ) -> Option<&[Lookup]> {
-        loop {
-            let newest = self.oldest;
-            let middle = (newest + 2) % 3;
-            self.oldest = (newest + 1) % 3;
-            self.ask_for_buckets(newest, table, keys);
-            self.ask_for_rows(middle, table, floats);
-            if self.waiting == 0 {
-                return None;
-            }
-            let count = self.groups[self.oldest].1;
-            if count > 0 {
-                self.waiting -= count;
-                return Some(&self.groups[self.oldest].0[..count]);
-            }
-        }
-    }
-
-    fn ask_for_buckets(
-        &mut self,
-        group: usize,
-        table: &Table,
-        keys: &mut impl ExactSizeIterator<Item = u64>,
-    ) {
-        let (group, count) = &mut self.groups[group];
-        *count = keys.len().min(GROUP);
-        self.waiting += *count;
-        for (lookup, key) in group[..*count].iter_mut().zip(keys) {
-            (lookup.key, lookup.hash) = (key, table.hash(key));
-            lookup.at = table.index.prefetch(lookup.hash);
-        }
-    }
-
-    fn ask_for_rows(&mut self, group: usize, table: &Table, floats: usize) {
-        let (group, count) = &mut self.groups[group];
-        for lookup in &mut group[..*count] {
-            lookup.at = table.index.candidate(lookup.hash, lookup.at);
-            if lookup.at != NONE {
-                table.arena.prefetch(lookup.at, floats);
-            }
-        }
+impl Rows for Changed<'_> {
+    fn next_row(&mut self) -> Option<(&mut [f32], &mut [f32])> {
+        let (header, floats) = self.arena.row_mut(*self.rows.split_off_first()?);
+        put_u64(&mut header[2..], self.lsn.0);
+        Some(floats.split_at_mut(self.dim))
     }
 }
 
-#[inline]
+#[inline(always)]
 pub(crate) fn put_row(out: &mut BytesMut, floats: &[f32]) {
-    if cfg!(target_endian = "little") {
-        out.extend_from_slice(bytemuck::cast_slice(floats));
-    } else {
-        put_floats(out, floats);
+    match floats.as_chunks::<LINE_WORDS>() {
+        // Copies of a length that the compiler knows need no call, which for a short row takes longer than the copy.
+        ([line], []) => put_floats(out, line),
+        _ => put_floats(out, floats),
     }
 }
 
@@ -451,6 +433,23 @@ mod tests {
             let pushed = if key < 150_000 { 2.0 } else { 1.0 };
             assert_eq!(row, [if key % 3 == 0 { pushed } else { 0.0 }; 4], "{key}");
         }
+    }
+
+    #[test]
+    fn a_push_finds_its_rows_whatever_the_pull_before_it_found() {
+        let mut table = counting(1, Init::Zeros);
+        push_ones(&mut table, &(0..10_000).map(|key| key * 2).collect::<Vec<_>>(), 1);
+        let mut keys: Vec<u64> = (0..100).map(|key| key * 10).collect();
+        (keys[1], keys[2], keys[3]) = (11, 21, 31);
+        pulled(&table, &keys);
+        // A key gets its row in between, and the push only looks like the pull.
+        push_ones(&mut table, &[11], 2);
+        (keys[3], keys[4], keys[5]) = (32, 42, 51);
+        push_ones(&mut table, &keys, 3);
+        assert!(!table.pulled.get_mut().take(Keys::trusted(&raw_keys(keys)), &mut [0; 100]));
+        let counts = pulled(&table, &[11, 21, 31, 32, 40, 42, 50, 51, 60]);
+        assert_eq!(counts, [2.0, 1.0, 0.0, 2.0, 1.0, 2.0, 1.0, 1.0, 2.0]);
+        assert_eq!(table.rows(), 10_003);
     }
 
     proptest! {

@@ -47,6 +47,10 @@ impl Homes {
         thread
     }
 
+    fn crowded(&self) -> bool {
+        !self.loads.contains(&0)
+    }
+
     fn leave(&mut self, session: u64) {
         let Some((thread, connections)) = self.sessions.get_mut(&session) else { return };
         *connections -= 1;
@@ -86,6 +90,11 @@ impl DataThreads {
         let homes = Homes { sessions: HashMap::new(), loads: vec![0; count] };
         let (homes, turn) = (Arc::new(Mutex::new(homes)), Arc::default());
         Ok(DataThreads { handles, homes, turn, shutdown: shutdown.clone() })
+    }
+
+    /// Whether every thread serves the first lane of some session: none is left for a second one.
+    pub(crate) fn crowded(&self) -> bool {
+        self.homes.lock().crowded()
     }
 
     /// Tasks that are spawned while the guard lives run on one thread, those of the next guard on the next.
@@ -181,7 +190,9 @@ mod tests {
         let mut homes = Homes { sessions: HashMap::new(), loads: vec![0; 2] };
         assert_eq!([7, 7, 8, 8, 7].map(|session| homes.enter(session)), [0, 0, 1, 1, 0]);
         assert_eq!(homes.loads, [1, 1]);
+        assert!(homes.crowded());
         (0..3).for_each(|_| homes.leave(7));
+        assert!(!homes.crowded());
         homes.leave(8);
         assert_eq!((homes.enter(9), homes.enter(8)), (0, 1));
         homes.leave(1);

@@ -68,6 +68,7 @@ enum Step {
     Deliver(usize, Mood),
     Answer(usize),
     Break(usize),
+    Lanes(u32),
     Move(u32, u32),
     /// A checkpoint of a shard; and every replica dies, and it goes on from there.
     Save(u32),
@@ -94,6 +95,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (0..SHARDS, 1..=SERVERS).prop_map(|(shard, node)| Step::Move(shard, node)),
         1 => (0..SHARDS).prop_map(Step::Save),
         1 => (0..SHARDS, 1..=SERVERS).prop_map(|(shard, node)| Step::SetBack(shard, node)),
+        2 => (1..=2u32).prop_map(Step::Lanes),
         2 => Just(Step::Late),
         2 => Just(Step::Learn),
         4 => (0u64..150).prop_map(Step::Wait),
@@ -164,6 +166,7 @@ impl World {
                 state.numbering = self.routes[shard as usize].epoch.0;
                 self.shards[shard as usize] = state;
             }
+            Step::Lanes(lanes) => self.outbox.use_lanes(lanes),
             Step::Late => {
                 if let Some((server, request)) = self.late.pop_front() {
                     self.take(server, &request, Mood::Takes);
@@ -428,6 +431,24 @@ fn parts_of_one_push_for_one_server_travel_together_up_to_the_size_of_a_message(
     let sends = outbox.sends(START);
     let parts: Vec<usize> = sends.iter().map(|send| send.request.parts.len()).collect();
     assert_eq!(parts, [3, 3], "one request for each push, also when they were waiting");
+}
+
+#[test]
+fn a_shard_changes_its_lane_only_when_nothing_of_it_is_on_its_way() {
+    let route = Route { epoch: Epoch(1), primary: Some(server(1, 1)) };
+    let mut outbox = Outbox::new(JobId(1), SESSION, MESSAGE_BYTES, 2, [route; 2].into_iter());
+    let push = |outbox: &mut Outbox, mark| {
+        outbox.push(1, 1, vec![part(ShardId(1), mark, 100)]);
+        outbox.sends(START).remove(0)
+    };
+    let first = push(&mut outbox, 1);
+    outbox.use_lanes(1);
+    let second = push(&mut outbox, 2);
+    for send in [first, second] {
+        assert_eq!(send.lane, 1);
+        outbox.reply(send.link, reply(&send, &done(1)), START).unwrap();
+    }
+    assert_eq!(push(&mut outbox, 3).lane, 0);
 }
 
 #[test]

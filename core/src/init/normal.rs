@@ -3,7 +3,7 @@
 //! Most lie within 0.425 of the median, where the quantile is a quotient of polynomials. The others, three in twenty, need a logarithm and a root: they are
 //! computed apart, again several at once, so that no branch depends on what is drawn.
 
-use crate::instruction_set::Work;
+use crate::instruction_set::InstructionSet;
 
 use super::element_bits;
 
@@ -28,9 +28,16 @@ pub(super) struct NormalRow {
     pub(super) std: f64,
 }
 
-impl Work for NormalRow {
+impl NormalRow {
+    pub(super) fn fill(&self, instructions: InstructionSet, weights: &mut [f32]) {
+        instructions.run(
+            #[inline(always)]
+            || self.compute(weights),
+        );
+    }
+
     #[inline(always)]
-    fn run(&self, weights: &mut [f32], _state: &mut [f32], _bytes: &[u8]) -> u32 {
+    fn compute(&self, weights: &mut [f32]) {
         for (block, first) in weights.chunks_mut(BLOCK).zip((1..).step_by(BLOCK)) {
             // What is past the end is computed with the rest, and left.
             let mut values = [0.5; BLOCK];
@@ -44,7 +51,6 @@ impl Work for NormalRow {
                 *x = (self.mean + self.std * value) as f32;
             }
         }
-        0
     }
 }
 
@@ -216,7 +222,6 @@ const FAR_TAIL: Rational = (
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::instruction_set::InstructionSet;
     use proptest::prelude::*;
 
     /// Against `golden/init.py`, to the bit.
@@ -249,11 +254,11 @@ mod tests {
             let row = NormalRow { stream, mean: 0.5, std: 0.1 };
             let rows = InstructionSet::all().into_iter().filter_map(|(_, set)| set).map(|set| {
                 let mut out = vec![0.0; len];
-                set.run(&row, &mut out, &mut [], &[]);
+                row.fill(set, &mut out);
                 out.into_iter().map(f32::to_bits).collect::<Vec<_>>()
             });
             let mut longer = vec![0.0; 100];
-            row.run(&mut longer, &mut [], &[]);
+            row.compute(&mut longer);
             longer.truncate(len);
             let wanted: Vec<u32> = longer.into_iter().map(f32::to_bits).collect();
             for row in rows {

@@ -4,7 +4,14 @@
 //! that to groups of elements that fill a vector register, stores what is finite and counts what is not. Grouping changes no bit:
 //! elements do not see each other.
 
+use crate::prefetch::prefetch_near;
 use crate::tensor_bytes::{FLOAT_BYTES, NOT_FINITE, beyond_finite, float};
+
+/// Elements of the widest group: a cache line.
+const WIDE: usize = 16;
+/// How far ahead gradients are asked for, and the floats of a dense block. By itself a processor looks no further than the end of a page, and not at all while
+/// many other requests are on their way.
+const AHEAD_FLOATS: usize = 512;
 
 /// An optimizer that treats every element alike, with `SLOTS` slots per parameter.
 pub(super) trait Element<const SLOTS: usize> {
@@ -27,6 +34,12 @@ pub(super) struct Row<'a> {
 
 /// How the gradient that arrived becomes the one that the optimizer sees.
 pub(super) trait Gradient: Copy {
+    /// What holds for one row; none when the row is to be left as it is.
+    #[inline(always)]
+    fn of_row(self, _: &Row<'_>) -> Option<Self> {
+        Some(self)
+    }
+
     fn element(self, gradient: f32, weight: f32) -> f32;
 }
 
@@ -51,18 +64,16 @@ pub(super) struct Modified {
     pub(super) scale: f32,
 }
 
-impl Modified {
+impl Gradient for Modified {
     /// Works out the scale of a row; none when its norm is not finite.
     #[inline(always)]
-    pub(super) fn of_row(self, row: &Row<'_>) -> Option<Self> {
+    fn of_row(self, row: &Row<'_>) -> Option<Self> {
         let Some(norm_max) = self.norm_max else { return Some(self) };
         let norm = sum_of_squares(row.weights, row.bytes, AsItCame).sqrt();
         let scale = if norm > norm_max { norm_max / norm } else { 1.0 };
         norm.is_finite().then_some(Self { scale, ..self })
     }
-}
 
-impl Gradient for Modified {
     #[inline(always)]
     fn element(self, gradient: f32, weight: f32) -> f32 {
         gradient * self.scale + self.l2 * weight
@@ -87,7 +98,10 @@ pub(super) fn elementwise<const SLOTS: usize>(
         slot
     });
     let (weights, slots) = (weights, &mut slots);
-    let (done, wide) = groups::<16, SLOTS>(optimizer, gradient, 0, weights, slots, bytes);
+    let (done, wide) = groups::<WIDE, SLOTS>(optimizer, gradient, 0, weights, slots, bytes);
+    if done == dim {
+        return wide;
+    }
     let (done, narrow) = groups::<4, SLOTS>(optimizer, gradient, done, weights, slots, bytes);
     let (_, single) = groups::<1, SLOTS>(optimizer, gradient, done, weights, slots, bytes);
     wide + narrow + single
@@ -103,9 +117,20 @@ fn groups<const LANES: usize, const SLOTS: usize>(
     slots: &mut [&mut [f32]; SLOTS],
     bytes: &[u8],
 ) -> (usize, u32) {
-    let (mut at, mut skipped) = (start, 0);
-    while let Some((weights, _)) = weights[at..].split_first_chunk_mut::<LANES>() {
-        let bytes = &bytes[at * FLOAT_BYTES..][..LANES * FLOAT_BYTES];
+    let (mut at, mut skipped, dim) = (start, 0, weights.len());
+    let (gradients, _) = bytes.as_chunks::<FLOAT_BYTES>().0[start..dim].as_chunks::<LANES>();
+    for (weights, gradients) in
+        weights[start..].as_chunks_mut::<LANES>().0.iter_mut().zip(gradients)
+    {
+        if LANES == WIDE {
+            prefetch_near(gradients.as_ptr().wrapping_add(AHEAD_FLOATS));
+            if at + AHEAD_FLOATS < dim {
+                prefetch_near(weights.as_ptr().wrapping_add(AHEAD_FLOATS));
+                for slot in &*slots {
+                    prefetch_near(slot.as_ptr().wrapping_add(at + AHEAD_FLOATS));
+                }
+            }
+        }
         // Copies: the compiler need not wonder whether weights, slots and gradient overlap.
         let old = *weights;
         let old_slots: [[f32; LANES]; SLOTS] =
@@ -113,8 +138,7 @@ fn groups<const LANES: usize, const SLOTS: usize>(
         let (mut new, mut new_slots) = (old, old_slots);
         let mut exponents = 0;
         for lane in 0..LANES {
-            let g = float(&bytes[lane * FLOAT_BYTES..][..FLOAT_BYTES]);
-            let g = gradient.element(g, old[lane]);
+            let g = gradient.element(f32::from_le_bytes(gradients[lane]), old[lane]);
             let slots = std::array::from_fn(|slot| old_slots[slot][lane]);
             let (weight, slots) = optimizer.next(old[lane], slots, g);
             exponents |= beyond_finite(weight);
@@ -130,10 +154,8 @@ fn groups<const LANES: usize, const SLOTS: usize>(
                 *chunk_mut(slots[slot], at) = new_slots[slot];
             }
         } else {
-            // Copies again, so that what is nearly always the case needs no memory.
-            let (new, new_slots) = (new, new_slots);
             let slots = slots.each_mut().map(|slot| &mut slot[at..][..LANES]);
-            skipped += store_finite(weights, slots, &new, &new_slots);
+            skipped += store_finite(optimizer, gradient, weights, slots, gradients);
         }
         at += LANES;
     }
@@ -145,20 +167,24 @@ fn chunk_mut<const LANES: usize>(floats: &mut [f32], at: usize) -> &mut [f32; LA
     floats[at..].first_chunk_mut().expect("slots are as long as weights")
 }
 
-/// Stores the elements whose weight and slots are finite, and counts the others.
+/// Stores the elements whose new weight and slots are finite, and counts the others. It computes them once more, so that where all are finite they need not
+/// leave the registers.
 #[cold]
 #[inline(never)]
-fn store_finite<const LANES: usize, const SLOTS: usize>(
-    weights: &mut [f32; LANES],
+fn store_finite<const SLOTS: usize>(
+    optimizer: &impl Element<SLOTS>,
+    gradient: impl Gradient,
+    weights: &mut [f32],
     mut slots: [&mut [f32]; SLOTS],
-    new: &[f32; LANES],
-    new_slots: &[[f32; LANES]; SLOTS],
+    gradients: &[[u8; FLOAT_BYTES]],
 ) -> u32 {
     let mut skipped = 0;
-    for lane in 0..LANES {
-        if new[lane].is_finite() && new_slots.iter().all(|slot| slot[lane].is_finite()) {
-            weights[lane] = new[lane];
-            slots.iter_mut().zip(new_slots).for_each(|(slot, new)| slot[lane] = new[lane]);
+    for (lane, (weight, &g)) in weights.iter_mut().zip(gradients).enumerate() {
+        let g = gradient.element(f32::from_le_bytes(g), *weight);
+        let (new, new_slots) = optimizer.next(*weight, slots.each_ref().map(|slot| slot[lane]), g);
+        if new.is_finite() && new_slots.iter().all(|slot| slot.is_finite()) {
+            *weight = new;
+            slots.iter_mut().zip(new_slots).for_each(|(slot, new)| slot[lane] = new);
         } else {
             skipped += 1;
         }

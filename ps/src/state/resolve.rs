@@ -79,7 +79,7 @@ impl ShardState {
             };
             let refused = table.without_room(Keys::trusted(keys), &mut room);
             let Some(&first) = refused.first() else { return true };
-            let first = Keys::trusted(keys).iter().nth(first).unwrap_or_default();
+            let first = Keys::trusted(keys).get(first).unwrap_or_default();
             let sum = without_room.get_or_insert(WithoutRoom { keys: 0, first: (variable, first) });
             sum.keys += refused.len() as u64;
             // As many as there are keys: their bytes were checked against the table's row format.

@@ -32,6 +32,22 @@ impl ShardState {
         (self.contributions.bytes() - left, left)
     }
 
+    /// Bytes of rows that the end of the round may make, at most: keys are admitted when they are contributed, and nothing is refused afterwards.
+    pub(crate) fn promised(&self) -> u64 {
+        self.promised
+    }
+
+    /// After contributions were dropped.
+    pub(super) fn count_promised(&mut self) {
+        let updates = self.contributions.updates();
+        self.promised = updates.map(|(variable, change)| self.growth(*variable, change)).sum();
+    }
+
+    fn growth(&self, variable: VariableId, change: &Change) -> u64 {
+        let rows = self.table(variable).zip(change.rows());
+        rows.map_or(0, |(table, (keys, _))| table.growth(Keys::trusted(keys)))
+    }
+
     /// The first variable of contributions for which there is no room, or which are so much for their round that a copy could not be sent in one piece. All that is kept is
     /// of the round that is open, which does not end before this session has contributed: to wait would not help.
     pub(super) fn contributes_too_much(&self, push: &Push) -> Option<VariableId> {
@@ -88,10 +104,18 @@ impl ShardState {
         variable: VariableId,
         gradients: Change,
     ) {
-        if self.contributions.bytes() + cost(&gradients) > CONTRIBUTIONS_BYTES_MAX {
+        let before = self.contributions.bytes();
+        let with_all = before + cost(&gradients);
+        if with_all > CONTRIBUTIONS_BYTES_MAX {
             self.contributions.drop_closed(self.cells.closed());
         }
+        let expected = if gradients.is_empty() { before } else { with_all };
+        self.promised += self.growth(variable, &gradients);
         self.contributions.keep(session, round, variable, gradients);
+        // Others made room for it, or it took the place of an earlier round's.
+        if self.contributions.bytes() != expected {
+            self.count_promised();
+        }
     }
 
     /// Puts back what a session contributed to the round that is open.
@@ -116,6 +140,9 @@ impl ShardState {
         if contribution.round <= self.board.last_round().number {
             return Err(Invalid::new("contribution.round", "is over"));
         }
+        for (variable, change) in &contribution.updates {
+            self.promised += self.growth(*variable, change);
+        }
         self.contributions.restore(session, contribution)
     }
 
@@ -137,6 +164,7 @@ impl ShardState {
         }
         self.contributions = contributions;
         self.contributions.end_round(round.number, self.cells.closed());
+        self.count_promised();
         self.board.end_round(round.clone());
         Ok(applied)
     }

@@ -55,16 +55,19 @@ async fn start(
 
 /// A job of one shard with a wide table, on all of these servers. The first leads it.
 fn create_job(script: &Script, members: &[v1::ServerRef]) {
+    create_job_with(script, members, v1::optimizer::Kind::Sgd(v1::Sgd { learning_rate: -1.0 }));
+}
+
+fn create_job_with(script: &Script, members: &[v1::ServerRef], optimizer: v1::optimizer::Kind) {
     let table = v1::TableSpec {
         row_format: 0,
         dim: DIM as u32,
         init: Some(v1::Init { kind: Some(v1::init::Kind::Constant(0.0)) }),
         group: "wide".into(),
     };
-    let sgd = v1::optimizer::Kind::Sgd(v1::Sgd { learning_rate: -1.0 });
     let spec = v1::VariableSpec {
         name: "wide".into(),
-        optimizer: Some(v1::Optimizer { kind: Some(sgd), ..Default::default() }),
+        optimizer: Some(v1::Optimizer { kind: Some(optimizer), ..Default::default() }),
         shape: Some(v1::variable_spec::Shape::Table(table)),
     };
     let replicas = members.len() as u32;
@@ -97,13 +100,15 @@ struct Client {
     shard: ShardClient<Channel>,
     incarnation: u64,
     sequence: u64,
+    /// That its gradients are contributions to.
+    round: Option<u64>,
 }
 
 impl Client {
     fn new(script: &Script, server: v1::ServerRef) -> Self {
         let channel = channel(&script.address_of(server)).expect("host and port");
         let shard = ShardClient::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX);
-        Client { shard, incarnation: server.incarnation, sequence: 1 }
+        Client { shard, incarnation: server.incarnation, sequence: 1, round: None }
     }
 
     /// Pushes new keys with so many bytes of values. Gives the first key of the first push that was refused in part, and the last of the last one: the first ones of a
@@ -128,7 +133,14 @@ impl Client {
             keys: keys.flat_map(u64::to_le_bytes).collect(),
             gradients: one.repeat(count * DIM).into(),
         };
-        let update = v1::Update { variable: 1, body: Some(v1::update::Body::Rows(rows)) };
+        let body = match self.round {
+            None => v1::update::Body::Rows(rows),
+            Some(round) => {
+                let body = Some(v1::contribution::Body::Rows(rows));
+                v1::update::Body::Contribution(v1::Contribution { round, body })
+            }
+        };
+        let update = v1::Update { variable: 1, body: Some(body) };
         loop {
             let part = v1::PushPart {
                 shard: 0,
@@ -221,4 +233,16 @@ async fn new_keys_are_refused_where_a_backup_is_at_its_limit_and_its_memory_stay
     assert_eq!(client.push(0..1).await.refusal, None, "a known key is trained");
     let peak = peak_bytes(&second.0);
     assert!(peak <= SMALL_LIMIT + SMALL_LIMIT / 50, "{peak} bytes at a limit of {SMALL_LIMIT}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_round_is_not_promised_more_new_rows_than_there_is_room_for() {
+    let script = Script::start().await;
+    let (_child, server) = start(&script, "ps-0", LIMIT, Stdio::null()).await;
+    let adam = v1::Adam { learning_rate: 0.1, beta1: 0.9, beta2: 0.99, epsilon: 1e-8 };
+    create_job_with(&script, &[server], v1::optimizer::Kind::Adam(adam));
+    let mut client = Client { round: Some(1), ..Client::new(&script, server) };
+    // With their two slots the rows take three times what their gradients do, and both are there when the round ends.
+    let (refused, _) = client.fill(48 << 20).await;
+    assert!(refused > 0, "the first keys have room");
 }

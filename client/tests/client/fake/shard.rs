@@ -59,7 +59,7 @@ impl Shard for Server {
         if moved {
             self.cluster.changed();
         }
-        Ok(Response::new(PullReply { parts }))
+        Ok(Response::new(PullReply { parts, crowded: false }))
     }
 
     async fn push(

@@ -433,9 +433,25 @@ fn who_came_before_those_who_knew_the_last_round_had_ended_does_not_train_in_vai
     pair[0].on_view(ended);
     assert_eq!(ticket(push(&mut pair[0], contributes(2, 2, 12))).refusal, None);
     pair[0].end_round(Epoch(1), round(12, 2), Contact::Leased).expect("applied");
+    assert_eq!(pair[0].state().promised(), 0);
     assert_eq!(value(&pair[0], key), 2.0);
     sync(&mut pair);
     assert_eq!(encoded(&pair[0]), encoded(&pair[1]));
+}
+
+#[test]
+fn room_is_promised_only_to_new_keys_of_contributions_that_are_kept() {
+    let [mut shard, _] = pair(1, &Consistency::all(SYNC));
+    let known = key_on(1, "counts", 1);
+    let new = key_on(1, "counts", known + 1);
+    ticket(push(&mut shard, push_of(SessionId(2), 1, vec![rows(COUNTS, 1, &[known], 1.0)])));
+    let promised = [(1, new), (2, new), (3, known)].map(|(round, key)| {
+        let update = contribution(round, rows(COUNTS, 1, &[key], 1.0));
+        ticket(push(&mut shard, push_of(SessionId(1), round, vec![update])));
+        shard.state().promised()
+    });
+    assert!(promised[0] > 0);
+    assert_eq!(promised[1..], [promised[0], 0]);
 }
 
 #[test]
@@ -453,12 +469,15 @@ fn what_ended_sessions_contributed_is_dropped_by_all_members_where_there_is_no_r
     pair[0].on_view(ended);
     let (open, left) = pair[0].state().contributed();
     assert!(open > 0 && open == left, "the round may yet count both");
+    let promised = pair[0].state().promised();
+    assert!(promised > 0);
     pair[0].drop_left();
     let last = pair[0].last();
     pair[0].drop_left();
     assert_eq!(pair[0].last(), last, "there is nothing to drop");
     sync(&mut pair);
     assert_eq!(pair.each_ref().map(|shard| shard.state().contributed()), [(open, 0); 2]);
+    assert_eq!(pair.each_ref().map(|shard| shard.state().promised()), [promised / 2; 2]);
     assert_eq!(encoded(&pair[0]), encoded(&pair[1]));
 }
 
