@@ -110,7 +110,7 @@ pub(super) trait Layout: Send {
     fn prefetch(&self, row: u32, floats: usize);
 }
 
-/// The layout that servers use: headers apart, slabs of the pool.
+/// The layout that servers use: headers inline, slabs of the pool.
 impl Layout for Arena {
     fn new(width: usize) -> Self {
         Arena::new(width)
