@@ -17,7 +17,7 @@ use crate::{Error, Malformed};
 
 /// Largest manifest: of 65,536 shards and 4,096 variables.
 const MANIFEST_BYTES_MAX: u64 = 64 << 20;
-/// Checkpoints, or files of one, that are looked for at a time.
+/// Files or folders that are looked for at a time.
 const LOOKS_AT_ONCE: usize = 32;
 /// Checkpoints that are looked at to find what is left of some.
 const SWEPT_MAX: usize = 100;
@@ -341,22 +341,20 @@ impl Catalog {
             let (folder, name) = object.rsplit_once('/').unwrap_or(("", &object));
             folders.entry(folder.into()).or_default().push((name.into(), bytes));
         }
-        let looks = folders.into_iter().map(|(folder, files)| self.look_into(folder, files));
+        let lists = folders.into_iter().map(|(folder, files)| self.not_listed(folder, files));
+        let doubtful = stream::iter(lists).buffer_unordered(LOOKS_AT_ONCE).concat().await;
+        // A listing may be behind, or fail for the name of a stranger's file: only a file itself says that it is not right.
+        let look =
+            |(object, bytes): (String, u64)| async move { self.store.look(&object, bytes).await };
+        let looks = doubtful.into_iter().map(look);
         stream::iter(looks).buffer_unordered(LOOKS_AT_ONCE).try_collect().await
     }
 
-    async fn look_into(&self, folder: String, mut files: Vec<(String, u64)>) -> Result<(), Error> {
-        // A listing may be behind, or fail for the name of a stranger's file: only a file itself says that it is not right.
+    /// Of a folder's files, the objects that its listing does not show with these sizes.
+    async fn not_listed(&self, folder: String, files: Vec<(String, u64)>) -> Vec<(String, u64)> {
         let listed = self.store.sizes(&folder).await.unwrap_or_default();
-        files.retain(|(name, bytes)| listed.get(name) != Some(bytes));
-        let look = |(name, bytes): (String, u64)| {
-            let object = format!("{folder}/{name}");
-            async move { self.store.look(&object, bytes).await }
-        };
-        stream::iter(files.into_iter().map(look))
-            .buffer_unordered(LOOKS_AT_ONCE)
-            .try_collect()
-            .await
+        let others = files.into_iter().filter(|(name, bytes)| listed.get(name) != Some(bytes));
+        others.map(|(name, bytes)| (format!("{folder}/{name}"), bytes)).collect()
     }
 
     /// Reads every byte of a checkpoint and of what it builds on. `progress` is told the bytes of each file that is right.
