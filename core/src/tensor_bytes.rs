@@ -48,7 +48,7 @@ fn all_finite_by(instructions: InstructionSet, bytes: &[u8]) -> bool {
 
 /// The u64 of a raw tensor, in order.
 #[inline(always)]
-pub(crate) fn keys(bytes: &[u8]) -> impl Iterator<Item = u64> + '_ {
+pub fn keys(bytes: &[u8]) -> impl ExactSizeIterator<Item = u64> + '_ {
     bytes.as_chunks().0.iter().map(|key| u64::from_le_bytes(*key))
 }
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::{BufMut, BytesMut};
 use downpour_core::prefetch::prefetch_range;
 use downpour_core::row_format::{RowFormat, from_bf16, to_bf16};
-use downpour_core::tensor_bytes::{FLOAT_BYTES, all_rise, floats};
+use downpour_core::tensor_bytes::{self, FLOAT_BYTES, all_rise, floats};
 
 use crate::Invalid;
 
@@ -74,7 +74,7 @@ impl<'a> Keys<'a> {
     /// In order.
     #[inline]
     pub fn iter(self) -> impl ExactSizeIterator<Item = u64> + 'a {
-        self.0.as_chunks().0.iter().copied().map(u64::from_le_bytes)
+        tensor_bytes::keys(self.0)
     }
 }
 

@@ -364,6 +364,9 @@ mod tests {
         }
 
         fn find(&self, hash: u64) -> Option<u32> {
+            let mut candidate = NONE;
+            self.index.guess(&mut [hash], std::slice::from_mut(&mut candidate));
+            assert!(candidate == NONE || (candidate as usize) < self.hashes.len());
             self.index.find(hash, |row| self.hashes[row as usize] == hash)
         }
 

@@ -71,14 +71,16 @@ impl Contributions {
     }
 
     /// Keeps gradients until their round is over. A push may come again and again for one round: what it does not name is not kept.
+    /// True if gradients were dropped: of two rounds only those of the later one stay.
     pub(crate) fn keep(
         &mut self,
         session: SessionId,
         round: u64,
         variable: VariableId,
         change: Change,
-    ) {
+    ) -> bool {
         let kept = self.sessions.entry(session).or_default();
+        let drops = kept.round > round || (kept.round < round && !kept.updates.is_empty());
         if kept.round < round {
             // Who contributes to a round knows that the ones before are over.
             self.bytes -= kept.bytes();
@@ -88,6 +90,7 @@ impl Contributions {
             self.bytes += cost(&change);
             kept.updates.push((variable, change));
         }
+        drops
     }
 
     /// All that is kept.

@@ -161,29 +161,31 @@ impl Table {
 
     /// Bytes that a push of `keys` would add now.
     pub(crate) fn growth(&self, keys: Keys<'_>) -> u64 {
-        let mut batch = [NONE; BATCH];
-        let new = keys.chunks(BATCH).map(|keys| {
-            let rows = &mut batch[..keys.len()];
-            self.guess(keys, rows);
-            self.settle(keys, rows, 0);
-            rows.iter().filter(|&&row| row == NONE).count() as u64
-        });
-        new.sum::<u64>() * self.row_cost()
+        let mut bytes = 0;
+        self.for_each_new(keys, |_| bytes += self.row_cost());
+        bytes
     }
 
     /// Places in `keys` of those that have no row and for which `room`, in bytes, is too small. Takes what the others cost from `room`.
     pub(crate) fn without_room(&self, keys: Keys<'_>, room: &mut u64) -> Vec<usize> {
         let cost = self.row_cost();
         let mut refused = Vec::new();
-        for (place, key) in keys.iter().enumerate() {
-            if self.find(key).is_none() {
-                match room.checked_sub(cost) {
-                    Some(left) => *room = left,
-                    None => refused.push(place),
-                }
-            }
-        }
+        self.for_each_new(keys, |place| match room.checked_sub(cost) {
+            Some(left) => *room = left,
+            None => refused.push(place),
+        });
         refused
+    }
+
+    /// Calls `each` with the place of every key that has no row, in their order.
+    fn for_each_new(&self, keys: Keys<'_>, mut each: impl FnMut(usize)) {
+        let mut batch = [NONE; BATCH];
+        for (keys, first) in keys.chunks(BATCH).zip((0..).step_by(BATCH)) {
+            let rows = &mut batch[..keys.len()];
+            self.guess(keys, rows);
+            self.settle(keys, rows, 0);
+            (0..rows.len()).filter(|&at| rows[at] == NONE).for_each(|at| each(first + at));
+        }
     }
 
     /// Hands the canonical encoding to `sink`: by rising key, header and floats of each row.
@@ -450,6 +452,15 @@ mod tests {
         let counts = pulled(&table, &[11, 21, 31, 32, 40, 42, 50, 51, 60]);
         assert_eq!(counts, [2.0, 1.0, 0.0, 2.0, 1.0, 2.0, 1.0, 1.0, 2.0]);
         assert_eq!(table.rows(), 10_003);
+    }
+
+    #[test]
+    fn new_keys_are_counted_and_refused_across_batches() {
+        let mut table = counting(1, Init::Zeros);
+        push_ones(&mut table, &(0..700).filter(|key| key % 300 != 7).collect::<Vec<_>>(), 1);
+        let (raw, mut room) = (raw_keys(0..700), table.row_cost());
+        assert_eq!(table.growth(Keys::trusted(&raw)), 3 * table.row_cost());
+        assert_eq!(table.without_room(Keys::trusted(&raw), &mut room), [307, 607]);
     }
 
     proptest! {

@@ -104,16 +104,13 @@ impl ShardState {
         variable: VariableId,
         gradients: Change,
     ) {
-        let before = self.contributions.bytes();
-        let with_all = before + cost(&gradients);
-        if with_all > CONTRIBUTIONS_BYTES_MAX {
+        let full = self.contributions.bytes() + cost(&gradients) > CONTRIBUTIONS_BYTES_MAX;
+        if full {
             self.contributions.drop_closed(self.cells.closed());
         }
-        let expected = if gradients.is_empty() { before } else { with_all };
         self.promised += self.growth(variable, &gradients);
-        self.contributions.keep(session, round, variable, gradients);
-        // Others made room for it, or it took the place of an earlier round's.
-        if self.contributions.bytes() != expected {
+        let dropped = self.contributions.keep(session, round, variable, gradients);
+        if full || dropped {
             self.count_promised();
         }
     }
