@@ -63,8 +63,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(&files, ["."])?;
     // `bytes` fields become `Bytes`: slices of the receive buffer, not copies.
     let mut builder = tonic_prost_build::configure().bytes(".");
-    // Written by hand, to be sent from where its values are.
-    builder = builder.extern_path(".downpour.v1.DenseBlocks", "crate::scattered::DenseBlocks");
+    // Written by hand, to be sent from where their values are.
+    for name in ["DenseBlocks", "PulledDense"] {
+        builder = builder
+            .extern_path(format!(".downpour.v1.{name}"), format!("crate::scattered::{name}"));
+    }
     for name in IN_CHECKPOINTS {
         let path = format!(".downpour.v1.{name}");
         builder = builder

@@ -4,12 +4,28 @@
 /// decides (a hash set mispredicts one for every other id). Whoever sorts the rest meets few that are still there twice.
 #[derive(Debug)]
 pub struct Recent {
-    last: Vec<u32>,
+    last: Box<[u32; 1 << RECENT_BITS]>,
     kept: Vec<u32>,
 }
 
 /// Slots, as a power of two: 32 KiB of them.
 const RECENT_BITS: u32 = 13;
+
+/// Ids for which room is checked at once.
+const GROUP: usize = 8;
+
+/// Writes the ids that were not the last of their slot to `kept`, and says how many.
+#[inline(always)]
+fn thin(ids: &[u32], last: &mut [u32; 1 << RECENT_BITS], kept: &mut [u32]) -> usize {
+    let mut count = 0;
+    for &id in ids {
+        let last = std::mem::replace(&mut last[recent_slot(id)], id);
+        // Written in any case; the next one overwrites one that is dropped.
+        kept[count] = id;
+        count += usize::from(last != id);
+    }
+    count
+}
 
 fn recent_slot(id: u32) -> usize {
     (id.wrapping_mul(0x9E37_79B1) >> (u32::BITS - RECENT_BITS)) as usize
@@ -19,7 +35,8 @@ impl Recent {
     /// Without any.
     #[must_use]
     pub fn new() -> Self {
-        Self { last: vec![0; 1 << RECENT_BITS], kept: Vec::new() }
+        let last = vec![0; 1 << RECENT_BITS].try_into().expect("as many as there are slots");
+        Self { last, kept: Vec::new() }
     }
 
     /// Each of `ids` at least once.
@@ -27,16 +44,14 @@ impl Recent {
         self.last.fill(u32::MAX);
         // Else that id would look as if it had been there. The slot of 0 is another one.
         self.last[recent_slot(u32::MAX)] = 0;
-        if self.kept.len() < ids.len() {
-            self.kept.resize(ids.len(), 0);
+        if self.kept.len() < ids.len() + GROUP {
+            self.kept.resize(ids.len() + GROUP, 0);
         }
-        let mut count = 0;
-        for &id in ids {
-            let last = std::mem::replace(&mut self.last[recent_slot(id)], id);
-            // Written in any case; the next one overwrites one that is dropped.
-            self.kept[count] = id;
-            count += usize::from(last != id);
+        let ((groups, rest), mut count) = (ids.as_chunks::<GROUP>(), 0);
+        for group in groups {
+            count += thin(group, &mut self.last, &mut self.kept[count..][..GROUP]);
         }
+        count += thin(rest, &mut self.last, &mut self.kept[count..]);
         &self.kept[..count]
     }
 }

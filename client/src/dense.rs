@@ -198,7 +198,8 @@ impl CachedTensor {
         if pulled.uninitialized as usize > own.len() {
             return Err("more blocks without a value than there are".into());
         }
-        let mut bytes = &pulled.values[..];
+        let values = pulled.values.clone().into_whole();
+        let mut bytes = &values[..];
         for &block in blocks {
             let target = &mut self.values[self.layout.range(block)];
             let (block_bytes, rest) = bytes.split_at(target.len() * FLOAT_BYTES);

@@ -7,7 +7,7 @@
 //! - [`JobState`]: the newest view of the job and its servers. A watch keeps it, redirects of servers run ahead of it.
 //! - [`Error`] by what the caller can do; [`Error::retry`] says it.
 //!
-//! Follow one pull ([`Session::pull`]): `partition` deals the keys to shards, `pull::plan` puts shards into messages of about 256 KiB
+//! Follow one pull ([`Session::pull`]): `partition` deals the keys to shards, `pull::plan` puts shards into messages of about 384 KiB
 //! (over gRPC: 1 MiB) for their servers, the answers are decoded from where they arrived into the caller's buffers, and what was redirected is asked again.
 //!
 //! Follow one push ([`Session::push`]): `encode` copies keys and gradients once into the outgoing bytes of each shard, or takes [`SharedFloats`] as they are; the one `pusher` task

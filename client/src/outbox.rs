@@ -288,18 +288,18 @@ impl Outbox {
 
     /// What to send now. Parts of one push for one server travel together, up to about `message_bytes`.
     pub(crate) fn sends(&mut self, now: Duration) -> Vec<Send> {
-        let mut chosen: Vec<(PushId, (ServerRef, u32), ShardId, u64)> = Vec::new();
-        let lanes = self.lanes;
-        let shards = &mut self.shards;
-        self.ready.retain(|&shard| {
-            let queue = &mut shards[shard.0 as usize];
-            let Some(server) = queue.route.primary else { return false };
+        let mut chosen: Vec<(PushId, (ServerRef, u32), ShardId, u64)> =
+            Vec::with_capacity(self.ready.len());
+        for shard in std::mem::take(&mut self.ready) {
+            let queue = &mut self.shards[shard.0 as usize];
+            let Some(server) = queue.route.primary else { continue };
             if queue.hold_until.is_some_and(|until| now < until) {
-                return true;
+                self.ready.insert(shard);
+                continue;
             }
             queue.hold_until = None;
             if queue.sent == 0 {
-                queue.lane = shard.0 % lanes;
+                queue.lane = shard.0 % self.lanes;
             }
             let end = queue.parts.len().min(if queue.probing { 1 } else { WINDOW });
             for index in queue.sent..end {
@@ -310,8 +310,7 @@ impl Outbox {
                 }
             }
             queue.sent = queue.sent.max(end);
-            false
-        });
+        }
         // Of one shard the pushes and the numbers rise together, so this keeps each shard's order.
         chosen.sort_unstable();
         let mut sends: Vec<Send> = Vec::new();
@@ -517,7 +516,9 @@ impl Outbox {
         queue.attempts = 0;
         if sent.generation == queue.generation {
             queue.probing = false;
-            self.ready.insert(sent.shard);
+            if queue.sent < queue.parts.len() {
+                self.ready.insert(sent.shard);
+            }
         }
         // An older number is a repeat of what was acknowledged over another link.
         let Some(index) = sent.sequence.checked_sub(queue.acknowledged + 1) else { return };
@@ -534,7 +535,9 @@ impl Outbox {
             queue.clocks.note(queue.acknowledged, part.of);
             queue.sent = queue.sent.saturating_sub(1);
         }
-        self.ready.insert(sent.shard);
+        if !queue.parts.is_empty() {
+            self.ready.insert(sent.shard);
+        }
         self.ask(sent.shard);
         let Some(pending) = self.pushes.get_mut(&push) else { return };
         pending.outcome.lsns.insert(sent.shard, lsn);

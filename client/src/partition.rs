@@ -3,7 +3,8 @@
 use std::ops::Range;
 
 use downpour_core::id::ShardId;
-use downpour_core::routing::{all_on, shard_of};
+use downpour_core::instruction_set::InstructionSet;
+use downpour_core::routing::{all_on, shard_of, shards_of};
 use downpour_core::tensor_bytes::all_rise;
 use downpour_proto::tensor::Places;
 
@@ -23,6 +24,8 @@ pub struct Arrangement {
 const DIGIT_BITS_MAX: u32 = 11;
 /// Keys of a shard that may share them: these are put right one by one.
 const SAME_DIGIT_MAX: u32 = 32;
+/// Keys for one turn of a loop. The compiler unrolls none that may panic, and counting turns is a quarter of these.
+const UNROLLED: usize = 4;
 /// Keys of a shard, on average, from which on they are checked together.
 const MANY_KEYS: usize = 64;
 /// Their end is looked for in steps of so many.
@@ -33,36 +36,41 @@ impl Arrangement {
     ///
     /// Two passes of a radix sort: by the highest bits, then by shard. Of evenly spread keys that leaves few out of place; others are sorted before.
     pub fn arrange(self, keys: &mut Vec<u64>) {
+        let count = InstructionSet::best().run(
+            #[inline(always)]
+            || self.sort(keys),
+        );
+        keys.truncate(count);
+    }
+
+    /// Moves the arranged keys to the front, and says how many they are.
+    #[inline(always)]
+    fn sort(self, keys: &mut [u64]) -> usize {
         let digit_bits = keys.len().max(2).ilog2().min(DIGIT_BITS_MAX);
         let highest = keys.iter().fold(0, |all, key| all | key);
         let shift = (u64::BITS - highest.leading_zeros()).saturating_sub(digit_bits);
         let digit = |key: u64| (key >> shift) as usize;
         let mut digits = vec![0u32; 1 << digit_bits];
-        for &key in &*keys {
-            digits[digit(key)] += 1;
-        }
+        count(keys, digit, &mut digits);
         let same_max = SAME_DIGIT_MAX.saturating_mul(self.shards);
         let mut sorted = vec![0; keys.len()];
-        if digits.iter().any(|&count| count > same_max) {
+        if digits.iter().fold(0, |most, &count| count.max(most)) > same_max {
             sorted.copy_from_slice(keys);
             sorted.sort_unstable();
         } else {
             sum_before(&mut digits);
-            deal(keys.iter().map(|&key| (key, digit(key))), &mut sorted, &mut digits);
+            deal(keys, keys, digit, &mut sorted, &mut digits);
         }
         let mut starts = vec![0u32; self.shards as usize + 1];
-        let homes: Vec<u32> = sorted.iter().map(|&key| self.home(key)).collect();
-        for &home in &homes {
-            starts[home as usize] += 1;
-        }
+        let homes = shards_of(&sorted, self.salt, self.shards);
+        count(&homes, |home| home as usize, &mut starts);
         sum_before(&mut starts);
-        let homed = sorted.iter().zip(&homes).map(|(&key, &home)| (key, home as usize));
-        deal(homed, keys, &mut starts.clone());
+        deal(&sorted, &homes, |home| home as usize, keys, &mut starts.clone());
         let mut end = 0;
         for shard in starts.windows(2) {
             end = settle(keys, shard[0] as usize..shard[1] as usize, end);
         }
-        keys.truncate(end);
+        end
     }
 
     fn home(self, key: u64) -> u32 {
@@ -117,12 +125,38 @@ fn sum_before(counts: &mut [u32]) {
     }
 }
 
-/// Copies keys to where those of their class begin, in their order.
-fn deal(from: impl Iterator<Item = (u64, usize)>, to: &mut [u64], starts: &mut [u32]) {
-    for (key, class) in from {
-        let next = &mut starts[class];
-        to[*next as usize] = key;
-        *next += 1;
+/// Adds how many marks each class has.
+#[inline(always)]
+fn count<T: Copy>(marks: &[T], class: impl Fn(T) -> usize, counts: &mut [u32]) {
+    let mut count = |marks: &[T]| marks.iter().for_each(|&mark| counts[class(mark)] += 1);
+    let (groups, rest) = marks.as_chunks::<UNROLLED>();
+    for group in groups {
+        count(group);
+    }
+    count(rest);
+}
+
+/// Copies keys, in their order, to where those begin whose mark has the same class.
+#[inline(always)]
+fn deal<T: Copy>(
+    keys: &[u64],
+    marks: &[T],
+    class: impl Fn(T) -> usize,
+    to: &mut [u64],
+    starts: &mut [u32],
+) {
+    let mut deal = |key: u64, mark: T| {
+        let next = &mut starts[class(mark)];
+        to[std::mem::replace(next, *next + 1) as usize] = key;
+    };
+    let (keys, marks) = (keys.as_chunks::<UNROLLED>(), marks.as_chunks::<UNROLLED>());
+    for (keys, marks) in keys.0.iter().zip(marks.0) {
+        for at in 0..UNROLLED {
+            deal(keys[at], marks[at]);
+        }
+    }
+    for (&key, &mark) in keys.1.iter().zip(marks.1) {
+        deal(key, mark);
     }
 }
 
@@ -171,7 +205,7 @@ impl Partition {
         if let Some(starts) = arrangement.starts(keys) {
             return Ok(Partition { order: None, starts });
         }
-        let homes: Vec<u32> = keys.iter().map(|&key| arrangement.home(key)).collect();
+        let homes = shards_of(keys, arrangement.salt, arrangement.shards);
         // Counted two to the right and summed: `starts[s + 1]` is where shard s begins.
         let mut starts = vec![0u32; arrangement.shards as usize + 2];
         for &home in &homes {

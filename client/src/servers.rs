@@ -43,7 +43,7 @@ impl Transport {
     /// Size that messages aim at (docs/measurements.md, "What was tried").
     pub(crate) fn message_bytes(self) -> usize {
         match self {
-            Transport::Framed => 256 << 10,
+            Transport::Framed => 384 << 10,
             Transport::Grpc => 1 << 20,
         }
     }

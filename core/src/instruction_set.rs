@@ -4,12 +4,14 @@
 //! multiplication and an addition into one rounding nor reorders a sum, because nothing here allows it to. A test runs every
 //! kernel under every set that the machine has and compares.
 //!
-//! AVX-512 is compiled for that test only: rows of 16 to 64 floats were no faster with it (a division of 16 floats takes as long as
-//! two of 8), and Adagrad and Adam 5 to 25 % slower.
+//! AVX-512 gains little for the optimizers (a division of 16 floats takes as long as two of 8). It is used because it multiplies
+//! numbers of 64 bits, as every hash of a key does.
 //!
 //! `unsafe` here is calling a function that was compiled for instructions which the machine might lack.
 
 #![allow(unsafe_code)]
+
+use std::sync::LazyLock;
 
 /// An instruction set that this machine has: only detection makes one other than the baseline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +24,7 @@ enum Level {
     /// With the instructions on bits that came at the same time.
     #[cfg(target_arch = "x86_64")]
     Avx2,
-    #[cfg(all(test, target_arch = "x86_64"))]
+    #[cfg(target_arch = "x86_64")]
     Avx512,
 }
 
@@ -31,11 +33,8 @@ impl InstructionSet {
     #[inline]
     #[must_use]
     pub fn best() -> Self {
-        #[cfg(target_arch = "x86_64")]
-        if has_avx2() {
-            return Self(Level::Avx2);
-        }
-        Self(Level::Baseline)
+        static BEST: LazyLock<Level> = LazyLock::new(detect);
+        Self(*BEST)
     }
 
     /// Runs `work` as compiled for this set. It and all that it calls must be `#[inline(always)]`: what is not inlined is compiled for the baseline.
@@ -47,7 +46,7 @@ impl InstructionSet {
             #[cfg(target_arch = "x86_64")]
             Level::Avx2 => unsafe { avx2(work) },
             // SAFETY: a value of this level is made only where the machine was found to have these features.
-            #[cfg(all(test, target_arch = "x86_64"))]
+            #[cfg(target_arch = "x86_64")]
             Level::Avx512 => unsafe { avx512(work) },
         }
     }
@@ -67,17 +66,28 @@ impl InstructionSet {
     }
 }
 
+fn detect() -> Level {
+    // VBMI2 is not used: it tells Ice Lake, Zen 4 and what came later from processors whose clock drops with wide vectors.
+    #[cfg(target_arch = "x86_64")]
+    if has_avx512() && std::arch::is_x86_feature_detected!("avx512vbmi2") {
+        return Level::Avx512;
+    } else if has_avx2() {
+        return Level::Avx2;
+    }
+    Level::Baseline
+}
+
 #[cfg(target_arch = "x86_64")]
-#[inline]
 fn has_avx2() -> bool {
     std::arch::is_x86_feature_detected!("avx2")
         && std::arch::is_x86_feature_detected!("bmi1")
         && std::arch::is_x86_feature_detected!("bmi2")
 }
 
-#[cfg(all(test, target_arch = "x86_64"))]
+#[cfg(target_arch = "x86_64")]
 fn has_avx512() -> bool {
-    std::arch::is_x86_feature_detected!("avx512f")
+    has_avx2()
+        && std::arch::is_x86_feature_detected!("avx512f")
         && std::arch::is_x86_feature_detected!("avx512vl")
         && std::arch::is_x86_feature_detected!("avx512dq")
         && std::arch::is_x86_feature_detected!("avx512bw")
@@ -95,8 +105,8 @@ fn avx2<T>(work: impl FnOnce() -> T) -> T {
     work()
 }
 
-#[cfg(all(test, target_arch = "x86_64"))]
-#[target_feature(enable = "avx512f,avx512vl,avx512dq,avx512bw")]
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "avx512f,avx512vl,avx512dq,avx512bw,bmi1,bmi2")]
 fn avx512<T>(work: impl FnOnce() -> T) -> T {
     work()
 }

@@ -331,49 +331,54 @@ impl Update {
     /// If the lengths do not belong together: who decodes a record checks them against the variable's definition.
     pub fn apply(&self, weights: &mut [f32], state: &mut [f32], gradient: &[u8]) -> u32 {
         assert_eq!(gradient.len(), weights.len() * FLOAT_BYTES, "bytes of the gradient");
-        self.apply_all(&mut Some((weights, state)), gradient) as u32
+        self.run(std::iter::once(Row { weights, state, bytes: gradient })) as u32
     }
 
-    /// [`Update::apply`] for rows whose gradients lie one after the other. The kernel is chosen once for all: for a short row that takes longer than its
-    /// arithmetic.
+    /// [`Update::apply`] for rows of `dim` weights, each followed by its slots, whose gradients lie one after the other. The kernel is chosen once for all: for a
+    /// short row that takes longer than its arithmetic.
     ///
     /// # Panics
     ///
-    /// If there are too few gradients, or a row's slots do not belong to its weights.
-    pub fn apply_all(&self, rows: &mut dyn Rows, gradients: &[u8]) -> u64 {
+    /// If there is not one gradient for each row, or a row's slots do not belong to its weights.
+    pub fn apply_all(&self, dim: usize, rows: &mut [&mut [f32]], gradients: &[u8]) -> u64 {
+        assert_eq!(gradients.len(), rows.len() * dim * FLOAT_BYTES, "bytes of the gradients");
+        match dim {
+            // Where the compiler knows that a row is one group, no loop is left of it.
+            row::WIDE => self.run(row::with_gradients(|| row::WIDE, rows, gradients)),
+            _ => self.run(row::with_gradients(move || dim, rows, gradients)),
+        }
+    }
+
+    fn run<'a>(&self, rows: impl Iterator<Item = Row<'a>>) -> u64 {
         match self.kernel {
-            Kernel::Sgd(kernel) => self.run(kernel, rows, gradients),
-            Kernel::Momentum(kernel) => self.run(kernel, rows, gradients),
-            Kernel::Adagrad(kernel) => self.run(kernel, rows, gradients),
-            Kernel::RowwiseAdagrad(kernel) => self.run(kernel, rows, gradients),
-            Kernel::RmsProp(kernel) => self.run(kernel, rows, gradients),
-            Kernel::Adam(kernel) => self.run(kernel, rows, gradients),
-            Kernel::Ftrl(kernel) => self.run(kernel, rows, gradients),
+            Kernel::Sgd(kernel) => self.run_kernel(kernel, rows),
+            Kernel::Momentum(kernel) => self.run_kernel(kernel, rows),
+            Kernel::Adagrad(kernel) => self.run_kernel(kernel, rows),
+            Kernel::RowwiseAdagrad(kernel) => self.run_kernel(kernel, rows),
+            Kernel::RmsProp(kernel) => self.run_kernel(kernel, rows),
+            Kernel::Adam(kernel) => self.run_kernel(kernel, rows),
+            Kernel::Ftrl(kernel) => self.run_kernel(kernel, rows),
         }
     }
 
-    fn run(&self, kernel: impl row::Kernel, rows: &mut dyn Rows, gradients: &[u8]) -> u64 {
+    fn run_kernel<'a>(&self, kernel: impl row::Kernel, rows: impl Iterator<Item = Row<'a>>) -> u64 {
         match self.modified {
-            None => self.run_with(kernel, AsItCame, rows, gradients),
-            Some(modified) => self.run_with(kernel, modified, rows, gradients),
+            None => self.run_with(kernel, AsItCame, rows),
+            Some(modified) => self.run_with(kernel, modified, rows),
         }
     }
 
-    fn run_with(
+    fn run_with<'a>(
         &self,
         kernel: impl row::Kernel,
         gradient: impl Gradient,
-        rows: &mut dyn Rows,
-        gradients: &[u8],
+        rows: impl Iterator<Item = Row<'a>>,
     ) -> u64 {
         self.instructions.run(
             #[inline(always)]
             move || {
-                let (mut rest, mut skipped) = (gradients, 0);
-                while let Some((weights, state)) = rows.next_row() {
-                    let bytes;
-                    (bytes, rest) = rest.split_at(weights.len() * FLOAT_BYTES);
-                    let row = Row { weights, state, bytes };
+                let mut skipped = 0;
+                for row in rows {
                     skipped += match gradient.of_row(&row) {
                         Some(gradient) => u64::from(kernel.apply(row, gradient)),
                         None => row.weights.len() as u64,
@@ -382,18 +387,6 @@ impl Update {
                 skipped
             },
         )
-    }
-}
-
-/// The rows of one update, lent one at a time.
-pub trait Rows {
-    /// Weights and optimizer slots of the next one.
-    fn next_row(&mut self) -> Option<(&mut [f32], &mut [f32])>;
-}
-
-impl Rows for Option<(&mut [f32], &mut [f32])> {
-    fn next_row(&mut self) -> Option<(&mut [f32], &mut [f32])> {
-        self.take()
     }
 }
 

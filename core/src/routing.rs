@@ -14,6 +14,25 @@ pub fn shard_of(key: u64, salt: u64, shards: u32) -> ShardId {
     ShardId((scaled >> 64) as u32)
 }
 
+/// The number of the [`shard_of`] each key. Several are looked at at once.
+#[must_use]
+pub fn shards_of(keys: &[u64], salt: u64, shards: u32) -> Vec<u32> {
+    let mut numbers = vec![0; keys.len()];
+    let out = &mut numbers[..];
+    InstructionSet::best().run(
+        #[inline(always)]
+        move || {
+            for (number, key) in out.iter_mut().zip(keys) {
+                // The same product by halves: vectors have none of 128 bits.
+                let (hash, shards) = (mix64(key ^ salt), u64::from(shards));
+                let carry = ((hash & 0xFFFF_FFFF) * shards) >> 32;
+                *number = (((hash >> 32) * shards + carry) >> 32) as u32;
+            }
+        },
+    );
+    numbers
+}
+
 /// Whether [`shard_of`] is `shard` for every key of a raw tensor (u64, little-endian). Several keys are looked at at once.
 #[must_use]
 pub fn all_on(shard: ShardId, keys: &[u8], salt: u64, shards: u32) -> bool {
@@ -124,6 +143,12 @@ mod tests {
         #[test]
         fn every_key_has_a_shard_below_the_count(key: u64, salt: u64, shards in 1u32..=65_536) {
             prop_assert!(shard_of(key, salt, shards).0 < shards);
+        }
+
+        #[test]
+        fn many_keys_at_once_have_the_shards_of_each(keys: Vec<u64>, salt: u64, shards: u32) {
+            let each: Vec<u32> = keys.iter().map(|&key| shard_of(key, salt, shards).0).collect();
+            prop_assert_eq!(shards_of(&keys, salt, shards), each);
         }
 
         #[test]

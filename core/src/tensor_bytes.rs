@@ -21,12 +21,12 @@ pub(crate) fn float(bytes: &[u8]) -> f32 {
 }
 
 /// The bit of [`beyond_finite`] that numbers which are not finite have.
-pub(crate) const NOT_FINITE: u32 = 1 << 31;
+const NOT_FINITE: u32 = 1 << 31;
 
 /// Has the bit [`NOT_FINITE`] exactly where `x` is not finite: such numbers have an exponent of ones, to which the lowest bit of an
 /// exponent is added. Many of them may be or-ed before anybody looks.
 #[inline(always)]
-pub(crate) fn beyond_finite(x: f32) -> u32 {
+fn beyond_finite(x: f32) -> u32 {
     const EXPONENT: u32 = 0x7F80_0000;
     (x.to_bits() & EXPONENT) + 0x0080_0000
 }

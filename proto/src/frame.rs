@@ -5,6 +5,7 @@
 //! and the body, a message of `shard.proto` or `replica.proto`. Requests of one connection are answered in their order, each under its own number; a server that
 //! cannot read a request any more says why ([`Kind::Failed`]) and closes. Pulls, pushes and the log of one server for another travel on connections of their own.
 
+use bytes::buf::Limit;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::Invalid;
@@ -131,12 +132,17 @@ pub fn put_header(out: &mut BytesMut, kind: Kind, request: u64, body_bytes: usiz
 
 /// Makes room in `buffer` for what arrives next, of which the next frame needs at least `missing` bytes. While frames that were cut off it are kept (records that wait for a
 /// backup), what is left of its memory is used up before more is taken: each frame keeps all the memory that it shares.
-pub fn make_room(buffer: &mut BytesMut, missing: usize) {
-    let wanted = missing.max(READ_BYTES);
-    let left = buffer.capacity() - buffer.len();
-    if !buffer.try_reclaim(wanted) && left < missing.max(READ_BYTES_MIN) {
+///
+/// What it gives to read into ends soon after that frame: whatever was read of the one after it may have to be moved, and takes this one's place in the cache.
+pub fn make_room(buffer: &mut BytesMut, missing: usize) -> Limit<&mut BytesMut> {
+    let needed = missing + HEADER_BYTES;
+    let (wanted, next) = (needed.max(READ_BYTES), needed.max(READ_BYTES_MIN));
+    // What has arrived of a large frame is not copied for the sake of a longer read.
+    let enough = if buffer.len() < READ_BYTES_MIN { next } else { needed };
+    if !buffer.try_reclaim(wanted) && buffer.capacity() - buffer.len() < enough {
         buffer.reserve(wanted);
     }
+    buffer.limit(next)
 }
 
 /// Cuts the next frame off `buffer`, or says how many bytes are missing until it is whole.
@@ -224,6 +230,20 @@ mod tests {
         }
         let most = 300 * (2048 + HEADER_BYTES) / (READ_BYTES - READ_BYTES_MIN) + 1;
         assert!(pieces <= most, "{pieces} pieces of memory");
+    }
+
+    #[test]
+    fn a_read_ends_with_the_header_after_a_large_frame_which_stays_where_it_is() {
+        const BODY_BYTES: usize = 1 << 20;
+        let mut buffer = BytesMut::new();
+        put_header(&mut buffer, Kind::Push, 1, BODY_BYTES);
+        let mut room = make_room(&mut buffer, BODY_BYTES);
+        assert_eq!(room.remaining_mut(), BODY_BYTES + HEADER_BYTES);
+        room.put_bytes(7, BODY_BYTES - 1);
+        let before = (buffer.as_ptr(), buffer.capacity());
+        make_room(&mut buffer, 1).put_u8(7);
+        assert_eq!((buffer.as_ptr(), buffer.capacity()), before);
+        assert_eq!(take(&mut buffer).expect("a frame").expect("whole").body.len(), BODY_BYTES);
     }
 
     #[test]

@@ -52,14 +52,14 @@ impl Connection {
     /// # Errors
     /// The connection broke, or the other side closed it.
     pub async fn turn(&mut self) -> io::Result<usize> {
-        frame::make_room(&mut self.received, self.missing);
+        let mut room = frame::make_room(&mut self.received, self.missing);
         let (mut read, mut write) = self.stream.split();
         let outgoing = self.out.outgoing();
         tokio::select! {
             written = write.write_buf(outgoing), if outgoing.has_remaining() => {
                 written.map(|_| 0)
             }
-            read = read.read_buf(&mut self.received) => match read? {
+            read = read.read_buf(&mut room) => match read? {
                 0 => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the server closed the connection")),
                 bytes => Ok(bytes),
             },

@@ -254,9 +254,9 @@ impl Gather for v1::PulledPart {
 
 impl Gather for v1::PulledDense {
     fn gather(&self, out: &mut Segments) {
-        out.packed(1, &self.blocks);
-        out.bytes(2, &self.values);
-        out.uint(3, self.uninitialized);
+        out.packed(scattered::BLOCKS, &self.blocks);
+        out.scattered(scattered::VALUES, &self.values);
+        out.uint(scattered::UNINITIALIZED, self.uninitialized);
     }
 }
 
@@ -418,7 +418,11 @@ mod tests {
 
     fn pulled() -> impl Strategy<Value = Option<pull_part_reply::Result>> {
         let dense = (any::<Vec<u32>>(), tensor(), any::<u32>()).prop_map(
-            |(blocks, values, uninitialized)| v1::PulledDense { blocks, values, uninitialized },
+            |(blocks, values, uninitialized)| v1::PulledDense {
+                blocks,
+                values: values.into(),
+                uninitialized,
+            },
         );
         let lists = (prop::collection::vec(tensor(), 0..4), prop::collection::vec(dense, 0..3));
         prop_oneof![

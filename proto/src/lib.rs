@@ -24,10 +24,10 @@ pub mod validate;
 
 use thiserror::Error;
 
-/// Generated from `downpour/v1/*.proto`, but for `DenseBlocks`.
+/// Generated from `downpour/v1/*.proto`, but for `DenseBlocks` and `PulledDense`.
 #[allow(clippy::all, missing_docs, unreachable_pub)]
 pub mod v1 {
-    pub use crate::scattered::DenseBlocks;
+    pub use crate::scattered::{DenseBlocks, PulledDense};
 
     tonic::include_proto!("downpour.v1");
 }

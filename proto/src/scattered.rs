@@ -1,4 +1,4 @@
-//! Dense blocks whose values lie in several pieces of memory, so that a client need not put together what the blocks of a shard have in a tensor.
+//! Dense blocks whose values lie in several pieces of memory, so that neither a client nor a server need put together what it sends of a tensor.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::encoding::{self, DecodeContext, WireType, encode_key, encode_varint, key_len};
@@ -39,6 +39,31 @@ impl Scattered {
         self.pieces().for_each(|piece| whole.put_slice(piece));
         whole.freeze()
     }
+
+    fn encode(&self, out: &mut impl BufMut) {
+        if !self.is_empty() {
+            encode_key(VALUES, WireType::LengthDelimited, out);
+            encode_varint(self.len() as u64, out);
+            self.pieces().for_each(|piece| out.put_slice(piece));
+        }
+    }
+
+    fn merge(
+        &mut self,
+        wire_type: WireType,
+        from: &mut impl Buf,
+        context: DecodeContext,
+    ) -> Result<(), DecodeError> {
+        self.rest.clear();
+        encoding::bytes::merge(wire_type, &mut self.first, from, context)
+    }
+
+    fn encoded_len(&self) -> usize {
+        match self.len() {
+            0 => 0,
+            len => key_len(VALUES) + encoding::encoded_len_varint(len as u64) + len,
+        }
+    }
 }
 
 impl From<Bytes> for Scattered {
@@ -63,17 +88,57 @@ pub struct DenseBlocks {
     pub values: Scattered,
 }
 
+/// `PulledDense` of `shard.proto`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct PulledDense {
+    /// Those that are newer than what the client has, strictly increasing.
+    pub blocks: Vec<u32>,
+    /// f32 each, the blocks one after the other.
+    pub values: Scattered,
+    /// Of those that were asked for, blocks of this shard that were never initialised.
+    pub uninitialized: u32,
+}
+
 /// Numbers of the fields.
 pub(crate) const BLOCKS: u32 = 1;
 pub(crate) const VALUES: u32 = 2;
+pub(crate) const UNINITIALIZED: u32 = 3;
 
 impl Message for DenseBlocks {
     fn encode_raw(&self, out: &mut impl BufMut) {
         encoding::uint32::encode_packed(BLOCKS, &self.blocks, out);
-        if !self.values.is_empty() {
-            encode_key(VALUES, WireType::LengthDelimited, out);
-            encode_varint(self.values.len() as u64, out);
-            self.values.pieces().for_each(|piece| out.put_slice(piece));
+        self.values.encode(out);
+    }
+
+    fn merge_field(
+        &mut self,
+        field: u32,
+        wire_type: WireType,
+        from: &mut impl Buf,
+        context: DecodeContext,
+    ) -> Result<(), DecodeError> {
+        match field {
+            BLOCKS => encoding::uint32::merge_repeated(wire_type, &mut self.blocks, from, context),
+            VALUES => self.values.merge(wire_type, from, context),
+            _ => encoding::skip_field(wire_type, field, from, context),
+        }
+    }
+
+    fn encoded_len(&self) -> usize {
+        encoding::uint32::encoded_len_packed(BLOCKS, &self.blocks) + self.values.encoded_len()
+    }
+
+    fn clear(&mut self) {
+        *self = Self::default();
+    }
+}
+
+impl Message for PulledDense {
+    fn encode_raw(&self, out: &mut impl BufMut) {
+        encoding::uint32::encode_packed(BLOCKS, &self.blocks, out);
+        self.values.encode(out);
+        if self.uninitialized != 0 {
+            encoding::uint32::encode(UNINITIALIZED, &self.uninitialized, out);
         }
     }
 
@@ -86,22 +151,22 @@ impl Message for DenseBlocks {
     ) -> Result<(), DecodeError> {
         match field {
             BLOCKS => encoding::uint32::merge_repeated(wire_type, &mut self.blocks, from, context),
-            VALUES => {
-                let mut whole = Bytes::new();
-                encoding::bytes::merge(wire_type, &mut whole, from, context)?;
-                self.values = whole.into();
-                Ok(())
+            VALUES => self.values.merge(wire_type, from, context),
+            UNINITIALIZED => {
+                encoding::uint32::merge(wire_type, &mut self.uninitialized, from, context)
             }
             _ => encoding::skip_field(wire_type, field, from, context),
         }
     }
 
     fn encoded_len(&self) -> usize {
-        let values = match self.values.len() {
+        let uninitialized = match self.uninitialized {
             0 => 0,
-            len => key_len(VALUES) + encoding::encoded_len_varint(len as u64) + len,
+            count => encoding::uint32::encoded_len(UNINITIALIZED, &count),
         };
-        encoding::uint32::encoded_len_packed(BLOCKS, &self.blocks) + values
+        encoding::uint32::encoded_len_packed(BLOCKS, &self.blocks)
+            + self.values.encoded_len()
+            + uninitialized
     }
 
     fn clear(&mut self) {
@@ -114,28 +179,40 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::v1;
+
+    /// What would be generated.
+    #[derive(Clone, PartialEq, Message)]
+    struct Generated {
+        #[prost(uint32, repeated, tag = "1")]
+        blocks: Vec<u32>,
+        #[prost(bytes = "bytes", tag = "2")]
+        values: Bytes,
+        #[prost(uint32, tag = "3")]
+        uninitialized: u32,
+    }
+
+    fn travels_as<T: Message + Default>(message: &T, generated: &Generated) {
+        let wire = generated.encode_to_vec();
+        assert_eq!((&message.encode_to_vec(), message.encoded_len()), (&wire, wire.len()));
+        assert_eq!(T::decode(&wire[..]).unwrap().encode_to_vec(), wire);
+    }
 
     proptest! {
-        /// `PulledDense` has the same fields, and its code is generated.
         #[test]
-        fn pieces_travel_as_one_field(blocks: Vec<u32>, pieces: Vec<Vec<u8>>) {
-            let values = pieces.concat();
-            let scattered = pieces.into_iter().map(Bytes::from).collect();
-            let message = DenseBlocks { blocks: blocks.clone(), values: scattered };
-            let wire = message.encode_to_vec();
-            prop_assert_eq!(wire.len(), message.encoded_len());
-            let generated = v1::PulledDense { blocks, values: values.into(), uninitialized: 0 };
-            prop_assert_eq!(&wire, &generated.encode_to_vec());
-            let back = DenseBlocks::decode(&wire[..]).unwrap();
-            prop_assert_eq!(back.blocks, generated.blocks);
-            prop_assert_eq!(back.values.into_whole(), &generated.values);
-            prop_assert_eq!(message.values.into_whole(), generated.values);
+        fn pieces_travel_as_one_field(blocks: Vec<u32>, pieces: Vec<Vec<u8>>, without: Option<u32>) {
+            let (whole, uninitialized) = (pieces.concat().into(), without.unwrap_or(0));
+            let values: Scattered = pieces.into_iter().map(Bytes::from).collect();
+            let generated = Generated { blocks: blocks.clone(), values: whole, uninitialized: 0 };
+            prop_assert_eq!(values.clone().into_whole(), &generated.values);
+            travels_as(&DenseBlocks { blocks: blocks.clone(), values: values.clone() }, &generated);
+            let generated = Generated { uninitialized, ..generated };
+            travels_as(&PulledDense { blocks, values, uninitialized }, &generated);
         }
 
         #[test]
         fn any_bytes_are_blocks_or_an_error(bytes: Vec<u8>) {
             _ = DenseBlocks::decode(&bytes[..]);
+            _ = PulledDense::decode(&bytes[..]);
         }
     }
 }

@@ -1,6 +1,11 @@
 //! Rows of one width that never move.
 
-use downpour_core::prefetch::{prefetch, prefetch_range};
+mod batch;
+
+use downpour_core::id::Lsn;
+use downpour_core::prefetch::prefetch;
+
+pub(crate) use batch::Batch;
 
 use crate::pool::{self, LARGE_BYTES, MEDIUM_BYTES, PAGE_BYTES, Slab};
 
@@ -86,7 +91,7 @@ impl Arena {
 
     /// Numbers of the rows from this one on, by age.
     pub(crate) fn numbers_from(&self, first: u32) -> impl Iterator<Item = u32> + '_ {
-        let (first_slab, first_place) = self.split(first);
+        let (first_slab, first_place) = split(first, self.place_bits);
         let slabs = self.slabs.iter().enumerate().skip(first_slab);
         let places = slabs.flat_map(move |(slab, rows)| {
             let first = if slab == first_slab { first_place } else { 0 };
@@ -105,8 +110,7 @@ impl Arena {
     /// The key of a row.
     #[inline]
     pub(crate) fn key(&self, row: u32) -> u64 {
-        let header = self.header(row);
-        u64::from(header[0]) | u64::from(header[1]) << 32
+        key_of(self.header(row))
     }
 
     /// The header of a row.
@@ -124,18 +128,10 @@ impl Arena {
     /// Header and floats of a row, to change them.
     #[inline]
     pub(crate) fn row_mut(&mut self, row: u32) -> (&mut [u32], &mut [f32]) {
-        let ((slab, place), stride) = (self.split(row), self.stride());
+        let ((slab, place), stride) = (split(row, self.place_bits), self.stride());
         let words = &mut self.slabs[slab].slab.words_mut()[place * stride..][..stride];
         let (header, floats) = words.split_at_mut(HEADER_WORDS);
         (header, bytemuck::cast_slice_mut(floats))
-    }
-
-    /// Asks for the header of a row and for its first `floats` floats.
-    #[inline]
-    pub(crate) fn prefetch(&self, row: u32, floats: usize) {
-        let (slab, place) = self.split(row);
-        let header = self.slabs[slab].slab.words().as_ptr().wrapping_add(place * self.stride());
-        prefetch_range(header, HEADER_WORDS + floats);
     }
 
     /// Asks for the header of a row.
@@ -146,7 +142,7 @@ impl Arena {
 
     #[inline]
     fn words(&self, row: u32) -> &[u32] {
-        let (slab, place) = self.split(row);
+        let (slab, place) = split(row, self.place_bits);
         &self.slabs[slab].slab.words()[place * self.stride()..][..self.stride()]
     }
 
@@ -155,13 +151,34 @@ impl Arena {
     fn stride(&self) -> usize {
         HEADER_WORDS + self.width
     }
+}
 
-    /// Slab of a row, and its place there.
-    #[inline]
-    fn split(&self, row: u32) -> (usize, usize) {
-        let row = row as usize;
-        (row >> self.place_bits, row & ((1 << self.place_bits) - 1))
-    }
+/// Slab of a row, and its place there.
+#[inline]
+fn split(row: u32, place_bits: u32) -> (usize, usize) {
+    let row = row as usize;
+    (row >> place_bits, row & ((1 << place_bits) - 1))
+}
+
+#[inline]
+fn key_of(header: &[u32]) -> u64 {
+    u64::from(header[0]) | u64::from(header[1]) << 32
+}
+
+/// Writes a key into a header.
+pub(crate) fn put_key(header: &mut [u32], key: u64) {
+    put_u64(header, key);
+}
+
+/// Writes an LSN into a header.
+#[inline]
+pub(crate) fn put_lsn(header: &mut [u32], lsn: Lsn) {
+    put_u64(&mut header[2..], lsn.0);
+}
+
+#[inline]
+fn put_u64(words: &mut [u32], value: u64) {
+    words[..2].copy_from_slice(&[value as u32, (value >> 32) as u32]);
 }
 
 /// Bytes of slab number `at` for rows of `width` floats: eight pages, then as much again in each of some medium ones, then large ones. Rows that are

@@ -17,14 +17,13 @@ use downpour_core::clocks::Board;
 use downpour_core::id::{Epoch, Lsn, SessionId, VariableId};
 use downpour_core::lineage::Lineage;
 use downpour_core::planted::{Bug, planted};
-use downpour_proto::tensor::KEY_BYTES;
+use downpour_proto::tensor::{KEY_BYTES, put_floats};
 use downpour_proto::v1;
 use downpour_proto::v1::cut_piece::Piece;
 use thiserror::Error;
 
 use crate::arena::{Arena, HEADER_WORDS};
 use crate::rounds::{self, Contributions};
-use crate::table::put_row;
 
 pub use load::Loader;
 pub(crate) use load::known;
@@ -195,7 +194,7 @@ impl RowsOut {
             let word = u64::from(words[0]) | u64::from(words[1]) << 32;
             out.extend_from_slice(&word.to_le_bytes());
         }
-        put_row(&mut self.floats, floats);
+        put_floats(&mut self.floats, floats);
     }
 }
 

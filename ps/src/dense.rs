@@ -2,14 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use downpour_core::id::{Lsn, ShardId};
 use downpour_core::optimizer::{OptimizerSpec, StepScalars};
 use downpour_core::routing::{all_on, shard_of};
 use downpour_core::spec::DenseSpec;
 use downpour_core::tensor_bytes::{FLOAT_BYTES, floats};
+use downpour_proto::gather::OWN_BUFFER_BYTES;
 use downpour_proto::tensor::{Keys, put_floats};
+use downpour_proto::v1;
 
 use crate::cut::{CutId, CutRange};
 
@@ -80,8 +83,15 @@ impl Place {
 #[derive(Clone, Debug)]
 struct Block {
     lsn: Lsn,
-    /// Weights, then optimizer slots.
-    floats: Box<[f32]>,
+    /// Weights, then optimizer slots. Answers on their way and cuts share them, and a push that meets one of these changes a copy.
+    floats: Arc<[f32]>,
+}
+
+/// As this machine has them.
+impl AsRef<[u8]> for Block {
+    fn as_ref(&self) -> &[u8] {
+        bytemuck::cast_slice(&self.floats)
+    }
 }
 
 impl Dense {
@@ -96,7 +106,7 @@ impl Dense {
     }
 
     /// Of these, blocks of this shard that have no values yet.
-    pub(crate) fn uninitialized(&self, among: &Range<u32>) -> u32 {
+    fn uninitialized(&self, among: &Range<u32>) -> u32 {
         let below = |end: u32| self.owned.partition_point(|&block| block < end);
         let owned = below(among.end) - below(among.start);
         (owned - self.blocks.range(among.clone()).count()) as u32
@@ -130,7 +140,7 @@ impl Dense {
                 let (weights, state) = block.split_at_mut(len);
                 weights.iter_mut().zip(floats(first)).for_each(|(weight, value)| *weight = value);
                 self.optimizer.init_state(state);
-                Block { lsn, floats: block.into_boxed_slice() }
+                Block { lsn, floats: block.into() }
             });
         }
     }
@@ -155,7 +165,7 @@ impl Dense {
                     cut.saved.insert(*number, block.clone());
                 }
             }
-            let (weights, state) = block.floats.split_at_mut(len);
+            let (weights, state) = Arc::make_mut(&mut block.floats).split_at_mut(len);
             skipped += u64::from(update.apply(weights, state, gradient));
             block.lsn = lsn;
         }
@@ -169,14 +179,23 @@ impl Dense {
         })
     }
 
-    /// Appends the weights of those blocks among some that are newer than `have` to `out`, and returns their numbers.
-    pub(crate) fn pull(&self, have: Lsn, among: &Range<u32>, out: &mut BytesMut) -> Vec<u32> {
-        self.newer(have, among)
-            .map(|(number, block)| {
-                put_floats(out, &block.floats[..self.spec.block_len(number)]);
-                number
-            })
-            .collect()
+    /// The weights of those blocks among some that are newer than `have`, as they are now. Large ones are not copied.
+    pub(crate) fn pull(&self, have: Lsn, among: &Range<u32>) -> v1::PulledDense {
+        let newer = || self.newer(have, among);
+        let values = if cfg!(target_endian = "little") && self.block_bytes(0) >= OWN_BUFFER_BYTES {
+            let weights = |(number, block): (u32, &Block)| {
+                Bytes::from_owner(block.clone()).slice(..self.block_bytes(number))
+            };
+            newer().map(weights).collect()
+        } else {
+            let mut out = BytesMut::with_capacity(self.newer_size(have, among).0);
+            for (number, block) in newer() {
+                put_floats(&mut out, &block.floats[..self.spec.block_len(number)]);
+            }
+            out.freeze().into()
+        };
+        let blocks = newer().map(|(number, _)| number).collect();
+        v1::PulledDense { blocks, values, uninitialized: self.uninitialized(among) }
     }
 
     fn newer(&self, have: Lsn, among: &Range<u32>) -> impl Iterator<Item = (u32, &Block)> {
@@ -275,7 +294,7 @@ impl Dense {
 
 #[cfg(test)]
 mod tests {
-    use downpour_core::optimizer::Sgd;
+    use downpour_core::optimizer::{Adagrad, Sgd};
 
     use super::*;
 
@@ -291,8 +310,8 @@ mod tests {
     }
 
     fn pulled(dense: &Dense, have: u64, among: Range<u32>) -> (Vec<u32>, Vec<f32>) {
-        let mut out = BytesMut::new();
-        let blocks = dense.pull(Lsn(have), &among, &mut out);
+        let v1::PulledDense { blocks, values, .. } = dense.pull(Lsn(have), &among);
+        let out = values.into_whole();
         assert_eq!((out.len(), blocks.len()), dense.newer_size(Lsn(have), &among));
         (blocks, floats(&out).collect())
     }
@@ -319,6 +338,21 @@ mod tests {
         assert_eq!(pulled(&dense, 2, ALL_BLOCKS), (vec![], vec![]));
         assert_eq!(pulled(&dense, 1, 0..2), (vec![], vec![]));
         assert_eq!(pulled(&dense, 0, 1..2), (vec![1], vec![1.0; 8]));
+    }
+
+    #[test]
+    fn large_blocks_leave_uncopied_without_their_slots_and_as_they_were_at_the_pull() {
+        let spec = DenseSpec { shape: vec![1500], block_floats: 1024 };
+        let adagrad = Adagrad { learning_rate: 1.0, epsilon: 1e-10, initial_accumulator: 0.0 };
+        let optimizer = OptimizerSpec::Adagrad(adagrad);
+        let mut dense = Dense::new(spec, optimizer, dense().place);
+        dense.put(&[0, 1], &raw(3.0, 1500), Lsn(1));
+        let answer = dense.pull(Lsn::ZERO, &ALL_BLOCKS).values;
+        let blocks = dense.blocks.values().map(|block| block.as_ref().as_ptr());
+        assert!(answer.pieces().map(|piece| piece.as_ptr()).eq(blocks));
+        dense.push(&[0, 1], &raw(1.0, 1500), &optimizer.scalars(1, 1), Lsn(2));
+        assert_eq!(answer.into_whole(), raw(3.0, 1500));
+        assert_eq!(pulled(&dense, 1, ALL_BLOCKS), (vec![0, 1], vec![2.0; 1500]));
     }
 
     #[test]

@@ -71,12 +71,12 @@ impl Connection {
             let missing = self.requests().await?;
             self.flush().await?;
             let full = self.waiting.len() >= self.process.config.push_requests_max;
-            frame::make_room(&mut self.received, missing);
+            let mut room = frame::make_room(&mut self.received, missing);
             tokio::select! {
                 Some(Reply { request, reply }) = self.waiting.next() => {
                     self.segments.frame(Kind::Pushed, request, &reply);
                 }
-                read = self.stream.read_buf(&mut self.received), if !full => {
+                read = self.stream.read_buf(&mut room), if !full => {
                     if read? == 0 {
                         return Ok(());
                     }

@@ -91,48 +91,59 @@ impl Index {
     /// Asks for the bucket of a hash.
     pub(crate) fn prefetch(&self, hash: u64) {
         if let Some(page) = self.page(hash) {
-            prefetch_near(&page.lines()[place(hash, 0)]);
+            prefetch_near(&page.lines()[place(home(hash), 0)]);
         }
     }
 
     /// Writes to `rows` the row that most likely has each of `hashes`, or [`NONE`]: its tag is right, and the caller looks whether its key is. If not,
-    /// [`Index::find`] tells. At most [`BATCH`] hashes, which are overwritten.
+    /// [`Index::find`] tells. At most [`BATCH`] hashes.
     ///
     /// Short passes over all of them, and no branch that depends on what a bucket holds: so the processor has many requests to memory on their way.
     #[inline(always)]
-    pub(crate) fn guess(&self, hashes: &mut [u64], rows: &mut [u32]) {
-        assert!(hashes.len() <= BATCH && hashes.len() == rows.len(), "{} hashes", hashes.len());
+    pub(crate) fn guess(&self, hashes: impl ExactSizeIterator<Item = u64>, rows: &mut [u32]) {
+        let len = rows.len();
+        assert!(len <= BATCH && hashes.len() == len, "as many hashes as rows, and few");
         let pages = &self.pages[..];
         if pages.is_empty() {
             return rows.fill(NONE);
         }
-        // The low word names the page and nothing else.
-        for hash in &mut *hashes {
-            *hash = *hash & !0xFFFF_FFFF | self.page_number(*hash) as u64;
+        let (mut homes, mut tags) = ([0u32; BATCH], [0u32; BATCH]);
+        let (homes, tags) = (&mut homes[..len], &mut tags[..len]);
+        for (at, hash) in (0..len).zip(hashes) {
+            homes[at] = (self.page_number(hash) * BUCKETS + home(hash)) as u32;
+            tags[at] = tag(hash);
         }
-        let bucket = |hash: u64, probe| {
-            let page = pages[hash as u32 as usize].as_ref();
-            &page.expect("a page that a hash names exists").lines()[place(hash, probe)]
+        let bucket = |home: u32, probe| {
+            let page = pages[home as usize / BUCKETS].as_ref();
+            &page.expect("a page that a hash names exists").lines()[place(home as usize, probe)]
         };
-        for &hash in &*hashes {
-            prefetch_near(bucket(hash, 0));
+        let mut buckets = [bucket(0, 0); BATCH];
+        for at in 0..len {
+            buckets[at] = bucket(homes[at], 0);
+            prefetch_near(buckets[at]);
         }
-        // Places whose search goes on. Each is written in any case, and counted or not.
+        // Places that have no row yet. Each is written in any case, and counted or not.
         let (mut open, mut count) = ([0u8; BATCH], 0);
-        for (at, (&hash, row)) in hashes.iter().zip(&mut *rows).enumerate() {
+        for at in 0..len {
             open[count % BATCH] = at as u8;
-            count += usize::from(look(bucket(hash, 0), hash, row));
+            count += usize::from(!look(buckets[at], tags[at], &mut rows[at]));
         }
         let mut probe = 1;
-        while count > 0 && probe < BUCKETS {
-            for &at in &open[..count] {
-                prefetch_near(bucket(hashes[usize::from(at)], probe));
-                prefetch_near(bucket(hashes[usize::from(at)], probe + 1));
+        while count > 0 {
+            for turn in 0..std::mem::take(&mut count) {
+                let at = usize::from(open[turn]);
+                (open[count], rows[at]) = (open[turn], NONE);
+                if buckets[at][STATE] & PASSED != 0 && probe < BUCKETS {
+                    count += 1;
+                    buckets[at] = bucket(homes[at], probe);
+                    prefetch_near(buckets[at]);
+                    prefetch_near(bucket(homes[at], probe + 1));
+                }
             }
             for turn in 0..std::mem::take(&mut count) {
                 let at = usize::from(open[turn]);
                 open[count] = open[turn];
-                count += usize::from(look(bucket(hashes[at], probe), hashes[at], &mut rows[at]));
+                count += usize::from(!look(buckets[at], tags[at], &mut rows[at]));
             }
             probe += 1;
         }
@@ -142,7 +153,7 @@ impl Index {
     pub(crate) fn find(&self, hash: u64, same: impl Fn(u32) -> bool) -> Option<u32> {
         let buckets = self.page(hash)?.lines();
         for probe in 0..BUCKETS {
-            let bucket = &buckets[place(hash, probe)];
+            let bucket = &buckets[place(home(hash), probe)];
             if let Some(row) = candidates(bucket, hash).find(|&row| same(row)) {
                 return Some(row);
             }
@@ -263,26 +274,24 @@ impl Index {
     }
 }
 
-/// The buckets of a hash on its page: the one that it names, the other one of that pair of cache lines (which processors like to fetch as one), and so on
-/// pair by pair. The sixteen highest bits of a hash are the shard's (`routing::shard_of`): much the same in all keys of a table.
+/// The bucket that a hash names on its page. The sixteen highest bits of a hash are the shard's (`routing::shard_of`): much the same in all keys of a table.
 #[inline]
-fn place(hash: u64, probe: usize) -> usize {
-    (((hash >> 32) as usize ^ (probe & 1)) + (probe & !1)) % BUCKETS
+fn home(hash: u64) -> usize {
+    (hash >> 32) as usize % BUCKETS
 }
 
-/// The low byte of a tag: never 0, which an empty slot has.
+/// The buckets of a hash on its page: its home, the other one of that pair of cache lines (which processors like to fetch as one), and so on pair by pair.
 #[inline]
-fn tag(hash: u64) -> u8 {
-    ((hash >> 38) as u8).max(1)
+fn place(home: usize, probe: usize) -> usize {
+    ((home ^ (probe & 1)) + (probe & !1)) % BUCKETS
 }
 
-/// The high bits of a tag where the state has them, as if it were that of every slot.
+/// The tag of a hash. Its low byte is never 0, which an empty slot has; its two high bits are where the state has them, as if they were those of every slot.
 #[inline]
-fn high_tags(hash: u64) -> u32 {
-    const LOW: u32 = ALL_SLOTS << HIGH_TAGS;
-    const HIGH: u32 = LOW << SLOTS;
-    static BITS: [u32; 4] = [0, LOW, HIGH, LOW | HIGH];
-    BITS[(hash >> 46) as usize & 3]
+fn tag(hash: u64) -> u32 {
+    let bits = (hash >> 38) as u32;
+    let every_slot = |bit: u32| (bits >> bit & 1).wrapping_neg() & ALL_SLOTS;
+    (bits & 0xFF).max(1) | (every_slot(8) | every_slot(9) << SLOTS) << HIGH_TAGS
 }
 
 #[inline]
@@ -290,27 +299,26 @@ fn count(bucket: &Bucket) -> usize {
     (bucket[STATE] & (PASSED - 1)) as usize
 }
 
-/// A bit for each slot of a bucket that has the tag of this hash.
+/// A bit for each slot of a bucket that has this tag.
 #[inline]
-fn slots_with_tag(bucket: &Bucket, hash: u64) -> u32 {
+fn slots_with_tag(bucket: &Bucket, tag: u32) -> u32 {
     let tags = [bucket[0], bucket[1], bucket[2], bucket[STATE]];
-    let same = !(bucket[STATE] ^ high_tags(hash)) >> HIGH_TAGS;
-    find_bytes(tags, tag(hash)) & same & same >> SLOTS
+    let same = !(bucket[STATE] ^ tag) >> HIGH_TAGS;
+    find_bytes(tags, tag as u8) & same & same >> SLOTS
 }
 
-/// Writes the first row of a bucket with the tag of this hash, or [`NONE`], and says whether the search goes on in the next bucket.
+/// Writes the first row of a bucket with this tag. False if there is none: what was written means nothing then.
 #[inline(always)]
-fn look(bucket: &Bucket, hash: u64, row: &mut u32) -> bool {
-    let slots = slots_with_tag(bucket, hash);
-    let first = bucket[(ROWS + slots.trailing_zeros() as usize) % bucket.len()];
-    *row = std::hint::select_unpredictable(slots == 0, NONE, first);
-    slots | !bucket[STATE] & PASSED == 0
+fn look(bucket: &Bucket, tag: u32, row: &mut u32) -> bool {
+    let slots = slots_with_tag(bucket, tag);
+    *row = bucket[(ROWS + slots.trailing_zeros() as usize) % bucket.len()];
+    slots != 0
 }
 
 /// The rows of a bucket that have the tag of this hash.
 #[inline]
 fn candidates(bucket: &Bucket, hash: u64) -> impl Iterator<Item = u32> + '_ {
-    let mut slots = slots_with_tag(bucket, hash);
+    let mut slots = slots_with_tag(bucket, tag(hash));
     std::iter::from_fn(move || {
         let row = bucket.get(ROWS + slots.trailing_zeros() as usize)?;
         slots &= slots - 1;
@@ -321,12 +329,12 @@ fn candidates(bucket: &Bucket, hash: u64) -> impl Iterator<Item = u32> + '_ {
 /// False if no bucket of the page has room.
 fn put(buckets: &mut [Bucket; BUCKETS], hash: u64, row: u32) -> bool {
     for probe in 0..BUCKETS {
-        let bucket = &mut buckets[place(hash, probe)];
+        let bucket = &mut buckets[place(home(hash), probe)];
         let slot = count(bucket);
         if slot < SLOTS {
-            bucket[slot / 4] |= u32::from(tag(hash)) << (slot % 4 * 8);
+            bucket[slot / 4] |= (tag(hash) & 0xFF) << (slot % 4 * 8);
             bucket[ROWS + slot] = row;
-            bucket[STATE] += 1 + (high_tags(hash) & (1 | 1 << SLOTS) << HIGH_TAGS << slot);
+            bucket[STATE] += 1 + (tag(hash) & (1 | 1 << SLOTS) << HIGH_TAGS << slot);
             return true;
         }
         bucket[STATE] |= PASSED;
@@ -365,7 +373,7 @@ mod tests {
 
         fn find(&self, hash: u64) -> Option<u32> {
             let mut candidate = NONE;
-            self.index.guess(&mut [hash], std::slice::from_mut(&mut candidate));
+            self.index.guess([hash].into_iter(), std::slice::from_mut(&mut candidate));
             assert!(candidate == NONE || (candidate as usize) < self.hashes.len());
             self.index.find(hash, |row| self.hashes[row as usize] == hash)
         }
@@ -376,7 +384,7 @@ mod tests {
             }
             for hashes in self.hashes.chunks(BATCH) {
                 let mut rows = vec![0; hashes.len()];
-                self.index.guess(&mut hashes.to_vec(), &mut rows);
+                self.index.guess(hashes.iter().copied(), &mut rows);
                 for (row, &hash) in rows.into_iter().zip(hashes) {
                     if !self.index.spilled.contains_key(&hash) {
                         assert_eq!(Some(row), self.index.find(hash, |_| true), "{hash:x}");

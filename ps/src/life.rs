@@ -11,6 +11,7 @@ use std::time::Duration;
 use dashmap::{DashMap, Entry};
 use downpour_core::id::{Epoch, JobId, NodeId, ServerRef, ShardId};
 use downpour_core::optimizer::Staleness;
+use downpour_core::prefetch::prefetch_range;
 use downpour_core::routing::ShardRoute;
 use downpour_core::view::{JobView, NodeView};
 use downpour_node::failpoint;
@@ -81,7 +82,7 @@ pub(crate) struct Life {
     /// The job that this server is for was there, if only between two looks.
     pub(crate) job_seen: AtomicBool,
     nodes: RwLock<HashMap<NodeId, NodeView>>,
-    links: DashMap<ServerRef, Arc<Link>>,
+    links: DashMap<ServerRef, Arc<Link>, FixedState>,
     /// Connections to other servers, by address.
     channels: DashMap<String, Channel>,
     /// Replicas that this incarnation dropped, with the epoch: it can never again be in sync by itself.
@@ -115,7 +116,7 @@ impl Life {
             heard_all: AtomicBool::new(false),
             job_seen: AtomicBool::new(false),
             nodes: RwLock::default(),
-            links: DashMap::new(),
+            links: DashMap::default(),
             channels: DashMap::new(),
             dropped: DashMap::new(),
             restoring: DashMap::new(),
@@ -133,7 +134,10 @@ impl Life {
     }
 
     pub(crate) fn hosted(&self, key: ShardKey) -> Option<Arc<Hosted>> {
-        self.shards.get(&key).map(|hosted| Arc::clone(&hosted))
+        let hosted = self.shards.get(&key)?;
+        // Rows have driven it from the cache since the last request, and its lines would be missed one after the other.
+        prefetch_range(Arc::as_ptr(&hosted), 1);
+        Some(Arc::clone(&hosted))
     }
 
     /// All shards, in no order.

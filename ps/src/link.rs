@@ -23,8 +23,8 @@ use crate::hosted::{Hosted, ShardKey};
 use crate::life::Life;
 use crate::shard::{Ack, Room};
 
-/// Size that messages aim at (docs/measurements.md, "What was tried").
-const MESSAGE_BYTES: usize = 256 << 10;
+/// Size that messages aim at: the records of a client's message fit into one (docs/measurements.md, "What was tried").
+const MESSAGE_BYTES: usize = 512 << 10;
 /// No more is added to what waits for room in the connection beyond this.
 const WAITING_BYTES_MAX: usize = 256 << 10;
 /// Before a broken connection is made again, and before a member that was not ready is asked again.

@@ -3,7 +3,7 @@
 //! A shard's table is often smaller than a huge page (2 MiB) and would get none of its own; one pool for the process gives them to all
 //! (measured in docs/performance.md, "The table"). A slab that is dropped goes back to its chunk, and a chunk without slabs to the system.
 //!
-//! This module and [`chunk`] are the only ones of the crate with `unsafe` in them: a [`Slab`] is the unique owner of its words, which always hold some value.
+//! What `unsafe` rests on here: a [`Slab`] is the unique owner of its words, which always hold some value.
 
 #![allow(unsafe_code)]
 
@@ -58,6 +58,12 @@ impl Slab {
     /// Its bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// Its first word.
+    #[inline]
+    pub(crate) fn start(&self) -> NonNull<u32> {
+        self.start
     }
 
     /// What it holds.

@@ -32,7 +32,7 @@ const ROWS_BYTES_MAX: usize = 5;
 /// Of a dense variable in a part, without its blocks.
 const DENSE_BYTES_MAX: usize = 21;
 
-/// Answers one pull. The values are cut off `out`, which takes its memory back once they are sent: keep it between pulls.
+/// Answers one pull. Its rows are cut off `out`, which takes its memory back once they are sent: keep it between pulls.
 ///
 /// # Errors
 /// The request is malformed, or its reply would be larger than a message.
@@ -128,7 +128,7 @@ async fn pull_part(
     let mut done = read(&mut |state| {
         (pulled.lsn, pulled.clock) = (state.last().0, state.clock());
         for wanted in &part.dense {
-            pulled.dense.push(pull_dense(state, wanted, out, room)?);
+            pulled.dense.push(pull_dense(state, wanted, room)?);
         }
         rows.reserve(state, out, room)?;
         rows.pull_some(state, out)
@@ -147,7 +147,6 @@ async fn pull_part(
 fn pull_dense(
     state: &ShardState,
     wanted: &v1::PullDense,
-    out: &mut BytesMut,
     room: &mut usize,
 ) -> Result<v1::PulledDense, NotPulled> {
     let (id, have) = (VariableId(wanted.variable), Lsn(wanted.have_lsn));
@@ -155,13 +154,7 @@ fn pull_dense(
     let among = wanted.first_block..end;
     let (bytes, blocks) = state.dense_size(id, have, &among)?;
     take_room("parts.dense", room, bytes + blocks * NUMBER_BYTES_MAX)?;
-    out.reserve(bytes);
-    let blocks = state.pull_dense(id, have, &among, out)?;
-    Ok(v1::PulledDense {
-        blocks: blocks.numbers,
-        values: out.split().freeze(),
-        uninitialized: blocks.uninitialized,
-    })
+    Ok(state.pull_dense(id, have, &among)?)
 }
 
 /// The rows of a part on their way into one buffer.

@@ -571,7 +571,7 @@ impl Shard {
         let previous = self.last();
         let record = Arc::new(Record { lsn: previous.next_in(self.epoch), previous, body });
         let floor = self.state.board().floor();
-        let applied = self.state.apply(&record).expect("a primary applies what it resolved");
+        let applied = self.state.apply_own(&record).expect("a primary applies what it resolved");
         self.effects.not_stored += applied.not_stored;
         let lsn = record.lsn;
         if std::mem::take(&mut self.check_due) && self.peers().next().is_some() {

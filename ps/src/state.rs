@@ -135,15 +135,6 @@ pub enum CannotPull {
     Misfit(VariableId),
 }
 
-/// The blocks of a dense variable that a pull gets.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DenseBlocks {
-    /// Numbers of the blocks.
-    pub numbers: Vec<u32>,
-    /// Of those that were asked for, blocks of this shard without values.
-    pub uninitialized: u32,
-}
-
 impl ShardState {
     /// Of a shard that nothing was ever logged for.
     #[must_use]
@@ -239,12 +230,21 @@ impl ShardState {
     /// # Errors
     /// The record does not belong here; nothing was changed.
     pub fn apply(&mut self, record: &Record) -> Result<Applied, CannotApply> {
+        self.apply_from(Source::Elsewhere, record)
+    }
+
+    /// The same where its push, if it is one, has just been [resolved](ShardState::resolve) here: that found it to fit.
+    pub(crate) fn apply_own(&mut self, record: &Record) -> Result<Applied, CannotApply> {
+        self.apply_from(Source::Here, record)
+    }
+
+    fn apply_from(&mut self, source: Source, record: &Record) -> Result<Applied, CannotApply> {
         let (lsn, previous, last) = (record.lsn, record.previous, self.last());
         if previous != last || lsn != last.next_in(lsn.epoch()) || lsn <= last {
             return Err(CannotApply::OutOfOrder { record: lsn, previous, last });
         }
         let applied = match &record.body {
-            Body::Push(push) => self.apply_push(push, lsn)?,
+            Body::Push(push) => self.apply_push(source, push, lsn)?,
             Body::Define(variable) => self.define(variable, lsn)?,
             Body::Close(closed) => self.close(closed, lsn)?,
             Body::RolledBack => {
@@ -442,23 +442,28 @@ impl ShardState {
         out: &mut BytesMut,
     ) -> Result<(), CannotPull> {
         let variable = self.variable(id).ok_or(CannotPull::Unknown(id))?;
-        match &variable.parameters {
-            Parameters::Table(table) if variable.place.has_all(keys) => {
-                match variable.row_format() {
-                    RowFormat::F32 => table.pull(keys, out),
-                    RowFormat::Bf16 => {
-                        let mut wide = BytesMut::new();
-                        table.pull(keys, &mut wide);
-                        put_narrowed(out, &wide);
-                    }
-                }
-                Ok(())
+        let Parameters::Table(table) = &variable.parameters else {
+            return Err(CannotPull::Misfit(id));
+        };
+        let before = out.len();
+        let all_have_rows = match variable.row_format() {
+            RowFormat::F32 => table.pull(keys, out),
+            RowFormat::Bf16 => {
+                let mut wide = BytesMut::new();
+                let all = table.pull(keys, &mut wide);
+                put_narrowed(out, &wide);
+                all
             }
-            _ => Err(CannotPull::Misfit(id)),
+        };
+        // Only keys of this shard ever got a row.
+        if !all_have_rows && !variable.place.has_all(keys) {
+            out.truncate(before);
+            return Err(CannotPull::Misfit(id));
         }
+        Ok(())
     }
 
-    /// Appends the weights of those blocks among some that are newer than `have` to `out`. A position that is not of this history counts as none.
+    /// The weights of those blocks among some that are newer than `have`. A position that is not of this history counts as none.
     ///
     /// # Errors
     /// The variable is not defined, or is a table.
@@ -467,11 +472,9 @@ impl ShardState {
         id: VariableId,
         have: Lsn,
         among: &Range<u32>,
-        out: &mut BytesMut,
-    ) -> Result<DenseBlocks, CannotPull> {
+    ) -> Result<v1::PulledDense, CannotPull> {
         let (dense, have) = self.dense(id, have)?;
-        let numbers = dense.pull(have, among, out);
-        Ok(DenseBlocks { numbers, uninitialized: dense.uninitialized(among) })
+        Ok(dense.pull(have, among))
     }
 
     /// Bytes that [`ShardState::pull_rows`] appends for a key.
@@ -486,7 +489,7 @@ impl ShardState {
         }
     }
 
-    /// Bytes that [`ShardState::pull_dense`] appends, and of how many blocks.
+    /// Bytes that [`ShardState::pull_dense`] gives, and of how many blocks.
     ///
     /// # Errors
     /// The variable is not defined, or is a table.
@@ -644,13 +647,19 @@ impl ShardState {
         Ok(())
     }
 
-    fn apply_push(&mut self, push: &Push, lsn: Lsn) -> Result<Applied, CannotApply> {
+    fn apply_push(
+        &mut self,
+        source: Source,
+        push: &Push,
+        lsn: Lsn,
+    ) -> Result<Applied, CannotApply> {
         if self.cells.check(push.session, push.sequence) != Verdict::Apply {
             return Err(CannotApply::Sequence(lsn));
         }
-        for update in &push.updates {
-            self.check(update.variable, &update.change, Finite::Known)
-                .map_err(|_| CannotApply::Fit(lsn))?;
+        let fits =
+            |update: &Update| self.check(update.variable, &update.change, Finite::Known).is_ok();
+        if source == Source::Elsewhere && !push.updates.iter().all(fits) {
+            return Err(CannotApply::Fit(lsn));
         }
         let mut applied = Applied::default();
         for update in &push.updates {
@@ -737,6 +746,13 @@ impl cut::Parameters for Readable<'_> {
             }
         }
     }
+}
+
+/// Who resolved a record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Here,
+    Elsewhere,
 }
 
 /// Whether a check reads every float.

@@ -9,25 +9,22 @@
 //! **Price.** 16 bytes of header and about 7 of index beside a row's floats. Growing pauses for some thousand rows at once (0.1 ms), never for all.
 
 use std::cell::RefCell;
-use std::ops::RangeInclusive;
+use std::ops::{Deref, RangeInclusive};
 
 use bytes::BytesMut;
 use downpour_core::id::Lsn;
 use downpour_core::init::{Init, init_row};
 use downpour_core::instruction_set::InstructionSet;
 use downpour_core::mix::mix64;
-use downpour_core::optimizer::{OptimizerSpec, Rows, StepScalars};
+use downpour_core::optimizer::{OptimizerSpec, StepScalars, Update};
 use downpour_core::tensor_bytes::{FLOAT_BYTES, floats};
 use downpour_proto::tensor::{KEY_BYTES, Keys, put_floats};
 
-use crate::arena::Arena;
+use crate::arena::{Arena, Batch, put_key, put_lsn};
 use crate::cut::{self, CutId, CutRange, RowCuts, RowsOut};
 use crate::index::{BATCH, Index, NONE};
 use crate::pool::LINE_WORDS;
 use crate::pulled::Pulled;
-
-/// Of a row, how many floats are asked for at most: those of a batch fit into the second cache.
-const AHEAD_FLOATS_MAX: usize = 256;
 
 /// Bytes of a row in the index, at most (measured by its tests).
 const INDEX_ROW_BYTES: u64 = 8;
@@ -92,37 +89,55 @@ impl Table {
         self.rows() * self.arena.row_bytes() as u64
     }
 
-    /// Appends the weights of `keys` to `out`. A key that was never pushed has its initial value, and no row is made for it.
-    pub(crate) fn pull(&self, keys: Keys<'_>, out: &mut BytesMut) {
+    /// Appends the weights of `keys` to `out`. A key that was never pushed has its initial value, and no row is made for it. True if every key has a row.
+    pub(crate) fn pull(&self, keys: Keys<'_>, out: &mut BytesMut) -> bool {
         out.reserve(keys.len() * self.dim * FLOAT_BYTES);
-        let (mut batch, mut initial) = ([NONE; BATCH], Vec::new());
+        let (mut rows, mut all) = ([NONE; BATCH], true);
         for keys in keys.chunks(BATCH) {
-            let rows = &mut batch[..keys.len()];
+            let rows = &mut rows[..keys.len()];
             self.guess(keys, rows);
-            self.settle(keys, rows, self.dim);
-            self.pulled.borrow_mut().keep(keys, rows, self.arena.len());
-            InstructionSet::best().run(
+            all &= InstructionSet::best().run(
                 #[inline(always)]
-                || self.put_rows(rows, keys, &mut initial, out),
+                || self.pull_batch(keys, rows, out),
             );
+            self.pulled.borrow_mut().keep(keys, rows, self.arena.len());
         }
+        all
     }
 
-    /// Appends the weights of `rows`, which are those of `keys`. `initial` is room for a row that does not exist.
     #[inline(always)]
-    fn put_rows(&self, rows: &[u32], keys: Keys<'_>, initial: &mut Vec<f32>, out: &mut BytesMut) {
-        for (&row, key) in rows.iter().zip(keys.iter()) {
-            if row == NONE {
-                initial.resize(self.dim, 0.0);
-                init_row(&self.init, self.seed, self.salt, key, initial);
-                put_floats(out, initial);
-            } else {
-                put_row(out, &self.arena.floats(row)[..self.dim]);
+    fn pull_batch(&self, keys: Keys<'_>, rows: &mut [u32], out: &mut BytesMut) -> bool {
+        let mut batch = Batch::new(&self.arena);
+        let all = self.finder().settle(&mut batch, keys, rows, self.dim);
+        match self.dim {
+            // Copies of a length that the compiler knows need no call, which for a short row takes longer than the copy.
+            LINE_WORDS => self.put_rows(&batch, LINE_WORDS, keys, out),
+            dim => self.put_rows(&batch, dim, keys, out),
+        }
+        all
+    }
+
+    /// Appends the weights of a batch, whose rows are those of `keys`.
+    #[inline(always)]
+    fn put_rows(&self, batch: &Batch<&Arena>, dim: usize, keys: Keys<'_>, out: &mut BytesMut) {
+        let mut initial = Vec::new();
+        for (weights, key) in batch.floats(dim).zip(keys.iter()) {
+            match weights {
+                Some(weights) => put_floats(out, weights),
+                None => self.put_initial(key, &mut initial, out),
             }
         }
     }
 
-    /// Applies one gradient to each of `keys`, of which none comes twice. `gradients` holds `dim` floats for each. Returns how many elements were left as they were
+    /// Appends what a key without a row has. `room` is for one row.
+    #[cold]
+    fn put_initial(&self, key: u64, room: &mut Vec<f32>, out: &mut BytesMut) {
+        room.resize(self.dim, 0.0);
+        init_row(&self.init, self.seed, self.salt, key, room);
+        put_floats(out, room);
+    }
+
+    /// Applies one gradient to each of `keys`, which rise. `gradients` holds `dim` floats for each. Returns how many elements were left as they were
     /// because they would not be finite.
     pub(crate) fn push(
         &mut self,
@@ -131,27 +146,49 @@ impl Table {
         scalars: &StepScalars,
         lsn: Lsn,
     ) -> u64 {
-        let (update, dim) = (self.optimizer.update(scalars), self.dim);
-        let (mut batch, mut skipped) = ([NONE; BATCH], 0);
-        for (keys, gradients) in keys.chunks(BATCH).zip(gradients.chunks(BATCH * dim * FLOAT_BYTES))
-        {
-            let rows = &mut batch[..keys.len()];
+        let update = self.optimizer.update(scalars);
+        let gradients = gradients.chunks(BATCH * self.dim * FLOAT_BYTES);
+        let (mut rows, mut skipped) = ([NONE; BATCH], 0);
+        for (keys, gradients) in keys.chunks(BATCH).zip(gradients) {
+            let rows = &mut rows[..keys.len()];
             if !self.pulled.get_mut().take(keys, rows) {
                 self.guess(keys, rows);
             }
-            let all = self.settle(keys, rows, self.arena.width());
-            if !all || !self.cuts.is_empty() {
-                for (row, key) in rows.iter_mut().zip(keys.iter()) {
-                    match *row {
-                        NONE => *row = self.create(key),
-                        row => self.cuts.before_write(&self.arena, row),
-                    }
-                }
-            }
-            skipped += update
-                .apply_all(&mut Changed { arena: &mut self.arena, rows, dim, lsn }, gradients);
+            skipped += InstructionSet::best().run(
+                #[inline(always)]
+                || self.push_batch(keys, rows, gradients, &update, lsn),
+            );
         }
         skipped
+    }
+
+    #[inline(always)]
+    fn push_batch(
+        &mut self,
+        keys: Keys<'_>,
+        rows: &mut [u32],
+        gradients: &[u8],
+        update: &Update,
+        lsn: Lsn,
+    ) -> u64 {
+        let (finder, width) = (Finder { index: &self.index, salt: self.salt }, self.width());
+        let mut batch = Batch::new(&mut self.arena);
+        if !finder.settle(&mut batch, keys, rows, width) || !self.cuts.is_empty() {
+            self.prepare(keys, rows);
+            batch = Batch::new(&mut self.arena);
+            batch.ask(rows, 0, |_| ());
+        }
+        batch.change(lsn, |rows| update.apply_all(self.dim, rows, gradients))
+    }
+
+    /// Makes the rows that are missing, and has the cuts save the others.
+    fn prepare(&mut self, keys: Keys<'_>, rows: &mut [u32]) {
+        for (row, key) in rows.iter_mut().zip(keys.iter()) {
+            match *row {
+                NONE => *row = self.create(key),
+                row => self.cuts.before_write(&self.arena, row),
+            }
+        }
     }
 
     /// Bytes that a new row costs, its place in the index included.
@@ -182,8 +219,7 @@ impl Table {
         let mut batch = [NONE; BATCH];
         for (keys, first) in keys.chunks(BATCH).zip((0..).step_by(BATCH)) {
             let rows = &mut batch[..keys.len()];
-            self.guess(keys, rows);
-            self.settle(keys, rows, 0);
+            self.look_up(keys, rows, 0);
             (0..rows.len()).filter(|&at| rows[at] == NONE).for_each(|at| each(first + at));
         }
     }
@@ -195,7 +231,7 @@ impl Table {
 
     /// The same of the rows whose hash is in `range` (by its low word): members with the same rows choose the same, wherever these lie.
     pub(crate) fn sample(&self, range: RangeInclusive<u32>, sink: &mut impl FnMut(u64)) {
-        let inside = |row: &u32| range.contains(&(self.hash(self.arena.key(*row)) as u32));
+        let inside = |row: &u32| range.contains(&(hash(self.arena.key(*row), self.salt) as u32));
         self.encode_rows(self.index.near(range.clone()).filter(inside), sink);
     }
 
@@ -211,45 +247,21 @@ impl Table {
 
     /// Writes the row that each of `keys`, at most [`BATCH`], is likely to have.
     fn guess(&self, keys: Keys<'_>, rows: &mut [u32]) {
+        let finder = self.finder();
         InstructionSet::best().run(
             #[inline(always)]
-            move || {
-                let hashes = &mut [0; BATCH][..keys.len()];
-                for (hash, key) in hashes.iter_mut().zip(keys.iter()) {
-                    *hash = self.hash(key);
-                }
-                self.index.guess(hashes, rows);
-            },
+            move || finder.index.guess(keys.iter().map(move |key| hash(key, finder.salt)), rows),
         );
     }
 
-    /// Turns guesses into the row of each key, or [`NONE`], and asks for the first `floats` of each. True if every key has a row.
-    fn settle(&self, keys: Keys<'_>, rows: &mut [u32], floats: usize) -> bool {
-        let floats = floats.min(AHEAD_FLOATS_MAX);
-        InstructionSet::best().run(
-            #[inline(always)]
-            move || {
-                for (&row, key) in rows.iter().zip(keys.iter()) {
-                    match row {
-                        NONE => self.index.prefetch(self.hash(key)),
-                        row => self.arena.prefetch(row, floats),
-                    }
-                }
-                let mut all = true;
-                for (row, key) in rows.iter_mut().zip(keys.iter()) {
-                    if *row == NONE || self.arena.key(*row) != key {
-                        *row = self.find(key).unwrap_or(NONE);
-                        all &= *row != NONE;
-                    }
-                }
-                all
-            },
-        )
+    /// Writes the row of each of `keys`, at most [`BATCH`], or [`NONE`], and asks for the first `floats` of each.
+    fn look_up(&self, keys: Keys<'_>, rows: &mut [u32], floats: usize) {
+        self.guess(keys, rows);
+        self.finder().settle(&mut Batch::new(&self.arena), keys, rows, floats);
     }
 
-    #[inline(never)]
-    fn find(&self, key: u64) -> Option<u32> {
-        self.index.find(self.hash(key), |row| self.arena.key(row) == key)
+    fn finder(&self) -> Finder<'_> {
+        Finder { index: &self.index, salt: self.salt }
     }
 
     fn create(&mut self, key: u64) -> u32 {
@@ -263,11 +275,11 @@ impl Table {
 
     /// A row for a key that has none. Its floats and its LSN are arbitrary.
     fn add(&mut self, key: u64) -> u32 {
-        let (row, hash) = (self.arena.push(), self.hash(key));
-        put_u64(self.arena.row_mut(row).0, key);
+        let row = self.arena.push();
+        put_key(self.arena.row_mut(row).0, key);
         let (arena, salt) = (&self.arena, self.salt);
         let soon = |row| arena.prefetch_header(row);
-        self.index.insert(hash, row, soon, |row| mix64(arena.key(row) ^ salt));
+        self.index.insert(hash(key, salt), row, soon, |row| hash(arena.key(row), salt));
         row
     }
 
@@ -292,11 +304,11 @@ impl Table {
         let mut batch = [NONE; BATCH];
         for keys in keys.chunks(BATCH) {
             let found = &mut batch[..keys.len()];
-            self.guess(keys, found);
-            self.settle(keys, found, width);
+            self.look_up(keys, found, width);
             for ((&row, key), (lsn, raw)) in found.iter().zip(keys.iter()).zip(&mut rows) {
                 // It may have come earlier in this batch.
-                let row = match (row != NONE).then_some(row).or_else(|| self.find(key)) {
+                let find = || self.finder().find(&self.arena, key);
+                let row = match (row != NONE).then_some(row).or_else(find) {
                     Some(row) if cut::row_lsn(self.arena.header(row)) > base => {
                         return Err(key);
                     }
@@ -304,7 +316,7 @@ impl Table {
                     None => self.add(key),
                 };
                 let (header, row) = self.arena.row_mut(row);
-                put_u64(&mut header[2..], lsn);
+                put_lsn(header, Lsn(lsn));
                 row.iter_mut().zip(floats(raw)).for_each(|(float, value)| *float = value);
             }
         }
@@ -329,42 +341,48 @@ impl Table {
         let end = self.cuts.read(id, &self.arena, bytes_max, &mut out);
         (out, end)
     }
+}
 
-    #[inline]
-    fn hash(&self, key: u64) -> u64 {
-        mix64(key ^ self.salt)
+/// What finds the rows of keys, apart from the rows: these may be borrowed to be changed.
+#[derive(Clone, Copy)]
+struct Finder<'a> {
+    index: &'a Index,
+    salt: u64,
+}
+
+impl Finder<'_> {
+    /// Turns guesses into the row of each key, or [`NONE`], makes them the batch's, and asks for the first `floats` of each. True if every key has a row.
+    #[inline(always)]
+    fn settle(
+        self,
+        batch: &mut Batch<impl Deref<Target = Arena>>,
+        keys: Keys<'_>,
+        rows: &mut [u32],
+        floats: usize,
+    ) -> bool {
+        batch.ask(rows, floats, |place| self.prefetch(keys, place));
+        batch.settle(keys, rows, |arena, key| self.find(arena, key))
     }
-}
 
-/// The rows that a push changes, as its optimizer takes them.
-struct Changed<'a> {
-    arena: &'a mut Arena,
-    /// That are left.
-    rows: &'a [u32],
-    dim: usize,
-    lsn: Lsn,
-}
+    /// Asks for the bucket of the key at a place.
+    #[cold]
+    #[inline(never)]
+    fn prefetch(self, keys: Keys<'_>, place: usize) {
+        if let Some(key) = keys.get(place) {
+            self.index.prefetch(hash(key, self.salt));
+        }
+    }
 
-impl Rows for Changed<'_> {
-    fn next_row(&mut self) -> Option<(&mut [f32], &mut [f32])> {
-        let (header, floats) = self.arena.row_mut(*self.rows.split_off_first()?);
-        put_u64(&mut header[2..], self.lsn.0);
-        Some(floats.split_at_mut(self.dim))
+    #[cold]
+    #[inline(never)]
+    fn find(self, arena: &Arena, key: u64) -> Option<u32> {
+        self.index.find(hash(key, self.salt), |row| arena.key(row) == key)
     }
 }
 
 #[inline(always)]
-pub(crate) fn put_row(out: &mut BytesMut, floats: &[f32]) {
-    match floats.as_chunks::<LINE_WORDS>() {
-        // Copies of a length that the compiler knows need no call, which for a short row takes longer than the copy.
-        ([line], []) => put_floats(out, line),
-        _ => put_floats(out, floats),
-    }
-}
-
-fn put_u64(words: &mut [u32], value: u64) {
-    words[0] = value as u32;
-    words[1] = (value >> 32) as u32;
+fn hash(key: u64, salt: u64) -> u64 {
+    mix64(key ^ salt)
 }
 
 /// How a raw tensor of keys and one of rows belong together.

@@ -7,6 +7,7 @@ use downpour_client::{
 };
 use downpour_core::id::VariableId;
 use downpour_core::init::Init;
+use downpour_core::instruction_set::InstructionSet;
 use downpour_core::mix::mix64;
 use downpour_core::spec::{DenseSpec, JobSpec, Shape, TableSpec, VariableSpec};
 use tokio::runtime::{Builder, Runtime};
@@ -100,8 +101,16 @@ impl SparsePeer for Cluster {
     }
 
     fn unique(&mut self, ids: &[u32], keys: &mut Vec<u64>) {
-        keys.clear();
-        keys.extend(self.recent.thinned(ids).iter().map(|&id| mix64(id.into())));
+        let ids = self.recent.thinned(ids);
+        keys.resize(ids.len(), 0);
+        InstructionSet::best().run(
+            #[inline(always)]
+            || {
+                for (key, &id) in keys.iter_mut().zip(ids) {
+                    *key = mix64(id.into());
+                }
+            },
+        );
         if let Some(arrangement) = self.arrangement {
             arrangement.arrange(keys);
         }

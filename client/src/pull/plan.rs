@@ -315,7 +315,7 @@ mod tests {
                 put_floats(&mut out, &vec![block as f32; layout.range(block).len()]);
             }
             let values = out.freeze();
-            pulled.dense.push(v1::PulledDense { blocks, values, uninitialized: 0 });
+            pulled.dense.push(v1::PulledDense { blocks, values: values.into(), uninitialized: 0 });
         }
         pulled
     }
@@ -413,7 +413,9 @@ mod tests {
         refused(&|bad| bad.dense.push(v1::PulledDense::default()));
         refused(&|bad| bad.dense[0].blocks.swap(0, 1));
         refused(&|bad| bad.dense[0].blocks[6] = 99);
-        refused(&|bad| bad.dense[0].values = bad.dense[0].values.slice(1..));
+        refused(&|bad| {
+            bad.dense[0].values = bad.dense[0].values.clone().into_whole().slice(1..).into();
+        });
         refused(&|bad| bad.dense[0].uninitialized = 8);
         assert_eq!(cache.values(NET), Some(&[0.0; 50][..]));
     }

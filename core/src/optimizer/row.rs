@@ -5,10 +5,10 @@
 //! elements do not see each other.
 
 use crate::prefetch::prefetch_near;
-use crate::tensor_bytes::{FLOAT_BYTES, NOT_FINITE, beyond_finite, float};
+use crate::tensor_bytes::{FLOAT_BYTES, float};
 
 /// Elements of the widest group: a cache line.
-const WIDE: usize = 16;
+pub(super) const WIDE: usize = 16;
 /// How far ahead gradients are asked for, and the floats of a dense block. By itself a processor looks no further than the end of a page, and not at all while
 /// many other requests are on their way.
 const AHEAD_FLOATS: usize = 512;
@@ -30,6 +30,23 @@ pub(super) struct Row<'a> {
     pub(super) weights: &'a mut [f32],
     pub(super) state: &'a mut [f32],
     pub(super) bytes: &'a [u8],
+}
+
+/// Rows of `dim()` weights and their slots, each with its part of `gradients`. `dim` is a function so that a constant one makes a type, and code, of its own.
+pub(super) fn with_gradients<'a>(
+    dim: impl Fn() -> usize,
+    rows: &'a mut [&mut [f32]],
+    mut gradients: &'a [u8],
+) -> impl Iterator<Item = Row<'a>> {
+    rows.iter_mut().map(
+        #[inline(always)]
+        move |floats| {
+            let (weights, state) = floats.split_at_mut(dim());
+            let bytes;
+            (bytes, gradients) = gradients.split_at(dim() * FLOAT_BYTES);
+            Row { weights, state, bytes }
+        },
+    )
 }
 
 /// How the gradient that arrived becomes the one that the optimizer sees.
@@ -90,7 +107,7 @@ pub(super) fn elementwise<const SLOTS: usize>(
 ) -> u32 {
     let Row { weights, state, bytes } = row;
     let dim = weights.len();
-    assert_eq!(state.len(), SLOTS * dim, "floats of optimizer slots");
+    assert!(state.len() == SLOTS * dim, "floats of optimizer slots");
     let mut rest = state;
     let mut slots: [&mut [f32]; SLOTS] = std::array::from_fn(|_| {
         let (slot, behind) = std::mem::take(&mut rest).split_at_mut(dim);
@@ -136,19 +153,19 @@ fn groups<const LANES: usize, const SLOTS: usize>(
         let old_slots: [[f32; LANES]; SLOTS] =
             std::array::from_fn(|slot| *chunk_mut(slots[slot], at));
         let (mut new, mut new_slots) = (old, old_slots);
-        let mut exponents = 0;
+        let mut finite = true;
         for lane in 0..LANES {
             let g = gradient.element(f32::from_le_bytes(gradients[lane]), old[lane]);
             let slots = std::array::from_fn(|slot| old_slots[slot][lane]);
             let (weight, slots) = optimizer.next(old[lane], slots, g);
-            exponents |= beyond_finite(weight);
+            finite &= weight.is_finite();
             new[lane] = weight;
             for slot in 0..SLOTS {
-                exponents |= beyond_finite(slots[slot]);
+                finite &= slots[slot].is_finite();
                 new_slots[slot][lane] = slots[slot];
             }
         }
-        if exponents & NOT_FINITE == 0 {
+        if finite {
             *weights = new;
             for slot in 0..SLOTS {
                 *chunk_mut(slots[slot], at) = new_slots[slot];

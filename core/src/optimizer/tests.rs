@@ -459,6 +459,29 @@ proptest! {
     }
 
     #[test]
+    fn rows_together_get_the_bits_of_each_alone_under_every_instruction_set(
+        dim in prop_oneof![Just(16), 1usize..40],
+        elements in prop::collection::vec((-1e3f32..1e3, prop_oneof![30 => -1e3f32..1e3, 1 => finite()]), 120),
+    ) {
+        let (weights, gradients): (Vec<f32>, Vec<f32>) = elements[..3 * dim].iter().copied().unzip();
+        let floats = |row: &Row| [&row.weights[..], &row.state].concat();
+        for spec in all_modified(0.05) {
+            let mut alone: Vec<Row> = weights.chunks(dim).map(|row| Row::new(spec, row)).collect();
+            let before: Vec<f32> = alone.iter().flat_map(floats).collect();
+            let pushes = alone.iter_mut().zip(gradients.chunks(dim));
+            let skipped: u32 = pushes.map(|(row, gradient)| row.push(1, gradient)).sum();
+            let after: Vec<f32> = alone.iter().flat_map(floats).collect();
+            for set in InstructionSet::all().into_iter().filter_map(|(_, set)| set) {
+                let mut together = before.clone();
+                let mut rows: Vec<&mut [f32]> = together.chunks_mut(before.len() / 3).collect();
+                let update = spec.update_with(&spec.scalars(1, 0), set);
+                prop_assert_eq!(update.apply_all(dim, &mut rows, &bytes(&gradients)), u64::from(skipped));
+                prop_assert_eq!(bytes(&together), bytes(&after), "{:?} {:?}", set, spec);
+            }
+        }
+    }
+
+    #[test]
     fn nothing_that_is_stored_is_ever_not_finite(
         elements in prop::collection::vec(prop::array::uniform4(finite()), 1..20),
         learning_rate in finite(),

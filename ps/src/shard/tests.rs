@@ -134,11 +134,11 @@ fn a_gradient_for_a_block_without_values_is_refused_and_first_values_win() {
     assert_eq!(refused.refusal.map(|refusal| refusal.reason), Some(RefusalReason::WrongShape));
     push(&mut primary, values(2, 4.0));
     push(&mut primary, values(3, 5.0));
-    let mut out = bytes::BytesMut::new();
-    let pulled =
-        primary.state().pull_dense(DENSE, Lsn::ZERO, &ALL_BLOCKS, &mut out).expect("defined");
-    assert_eq!((pulled.numbers, pulled.uninitialized), (vec![0, 1, 2], 0));
-    assert!(downpour_core::tensor_bytes::floats(&out).all(|value| value == 4.0));
+    let pulled = primary.state().pull_dense(DENSE, Lsn::ZERO, &ALL_BLOCKS).expect("defined");
+    assert_eq!((pulled.blocks, pulled.uninitialized), (vec![0, 1, 2], 0));
+    assert!(
+        downpour_core::tensor_bytes::floats(&pulled.values.into_whole()).all(|value| value == 4.0)
+    );
     assert_eq!(ticket(push(&mut primary, gradient(4))).refusal, None);
 }
 
@@ -151,12 +151,8 @@ fn who_has_what_died_with_an_old_primary_is_answered_in_full() {
     // Somebody reads it, and no backup ever gets it.
     push(&mut old, counting(2, &[5]));
     new.on_view(view(2, route(2, 1, 2, &[2])));
-    let newer_than = |have| {
-        new.state()
-            .pull_dense(DENSE, have, &ALL_BLOCKS, &mut bytes::BytesMut::new())
-            .expect("defined")
-            .numbers
-    };
+    let newer_than =
+        |have| new.state().pull_dense(DENSE, have, &ALL_BLOCKS).expect("defined").blocks;
     assert_eq!(newer_than(old.last()), [0, 1, 2]);
     assert_eq!(newer_than(new.last()), [0; 0]);
 }

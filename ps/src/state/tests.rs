@@ -154,3 +154,33 @@ fn rows_of_a_bf16_table_travel_in_two_bytes_a_float_and_are_kept_in_four() {
     assert_eq!(refused(vec![0; 8]), Some(RefusalReason::WrongShape), "rows of f32");
     assert_eq!(refused(vec![0, 0, 0x80, 0x7F]), Some(RefusalReason::NotFinite));
 }
+
+#[test]
+fn a_key_of_another_shard_is_neither_read_nor_written_also_among_keys_that_have_rows() {
+    let variable = halving().variables.remove(0).variable;
+    let mut state = ShardState::new(Identity { shard: ShardId(0), shards: 2, seed: 1 });
+    log(&mut state, Body::Define(variable));
+    let (id, place) = (VariableId(1), state.variables[0].place);
+    let own = (0..).find(|&key| place.has(key)).expect("half of them are");
+    let stray = (own..).find(|&key| !place.has(key)).expect("half of them are");
+    let raw = |keys: &[u64]| keys.iter().flat_map(|key| key.to_le_bytes()).collect::<Vec<_>>();
+    let push = |sequence, keys: &[u64]| {
+        let gradients = vec![0; keys.len() * FLOAT_BYTES].into();
+        let rows = v1::RowGradients { keys: raw(keys).into(), gradients };
+        let update = v1::Update { variable: 1, body: Some(v1::update::Body::Rows(rows)) };
+        let updates = vec![Update::unresolved(update).expect("a body")];
+        Push { session: SessionId(1), sequence, clock: 0, refusal: None, updates }
+    };
+    log(&mut state, Body::Push(push(1, &[own])));
+
+    let mut out = BytesMut::new();
+    let pulled = state.pull_rows(id, Keys::trusted(&raw(&[own, stray])), &mut out);
+    assert_eq!((pulled, out.len()), (Err(CannotPull::Misfit(id)), 0));
+
+    let (resolved, _) = state.resolve(push(2, &[own, stray]), Staleness::default(), u64::MAX);
+    assert!(resolved.refusal.is_some() && resolved.updates.is_empty(), "by a primary");
+    let (previous, body) = (state.last(), Body::Push(push(2, &[own, stray])));
+    let record = Record { lsn: previous.next_in(Epoch(1)), previous, body };
+    assert_eq!(state.apply(&record), Err(CannotApply::Fit(record.lsn)), "by a backup");
+    assert_eq!(state.rows(), 1);
+}

@@ -256,7 +256,7 @@ fn pull(state: &mut State, part: &PullPart) -> PulledPart {
             }
         }
         state.dense_blocks_sent += answer.blocks.len();
-        answer.values = out.freeze();
+        answer.values = out.freeze().into();
         pulled.dense.push(answer);
     }
     pulled.lsn = state.shards[part.shard as usize].lsn.0;

@@ -248,8 +248,12 @@ fn dense_blocks_and_optimizers_with_state_take_one_step_in_a_round_too() {
     replicate(&mut primary, &mut backup);
     assert_eq!(encoded(&primary), encoded(&backup));
     let floats = |shard: &Shard| {
-        let mut out = bytes::BytesMut::new();
-        shard.state().pull_dense(DENSE, Lsn::ZERO, &ALL_BLOCKS, &mut out).expect("dense");
+        let out = shard
+            .state()
+            .pull_dense(DENSE, Lsn::ZERO, &ALL_BLOCKS)
+            .expect("dense")
+            .values
+            .into_whole();
         downpour_core::tensor_bytes::floats(&out).map(f32::to_bits).collect::<Vec<_>>()
     };
     assert_eq!(floats(&primary), floats(&plain), "one step of Adam by the mean");
@@ -381,9 +385,7 @@ fn a_copy_has_contributions_to_dense_blocks_whose_values_it_is_sent_later() {
     let record = Record { lsn: previous.next_in(Epoch(1)), previous, body: Body::EndRound(end) };
     copy.apply(&record).expect("it follows");
     let floats = |state: &ShardState| {
-        let mut out = bytes::BytesMut::new();
-        state.pull_dense(DENSE, Lsn::ZERO, &ALL_BLOCKS, &mut out).expect("dense");
-        out
+        state.pull_dense(DENSE, Lsn::ZERO, &ALL_BLOCKS).expect("dense").values.into_whole()
     };
     assert_eq!(floats(&copy), floats(primary.state()));
 }
