@@ -137,9 +137,10 @@ pub fn put_header(out: &mut BytesMut, kind: Kind, request: u64, body_bytes: usiz
 pub fn make_room(buffer: &mut BytesMut, missing: usize) -> Limit<&mut BytesMut> {
     let needed = missing + HEADER_BYTES;
     let (wanted, next) = (needed.max(READ_BYTES), needed.max(READ_BYTES_MIN));
+    let left = buffer.capacity() - buffer.len();
     // What has arrived of a large frame is not copied for the sake of a longer read.
-    let enough = if buffer.len() < READ_BYTES_MIN { next } else { needed };
-    if !buffer.try_reclaim(wanted) && buffer.capacity() - buffer.len() < enough {
+    let stays = buffer.len() > READ_BYTES_MIN && left >= needed;
+    if !stays && !buffer.try_reclaim(wanted) && left < next {
         buffer.reserve(wanted);
     }
     buffer.limit(next)

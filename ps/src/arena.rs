@@ -5,7 +5,7 @@ mod batch;
 use downpour_core::id::Lsn;
 use downpour_core::prefetch::prefetch;
 
-pub(crate) use batch::Batch;
+pub(crate) use batch::{Batch, Borrowed};
 
 use crate::pool::{self, LARGE_BYTES, MEDIUM_BYTES, PAGE_BYTES, Slab};
 

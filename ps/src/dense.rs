@@ -57,7 +57,8 @@ impl BlocksOut {
     fn put(&mut self, number: u32, block: &Block) {
         self.numbers.push(number);
         self.lsns.push(block.lsn.0);
-        put_floats(&mut self.floats, &block.floats);
+        put_floats(&mut self.floats, &block.weights.0);
+        put_floats(&mut self.floats, &block.slots);
     }
 }
 
@@ -83,14 +84,31 @@ impl Place {
 #[derive(Clone, Debug)]
 struct Block {
     lsn: Lsn,
-    /// Weights, then optimizer slots. Answers on their way and cuts share them, and a push that meets one of these changes a copy.
-    floats: Arc<[f32]>,
+    /// Answers on their way and cuts share them, and a push that meets one of these changes a copy.
+    weights: Weights,
+    /// Of the optimizer. Apart, so that an answer which nobody reads holds no more memory than it is long.
+    slots: Box<[f32]>,
 }
 
+impl Block {
+    fn new(lsn: Lsn, raw_weights: &[u8], slots: Box<[f32]>) -> Self {
+        Block { lsn, weights: Weights(Arc::new(floats(raw_weights).collect())), slots }
+    }
+
+    /// Floats of weights and slots.
+    fn len(&self) -> usize {
+        self.weights.0.len() + self.slots.len()
+    }
+}
+
+/// Not `Arc<[f32]>`: its counts would put a power of two into the allocator's next size.
+#[derive(Clone, Debug)]
+struct Weights(Arc<Vec<f32>>);
+
 /// As this machine has them.
-impl AsRef<[u8]> for Block {
+impl AsRef<[u8]> for Weights {
     fn as_ref(&self) -> &[u8] {
-        bytemuck::cast_slice(&self.floats)
+        bytemuck::cast_slice(&self.0)
     }
 }
 
@@ -102,7 +120,7 @@ impl Dense {
 
     /// Bytes that the blocks occupy.
     pub(crate) fn bytes(&self) -> u64 {
-        self.blocks.values().map(|block| size_of_val(&*block.floats) as u64).sum()
+        self.blocks.values().map(|block| (block.len() * FLOAT_BYTES) as u64).sum()
     }
 
     /// Of these, blocks of this shard that have no values yet.
@@ -136,11 +154,9 @@ impl Dense {
             let (first, rest) = values.split_at(len * FLOAT_BYTES);
             values = rest;
             self.blocks.entry(number).or_insert_with(|| {
-                let mut block = vec![0.0; len + self.optimizer.state_width(len)];
-                let (weights, state) = block.split_at_mut(len);
-                weights.iter_mut().zip(floats(first)).for_each(|(weight, value)| *weight = value);
-                self.optimizer.init_state(state);
-                Block { lsn, floats: block.into() }
+                let mut slots = vec![0.0; self.optimizer.state_width(len)];
+                self.optimizer.init_state(&mut slots);
+                Block::new(lsn, first, slots.into())
             });
         }
     }
@@ -165,8 +181,8 @@ impl Dense {
                     cut.saved.insert(*number, block.clone());
                 }
             }
-            let (weights, state) = Arc::make_mut(&mut block.floats).split_at_mut(len);
-            skipped += u64::from(update.apply(weights, state, gradient));
+            let weights: &mut Vec<f32> = Arc::make_mut(&mut block.weights.0);
+            skipped += u64::from(update.apply(weights, &mut block.slots, gradient));
             block.lsn = lsn;
         }
         skipped
@@ -183,15 +199,10 @@ impl Dense {
     pub(crate) fn pull(&self, have: Lsn, among: &Range<u32>) -> v1::PulledDense {
         let newer = || self.newer(have, among);
         let values = if cfg!(target_endian = "little") && self.block_bytes(0) >= OWN_BUFFER_BYTES {
-            let weights = |(number, block): (u32, &Block)| {
-                Bytes::from_owner(block.clone()).slice(..self.block_bytes(number))
-            };
-            newer().map(weights).collect()
+            newer().map(|(_, block)| Bytes::from_owner(block.weights.clone())).collect()
         } else {
             let mut out = BytesMut::with_capacity(self.newer_size(have, among).0);
-            for (number, block) in newer() {
-                put_floats(&mut out, &block.floats[..self.spec.block_len(number)]);
-            }
+            newer().for_each(|(_, block)| put_floats(&mut out, &block.weights.0));
             out.freeze().into()
         };
         let blocks = newer().map(|(number, _)| number).collect();
@@ -223,7 +234,8 @@ impl Dense {
             return None;
         }
         let (raw, rest) = raw.split_at_checked(self.stored_len(number) * FLOAT_BYTES)?;
-        self.blocks.insert(number, Block { lsn, floats: floats(raw).collect() });
+        let (weights, slots) = raw.split_at(self.block_bytes(number));
+        self.blocks.insert(number, Block::new(lsn, weights, floats(slots).collect()));
         Some(rest)
     }
 
@@ -236,7 +248,7 @@ impl Dense {
     }
 
     pub(crate) fn saved_bytes(&self, id: CutId) -> usize {
-        let bytes = |block: &Block| size_of_val(&*block.floats);
+        let bytes = |block: &Block| block.len() * FLOAT_BYTES;
         let cut = self.cuts.iter().find(|cut| cut.range.id == id);
         cut.map_or(0, |cut| cut.saved.values().map(bytes).sum())
     }
@@ -284,10 +296,15 @@ impl Dense {
             if sampled >= floats {
                 break;
             }
-            sampled += block.floats.len();
+            sampled += block.len();
             sink(number.into());
             sink(block.lsn.0);
-            block.floats.iter().for_each(|float| sink(float.to_bits().into()));
+            block
+                .weights
+                .0
+                .iter()
+                .chain(&block.slots)
+                .for_each(|float| sink(float.to_bits().into()));
         }
     }
 }
@@ -348,7 +365,7 @@ mod tests {
         let mut dense = Dense::new(spec, optimizer, dense().place);
         dense.put(&[0, 1], &raw(3.0, 1500), Lsn(1));
         let answer = dense.pull(Lsn::ZERO, &ALL_BLOCKS).values;
-        let blocks = dense.blocks.values().map(|block| block.as_ref().as_ptr());
+        let blocks = dense.blocks.values().map(|block| block.weights.as_ref().as_ptr());
         assert!(answer.pieces().map(|piece| piece.as_ptr()).eq(blocks));
         dense.push(&[0, 1], &raw(1.0, 1500), &optimizer.scalars(1, 1), Lsn(2));
         assert_eq!(answer.into_whole(), raw(3.0, 1500));

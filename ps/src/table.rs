@@ -9,7 +9,7 @@
 //! **Price.** 16 bytes of header and about 7 of index beside a row's floats. Growing pauses for some thousand rows at once (0.1 ms), never for all.
 
 use std::cell::RefCell;
-use std::ops::{Deref, RangeInclusive};
+use std::ops::RangeInclusive;
 
 use bytes::BytesMut;
 use downpour_core::id::Lsn;
@@ -20,7 +20,7 @@ use downpour_core::optimizer::{OptimizerSpec, StepScalars, Update};
 use downpour_core::tensor_bytes::{FLOAT_BYTES, floats};
 use downpour_proto::tensor::{KEY_BYTES, Keys, put_floats};
 
-use crate::arena::{Arena, Batch, put_key, put_lsn};
+use crate::arena::{Arena, Batch, Borrowed, put_key, put_lsn};
 use crate::cut::{self, CutId, CutRange, RowCuts, RowsOut};
 use crate::index::{BATCH, Index, NONE};
 use crate::pool::LINE_WORDS;
@@ -355,7 +355,7 @@ impl Finder<'_> {
     #[inline(always)]
     fn settle(
         self,
-        batch: &mut Batch<impl Deref<Target = Arena>>,
+        batch: &mut Batch<impl Borrowed>,
         keys: Keys<'_>,
         rows: &mut [u32],
         floats: usize,

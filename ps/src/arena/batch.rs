@@ -17,7 +17,18 @@ use crate::pool::LINE_WORDS;
 /// Of a row, how many floats are asked for at most: those of a batch fit into the second cache.
 const AHEAD_FLOATS_MAX: usize = 256;
 
-/// At most [`BATCH`] rows of an arena that is borrowed: `A` is `&Arena` or `&mut Arena`.
+/// A reference to an arena.
+///
+/// # Safety
+/// It always gives the same one, which nobody else changes while it lives.
+pub(crate) unsafe trait Borrowed: Deref<Target = Arena> {}
+
+// SAFETY: so are references.
+unsafe impl Borrowed for &Arena {}
+// SAFETY: as above.
+unsafe impl Borrowed for &mut Arena {}
+
+/// At most [`BATCH`] rows of an arena that is [`Borrowed`].
 pub(crate) struct Batch<A> {
     arena: A,
     /// Each is the first word of a row of `arena`.
@@ -25,7 +36,7 @@ pub(crate) struct Batch<A> {
     len: usize,
 }
 
-impl<A: Deref<Target = Arena>> Batch<A> {
+impl<A: Borrowed> Batch<A> {
     /// Without rows.
     #[inline(always)]
     pub(crate) fn new(arena: A) -> Self {
