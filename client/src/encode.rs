@@ -10,7 +10,7 @@ use downpour_core::spec::Shape;
 use downpour_core::tensor_bytes::FLOAT_BYTES;
 use downpour_core::view::JobView;
 use downpour_proto::gather::OWN_BUFFER_BYTES;
-use downpour_proto::tensor::{KEY_BYTES, Places, put_floats, put_keys_at, put_rows};
+use downpour_proto::tensor::{KEY_BYTES, Places, put_floats, put_rows};
 use downpour_proto::transport::MESSAGE_BYTES_MAX;
 use downpour_proto::v1::{self, update::Body};
 
@@ -44,7 +44,16 @@ pub(crate) fn size(batch: &PushBatch<'_>) -> usize {
 pub(crate) struct Encoder<'a> {
     /// Rising by variable.
     sources: Vec<Source<'a>>,
-    shards: u32,
+    /// By shard.
+    sizes: Vec<PartSize>,
+}
+
+/// Bytes of a shard's part; 0 where there is none.
+#[derive(Clone, Copy, Debug, Default)]
+struct PartSize {
+    all: usize,
+    /// Those that are not sent from where they are, at most.
+    copied: usize,
 }
 
 #[derive(Debug)]
@@ -116,11 +125,17 @@ impl<'a> Encoder<'a> {
             let problem = format!("variable {} appears twice in one push", pair[0].variable);
             return Err(Error::invalid("variable", problem));
         }
-        let encoder = Encoder { sources, shards: view.spec.shards };
-        for shard in (0..encoder.shards).map(ShardId) {
-            check_part(shard, encoder.bytes(shard))?;
+        let mut sizes = vec![PartSize::default(); view.spec.shards as usize];
+        for (shard, size) in (0..).map(ShardId).zip(&mut sizes) {
+            for source in &sources {
+                let bytes = source.bytes(shard);
+                size.all += if bytes > 0 { bytes + PART_BYTES } else { 0 };
+                size.copied += if source.is_copied() { bytes } else { 0 };
+            }
+            size.all += if size.all > 0 { PART_BYTES } else { 0 };
+            check_part(shard, size.all)?;
         }
-        Ok(encoder)
+        Ok(Encoder { sources, sizes })
     }
 
     /// The parts of the next shards of `left`, at most about `bytes`, in memory of `buffers`.
@@ -132,50 +147,40 @@ impl<'a> Encoder<'a> {
     ) -> Vec<OutPart> {
         let (mut shards, mut sum, mut copied) = (Vec::new(), 0, 0);
         while let Some(shard) = left.clone().next().map(ShardId) {
-            let part_bytes = self.bytes(shard);
-            if sum > 0 && sum + part_bytes > bytes {
+            let size = self.sizes[shard.0 as usize];
+            if sum > 0 && sum + size.all > bytes {
                 break;
             }
             left.next();
-            sum += part_bytes;
-            copied += part_bytes - self.uncopied(shard);
-            shards.push((shard, part_bytes));
+            sum += size.all;
+            copied += size.copied;
+            shards.push((shard, size.all));
         }
         let out = buffers.with_room(copied);
         let parts = shards.into_iter().filter(|(_, bytes)| *bytes > 0).map(|(shard, bytes)| {
-            let updates = self.sources.iter().filter_map(|source| source.update(shard, out));
-            OutPart { shard, updates: updates.collect(), bytes }
+            let mut updates = Vec::with_capacity(self.sources.len().min(bytes / PART_BYTES));
+            updates.extend(self.sources.iter().filter_map(|source| source.update(shard, out)));
+            OutPart { shard, updates, bytes }
         });
         parts.collect()
     }
 
     /// All shards of the job.
     pub(crate) fn shards(&self) -> Range<u32> {
-        0..self.shards
-    }
-
-    /// Bytes of a shard's part; 0 where there is none.
-    fn bytes(&self, shard: ShardId) -> usize {
-        let updates = self.sources.iter().map(|source| source.bytes(shard));
-        let sum: usize = updates.filter(|&bytes| bytes > 0).map(|bytes| bytes + PART_BYTES).sum();
-        if sum == 0 { 0 } else { sum + PART_BYTES }
-    }
-
-    /// Those of them that are sent from where they are.
-    fn uncopied(&self, shard: ShardId) -> usize {
-        let bytes = |source: &Source<'_>| match &source.what {
-            What::Rows { columns, partition, whole: Some(_), .. } => {
-                partition.on(shard).len() * columns.dim * FLOAT_BYTES
-            }
-            What::Gradients(Tensor { whole: Some(_), .. })
-            | What::Values(Tensor { whole: Some(_), .. }) => source.bytes(shard),
-            _ => 0,
-        };
-        self.sources.iter().map(bytes).sum()
+        0..self.sizes.len() as u32
     }
 }
 
 impl Source<'_> {
+    /// Its floats are not sent from where they are.
+    fn is_copied(&self) -> bool {
+        match &self.what {
+            What::Rows { whole, .. }
+            | What::Gradients(Tensor { whole, .. })
+            | What::Values(Tensor { whole, .. }) => whole.is_none(),
+        }
+    }
+
     /// Bytes of its tensors for a shard.
     fn bytes(&self, shard: ShardId) -> usize {
         match &self.what {
@@ -197,8 +202,7 @@ impl Source<'_> {
                 if places.is_empty() {
                     return None;
                 }
-                put_keys_at(out, rows.keys, &places);
-                let keys = out.split().freeze();
+                let keys = partition.keys(shard, 0..places.len());
                 let gradients = match (whole, &places) {
                     (Some(whole), Places::Range(range)) => {
                         let row_bytes = columns.dim * FLOAT_BYTES;

@@ -2,11 +2,12 @@
 
 use std::ops::Range;
 
+use bytes::{Bytes, BytesMut};
 use downpour_core::id::ShardId;
 use downpour_core::instruction_set::InstructionSet;
 use downpour_core::routing::{all_on, shard_of, shards_of};
 use downpour_core::tensor_bytes::all_rise;
-use downpour_proto::tensor::Places;
+use downpour_proto::tensor::{KEY_BYTES, Places, put_keys_at};
 
 use crate::Error;
 
@@ -82,21 +83,21 @@ impl Arrangement {
         if cfg!(target_endian = "little") && keys.len() >= MANY_KEYS * self.shards as usize {
             return self.starts_of_many(keys);
         }
-        let mut starts = vec![0; self.shards as usize + 1];
-        let mut last = (0, None);
-        for (at, &key) in (0u32..).zip(keys) {
-            let home = self.home(key) as usize;
-            if home < last.0 || home == last.0 && Some(key) <= last.1 {
-                return None;
-            }
-            // Not counted: with neighbours on one shard each count would wait for the one before it.
-            if home > last.0 {
-                starts[last.0 + 1..=home].fill(at);
-            }
-            last = (home, Some(key));
+        // No branch depends on where a shard ends: after some ten keys, no processor foresees it.
+        let homes = shards_of(keys, self.salt, self.shards);
+        let (mut starts, mut arranged) = (vec![0; self.shards as usize + 1], true);
+        for (homes, keys) in homes.windows(2).zip(keys.windows(2)) {
+            arranged &= homes[0] + u32::from(keys[0] >= keys[1]) <= homes[1];
         }
-        starts[last.0 + 1..].fill(keys.len() as u32);
-        Some(starts)
+        for (end, &home) in (1..).zip(&homes) {
+            starts[home as usize + 1] = end;
+        }
+        let mut end = 0;
+        for start in &mut starts {
+            end = end.max(*start);
+            *start = end;
+        }
+        arranged.then_some(starts)
     }
 
     /// The same by looking for where each shard would end, and then at all its keys at once.
@@ -191,6 +192,8 @@ pub(crate) struct Partition {
     order: Option<Vec<u32>>,
     /// Those from `starts[s]` to `starts[s + 1]` belong to shard s.
     starts: Vec<u32>,
+    /// As they travel, shard after shard: one copy of all costs less than one for each shard.
+    keys: Bytes,
 }
 
 impl Partition {
@@ -203,7 +206,7 @@ impl Partition {
             return Err(Error::invalid("keys", format!("{} are too many", keys.len())));
         }
         if let Some(starts) = arrangement.starts(keys) {
-            return Ok(Partition { order: None, starts });
+            return Ok(Partition::with_keys(keys, None, starts));
         }
         let homes = shards_of(keys, arrangement.salt, arrangement.shards);
         // Counted two to the right and summed: `starts[s + 1]` is where shard s begins.
@@ -234,7 +237,20 @@ impl Partition {
             order
         };
         starts.remove(0);
-        Ok(Partition { order: Some(order), starts })
+        Ok(Partition::with_keys(keys, Some(order), starts))
+    }
+
+    fn with_keys(keys: &[u64], order: Option<Vec<u32>>, starts: Vec<u32>) -> Self {
+        let mut bytes = BytesMut::with_capacity(keys.len() * KEY_BYTES);
+        let all = order.as_deref().map_or(Places::Range(0..keys.len()), Places::At);
+        put_keys_at(&mut bytes, keys, &all);
+        Partition { order, starts, keys: bytes.freeze() }
+    }
+
+    /// Some of the keys of one shard, as they travel.
+    pub(crate) fn keys(&self, shard: ShardId, some: Range<usize>) -> Bytes {
+        let first = self.starts[shard.0 as usize] as usize;
+        self.keys.slice((first + some.start) * KEY_BYTES..(first + some.end) * KEY_BYTES)
     }
 
     /// Whether the keys of each shard are neighbours.
@@ -250,12 +266,6 @@ impl Partition {
             Some(order) => Places::At(&order[range]),
             None => Places::Range(range),
         }
-    }
-
-    /// The shards that have keys, rising.
-    pub(crate) fn shards(&self) -> impl Iterator<Item = (ShardId, Places<'_>)> {
-        let shards = (0..self.starts.len() as u32 - 1).map(ShardId);
-        shards.map(|shard| (shard, self.on(shard))).filter(|(_, places)| !places.is_empty())
     }
 }
 
@@ -281,13 +291,16 @@ mod tests {
             for keys in [rising, falling, arranged] {
                 let partition = Partition::new(&keys, arrangement).unwrap();
                 let mut dealt = Vec::new();
-                for (shard, places) in partition.shards() {
-                    let here: Vec<u64> = match places {
+                for shard in (0..shards).map(ShardId) {
+                    let here: Vec<u64> = match partition.on(shard) {
                         Places::Range(range) => keys[range].to_vec(),
                         Places::At(positions) => positions.iter().map(|&at| keys[at as usize]).collect(),
                     };
                     prop_assert!(here.windows(2).all(|pair| pair[0] < pair[1]));
                     prop_assert!(here.iter().all(|&key| shard_of(key, salt, shards) == shard));
+                    let raw: Vec<u8> = here.iter().flat_map(|key| key.to_le_bytes()).collect();
+                    let half = here.len() / 2;
+                    prop_assert_eq!([0..half, half..here.len()].map(|some| partition.keys(shard, some)).concat(), raw);
                     dealt.extend(here);
                 }
                 prop_assert_eq!(&dealt, &expected);

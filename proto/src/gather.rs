@@ -7,7 +7,7 @@ use std::io::IoSlice;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
-use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
+use prost::encoding::{WireType, encoded_len_varint};
 
 use crate::frame::{self, Kind};
 use crate::scattered::{self, Scattered};
@@ -77,11 +77,8 @@ impl Segments {
     /// If the message is larger than a frame may be; who builds a message checks that.
     pub fn frame(&mut self, kind: Kind, request: u64, message: &impl Gather) {
         let len = message.encoded_len();
-        if !self.open.try_reclaim(OPEN_BYTES)
-            && self.open.capacity() - self.open.len() < OWN_BUFFER_BYTES
-        {
-            self.seal();
-            self.open = BytesMut::with_capacity(OPEN_BYTES);
+        if !self.open.try_reclaim(OPEN_BYTES) {
+            self.make_room();
         }
         frame::put_header(&mut self.open, kind, request, len);
         message.gather(self);
@@ -98,25 +95,48 @@ impl Segments {
         &mut self.sealed
     }
 
+    /// For a tensor that is copied and what follows it. A buffer that grew by itself would move all that is in it.
+    fn make_room(&mut self) {
+        if self.open.capacity() - self.open.len() < 2 * OWN_BUFFER_BYTES {
+            self.seal();
+            self.open = BytesMut::with_capacity(OPEN_BYTES);
+        }
+    }
+
     fn seal(&mut self) {
         if !self.open.is_empty() {
             self.sealed.push(self.open.split().freeze());
         }
     }
 
-    fn key(&mut self, tag: u32) {
-        encode_key(tag, WireType::LengthDelimited, &mut self.open);
+    /// Not by prost, which makes a call and a copy for each byte that it puts into a `BytesMut`.
+    #[inline(always)]
+    fn varint(&mut self, mut value: u64) {
+        while value >= 0x80 {
+            self.open.extend_from_slice(&[value as u8 | 0x80]);
+            value >>= 7;
+        }
+        self.open.extend_from_slice(&[value as u8]);
     }
 
-    fn len(&mut self, len: usize) {
-        encode_varint(len as u64, &mut self.open);
+    #[inline(always)]
+    fn key(&mut self, tag: u32, wire_type: WireType) {
+        self.varint((tag << 3 | wire_type as u32).into());
     }
 
+    /// What comes before so many bytes of a field.
+    #[inline(always)]
+    fn head(&mut self, tag: u32, len: usize) {
+        self.key(tag, WireType::LengthDelimited);
+        self.varint(len as u64);
+    }
+
+    #[inline(always)]
     fn uint(&mut self, tag: u32, value: impl Into<u64>) {
         let value = value.into();
         if value != 0 {
-            encode_key(tag, WireType::Varint, &mut self.open);
-            encode_varint(value, &mut self.open);
+            self.key(tag, WireType::Varint);
+            self.varint(value);
         }
     }
 
@@ -130,22 +150,21 @@ impl Segments {
     /// A `bytes` field that lies in pieces, left out when empty.
     fn scattered(&mut self, tag: u32, bytes: &Scattered) {
         if !bytes.is_empty() {
-            self.key(tag);
-            self.len(bytes.len());
+            self.head(tag, bytes.len());
             bytes.pieces().for_each(|piece| self.piece(piece));
         }
     }
 
     /// An element of a `repeated bytes` field.
     fn element(&mut self, tag: u32, bytes: &Bytes) {
-        self.key(tag);
-        self.len(bytes.len());
+        self.head(tag, bytes.len());
         self.piece(bytes);
     }
 
     fn piece(&mut self, bytes: &Bytes) {
         if bytes.len() < OWN_BUFFER_BYTES {
-            self.open.put_slice(bytes);
+            self.make_room();
+            self.open.extend_from_slice(bytes);
         } else {
             self.seal();
             self.sealed.push(bytes.clone());
@@ -155,15 +174,13 @@ impl Segments {
     /// A `repeated uint32` field, packed.
     fn packed(&mut self, tag: u32, numbers: &[u32]) {
         if !numbers.is_empty() {
-            self.key(tag);
-            self.len(numbers.iter().map(|&n| encoded_len_varint(n.into())).sum());
-            numbers.iter().for_each(|&number| encode_varint(number.into(), &mut self.open));
+            self.head(tag, numbers.iter().map(|&n| encoded_len_varint(n.into())).sum());
+            numbers.iter().for_each(|&number| self.varint(number.into()));
         }
     }
 
     fn message(&mut self, tag: u32, message: &impl Gather) {
-        self.key(tag);
-        self.len(message.encoded_len());
+        self.head(tag, message.encoded_len());
         message.gather(self);
     }
 
@@ -188,8 +205,7 @@ impl Segments {
 
     /// A message without bulk data.
     fn small(&mut self, tag: u32, message: &impl Message) {
-        self.key(tag);
-        self.len(message.encoded_len());
+        self.head(tag, message.encoded_len());
         message.encode_raw(&mut self.open);
     }
 }

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use bytes::BytesMut;
 use downpour_core::id::{Epoch, JobId, Lsn, ServerRef, ShardId};
 use downpour_core::row_format::RowFormat;
 use downpour_core::tensor_bytes::FLOAT_BYTES;
 use downpour_core::view::JobView;
-use downpour_proto::tensor::{KEY_BYTES, get_rows, put_keys_at};
+use downpour_proto::tensor::get_rows;
 use downpour_proto::v1;
 
 use super::TableRows;
@@ -18,14 +17,14 @@ use crate::partition::Partition;
 use crate::state::Route;
 
 /// One table or one dense variable on one shard.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Work {
     shard: ShardId,
     what: What,
     reply_bytes: usize,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum What {
     /// The shard's keys from `start` to `end` of the `table`th table of the plan.
     Rows { table: usize, start: usize, end: usize },
@@ -54,6 +53,28 @@ pub(crate) struct Message {
     reply_bytes: usize,
 }
 
+impl Message {
+    /// Makes a part of as much of one shard's work as fits, and returns the rest. Into an empty message something always fits.
+    fn add<'a>(&mut self, epoch: Epoch, work: &'a [Work], bytes_max: usize) -> &'a [Work] {
+        let mut count = 0;
+        for item in work {
+            let first = count == 0 && self.parts.is_empty();
+            // A part names each variable once.
+            let again = work[..count].last().is_some_and(|last| last.is_of_same(item));
+            if again || !first && self.reply_bytes + item.reply_bytes > bytes_max {
+                break;
+            }
+            self.reply_bytes += item.reply_bytes;
+            count += 1;
+        }
+        let (own, rest) = work.split_at(count);
+        if let Some(&Work { shard, .. }) = own.first() {
+            self.parts.push(Part { shard, epoch, work: own.to_vec() });
+        }
+        rest
+    }
+}
+
 /// What a message asks of one shard.
 #[derive(Debug)]
 pub(crate) struct Part {
@@ -74,6 +95,8 @@ struct Table {
     index: usize,
     dim: usize,
     format: RowFormat,
+    /// Of one message.
+    rows_max: usize,
     partition: Partition,
 }
 
@@ -93,22 +116,32 @@ impl Plan {
             return Err(Error::invalid("variable", problem));
         }
         let mut plan = Plan { tables: Vec::with_capacity(order.len()) };
-        let mut work = Vec::new();
         for index in order {
             let TableRows { variable, keys, values } = &tables[index];
             let Columns { dim, arrangement, format } = table(view, *variable)?;
             check_floats("values", values.len(), keys.len() * dim)?;
             let partition = Partition::new(keys, arrangement)?;
             let rows_max = (message_bytes / format.row_bytes(dim)).max(1);
-            for (shard, keys) in partition.shards() {
-                for start in (0..keys.len()).step_by(rows_max) {
-                    let end = (start + rows_max).min(keys.len());
-                    let reply_bytes = (end - start) * format.row_bytes(dim);
-                    let what = What::Rows { table: plan.tables.len(), start, end };
-                    work.push(Work { shard, what, reply_bytes });
+            plan.tables.push(Table { index, dim, format, rows_max, partition });
+        }
+        let shards = view.spec.shards as usize;
+        let mut work =
+            Vec::with_capacity(tables.iter().map(|rows| rows.keys.len().min(shards)).sum());
+        // In the order of messages, which then have little to sort.
+        for shard in (0..view.spec.shards).map(ShardId) {
+            for (at, table) in plan.tables.iter().enumerate() {
+                let (mut start, count) = (0, table.partition.on(shard).len());
+                while start < count {
+                    let end = (start + table.rows_max).min(count);
+                    let reply_bytes = (end - start) * table.format.row_bytes(table.dim);
+                    work.push(Work {
+                        shard,
+                        what: What::Rows { table: at, start, end },
+                        reply_bytes,
+                    });
+                    start = end;
                 }
             }
-            plan.tables.push(Table { index, dim, format, partition });
         }
         for (tensor, cached) in dense.iter().flat_map(|dense| dense.tensors.iter().enumerate()) {
             for (at, piece) in cached.pieces.iter().enumerate() {
@@ -129,29 +162,24 @@ impl Plan {
     ) -> Vec<Message> {
         let mut all = std::mem::take(work);
         // By shard, tables before dense variables, both in order of their variables: the order that the contract asks for.
-        all.sort_unstable();
+        // Only the stable sort makes use of long runs that are in order.
+        all.sort();
         let mut open: BTreeMap<(ServerRef, u32), Message> = BTreeMap::new();
         let mut full = Vec::new();
-        for item in all {
-            let Route { epoch, primary } = route(item.shard);
+        for mut items in all.chunk_by(|one, next| one.shard == next.shard) {
+            let shard = items[0].shard;
+            let Route { epoch, primary } = route(shard);
             let Some(server) = primary else {
-                work.push(item);
+                work.extend_from_slice(items);
                 continue;
             };
-            let lane = item.shard.0 % lanes;
+            let lane = shard.0 % lanes;
             let empty = || Message { server, lane, parts: Vec::new(), reply_bytes: 0 };
             let message = open.entry((server, lane)).or_insert_with(empty);
-            let too_much = message.reply_bytes + item.reply_bytes > message_bytes;
-            // A part names each variable once.
-            let last = message.parts.last().and_then(|part| part.work.last());
-            let again = last.is_some_and(|last| last.is_of_same(&item));
-            if !message.parts.is_empty() && (too_much || again) {
+            items = message.add(epoch, items, message_bytes);
+            while !items.is_empty() {
                 full.push(std::mem::replace(message, empty()));
-            }
-            message.reply_bytes += item.reply_bytes;
-            match message.parts.last_mut().filter(|part| part.shard == item.shard) {
-                Some(part) => part.work.push(item),
-                None => message.parts.push(Part { shard: item.shard, epoch, work: vec![item] }),
+                items = message.add(epoch, items, message_bytes);
             }
         }
         full.extend(open.into_values());
@@ -166,23 +194,16 @@ impl Plan {
         tables: &[TableRows<'_>],
         dense: Option<&DenseCache>,
     ) -> v1::PullRequest {
-        let keys = message.parts.iter().flat_map(|part| &part.work).map(|work| match work.what {
-            What::Rows { start, end, .. } => end - start,
-            What::Dense { .. } => 0,
-        });
-        // One for all parts: an allocation for each costs more than copying its keys.
-        let mut bytes = BytesMut::with_capacity(keys.sum::<usize>() * KEY_BYTES);
         let parts = message.parts.iter().map(|part| {
             let mut wire =
                 v1::PullPart { shard: part.shard.0, epoch: part.epoch.0, ..Default::default() };
+            wire.rows.reserve_exact(part.work.len().min(self.tables.len()));
             for work in &part.work {
                 match &work.what {
                     What::Rows { table, start, end } => {
                         let table = &self.tables[*table];
                         let rows = &tables[table.index];
-                        let places = table.partition.on(part.shard).part(*start..*end);
-                        put_keys_at(&mut bytes, rows.keys, &places);
-                        let keys = bytes.split().freeze();
+                        let keys = table.partition.keys(part.shard, *start..*end);
                         wire.rows.push(v1::PullRows { variable: rows.variable.0, keys });
                     }
                     What::Dense { tensor, at } => {
@@ -254,6 +275,7 @@ mod tests {
     use super::*;
     use crate::dense::Layouts;
     use crate::state::tests::{server, view};
+    use bytes::BytesMut;
     use downpour_core::id::VariableId;
     use downpour_core::init::Init;
     use downpour_core::optimizer::{OptimizerSpec, Sgd};
