@@ -93,19 +93,27 @@ impl Bags {
 
     /// Every bag holds exactly one key, and it counts as it is.
     pub(crate) fn one_each(&self) -> bool {
-        self.coefficients.is_empty()
-            && self.positions.len() == self.len()
-            && self.offsets.windows(2).all(|pair| pair[1] - pair[0] == 1)
+        self.coefficients.is_empty() && self.positions.len() == self.len() && self.at_most_one()
     }
 
     /// No bag holds more than one key.
     pub(crate) fn at_most_one(&self) -> bool {
-        self.offsets.windows(2).all(|pair| pair[1] - pair[0] <= 1)
+        // No early exit: so several are looked at at once.
+        self.offsets.iter().zip(&self.offsets[1..]).fold(0, |all, (first, end)| all | (end - first))
+            <= 1
     }
 
     /// Calls `each` with (place, position, coefficient) for every key, in order: its place is its bag, or with a `width` its cell in a matrix of
     /// so many columns.
+    #[inline(always)]
     pub(crate) fn for_each(&self, width: Option<usize>, mut each: impl FnMut(usize, usize, f32)) {
+        // The usual feature: a loop for each bag would cost more than its one key.
+        if width.is_none() && self.one_each() {
+            for (bag, &position) in self.positions.iter().enumerate() {
+                each(bag, position as usize, 1.0);
+            }
+            return;
+        }
         for (bag, pair) in self.offsets.windows(2).enumerate() {
             let keys = pair[0] as usize..pair[1] as usize;
             for (column, i) in keys.take(width.unwrap_or(usize::MAX)).enumerate() {

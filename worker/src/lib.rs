@@ -72,6 +72,7 @@ mod recorder;
 mod rows;
 mod signals;
 mod source;
+mod stack;
 mod step;
 mod table;
 mod tasks;

@@ -47,7 +47,32 @@ struct Taken {
     value: Tensor,
 }
 
+/// Where in a matrix the floats of a feature are.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Spacing {
+    /// Each place (see [`Bags::for_each`]) begins so many floats after the one before.
+    Places(usize),
+    /// Each bag does: the places of a padded one are summed.
+    Bags(usize),
+}
+
 impl Gather {
+    /// Calls `each` with (first float in the matrix, position, coefficient) for every key.
+    #[inline(always)]
+    fn for_each(&self, spacing: Spacing, mut each: impl FnMut(usize, usize, f32)) {
+        self.bags.for_each(
+            self.width,
+            #[inline(always)]
+            |place, position, coefficient| {
+                let first = match (spacing, self.width) {
+                    (Spacing::Bags(stride), Some(width)) => place / width * stride,
+                    (Spacing::Bags(stride) | Spacing::Places(stride), _) => place * stride,
+                };
+                each(first, position, coefficient);
+            },
+        );
+    }
+
     pub(crate) fn new(bags: Bags, width: Option<usize>) -> Self {
         Self { bags, width, taken: RefCell::default() }
     }
@@ -86,7 +111,7 @@ impl Leaf {
             return Ok(before.value.shallow_clone());
         }
         let value = match &self.rows {
-            Rows::Host(rows) => self.gather_here(rows, gather, floats.clone())?,
+            Rows::Host(_) => self.gather_here(gather, &floats)?,
             Rows::Device(rows) => {
                 let (start, length) = (floats.start as i64, floats.len() as i64);
                 self.gather_there(rows, gather)?.f_narrow(-1, start, length)?
@@ -104,22 +129,49 @@ impl Leaf {
         gather.width.map_or_else(|| vec![bags, dim], |width| vec![bags, width as i64, dim])
     }
 
-    fn gather_here(&self, rows: &[f32], gather: &Gather, floats: Range<usize>) -> Result<Tensor> {
-        let (bags, dim, wanted) = (&gather.bags, self.dim, floats.len());
-        let copied = bags.coefficients.is_empty() && (gather.width.is_some() || bags.at_most_one());
-        let value = filled(&self.shape(gather, wanted), |out| {
-            bags.for_each(gather.width, |place, position, coefficient| {
-                let row = &rows[position * dim..][floats.clone()];
-                let out = &mut out[place * wanted..][..wanted];
+    fn gather_here(&self, gather: &Gather, floats: &Range<usize>) -> Result<Tensor> {
+        let value = filled(&self.shape(gather, floats.len()), |out| {
+            self.gather_into(gather, floats, out, Spacing::Places(floats.len()));
+        })?;
+        Ok(value.f_set_requires_grad(self.trains_by(gather))?)
+    }
+
+    /// Writes some floats of a feature's rows over zeros. Of a leaf on the CPU.
+    pub(crate) fn gather_into(
+        &self,
+        gather: &Gather,
+        floats: &Range<usize>,
+        out: &mut [f32],
+        spacing: Spacing,
+    ) {
+        let Rows::Host(rows) = &self.rows else {
+            unreachable!("LibTorch gathers on other devices")
+        };
+        let apart = gather.width.is_some() && matches!(spacing, Spacing::Places(_));
+        let copied = gather.bags.coefficients.is_empty() && (apart || gather.bags.at_most_one());
+        gather.for_each(
+            spacing,
+            #[inline(always)]
+            |first, position, coefficient| {
+                let row = &rows[position * self.dim..][floats.clone()];
+                let out = &mut out[first..][..floats.len()];
                 if copied {
-                    out.copy_from_slice(row);
+                    copy(out, row);
                 } else {
                     add(out, row, coefficient);
                 }
-            });
-        })?;
-        let trains = self.trains && !bags.positions.is_empty();
-        Ok(value.f_set_requires_grad(trains)?)
+            },
+        );
+    }
+
+    /// Whether a gradient can reach it through a feature.
+    pub(crate) fn trains_by(&self, gather: &Gather) -> bool {
+        self.trains && !gather.bags.positions.is_empty()
+    }
+
+    /// A gradient to add to.
+    pub(crate) fn zeros(&self) -> Vec<f32> {
+        vec![0.0; self.keys.len() * self.dim]
     }
 
     fn gather_there(&self, rows: &Tensor, gather: &Gather) -> Result<Tensor> {
@@ -197,32 +249,54 @@ impl Leaf {
         if let Rows::Device(_) = self.rows {
             return Ok(Some(floats(&gradients[0])?));
         }
-        let mut sums = vec![0.0; self.keys.len() * self.dim];
+        let mut sums = self.zeros();
         let mut gradients = gradients.iter();
         let mut result = Ok(());
         self.for_each_taken(gathers, |gather, taken| {
             if let Some(gradient) = gradients.next().filter(|gradient| gradient.defined()) {
-                result = std::mem::replace(&mut result, Ok(()))
-                    .and_then(|()| self.scatter(gather, &taken.floats, gradient, &mut sums));
+                result = std::mem::replace(&mut result, Ok(())).and_then(|()| {
+                    with_rows(gradient, |rows, stride| {
+                        self.scatter(
+                            gather,
+                            &taken.floats,
+                            rows,
+                            Spacing::Places(stride),
+                            &mut sums,
+                        );
+                    })
+                });
             }
         });
         result.map(|()| Some(sums))
     }
 
     /// Adds the gradient of what was gathered to that of the rows.
-    fn scatter(
+    pub(crate) fn scatter(
         &self,
         gather: &Gather,
         floats: &Range<usize>,
-        gradient: &Tensor,
+        gradient: &[f32],
+        spacing: Spacing,
         sums: &mut [f32],
-    ) -> Result<()> {
-        with_rows(gradient, |rows, stride| {
-            gather.bags.for_each(gather.width, |place, position, coefficient| {
+    ) {
+        gather.for_each(
+            spacing,
+            #[inline(always)]
+            |first, position, coefficient| {
                 let sums = &mut sums[position * self.dim..][floats.clone()];
-                add(sums, &rows[place * stride..][..floats.len()], coefficient);
-            });
-        })
+                add(sums, &gradient[first..][..floats.len()], coefficient);
+            },
+        );
+    }
+}
+
+/// Copies of a length that the compiler knows need no call, which for a short row takes longer than the copy.
+#[inline(always)]
+fn copy(out: &mut [f32], row: &[f32]) {
+    match row.len() {
+        1 => out[0] = row[0],
+        16 => out[..16].copy_from_slice(&row[..16]),
+        _ => out.copy_from_slice(row),
     }
 }
 
@@ -244,6 +318,7 @@ mod tests {
     use downpour_client::Arrangement;
 
     use crate::keys::unique;
+    use crate::stack::{Stack, stacked_there};
 
     #[derive(Deserialize)]
     struct Golden {
@@ -360,6 +435,19 @@ mod tests {
             assert_eq!(floats(&rows).unwrap(), wanted);
             let upstream = wanted.map(|value| if value == 0.0 { f32::NAN } else { 1.0 });
             assert_eq!(gradient_of(&leaf, &gather, &upstream), [1.0, 1.0, 2.0, 2.0]);
+        }
+    }
+
+    #[test]
+    fn rows_are_stacked_alike_on_every_device() {
+        let host = Leaf::new(vec![5, 9], vec![1.0, 2.0, 3.0, 4.0], 2, Device::Cpu, true).unwrap();
+        let one = Gather::new(Bags::single(vec![1, 0]), None);
+        let padded = Gather::new(Bags::new(Pool::Padded, vec![1, 0], &[0, 2, 2], &[]), Some(3));
+        let layers = [(0, &one), (0, &padded)];
+        let there = stacked_there(&[host.there()], &layers, &(1..2)).unwrap();
+        for stacked in [there, Stack::new(&[host], &layers, 1..2).unwrap().value] {
+            assert_eq!((stacked.size(), stacked.requires_grad()), (vec![2, 2, 1], true));
+            assert_eq!(floats(&stacked).unwrap(), [4.0, 6.0, 2.0, 0.0]);
         }
     }
 

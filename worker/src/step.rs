@@ -1,5 +1,6 @@
 use std::cell::{OnceCell, RefCell};
 use std::iter;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,6 +16,7 @@ use crate::pipeline::{Command, Loaded, Underway};
 use crate::prepare::Prepared;
 use crate::recorder::Recorder;
 use crate::rows::{Gather, Leaf};
+use crate::stack::{Layer, Stack, stacked_there};
 use crate::{Error, NonFinite, OnNonFinite, Result, TableHandle};
 
 /// A batch with its rows pulled: a value that [`Step::backward`] consumes, so that nothing of one step leaks into the next.
@@ -29,6 +31,8 @@ pub struct Step {
     gathers: Vec<Gather>,
     /// One for each feature: each of its keys by itself, once somebody wants that.
     by_key: Vec<OnceCell<Gather>>,
+    /// Those that somebody wanted, on the CPU.
+    stacks: RefCell<Vec<Stack>>,
     lookups: RefCell<Vec<(TableHandle, Leaf, Gather)>>,
     clock: u64,
     dense: Rc<[DenseVariable]>,
@@ -81,8 +85,8 @@ impl Step {
             })
             .collect();
         let by_key = batch.layout.features.iter().map(|_| OnceCell::new()).collect();
-        let lookups = RefCell::default();
-        Ok(Self { batch, leaves, gathers, by_key, lookups, clock, dense, context, ticket })
+        let (stacks, lookups) = Default::default();
+        Ok(Self { batch, leaves, gathers, by_key, stacks, lookups, clock, dense, context, ticket })
     }
 
     /// Steps that this worker had finished before; where its loop came to a job that was further, they are counted from there.
@@ -163,19 +167,49 @@ impl Step {
     /// When the widths are not those of a row together, or LibTorch is out of memory.
     pub fn split_rows_at(&self, index: usize, widths: &[usize]) -> Vec<Tensor> {
         let feature = &self.batch.layout.features[index];
-        let dim = self.batch.layout.tables[feature.table].dim() as usize;
-        let sum: usize = widths.iter().sum();
-        assert!(sum == dim, "{widths:?} are not the {dim} floats of feature {:?}", feature.name);
-        let mut start = 0;
-        let part = |&width: &usize| {
-            let floats = start..start + width;
-            start += width;
+        self.check_widths(index, widths);
+        let part = |floats| {
             let part = self.leaves[feature.table].gather_floats(&self.gathers[index], floats);
             part.unwrap_or_else(|error| {
                 panic!("gather the rows of feature {:?}: {error}", feature.name)
             })
         };
-        widths.iter().map(part).collect()
+        ranges(widths).map(part).collect()
+    }
+
+    /// The rows of all features, in the order of [`Step::features`], with their floats cut into tensors of so many each: `[batch, features, widths[i]]`. A
+    /// padded feature is summed. With many features this is cheaper than stacking their [`Step::rows`]; like those, the tensors cannot be changed in place.
+    ///
+    /// # Panics
+    ///
+    /// When there is no feature, the widths together are not those of every feature's rows, or LibTorch is out of memory.
+    pub fn stacked_rows(&self, widths: &[usize]) -> Vec<Tensor> {
+        assert!(!self.gathers.is_empty(), "there is no feature with keys: nothing to stack");
+        (0..self.gathers.len()).for_each(|index| self.check_widths(index, widths));
+        let parts = ranges(widths).map(|floats| self.stacked(floats)).collect::<Result<_>>();
+        parts.unwrap_or_else(|error| panic!("stack the rows of all features: {error}"))
+    }
+
+    fn stacked(&self, floats: Range<usize>) -> Result<Tensor> {
+        let layers = layers(&self.batch, &self.gathers);
+        if self.context.device != Device::Cpu {
+            return stacked_there(&self.leaves, &layers, &floats);
+        }
+        let mut stacks = self.stacks.borrow_mut();
+        if let Some(before) = stacks.iter().find(|stack| stack.floats == floats) {
+            return Ok(before.value.shallow_clone());
+        }
+        let stack = Stack::new(&self.leaves, &layers, floats)?;
+        let value = stack.value.shallow_clone();
+        stacks.push(stack);
+        Ok(value)
+    }
+
+    fn check_widths(&self, index: usize, widths: &[usize]) {
+        let feature = &self.batch.layout.features[index];
+        let dim = self.batch.layout.tables[feature.table].dim() as usize;
+        let sum: usize = widths.iter().sum();
+        assert!(sum == dim, "{widths:?} are not the {dim} floats of feature {:?}", feature.name);
     }
 
     /// `[batch, max_len]`: 1 where a padded feature has a key, 0 elsewhere.
@@ -248,7 +282,8 @@ impl Step {
             context.on_nonfinite.decide(fault, &context.recorder)?;
             return Ok(Grads::skipped(ticket));
         }
-        let Step { batch, leaves, gathers, by_key, lookups, clock, dense, context, ticket } = self;
+        let Step { batch, leaves, gathers, by_key, stacks, lookups, clock, dense, context, ticket } =
+            self;
         let lookups = lookups.into_inner();
         if !loss.requires_grad() {
             let mut leaves =
@@ -275,29 +310,48 @@ impl Step {
             dense.iter().filter(|variable| variable.tensor.requires_grad()).collect();
         let of_tables = sources.iter().map(|(_, leaf, gathers)| leaf.inputs(gathers));
         let of_tables: Vec<Vec<Tensor>> = of_tables.collect();
+        let mut stacks = stacks.into_inner();
+        stacks.retain(|stack| stack.value.requires_grad());
         let inputs: Vec<&Tensor> = (of_tables.iter().flatten())
+            .chain(stacks.iter().map(|stack| &stack.value))
             .chain(trained.iter().map(|variable| &variable.tensor))
             .collect();
         let gradients = Tensor::f_run_backward(&[loss], &inputs, false, false)?;
         let mut rest = gradients.as_slice();
-        let mut tables = Vec::new();
-        for ((table, leaf, gathers), inputs) in sources.iter().zip(&of_tables) {
+        let mut sums = Vec::new();
+        for ((_, leaf, gathers), inputs) in sources.iter().zip(&of_tables) {
             let (own, others) = rest.split_at(inputs.len());
             rest = others;
-            if let Some(gradient) = leaf.gradient(gathers, own)? {
-                let (table, keys) = ((*table).clone(), leaf.keys.clone());
-                tables.push(TableGradient { table, keys, gradient });
-            }
+            sums.push(leaf.gradient(gathers, own)?);
         }
+        let (of_stacks, rest) = rest.split_at(stacks.len());
+        for (stack, gradient) in stacks.iter().zip(of_stacks).filter(|(_, one)| one.defined()) {
+            stack.scatter(&leaves, &layers(&batch, &gathers), gradient, &mut sums)?;
+        }
+        let tables = sources.iter().zip(sums).filter_map(|(&(table, leaf, _), sums)| {
+            Some(TableGradient { gradient: sums?, table: table.clone(), keys: leaf.keys.clone() })
+        });
         let dense: Vec<(String, _, Tensor)> = (trained.iter().zip(rest))
             .filter(|(_, gradient)| gradient.defined())
             .map(|(variable, gradient)| {
                 (variable.name.clone(), variable.id, gradient.shallow_clone())
             })
             .collect();
-        let tables = TableGradient::merge(tables);
+        let tables = TableGradient::merge(tables.collect());
         Ok(Grads::new(tables, dense, value, clock, batch.encoded, context, ticket))
     }
+}
+
+/// The floats of parts of a row that are so wide.
+fn ranges(widths: &[usize]) -> impl Iterator<Item = Range<usize>> {
+    widths.iter().scan(0, |end, width| {
+        *end += width;
+        Some(*end - width..*end)
+    })
+}
+
+fn layers<'a>(batch: &Prepared, gathers: &'a [Gather]) -> Vec<Layer<'a>> {
+    batch.layout.features.iter().map(|feature| feature.table).zip(gathers).collect()
 }
 
 impl Ticket {

@@ -256,6 +256,43 @@ fn the_rows_of_keys_are_trained_beside_what_they_are_pooled_to() {
 }
 
 #[test]
+fn stacked_rows_and_their_gradients_are_those_of_the_features_one_by_one() {
+    let cluster = TestCluster::start();
+    let data = cluster.file("all.csv", "a,b,none,l,p,y\n1,2,,4|5,1|7|8,0\n2,,,,7,0\n1,1,,4,,0\n");
+    let run = |name: &str, stack: fn(&Step) -> Vec<Tensor>| {
+        let job = cluster.cluster.job(name).shards(4).seed(1).open().unwrap();
+        let table = || Table::dim(17).init(Init::Uniform { low: -1.0, high: 1.0 });
+        let [t, u, empty] = ["t", "u", "empty"].map(|name| job.table(name, table()).unwrap());
+        let features = Features::new().one("a", &t).one("none", &empty);
+        let features = features.bag("l", &u, Pool::Mean).separated_by("|").one("b", &t);
+        let features = features.bag("p", &u, Pool::Padded).separated_by("|").max_len(2).label("y");
+        let mut steps = job.train(Paths::new([&data]), features).shuffle_rows(0).start().unwrap();
+        let step = steps.next().unwrap().expect("a step");
+        // Who only looks does not keep them from training.
+        let mut numbers: Vec<f32> = tch::no_grad(|| stack(&step)).iter().flat_map(floats).collect();
+        let parts = stack(&step);
+        assert_eq!([parts[0].size(), parts[1].size()], [[3, 5, 1], [3, 5, 16]]);
+        let factors = Tensor::arange(240, (Kind::Float, Device::Cpu)).view_as(&parts[1]) / 64;
+        let terms = [&parts[0], &(&parts[1] * factors), &step.rows("a").square()];
+        let loss: Tensor = terms.map(|term| term.sum(Kind::Float)).iter().sum();
+        let grads = step.backward(&loss).unwrap();
+        assert_eq!(grads.inspect().map(|one| one.name).collect::<Vec<_>>(), ["t", "u"]);
+        numbers.extend(grads.inspect().flat_map(|one| floats(&one.tensor)));
+        grads.push().unwrap();
+        assert!(steps.next().unwrap().is_none());
+        job.finish().unwrap();
+        Tensor::from_slice(&numbers)
+    };
+    let stacked = run("stacked", |step| step.stacked_rows(&[1, 16]));
+    let by_hand = run("by-hand", |step| {
+        let mut rows: Vec<Tensor> = step.features().map(|name| step.rows(name)).collect();
+        rows[4] = rows[4].sum_dim_intlist(1, false, Kind::Float);
+        Tensor::stack(&rows, 1).split_with_sizes([1, 16], 2)
+    });
+    assert!(stacked.allclose(&by_hand, 1e-5, 1e-5, false), "{stacked} {by_hand}");
+}
+
+#[test]
 fn a_sample_that_weighs_nothing_does_not_train_a_ranking() {
     let cluster = TestCluster::start();
     let data = cluster.file("had.csv", "user,item,w\n1,1,1\n2,2,0\n");

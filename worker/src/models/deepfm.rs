@@ -2,7 +2,7 @@ use tch::nn::Path;
 use tch::{Kind, Tensor};
 
 use super::mlp::Mlp;
-use super::{Inputs, Model, Options, as_labels, common_dim, pooled};
+use super::{Inputs, Model, Options, as_labels, common_dim};
 use crate::{Result, Step};
 
 /// DeepFM (Guo et al., 2017): a linear part, the products of all pairs of features, and a perceptron, over the same embeddings.
@@ -10,6 +10,8 @@ use crate::{Result, Step};
 /// A row is the linear weight of its key and then the embedding. Numbers enter the linear part and the perceptron.
 #[derive(Debug)]
 pub struct DeepFm {
+    /// Floats of an embedding.
+    dim: usize,
     numbers: Option<Tensor>,
     deep: Mlp,
 }
@@ -23,16 +25,14 @@ impl DeepFm {
             (inputs.numbers > 0).then(|| path.zeros("numbers", &[inputs.numbers, inputs.labels]));
         let deep =
             Mlp::new(&(path / "deep"), width, &options.hidden, inputs.labels, options.dropout);
-        Ok(Self { numbers, deep })
+        Ok(Self { dim: dim as usize, numbers, deep })
     }
 }
 
 impl Model for DeepFm {
     fn forward(&self, step: &Step, train: bool) -> Result<Tensor> {
-        let rows = Tensor::f_stack(&pooled(step), 1)?;
-        let dim = rows.size()[2] - 1;
-        let linear = rows.f_select(2, 0)?.f_sum_dim_intlist(1, true, Kind::Float)?;
-        let vectors = rows.f_narrow(2, 1, dim)?;
+        let parts = step.stacked_rows(&[1, self.dim]);
+        let (linear, vectors) = (parts[0].f_sum_dim_intlist(1, false, Kind::Float)?, &parts[1]);
         // Σ_{i<j} ⟨v_i, v_j⟩ = ½ (‖Σ v_i‖² − Σ ‖v_i‖²)
         let square_of_sum = vectors.f_sum_dim_intlist(1, false, Kind::Float)?.f_square()?;
         let sum_of_squares = vectors.f_square()?.f_sum_dim_intlist(1, false, Kind::Float)?;

@@ -26,6 +26,7 @@ pub use logistic::Logistic;
 pub use script::Script;
 pub use wide_deep::WideDeep;
 
+use crate::stack::summed;
 use crate::{Error, Job, Result, Schema, Step, Table, TableHandle};
 
 /// A model that gives one logit (or one prediction) per row and label.
@@ -242,12 +243,7 @@ fn check_binary(batch: &Encoded) -> Result<()> {
 /// The rows of every feature; a padded one summed.
 fn pooled(step: &Step) -> Vec<Tensor> {
     let count = step.features().count();
-    (0..count)
-        .map(|feature| {
-            let rows = step.rows_at(feature);
-            if rows.dim() > 2 { rows.sum_dim_intlist(1, false, TensorKind::Float) } else { rows }
-        })
-        .collect()
+    (0..count).map(|feature| summed(step.rows_at(feature))).collect()
 }
 
 /// `[batch, labels]` becomes `[batch]` where there is one label, as [`Step::labels`] is.

@@ -191,17 +191,12 @@ impl Model {
 
     /// Logits, `[batch]`.
     fn forward(&self, step: &Step) -> Result<Tensor> {
-        let (mut vectors, mut linear) = (Vec::new(), Vec::new());
-        for feature in 0..step.features().count() {
-            let mut parts = step.split_rows_at(feature, &[DIM as usize, 1]).into_iter();
-            vectors.extend(parts.next().map(|part| part.flatten(1, -1)));
-            linear.extend(parts.next().map(|part| part.flatten(1, -1)));
-        }
-        let joined = |mut parts: Vec<Tensor>| match parts.len() {
-            1 => Ok(parts.remove(0)),
-            _ => Tensor::f_cat(&parts, 1),
+        // `[batch, fields, width]` each: the fields are the places of one feature, or a feature each.
+        let parts = match step.features().count() {
+            1 => step.split_rows_at(0, &[DIM as usize, 1]),
+            _ => step.stacked_rows(&[DIM as usize, 1]),
         };
-        let (vectors, linear) = (joined(vectors)?, joined(linear)?);
+        let (vectors, linear) = (parts[0].f_flatten(1, 2)?, parts[1].f_flatten(1, 2)?);
 
         let sums = vectors.f_view([-1, FIELDS as i64, DIM])?;
         let sums = sums.f_sum_dim_intlist(1, false, Kind::Float)?;
