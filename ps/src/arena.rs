@@ -3,7 +3,7 @@
 mod batch;
 
 use downpour_core::id::Lsn;
-use downpour_core::prefetch::prefetch;
+use downpour_core::prefetch::{prefetch, prefetch_near, prefetch_range};
 
 pub(crate) use batch::{Batch, Borrowed};
 
@@ -138,6 +138,30 @@ impl Arena {
     #[inline]
     pub(crate) fn prefetch_header(&self, row: u32) {
         prefetch(self.header(row).as_ptr());
+    }
+
+    /// Asks for the header and the first `floats` of a row.
+    #[inline(always)]
+    pub(crate) fn prefetch_row(&self, row: u32, floats: usize) {
+        prefetch_range(self.words(row).as_ptr(), HEADER_WORDS + floats);
+    }
+
+    /// Asks for the memory of so many new rows, as far as there is a slab for them.
+    #[inline]
+    pub(crate) fn prefetch_new(&self, count: usize) {
+        if let Some(Rows { slab, len, capacity }) = self.slabs.last().filter(|_| count > 0) {
+            let free = &slab.words()[len * self.stride()..];
+            prefetch_range(free.as_ptr(), count.min(capacity - len) * self.stride());
+        }
+    }
+
+    /// Asks for what tells where a row is; for a number that no row has, where a new one would be.
+    #[inline(always)]
+    pub(crate) fn prefetch_slab(&self, row: u32) {
+        let (slab, _) = split(row, self.place_bits);
+        prefetch_near(
+            self.slabs.as_ptr().wrapping_add(slab.min(self.slabs.len().saturating_sub(1))),
+        );
     }
 
     #[inline]

@@ -50,6 +50,9 @@ const PASSED: u32 = 1 << 7;
 /// the right one at once.
 const HIGH_TAGS: u32 = 8;
 
+/// Stands for the page of an index that has none yet.
+static EMPTY: [Bucket; BUCKETS] = [[0; _]; _];
+
 /// Row numbers by hash.
 #[derive(Debug)]
 pub(crate) struct Index {
@@ -97,8 +100,6 @@ impl Index {
 
     /// Writes to `rows` the row that most likely has each of `hashes`, or [`NONE`]: its tag is right, and the caller looks whether its key is. If not,
     /// [`Index::find`] tells. At most [`BATCH`] hashes.
-    ///
-    /// Short passes over all of them, and no branch that depends on what a bucket holds: so the processor has many requests to memory on their way.
     #[inline(always)]
     pub(crate) fn guess(&self, hashes: impl ExactSizeIterator<Item = u64>, rows: &mut [u32]) {
         let len = rows.len();
@@ -113,40 +114,11 @@ impl Index {
             homes[at] = (self.page_number(hash) * BUCKETS + home(hash)) as u32;
             tags[at] = tag(hash);
         }
-        let bucket = |home: u32, probe| {
-            let page = pages[home as usize / BUCKETS].as_ref();
-            &page.expect("a page that a hash names exists").lines()[place(home as usize, probe)]
-        };
-        let mut buckets = [bucket(0, 0); BATCH];
-        for at in 0..len {
-            buckets[at] = bucket(homes[at], 0);
-            prefetch_near(buckets[at]);
-        }
-        // Places that have no row yet. Each is written in any case, and counted or not.
-        let (mut open, mut count) = ([0u8; BATCH], 0);
-        for at in 0..len {
-            open[count % BATCH] = at as u8;
-            count += usize::from(!look(buckets[at], tags[at], &mut rows[at]));
-        }
-        let mut probe = 1;
-        while count > 0 {
-            for turn in 0..std::mem::take(&mut count) {
-                let at = usize::from(open[turn]);
-                (open[count], rows[at]) = (open[turn], NONE);
-                if buckets[at][STATE] & PASSED != 0 && probe < BUCKETS {
-                    count += 1;
-                    buckets[at] = bucket(homes[at], probe);
-                    prefetch_near(buckets[at]);
-                    prefetch_near(bucket(homes[at], probe + 1));
-                }
-            }
-            for turn in 0..std::mem::take(&mut count) {
-                let at = usize::from(open[turn]);
-                open[count] = open[turn];
-                count += usize::from(!look(buckets[at], tags[at], &mut rows[at]));
-            }
-            probe += 1;
-        }
+        search(tags, rows, |at, probe| {
+            let home = homes[at] as usize;
+            let page = pages[home / BUCKETS].as_ref();
+            &page.expect("a page that a hash names exists").lines()[place(home, probe)]
+        });
     }
 
     /// The row of a hash; `same` tells it from others with its tag.
@@ -271,6 +243,59 @@ impl Index {
         let (group, rest) = ((place >> 32) as usize, place & 0xFFFF_FFFF);
         let pages = self.pages_each + usize::from(group < self.frontier);
         group * PAGES_MAX + ((rest * u64::from(pages as u32)) >> 32) as usize
+    }
+}
+
+/// [`Index::guess`] where each hash has an index of its own.
+#[inline(always)]
+pub(crate) fn guess_in_each<'a>(hashes: impl Iterator<Item = (&'a Index, u64)>, rows: &mut [u32]) {
+    let (mut pages, mut homes, mut tags) = ([&None; BATCH], [0u8; BATCH], [0u32; BATCH]);
+    let tags = &mut tags[..rows.len()];
+    for (at, (index, hash)) in (0..tags.len()).zip(hashes) {
+        pages[at] = index.pages.get(index.page_number(hash)).unwrap_or(&None);
+        prefetch_near(pages[at]);
+        (homes[at], tags[at]) = (home(hash) as u8, tag(hash));
+    }
+    search(tags, rows, |at, probe| {
+        &pages[at].as_ref().map_or(&EMPTY, Page::lines)[place(homes[at].into(), probe)]
+    });
+}
+
+/// Writes for each of `tags` the first row that has it, or [`NONE`]. `bucket` gives those of a place in their order.
+///
+/// Short passes over all of them, and no branch that depends on what a bucket holds: so the processor has many requests to memory on their way.
+#[inline(always)]
+fn search<'a>(tags: &[u32], rows: &mut [u32], bucket: impl Fn(usize, usize) -> &'a Bucket) {
+    let len = rows.len();
+    let mut buckets = [&EMPTY[0]; BATCH];
+    for (at, first) in buckets[..len].iter_mut().enumerate() {
+        *first = bucket(at, 0);
+        prefetch_near(*first);
+    }
+    // Places that have no row yet. Each is written in any case, and counted or not.
+    let (mut open, mut count) = ([0u8; BATCH], 0);
+    for at in 0..len {
+        open[count % BATCH] = at as u8;
+        count += usize::from(!look(buckets[at], tags[at], &mut rows[at]));
+    }
+    let mut probe = 1;
+    while count > 0 {
+        for turn in 0..std::mem::take(&mut count) {
+            let at = usize::from(open[turn]);
+            (open[count], rows[at]) = (open[turn], NONE);
+            if buckets[at][STATE] & PASSED != 0 && probe < BUCKETS {
+                count += 1;
+                buckets[at] = bucket(at, probe);
+                prefetch_near(buckets[at]);
+                prefetch_near(bucket(at, probe + 1));
+            }
+        }
+        for turn in 0..std::mem::take(&mut count) {
+            let at = usize::from(open[turn]);
+            open[count] = open[turn];
+            count += usize::from(!look(buckets[at], tags[at], &mut rows[at]));
+        }
+        probe += 1;
     }
 }
 

@@ -126,6 +126,7 @@ async fn pull_part(
     let room_before = *room;
     // A part of usual size is read under one hold of the lock.
     let mut done = read(&mut |state| {
+        state.prefetch(part.rows.iter().map(|rows| VariableId(rows.variable)));
         (pulled.lsn, pulled.clock) = (state.last().0, state.clock());
         for wanted in &part.dense {
             pulled.dense.push(pull_dense(state, wanted, room)?);
@@ -173,8 +174,9 @@ impl<'a> Rows<'a> {
         Rows { wanted, next: 0, offset: 0, ends }
     }
 
+    /// Makes room in `out`, which is empty.
     fn reserve(
-        &self,
+        &mut self,
         state: &ShardState,
         out: &mut BytesMut,
         room: &mut usize,
@@ -185,6 +187,7 @@ impl<'a> Rows<'a> {
             let row_bytes = state.row_bytes(VariableId(wanted.variable))?;
             take_room("parts.rows.keys", room, count.saturating_mul(row_bytes))?;
             bytes += count * row_bytes;
+            self.ends.push(bytes);
         }
         out.reserve(bytes);
         Ok(())
@@ -193,21 +196,18 @@ impl<'a> Rows<'a> {
     /// Looks up the next [`KEYS_AT_ONCE`] keys. True when there are no more.
     fn pull_some(&mut self, state: &ShardState, out: &mut BytesMut) -> Result<bool, NotPulled> {
         let mut budget = KEYS_AT_ONCE * KEY_BYTES;
-        while let Some(wanted) = self.wanted.get(self.next) {
-            if budget == 0 {
-                return Ok(false);
-            }
+        let mut now = Vec::with_capacity((self.wanted.len() - self.next).min(KEYS_AT_ONCE));
+        while let Some(wanted) = self.wanted.get(self.next).filter(|_| budget > 0) {
             let rest = &wanted.keys[self.offset..];
             let keys = &rest[..rest.len().min(budget)];
-            let id = VariableId(wanted.variable);
-            state.pull_rows(id, Keys::trusted(keys), out)?;
+            now.push((VariableId(wanted.variable), Keys::trusted(keys)));
             (budget, self.offset) = (budget - keys.len(), self.offset + keys.len());
             if self.offset == wanted.keys.len() {
-                self.ends.push(out.len());
                 (self.next, self.offset) = (self.next + 1, 0);
             }
         }
-        Ok(true)
+        state.pull_rows(&now, out)?;
+        Ok(self.next == self.wanted.len())
     }
 
     fn finish(self, out: &mut BytesMut) -> Vec<Bytes> {

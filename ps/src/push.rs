@@ -138,13 +138,17 @@ impl Header {
         if life.log_is_full() {
             return declined(Declined::Retry(RetryReason::Overloaded));
         }
-        let updates = part.updates.into_iter().map(Update::unresolved);
+        // Not collected: a list of results does not know its length, and would be moved as it grows.
+        let mut updates = Vec::with_capacity(part.updates.len());
+        for update in part.updates {
+            updates.push(Update::unresolved(update)?);
+        }
         let mut push = Push {
             session: self.session,
             sequence: part.sequence,
             clock: self.clock,
             refusal: None,
-            updates: updates.collect::<Result<_, _>>()?,
+            updates,
         };
         match life.round_room(key.job, &push) {
             RoundRoom::Enough => {}

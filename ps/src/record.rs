@@ -315,6 +315,7 @@ impl From<&Blocks> for v1::DenseBlocks {
 impl TryFrom<v1::update::Body> for Change {
     type Error = Invalid;
 
+    #[inline]
     fn try_from(body: v1::update::Body) -> Result<Self, Invalid> {
         Ok(match body {
             v1::update::Body::Rows(rows) => rows.into(),

@@ -414,6 +414,7 @@ impl Shard {
     /// A push, in the order of its stream. `contact`: as it is now. `room`: bytes that new rows may take.
     pub fn push(&mut self, basis: Basis, push: Push, contact: Contact, room: u64) -> Pushed {
         let Basis { epoch, view_version, .. } = basis;
+        self.state.prefetch(push.updates.iter().map(|update| update.variable));
         if let Err(declined) = self.serving(epoch, contact) {
             return Pushed::Declined(declined);
         }

@@ -17,6 +17,7 @@ use downpour_core::clocks::{Board, Round};
 use downpour_core::id::{Epoch, Lsn, SessionId, ShardId, VariableId};
 use downpour_core::lineage::Lineage;
 use downpour_core::mix::{mix64, salt};
+use downpour_core::prefetch::prefetch_range;
 use downpour_core::row_format::{RowFormat, all_finite_bf16};
 use downpour_core::spec::{Shape, Variable};
 use downpour_core::tensor_bytes::{FLOAT_BYTES, all_finite};
@@ -30,7 +31,7 @@ use crate::dense::{Dense, Place};
 use crate::record::{Body, Change, Push, Record, Update};
 use crate::rounds::Contributions;
 use crate::shard::CLOCK_SHARD;
-use crate::table::{self, Table, TableRules};
+use crate::table::{self, Access, Guesses, Table, TableRules};
 
 /// Rows of all tables that a sample has, about.
 const SAMPLED_ROWS: u64 = 4096;
@@ -431,14 +432,25 @@ impl ShardState {
         Ok(())
     }
 
-    /// Appends the weights of `keys` to `out`.
+    /// Appends the weights of some keys of each of some tables to `out`.
     ///
     /// # Errors
-    /// The variable is not defined, or is no table; a key belongs to another shard.
+    /// A variable is not defined, or is no table; a key belongs to another shard. The tables before it were appended.
     pub fn pull_rows(
+        &self,
+        wanted: &[(VariableId, Keys<'_>)],
+        out: &mut BytesMut,
+    ) -> Result<(), CannotPull> {
+        let lists = wanted.iter().map_while(|&(id, keys)| Some((self.table(id)?, keys)));
+        let mut guesses = Guesses::of(lists, Access::Pull);
+        wanted.iter().try_for_each(|&(id, keys)| self.pull_table(id, keys, &mut guesses, out))
+    }
+
+    fn pull_table(
         &self,
         id: VariableId,
         keys: Keys<'_>,
+        guesses: &mut Guesses,
         out: &mut BytesMut,
     ) -> Result<(), CannotPull> {
         let variable = self.variable(id).ok_or(CannotPull::Unknown(id))?;
@@ -447,10 +459,10 @@ impl ShardState {
         };
         let before = out.len();
         let all_have_rows = match variable.row_format() {
-            RowFormat::F32 => table.pull(keys, out),
+            RowFormat::F32 => table.pull(keys, guesses, out),
             RowFormat::Bf16 => {
                 let mut wide = BytesMut::new();
-                let all = table.pull(keys, &mut wide);
+                let all = table.pull(keys, guesses, &mut wide);
                 put_narrowed(out, &wide);
                 all
             }
@@ -578,6 +590,11 @@ impl ShardState {
         digest
     }
 
+    /// Asks for what is known of some variables. Rows have driven it from the cache since the last request, and its lines would be missed one after the other.
+    pub(crate) fn prefetch(&self, variables: impl Iterator<Item = VariableId>) {
+        variables.filter_map(|id| self.variable(id)).for_each(|state| prefetch_range(state, 1));
+    }
+
     fn variable(&self, id: VariableId) -> Option<&VariableState> {
         self.variables.get((id.0 as usize).checked_sub(1)?)
     }
@@ -653,6 +670,9 @@ impl ShardState {
         push: &Push,
         lsn: Lsn,
     ) -> Result<Applied, CannotApply> {
+        if source == Source::Elsewhere {
+            self.prefetch(push.updates.iter().map(|update| update.variable));
+        }
         if self.cells.check(push.session, push.sequence) != Verdict::Apply {
             return Err(CannotApply::Sequence(lsn));
         }
@@ -661,6 +681,11 @@ impl ShardState {
         if source == Source::Elsewhere && !push.updates.iter().all(fits) {
             return Err(CannotApply::Fit(lsn));
         }
+        let lists = push.updates.iter().filter_map(|update| match &update.change {
+            Change::Rows { keys, .. } => Some((self.table(update.variable)?, Keys::trusted(keys))),
+            _ => None,
+        });
+        let mut guesses = Guesses::of(lists, Access::Push);
         let mut applied = Applied::default();
         for update in &push.updates {
             if let Change::Contribution { round, gradients } = &update.change {
@@ -668,7 +693,7 @@ impl ShardState {
                 continue;
             }
             let Some(variable) = self.variable_mut(update.variable) else { continue };
-            applied.not_stored += variable.apply(update, lsn);
+            applied.not_stored += variable.apply(update, &mut guesses, lsn);
         }
         if push.refusal.is_none_or(|refusal| refusal.partial()) {
             self.clock = self.clock.max(push.clock);
@@ -810,15 +835,15 @@ impl VariableState {
     }
 
     /// Applies an update that was checked.
-    fn apply(&mut self, update: &Update, lsn: Lsn) -> u64 {
+    fn apply(&mut self, update: &Update, guesses: &mut Guesses, lsn: Lsn) -> u64 {
         let scalars = &update.scalars;
         let format = self.row_format();
         let skipped = match (&mut self.parameters, &update.change) {
             (Parameters::Table(table), Change::Rows { keys, gradients }) => {
                 let keys = Keys::trusted(keys);
                 match format {
-                    RowFormat::F32 => table.push(keys, gradients, scalars, lsn),
-                    RowFormat::Bf16 => table.push(keys, &widened(gradients), scalars, lsn),
+                    RowFormat::F32 => table.push(keys, guesses, gradients, scalars, lsn),
+                    RowFormat::Bf16 => table.push(keys, guesses, &widened(gradients), scalars, lsn),
                 }
             }
             (Parameters::Dense(dense), Change::Gradients(blocks)) => {

@@ -8,6 +8,8 @@
 //!
 //! **Price.** 16 bytes of header and about 7 of index beside a row's floats. Growing pauses for some thousand rows at once (0.1 ms), never for all.
 
+mod guesses;
+
 use std::cell::RefCell;
 use std::ops::RangeInclusive;
 
@@ -19,6 +21,9 @@ use downpour_core::mix::mix64;
 use downpour_core::optimizer::{OptimizerSpec, StepScalars, Update};
 use downpour_core::tensor_bytes::{FLOAT_BYTES, floats};
 use downpour_proto::tensor::{KEY_BYTES, Keys, put_floats};
+
+use guesses::FEW;
+pub(crate) use guesses::{Access, Guesses};
 
 use crate::arena::{Arena, Batch, Borrowed, put_key, put_lsn};
 use crate::cut::{self, CutId, CutRange, RowCuts, RowsOut};
@@ -90,15 +95,18 @@ impl Table {
     }
 
     /// Appends the weights of `keys` to `out`. A key that was never pushed has its initial value, and no row is made for it. True if every key has a row.
-    pub(crate) fn pull(&self, keys: Keys<'_>, out: &mut BytesMut) -> bool {
+    pub(crate) fn pull(&self, keys: Keys<'_>, guesses: &mut Guesses, out: &mut BytesMut) -> bool {
         out.reserve(keys.len() * self.dim * FLOAT_BYTES);
+        if let Some(rows) = guesses.take(keys) {
+            return self.pull_batch::<FEW>(keys, rows, out);
+        }
         let (mut rows, mut all) = ([NONE; BATCH], true);
         for keys in keys.chunks(BATCH) {
             let rows = &mut rows[..keys.len()];
             self.guess(keys, rows);
             all &= InstructionSet::best().run(
                 #[inline(always)]
-                || self.pull_batch(keys, rows, out),
+                || self.pull_batch::<BATCH>(keys, rows, out),
             );
             self.pulled.borrow_mut().keep(keys, rows, self.arena.len());
         }
@@ -106,8 +114,13 @@ impl Table {
     }
 
     #[inline(always)]
-    fn pull_batch(&self, keys: Keys<'_>, rows: &mut [u32], out: &mut BytesMut) -> bool {
-        let mut batch = Batch::new(&self.arena);
+    fn pull_batch<const N: usize>(
+        &self,
+        keys: Keys<'_>,
+        rows: &mut [u32],
+        out: &mut BytesMut,
+    ) -> bool {
+        let mut batch = Batch::<_, N>::new(&self.arena);
         let all = self.finder().settle(&mut batch, keys, rows, self.dim);
         match self.dim {
             // Copies of a length that the compiler knows need no call, which for a short row takes longer than the copy.
@@ -119,7 +132,13 @@ impl Table {
 
     /// Appends the weights of a batch, whose rows are those of `keys`.
     #[inline(always)]
-    fn put_rows(&self, batch: &Batch<&Arena>, dim: usize, keys: Keys<'_>, out: &mut BytesMut) {
+    fn put_rows<const N: usize>(
+        &self,
+        batch: &Batch<&Arena, N>,
+        dim: usize,
+        keys: Keys<'_>,
+        out: &mut BytesMut,
+    ) {
         let mut initial = Vec::new();
         for (weights, key) in batch.floats(dim).zip(keys.iter()) {
             match weights {
@@ -142,11 +161,15 @@ impl Table {
     pub(crate) fn push(
         &mut self,
         keys: Keys<'_>,
+        guesses: &mut Guesses,
         gradients: &[u8],
         scalars: &StepScalars,
         lsn: Lsn,
     ) -> u64 {
         let update = self.optimizer.update(scalars);
+        if let Some(rows) = guesses.take(keys) {
+            return self.push_batch::<FEW>(keys, rows, gradients, &update, lsn);
+        }
         let gradients = gradients.chunks(BATCH * self.dim * FLOAT_BYTES);
         let (mut rows, mut skipped) = ([NONE; BATCH], 0);
         for (keys, gradients) in keys.chunks(BATCH).zip(gradients) {
@@ -156,14 +179,14 @@ impl Table {
             }
             skipped += InstructionSet::best().run(
                 #[inline(always)]
-                || self.push_batch(keys, rows, gradients, &update, lsn),
+                || self.push_batch::<BATCH>(keys, rows, gradients, &update, lsn),
             );
         }
         skipped
     }
 
     #[inline(always)]
-    fn push_batch(
+    fn push_batch<const N: usize>(
         &mut self,
         keys: Keys<'_>,
         rows: &mut [u32],
@@ -172,11 +195,11 @@ impl Table {
         lsn: Lsn,
     ) -> u64 {
         let (finder, width) = (Finder { index: &self.index, salt: self.salt }, self.width());
-        let mut batch = Batch::new(&mut self.arena);
+        let mut batch = Batch::<_, N>::new(&mut self.arena);
         if !finder.settle(&mut batch, keys, rows, width) || !self.cuts.is_empty() {
             self.prepare(keys, rows);
             batch = Batch::new(&mut self.arena);
-            batch.ask(rows, 0, |_| ());
+            batch.locate(rows);
         }
         batch.change(lsn, |rows| update.apply_all(self.dim, rows, gradients))
     }
@@ -257,7 +280,7 @@ impl Table {
     /// Writes the row of each of `keys`, at most [`BATCH`], or [`NONE`], and asks for the first `floats` of each.
     fn look_up(&self, keys: Keys<'_>, rows: &mut [u32], floats: usize) {
         self.guess(keys, rows);
-        self.finder().settle(&mut Batch::new(&self.arena), keys, rows, floats);
+        self.finder().settle(&mut Batch::<_, BATCH>::new(&self.arena), keys, rows, floats);
     }
 
     fn finder(&self) -> Finder<'_> {
@@ -353,14 +376,18 @@ struct Finder<'a> {
 impl Finder<'_> {
     /// Turns guesses into the row of each key, or [`NONE`], makes them the batch's, and asks for the first `floats` of each. True if every key has a row.
     #[inline(always)]
-    fn settle(
+    fn settle<const N: usize>(
         self,
-        batch: &mut Batch<impl Borrowed>,
+        batch: &mut Batch<impl Borrowed, N>,
         keys: Keys<'_>,
         rows: &mut [u32],
         floats: usize,
     ) -> bool {
-        batch.ask(rows, floats, |place| self.prefetch(keys, place));
+        match N {
+            // Such batches are of `Guesses`, which has asked for them.
+            FEW => batch.locate(rows),
+            _ => batch.ask(rows, floats, |place| self.prefetch(keys, place)),
+        }
         batch.settle(keys, rows, |arena, key| self.find(arena, key))
     }
 
@@ -402,27 +429,35 @@ mod tests {
     use super::*;
     use crate::pool::LARGE_BYTES;
 
-    fn counting(dim: usize, init: Init) -> Table {
+    pub(super) fn counting(dim: usize, init: Init) -> Table {
         let optimizer = OptimizerSpec::Sgd(Sgd { learning_rate: -1.0 });
         Table::new(TableRules { dim, init, optimizer, seed: 1, salt: 2 })
     }
 
-    fn raw_keys(keys: impl IntoIterator<Item = u64>) -> Vec<u8> {
+    pub(super) fn raw_keys(keys: impl IntoIterator<Item = u64>) -> Vec<u8> {
         keys.into_iter().flat_map(u64::to_le_bytes).collect()
     }
 
-    fn pulled(table: &Table, keys: &[u64]) -> Vec<f32> {
+    pub(super) fn pulled(table: &Table, keys: &[u64]) -> Vec<f32> {
         let mut out = BytesMut::new();
-        table.pull(Keys::trusted(&raw_keys(keys.iter().copied())), &mut out);
+        table.pull(
+            Keys::trusted(&raw_keys(keys.iter().copied())),
+            &mut Guesses::default(),
+            &mut out,
+        );
         floats(&out).collect()
     }
 
-    fn push_ones(table: &mut Table, keys: &[u64], lsn: u64) {
+    pub(super) fn push_ones(table: &mut Table, keys: &[u64], lsn: u64) {
+        push_guessed(table, keys, &mut Guesses::default(), lsn);
+    }
+
+    pub(super) fn push_guessed(table: &mut Table, keys: &[u64], guesses: &mut Guesses, lsn: u64) {
         let gradients: Vec<u8> =
             (0..keys.len() * table.dim()).flat_map(|_| 1f32.to_le_bytes()).collect();
         let scalars = StepScalars { learning_rate: -1.0, beta1_power: 0.0, beta2_power: 0.0 };
         let raw = raw_keys(keys.iter().copied());
-        assert_eq!(table.push(Keys::trusted(&raw), &gradients, &scalars, Lsn(lsn)), 0);
+        assert_eq!(table.push(Keys::trusted(&raw), guesses, &gradients, &scalars, Lsn(lsn)), 0);
     }
 
     #[test]

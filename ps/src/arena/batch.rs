@@ -3,6 +3,7 @@
 
 #![allow(unsafe_code)]
 
+use std::mem::MaybeUninit;
 use std::ops::Deref;
 use std::ptr::NonNull;
 
@@ -11,7 +12,7 @@ use downpour_core::prefetch::prefetch_near;
 use downpour_proto::tensor::Keys;
 
 use super::{Arena, HEADER_WORDS, key_of, put_lsn};
-use crate::index::{BATCH, NONE};
+use crate::index::NONE;
 use crate::pool::LINE_WORDS;
 
 /// Of a row, how many floats are asked for at most: those of a batch fit into the second cache.
@@ -28,30 +29,40 @@ unsafe impl Borrowed for &Arena {}
 // SAFETY: as above.
 unsafe impl Borrowed for &mut Arena {}
 
-/// At most [`BATCH`] rows of an arena that is [`Borrowed`].
-pub(crate) struct Batch<A> {
+/// At most `N` rows of an arena that is [`Borrowed`]. Making one takes time by `N`, however few they are.
+pub(crate) struct Batch<A, const N: usize> {
     arena: A,
     /// Each is the first word of a row of `arena`.
-    starts: [Option<NonNull<u32>>; BATCH],
+    starts: [Option<NonNull<u32>>; N],
     len: usize,
 }
 
-impl<A: Borrowed> Batch<A> {
+impl<A: Borrowed, const N: usize> Batch<A, N> {
     /// Without rows.
     #[inline(always)]
     pub(crate) fn new(arena: A) -> Self {
-        Batch { arena, starts: [None; BATCH], len: 0 }
+        Batch { arena, starts: [None; N], len: 0 }
     }
 
-    /// Makes these its rows, and asks for the header and the first `floats` of each. They are guesses, and may be any numbers: `absent` gets the places of those
-    /// that no row has.
+    /// Makes these its rows. They are guesses, and may be any numbers.
+    #[inline(always)]
+    pub(crate) fn locate(&mut self, rows: &[u32]) {
+        let locate = self.arena.locator();
+        self.starts[..rows.len()]
+            .iter_mut()
+            .zip(rows)
+            .for_each(|(start, &row)| *start = locate(row));
+        self.len = rows.len();
+    }
+
+    /// The same, and asks for the header and the first `floats` of each. `absent` gets the places of those that no row has.
     #[inline(always)]
     pub(crate) fn ask(&mut self, rows: &[u32], floats: usize, absent: impl Fn(usize)) {
         let (locate, stride) = (self.arena.locator(), self.arena.stride());
         // Rows begin at multiples of so many words, which therefore share a line.
         let together = LINE_WORDS.min(1 << stride.trailing_zeros());
         let last = (HEADER_WORDS + floats.min(AHEAD_FLOATS_MAX) - 1) & !(together - 1);
-        assert!(rows.len() <= BATCH, "more rows than a batch has");
+        assert!(rows.len() <= N, "more rows than a batch has");
         self.len = rows.len();
         for (at, (start, &row)) in self.starts[..rows.len()].iter_mut().zip(rows).enumerate() {
             *start = locate(row);
@@ -102,14 +113,15 @@ impl<A: Borrowed> Batch<A> {
     }
 }
 
-impl Batch<&mut Arena> {
+impl<const N: usize> Batch<&mut Arena, N> {
     /// Gives each row the LSN, and lends the floats of all to `change`.
     ///
     /// # Panics
     /// If a row is missing, or their keys do not rise.
     #[inline(always)]
     pub(crate) fn change<T>(&mut self, lsn: Lsn, change: impl FnOnce(&mut [&mut [f32]]) -> T) -> T {
-        let mut rows: [&mut [f32]; BATCH] = std::array::from_fn(|_| Default::default());
+        // Filling it with empty rows first takes longer than changing ten.
+        let mut rows = [const { MaybeUninit::<&mut [f32]>::uninit() }; N];
         let (rows, width, mut before) = (&mut rows[..self.len], self.arena.width, None);
         for (floats, start) in rows.iter_mut().zip(&self.starts) {
             let start = start.expect("a row that changes exists");
@@ -120,9 +132,10 @@ impl Batch<&mut Arena> {
             put_lsn(header, lsn);
             // SAFETY: so many floats follow the header. Its key is above those of all rows that were lent, so it is none of them.
             let row = unsafe { words(start.add(HEADER_WORDS), width).as_mut() };
-            *floats = bytemuck::cast_slice_mut(row);
+            floats.write(bytemuck::cast_slice_mut(row));
         }
-        change(rows)
+        // SAFETY: `starts` is no shorter than `rows`, so each was written.
+        change(unsafe { &mut *(std::ptr::from_mut(rows) as *mut [&mut [f32]]) })
     }
 }
 
@@ -152,6 +165,7 @@ mod tests {
 
     use super::super::put_key;
     use super::*;
+    use crate::index::BATCH;
 
     /// Rows in several slabs, of which the n-th has the key n and floats of n.
     fn arena(width: usize) -> (Arena, Vec<u32>) {
@@ -173,7 +187,7 @@ mod tests {
         let gap = (0..).find(|row| !numbers.contains(row)).expect("the first slab ends");
         let mut rows = [numbers[1], numbers[1], gap, arena.end(), NONE, numbers[5]];
         let keys = [1, 2, 3, 100, 255, 999].map(u64::to_le_bytes);
-        let (mut batch, absent) = (Batch::new(&arena), RefCell::new(Vec::new()));
+        let (mut batch, absent) = (Batch::<_, BATCH>::new(&arena), RefCell::new(Vec::new()));
         batch.ask(&rows, 17, |place| absent.borrow_mut().push(place));
         assert_eq!(absent.into_inner(), [2, 3, 4]);
         let find = |_: &Arena, key| numbers.get(key as usize).copied();
@@ -187,7 +201,7 @@ mod tests {
     fn a_change_reaches_the_lsn_and_every_float_of_its_rows_and_no_key() {
         for width in [1, 16, 17, 300] {
             let (mut arena, rows) = arena(width);
-            let mut batch = Batch::new(&mut arena);
+            let mut batch = Batch::<_, BATCH>::new(&mut arena);
             batch.ask(&rows, width, |_| panic!("all are there"));
             batch.change(Lsn(7 << 32 | 9), |rows| {
                 rows.iter_mut().flat_map(|row| row.iter_mut()).for_each(|float| *float += 0.5);
@@ -203,7 +217,7 @@ mod tests {
     #[should_panic(expected = "keys rise")]
     fn no_row_is_lent_twice() {
         let (mut arena, rows) = arena(1);
-        let mut batch = Batch::new(&mut arena);
+        let mut batch = Batch::<_, BATCH>::new(&mut arena);
         batch.ask(&[rows[3], rows[3]], 1, |_| ());
         batch.change(Lsn(1), |_| ());
     }

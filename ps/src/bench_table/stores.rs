@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::workload::SHARDS;
 use crate::arena::{Arena, HEADER_WORDS};
-use crate::table::{Table, TableRules};
+use crate::table::{Guesses, Table, TableRules};
 
 /// Rows of one table on all shards of a server.
 pub(super) trait Store: Sync {
@@ -63,11 +63,17 @@ impl Winner {
 
 impl Store for Winner {
     fn pull(&self, shard: usize, keys: Keys<'_>, out: &mut BytesMut) {
-        self.0[shard].lock().pull(keys, out);
+        self.0[shard].lock().pull(keys, &mut Guesses::default(), out);
     }
 
     fn push(&self, shard: usize, keys: Keys<'_>, gradients: &[u8]) {
-        self.0[shard].lock().push(keys, gradients, &self.1.scalars(), Lsn(1));
+        self.0[shard].lock().push(
+            keys,
+            &mut Guesses::default(),
+            gradients,
+            &self.1.scalars(),
+            Lsn(1),
+        );
     }
 }
 

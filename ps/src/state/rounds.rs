@@ -13,6 +13,7 @@ use downpour_proto::validate::UPDATES_MAX;
 use super::{Applied, Blank, CannotApply, Finite, Parameters, ShardState, VariableState};
 use crate::record::{Blocks, Change, EndRound, Push, RoundStep, Update};
 use crate::rounds::{Contribution, Sum, cost};
+use crate::table::Guesses;
 
 /// Contributions of all sessions to a round: beyond, pushes wait for its end.
 const CONTRIBUTIONS_BYTES_MAX: usize = 1 << 28;
@@ -208,7 +209,7 @@ impl VariableState {
     fn apply_mean(&mut self, mean: &Change, scalars: &StepScalars, lsn: Lsn) -> u64 {
         match (&mut self.parameters, mean) {
             (Parameters::Table(table), Change::Rows { keys, gradients }) => {
-                table.push(Keys::trusted(keys), gradients, scalars, lsn)
+                table.push(Keys::trusted(keys), &mut Guesses::default(), gradients, scalars, lsn)
             }
             (Parameters::Dense(dense), Change::Gradients(blocks)) => {
                 dense.push(&blocks.numbers, &blocks.floats, scalars, lsn)

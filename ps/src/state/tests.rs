@@ -144,7 +144,7 @@ fn rows_of_a_bf16_table_travel_in_two_bytes_a_float_and_are_kept_in_four() {
     state.encode(&mut |word| words.push(word));
     assert_eq!(words.last(), Some(&u64::from((1.0f32 + 1.0 / 512.0).to_bits())));
     let mut rows = BytesMut::new();
-    state.pull_rows(id, Keys::trusted(&5u64.to_le_bytes()), &mut rows).expect("a table");
+    state.pull_rows(&[(id, Keys::trusted(&5u64.to_le_bytes()))], &mut rows).expect("a table");
     assert_eq!((&rows[..], state.row_bytes(id)), (&[0x80, 0x3F, 0x80, 0x3F][..], Ok(4)));
 
     let refused = |gradients| {
@@ -174,7 +174,7 @@ fn a_key_of_another_shard_is_neither_read_nor_written_also_among_keys_that_have_
     log(&mut state, Body::Push(push(1, &[own])));
 
     let mut out = BytesMut::new();
-    let pulled = state.pull_rows(id, Keys::trusted(&raw(&[own, stray])), &mut out);
+    let pulled = state.pull_rows(&[(id, Keys::trusted(&raw(&[own, stray])))], &mut out);
     assert_eq!((pulled, out.len()), (Err(CannotPull::Misfit(id)), 0));
 
     let (resolved, _) = state.resolve(push(2, &[own, stray]), Staleness::default(), u64::MAX);

@@ -622,7 +622,7 @@ fn a_record_of_a_stale_push_holds_the_learning_rate_that_every_member_applies() 
     let mut out = bytes::BytesMut::new();
     let keys = raw_keys(&[key]);
     let keys = downpour_proto::tensor::Keys::trusted(&keys);
-    pair[1].state().pull_rows(id, keys, &mut out).expect("defined");
+    pair[1].state().pull_rows(&[(id, keys)], &mut out).expect("defined");
     let whole = count(&pair[1], key);
     let slowed = downpour_core::tensor_bytes::floats(&out).next().expect("a float");
     assert_eq!(slowed, whole / 4.0);

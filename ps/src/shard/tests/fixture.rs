@@ -197,7 +197,7 @@ pub(crate) fn count(shard: &Shard, key: u64) -> f32 {
     let mut out = bytes::BytesMut::new();
     let keys = raw_keys(&[key]);
     let keys = downpour_proto::tensor::Keys::trusted(&keys);
-    shard.state().pull_rows(COUNTS, keys, &mut out).expect("the table is defined");
+    shard.state().pull_rows(&[(COUNTS, keys)], &mut out).expect("the table is defined");
     downpour_core::tensor_bytes::floats(&out).next().expect("one float")
 }
 
