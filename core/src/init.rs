@@ -15,11 +15,11 @@
 //! All of it is f64 arithmetic with + − × ÷ √ in the order written, rounded once to f32 at the end: no fused multiply-add and
 //! no function of the platform's math library. `golden/init.py` is a second implementation; it made `testdata/init.json`.
 
-use crate::instruction_set::InstructionSet;
 use crate::mix::mix64;
 use crate::parameter::{InvalidParameter, require};
 
-use normal::{NormalRow, QUANTILE_MAX};
+pub use normal::Drawn;
+use normal::QUANTILE_MAX;
 
 mod normal;
 
@@ -70,25 +70,48 @@ impl Init {
     }
 }
 
-/// Writes row `key` of a variable into `out`, whose length is the row's dimension (for a dense tensor: `key` is the block
-/// number). `variable_salt` is [`salt`](crate::mix::salt) of the variable's *name*, which restores and renumbered variables
-/// keep. `init` has passed [`Init::validate`]. Every value is finite; element `i` does not depend on `out.len()`.
-pub fn init_row(init: &Init, seed: u64, variable_salt: u64, key: u64, out: &mut [f32]) {
-    let stream = mix64(key ^ mix64(seed ^ mix64(variable_salt)));
-    match *init {
-        Init::Zeros => out.fill(0.0),
-        Init::Constant(value) => out.fill(value),
-        Init::Uniform { low, high } => {
-            let (low, width) = (f64::from(low), f64::from(high) - f64::from(low));
-            for (x, n) in out.iter_mut().zip(1..) {
-                *x = (low + width * ((element_bits(stream, n) >> 40) as f64 * TWO_POW_MINUS_24))
-                    as f32;
+/// The first values of the rows of one variable.
+#[derive(Clone, Copy, Debug)]
+pub struct Initializer {
+    init: Init,
+    /// Of the job's seed and the variable.
+    mixed: u64,
+}
+
+impl Initializer {
+    /// `variable_salt` is [`salt`](crate::mix::salt) of the variable's *name*, which restores and renumbered variables keep. `init` has passed
+    /// [`Init::validate`].
+    #[must_use]
+    pub fn new(init: Init, seed: u64, variable_salt: u64) -> Self {
+        Initializer { init, mixed: mix64(seed ^ mix64(variable_salt)) }
+    }
+
+    /// Does together what is slow about rows that will be [written](Initializer::write) in this order: each is a variable, a key and a dimension.
+    pub fn draw<'a>(rows: impl Iterator<Item = (&'a Initializer, u64, usize)>) -> Drawn {
+        let normal = rows.filter(|(of, ..)| matches!(of.init, Init::Normal { .. }));
+        Drawn::ahead(normal.map(|(of, key, dim)| (of.stream(key), dim)))
+    }
+
+    /// Writes row `key` into `out`, whose length is the row's dimension. Every value is finite; element `i` depends neither on `out.len()` nor on `drawn`.
+    pub fn write(&self, key: u64, drawn: &mut Drawn, out: &mut [f32]) {
+        let stream = self.stream(key);
+        match self.init {
+            Init::Zeros => out.fill(0.0),
+            Init::Constant(value) => out.fill(value),
+            Init::Uniform { low, high } => {
+                let (low, width) = (f64::from(low), f64::from(high) - f64::from(low));
+                for (x, n) in out.iter_mut().zip(1..) {
+                    let bits = mix64(element_counter(stream, n));
+                    *x = (low + width * ((bits >> 40) as f64 * TWO_POW_MINUS_24)) as f32;
+                }
             }
+            Init::Normal { mean, std } => drawn.fill(stream, mean.into(), std.into(), out),
         }
-        Init::Normal { mean, std } => {
-            let row = NormalRow { stream, mean: mean.into(), std: std.into() };
-            row.fill(InstructionSet::best(), out);
-        }
+    }
+
+    #[inline]
+    fn stream(&self, key: u64) -> u64 {
+        mix64(key ^ self.mixed)
     }
 }
 
@@ -97,10 +120,10 @@ pub const ELEMENT_STEP: u64 = 0x9E37_79B9_7F4A_7C15;
 
 const TWO_POW_MINUS_24: f64 = 1.0 / (1u64 << 24) as f64;
 
-/// The 64 random bits of element `n`, counted from 1.
+/// Mixed, it gives the 64 random bits of element `n`, counted from 1.
 #[inline(always)]
-fn element_bits(stream: u64, n: u64) -> u64 {
-    mix64(stream.wrapping_add(n.wrapping_mul(ELEMENT_STEP)))
+fn element_counter(stream: u64, n: u64) -> u64 {
+    stream.wrapping_add(n.wrapping_mul(ELEMENT_STEP))
 }
 
 #[cfg(test)]

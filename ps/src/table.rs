@@ -15,7 +15,7 @@ use std::ops::RangeInclusive;
 
 use bytes::BytesMut;
 use downpour_core::id::Lsn;
-use downpour_core::init::{Init, init_row};
+use downpour_core::init::{Drawn, Init, Initializer};
 use downpour_core::instruction_set::InstructionSet;
 use downpour_core::mix::mix64;
 use downpour_core::optimizer::{OptimizerSpec, StepScalars, Update};
@@ -38,9 +38,8 @@ const INDEX_ROW_BYTES: u64 = 8;
 #[derive(Debug)]
 pub(crate) struct Table {
     dim: usize,
-    init: Init,
+    initializer: Initializer,
     optimizer: OptimizerSpec,
-    seed: u64,
     salt: u64,
     index: Index,
     arena: Arena,
@@ -64,9 +63,8 @@ impl Table {
         let arena = Arena::new(dim + optimizer.state_width(dim));
         Table {
             dim,
-            init,
+            initializer: Initializer::new(init, seed, salt),
             optimizer,
-            seed,
             salt,
             index: Index::default(),
             arena,
@@ -97,8 +95,8 @@ impl Table {
     /// Appends the weights of `keys` to `out`. A key that was never pushed has its initial value, and no row is made for it. True if every key has a row.
     pub(crate) fn pull(&self, keys: Keys<'_>, guesses: &mut Guesses, out: &mut BytesMut) -> bool {
         out.reserve(keys.len() * self.dim * FLOAT_BYTES);
-        if let Some(rows) = guesses.take(keys) {
-            return self.pull_batch::<FEW>(keys, rows, out);
+        if let Some((rows, drawn)) = guesses.take(keys) {
+            return self.pull_batch::<FEW>(keys, rows, Some(drawn), out);
         }
         let (mut rows, mut all) = ([NONE; BATCH], true);
         for keys in keys.chunks(BATCH) {
@@ -106,54 +104,63 @@ impl Table {
             self.guess(keys, rows);
             all &= InstructionSet::best().run(
                 #[inline(always)]
-                || self.pull_batch::<BATCH>(keys, rows, out),
+                || self.pull_batch::<BATCH>(keys, rows, None, out),
             );
             self.pulled.borrow_mut().keep(keys, rows, self.arena.len());
         }
         all
     }
 
+    /// `drawn` is given where the rows are of [`Guesses`].
     #[inline(always)]
     fn pull_batch<const N: usize>(
         &self,
         keys: Keys<'_>,
         rows: &mut [u32],
+        drawn: Option<&mut Drawn>,
         out: &mut BytesMut,
     ) -> bool {
         let mut batch = Batch::<_, N>::new(&self.arena);
-        let all = self.finder().settle(&mut batch, keys, rows, self.dim);
+        let ask = drawn.is_none().then_some(self.dim);
+        if !self.finder().settle(&mut batch, keys, rows, ask) {
+            match drawn {
+                Some(drawn) => self.put_with_new(&batch, keys, drawn, out),
+                None => self.put_with_new(&batch, keys, &mut self.draw(keys, rows), out),
+            }
+            return false;
+        }
         match self.dim {
             // Copies of a length that the compiler knows need no call, which for a short row takes longer than the copy.
-            LINE_WORDS => self.put_rows(&batch, LINE_WORDS, keys, out),
-            dim => self.put_rows(&batch, dim, keys, out),
+            LINE_WORDS => put_rows(&batch, LINE_WORDS, out),
+            dim => put_rows(&batch, dim, out),
         }
-        all
+        true
     }
 
-    /// Appends the weights of a batch, whose rows are those of `keys`.
-    #[inline(always)]
-    fn put_rows<const N: usize>(
+    /// Appends the weights of a batch, whose rows are those of `keys`, and first values where there is none.
+    #[inline(never)]
+    fn put_with_new<const N: usize>(
         &self,
         batch: &Batch<&Arena, N>,
-        dim: usize,
         keys: Keys<'_>,
+        drawn: &mut Drawn,
         out: &mut BytesMut,
     ) {
-        let mut initial = Vec::new();
-        for (weights, key) in batch.floats(dim).zip(keys.iter()) {
-            match weights {
-                Some(weights) => put_floats(out, weights),
-                None => self.put_initial(key, &mut initial, out),
-            }
+        let mut initial = vec![0.0; self.dim];
+        for (weights, key) in batch.floats(self.dim).zip(keys.iter()) {
+            let weights = weights.unwrap_or_else(|| {
+                self.initializer.write(key, drawn, &mut initial);
+                &initial
+            });
+            put_floats(out, weights);
         }
     }
 
-    /// Appends what a key without a row has. `room` is for one row.
-    #[cold]
-    fn put_initial(&self, key: u64, room: &mut Vec<f32>, out: &mut BytesMut) {
-        room.resize(self.dim, 0.0);
-        init_row(&self.init, self.seed, self.salt, key, room);
-        put_floats(out, room);
+    /// For the first values of the keys without a row.
+    #[inline(never)]
+    fn draw(&self, keys: Keys<'_>, rows: &[u32]) -> Drawn {
+        let new = keys.iter().zip(rows).filter(|&(_, &row)| row == NONE);
+        Initializer::draw(new.map(|(key, _)| (&self.initializer, key, self.dim)))
     }
 
     /// Applies one gradient to each of `keys`, which rise. `gradients` holds `dim` floats for each. Returns how many elements were left as they were
@@ -167,8 +174,8 @@ impl Table {
         lsn: Lsn,
     ) -> u64 {
         let update = self.optimizer.update(scalars);
-        if let Some(rows) = guesses.take(keys) {
-            return self.push_batch::<FEW>(keys, rows, gradients, &update, lsn);
+        if let Some((rows, drawn)) = guesses.take(keys) {
+            return self.push_batch::<FEW>(keys, rows, Some(drawn), gradients, &update, lsn);
         }
         let gradients = gradients.chunks(BATCH * self.dim * FLOAT_BYTES);
         let (mut rows, mut skipped) = ([NONE; BATCH], 0);
@@ -179,25 +186,34 @@ impl Table {
             }
             skipped += InstructionSet::best().run(
                 #[inline(always)]
-                || self.push_batch::<BATCH>(keys, rows, gradients, &update, lsn),
+                || self.push_batch::<BATCH>(keys, rows, None, gradients, &update, lsn),
             );
         }
         skipped
     }
 
+    /// `drawn` is given where the rows are of [`Guesses`].
     #[inline(always)]
     fn push_batch<const N: usize>(
         &mut self,
         keys: Keys<'_>,
         rows: &mut [u32],
+        drawn: Option<&mut Drawn>,
         gradients: &[u8],
         update: &Update,
         lsn: Lsn,
     ) -> u64 {
-        let (finder, width) = (Finder { index: &self.index, salt: self.salt }, self.width());
+        let finder = Finder { index: &self.index, salt: self.salt };
+        let ask = drawn.is_none().then_some(self.width());
         let mut batch = Batch::<_, N>::new(&mut self.arena);
-        if !finder.settle(&mut batch, keys, rows, width) || !self.cuts.is_empty() {
-            self.prepare(keys, rows);
+        if !finder.settle(&mut batch, keys, rows, ask) || !self.cuts.is_empty() {
+            match drawn {
+                Some(drawn) => self.prepare(keys, rows, drawn),
+                None => {
+                    let mut drawn = self.draw(keys, rows);
+                    self.prepare(keys, rows, &mut drawn);
+                }
+            }
             batch = Batch::new(&mut self.arena);
             batch.locate(rows);
         }
@@ -205,10 +221,10 @@ impl Table {
     }
 
     /// Makes the rows that are missing, and has the cuts save the others.
-    fn prepare(&mut self, keys: Keys<'_>, rows: &mut [u32]) {
+    fn prepare(&mut self, keys: Keys<'_>, rows: &mut [u32], drawn: &mut Drawn) {
         for (row, key) in rows.iter_mut().zip(keys.iter()) {
             match *row {
-                NONE => *row = self.create(key),
+                NONE => *row = self.create(key, drawn),
                 row => self.cuts.before_write(&self.arena, row),
             }
         }
@@ -280,18 +296,18 @@ impl Table {
     /// Writes the row of each of `keys`, at most [`BATCH`], or [`NONE`], and asks for the first `floats` of each.
     fn look_up(&self, keys: Keys<'_>, rows: &mut [u32], floats: usize) {
         self.guess(keys, rows);
-        self.finder().settle(&mut Batch::<_, BATCH>::new(&self.arena), keys, rows, floats);
+        self.finder().settle(&mut Batch::<_, BATCH>::new(&self.arena), keys, rows, Some(floats));
     }
 
     fn finder(&self) -> Finder<'_> {
         Finder { index: &self.index, salt: self.salt }
     }
 
-    fn create(&mut self, key: u64) -> u32 {
+    fn create(&mut self, key: u64, drawn: &mut Drawn) -> u32 {
         let row = self.add(key);
         let (_, floats) = self.arena.row_mut(row);
         let (weights, state) = floats.split_at_mut(self.dim);
-        init_row(&self.init, self.seed, self.salt, key, weights);
+        self.initializer.write(key, drawn, weights);
         self.optimizer.init_state(state);
         row
     }
@@ -374,19 +390,19 @@ struct Finder<'a> {
 }
 
 impl Finder<'_> {
-    /// Turns guesses into the row of each key, or [`NONE`], makes them the batch's, and asks for the first `floats` of each. True if every key has a row.
+    /// Turns guesses into the row of each key, or [`NONE`], and makes them the batch's. True if every key has a row. `ask`: how many floats of each are
+    /// asked for, unless that was done before.
     #[inline(always)]
     fn settle<const N: usize>(
         self,
         batch: &mut Batch<impl Borrowed, N>,
         keys: Keys<'_>,
         rows: &mut [u32],
-        floats: usize,
+        ask: Option<usize>,
     ) -> bool {
-        match N {
-            // Such batches are of `Guesses`, which has asked for them.
-            FEW => batch.locate(rows),
-            _ => batch.ask(rows, floats, |place| self.prefetch(keys, place)),
+        match ask {
+            Some(floats) => batch.ask(rows, floats, |place| self.prefetch(keys, place)),
+            None => batch.locate(rows),
         }
         batch.settle(keys, rows, |arena, key| self.find(arena, key))
     }
@@ -404,6 +420,14 @@ impl Finder<'_> {
     #[inline(never)]
     fn find(self, arena: &Arena, key: u64) -> Option<u32> {
         self.index.find(hash(key, self.salt), |row| arena.key(row) == key)
+    }
+}
+
+/// Appends the weights of a batch in which no row is missing.
+#[inline(always)]
+fn put_rows<const N: usize>(batch: &Batch<&Arena, N>, dim: usize, out: &mut BytesMut) {
+    for weights in batch.floats(dim) {
+        put_floats(out, weights.expect("every key has a row"));
     }
 }
 

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 fn row(init: Init, seed: u64, variable: &str, key: u64, dim: usize) -> Vec<f32> {
     let mut out = vec![f32::NAN; dim];
-    init_row(&init, seed, salt(variable), key, &mut out);
+    Initializer::new(init, seed, salt(variable)).write(key, &mut Drawn::default(), &mut out);
     out
 }
 

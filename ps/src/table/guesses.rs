@@ -5,6 +5,7 @@
 //!
 //! Who takes guesses compares each row's key, so they change nothing but speed.
 
+use downpour_core::init::{Drawn, Initializer};
 use downpour_core::instruction_set::InstructionSet;
 use downpour_proto::tensor::Keys;
 
@@ -22,6 +23,8 @@ pub(crate) struct Guesses {
     /// Of the lists with [`FEW`] keys, one after the other.
     rows: Vec<u32>,
     taken: usize,
+    /// For the keys among them that seem to be new.
+    drawn: Drawn,
 }
 
 /// What rows are wanted for.
@@ -50,7 +53,7 @@ impl Guesses {
         }
         let mut wanted = Vec::with_capacity(lists.iter().map(|(_, keys)| keys.len()).sum());
         for &(table, keys) in &lists {
-            wanted.extend(keys.iter().map(|key| (table, hash(key, table.salt))));
+            wanted.extend(keys.iter().map(|key| (table, key)));
         }
         let mut rows = vec![NONE; wanted.len()];
         // Of one length: a last one of three keys would wait as long as a full one.
@@ -58,8 +61,14 @@ impl Guesses {
         for (wanted, rows) in wanted.chunks(batch).zip(rows.chunks_mut(batch)) {
             InstructionSet::best().run(
                 #[inline(always)]
-                || guess(wanted, rows, access),
+                || guess(wanted, rows),
             );
+        }
+        let (found, new) = found_and_new(&rows);
+        for at in found {
+            let (table, _) = wanted[at];
+            let floats = if access == Access::Pull { table.dim } else { table.width() };
+            table.arena.prefetch_row(rows[at], floats);
         }
         if access == Access::Push {
             let mut rows = rows.iter();
@@ -69,33 +78,42 @@ impl Guesses {
                 );
             }
         }
-        Guesses { rows, taken: 0 }
+        let new = new.into_iter().map(|at| wanted[at]);
+        let drawn = Initializer::draw(new.map(|(table, key)| (&table.initializer, key, table.dim)));
+        Guesses { rows, taken: 0, drawn }
     }
 
     /// Those of the next list, if it has any.
-    pub(super) fn take(&mut self, keys: Keys<'_>) -> Option<&mut [u32]> {
+    pub(super) fn take(&mut self, keys: Keys<'_>) -> Option<(&mut [u32], &mut Drawn)> {
         let count = Some(keys.len()).filter(|&count| count <= FEW)?;
         self.taken += count;
-        self.rows.get_mut(self.taken - count..self.taken)
+        Some((self.rows.get_mut(self.taken - count..self.taken)?, &mut self.drawn))
     }
 }
 
-/// Writes the likely row of each hash in its table, and asks for it. At most [`BATCH`].
+/// Writes the likely row of each key in its table, and asks for what tells where that is. At most [`BATCH`].
 #[inline(always)]
-fn guess(wanted: &[(&Table, u64)], rows: &mut [u32], access: Access) {
-    index::guess_in_each(wanted.iter().map(|(table, hash)| (&table.index, *hash)), rows);
-    // Each is written in any case, and counted or not: no processor foresees which keys are new.
-    let (mut found, mut count) = ([0u8; BATCH], 0);
-    for (at, ((table, _), &row)) in wanted.iter().zip(&*rows).enumerate() {
+fn guess(wanted: &[(&Table, u64)], rows: &mut [u32]) {
+    index::guess_in_each(
+        wanted.iter().map(|&(table, key)| (&table.index, hash(key, table.salt))),
+        rows,
+    );
+    for ((table, _), &row) in wanted.iter().zip(&*rows) {
         table.arena.prefetch_slab(row);
-        found[count % BATCH] = at as u8;
+    }
+}
+
+/// The places that have a row, and those that have none.
+fn found_and_new(rows: &[u32]) -> (Vec<usize>, Vec<usize>) {
+    let (mut found, mut new, mut count) = (vec![0; rows.len()], vec![0; rows.len()], 0);
+    for (at, &row) in rows.iter().enumerate() {
+        // Written to both, and counted for one: no processor foresees which keys are new.
+        (found[count], new[at - count]) = (at, at);
         count += usize::from(row != NONE);
     }
-    for at in found[..count].iter().map(|&at| usize::from(at)) {
-        let (table, _) = wanted[at];
-        let floats = if access == Access::Pull { table.dim } else { table.width() };
-        table.arena.prefetch_row(rows[at], floats);
-    }
+    found.truncate(count);
+    new.truncate(rows.len() - count);
+    (found, new)
 }
 
 #[cfg(test)]
@@ -127,7 +145,8 @@ mod tests {
             for (table, keys) in lists() {
                 let mut alone = vec![0; keys.len()];
                 table.guess(keys, &mut alone);
-                assert_eq!(guesses.take(keys), (keys.len() <= FEW).then_some(&mut alone[..]));
+                let together = guesses.take(keys).map(|(rows, _)| rows);
+                assert_eq!(together, (keys.len() <= FEW).then_some(&mut alone[..]));
             }
         }
     }
@@ -149,7 +168,7 @@ mod tests {
         ) {
             let keys = Vec::from_iter(keys);
             let (mut misled, mut plain) = (table(50), table(50));
-            let (mut guesses, mut out) = (Guesses { rows, taken: 0 }, BytesMut::new());
+            let (mut guesses, mut out) = (Guesses { rows, ..Guesses::default() }, BytesMut::new());
             misled.pull(Keys::trusted(&raw_keys(keys.clone())), &mut guesses, &mut out);
             prop_assert_eq!(Vec::from_iter(floats(&out)), pulled(&plain, &keys));
             push_guessed(&mut misled, &keys, &mut guesses, 2);
