@@ -14,7 +14,7 @@
 //! # The worker's side of it
 //!
 //! ```text
-//! downpour-worker bench-click --coordinators HOST:PORT,... --job NAME --data DIR --worker W --workers 2 --tables fused|fused-apart|26 --depth D --batches 500 --transport framed|grpc --shards 64 --replicas 1
+//! downpour-worker bench-click --coordinators HOST:PORT,... --job NAME --data DIR --worker W --workers 2 --tables fused|fused-apart|26|26-one-by-one --depth D --batches 500 --transport framed|grpc --shards 64 --replicas 1
 //! ```
 //!
 //! - `DIR` holds the files of [`crate::click`]; the number of rows is that of `e_emb_init.f32`, `--batches` that of the training set.
@@ -38,7 +38,7 @@ use crate::child::Child;
 use crate::click::Click;
 use crate::protocol::Peer;
 use crate::statistics::Spread;
-use crate::{System, progress};
+use crate::{System, clock, progress};
 
 /// How a measurement of E is done.
 #[derive(Clone, Debug)]
@@ -49,7 +49,7 @@ pub struct Training {
     pub data: PathBuf,
     /// What is there.
     pub click: Click,
-    /// `fused`, `fused-apart` or `26`.
+    /// `fused`, `fused-apart`, `26` or `26-one-by-one`.
     pub tables: String,
     /// Batches that a worker has under way.
     pub depth: u32,
@@ -64,6 +64,22 @@ pub struct Pass {
     samples_s: f64,
     wait_share: f64,
     scores: Scores,
+    /// For a million samples.
+    cpu: Cpu,
+}
+
+/// Processor seconds, where they are known here.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Cpu {
+    servers: Option<f64>,
+    workers: Option<f64>,
+}
+
+impl Cpu {
+    fn so_far(system: &dyn System, workers: &[Child]) -> Self {
+        let workers = workers.iter().map(|worker| clock::cpu_s(worker.pid())).sum();
+        Self { servers: system.cpu_s(), workers }
+    }
 }
 
 #[derive(Deserialize)]
@@ -102,16 +118,18 @@ impl Training {
             anyhow::ensure!(ready.ready, "a worker is not ready");
         }
         progress("E", format_args!("training on {} batches", self.click.train_batches));
+        let before = Cpu::so_far(system, &workers);
         workers.iter_mut().try_for_each(|worker| worker.say_text("go\n"))?;
         let mut timed: Vec<Timed> = Vec::new();
         for worker in &mut workers {
             timed.push(worker.hear(system)?);
         }
+        let after = Cpu::so_far(system, &workers);
         progress("E", "evaluating");
         workers[0].say_text("go\n")?;
         let scores = workers[0].hear(system)?;
         workers.into_iter().try_for_each(Child::finish)?;
-        let pass = Pass::new(&timed, scores);
+        let pass = Pass::new(&timed, scores, [before, after]);
         progress("E", format_args!("{:.0} samples/s, AUC {:.4}", pass.samples_s, scores.auc));
         Ok(pass)
     }
@@ -139,13 +157,16 @@ impl Training {
 
 impl Pass {
     /// Of at least one worker.
-    fn new(workers: &[Timed], scores: Scores) -> Self {
+    fn new(workers: &[Timed], scores: Scores, [before, after]: [Cpu; 2]) -> Self {
         let start = workers.iter().map(|timed| timed.start_s).fold(f64::INFINITY, f64::min);
         let end = workers.iter().map(|timed| timed.end_s).fold(0.0, f64::max);
         let samples: u64 = workers.iter().map(|timed| timed.samples).sum();
         let busy: f64 = workers.iter().map(|timed| timed.end_s - timed.start_s).sum();
         let waited: f64 = workers.iter().map(|timed| timed.wait_s).sum();
-        Self { samples_s: samples as f64 / (end - start), wait_share: waited / busy, scores }
+        let used =
+            |of: fn(Cpu) -> Option<f64>| Some((of(after)? - of(before)?) * 1e6 / samples as f64);
+        let cpu = Cpu { servers: used(|cpu| cpu.servers), workers: used(|cpu| cpu.workers) };
+        Self { samples_s: samples as f64 / (end - start), wait_share: waited / busy, scores, cpu }
     }
 }
 
@@ -166,7 +187,11 @@ pub struct Report {
     pub logloss: f64,
     /// Share of the workers' time in which their arithmetic had nothing to do.
     pub wait_share: f64,
-    /// `fused`, `fused-apart` or `26`.
+    /// Processor seconds of all servers for a million samples; none where they are not this command's.
+    pub cpu_server_s_per_msample: Option<f64>,
+    /// The same of both workers.
+    pub cpu_worker_s_per_msample: Option<f64>,
+    /// `fused`, `fused-apart`, `26` or `26-one-by-one`.
     pub tables: String,
     /// Batches that a worker had under way.
     pub depth: u32,
@@ -179,6 +204,9 @@ impl Report {
     #[must_use]
     pub fn new(training: &Training, passes: &[Pass]) -> Option<Self> {
         let spread = |value: fn(&Pass) -> f64| Spread::of(passes.iter().map(value));
+        let cpu = |of: fn(Cpu) -> Option<f64>| {
+            Some(Spread::of(passes.iter().filter_map(|pass| of(pass.cpu)))?.median)
+        };
         let samples_s = spread(|pass| pass.samples_s)?;
         Some(Self {
             workload: "E".into(),
@@ -188,6 +216,8 @@ impl Report {
             auc: spread(|pass| pass.scores.auc)?.median,
             logloss: spread(|pass| pass.scores.logloss)?.median,
             wait_share: spread(|pass| pass.wait_share)?.median,
+            cpu_server_s_per_msample: cpu(|cpu| cpu.servers),
+            cpu_worker_s_per_msample: cpu(|cpu| cpu.workers),
             tables: training.tables.clone(),
             depth: training.depth,
             repeats: passes.len(),
@@ -203,7 +233,12 @@ mod tests {
     fn a_pass_lasts_from_the_first_start_to_the_last_end() {
         let timed = |start_s, end_s, wait_s| Timed { start_s, end_s, samples: 100, wait_s };
         let scores = Scores { auc: 0.75, logloss: 0.5 };
-        let pass = Pass::new(&[timed(10.0, 12.0, 1.0), timed(11.0, 14.0, 0.25)], scores);
-        assert_eq!(pass, Pass { samples_s: 50.0, wait_share: 0.25, scores });
+        let cpu = |seconds| Cpu { servers: None, workers: Some(seconds) };
+        let pass = Pass::new(
+            &[timed(10.0, 12.0, 1.0), timed(11.0, 14.0, 0.25)],
+            scores,
+            [cpu(1.0), cpu(3.0)],
+        );
+        assert_eq!(pass, Pass { samples_s: 50.0, wait_share: 0.25, scores, cpu: cpu(10_000.0) });
     }
 }

@@ -40,7 +40,7 @@ fn write_data(cluster: &TestCluster) {
 fn a_worker_of_the_benchmark_keeps_to_its_protocol_and_learns() {
     let cluster = TestCluster::start();
     write_data(&cluster);
-    for (tables, transport) in [("fused", "framed"), ("26", "grpc")] {
+    for (tables, transport) in [("fused", "framed"), ("26", "grpc"), ("26-one-by-one", "framed")] {
         let mut worker = Command::new(env!("CARGO_BIN_EXE_downpour-worker"));
         worker.args(["bench-click", "--worker", "0", "--workers", "1", "--depth", "2"]);
         worker.args(["--coordinators", &cluster.processes.coordinator_addresses()]);

@@ -64,6 +64,11 @@ fn require_correct(what: &str, check_err: f64, is_correct: bool) -> anyhow::Resu
     Ok(())
 }
 
+/// Processor time, which is known only of processes that this command started.
+fn seconds(cpu_s: Option<f64>) -> String {
+    cpu_s.map_or_else(|| "unknown".into(), |seconds| format!("{seconds:.3}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

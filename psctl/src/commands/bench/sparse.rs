@@ -9,7 +9,7 @@ use downpour_psctl::local::Interrupt;
 use serde::Serialize;
 
 use super::place::Place;
-use super::require_correct;
+use super::{require_correct, seconds};
 use crate::cli::Exit;
 use crate::output::{self, Format};
 
@@ -156,9 +156,7 @@ pub(super) fn properties(report: &Report) -> Vec<(&str, String)> {
             "Processor",
             format!(
                 "servers {}, workers {:.3} s for a million rows",
-                report
-                    .cpu_server_s_per_mrow
-                    .map_or_else(|| "unknown".into(), |seconds| format!("{seconds:.3}")),
+                seconds(report.cpu_server_s_per_mrow),
                 report.cpu_worker_s_per_mrow
             ),
         ),

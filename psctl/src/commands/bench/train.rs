@@ -8,6 +8,7 @@ use downpour_bench::train::{Report, Training};
 use downpour_psctl::local::{Interrupt, binary};
 
 use super::place::Place;
+use super::seconds;
 use crate::output::{self, Format};
 
 /// Measure training: a factorization machine with a perceptron, on made clicks, by two asynchronous workers.
@@ -34,8 +35,8 @@ pub(crate) struct Args {
 
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct Model {
-    /// One table in which an id is the same key in every field, one in which each field has keys of its own (and the rows of 26 tables), or 26 tables
-    #[arg(long, value_name = "TABLES", default_value = "fused", value_parser = ["fused", "fused-apart", "26"])]
+    /// One table in which an id is the same key in every field, one in which each field has keys of its own (and the rows of 26 tables), or 26 tables; one by one, the model takes tensors of each and stacks them itself
+    #[arg(long, value_name = "TABLES", default_value = "fused", value_parser = ["fused", "fused-apart", "26", "26-one-by-one"])]
     tables: String,
     /// Steps that a worker has under way
     #[arg(long, value_name = "STEPS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
@@ -112,5 +113,13 @@ pub(super) fn properties(report: &Report) -> Vec<(&str, String)> {
         ("AUC", format!("{:.4}", report.auc)),
         ("Log loss", format!("{:.4}", report.logloss)),
         ("Waiting", format!("{:.1} % of the workers' time", report.wait_share * 1e2)),
+        (
+            "Processor",
+            format!(
+                "servers {}, workers {} s for a million samples",
+                seconds(report.cpu_server_s_per_msample),
+                seconds(report.cpu_worker_s_per_msample)
+            ),
+        ),
     ]
 }

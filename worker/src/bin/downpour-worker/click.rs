@@ -65,6 +65,9 @@ enum Tables {
     FusedApart,
     #[value(name = "26")]
     PerField,
+    /// Of each table the model takes tensors of its own, and LibTorch stacks them
+    #[value(name = "26-one-by-one")]
+    OneByOne,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -97,7 +100,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let ids = match options.tables {
         Tables::Fused => Ids::List,
         Tables::FusedApart => Ids::ListOfApart,
-        Tables::PerField => Ids::Columns,
+        Tables::PerField | Tables::OneByOne => Ids::Columns,
     };
     let train = Clicks::open(&options.data, "train", ids, BATCH, options.batches)?;
     let train = train.share(options.worker, options.workers);
@@ -117,12 +120,13 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
             (samples, started) = (0, Some((unix_s()?, steps.waited())));
         }
         samples += step.len();
-        let loss = model.forward(&step)?.f_binary_cross_entropy_with_logits::<Tensor>(
-            &step.labels(),
-            None,
-            None,
-            Reduction::Mean,
-        )?;
+        let loss =
+            model.forward(&step, options.tables)?.f_binary_cross_entropy_with_logits::<Tensor>(
+                &step.labels(),
+                None,
+                None,
+                Reduction::Mean,
+            )?;
         step.backward(&loss)?.push()?;
     }
     let (start_s, waited) = started.context("fewer batches than a worker warms up with")?;
@@ -132,7 +136,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     if options.worker == 0 {
         starter.wait_for_go()?;
         let test = Clicks::open(&options.data, "test", ids, BATCH, usize::MAX)?;
-        let report = job.evaluation(test, features).run(|step| model.forward(step))?;
+        let report =
+            job.evaluation(test, features).run(|step| model.forward(step, options.tables))?;
         say(&json!({"auc": report.auc, "logloss": report.logloss}))?;
     }
     job.finish()?;
@@ -151,10 +156,12 @@ fn features(job: &Job, tables: Tables) -> Result<Features> {
         Tables::Fused | Tables::FusedApart => {
             Features::new().bag("ids", &table("ids")?, Pool::Padded).raw().max_len(FIELDS as u32)
         }
-        Tables::PerField => (0..FIELDS).try_fold(Features::new(), |features, field| {
-            let name = format!("id{field}");
-            Ok::<_, downpour::Error>(features.one(&name, &table(&name)?).raw())
-        })?,
+        Tables::PerField | Tables::OneByOne => {
+            (0..FIELDS).try_fold(Features::new(), |features, field| {
+                let name = format!("id{field}");
+                Ok::<_, downpour::Error>(features.one(&name, &table(&name)?).raw())
+            })?
+        }
     };
     Ok(features.dense(numbers.iter().map(String::as_str)).label("y"))
 }
@@ -190,11 +197,18 @@ impl Model {
     }
 
     /// Logits, `[batch]`.
-    fn forward(&self, step: &Step) -> Result<Tensor> {
+    fn forward(&self, step: &Step, tables: Tables) -> Result<Tensor> {
         // `[batch, fields, width]` each: the fields are the places of one feature, or a feature each.
-        let parts = match step.features().count() {
-            1 => step.split_rows_at(0, &[DIM as usize, 1]),
-            _ => step.stacked_rows(&[DIM as usize, 1]),
+        let widths = [DIM as usize, 1];
+        let parts = match tables {
+            Tables::Fused | Tables::FusedApart => step.split_rows_at(0, &widths),
+            Tables::PerField => step.stacked_rows(&widths),
+            Tables::OneByOne => {
+                let fields: Vec<_> =
+                    (0..FIELDS).map(|field| step.split_rows_at(field, &widths)).collect();
+                let part = |at: usize| Vec::from_iter(fields.iter().map(|parts| &parts[at]));
+                vec![Tensor::f_stack(&part(0), 1)?, Tensor::f_stack(&part(1), 1)?]
+            }
         };
         let (vectors, linear) = (parts[0].f_flatten(1, 2)?, parts[1].f_flatten(1, 2)?);
 
