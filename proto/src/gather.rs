@@ -478,6 +478,17 @@ mod tests {
         Ok(())
     }
 
+    #[test]
+    fn many_small_tensors_fill_one_buffer_after_the_other() {
+        let rows = (0..100).map(|byte| vec![byte; OWN_BUFFER_BYTES - 1].into()).collect();
+        let (part, mut segments) =
+            (v1::PulledPart { rows, ..Default::default() }, Segments::default());
+        part.gather(&mut segments);
+        let out = segments.outgoing();
+        assert!(out.buffers.len() <= 5 && out.buffers.iter().all(|one| one.len() <= OPEN_BYTES));
+        assert_eq!(out.copy_to_bytes(out.remaining()), part.encode_to_vec());
+    }
+
     proptest! {
         #[test]
         fn gathered_requests_are_what_the_generated_code_writes(

@@ -197,6 +197,22 @@ mod tests {
         assert_eq!(T::decode(&wire[..]).unwrap().encode_to_vec(), wire);
     }
 
+    #[test]
+    fn the_fields_are_those_of_the_contract() {
+        let fields = |message: &str| -> Vec<&str> {
+            let lines = include_str!("../downpour/v1/shard.proto").lines().map(str::trim);
+            let body = lines.skip_while(|line| *line != format!("message {message} {{")).skip(1);
+            body.take_while(|line| *line != "}").filter(|line| !line.starts_with("//")).collect()
+        };
+        let here = [
+            format!("repeated uint32 blocks = {BLOCKS};"),
+            format!("bytes values = {VALUES};"),
+            format!("uint32 uninitialized = {UNINITIALIZED};"),
+        ];
+        assert_eq!(fields("DenseBlocks"), here[..2]);
+        assert_eq!(fields("PulledDense"), here);
+    }
+
     proptest! {
         #[test]
         fn pieces_travel_as_one_field(blocks: Vec<u32>, pieces: Vec<Vec<u8>>, without: Option<u32>) {

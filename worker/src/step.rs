@@ -164,7 +164,7 @@ impl Step {
     ///
     /// # Panics
     ///
-    /// When the widths are not those of a row together, or LibTorch is out of memory.
+    /// When a width is 0, the widths are not those of a row together, or LibTorch is out of memory.
     pub fn split_rows_at(&self, index: usize, widths: &[usize]) -> Vec<Tensor> {
         let feature = &self.batch.layout.features[index];
         self.check_widths(index, widths);
@@ -182,7 +182,7 @@ impl Step {
     ///
     /// # Panics
     ///
-    /// When there is no feature, the widths together are not those of every feature's rows, or LibTorch is out of memory.
+    /// When there is no feature, a width is 0, the widths together are not those of every feature's rows, or LibTorch is out of memory.
     pub fn stacked_rows(&self, widths: &[usize]) -> Vec<Tensor> {
         assert!(!self.gathers.is_empty(), "there is no feature with keys: nothing to stack");
         (0..self.gathers.len()).for_each(|index| self.check_widths(index, widths));
@@ -208,6 +208,7 @@ impl Step {
     fn check_widths(&self, index: usize, widths: &[usize]) {
         let feature = &self.batch.layout.features[index];
         let dim = self.batch.layout.tables[feature.table].dim() as usize;
+        assert!(!widths.contains(&0), "{widths:?} has a part without floats");
         let sum: usize = widths.iter().sum();
         assert!(sum == dim, "{widths:?} are not the {dim} floats of feature {:?}", feature.name);
     }

@@ -4,7 +4,9 @@ use proptest::prelude::*;
 
 fn row(init: Init, seed: u64, variable: &str, key: u64, dim: usize) -> Vec<f32> {
     let mut out = vec![f32::NAN; dim];
-    Initializer::new(init, seed, salt(variable)).write(key, &mut Drawn::default(), &mut out);
+    let initializer = Initializer::new(init, seed, salt(variable));
+    let mut drawn = Initializer::draw([!key, key].into_iter().map(|key| (&initializer, key, dim)));
+    initializer.write(key, &mut drawn, &mut out);
     out
 }
 

@@ -184,3 +184,57 @@ fn a_key_of_another_shard_is_neither_read_nor_written_also_among_keys_that_have_
     assert_eq!(state.apply(&record), Err(CannotApply::Fit(record.lsn)), "by a backup");
     assert_eq!(state.rows(), 1);
 }
+
+#[test]
+fn tables_of_all_kinds_in_one_part_have_the_values_that_they_have_one_by_one() {
+    let normal = |std| Init::Normal { mean: 0.0, std };
+    let kinds = [
+        (17, normal(1.0), RowFormat::F32, 64u64),
+        (4, normal(0.1), RowFormat::Bf16, 9),
+        (16, normal(0.5), RowFormat::F32, 65),
+        (2, Init::Zeros, RowFormat::F32, 0),
+        (3, Init::Uniform { low: 0.0, high: 1.0 }, RowFormat::F32, 5),
+        (900, normal(2.0), RowFormat::F32, 40),
+        (900, normal(3.0), RowFormat::F32, 40),
+    ];
+    let values = |together: usize| {
+        let mut state = ShardState::new(Identity { shard: ShardId(0), shards: 1, seed: 1 });
+        let tables: Vec<_> = (1..).map(VariableId).zip(kinds).collect();
+        for &(id, (dim, init, row_format, _)) in &tables {
+            let shape = Shape::Table(TableSpec { row_format, ..TableSpec::new(dim, init, "t") });
+            let optimizer = Sgd { learning_rate: 1.0 }.into();
+            let spec = VariableSpec { name: format!("t{id}"), optimizer, shape };
+            log(&mut state, Body::Define(Variable { id, spec }));
+        }
+        let (mut out, session) = (BytesMut::new(), SessionId(1));
+        // Keys so far apart: all are new, then some, then none.
+        for (apart, part) in [2, 3, 3, 2]
+            .into_iter()
+            .flat_map(|apart| tables.chunks(together).map(move |part| (apart, part)))
+        {
+            let updates = part.iter().map(|&(id, (dim, _, format, count))| {
+                let keys = (0..count).flat_map(|key| (key * apart).to_le_bytes()).collect();
+                let gradients = vec![0x3F; count as usize * format.row_bytes(dim as usize)].into();
+                let body = Some(v1::update::Body::Rows(v1::RowGradients { keys, gradients }));
+                Update::unresolved(v1::Update { variable: id.0, body }).expect("a body")
+            });
+            let updates: Vec<Update> = updates.collect();
+            let wanted = updates
+                .iter()
+                .filter_map(|one| Some((one.variable, Keys::trusted(one.change.rows()?.0))));
+            state.pull_rows(&wanted.collect::<Vec<_>>(), &mut out).expect("tables");
+            let push = Push {
+                session,
+                sequence: state.cells.next(session),
+                clock: 0,
+                refusal: None,
+                updates,
+            };
+            let (push, _) = state.resolve(push, Staleness::default(), u64::MAX);
+            assert_eq!(push.refusal, None);
+            log(&mut state, Body::Push(push));
+        }
+        (state.rows(), out)
+    };
+    assert!(values(kinds.len()) == values(1));
+}

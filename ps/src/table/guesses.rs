@@ -42,6 +42,9 @@ impl Guesses {
         lists: impl Iterator<Item = (&'a Table, Keys<'a>)>,
         access: Access,
     ) -> Self {
+        if lists.size_hint().1.is_some_and(|most| most < 2) {
+            return Guesses::default();
+        }
         let mut bytes = 0;
         let few = lists.filter(|(_, keys)| keys.len() <= FEW).take_while(|(table, keys)| {
             bytes += keys.len() * table.arena.row_bytes();

@@ -32,6 +32,10 @@ use crate::{Error, Job, Result, Schema, Step, Table, TableHandle};
 /// A model that gives one logit (or one prediction) per row and label.
 pub trait Model {
     /// `[batch]`, or `[batch, labels]` where there are several. `train` turns dropout on.
+    ///
+    /// # Panics
+    ///
+    /// It may, where the step's features are not the [`Inputs`] that the model was built for.
     fn forward(&self, step: &Step, train: bool) -> Result<Tensor>;
 }
 
