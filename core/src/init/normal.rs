@@ -22,8 +22,8 @@ const SKIPPED_MAX: usize = 4;
 const ONE: u64 = 1023 << 52;
 const TWO_POW_MINUS_53: f64 = 1.0 / (1u64 << 53) as f64;
 
-/// Standard normal values of rows that will be wanted soon. A short row by itself waits for its divisions and its root one after the other; many take a
-/// third of that each. What is here changes nothing but speed: a row is known by its stream, of which alone its values are a function.
+/// Standard normal values of rows that will be wanted soon. A short row by itself waits for its divisions and its root one after the other; those of
+/// many overlap. What is here changes nothing but speed: a row is known by its stream, of which alone its values are a function.
 #[derive(Debug, Default)]
 pub struct Drawn {
     /// Stream of each row, and where its values are.
