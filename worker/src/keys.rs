@@ -98,9 +98,7 @@ impl Bags {
 
     /// No bag holds more than one key.
     pub(crate) fn at_most_one(&self) -> bool {
-        // No early exit: so several are looked at at once.
-        self.offsets.iter().zip(&self.offsets[1..]).fold(0, |all, (first, end)| all | (end - first))
-            <= 1
+        at_most_one(&self.offsets)
     }
 
     /// Calls `each` with (place, position, coefficient) for every key, in order: its place is its bag, or with a `width` its cell in a matrix of
@@ -138,13 +136,18 @@ impl Bags {
     }
 }
 
+/// No bag with these offsets holds more than one key. No early exit: so several are looked at at once.
+fn at_most_one(offsets: &[u32]) -> bool {
+    let ends = offsets.get(1..).unwrap_or_default();
+    offsets.iter().zip(ends).fold(0, |all, (first, end)| all | (end - first)) <= 1
+}
+
 /// Weights cancel whose sum is at most so much of the sum of their sizes.
 const CANCELS: f32 = 1e-6;
 
 fn coefficients(pool: Pool, offsets: &[u32], weights: &[f32]) -> Vec<f32> {
     let plain = matches!(pool, Pool::Sum | Pool::Padded);
-    let single = offsets.windows(2).all(|pair| pair[1] - pair[0] <= 1);
-    if plain || (single && weights.is_empty()) {
+    if plain || (weights.is_empty() && at_most_one(offsets)) {
         return weights.to_vec();
     }
     let count = offsets.last().map_or(0, |&last| last as usize);

@@ -444,7 +444,8 @@ mod tests {
         let one = Gather::new(Bags::single(vec![1, 0]), None);
         let padded = Gather::new(Bags::new(Pool::Padded, vec![1, 0], &[0, 2, 2], &[]), Some(3));
         let layers = [(0, &one), (0, &padded)];
-        let there = stacked_there(&[host.there()], &layers, &(1..2)).unwrap();
+        let there =
+            stacked_there(&[host.there()], &layers, [0..1, 1..2].into_iter()).unwrap().remove(1);
         for stacked in [there, Stack::new(&[host], &layers, 1..2).unwrap().value] {
             assert_eq!((stacked.size(), stacked.requires_grad()), (vec![2, 2, 1], true));
             assert_eq!(floats(&stacked).unwrap(), [4.0, 6.0, 2.0, 0.0]);

@@ -55,15 +55,15 @@ impl Stack {
     }
 }
 
-/// The value of a [`Stack`] by LibTorch, on any device.
+/// The value of a [`Stack`] of each of `parts` by LibTorch, on any device.
 pub(crate) fn stacked_there(
     leaves: &[Leaf],
     layers: &[Layer<'_>],
-    floats: &Range<usize>,
-) -> Result<Tensor> {
+    parts: impl Iterator<Item = Range<usize>>,
+) -> Result<Vec<Tensor>> {
     let layer = |&(leaf, gather): &Layer<'_>| Ok(summed(leaves[leaf].gather(gather)?));
     let whole = Tensor::f_stack(&layers.iter().map(layer).collect::<Result<Vec<_>>>()?, 1)?;
-    Ok(whole.f_narrow(2, floats.start as i64, floats.len() as i64)?)
+    parts.map(|floats| Ok(whole.f_narrow(2, floats.start as i64, floats.len() as i64)?)).collect()
 }
 
 /// `[bags, dim]` of the rows of a feature: a padded one is summed.

@@ -186,20 +186,22 @@ impl Step {
     pub fn stacked_rows(&self, widths: &[usize]) -> Vec<Tensor> {
         assert!(!self.gathers.is_empty(), "there is no feature with keys: nothing to stack");
         (0..self.gathers.len()).for_each(|index| self.check_widths(index, widths));
-        let parts = ranges(widths).map(|floats| self.stacked(floats)).collect::<Result<_>>();
+        let layers = layers(&self.batch, &self.gathers);
+        let parts = match self.context.device {
+            Device::Cpu => {
+                ranges(widths).map(|floats| self.stacked_here(&layers, floats)).collect()
+            }
+            _ => stacked_there(&self.leaves, &layers, ranges(widths)),
+        };
         parts.unwrap_or_else(|error| panic!("stack the rows of all features: {error}"))
     }
 
-    fn stacked(&self, floats: Range<usize>) -> Result<Tensor> {
-        let layers = layers(&self.batch, &self.gathers);
-        if self.context.device != Device::Cpu {
-            return stacked_there(&self.leaves, &layers, &floats);
-        }
+    fn stacked_here(&self, layers: &[Layer<'_>], floats: Range<usize>) -> Result<Tensor> {
         let mut stacks = self.stacks.borrow_mut();
         if let Some(before) = stacks.iter().find(|stack| stack.floats == floats) {
             return Ok(before.value.shallow_clone());
         }
-        let stack = Stack::new(&self.leaves, &layers, floats)?;
+        let stack = Stack::new(&self.leaves, layers, floats)?;
         let value = stack.value.shallow_clone();
         stacks.push(stack);
         Ok(value)
