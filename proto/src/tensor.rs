@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::{BufMut, BytesMut};
-use downpour_core::prefetch::prefetch_range;
+use downpour_core::prefetch::Prefetcher;
 use downpour_core::row_format::{RowFormat, from_bf16, to_bf16};
 use downpour_core::tensor_bytes::{self, FLOAT_BYTES, all_rise, floats};
 
@@ -299,7 +299,7 @@ const AHEAD_BYTES: usize = 2048;
 fn ahead(matrix: &[f32], dim: usize, positions: &[u32], at: usize) {
     let rows = (AHEAD_BYTES / FLOAT_BYTES / dim.max(1)).clamp(1, 16);
     if let Some(&position) = positions.get(at + rows) {
-        prefetch_range(matrix.as_ptr().wrapping_add(position as usize * dim), dim);
+        Prefetcher::best().range(matrix.as_ptr().wrapping_add(position as usize * dim), dim);
     }
 }
 

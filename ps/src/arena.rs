@@ -3,7 +3,7 @@
 mod batch;
 
 use downpour_core::id::Lsn;
-use downpour_core::prefetch::{prefetch, prefetch_near, prefetch_range};
+use downpour_core::prefetch::{Prefetcher, prefetch, prefetch_near};
 
 pub(crate) use batch::{Batch, Borrowed};
 
@@ -143,7 +143,7 @@ impl Arena {
     /// Asks for the header and the first `floats` of a row.
     #[inline(always)]
     pub(crate) fn prefetch_row(&self, row: u32, floats: usize) {
-        prefetch_range(self.words(row).as_ptr(), HEADER_WORDS + floats);
+        Prefetcher::best().range(self.words(row).as_ptr(), HEADER_WORDS + floats);
     }
 
     /// Asks for the memory of so many new rows, as far as there is a slab for them.
@@ -151,7 +151,7 @@ impl Arena {
     pub(crate) fn prefetch_new(&self, count: usize) {
         if let Some(Rows { slab, len, capacity }) = self.slabs.last().filter(|_| count > 0) {
             let free = &slab.words()[len * self.stride()..];
-            prefetch_range(free.as_ptr(), count.min(capacity - len) * self.stride());
+            Prefetcher::best().range(free.as_ptr(), count.min(capacity - len) * self.stride());
         }
     }
 

@@ -20,7 +20,7 @@ use std::collections::HashMap;
 use std::ops::RangeInclusive;
 
 use downpour_core::find_bytes::find_bytes;
-use downpour_core::prefetch::prefetch_near;
+use downpour_core::prefetch::Prefetcher;
 
 use crate::pool::{Line as Bucket, PAGE_BYTES, PAGE_LINES as BUCKETS, Page};
 
@@ -94,7 +94,7 @@ impl Index {
     /// Asks for the bucket of a hash.
     pub(crate) fn prefetch(&self, hash: u64) {
         if let Some(page) = self.page(hash) {
-            prefetch_near(&page.lines()[place(home(hash), 0)]);
+            Prefetcher::best().line(&page.lines()[place(home(hash), 0)]);
         }
     }
 
@@ -250,10 +250,10 @@ impl Index {
 #[inline(always)]
 pub(crate) fn guess_in_each<'a>(hashes: impl Iterator<Item = (&'a Index, u64)>, rows: &mut [u32]) {
     let (mut pages, mut homes, mut tags) = ([&None; BATCH], [0u8; BATCH], [0u32; BATCH]);
-    let tags = &mut tags[..rows.len()];
+    let (tags, prefetcher) = (&mut tags[..rows.len()], Prefetcher::best());
     for (at, (index, hash)) in (0..tags.len()).zip(hashes) {
         pages[at] = index.pages.get(index.page_number(hash)).unwrap_or(&None);
-        prefetch_near(pages[at]);
+        prefetcher.line(pages[at]);
         (homes[at], tags[at]) = (home(hash) as u8, tag(hash));
     }
     search(tags, rows, |at, probe| {
@@ -266,11 +266,11 @@ pub(crate) fn guess_in_each<'a>(hashes: impl Iterator<Item = (&'a Index, u64)>, 
 /// Short passes over all of them, and no branch that depends on what a bucket holds: so the processor has many requests to memory on their way.
 #[inline(always)]
 fn search<'a>(tags: &[u32], rows: &mut [u32], bucket: impl Fn(usize, usize) -> &'a Bucket) {
-    let len = rows.len();
+    let (len, prefetcher) = (rows.len(), Prefetcher::best());
     let mut buckets = [&EMPTY[0]; BATCH];
     for (at, first) in buckets[..len].iter_mut().enumerate() {
         *first = bucket(at, 0);
-        prefetch_near(*first);
+        prefetcher.line(*first);
     }
     // Places that have no row yet. Each is written in any case, and counted or not.
     let (mut open, mut count) = ([0u8; BATCH], 0);
@@ -286,8 +286,8 @@ fn search<'a>(tags: &[u32], rows: &mut [u32], bucket: impl Fn(usize, usize) -> &
             if buckets[at][STATE] & PASSED != 0 && probe < BUCKETS {
                 count += 1;
                 buckets[at] = bucket(at, probe);
-                prefetch_near(buckets[at]);
-                prefetch_near(bucket(at, probe + 1));
+                prefetcher.line(buckets[at]);
+                prefetcher.line(bucket(at, probe + 1));
             }
         }
         for turn in 0..std::mem::take(&mut count) {

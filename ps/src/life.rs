@@ -11,7 +11,7 @@ use std::time::Duration;
 use dashmap::{DashMap, Entry};
 use downpour_core::id::{Epoch, JobId, NodeId, ServerRef, ShardId};
 use downpour_core::optimizer::Staleness;
-use downpour_core::prefetch::prefetch_range;
+use downpour_core::prefetch::Prefetcher;
 use downpour_core::routing::ShardRoute;
 use downpour_core::view::{JobView, NodeView};
 use downpour_node::failpoint;
@@ -136,7 +136,7 @@ impl Life {
     pub(crate) fn hosted(&self, key: ShardKey) -> Option<Arc<Hosted>> {
         let hosted = self.shards.get(&key)?;
         // Rows have driven it from the cache since the last request, and its lines would be missed one after the other.
-        prefetch_range(Arc::as_ptr(&hosted), 1);
+        Prefetcher::best().range(Arc::as_ptr(&hosted), 1);
         Some(Arc::clone(&hosted))
     }
 

@@ -17,7 +17,7 @@ use downpour_core::clocks::{Board, Round};
 use downpour_core::id::{Epoch, Lsn, SessionId, ShardId, VariableId};
 use downpour_core::lineage::Lineage;
 use downpour_core::mix::{mix64, salt};
-use downpour_core::prefetch::prefetch_range;
+use downpour_core::prefetch::Prefetcher;
 use downpour_core::row_format::{RowFormat, all_finite_bf16};
 use downpour_core::spec::{Shape, Variable};
 use downpour_core::tensor_bytes::{FLOAT_BYTES, all_finite};
@@ -592,7 +592,9 @@ impl ShardState {
 
     /// Asks for what is known of some variables. Rows have driven it from the cache since the last request, and its lines would be missed one after the other.
     pub(crate) fn prefetch(&self, variables: impl Iterator<Item = VariableId>) {
-        variables.filter_map(|id| self.variable(id)).for_each(|state| prefetch_range(state, 1));
+        variables
+            .filter_map(|id| self.variable(id))
+            .for_each(|state| Prefetcher::best().range(state, 1));
     }
 
     fn variable(&self, id: VariableId) -> Option<&VariableState> {

@@ -8,7 +8,7 @@ use std::ops::Deref;
 use std::ptr::NonNull;
 
 use downpour_core::id::Lsn;
-use downpour_core::prefetch::prefetch_near;
+use downpour_core::prefetch::Prefetcher;
 use downpour_proto::tensor::Keys;
 
 use super::{Arena, HEADER_WORDS, key_of, put_lsn};
@@ -59,6 +59,7 @@ impl<A: Borrowed, const N: usize> Batch<A, N> {
     #[inline(always)]
     pub(crate) fn ask(&mut self, rows: &[u32], floats: usize, absent: impl Fn(usize)) {
         let (locate, stride) = (self.arena.locator(), self.arena.stride());
+        let prefetcher = Prefetcher::best();
         // Rows begin at multiples of so many words, which therefore share a line.
         let together = LINE_WORDS.min(1 << stride.trailing_zeros());
         let last = (HEADER_WORDS + floats.min(AHEAD_FLOATS_MAX) - 1) & !(together - 1);
@@ -70,13 +71,13 @@ impl<A: Borrowed, const N: usize> Batch<A, N> {
                 absent(at);
                 continue;
             };
-            prefetch_near(first);
+            prefetcher.line(first);
             let mut word = LINE_WORDS;
             while word < last {
-                prefetch_near(first.wrapping_add(word));
+                prefetcher.line(first.wrapping_add(word));
                 word += LINE_WORDS;
             }
-            prefetch_near(first.wrapping_add(last));
+            prefetcher.line(first.wrapping_add(last));
         }
     }
 

@@ -6,7 +6,7 @@ use downpour_core::id::Lsn;
 use downpour_core::init::Init;
 use downpour_core::mix::mix64;
 use downpour_core::optimizer::{OptimizerSpec, StepScalars};
-use downpour_core::prefetch::{prefetch, prefetch_range};
+use downpour_core::prefetch::{Prefetcher, prefetch};
 use downpour_core::tensor_bytes::FLOAT_BYTES;
 use downpour_proto::tensor::Keys;
 use hashbrown::HashTable;
@@ -139,7 +139,7 @@ impl Layout for Arena {
     }
 
     fn prefetch(&self, row: u32, floats: usize) {
-        prefetch_range(self.header(row).as_ptr(), HEADER_WORDS + floats);
+        Prefetcher::best().range(self.header(row).as_ptr(), HEADER_WORDS + floats);
     }
 }
 
