@@ -1,16 +1,19 @@
 //! Who asks, on a connection of frames: what is appended leaves while there is room, and what arrives is cut into frames.
 
-use std::io;
+use std::io::{self, IoSlice};
 
 use bytes::{Buf, Bytes, BytesMut};
 use prost::Message;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tonic::{Code, Status};
 
 use crate::frame::{self, Frame, Hello, Kind};
-use crate::gather::{Gather, Segments};
+use crate::gather::{Gather, Outgoing, Segments};
 use crate::net::TcpStream;
 use crate::{Invalid, transport, v1};
+
+/// Buffers that one call of the system takes (`IOV_MAX`).
+const BUFFERS_MAX: usize = 1024;
 
 /// A connection to a server.
 #[derive(Debug)]
@@ -56,8 +59,8 @@ impl Connection {
         let (mut read, mut write) = self.stream.split();
         let outgoing = self.out.outgoing();
         tokio::select! {
-            written = write.write_buf(outgoing), if outgoing.has_remaining() => {
-                written.map(|_| 0)
+            written = write_some(&mut write, outgoing), if outgoing.has_remaining() => {
+                written.map(|()| 0)
             }
             read = read.read_buf(&mut room) => match read? {
                 0 => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the server closed the connection")),
@@ -79,6 +82,24 @@ impl Connection {
             }
         })
     }
+}
+
+/// Writes as much as `stream` takes with one call of the system. May be cancelled: nothing is lost.
+///
+/// Not by tokio, which offers 64 buffers at once. A message for 32 shards has 65, and its last bytes would be a packet of their own, for which the reader is woken again.
+///
+/// # Errors
+/// The connection broke.
+pub async fn write_some(
+    stream: &mut (impl AsyncWrite + Unpin),
+    outgoing: &mut Outgoing,
+) -> io::Result<()> {
+    let buffers: Vec<_> = outgoing.buffers().take(BUFFERS_MAX).map(IoSlice::new).collect();
+    match stream.write_vectored(&buffers).await? {
+        0 if outgoing.has_remaining() => return Err(io::ErrorKind::WriteZero.into()),
+        written => outgoing.advance(written),
+    }
+    Ok(())
 }
 
 /// What a server said instead of an answer, from the body of [`Kind::Failed`].

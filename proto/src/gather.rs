@@ -34,6 +34,11 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
+    /// What is left of them, in their order.
+    pub(crate) fn buffers(&self) -> impl Iterator<Item = &[u8]> {
+        self.buffers.iter().map(|buffer| &buffer[..])
+    }
+
     fn push(&mut self, buffer: Bytes) {
         self.remaining += buffer.len();
         self.buffers.push_back(buffer);

@@ -115,7 +115,10 @@ fn count(message: &[u8], lists: &[List], items: &mut usize) {
 /// Calls `each` with the number and the bytes of every field of a message that has a length. Ends where the message is malformed: decoding
 /// gets no further and says what is wrong.
 fn for_each_list(mut message: &[u8], mut each: impl FnMut(u32, &[u8])) {
-    while let Ok((field, wire_type)) = decode_key(&mut message) {
+    // An error at each end would be allocated.
+    while !message.is_empty()
+        && let Ok((field, wire_type)) = decode_key(&mut message)
+    {
         if wire_type == WireType::LengthDelimited {
             let Ok(len) = decode_varint(&mut message) else { return };
             let body = &message[..message.len().min(usize::try_from(len).unwrap_or(usize::MAX))];

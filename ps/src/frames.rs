@@ -4,15 +4,16 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use downpour_proto::frame::{self, Frame, Kind};
+use downpour_proto::framed::write_some;
 use downpour_proto::gather::{Gather, Segments};
 use downpour_proto::net::TcpStream;
 use downpour_proto::{Invalid, v1};
 use futures::future::FutureExt;
 use futures::stream::{FuturesOrdered, StreamExt};
 use thiserror::Error;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncReadExt;
 use tonic::Status;
 use tracing::debug;
 
@@ -166,6 +167,10 @@ impl Connection {
     }
 
     async fn flush(&mut self) -> io::Result<()> {
-        self.stream.write_all_buf(self.segments.outgoing()).await
+        let outgoing = self.segments.outgoing();
+        while outgoing.has_remaining() {
+            write_some(&mut self.stream, outgoing).await?;
+        }
+        Ok(())
     }
 }
