@@ -271,7 +271,10 @@ impl Table {
     /// The same of the rows whose hash is in `range` (by its low word): members with the same rows choose the same, wherever these lie.
     pub(crate) fn sample(&self, range: RangeInclusive<u32>, sink: &mut impl FnMut(u64)) {
         let inside = |row: &u32| range.contains(&(hash(self.arena.key(*row), self.salt) as u32));
-        self.encode_rows(self.index.near(range.clone()).filter(inside), sink);
+        // All are asked for before any is read: pushes to the shard wait meanwhile.
+        let near: Vec<u32> = self.index.near(range.clone()).collect();
+        near.iter().for_each(|&row| self.arena.prefetch_row(row, self.dim.min(LINE_WORDS)));
+        self.encode_rows(near.into_iter().filter(inside), sink);
     }
 
     fn encode_rows(&self, rows: impl Iterator<Item = u32>, sink: &mut impl FnMut(u64)) {
