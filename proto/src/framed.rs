@@ -110,3 +110,25 @@ pub fn failure(body: Bytes) -> Status {
         Err(error) => Status::internal(error.to_string()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::gather::OWN_BUFFER_BYTES;
+
+    #[tokio::test]
+    async fn a_message_of_many_tensors_leaves_with_as_few_writes_as_the_system_allows() {
+        for (tensors, wanted) in [(200, 1), (BUFFERS_MAX, 2)] {
+            let rows = (0..tensors).map(|at| vec![at as u8; OWN_BUFFER_BYTES].into()).collect();
+            let (part, mut segments) =
+                (v1::PulledPart { rows, ..Default::default() }, Segments::default());
+            part.gather(&mut segments);
+            let (outgoing, mut wire, mut writes) = (segments.outgoing(), Vec::new(), 0);
+            while outgoing.has_remaining() {
+                write_some(&mut wire, outgoing).await.expect("room");
+                writes += 1;
+            }
+            assert_eq!((writes, wire), (wanted, part.encode_to_vec()));
+        }
+    }
+}

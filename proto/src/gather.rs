@@ -3,7 +3,6 @@
 //! The bytes are those that the generated code writes (a property test compares them); only `bytes` fields of some size stay where they are.
 
 use std::collections::VecDeque;
-use std::io::IoSlice;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -52,11 +51,6 @@ impl Buf for Outgoing {
 
     fn chunk(&self) -> &[u8] {
         self.buffers.front().map_or(&[], |buffer| buffer)
-    }
-
-    fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
-        let buffers = self.buffers.iter().zip(slices);
-        buffers.map(|(buffer, slice)| *slice = IoSlice::new(buffer)).count()
     }
 
     fn advance(&mut self, mut count: usize) {
@@ -465,10 +459,7 @@ mod tests {
         let mut segments = Segments::default();
         segments.frame(Kind::Pull, 7, message);
         let outgoing = segments.outgoing();
-        let mut slices = [IoSlice::new(&[]); 64];
-        let count = outgoing.chunks_vectored(&mut slices);
-        let listed: usize = slices[..count].iter().map(|slice| slice.len()).sum();
-        prop_assert!(listed == outgoing.remaining() || count == slices.len());
+        prop_assert_eq!(outgoing.buffers().map(<[u8]>::len).sum::<usize>(), outgoing.remaining());
         let mut wire = BytesMut::new();
         while outgoing.has_remaining() {
             // Sockets take pieces that end anywhere.
