@@ -175,12 +175,50 @@ impl Drop for Mapping {
 mod sys {
     use std::ptr::{NonNull, null_mut};
 
+    use parking_lot::Mutex;
     use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
 
     use super::{CHUNK_BYTES, Pages};
 
-    /// Maps `bytes` aligned to a chunk: maps a chunk more, and gives the ends back.
+    /// Addresses that are mapped at once; memory comes only when they are written to. A process may have 65,530 mappings (`vm.max_map_count`): with one for
+    /// each chunk a server would end at 128 GiB.
+    pub(super) const REGION_BYTES: usize = 64 * CHUNK_BYTES;
+
+    /// What nobody has got yet of a region.
+    struct Rest {
+        start: NonNull<u8>,
+        bytes: usize,
+    }
+
+    // SAFETY: it owns its memory.
+    unsafe impl Send for Rest {}
+
+    /// For each kind of [`Pages`]: neighbours of two kinds would be mappings of their own.
+    static RESTS: [Mutex<Rest>; 2] =
+        [const { Mutex::new(Rest { start: NonNull::dangling(), bytes: 0 }) }; 2];
+
+    /// Whole chunks, aligned to one, that were never written to.
     pub(super) fn map(bytes: usize, pages: Pages) -> Option<NonNull<u8>> {
+        let mut rest = RESTS[pages as usize].lock();
+        if rest.bytes < bytes {
+            // Where addresses are limited (`ulimit -v`), the last ones are taken as they are needed.
+            let region = [bytes.max(REGION_BYTES), bytes]
+                .into_iter()
+                .find_map(|bytes| Some(Rest { start: map_aligned(bytes, pages)?, bytes }))?;
+            let old = std::mem::replace(&mut *rest, region);
+            if old.bytes > 0 {
+                // SAFETY: nobody has got it.
+                unsafe { unmap(old.start, old.bytes) };
+            }
+        }
+        let start = rest.start;
+        // SAFETY: so many bytes are left of the region.
+        *rest = Rest { start: unsafe { start.add(bytes) }, bytes: rest.bytes - bytes };
+        Some(start)
+    }
+
+    /// Maps `bytes` aligned to a chunk: maps a chunk more, and gives the ends back.
+    fn map_aligned(bytes: usize, pages: Pages) -> Option<NonNull<u8>> {
         let advice = match pages {
             Pages::Small => Advice::LinuxNoHugepage,
             Pages::Huge => Advice::LinuxHugepage,
@@ -216,11 +254,16 @@ mod sys {
     }
 
     /// # Safety
-    /// `start` and `bytes` are of one `map`, and nobody uses the memory any more.
+    /// `start` and `bytes` are whole chunks of a region, and nobody uses the memory any more.
     pub(super) unsafe fn unmap(start: NonNull<u8>, bytes: usize) {
+        let start = start.as_ptr().cast();
         // SAFETY: by the caller.
-        let unmapped = unsafe { munmap(start.as_ptr().cast(), bytes) };
-        debug_assert!(unmapped.is_ok(), "a whole mapping can be unmapped");
+        unsafe {
+            // A hole makes two mappings of one. Where the process may have no more, the memory goes back and its addresses stay.
+            if munmap(start, bytes).is_err() {
+                let _ = madvise(start, bytes, Advice::LinuxDontNeed);
+            }
+        }
     }
 }
 
@@ -248,5 +291,51 @@ mod sys {
     pub(super) unsafe fn unmap(start: NonNull<u8>, bytes: usize) {
         // SAFETY: by the caller.
         unsafe { dealloc(start.as_ptr(), layout(bytes)) };
+    }
+}
+
+/// Not by [`Mapping`], which other tests would see in [`mapped_bytes`].
+#[cfg(all(test, not(miri)))]
+mod tests {
+    use super::*;
+
+    fn map(chunks: usize, pages: Pages) -> (NonNull<u8>, usize) {
+        (sys::map(chunks * CHUNK_BYTES, pages).expect("addresses"), chunks * CHUNK_BYTES)
+    }
+
+    #[test]
+    fn many_chunks_of_both_kinds_are_few_mappings() {
+        let kinds = [Pages::Small, Pages::Huge].into_iter().cycle().take(1024);
+        let chunks: Vec<_> = kinds.map(|pages| map(1, pages)).collect();
+        let maps = std::fs::read_to_string("/proc/self/maps").expect("Linux has it");
+        let address = |hex| usize::from_str_radix(hex, 16).expect("an address");
+        let ranges = maps.lines().filter_map(|line| line.split_once(' ')?.0.split_once('-'));
+        let ranges = ranges.map(|(start, end)| address(start)..address(end));
+        let starts = || chunks.iter().map(|(start, _)| start.addr().get());
+        let mappings = ranges.filter(|range| starts().any(|start| range.contains(&start))).count();
+        // 16 regions, and what other tests do to them meanwhile.
+        assert!(mappings <= 128, "{mappings}");
+        for (start, bytes) in chunks {
+            // SAFETY: nobody has used it.
+            unsafe { sys::unmap(start, bytes) };
+        }
+    }
+
+    #[test]
+    fn mappings_of_any_size_are_aligned_and_apart_and_outlive_their_neighbours() {
+        let region = sys::REGION_BYTES / CHUNK_BYTES;
+        let sizes = [1, 3, region - 1, 1, region, region + 1, 2, 1];
+        let mut all = sizes.map(|chunks| map(chunks, Pages::Small));
+        all.sort_unstable();
+        let ranges = all.map(|(start, bytes)| start.addr().get()..start.addr().get() + bytes);
+        assert!(ranges.iter().all(|range| range.start.is_multiple_of(CHUNK_BYTES)));
+        assert!(ranges.is_sorted_by(|one, next| one.end <= next.start));
+        for (start, bytes) in all {
+            // SAFETY: both ends lie in the mapping, which nobody else has.
+            unsafe {
+                assert_eq!([start.replace(7), start.add(bytes - 1).replace(7)], [0, 0]);
+                sys::unmap(start, bytes);
+            }
+        }
     }
 }
