@@ -1,7 +1,6 @@
 //! Connections of frames (`downpour_proto::frame`) to one server.
 
 use std::collections::VecDeque;
-use std::time::Duration;
 
 use downpour_proto::frame::{Frame, Hello, Kind};
 use downpour_proto::framed::{Connection, failure};
@@ -9,13 +8,7 @@ use downpour_proto::v1;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{MissedTickBehavior, interval};
 use tonic::Status;
-
-/// Looks at whether anything arrives while answers are due.
-const LOOK: Duration = Duration::from_secs(1);
-/// After so many in vain a connection is given up: something on the way may still take what is sent, and have forgotten for whom. The system notices only a peer that takes nothing.
-const SILENT_LOOKS_MAX: u32 = 5;
 
 /// Requests that are taken at once, and leave with one call of the system.
 const BATCH_MAX: usize = 64;
@@ -47,10 +40,6 @@ async fn run<E: Exchange>(
         Err(error) => return broken(error),
     };
     let mut batch = Vec::new();
-    // Answers that are due, and looks since something arrived.
-    let (mut due, mut silent) = (0u64, 0);
-    let mut looks = interval(LOOK);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             count = requests.recv_many(&mut batch, BATCH_MAX) => {
@@ -58,33 +47,14 @@ async fn run<E: Exchange>(
                     return Status::cancelled("not needed any more");
                 }
                 batch.drain(..).for_each(|request| exchange.send(request, &mut connection));
-                if due == 0 {
-                    silent = 0;
-                }
-                due += count as u64;
-            }
-            _ = looks.tick(), if due > 0 => {
-                silent += 1;
-                if silent > SILENT_LOOKS_MAX {
-                    return Status::unavailable(format!("{address} takes requests and answers none"));
-                }
             }
             turned = connection.turn() => {
-                match turned {
-                    Ok(0) => {
-                        // A large request that is still leaving is taken, however long that lasts.
-                        if connection.waiting() > 0 {
-                            silent = 0;
-                        }
-                        continue;
-                    }
-                    Ok(_) => silent = 0,
-                    Err(error) => return broken(error),
+                if let Err(error) = turned {
+                    return broken(error);
                 }
                 loop {
                     match connection.take() {
                         Ok(Some(frame)) => {
-                            due = due.saturating_sub(1);
                             if let Err(status) = exchange.receive(frame) {
                                 return status;
                             }

@@ -1,10 +1,12 @@
 //! Who asks, on a connection of frames: what is appended leaves while there is room, and what arrives is cut into frames.
 
 use std::io::{self, IoSlice};
+use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::time::{Interval, MissedTickBehavior, interval};
 use tonic::{Code, Status};
 
 use crate::frame::{self, Frame, Hello, Kind};
@@ -15,6 +17,11 @@ use crate::{Invalid, transport, v1};
 /// Buffers that one call of the system takes (`IOV_MAX`).
 const BUFFERS_MAX: usize = 1024;
 
+/// Between two looks at whether anything arrives while answers are due.
+const LOOK: Duration = Duration::from_secs(1);
+/// After so many in vain a connection is given up: something on the way may still take what is sent, and have forgotten for whom. The system notices only a peer that takes nothing.
+const SILENT_LOOKS_MAX: u32 = 5;
+
 /// A connection to a server.
 #[derive(Debug)]
 pub struct Connection {
@@ -23,6 +30,11 @@ pub struct Connection {
     received: BytesMut,
     /// Of the next frame, as far as is known.
     missing: usize,
+    /// Answers that have not come yet.
+    due: u64,
+    looks: Interval,
+    /// Looks since something arrived.
+    silent: u32,
 }
 
 impl Connection {
@@ -34,7 +46,17 @@ impl Connection {
         let stream = transport::connect(address).await?;
         let mut out = Segments::default();
         out.raw(&hello.to_bytes());
-        Ok(Connection { stream, out, received: BytesMut::new(), missing: 0 })
+        let mut looks = interval(LOOK);
+        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Ok(Connection {
+            stream,
+            out,
+            received: BytesMut::new(),
+            missing: 0,
+            due: 0,
+            looks,
+            silent: 0,
+        })
     }
 
     /// Appends a request.
@@ -43,6 +65,7 @@ impl Connection {
     /// If it is larger than a frame may be; who builds a message checks that.
     pub fn send(&mut self, kind: Kind, request: u64, message: &impl Gather) {
         self.out.frame(kind, request, message);
+        self.due += 1;
     }
 
     /// Bytes that have not left yet.
@@ -50,23 +73,36 @@ impl Connection {
         self.out.outgoing().remaining()
     }
 
-    /// Writes or reads, whichever goes first, and gives how many bytes have arrived: none when it wrote. May be cancelled: nothing is lost.
+    /// Writes, reads or looks, whichever goes first. May be cancelled: nothing is lost.
     ///
     /// # Errors
-    /// The connection broke, or the other side closed it.
-    pub async fn turn(&mut self) -> io::Result<usize> {
+    /// The connection broke, the other side closed it, or answers stay away.
+    pub async fn turn(&mut self) -> io::Result<()> {
         let mut room = frame::make_room(&mut self.received, self.missing);
         let (mut read, mut write) = self.stream.split();
         let outgoing = self.out.outgoing();
         tokio::select! {
             written = write_some(&mut write, outgoing), if outgoing.has_remaining() => {
-                written.map(|()| 0)
+                written?;
+                // A large request that is still leaving is taken, however long that lasts.
+                if outgoing.has_remaining() {
+                    self.silent = 0;
+                }
             }
-            read = read.read_buf(&mut room) => match read? {
-                0 => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the server closed the connection")),
-                bytes => Ok(bytes),
-            },
+            read = read.read_buf(&mut room) => {
+                if read? == 0 {
+                    return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the server closed the connection"));
+                }
+                self.silent = 0;
+            }
+            _ = self.looks.tick(), if self.due > 0 => {
+                self.silent += 1;
+                if self.silent > SILENT_LOOKS_MAX {
+                    return Err(io::Error::new(io::ErrorKind::TimedOut, "the server takes requests and answers none"));
+                }
+            }
         }
+        Ok(())
     }
 
     /// The next frame that has arrived whole.
@@ -75,7 +111,10 @@ impl Connection {
     /// What arrived is no frame: nothing that follows can be read.
     pub fn take(&mut self) -> Result<Option<Frame>, Invalid> {
         Ok(match frame::take(&mut self.received)? {
-            Ok(frame) => Some(frame),
+            Ok(frame) => {
+                self.due = self.due.saturating_sub(1);
+                Some(frame)
+            }
             Err(missing) => {
                 self.missing = missing;
                 None

@@ -129,7 +129,7 @@ impl Link {
         }
     }
 
-    /// Replicates over one connection until it breaks.
+    /// Replicates over one connection until it breaks, or answers stay away.
     async fn connect(&self, life: &Arc<Life>) -> Status {
         let Some(address) = life.address(self.peer) else {
             return Status::unavailable("the peer is not known");
@@ -174,7 +174,7 @@ impl Link {
             }
             tokio::select! {
                 turned = connection.turn() => {
-                    let taken = turned.map_err(broken).and_then(|_| {
+                    let taken = turned.map_err(broken).and_then(|()| {
                         while let Some(frame) = connection.take()? {
                             self.gone.store(false, Ordering::Release);
                             for ack in self.answered(frame)? {
@@ -324,8 +324,12 @@ pub(crate) fn refused(status: &Status) -> bool {
 #[cfg(test)]
 mod tests {
     use downpour_core::routing::shard_of;
-    use downpour_core::view::JobView;
+    use downpour_core::view::{Admission, JobView, NodeView};
+    use downpour_proto::frame::{HEADER_BYTES, HELLO_BYTES};
+    use downpour_proto::gather::Segments;
     use prost::Message;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
 
     use super::*;
     use crate::hostile::serving;
@@ -334,6 +338,50 @@ mod tests {
     };
 
     const SHARDS: u32 = 3;
+
+    #[tokio::test]
+    async fn a_connection_that_takes_records_and_answers_none_is_given_up_and_they_go_over_the_next()
+     {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let (life, _) = serving();
+        life.on_node(NodeView {
+            name: "backup".into(),
+            server: server(2),
+            address: listener.local_addr().expect("bound").to_string(),
+            zone: String::new(),
+            alive: true,
+            admission: Admission::Open,
+        });
+        let two = view(2, route(2, 1, 1, &[1, 2]));
+        let hosted = life.all().pop().expect("one shard");
+        life.with(&hosted, |primary| {
+            primary.on_view(Arc::clone(&two));
+            promote(primary, &mut [replica(server(2), &two)]);
+            push(primary, counting(1, &[3]));
+        });
+        // Answers the empty request that a connection begins with, and none after it.
+        let forgetful = async || {
+            let (mut stream, _) = listener.accept().await.expect("a connection");
+            stream.read_exact(&mut [0; HELLO_BYTES]).await.expect("a hello");
+            loop {
+                let mut body = vec![0; stream.read_u32_le().await.expect("a length") as usize];
+                stream.read_exact(&mut [0; HEADER_BYTES - 4]).await.expect("a header");
+                stream.read_exact(&mut body).await.expect("a body");
+                let request = v1::ReplicateRequest::decode(&body[..]).expect("a request");
+                if !request.shards.is_empty() {
+                    return (stream, request.shards);
+                }
+                let mut answer = Segments::default();
+                answer.frame(Kind::Replicated, 0, &v1::ReplicateReply::default());
+                stream.write_all_buf(answer.outgoing()).await.expect("sent");
+            }
+        };
+        let both = async { (forgetful().await, forgetful().await) };
+        let both = tokio::time::timeout(Duration::from_secs(60), both).await;
+        let ((_still_open, first), (_, again)) = both.expect("it connects again");
+        assert_eq!(first[0].records.len(), 1);
+        assert_eq!(again, first);
+    }
 
     #[tokio::test]
     async fn a_record_larger_than_the_room_that_is_left_begins_the_next_message() {
