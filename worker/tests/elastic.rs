@@ -274,6 +274,7 @@ fn a_checkpoint_under_load_has_all_that_is_done_and_only_what_was_in_flight_is_t
     let id = JobId(cluster.status().view.unwrap().job);
     let ended = wait(coordinators.take_checkpoint(id, &uri, false, DEADLINE)).unwrap();
     assert_eq!(ended.error, "");
+    let after_the_last_cut = cluster.status().ledger.unwrap();
     workers.iter_mut().for_each(Worker::wait_success);
     let manifest = manifest(&cluster.path("checkpoints"));
     let ledger = manifest.ledger.expect("the job has tasks");
@@ -298,6 +299,9 @@ fn a_checkpoint_under_load_has_all_that_is_done_and_only_what_was_in_flight_is_t
         assert!(task.iter().all(|count| *count >= 1), "{position}: {task:?}");
         assert!(!once || task.iter().all(|count| *count == 1), "{position}: {task:?}");
     }
+    let in_flight = after_the_last_cut.done + after_the_last_cut.leased - ledger.done();
+    let again = counts.iter().filter(|task| task.iter().any(|&count| count > 1)).count();
+    assert!(again <= in_flight as usize, "{again} tasks, and {in_flight} were in flight");
     job.finish().unwrap();
 }
 

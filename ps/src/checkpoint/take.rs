@@ -346,6 +346,8 @@ async fn committed(hosted: &Hosted, epoch: Epoch, lsn: Lsn) -> anyhow::Result<()
 mod tests {
     use std::path::Path;
 
+    use futures::FutureExt;
+
     use super::*;
     use crate::hostile::{serving, serving_with};
     use crate::shard::tests::fixture::{counting, push, route, ticket, view};
@@ -444,6 +446,27 @@ mod tests {
         life.on_view(ordered(elsewhere.path(), 1, &[1, 2]));
         stored(elsewhere.path(), 1).await;
         saving.abort();
+    }
+
+    #[tokio::test]
+    async fn a_file_is_not_reported_while_a_member_lacks_what_is_in_it() {
+        let (life, _) = serving();
+        let folder = tempfile::tempdir().expect("a folder");
+        let view = ordered(folder.path(), 1, &[1, 2]);
+        life.on_view(view.clone());
+        let hosted = life.all().pop().expect("one shard");
+        let pushed = ticket(push(&mut hosted.shard.lock(), counting(1, &[3])));
+        let commit = hosted.shard.lock().commit();
+        assert!(matches!(committed(&hosted, Epoch(1), commit).now_or_never(), Some(Ok(()))));
+        assert!(committed(&hosted, Epoch(1), pushed.lsn).now_or_never().is_none());
+        let order = cutting(&view).expect("it is being taken");
+        let replaced = async {
+            stored(folder.path(), 1).await;
+            life.with(&hosted, |shard| shard.on_route(&route(2, 1, 2, &[1, 2])));
+        };
+        let (saved, ()) = tokio::join!(save(&life, &hosted, &view, (order, 1), Epoch(1)), replaced);
+        let error = saved.expect_err("the push may have died with the tenure");
+        assert_eq!(error.to_string(), "the shard is no longer served here");
     }
 
     #[tokio::test]
