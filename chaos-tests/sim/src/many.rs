@@ -45,7 +45,15 @@ pub(crate) fn run(runs: &[Run], options: &Options) -> ExitCode {
     } else {
         println!("{report:#?}");
     }
-    ExitCode::from(u8::from(!report.failures.is_empty()))
+    if !report.failures.is_empty() {
+        return ExitCode::FAILURE;
+    }
+    // Who names a crash has no other faults.
+    if let Some(what) = report.too_quiet().filter(|_| runs.iter().all(|run| run.crash.is_none())) {
+        eprintln!("no promise was broken, but these seeds had too few {what} to say much");
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
 }
 
 /// Runs one in a process of its own. What is told of the process itself begins with "the process": `cargo xtask test` takes that for no bug that was found.

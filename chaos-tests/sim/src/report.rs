@@ -59,7 +59,31 @@ pub(crate) struct Failure {
     pub(crate) command: String,
 }
 
+/// Seeds that say how eventful seeds are.
+const JUDGED_SEEDS_MIN: u64 = 20;
+/// Of those, each kind of event is to happen in so many percent.
+const EVENTFUL_PCT: u64 = 80;
+/// In every one of them.
+const PUSHES_ACKED_MIN: u64 = 200;
+const FAULTS_MIN: u64 = 5;
+
 impl Report {
+    /// What happened too seldom for these seeds to prove anything, if something did.
+    pub(crate) fn too_quiet(&self) -> Option<&'static str> {
+        let seldom = |seeds: u64| seeds * 100 < self.seeds * EVENTFUL_PCT;
+        let with = &self.seeds_with;
+        let lacks = [
+            (seldom(with.promotions), "promotions"),
+            (seldom(with.in_sync_changes), "changes of in-sync sets"),
+            (seldom(with.leader_changes), "changes of leader"),
+            (seldom(with.cuts), "cuts"),
+            (self.pushes_acked_min < PUSHES_ACKED_MIN, "acknowledged pushes"),
+            (self.faults_min < FAULTS_MIN, "faults"),
+        ];
+        let (_, what) = lacks.into_iter().find(|&(lacks, _)| lacks)?;
+        (self.seeds >= JUDGED_SEEDS_MIN).then_some(what)
+    }
+
     pub(crate) fn add(&mut self, outcome: Outcome, run: Run) {
         let first = self.seeds == 0;
         self.seeds += 1;
