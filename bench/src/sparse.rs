@@ -166,6 +166,8 @@ pub struct Report {
     pub cpu_server_s_per_mrow: Option<f64>,
     /// Of all workers.
     pub cpu_worker_s_per_mrow: f64,
+    /// Cores that servers and workers kept busy, on average. `null` if nobody here knows.
+    pub cores_busy: Option<f64>,
     /// Largest difference of any float from what it must be.
     pub check_err: f64,
     /// Rows of the table.
@@ -194,6 +196,8 @@ impl Report {
         let mut quantile_ms = |share| quantile(&mut step_s, share).unwrap_or(0.0) * 1e3;
         let mrows = repeats.iter().map(Repeat::rows).sum::<usize>() as f64 / 1e6;
         let server_cpu_s: Option<f64> = repeats.iter().map(|repeat| repeat.server_cpu_s).sum();
+        let worker_cpu_s: f64 = all().map(|worker| worker.cpu_s).sum();
+        let seconds: f64 = repeats.iter().map(Repeat::seconds).sum();
         let (p50_ms, p99_ms, p999_ms) = (quantile_ms(0.5), quantile_ms(0.99), quantile_ms(0.999));
         Self {
             workload: workload.name(),
@@ -211,7 +215,8 @@ impl Report {
             p999_ms,
             dedup_ms: all().map(|worker| worker.dedup_s).sum::<f64>() / step_s.len() as f64 * 1e3,
             cpu_server_s_per_mrow: server_cpu_s.map(|seconds| seconds / mrows),
-            cpu_worker_s_per_mrow: all().map(|worker| worker.cpu_s).sum::<f64>() / mrows,
+            cpu_worker_s_per_mrow: worker_cpu_s / mrows,
+            cores_busy: server_cpu_s.map(|servers| (servers + worker_cpu_s) / seconds),
             check_err,
             rows: workload.rows,
             dim: workload.dim,

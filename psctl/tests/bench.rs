@@ -56,7 +56,7 @@ fn two_workers_and_two_servers_leave_the_rows_as_they_must_be() {
             let [min, max] = ["min", "max"].map(|end| number(&report, &format!("{rate}_{end}")));
             assert!((min..=max).contains(&number(&report, rate)), "{report}");
         }
-        for used in ["cpu_server_s_per_mrow", "cpu_worker_s_per_mrow"] {
+        for used in ["cpu_server_s_per_mrow", "cpu_worker_s_per_mrow", "cores_busy"] {
             assert!(number(&report, used) >= 0.0, "{used}: {report}");
         }
         assert!(number(&report, "check_err") < 1e-4, "{report}");

@@ -95,3 +95,32 @@ fn connection(mut stream: TcpStream, parameters: &Parameters) -> anyhow::Result<
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Of ten rows, for one connection.
+    fn start(backup: Option<String>) -> (Arc<Parameters>, String) {
+        let table = Table::new(10, QUAD as u32);
+        let parameters = Arc::new(Parameters { table, dense: RwLock::default(), backup });
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let (address, served) = (listener.local_addr().expect("bound"), Arc::clone(&parameters));
+        std::thread::spawn(move || connection(listener.accept()?.0, &served));
+        (parameters, address.to_string())
+    }
+
+    #[test]
+    fn a_relay_acknowledges_what_it_and_its_backup_have_applied() {
+        let (backup, address) = start(None);
+        let (relay, address) = start(Some(address));
+        let mut requests = Requests::connect(&address).expect("it listens");
+        requests.send(PUSH_ROWS, &[0], &[1.0; QUAD]).expect("sent");
+        requests.acknowledged().expect("applied");
+        for server in [backup, relay] {
+            let mut row = [[0.0; QUAD]];
+            server.table.pull(&[0], &mut row);
+            assert_eq!(row, [[-LEARNING_RATE; QUAD]]);
+        }
+    }
+}

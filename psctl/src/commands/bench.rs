@@ -64,9 +64,9 @@ fn require_correct(what: &str, check_err: f64, is_correct: bool) -> anyhow::Resu
     Ok(())
 }
 
-/// Processor time, which is known only of processes that this command started.
-fn seconds(cpu_s: Option<f64>) -> String {
-    cpu_s.map_or_else(|| "unknown".into(), |seconds| format!("{seconds:.3}"))
+/// Processor time, or what follows from it: known only of processes that this command started.
+fn known(number: Option<f64>) -> String {
+    number.map_or_else(|| "unknown".into(), |number| format!("{number:.3}"))
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use downpour_core::spec::{BLOCK_FLOATS_DEFAULT, BLOCK_FLOATS_MAX};
 use downpour_psctl::local::Interrupt;
 
 use super::place::Place;
-use super::{require_correct, seconds};
+use super::{known, require_correct};
 use crate::output::{self, Format};
 
 /// Measure pulls and pushes of one large tensor.
@@ -57,7 +57,7 @@ pub(super) fn properties(report: &Report) -> Vec<(&str, String)> {
             "Processor",
             format!(
                 "servers {}, worker {:.3} s for a gigabyte",
-                seconds(report.cpu_server_s_per_gb),
+                known(report.cpu_server_s_per_gb),
                 report.cpu_worker_s_per_gb
             ),
         ),

@@ -9,7 +9,7 @@ use downpour_psctl::local::Interrupt;
 use serde::Serialize;
 
 use super::place::Place;
-use super::{require_correct, seconds};
+use super::{known, require_correct};
 use crate::cli::Exit;
 use crate::output::{self, Format};
 
@@ -156,10 +156,11 @@ pub(super) fn properties(report: &Report) -> Vec<(&str, String)> {
             "Processor",
             format!(
                 "servers {}, workers {:.3} s for a million rows",
-                seconds(report.cpu_server_s_per_mrow),
+                known(report.cpu_server_s_per_mrow),
                 report.cpu_worker_s_per_mrow
             ),
         ),
+        ("Busy cores", known(report.cores_busy)),
         ("Largest error", format!("{:e}", report.check_err)),
     ]
 }

@@ -7,8 +7,8 @@ use downpour_bench::click::Click;
 use downpour_bench::train::{Report, Training};
 use downpour_psctl::local::{Interrupt, binary};
 
+use super::known;
 use super::place::Place;
-use super::seconds;
 use crate::output::{self, Format};
 
 /// Measure training: a factorization machine with a perceptron, on made clicks, by two asynchronous workers.
@@ -117,8 +117,8 @@ pub(super) fn properties(report: &Report) -> Vec<(&str, String)> {
             "Processor",
             format!(
                 "servers {}, workers {} s for a million samples",
-                seconds(report.cpu_server_s_per_msample),
-                seconds(report.cpu_worker_s_per_msample)
+                known(report.cpu_server_s_per_msample),
+                known(report.cpu_worker_s_per_msample)
             ),
         ),
     ]
