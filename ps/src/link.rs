@@ -334,7 +334,7 @@ mod tests {
     use super::*;
     use crate::hostile::serving;
     use crate::shard::tests::fixture::{
-        changed, counting, promote, push, replica, route, server, view,
+        changed, counting, promote, push, replica, route, server, ticket, view,
     };
 
     const SHARDS: u32 = 3;
@@ -352,12 +352,12 @@ mod tests {
             alive: true,
             admission: Admission::Open,
         });
-        let two = view(2, route(2, 1, 1, &[1, 2]));
-        let hosted = life.all().pop().expect("one shard");
+        let two = changed(&view(2, route(2, 1, 1, &[1, 2])), |view| view.job = JobId(2));
+        life.on_view(JobView::clone(&two));
+        let hosted = life.hosted(ShardKey { job: JobId(2), shard: ShardId(0) }).expect("here");
         life.with(&hosted, |primary| {
-            primary.on_view(Arc::clone(&two));
             promote(primary, &mut [replica(server(2), &two)]);
-            push(primary, counting(1, &[3]));
+            ticket(push(primary, counting(1, &[3])));
         });
         // Answers the empty request that a connection begins with, and none after it.
         let forgetful = async || {
