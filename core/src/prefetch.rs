@@ -38,8 +38,8 @@ pub fn prefetch_near<T>(place: *const T) {
 
 /// Asks for many lines at once, into the cache that is faster for that on this machine (docs/measurements.md, "Which cache").
 ///
-/// Intel's processors hold a request for the first cache back until there is room for it. AMD's drop it, a quarter to a half of a batch, and each of these
-/// lines is then waited for by itself; what is asked into the second cache they keep.
+/// On an Ice Lake that is the first. A Zen 4 drops a quarter to a half of such requests for its first cache, and each of these lines is then waited for by
+/// itself; those for the second it keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Prefetcher {
     into_first: bool,
