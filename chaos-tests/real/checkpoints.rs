@@ -130,12 +130,13 @@ fn a_job_saved_under_load_goes_on_with_another_number_of_servers_after_all_proce
     );
 
     // A damaged file is found by the servers as they load it, and told.
-    flip_a_bit(&folder.0.join(NAME).join(&last))?;
+    let file = flip_a_bit(&folder.0.join(NAME).join(&last))?;
     let damaged = ["checkpoint", "restore", &uri, NAME, "--as", "damaged", "--checkpoint", &last];
     let refused = psctl(Some(&coordinators), &damaged)?;
     let error = String::from_utf8_lossy(&refused.stderr);
     ensure!(!refused.status.success() && error.contains("its checksum is"), "{error}");
     ensure!(error.contains(&last) && error.contains("takes an older one"), "{error}");
+    is_passed_over_aloud(&uri, &file, &loaded)?;
 
     // Nothing builds on the old ones any more once there is one that is full.
     let full = cluster.runtime.block_on(take(&coordinators, view.job, &uri, false))?.checkpoint;
@@ -198,7 +199,7 @@ fn through_a_bucket() -> Result<()> {
 }
 
 /// In the midst of a file of a shard.
-fn flip_a_bit(checkpoint: &Path) -> Result<()> {
+fn flip_a_bit(checkpoint: &Path) -> Result<PathBuf> {
     let files = std::fs::read_dir(checkpoint)?.map(|entry| Ok(entry?.path()));
     let files = files.collect::<Result<Vec<_>>>()?;
     let is_one = |path: &&PathBuf| path.extension().is_some_and(|end| end == "safetensors");
@@ -206,7 +207,21 @@ fn flip_a_bit(checkpoint: &Path) -> Result<()> {
     let mut bytes = std::fs::read(file)?;
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
-    Ok(std::fs::write(file, bytes)?)
+    std::fs::write(file, bytes)?;
+    Ok(file.clone())
+}
+
+/// Cuts off a file of the newest checkpoint: the one `before` is taken, but not as if all were well.
+fn is_passed_over_aloud(uri: &str, file: &Path, before: &str) -> Result<()> {
+    std::fs::File::options().write(true).open(file)?.set_len(100)?;
+    for (verb, success) in [("describe", true), ("verify", false)] {
+        let output = psctl(None, &["checkpoint", verb, uri, NAME])?;
+        let said = String::from_utf8([output.stdout, output.stderr].concat())?;
+        ensure!(output.status.success() == success, "{verb}: {said}");
+        let named = format!("{}: has 100 bytes", file.display());
+        ensure!(said.contains(&named) && said.contains(before), "{verb}: {said}");
+    }
+    Ok(())
 }
 
 /// Saves a job in full while it trains, then what changed while it trains, then what changed until it stopped. Returns the second one's name, the pushes

@@ -37,6 +37,15 @@ pub struct Link {
     pub entry: ShardEntry,
 }
 
+/// What [`Catalog::latest`] found.
+#[derive(Debug)]
+pub struct Latest {
+    /// Of the newest whole checkpoint.
+    pub manifest: Manifest,
+    /// Newer ones that were passed over, newest first, and what is wrong with each.
+    pub damaged: Vec<(CheckpointName, Error)>,
+}
+
 /// What [`Catalog::keep`] did.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Kept {
@@ -153,7 +162,7 @@ impl Catalog {
     ///
     /// # Errors
     /// There is none ([`Error::Missing`]), all that there are are damaged, or the place failed.
-    pub async fn latest(&self, job: &str) -> Result<Manifest, Error> {
+    pub async fn latest(&self, job: &str) -> Result<Latest, Error> {
         self.latest_before(job, None).await
     }
 
@@ -165,8 +174,8 @@ impl Catalog {
         &self,
         job: &str,
         before: Option<&CheckpointName>,
-    ) -> Result<Manifest, Error> {
-        let mut damaged = None;
+    ) -> Result<Latest, Error> {
+        let mut damaged = Vec::new();
         let names = self.names(job).await?;
         for name in names.iter().rev().filter(|name| before.is_none_or(|before| *name < before)) {
             let manifest = match self.manifest(job, name).await {
@@ -179,21 +188,21 @@ impl Catalog {
                 broken => broken,
             };
             match found {
-                Ok(manifest) => return Ok(manifest),
+                Ok(manifest) => return Ok(Latest { manifest, damaged }),
                 Err(error @ (Error::Missing(_) | Error::Structure { .. } | Error::Size { .. })) => {
                     warn!(job, checkpoint = %name, %error, "it is damaged: an older one is looked for");
-                    damaged.get_or_insert(error);
+                    damaged.push((name.clone(), error));
                 }
                 Err(error) => return Err(error),
             }
         }
         let folder = self.store.full_name(&self.folder(job)?);
-        match damaged {
+        match damaged.first() {
             // Who finds none begins from nothing, and must not do so here.
-            Some(error) => {
+            Some((_, error)) => {
                 Err(Malformed::new("checkpoints", format!("none is whole: {error}")).of(folder))
             }
-            None => Err(Error::Missing(format!("{folder}: a whole checkpoint"))),
+            None => Err(Error::Missing(format!("a whole checkpoint in {folder}"))),
         }
     }
 

@@ -103,12 +103,12 @@ async fn torn_truncated_flipped_and_missing_files_are_refused_by_name_and_the_on
     fs::remove_file(&path).unwrap();
     about(verify(second.clone()).await.unwrap_err(), "not there");
     verify(first.clone()).await.unwrap();
-    assert_eq!(catalog.latest(JOB).await.unwrap(), first, "a file is missing");
+    assert_eq!(catalog.latest(JOB).await.unwrap().manifest, first, "a file is missing");
     fs::write(&path, &whole[..whole.len() - 1]).unwrap();
-    assert_eq!(catalog.latest(JOB).await.unwrap(), first, "a file is cut off");
+    assert_eq!(catalog.latest(JOB).await.unwrap().manifest, first, "a file is cut off");
 
     fs::write(&path, &whole).unwrap();
-    assert_eq!(catalog.latest(JOB).await.unwrap(), second);
+    assert_eq!(catalog.latest(JOB).await.unwrap().manifest, second);
     let manifest = path.with_file_name("manifest.json");
     let text = fs::read(&manifest).unwrap();
     for at in 0..text.len() - 1 {
@@ -118,7 +118,7 @@ async fn torn_truncated_flipped_and_missing_files_are_refused_by_name_and_the_on
         let error = catalog.manifest(JOB, &second.checkpoint).await.unwrap_err();
         assert!(error.to_string().contains("manifest.json"), "{error}");
     }
-    assert_eq!(catalog.latest(JOB).await.unwrap(), first);
+    assert_eq!(catalog.latest(JOB).await.unwrap().manifest, first);
 }
 
 #[tokio::test]

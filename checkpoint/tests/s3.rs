@@ -40,7 +40,7 @@ async fn in_a_bucket() {
     let one = checkpoint(&catalog, 2, &[&full], 30).await;
     let other = checkpoint(&catalog, 3, &[], 400).await;
     catalog.verify(one.clone(), &scratch, |_| {}).await.unwrap();
-    assert_eq!(catalog.latest(JOB).await.unwrap(), other);
+    assert_eq!(catalog.latest(JOB).await.unwrap().manifest, other);
     let kept = catalog.keep(JOB, 1, &[]).await.unwrap();
     assert_eq!(kept.deleted, [one.checkpoint, full.checkpoint]);
     catalog.sweep(JOB, &other.checkpoint, &[]).await.unwrap();

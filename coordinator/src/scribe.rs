@@ -534,7 +534,7 @@ pub async fn restore(
     let catalog = Catalog::new(open(&uri, Access::Read).await.map_err(none)?);
     let newest = checkpoint.is_empty();
     let checkpoint = if newest {
-        catalog.latest_before(&job, damaged.as_ref()).await.map_err(none)?.checkpoint
+        catalog.latest_before(&job, damaged.as_ref()).await.map_err(none)?.manifest.checkpoint
     } else {
         named(checkpoint)?
     };

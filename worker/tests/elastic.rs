@@ -388,7 +388,7 @@ fn a_checkpoint_at_a_clock_has_the_tasks_that_are_done_and_nothing_else() {
 fn manifest(folder: &Path) -> Manifest {
     let catalog =
         Catalog::new(Store::open(&format!("file://{}", folder.display()), Access::Read).unwrap());
-    wait(catalog.latest(JOB)).unwrap()
+    wait(catalog.latest(JOB)).unwrap().manifest
 }
 
 #[test]

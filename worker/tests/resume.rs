@@ -90,7 +90,7 @@ impl Place {
         let catalog = Catalog::new(Store::open(&self.uri(), Access::Write).unwrap());
         let started = Instant::now();
         loop {
-            if let Ok(manifest) = wait(catalog.latest("clicks"))
+            if let Ok(manifest) = wait(catalog.latest("clicks")).map(|latest| latest.manifest)
                 && good(&manifest)
             {
                 return manifest;
@@ -102,7 +102,7 @@ impl Place {
 
     fn checkpoint_before(&self, newer: &Manifest) -> Manifest {
         let catalog = Catalog::new(Store::open(&self.uri(), Access::Read).unwrap());
-        wait(catalog.latest_before("clicks", Some(&newer.checkpoint))).unwrap()
+        wait(catalog.latest_before("clicks", Some(&newer.checkpoint))).unwrap().manifest
     }
 
     /// In the midst of a file that only this checkpoint has.

@@ -1,7 +1,7 @@
 //! `psctl checkpoint`
 
-use anyhow::Context as _;
-use downpour_checkpoint::catalog::Catalog;
+use anyhow::anyhow;
+use downpour_checkpoint::catalog::{Catalog, Latest};
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Store};
@@ -65,18 +65,32 @@ struct Which {
 }
 
 impl Which {
-    async fn find(&self) -> anyhow::Result<(Catalog, Manifest)> {
-        let catalog = open(&self.from)?;
-        let manifest = match &self.checkpoint {
-            Some(name) => catalog.manifest(&self.job, &name_of(name)?).await,
-            None => catalog.latest(&self.job).await,
-        };
-        let advice = || format!("`psctl checkpoint list {}` shows what is there", self.from);
-        Ok((catalog, manifest.with_context(advice)?))
+    async fn find(&self) -> anyhow::Result<(Catalog, Latest)> {
+        find(&self.from, &self.job, self.checkpoint.as_deref()).await
     }
 }
 
-pub(super) fn open(uri: &str) -> anyhow::Result<Catalog> {
+/// The checkpoint of this name, or else the newest whole one. Those that are passed over for it are told.
+pub(super) async fn find(
+    uri: &str,
+    job: &str,
+    name: Option<&str>,
+) -> anyhow::Result<(Catalog, Latest)> {
+    let catalog = open(uri)?;
+    let named = |manifest| Latest { manifest, damaged: Vec::new() };
+    let found = match name {
+        Some(name) => catalog.manifest(job, &name_of(name)?).await.map(named),
+        None => catalog.latest(job).await,
+    };
+    let found = found
+        .map_err(|error| anyhow!("{error}; `psctl checkpoint list {uri}` shows what is there"))?;
+    for (name, problem) in &found.damaged {
+        tell!("checkpoint {name} is damaged, and passed over: {problem}");
+    }
+    Ok((catalog, found))
+}
+
+fn open(uri: &str) -> anyhow::Result<Catalog> {
     let opened = Store::open(uri, Access::Read);
     Ok(Catalog::new(opened.map_err(|error| match error {
         downpour_checkpoint::Error::Uri { .. } => Exit::Usage(error.to_string()).into(),
@@ -84,7 +98,7 @@ pub(super) fn open(uri: &str) -> anyhow::Result<Catalog> {
     })?))
 }
 
-pub(super) fn name_of(name: &str) -> anyhow::Result<CheckpointName> {
+fn name_of(name: &str) -> anyhow::Result<CheckpointName> {
     CheckpointName::new(name).map_err(|bad| Exit::Usage(bad.to_string()).into())
 }
 

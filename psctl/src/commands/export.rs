@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use downpour_checkpoint::catalog::Latest;
 use downpour_checkpoint::export;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::write::Scratch;
@@ -18,7 +19,7 @@ use indicatif::ProgressBar;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use super::checkpoint::{name_of, open};
+use super::checkpoint::find;
 use super::job;
 use crate::cli::{Connection, Exit};
 use crate::output::{self, Format, count};
@@ -80,11 +81,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         true => take(&args).await?,
         false => (args.from.clone().unwrap_or_default(), args.checkpoint.clone()),
     };
-    let catalog = open(&uri)?;
-    let manifest = match &checkpoint {
-        Some(name) => catalog.manifest(&args.job, &name_of(name)?).await?,
-        None => catalog.latest(&args.job).await?,
-    };
+    let (catalog, Latest { manifest, .. }) = find(&uri, &args.job, checkpoint.as_deref()).await?;
     // What cannot be written down is told before tables are, which takes long.
     let described = described(&manifest.labels)?;
     let complete = described.is_some();

@@ -63,7 +63,7 @@ impl Row for Variable {
 }
 
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
-    let (_, manifest) = args.which.find().await?;
+    let manifest = args.which.find().await?.1.manifest;
     let variables = manifest.variables.iter().map(|variable| Variable {
         name: variable.spec.name.clone(),
         shape: match &variable.spec.shape {

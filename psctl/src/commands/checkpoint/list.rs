@@ -9,7 +9,9 @@ use crate::output::{self, Format};
 #[command(after_help = "\
 Examples:
   psctl checkpoint list file:///var/lib/downpour/checkpoints
-  psctl checkpoint list s3://models/ctr --job ctr -o json | jq '.[-1].checkpoint'")]
+  psctl checkpoint list s3://models/ctr --job ctr -o json | jq '.[-1].checkpoint'
+
+Only manifests are read: psctl checkpoint verify finds files that are missing or damaged.")]
 pub(crate) struct Args {
     /// file:///folder or s3://bucket/prefix (credentials, region and endpoint: AWS_* of the environment)
     #[arg(value_name = "URI")]

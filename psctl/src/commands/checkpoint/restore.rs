@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
+use downpour_checkpoint::catalog::Latest;
 use downpour_client::{Coordinators, Error, Refused};
 use downpour_core::view::JobView;
 use downpour_proto::v1;
@@ -84,7 +85,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let started = Instant::now();
     let coordinators = args.connection.coordinators()?;
     // Looked at from here too: what is wrong is told before anything is replaced.
-    let (catalog, manifest) = args.which.find().await?;
+    let (catalog, Latest { manifest, .. }) = args.which.find().await?;
     let checkpoint = manifest.checkpoint.to_string();
     let named = args.name.as_ref().unwrap_or(&args.which.job);
     let there = view_of(&coordinators, named).await?;
@@ -148,7 +149,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
             let problem = format!("shard {}: {}", failure.shard, failure.problem);
             if failure.damaged {
                 bail!(
-                    "{problem}; psctl checkpoint restore --replace --checkpoint NAME takes an older one"
+                    "{problem}; job {named:?} stays without that shard: psctl checkpoint restore --replace --checkpoint NAME takes an older one, psctl job delete removes it"
                 );
             }
             super::tell_problem(bar, &mut told, &problem);

@@ -1,6 +1,7 @@
 //! `psctl checkpoint verify`
 
-use downpour_checkpoint::catalog::Catalog;
+use anyhow::bail;
+use downpour_checkpoint::catalog::{Catalog, Latest};
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::write::Scratch;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -15,6 +16,7 @@ Examples:
   psctl checkpoint verify s3://models/ctr ctr --checkpoint 20261122T201500-123-0badcafe
 
 Reads it with all that it builds on: sizes, checksums, and every tensor, key, LSN and number in the files.
+Without --checkpoint it also fails where a newer one is damaged than the one that it could read.
 
 A schedule that keeps few checkpoints may delete the one that is read: where that takes long, psctl checkpoint schedule JOB --off stops it meanwhile.")]
 pub(crate) struct Args {
@@ -23,9 +25,15 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
-    let (catalog, manifest) = args.which.find().await?;
+    let (catalog, Latest { manifest, damaged }) = args.which.find().await?;
     let summary = Summary::of(&manifest);
     prove(&catalog, manifest).await?;
+    if let Some((newest, _)) = damaged.first() {
+        bail!(
+            "the newest checkpoint, {newest}, is damaged; {} is whole, and would be restored",
+            summary.checkpoint
+        );
+    }
     match format {
         Format::Json => output::json(&summary),
         Format::Table => {
