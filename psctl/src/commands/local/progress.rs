@@ -1,7 +1,7 @@
 //! One line of progress for each worker, out of the `metrics.jsonl` that it writes.
 
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Read as _, Seek as _, SeekFrom};
+use std::io::{self, IsTerminal as _, Read as _, Seek as _, SeekFrom};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -10,9 +10,6 @@ use serde::Deserialize;
 
 /// How often a line is written where nobody sees it change.
 const LINE_EVERY: Duration = Duration::from_secs(5);
-
-/// Longer first lines of a log are not looked at to their end.
-const LINE_BYTES_MAX: u64 = 4096;
 
 /// What a worker writes at each interval; lines without samples (of an evaluation, say) are not progress.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
@@ -41,15 +38,18 @@ pub(super) struct Progress {
 
 struct Worker {
     name: String,
+    metrics: Tail,
+    log: Tail,
+    latest: Option<Metrics>,
+    bar: ProgressBar,
+}
+
+/// A file to which another process adds lines.
+struct Tail {
     path: PathBuf,
-    log: PathBuf,
-    /// Whether the first line of the log was there to be shown.
-    begun: bool,
     read: u64,
     /// The beginning of a line whose end is not written yet.
     rest: Vec<u8>,
-    latest: Option<Metrics>,
-    bar: ProgressBar,
 }
 
 impl Progress {
@@ -71,11 +71,8 @@ impl Progress {
         let name = name.to_owned();
         self.workers.push(Worker {
             name,
-            path: metrics,
-            log,
-            begun: false,
-            read: 0,
-            rest: Vec::new(),
+            metrics: Tail::of(metrics),
+            log: Tail::of(log),
             latest: None,
             bar,
         });
@@ -85,9 +82,6 @@ impl Progress {
     pub(super) fn show(&mut self) {
         let all_per_s = self.samples_per_s();
         for worker in &mut self.workers {
-            if let Some(line) = worker.beginning() {
-                worker.bar.suspend(|| tell!("{}  {line}", worker.name));
-            }
             if worker.read_new() {
                 worker.bar.set_message(worker.message(all_per_s));
             }
@@ -132,39 +126,41 @@ impl Progress {
     }
 }
 
-impl Worker {
-    /// Where the worker goes on, if it does not begin at the start: the first line of its log, once.
-    fn beginning(&mut self) -> Option<String> {
-        if self.begun {
-            return None;
-        }
-        let mut line = String::new();
-        let log = BufReader::new(File::open(&self.log).ok()?);
-        log.take(LINE_BYTES_MAX).read_line(&mut line).ok()?;
-        self.begun = line.ends_with('\n') || line.len() as u64 == LINE_BYTES_MAX;
-        let told = self.begun && (line.starts_with("resuming ") || line.starts_with("job "));
-        told.then(|| line.trim_end().to_owned())
+impl Tail {
+    fn of(path: PathBuf) -> Self {
+        Self { path, read: 0, rest: Vec::new() }
     }
 
-    /// Whether there was anything. A file that is not there yet, or not readable, is no progress.
-    fn read_new(&mut self) -> bool {
-        let mut new = Vec::new();
+    /// The whole lines that are new. A file that is not there yet, or not readable, has none.
+    fn lines(&mut self) -> String {
         let read = File::open(&self.path).and_then(|mut file| {
             file.seek(SeekFrom::Start(self.read))?;
-            file.read_to_end(&mut new)
+            file.read_to_end(&mut self.rest)
         });
         self.read += read.unwrap_or(0) as u64;
-        self.take_lines(&new)
+        let whole = self.rest.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+        String::from_utf8_lossy(self.rest.drain(..whole).as_slice()).into_owned()
+    }
+}
+
+impl Worker {
+    /// What is new in its log about where it goes on, and why not from the newest checkpoint. The log may be deleted at the end.
+    fn beginnings(&mut self) -> Vec<String> {
+        let is_told = |line: &&str| {
+            line.starts_with("resuming ")
+                || line.starts_with("job ")
+                || line.contains("a checkpoint is damaged")
+        };
+        self.log.lines().lines().filter(is_told).map(str::to_owned).collect()
     }
 
-    fn take_lines(&mut self, new: &[u8]) -> bool {
-        self.rest.extend_from_slice(new);
-        let Some(end) = self.rest.iter().rposition(|byte| *byte == b'\n') else { return false };
-        let lines: Vec<u8> = self.rest.drain(..=end).collect();
-        let latest = lines
-            .split(|byte| *byte == b'\n')
-            .rev()
-            .find_map(|line| serde_json::from_slice(line).ok());
+    /// Reads what is new and tells its beginnings; whether there was any progress.
+    fn read_new(&mut self) -> bool {
+        for line in self.beginnings() {
+            self.bar.suspend(|| tell!("{}  {line}", self.name));
+        }
+        let lines = self.metrics.lines();
+        let latest = lines.lines().rev().find_map(|line| serde_json::from_str(line).ok());
         self.latest = latest.or(self.latest);
         latest.is_some()
     }
@@ -201,14 +197,18 @@ impl Worker {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
+
     use super::*;
 
     fn worker(pieces: &[&str]) -> Worker {
+        let mut metrics = tempfile::NamedTempFile::new().expect("a file");
         let mut progress = Progress::new();
-        progress.add("worker-0", PathBuf::new(), PathBuf::new());
+        progress.add("worker-0", metrics.path().into(), PathBuf::new());
         let mut worker = progress.workers.remove(0);
         for piece in pieces {
-            worker.take_lines(piece.as_bytes());
+            metrics.write_all(piece.as_bytes()).expect("written");
+            worker.read_new();
         }
         worker
     }
@@ -227,21 +227,28 @@ mod tests {
     }
 
     #[test]
-    fn samples_are_those_of_this_run_and_the_beginning_is_shown_once() {
+    fn samples_are_those_of_this_run() {
+        let mut progress = Progress::new();
+        progress
+            .workers
+            .push(worker(&["{\"clock\":9,\"total_samples\":900,\"run_samples\":200}\n"]));
+        assert_eq!(progress.samples(), 200);
+    }
+
+    #[test]
+    fn a_damaged_checkpoint_and_the_beginning_after_it_are_shown_once() {
         let folder = tempfile::tempdir().expect("a folder");
         let log = folder.path().join("worker.log");
         let mut progress = Progress::new();
         progress.add("worker-0", PathBuf::new(), log.clone());
-        progress.workers[0]
-            .take_lines(b"{\"clock\":9,\"total_samples\":900,\"run_samples\":200}\n");
-        assert_eq!(progress.samples(), 200);
         let worker = &mut progress.workers[0];
-        assert_eq!(worker.beginning(), None, "no log yet");
-        std::fs::write(&log, "resuming job").expect("a file");
-        assert_eq!(worker.beginning(), None, "half a line");
-        std::fs::write(&log, "resuming job \"a\"\nmore\n").expect("a file");
-        assert_eq!(worker.beginning().as_deref(), Some("resuming job \"a\""));
-        assert_eq!(worker.beginning(), None);
+        assert_eq!(worker.beginnings(), [""; 0], "no log yet");
+        let damaged = "WARN a checkpoint is damaged: the one before it is taken";
+        std::fs::write(&log, format!("{damaged}\nresuming job")).expect("a file");
+        assert_eq!(worker.beginnings(), [damaged], "not half a line");
+        std::fs::write(&log, format!("{damaged}\nresuming job \"a\"\nmore\n")).expect("a file");
+        assert_eq!(worker.beginnings(), ["resuming job \"a\""]);
+        assert_eq!(worker.beginnings(), [""; 0]);
     }
 
     #[test]

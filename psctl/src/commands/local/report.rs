@@ -25,8 +25,8 @@ pub(super) struct Report {
     samples_per_s: f64,
     test_auc: Option<f64>,
     test_logloss: Option<f64>,
-    /// Processor time of coordinators, servers and workers while training, per million samples.
-    cpu_s_per_msample: f64,
+    /// Processor time of coordinators, servers and workers while training, per million samples; none where nothing was left to train.
+    cpu_s_per_msample: Option<f64>,
     /// From the start of the first process to the end of the evaluation.
     wall_s: f64,
     /// For people, who are shown every number of it.
@@ -45,7 +45,7 @@ impl Report {
     ) -> Self {
         let evaluation = evaluation.unwrap_or_default();
         let number = |name: &str| evaluation.get(name).and_then(serde_json::Value::as_f64);
-        let samples = trained.samples.max(1) as f64;
+        let samples = trained.samples as f64;
         Self {
             dataset: plan.dataset.clone(),
             model: plan.model.clone(),
@@ -53,10 +53,10 @@ impl Report {
             workers: plan.workers,
             servers,
             samples: trained.samples,
-            samples_per_s: trained.samples as f64 / trained.wall.as_secs_f64().max(1e-9),
+            samples_per_s: samples / trained.wall.as_secs_f64().max(1e-9),
             test_auc: number("auc"),
             test_logloss: number("logloss"),
-            cpu_s_per_msample: trained.cpu.as_secs_f64() / samples * 1e6,
+            cpu_s_per_msample: (samples > 0.0).then(|| trained.cpu.as_secs_f64() / samples * 1e6),
             wall_s: wall.as_secs_f64(),
             evaluation,
         }
@@ -79,9 +79,11 @@ pub(super) fn print(format: Format, report: &Report) -> anyhow::Result<()> {
             ),
             ("samples", count(report.samples)),
             ("samples/s", count(report.samples_per_s as u64)),
-            ("cpu", format!("{:.1} s per million samples", report.cpu_s_per_msample)),
-            ("time", format!("{:.1} s", report.wall_s)),
         ];
+        lines.extend(
+            report.cpu_s_per_msample.map(|cpu| ("cpu", format!("{cpu:.1} s per million samples"))),
+        );
+        lines.push(("time", format!("{:.1} s", report.wall_s)));
         for (name, value) in &report.evaluation {
             if let Some(value) = value.as_f64() {
                 let whole = value.fract() == 0.0;
