@@ -98,7 +98,8 @@ impl Puller {
         let mut queue: VecDeque<Message> = VecDeque::new();
         let mut flying = FuturesUnordered::new();
         let mut retry_at = Instant::now();
-        let (mut attempts, mut last) = (0, String::from("no shard has a primary"));
+        let (mut attempts, mut last) =
+            (0, String::from("no shard has a primary (`psctl status` says why)"));
         loop {
             if !work.is_empty() && retry_at <= Instant::now() {
                 let state = changes.borrow_and_update().clone();

@@ -24,7 +24,7 @@ pub(crate) struct Args {
     /// The one to be deleted, whole or broken off
     #[arg(long, value_name = "NAME", required_unless_present = "keep")]
     checkpoint: Option<String>,
-    /// Delete all but the newest, at least 1; the last goes by --checkpoint
+    /// Delete all but so many of the newest (at least 1) and what they build on; the last goes by --checkpoint
     #[arg(long, value_name = "COUNT", conflicts_with = "checkpoint", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
     /// Really
@@ -35,7 +35,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let catalog = open(&args.from)?;
     if !args.yes {
-        return Err(Exit::Usage("deleted is deleted: pass --yes".into()).into());
+        return Err(Exit::Usage("this cannot be undone: pass --yes to delete".into()).into());
     }
     let deleted = match (&args.checkpoint, args.keep) {
         (Some(name), _) => {

@@ -31,7 +31,7 @@ pub(crate) struct Args {
     /// Steps from the beginning of one to the beginning of the next, as the furthest worker counts them; servers tell every two seconds
     #[arg(long, value_name = "STEPS", value_parser = clap::value_parser!(u64).range(1..))]
     every_steps: Option<u64>,
-    /// Delete all but the newest; 0 keeps all
+    /// Delete all but so many of the newest and what they build on; 0 keeps all
     #[arg(long, value_name = "COUNT", default_value_t = 3)]
     keep: u32,
     /// Each so-manieth is full, the others hold what changed since the one before

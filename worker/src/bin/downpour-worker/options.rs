@@ -56,7 +56,7 @@ pub(crate) struct Options {
     /// From the beginning of one checkpoint to the beginning of the next [default: 60s]
     #[arg(long, value_name = "INTERVAL", help_heading = "Checkpoints")]
     pub(crate) checkpoint_every: Option<String>,
-    /// Delete all checkpoints of the job but the newest; 0 keeps all [default: 3]
+    /// Delete all checkpoints of the job but so many of the newest and what they build on; 0 keeps all [default: 3]
     #[arg(long, value_name = "COUNT", help_heading = "Checkpoints")]
     pub(crate) checkpoint_keep: Option<u32>,
     /// Delete what the cluster has of the job and begin from nothing. Checkpoints stay and are not read
