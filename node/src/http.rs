@@ -9,7 +9,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use axum::Router;
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::middleware::map_response;
 use axum::response::Response;
 use axum::routing::get;
@@ -134,9 +134,15 @@ fn router(registry: Registry, readiness: Readiness) -> Router {
             metrics::render(&registry),
         )
     });
-    let ready = get(async move || match readiness.reasons() {
-        reasons if reasons.is_empty() => (StatusCode::OK, "ready\n".to_owned()),
-        reasons => (StatusCode::SERVICE_UNAVAILABLE, reasons.join("\n") + "\n"),
+    let ready = get(async move |uri: Uri| {
+        // `?exclude=NAME` skips one check, as on the Kubernetes API server.
+        let excluded = uri.query().and_then(|query| query.strip_prefix("exclude="));
+        let mut reasons = readiness.reasons();
+        reasons.retain(|reason| reason.split(':').next() != excluded);
+        match reasons.is_empty() {
+            true => (StatusCode::OK, "ready\n".to_owned()),
+            false => (StatusCode::SERVICE_UNAVAILABLE, reasons.join("\n") + "\n"),
+        }
     });
     Router::new()
         .route("/metrics", metrics)
@@ -289,6 +295,7 @@ mod tests {
         assert!(request(address, "/readyz").await.starts_with("HTTP/1.1 200"));
         gate.close("fenced");
         assert!(request(address, "/readyz").await.ends_with("registered: fenced\n"));
+        assert!(request(address, "/readyz?exclude=registered").await.starts_with("HTTP/1.1 200"));
         assert!(request(address, "/healthz").await.starts_with("HTTP/1.1 200"));
         assert!(request(address, "/metrics").await.ends_with("downpour_test_total 0\n"));
 

@@ -82,11 +82,11 @@ where
 {
     let Node { shutdown, readiness, registry } = node.clone();
     shutdown.on_signals().context("handle signals")?;
-    let token = shutdown.token();
+    let seen = shutdown.clone();
     readiness.starting();
     readiness.check(
         "shutdown",
-        move || if token.is_cancelled() { Err("stopping".into()) } else { Ok(()) },
+        move || if seen.is_stopping() { Err("stopping".into()) } else { Ok(()) },
     );
     if let Some(address) = &common.http {
         let listener = listen::bind("http", address, common.insecure).await?;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -25,6 +25,10 @@ struct Shared {
     next_task: AtomicU64,
     running: Mutex<BTreeMap<u64, String>>,
     failure: Mutex<Option<anyhow::Error>>,
+    /// Cancelled by the first signal.
+    signaled: CancellationToken,
+    /// Whether a [`Shutdown::before_stop`] task runs between the signal and the shutdown.
+    deferred: AtomicBool,
 }
 
 impl Shutdown {
@@ -42,22 +46,50 @@ impl Shutdown {
     pub fn on_signals(&self) -> std::io::Result<()> {
         let (mut terminate, mut interrupt) =
             (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-        let token = self.token();
+        let this = self.clone();
         tokio::spawn(async move {
             loop {
                 let (name, status) = tokio::select! {
                     _ = terminate.recv() => ("SIGTERM", 128 + 15),
                     _ = interrupt.recv() => ("SIGINT", 128 + 2),
                 };
-                if token.is_cancelled() {
+                if this.is_stopping() {
                     warn!(signal = name, "second signal: exit at once");
                     std::process::exit(status);
                 }
                 info!(signal = name, "stopping");
-                token.cancel();
+                this.shared.signaled.cancel();
+                if !this.shared.deferred.load(Ordering::Relaxed) {
+                    this.token.cancel();
+                }
             }
         });
         Ok(())
+    }
+
+    /// Returns true once a signal has arrived or the token is cancelled.
+    pub fn is_stopping(&self) -> bool {
+        self.shared.signaled.is_cancelled() || self.token.is_cancelled()
+    }
+
+    /// Runs `task` after the first signal, while the process still works, and cancels the token
+    /// when it returns. The task must bound its own duration. Its error fails the process.
+    pub fn before_stop(
+        &self,
+        name: &str,
+        task: impl Future<Output = anyhow::Result<()>> + Send + 'static,
+    ) {
+        self.shared.deferred.store(true, Ordering::Relaxed);
+        let (signaled, token) = (self.shared.signaled.clone(), self.token());
+        self.spawn_critical(name, async move {
+            let run = token.run_until_cancelled(async {
+                signaled.cancelled().await;
+                task.await
+            });
+            run.await.transpose()?;
+            token.cancel();
+            Ok(())
+        });
     }
 
     /// Runs a task that the process waits for when it stops. The name is for people, who read it when the task is late.

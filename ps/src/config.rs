@@ -33,6 +33,14 @@ pub struct Config {
     /// has the last copy of a shard is free only to a process that listens where that one did, on the same boot of the same system: a machine that cannot be reached may go on
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = clap::ArgAction::Set, value_name = "BOOL")]
     pub exclusive_name: bool,
+    /// Time allowed after SIGTERM or SIGINT to checkpoint the jobs whose last replicas are on this
+    /// server, in milliseconds. 0 stops without saving
+    #[arg(long, value_name = "MS")]
+    pub save_timeout_ms: u64,
+    /// Where to save such a job if it has no checkpoint location of its own (file:///directory or
+    /// s3://bucket/prefix). If empty, the job's shards are discarded with a warning
+    #[arg(long, value_name = "URI")]
+    pub save_to: String,
     /// End, with status 0, when the job of this name was there and is gone, and nothing of another job is held here; empty: never
     #[arg(long, value_name = "NAME")]
     pub for_job: String,
@@ -83,6 +91,8 @@ impl Default for Config {
             zone: String::new(),
             uncordon: false,
             exclusive_name: false,
+            save_timeout_ms: 60_000,
+            save_to: String::new(),
             for_job: String::new(),
             for_job_wait_ms: 10_000,
             backup_timeout_ms: 1000,

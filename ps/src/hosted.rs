@@ -31,6 +31,8 @@ pub(crate) struct Hosted {
     pub(crate) changed: watch::Sender<()>,
     /// Rings when sessions that wait for others may go on.
     pub(crate) clocks: watch::Sender<()>,
+    /// Set, under the lock, when the server saves the shard before it stops. Defers all pushes.
+    pub(crate) frozen: AtomicBool,
     /// A task drives its promotion.
     pub(crate) promoting: AtomicBool,
     /// A task is changing its in-sync set.
@@ -91,6 +93,7 @@ impl Hosted {
             shard: Mutex::new(shard),
             changed: watch::Sender::new(()),
             clocks: watch::Sender::new(()),
+            frozen: AtomicBool::new(false),
             promoting: AtomicBool::new(false),
             shrinking: AtomicBool::new(false),
             copying: AtomicBool::new(false),

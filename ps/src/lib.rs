@@ -56,6 +56,7 @@ mod pulled;
 mod push;
 mod receive;
 pub mod record;
+mod redundancy;
 mod replica;
 mod reply;
 mod report;

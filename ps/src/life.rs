@@ -13,7 +13,7 @@ use downpour_core::id::{Epoch, JobId, NodeId, ServerRef, ShardId};
 use downpour_core::optimizer::Staleness;
 use downpour_core::prefetch::Prefetcher;
 use downpour_core::routing::ShardRoute;
-use downpour_core::view::{JobView, NodeView};
+use downpour_core::view::{Admission, JobView, NodeView};
 use downpour_node::failpoint;
 use downpour_node::shutdown::Shutdown;
 use downpour_proto::net::TcpStream;
@@ -213,6 +213,13 @@ impl Life {
         let nodes = self.nodes.read();
         let node = nodes.get(&server.node)?;
         (node.server == server).then(|| node.address.clone())
+    }
+
+    /// Returns the admission state of `server`, or `None` unless that incarnation is alive.
+    pub(crate) fn admission(&self, server: ServerRef) -> Option<Admission> {
+        let nodes = self.nodes.read();
+        let node = nodes.get(&server.node)?;
+        (node.server == server && node.alive).then_some(node.admission)
     }
 
     /// Whether a newer incarnation of the server's node has registered.

@@ -158,7 +158,7 @@ async fn open(process: Arc<Process>, me: ServerRef) {
 }
 
 /// Unique enough: this process, at this moment of this machine's life.
-fn request_id() -> String {
+pub(crate) fn request_id() -> String {
     format!("{}-{:?}", std::process::id(), BootTime::now())
         .chars()
         .filter(char::is_ascii_alphanumeric)

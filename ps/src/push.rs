@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use downpour_core::id::{Epoch, JobId, SessionId, ShardId};
@@ -164,6 +165,9 @@ impl Header {
         let contact = life.lease.contact();
         let room = life.room();
         let pushed = life.with(&hosted, |shard| {
+            if hosted.frozen.load(Ordering::Relaxed) {
+                return Pushed::Declined(Declined::Retry(RetryReason::NotReady));
+            }
             let room = room.min(life.members_room(shard));
             shard.push(basis, push, contact, room)
         });

@@ -24,7 +24,7 @@ use crate::memory::Memory;
 use crate::metrics::ServerMetrics;
 use crate::pace::Budget;
 use crate::threads::DataThreads;
-use crate::{clock, origin, replica, service};
+use crate::{clock, origin, redundancy, replica, service};
 
 /// Open connections get this long to notice that the server stops.
 const DRAIN_MAX: Duration = Duration::from_secs(2);
@@ -86,6 +86,17 @@ pub async fn run(config: Config, listener: TcpListener, node: Node) -> anyhow::R
         None => Err("not registered".into()),
         Some(life) => life.not_ready().map_or(Ok(()), Err),
     });
+    let seen = Arc::clone(&current);
+    node.readiness.check("replication", move || {
+        seen.load_full().map_or(Ok(()), |server| redundancy::check(&server))
+    });
+    if process.config.save_timeout_ms > 0 {
+        let seen = Arc::clone(&current);
+        node.shutdown.before_stop("save", async move {
+            let Some(server) = seen.load_full() else { return Ok(()) };
+            redundancy::save_last_replicas(&server).await
+        });
+    }
     node.readiness.started();
     let token = node.shutdown.token();
     let shards = service::Service { process: Arc::clone(&process), current: Arc::clone(&current) };

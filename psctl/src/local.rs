@@ -189,6 +189,10 @@ impl LocalCluster {
         let name = format!("ps-{number}");
         let mut args = strings(&["--name", &name, "--coordinators", &self.coordinator_addresses()]);
         args.extend(self.server_args.iter().cloned());
+        // A local cluster is stopped as a whole, after its workers have saved what they want kept.
+        if !args.iter().any(|arg| arg == "--save-timeout-ms") {
+            args.extend(strings(&["--save-timeout-ms", "0"]));
+        }
         if let Some(address) = advertise {
             args.extend(strings(&["--advertise", address]));
         }

@@ -54,8 +54,9 @@ spec:
     spec:
       serviceAccountName: downpour
       automountServiceAccountToken: false
-      # The drain may take 480 s, after up to 60 s in which no coordinator answers, then up to shutdown_ms (10 s) and 2 s for connections.
-      terminationGracePeriodSeconds: 600
+      # Up to 60 s to reach a coordinator, 480 s to drain, 600 s to save last replicas
+      # (save_timeout_ms) and 12 s to shut down.
+      terminationGracePeriodSeconds: 1200
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
@@ -84,8 +85,14 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
+            # Peers connect to the pod's IP address. DNS caches keep resolving the pod's name to the
+            # previous pod for up to 30 s.
+            - name: POD_IP
+              valueFrom:
+                fieldRef:
+                  fieldPath: status.podIP
             - name: DOWNPOUR_ADVERTISE
-              value: $(DOWNPOUR_NAME).downpour-ps:7170
+              value: $(POD_IP):7170
             # Of the node; Kubernetes copies it to pods from 1.35 on. Before that it is empty, and backups are not spread over zones.
             - name: DOWNPOUR_ZONE
               valueFrom:
@@ -112,7 +119,8 @@ spec:
             preStop:
               exec:
                 command: [/bin/sh, -c, exec psctl node drain "$DOWNPOUR_NAME" --yes --timeout 60s --wait 480s]
-          # Ready: registered, and no shard waits for this server to finish its promotion.
+          # A server is ready once it is registered, has finished its promotions and holds every
+          # under-replicated shard. Until then, rollouts and evictions leave the other servers alone.
           readinessProbe:
             httpGet:
               path: /readyz

@@ -158,8 +158,8 @@ def rules_of_server(pod, objects):
         # Until a coordinator answers, where that is not the default of some seconds, and then until the copies are elsewhere.
         limits = dict(re.findall(r"--(timeout|wait) (\S+)", hook))
         drain = sum(int(limit.removesuffix("s")) for limit in (limits["wait"], limits.get("timeout", "0s")))
-    if pod.spec["terminationGracePeriodSeconds"] < drain + settings["shutdown_ms"] / 1000 + 10:
-        yield "the grace period is shorter than a drain and the shutdown"
+    if pod.spec["terminationGracePeriodSeconds"] < drain + (settings.get("save_timeout_ms", 0) + settings["shutdown_ms"]) / 1000 + 10:
+        yield "the grace period is shorter than a drain, a save and the shutdown"
     resources = container["resources"]
     if "memory_limit" in settings:
         share = settings["memory_limit"] / quantity(resources["limits"]["memory"])

@@ -76,6 +76,8 @@ class Pod:
             return self.labels.get(label[1], "")
         if path == "metadata.name":
             return self.name
+        if path == "status.podIP":
+            return "0.0.0.0"  # run.py replaces this with the pod's own address.
         raise ValueError(f"{self.name}: field {path} is not known to this test")
 
     def environment(self, container, objects):

@@ -1,6 +1,6 @@
 """Starts what the manifests say as processes of this machine, uses it, and stops it as Kubernetes would.
 
-    run.py KUBECTL BINARIES
+    run.py KUBECTL BINARIES [OVERLAY...]
 
 Each pod is given a loopback address of its own, so that the ports are those of the manifests. Commands, arguments, environment, files of
 ConfigMaps, probes, hooks and grace periods are taken to the letter, but for three substitutions: a pod's DNS name becomes its address, the
@@ -48,7 +48,7 @@ class Node:
         return self.pods[pod.name]
 
     def hosts(self):
-        return {running.pod.host: running.address for running in self.pods.values() if running.pod.host}
+        return {running.pod.host: running.cached_address for running in self.pods.values() if running.pod.host}
 
     def shared_mounts(self):
         """Where checkpoints go: a worker names the folder, and servers write there."""
@@ -91,6 +91,8 @@ class Running:
 
     def __init__(self, pod, node, address):
         self.pod, self.node, self.address = pod, node, address
+        # What DNS answers for the pod's name. It goes stale when the pod is replaced.
+        self.cached_address = address
         self.container, = pod.spec["containers"]
         self.folders = {volume["name"]: self.folder_of(volume) for volume in pod.spec["volumes"]}
         self.folders |= {name: node.folder / "claims" / claim for name, claim in pod.claims.items()}
@@ -253,7 +255,7 @@ def fill_training_data(node, workers):
 
 
 def replace_one(overlay, node):
-    """A rolling update in small: the last server is replaced while clients push."""
+    """Replaces the last server while clients push. Its name keeps resolving to the old address."""
     last = [running for running in node.of("StatefulSet") if running.pod.labels["app.kubernetes.io/component"] == "parameter-server"][-1]
     command = [node.binaries / "psctl", "verify", "--seconds", "10", "-o", "json"]
     with subprocess.Popen(command, env=node.client(), stdout=subprocess.PIPE, text=True) as verifying:
@@ -264,8 +266,12 @@ def replace_one(overlay, node):
 
         wait_while(jobless)
         drained = last.stop()
+        last.address = f"{node.network}.200"
         last.start()
         last.until_ready()
+        shards = json.loads(node.psctl("shard", "list", "-o", "json"))
+        if short := [shard for shard in shards if len(shard["in_sync"]) < 2]:
+            raise Failure(f"{last.pod.name} is ready while shards are under-replicated: {short}")
         verdict = json.loads(verifying.communicate(timeout=DEADLINE_S)[0])
     if verifying.returncode or verdict["lost"] or verdict["duplicated"]:
         raise Failure(f"psctl verify while {last.pod.name} was replaced: {verdict}")
@@ -315,7 +321,7 @@ def scale(overlay, node):
 
 def main():
     kubectl, binaries = sys.argv[1], Path(sys.argv[2]).resolve()
-    for overlay in OVERLAYS:
+    for overlay in sys.argv[3:] or OVERLAYS:
         with tempfile.TemporaryDirectory(prefix="downpour-k8s-") as folder:
             node = Node(overlay, Objects(render(kubectl, overlay)), binaries, Path(folder))
             try:

@@ -7,9 +7,9 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(1);
 const REPLY_BYTES_MAX: u64 = 1 << 20;
 
-/// `GET /readyz`: `Err` says why not, in the words of the process where it has any.
-pub(super) fn ready(http: &str) -> Result<(), String> {
-    let reply = get(http, "/readyz").map_err(|error| format!("{http}: {error}"))?;
+/// Sends a readiness probe to `path`. The error holds the reasons that the process gave.
+pub(super) fn ready(http: &str, path: &str) -> Result<(), String> {
+    let reply = get(http, path).map_err(|error| format!("{http}: {error}"))?;
     let (head, body) = reply.split_once("\r\n\r\n").unwrap_or((&reply, ""));
     match head.split_whitespace().nth(1) {
         Some("200") => Ok(()),

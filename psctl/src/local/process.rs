@@ -164,12 +164,17 @@ impl Process {
         Ok(())
     }
 
-    /// Waits until `/readyz` answers 200.
+    /// Runs the readiness probe that Kubernetes uses. The error lists the checks that fail.
+    pub fn readiness(&self) -> Result<(), String> {
+        probe::ready(&self.http, "/readyz")
+    }
+
+    /// Waits until the process serves requests. A server may still be receiving replicas.
     pub fn wait_ready(&mut self, within: Duration) -> Result<(), Error> {
         let end = Instant::now() + within;
         loop {
             self.check()?;
-            let reason = match probe::ready(&self.http) {
+            let reason = match probe::ready(&self.http, "/readyz?exclude=replication") {
                 Ok(()) => return Ok(()),
                 Err(reason) => reason,
             };

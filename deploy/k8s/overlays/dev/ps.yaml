@@ -6,7 +6,7 @@ spec:
   template:
     spec:
       # With two copies of a shard on two servers nobody can take one: there is little to wait for.
-      terminationGracePeriodSeconds: 60
+      terminationGracePeriodSeconds: 120
       containers:
         - name: ps
           lifecycle:
