@@ -7,7 +7,7 @@ use downpour_psctl::local::{Interrupt, binary};
 /// Left out where the worker was not built, which needs LibTorch.
 #[test]
 fn every_sample_is_trained_although_a_worker_dies_and_another_joins() -> Result<()> {
-    if let Err(missing) = binary("downpour-worker", None) {
+    if let Err(missing) = binary("downpour-bench-worker", None) {
         eprintln!("left out: {missing}");
         return Ok(());
     }

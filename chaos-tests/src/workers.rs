@@ -234,7 +234,7 @@ impl Field<'_> {
         let args = ["count-clicks", mode, "--name", &name, "--coordinators", &coordinators];
         let more = ["--job", job, "--data", &data, "--batch", &batch];
         let args = args.into_iter().chain(more).map(String::from).collect();
-        Ok(self.cluster.processes.run(&name, "downpour-worker", args)?)
+        Ok(self.cluster.processes.run(&name, "downpour-bench-worker", args)?)
     }
 
     fn training(&mut self, job: &str, seed: Option<u64>) -> Result<Training> {

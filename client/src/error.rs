@@ -120,14 +120,6 @@ pub enum Error {
         /// What is wrong with the answer.
         problem: String,
     },
-    /// The blocking face was called from inside an async runtime, where it would stop the runtime's thread.
-    #[error(
-        "the blocking client was called inside an async runtime: use the async `Session` there, or a thread of your own"
-    )]
-    InsideRuntime,
-    /// The runtime inside the blocking face did not start.
-    #[error("start the client's runtime: {0}")]
-    Runtime(String),
 }
 
 /// Kinds of [`Error::Refused`].
@@ -180,9 +172,7 @@ impl Error {
             | Error::NotFound { .. }
             | Error::Refused { .. }
             | Error::JobDeleted
-            | Error::Protocol { .. }
-            | Error::InsideRuntime
-            | Error::Runtime(_) => Retry::Never,
+            | Error::Protocol { .. } => Retry::Never,
         }
     }
 

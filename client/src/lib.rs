@@ -56,13 +56,11 @@
 #![warn(missing_docs)]
 
 mod backoff;
-pub mod blocking;
 mod buffers;
 mod checkpoint;
 mod clock;
 mod coordinator;
 mod dense;
-mod driver;
 mod encode;
 mod error;
 mod first_values;

@@ -14,8 +14,9 @@ RUN --mount=type=cache,target=/src/.cache \
     --mount=type=cache,target=/src/target \
     --mount=type=cache,target=/usr/local/cargo/registry \
     cargo xtask libtorch \
-    && cargo build --release --locked --bins --package downpour-coordinator --package downpour-ps --package downpour \
+    && cargo build --release --locked --package downpour-coordinator --package downpour-ps --package downpour \
         --package downpour-psctl --package downpour-data \
+        --bin downpour-coordinator --bin downpour-ps --bin downpour-worker --bin downpour-gen --bin psctl \
     && mkdir -p /image/bin /image/lib /image/licenses \
     && cd target/release \
     && cp downpour-coordinator downpour-ps downpour-worker downpour-gen psctl /image/bin/ \

@@ -4,7 +4,6 @@ use downpour_data::Encoded;
 
 /// Why a call failed, in words that say what to do.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// The SDK blocks its thread and has a runtime of its own.
     #[error(
@@ -21,9 +20,6 @@ pub enum Error {
     /// The data cannot be read.
     #[error(transparent)]
     Data(#[from] downpour_data::Error),
-    /// LibTorch refused an operation.
-    #[error("LibTorch: {0}")]
-    Torch(#[from] tch::TchError),
     /// An argument is wrong.
     #[error("{0}")]
     Usage(String),
@@ -36,7 +32,7 @@ pub enum Error {
         "the job lost every shard and was set back to a checkpoint, and what was trained since is trained again"
     )]
     SetBack,
-    /// SIGTERM or Ctrl-C came.
+    /// The token passed to [`Cluster::connect`](crate::Cluster::connect) was canceled.
     #[error("stopped by a signal")]
     Stopped,
     /// A file of results could not be written.

@@ -1,6 +1,14 @@
+//! A job and this process's session in it: variables, task leases, checkpoints and resume.
+
+mod cluster;
+mod describe;
+mod resume;
+mod tasks;
+mod underway;
+
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use downpour_client::{
@@ -12,23 +20,21 @@ use downpour_core::optimizer::OptimizerSpec;
 use downpour_core::spec::{
     BLOCK_FLOATS_DEFAULT, DenseSpec, JobSpec, Shape, Variable, VariableSpec,
 };
+use downpour_data::Schema;
 use downpour_proto::v1;
-use tch::nn::VarStore;
+use parking_lot::Mutex;
 
-use crate::begin::{self, Checkpoints};
-use crate::dense::{DenseVariable, floats, variable_name};
-use crate::describe;
-use crate::features::Layout;
-use crate::keys::{Bags, unique};
-use crate::models::Objective;
-use crate::optimizer::Optimizers;
-use crate::pipeline::{OneUnderway, Underway};
-use crate::rows::{Gather, Leaf};
-use crate::tasks::Tasks;
-use crate::{
-    Cluster, Error, EvaluateBuilder, Features, Report, Result, Schema, Source, Step, Table,
-    TableHandle, TrainBuilder, signals,
-};
+#[cfg(doc)]
+use crate::TrainBuilder;
+use crate::batch::{Gather, Rows, lookup};
+use crate::metrics::Objective;
+use crate::spec::{Optimizers, Table, TableHandle};
+use crate::{Error, Result};
+pub use cluster::Cluster;
+pub use resume::Checkpoints;
+pub use tasks::Start;
+pub(crate) use tasks::{Next, Reading, Tasks};
+pub(crate) use underway::{OneUnderway, Underway};
 
 /// Which job to join, and what it shall be where it does not exist.
 #[must_use = "call `open`"]
@@ -163,7 +169,7 @@ impl JobBuilder {
     /// This is the worker of this number, from 0, and called `worker-<number>` in lists.
     pub fn worker(mut self, index: usize) -> Self {
         self.worker = index;
-        self.worker_name(begin::session_name(index))
+        self.worker_name(resume::session_name(index))
     }
 
     /// Creates the job, or joins it. What was said of it must agree with the job that exists.
@@ -176,11 +182,11 @@ impl JobBuilder {
                     if self.worker == 0 {
                         self.spec(None).validate()?;
                     }
-                    begin::start_over(coordinators, &self.name, self.worker).await?;
+                    resume::start_over(coordinators, &self.name, self.worker).await?;
                 }
                 (false, Some(checkpoints)) => {
                     let to = &checkpoints.to;
-                    begin::restore(coordinators, &self.name, to, self.replicas).await?;
+                    resume::restore(coordinators, &self.name, to, self.replicas).await?;
                 }
                 (false, None) => {}
             }
@@ -203,7 +209,7 @@ impl JobBuilder {
                 opened => opened?,
             };
             if self.start_over && self.worker == 0 {
-                begin::started_over(coordinators, session.job(), session.id()).await?;
+                resume::started_over(coordinators, session.job(), session.id()).await?;
             }
             Ok::<_, ClientError>(session)
         };
@@ -297,8 +303,15 @@ struct Bound {
     dense: Vec<DenseVariable>,
     /// Of the tables.
     optimizers: Vec<OptimizerSpec>,
-    /// Of the last training, for [`Job::evaluate`]: its features, and where its rows were.
-    trained: Option<(Arc<Layout>, tch::Device)>,
+}
+
+/// A dense variable that this process pulls with each step.
+#[derive(Clone, Debug)]
+pub(crate) struct DenseVariable {
+    pub(crate) name: String,
+    pub(crate) id: VariableId,
+    /// Where this process trains it.
+    optimizer: Option<OptimizerSpec>,
 }
 
 impl Job {
@@ -310,7 +323,7 @@ impl Job {
         let [defined] = defined.as_slice() else {
             return Err(Error::usage("the cluster answered for another number of variables"));
         };
-        let mut bound = self.bound();
+        let mut bound = self.inner.bound.lock();
         if !bound.optimizers.contains(&optimizer) {
             bound.optimizers.push(optimizer);
         }
@@ -318,38 +331,36 @@ impl Job {
         Ok(TableHandle::new(name, dim, id, self.session().arrangement(id)?))
     }
 
-    /// Binds every trainable tensor of a VarStore to a dense variable `prefix/name`. The first worker's values win; every other
-    /// worker's tensors are overwritten with them before this returns. Frozen tensors and buffers (running means, say) stay local.
+    /// Defines dense variables, or checks that the job's variables of these names are the same.
     ///
-    /// Later values are pulled with each step and written in [`Steps::next`](crate::Steps::next) only.
+    /// `shapes` has the name and shape of each variable, and `initial` its row-major initial
+    /// values. Only the first worker's initial values are used. Returns the id and current values
+    /// of each variable, in order. Later values arrive in [`Step::weights`](crate::Step::weights).
     pub fn dense(
         &self,
-        prefix: &str,
-        vars: &VarStore,
+        shapes: &[(String, Vec<u64>)],
+        initial: &[&[f32]],
         optimizer: impl Into<OptimizerSpec>,
-    ) -> Result<()> {
+    ) -> Result<Vec<(VariableId, Vec<f32>)>> {
         let optimizer = optimizer.into();
-        let tensors = trainable(prefix, vars)?;
-        let specs: Vec<VariableSpec> = tensors
+        let specs: Vec<VariableSpec> = shapes
             .iter()
-            .map(|(name, tensor)| VariableSpec {
+            .map(|(name, shape)| VariableSpec {
                 name: name.clone(),
                 optimizer,
                 shape: Shape::Dense(DenseSpec {
-                    shape: shape_of(tensor),
+                    shape: shape.clone(),
                     block_floats: BLOCK_FLOATS_DEFAULT,
                 }),
             })
             .collect();
-        let first: Vec<Vec<f32>> =
-            tensors.iter().map(|(_, tensor)| floats(tensor)).collect::<Result<_>>()?;
-        let first: Vec<&[f32]> = first.iter().map(Vec::as_slice).collect();
         let values = self.cluster().join(async {
-            let defined = self.session().define_with_values(&specs, &first).await?;
+            let defined = self.session().define_with_values(&specs, initial).await?;
             let ids: Vec<VariableId> = defined.iter().map(|one| one.variable.id).collect();
             self.pull_dense(&ids).await
         })?;
-        self.bind(tensors, values, Some(optimizer))
+        self.bind(shapes, &values, Some(optimizer));
+        Ok(values)
     }
 
     /// A table that the job has, whatever its optimizer.
@@ -367,44 +378,44 @@ impl Job {
     }
 
     /// As [`Job::dense`], for variables that the job has, whatever their optimizer: for evaluation.
-    pub fn existing_dense(&self, prefix: &str, vars: &VarStore) -> Result<()> {
-        let tensors = trainable(prefix, vars)?;
+    pub fn existing_dense(
+        &self,
+        shapes: &[(String, Vec<u64>)],
+    ) -> Result<Vec<(VariableId, Vec<f32>)>> {
         let state = self.session().state();
         let mut ids = Vec::new();
-        for (name, tensor) in &tensors {
+        for (name, shape) in shapes {
             match state.variable_named(name) {
                 Some(Variable { id, spec: VariableSpec { shape: Shape::Dense(dense), .. } })
-                    if dense.shape == shape_of(tensor) =>
+                    if dense.shape == *shape =>
                 {
                     ids.push(*id);
                 }
                 _ => {
                     return Err(Error::usage(format!(
                         "the job has no dense variable {name:?} of shape {:?}: {}",
-                        tensor.size(),
+                        shape,
                         trained_differently(&state)
                     )));
                 }
             }
         }
         let values = self.cluster().join(self.pull_dense(&ids))?;
-        self.bind(tensors, values, None)
+        self.bind(shapes, &values, None);
+        Ok(values)
     }
 
     fn bind(
         &self,
-        tensors: Vec<(String, tch::Tensor)>,
-        values: Vec<(VariableId, Vec<f32>)>,
+        shapes: &[(String, Vec<u64>)],
+        values: &[(VariableId, Vec<f32>)],
         optimizer: Option<OptimizerSpec>,
-    ) -> Result<()> {
-        let mut bound = self.bound();
-        for ((name, tensor), (id, values)) in tensors.into_iter().zip(values) {
-            let variable = DenseVariable { name, id, optimizer, tensor };
-            variable.write(&values)?;
+    ) {
+        let mut bound = self.inner.bound.lock();
+        for ((name, _), &(id, _)) in shapes.iter().zip(values) {
             bound.dense.retain(|other| other.id != id);
-            bound.dense.push(variable);
+            bound.dense.push(DenseVariable { name: name.clone(), id, optimizer });
         }
-        Ok(())
     }
 
     /// Values of these variables, in this order.
@@ -420,40 +431,12 @@ impl Job {
         ids.iter().map(values).collect()
     }
 
-    /// A training loop over a dataset, to be configured and started.
-    pub fn train(&self, source: impl Source, features: Features) -> TrainBuilder {
-        TrainBuilder::new(self, source, features)
-    }
-
-    /// Metrics of a model on a dataset, with the features of this job's last training and on its device; creates no rows. `predict` returns logits
-    /// (or, for labels other than 0 and 1, predictions) of the shape of [`Step::labels`].
-    ///
-    /// It writes the newest dense weights into the VarStore, so it is refused while a step of training is open.
-    pub fn evaluate(
-        &self,
-        source: impl Source,
-        predict: impl FnMut(&Step) -> Result<tch::Tensor>,
-    ) -> Result<Report> {
-        let Some((layout, device)) = self.bound().trained.clone() else {
-            return Err(Error::usage(
-                "evaluate before a training of this job: name the features with `evaluation`",
-            ));
-        };
-        EvaluateBuilder::with_layout(self, source, Ok(layout)).device(device).run(predict)
-    }
-
-    /// An evaluation with features of its own, to be configured and run.
-    pub fn evaluation(&self, source: impl Source, features: Features) -> EvaluateBuilder {
-        EvaluateBuilder::with_layout(self, source, features.layout().map(Arc::new))
-    }
-
-    /// Rows of a table as they are now, `[keys, dim]` in the order of the keys, without a step and without gradients.
-    pub fn rows(&self, table: &TableHandle, keys: &[u64]) -> Result<tch::Tensor> {
-        let (unique, mut positions) = unique(table.arrangement(), &[keys]);
-        let values =
-            self.cluster().block_on(crate::pipeline::lookup(self.session(), table, &unique))??;
-        let rows = Leaf::new(unique, values, table.dim(), tch::Device::Cpu, false)?;
-        rows.gather(&Gather::new(Bags::single(positions.remove(0)), None))
+    /// Pulls the current rows of `keys` outside of any step. Each key is pulled once, and the
+    /// returned [`Gather`] arranges the rows in the order of `keys`.
+    pub fn rows(&self, table: &TableHandle, keys: &[u64]) -> Result<(Rows, Gather)> {
+        Rows::fetch(table, keys, |keys| {
+            self.cluster().block_on(lookup(self.session(), table, keys))?
+        })
     }
 
     /// Leaves the job, once every push is acknowledged. The job and its model stay. Where the process was told to stop, it waits a few
@@ -462,14 +445,14 @@ impl Job {
         let left = async {
             // A loop may have been left and still be there.
             self.underway().none().await;
-            let tasks = self.inner.tasks.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let tasks = self.inner.tasks.lock().clone();
             tasks.iter().filter_map(Weak::upgrade).for_each(|tasks| tasks.close());
             self.inner.kept.none().await;
         };
         self.cluster().block_on(async {
             tokio::select! {
                 _ = tokio::time::timeout(LEFT_WITHIN, left) => {}
-                () = signals::told_to_stop() => {}
+                () = self.cluster().stop().cancelled() => {}
             }
             let within = if self.stopping() { STOPPING_FLUSH } else { Duration::MAX };
             match tokio::time::timeout(within, self.session().flush()).await {
@@ -500,11 +483,11 @@ impl Job {
         let (coordinators, session) = (self.cluster().coordinators(), self.session());
         let coordinators = coordinators.clone().with_deadline(EXPLAINED_WITHIN);
         let name = session.state().view.spec.name.clone();
-        let asked = begin::began_again(&coordinators, &name, session.job());
+        let asked = resume::began_again(&coordinators, &name, session.job());
         matches!(self.cluster().block_on(asked), Ok(Ok(true)))
     }
 
-    /// True once SIGTERM or Ctrl-C came: see [`Cluster::connect`].
+    /// Returns true once the token passed to [`Cluster::connect`] has been canceled.
     #[must_use]
     pub fn stopping(&self) -> bool {
         self.cluster().stopping()
@@ -553,7 +536,7 @@ impl Job {
     /// What the job's model minimises, as its training said; `None` where that said nothing.
     pub fn objective(&self) -> Result<Option<Objective>> {
         let name = self.session().state().view.spec.name.clone();
-        let status = begin::status(self.cluster().coordinators(), &name);
+        let status = resume::status(self.cluster().coordinators(), &name);
         let status = self.cluster().block_on(status)??;
         Ok(status.and_then(|job| Objective::named(job.labels.get(OBJECTIVE)?)))
     }
@@ -563,7 +546,7 @@ impl Job {
         let Some(Checkpoints { to, .. }) = &self.inner.checkpoints else { return Ok(None) };
         self.settled()?;
         let (coordinators, session) = (self.cluster().coordinators(), self.session());
-        let saved = self.cluster().block_on(begin::save(coordinators, session.job(), to))??;
+        let saved = self.cluster().block_on(resume::save(coordinators, session.job(), to))??;
         Ok(Some(saved))
     }
 
@@ -577,28 +560,28 @@ impl Job {
 
     /// Notes who has tasks of this job, until what is returned is dropped.
     pub(crate) fn keeps(&self, tasks: &Arc<Tasks>) -> OneUnderway {
-        let mut all = self.inner.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.inner.tasks.lock();
         all.retain(|one| one.strong_count() > 0);
         all.push(Arc::downgrade(tasks));
         self.inner.kept.one()
     }
 
     /// Waits until every step that was pushed counts, or the process is told to stop.
-    pub(crate) fn settled(&self) -> Result<()> {
+    pub fn settled(&self) -> Result<()> {
         self.cluster().block_on(async {
             tokio::select! {
                 () = self.underway().none() => {}
-                () = signals::told_to_stop() => {}
+                () = self.cluster().stop().cancelled() => {}
             }
         })
     }
 
     pub(crate) fn trained(&self) -> Trained {
-        self.inner.trained.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.inner.trained.lock().clone()
     }
 
     pub(crate) fn set_trained(&self, trained: Trained) {
-        *self.inner.trained.lock().unwrap_or_else(PoisonError::into_inner) = trained;
+        *self.inner.trained.lock() = trained;
     }
 
     pub(crate) fn turns(&self) -> &Arc<AtomicU64> {
@@ -607,51 +590,39 @@ impl Job {
 
     /// By number, as a pull brings them.
     pub(crate) fn dense_variables(&self) -> Vec<DenseVariable> {
-        let mut dense: Vec<_> =
-            self.bound().dense.iter().map(DenseVariable::shallow_clone).collect();
+        let mut dense = self.inner.bound.lock().dense.clone();
         dense.sort_by_key(|variable| variable.id);
         dense
     }
 
-    pub(crate) fn remember(&self, layout: &Arc<Layout>, device: tch::Device) {
-        self.bound().trained = Some((layout.clone(), device));
-    }
-
     pub(crate) fn optimizers(&self) -> Optimizers {
-        let bound = self.bound();
+        let bound = self.inner.bound.lock();
         let dense = bound.dense.iter().filter_map(|variable| variable.optimizer).collect();
         Optimizers { tables: bound.optimizers.clone(), dense }
     }
+}
 
-    fn bound(&self) -> MutexGuard<'_, Bound> {
-        self.inner.bound.lock().unwrap_or_else(PoisonError::into_inner)
+/// An error says why the session is over, where that is what lies behind it.
+pub(crate) async fn explained<T>(session: &Session, outcome: Result<T>) -> Result<T> {
+    match outcome {
+        Err(Error::Cluster(error)) => Err(session.explain(error).await.into()),
+        outcome => outcome,
     }
 }
 
-/// The trainable tensors of a VarStore under their names in the job, sorted.
-fn trainable(prefix: &str, vars: &VarStore) -> Result<Vec<(String, tch::Tensor)>> {
-    let mut tensors: Vec<(String, tch::Tensor)> = Vec::new();
-    for (name, tensor) in vars.variables() {
-        if tensor.requires_grad() {
-            tensors.push((variable_name(prefix, &name)?, tensor));
-        }
-    }
-    tensors.sort_by(|a, b| a.0.cmp(&b.0));
-    match tensors.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-        None => Ok(tensors),
-        Some(pair) => {
-            Err(Error::usage(format!("two tensors of the VarStore are called {:?}", pair[0].0)))
-        }
-    }
+/// The name of a VarStore's tensor in the job: `prefix/name`, every character that a name may not have turned into `_`.
+pub fn variable_name(prefix: &str, tensor: &str) -> Result<String> {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || "._-/".contains(c);
+    let name: String = tensor.chars().map(|c| if allowed(c) { c } else { '_' }).collect();
+    let name = format!("{prefix}/{name}");
+    downpour_core::spec::check_name("name", &name)
+        .map_err(|invalid| Error::usage(format!("dense variable {name:?}: {invalid}")))?;
+    Ok(name)
 }
 
 fn trained_differently(state: &JobState) -> String {
     let names: Vec<&str> = state.view.variables.iter().map(|v| v.spec.name.as_str()).collect();
     format!("give the model and schema that it was trained with; it has: {}", names.join(", "))
-}
-
-fn shape_of(tensor: &tch::Tensor) -> Vec<u64> {
-    tensor.size().iter().map(|&size| size as u64).collect()
 }
 
 fn dim_of(spec: &VariableSpec) -> u32 {

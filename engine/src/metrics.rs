@@ -6,10 +6,12 @@
 mod auc;
 mod pointwise;
 mod ranking;
+mod report;
 
 pub use auc::{Auc, UserAuc};
 pub use pointwise::{Accuracy, LogLoss, Rmse, log_loss_of_logit};
 pub use ranking::{Ranking, RankingAt, rank_of};
+pub use report::{Objective, Report, Scorer, Scores};
 
 /// A weighted mean that accumulates.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

@@ -1,35 +1,47 @@
-use std::cell::RefCell;
+//! The training and evaluation loops.
+//!
+//! `reader` turns rows into batches on its own thread, `pipeline` pulls their parameters and pushes
+//! gradients on the network thread, and [`Steps::next`] hands each batch to the caller.
+
+mod evaluate;
+mod every;
+mod metrics_log;
+mod pipeline;
+mod progress;
+mod reader;
+mod step;
+
 use std::path::PathBuf;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use downpour_client::DenseCache;
-use tch::Device;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-use crate::dense::DenseVariable;
-use crate::features::Layout;
-use crate::job::Trained;
-use crate::pipeline::{Awaits, Command, Finished, Loaded, Traffic};
-use crate::progress::{Position, Progress};
-use crate::reader::{self, Reading};
-use crate::recorder::{Recorder, Staleness};
-use crate::step::{Context, Ticket};
-use crate::tasks::{Start, Tasks};
-use crate::{Error, Every, Features, Job, NonFinite, Result, Source, Step, signals};
+use crate::job::{Job, Reading, Start, Tasks, Trained};
+use crate::spec::{Features, Layout, Source};
+use crate::{Error, NonFinite, Result};
+pub use evaluate::{EvaluateBuilder, Evaluation};
+pub use every::Every;
+use metrics_log::Recorder;
+pub use metrics_log::{GradientStats, Staleness};
+use pipeline::{Awaits, Command, Finished, Loaded, Traffic};
+pub use progress::Position;
+use progress::Progress;
+use step::Context;
+pub use step::{DenseWeights, Step};
 
 /// A training loop before it starts.
 #[must_use = "call `start`"]
 pub struct TrainBuilder {
-    pub(crate) job: Job,
-    pub(crate) opened: Result<(Arc<Layout>, Arc<dyn downpour_data::Dataset>)>,
-    pub(crate) reading: Reading,
-    pub(crate) depth: usize,
-    pub(crate) in_order: bool,
-    pub(crate) device: Device,
+    job: Job,
+    opened: Result<(Arc<Layout>, Arc<dyn downpour_data::Dataset>)>,
+    reading: Reading,
+    depth: usize,
+    in_order: bool,
     on_nonfinite: OnNonFinite,
     out: Option<PathBuf>,
     log_every: Every,
@@ -46,31 +58,29 @@ pub enum OnNonFinite {
     Skip,
 }
 
-impl TrainBuilder {
-    pub(crate) fn new(job: &Job, source: impl Source, features: Features) -> Self {
-        Self::with_layout(job, source, features.layout().map(Arc::new))
-    }
-
-    pub(crate) fn with_layout(job: &Job, source: impl Source, layout: Result<Arc<Layout>>) -> Self {
-        let opened = layout.and_then(|layout| {
+impl Job {
+    /// A training loop over a dataset, to be configured and started.
+    pub fn train(&self, source: impl Source, features: Features) -> TrainBuilder {
+        let opened = features.layout().and_then(|layout| {
             let dataset = source.open(&layout.schema)?;
-            Ok((layout, dataset))
+            Ok((Arc::new(layout), dataset))
         });
         let reading = Reading { batch: 1024, epochs: 1, shuffle_rows: 1 << 16, seed: 0 };
-        Self {
-            job: job.clone(),
+        TrainBuilder {
+            job: self.clone(),
             opened,
             reading,
             depth: 1,
             in_order: false,
-            device: Device::Cpu,
             on_nonfinite: OnNonFinite::Stop,
             out: None,
             log_every: Every::Steps(100),
             shared: false,
         }
     }
+}
 
+impl TrainBuilder {
     /// Rows of a step; 1024 otherwise.
     pub fn batch(mut self, rows: usize) -> Self {
         self.reading.batch = rows;
@@ -109,12 +119,6 @@ impl TrainBuilder {
         self
     }
 
-    /// Where the rows, and so the gradients of tables, are; the CPU otherwise.
-    pub fn device(mut self, device: Device) -> Self {
-        self.device = device;
-        self
-    }
-
     /// What follows a number that is not finite; [`OnNonFinite::Stop`] otherwise.
     pub fn on_nonfinite(mut self, on_nonfinite: OnNonFinite) -> Self {
         self.on_nonfinite = on_nonfinite;
@@ -146,9 +150,6 @@ impl TrainBuilder {
 
     /// Starts reading and pulling.
     pub fn start(self) -> Result<Steps> {
-        if let Ok((layout, _)) = &self.opened {
-            self.job.remember(layout, self.device);
-        }
         let shared = match &self.opened {
             Ok((_, dataset)) if self.shared => {
                 let (cluster, session) = (self.job.cluster(), self.job.session());
@@ -179,13 +180,7 @@ impl TrainBuilder {
             (began.clock, began.samples),
             self.planned_samples(&began)?,
         )?;
-        let context = Context {
-            device: self.device,
-            trains: true,
-            on_nonfinite: self.on_nonfinite,
-            recorder: Rc::new(RefCell::new(recorder)),
-        };
-        Steps::start(self, context, began, tasks)
+        Steps::start(self, Some(recorder), began, tasks)
     }
 
     /// How many rows will have been trained in the end, nearly, where the files tell: by all workers where they share them.
@@ -204,8 +199,8 @@ const SKIPPED_IN_A_ROW_MAX: u64 = 100;
 
 impl OnNonFinite {
     /// Saves the batch, and stops or goes on.
-    pub(crate) fn decide(self, fault: NonFinite, recorder: &RefCell<Recorder>) -> Result<()> {
-        let saved = recorder.borrow_mut().save(&fault)?;
+    fn decide(self, fault: NonFinite, recorder: &Mutex<Recorder>) -> Result<()> {
+        let saved = recorder.lock().save(&fault)?;
         let saved = saved.map_or_else(String::new, |path| path.display().to_string());
         match self {
             OnNonFinite::Stop => {
@@ -214,7 +209,7 @@ impl OnNonFinite {
             }
             OnNonFinite::Skip => {
                 tracing::warn!(%saved, "skipped: {fault}");
-                let in_a_row = recorder.borrow_mut().skipped(&fault);
+                let in_a_row = recorder.lock().skipped(&fault);
                 if in_a_row < SKIPPED_IN_A_ROW_MAX {
                     return Ok(());
                 }
@@ -240,13 +235,8 @@ pub struct Steps {
     tasks: Option<(Arc<Tasks>, JoinHandle<Result<()>>)>,
     finished_by_us: bool,
     began: Start,
-    stop: watch::Receiver<bool>,
     awaits: watch::Receiver<Awaits>,
-    dense: Rc<[DenseVariable]>,
-    context: Context,
-    open: Arc<std::sync::atomic::AtomicUsize>,
-    /// Steps that were dropped, and of which the pipeline has not heard.
-    skipped: Rc<RefCell<Vec<u64>>>,
+    context: Arc<Context>,
     depth: usize,
     clock: u64,
     out: Option<PathBuf>,
@@ -254,21 +244,30 @@ pub struct Steps {
 }
 
 impl Steps {
-    pub(crate) fn start(
+    /// Starts the reader and the pipeline. A loop without a `recorder` is an evaluation.
+    fn start(
         builder: TrainBuilder,
-        context: Context,
+        recorder: Option<Recorder>,
         began: Start,
         shared: Option<Arc<Tasks>>,
     ) -> Result<Self> {
-        let TrainBuilder { job, opened, reading, depth, in_order, out, .. } = builder;
+        let TrainBuilder { job, opened, reading, depth, in_order, on_nonfinite, out, .. } = builder;
         let (layout, dataset) = opened?;
         if reading.batch == 0 || depth == 0 {
             let batch = reading.batch;
             let problem = format!("batch ({batch}) and depth ({depth}) must be above 0");
             return Err(Error::usage(problem));
         }
-        let stop = signals::handle()?;
-        let dense: Rc<[DenseVariable]> = job.dense_variables().into();
+        let open = if recorder.is_some() { job.open_steps().clone() } else { Arc::default() };
+        let context = Arc::new(Context {
+            trains: recorder.is_some(),
+            on_nonfinite,
+            recorder: Mutex::new(recorder.unwrap_or_else(Recorder::silent)),
+            dense: job.dense_variables(),
+            open,
+            skipped: Mutex::default(),
+            underway: job.underway().clone(),
+        });
         let prepared = reader::start(dataset, layout, reading, shared.clone(), depth + 1)?;
         let (ready_send, ready) = mpsc::channel(depth);
         // An end for each open step and one lookup, for whose reply its step waits.
@@ -278,7 +277,7 @@ impl Steps {
         let (tell_awaits, awaits) = watch::channel(Awaits::default());
         let traffic = Traffic {
             session: job.session().clone(),
-            dense: dense.iter().map(|variable| variable.id).collect(),
+            dense: context.dense.iter().map(|variable| variable.id).collect(),
             dense_once: !context.trains,
             depth,
             in_order,
@@ -302,7 +301,6 @@ impl Steps {
             };
             (tasks, job.cluster().runtime().spawn(keep))
         });
-        let open = if context.trains { job.open_steps().clone() } else { Arc::default() };
         Ok(Self {
             job,
             ready,
@@ -312,12 +310,8 @@ impl Steps {
             told,
             tasks,
             finished_by_us: false,
-            stop,
             awaits,
-            dense,
             context,
-            open,
-            skipped: Rc::default(),
             depth,
             clock: began.clock,
             began,
@@ -326,15 +320,19 @@ impl Steps {
         })
     }
 
-    /// The next step, when its rows are here; `None` at the end of the data, or after SIGTERM or Ctrl-C (see
-    /// [`Cluster::stopping`](crate::Cluster::stopping)). Errors of earlier pushes are told here. Writes the dense weights that
-    /// were pulled for this step into the VarStore: no other call does.
+    /// Waits for the next batch and its parameters. Returns `None` at the end of the data, or once
+    /// the token passed to [`Cluster::connect`](crate::Cluster::connect) has been canceled.
+    ///
+    /// # Errors
+    ///
+    /// Reports the failure of an earlier pull or push. Returns [`Error::Usage`] if the pipeline
+    /// cannot continue until an open step is pushed or dropped.
     #[allow(clippy::should_implement_trait, reason = "a fallible iterator, as the loop wants it")]
     pub fn next(&mut self) -> Result<Option<Step>> {
-        if self.open.load(Ordering::Relaxed) >= self.depth {
+        if self.open() >= self.depth {
             return Err(Error::usage(format!(
                 "{} steps are open and depth is {}: push or drop a step before asking for the next",
-                self.open.load(Ordering::Relaxed),
+                self.open(),
                 self.depth
             )));
         }
@@ -343,7 +341,7 @@ impl Steps {
             self.end()?;
             return Ok(None);
         }
-        if self.open.load(Ordering::Relaxed) > 0 && self.is_in_rounds() {
+        if self.open() > 0 && self.is_in_rounds() {
             return Err(overlaps(Awaits::Round));
         }
         self.skip();
@@ -351,16 +349,16 @@ impl Steps {
             self.tasks_end()?;
         }
         if let Some((tasks, _)) = &self.tasks {
-            self.context.recorder.borrow_mut().job_trained(tasks.samples());
+            self.context.recorder.lock().job_trained(tasks.samples());
         }
-        self.context.recorder.borrow_mut().write_due(self.job.session(), false)?;
-        let (ready, stop, awaits) = (&mut self.ready, &mut self.stop, &mut self.awaits);
-        let open = self.open.load(Ordering::Relaxed) > 0;
+        self.context.recorder.lock().write_due(self.job.session(), false)?;
+        let open = self.open() > 0;
+        let (ready, stop, awaits) = (&mut self.ready, self.job.cluster().stop(), &mut self.awaits);
         let asked = Instant::now();
         let loaded = self.job.cluster().block_on(async {
             tokio::select! {
                 biased;
-                _ = stop.wait_for(|stop| *stop) => Ok(None),
+                () = stop.cancelled() => Ok(None),
                 loaded = ready.recv() => Ok(loaded),
                 // It would never come.
                 Ok(awaits) = awaits.wait_for(|awaits| *awaits != Awaits::Nothing), if open => Err(overlaps(*awaits)),
@@ -369,29 +367,22 @@ impl Steps {
         let ended = if loaded.is_none() { self.end() } else { Ok(()) };
         self.waited += asked.elapsed();
         ended?;
-        let (Some(mut loaded), Some(commands)) = (loaded, self.commands.clone()) else {
+        let (Some(loaded), Some(commands)) = (loaded, self.commands.clone()) else {
             return Ok(None);
         };
         if loaded.clock != self.clock {
             // The first pull told that the job is further.
             self.clock = loaded.clock;
-            self.context.recorder.borrow_mut().begins_at(loaded.clock);
+            self.context.recorder.lock().begins_at(loaded.clock);
         }
-        self.context.recorder.borrow_mut().finished(&loaded.finished);
-        if let Some(cache) = loaded.dense.take() {
-            for variable in self.dense.iter() {
-                cache.values(variable.id).map_or(Ok(()), |values| variable.write(values))?;
-            }
-            // A pipeline that has ended needs it no more.
-            _ = self.caches.send(cache);
-        }
-        let (open, skipped) = (self.open.clone(), self.skipped.clone());
-        let underway = self.job.underway().clone();
-        let ticket = Ticket::new(commands, open, skipped, underway, self.clock);
-        let (dense, context) = (self.dense.clone(), self.context.clone());
-        let step = Step::new(loaded, self.clock, dense, context, ticket)?;
+        self.context.recorder.lock().finished(&loaded.finished);
         self.clock += 1;
-        Ok(Some(step))
+        Ok(Some(Step::new(loaded, &self.caches, commands, self.context.clone())))
+    }
+
+    /// Returns the number of steps that are neither pushed nor dropped.
+    fn open(&self) -> usize {
+        self.context.open.load(Ordering::Relaxed)
     }
 
     /// The next step comes when the round of this one is over.
@@ -429,7 +420,7 @@ impl Steps {
     /// How stale the steps were whose pushes are acknowledged.
     #[must_use]
     pub fn staleness(&self) -> Staleness {
-        self.context.recorder.borrow().staleness()
+        self.context.recorder.lock().staleness()
     }
 
     /// Ends the loop, also before its data does: what was pushed is acknowledged when this returns, and tasks that are not done are for other workers.
@@ -442,7 +433,7 @@ impl Steps {
     /// Whoever goes on meant to drop the steps that it dropped.
     fn skip(&self) {
         let Some(commands) = &self.commands else { return };
-        for clock in self.skipped.borrow_mut().drain(..) {
+        for clock in self.context.skipped.lock().drain(..) {
             // As in `Ticket::push`.
             _ = commands.try_send(Command::Skip(clock));
         }
@@ -454,7 +445,7 @@ impl Steps {
         tasks.close();
         let kept = self.job.cluster().block_on(keep)?;
         self.finished_by_us = tasks.finished_by() == self.job.session().id();
-        self.context.recorder.borrow_mut().job_trained(tasks.samples());
+        self.context.recorder.lock().job_trained(tasks.samples());
         kept.unwrap_or_else(|lost| Err(Error::usage(format!("the task of tasks broke: {lost}"))))
     }
 
@@ -464,10 +455,10 @@ impl Steps {
         self.commands = None;
         let Some(mut traffic) = self.traffic.take() else { return Ok(()) };
         if self.context.trains {
-            let samples = self.context.recorder.borrow().total_samples();
+            let samples = self.context.recorder.lock().total_samples();
             self.job.set_trained(Trained { clock: self.clock, samples, out: self.out.clone() });
         }
-        let open = self.open.load(Ordering::Relaxed);
+        let open = self.open();
         if open > 0 && !traffic.is_finished() {
             // Once the steps are pushed, this is asked again.
             self.traffic = Some(traffic);
@@ -475,14 +466,14 @@ impl Steps {
                 "the loop is over and {open} steps are open: push or drop each step before you ask for the next"
             )));
         }
-        let patience = if *self.stop.borrow() { STOP_GRACE } else { Duration::MAX };
+        let patience = if self.job.stopping() { STOP_GRACE } else { Duration::MAX };
         let ended = self
             .job
             .cluster()
             .block_on(async { tokio::time::timeout(patience, &mut traffic).await })?;
         let ended = match ended {
             Ok(Ok(finished)) => finished.map(|finished| {
-                self.context.recorder.borrow_mut().finished(&finished);
+                self.context.recorder.lock().finished(&finished);
             }),
             Ok(Err(lost)) => Err(Error::usage(format!("the pipeline broke: {lost}"))),
             Err(_) => {
@@ -494,7 +485,7 @@ impl Steps {
         let told = self.tasks_end();
         ended?;
         told?;
-        self.context.recorder.borrow_mut().write_due(self.job.session(), true)
+        self.context.recorder.lock().write_due(self.job.session(), true)
     }
 }
 

@@ -110,7 +110,7 @@ fn binaries(worker: &str) -> TempDir {
     for name in ["downpour-coordinator", "downpour-ps"] {
         symlink(psctl.with_file_name(name), bin.path().join(name)).expect("link");
     }
-    let path = bin.path().join("downpour-worker");
+    let path = bin.path().join("downpour-bench-worker");
     std::fs::write(&path, worker).expect("write");
     std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).expect("executable");
     bin

@@ -1,19 +1,14 @@
-use downpour_core::id::VariableId;
-use downpour_data::Encoded;
+use downpour_engine::batch::TableGradient;
+use downpour_engine::{GradientStats, VariableId};
 use tch::{Kind, Tensor};
 
-use crate::dense::floats;
-use crate::keys::{UniqueKeys, unique};
-use crate::pipeline::Push;
-use crate::recorder::{GradientStats, StepRecord};
-use crate::rows::add;
-use crate::step::{Context, Ticket};
-use crate::{NonFinite, Result, TableHandle};
+use crate::tensor::dense::floats;
+use crate::{Result, engine};
 
 /// Gradients of one step: to look at, to clip, to scale, and to push. Dropping them skips the step, if the loop goes on.
 #[derive(Debug)]
 pub struct Grads {
-    ticket: Ticket,
+    inner: engine::Step,
     /// Nothing after a loss that was not finite, where such steps are skipped.
     step: Option<StepGradients>,
 }
@@ -23,17 +18,6 @@ struct StepGradients {
     tables: Vec<TableGradient>,
     dense: Vec<(String, VariableId, Tensor)>,
     loss: f64,
-    clock: u64,
-    batch: Encoded,
-    context: Context,
-}
-
-/// The gradient of some rows of a table, a row for each key.
-#[derive(Debug)]
-pub(crate) struct TableGradient {
-    pub(crate) table: TableHandle,
-    pub(crate) keys: UniqueKeys,
-    pub(crate) gradient: Vec<f32>,
 }
 
 /// What [`Grads::inspect`] shows of one variable.
@@ -52,16 +36,13 @@ impl Grads {
         tables: Vec<TableGradient>,
         dense: Vec<(String, VariableId, Tensor)>,
         loss: f64,
-        clock: u64,
-        batch: Encoded,
-        context: Context,
-        ticket: Ticket,
+        inner: engine::Step,
     ) -> Self {
-        Self { ticket, step: Some(StepGradients { tables, dense, loss, clock, batch, context }) }
+        Self { inner, step: Some(StepGradients { tables, dense, loss }) }
     }
 
-    pub(crate) fn skipped(ticket: Ticket) -> Self {
-        Self { ticket, step: None }
+    pub(crate) fn skipped(inner: engine::Step) -> Self {
+        Self { inner, step: None }
     }
 
     /// The gradient of each variable that the loss depended on: tables, then dense variables.
@@ -122,63 +103,7 @@ impl Grads {
     /// [`Steps::next`](crate::Steps::next).
     pub fn push(self) -> Result<()> {
         let Some(step) = self.step else { return Ok(()) };
-        let mut push = Push { clock: step.clock, ..Push::default() };
-        let (mut tables, mut dense) = <(GradientStats, GradientStats)>::default();
-        let mut not_finite = None;
-        for TableGradient { table, keys, gradient } in step.tables {
-            if tables.add(&gradient) > 0 {
-                not_finite.get_or_insert_with(|| table.name().to_owned());
-            }
-            push.rows.push((table.id(), keys, gradient.into()));
-        }
-        for (name, id, gradient) in step.dense {
-            let gradient = floats(&gradient)?;
-            if dense.add(&gradient) > 0 {
-                not_finite.get_or_insert(name);
-            }
-            push.dense.push((id, gradient.into()));
-        }
-        // Rows of a step that is not pushed are not trained.
-        let samples = if not_finite.is_none() { step.batch.rows() as u64 } else { 0 };
-        let context = step.context;
-        let record = StepRecord { clock: step.clock, samples, loss: step.loss, tables, dense };
-        context.recorder.borrow_mut().step(&record);
-        if let Some(what) = not_finite {
-            let (loss, clock) = (step.loss, step.clock);
-            let fault = NonFinite { what, loss, clock, batch: step.batch };
-            return context.on_nonfinite.decide(fault, &context.recorder);
-        }
-        self.ticket.push(push);
-        Ok(())
-    }
-}
-
-impl TableGradient {
-    /// Gradients of the same table into one, with each key once.
-    pub(crate) fn merge(all: Vec<Self>) -> Vec<Self> {
-        let mut by_table: Vec<Vec<Self>> = Vec::new();
-        for one in all {
-            match by_table.iter_mut().find(|same| same[0].table.id() == one.table.id()) {
-                Some(same) => same.push(one),
-                None => by_table.push(vec![one]),
-            }
-        }
-        by_table.into_iter().map(Self::sum).collect()
-    }
-
-    fn sum(mut same: Vec<Self>) -> Self {
-        if same.len() == 1 {
-            return same.remove(0);
-        }
-        let lists: Vec<&[u64]> = same.iter().map(|one| one.keys.as_slice()).collect();
-        let (keys, positions) = unique(same[0].table.arrangement(), &lists);
-        let dim = same[0].table.dim() as usize;
-        let mut gradient = vec![0.0; keys.len() * dim];
-        for (one, positions) in same.iter().zip(positions) {
-            for (row, position) in one.gradient.chunks_exact(dim).zip(positions) {
-                add(&mut gradient[position as usize * dim..][..dim], row, 1.0);
-            }
-        }
-        Self { table: same.remove(0).table, keys, gradient }
+        let dense = step.dense.into_iter().map(|(_, id, gradient)| Ok((id, floats(&gradient)?)));
+        Ok(self.inner.push(step.loss, step.tables, dense.collect::<Result<_>>()?)?)
     }
 }

@@ -48,56 +48,32 @@
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
 
-mod begin;
-mod cluster;
-mod dense;
-mod describe;
-pub mod device;
+#[macro_use]
+mod forward;
+
 mod error;
 mod evaluate;
-mod every;
-mod features;
 mod grads;
 mod job;
-mod keys;
-mod memory;
-pub mod metrics;
 pub mod models;
-mod optimizer;
-mod pipeline;
-mod prepare;
-mod progress;
-mod reader;
-mod recorder;
-mod rows;
 mod signals;
-mod source;
-mod stack;
 mod step;
-mod table;
-mod tasks;
+mod tensor;
 mod train;
 
-pub use begin::Checkpoints;
-pub use cluster::Cluster;
-pub use downpour_client::{RolledBack, Transport};
-pub use downpour_core::init::Init;
-pub use downpour_core::optimizer::{Course, OptimizerSpec, Scaling, Schedule};
-pub use downpour_core::row_format::RowFormat;
-pub use downpour_data::{Dataset, Encoded, FileSpec, Pool, Schema};
-pub use error::{Error, NonFinite, Result};
-pub use evaluate::{EvaluateBuilder, Report, Scores};
-pub use every::Every;
-pub use features::Features;
+pub use downpour_engine::metrics::{self, Report, Scores};
+pub use downpour_engine::{
+    self as engine, Adagrad, Adam, AdamW, Checkpoints, Course, Dataset, Encoded, Every, Features,
+    FileSpec, Ftrl, Init, Momentum, NonFinite, OnNonFinite, OptimizerSpec, Parquet, Paths, Pool,
+    Position, RmsProp, RolledBack, RowFormat, RowwiseAdagrad, Scaling, Schedule, Schema, Sgd,
+    Source, Staleness, Start, Table, TableHandle, Transport,
+};
+pub use error::{Error, Result};
+pub use evaluate::EvaluateBuilder;
 pub use grads::{Gradient, Grads};
-pub use job::{Job, JobBuilder};
-pub use memory::keep_memory;
-pub use optimizer::{Adagrad, Adam, AdamW, Ftrl, Momentum, RmsProp, RowwiseAdagrad, Sgd};
-pub use progress::Position;
-pub use recorder::Staleness;
+pub use job::{Cluster, Job, JobBuilder};
 pub use signals::handle_signals;
-pub use source::{Parquet, Paths, Source};
 pub use step::Step;
-pub use table::{Table, TableHandle};
-pub use tasks::Start;
-pub use train::{OnNonFinite, Steps, TrainBuilder};
+pub use tensor::device;
+pub use tensor::memory::keep_memory;
+pub use train::{Steps, TrainBuilder};

@@ -2,29 +2,26 @@ use std::cell::{OnceCell, RefCell};
 use std::iter;
 use std::ops::Range;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use downpour_data::{Encoded, Pool};
+use downpour_engine::Layout;
+use downpour_engine::batch::{Bags, TableGradient};
 use tch::{Device, Kind, Tensor};
-use tokio::sync::{mpsc, oneshot};
 
-use crate::dense::DenseVariable;
-use crate::grads::{Grads, TableGradient};
-use crate::keys::{Bags, unique};
-use crate::pipeline::{Command, Loaded, Underway};
-use crate::prepare::Prepared;
-use crate::recorder::Recorder;
-use crate::rows::{Gather, Leaf};
-use crate::stack::{Layer, Stack, stacked_there};
-use crate::{Error, NonFinite, OnNonFinite, Result, TableHandle};
+#[cfg(doc)]
+use crate::OnNonFinite;
+use crate::grads::Grads;
+use crate::tensor::dense::DenseVariable;
+use crate::tensor::rows::{Gather, Leaf};
+use crate::tensor::stack::{Layer, Stack, stacked_there};
+use crate::{Error, Job, Result, TableHandle, engine};
 
 /// A batch with its rows pulled: a value that [`Step::backward`] consumes, so that nothing of one step leaks into the next.
 ///
 /// It belongs to the thread that took it from [`Steps::next`](crate::Steps::next), where autograd records. Dropping it skips it, if the loop goes on.
 #[derive(Debug)]
 pub struct Step {
-    batch: Prepared,
+    inner: engine::Step,
     /// One for each table of the layout.
     leaves: Vec<Leaf>,
     /// One for each feature.
@@ -34,71 +31,54 @@ pub struct Step {
     /// Those that somebody wanted, on the CPU.
     stacks: RefCell<Vec<Stack>>,
     lookups: RefCell<Vec<(TableHandle, Leaf, Gather)>>,
-    clock: u64,
-    dense: Rc<[DenseVariable]>,
     context: Context,
-    ticket: Ticket,
 }
 
 /// What every step of a loop shares.
 #[derive(Clone, Debug)]
 pub(crate) struct Context {
-    pub(crate) device: Device,
+    device: Device,
     /// Gradients are wanted.
-    pub(crate) trains: bool,
-    pub(crate) on_nonfinite: OnNonFinite,
-    pub(crate) recorder: Rc<RefCell<Recorder>>,
+    trains: bool,
+    dense: Rc<[DenseVariable]>,
 }
 
-/// The obligation to tell the pipeline how a step ended, exactly once.
-#[derive(Debug)]
-pub(crate) struct Ticket {
-    commands: mpsc::Sender<Command>,
-    /// How many steps are open.
-    open: Arc<AtomicUsize>,
-    /// Steps that were dropped. Only who goes on means it: after an error, or a panic, their rows are not trained.
-    skipped: Rc<RefCell<Vec<u64>>>,
-    underway: Underway,
-    clock: u64,
-    over: bool,
+impl Context {
+    pub(crate) fn new(job: &Job, device: Device, trains: bool) -> Self {
+        Self { device, trains, dense: job.dense_variables().into() }
+    }
 }
+
+forward!(Step {
+    getters {
+        fn clock() -> u64;
+        fn batch() -> &Encoded;
+    }
+});
 
 impl Step {
-    pub(crate) fn new(
-        loaded: Loaded,
-        clock: u64,
-        dense: Rc<[DenseVariable]>,
-        context: Context,
-        ticket: Ticket,
-    ) -> Result<Self> {
-        let Loaded { prepared: mut batch, rows, .. } = loaded;
-        let tables = batch.layout.tables.iter().zip(std::mem::take(&mut batch.keys)).zip(rows);
-        let leaves = tables
-            .map(|((table, keys), rows)| {
-                Leaf::new(keys, rows, table.dim(), context.device, context.trains)
+    /// Writes the step's dense weights into the VarStore and takes over its rows.
+    pub(crate) fn new(mut inner: engine::Step, context: &Context) -> Result<Self> {
+        if let Some(weights) = inner.weights.take() {
+            for variable in context.dense.iter() {
+                weights.values(variable.id).map_or(Ok(()), |values| variable.write(values))?;
+            }
+        }
+        let leaves = (inner.rows.drain(..))
+            .map(|rows| {
+                Leaf::new(rows.keys, rows.values, rows.table.dim(), context.device, context.trains)
             })
             .collect::<Result<_>>()?;
-        let features = batch.layout.features.iter().zip(std::mem::take(&mut batch.bags));
-        let gathers = features
-            .map(|(feature, bags)| {
-                Gather::new(bags, (feature.pool == Pool::Padded).then_some(feature.max_len))
-            })
-            .collect();
-        let by_key = batch.layout.features.iter().map(|_| OnceCell::new()).collect();
+        let by_key = inner.gathers.iter().map(|_| OnceCell::new()).collect();
+        let gathers = inner.gathers.drain(..).map(|one| Gather::new(one.bags, one.width)).collect();
         let (stacks, lookups) = Default::default();
-        Ok(Self { batch, leaves, gathers, by_key, stacks, lookups, clock, dense, context, ticket })
-    }
-
-    /// Steps that this worker had finished before; where its loop came to a job that was further, they are counted from there.
-    #[must_use]
-    pub fn clock(&self) -> u64 {
-        self.clock
+        Ok(Self { inner, leaves, gathers, by_key, stacks, lookups, context: context.clone() })
     }
 
     /// Rows of the batch.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.batch.encoded.rows()
+        self.batch().rows()
     }
 
     /// No batch is empty; here for completeness.
@@ -109,13 +89,7 @@ impl Step {
 
     /// Names of the features, as [`Step::rows`] takes them.
     pub fn features(&self) -> impl Iterator<Item = &str> {
-        self.batch.layout.features.iter().map(|feature| feature.name.as_str())
-    }
-
-    /// The batch as it was read: keys, numbers, labels, and where its rows came from.
-    #[must_use]
-    pub fn batch(&self) -> &Encoded {
-        &self.batch.encoded
+        self.inner.layout().features.iter().map(|feature| feature.name.as_str())
     }
 
     /// The value of a feature: `[batch, dim]`, a bag pooled; or, for a padded feature, `[batch, max_len, dim]`. Zeros where there
@@ -125,7 +99,7 @@ impl Step {
     ///
     /// When no feature has this name, or LibTorch is out of memory.
     pub fn rows(&self, feature: &str) -> Tensor {
-        self.rows_at(self.batch.layout.feature(feature))
+        self.rows_at(self.inner.layout().feature(feature))
     }
 
     /// [`Step::rows`] of the feature with this index, in the order of [`Step::features`].
@@ -145,15 +119,16 @@ impl Step {
     /// As [`Step::rows`].
     pub fn key_rows_at(&self, index: usize) -> Tensor {
         let pooled = &self.gathers[index];
-        if self.batch.layout.features[index].pool != Pool::Padded && pooled.bags.one_each() {
+        if self.inner.layout().features[index].pool != Pool::Padded && pooled.index.bags.one_each()
+        {
             return self.rows_at(index);
         }
-        let by_key = || Gather::new(Bags::single(pooled.bags.positions.clone()), None);
+        let by_key = || Gather::new(Bags::single(pooled.index.bags.positions.clone()), None);
         self.gather(index, self.by_key[index].get_or_init(by_key))
     }
 
     fn gather(&self, index: usize, gather: &Gather) -> Tensor {
-        let feature = &self.batch.layout.features[index];
+        let feature = &self.inner.layout().features[index];
         self.leaves[feature.table].gather(gather).unwrap_or_else(|error| {
             panic!("gather the rows of feature {:?}: {error}", feature.name)
         })
@@ -166,7 +141,7 @@ impl Step {
     ///
     /// When a width is 0, the widths are not those of a row together, or LibTorch is out of memory.
     pub fn split_rows_at(&self, index: usize, widths: &[usize]) -> Vec<Tensor> {
-        let feature = &self.batch.layout.features[index];
+        let feature = &self.inner.layout().features[index];
         self.check_widths(index, widths);
         let part = |floats| {
             let part = self.leaves[feature.table].gather_floats(&self.gathers[index], floats);
@@ -186,7 +161,7 @@ impl Step {
     pub fn stacked_rows(&self, widths: &[usize]) -> Vec<Tensor> {
         assert!(!self.gathers.is_empty(), "there is no feature with keys: nothing to stack");
         (0..self.gathers.len()).for_each(|index| self.check_widths(index, widths));
-        let layers = layers(&self.batch, &self.gathers);
+        let layers = layers(self.inner.layout(), &self.gathers);
         let parts = match self.context.device {
             Device::Cpu => {
                 ranges(widths).map(|floats| self.stacked_here(&layers, floats)).collect()
@@ -208,8 +183,8 @@ impl Step {
     }
 
     fn check_widths(&self, index: usize, widths: &[usize]) {
-        let feature = &self.batch.layout.features[index];
-        let dim = self.batch.layout.tables[feature.table].dim() as usize;
+        let feature = &self.inner.layout().features[index];
+        let dim = self.inner.layout().tables[feature.table].dim() as usize;
         assert!(!widths.contains(&0), "{widths:?} has a part without floats");
         let sum: usize = widths.iter().sum();
         assert!(sum == dim, "{widths:?} are not the {dim} floats of feature {:?}", feature.name);
@@ -221,22 +196,22 @@ impl Step {
     ///
     /// When no padded feature has this name.
     pub fn mask(&self, feature: &str) -> Tensor {
-        let index = self.batch.layout.feature(feature);
-        let width = self.batch.layout.features[index].max_len;
+        let index = self.inner.layout().feature(feature);
+        let width = self.inner.layout().features[index].max_len;
         assert!(width > 0, "feature {feature:?} is not padded: it has no mask");
-        let (.., mask) = self.gathers[index].bags.padded(width);
+        let (.., mask) = self.gathers[index].index.bags.padded(width);
         self.tensor(&mask).view([self.len() as i64, width as i64])
     }
 
     /// `[batch, numbers]`.
     pub fn dense(&self) -> Tensor {
-        self.tensor(&self.batch.encoded.numbers).view([self.len() as i64, -1])
+        self.tensor(self.inner.dense()).view([self.len() as i64, -1])
     }
 
     /// `[batch]`, or `[batch, labels]` where there are several.
     pub fn labels(&self) -> Tensor {
-        let labels = self.tensor(&self.batch.encoded.labels);
-        match self.batch.layout.schema.labels().len() {
+        let labels = self.tensor(&self.batch().labels);
+        match self.inner.layout().schema.labels().len() {
             0 | 1 => labels,
             several => labels.view([self.len() as i64, several as i64]),
         }
@@ -244,7 +219,7 @@ impl Step {
 
     /// `[batch]`; ones where the features name no weight.
     pub fn weights(&self) -> Tensor {
-        match self.batch.encoded.weights.as_slice() {
+        match self.batch().weights.as_slice() {
             [] => Tensor::ones([self.len() as i64], (Kind::Float, self.context.device)),
             weights => self.tensor(weights),
         }
@@ -257,15 +232,10 @@ impl Step {
     /// Rows of keys that only this step knows, `[keys, dim]`, in their order. Equal keys, also those of features on the same table,
     /// are one push in the end.
     pub fn lookup(&self, table: &TableHandle, keys: &[u64]) -> Result<Tensor> {
-        let (unique, mut positions) = unique(table.arrangement(), &[keys]);
-        let (reply, answer) = oneshot::channel();
-        let ask = Command::Lookup { table: table.clone(), keys: unique.clone(), reply };
-        let gone = || Error::usage("the loop that this step belongs to has ended: see its error");
-        self.ticket.commands.blocking_send(ask).map_err(|_| gone())?;
-        let values = answer.blocking_recv().map_err(|_| gone())??;
-        let leaf =
-            Leaf::new(unique, values, table.dim(), self.context.device, self.context.trains)?;
-        let gather = Gather::new(Bags::single(positions.remove(0)), None);
+        let (rows, gather) = self.inner.lookup(table, keys)?;
+        let Context { device, trains, .. } = self.context;
+        let leaf = Leaf::new(rows.keys, rows.values, table.dim(), device, trains)?;
+        let gather = Gather::new(gather.bags, gather.width);
         let rows = leaf.gather(&gather)?;
         self.lookups.borrow_mut().push((table.clone(), leaf, gather));
         Ok(rows)
@@ -279,14 +249,11 @@ impl Step {
         let value = loss.f_double_value(&[]).map_err(|_| {
             Error::usage(format!("the loss must be one number, not a tensor of {:?}", loss.size()))
         })?;
-        if !value.is_finite() {
-            let Step { batch, clock, context, ticket, .. } = self;
-            let fault = NonFinite { what: "loss".into(), loss: value, clock, batch: batch.encoded };
-            context.on_nonfinite.decide(fault, &context.recorder)?;
-            return Ok(Grads::skipped(ticket));
+        if !self.inner.check_loss(value)? {
+            return Ok(Grads::skipped(self.inner));
         }
-        let Step { batch, leaves, gathers, by_key, stacks, lookups, clock, dense, context, ticket } =
-            self;
+        let Step { inner, leaves, gathers, by_key, stacks, lookups, context } = self;
+        let layout = inner.layout();
         let lookups = lookups.into_inner();
         if !loss.requires_grad() {
             let mut leaves =
@@ -294,23 +261,23 @@ impl Step {
             if leaves.peek().is_some() && leaves.all(|leaf| leaf.keys.is_empty()) {
                 // Every value is missing: there are only zero vectors.
                 let (tables, dense) = (Vec::new(), Vec::new());
-                return Ok(Grads::new(tables, dense, value, clock, batch.encoded, context, ticket));
+                return Ok(Grads::new(tables, dense, value, inner));
             }
             return Err(Error::usage("the loss depends on no variable: nothing to train"));
         }
         // Each leaf with its table and all that was gathered from it.
         let of_leaf = |leaf: usize| {
-            let features = batch.layout.features.iter().zip(gathers.iter().zip(&by_key));
+            let features = layout.features.iter().zip(gathers.iter().zip(&by_key));
             let own = features.filter(move |(feature, _)| feature.table == leaf);
             own.flat_map(|(_, (gather, by_key))| iter::once(gather).chain(by_key.get()))
         };
         let sources: Vec<(&TableHandle, &Leaf, Vec<&Gather>)> =
-            (batch.layout.tables.iter().zip(&leaves).enumerate())
+            (layout.tables.iter().zip(&leaves).enumerate())
                 .map(|(i, (table, leaf))| (table, leaf, of_leaf(i).collect()))
                 .chain(lookups.iter().map(|(table, leaf, gather)| (table, leaf, vec![gather])))
                 .collect();
         let trained: Vec<&DenseVariable> =
-            dense.iter().filter(|variable| variable.tensor.requires_grad()).collect();
+            context.dense.iter().filter(|variable| variable.tensor.requires_grad()).collect();
         let of_tables = sources.iter().map(|(_, leaf, gathers)| leaf.inputs(gathers));
         let of_tables: Vec<Vec<Tensor>> = of_tables.collect();
         let mut stacks = stacks.into_inner();
@@ -329,7 +296,7 @@ impl Step {
         }
         let (of_stacks, rest) = rest.split_at(stacks.len());
         for (stack, gradient) in stacks.iter().zip(of_stacks).filter(|(_, one)| one.defined()) {
-            stack.scatter(&leaves, &layers(&batch, &gathers), gradient, &mut sums)?;
+            stack.scatter(&leaves, &layers(layout, &gathers), gradient, &mut sums)?;
         }
         let tables = sources.iter().zip(sums).filter_map(|(&(table, leaf, _), sums)| {
             Some(TableGradient { gradient: sums?, table: table.clone(), keys: leaf.keys.clone() })
@@ -341,7 +308,7 @@ impl Step {
             })
             .collect();
         let tables = TableGradient::merge(tables.collect());
-        Ok(Grads::new(tables, dense, value, clock, batch.encoded, context, ticket))
+        Ok(Grads::new(tables, dense, value, inner))
     }
 }
 
@@ -353,37 +320,6 @@ fn ranges(widths: &[usize]) -> impl Iterator<Item = Range<usize>> {
     })
 }
 
-fn layers<'a>(batch: &Prepared, gathers: &'a [Gather]) -> Vec<Layer<'a>> {
-    batch.layout.features.iter().map(|feature| feature.table).zip(gathers).collect()
-}
-
-impl Ticket {
-    pub(crate) fn new(
-        commands: mpsc::Sender<Command>,
-        open: Arc<AtomicUsize>,
-        skipped: Rc<RefCell<Vec<u64>>>,
-        underway: Underway,
-        clock: u64,
-    ) -> Self {
-        open.fetch_add(1, Ordering::Relaxed);
-        Self { commands, open, skipped, underway, clock, over: false }
-    }
-
-    /// Ends the step with this push.
-    pub(crate) fn push(mut self, push: crate::pipeline::Push) {
-        self.over = true;
-        self.open.fetch_sub(1, Ordering::Relaxed);
-        // The channel holds an end for every open step, so it is never full; closed means that the pipeline has failed, and
-        // `next` says why.
-        _ = self.commands.try_send(Command::Push(push, self.underway.one()));
-    }
-}
-
-impl Drop for Ticket {
-    fn drop(&mut self) {
-        if !self.over {
-            self.open.fetch_sub(1, Ordering::Relaxed);
-            self.skipped.borrow_mut().push(self.clock);
-        }
-    }
+fn layers<'a>(layout: &Layout, gathers: &'a [Gather]) -> Vec<Layer<'a>> {
+    layout.features.iter().map(|feature| feature.table).zip(gathers).collect()
 }

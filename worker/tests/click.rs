@@ -41,7 +41,7 @@ fn a_worker_of_the_benchmark_keeps_to_its_protocol_and_learns() {
     let cluster = TestCluster::start();
     write_data(&cluster);
     for (tables, transport) in [("fused", "framed"), ("26", "grpc"), ("26-one-by-one", "framed")] {
-        let mut worker = Command::new(env!("CARGO_BIN_EXE_downpour-worker"));
+        let mut worker = Command::new(env!("CARGO_BIN_EXE_downpour-bench-worker"));
         worker.args(["bench-click", "--worker", "0", "--workers", "1", "--depth", "2"]);
         worker.args(["--coordinators", &cluster.processes.coordinator_addresses()]);
         worker.args(["--job", tables, "--tables", tables, "--transport", transport]);
@@ -75,7 +75,7 @@ fn a_worker_of_the_benchmark_keeps_to_its_protocol_and_learns() {
 fn a_worker_of_the_benchmark_ends_when_nobody_listens() {
     let cluster = TestCluster::start();
     write_data(&cluster);
-    let mut worker = Command::new(env!("CARGO_BIN_EXE_downpour-worker"));
+    let mut worker = Command::new(env!("CARGO_BIN_EXE_downpour-bench-worker"));
     worker.args(["bench-click", "--worker", "0", "--workers", "1", "--job", "alone"]);
     worker.args(["--coordinators", &cluster.processes.coordinator_addresses()]);
     worker.arg("--data").arg(cluster.folder.path());
@@ -87,7 +87,7 @@ fn a_worker_of_the_benchmark_ends_when_nobody_listens() {
 fn a_worker_of_the_benchmark_ends_in_the_midst_of_a_step_when_nobody_listens_any_more() {
     let cluster = TestCluster::start();
     write_data(&cluster);
-    let mut worker = Command::new(env!("CARGO_BIN_EXE_downpour-worker"));
+    let mut worker = Command::new(env!("CARGO_BIN_EXE_downpour-bench-worker"));
     worker.args(["bench-click", "--worker", "0", "--workers", "1", "--depth", "1"]);
     worker.args(["--coordinators", &cluster.processes.coordinator_addresses(), "--job", "left"]);
     worker.args(["--batches", &BATCHES.to_string()]).arg("--data").arg(cluster.folder.path());

@@ -368,59 +368,54 @@ async fn what_does_not_fit_is_refused_before_anything_is_sent() {
     assert!(empty.lsns.is_empty());
 }
 
-#[test]
-fn the_blocking_face_reads_what_it_wrote_and_refuses_to_run_inside_a_runtime() {
-    use downpour_client::blocking::Client;
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let cluster = runtime.block_on(Cluster::start(1, 2));
-    let client = Client::connect(&cluster.addresses().join(",")).unwrap();
-    let job = client.create_job(fake::job()).unwrap();
-    let items = job.table("items", 2, Init::Zeros, sgd()).unwrap();
-    items.push(&[3, 4], &[1.0, 2.0, 3.0, 4.0]).unwrap();
-    items.push(&[4], &[0.5, 0.5]).unwrap();
-    job.flush().unwrap();
-    let mut values = [0.0; 6];
-    items.pull(&[3, 4, 5], &mut values).unwrap();
-    assert_eq!(values, [1.0, 2.0, 3.5, 4.5, 0.0, 0.0]);
-
-    let net = job.dense("net", &[3], &[1.0, 2.0, 3.0], sgd()).unwrap();
-    assert!(job.dense("net", &[3], &[1.0], sgd()).is_err(), "of another length");
-    let other = client.job("job").unwrap().dense("net", &[3], &[9.0, 9.0, 9.0], sgd()).unwrap();
-    net.push(&[1.0, 1.0, 1.0]).unwrap();
-    job.flush().unwrap();
-    let mut values = [0.0; 3];
-    other.pull(&mut values).unwrap();
-    assert_eq!(values, [2.0, 3.0, 4.0], "the first client's values win");
-
-    items.push(&[3], &[f32::INFINITY, 0.0]).unwrap();
-    assert!(matches!(job.flush(), Err(Error::PushRefused { .. })));
-    runtime.block_on(async {
-        assert!(matches!(items.pull(&[3], &mut [0.0; 2]), Err(Error::InsideRuntime)));
-        assert!(matches!(Client::connect("127.0.0.1:1"), Err(Error::InsideRuntime)));
-        drop((client, items));
-    });
-    job.close().unwrap();
+/// Pushes one batch and waits until it is applied.
+async fn apply(
+    session: &Session,
+    clock: u64,
+    rows: Option<(VariableId, &[u64], &[f32])>,
+    dense: Option<(VariableId, &[f32])>,
+) -> Result<(), Error> {
+    let rows =
+        rows.map(|(variable, keys, all)| RowGradients { variable, keys, gradients: all.into() });
+    let dense = dense.map(|(variable, floats)| DenseTensor { variable, floats: floats.into() });
+    let (rows, dense) = (Vec::from_iter(rows), Vec::from_iter(dense));
+    let batch = PushBatch { clock, rows, dense, ..Default::default() };
+    session.push(&batch).await?.await?.applied().map(drop)
 }
 
-#[test]
-fn the_blocking_face_tells_servers_how_many_steps_are_finished() {
-    use downpour_client::blocking::Client;
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let cluster = runtime.block_on(Cluster::start(1, 1));
-    let client = Client::connect(&cluster.addresses().join(",")).unwrap();
-    let job = client.create_job(fake::job()).unwrap();
-    let items = job.table("items", 1, Init::Zeros, sgd()).unwrap();
-    let net = job.dense("net", &[1], &[1.0], sgd()).unwrap();
-    let told = || {
-        job.flush().unwrap();
-        cluster.state.lock().clock
-    };
-    job.set_clock(7);
-    items.push(&[3], &[1.0]).unwrap();
-    assert_eq!(told(), 7);
-    job.set_clock(8);
-    net.push(&[1.0]).unwrap();
-    assert_eq!(told(), 8);
+#[tokio::test]
+async fn sessions_read_their_writes_and_share_initial_values() {
+    let cluster = Cluster::start(1, 2).await;
+    let (session, other) = (open(&cluster).await, open(&cluster).await);
+    let items = define(&session, table("items", 2)).await;
+    apply(&session, 0, Some((items, &[3, 4], &[1.0, 2.0, 3.0, 4.0])), None).await.unwrap();
+    apply(&session, 0, Some((items, &[4], &[0.5, 0.5])), None).await.unwrap();
+    assert_eq!(rows(&session, items, &[3, 4, 5], 2).await, [1.0, 2.0, 3.5, 4.5, 0.0, 0.0]);
+
+    let specs = [dense("net", 3, 64)];
+    let net = session.define_with_values(&specs, &[&[1.0, 2.0, 3.0]]).await.unwrap()[0].variable.id;
+    assert!(apply(&session, 0, None, Some((net, &[1.0]))).await.is_err(), "of another length");
+    other.define_with_values(&specs, &[&[9.0, 9.0, 9.0]]).await.unwrap();
+    apply(&session, 0, None, Some((net, &[1.0, 1.0, 1.0]))).await.unwrap();
+    let mut cache = other.dense_cache(&[net]).unwrap();
+    other.pull(&mut [], Some(&mut cache)).await.unwrap();
+    assert_eq!(cache.values(net).unwrap(), [2.0, 3.0, 4.0], "the first client's values win");
+
+    let infinite = apply(&session, 0, Some((items, &[3], &[f32::INFINITY, 0.0])), None).await;
+    assert!(matches!(infinite, Err(Error::PushRefused { .. })));
+    session.close().await.unwrap();
+}
+
+#[tokio::test]
+async fn pushes_report_the_clock_to_servers() {
+    let cluster = Cluster::start(1, 1).await;
+    let session = open(&cluster).await;
+    let items = define(&session, table("items", 1)).await;
+    let defined = session.define_with_values(&[dense("net", 1, 64)], &[&[1.0]]).await.unwrap();
+    apply(&session, 7, Some((items, &[3], &[1.0])), None).await.unwrap();
+    assert_eq!(cluster.state.lock().clock, 7);
+    apply(&session, 8, None, Some((defined[0].variable.id, &[1.0]))).await.unwrap();
+    assert_eq!(cluster.state.lock().clock, 8);
 }
 
 #[tokio::test]

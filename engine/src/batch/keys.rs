@@ -5,10 +5,10 @@ use downpour_core::mix::mix64;
 use downpour_data::Pool;
 
 /// Keys that occur in a batch, each once, in the order in which they travel best.
-pub(crate) type UniqueKeys = Vec<u64>;
+pub type UniqueKeys = Vec<u64>;
 
 /// The unique keys of several lists of a table, and for each list the position of every key among them.
-pub(crate) fn unique(arrangement: Arrangement, lists: &[&[u64]]) -> (UniqueKeys, Vec<Vec<u32>>) {
+pub fn unique(arrangement: Arrangement, lists: &[&[u64]]) -> (UniqueKeys, Vec<Vec<u32>>) {
     let count = lists.iter().map(|list| list.len()).sum();
     let mut seen = Seen::new(count);
     let mut positions: Vec<Vec<u32>> =
@@ -66,45 +66,48 @@ impl Seen {
 
 /// How the rows of a bag become one vector: row `i` is the sum of `coefficients × rows[positions]` over `offsets[i]..offsets[i+1]`.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Bags {
-    pub(crate) positions: Vec<u32>,
+pub struct Bags {
+    /// For each key occurrence, its index among the unique keys of the table.
+    pub positions: Vec<u32>,
     /// One more than there are bags.
-    pub(crate) offsets: Vec<u32>,
+    pub offsets: Vec<u32>,
     /// Empty where each is 1.
-    pub(crate) coefficients: Vec<f32>,
+    pub coefficients: Vec<f32>,
 }
 
 impl Bags {
     /// `weights` is empty or has one for each key.
-    pub(crate) fn new(pool: Pool, positions: Vec<u32>, offsets: &[u32], weights: &[f32]) -> Self {
+    pub fn new(pool: Pool, positions: Vec<u32>, offsets: &[u32], weights: &[f32]) -> Self {
         let coefficients = coefficients(pool, offsets, weights);
         Self { positions, offsets: offsets.to_vec(), coefficients }
     }
 
     /// One key each.
-    pub(crate) fn single(positions: Vec<u32>) -> Self {
+    pub fn single(positions: Vec<u32>) -> Self {
         let offsets = (0..=positions.len() as u32).collect();
         Self { positions, offsets, coefficients: Vec::new() }
     }
 
-    pub(crate) fn len(&self) -> usize {
+    /// Returns the number of bags, which is the number of samples.
+    #[allow(clippy::len_without_is_empty, reason = "a batch is never empty")]
+    pub fn len(&self) -> usize {
         self.offsets.len() - 1
     }
 
     /// Every bag holds exactly one key, and it counts as it is.
-    pub(crate) fn one_each(&self) -> bool {
+    pub fn one_each(&self) -> bool {
         self.coefficients.is_empty() && self.positions.len() == self.len() && self.at_most_one()
     }
 
     /// No bag holds more than one key.
-    pub(crate) fn at_most_one(&self) -> bool {
+    pub fn at_most_one(&self) -> bool {
         at_most_one(&self.offsets)
     }
 
     /// Calls `each` with (place, position, coefficient) for every key, in order: its place is its bag, or with a `width` its cell in a matrix of
     /// so many columns.
     #[inline(always)]
-    pub(crate) fn for_each(&self, width: Option<usize>, mut each: impl FnMut(usize, usize, f32)) {
+    pub fn for_each(&self, width: Option<usize>, mut each: impl FnMut(usize, usize, f32)) {
         // The usual feature: a loop for each bag would cost more than its one key.
         if width.is_none() && self.one_each() {
             for (bag, &position) in self.positions.iter().enumerate() {
@@ -124,7 +127,7 @@ impl Bags {
 
     /// The bags as a matrix of `width` columns: (positions, coefficients, mask). A place without a key has position, coefficient
     /// and mask 0.
-    pub(crate) fn padded(&self, width: usize) -> (Vec<i64>, Vec<f32>, Vec<f32>) {
+    pub fn padded(&self, width: usize) -> (Vec<i64>, Vec<f32>, Vec<f32>) {
         let places = self.len() * width;
         let (mut positions, mut coefficients, mut mask) =
             (vec![0; places], vec![0.0; places], vec![0.0; places]);

@@ -4,9 +4,15 @@ use std::sync::Arc;
 
 use downpour_data::Encoded;
 
-use crate::features::Layout;
-use crate::keys::{Bags, UniqueKeys, unique};
-use crate::progress::LastRow;
+use super::{Bags, UniqueKeys, unique};
+use crate::spec::Layout;
+
+/// A task of which a batch has the last row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LastRow {
+    pub(crate) position: u32,
+    pub(crate) rows: u64,
+}
 
 /// A batch whose keys are known and whose rows are not pulled yet.
 #[derive(Clone, Debug)]

@@ -4,8 +4,10 @@ use std::time::{Duration, Instant};
 
 use downpour_client::{Coordinators, Error as ClientError};
 use tokio::runtime::{Builder, Runtime};
+use tokio_util::sync::CancellationToken;
 
-use crate::{Error, JobBuilder, Result, signals};
+use super::JobBuilder;
+use crate::{Error, Result};
 
 /// A cluster that this process can reach. Cheap to clone; the runtime that does the network's work is inside.
 ///
@@ -20,20 +22,27 @@ struct Inner {
     coordinators: Coordinators,
     /// For a cluster that is only about to start.
     within: Duration,
+    stop: CancellationToken,
 }
 
 impl Cluster {
-    /// `coordinators`: `host:port` of some or all, with commas between; `http://` in front is allowed.
+    /// Connects to a cluster, waiting up to 10 seconds for a coordinator to answer.
     ///
-    /// From the first training loop of the process on, or from [`handle_signals`](crate::handle_signals) on, SIGTERM and Ctrl-C end loops (`next` answers `None`) and no
-    /// longer the process; a second one ends the process.
-    pub fn connect(coordinators: &str) -> Result<Self> {
-        Self::connect_within(coordinators, CONNECT_WITHIN)
+    /// `coordinators` is a comma-separated list of `host:port`, each with an optional `http://`.
+    ///
+    /// Cancel `stop` to shut down gracefully: training loops end as if the data had run out, and
+    /// connecting, opening a job, defining variables and evaluating fail with [`Error::Stopped`].
+    pub fn connect(coordinators: &str, stop: CancellationToken) -> Result<Self> {
+        Self::connect_within(coordinators, CONNECT_WITHIN, stop)
     }
 
     /// As [`Cluster::connect`], where the cluster may only be about to start: waits that long for its coordinators, and when a job is made, for as many servers as it
     /// wants copies.
-    pub fn connect_within(coordinators: &str, within: Duration) -> Result<Self> {
+    pub fn connect_within(
+        coordinators: &str,
+        within: Duration,
+        stop: CancellationToken,
+    ) -> Result<Self> {
         if tokio::runtime::Handle::try_current().is_ok() {
             return Err(Error::InsideRuntime);
         }
@@ -50,8 +59,8 @@ impl Cluster {
             .map_err(Error::Runtime)?;
         // An address that nobody answers at is told now and not in the first step.
         let patient = coordinators.clone().with_deadline(within);
-        runtime.block_on(signals::unless_told_to_stop(patient.cluster()))?;
-        Ok(Self { inner: Arc::new(Inner { runtime: Some(runtime), coordinators, within }) })
+        runtime.block_on(unless_told_to_stop(&stop, patient.cluster()))?;
+        Ok(Self { inner: Arc::new(Inner { runtime: Some(runtime), coordinators, within, stop }) })
     }
 
     /// A job, to be created or joined.
@@ -100,17 +109,35 @@ impl Cluster {
     where
         Error: From<E>,
     {
-        self.block_on(signals::unless_told_to_stop(joining))?
+        self.block_on(unless_told_to_stop(self.stop(), joining))?
     }
 
     pub(crate) fn runtime(&self) -> &Runtime {
         self.inner.runtime.as_ref().expect("it is taken only by drop")
     }
 
-    /// True once SIGTERM or Ctrl-C came.
+    pub(crate) fn stop(&self) -> &CancellationToken {
+        &self.inner.stop
+    }
+
+    /// Returns true once the token passed to [`Cluster::connect`] has been canceled.
     #[must_use]
     pub fn stopping(&self) -> bool {
-        signals::stopping()
+        self.stop().is_cancelled()
+    }
+}
+
+/// The outcome of what a process does before it trains, or [`Error::Stopped`] as soon as it is told to stop.
+async fn unless_told_to_stop<T, E>(
+    stop: &CancellationToken,
+    joining: impl Future<Output = std::result::Result<T, E>>,
+) -> Result<T>
+where
+    Error: From<E>,
+{
+    tokio::select! {
+        joined = joining => Ok(joined?),
+        () = stop.cancelled() => Err(Error::Stopped),
     }
 }
 

@@ -8,7 +8,8 @@ use downpour_data::schema::Part;
 use downpour_data::{Bucket, Feature, Pool, Salt, Schema, Source, Transform};
 use serde_json::{Value, json};
 
-use crate::{Error, Result, begin};
+use super::resume;
+use crate::{Error, Result};
 
 /// Labels hold no more.
 const PART_BYTES: usize = 4000;
@@ -33,7 +34,7 @@ pub(crate) async fn write(
         return Ok(());
     }
     let labels =
-        begin::status(coordinators, name).await?.map_or_else(Default::default, |job| job.labels);
+        resume::status(coordinators, name).await?.map_or_else(Default::default, |job| job.labels);
     // A shorter text than before leaves no part of it behind.
     let beyond = (parts.len()..PARTS_MAX).take_while(|n| labels.contains_key(&key(*n)));
     let wanted = parts.iter().copied().enumerate().chain(beyond.map(|n| (n, "")));

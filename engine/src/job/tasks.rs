@@ -20,9 +20,8 @@ use downpour_proto::v1;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::pipeline::explained;
-use crate::reader::Reading;
-use crate::{Error, Result, begin};
+use super::{explained, resume};
+use crate::{Error, Result};
 use holding::{Grant, Holding};
 
 /// What is done is told this often, where nothing else is asked.
@@ -35,6 +34,15 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 const WAIT_MS: u64 = 1000;
 /// For what a worker that ends still has to tell: if it fails, its tasks go back when its session ends.
 const LEAVE_WITHIN: Duration = Duration::from_secs(3);
+
+/// What one worker reads of a dataset.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Reading {
+    pub(crate) batch: usize,
+    pub(crate) epochs: u64,
+    pub(crate) shuffle_rows: usize,
+    pub(crate) seed: u64,
+}
 
 /// Where a worker begins: what its job had trained of its data then.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -100,7 +108,7 @@ impl Tasks {
         turns: &Arc<AtomicU64>,
     ) -> Result<(Arc<Self>, Start)> {
         let name = session.state().view.spec.name.clone();
-        let status = begin::status(coordinators, &name).await?;
+        let status = resume::status(coordinators, &name).await?;
         let known = status.as_ref().and_then(|status| status.ledger.as_ref());
         let plan = as_begun(plan(reading, dataset)?, known);
         let defined = coordinators.define_ledger(session.job(), session.id(), &plan).await;
@@ -121,7 +129,7 @@ impl Tasks {
             clock: view.clock,
             checkpoint: status
                 .as_ref()
-                .and_then(begin::began_from)
+                .and_then(resume::began_from)
                 .map(|(uri, name)| (name.to_owned(), uri.to_owned())),
             done: holding.is_over(),
         };

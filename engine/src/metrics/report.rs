@@ -1,24 +1,39 @@
-use std::cell::RefCell;
+//! Aggregates the predictions of a model into a [`Report`].
+
 use std::collections::BTreeMap;
-use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
+use downpour_data::{Encoded, Schema};
 use serde::Serialize;
-use tch::{Device, Tensor};
 
-use crate::dense::floats;
-use crate::features::Layout;
-use crate::metrics::{Accuracy, Auc, LogLoss, Rmse, UserAuc};
-use crate::models::Objective;
-use crate::recorder::Recorder;
-use crate::step::Context;
-use crate::tasks::Start;
-use crate::{Error, Job, OnNonFinite, Result, Source, Step, Steps, TrainBuilder};
+use super::{Accuracy, Auc, LogLoss, Rmse, UserAuc};
+use crate::{Error, Result};
 
-/// An evaluation before it runs.
-#[must_use = "call `run`"]
-pub struct EvaluateBuilder(TrainBuilder, Option<Objective>);
+/// How far predictions are from labels.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Objective {
+    /// Binary cross-entropy of logits. Labels are from 0 to 1.
+    #[default]
+    Binary,
+    /// Squared error of predictions.
+    Regression,
+}
+
+impl Objective {
+    /// Its name.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Objective::Binary => "binary",
+            Objective::Regression => "regression",
+        }
+    }
+
+    /// The objective of this name.
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        [Objective::Binary, Objective::Regression].into_iter().find(|known| known.name() == name)
+    }
+}
 
 /// What a model is worth on a dataset. Every value is weighted by the samples' weights, where they have some.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -57,93 +72,55 @@ impl std::ops::Deref for Report {
     }
 }
 
-impl EvaluateBuilder {
-    pub(crate) fn with_layout(job: &Job, source: impl Source, layout: Result<Arc<Layout>>) -> Self {
-        let mut builder = TrainBuilder::with_layout(job, source, layout).depth(DEPTH).batch(4096);
-        builder.reading.shuffle_rows = 0;
-        Self(builder, None)
-    }
-
-    /// What the model gives; otherwise that follows from the labels: logits where all are 0 or 1, predictions where any is another.
-    pub fn objective(self, objective: Objective) -> Self {
-        Self(self.0, Some(objective))
-    }
-
-    /// Rows of a step; 4096 otherwise.
-    pub fn batch(self, rows: usize) -> Self {
-        Self(self.0.batch(rows), self.1)
-    }
-
-    /// Where the rows are; the CPU otherwise.
-    pub fn device(self, device: Device) -> Self {
-        Self(self.0.device(device), self.1)
-    }
-
-    /// Runs it; `predict` is as in [`Job::evaluate`].
-    pub fn run(self, mut predict: impl FnMut(&Step) -> Result<Tensor>) -> Result<Report> {
-        let names = match &self.0.opened {
-            Ok((layout, _)) => {
-                layout.schema.labels().iter().map(|label| label.name.clone()).collect()
-            }
-            Err(_) => Vec::new(),
-        };
-        let mut labels: Vec<Accumulator> = names.iter().map(|_| Accumulator::default()).collect();
-        let (mut samples, objective) = (0, self.1);
-        self.for_each(|step| {
-            let logits = tch::no_grad(|| predict(step))?;
-            let logits = floats(&logits)?;
-            if logits.len() != step.len() * names.len() {
-                return Err(Error::usage(format!(
-                    "the model gives {} numbers for {} rows with {} labels",
-                    logits.len(),
-                    step.len(),
-                    names.len()
-                )));
-            }
-            samples += step.len() as u64;
-            labels.iter_mut().enumerate().try_for_each(|(label, of)| of.add(step, label, &logits))
-        })?;
-        let mut scores = labels.iter().map(|label| label.scores(objective));
-        if names.len() < 2 {
-            return Ok(Report {
-                samples,
-                scores: scores.next().unwrap_or_default(),
-                labels: BTreeMap::new(),
-            });
-        }
-        let scores: Vec<Scores> = scores.collect();
-        let labels = names.into_iter().zip(scores.iter().cloned()).collect();
-        Ok(Report { samples, scores: scores[0].clone(), labels })
-    }
-
-    /// Every step of the dataset, for metrics of your own. A step here has no gradients.
-    pub fn for_each(self, mut each: impl FnMut(&Step) -> Result<()>) -> Result<()> {
-        let job = &self.0.job;
-        if job.open_steps().load(Ordering::Relaxed) > 0 {
-            return Err(Error::usage(
-                "evaluate while a step of training is open: push or drop the step first, because the dense \
-                 weights change now",
-            ));
-        }
-        let context = Context {
-            device: self.0.device,
-            trains: false,
-            on_nonfinite: OnNonFinite::Stop,
-            recorder: Rc::new(RefCell::new(Recorder::silent())),
-        };
-        let cluster = job.cluster().clone();
-        // The dense weights come with the first batch, and are to have what was pushed before.
-        job.settled()?;
-        let mut steps = Steps::start(self.0, context, Start::default(), None)?;
-        while let Some(step) = steps.next()? {
-            each(&step)?;
-        }
-        if cluster.stopping() { Err(Error::Stopped) } else { Ok(()) }
-    }
+/// Accumulates the metrics of every label, batch by batch.
+pub struct Scorer {
+    labels: Vec<(String, Accumulator)>,
+    objective: Option<Objective>,
+    samples: u64,
 }
 
-/// Batches whose rows are pulled ahead.
-const DEPTH: usize = 3;
+impl Scorer {
+    /// Creates a scorer for the labels of `schema`. Without an objective, it infers one from the
+    /// label values.
+    #[must_use]
+    pub fn new(schema: &Schema, objective: Option<Objective>) -> Self {
+        let labels =
+            schema.labels().iter().map(|label| (label.name.clone(), Accumulator::default()));
+        Self { labels: labels.collect(), objective, samples: 0 }
+    }
+
+    /// Adds the model's output for `batch`, a row-major `[samples, labels]` matrix of logits or
+    /// predictions.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Usage`] if `logits` has the wrong length or a value that is not finite.
+    pub fn add(&mut self, batch: &Encoded, logits: &[f32]) -> Result<()> {
+        if logits.len() != batch.rows() * self.labels.len() {
+            return Err(Error::usage(format!(
+                "the model gives {} numbers for {} rows with {} labels",
+                logits.len(),
+                batch.rows(),
+                self.labels.len()
+            )));
+        }
+        self.samples += batch.rows() as u64;
+        let mut labels = self.labels.iter_mut().enumerate();
+        labels.try_for_each(|(label, (_, metrics))| metrics.add(batch, label, logits))
+    }
+
+    /// Returns the metrics of all batches added so far.
+    #[must_use]
+    pub fn report(&self) -> Report {
+        let score = |(name, metrics): &(String, Accumulator)| {
+            (name.clone(), metrics.scores(self.objective))
+        };
+        let labels: Vec<(String, Scores)> = self.labels.iter().map(score).collect();
+        let scores = labels.first().map(|(_, scores)| scores.clone()).unwrap_or_default();
+        let labels = if labels.len() < 2 { BTreeMap::new() } else { labels.into_iter().collect() };
+        Report { samples: self.samples, scores, labels }
+    }
+}
 
 #[derive(Default)]
 struct Accumulator {
@@ -160,8 +137,7 @@ struct Accumulator {
 }
 
 impl Accumulator {
-    fn add(&mut self, step: &Step, label: usize, logits: &[f32]) -> Result<()> {
-        let batch = step.batch();
+    fn add(&mut self, batch: &Encoded, label: usize, logits: &[f32]) -> Result<()> {
         let width = batch.labels.len() / batch.rows().max(1);
         for i in 0..batch.rows() {
             let (logit, wanted) = (logits[i * width + label], batch.labels[i * width + label]);

@@ -3,7 +3,8 @@ use std::sync::Arc;
 
 use downpour_data::{FileSpec, KeySpec, LabelSpec, NumberSpec, Pool, Schema, Spec};
 
-use crate::{Error, Result, TableHandle};
+use super::TableHandle;
+use crate::{Error, Result};
 
 /// Which column feeds which table: what prefetching needs to know.
 ///
@@ -120,7 +121,8 @@ impl Features {
         self
     }
 
-    pub(crate) fn layout(self) -> Result<Layout> {
+    /// Validates the features and resolves the table of each.
+    pub fn layout(self) -> Result<Layout> {
         if let Some(what) = self.misused {
             return Err(Error::usage(format!(
                 "{what}() changes the feature before it, and there is none"
@@ -154,26 +156,36 @@ impl Features {
 
 /// Features with their tables found.
 #[derive(Debug)]
-pub(crate) struct Layout {
-    pub(crate) schema: Arc<Schema>,
+pub struct Layout {
+    /// The schema that input rows are encoded with.
+    pub schema: Arc<Schema>,
     /// Each once.
-    pub(crate) tables: Vec<TableHandle>,
+    pub tables: Vec<TableHandle>,
     /// As in the schema.
-    pub(crate) features: Vec<Feature>,
+    pub features: Vec<Feature>,
 }
 
+/// A sparse feature of a [`Layout`].
 #[derive(Debug)]
-pub(crate) struct Feature {
-    pub(crate) name: String,
+pub struct Feature {
+    /// The name of the feature.
+    pub name: String,
     /// Index in [`Layout::tables`].
-    pub(crate) table: usize,
-    pub(crate) pool: Pool,
+    pub table: usize,
+    /// How the rows of one sample are combined.
+    pub pool: Pool,
     /// Columns of a padded feature.
-    pub(crate) max_len: usize,
+    pub max_len: usize,
 }
 
 impl Layout {
-    pub(crate) fn feature(&self, name: &str) -> usize {
+    /// Returns the index of the named feature.
+    ///
+    /// # Panics
+    ///
+    /// Panics if no feature has this name.
+    #[must_use]
+    pub fn feature(&self, name: &str) -> usize {
         self.features.iter().position(|feature| feature.name == name).unwrap_or_else(|| {
             let names: Vec<&str> = self.features.iter().map(|f| f.name.as_str()).collect();
             panic!("no feature is called {name:?}; there are: {}", names.join(", "))

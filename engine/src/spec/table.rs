@@ -7,7 +7,8 @@ use downpour_core::row_format::RowFormat;
 use downpour_core::spec::{Shape, TableSpec, VariableSpec};
 use downpour_data::Salt;
 
-use crate::{Adagrad, Result};
+use super::Adagrad;
+use crate::Result;
 
 /// An embedding table as a user defines it: `Table::dim(16).optimizer(Adagrad::lr(0.05))`.
 ///

@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 use downpour_client::{Progress, Session};
 use serde::Serialize;
 
-use crate::every::Every;
+use super::Every;
+use super::pipeline::Finished;
 use crate::metrics::Mean;
-use crate::optimizer::Optimizers;
-use crate::pipeline::Finished;
+use crate::spec::Optimizers;
 use crate::{Error, NonFinite, Result};
 
 /// Gradients of one kind (tables or dense) as they were pushed.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct GradientStats {
+pub struct GradientStats {
     squares: f64,
     zeros: u64,
     not_finite: u64,
@@ -25,7 +25,7 @@ pub(crate) struct GradientStats {
 
 impl GradientStats {
     /// Returns how many are not finite.
-    pub(crate) fn add(&mut self, gradient: &[f32]) -> u64 {
+    pub fn add(&mut self, gradient: &[f32]) -> u64 {
         let mut not_finite = 0;
         // In the cache for both passes.
         for block in gradient.chunks(4096) {
@@ -51,7 +51,9 @@ impl GradientStats {
         not_finite
     }
 
-    pub(crate) fn squares(&self) -> f64 {
+    /// Returns the sum of squares of all values added so far.
+    #[must_use]
+    pub fn squares(&self) -> f64 {
         self.squares
     }
 }

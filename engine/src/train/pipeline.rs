@@ -14,13 +14,14 @@
 //!
 //! A checkpoint at a clock has steps whole: no further one begins, and when none is open the session may hold. Where tasks are shared it has these whole, and [`crate::tasks`] sees to that.
 
-use std::collections::BTreeMap;
+mod scheduler;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use downpour_client::{
-    Begun, Busy, Clock, DenseCache, DenseTensor, Pulled, PushBatch, PushOutcome, PushTicket,
-    RowGradients, Session, SharedFloats, StepRound, TableRows,
+    Busy, Clock, DenseCache, DenseTensor, Pulled, PushBatch, PushOutcome, PushTicket, RowGradients,
+    Session, SharedFloats, StepRound, TableRows,
 };
 use downpour_core::cells::{Refusal, RefusalReason};
 use downpour_core::id::VariableId;
@@ -29,11 +30,13 @@ use futures::stream::{FuturesOrdered, FuturesUnordered};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use crate::keys::UniqueKeys;
-use crate::prepare::Prepared;
-use crate::progress::{Batch, Progress};
-use crate::reader::Read;
-use crate::{Error, Result, TableHandle};
+use super::progress::{Batch, Progress};
+use super::reader::Read;
+use crate::Result;
+use crate::batch::{Prepared, UniqueKeys, lookup};
+use crate::job::{OneUnderway, explained};
+use crate::spec::TableHandle;
+use scheduler::{Conditions, Scheduler};
 
 /// For a loop that failed to tell that nobody needs to wait for it.
 const LEAVE_WITHIN: Duration = Duration::from_secs(3);
@@ -63,33 +66,6 @@ pub(crate) struct Finished {
     pub(crate) ahead: u64,
     /// A server had no memory for some of its new keys.
     pub(crate) refused: Option<Refusal>,
-}
-
-/// Pushes of a process that were handed over here and do not count yet.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Underway(Arc<watch::Sender<usize>>);
-
-/// One of them, until it is dropped.
-#[derive(Debug)]
-pub(crate) struct OneUnderway(Underway);
-
-impl Underway {
-    pub(crate) fn one(&self) -> OneUnderway {
-        self.0.send_modify(|count| *count += 1);
-        OneUnderway(self.clone())
-    }
-
-    /// Returns when there is none.
-    pub(crate) async fn none(&self) {
-        // Its sender is `self`.
-        _ = self.0.subscribe().wait_for(|count| *count == 0).await;
-    }
-}
-
-impl Drop for OneUnderway {
-    fn drop(&mut self) {
-        self.0.0.send_modify(|count| *count -= 1);
-    }
 }
 
 /// What a step asks for, in the order of the caller's calls.
@@ -200,164 +176,85 @@ impl Traffic {
         explained(&session, ended).await
     }
 
+    /// Drives the [`Scheduler`]: performs the I/O that it plans and reports each result to it.
     async fn carry(mut self, clocks: &mut Clock) -> Result<Vec<Finished>> {
-        let mut finished = Vec::new();
-        // By clock.
-        let mut given: BTreeMap<u64, Given> = BTreeMap::new();
+        let by_step = !self.dense_once && !self.progress.is_shared();
+        let mut scheduler = Scheduler::new(self.depth, self.in_order, by_step, self.clock);
         let (mut pulls, mut pushes) = (FuturesOrdered::new(), FuturesUnordered::new());
         let mut lookups = FuturesUnordered::new();
-        let (mut more, mut asked, mut held) = (true, true, false);
-        // Nothing comes before steps are over, its own or other workers'.
-        let mut paused = false;
-        // The next batch, until it may begin: new, or dropped by its round.
-        let mut waiting: Option<Work> = None;
-        let mut number = self.clock;
-        // What the clock granted to it; nothing if the clock is to be asked.
-        let mut begun: Option<Begun> = None;
-        let mut rounds = false;
-        // The last step, until its round is over.
-        let mut in_round: Option<Pushed> = None;
-        let by_step = !self.dense_once && !self.progress.is_shared();
+        let mut finished = Vec::new();
         let mut busy: Option<Busy> = None;
-        // Learning rates go by the highest clock of any push: they would stand still until this worker has overtaken it.
-        let mut joins = by_step;
         loop {
             // An evaluation trains nothing.
             let free = self.dense_once || clocks.is_idle();
-            rounds &= !free;
-            let given_all = paused && waiting.is_none() && pulls.is_empty();
-            let awaits = match () {
-                () if rounds => Awaits::Round,
-                () if given_all && !self.progress.is_held() => Awaits::Pass,
-                () => Awaits::Nothing,
-            };
-            self.awaits.send_if_modified(|told| std::mem::replace(told, awaits) != awaits);
-            let open = pulls.len() + given.len() + pushes.len();
-            let wanted = more || waiting.is_some();
-            // In rounds, the last step's batch may have to be given once more.
-            let all_given = if rounds { open == 0 && in_round.is_none() } else { pulls.is_empty() };
-            if !wanted && all_given {
+            let at_clock = by_step && self.session.is_to_hold();
+            let plan = scheduler.plan(Conditions {
+                free,
+                at_clock,
+                job_paused: self.session.paused(),
+                tasks_held: self.progress.is_held(),
+                busy: busy.is_some(),
+                lookups: lookups.len(),
+            });
+            self.awaits
+                .send_if_modified(|told| std::mem::replace(told, plan.awaits) != plan.awaits);
+            if plan.exhausted {
                 self.ready = None;
             }
-            let calm = pulls.is_empty() && pushes.is_empty() && lookups.is_empty();
-            let depth = if rounds { 1 } else { self.depth };
-            let next = wanted && open < depth && (calm || !self.in_order);
-            let at_clock = by_step && self.session.is_to_hold();
-            let hold = next && (self.session.paused() || at_clock);
-            if std::mem::replace(&mut held, hold) != hold {
-                let clock = self.clock;
-                if hold {
-                    let why = if at_clock { "a checkpoint is taken" } else { "the job is paused" };
-                    tracing::info!(clock, "{why}: holding before the next step");
-                } else if wanted {
-                    tracing::info!(clock, "goes on with the next step");
-                }
-            }
-            let pull = next && !hold && (busy.is_some() || !by_step);
-            // Where nothing more is pulled for now, what was begun is ended, also in order.
-            let ask = asked && !given.is_empty() && (!self.in_order || (calm && (!pull || paused)));
-            if calm && !next && !ask && in_round.is_none() {
+            if plan.done || (plan.idle && !free) {
+                // Who waits for others, or for the operator, is waited for by nobody: the pass, or the job, would never end.
                 clocks.leave().await?;
+            }
+            if plan.done {
                 return Ok(finished);
             }
-            if hold {
-                // What the clock granted before may not hold any more when the job goes on.
-                begun = None;
-            }
-            let rests = hold || (paused && waiting.is_none());
-            if rests && open == 0 && in_round.is_none() {
-                if !free {
-                    // Who waits for others, or for the operator, is waited for by nobody: the pass, or the job, would never end.
-                    clocks.leave().await?;
-                    begun = None;
-                }
+            if plan.idle {
                 busy = None;
             }
-            if pull
-                && in_round.is_none()
-                && (free || begun.is_some())
-                && let Some(work) = waiting.take()
-            {
-                let begun = begun.take().unwrap_or_default();
+            if let Some((work, begun)) = plan.pull {
                 let round = begun.round(&self.session.state().view);
                 let cache = self.cache()?;
                 pulls.push_back(load(self.session.clone(), work, (begun.ahead, round), cache));
                 continue;
             }
-            let tell = in_round.is_some() || (pull && waiting.is_some());
             tokio::select! {
-                answer = clocks.begin(), if tell => {
-                    let answer = answer?;
-                    rounds = answer.consistency.backup_workers().is_some();
-                    if let Some(step) = in_round.take() {
-                        match step.round {
-                            Some(InRound { prepared, .. }) if answer.counted == Some(false) => {
-                                // Whoever wants no more leaves it to others.
-                                let again = self.ready.as_ref().is_some_and(|ready| !ready.is_closed());
-                                let number = step.number;
-                                waiting = again.then_some(Work { number, prepared, again });
-                            }
-                            _ => finished.push(self.trained(step)),
-                        }
-                    }
-                    // Steps that began before there were rounds end first: then the clock is asked again.
-                    begun = (!rounds || open == 0).then_some(answer);
+                answer = clocks.begin(), if plan.poll_clock => {
+                    let accepting = self.ready.as_ref().is_some_and(|ready| !ready.is_closed());
+                    let counted = scheduler.on_grant(answer?, accepting);
+                    finished.extend(counted.map(|step| self.trained(step)));
                 }
-                read = self.prepared.recv(), if pull && waiting.is_none() && in_round.is_none() => match read.transpose()? {
-                    Some(Read::Batch(prepared)) => {
-                        paused = false;
-                        waiting = Some(Work { number, prepared, again: false });
-                        number += 1;
-                    }
-                    Some(Read::Pause(tasks)) => {
-                        paused = true;
-                        self.progress.ended_before(number, tasks);
-                    }
-                    None => more = false,
+                read = self.prepared.recv(), if plan.poll_reader => match read.transpose()? {
+                    Some(Read::Batch(prepared)) => scheduler.on_batch(prepared),
+                    Some(Read::Pause(tasks)) => self.progress.ended_before(scheduler.on_pause(), tasks),
+                    None => scheduler.on_end(),
                 },
-                () = self.session.resumed(), if hold => {}
+                () = self.session.resumed(), if plan.hold => {}
                 // Also while the next batch is waited for.
                 () = self.session.asked_to_hold(), if by_step && busy.is_some() && !at_clock => {}
-                taken = self.session.busy(), if by_step && next && !hold && busy.is_none() => busy = Some(taken?),
-                () = closed(self.ready.as_ref()), if wanted => (more, waiting) = (false, None),
+                taken = self.session.busy(), if by_step && plan.may_start && busy.is_none() => busy = Some(taken?),
+                () = closed(self.ready.as_ref()), if plan.wanted => scheduler.on_end(),
                 Some(loaded) = pulls.next() => {
                     let (mut loaded, step): (Loaded, Given) = loaded?;
-                    if std::mem::take(&mut joins) {
-                        self.clock = self.clock.max(clock_after(&step.pulled));
-                    }
-                    loaded.clock = self.clock;
+                    loaded.clock = scheduler.on_pulled(step);
                     loaded.finished = std::mem::take(&mut finished);
-                    given.insert(self.clock, step);
-                    self.clock += 1;
                     // It has room for all open steps; it is closed when no more are wanted.
                     if self.ready.as_ref().is_none_or(|ready| ready.try_send(loaded).is_err()) {
-                        (more, waiting) = (false, None);
+                        scheduler.on_end();
                     }
                 }
-                command = self.commands.recv(), if ask => match command {
-                    None => asked = false,
+                command = self.commands.recv(), if plan.poll_commands => match command {
+                    None => scheduler.on_commands_closed(),
                     Some(Command::Skip(clock)) => {
-                        if let Some(Given { number, batch, since, round, .. }) = given.remove(&clock) {
+                        if let Some(Given { number, batch, since, round, .. }) = scheduler.on_skip(clock) {
                             clocks.finished(round.map(|one| one.round.number), true);
                             self.progress.over(number, batch, since.elapsed());
                         }
                     }
                     Some(Command::Push(push, underway)) => {
-                        let Some(step) = given.remove(&push.clock) else { continue };
+                        let Some(step) = scheduler.on_push(push.clock) else { continue };
                         // Taken over one after the other, so that their order is that of the steps.
                         let ticket = self.push(&push, step.round.as_ref(), step.pulled.clone()).await?;
-                        pushes.push(async move {
-                            let outcome = ticket.await?.applied_to_known_keys()?;
-                            let full = |refusal: &Refusal| refusal.reason == RefusalReason::MemoryLimit;
-                            let mut refusals = outcome.refusals.iter().map(|(_, refusal)| *refusal);
-                            let refused = refusals.find(full);
-                            let Given { pulled, number, batch, since, ahead, round } = step;
-                            let staleness = staleness(&pulled, &outcome);
-                            let (stale_clocks, late) = (outcome.stale_clocks, outcome.late());
-                            let finished = Finished { staleness, stale_clocks, ahead, refused };
-                            let took = since.elapsed();
-                            Ok::<_, Error>(Pushed { number, batch, took, finished, round, late, underway })
-                        });
+                        pushes.push(acknowledged(ticket, step, underway));
                     }
                     Some(Command::Lookup { table, keys, reply }) => {
                         let session = self.session.clone();
@@ -372,11 +269,8 @@ impl Traffic {
                     let step: Pushed = pushed?;
                     let number = step.round.as_ref().map(|contribution| contribution.round.number);
                     clocks.finished(number, step.late);
-                    if clocks.awaits_round() {
-                        in_round = Some(step);
-                    } else {
-                        finished.push(self.trained(step));
-                    }
+                    let counted = scheduler.on_acknowledged(step, clocks.awaits_round());
+                    finished.extend(counted.map(|step| self.trained(step)));
                 }
                 Some(()) = lookups.next() => {}
             }
@@ -439,14 +333,6 @@ impl Traffic {
     }
 }
 
-/// An error says why the session is over, where that is what lies behind it.
-pub(crate) async fn explained<T>(session: &Session, outcome: Result<T>) -> Result<T> {
-    match outcome {
-        Err(Error::Cluster(error)) => Err(session.explain(error).await.into()),
-        outcome => outcome,
-    }
-}
-
 /// Waits until the caller wants no more.
 async fn closed(ready: Option<&mpsc::Sender<Loaded>>) {
     if let Some(ready) = ready {
@@ -478,25 +364,18 @@ async fn load(
     Ok((Loaded { clock: 0, prepared, rows, dense, finished: Vec::new() }, given))
 }
 
-/// The clock that follows the highest of any push, as far as these shards know.
-fn clock_after(pulled: &Pulled) -> u64 {
-    match pulled.clocks.values().max() {
-        // Also where there was no push.
-        None | Some(0) => 0,
-        Some(clock) => clock + 1,
-    }
-}
-
-/// Rows of one table, now.
-pub(crate) async fn lookup(
-    session: &Session,
-    table: &TableHandle,
-    keys: &[u64],
-) -> Result<Vec<f32>> {
-    let mut values = vec![0.0; keys.len() * table.dim() as usize];
-    let wanted = TableRows { variable: table.id(), keys, values: &mut values };
-    session.pull(&mut [wanted], None).await?;
-    Ok(values)
+/// Waits until the push of `step` is acknowledged.
+async fn acknowledged(ticket: PushTicket, step: Given, underway: OneUnderway) -> Result<Pushed> {
+    let outcome = ticket.await?.applied_to_known_keys()?;
+    let full = |refusal: &Refusal| refusal.reason == RefusalReason::MemoryLimit;
+    let mut refusals = outcome.refusals.iter().map(|(_, refusal)| *refusal);
+    let refused = refusals.find(full);
+    let Given { pulled, number, batch, since, ahead, round } = step;
+    let staleness = staleness(&pulled, &outcome);
+    let (stale_clocks, late) = (outcome.stale_clocks, outcome.late());
+    let finished = Finished { staleness, stale_clocks, ahead, refused };
+    let took = since.elapsed();
+    Ok(Pushed { number, batch, took, finished, round, late, underway })
 }
 
 fn staleness(pulled: &Pulled, outcome: &PushOutcome) -> f64 {

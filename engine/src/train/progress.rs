@@ -7,7 +7,8 @@ use std::time::Duration;
 use downpour_client::StepTimes;
 use tokio::sync::watch;
 
-use crate::tasks::Tasks;
+use crate::batch::LastRow;
+use crate::job::Tasks;
 
 /// Steps that tell how long one takes.
 const STEPS: usize = 128;
@@ -19,13 +20,6 @@ pub struct Position {
     pub batches: u64,
     /// In them.
     pub samples: u64,
-}
-
-/// A task of which a batch has the last row.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct LastRow {
-    pub(crate) position: u32,
-    pub(crate) rows: u64,
 }
 
 /// What a step read.

@@ -11,20 +11,10 @@ use downpour_core::ledger::Order;
 use downpour_data::{BatchOptions, Batches, Dataset, Encoded, Encoder, Task};
 use tokio::sync::mpsc;
 
-use crate::features::Layout;
-use crate::prepare::Prepared;
-use crate::progress::LastRow;
-use crate::tasks::{Next, Tasks};
+use crate::batch::{LastRow, Prepared};
+use crate::job::{Next, Reading, Tasks};
+use crate::spec::Layout;
 use crate::{Error, Result};
-
-/// What one worker reads of a dataset.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Reading {
-    pub(crate) batch: usize,
-    pub(crate) epochs: u64,
-    pub(crate) shuffle_rows: usize,
-    pub(crate) seed: u64,
-}
 
 impl Reading {
     fn options(&self, pass: u64) -> BatchOptions {

@@ -103,7 +103,7 @@ impl MatrixFactorisation {
         catalogue.sort_unstable();
         catalogue.dedup();
         let place = |item: &u64| catalogue.binary_search(item).ok();
-        job.settled()?;
+        job.inner.settled()?;
         let items = job.rows(&self.items, &catalogue)?.f_tr()?;
         let mut ranking = Ranking::at(ks);
         let users: Vec<(u64, Vec<usize>)> = test

@@ -21,12 +21,13 @@ use tch::{Kind as TensorKind, Reduction, Tensor};
 
 pub use catalogue::Catalogue;
 pub use deepfm::DeepFm;
+pub use downpour_engine::metrics::Objective;
 pub use factorisation::{MatrixFactorisation, RankingReport};
 pub use logistic::Logistic;
 pub use script::Script;
 pub use wide_deep::WideDeep;
 
-use crate::stack::summed;
+use crate::tensor::stack::summed;
 use crate::{Error, Job, Result, Schema, Step, Table, TableHandle};
 
 /// A model that gives one logit (or one prediction) per row and label.
@@ -175,19 +176,14 @@ pub fn build(
     })
 }
 
-/// How far predictions are from labels.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Objective {
-    /// Binary cross-entropy of logits. Labels are from 0 to 1.
-    #[default]
-    Binary,
-    /// Squared error of predictions.
-    Regression,
+/// Computes the training loss of an [`Objective`] with LibTorch.
+pub trait Loss {
+    /// The mean over the batch, weighted by the samples.
+    fn loss(self, predictions: &Tensor, step: &Step) -> Result<Tensor>;
 }
 
-impl Objective {
-    /// The mean over the batch, weighted by the samples.
-    pub fn loss(self, predictions: &Tensor, step: &Step) -> Result<Tensor> {
+impl Loss for Objective {
+    fn loss(self, predictions: &Tensor, step: &Step) -> Result<Tensor> {
         if self == Objective::Binary {
             check_binary(step.batch())?;
         }
@@ -205,21 +201,6 @@ impl Objective {
             Objective::Regression => predictions.f_mse_loss(&labels, Reduction::None)?,
         };
         weighted_mean(&losses, &weights)
-    }
-
-    /// Its name.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Objective::Binary => "binary",
-            Objective::Regression => "regression",
-        }
-    }
-
-    /// The objective of this name.
-    #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
-        [Objective::Binary, Objective::Regression].into_iter().find(|known| known.name() == name)
     }
 }
 

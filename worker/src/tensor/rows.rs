@@ -6,12 +6,12 @@
 use std::cell::RefCell;
 use std::ops::Range;
 
+use downpour_engine::batch::{self, Bags, Spacing, UniqueKeys};
 use tch::{Device, Kind, Tensor};
 
+use super::dense::floats;
+use super::memory::{filled, with_rows};
 use crate::Result;
-use crate::dense::floats;
-use crate::keys::{Bags, UniqueKeys};
-use crate::memory::{filled, with_rows};
 
 /// The rows of `keys`, `[keys, dim]`, that a gradient flows into.
 #[derive(Debug)]
@@ -30,12 +30,10 @@ enum Rows {
     Device(Tensor),
 }
 
-/// Which rows of a leaf a feature is made of.
+/// Selects the rows of a feature, and caches the tensors that were gathered for it.
 #[derive(Debug)]
 pub(crate) struct Gather {
-    pub(crate) bags: Bags,
-    /// Columns of a padded feature; otherwise each bag is pooled.
-    width: Option<usize>,
+    pub(crate) index: batch::Gather,
     /// The results that somebody wanted.
     taken: RefCell<Vec<Taken>>,
 }
@@ -47,34 +45,9 @@ struct Taken {
     value: Tensor,
 }
 
-/// Where in a matrix the floats of a feature are.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Spacing {
-    /// Each place (see [`Bags::for_each`]) begins so many floats after the one before.
-    Places(usize),
-    /// Each bag does: the places of a padded one are summed.
-    Bags(usize),
-}
-
 impl Gather {
-    /// Calls `each` with (first float in the matrix, position, coefficient) for every key.
-    #[inline(always)]
-    fn for_each(&self, spacing: Spacing, mut each: impl FnMut(usize, usize, f32)) {
-        self.bags.for_each(
-            self.width,
-            #[inline(always)]
-            |place, position, coefficient| {
-                let first = match (spacing, self.width) {
-                    (Spacing::Bags(stride), Some(width)) => place / width * stride,
-                    (Spacing::Bags(stride) | Spacing::Places(stride), _) => place * stride,
-                };
-                each(first, position, coefficient);
-            },
-        );
-    }
-
     pub(crate) fn new(bags: Bags, width: Option<usize>) -> Self {
-        Self { bags, width, taken: RefCell::default() }
+        Self { index: batch::Gather { bags, width }, taken: RefCell::default() }
     }
 }
 
@@ -125,8 +98,8 @@ impl Leaf {
     }
 
     fn shape(&self, gather: &Gather, dim: usize) -> Vec<i64> {
-        let (bags, dim) = (gather.bags.len() as i64, dim as i64);
-        gather.width.map_or_else(|| vec![bags, dim], |width| vec![bags, width as i64, dim])
+        let (bags, dim) = (gather.index.bags.len() as i64, dim as i64);
+        gather.index.width.map_or_else(|| vec![bags, dim], |width| vec![bags, width as i64, dim])
     }
 
     fn gather_here(&self, gather: &Gather, floats: &Range<usize>) -> Result<Tensor> {
@@ -147,26 +120,12 @@ impl Leaf {
         let Rows::Host(rows) = &self.rows else {
             unreachable!("LibTorch gathers on other devices")
         };
-        let apart = gather.width.is_some() && matches!(spacing, Spacing::Places(_));
-        let copied = gather.bags.coefficients.is_empty() && (apart || gather.bags.at_most_one());
-        gather.for_each(
-            spacing,
-            #[inline(always)]
-            |first, position, coefficient| {
-                let row = &rows[position * self.dim..][floats.clone()];
-                let out = &mut out[first..][..floats.len()];
-                if copied {
-                    copy(out, row);
-                } else {
-                    add(out, row, coefficient);
-                }
-            },
-        );
+        gather.index.gather_into(rows, self.dim, floats, out, spacing);
     }
 
     /// Whether a gradient can reach it through a feature.
     pub(crate) fn trains_by(&self, gather: &Gather) -> bool {
-        self.trains && !gather.bags.positions.is_empty()
+        self.trains && !gather.index.bags.positions.is_empty()
     }
 
     /// A gradient to add to.
@@ -175,7 +134,7 @@ impl Leaf {
     }
 
     fn gather_there(&self, rows: &Tensor, gather: &Gather) -> Result<Tensor> {
-        let (device, bags) = (rows.device(), &gather.bags);
+        let (device, bags) = (rows.device(), &gather.index.bags);
         let there = |values: Vec<i64>| Tensor::f_from_slice(&values)?.f_to_device(device);
         let wide = |values: &[u32]| there(values.iter().map(|&value| value.into()).collect());
         if bags.positions.is_empty() {
@@ -184,7 +143,7 @@ impl Leaf {
                 (Kind::Float, device),
             )?);
         }
-        if let Some(width) = gather.width {
+        if let Some(width) = gather.index.width {
             let (positions, coefficients, mask) = bags.padded(width);
             let column =
                 |values: &[f32]| Tensor::f_from_slice(values)?.f_to_device(device)?.f_unsqueeze(1);
@@ -279,31 +238,7 @@ impl Leaf {
         spacing: Spacing,
         sums: &mut [f32],
     ) {
-        gather.for_each(
-            spacing,
-            #[inline(always)]
-            |first, position, coefficient| {
-                let sums = &mut sums[position * self.dim..][floats.clone()];
-                add(sums, &gradient[first..][..floats.len()], coefficient);
-            },
-        );
-    }
-}
-
-/// Copies of a length that the compiler knows need no call, which for a short row takes longer than the copy.
-#[inline(always)]
-fn copy(out: &mut [f32], row: &[f32]) {
-    match row.len() {
-        1 => out[0] = row[0],
-        16 => out[..16].copy_from_slice(&row[..16]),
-        _ => out.copy_from_slice(row),
-    }
-}
-
-/// `sum` plus so many times `row`.
-pub(crate) fn add(sum: &mut [f32], row: &[f32], coefficient: f32) {
-    for (sum, x) in sum.iter_mut().zip(row) {
-        *sum += coefficient * x;
+        gather.index.scatter(self.dim, floats, gradient, spacing, sums);
     }
 }
 
@@ -316,9 +251,9 @@ mod tests {
 
     use super::*;
     use downpour_client::Arrangement;
+    use downpour_engine::batch::unique;
 
-    use crate::keys::unique;
-    use crate::stack::{Stack, stacked_there};
+    use crate::tensor::stack::{Stack, stacked_there};
 
     #[derive(Deserialize)]
     struct Golden {
@@ -382,7 +317,7 @@ mod tests {
     #[test]
     fn pooling_and_its_gradients_equal_those_of_pytorch() {
         let golden: Golden =
-            serde_json::from_str(include_str!("../testdata/embedding_bag.json")).unwrap();
+            serde_json::from_str(include_str!("../../testdata/embedding_bag.json")).unwrap();
         assert_eq!(golden.cases.len(), 9);
         for (number, case) in golden.cases.iter().enumerate() {
             let what = format!("case {number}, {:?}", case.pool);
@@ -396,7 +331,7 @@ mod tests {
             let pooled_there = there.gather_there(rows, &gather).unwrap();
             near(&floats(&pooled_there).unwrap(), &case.output.concat(), &what);
             let gradient = gradient_of(&leaf, &gather, &case.upstream.concat());
-            let fresh = Gather::new(gather.bags, None);
+            let fresh = Gather::new(gather.index.bags, None);
             let gradient_there = gradient_of(&there, &fresh, &case.upstream.concat());
             near(&gradient_there, &gradient, &what);
             let mut of_table = vec![0.0; case.gradient.concat().len()];

@@ -3,11 +3,12 @@
 
 use std::ops::Range;
 
+use downpour_engine::batch::Spacing;
 use tch::{Kind, Tensor};
 
+use super::memory::{filled, with_rows};
+use super::rows::{Gather, Leaf};
 use crate::Result;
-use crate::memory::{filled, with_rows};
-use crate::rows::{Gather, Leaf, Spacing};
 
 /// A feature: the index of its table's leaf, and which rows it is made of.
 pub(crate) type Layer<'a> = (usize, &'a Gather);
@@ -23,7 +24,7 @@ pub(crate) struct Stack {
 impl Stack {
     /// Of at least one feature, whose leaves are on the CPU.
     pub(crate) fn new(leaves: &[Leaf], layers: &[Layer<'_>], floats: Range<usize>) -> Result<Self> {
-        let shape = [layers[0].1.bags.len(), layers.len(), floats.len()];
+        let shape = [layers[0].1.index.bags.len(), layers.len(), floats.len()];
         let value = filled(&shape.map(|size| size as i64), |out| {
             let spacing = Spacing::Bags(layers.len() * floats.len());
             for (at, &(leaf, gather)) in layers.iter().enumerate() {

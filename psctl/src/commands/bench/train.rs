@@ -70,7 +70,7 @@ pub(super) fn measure(
     repeats: u32,
     interrupt: &Interrupt,
 ) -> anyhow::Result<Report> {
-    let program = binary("downpour-worker", place.bin_dir())?;
+    let program = binary("downpour-bench-worker", place.bin_dir())?;
     let temporary = tempfile::Builder::new().prefix("downpour-bench-").tempdir();
     let temporary = temporary.context("create a temporary folder")?;
     let data = data.unwrap_or_else(|| temporary.path());

@@ -277,7 +277,7 @@ fn unix_s() -> anyhow::Result<f64> {
 }
 
 impl downpour::Source for Clicks {
-    fn open(self, _: &downpour::Schema) -> Result<Arc<dyn downpour::Dataset>> {
+    fn open(self, _: &downpour::Schema) -> downpour::engine::Result<Arc<dyn downpour::Dataset>> {
         Ok(Arc::new(self))
     }
 }

@@ -1,26 +1,20 @@
 //! Trains and evaluates ready-made models on a cluster: a schema file, data files and flags, no code.
 
-mod click;
-mod click_data;
-mod counted;
+#[path = "../common/mod.rs"]
+mod common;
 mod evaluate;
 mod optimizers;
 mod options;
 mod setup;
 mod train;
 
-use std::io::{IsTerminal as _, Write as _};
+use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use tracing_subscriber::EnvFilter;
 
 use options::{Options, Usage};
-
-/// A push makes some small pieces of memory for each shard, many at once: with it that costs a fraction (docs/performance.md).
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[derive(Parser)]
 #[command(
@@ -67,30 +61,12 @@ Exit status: 0 done, 1 failed, 2 wrong usage, 143 told to stop before all data w
         #[command(flatten)]
         options: Box<Options>,
     },
-    /// One worker of `psctl bench train`
-    #[command(hide = true)]
-    BenchClick {
-        #[command(flatten)]
-        options: click::Options,
-    },
-    /// One worker of `cargo xtask chaos --scenario workers`
-    #[command(hide = true)]
-    CountClicks {
-        #[command(flatten)]
-        options: counted::Options,
-    },
     /// List the models
     Models,
 }
 
 fn main() -> ExitCode {
-    downpour::keep_memory();
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        .with_ansi(std::io::stderr().is_terminal())
-        .init();
+    common::init();
     let mut stopped = ExitCode::SUCCESS;
     let outcome = match Cli::parse().command {
         Command::Train { options } => options.with_file().and_then(|options| {
@@ -106,24 +82,10 @@ fn main() -> ExitCode {
                 evaluate::run(&options, &data, report.as_deref(), scores.as_deref())
             })
         }
-        Command::BenchClick { options } => click::run(&options),
-        Command::CountClicks { options } => counted::run(&options),
         Command::Models => models(),
     };
-    match outcome {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) if was_stopped(&error) => stopped,
-        Err(error) => {
-            _ = writeln!(std::io::stderr(), "error: {error:#}");
-            if was_evicted(&error) {
-                ExitCode::from(EXIT_EVICTED)
-            } else if error.is::<Usage>() {
-                ExitCode::from(EXIT_USAGE)
-            } else {
-                ExitCode::FAILURE
-            }
-        }
-    }
+    let misused = outcome.as_ref().is_err_and(anyhow::Error::is::<Usage>);
+    common::exit(outcome, stopped, if misused { EXIT_USAGE.into() } else { ExitCode::FAILURE })
 }
 
 /// As clap ends with where it refuses an argument by itself.
@@ -131,20 +93,6 @@ const EXIT_USAGE: u8 = 2;
 
 /// 128 + SIGTERM, as a shell would say.
 const EXIT_STOPPED: u8 = 143;
-
-/// An operator closed this worker's session.
-const EXIT_EVICTED: u8 = 76;
-
-fn was_evicted(error: &anyhow::Error) -> bool {
-    use downpour::Error::Cluster;
-    let evicted =
-        |error: &downpour::Error| matches!(error, Cluster(downpour_client::Error::Evicted(_)));
-    error.downcast_ref().is_some_and(evicted)
-}
-
-fn was_stopped(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(downpour::Error::Stopped))
-}
 
 fn models() -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();

@@ -64,7 +64,7 @@ impl Local {
         let schema = Schema::load(needed(&options.schema, "--schema")?)?;
         needed(&options.job, "--job")?;
         needed(&options.coordinators, "--coordinators")?;
-        Paths::new(data).open(&schema)?;
+        Paths::new(data).open(&schema).map_err(downpour::Error::from)?;
         let device = parsed(&options.device, "--device", device::Choice::Cpu)?.device()?;
         tch::set_num_threads(options.threads.unwrap_or(1).max(1));
         // The first weights, and what dropout leaves out.
@@ -239,7 +239,7 @@ fn check_definitions(local: &Local, options: &Options) -> anyhow::Result<()> {
     let table = table(local.kind, options)?;
     for (name, dim) in local.schema.tables()? {
         let definition = table(local.kind.table_dim(dim));
-        let valid = definition.validate(name).map_err(of_an_option);
+        let valid = definition.validate(name).map_err(|error| of_an_option(error.into()));
         valid.with_context(|| format!("table {name:?}"))?;
     }
     if options.l2.is_some_and(|l2| l2 != 0.0) && local.schema.tables()?.is_empty() {

@@ -6,6 +6,7 @@ use std::num::{NonZeroU32, NonZeroU64};
 use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
+use downpour::models::Loss as _;
 use downpour::{Every, Job, Paths, Result, RolledBack, Start, Step, Steps};
 use tch::{Kind, Tensor};
 

@@ -1,0 +1,17 @@
+//! Converts between the keys of a batch and the table rows that are pulled and pushed.
+//!
+//! Each key is pulled once per step ([`Rows`]). A [`Gather`] pools those rows into the value of a
+//! feature, and scatters the gradient of that value back into a [`TableGradient`].
+
+mod gather;
+mod gradient;
+mod keys;
+mod lookup;
+mod prepare;
+
+pub use gather::{Gather, Spacing};
+pub use gradient::TableGradient;
+pub use keys::{Bags, UniqueKeys, unique};
+pub use lookup::Rows;
+pub(crate) use lookup::lookup;
+pub(crate) use prepare::{LastRow, Prepared};

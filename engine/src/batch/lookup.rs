@@ -1,0 +1,44 @@
+//! Rows pulled from a table.
+
+use downpour_client::{Session, TableRows};
+
+use super::{Bags, Gather, UniqueKeys, unique};
+use crate::Result;
+use crate::spec::TableHandle;
+
+/// The rows of one table for a set of unique keys.
+#[derive(Debug)]
+pub struct Rows {
+    /// The table that the rows belong to.
+    pub table: TableHandle,
+    /// The key of each row.
+    pub keys: UniqueKeys,
+    /// The rows, as a row-major `[keys, dim]` matrix.
+    pub values: Vec<f32>,
+}
+
+impl Rows {
+    /// Deduplicates `keys` and fetches their rows with `pull`. The returned [`Gather`] restores the
+    /// order and the duplicates of `keys`.
+    pub(crate) fn fetch(
+        table: &TableHandle,
+        keys: &[u64],
+        pull: impl FnOnce(&[u64]) -> Result<Vec<f32>>,
+    ) -> Result<(Self, Gather)> {
+        let (keys, mut positions) = unique(table.arrangement(), &[keys]);
+        let rows = Self { table: table.clone(), values: pull(&keys)?, keys };
+        Ok((rows, Gather { bags: Bags::single(positions.remove(0)), width: None }))
+    }
+}
+
+/// Rows of one table, now.
+pub(crate) async fn lookup(
+    session: &Session,
+    table: &TableHandle,
+    keys: &[u64],
+) -> Result<Vec<f32>> {
+    let mut values = vec![0.0; keys.len() * table.dim() as usize];
+    let wanted = TableRows { variable: table.id(), keys, values: &mut values };
+    session.pull(&mut [wanted], None).await?;
+    Ok(values)
+}

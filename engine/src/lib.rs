@@ -1,0 +1,87 @@
+//! The Downpour training loop, independent of any tensor library.
+//!
+//! The engine leases tasks, reads and batches data, deduplicates keys, prefetches rows, pushes
+//! gradients, resumes from checkpoints and computes metrics. A binding, such as the `downpour`
+//! crate for LibTorch, only converts buffers to tensors and back: each [`Step`] carries rows and
+//! dense weights as `f32` buffers, and [`Step::push`] takes one `Vec<f32>` per variable.
+//!
+//! Each module imports only the modules listed before it:
+//!
+//! - `spec`: definitions of tables, optimizers, features and data sources.
+//! - [`batch`]: key deduplication, pooling, and the gradient of pooling.
+//! - [`metrics`]: AUC, log loss, ranking metrics and evaluation reports.
+//! - `job`: the cluster connection, variables, task leasing, checkpoints and resume.
+//! - `train`: the reader thread, the pull and push pipeline, and the training and evaluation loops.
+//!
+//! All calls block, and all types are `Send`, so a binding can release its interpreter lock while
+//! it waits. The engine installs no signal handlers. To stop it, cancel the [`CancellationToken`]
+//! that was passed to [`Cluster::connect`].
+//!
+//! # Example
+//!
+//! Logistic regression with one weight per item:
+//!
+//! ```no_run
+//! use downpour_engine::batch::{Spacing, TableGradient};
+//! use downpour_engine::{CancellationToken, Cluster, Features, Parquet, Table};
+//!
+//! # fn main() -> downpour_engine::Result<()> {
+//! let cluster = Cluster::connect("127.0.0.1:7070", CancellationToken::new())?;
+//! let job = cluster.job("ctr").open()?;
+//! let items = job.table("item", Table::dim(1))?;
+//! let features = Features::new().one("item_id", &items).label("click");
+//! let mut steps = job.train(Parquet::glob("train/*.parquet"), features).start()?;
+//! while let Some(mut step) = steps.next()? {
+//!     let (rows, gather) = (step.rows.remove(0), &step.gathers[0]);
+//!     let mut logits = vec![0.0; step.batch().rows()];
+//!     gather.gather_into(&rows.values, 1, &(0..1), &mut logits, Spacing::Bags(1));
+//!
+//!     let (mut loss, mut errors) = (0.0, Vec::new());
+//!     for (logit, label) in logits.iter().zip(&step.batch().labels) {
+//!         loss += f64::from(logit.exp().ln_1p() - logit * label);
+//!         errors.push(1.0 / (1.0 + (-logit).exp()) - label);
+//!     }
+//!
+//!     let mut gradient = vec![0.0; rows.values.len()];
+//!     gather.scatter(1, &(0..1), &errors, Spacing::Bags(1), &mut gradient);
+//!     let gradient = TableGradient { table: rows.table, keys: rows.keys, gradient };
+//!     step.push(loss, vec![gradient], Vec::new())?;
+//! }
+//! job.finish()
+//! # }
+//! ```
+
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
+
+pub mod batch;
+mod error;
+mod job;
+pub mod metrics;
+mod spec;
+mod train;
+
+pub use downpour_client::{RolledBack, Transport};
+pub use downpour_core::id::VariableId;
+pub use downpour_core::init::Init;
+pub use downpour_core::optimizer::{Course, OptimizerSpec, Scaling, Schedule};
+pub use downpour_core::row_format::RowFormat;
+pub use downpour_data::{Dataset, Encoded, FileSpec, Pool, Schema};
+pub use error::{Error, NonFinite, Result};
+pub use job::{Checkpoints, Cluster, Job, JobBuilder, Start, variable_name};
+pub use spec::{
+    Adagrad, Adam, AdamW, Feature, Features, Ftrl, Layout, Momentum, Parquet, Paths, RmsProp,
+    RowwiseAdagrad, Sgd, Source, Table, TableHandle,
+};
+pub use tokio_util::sync::CancellationToken;
+pub use train::{
+    DenseWeights, EvaluateBuilder, Evaluation, Every, GradientStats, OnNonFinite, Position,
+    Staleness, Step, Steps, TrainBuilder,
+};
+
+// Bindings move these types between threads. PyO3 classes must also be `Sync`.
+const _: () = {
+    const fn assert_thread_safe<T: Send + Sync>() {}
+    assert_thread_safe::<(Cluster, JobBuilder, Job, TrainBuilder, Steps, Step)>();
+    assert_thread_safe::<(EvaluateBuilder, Evaluation, Features, Error)>();
+};

@@ -1,0 +1,12 @@
+//! Definitions that users write: tables, optimizers, features and data sources.
+
+mod features;
+mod optimizer;
+mod source;
+mod table;
+
+pub use features::{Feature, Features, Layout};
+pub(crate) use optimizer::Optimizers;
+pub use optimizer::{Adagrad, Adam, AdamW, Ftrl, Momentum, RmsProp, RowwiseAdagrad, Sgd};
+pub use source::{Parquet, Paths, Source};
+pub use table::{Table, TableHandle};

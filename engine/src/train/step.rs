@@ -1,0 +1,229 @@
+//! One step of a loop: parameter buffers in, gradient buffers out.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use downpour_client::DenseCache;
+use downpour_core::id::VariableId;
+use downpour_data::{Encoded, Pool};
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
+
+use super::OnNonFinite;
+use super::metrics_log::{GradientStats, Recorder, StepRecord};
+use super::pipeline::{Command, Loaded, Push};
+use crate::batch::{Gather, Prepared, Rows, TableGradient};
+use crate::job::{DenseVariable, Underway};
+use crate::spec::{Layout, TableHandle};
+use crate::{Error, NonFinite, Result};
+
+/// A batch with its parameters pulled. Finish it with [`Step::push`], or drop it to skip the batch.
+///
+/// The engine does not read the public fields again, so a binding can move the buffers out.
+#[derive(Debug)]
+pub struct Step {
+    /// The rows of each table, in the order of [`Layout::tables`].
+    pub rows: Vec<Rows>,
+    /// How each feature is pooled from the rows of its table, in the order of [`Layout::features`].
+    pub gathers: Vec<Gather>,
+    /// The dense weights. `None` if there are none, and after the first step of an evaluation.
+    pub weights: Option<DenseWeights>,
+    layout: Arc<Layout>,
+    batch: Encoded,
+    ticket: Ticket,
+}
+
+/// The dense weights pulled for a step. Dropping them lets a later pull reuse their buffers.
+#[derive(Debug)]
+pub struct DenseWeights {
+    cache: Option<DenseCache>,
+    caches: mpsc::UnboundedSender<DenseCache>,
+}
+
+/// What every step of a loop shares.
+#[derive(Debug)]
+pub(crate) struct Context {
+    /// Gradients are wanted.
+    pub(crate) trains: bool,
+    pub(crate) on_nonfinite: OnNonFinite,
+    pub(crate) recorder: Mutex<Recorder>,
+    pub(crate) dense: Vec<DenseVariable>,
+    /// How many steps are open.
+    pub(crate) open: Arc<AtomicUsize>,
+    /// Steps that were dropped. Only who goes on means it: after an error, or a panic, their rows are not trained.
+    pub(crate) skipped: Mutex<Vec<u64>>,
+    pub(crate) underway: Underway,
+}
+
+/// The obligation to tell the pipeline how a step ended, exactly once.
+#[derive(Debug)]
+struct Ticket {
+    commands: mpsc::Sender<Command>,
+    context: Arc<Context>,
+    clock: u64,
+    over: bool,
+}
+
+impl Step {
+    pub(crate) fn new(
+        loaded: Loaded,
+        caches: &mpsc::UnboundedSender<DenseCache>,
+        commands: mpsc::Sender<Command>,
+        context: Arc<Context>,
+    ) -> Self {
+        context.open.fetch_add(1, Ordering::Relaxed);
+        let ticket = Ticket { commands, context, clock: loaded.clock, over: false };
+        let Prepared { layout, encoded: batch, keys, bags, .. } = loaded.prepared;
+        let rows = (layout.tables.iter().zip(keys).zip(loaded.rows))
+            .map(|((table, keys), values)| Rows { table: table.clone(), keys, values })
+            .collect();
+        let gathers = (layout.features.iter().zip(bags))
+            .map(|(feature, bags)| Gather {
+                bags,
+                width: (feature.pool == Pool::Padded).then_some(feature.max_len),
+            })
+            .collect();
+        let weights =
+            loaded.dense.map(|cache| DenseWeights { cache: Some(cache), caches: caches.clone() });
+        Self { rows, gathers, weights, layout, batch, ticket }
+    }
+
+    /// Steps that this worker had finished before; where its loop came to a job that was further, they are counted from there.
+    #[must_use]
+    pub fn clock(&self) -> u64 {
+        self.ticket.clock
+    }
+
+    /// The batch as it was read: keys, numbers, labels, and where its rows came from.
+    #[must_use]
+    pub fn batch(&self) -> &Encoded {
+        &self.batch
+    }
+
+    /// Returns the tables and features of the batch.
+    #[must_use]
+    pub fn layout(&self) -> &Layout {
+        &self.layout
+    }
+
+    /// Returns the numeric features as a row-major `[samples, numbers]` matrix.
+    #[must_use]
+    pub fn dense(&self) -> &[f32] {
+        &self.batch.numbers
+    }
+
+    /// Pulls rows for keys that are not in the batch, such as sampled negatives. Each key is pulled
+    /// once, and the returned [`Gather`] arranges the rows in the order of `keys`.
+    pub fn lookup(&self, table: &TableHandle, keys: &[u64]) -> Result<(Rows, Gather)> {
+        Rows::fetch(table, keys, |keys| {
+            let (reply, answer) = oneshot::channel();
+            let ask = Command::Lookup { table: table.clone(), keys: keys.to_vec(), reply };
+            let gone =
+                || Error::usage("the loop that this step belongs to has ended: see its error");
+            self.ticket.commands.blocking_send(ask).map_err(|_| gone())?;
+            answer.blocking_recv().map_err(|_| gone())?
+        })
+    }
+
+    /// Returns true if `loss` is finite. Call this to avoid the backward pass of a bad step.
+    ///
+    /// Otherwise applies the loop's [`OnNonFinite`] policy: fails with [`Error::NonFinite`], or
+    /// returns false, in which case the step must be dropped.
+    pub fn check_loss(&self, loss: f64) -> Result<bool> {
+        if !loss.is_finite() {
+            self.reject("loss", loss)?;
+        }
+        Ok(loss.is_finite())
+    }
+
+    fn reject(&self, what: &str, loss: f64) -> Result<()> {
+        let fault =
+            NonFinite { what: what.into(), loss, clock: self.clock(), batch: self.batch.clone() };
+        self.ticket.context.on_nonfinite.decide(fault, &self.ticket.context.recorder)
+    }
+
+    /// Finishes the step and pushes its gradients in the background, without copying them.
+    /// [`Steps::next`](super::Steps::next) reports a failed push.
+    ///
+    /// `loss` is only logged. Each table may appear once in `tables`: combine the gradients of
+    /// lookups with [`TableGradient::merge`]. Variables without a gradient are not updated. If the
+    /// loss or a gradient is not finite, the loop's [`OnNonFinite`] policy applies.
+    pub fn push(
+        self,
+        loss: f64,
+        table_gradients: Vec<TableGradient>,
+        dense_gradients: Vec<(VariableId, Vec<f32>)>,
+    ) -> Result<()> {
+        if !self.ticket.context.trains {
+            return Err(Error::usage("cannot push a step of an evaluation: drop it instead"));
+        }
+        if !self.check_loss(loss)? {
+            return Ok(());
+        }
+        let mut push = Push { clock: self.clock(), ..Push::default() };
+        let (mut tables, mut dense) = <(GradientStats, GradientStats)>::default();
+        let mut not_finite = None;
+        for TableGradient { table, keys, gradient } in table_gradients {
+            if tables.add(&gradient) > 0 {
+                not_finite.get_or_insert_with(|| table.name().to_owned());
+            }
+            push.rows.push((table.id(), keys, gradient.into()));
+        }
+        for (id, gradient) in dense_gradients {
+            if dense.add(&gradient) > 0 {
+                let variable = self.ticket.context.dense.iter().find(|variable| variable.id == id);
+                not_finite.get_or_insert_with(|| {
+                    variable.map_or_else(|| id.to_string(), |v| v.name.clone())
+                });
+            }
+            push.dense.push((id, gradient.into()));
+        }
+        // Rows of a step that is not pushed are not trained.
+        let samples = if not_finite.is_none() { self.batch.rows() as u64 } else { 0 };
+        let record = StepRecord { clock: push.clock, samples, loss, tables, dense };
+        self.ticket.context.recorder.lock().step(&record);
+        if let Some(what) = not_finite {
+            return self.reject(&what, loss);
+        }
+        self.ticket.push(push);
+        Ok(())
+    }
+}
+
+impl DenseWeights {
+    /// Returns the row-major values of a variable, or `None` if the loop does not pull it.
+    #[must_use]
+    pub fn values(&self, variable: VariableId) -> Option<&[f32]> {
+        self.cache.as_ref()?.values(variable)
+    }
+}
+
+impl Drop for DenseWeights {
+    fn drop(&mut self) {
+        if let Some(cache) = self.cache.take() {
+            // A pipeline that has ended needs it no more.
+            _ = self.caches.send(cache);
+        }
+    }
+}
+
+impl Ticket {
+    /// Ends the step with this push.
+    fn push(mut self, push: Push) {
+        self.over = true;
+        self.context.open.fetch_sub(1, Ordering::Relaxed);
+        // The channel holds an end for every open step, so it is never full; closed means that the pipeline has failed, and
+        // `next` says why.
+        _ = self.commands.try_send(Command::Push(push, self.context.underway.one()));
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        if !self.over {
+            // Record the skip first: a thread that sees the step closed must also see the skip.
+            self.context.skipped.lock().push(self.clock);
+            self.context.open.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+}

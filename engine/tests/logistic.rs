@@ -1,0 +1,66 @@
+//! Trains a logistic model with hand-written gradients through the buffer API, on a real cluster.
+
+use std::process::Command;
+
+use downpour_engine::batch::{Spacing, TableGradient};
+use downpour_engine::{CancellationToken, Cluster, Error, Features, Paths, Sgd, Step, Table};
+use downpour_psctl::local::{LocalCluster, Options, binary};
+
+fn logits(step: &Step, bias: f32) -> Vec<f32> {
+    let mut weights = vec![0.0; step.batch().rows()];
+    step.gathers[0].gather_into(&step.rows[0].values, 1, &(0..1), &mut weights, Spacing::Bags(1));
+    weights.iter().map(|weight| weight + bias).collect()
+}
+
+#[test]
+fn logistic_model_trains_evaluates_and_stops() -> Result<(), Box<dyn std::error::Error>> {
+    // Cargo does not build the binaries of other packages for `cargo test -p downpour-engine`.
+    for name in ["downpour-coordinator", "downpour-ps"] {
+        if binary(name, None).is_err() {
+            assert!(Command::new(env!("CARGO")).args(["build", "-p", name]).status()?.success());
+        }
+    }
+    let processes = LocalCluster::start(Options { coordinators: 1, ..Options::default() })?;
+    let file = tempfile::NamedTempFile::with_suffix(".csv")?;
+    let lines: String = (0..400).map(|i| format!("{},{}\n", i % 20, u8::from(i % 4 > 0))).collect();
+    std::fs::write(&file, format!("user,click\n{lines}"))?;
+    let data = || Paths::new([file.path().display().to_string()]);
+
+    let stop = CancellationToken::new();
+    let cluster = Cluster::connect(&processes.coordinator_addresses(), stop.clone())?;
+    let job = cluster.job("logistic").shards(4).open()?;
+    let users = job.table("user", Table::dim(1).optimizer(Sgd::lr(1.0)))?;
+    let bias = job.dense(&[("bias".into(), vec![1])], &[&[0.0]], Sgd::lr(0.01))?[0].0;
+    let bias_of = |step: &Step| Some(step.weights.as_ref()?.values(bias)?[0]);
+    let features = || Features::new().one("user", &users).label("click");
+
+    let mut steps = job.train(data(), features()).batch(20).epochs(2).depth(2).shared().start()?;
+    while let Some(mut step) = steps.next()? {
+        let logits = logits(&step, bias_of(&step).unwrap());
+        let error = |(logit, label): (&f32, &f32)| 1.0 / (1.0 + (-logit).exp()) - label;
+        let errors: Vec<f32> = logits.iter().zip(&step.batch().labels).map(error).collect();
+        let rows = step.rows.remove(0);
+        let mut gradient = vec![0.0; rows.values.len()];
+        step.gathers[0].scatter(1, &(0..1), &errors, Spacing::Bags(1), &mut gradient);
+        let tables = vec![TableGradient { table: rows.table, keys: rows.keys, gradient }];
+        let dense = vec![(bias, vec![errors.iter().sum()])];
+        // A step may be finished on another thread.
+        std::thread::spawn(move || step.push(0.0, tables, dense)).join().unwrap()?;
+    }
+    assert_eq!((steps.finish()?.samples, steps.finished_the_job()), (800, true));
+
+    let mut evaluation = job.evaluation(data(), features()).batch(64).start()?;
+    let mut learned_bias = 0.0;
+    while let Some(step) = evaluation.next()? {
+        learned_bias = bias_of(&step).unwrap_or(learned_bias);
+        evaluation.scorer.add(step.batch(), &logits(&step, learned_bias))?;
+    }
+    let report = evaluation.scorer.report();
+    assert_eq!((report.samples, report.auc), (400, Some(1.0)));
+    assert!(report.logloss.unwrap() < 0.1 && learned_bias > 0.0, "{report:?}, {learned_bias}");
+
+    stop.cancel();
+    assert!(job.train(data(), features()).start()?.next()?.is_none());
+    assert!(matches!(job.evaluation(data(), features()).start()?.next(), Err(Error::Stopped)));
+    Ok(job.finish()?)
+}

@@ -1,0 +1,48 @@
+//! Process setup and exit statuses, shared by the worker binaries.
+
+use std::io::{IsTerminal as _, Write as _};
+use std::process::ExitCode;
+
+use tracing_subscriber::EnvFilter;
+
+/// A push makes some small pieces of memory for each shard, many at once: with it that costs a fraction (docs/performance.md).
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Configures memory allocation and logging.
+pub(crate) fn init() {
+    downpour::keep_memory();
+    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
+    tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        .with_ansi(std::io::stderr().is_terminal())
+        .init();
+}
+
+/// Prints the error, if any, and returns the exit status: `stopped` after a signal, and `failed`
+/// for any error other than an eviction.
+pub(crate) fn exit(outcome: anyhow::Result<()>, stopped: ExitCode, failed: ExitCode) -> ExitCode {
+    match outcome {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) if was_stopped(&error) => stopped,
+        Err(error) => {
+            _ = writeln!(std::io::stderr(), "error: {error:#}");
+            if was_evicted(&error) { ExitCode::from(EXIT_EVICTED) } else { failed }
+        }
+    }
+}
+
+/// An operator closed this worker's session.
+const EXIT_EVICTED: u8 = 76;
+
+fn was_evicted(error: &anyhow::Error) -> bool {
+    use downpour::Error::Cluster;
+    let evicted =
+        |error: &downpour::Error| matches!(error, Cluster(downpour_client::Error::Evicted(_)));
+    error.downcast_ref().is_some_and(evicted)
+}
+
+fn was_stopped(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(downpour::Error::Stopped))
+}

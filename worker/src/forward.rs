@@ -1,0 +1,34 @@
+//! Forwards methods to the engine type that an adapter type wraps.
+
+/// Defines methods of `$type` that call the same method of the engine type in `self.inner`.
+///
+/// `setters` are builder methods, `getters` cannot fail, and `fallible` methods convert the error.
+macro_rules! forward {
+    ($type:ident {
+        $(setters { $(fn $set:ident($($set_arg:ident: $set_type:ty),*);)* })?
+        $(getters { $(fn $get:ident($($get_arg:ident: $get_type:ty),*) $(-> $value:ty)?;)* })?
+        $(fallible { $(fn $call:ident($($arg:ident: $arg_type:ty),*) -> $output:ty;)* })?
+    }) => {
+        impl $type {
+            $($(
+                #[doc = concat!("See [`downpour_engine::", stringify!($type), "::", stringify!($set), "`].")]
+                pub fn $set(mut self, $($set_arg: $set_type),*) -> Self {
+                    self.inner = self.inner.$set($($set_arg),*);
+                    self
+                }
+            )*)?
+            $($(
+                #[doc = concat!("See [`downpour_engine::", stringify!($type), "::", stringify!($get), "`].")]
+                pub fn $get(&self, $($get_arg: $get_type),*) $(-> $value)? {
+                    self.inner.$get($($get_arg),*)
+                }
+            )*)?
+            $($(
+                #[doc = concat!("See [`downpour_engine::", stringify!($type), "::", stringify!($call), "`].")]
+                pub fn $call(&self, $($arg: $arg_type),*) -> crate::Result<$output> {
+                    Ok(self.inner.$call($($arg),*)?)
+                }
+            )*)?
+        }
+    };
+}
