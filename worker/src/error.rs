@@ -1,16 +1,11 @@
-use std::fmt;
-
-use downpour_data::Encoded;
+use crate::{NonFinite, engine};
 
 /// Why a call failed, in words that say what to do.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The SDK blocks its thread and has a runtime of its own.
-    #[error(
-        "called inside an async runtime, whose thread this would stop: call it from a plain thread \
-         (`std::thread::spawn`, or `tokio::task::spawn_blocking`)"
-    )]
+    #[error("{}", engine::Error::InsideRuntime)]
     InsideRuntime,
     /// The runtime inside did not start.
     #[error("start the runtime inside: {0}")]
@@ -32,12 +27,10 @@ pub enum Error {
     NonFinite(Box<NonFinite>),
     /// Every shard of the job was lost and went on from a checkpoint, and with it what its workers have trained: open the job anew to go on from there. See also
     /// [`Job::began_again`](crate::Job::began_again).
-    #[error(
-        "the job lost every shard and was set back to a checkpoint, and what was trained since is trained again"
-    )]
+    #[error("{}", engine::Error::SetBack)]
     SetBack,
     /// SIGTERM or Ctrl-C came.
-    #[error("stopped by a signal")]
+    #[error("{}", engine::Error::Stopped)]
     Stopped,
     /// A file of results could not be written.
     #[error("write {path}: {source}")]
@@ -52,36 +45,25 @@ pub enum Error {
 /// What every fallible function of this crate returns.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// A step whose loss or gradient is NaN or infinite, with the batch that led to it.
-#[derive(Debug)]
-pub struct NonFinite {
-    /// `loss`, or the name of a variable.
-    pub what: String,
-    /// The loss of the step.
-    pub loss: f64,
-    /// The step's clock.
-    pub clock: u64,
-    /// The rows: files and row numbers in [`Encoded::describe_rows`].
-    pub batch: Encoded,
-}
-
-impl fmt::Display for NonFinite {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (what, loss, clock) = (&self.what, self.loss, self.clock);
-        let subject = match what.as_str() {
-            "loss" => format!("the loss is {loss}"),
-            variable => format!("the gradient of {variable} is not finite (loss {loss})"),
-        };
-        write!(f, "step {clock}: {subject}, with the batch {}", self.batch.describe_rows())
+// The orphan rule allows `From<TchError>`, and so `?` on `tch` calls, only for a local error type.
+impl From<engine::Error> for Error {
+    fn from(error: engine::Error) -> Self {
+        match error {
+            engine::Error::InsideRuntime => Self::InsideRuntime,
+            engine::Error::Runtime(source) => Self::Runtime(source),
+            engine::Error::Cluster(source) => Self::Cluster(source),
+            engine::Error::Data(source) => Self::Data(source),
+            engine::Error::Usage(message) => Self::Usage(message),
+            engine::Error::NonFinite(fault) => Self::NonFinite(fault),
+            engine::Error::SetBack => Self::SetBack,
+            engine::Error::Stopped => Self::Stopped,
+            engine::Error::Write { path, source } => Self::Write { path, source },
+        }
     }
 }
 
 impl Error {
     pub(crate) fn usage(what: impl Into<String>) -> Self {
         Self::Usage(what.into())
-    }
-
-    pub(crate) fn write(path: &std::path::Path, source: std::io::Error) -> Self {
-        Self::Write { path: path.display().to_string(), source }
     }
 }
