@@ -1,6 +1,6 @@
 //! Compiles the `.proto` files without an installed `protoc`.
 
-/// What definitions and the small state of a shard are made of: checkpoints hold them as JSON.
+/// Messages that checkpoints store as JSON: variable definitions and snapshot metadata.
 const IN_CHECKPOINTS: [&str; 39] = [
     "JobSpec",
     "Variable",
@@ -23,24 +23,41 @@ const IN_CHECKPOINTS: [&str; 39] = [
     "RmsProp",
     "Ftrl",
     "ClosedSessions",
-    "CutSmall",
-    "CutVariable",
-    "CutEpoch",
-    "CutCell",
-    "CutRefusal",
-    "Refusal",
-    "LedgerRecord",
-    "LedgerPlan",
-    "LedgerHolder",
+    "SnapshotMetadata",
+    "SnapshotVariable",
+    "SnapshotEpoch",
+    "SnapshotSession",
+    "SnapshotRejection",
+    "Rejection",
+    "TaskQueueRecord",
+    "TaskQueuePlan",
+    "TaskQueueHolder",
     "PositionRange",
-    "Board",
-    "Tick",
-    "Left",
+    "ClockTable",
+    "ClockUpdate",
+    "ParticipantLeft",
     "Round",
-    "Regime",
+    "ModeChange",
     "Consistency",
     "VariableMode",
     "ConsistencyMode",
+];
+
+/// Fields that were renamed after the checkpoint format was fixed, and their stored names.
+const STORED_NAMES: [(&str, &str); 13] = [
+    ("Round.contributors", "members"),
+    ("TaskQueuePlan.epochs", "passes"),
+    ("TaskQueueRecord.epoch", "pass"),
+    ("TaskQueueHolder.sequence", "turn"),
+    ("ClockUpdate.participant_id", "seat"),
+    ("ParticipantLeft.participant_id", "seat"),
+    ("ClockTable.participants", "seats"),
+    ("ClockTable.min_clock", "floor"),
+    ("ClockTable.mode_changes", "regimes"),
+    ("SnapshotMetadata.rollback_epoch", "numbering"),
+    ("SnapshotMetadata.clock_table", "board"),
+    ("SnapshotSession.rejections", "refusals"),
+    ("SnapshotRejection.rejection", "refusal"),
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -54,16 +71,17 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "clock",
         "replica",
         "checkpoint",
-        "ledger",
+        "task_queue",
     ]
     .map(|name| format!("downpour/v1/{name}.proto"));
     for file in &files {
         println!("cargo:rerun-if-changed={file}");
     }
     let descriptors = protox::compile(&files, ["."])?;
-    // `bytes` fields become `Bytes`: slices of the receive buffer, not copies.
+    // Generate `Bytes` for `bytes` fields, so that decoding slices the receive buffer without
+    // copying.
     let mut builder = tonic_prost_build::configure().bytes(".");
-    // Written by hand, to be sent from where their values are.
+    // These messages are handwritten so that their values can be sent without copying.
     for name in ["DenseBlocks", "PulledDense"] {
         builder = builder
             .extern_path(format!(".downpour.v1.{name}"), format!("crate::scattered::{name}"));
@@ -74,6 +92,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             .type_attribute(&path, "#[derive(serde::Serialize, serde::Deserialize)]")
             .message_attribute(&path, "#[serde(default, deny_unknown_fields)]")
             .enum_attribute(&path, "#[serde(rename_all = \"snake_case\")]");
+    }
+    for (field, stored) in STORED_NAMES {
+        let rename = format!("#[serde(rename = \"{stored}\")]");
+        builder = builder.field_attribute(format!(".downpour.v1.{field}"), rename);
     }
     builder.compile_fds(descriptors)?;
     Ok(())

@@ -1,4 +1,4 @@
-//! Processes that measure: the parent's end of [`crate::protocol`].
+//! Benchmark child processes: the parent side of [`crate::protocol`].
 
 use std::ffi::OsString;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -11,16 +11,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, anyhow, bail};
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::protocol::{Answer, Role};
+use crate::protocol::{Response, Role};
 use crate::{System, protocol};
 
-/// How often the system under measurement is looked at while a child works.
-const LOOK: Duration = Duration::from_millis(100);
-/// How long a child may take to end by itself.
+/// Interval between health checks of the system under test while waiting for a child.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Time a child gets to exit after its stdin is closed.
 const GRACE: Duration = Duration::from_secs(6);
 const POLL: Duration = Duration::from_millis(5);
 
-/// A program that speaks JSON, a line each way. Dropped, its stdin ends; it is killed if it does not end then.
+/// A child process that exchanges JSON lines over stdin and stdout. Dropping it closes its stdin,
+/// and kills it if it does not exit within the grace period.
 #[derive(Debug)]
 pub struct Child {
     name: String,
@@ -30,19 +31,20 @@ pub struct Child {
 }
 
 impl Child {
-    /// Starts a program. `name` is for people.
+    /// Spawns `program`. `name` identifies the child in error messages.
     ///
     /// # Errors
-    /// The system refuses.
+    /// Fails if the process or its reader thread cannot be started.
     pub fn start(name: &str, program: PathBuf, args: Vec<OsString>) -> anyhow::Result<Self> {
         let mut command = process::Command::new(&program);
-        // A Ctrl-C of the terminal is for the parent, which ends its children in order.
+        // Use a separate process group so that Ctrl-C reaches only the parent, which then stops its
+        // children in order.
         command.args(args).process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped());
         let started = command.spawn();
         let mut process =
-            started.with_context(|| format!("start {name} ({})", program.display()))?;
+            started.with_context(|| format!("cannot start {name} ({})", program.display()))?;
         let (sender, lines) = mpsc::channel();
-        let stdout = process.stdout.take().context("a pipe to read from")?;
+        let stdout = process.stdout.take().context("child process has no stdout pipe")?;
         std::thread::Builder::new().name(name.into()).spawn(move || {
             let lines = BufReader::new(stdout).lines().map_while(Result::ok);
             lines.map_while(|line| sender.send(line).ok()).for_each(drop);
@@ -50,110 +52,114 @@ impl Child {
         Ok(Self { name: name.into(), stdin: process.stdin.take(), process, lines })
     }
 
-    /// Starts this program again in a role; [`crate::child_main`] is what it must come to.
+    /// Re-executes the current program in `role`. The program must dispatch [`CHILD_ARGS`] to
+    /// [`crate::child_main`]. Returns the child and its listen address, if it has one.
     ///
     /// # Errors
-    /// It does not become ready.
-    pub fn in_role(
+    /// Fails if the child does not become ready.
+    pub fn spawn_role(
         name: &str,
         role: &Role,
         system: &mut dyn System,
     ) -> anyhow::Result<(Self, Option<String>)> {
-        let this = std::env::current_exe().context("find this program")?;
+        let this = std::env::current_exe().context("cannot locate the current executable")?;
         let args = CHILD_ARGS.iter().map(OsString::from).collect();
         let mut child = Self::start(name, this, args)?;
-        child.say(role)?;
-        match child.answer(system)? {
-            Answer::Ready { address } => Ok((child, address)),
+        child.send(role)?;
+        match child.response(system)? {
+            Response::Ready { address } => Ok((child, address)),
             other => Err(child.unexpected(&other)),
         }
     }
 
-    /// Its process.
+    /// Returns the process ID.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.process.id()
     }
 
-    /// Sends a line.
+    /// Sends a value as one line of JSON.
     ///
     /// # Errors
-    /// It has ended.
-    pub fn say<T: Serialize>(&mut self, line: &T) -> anyhow::Result<()> {
+    /// Fails if serialization or the write fails. A broken pipe is not an error.
+    pub fn send<T: Serialize>(&mut self, line: &T) -> anyhow::Result<()> {
         let mut text = serde_json::to_string(line)?;
         text.push('\n');
-        self.say_text(&text)
+        self.send_text(&text)
     }
 
-    /// Sends text as it is.
+    /// Writes `text` to the child's stdin unchanged.
     ///
     /// # Errors
-    /// It has ended.
-    pub fn say_text(&mut self, text: &str) -> anyhow::Result<()> {
-        let stdin = self.stdin.as_mut().context("its stdin")?;
-        // A child that has ended says why in its last answer, which is read next.
+    /// Fails if the write fails. A broken pipe is not an error.
+    pub fn send_text(&mut self, text: &str) -> anyhow::Result<()> {
+        let stdin = self.stdin.as_mut().context("stdin of the child process is closed")?;
+        // Ignore a broken pipe: a child that has exited gives the cause in its last response, which
+        // the caller reads next.
         match stdin.write_all(text.as_bytes()).and_then(|()| stdin.flush()) {
             Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
-                Err(error).with_context(|| format!("tell {}", self.name))
+                Err(error).with_context(|| format!("cannot write to {}", self.name))
             }
             _ => Ok(()),
         }
     }
 
-    /// The next line that it says.
+    /// Waits for the next line from the child and parses it.
     ///
     /// # Errors
-    /// It ends instead, says nothing of this kind, or the system under measurement cannot go on.
-    pub fn hear<T: DeserializeOwned>(&mut self, system: &mut dyn System) -> anyhow::Result<T> {
+    /// Fails if the child exits, the line is not a valid `T`, or [`System::check`] fails.
+    pub fn receive<T: DeserializeOwned>(&mut self, system: &mut dyn System) -> anyhow::Result<T> {
         loop {
             system.check()?;
-            match self.lines.recv_timeout(LOOK) {
+            match self.lines.recv_timeout(CHECK_INTERVAL) {
                 Ok(line) => {
-                    return protocol::parse(&line).with_context(|| format!("hear {}", self.name));
+                    return protocol::parse(&line)
+                        .with_context(|| format!("invalid output from {}", self.name));
                 }
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => {
-                    let status = self.process.wait().context("wait for a child")?;
-                    bail!("{} ended ({status})", self.name);
+                    let status =
+                        self.process.wait().context("cannot wait for the child process")?;
+                    bail!("{} exited ({status})", self.name);
                 }
             }
         }
     }
 
-    /// The next answer.
+    /// Waits for the child's next response.
     ///
     /// # Errors
-    /// It failed; see [`hear`](Self::hear) too.
-    pub fn answer(&mut self, system: &mut dyn System) -> anyhow::Result<Answer> {
-        match self.hear(system)? {
-            Answer::Failed { error } => Err(anyhow!("{}: {error}", self.name)),
-            answer => Ok(answer),
+    /// Fails if the child reports a failure or [`receive`](Self::receive) fails.
+    pub fn response(&mut self, system: &mut dyn System) -> anyhow::Result<Response> {
+        match self.receive(system)? {
+            Response::Failed { error } => Err(anyhow!("{}: {error}", self.name)),
+            response => Ok(response),
         }
     }
 
-    /// The error of an answer to another question.
-    pub(crate) fn unexpected(&self, answer: &Answer) -> anyhow::Error {
-        anyhow!("{} answers {answer:?}", self.name)
+    /// Returns the error for a response that does not match the command sent.
+    pub(crate) fn unexpected(&self, response: &Response) -> anyhow::Error {
+        anyhow!("unexpected response from {}: {response:?}", self.name)
     }
 
-    /// Waits until it has ended by itself, with status 0.
+    /// Closes the child's stdin and waits for it to exit.
     ///
     /// # Errors
-    /// It has not.
+    /// Fails if the child exits with a nonzero status or outlives the grace period.
     pub fn finish(mut self) -> anyhow::Result<()> {
         self.stdin = None;
-        match self.ended_within(GRACE)? {
+        match self.wait_timeout(GRACE)? {
             Some(status) if status.success() => Ok(()),
-            Some(status) => bail!("{} ended ({status})", self.name),
-            None => bail!("{} did not end within {GRACE:?}", self.name),
+            Some(status) => bail!("{} exited ({status})", self.name),
+            None => bail!("{} did not exit within {GRACE:?}", self.name),
         }
     }
 
-    fn ended_within(&mut self, within: Duration) -> std::io::Result<Option<process::ExitStatus>> {
-        let end = Instant::now() + within;
+    fn wait_timeout(&mut self, timeout: Duration) -> std::io::Result<Option<process::ExitStatus>> {
+        let deadline = Instant::now() + timeout;
         loop {
             let status = self.process.try_wait()?;
-            if status.is_some() || Instant::now() >= end {
+            if status.is_some() || Instant::now() >= deadline {
                 return Ok(status);
             }
             std::thread::sleep(POLL);
@@ -161,14 +167,14 @@ impl Child {
     }
 }
 
-/// The command line that makes this program a child.
+/// Arguments that make the current program run as a benchmark child.
 pub const CHILD_ARGS: [&str; 2] = ["bench", "child"];
 
 impl Drop for Child {
     fn drop(&mut self) {
         self.stdin = None;
-        if !matches!(self.ended_within(GRACE), Ok(Some(_))) {
-            // It can only be gone already.
+        if !matches!(self.wait_timeout(GRACE), Ok(Some(_))) {
+            // These calls fail only if the process has already exited.
             let _ = self.process.kill();
             let _ = self.process.wait();
         }

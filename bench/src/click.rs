@@ -1,6 +1,8 @@
-//! The data of E, a click model: made samples whose labels come from a hidden model, and the values that all parameters begin with.
+//! Data for the training benchmark: synthetic click samples labeled by a hidden model, and the
+//! initial values of all parameters.
 //!
-//! Every file is raw little-endian, row-major, without a header; a number `k` of [`normals`] or [`uniform`] belongs to element `k`:
+//! Every file is raw little-endian, row-major and has no header. Element `k` uses value `k` of
+//! [`normals`] or [`uniform`]:
 //!
 //! | file | shape | content |
 //! |---|---|---|
@@ -19,40 +21,41 @@ use anyhow::Context as _;
 use crate::random::{Zipf, normals, uniform};
 use crate::workload::{OFFSET, SCATTER};
 
-/// Categorical fields of a sample.
+/// Number of categorical features per sample.
 pub const FIELDS: usize = 26;
-/// Numbers of a sample.
-pub const NUMBERS: usize = 13;
-/// Samples of a batch.
+/// Number of numeric features per sample.
+pub const NUMERIC_FEATURES: usize = 13;
+/// Batch size, in samples.
 pub const BATCH: usize = 1024;
-/// Floats of an embedding.
+/// Embedding dimension.
 pub const EMBEDDING: usize = 16;
-/// Floats of a table's row: the embedding and the linear weight.
+/// Floats per table row: the embedding plus the linear weight.
 pub const WIDTH: usize = EMBEDDING + 1;
-/// Inputs and outputs of each layer.
-const LAYERS: [(usize, usize); 3] = [(FIELDS * EMBEDDING + NUMBERS, 256), (256, 128), (128, 1)];
-/// Between the ids of equal ranks in neighbouring fields.
+/// Input and output size of each MLP layer.
+const LAYERS: [(usize, usize); 3] =
+    [(FIELDS * EMBEDDING + NUMERIC_FEATURES, 256), (256, 128), (128, 1)];
+/// Offset between the IDs that the same rank maps to in adjacent fields.
 const FIELD_STEP: u64 = 38_461;
 
-/// How much data.
+/// Size of a synthetic click dataset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Click {
-    /// Rows of the table.
+pub struct ClickDataset {
+    /// Number of rows in the embedding table.
     pub rows: u32,
-    /// Batches to train on.
+    /// Number of training batches.
     pub train_batches: usize,
-    /// Batches to evaluate on.
+    /// Number of evaluation batches.
     pub test_batches: usize,
 }
 
-impl Click {
-    /// E.
+impl ClickDataset {
+    /// The dataset size of the standard training benchmark.
     pub const STANDARD: Self = Self { rows: 1_000_000, train_batches: 500, test_batches: 50 };
 
-    /// Writes all files into `dir`.
+    /// Writes all data files into `dir`.
     ///
     /// # Errors
-    /// The system refuses.
+    /// Fails if a file cannot be written.
     pub fn write(&self, dir: &Path) -> anyhow::Result<()> {
         self.samples(dir, "train", 2000, self.train_batches)?;
         self.samples(dir, "test", 3000, self.test_batches)?;
@@ -70,19 +73,22 @@ impl Click {
         };
         let ids: Vec<u32> = (0..samples * FIELDS).map(id).collect();
         let numbers: Vec<f32> =
-            normals(seed + 1, (samples * NUMBERS) as u64).map(|x| x as f32).collect();
+            normals(seed + 1, (samples * NUMERIC_FEATURES) as u64).map(|x| x as f32).collect();
 
         let weights: Vec<f64> = normals(77, rows).map(|weight| weight * 0.3).collect();
-        let slopes: Vec<f64> = normals(78, NUMBERS as u64).map(|slope| slope * 0.3).collect();
-        let labels = ids.chunks_exact(FIELDS).zip(numbers.chunks_exact(NUMBERS)).zip(0..).map(
-            |((ids, numbers), sample)| {
+        let slopes: Vec<f64> =
+            normals(78, NUMERIC_FEATURES as u64).map(|slope| slope * 0.3).collect();
+        let labels = ids
+            .chunks_exact(FIELDS)
+            .zip(numbers.chunks_exact(NUMERIC_FEATURES))
+            .zip(0..)
+            .map(|((ids, numbers), sample)| {
                 let fields: f64 = ids.iter().map(|&id| weights[id as usize]).sum();
                 let products = numbers.iter().zip(&slopes).map(|(&x, slope)| f64::from(x) * slope);
                 let logit = -1.0 + fields + products.sum::<f64>();
                 let clicked = uniform(seed + 2, sample) < 1.0 / (1.0 + (-logit).exp());
                 f32::from(u8::from(clicked))
-            },
-        );
+            });
         write_f32(dir, &format!("e_{name}_y.f32"), labels)?;
         write_f32(dir, &format!("e_{name}_x.f32"), numbers.iter().copied())?;
         write(dir, &format!("e_{name}_ids.u32"), ids.iter().map(|id| id.to_le_bytes()))
@@ -116,7 +122,7 @@ fn write(dir: &Path, name: &str, words: impl Iterator<Item = [u8; 4]>) -> anyhow
         }
         file.flush()
     };
-    written().with_context(|| format!("write {}", path.display()))
+    written().with_context(|| format!("cannot write {}", path.display()))
 }
 
 #[cfg(test)]
@@ -130,29 +136,29 @@ mod tests {
         dir
     }
 
-    /// As for the ids of S: these are the digests of the files that everybody measures with.
+    /// Pins the file contents, so that results stay comparable across implementations.
     #[test]
-    fn the_files_are_those_that_everybody_measures_with() {
+    fn standard_files_match_reference_digests() {
         let dir = directory("click");
         let read = |name: &str| std::fs::read(dir.join(name)).expect("written");
-        Click::STANDARD.samples(&dir, "test", 3000, 50).expect("written");
+        ClickDataset::STANDARD.samples(&dir, "test", 3000, 50).expect("written");
         write_f32(&dir, "e_mlp_init.f32", layers()).expect("written");
         let found = ["e_test_ids.u32", "e_test_x.f32", "e_test_y.f32", "e_mlp_init.f32"]
             .map(|name| digest(&read(name)));
         std::fs::remove_dir_all(&dir).expect("remove");
-        let wanted =
+        let expected =
             ["2300eec965d71661", "7217517cf504584f", "849c6500eed32abf", "d5dac298ee158523"];
-        assert_eq!(found, wanted);
+        assert_eq!(found, expected);
     }
 
     #[test]
-    fn a_small_set_has_the_same_shape() {
+    fn small_dataset_has_expected_file_sizes() {
         let dir = directory("small-click");
-        let click = Click { rows: 100, train_batches: 1, test_batches: 2 };
+        let click = ClickDataset { rows: 100, train_batches: 1, test_batches: 2 };
         click.write(&dir).expect("written");
         let bytes = |name: &str| std::fs::metadata(dir.join(name)).expect("written").len() as usize;
         assert_eq!(bytes("e_train_ids.u32"), 4 * BATCH * FIELDS);
-        assert_eq!(bytes("e_test_x.f32"), 4 * 2 * BATCH * NUMBERS);
+        assert_eq!(bytes("e_test_x.f32"), 4 * 2 * BATCH * NUMERIC_FEATURES);
         assert_eq!(bytes("e_emb_init.f32"), 4 * 100 * WIDTH);
         assert_eq!(bytes("e_mlp_init.f32"), 4 * 143_106);
         std::fs::remove_dir_all(&dir).expect("remove");

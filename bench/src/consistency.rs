@@ -1,7 +1,9 @@
-//! What waiting for each other costs and what it buys: workers of different speed train together under each consistency mode (docs/consistency.md).
+//! Compares the consistency modes by training with workers of different speeds
+//! (docs/consistency.md).
 //!
-//! Each worker is a task with a session of its own. A step takes the time that the [`Stalls`] say, which the worker sleeps: what is measured is who waits for whom,
-//! and not the machine. [`Problem`] says what is learnt; its loss is taken from the cluster by somebody who does not train.
+//! Each worker is a task with its own session. It sleeps for the step time that [`Stalls`]
+//! determines, so the benchmark measures synchronization cost and not the machine. [`Problem`]
+//! selects the model. A separate evaluator session pulls the parameters and computes the loss.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,35 +28,35 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::protocol::Peer;
 use crate::random::{Zipf, normals, uniform};
 
-/// Looks at the loss.
-const LOOKS: u32 = 40;
-/// That a loss is the mean of.
+/// Number of intervals between loss evaluations in one run.
+const EVALUATIONS: u32 = 40;
+/// Number of samples that each loss evaluation averages over.
 const SAMPLES: u64 = 2_000;
 
-/// Who is slow, and when.
+/// Straggler pattern: which workers are slow, and when.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stalls {
-    /// Nobody.
+    /// No stragglers.
     None,
-    /// One after the other, for so long each, `factor` times slower.
+    /// The workers take turns being `factor` times slower.
     Rotating {
-        /// How long each.
+        /// Duration of each stall, in milliseconds.
         stall_ms: u64,
-        /// From the beginning of one stall to that of the next one's.
+        /// Time between the starts of consecutive stalls, in milliseconds.
         every_ms: u64,
-        /// Times slower.
+        /// Slowdown factor during a stall.
         factor: u32,
     },
-    /// The last worker, `factor` times slower.
+    /// The last worker is always `factor` times slower.
     One {
-        /// Times slower.
+        /// Slowdown factor.
         factor: u32,
     },
 }
 
 impl Stalls {
-    /// How much longer a step of a worker takes that begins then.
+    /// Returns the slowdown factor for a step that `worker` starts at time `since` into the run.
     fn factor(self, worker: usize, workers: usize, since: Duration) -> u32 {
         match self {
             Stalls::Rotating { stall_ms, every_ms, factor } => {
@@ -67,7 +69,8 @@ impl Stalls {
         }
     }
 
-    /// Steps that the workers' speeds add up to, if nobody waits and a step takes `step`.
+    /// Returns the total number of steps in `seconds` if no worker waits and a normal step takes
+    /// `step`.
     fn steps(self, workers: usize, step: Duration, seconds: f64) -> f64 {
         let full = seconds / step.as_secs_f64();
         let lost = |factor: u32| 1.0 - 1.0 / f64::from(factor.max(1));
@@ -83,22 +86,23 @@ impl Stalls {
     }
 }
 
-/// What is learnt.
+/// The learning problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Problem {
-    /// Least squares: a sum of rows and of weighted numbers is a target, with noise. The optimum is known: the loss is the distance to it.
+    /// Least squares. The target is a sum of embedding rows and weighted numeric features, plus
+    /// noise. The optimal loss is known, so the distance to it can be reported.
     Squares,
-    /// Logistic regression on the clicks of `downpour-gen`.
+    /// Logistic regression on the click data of `downpour-gen`.
     Clicks,
 }
 
-/// Rows of the model.
+/// Number of embedding rows in the model.
 const ROWS: u32 = 2_000;
-/// Rows that a sample names.
+/// Number of categorical features per sample.
 const FIELDS: usize = 8;
-/// Numbers of a sample, each with a weight: the dense part of the model.
-const NUMBERS: usize = 8;
+/// Number of numeric features per sample. Their weights are the dense part of the model.
+const NUMERIC_FEATURES: usize = 8;
 
 impl Problem {
     fn learning_rate(self) -> f32 {
@@ -108,7 +112,7 @@ impl Problem {
         }
     }
 
-    /// Loss of one sample and its slope.
+    /// Returns the loss of one sample and its derivative with respect to `output`.
     fn loss(self, output: f64, target: f64) -> (f64, f64) {
         match self {
             Problem::Squares => ((output - target).powi(2) / 2.0, output - target),
@@ -119,7 +123,7 @@ impl Problem {
         }
     }
 
-    /// On samples that nobody trains on.
+    /// Returns the mean loss on held-out samples.
     fn mean_loss(self, data: &Data, output: impl Fn(&Sample) -> f64) -> f64 {
         let loss = |number| {
             let sample = data.sample(9_000, number);
@@ -129,16 +133,16 @@ impl Problem {
     }
 }
 
-/// Where samples come from.
+/// Sample generator for a [`Problem`].
 #[derive(Debug)]
 enum Data {
-    /// A hidden model, and who is named how often.
+    /// A hidden model and the distribution of row IDs.
     Squares(Model, Zipf),
-    /// As `downpour-gen clicks` writes them.
+    /// The generator that `downpour-gen clicks` uses.
     Clicks(Sampler),
 }
 
-/// What is learnt, of one float each.
+/// A linear model with one float per embedding row and per numeric feature.
 #[derive(Debug)]
 struct Model {
     rows: Vec<f32>,
@@ -147,10 +151,10 @@ struct Model {
 
 impl Model {
     fn zeros() -> Self {
-        Model { rows: vec![0.0; ROWS as usize], weights: vec![0.0; NUMBERS] }
+        Model { rows: vec![0.0; ROWS as usize], weights: vec![0.0; NUMERIC_FEATURES] }
     }
 
-    fn output(&self, rows: &[u32; FIELDS], numbers: &[f64; NUMBERS]) -> f64 {
+    fn output(&self, rows: &[u32; FIELDS], numbers: &[f64; NUMERIC_FEATURES]) -> f64 {
         let rows = rows.iter().map(|&row| f64::from(self.rows[row as usize]));
         rows.sum::<f64>() + weighted(numbers, &self.weights)
     }
@@ -162,14 +166,14 @@ fn weighted(numbers: &[f64], weights: &[f32]) -> f64 {
 
 struct Sample {
     rows: [u32; FIELDS],
-    numbers: [f64; NUMBERS],
-    /// What the output should be.
+    numbers: [f64; NUMERIC_FEATURES],
+    /// The label.
     target: f64,
-    /// What the hidden model says.
+    /// Output of the hidden model.
     hidden: f64,
 }
 
-/// Each field has its own part of the rows.
+/// Maps a field's ID to a row. Fields use disjoint sets of rows.
 fn row_of(field: usize, id: u32) -> u32 {
     id * FIELDS as u32 + field as u32
 }
@@ -180,13 +184,13 @@ impl Data {
             Problem::Squares => {
                 let hidden = |seed, count| normals(seed, count).map(|x| x as f32).collect();
                 let rows = hidden(77, ROWS.into());
-                let hidden = Model { rows, weights: hidden(78, NUMBERS as u64) };
+                let hidden = Model { rows, weights: hidden(78, NUMERIC_FEATURES as u64) };
                 Data::Squares(hidden, Zipf::new(ROWS))
             }
             Problem::Clicks => Data::Clicks(Sampler::new(generate::Shape {
                 fields: FIELDS,
-                // One number is always 1, for the bias of the hidden model.
-                dense: NUMBERS - 1,
+                // One numeric feature is always 1, to learn the bias of the hidden model.
+                dense: NUMERIC_FEATURES - 1,
                 ids_per_field: u64::from(ROWS) / FIELDS as u64,
                 exponent: 1.05,
                 seed: 77,
@@ -202,8 +206,8 @@ impl Data {
                     let rank = zipf.rank(uniform(seed, first + field as u64));
                     row_of(field, rank / FIELDS as u32)
                 };
-                let at = |at: usize| number * NUMBERS as u64 + at as u64;
-                let any = |place: usize| 2.0 * uniform(seed + 2, at(place)) - 1.0;
+                let at = |at: usize| number * NUMERIC_FEATURES as u64 + at as u64;
+                let any = |feature: usize| 2.0 * uniform(seed + 2, at(feature)) - 1.0;
                 let (rows, numbers) = (std::array::from_fn(row), std::array::from_fn(any));
                 let hidden = model.output(&rows, &numbers);
                 Sample { rows, numbers, hidden, target: hidden + uniform(seed + 1, number) - 0.5 }
@@ -224,73 +228,75 @@ fn sigmoid(x: f64) -> f64 {
     1.0 / (1.0 + (-x).exp())
 }
 
-/// One training.
+/// Configuration of one training run.
 #[derive(Clone, Debug)]
-pub struct Setting {
-    /// What is learnt.
+pub struct RunConfig {
+    /// The learning problem.
     pub problem: Problem,
-    /// As [`Consistency`] writes it.
+    /// Consistency mode, in the text format of [`Consistency`].
     pub mode: String,
-    /// Who is slow.
+    /// Straggler pattern.
     pub stalls: Stalls,
-    /// Workers.
+    /// Number of workers.
     pub workers: usize,
-    /// Samples of a step.
+    /// Batch size, in samples.
     pub batch: usize,
-    /// How long a step computes.
+    /// Simulated compute time per step.
     pub step: Duration,
-    /// How long all train.
+    /// Duration of the run.
     pub duration: Duration,
-    /// Times the problem's learning rate.
-    pub lr_times: f32,
-    /// What staleness does to it.
+    /// Multiplier for the problem's default learning rate.
+    pub lr_multiplier: f32,
+    /// How the learning rate is scaled by staleness.
     pub scaling: Scaling,
 }
 
-/// How one training went.
+/// Results of one training run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// What was learnt.
+    /// The learning problem.
     pub problem: Problem,
-    /// The mode.
+    /// Consistency mode.
     pub mode: String,
-    /// Who was slow.
+    /// Straggler pattern.
     pub stalls: Stalls,
-    /// Steps of each worker.
+    /// Completed steps per worker.
     pub steps: Vec<u64>,
-    /// Steps that rounds dropped, of each worker.
+    /// Steps per worker that were dropped because they missed their round.
     pub dropped: Vec<u64>,
-    /// Steps a second that were not dropped.
+    /// Throughput in steps per second, excluding dropped steps.
     pub steps_s: f64,
-    /// That the workers' speeds add up to, the time of pulls and pushes not counted.
+    /// Upper bound on steps per second: no waiting, and no time spent in pulls or pushes.
     pub steps_s_max: f64,
-    /// Share of the time that workers waited for others.
+    /// Fraction of time that workers spent waiting for each other.
     pub idle: f64,
-    /// How many steps a worker was ahead of the slowest when it began one: the mean and the most.
+    /// Mean number of steps by which a worker led the slowest worker when it started a step.
     pub ahead_mean: f64,
-    /// The most.
+    /// Maximum number of steps by which a worker led the slowest worker.
     pub ahead_max: u64,
-    /// How many steps the furthest worker went on between the pull and the push of a step, as shards knew it: the mean.
+    /// Mean staleness in clocks, as measured by the shards: how far the fastest worker advanced
+    /// between the pull and the push of a step.
     pub stale_clocks: f64,
-    /// The least that the loss can be.
+    /// Loss of the hidden model, the best that can be reached.
     pub optimum: f64,
     /// Loss over time.
-    pub looks: Vec<Look>,
+    #[serde(rename = "looks")]
+    pub evaluations: Vec<Evaluation>,
 }
 
-/// The loss at a moment.
+/// The loss at one point of a run.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Look {
-    /// Since the beginning.
+pub struct Evaluation {
+    /// Seconds since the start of the run.
     pub seconds: f64,
-    /// Trained until then, but for those dropped.
+    /// Samples trained so far, excluding dropped steps.
     pub samples: u64,
-    /// On samples that nobody trains on.
+    /// Mean loss on held-out samples.
     pub loss: f64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Worked {
+struct WorkerStats {
     steps: u64,
     dropped: u64,
     waited: Duration,
@@ -299,209 +305,216 @@ struct Worked {
     stale_clocks: u64,
 }
 
-/// Trains in a job of its own, which is deleted at the end; if it breaks off, that is left to who started it.
+/// Runs one training in a new job and deletes the job afterwards. On failure, the caller must
+/// delete the job.
 ///
 /// # Errors
-/// The cluster does not answer.
-pub async fn train(peer: &Peer, setting: &Setting) -> anyhow::Result<Report> {
+/// Fails if `peer` is not a cluster, the mode is invalid, or a cluster request fails.
+pub async fn train(peer: &Peer, config: &RunConfig) -> anyhow::Result<Report> {
     let Peer::Cluster { coordinators, job, shards, replicas, transport } = peer else {
-        bail!("not a cluster: {peer:?}");
+        bail!("this benchmark needs a cluster, but the target is {peer:?}");
     };
     let coordinators = Coordinators::parse(coordinators)?;
     let (shards, replicas) = (*shards, *replicas);
     let spec = JobSpec { name: job.clone(), shards, replicas, min_in_sync: 1, seed: 1 };
     let transport = transport.parse()?;
-    let open = async |who: &str, kind| {
-        let options = SessionOptions { transport, kind, ..SessionOptions::worker(who) };
+    let open = async |client_name: &str, kind| {
+        let options = SessionOptions { transport, kind, ..SessionOptions::worker(client_name) };
         Session::open(&coordinators, &Job::Create(spec.clone()), options).await
     };
-    let looker = open("looker", downpour_client::SessionKind::Evaluator).await?;
-    let consistency: Consistency = setting.mode.parse()?;
-    coordinators.set_consistency(looker.job(), &consistency).await?;
-    let mut evaluated = Learner::join(looker.clone(), setting).await?;
-    let data = Arc::new(Data::new(setting.problem));
-    let mut learners = Vec::new();
-    for worker in 0..setting.workers {
+    let evaluator = open("evaluator", downpour_client::SessionKind::Evaluator).await?;
+    let consistency: Consistency = config.mode.parse()?;
+    coordinators.set_consistency(evaluator.job(), &consistency).await?;
+    let mut evaluated = Trainer::join(evaluator.clone(), config).await?;
+    let data = Arc::new(Data::new(config.problem));
+    let mut trainers = Vec::new();
+    for worker in 0..config.workers {
         let session =
             open(&format!("worker-{worker}"), downpour_client::SessionKind::Worker).await?;
-        learners.push(Learner::join(session, setting).await?);
+        trainers.push(Trainer::join(session, config).await?);
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut tasks = JoinSet::new();
-    for (index, learner) in learners.into_iter().enumerate() {
-        let (data, setting) = (data.clone(), setting.clone());
-        tasks.spawn(async move { (index, work(learner, &data, index, &setting, begun).await) });
+    for (index, trainer) in trainers.into_iter().enumerate() {
+        let (data, config) = (data.clone(), config.clone());
+        tasks.spawn(async move { (index, work(trainer, &data, index, &config, started).await) });
     }
-    let mut looks = Vec::new();
+    let mut evaluations = Vec::new();
     let keys: Vec<u64> = (0..ROWS.into()).collect();
-    for look in 0..=LOOKS {
-        sleep_until(begun + setting.duration * look / LOOKS).await;
+    for evaluation in 0..=EVALUATIONS {
+        sleep_until(started + config.duration * evaluation / EVALUATIONS).await;
         let mut model = Model::zeros();
         evaluated.pull(&keys, &mut model.rows).await?;
         model.weights.copy_from_slice(evaluated.weights());
-        let seconds = begun.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         let output = |sample: &Sample| model.output(&sample.rows, &sample.numbers);
-        let loss = setting.problem.mean_loss(&data, output);
-        looks.push(Look { seconds, samples: 0, loss });
+        let loss = config.problem.mean_loss(&data, output);
+        evaluations.push(Evaluation { seconds, samples: 0, loss });
     }
-    let mut worked = vec![Worked::default(); setting.workers];
-    let mut steps_at: Vec<Vec<f64>> = vec![Vec::new(); setting.workers];
-    while let Some(ended) = tasks.join_next().await {
-        let (index, outcome) = ended.context("a worker broke")?;
-        (worked[index], steps_at[index]) = outcome?;
+    let mut stats = vec![WorkerStats::default(); config.workers];
+    let mut steps_at: Vec<Vec<f64>> = vec![Vec::new(); config.workers];
+    while let Some(joined) = tasks.join_next().await {
+        let (index, outcome) = joined.context("a worker task panicked")?;
+        (stats[index], steps_at[index]) = outcome?;
     }
-    looker.close().await?;
-    coordinators.delete_job(looker.job()).await?;
-    for look in &mut looks {
-        let until = |times: &Vec<f64>| times.partition_point(|time| *time <= look.seconds);
-        look.samples = steps_at.iter().map(until).sum::<usize>() as u64 * setting.batch as u64;
+    evaluator.close().await?;
+    coordinators.delete_job(evaluator.job()).await?;
+    for evaluation in &mut evaluations {
+        let until = |times: &Vec<f64>| times.partition_point(|time| *time <= evaluation.seconds);
+        evaluation.samples = steps_at.iter().map(until).sum::<usize>() as u64 * config.batch as u64;
     }
-    let seconds = setting.duration.as_secs_f64();
-    let sum = |of: fn(&Worked) -> u64| worked.iter().map(of).sum::<u64>() as f64;
-    let begun_steps = sum(|one| one.steps + one.dropped).max(1.0);
+    let seconds = config.duration.as_secs_f64();
+    let sum = |of: fn(&WorkerStats) -> u64| stats.iter().map(of).sum::<u64>() as f64;
+    let started_steps = sum(|one| one.steps + one.dropped).max(1.0);
     let counted: usize =
         steps_at.iter().map(|times| times.partition_point(|time| *time <= seconds)).sum();
-    let waited: Duration = worked.iter().map(|one| one.waited).sum();
+    let waited: Duration = stats.iter().map(|one| one.waited).sum();
     Ok(Report {
-        problem: setting.problem,
-        mode: setting.mode.clone(),
-        stalls: setting.stalls,
-        steps: worked.iter().map(|one| one.steps).collect(),
-        dropped: worked.iter().map(|one| one.dropped).collect(),
+        problem: config.problem,
+        mode: config.mode.clone(),
+        stalls: config.stalls,
+        steps: stats.iter().map(|one| one.steps).collect(),
+        dropped: stats.iter().map(|one| one.dropped).collect(),
         steps_s: counted as f64 / seconds,
-        steps_s_max: setting.stalls.steps(setting.workers, setting.step, seconds) / seconds,
-        idle: waited.as_secs_f64() / (seconds * setting.workers as f64),
-        ahead_mean: sum(|one| one.ahead) / begun_steps,
-        stale_clocks: sum(|one| one.stale_clocks) / begun_steps,
-        ahead_max: worked.iter().map(|one| one.ahead_max).max().unwrap_or_default(),
-        optimum: setting.problem.mean_loss(&data, |sample| sample.hidden),
-        looks,
+        steps_s_max: config.stalls.steps(config.workers, config.step, seconds) / seconds,
+        idle: waited.as_secs_f64() / (seconds * config.workers as f64),
+        ahead_mean: sum(|one| one.ahead) / started_steps,
+        stale_clocks: sum(|one| one.stale_clocks) / started_steps,
+        ahead_max: stats.iter().map(|one| one.ahead_max).max().unwrap_or_default(),
+        optimum: config.problem.mean_loss(&data, |sample| sample.hidden),
+        evaluations,
     })
 }
 
-/// A session and the variables of the model.
-struct Learner {
+/// A session together with the model's variables.
+struct Trainer {
     session: Session,
     rows: VariableId,
     weights: VariableId,
-    /// The weights as last pulled.
+    /// The most recently pulled dense weights.
     cache: DenseCache,
 }
 
-impl Learner {
-    async fn join(session: Session, setting: &Setting) -> anyhow::Result<Self> {
-        let learning_rate = setting.problem.learning_rate() * setting.lr_times;
+impl Trainer {
+    async fn join(session: Session, config: &RunConfig) -> anyhow::Result<Self> {
+        let learning_rate = config.problem.learning_rate() * config.lr_multiplier;
         let sgd = OptimizerSpec::Sgd(Sgd { learning_rate });
-        let optimizer = OptimizerSpec { staleness: setting.scaling, ..sgd };
+        let optimizer = OptimizerSpec { staleness: config.scaling, ..sgd };
         let variable = |name: &str, shape| VariableSpec { name: name.into(), optimizer, shape };
         let table = Shape::Table(TableSpec::new(1, Init::Zeros, "rows"));
-        let dense = DenseSpec { shape: vec![NUMBERS as u64], block_floats: BLOCK_FLOATS_DEFAULT };
+        let dense =
+            DenseSpec { shape: vec![NUMERIC_FEATURES as u64], block_floats: BLOCK_FLOATS_DEFAULT };
         let variables = [variable("rows", table), variable("weights", Shape::Dense(dense))];
-        let defined = session.define_with_values(&variables, &[&[], &[0.0; NUMBERS]]).await?;
-        let [rows, weights] = defined.as_slice() else { bail!("not as many as were defined") };
+        let defined =
+            session.define_with_values(&variables, &[&[], &[0.0; NUMERIC_FEATURES]]).await?;
+        let [rows, weights] = defined.as_slice() else {
+            bail!("the job returned an unexpected number of variables")
+        };
         let (rows, weights) = (rows.variable.id, weights.variable.id);
         let cache = session.dense_cache(&[weights])?;
-        Ok(Learner { session, rows, weights, cache })
+        Ok(Trainer { session, rows, weights, cache })
     }
 
-    /// Pulls rows, and the weights.
+    /// Pulls the rows for `keys` and the dense weights.
     async fn pull(&mut self, keys: &[u64], values: &mut [f32]) -> anyhow::Result<Pulled> {
         let rows = TableRows { variable: self.rows, keys, values };
         Ok(self.session.pull(&mut [rows], Some(&mut self.cache)).await?)
     }
 
-    /// As last pulled.
+    /// Returns the most recently pulled dense weights.
     fn weights(&self) -> &[f32] {
         self.cache.values(self.weights).unwrap_or_default()
     }
 }
 
-/// Trains until the time is over. Gives when each step that counts was over.
+/// Trains for the configured duration. Returns the worker's counters and the completion time, in
+/// seconds, of each step that was not dropped.
 async fn work(
-    mut learner: Learner,
+    mut trainer: Trainer,
     data: &Data,
     index: usize,
-    setting: &Setting,
-    begun: Instant,
-) -> anyhow::Result<(Worked, Vec<f64>)> {
-    let session = learner.session.clone();
-    let (mut clock, mut worked, mut over) = (Clock::new(&session), Worked::default(), Vec::new());
+    config: &RunConfig,
+    started: Instant,
+) -> anyhow::Result<(WorkerStats, Vec<f64>)> {
+    let session = trainer.session.clone();
+    let (mut clock, mut stats, mut finish_times) =
+        (Clock::new(&session), WorkerStats::default(), Vec::new());
     let (mut batches, mut steps) = (0u64, 0u64);
     loop {
-        let granted = clock.begin().await?;
+        let granted = clock.start_step().await?;
         match granted.counted {
             Some(true) => {
-                worked.steps += 1;
-                over.push(begun.elapsed().as_secs_f64());
+                stats.steps += 1;
+                finish_times.push(started.elapsed().as_secs_f64());
             }
-            Some(false) => worked.dropped += 1,
+            Some(false) => stats.dropped += 1,
             None => {}
         }
-        if begun.elapsed() >= setting.duration {
+        if started.elapsed() >= config.duration {
             break;
         }
-        worked.ahead += granted.ahead;
-        worked.ahead_max = worked.ahead_max.max(granted.ahead);
-        let slow = setting.stalls.factor(index, setting.workers, begun.elapsed());
-        let until = Instant::now() + setting.step * slow;
+        stats.ahead += granted.ahead;
+        stats.ahead_max = stats.ahead_max.max(granted.ahead);
+        let slow = config.stalls.factor(index, config.workers, started.elapsed());
+        let until = Instant::now() + config.step * slow;
         let Gradients { read, keys, rows, weights } =
-            step(&mut learner, data, index, batches, setting).await?;
+            step(&mut trainer, data, index, batches, config).await?;
         batches += 1;
         sleep(until.saturating_duration_since(Instant::now())).await;
         let round = granted.round(&session.state().view);
         let number = round.as_ref().map(|round| round.number);
         let gradients = (&rows).into();
-        let rows = vec![RowGradients { variable: learner.rows, keys: &keys, gradients }];
-        let dense = vec![DenseTensor { variable: learner.weights, floats: (&weights).into() }];
+        let rows = vec![RowGradients { variable: trainer.rows, keys: &keys, gradients }];
+        let dense = vec![DenseTensor { variable: trainer.weights, floats: (&weights).into() }];
         let read = Some(Arc::new(read));
         let batch = PushBatch { clock: steps, rows, dense, round, read, ..PushBatch::default() };
         let outcome = session.push(&batch).await?.await?;
-        worked.stale_clocks += outcome.stale_clocks.unwrap_or_default();
+        stats.stale_clocks += outcome.stale_clocks.unwrap_or_default();
         steps += 1;
-        clock.finished(number, outcome.late());
+        clock.finish_step(number, outcome.late());
         if !clock.awaits_round() {
-            worked.steps += 1;
-            over.push(begun.elapsed().as_secs_f64());
+            stats.steps += 1;
+            finish_times.push(started.elapsed().as_secs_f64());
         }
     }
-    worked.waited = clock.waited();
+    stats.waited = clock.waited();
     clock.leave().await?;
     session.close().await?;
-    Ok((worked, over))
+    Ok((stats, finish_times))
 }
 
-/// Of a batch.
+/// Gradients of one batch.
 struct Gradients {
-    /// What they were computed with.
+    /// The pull that the gradients were computed from.
     read: Pulled,
     keys: Vec<u64>,
-    /// Of the rows of `keys`.
+    /// One gradient for each of `keys`.
     rows: Vec<f32>,
-    weights: [f32; NUMBERS],
+    weights: [f32; NUMERIC_FEATURES],
 }
 
-/// Pulls what a batch needs, and gives its gradients.
+/// Pulls the parameters for a batch and returns its gradients.
 async fn step(
-    learner: &mut Learner,
+    trainer: &mut Trainer,
     data: &Data,
     index: usize,
     batch: u64,
-    setting: &Setting,
+    config: &RunConfig,
 ) -> anyhow::Result<Gradients> {
-    let first = (batch * setting.workers as u64 + index as u64) * setting.batch as u64;
+    let first = (batch * config.workers as u64 + index as u64) * config.batch as u64;
     let samples: Vec<Sample> =
-        (first..first + setting.batch as u64).map(|number| data.sample(1_000, number)).collect();
+        (first..first + config.batch as u64).map(|number| data.sample(1_000, number)).collect();
     let mut keys: Vec<u64> = samples.iter().flat_map(|sample| sample.rows.map(u64::from)).collect();
     keys.sort_unstable();
     keys.dedup();
     let mut values = vec![0.0; keys.len()];
-    let read = learner.pull(&keys, &mut values).await?;
+    let read = trainer.pull(&keys, &mut values).await?;
     let at = |row: u32| keys.binary_search(&u64::from(row)).unwrap_or_default();
-    let (mut rows, mut weights) = (vec![0.0f32; keys.len()], [0.0f32; NUMBERS]);
+    let (mut rows, mut weights) = (vec![0.0f32; keys.len()], [0.0f32; NUMERIC_FEATURES]);
     for sample in &samples {
         let output = sample.rows.iter().map(|&row| f64::from(values[at(row)])).sum::<f64>()
-            + weighted(&sample.numbers, learner.weights());
-        let slope = setting.problem.loss(output, sample.target).1 / setting.batch as f64;
+            + weighted(&sample.numbers, trainer.weights());
+        let slope = config.problem.loss(output, sample.target).1 / config.batch as f64;
         sample.rows.iter().for_each(|&row| rows[at(row)] += slope as f32);
         for (weight, number) in weights.iter_mut().zip(sample.numbers) {
             *weight += (slope * number) as f32;
@@ -515,13 +528,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_slow_ones_take_turns_or_stay() {
+    fn stall_patterns_slow_down_the_expected_workers() {
         let rotating = Stalls::Rotating { stall_ms: 2000, every_ms: 4000, factor: 5 };
         let at =
             |ms| (0..4).map(|one| rotating.factor(one, 4, Duration::from_millis(ms))).collect();
         let factors: Vec<Vec<u32>> = vec![at(0), at(1999), at(2000), at(4000), at(16_000)];
-        let [first, nobody, second] = [[5, 1, 1, 1], [1; 4], [1, 5, 1, 1]];
-        assert_eq!(factors, [first, first, nobody, second, first]);
+        let [first, no_stall, second] = [[5, 1, 1, 1], [1; 4], [1, 5, 1, 1]];
+        assert_eq!(factors, [first, first, no_stall, second, first]);
         let one = Stalls::One { factor: 5 };
         assert_eq!((one.factor(3, 4, Duration::ZERO), one.factor(0, 4, Duration::ZERO)), (5, 1));
         let second = Duration::from_secs(1);
@@ -530,7 +543,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hidden_model_is_better_than_what_is_near_it() {
+    fn hidden_model_beats_perturbed_models() {
         for problem in [Problem::Squares, Problem::Clicks] {
             let data = Data::new(problem);
             let best = problem.mean_loss(&data, |sample| sample.hidden);

@@ -1,26 +1,29 @@
-//! The unique ids of a step. Nothing relies on their range.
+//! Deduplication of the IDs in one step. IDs may take any `u32` value.
 
-/// What is left of the ids of a step without most of those that come often: each that was the last one in its slot of a small table is dropped, which takes no branch that data
-/// decides (a hash set mispredicts one for every other id). Whoever sorts the rest meets few that are still there twice.
+/// A branch-free filter that removes most duplicates of frequent IDs.
+///
+/// An ID is dropped if it was the last one seen in its slot of a small direct-mapped table. This
+/// needs no data-dependent branch, whereas a hash set mispredicts on every other ID. The caller
+/// removes the few remaining duplicates when it sorts.
 #[derive(Debug)]
-pub struct Recent {
+pub struct RecentFilter {
     last: Box<[u32; 1 << RECENT_BITS]>,
     kept: Vec<u32>,
 }
 
-/// Slots, as a power of two: 32 KiB of them.
+/// Log2 of the slot count. The table takes 32 KiB.
 const RECENT_BITS: u32 = 13;
 
-/// Ids for which room is checked at once.
+/// Number of IDs processed per bounds check.
 const GROUP: usize = 8;
 
-/// Writes the ids that were not the last of their slot to `kept`, and says how many.
+/// Writes each ID that differs from the last one in its slot to `kept`, and returns their count.
 #[inline(always)]
-fn thin(ids: &[u32], last: &mut [u32; 1 << RECENT_BITS], kept: &mut [u32]) -> usize {
+fn filter_into(ids: &[u32], last: &mut [u32; 1 << RECENT_BITS], kept: &mut [u32]) -> usize {
     let mut count = 0;
     for &id in ids {
         let last = std::mem::replace(&mut last[recent_slot(id)], id);
-        // Written in any case; the next one overwrites one that is dropped.
+        // Write unconditionally to avoid a branch. The next ID overwrites a dropped one.
         kept[count] = id;
         count += usize::from(last != id);
     }
@@ -31,60 +34,62 @@ fn recent_slot(id: u32) -> usize {
     (id.wrapping_mul(0x9E37_79B1) >> (u32::BITS - RECENT_BITS)) as usize
 }
 
-impl Recent {
-    /// Without any.
+impl RecentFilter {
+    /// Creates an empty filter.
     #[must_use]
     pub fn new() -> Self {
-        let last = vec![0; 1 << RECENT_BITS].try_into().expect("as many as there are slots");
+        let last = vec![0; 1 << RECENT_BITS].try_into().expect("the length equals the slot count");
         Self { last, kept: Vec::new() }
     }
 
-    /// Each of `ids` at least once.
-    pub fn thinned(&mut self, ids: &[u32]) -> &[u32] {
+    /// Returns `ids` with most duplicates removed. Every distinct ID appears at least once.
+    pub fn filter(&mut self, ids: &[u32]) -> &[u32] {
         self.last.fill(u32::MAX);
-        // Else that id would look as if it had been there. The slot of 0 is another one.
+        // `u32::MAX` marks an empty slot, so its own slot needs another marker. 0 hashes to a
+        // different slot.
         self.last[recent_slot(u32::MAX)] = 0;
         if self.kept.len() < ids.len() + GROUP {
             self.kept.resize(ids.len() + GROUP, 0);
         }
         let ((groups, rest), mut count) = (ids.as_chunks::<GROUP>(), 0);
         for group in groups {
-            count += thin(group, &mut self.last, &mut self.kept[count..][..GROUP]);
+            count += filter_into(group, &mut self.last, &mut self.kept[count..][..GROUP]);
         }
-        count += thin(rest, &mut self.last, &mut self.kept[count..]);
+        count += filter_into(rest, &mut self.last, &mut self.kept[count..]);
         &self.kept[..count]
     }
 }
 
-impl Default for Recent {
+impl Default for RecentFilter {
     fn default() -> Self {
         Self::new()
     }
 }
 
-/// Unique ids in the order of their first appearance, which is enough for the floor.
+/// A hash set that yields unique IDs in order of first appearance, which is all the baseline needs.
 #[derive(Debug)]
 pub struct HashSet {
     slots: Vec<(u64, u32)>,
-    /// Slots of another generation are free.
+    /// Slots tagged with any other generation are empty.
     generation: u32,
 }
 
 const HASH_BITS: u32 = 16;
 
 impl HashSet {
-    /// Room for the ids of a step: half of 65,536 slots.
+    /// Maximum number of IDs per step: half of the 65,536 slots.
     pub const IDS_MAX: usize = 1 << (HASH_BITS - 1);
 
-    /// An empty set.
+    /// Creates an empty set.
     #[must_use]
     pub fn new() -> Self {
         Self { slots: vec![(0, 0); 1 << HASH_BITS], generation: 0 }
     }
 
-    /// Replaces `unique` by the unique ids among `ids`, of which there are at most [`Self::IDS_MAX`].
+    /// Replaces the contents of `unique` with the distinct values in `ids`, which must have at most
+    /// [`Self::IDS_MAX`] elements.
     pub fn ids_of(&mut self, ids: &[u32], unique: &mut Vec<u64>) {
-        assert!(ids.len() <= Self::IDS_MAX, "ids of one step");
+        assert!(ids.len() <= Self::IDS_MAX, "too many IDs for one step");
         self.generation = self.generation.wrapping_add(1);
         if self.generation == 0 {
             self.slots.fill((0, 0));
@@ -123,25 +128,25 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_id_is_left_and_none_is_new(
+        fn filter_preserves_the_set_of_ids(
             batches in vec(vec(prop_oneof![0u32..300, u32::MAX - 3..=u32::MAX], 0..400), 1..4),
         ) {
-            let mut recent = Recent::new();
+            let mut recent = RecentFilter::new();
             for ids in batches {
-                let left: BTreeSet<u32> = recent.thinned(&ids).iter().copied().collect();
+                let left: BTreeSet<u32> = recent.filter(&ids).iter().copied().collect();
                 prop_assert_eq!(left, ids.into_iter().collect::<BTreeSet<u32>>());
             }
         }
 
         #[test]
-        fn a_hash_set_keeps_the_first_of_each(batches in vec(vec(0u32..300, 0..400), 1..4)) {
+        fn hash_set_keeps_first_occurrences_in_order(batches in vec(vec(0u32..300, 0..400), 1..4)) {
             let mut set = HashSet::new();
             let mut unique = Vec::new();
             for ids in batches {
                 set.ids_of(&ids, &mut unique);
                 let mut seen = BTreeSet::new();
-                let wanted = ids.iter().map(|&id| u64::from(id)).filter(|&id| seen.insert(id));
-                prop_assert!(unique.iter().copied().eq(wanted));
+                let expected = ids.iter().map(|&id| u64::from(id)).filter(|&id| seen.insert(id));
+                prop_assert!(unique.iter().copied().eq(expected));
             }
         }
     }

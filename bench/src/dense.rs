@@ -1,18 +1,18 @@
-//! Measuring D.
+//! The dense benchmark (workload `D`): pulls and pushes of one large tensor.
 
 use serde::Serialize;
 
 use crate::child::Child;
-use crate::protocol::{Answer, Command, DenseSteps, Role};
+use crate::protocol::{Command, DenseSteps, Response, Role};
 use crate::statistics::Spread;
 use crate::workload::{Dense, ERROR_MAX};
 use crate::{System, progress};
 
-/// A tensor that is initialised, and a worker that waits to be told.
+/// A dense benchmark in progress: an initialized tensor and a worker that waits for commands.
 #[derive(Debug)]
 pub struct Run {
     workload: Dense,
-    /// For people.
+    /// Prefix for progress messages.
     label: String,
     worker: Child,
     measured: DenseSteps,
@@ -20,30 +20,34 @@ pub struct Run {
 }
 
 impl Run {
-    /// Starts the worker, initialises the tensor and takes a step to warm up.
+    /// Starts the worker, initializes the tensor and runs one warm-up step.
     ///
     /// # Errors
-    /// The worker cannot.
-    pub fn start(whose: &str, workload: Dense, system: &mut dyn System) -> anyhow::Result<Self> {
+    /// Fails if the worker fails.
+    pub fn start(
+        system_name: &str,
+        workload: Dense,
+        system: &mut dyn System,
+    ) -> anyhow::Result<Self> {
         let role = Role::Dense { peer: system.peer(), workload };
-        let (worker, _) = Child::in_role("worker 0", &role, system)?;
-        let label = format!("{whose} D");
+        let (worker, _) = Child::spawn_role("worker 0", &role, system)?;
+        let label = format!("{system_name} D");
         let (measured, server_cpu_s) = (DenseSteps::default(), Some(0.0));
         let mut run = Self { workload, label, worker, measured, server_cpu_s };
         progress(&run.label, format_args!("{} floats", workload.floats));
-        run.ask(Command::Fill, system)?;
-        run.ask(Command::Steps { count: WARM_UP }, system)?;
+        run.request(Command::Fill, system)?;
+        run.request(Command::Steps { count: WARM_UP }, system)?;
         Ok(run)
     }
 
-    /// So many steps.
+    /// Runs and measures `count` steps.
     ///
     /// # Errors
-    /// The worker cannot.
+    /// Fails if the worker fails.
     pub fn repeat(&mut self, count: usize, system: &mut dyn System) -> anyhow::Result<()> {
         let before = system.cpu_s();
-        let steps = match self.ask(Command::Steps { count }, system)? {
-            Answer::Dense(steps) => steps,
+        let steps = match self.request(Command::Steps { count }, system)? {
+            Response::Dense(steps) => steps,
             other => return Err(self.worker.unexpected(&other)),
         };
         let used = before.zip(system.cpu_s()).map(|(before, after)| after - before);
@@ -64,18 +68,18 @@ impl Run {
         Ok(())
     }
 
-    /// Compares all floats with what they must be, removes the job, and reports.
+    /// Verifies all values, deletes the job and returns the report.
     ///
     /// # Errors
-    /// The worker cannot. Floats that differ are in the report.
+    /// Fails if the worker fails. Wrong values are not an error; see [`Report::is_correct`].
     pub fn finish(mut self, system: &mut dyn System) -> anyhow::Result<Report> {
         let steps = self.measured.pull_s.len();
         let repeats = (WARM_UP + steps) as u32;
-        let check_err = match self.ask(Command::Check { repeats }, system)? {
-            Answer::Checked { error } => error,
+        let check_err = match self.request(Command::Check { repeats }, system)? {
+            Response::Checked { error } => error,
             other => return Err(self.worker.unexpected(&other)),
         };
-        self.ask(Command::CleanUp, system)?;
+        self.request(Command::CleanUp, system)?;
         let (pull, push) = (self.rate(&self.measured.pull_s), self.rate(&self.measured.push_s));
         let gigabytes = 2.0 * self.gigabytes() * steps as f64;
         self.worker.finish()?;
@@ -95,12 +99,12 @@ impl Run {
         })
     }
 
-    fn ask(&mut self, command: Command, system: &mut dyn System) -> anyhow::Result<Answer> {
-        self.worker.say(&command)?;
-        self.worker.answer(system)
+    fn request(&mut self, command: Command, system: &mut dyn System) -> anyhow::Result<Response> {
+        self.worker.send(&command)?;
+        self.worker.response(system)
     }
 
-    /// Of the tensor.
+    /// Returns the size of the tensor in GB.
     fn gigabytes(&self) -> f64 {
         self.workload.floats as f64 * 4.0 / 1e9
     }
@@ -114,40 +118,40 @@ impl Run {
     }
 }
 
-/// Steps before the first that counts.
+/// Number of unmeasured warm-up steps.
 const WARM_UP: usize = 1;
 
-/// What a measurement of D found. Rates are medians over the steps, in 10^9 bytes.
+/// Results of the dense benchmark. Throughputs are medians over the steps, in GB/s (10^9 bytes).
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// D.
+    /// Workload name, always `D`.
     pub workload: String,
-    /// From the call to the values in the worker's memory.
+    /// Pull throughput, timed until the values are in the worker's memory.
     pub pull_gb_s: f64,
-    /// The slowest pull.
+    /// Throughput of the slowest pull.
     pub pull_gb_s_min: f64,
-    /// The fastest pull.
+    /// Throughput of the fastest pull.
     pub pull_gb_s_max: f64,
-    /// From the call to the acknowledgement that the gradient is applied.
+    /// Push throughput, timed until the applied gradient is acknowledged.
     pub push_gb_s: f64,
-    /// The slowest push.
+    /// Throughput of the slowest push.
     pub push_gb_s_min: f64,
-    /// The fastest push.
+    /// Throughput of the fastest push.
     pub push_gb_s_max: f64,
-    /// Processor seconds of all servers for 10^9 bytes, both ways counted. `null` if nobody here knows.
+    /// CPU seconds of all servers per GB pulled or pushed. `null` if unknown.
     pub cpu_server_s_per_gb: Option<f64>,
-    /// Of the worker.
+    /// CPU seconds of the worker per GB pulled or pushed.
     pub cpu_worker_s_per_gb: f64,
-    /// Largest difference of any float from what it must be.
+    /// Largest absolute difference between any value and its expected value.
     pub check_err: f64,
-    /// Of the tensor.
+    /// Number of floats in the tensor.
     pub floats: usize,
-    /// Steps that counted.
+    /// Number of measured steps.
     pub steps: usize,
 }
 
 impl Report {
-    /// Whether all floats are what they must be.
+    /// Returns true if all values are within tolerance of their expected values.
     #[must_use]
     pub fn is_correct(&self) -> bool {
         self.check_err < ERROR_MAX

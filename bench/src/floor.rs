@@ -1,13 +1,16 @@
-//! The floor: the least that can be called a parameter server. Blocking sockets, one thread for each connection, a flat array indexed by
-//! id, no framing beyond 8 bytes.
+//! The baseline: a minimal parameter server with blocking sockets, one thread per connection, a
+//! flat array indexed by ID and an 8-byte request header.
 //!
-//! A ceiling, not a peer: ids are indices of an array that never grows, nothing is checked, numbered, logged or replicated, and two
-//! connections that update one row at the same time may lose an update. What a server with all of that reaches is given as a share of this.
+//! The baseline is an upper bound on throughput, not a competitor. Its array never grows, nothing
+//! is validated, sequenced, logged or replicated, and concurrent updates of one row may be lost.
+//! Downpour's throughput is reported as a fraction of it.
 //!
-//! With a *backup* it is a raw relay: each push goes on to a second server, is applied meanwhile, and is acknowledged after the second one's acknowledgement.
+//! With a *backup*, the server acts as a plain relay: it forwards each push, applies it locally in
+//! the meantime, and acknowledges it after the backup has.
 //!
-//! A request is `operation: u32`, `count: u32` (little-endian), then for rows `count` ids (u64), then for pushes the floats. The answer is
-//! the floats of a pull, or one byte when a push is applied.
+//! A request is `operation: u32` and `count: u32` (little-endian), followed by `count` IDs (`u64`)
+//! for row operations and by the floats for pushes. The response is the floats for a pull, or one
+//! byte once a push is applied.
 
 mod server;
 mod table;
@@ -22,7 +25,7 @@ use anyhow::{Context as _, ensure};
 use crate::System;
 use crate::child::Child;
 use crate::clock;
-use crate::protocol::{FloorServer, Peer, Role};
+use crate::protocol::{BaselineConfig, Peer, Role};
 
 /// Reads rows.
 pub(crate) const PULL_ROWS: u32 = 0;
@@ -33,19 +36,20 @@ pub(crate) const PULL_DENSE: u32 = 2;
 /// Updates the dense tensor.
 pub(crate) const PUSH_DENSE: u32 = 3;
 
-/// A connection to a floor, as who asks has it.
-pub(crate) struct Requests {
+/// The client side of a connection to a baseline server.
+pub(crate) struct Connection {
     pub(crate) stream: TcpStream,
 }
 
-impl Requests {
+impl Connection {
     pub(crate) fn connect(address: &str) -> anyhow::Result<Self> {
-        let stream = TcpStream::connect(address).with_context(|| format!("connect {address}"))?;
+        let stream =
+            TcpStream::connect(address).with_context(|| format!("cannot connect to {address}"))?;
         stream.set_nodelay(true)?;
         Ok(Self { stream })
     }
 
-    /// A request in one system call, if the socket takes it.
+    /// Sends a request, in one system call if the socket buffer has space.
     pub(crate) fn send(
         &mut self,
         operation: u32,
@@ -63,41 +67,46 @@ impl Requests {
         IoSlice::advance_slices(&mut left, 0);
         while !left.is_empty() {
             let written = self.stream.write_vectored(left)?;
-            ensure!(written > 0, "the floor's server is gone");
+            ensure!(written > 0, "the baseline server closed the connection");
             IoSlice::advance_slices(&mut left, written);
         }
         Ok(())
     }
 
-    pub(crate) fn acknowledged(&mut self) -> anyhow::Result<()> {
-        self.stream.read_exact(&mut [0]).context("wait for the floor's acknowledgement")
+    pub(crate) fn wait_for_ack(&mut self) -> anyhow::Result<()> {
+        self.stream.read_exact(&mut [0]).context("no acknowledgment from the baseline server")
     }
 }
 
-/// A floor server as a child process, to be measured.
+/// A baseline server and its backups, running as child processes.
 pub struct Server {
-    /// The one that workers talk to is the last; those before are its backups, each the next one's.
+    /// The replication chain. Workers connect to the last process, and each process forwards to the
+    /// one before it.
     children: Vec<Child>,
     address: String,
     check: Box<dyn FnMut() -> anyhow::Result<()>>,
 }
 
 impl Server {
-    /// Starts one, with `backups` more behind it, and waits until all listen. `check` ends waits early: see [`System::check`].
+    /// Starts a server with a chain of `backups` backups and waits until all are listening. `check`
+    /// can abort waits; see [`System::check`].
     ///
     /// # Errors
-    /// It does not start.
+    /// Fails if the row dimension is not a multiple of 4 or a process does not start.
     pub fn start(
-        holds: FloorServer,
+        config: BaselineConfig,
         backups: usize,
         check: impl FnMut() -> anyhow::Result<()> + 'static,
     ) -> anyhow::Result<Self> {
-        ensure!(holds.dim.is_multiple_of(4), "--dim: the floor wants a multiple of 4");
-        let mut starting = Starting(Box::new(check));
+        ensure!(
+            config.dim.is_multiple_of(4),
+            "--dim must be a multiple of 4 for the baseline server"
+        );
+        let mut starting = StartingServer(Box::new(check));
         let (mut children, mut backup) = (Vec::new(), None);
         for _ in 0..=backups {
-            let role = Role::Floor(FloorServer { backup: backup.take(), ..holds.clone() });
-            let (child, address) = Child::in_role("floor", &role, &mut starting)?;
+            let role = Role::Baseline(BaselineConfig { backup: backup.take(), ..config.clone() });
+            let (child, address) = Child::spawn_role("baseline", &role, &mut starting)?;
             children.push(child);
             backup = address;
         }
@@ -107,7 +116,7 @@ impl Server {
 
 impl System for Server {
     fn peer(&self) -> Peer {
-        Peer::Floor { address: self.address.clone() }
+        Peer::Baseline { address: self.address.clone() }
     }
 
     fn check(&mut self) -> anyhow::Result<()> {
@@ -119,12 +128,12 @@ impl System for Server {
     }
 }
 
-/// A server that has no address yet.
-struct Starting(Box<dyn FnMut() -> anyhow::Result<()>>);
+/// Stands in for a server that is starting and has no address yet.
+struct StartingServer(Box<dyn FnMut() -> anyhow::Result<()>>);
 
-impl System for Starting {
+impl System for StartingServer {
     fn peer(&self) -> Peer {
-        Peer::Floor { address: String::new() }
+        Peer::Baseline { address: String::new() }
     }
 
     fn check(&mut self) -> anyhow::Result<()> {

@@ -1,18 +1,21 @@
-//! What speed is measured with: the workloads, the processes that do them, and the floor under them.
+//! Benchmarks: the workloads, the processes that run them, and a baseline server to compare with.
 //!
-//! # Map
+//! # Modules
 //!
-//! - [`workload`]: S (sparse) and D (dense), to the letter; their ids come from [`random`], their unique keys from [`dedup`].
-//! - [`sparse`], [`dense`]: a measurement and its report; they start worker processes ([`child`], [`protocol`]) and a [`System`] to measure.
-//! - [`train`]: a measurement of E, a training by `downpour-worker`; its data comes from [`click`].
-//! - [`consistency`]: workers of different speed under each consistency mode; [`plot`] draws it.
-//! - [`floor`]: blocking sockets and a flat array, the least that can be called a parameter server: a ceiling, not a peer.
+//! - [`workload`]: exact definitions of the sparse (`S`) and dense (`D`) workloads. IDs come from
+//!   [`random`] and are deduplicated by [`dedup`].
+//! - [`sparse`], [`dense`]: benchmark drivers and their reports. They run worker processes
+//!   ([`child`], [`protocol`]) against a [`System`].
+//! - [`train`]: the training benchmark (`E`), which runs `downpour-worker` on data from [`click`].
+//! - [`consistency`]: workers of different speeds under each consistency mode, charted by [`plot`].
+//! - [`floor`]: the baseline, a minimal parameter server that gives an upper bound on throughput.
 //!
-//! Follow one repeat of S: [`sparse::Run::repeat`] tells every worker to take its steps; `worker::sparse` dedups, pulls, pushes and waits,
-//! one after the other, through a `peer`: the client of a cluster or the floor's; what each step took goes back as a line of JSON, and
-//! [`statistics`] makes the report of it.
+//! In one repetition of the sparse benchmark, [`sparse::Run::repeat`] commands every worker to run
+//! its steps. `worker::sparse` deduplicates, pulls, pushes and waits in sequence, through a `peer`
+//! (a cluster client or a baseline client). The step timings return as a line of JSON, and
+//! [`statistics`] summarizes them.
 //!
-//! Who starts servers is elsewhere: `psctl bench` and its `local` clusters.
+//! This crate does not start clusters; `psctl bench` does.
 
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
@@ -38,22 +41,22 @@ pub use worker::main as child_main;
 
 use protocol::Peer;
 
-/// What is measured, as seen by who started it.
+/// The system under test, as seen by the benchmark driver.
 pub trait System {
-    /// Where workers find it.
+    /// Returns the endpoint that workers connect to.
     fn peer(&self) -> Peer;
 
-    /// Called while workers work.
+    /// Checks whether the benchmark can continue. Called periodically while workers run.
     ///
     /// # Errors
-    /// It makes no sense to go on: a server has died, or somebody interrupted.
+    /// Fails if a server has died or the user interrupted the run.
     fn check(&mut self) -> anyhow::Result<()>;
 
-    /// Processor seconds that its servers have used so far. `None` if nobody here knows.
+    /// Returns the CPU seconds that the servers have used so far, or `None` if unknown.
     fn cpu_s(&self) -> Option<f64>;
 }
 
-/// Says on stderr what takes long.
-fn progress(name: &str, what: impl std::fmt::Display) {
-    eprintln!("{name}: {what}");
+/// Prints a progress message to stderr.
+fn progress(name: &str, message: impl std::fmt::Display) {
+    eprintln!("{name}: {message}");
 }

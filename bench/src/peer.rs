@@ -1,47 +1,50 @@
-//! A worker's way to the parameters: through the client of a cluster, or over the floor's bare socket.
+//! Clients that a benchmark worker uses to reach the parameters, on a cluster or on the baseline
+//! server.
 
 mod cluster;
 mod floor;
 
 pub(crate) use cluster::Cluster;
-pub(crate) use floor::Floor;
+pub(crate) use floor::Baseline;
 
 use downpour_client::SharedFloats;
 
 use crate::protocol::{Command, Inbox};
 
-/// What S asks. Every call returns when it is done.
+/// Operations of the sparse workload. Every call blocks until it completes.
 pub(crate) trait SparsePeer: Worker {
-    /// The key under which row `id` is kept.
+    /// Returns the key under which row `id` is stored.
     fn key(&self, id: u32) -> u64;
 
-    /// Whether rows exist only once they were pushed.
-    fn begins_empty(&self) -> bool;
+    /// Returns true if rows exist only after their first push.
+    fn starts_empty(&self) -> bool;
 
-    /// Replaces `keys` by the unique keys of `ids`, in the order that this peer wants.
+    /// Replaces the contents of `keys` with the unique keys of `ids`, in this peer's preferred
+    /// order.
     fn unique(&mut self, ids: &[u32], keys: &mut Vec<u64>);
 
-    /// Reads the rows of unique keys.
+    /// Reads the rows for `keys`, which must be unique.
     fn pull(&mut self, keys: &[u64], rows: &mut [f32]) -> anyhow::Result<()>;
 
-    /// Applies one gradient row for each unique key, and waits for the acknowledgement.
+    /// Pushes one gradient row per unique key and waits for the acknowledgment.
     fn push(&mut self, keys: &[u64], gradients: &SharedFloats) -> anyhow::Result<()>;
 }
 
-/// What D asks. Every call returns when it is done.
+/// Operations of the dense workload. Every call blocks until it completes.
 pub(crate) trait DensePeer: Worker {
-    /// Reads all floats; they are then in the returned slice, which may be `room`.
-    fn pull<'a>(&'a mut self, room: &'a mut [f32]) -> anyhow::Result<&'a [f32]>;
+    /// Reads the tensor. The returned slice is either `buffer` or the peer's own cache.
+    fn pull<'a>(&'a mut self, buffer: &'a mut [f32]) -> anyhow::Result<&'a [f32]>;
 
-    /// Applies a whole gradient, and waits for the acknowledgement.
+    /// Pushes a gradient for the entire tensor and waits for the acknowledgment.
     fn push(&mut self, gradient: &SharedFloats) -> anyhow::Result<()>;
 }
 
-/// What both are.
+/// Operations common to sparse and dense peers.
 pub(crate) trait Worker {
-    /// The next command; `None` at the end. What a peer does in the background goes on meanwhile.
+    /// Waits for the next command while the peer's background tasks keep running. Returns `None`
+    /// once stdin is closed.
     fn next_command(&mut self, inbox: &mut Inbox) -> anyhow::Result<Option<Command>>;
 
-    /// Removes what this worker made outside.
+    /// Deletes anything this worker created on the servers.
     fn clean_up(&mut self) -> anyhow::Result<()>;
 }

@@ -1,26 +1,26 @@
-//! Lines over two axes, as SVG. The same lines give the same bytes.
+//! Line charts as SVG. The output is deterministic.
 
 use std::fmt::Write as _;
 
-/// A line and its name.
+/// A named data series.
 #[derive(Clone, Debug)]
 pub struct Line {
-    /// In the legend.
+    /// Label in the legend.
     pub name: String,
-    /// By rising x.
+    /// Points in ascending order of x.
     pub points: Vec<(f64, f64)>,
 }
 
-/// A picture.
+/// A line chart.
 #[derive(Clone, Debug)]
 pub struct Plot {
-    /// Over it.
+    /// Title above the chart.
     pub title: String,
-    /// Under it.
+    /// Label of the x axis.
     pub x: String,
-    /// Left of it.
+    /// Label of the y axis.
     pub y: String,
-    /// What it shows.
+    /// The data series.
     pub lines: Vec<Line>,
 }
 
@@ -31,12 +31,12 @@ const RIGHT: f64 = 150.0;
 const TOP: f64 = 32.0;
 const BOTTOM: f64 = 44.0;
 const TICKS: usize = 5;
-/// Told apart also by who does not see all colours.
-const COLOURS: [&str; 8] =
+/// A colorblind-safe palette.
+const COLORS: [&str; 8] =
     ["#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#000000", "#999999"];
 
 impl Plot {
-    /// The picture as text.
+    /// Renders the chart as an SVG document.
     #[must_use]
     pub fn svg(&self) -> String {
         let all = || self.lines.iter().flat_map(|line| &line.points);
@@ -75,19 +75,19 @@ impl Plot {
             put(text(LEFT - 6.0, y(at_y) + 4.0, "end", &number(at_y)));
             put(text(x(at_x), HEIGHT - BOTTOM + 16.0, "middle", &number(at_x)));
         }
-        for ((line, colour), row) in self.lines.iter().zip(COLOURS.iter().cycle()).zip(0..) {
+        for ((line, color), row) in self.lines.iter().zip(COLORS.iter().cycle()).zip(0..) {
             let mut path = String::new();
             for (at, point) in line.points.iter().filter(|point| point.1.is_finite()).enumerate() {
                 let step = if at == 0 { 'M' } else { 'L' };
                 _ = write!(path, "{step}{:.1} {:.1}", x(point.0), y(point.1));
             }
             put(format!(
-                "<path d=\"{path}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"2\"/>"
+                "<path d=\"{path}\" fill=\"none\" stroke=\"{color}\" stroke-width=\"2\"/>"
             ));
             let legend = TOP + 8.0 + f64::from(row) * 18.0;
             let start = WIDTH - RIGHT + 12.0;
             put(format!(
-                "<path d=\"M{start:.1} {legend:.1}h18\" stroke=\"{colour}\" stroke-width=\"2\"/>"
+                "<path d=\"M{start:.1} {legend:.1}h18\" stroke=\"{color}\" stroke-width=\"2\"/>"
             ));
             put(text(start + 24.0, legend + 4.0, "start", &line.name));
         }
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plot_has_every_line_and_its_name_and_is_the_same_each_time() {
+    fn svg_has_all_lines_and_labels_and_is_deterministic() {
         let line = |name: &str, slope: f64| Line {
             name: name.into(),
             points: (0..10).map(|x| (f64::from(x), f64::from(x) * slope)).collect(),

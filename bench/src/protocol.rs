@@ -1,7 +1,9 @@
-//! What the measuring process and its children say to each other: one JSON value for each line, over the child's stdin and stdout.
+//! The protocol between the benchmark driver and its children: one JSON value per line, over the
+//! child's stdin and stdout.
 //!
-//! A child is told its [`Role`] and answers [`Answer::Ready`]; then each [`Command`] has one [`Answer`]. A command that is sent to several
-//! workers at once is their barrier. The end of its stdin ends a child, so none outlives its parent, however that dies.
+//! A child receives its [`Role`] and replies with [`Response::Ready`]. After that, each [`Command`]
+//! gets one [`Response`]. A command sent to several workers at once acts as a barrier. A child
+//! exits when its stdin closes, so it never outlives its parent, however the parent dies.
 
 use std::io::{BufRead as _, Write as _};
 use std::sync::Arc;
@@ -14,155 +16,156 @@ use tokio::sync::mpsc;
 
 use crate::workload::{Dense, Sparse};
 
-/// Who holds the parameters.
+/// The system that stores the parameters.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Peer {
     /// A Downpour cluster.
     Cluster {
-        /// `host:port,host:port`.
+        /// Coordinator addresses, as `host:port,host:port`.
         coordinators: String,
-        /// Name of the job, which is created.
+        /// Name of the job to create.
         job: String,
-        /// Of the job.
+        /// Number of shards in the job.
         shards: u32,
-        /// Of the job.
+        /// Number of replicas per shard.
         replicas: u32,
-        /// How pulls and pushes travel: `framed` or `grpc`.
+        /// Transport for pulls and pushes: `framed` or `grpc`.
         transport: String,
     },
-    /// A server of [`crate::floor`].
-    Floor {
-        /// `host:port`.
+    /// A baseline server; see [`crate::floor`].
+    Baseline {
+        /// Server address, as `host:port`.
         address: String,
     },
 }
 
-/// What a child is for.
+/// The role of a child process.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Role {
-    /// The server of the floor.
-    Floor(FloorServer),
-    /// One worker of S.
+    /// A baseline server.
+    Baseline(BaselineConfig),
+    /// One worker of the sparse benchmark.
     Sparse {
-        /// Where.
+        /// The system to connect to.
         peer: Peer,
-        /// What.
+        /// The workload to run.
         workload: Sparse,
-        /// Which worker, from 0.
+        /// Zero-based worker index.
         worker: usize,
     },
-    /// The worker of D.
+    /// The worker of the dense benchmark.
     Dense {
-        /// Where.
+        /// The system to connect to.
         peer: Peer,
-        /// What.
+        /// The workload to run.
         workload: Dense,
     },
 }
 
-/// What a server of the floor holds.
+/// Configuration of a baseline server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FloorServer {
-    /// Rows of the table.
+pub struct BaselineConfig {
+    /// Number of table rows.
     pub rows: u32,
-    /// Floats of a row: a multiple of 4.
+    /// Floats per row. Must be a multiple of 4.
     pub dim: u32,
-    /// Of the dense tensor.
+    /// Number of floats in the dense tensor.
     pub dense_floats: usize,
-    /// `host:port` of another floor that gets every push too; a push is acknowledged when that one has acknowledged it.
+    /// Address (`host:port`) of another baseline server that every push is forwarded to. A push is
+    /// acknowledged only after that server has acknowledged it.
     pub backup: Option<String>,
 }
 
-/// What a worker is to do.
+/// A command from the driver to a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Creates every row with its first value.
+    /// Creates every row with its initial value.
     Fill,
-    /// Takes the steps `0..count`.
+    /// Runs steps `0..count`.
     Steps {
         /// Number of steps.
         count: usize,
     },
-    /// Compares all values with what they must be after the warm-up and this many repeats.
+    /// Compares all values with those expected after the warm-up and `repeats` repetitions.
     Check {
-        /// Complete repeats.
+        /// Number of completed repetitions.
         repeats: u32,
     },
-    /// Removes what it made in the cluster.
+    /// Deletes anything the worker created in the cluster.
     CleanUp,
 }
 
-/// What a child says.
+/// A response from a child to the driver.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Answer {
-    /// It can be told what to do.
+pub enum Response {
+    /// The child is ready for commands.
     Ready {
-        /// Where the floor's server listens.
+        /// Listen address, if the child is a baseline server.
         address: Option<String>,
     },
-    /// Filled, cleaned up.
+    /// A `Fill` or `CleanUp` command has completed.
     Done,
-    /// Steps of S.
+    /// Timings of sparse steps.
     Sparse(SparseSteps),
-    /// Steps of D.
+    /// Timings of dense steps.
     Dense(DenseSteps),
-    /// Compared.
+    /// Result of a `Check` command.
     Checked {
-        /// The largest difference of any float.
+        /// Largest absolute difference between any value and its expected value.
         error: f64,
     },
-    /// It cannot go on, and has ended.
+    /// The child failed and is exiting.
     Failed {
-        /// For people.
+        /// Human-readable error message.
         error: String,
     },
 }
 
-/// What steps of S took.
+/// Timings of one worker's sparse steps.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SparseSteps {
-    /// By [`crate::clock::now_s`].
+    /// Start time, from [`crate::clock::now_s`].
     pub start_s: f64,
-    /// By [`crate::clock::now_s`].
+    /// End time, from [`crate::clock::now_s`].
     pub end_s: f64,
-    /// Unique rows, each pulled and pushed.
+    /// Unique rows summed over all steps. Each was pulled and pushed.
     pub rows: usize,
-    /// Each step.
+    /// Latency of each step, in seconds.
     pub step_s: Vec<f64>,
-    /// Share of all steps that went into making keys unique.
+    /// Total time spent deduplicating keys, in seconds.
     pub dedup_s: f64,
-    /// Each step's part from before its push until that is applied.
+    /// Latency of each step's push, in seconds.
     pub push_s: Vec<f64>,
-    /// Processor time of the worker.
+    /// CPU time of the worker, in seconds.
     pub cpu_s: f64,
 }
 
-/// What steps of D took.
+/// Timings of the worker's dense steps.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct DenseSteps {
-    /// Each pull.
+    /// Latency of each pull, in seconds.
     pub pull_s: Vec<f64>,
-    /// Each push.
+    /// Latency of each push, in seconds.
     pub push_s: Vec<f64>,
-    /// Processor time of the worker.
+    /// CPU time of the worker, in seconds.
     pub cpu_s: f64,
 }
 
-/// The child's end.
+/// The child side of the protocol: the lines received on stdin.
 pub(crate) struct Inbox {
     lines: mpsc::UnboundedReceiver<String>,
-    ended: Arc<AtomicBool>,
+    closed: Arc<AtomicBool>,
 }
 
-/// How long a child may clean up when its stdin has ended.
+/// Time a child gets to clean up after its stdin closes.
 const GRACE: Duration = Duration::from_secs(5);
 
 impl Inbox {
-    /// Reads stdin on a thread of its own, so that its end is noticed at any time.
+    /// Reads stdin on a dedicated thread, so that EOF is noticed even while the child is busy.
     pub(crate) fn open() -> anyhow::Result<Self> {
         let (sender, lines) = mpsc::unbounded_channel();
-        let ended = Arc::new(AtomicBool::new(false));
-        let flag = ended.clone();
+        let closed = Arc::new(AtomicBool::new(false));
+        let flag = closed.clone();
         let read = move || {
             for line in std::io::stdin().lock().lines().map_while(Result::ok) {
                 if sender.send(line).is_err() {
@@ -174,40 +177,43 @@ impl Inbox {
             std::thread::sleep(GRACE);
             std::process::exit(1);
         };
-        std::thread::Builder::new().name("stdin".into()).spawn(read).context("start a thread")?;
-        Ok(Self { lines, ended })
+        std::thread::Builder::new()
+            .name("stdin".into())
+            .spawn(read)
+            .context("cannot start the stdin reader thread")?;
+        Ok(Self { lines, closed })
     }
 
-    /// Of a parent that says nothing, and lives.
+    /// Creates an inbox whose parent is alive but sends nothing.
     #[cfg(test)]
-    pub(crate) fn silent() -> Self {
-        Self { lines: mpsc::unbounded_channel().1, ended: Arc::default() }
+    pub(crate) fn idle() -> Self {
+        Self { lines: mpsc::unbounded_channel().1, closed: Arc::default() }
     }
 
-    /// The next line; `None` when the parent wants no more.
+    /// Returns the next message, or `None` once stdin is closed.
     pub(crate) async fn next<T: for<'de> Deserialize<'de>>(&mut self) -> anyhow::Result<Option<T>> {
         self.lines.recv().await.map(|line| parse(&line)).transpose()
     }
 
-    /// As [`next`](Self::next), for a child without a runtime.
+    /// Blocking version of [`next`](Self::next), for a child without an async runtime.
     pub(crate) fn wait<T: for<'de> Deserialize<'de>>(&mut self) -> anyhow::Result<Option<T>> {
         self.lines.blocking_recv().map(|line| parse(&line)).transpose()
     }
 
-    /// An error when the parent wants no more.
+    /// Returns an error if stdin has been closed.
     pub(crate) fn check(&self) -> anyhow::Result<()> {
-        if self.ended.load(Ordering::Relaxed) { Err(anyhow!("interrupted")) } else { Ok(()) }
+        if self.closed.load(Ordering::Relaxed) { Err(anyhow!("interrupted")) } else { Ok(()) }
     }
 }
 
-/// One line to stdout.
-pub(crate) fn say(answer: &Answer) -> anyhow::Result<()> {
+/// Writes a response to stdout as one line.
+pub(crate) fn respond(response: &Response) -> anyhow::Result<()> {
     let mut stdout = std::io::stdout().lock();
-    writeln!(stdout, "{}", serde_json::to_string(answer)?)?;
+    writeln!(stdout, "{}", serde_json::to_string(response)?)?;
     stdout.flush()?;
     Ok(())
 }
 
 pub(crate) fn parse<T: for<'de> Deserialize<'de>>(line: &str) -> anyhow::Result<T> {
-    serde_json::from_str(line).with_context(|| format!("read the line `{line}`"))
+    serde_json::from_str(line).with_context(|| format!("cannot parse line `{line}`"))
 }

@@ -1,21 +1,23 @@
-//! Random numbers that every implementation of the workloads can repeat: SplitMix64, nothing else.
+//! Random numbers for the workloads. Only SplitMix64 is used, so any implementation can reproduce
+//! them.
 
 use std::f64::consts::TAU;
 
 use downpour_core::mix::mix64;
 
-/// Output number `index` (from 0) of SplitMix64 with this seed.
+/// Returns the SplitMix64 output at zero-based `index` for `seed`.
 fn output(seed: u64, index: u64) -> u64 {
     mix64(seed.wrapping_add((index + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15)))
 }
 
-/// Number `index` of a sequence that is uniform on [0, 1).
+/// Returns element `index` of a sequence that is uniform on [0, 1).
 #[must_use]
 pub fn uniform(seed: u64, index: u64) -> f64 {
     (output(seed, index) >> 11) as f64 / (1u64 << 53) as f64
 }
 
-/// `count` standard normal numbers: Box-Muller, the cosine alone, from uniform numbers `0..2 * count` of the seed.
+/// Returns `count` standard normal values. Applies the Box-Muller transform (cosine branch only) to
+/// uniform values `0..2 * count` of the seed.
 pub fn normals(seed: u64, count: u64) -> impl Iterator<Item = f64> {
     (0..count).map(move |index| {
         let (radius, angle) = (uniform(seed, index), uniform(seed, count + index));
@@ -23,11 +25,11 @@ pub fn normals(seed: u64, count: u64) -> impl Iterator<Item = f64> {
     })
 }
 
-/// Ranks `0..n` with P(rank) proportional to (rank + 1)^-1.05.
+/// A Zipf distribution over ranks `0..n`, with P(rank) proportional to (rank + 1)^-1.05.
 #[derive(Debug)]
 pub struct Zipf {
     cumulative: Vec<f64>,
-    /// For each of `GUIDES` equal parts of [0, 1): the first rank that a number in it can have.
+    /// Guide table: the lowest possible rank for each of `GUIDES` equal intervals of [0, 1).
     guides: Vec<u32>,
 }
 
@@ -35,7 +37,7 @@ const EXPONENT: f64 = 1.05;
 const GUIDES: usize = 1 << 16;
 
 impl Zipf {
-    /// Over `n` ranks, at least one.
+    /// Creates a distribution over `n` ranks. `n` must be at least 1.
     #[must_use]
     pub fn new(n: u32) -> Self {
         let mut sum = 0.0;
@@ -54,13 +56,14 @@ impl Zipf {
         Self { cumulative, guides }
     }
 
-    /// The first rank whose cumulative probability is above `uniform`, which is in [0, 1).
+    /// Returns the first rank whose cumulative probability exceeds `uniform`, which must be in [0,
+    /// 1).
     #[must_use]
     pub fn rank(&self, uniform: f64) -> u32 {
         let part = (uniform * GUIDES as f64) as usize;
         let (low, high) = (self.guides[part] as usize, self.guides[part + 1] as usize);
-        let within = &self.cumulative[low..high];
-        let rank = low + within.partition_point(|&value| value <= uniform);
+        let candidates = &self.cumulative[low..high];
+        let rank = low + candidates.partition_point(|&value| value <= uniform);
         rank.min(self.cumulative.len() - 1) as u32
     }
 }
@@ -72,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_outputs_are_those_of_the_published_generator() {
+    fn outputs_match_reference_splitmix64() {
         let outputs = [0, 1, 2].map(|index| output(1_234_567, index));
         assert_eq!(
             outputs,
@@ -82,7 +85,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_rank_is_the_first_above(n in 1u32..3000, uniform in 0.0..1.0f64) {
+        fn guided_rank_matches_plain_binary_search(n in 1u32..3000, uniform in 0.0..1.0f64) {
             let zipf = Zipf::new(n);
             let plain = zipf.cumulative.partition_point(|&value| value <= uniform);
             prop_assert_eq!(zipf.rank(uniform) as usize, plain.min(n as usize - 1));

@@ -1,24 +1,24 @@
-//! Measuring S.
+//! The sparse benchmark (workload `S`): pulls and pushes of embedding rows.
 
 use serde::Serialize;
 
 use crate::child::Child;
-use crate::protocol::{Answer, Command, Role, SparseSteps};
+use crate::protocol::{Command, Response, Role, SparseSteps};
 use crate::statistics::{Spread, quantile};
 use crate::workload::{ERROR_MAX, Optimizer, Sparse};
 use crate::{System, progress};
 
-/// A table that is filled, and workers that wait to be told.
+/// A sparse benchmark in progress: a filled table and workers that wait for commands.
 #[derive(Debug)]
 pub struct Run {
     workload: Sparse,
-    /// For people.
+    /// Prefix for progress messages.
     label: String,
     workers: Vec<Child>,
     repeats: Vec<Repeat>,
 }
 
-/// All workers' steps, once.
+/// One repetition: every worker runs all its steps once.
 #[derive(Debug)]
 struct Repeat {
     workers: Vec<SparseSteps>,
@@ -26,7 +26,7 @@ struct Repeat {
 }
 
 impl Repeat {
-    /// From the earliest start to the latest end.
+    /// Returns the seconds from the earliest worker start to the latest worker end.
     fn seconds(&self) -> f64 {
         let start = self.workers.iter().map(|steps| steps.start_s).fold(f64::INFINITY, f64::min);
         let end = self.workers.iter().map(|steps| steps.end_s).fold(0.0, f64::max);
@@ -45,12 +45,13 @@ impl Repeat {
         self.workers.iter().map(|steps| steps.step_s.len()).sum::<usize>() as f64 / self.seconds()
     }
 
-    /// Of all workers, each by the time that its own pushes took.
+    /// Returns the push throughput in rows per second, summed over workers. Each worker's rate
+    /// counts only the time it spent in pushes.
     fn push_rows_s(&self) -> f64 {
         self.workers.iter().map(|steps| steps.rows as f64 / steps.push_s.iter().sum::<f64>()).sum()
     }
 
-    /// That 99 of 100 pushes did not exceed.
+    /// Returns the 99th percentile of push latency, in milliseconds.
     fn push_p99_ms(&self) -> f64 {
         let mut all: Vec<f64> =
             self.workers.iter().flat_map(|steps| &steps.push_s).copied().collect();
@@ -59,30 +60,34 @@ impl Repeat {
 }
 
 impl Run {
-    /// Starts the workers, creates the rows and warms up.
+    /// Starts the workers, creates all rows and runs the warm-up steps.
     ///
     /// # Errors
-    /// A worker cannot.
-    pub fn start(whose: &str, workload: Sparse, system: &mut dyn System) -> anyhow::Result<Self> {
-        let label = format!("{whose} {}", workload.name());
+    /// Fails if a worker fails.
+    pub fn start(
+        system_name: &str,
+        workload: Sparse,
+        system: &mut dyn System,
+    ) -> anyhow::Result<Self> {
+        let label = format!("{system_name} {}", workload.name());
         let mut workers = Vec::new();
         for worker in 0..workload.workers {
             let (peer, workload) = (system.peer(), workload.clone());
             let role = Role::Sparse { peer, workload, worker };
-            workers.push(Child::in_role(&format!("worker {worker}"), &role, system)?.0);
+            workers.push(Child::spawn_role(&format!("worker {worker}"), &role, system)?.0);
         }
         let mut run = Self { workload, label, workers, repeats: Vec::new() };
-        progress(&run.label, format_args!("{} rows", run.workload.rows));
-        run.ask_first(Command::Fill, system)?;
-        progress(&run.label, format_args!("{} steps to warm up", run.workload.warm_up));
+        progress(&run.label, format_args!("creating {} rows", run.workload.rows));
+        run.request_first_worker(Command::Fill, system)?;
+        progress(&run.label, format_args!("running {} warm-up steps", run.workload.warm_up));
         run.steps(run.workload.warm_up, system)?;
         Ok(run)
     }
 
-    /// One repeat of all steps.
+    /// Runs and measures one repetition.
     ///
     /// # Errors
-    /// A worker cannot.
+    /// Fails if a worker fails.
     pub fn repeat(&mut self, system: &mut dyn System) -> anyhow::Result<()> {
         let before = system.cpu_s();
         let workers = self.steps(self.workload.steps, system)?;
@@ -91,101 +96,106 @@ impl Run {
         let (mrows_s, push_ms) = (repeat.rows_s() / 1e6, repeat.push_p99_ms());
         self.repeats.push(repeat);
         let number = self.repeats.len();
-        let found =
-            format_args!("repeat {number}: {mrows_s:.3} M rows/s, p99 of pushes {push_ms:.2} ms");
-        progress(&self.label, found);
+        let message =
+            format_args!("repeat {number}: {mrows_s:.3} M rows/s, push p99 {push_ms:.2} ms");
+        progress(&self.label, message);
         Ok(())
     }
 
-    /// Compares all rows with what they must be, removes the job, and reports.
+    /// Verifies all rows, deletes the job and returns the report.
     ///
     /// # Errors
-    /// A worker cannot. Rows that differ are in the report.
+    /// Fails if a worker fails. Wrong values are not an error; see [`Report::is_correct`].
     pub fn finish(mut self, system: &mut dyn System) -> anyhow::Result<Report> {
-        progress(&self.label, "comparing all rows");
+        progress(&self.label, "verifying all rows");
         let repeats = self.repeats.len() as u32;
-        let error = match self.ask_first(Command::Check { repeats }, system)? {
-            Answer::Checked { error } => error,
+        let error = match self.request_first_worker(Command::Check { repeats }, system)? {
+            Response::Checked { error } => error,
             other => return Err(self.workers[0].unexpected(&other)),
         };
-        self.ask_first(Command::CleanUp, system)?;
+        self.request_first_worker(Command::CleanUp, system)?;
         let report = Report::new(&self.workload, &self.repeats, error);
         self.workers.into_iter().try_for_each(Child::finish)?;
         Ok(report)
     }
 
-    fn ask_first(&mut self, command: Command, system: &mut dyn System) -> anyhow::Result<Answer> {
+    fn request_first_worker(
+        &mut self,
+        command: Command,
+        system: &mut dyn System,
+    ) -> anyhow::Result<Response> {
         let first = &mut self.workers[0];
-        first.say(&command)?;
-        first.answer(system)
+        first.send(&command)?;
+        first.response(system)
     }
 
-    /// Told to all before any is waited for: their barrier.
+    /// Runs `count` steps on every worker. The command is sent to all workers before any response
+    /// is read, so they start together.
     fn steps(&mut self, count: usize, system: &mut dyn System) -> anyhow::Result<Vec<SparseSteps>> {
-        self.workers.iter_mut().try_for_each(|worker| worker.say(&Command::Steps { count }))?;
-        let answers = self.workers.iter_mut().map(|worker| match worker.answer(system)? {
-            Answer::Sparse(steps) => Ok(steps),
+        self.workers.iter_mut().try_for_each(|worker| worker.send(&Command::Steps { count }))?;
+        let responses = self.workers.iter_mut().map(|worker| match worker.response(system)? {
+            Response::Sparse(steps) => Ok(steps),
             other => Err(worker.unexpected(&other)),
         });
-        answers.collect()
+        responses.collect()
     }
 }
 
-/// What a measurement of S found. Rates are medians over the repeats.
+/// Results of the sparse benchmark. Throughputs are medians over the repetitions.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// S-16 and so on.
+    /// Workload name, such as `S-16`.
     pub workload: String,
-    /// Steps per second, of all workers together.
+    /// Steps per second, summed over all workers.
     pub steps_s: f64,
-    /// The slowest repeat.
+    /// Steps per second in the slowest repetition.
     pub steps_s_min: f64,
-    /// The fastest repeat.
+    /// Steps per second in the fastest repetition.
     pub steps_s_max: f64,
-    /// Unique rows per second, each pulled and pushed.
+    /// Unique rows per second. Each row is pulled and pushed.
     pub rows_s: f64,
-    /// The slowest repeat.
+    /// Rows per second in the slowest repetition.
     pub rows_s_min: f64,
-    /// The fastest repeat.
+    /// Rows per second in the fastest repetition.
     pub rows_s_max: f64,
-    /// Rows that are pushed in a second of the time in which workers push.
+    /// Rows pushed per second, counting only the time that workers spend in pushes.
     pub push_rows_s: f64,
-    /// 99th percentile of the time from before a push until it is applied: the median over the repeats.
+    /// 99th percentile of push latency, in milliseconds. Median over the repetitions.
     pub push_p99_ms: f64,
-    /// Floats of rows both ways, without keys and framing.
+    /// Row data pulled and pushed, in MB/s, excluding keys and framing.
     pub payload_mb_s: f64,
-    /// Of all steps.
+    /// Median step latency, in milliseconds.
     pub p50_ms: f64,
-    /// Of all steps.
+    /// 99th percentile of step latency, in milliseconds.
     pub p99_ms: f64,
-    /// Of all steps.
+    /// 99.9th percentile of step latency, in milliseconds.
     pub p999_ms: f64,
-    /// Mean time that making keys unique takes of a step.
+    /// Mean time per step spent deduplicating keys, in milliseconds.
     pub dedup_ms: f64,
-    /// Processor seconds of all servers for a million unique rows. `null` if nobody here knows.
+    /// CPU seconds of all servers per million unique rows. `null` if unknown.
     pub cpu_server_s_per_mrow: Option<f64>,
-    /// Of all workers.
+    /// CPU seconds of all workers per million unique rows.
     pub cpu_worker_s_per_mrow: f64,
-    /// Cores that servers and workers kept busy, on average. `null` if nobody here knows.
+    /// Mean number of cores that servers and workers kept busy. `null` if unknown.
     pub cores_busy: Option<f64>,
-    /// Largest difference of any float from what it must be.
+    /// Largest absolute difference between any value and its expected value.
     pub check_err: f64,
-    /// Rows of the table.
+    /// Number of table rows.
     pub rows: u32,
-    /// Floats of a row.
+    /// Floats per row.
     pub dim: u32,
-    /// Processes that took steps.
+    /// Number of worker processes.
     pub workers: usize,
-    /// Of the table.
+    /// The table's optimizer.
     pub optimizer: Optimizer,
-    /// Of one repeat and one worker.
+    /// Steps per worker and repetition.
     pub steps: usize,
-    /// How often all steps were taken.
+    /// Number of repetitions.
     pub repeats: usize,
 }
 
 impl Report {
-    /// At least one repeat.
+    /// Summarizes `repeats`, which must not be empty.
     fn new(workload: &Sparse, repeats: &[Repeat], check_err: f64) -> Self {
         let spread = |of: &dyn Fn(&Repeat) -> f64| {
             Spread::of(repeats.iter().map(of)).unwrap_or(Spread { median: 0.0, min: 0.0, max: 0.0 })
@@ -227,7 +237,7 @@ impl Report {
         }
     }
 
-    /// Whether all rows are what they must be.
+    /// Returns true if all rows are within tolerance of their expected values.
     #[must_use]
     pub fn is_correct(&self) -> bool {
         self.check_err < ERROR_MAX
@@ -239,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_repeat_lasts_from_the_first_start_to_the_last_end() {
+    fn repeat_spans_first_start_to_last_end() {
         let steps = |start_s, end_s, rows| SparseSteps {
             start_s,
             end_s,

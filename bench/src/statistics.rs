@@ -1,18 +1,18 @@
-//! What is said of repeated measurements.
+//! Summary statistics for repeated measurements.
 
-/// Median, smallest and largest.
+/// Median, minimum and maximum of a set of values.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Spread {
-    /// Half are at or below: the mean of the two in the middle, if there are two.
+    /// The median. For an even count, the mean of the two middle values.
     pub median: f64,
-    /// The smallest.
+    /// The minimum.
     pub min: f64,
-    /// The largest.
+    /// The maximum.
     pub max: f64,
 }
 
 impl Spread {
-    /// `None` of no values.
+    /// Summarizes `values`. Returns `None` if there are none.
     #[must_use]
     pub fn of(values: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut values: Vec<f64> = values.into_iter().collect();
@@ -23,7 +23,8 @@ impl Spread {
     }
 }
 
-/// The smallest value that a share of at least `share` of all values does not exceed. `None` of no values.
+/// Returns the nearest-rank quantile: the smallest value that at least a fraction `share` of the
+/// values do not exceed. Sorts `values`, and returns `None` if it is empty.
 #[must_use]
 pub fn quantile(values: &mut [f64], share: f64) -> Option<f64> {
     values.sort_unstable_by(f64::total_cmp);
@@ -36,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_median_lies_in_the_middle() {
+    fn spread_reports_median_min_and_max() {
         let spread = Spread::of([3.0, 1.0, 9.0]);
         assert_eq!(spread, Some(Spread { median: 3.0, min: 1.0, max: 9.0 }));
         assert_eq!(Spread::of([4.0, 1.0]).map(|spread| spread.median), Some(2.5));
@@ -44,7 +45,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quantile_is_one_of_the_values() {
+    fn quantile_uses_nearest_rank() {
         let mut values: Vec<f64> = (1..=1000).rev().map(f64::from).collect();
         let found = [0.5, 0.99, 0.999, 1.0].map(|share| quantile(&mut values, share));
         assert_eq!(found, [500.0, 990.0, 999.0, 1000.0].map(Some));

@@ -1,32 +1,39 @@
-//! Measuring E: asynchronous training by two worker processes with one server.
+//! The training benchmark (workload `E`): asynchronous training with two worker processes and one
+//! server.
 //!
-//! The model, on a sample of 26 ids and 13 numbers x, with `e_f` the first 16 floats of id f's row and `l_f` its 17th:
+//! A sample has 26 IDs and 13 numeric features `x`. With `e_f` the first 16 floats of the row for
+//! ID `f` and `l_f` its 17th float, the model is:
 //!
 //! ```text
 //! logit = bias + Σ l_f + ½ Σ_k((Σ_f e_fk)² − Σ_f e_fk²) + MLP([e_1 … e_26, x]),  MLP 429-256-128-1 with ReLU
 //! ```
 //!
-//! Loss: mean binary cross-entropy of a batch of 1024. Optimizer of table and dense part, on the server: Adagrad, sums from 0, ε = 1e-10,
-//! learning rate 0.02 for rows and 0.005 for the dense part. A step: unique ids, pull their rows and the dense part, forward and backward,
-//! push one gradient for each unique id (summed over its occurrences) and the dense gradient, wait for the acknowledgement. Worker w
-//! takes batches w, w + 2, w + 4, …; one pass; its first 10 batches are trained on and not timed.
+//! The loss is the mean binary cross-entropy over a batch of 1024. The server applies Adagrad
+//! (initial accumulator 0, ε = 1e-10), with learning rate 0.02 for rows and 0.005 for dense
+//! parameters. Each step deduplicates the IDs, pulls their rows and the dense parameters, runs
+//! forward and backward, pushes one summed gradient per unique ID plus the dense gradient, and
+//! waits for the acknowledgment. Worker w trains on batches w, w + 2, w + 4, … for one epoch. Its
+//! first 10 batches are an untimed warm-up.
 //!
-//! # The worker's side of it
+//! # Worker interface
 //!
 //! ```text
 //! downpour-worker bench-click --coordinators HOST:PORT,... --job NAME --data DIR --worker W --workers 2 --tables fused|fused-apart|26|26-one-by-one --depth D --batches 500 --transport framed|grpc --shards 64 --replicas 1
 //! ```
 //!
-//! - `DIR` holds the files of [`crate::click`]; the number of rows is that of `e_emb_init.f32`, `--batches` that of the training set.
-//! - The job is created by whichever worker comes first, with `--shards` and `--replicas`. The dense part begins with the file's values. Rows do too,
-//!   or are made when they are first needed, with normal values of the same deviation.
-//! - One arithmetic thread. stderr is for people; stdout has these lines and nothing else:
-//!   1. `{"ready":true}` when its 10 batches to warm up are trained and acknowledged;
-//!   2. then it waits for the line `go` on stdin and trains; at the end, with everything acknowledged,
-//!      `{"start_s":…,"end_s":…,"samples":…,"wait_s":…}`: when it saw `go` and when it ended (seconds since 1970), samples in between,
-//!      and for how long in between its arithmetic had nothing to do: waiting for rows or for acknowledgements;
-//!   3. worker 0 waits for a second `go`, evaluates on the test set and says `{"auc":…,"logloss":…}`.
-//! - When its stdin ends it ends, at any time and soon.
+//! - `DIR` contains the files of [`crate::click`]. The size of `e_emb_init.f32` gives the row
+//!   count, and `--batches` is the size of the training set.
+//! - The first worker to connect creates the job with `--shards` and `--replicas`. Dense parameters
+//!   start with the values in the file. Rows either do the same or are created on first use, from a
+//!   normal distribution with the same standard deviation.
+//! - The worker uses one compute thread and logs to stderr. It writes only these lines to stdout:
+//!   1. `{"ready":true}` once its 10 warm-up batches are acknowledged.
+//!   2. After reading `go` from stdin and training until every push is acknowledged,
+//!      `{"start_s":…,"end_s":…,"samples":…,"wait_s":…}`: the start and end in Unix seconds, the
+//!      samples trained, and the time the compute thread waited for rows or acknowledgments.
+//!   3. On worker 0, after reading a second `go` and evaluating on the test set,
+//!      `{"auc":…,"logloss":…}`.
+//! - The worker exits promptly whenever its stdin closes.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -35,40 +42,40 @@ use anyhow::bail;
 use serde::{Deserialize, Serialize};
 
 use crate::child::Child;
-use crate::click::Click;
+use crate::click::ClickDataset;
 use crate::protocol::Peer;
 use crate::statistics::Spread;
 use crate::{System, clock, progress};
 
-/// How a measurement of E is done.
+/// Configuration of the training benchmark.
 #[derive(Clone, Debug)]
 pub struct Training {
-    /// `downpour-worker`.
+    /// Path of the `downpour-worker` binary.
     pub program: PathBuf,
-    /// Where [`Click::write`] has written.
+    /// Directory that [`ClickDataset::write`] wrote the data to.
     pub data: PathBuf,
-    /// What is there.
-    pub click: Click,
-    /// `fused`, `fused-apart`, `26` or `26-one-by-one`.
+    /// Size of the dataset in that directory.
+    pub click: ClickDataset,
+    /// Table layout: `fused`, `fused-apart`, `26` or `26-one-by-one`.
     pub tables: String,
-    /// Batches that a worker has under way.
+    /// Pipeline depth: batches in flight per worker.
     pub depth: u32,
 }
 
-/// Processes.
+/// Number of worker processes.
 const WORKERS: usize = 2;
 
-/// One pass.
+/// Measurements of one training epoch.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Pass {
+pub struct EpochResult {
     samples_s: f64,
     wait_share: f64,
     scores: Scores,
-    /// For a million samples.
+    /// CPU seconds per million samples.
     cpu: Cpu,
 }
 
-/// Processor seconds, where they are known here.
+/// CPU seconds of the servers and workers, where known.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Cpu {
     servers: Option<f64>,
@@ -76,7 +83,7 @@ struct Cpu {
 }
 
 impl Cpu {
-    fn so_far(system: &dyn System, workers: &[Child]) -> Self {
+    fn sample(system: &dyn System, workers: &[Child]) -> Self {
         let workers = workers.iter().map(|worker| clock::cpu_s(worker.pid())).sum();
         Self { servers: system.cpu_s(), workers }
     }
@@ -88,7 +95,7 @@ struct Ready {
 }
 
 #[derive(Clone, Copy, Debug, Deserialize)]
-struct Timed {
+struct WorkerTiming {
     start_s: f64,
     end_s: f64,
     samples: u64,
@@ -102,11 +109,11 @@ struct Scores {
 }
 
 impl Training {
-    /// One pass over the training set, and an evaluation.
+    /// Trains for one epoch and evaluates the model.
     ///
     /// # Errors
-    /// A worker cannot.
-    pub fn pass(&self, system: &mut dyn System) -> anyhow::Result<Pass> {
+    /// Fails if a worker fails.
+    pub fn run_epoch(&self, system: &mut dyn System) -> anyhow::Result<EpochResult> {
         let mut workers = Vec::new();
         for worker in 0..WORKERS {
             let args = self.args(worker, &system.peer())?;
@@ -114,29 +121,29 @@ impl Training {
         }
         progress("E", "warming up");
         for worker in &mut workers {
-            let ready: Ready = worker.hear(system)?;
-            anyhow::ensure!(ready.ready, "a worker is not ready");
+            let ready: Ready = worker.receive(system)?;
+            anyhow::ensure!(ready.ready, "a worker reported that it is not ready");
         }
         progress("E", format_args!("training on {} batches", self.click.train_batches));
-        let before = Cpu::so_far(system, &workers);
-        workers.iter_mut().try_for_each(|worker| worker.say_text("go\n"))?;
-        let mut timed: Vec<Timed> = Vec::new();
+        let before = Cpu::sample(system, &workers);
+        workers.iter_mut().try_for_each(|worker| worker.send_text("go\n"))?;
+        let mut timed: Vec<WorkerTiming> = Vec::new();
         for worker in &mut workers {
-            timed.push(worker.hear(system)?);
+            timed.push(worker.receive(system)?);
         }
-        let after = Cpu::so_far(system, &workers);
+        let after = Cpu::sample(system, &workers);
         progress("E", "evaluating");
-        workers[0].say_text("go\n")?;
-        let scores = workers[0].hear(system)?;
+        workers[0].send_text("go\n")?;
+        let scores = workers[0].receive(system)?;
         workers.into_iter().try_for_each(Child::finish)?;
-        let pass = Pass::new(&timed, scores, [before, after]);
-        progress("E", format_args!("{:.0} samples/s, AUC {:.4}", pass.samples_s, scores.auc));
-        Ok(pass)
+        let epoch = EpochResult::new(&timed, scores, [before, after]);
+        progress("E", format_args!("{:.0} samples/s, AUC {:.4}", epoch.samples_s, scores.auc));
+        Ok(epoch)
     }
 
     fn args(&self, worker: usize, peer: &Peer) -> anyhow::Result<Vec<OsString>> {
         let Peer::Cluster { coordinators, job, shards, replicas, transport } = peer else {
-            bail!("the floor cannot train");
+            bail!("the baseline server does not support training");
         };
         let text = |name: &str, value: &str| [OsString::from(name), OsString::from(value)];
         let mut args = vec![OsString::from("bench-click")];
@@ -155,9 +162,9 @@ impl Training {
     }
 }
 
-impl Pass {
-    /// Of at least one worker.
-    fn new(workers: &[Timed], scores: Scores, [before, after]: [Cpu; 2]) -> Self {
+impl EpochResult {
+    /// Combines the timings of `workers`, which must not be empty.
+    fn new(workers: &[WorkerTiming], scores: Scores, [before, after]: [Cpu; 2]) -> Self {
         let start = workers.iter().map(|timed| timed.start_s).fold(f64::INFINITY, f64::min);
         let end = workers.iter().map(|timed| timed.end_s).fold(0.0, f64::max);
         let samples: u64 = workers.iter().map(|timed| timed.samples).sum();
@@ -170,57 +177,58 @@ impl Pass {
     }
 }
 
-/// What a measurement of E found: medians over the passes.
+/// Results of the training benchmark: medians over the repetitions, of one epoch each.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// E.
+    /// Workload name, always `E`.
     pub workload: String,
-    /// Samples per second, of both workers together.
+    /// Samples per second, summed over both workers.
     pub samples_s: f64,
-    /// The slowest pass.
+    /// Samples per second in the slowest repetition.
     pub samples_s_min: f64,
-    /// The fastest pass.
+    /// Samples per second in the fastest repetition.
     pub samples_s_max: f64,
-    /// On the test set, after one pass.
+    /// Test AUC after one epoch.
     pub auc: f64,
-    /// On the test set, after one pass.
+    /// Test log loss after one epoch.
     pub logloss: f64,
-    /// Share of the workers' time in which their arithmetic had nothing to do.
+    /// Fraction of time that the workers' compute threads were idle.
     pub wait_share: f64,
-    /// Processor seconds of all servers for a million samples; none where they are not this command's.
+    /// CPU seconds of all servers per million samples. `None` if this command did not start the
+    /// servers.
     pub cpu_server_s_per_msample: Option<f64>,
-    /// The same of both workers.
+    /// CPU seconds of both workers per million samples.
     pub cpu_worker_s_per_msample: Option<f64>,
-    /// `fused`, `fused-apart`, `26` or `26-one-by-one`.
+    /// Table layout: `fused`, `fused-apart`, `26` or `26-one-by-one`.
     pub tables: String,
-    /// Batches that a worker had under way.
+    /// Pipeline depth: batches in flight per worker.
     pub depth: u32,
-    /// Passes.
+    /// Number of repetitions.
     pub repeats: usize,
 }
 
 impl Report {
-    /// `None` of no passes.
+    /// Summarizes `epochs`. Returns `None` if it is empty.
     #[must_use]
-    pub fn new(training: &Training, passes: &[Pass]) -> Option<Self> {
-        let spread = |value: fn(&Pass) -> f64| Spread::of(passes.iter().map(value));
+    pub fn new(training: &Training, epochs: &[EpochResult]) -> Option<Self> {
+        let spread = |value: fn(&EpochResult) -> f64| Spread::of(epochs.iter().map(value));
         let cpu = |of: fn(Cpu) -> Option<f64>| {
-            Some(Spread::of(passes.iter().filter_map(|pass| of(pass.cpu)))?.median)
+            Some(Spread::of(epochs.iter().filter_map(|epoch| of(epoch.cpu)))?.median)
         };
-        let samples_s = spread(|pass| pass.samples_s)?;
+        let samples_s = spread(|epoch| epoch.samples_s)?;
         Some(Self {
             workload: "E".into(),
             samples_s: samples_s.median,
             samples_s_min: samples_s.min,
             samples_s_max: samples_s.max,
-            auc: spread(|pass| pass.scores.auc)?.median,
-            logloss: spread(|pass| pass.scores.logloss)?.median,
-            wait_share: spread(|pass| pass.wait_share)?.median,
+            auc: spread(|epoch| epoch.scores.auc)?.median,
+            logloss: spread(|epoch| epoch.scores.logloss)?.median,
+            wait_share: spread(|epoch| epoch.wait_share)?.median,
             cpu_server_s_per_msample: cpu(|cpu| cpu.servers),
             cpu_worker_s_per_msample: cpu(|cpu| cpu.workers),
             tables: training.tables.clone(),
             depth: training.depth,
-            repeats: passes.len(),
+            repeats: epochs.len(),
         })
     }
 }
@@ -230,15 +238,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pass_lasts_from_the_first_start_to_the_last_end() {
-        let timed = |start_s, end_s, wait_s| Timed { start_s, end_s, samples: 100, wait_s };
+    fn epoch_spans_first_start_to_last_end() {
+        let timed = |start_s, end_s, wait_s| WorkerTiming { start_s, end_s, samples: 100, wait_s };
         let scores = Scores { auc: 0.75, logloss: 0.5 };
         let cpu = |seconds| Cpu { servers: None, workers: Some(seconds) };
-        let pass = Pass::new(
+        let epoch = EpochResult::new(
             &[timed(10.0, 12.0, 1.0), timed(11.0, 14.0, 0.25)],
             scores,
             [cpu(1.0), cpu(3.0)],
         );
-        assert_eq!(pass, Pass { samples_s: 50.0, wait_share: 0.25, scores, cpu: cpu(10_000.0) });
+        assert_eq!(
+            epoch,
+            EpochResult { samples_s: 50.0, wait_share: 0.25, scores, cpu: cpu(10_000.0) }
+        );
     }
 }

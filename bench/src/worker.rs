@@ -1,4 +1,4 @@
-//! A child process: reads its role, then does what it is told until its stdin ends.
+//! Entry point of a child process: reads its role, then executes commands until stdin closes.
 
 mod dense;
 mod sparse;
@@ -6,34 +6,35 @@ mod sparse;
 use anyhow::Context as _;
 
 use crate::floor;
-use crate::peer::{Cluster, Floor};
-use crate::protocol::{Answer, Inbox, Peer, Role, say};
+use crate::peer::{Baseline, Cluster};
+use crate::protocol::{Inbox, Peer, Response, Role, respond};
 
-/// What this process does when it is started as a [`crate::child`].
+/// Runs the current process as a benchmark child; see [`crate::child`].
 ///
 /// # Errors
-/// What was told to the parent already.
+/// Returns the error that stopped the child. Errors of the role itself have already been sent to
+/// the parent.
 pub fn main() -> anyhow::Result<()> {
     let mut inbox = Inbox::open()?;
     let Some(role) = inbox.wait::<Role>()? else { return Ok(()) };
-    let done = match role {
-        Role::Floor(server) => floor::serve(server, &mut inbox),
+    let result = match role {
+        Role::Baseline(server) => floor::serve(server, &mut inbox),
         Role::Sparse { peer, workload, worker } => match peer {
-            Peer::Floor { address } => Floor::connect(&address, workload.dim as usize)
+            Peer::Baseline { address } => Baseline::connect(&address, workload.dim as usize)
                 .and_then(|peer| sparse::run(peer, &workload, worker, &mut inbox)),
             Peer::Cluster { .. } => Cluster::table(&peer, &workload)
                 .and_then(|peer| sparse::run(peer, &workload, worker, &mut inbox)),
         },
         Role::Dense { peer, workload } => match peer {
-            Peer::Floor { address } => {
-                Floor::connect(&address, 0).and_then(|peer| dense::run(peer, workload, &mut inbox))
-            }
+            Peer::Baseline { address } => Baseline::connect(&address, 0)
+                .and_then(|peer| dense::run(peer, workload, &mut inbox)),
             Peer::Cluster { .. } => Cluster::tensor(&peer, &workload)
                 .and_then(|peer| dense::run(peer, workload, &mut inbox)),
         },
     };
-    if let Err(error) = &done {
-        say(&Answer::Failed { error: format!("{error:#}") }).context("tell the parent")?;
+    if let Err(error) = &result {
+        respond(&Response::Failed { error: format!("{error:#}") })
+            .context("cannot report the error to the parent process")?;
     }
-    done
+    result
 }

@@ -1,4 +1,5 @@
-//! What is done, and what must come of it. `docs/performance.md`, "Measure it", defines the same in words.
+//! Workload definitions and their expected results. `docs/performance.md` describes the same
+//! workloads in prose.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,36 +11,38 @@ use serde::{Deserialize, Serialize};
 
 use crate::random::{Zipf, uniform};
 
-/// Of sparse and dense steps.
+/// Learning rate of the sparse and dense workloads.
 pub const LEARNING_RATE: f32 = 0.1;
-/// Every element of every gradient.
+/// The value of every gradient element.
 pub const GRADIENT: f32 = 0.01;
-/// A larger difference from what the values should be is a failure.
+/// Largest tolerated difference between a value and its expected value.
 pub const ERROR_MAX: f64 = 1e-4;
 
-/// How far a value is from what it must be. One that is not finite is as far as can be: `f64::max` would pass a NaN over.
-pub(crate) fn difference(value: f32, wanted: f64) -> f64 {
-    let difference = (f64::from(value) - wanted).abs();
+/// Returns the absolute error of `value`. A non-finite error maps to `f64::MAX`, because `f64::max`
+/// ignores NaN.
+pub(crate) fn difference(value: f32, target: f64) -> f64 {
+    let difference = (f64::from(value) - target).abs();
     if difference.is_finite() { difference } else { f64::MAX }
 }
 
-/// Ranks become ids by `(rank * SCATTER + OFFSET) mod rows`, which spreads the hot rows over the table.
+/// Ranks map to IDs by `(rank * SCATTER + OFFSET) mod rows`, which spreads the hot rows over the
+/// table.
 pub(crate) const SCATTER: u64 = 611_953;
 pub(crate) const OFFSET: u64 = 12_345;
 
-/// Which optimizer the table has.
+/// The table's optimizer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Optimizer {
-    /// Rows begin at (id mod 1000) / 1000.
+    /// SGD. Rows start at (id mod 1000) / 1000.
     #[default]
     Sgd,
-    /// Rows begin at 0.
+    /// Adagrad. Rows start at 0.
     Adagrad,
 }
 
 impl Optimizer {
-    /// With the workload's learning rate.
+    /// Returns the optimizer spec with the workload's learning rate.
     #[must_use]
     pub fn spec(self) -> OptimizerSpec {
         match self {
@@ -52,22 +55,23 @@ impl Optimizer {
         }
     }
 
-    /// The value that every element of row `id` begins with.
+    /// Returns the initial value of every element of row `id`.
     #[must_use]
-    pub fn first_value(self, id: u32) -> f32 {
+    pub fn initial_value(self, id: u32) -> f32 {
         match self {
             Self::Sgd => (f64::from(id % 1000) * 0.001) as f32,
             Self::Adagrad => 0.0,
         }
     }
 
-    /// The gradient that makes a row of zeros hold its first value.
-    pub(crate) fn first_gradient(self, id: u32) -> f32 {
-        -self.first_value(id) / LEARNING_RATE
+    /// Returns the gradient that turns a zero row into its initial value.
+    pub(crate) fn initial_gradient(self, id: u32) -> f32 {
+        -self.initial_value(id) / LEARNING_RATE
     }
 
-    /// What so many steps make of a value, in the server's arithmetic: after thousands of them rounding alone is more than [`ERROR_MAX`].
-    fn after(self, first: f32, steps: u32) -> f64 {
+    /// Returns the value after `steps` updates. Uses the server's `f32` arithmetic, because
+    /// rounding error alone exceeds [`ERROR_MAX`] after thousands of steps.
+    fn value_after(self, first: f32, steps: u32) -> f64 {
         let mut sum = 0.0f32;
         let step = |value: f32, _| match self {
             Self::Sgd => value - LEARNING_RATE * GRADIENT,
@@ -80,31 +84,33 @@ impl Optimizer {
     }
 }
 
-/// S: steps of pull and push on one table. With two workers it is called S2.
+/// The sparse workload: each step pulls and pushes rows of one table. Named `S` with one worker and
+/// `S2` with two.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Sparse {
-    /// Rows of the table.
+    /// Number of table rows.
     pub rows: u32,
-    /// Floats of a row.
+    /// Floats per row.
     pub dim: u32,
-    /// Steps of a repeat.
+    /// Steps per repetition.
     pub steps: usize,
-    /// Steps before the first repeat, the first ones of the same ids.
+    /// Number of warm-up steps. They use the same IDs as the first steps of a repetition.
     pub warm_up: usize,
-    /// Ids of a step, before they are made unique.
+    /// IDs per step, before deduplication.
     pub ids_per_step: usize,
-    /// Processes that take steps at the same time, each its own ids.
+    /// Number of concurrent worker processes, each with its own IDs.
     pub workers: usize,
-    /// Of the table.
+    /// The table's optimizer.
     pub optimizer: Optimizer,
-    /// Worker `w` draws its ids with seed `seed + w`.
+    /// Base seed. Worker `w` draws its IDs with seed `seed + w`.
     pub seed: u64,
-    /// One file for each worker instead: little-endian u32 below `rows`.
+    /// Files that replace the generated IDs, one per worker. Each holds little-endian `u32` values
+    /// below `rows`.
     pub ids: Vec<PathBuf>,
 }
 
 impl Sparse {
-    /// S-`dim`, or S2-`dim` for two workers.
+    /// Returns the standard workload `S-{dim}`, or `S2-{dim}` for two workers.
     #[must_use]
     pub fn standard(dim: u32, workers: usize) -> Self {
         Self {
@@ -120,7 +126,7 @@ impl Sparse {
         }
     }
 
-    /// S-16, S2-64 and so on.
+    /// Returns the workload name, such as `S-16` or `S2-64`.
     #[must_use]
     pub fn name(&self) -> String {
         match self.workers {
@@ -129,26 +135,26 @@ impl Sparse {
         }
     }
 
-    /// Names the option that makes no sense.
+    /// Validates the options.
     ///
     /// # Errors
-    /// There is one.
+    /// Fails with a message that names the invalid option.
     pub fn validate(&self) -> anyhow::Result<()> {
-        ensure!(self.rows > 0, "--rows: there must be at least one");
-        ensure!(self.dim > 0, "--dim: there must be at least one");
-        ensure!(self.steps > 0, "--steps: there must be at least one");
-        ensure!(self.ids_per_step > 0, "--ids-per-step: there must be at least one");
-        ensure!(self.warm_up <= self.steps, "--warm-up: at most --steps, {}", self.steps);
+        ensure!(self.rows > 0, "--rows must be at least 1");
+        ensure!(self.dim > 0, "--dim must be at least 1");
+        ensure!(self.steps > 0, "--steps must be at least 1");
+        ensure!(self.ids_per_step > 0, "--ids-per-step must be at least 1");
+        ensure!(self.warm_up <= self.steps, "--warm-up must not exceed --steps ({})", self.steps);
         ensure!(
             self.ids.is_empty() || self.ids.len() == self.workers,
-            "--ids: {} files for {} workers; give one for each",
+            "--ids: got {} files for {} workers; pass one file per worker",
             self.ids.len(),
             self.workers
         );
         (0..self.ids.len()).try_for_each(|worker| self.ids(worker).map(drop))
     }
 
-    /// All ids of a worker, step after step.
+    /// Returns a worker's IDs for all steps, in step order.
     pub(crate) fn ids(&self, worker: usize) -> anyhow::Result<Vec<u32>> {
         let count = self.steps * self.ids_per_step;
         let Some(path) = self.ids.get(worker) else {
@@ -160,7 +166,8 @@ impl Sparse {
             };
             return Ok((0..count as u64).map(id).collect());
         };
-        let bytes = fs::read(path).with_context(|| format!("--ids: read {}", path.display()))?;
+        let bytes =
+            fs::read(path).with_context(|| format!("--ids: cannot read {}", path.display()))?;
         let ids: Vec<u32> = bytes
             .chunks_exact(size_of::<u32>())
             .take(count)
@@ -168,7 +175,7 @@ impl Sparse {
             .collect();
         if ids.len() < count {
             bail!(
-                "--ids: {} holds {} ids; {} steps of {} need {count}",
+                "--ids: {} has only {} ids, but {} steps of {} need {count}",
                 path.display(),
                 ids.len(),
                 self.steps,
@@ -176,12 +183,16 @@ impl Sparse {
             );
         }
         if let Some(id) = ids.iter().find(|&&id| id >= self.rows) {
-            bail!("--ids: {} has id {id}; --rows is {}", path.display(), self.rows);
+            bail!(
+                "--ids: {} contains id {id}, which is not below --rows ({})",
+                path.display(),
+                self.rows
+            );
         }
         Ok(ids)
     }
 
-    /// What every element of each row must be after the warm-up and this many repeats.
+    /// Returns the expected element value of each row after the warm-up and `repeats` repetitions.
     pub(crate) fn expected(&self, repeats: u32) -> anyhow::Result<Vec<f64>> {
         let mut updates = vec![0u32; self.rows as usize];
         let mut seen = vec![0usize; self.rows as usize];
@@ -199,33 +210,33 @@ impl Sparse {
                 }
             }
         }
-        let first = (0..self.rows).map(|id| self.optimizer.first_value(id));
+        let first = (0..self.rows).map(|id| self.optimizer.initial_value(id));
         Ok(first
             .zip(&updates)
-            .map(|(first, &updates)| self.optimizer.after(first, updates))
+            .map(|(first, &updates)| self.optimizer.value_after(first, updates))
             .collect())
     }
 }
 
-/// D: pull a whole tensor, push a whole gradient.
+/// The dense workload (`D`): each step pulls an entire tensor and pushes a gradient for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dense {
-    /// Of the tensor.
+    /// Number of floats in the tensor.
     pub floats: usize,
-    /// Floats of a block.
+    /// Floats per block.
     pub block_floats: u32,
 }
 
 impl Dense {
-    /// A tensor of so many megabytes (10^6 bytes).
+    /// Creates a workload with a tensor of `mb` megabytes (10^6 bytes).
     #[must_use]
     pub fn megabytes(mb: u32, block_floats: u32) -> Self {
         Self { floats: mb as usize * 1_000_000 / FLOAT_BYTES, block_floats }
     }
 
-    /// What every element must be after so many steps.
+    /// Returns the expected value of every element after `steps` steps.
     pub(crate) fn expected(steps: u32) -> f64 {
-        Optimizer::Sgd.after(0.0, steps)
+        Optimizer::Sgd.value_after(0.0, steps)
     }
 }
 
@@ -246,23 +257,23 @@ pub(crate) mod tests {
         }
     }
 
-    /// Other programs measure with the same ids; these are the digests of their files.
+    /// Pins the generated IDs, so that results stay comparable across implementations.
     #[test]
-    fn the_ids_are_those_that_everybody_measures_with() {
-        for (worker, wanted) in [(0, "74673d0d14eea279"), (1, "7617ba565c8b95a1")] {
+    fn standard_ids_match_reference_digests() {
+        for (worker, target) in [(0, "74673d0d14eea279"), (1, "7617ba565c8b95a1")] {
             let ids = Sparse::standard(16, 2).ids(worker).expect("generated");
             let bytes: Vec<u8> = ids.iter().flat_map(|id| id.to_le_bytes()).collect();
-            assert_eq!(digest(&bytes), wanted, "worker {worker}");
+            assert_eq!(digest(&bytes), target, "worker {worker}");
         }
     }
 
-    /// The first 16 digits of SHA-256.
+    /// Returns the first 16 hex digits of the SHA-256 hash.
     pub(crate) fn digest(bytes: &[u8]) -> String {
         Sha256::digest(bytes)[..8].iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
     #[test]
-    fn an_id_counts_once_in_a_step() {
+    fn duplicate_ids_count_once_per_step() {
         let sparse = small();
         let mut updates = vec![0u32; 50];
         for worker in 0..2 {
@@ -276,20 +287,20 @@ pub(crate) mod tests {
         }
         let expected = sparse.expected(3).expect("generated");
         for (id, (expected, updates)) in expected.into_iter().zip(updates).enumerate() {
-            let wanted = id as f64 * 0.001 - 0.001 * f64::from(updates);
-            assert!((expected - wanted).abs() < 1e-6, "{id}: {expected} {wanted}");
+            let target = id as f64 * 0.001 - 0.001 * f64::from(updates);
+            assert!((expected - target).abs() < 1e-6, "{id}: {expected} {target}");
         }
     }
 
     #[test]
-    fn values_move_as_the_servers_kernels_move_them() {
+    fn expected_values_match_server_kernels() {
         for optimizer in [Optimizer::Sgd, Optimizer::Adagrad] {
             let spec = optimizer.spec();
-            let first = optimizer.first_value(7);
+            let first = optimizer.initial_value(7);
             let (mut weight, mut sum) = ([first], [0.0f32]);
             let slots = spec.slots().len();
             for steps in 0..1000 {
-                assert_eq!(f64::from(weight[0]), optimizer.after(first, steps));
+                assert_eq!(f64::from(weight[0]), optimizer.value_after(first, steps));
                 let update = spec.update(&spec.scalars(1, 0));
                 update.apply(&mut weight, &mut sum[..slots], &GRADIENT.to_le_bytes());
             }
@@ -297,7 +308,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_tensor_is_right_after_thousands_of_steps_too() {
+    fn dense_expectation_is_exact_after_many_steps() {
         let spec = Optimizer::Sgd.spec();
         let update = spec.update(&spec.scalars(1, 0));
         let mut weight = [0.0f32];
@@ -308,7 +319,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_is_not_finite_is_an_error() {
+    fn non_finite_values_exceed_the_tolerance() {
         for value in [f32::NAN, f32::INFINITY, f32::NEG_INFINITY] {
             let largest = [0.25, value, 0.5].map(|value| difference(value, 0.0));
             assert!(largest.into_iter().fold(0.0, f64::max) > ERROR_MAX, "{value}");
@@ -317,12 +328,12 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_names_its_option() {
-        let refused = |sparse: Sparse| sparse.validate().unwrap_err().to_string();
-        assert!(refused(Sparse { warm_up: 5, ..small() }).starts_with("--warm-up"));
-        assert!(refused(Sparse { ids: vec!["a".into()], ..small() }).starts_with("--ids"));
-        assert!(refused(Sparse { steps: 0, ..small() }).starts_with("--steps"));
+    fn validation_errors_name_the_option() {
+        let error_of = |sparse: Sparse| sparse.validate().unwrap_err().to_string();
+        assert!(error_of(Sparse { warm_up: 5, ..small() }).starts_with("--warm-up"));
+        assert!(error_of(Sparse { ids: vec!["a".into()], ..small() }).starts_with("--ids"));
+        assert!(error_of(Sparse { steps: 0, ..small() }).starts_with("--steps"));
         let missing = Sparse { ids: vec!["no-such-file".into(); 2], ..small() };
-        assert!(refused(missing).starts_with("--ids: read no-such-file"));
+        assert!(error_of(missing).starts_with("--ids: cannot read no-such-file"));
     }
 }

@@ -1,8 +1,10 @@
-//! A slow network in front of a server that is started with `--advertise 127.0.0.1:7999`:
+//! Runs a proxy that adds latency in front of a server started with `--advertise 127.0.0.1:7999`:
 //!
-//!     cargo run -p downpour-chaos-tests --example slow_network -- 127.0.0.1:7999 127.0.0.1:7171 10
+//! ```text
+//! cargo run -p downpour-chaos-tests --example slow_network -- 127.0.0.1:7999 127.0.0.1:7171 10
+//! ```
 //!
-//! gives every byte to and from 127.0.0.1:7171 a delay of 10 ms, until it is killed.
+//! This delays all traffic to and from 127.0.0.1:7171 by 10 ms until the proxy is killed.
 
 use std::time::Duration;
 

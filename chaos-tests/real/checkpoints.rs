@@ -1,4 +1,5 @@
-//! A job is saved while it trains, every process is killed, and another cluster with another number of servers goes on from the files.
+//! Checkpoints a job during training, kills every process, and restores the job on a new cluster
+//! with a different number of servers.
 
 #[path = "../../checkpoint/tests/support/mod.rs"]
 mod support;
@@ -26,9 +27,9 @@ const SHARDS: u32 = 16;
 const NAME: &str = "checkpoints";
 const COUNTERS: u64 = 32;
 
-struct Folder(PathBuf);
+struct ScratchDir(PathBuf);
 
-impl Drop for Folder {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }
@@ -36,13 +37,16 @@ impl Drop for Folder {
 
 fn psctl(coordinators: Option<&Coordinators>, args: &[&str]) -> Result<std::process::Output> {
     let test = std::env::current_exe()?;
-    let beside = test.parent().and_then(|deps| deps.parent()).context("a folder of binaries")?;
-    let mut psctl = Command::new(beside.join("psctl"));
+    let bin_dir = test
+        .parent()
+        .and_then(|deps| deps.parent())
+        .context("locate the directory of the binaries")?;
+    let mut psctl = Command::new(bin_dir.join("psctl"));
     psctl.args(args);
     if let Some(coordinators) = coordinators {
         psctl.arg("--coordinators").arg(coordinators.addresses().join(","));
     }
-    psctl.output().context("run psctl (`cargo build --bins` makes it)")
+    psctl.output().context("run psctl (build it with `cargo build --bins`)")
 }
 
 fn succeeds(coordinators: Option<&Coordinators>, args: &[&str]) -> Result<serde_json::Value> {
@@ -52,7 +56,7 @@ fn succeeds(coordinators: Option<&Coordinators>, args: &[&str]) -> Result<serde_
     Ok(serde_json::from_slice(&output.stdout).unwrap_or_default())
 }
 
-/// The serials from 0 and the counters, as the cluster has them.
+/// Reads the first `serials` serial rows and all counters of the job `name`.
 async fn values(coordinators: &Coordinators, name: &str, serials: u64) -> Result<[Vec<f32>; 2]> {
     let options = SessionOptions::worker("reader");
     let session = Session::open(coordinators, &Job::Existing(name.into()), options).await?;
@@ -74,45 +78,51 @@ async fn values(coordinators: &Coordinators, name: &str, serials: u64) -> Result
 }
 
 #[test]
-fn a_job_saved_under_load_goes_on_with_another_number_of_servers_after_all_processes_were_killed()
--> Result<()> {
-    let folder = std::env::temp_dir().join(format!("downpour-checkpoints-{}", std::process::id()));
-    let folder = Folder(folder);
-    let uri = format!("file://{}", folder.0.display());
+fn job_saved_under_load_restores_on_a_resized_cluster() -> Result<()> {
+    let dir = std::env::temp_dir().join(format!("downpour-checkpoints-{}", std::process::id()));
+    let dir = ScratchDir(dir);
+    let uri = format!("file://{}", dir.0.display());
     let (loaded, acked_before, last, values_at_end) = save(&uri)?;
 
-    // The first cluster is gone: every process was killed.
+    // Every process of the first cluster has been killed.
     let cluster = TestCluster::start(2)?;
     let coordinators = cluster.coordinators.clone();
     let listed = succeeds(None, &["checkpoint", "list", &uri, "-o", "json"])?;
     ensure!(listed.as_array().is_some_and(|list| list.len() == 3), "{listed}");
     let first = listed[0]["checkpoint"].as_str().context("a name")?;
-    is_needed(&uri, [first, &loaded])?;
-    // Somebody was about to delete the first one and died: what builds on it is as good as before.
-    std::fs::write(folder.0.join(NAME).join(first).join("deleted"), "")?;
+    check_base_is_retained(&uri, [first, &loaded])?;
+    // Simulate a crash just after the base checkpoint was marked for deletion. The checkpoints that
+    // depend on it must stay usable.
+    std::fs::write(dir.0.join(NAME).join(first).join("deleted"), "")?;
     succeeds(None, &["checkpoint", "verify", &uri, NAME])?;
     succeeds(Some(&coordinators), &["checkpoint", "restore", &uri, NAME])?;
     let serials = values_at_end[0].len() as u64;
     let restored = cluster.runtime.block_on(values(&coordinators, NAME, serials))?;
-    ensure!(restored == values_at_end, "the newest checkpoint ({last}) is another state");
+    ensure!(
+        restored == values_at_end,
+        "the restored state differs from the newest checkpoint ({last})"
+    );
     let again = psctl(Some(&coordinators), &["checkpoint", "restore", &uri, NAME])?;
-    ensure!(!again.status.success(), "a job that was left as it is counts as restored");
+    ensure!(!again.status.success(), "restoring over an existing job reported success");
 
-    // Cut under load: what was acknowledged before is inside, and nothing twice.
+    // A checkpoint taken under load contains every push acknowledged before it, and none twice.
     let again = ["checkpoint", "restore", &uri, NAME, "--checkpoint", &loaded];
-    let refused = psctl(Some(&coordinators), &again)?;
-    ensure!(!refused.status.success(), "a job of that name exists");
+    let rejected = psctl(Some(&coordinators), &again)?;
+    ensure!(!rejected.status.success(), "restore should fail because the job already exists");
     succeeds(Some(&coordinators), &[&again[..], &["--as", "loaded", "--replicas", "1"]].concat())?;
     let [serials, _] = cluster.runtime.block_on(values(&coordinators, "loaded", serials))?;
-    ensure!(serials[..acked_before as usize].iter().all(|&value| value == 1.0), "lost");
-    ensure!(serials.iter().all(|&value| value <= 1.0), "twice");
+    ensure!(
+        serials[..acked_before as usize].iter().all(|&value| value == 1.0),
+        "an acknowledged push was lost"
+    );
+    ensure!(serials.iter().all(|&value| value <= 1.0), "a push was applied twice");
     let newest = ["checkpoint", "restore", &uri, NAME, "--as", "loaded", "--replicas", "1"];
     succeeds(Some(&coordinators), &[&newest[..], &["--replace", "--yes"]].concat())?;
     let replaced =
         cluster.runtime.block_on(values(&coordinators, "loaded", serials.len() as u64))?;
     ensure!(replaced == values_at_end, "the job was not replaced");
 
-    // The restored job trains on, exactly once, and gets its second replicas.
+    // The restored job applies new pushes exactly once and gets its second replicas.
     let view = cluster.runtime.block_on(async {
         let mut probe = Probe::join(&coordinators, &job(NAME, SHARDS, 2), 1).await?;
         probe.push_until(|tally| tally.acknowledged + tally.client_errors >= 200).await?;
@@ -126,50 +136,51 @@ fn a_job_saved_under_load_goes_on_with_another_number_of_servers_after_all_proce
     })?;
     ensure!(
         view.shards.iter().all(|route| route.epoch.0 > 1),
-        "epochs go on after the checkpoint's"
+        "primary epochs should continue from those in the checkpoint"
     );
 
-    // A damaged file is found by the servers as they load it, and told.
-    let file = flip_a_bit(&folder.0.join(NAME).join(&last))?;
+    // Servers detect and report a corrupt file while loading it.
+    let file = flip_a_bit(&dir.0.join(NAME).join(&last))?;
     let damaged = ["checkpoint", "restore", &uri, NAME, "--as", "damaged", "--checkpoint", &last];
-    let refused = psctl(Some(&coordinators), &damaged)?;
-    let error = String::from_utf8_lossy(&refused.stderr);
-    ensure!(!refused.status.success() && error.contains("its checksum is"), "{error}");
+    let rejected = psctl(Some(&coordinators), &damaged)?;
+    let error = String::from_utf8_lossy(&rejected.stderr);
+    ensure!(!rejected.status.success() && error.contains("its checksum is"), "{error}");
     ensure!(error.contains(&last) && error.contains("takes an older one"), "{error}");
-    is_passed_over_aloud(&uri, &file, &loaded)?;
+    check_fallback_is_reported(&uri, &file, &loaded)?;
 
-    // Nothing builds on the old ones any more once there is one that is full.
+    // After a new full checkpoint, nothing depends on the old ones.
     let full = cluster.runtime.block_on(take(&coordinators, view.job, &uri, false))?.checkpoint;
     succeeds(None, &["checkpoint", "delete", &uri, NAME, "--keep", "1", "--yes"])?;
-    ensure!(names(&uri)? == [full], "one is to be kept");
+    ensure!(names(&uri)? == [full], "only the newest checkpoint should remain");
     cluster.stop()
 }
 
-/// What is there, as psctl lists it.
+/// Returns the checkpoint names printed by `psctl checkpoint list`.
 fn names(uri: &str) -> Result<Vec<String>> {
     let listed = succeeds(None, &["checkpoint", "list", uri, "-o", "json"])?;
     let names = listed.as_array().context("a list")?.iter().map(|one| one["checkpoint"].as_str());
     names.map(|name| Ok(name.context("a name")?.to_owned())).collect()
 }
 
-/// The newest checkpoint says what it builds on, and that is not deleted.
-fn is_needed(uri: &str, chain: [&str; 2]) -> Result<()> {
+/// Checks that the newest checkpoint lists `chain` as its dependencies and that their base cannot
+/// be deleted.
+fn check_base_is_retained(uri: &str, chain: [&str; 2]) -> Result<()> {
     let newest = succeeds(None, &["checkpoint", "describe", uri, NAME, "-o", "json"])?;
     ensure!(newest["chain"] == serde_json::json!(chain), "{newest}");
     let files = newest["files"].as_array().context("its files")?;
     ensure!(files.len() == SHARDS as usize, "{newest}");
     let [base, next] = chain;
     let delete = ["checkpoint", "delete", uri, NAME, "--checkpoint", base, "--yes"];
-    let refused = psctl(None, &delete)?;
-    let error = String::from_utf8_lossy(&refused.stderr);
-    ensure!(!refused.status.success() && error.contains(&format!("needed by {next}")), "{error}");
+    let rejected = psctl(None, &delete)?;
+    let error = String::from_utf8_lossy(&rejected.stderr);
+    ensure!(!rejected.status.success() && error.contains(&format!("needed by {next}")), "{error}");
     Ok(())
 }
 
 #[test]
-fn another_cluster_goes_on_from_a_bucket() {
-    with_bucket("another_cluster_goes_on_from_a_bucket", || {
-        through_a_bucket().expect("servers, coordinators and psctl reach it");
+fn new_cluster_restores_from_a_bucket() {
+    with_bucket("new_cluster_restores_from_a_bucket", || {
+        through_a_bucket().expect("servers, coordinators and psctl can reach the bucket");
     });
 }
 
@@ -189,21 +200,21 @@ fn through_a_bucket() -> Result<()> {
     cluster.discard();
 
     let cluster = TestCluster::start(2)?;
-    ensure!(names(URI)? == [created], "it is not listed");
+    ensure!(names(URI)? == [created], "the checkpoint is not listed");
     succeeds(Some(&cluster.coordinators), &["checkpoint", "restore", URI, NAME])?;
     let restored = cluster.runtime.block_on(values(&cluster.coordinators, NAME, PUSHES))?;
-    ensure!(restored == saved, "{restored:?}, not {saved:?}");
+    ensure!(restored == saved, "restored {restored:?}, expected {saved:?}");
     succeeds(None, &["checkpoint", "delete", URI, NAME, "--checkpoint", created, "--yes"])?;
-    ensure!(names(URI)?.is_empty(), "it is still there");
+    ensure!(names(URI)?.is_empty(), "the deleted checkpoint is still listed");
     cluster.stop()
 }
 
-/// In the midst of a file of a shard.
+/// Flips a bit in the middle of a shard file and returns the file's path.
 fn flip_a_bit(checkpoint: &Path) -> Result<PathBuf> {
     let files = std::fs::read_dir(checkpoint)?.map(|entry| Ok(entry?.path()));
     let files = files.collect::<Result<Vec<_>>>()?;
     let is_one = |path: &&PathBuf| path.extension().is_some_and(|end| end == "safetensors");
-    let file = files.iter().find(is_one).context("a file of a shard")?;
+    let file = files.iter().find(is_one).context("the checkpoint has no shard file")?;
     let mut bytes = std::fs::read(file)?;
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
@@ -211,21 +222,23 @@ fn flip_a_bit(checkpoint: &Path) -> Result<PathBuf> {
     Ok(file.clone())
 }
 
-/// Cuts off a file of the newest checkpoint: the one `before` is taken, but not as if all were well.
-fn is_passed_over_aloud(uri: &str, file: &Path, before: &str) -> Result<()> {
+/// Truncates a file of the newest checkpoint, and checks that `psctl` falls back to the checkpoint
+/// `before` and reports the damage.
+fn check_fallback_is_reported(uri: &str, file: &Path, before: &str) -> Result<()> {
     std::fs::File::options().write(true).open(file)?.set_len(100)?;
     for (verb, success) in [("describe", true), ("verify", false)] {
         let output = psctl(None, &["checkpoint", verb, uri, NAME])?;
-        let said = String::from_utf8([output.stdout, output.stderr].concat())?;
-        ensure!(output.status.success() == success, "{verb}: {said}");
+        let printed = String::from_utf8([output.stdout, output.stderr].concat())?;
+        ensure!(output.status.success() == success, "{verb}: {printed}");
         let named = format!("{}: has 100 bytes", file.display());
-        ensure!(said.contains(&named) && said.contains(before), "{verb}: {said}");
+        ensure!(printed.contains(&named) && printed.contains(before), "{verb}: {printed}");
     }
     Ok(())
 }
 
-/// Saves a job in full while it trains, then what changed while it trains, then what changed until it stopped. Returns the second one's name, the pushes
-/// acknowledged before it began, the last one's name, and the values at the end.
+/// Takes a full and an incremental checkpoint during training, and another incremental one after
+/// training stops. Returns the name of the second checkpoint, the number of pushes acknowledged
+/// before it started, the name of the last checkpoint, and the final values.
 fn save(uri: &str) -> Result<(String, u64, String, [Vec<f32>; 2])> {
     let cluster = TestCluster::start(3)?;
     let coordinators = cluster.coordinators.clone();
@@ -248,16 +261,16 @@ fn save(uri: &str) -> Result<(String, u64, String, [Vec<f32>; 2])> {
         more(300).await?;
         let id = coordinators.job(NAME).await?.job;
         let full = take(&coordinators, id, uri, false).await?;
-        ensure!(full.chain == 0, "full");
+        ensure!(full.chain == 0, "expected a full checkpoint");
         more(100).await?;
         let acked_before = acked.load(Ordering::Relaxed);
         let loaded = take(&coordinators, id, uri, true).await?;
-        ensure!(loaded.chain == 1, "an increment");
+        ensure!(loaded.chain == 1, "expected an incremental checkpoint");
         more(100).await?;
         stop.store(true, Ordering::Relaxed);
         let probe = pushing.await??;
         let last = take(&coordinators, id, uri, true).await?;
-        ensure!(last.chain == 2, "an increment on an increment");
+        ensure!(last.chain == 2, "expected a second incremental checkpoint in the chain");
         let total = acked.load(Ordering::Relaxed) + 8;
         let at_end = values(&coordinators, NAME, total).await?;
         drop(probe);
@@ -268,16 +281,16 @@ fn save(uri: &str) -> Result<(String, u64, String, [Vec<f32>; 2])> {
 }
 
 #[test]
-fn a_full_disk_is_named_and_a_checkpoint_is_whole_once_there_is_room() -> Result<()> {
+fn checkpoint_reports_full_disk_and_completes_once_freed() -> Result<()> {
     if !disk::may_mount() {
-        eprintln!("left out: it needs the right to mount (run as root)");
+        eprintln!("skipped: this test needs permission to mount (run as root)");
         return Ok(());
     }
-    let folder = std::env::temp_dir().join(format!("downpour-full-disk-{}", std::process::id()));
-    std::fs::create_dir_all(&folder)?;
-    let folder = Folder(folder);
-    let disk = SmallDisk::mount(&folder.0)?;
-    let uri = format!("file://{}", folder.0.display());
+    let dir = std::env::temp_dir().join(format!("downpour-full-disk-{}", std::process::id()));
+    std::fs::create_dir_all(&dir)?;
+    let dir = ScratchDir(dir);
+    let disk = SmallDisk::mount(&dir.0)?;
+    let uri = format!("file://{}", dir.0.display());
     let cluster = TestCluster::start(1)?;
     let coordinators = &cluster.coordinators;
     cluster.runtime.block_on(async {
@@ -285,18 +298,19 @@ fn a_full_disk_is_named_and_a_checkpoint_is_whole_once_there_is_room() -> Result
         probe.push_until(|tally| tally.acknowledged >= 50).await?;
         let id = coordinators.job(NAME).await?.job;
         disk.fill()?;
-        let begun = coordinators.create_checkpoint(id, &uri, false).await?;
+        let started = coordinators.create_checkpoint(id, &uri, false).await?;
         let named = || async {
             let problem = coordinators.checkpoints(id).await.ok()?.1.problem?;
             problem.contains("No space left on device").then_some(())
         };
-        wait_for("the reason", DEADLINE, named).await?;
+        wait_for("the disk error to be reported", DEADLINE, named).await?;
         disk.free()?;
-        let ended = coordinators.checkpoint_ended(id, &begun.checkpoint, DEADLINE, |_| {}).await?;
+        let ended =
+            coordinators.wait_for_checkpoint(id, &started.checkpoint, DEADLINE, |_| {}).await?;
         ensure!(ended.error.is_empty(), "{}", ended.error);
         let done =
             || async { coordinators.checkpoints(id).await.ok()?.1.problem.is_none().then_some(()) };
-        wait_for("nothing to be wrong any more", DEADLINE, done).await
+        wait_for("the reported problem to clear", DEADLINE, done).await
     })?;
     cluster.stop()
 }
@@ -307,18 +321,18 @@ async fn take(
     uri: &str,
     incremental: bool,
 ) -> Result<v1::EndedCheckpoint> {
-    let begun = coordinators.create_checkpoint(job, uri, incremental).await?;
-    let ended = coordinators.checkpoint_ended(job, &begun.checkpoint, DEADLINE, |_| {}).await?;
+    let started = coordinators.create_checkpoint(job, uri, incremental).await?;
+    let ended =
+        coordinators.wait_for_checkpoint(job, &started.checkpoint, DEADLINE, |_| {}).await?;
     ensure!(ended.error.is_empty(), "{}", ended.error);
     Ok(ended)
 }
 
 #[test]
-fn checkpoints_go_on_by_themselves_through_the_loss_of_a_server_and_old_ones_are_deleted()
--> Result<()> {
-    let folder = std::env::temp_dir().join(format!("downpour-schedule-{}", std::process::id()));
-    let folder = Folder(folder);
-    let uri = format!("file://{}", folder.0.display());
+fn scheduled_checkpoints_survive_server_loss_and_expire() -> Result<()> {
+    let dir = std::env::temp_dir().join(format!("downpour-schedule-{}", std::process::id()));
+    let dir = ScratchDir(dir);
+    let uri = format!("file://{}", dir.0.display());
     let mut cluster = TestCluster::start(3)?;
     let coordinators = cluster.coordinators.clone();
     let mut probe =
@@ -338,12 +352,12 @@ fn checkpoints_go_on_by_themselves_through_the_loss_of_a_server_and_old_ones_are
     ];
     succeeds(Some(&coordinators), &schedule)?;
     let id = cluster.runtime.block_on(coordinators.job(NAME))?.job;
-    let whole_after = async |time_ms: u64| {
-        let look = || async {
+    let complete_after = async |time_ms: u64| {
+        let poll = || async {
             let (checkpoints, _) = coordinators.checkpoints(id).await.ok()?;
-            checkpoints.whole.filter(|whole| whole.created_ms > time_ms)
+            checkpoints.complete.filter(|complete| complete.created_ms > time_ms)
         };
-        wait_for("a whole checkpoint", DEADLINE, look).await
+        wait_for("a complete checkpoint", DEADLINE, poll).await
     };
     let (first, pushing) = cluster.runtime.block_on(async {
         let stop = Arc::new(AtomicBool::new(false));
@@ -351,17 +365,17 @@ fn checkpoints_go_on_by_themselves_through_the_loss_of_a_server_and_old_ones_are
         let pushing = tokio::spawn(async move {
             probe.push_until(|_| stopping.load(Ordering::Relaxed)).await.map(|()| probe)
         });
-        whole_after(0).await.map(|first| (first, (stop, pushing)))
+        complete_after(0).await.map(|first| (first, (stop, pushing)))
     })?;
-    // As soon as the next one begins, one of its writers dies.
+    // Kill one of the writers as soon as the next checkpoint starts.
     let began = || async { coordinators.checkpoints(id).await.ok()?.0.open };
     cluster.runtime.block_on(wait_for("the next checkpoint", DEADLINE, began))?;
     cluster.processes.servers[0].kill()?;
     cluster.runtime.block_on(async {
         let (stop, pushing) = pushing;
-        let mut whole = first;
+        let mut complete = first;
         for _ in 0..4 {
-            whole = whole_after(whole.created_ms).await?;
+            complete = complete_after(complete.created_ms).await?;
         }
         stop.store(true, Ordering::Relaxed);
         let tally = pushing.await??.verify().await?;
@@ -372,28 +386,29 @@ fn checkpoints_go_on_by_themselves_through_the_loss_of_a_server_and_old_ones_are
     cluster.runtime.block_on(async {
         let idle =
             || async { coordinators.checkpoints(id).await.ok()?.0.open.is_none().then_some(()) };
-        wait_for("the last one's end", DEADLINE, idle).await
+        wait_for("the last checkpoint to finish", DEADLINE, idle).await
     })?;
     succeeds(None, &["checkpoint", "verify", &uri, NAME])?;
-    // The newest two, and what they build on: at most a chain of three each. The last of the others may be being deleted.
+    // The newest two checkpoints and their dependencies remain: at most two chains of three. The
+    // last expired checkpoint may still be in the process of deletion.
     let few = || async {
         let listed = succeeds(None, &["checkpoint", "list", &uri, "-o", "json"]).ok()?;
         listed.as_array().is_some_and(|list| (2..=6).contains(&list.len())).then_some(())
     };
-    cluster.runtime.block_on(wait_for("the old ones' end", DEADLINE, few))?;
+    cluster.runtime.block_on(wait_for("old checkpoints to be deleted", DEADLINE, few))?;
     cluster.stop()
 }
 
 #[test]
-fn an_increment_of_one_row_in_a_hundred_is_at_most_three_hundredths_of_the_whole() -> Result<()> {
+fn incremental_of_1_percent_of_rows_is_at_most_3_percent() -> Result<()> {
     const ROWS: u64 = 200_000;
     const DIM: u32 = 16;
-    let folder = std::env::temp_dir().join(format!("downpour-increment-{}", std::process::id()));
-    let folder = Folder(folder);
-    let uri = format!("file://{}", folder.0.display());
+    let dir = std::env::temp_dir().join(format!("downpour-increment-{}", std::process::id()));
+    let dir = ScratchDir(dir);
+    let uri = format!("file://{}", dir.0.display());
     let cluster = TestCluster::start(2)?;
     let coordinators = cluster.coordinators.clone();
-    let (whole, increment) = cluster.runtime.block_on(async {
+    let (complete, incremental_bytes) = cluster.runtime.block_on(async {
         let open = Job::Create(job(NAME, SHARDS, 1));
         let session = Session::open(&coordinators, &open, SessionOptions::worker("writer")).await?;
         let shape = Shape::Table(TableSpec::new(DIM, Init::Zeros, "rows"));
@@ -414,14 +429,14 @@ fn an_increment_of_one_row_in_a_hundred_is_at_most_three_hundredths_of_the_whole
             anyhow::Ok(())
         };
         push(1).await?;
-        let whole = take(&coordinators, session.job(), &uri, false).await?.bytes;
+        let complete = take(&coordinators, session.job(), &uri, false).await?.bytes;
         push(100).await?;
-        let increment = take(&coordinators, session.job(), &uri, true).await?.bytes;
+        let incremental_bytes = take(&coordinators, session.job(), &uri, true).await?.bytes;
         session.close().await?;
-        Ok::<_, anyhow::Error>((whole, increment))
+        Ok::<_, anyhow::Error>((complete, incremental_bytes))
     })?;
-    // Floats, one slot each, key and LSN.
-    ensure!(whole > ROWS * u64::from(DIM * 8 + 16), "{whole} bytes");
-    ensure!(increment * 100 <= whole * 3, "{increment} of {whole} bytes");
+    // Each row stores its values, one optimizer slot per value, its key and its LSN.
+    ensure!(complete > ROWS * u64::from(DIM * 8 + 16), "{complete} bytes");
+    ensure!(incremental_bytes * 100 <= complete * 3, "{incremental_bytes} of {complete} bytes");
     cluster.stop()
 }

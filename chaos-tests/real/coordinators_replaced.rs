@@ -1,5 +1,6 @@
-//! Every coordinator is replaced by another one at another address, one by one, while pushes go on; servers and clients find the new ones, though
-//! they were started with the addresses of the old ones alone.
+//! Replaces every coordinator, one at a time and under load, with a new one at a different address.
+//! Servers and clients must discover the new coordinators although they were started with the old
+//! addresses only.
 
 use anyhow::{Context, Result, ensure};
 use downpour_chaos_tests::cluster::{DEADLINE, TestCluster};
@@ -11,14 +12,14 @@ const JOB: &str = "probed";
 const SHARDS: u32 = 8;
 
 #[test]
-fn all_coordinators_are_replaced_while_pushes_go_on() -> Result<()> {
+fn all_coordinators_are_replaced_under_load() -> Result<()> {
     let mut cluster = TestCluster::start(3)?;
     let job = downpour_probe::job(JOB, SHARDS, 2);
     let mut probe = cluster.runtime.block_on(Probe::join(&cluster.coordinators, &job, 0))?;
     cluster.runtime.block_on(probe.push_until(|tally| tally.acknowledged >= 200))?;
 
     cluster.push_during(&mut probe, replace_all)?;
-    cluster.counts_each_push_once(probe)?;
+    cluster.verify_exactly_once(probe)?;
     cluster.stop()
 }
 
@@ -27,14 +28,18 @@ fn replace_all(cluster: &mut TestCluster) -> Result<()> {
         let address = cluster.processes.join_coordinator(None)?.address().to_owned();
         let request = v1::AddCoordinatorRequest { id: 0, address, dry_run: false };
         let added = cluster.runtime.block_on(cluster.coordinators.add_coordinator(request))?;
-        let votes = || async {
+        let is_voter = || async {
             let members = cluster.coordinators.cluster().await.ok()?.members;
             members.iter().any(|one| one.id == added.id && !one.learner).then_some(())
         };
-        cluster.runtime.block_on(wait_for("the new member to vote", DEADLINE, votes))?;
+        cluster.runtime.block_on(wait_for(
+            "the new member to become a voter",
+            DEADLINE,
+            is_voter,
+        ))?;
         remove_one(cluster)?;
     }
-    // The servers must have found the new ones: a server that is dead is noticed, and another takes over.
+    // A successful failover shows that the servers have discovered the new coordinators.
     let (primary, epoch) = cluster.primary(JOB, ShardId(0))?;
     cluster.processes.servers[primary].kill()?;
     let replaced = || async {
@@ -45,27 +50,31 @@ fn replace_all(cluster: &mut TestCluster) -> Result<()> {
     cluster.runtime.block_on(wait_for("another server to take over", DEADLINE, replaced))
 }
 
-/// The leader, where it is one of the first; otherwise another one of these.
+/// Removes one of the original coordinators, preferring the leader.
 fn remove_one(cluster: &mut TestCluster) -> Result<()> {
     let members = cluster.runtime.block_on(cluster.coordinators.cluster())?.members;
     let first = members.iter().filter(|member| member.id <= 3);
-    let member = first.max_by_key(|member| member.leader).context("one of the first is left")?;
+    let member =
+        first.max_by_key(|member| member.leader).context("no original coordinator is left")?;
     let request = v1::RemoveCoordinatorRequest { id: member.id, dry_run: false };
     let removed = cluster.runtime.block_on(cluster.coordinators.remove_coordinator(request))?;
-    ensure!(removed, "it was a member");
+    ensure!(removed, "the coordinator was not a member");
     let processes = &mut cluster.processes.coordinators;
     let at = processes.iter().position(|process| process.address() == member.address);
-    let mut process = processes.remove(at.context("its process")?);
+    let mut process = processes.remove(at.context("no process matches the removed member")?);
     let end = std::time::Instant::now() + DEADLINE;
     let status = loop {
         if let Some(status) = process.poll()? {
             break status;
         }
-        ensure!(std::time::Instant::now() < end, "a member that was removed goes on");
+        ensure!(std::time::Instant::now() < end, "the removed member is still running");
         std::thread::sleep(std::time::Duration::from_millis(10));
     };
-    ensure!(status.success(), "it ends cleanly: {status}");
+    ensure!(status.success(), "the removed member did not exit cleanly: {status}");
     let log = std::fs::read_to_string(process.log())?;
-    ensure!(log.contains("this member was removed from the group"), "it says so");
+    ensure!(
+        log.contains("this member was removed from the group"),
+        "the removed member did not log its removal"
+    );
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Coordinators whose disks are full or damaged stop, and come back; the others go on.
+//! A coordinator with a full or corrupt disk stops and later recovers, while the others keep
+//! serving.
 
 use std::time::Duration;
 
@@ -7,10 +8,10 @@ use downpour_chaos_tests::disk;
 use downpour_chaos_tests::faults::Scenario;
 use downpour_chaos_tests::scenario::{Options, run};
 
-/// A full disk is left out where this test may not mount.
+/// The full-disk fault is skipped if the test lacks permission to mount.
 #[test]
-fn coordinators_stop_for_full_and_damaged_disks_and_come_back() -> Result<()> {
-    // Begins with a damaged file.
+fn coordinators_recover_from_full_and_corrupt_disks() -> Result<()> {
+    // With this seed, the first fault is a corrupt file.
     let options = Options { duration: Duration::from_secs(15), seed: 3, ..Options::default() };
     let report = run(Scenario::DiskFull, &options)?;
     ensure!(report.passed(), "{report:?}");

@@ -1,4 +1,5 @@
-//! What the other tests here count on: a client that pushes no more is an error, a change that fails is told at once, and then the logs stay.
+//! Tests the harness itself: a client that stops pushing is an error, a failed change is reported
+//! immediately, and the logs are kept after a failure.
 
 use std::fs;
 use std::sync::atomic::AtomicBool;
@@ -11,7 +12,7 @@ use downpour_probe::Probe;
 const JOB: &str = "harness";
 
 #[test]
-fn what_goes_wrong_is_told_and_the_logs_stay() -> Result<()> {
+fn failures_are_reported_and_logs_are_kept() -> Result<()> {
     let mut cluster = TestCluster::start(1)?;
     let (coordinators, job) = (cluster.coordinators.clone(), downpour_probe::job(JOB, 4, 1));
 
@@ -19,24 +20,25 @@ fn what_goes_wrong_is_told_and_the_logs_stay() -> Result<()> {
         let mut probe = Probe::join(&coordinators, &job, 0).await?;
         let mut jobs = coordinators.cluster().await?.jobs.into_iter();
         let session = jobs.find_map(|job| job.sessions.into_iter().next());
-        let session = SessionId(session.context("the probe's")?.session);
+        let session = SessionId(session.context("the probe has no session")?.session);
         coordinators.close_session(coordinators.job(JOB).await?.job, session).await?;
         anyhow::Ok(probe.push_until_set(&AtomicBool::new(false)).await)
     })?;
-    let told = pushed.err().context("nobody told it to stop")?.to_string();
-    ensure!(told.contains("the session ended"), "{told}");
+    let message =
+        pushed.err().context("the probe should fail when its session is closed")?.to_string();
+    ensure!(message.contains("the session ended"), "{message}");
 
     let mut probe = cluster.runtime.block_on(Probe::join(&coordinators, &job, 1))?;
     let changed = cluster.push_during(&mut probe, |cluster| {
-        // Nobody acknowledges anything any more.
+        // No push can be acknowledged after this.
         cluster.processes.servers[0].kill()?;
         bail!("the reason")
     });
-    let told = changed.err().context("the change failed")?.to_string();
-    ensure!(told == "the reason", "{told}");
+    let message = changed.err().context("the change should fail")?.to_string();
+    ensure!(message == "the reason", "{message}");
 
     let (dir, logs) = (cluster.processes.dir().to_owned(), cluster.processes.log_dir());
     drop(cluster);
-    ensure!(fs::read_dir(logs)?.count() > 0, "the logs are gone");
+    ensure!(fs::read_dir(logs)?.count() > 0, "the logs were deleted");
     Ok(fs::remove_dir_all(dir)?)
 }

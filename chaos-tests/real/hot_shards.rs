@@ -1,4 +1,5 @@
-//! 8 of 64 shards have 60 % of the work and are all on one of four servers: a cluster that looks after itself spreads them, and then leaves them alone.
+//! 8 of 64 shards carry 60% of the load and are all on one of four servers. Automatic rebalancing
+//! must spread them and then stop moving shards.
 
 use std::time::Duration;
 
@@ -7,11 +8,11 @@ use downpour_chaos_tests::faults::Scenario;
 use downpour_chaos_tests::scenario::{Options, run};
 
 #[test]
-fn hot_shards_are_spread_in_at_most_twelve_moves_while_clients_push() -> Result<()> {
-    // `cargo xtask chaos --scenario hot` looks for five minutes whether anything moves afterwards.
+fn hot_shards_are_spread_in_at_most_12_moves_under_load() -> Result<()> {
+    // `cargo xtask chaos --scenario hot` watches for further moves for five minutes.
     let options = Options { quiet: Duration::from_secs(15), ..Options::default() };
     let report = run(Scenario::Hot, &options)?;
-    let hot = report.hot.as_ref().context("it looks at hot shards")?;
+    let hot = report.hot.as_ref().context("the report has no hot-shard section")?;
     ensure!(hot.is_spread() && report.passed(), "{report:?}");
     ensure!(report.client_errors == 0 && report.pushes_unknown == 0, "{report:?}");
     Ok(())

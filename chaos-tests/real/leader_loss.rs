@@ -1,4 +1,4 @@
-//! A lost leader of the coordinators does not pause a healthy data plane.
+//! Losing the coordinator leader does not pause a healthy data plane.
 
 use std::time::{Duration, Instant};
 
@@ -8,13 +8,13 @@ use downpour_chaos_tests::faults::Scenario;
 use downpour_chaos_tests::scenario::{Options, run};
 use downpour_probe::{Probe, Tally};
 
-/// The shortest that coordinators take.
+/// The shortest lease that coordinators accept.
 const LEASE: Duration = Duration::from_secs(3);
-/// Pushes that show that servers still acknowledge.
+/// Number of pushes that show that the servers still acknowledge.
 const PUSHES: u64 = 500;
 
 #[test]
-fn clients_push_on_while_leading_coordinators_die() -> Result<()> {
+fn pushes_continue_while_leaders_are_killed() -> Result<()> {
     let options = Options { duration: Duration::from_secs(15), seed: 1, ..Options::default() };
     let report = run(Scenario::KillCoordinator, &options)?;
     ensure!(report.passed(), "{report:?}");
@@ -24,7 +24,7 @@ fn clients_push_on_while_leading_coordinators_die() -> Result<()> {
 }
 
 #[test]
-fn pushes_and_pulls_go_on_while_nobody_can_lead() -> Result<()> {
+fn pushes_and_pulls_continue_without_a_quorum() -> Result<()> {
     let lease_ms = LEASE.as_millis().to_string();
     let mut cluster = TestCluster::launch(&Setup {
         servers: 2,
@@ -35,11 +35,12 @@ fn pushes_and_pulls_go_on_while_nobody_can_lead() -> Result<()> {
     let mut probe = cluster.runtime.block_on(Probe::join(&cluster.coordinators, &job, 0))?;
     cluster.runtime.block_on(probe.push_until(|tally| tally.acknowledged >= 200))?;
 
-    // The one that is left is no majority, so whatever waited for a leader would wait for ever.
+    // The remaining coordinator is not a majority, so anything that needs a leader blocks forever.
     let leader = cluster.leader()?;
     let dead = [leader, (leader + 1) % cluster.processes.coordinators.len()];
     dead.iter().try_for_each(|&index| cluster.processes.coordinators[index].kill())?;
-    // Servers need no lease while a shard has two members: they acknowledge also once every lease is over.
+    // A shard with two in-sync replicas needs no lease, so servers keep acknowledging after all
+    // leases have expired.
     let (began, mut goal) = (Instant::now(), None);
     let enough = |tally: &Tally| {
         let now = tally.acknowledged;
@@ -47,12 +48,12 @@ fn pushes_and_pulls_go_on_while_nobody_can_lead() -> Result<()> {
         acknowledged || tally.client_errors > 0
     };
     cluster.runtime.block_on(probe.push_until(enough))?;
-    cluster.runtime.block_on(probe.counters()).context("without a leader")?;
+    cluster.runtime.block_on(probe.counters()).context("pull without a leader")?;
 
     dead.iter().try_for_each(|&index| cluster.processes.coordinators[index].start())?;
     for index in dead {
         cluster.processes.coordinators[index].wait_ready(DEADLINE)?;
     }
-    cluster.counts_each_push_once(probe)?;
+    cluster.verify_exactly_once(probe)?;
     cluster.stop()
 }

@@ -1,4 +1,5 @@
-//! Everything at once, from one seed: nothing acknowledged is lost, nothing is applied twice, no epoch goes back.
+//! Injects all kinds of faults from one seed. No acknowledged push may be lost or applied twice,
+//! and no primary epoch may decrease.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use downpour_chaos_tests::faults::Scenario;
 use downpour_chaos_tests::scenario::{Options, run};
 
 #[test]
-fn nothing_acknowledged_is_lost_in_a_minute_of_mixed_faults() -> Result<()> {
+fn no_acknowledged_push_is_lost_under_mixed_faults() -> Result<()> {
     let options = Options { duration: Duration::from_secs(60), seed: 3, ..Options::default() };
     let report = run(Scenario::Mixed, &options)?;
     ensure!(report.passed(), "{report:?}");

@@ -1,4 +1,5 @@
-//! Shards move between real servers while pushes go on: nothing is lost, nothing is applied twice, and no client notices.
+//! Moves shards between real servers under load. No push may be lost or applied twice, and no
+//! client may see an error.
 
 use std::time::Instant;
 
@@ -14,7 +15,7 @@ use downpour_proto::v1::shard_placement::Placing;
 const JOB: &str = "moved";
 const SHARDS: u32 = 6;
 
-/// Runs `change` while a client pushes, and counts afterwards.
+/// Runs `change` while a client pushes, then verifies that each push was applied exactly once.
 fn under_load(
     cluster: &mut TestCluster,
     replicas: u32,
@@ -24,24 +25,24 @@ fn under_load(
     let mut probe = cluster.runtime.block_on(Probe::join(&cluster.coordinators, &job, 0))?;
     cluster.runtime.block_on(probe.push_until(|tally| tally.acknowledged >= 500))?;
     cluster.push_during(&mut probe, change)?;
-    cluster.counts_each_push_once(probe)
+    cluster.verify_exactly_once(probe)
 }
 
 fn routes(cluster: &TestCluster) -> Result<Vec<ShardRoute>> {
     Ok(cluster.runtime.block_on(cluster.coordinators.job(JOB))?.shards)
 }
 
-/// Waits until all shards are as `condition` says.
-fn until(
+/// Waits until the route of every shard satisfies `condition`.
+fn wait_for_routes(
     cluster: &TestCluster,
     what: &str,
     condition: impl Fn(&ShardRoute) -> bool,
 ) -> Result<Vec<ShardRoute>> {
-    let look = || async {
+    let poll = || async {
         let view = cluster.coordinators.job(JOB).await.ok()?;
         view.shards.iter().all(&condition).then_some(view.shards)
     };
-    cluster.runtime.block_on(wait_for(what, DEADLINE, look))
+    cluster.runtime.block_on(wait_for(what, DEADLINE, poll))
 }
 
 fn servers(cluster: &TestCluster) -> Result<Vec<(ServerRef, String)>> {
@@ -53,17 +54,19 @@ fn servers(cluster: &TestCluster) -> Result<Vec<(ServerRef, String)>> {
     status.nodes.into_iter().map(server).collect()
 }
 
-/// Moves the primary's copy of every shard to a server that has none. Where a set changes between the look and the move, it looks again.
-fn begin_moves(cluster: &TestCluster) -> Result<Vec<Move>> {
+/// Starts moving the primary replica of every shard to a server without a replica. Retries if the
+/// in-sync set changes between reading the route and requesting the move.
+fn start_moves(cluster: &TestCluster) -> Result<Vec<Move>> {
     let servers = servers(cluster)?;
     let job = cluster.runtime.block_on(cluster.coordinators.job(JOB))?.job;
     let begin = |(shard, mut route): (u32, ShardRoute)| {
         let began = Instant::now();
         loop {
-            let from = route.primary.context("it is not lost")?;
+            let from = route.primary.context("the shard has no primary")?;
             let free = servers.iter().map(|(server, _)| *server);
             let mut free = free.filter(|server| !route.in_sync.contains(server));
-            let moving = Move { from, to: free.next().context("a server without a copy")? };
+            let moving =
+                Move { from, to: free.next().context("every server already has a replica")? };
             let placement = v1::ShardPlacement {
                 job: job.0,
                 shard,
@@ -78,7 +81,7 @@ fn begin_moves(cluster: &TestCluster) -> Result<Vec<Move>> {
                 ensure!(problems.iter().all(String::is_empty), "{problems:?}");
                 Ok(moving)
             };
-            // Asked twice, it is the same.
+            // The request is idempotent, so a repeat must succeed too.
             let Err(problem) = place() else { return place() };
             let now = routes(cluster)?.swap_remove(shard as usize);
             let changed = (now.epoch, now.set_version) != (route.epoch, route.set_version);
@@ -92,12 +95,13 @@ fn begin_moves(cluster: &TestCluster) -> Result<Vec<Move>> {
 }
 
 #[test]
-fn every_primary_moves_while_pushes_go_on() -> Result<()> {
+fn every_primary_moves_under_load() -> Result<()> {
     for replicas in [1, 2] {
         let mut cluster = TestCluster::start(3)?;
         under_load(&mut cluster, replicas, |cluster| {
-            let moves = begin_moves(cluster)?;
-            let routes = until(cluster, "every move to end", |route| route.moving.is_none())?;
+            let moves = start_moves(cluster)?;
+            let routes =
+                wait_for_routes(cluster, "every move to finish", |route| route.moving.is_none())?;
             for (Move { from, to }, route) in moves.iter().zip(routes) {
                 ensure!(route.primary == Some(*to) && !route.in_sync.contains(from), "{route:?}");
                 ensure!(route.in_sync.len() == replicas as usize, "{route:?}");
@@ -113,52 +117,62 @@ fn every_primary_moves_while_pushes_go_on() -> Result<()> {
 }
 
 #[test]
-fn moves_end_although_the_leader_and_a_server_die_meanwhile() -> Result<()> {
+fn moves_finish_despite_leader_and_server_crashes() -> Result<()> {
     let mut cluster = TestCluster::start(4)?;
     under_load(&mut cluster, 2, |cluster| {
-        begin_moves(cluster)?;
+        start_moves(cluster)?;
         let leader = cluster.leader()?;
         cluster.processes.coordinators[leader].kill()?;
         cluster.processes.servers[1].kill()?;
         cluster.processes.coordinators[leader].start()?;
         cluster.processes.servers[1].start()?;
         cluster.processes.servers[1].wait_ready(DEADLINE)?;
-        until(cluster, "every move to end and every set to be whole", |route| {
-            route.moving.is_none() && route.joining.is_none() && route.in_sync.len() == 2
-        })?;
+        wait_for_routes(
+            cluster,
+            "every move to finish and every in-sync set to be full",
+            |route| route.moving.is_none() && route.learner.is_none() && route.in_sync.len() == 2,
+        )?;
         Ok(())
     })?;
     cluster.stop()
 }
 
 #[test]
-fn a_server_is_drained_removed_and_a_new_one_gets_its_part() -> Result<()> {
+fn server_can_be_drained_refilled_and_removed() -> Result<()> {
     let mut cluster = TestCluster::start(3)?;
     under_load(&mut cluster, 2, |cluster| {
         let drained = servers(cluster)?.into_iter().find(|(_, name)| name == "ps-1");
         let (drained, _) = drained.context("ps-1")?;
         admit(cluster, drained.node, Admission::Draining)?;
-        until(cluster, "the server to hold nothing", |route| !route.in_sync.contains(&drained))?;
+        wait_for_routes(cluster, "the server to have no replicas", |route| {
+            !route.in_sync.contains(&drained)
+        })?;
         let removing = |cluster: &TestCluster| {
             cluster.runtime.block_on(cluster.coordinators.remove_node(drained.node))
         };
-        let alive = removing(cluster).err().context("it lives")?;
+        let alive = removing(cluster).err().context("removing a live server should fail")?;
         ensure!(alive.to_string().contains("stop its process"), "{alive}");
-        // Called off, it gets its part again.
+        // After the drain is canceled, the server gets its share of the replicas back.
         admit(cluster, drained.node, Admission::Open)?;
         let planned = cluster.runtime.block_on(cluster.coordinators.plan_placement(None))?;
-        ensure!(!planned.placements.is_empty(), "it holds nothing, and the others everything");
+        ensure!(
+            !planned.placements.is_empty(),
+            "the plan should move replicas to the empty server"
+        );
         let placing = cluster.coordinators.place_shards(planned.placements);
         let problems = cluster.runtime.block_on(placing)?;
         ensure!(problems.iter().all(String::is_empty), "{problems:?}");
-        let routes = until(cluster, "every move to end", |route| route.moving.is_none())?;
+        let routes =
+            wait_for_routes(cluster, "every move to finish", |route| route.moving.is_none())?;
         ensure!(routes.iter().any(|route| route.in_sync.contains(&drained)), "{routes:?}");
-        // And away for good.
+        // Drain the server again and remove it permanently.
         admit(cluster, drained.node, Admission::Draining)?;
-        until(cluster, "the server to hold nothing", |route| !route.in_sync.contains(&drained))?;
+        wait_for_routes(cluster, "the server to have no replicas", |route| {
+            !route.in_sync.contains(&drained)
+        })?;
         cluster.processes.servers[1].stop(DEADLINE)?;
-        let gone = || async { removing_soon(cluster, drained.node).await };
-        cluster.runtime.block_on(wait_for("the server to be forgotten", DEADLINE, gone))?;
+        let gone = || async { try_remove(cluster, drained.node).await };
+        cluster.runtime.block_on(wait_for("the server to be removed", DEADLINE, gone))?;
         cluster.processes.servers.remove(1);
         Ok(())
     })?;
@@ -169,6 +183,6 @@ fn admit(cluster: &TestCluster, node: NodeId, admission: Admission) -> Result<()
     Ok(cluster.runtime.block_on(cluster.coordinators.admit_node(node, admission))?)
 }
 
-async fn removing_soon(cluster: &TestCluster, node: NodeId) -> Option<()> {
+async fn try_remove(cluster: &TestCluster, node: NodeId) -> Option<()> {
     cluster.coordinators.remove_node(node).await.ok()
 }

@@ -1,4 +1,5 @@
-//! Hosts with links of their own: what the kernel's TCP makes of links that go down and of machines that nobody hears loses nothing and repeats nothing.
+//! Runs a cluster in network namespaces, over the kernel's real TCP stack. Links that go down and
+//! one-way partitions must not lose or duplicate a push.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -54,22 +55,23 @@ impl Cluster {
         Ok(Self { hosts, programs, runtime: Runtime::new()?, coordinators })
     }
 
-    /// What `look` makes of the committed state, once it makes anything of it.
+    /// Polls the committed state until `check` returns `Some`, and returns that value.
     fn until<T>(
         &self,
         what: &str,
-        look: impl Fn(&v1::GetClusterReply, &JobView) -> Option<T>,
+        check: impl Fn(&v1::GetClusterResponse, &JobView) -> Option<T>,
     ) -> Result<T> {
         let seen = || async {
             let state = self.coordinators.cluster().await.ok()?;
             let view = self.coordinators.job(JOB).await.ok()?;
-            look(&state, &view)
+            check(&state, &view)
         };
         self.runtime.block_on(wait_for(what, DEADLINE, seen))
     }
 
-    /// Hosts of the primaries of all shards, once all sets are full and all servers alive.
-    fn whole(&self) -> Result<Vec<usize>> {
+    /// Waits until all in-sync sets are full and all servers are alive, and returns the host of
+    /// each shard's primary.
+    fn wait_until_healthy(&self) -> Result<Vec<usize>> {
         self.until("full in-sync sets", |state, view| {
             let alive = state.nodes.iter().filter(|node| node.alive).count();
             let full = view.shards.iter().all(|route| route.in_sync.len() == 2);
@@ -89,28 +91,32 @@ impl Cluster {
         })
     }
 
-    /// Cuts a server off until its shards are somebody else's, and a leading coordinator until another one leads.
-    fn disturb(&mut self, cut: impl Fn(&Hosts, usize, bool) -> Result<()>) -> Result<()> {
-        let primaries = self.whole()?;
-        let server = *primaries.first().context("the job has shards")?;
+    /// Partitions a server until its shards fail over, then partitions the coordinator leader until
+    /// a new one is elected.
+    fn inject_partitions(
+        &mut self,
+        partition: impl Fn(&Hosts, usize, bool) -> Result<()>,
+    ) -> Result<()> {
+        let primaries = self.wait_until_healthy()?;
+        let server = *primaries.first().context("the job has no shards")?;
         let epoch = |view: &JobView| view.route(ShardId(0)).map(|route| route.epoch);
         let before = self.until("a route", |_, view| epoch(view))?;
-        cut(&self.hosts, server, true)?;
+        partition(&self.hosts, server, true)?;
         self.until("a promotion", |_, view| epoch(view).filter(|&now| now > before))?;
-        cut(&self.hosts, server, false)?;
-        self.whole()?;
+        partition(&self.hosts, server, false)?;
+        self.wait_until_healthy()?;
         let leader = self.leader()?;
-        cut(&self.hosts, leader, true)?;
+        partition(&self.hosts, leader, true)?;
         self.until("another leader", |state, _| {
             state.members.iter().find(|one| one.leader && one.id as usize - 1 != leader).map(drop)
         })?;
-        cut(&self.hosts, leader, false)?;
+        partition(&self.hosts, leader, false)?;
         self.programs.iter_mut().try_for_each(Program::check)
     }
 }
 
 #[test]
-fn nothing_is_lost_when_links_go_down_and_when_a_machine_is_heard_by_nobody() -> Result<()> {
+fn no_push_is_lost_to_link_failures_or_one_way_partitions() -> Result<()> {
     let hosts = match Hosts::new(COORDINATORS + SERVERS) {
         Ok(hosts) => hosts,
         Err(error) => {
@@ -121,15 +127,15 @@ fn nothing_is_lost_when_links_go_down_and_when_a_machine_is_heard_by_nobody() ->
         }
     };
     let mut dir = tempfile::Builder::new().prefix("downpour-hosts-").tempdir()?;
-    let disturbed = disturbed(hosts, dir.path());
-    if disturbed.is_err() {
+    let run_with_faults = run_with_faults(hosts, dir.path());
+    if run_with_faults.is_err() {
         dir.disable_cleanup(true);
         eprintln!("the logs are in {}", dir.path().display());
     }
-    disturbed
+    run_with_faults
 }
 
-fn disturbed(hosts: Hosts, dir: &std::path::Path) -> Result<()> {
+fn run_with_faults(hosts: Hosts, dir: &std::path::Path) -> Result<()> {
     let mut cluster = Cluster::start(hosts, dir)?;
     let (job, coordinators) = (downpour_probe::job(JOB, SHARDS, 2), cluster.coordinators.clone());
     let join = || async { Probe::join(&coordinators, &job, 0).await.ok() };
@@ -140,8 +146,9 @@ fn disturbed(hosts: Hosts, dir: &std::path::Path) -> Result<()> {
         probe.push_until_set(&stopped).await?;
         anyhow::Ok(probe)
     });
-    let done = cluster.disturb(Hosts::cut_off).context("links that are down");
-    let done = done.and_then(|()| cluster.disturb(Hosts::mute).context("machines nobody hears"));
+    let done = cluster.inject_partitions(Hosts::cut_off).context("link failures");
+    let done =
+        done.and_then(|()| cluster.inject_partitions(Hosts::mute).context("one-way partitions"));
     stop.store(true, Ordering::Relaxed);
     let probe = cluster.runtime.block_on(pushing)??;
     done?;

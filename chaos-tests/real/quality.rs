@@ -1,7 +1,9 @@
-//! A model that is trained while servers and coordinators die is as good as one that is trained in peace.
+//! A model trained while servers and coordinators crash is as good as one trained without faults.
 //!
-//! The model is a logistic regression over categorical features, its weights a table of single floats: what every worker does, without LibTorch. The truth that the
-//! clicks were drawn from is known, so the best possible loss is too, and both models must come near it: equally bad ones would be equal as well.
+//! The model is a logistic regression over categorical features, with one float per row of an
+//! embedding table. It uses the cluster as a worker does, but without LibTorch. The labels come
+//! from a known model, so the best possible loss is known too. The loss must also come close to
+//! that optimum, because two equally bad models would pass a direct comparison.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,27 +24,28 @@ use rustix::process::Signal;
 const WORKERS: u64 = 2;
 const STEPS: u64 = 500;
 const BATCH: u64 = 64;
-/// Features of a sample, each with so many values.
+/// Number of features per sample. Each feature has `VALUES` possible values.
 const FEATURES: u64 = 4;
 const VALUES: u64 = 100;
 const HELD_OUT: u64 = 8_000;
 const SHARDS: u32 = 8;
-/// Between the losses of the two trainings, which are asynchronous and so differ by themselves (by 0.00002 here).
+/// Maximum loss difference between the two runs. Asynchronous training is not deterministic, so the
+/// runs differ even without faults (by 0.00002 when measured).
 const LOSS_TOLERANCE: f64 = 0.0005;
 const AUC_TOLERANCE: f64 = 0.001;
-/// Above the loss of the truth itself: what so many samples can teach.
+/// Maximum loss above that of the true model, given the number of training samples.
 const LOSS_MAX: f64 = 0.03;
 
-/// From 0 up to 1.
+/// Returns a deterministic pseudo-random number in `[0, 1)`.
 fn uniform(purpose: u64, number: u64) -> f64 {
     (mix64(mix64(purpose).wrapping_add(number)) >> 11) as f64 / (1u64 << 53) as f64
 }
 
-/// Keys of the values that a sample has.
+/// Returns the keys of the feature values of `sample`.
 fn keys(sample: u64) -> [u64; FEATURES as usize] {
     std::array::from_fn(|feature| {
         let feature = feature as u64;
-        // Some values are frequent and some rare.
+        // Squaring skews the distribution, so some values are frequent and others rare.
         let value = (uniform(1 + feature, sample).powi(2) * VALUES as f64) as u64;
         feature * VALUES + value
     })
@@ -60,7 +63,7 @@ fn clicked(sample: u64) -> bool {
     uniform(91, sample) < probability(true_logit(sample))
 }
 
-/// Mean loss, and the area under the curve, on samples that nobody trained on.
+/// Returns the mean log loss and the AUC on held-out samples.
 fn score(logit: impl Fn(u64) -> f64) -> (f64, f64) {
     let mut scored: Vec<(f64, bool)> =
         ((1 << 40)..(1 << 40) + HELD_OUT).map(|sample| (logit(sample), clicked(sample))).collect();
@@ -85,8 +88,9 @@ fn weights() -> VariableSpec {
     }
 }
 
-/// How far the workers are, together, and how far they may go: faults shall meet a training that goes on.
-struct Course {
+/// The total number of steps the workers have finished, and the limit they may run to. The limit
+/// ensures that faults hit while training is in progress.
+struct Progress {
     steps: AtomicU64,
     gate: AtomicU64,
 }
@@ -98,20 +102,20 @@ async fn open(coordinators: &Coordinators, name: &str) -> Result<(Session, Varia
     Ok((session, table))
 }
 
-/// Trains on every sample of one worker once.
+/// Trains for one epoch on the samples of `worker`.
 async fn train(
     coordinators: &Coordinators,
     name: &str,
     worker: u64,
-    course: &Course,
+    progress: &Progress,
 ) -> Result<()> {
     let (session, table) = open(coordinators, name).await?;
     for clock in 0..STEPS {
-        let goes_on = || async {
-            let gate = course.gate.load(Ordering::Relaxed);
-            (course.steps.load(Ordering::Relaxed) < gate).then_some(())
+        let may_continue = || async {
+            let gate = progress.gate.load(Ordering::Relaxed);
+            (progress.steps.load(Ordering::Relaxed) < gate).then_some(())
         };
-        wait_for("the gate", DEADLINE, goes_on).await?;
+        wait_for("the gate", DEADLINE, may_continue).await?;
         let samples = (0..BATCH).map(|at| (clock * BATCH + at) * WORKERS + worker);
         let mut unique: Vec<u64> = samples.clone().flat_map(keys).collect();
         unique.sort_unstable();
@@ -119,7 +123,9 @@ async fn train(
         let mut values = vec![0.0; unique.len()];
         let rows = TableRows { variable: table, keys: &unique, values: &mut values };
         session.pull(&mut [rows], None).await?;
-        let row = |key: u64| unique.binary_search(&key).expect("it is among them");
+        let row = |key: u64| {
+            unique.binary_search(&key).expect("`unique` contains every key of the batch")
+        };
         let mut gradients = vec![0.0; unique.len()];
         for sample in samples {
             let logit: f64 = keys(sample).iter().map(|&key| f64::from(values[row(key)])).sum();
@@ -129,32 +135,32 @@ async fn train(
         let rows =
             vec![RowGradients { variable: table, keys: &unique, gradients: (&gradients).into() }];
         session.push(&PushBatch { clock, rows, ..PushBatch::default() }).await?.await?;
-        course.steps.fetch_add(1, Ordering::Relaxed);
+        progress.steps.fetch_add(1, Ordering::Relaxed);
     }
     session.close().await?;
     Ok(())
 }
 
-/// What the cluster learned, while `disturb` is done to it.
-fn learned(
+/// Trains a model while `disturb` injects faults, and returns its loss and AUC.
+fn train_and_score(
     cluster: &mut TestCluster,
     name: &str,
     gate: u64,
-    disturb: impl FnOnce(&mut TestCluster, &Course) -> Result<()>,
+    disturb: impl FnOnce(&mut TestCluster, &Progress) -> Result<()>,
 ) -> Result<(f64, f64)> {
-    let course = Arc::new(Course { steps: AtomicU64::new(0), gate: AtomicU64::new(gate) });
+    let progress = Arc::new(Progress { steps: AtomicU64::new(0), gate: AtomicU64::new(gate) });
     let (coordinators, mut workers) = (cluster.coordinators.clone(), Vec::new());
     for worker in 0..WORKERS {
-        let (coordinators, course) = (coordinators.clone(), Arc::clone(&course));
+        let (coordinators, progress) = (coordinators.clone(), Arc::clone(&progress));
         let name = name.to_owned();
         workers.push(
             cluster
                 .runtime
-                .spawn(async move { train(&coordinators, &name, worker, &course).await }),
+                .spawn(async move { train(&coordinators, &name, worker, &progress).await }),
         );
     }
-    let disturbed = disturb(cluster, &course);
-    course.gate.store(u64::MAX, Ordering::Relaxed);
+    let disturbed = disturb(cluster, &progress);
+    progress.gate.store(u64::MAX, Ordering::Relaxed);
     for worker in workers {
         cluster.runtime.block_on(worker).context("a worker panicked")?.context("train")?;
     }
@@ -171,32 +177,33 @@ fn learned(
     })
 }
 
-impl Course {
-    /// Waits until the workers have done so many steps.
-    fn reach(&self, cluster: &TestCluster, count: u64) -> Result<()> {
+impl Progress {
+    /// Waits until the workers have finished `count` steps in total.
+    fn wait_for_steps(&self, cluster: &TestCluster, count: u64) -> Result<()> {
         let reached = || async { (self.steps.load(Ordering::Relaxed) >= count).then_some(()) };
         cluster.runtime.block_on(wait_for("steps", DEADLINE, reached))
     }
 
-    /// Lets them go on for a quarter, and returns in the midst of it.
+    /// Lets the workers run for another quarter of the steps, and returns halfway through it.
     fn next_quarter(&self, cluster: &TestCluster) -> Result<()> {
         let quarter = WORKERS * STEPS / 4;
         let gate = self.gate.fetch_add(quarter, Ordering::Relaxed);
-        self.reach(cluster, gate + quarter / 2)
+        self.wait_for_steps(cluster, gate + quarter / 2)
     }
 
-    /// Waits until they have done what they may.
-    fn quarter_is_done(&self, cluster: &TestCluster) -> Result<()> {
-        self.reach(cluster, self.gate.load(Ordering::Relaxed))
+    /// Waits until the workers have reached the current limit.
+    fn finish_quarter(&self, cluster: &TestCluster) -> Result<()> {
+        self.wait_for_steps(cluster, self.gate.load(Ordering::Relaxed))
     }
 }
 
-/// A primary is killed, the leading coordinator is, a primary is stopped until another takes over and goes on then: each while workers train.
-fn disturb(cluster: &mut TestCluster, name: &str, course: &Course) -> Result<()> {
-    course.next_quarter(cluster)?;
+/// Injects three faults during training: kills a primary, kills the coordinator leader, and pauses
+/// a primary until it is replaced and then resumes it.
+fn disturb(cluster: &mut TestCluster, name: &str, progress: &Progress) -> Result<()> {
+    progress.next_quarter(cluster)?;
     let (victim, _) = cluster.primary(name, ShardId(0))?;
     cluster.processes.servers[victim].kill()?;
-    course.quarter_is_done(cluster)?;
+    progress.finish_quarter(cluster)?;
     cluster.processes.servers[victim].start()?;
     cluster.processes.servers[victim].wait_ready(DEADLINE)?;
     let full = || async {
@@ -205,36 +212,36 @@ fn disturb(cluster: &mut TestCluster, name: &str, course: &Course) -> Result<()>
     };
     cluster.runtime.block_on(wait_for("full in-sync sets", DEADLINE, full))?;
     let leader = cluster.leader()?;
-    course.next_quarter(cluster)?;
+    progress.next_quarter(cluster)?;
     cluster.processes.coordinators[leader].kill()?;
-    course.quarter_is_done(cluster)?;
+    progress.finish_quarter(cluster)?;
     cluster.processes.coordinators[leader].start()?;
     cluster.processes.coordinators[leader].wait_ready(DEADLINE)?;
     let (paused, _) = cluster.primary(name, ShardId(0))?;
-    course.next_quarter(cluster)?;
+    progress.next_quarter(cluster)?;
     cluster.processes.servers[paused].signal(Signal::STOP)?;
-    course.quarter_is_done(cluster)?;
+    progress.finish_quarter(cluster)?;
     cluster.processes.servers[paused].signal(Signal::CONT)?;
-    course.next_quarter(cluster)
+    progress.next_quarter(cluster)
 }
 
 #[test]
-fn a_model_that_is_trained_through_faults_is_as_good_as_one_that_is_trained_in_peace() -> Result<()>
-{
+fn faults_during_training_do_not_reduce_model_quality() -> Result<()> {
     let mut cluster = TestCluster::start(3)?;
-    let (loss, auc) = learned(&mut cluster, "peace", u64::MAX, |_, _| Ok(()))?;
+    let (loss, auc) = train_and_score(&mut cluster, "peace", u64::MAX, |_, _| Ok(()))?;
     let name = "faults";
-    let disturbed =
-        learned(&mut cluster, name, 0, |cluster, course| disturb(cluster, name, course))?;
+    let disturbed = train_and_score(&mut cluster, name, 0, |cluster, progress| {
+        disturb(cluster, name, progress)
+    })?;
     let (best, best_auc) = score(true_logit);
-    let seen = format!(
-        "{disturbed:?} with faults, {:?} without; the truth {:?}",
+    let summary = format!(
+        "{disturbed:?} with faults, {:?} without, {:?} for the true model",
         (loss, auc),
         (best, best_auc)
     );
-    eprintln!("loss and AUC: {seen}");
-    ensure!(loss - best < LOSS_MAX, "it learned nothing: {seen}");
-    ensure!((disturbed.0 - loss).abs() < LOSS_TOLERANCE, "loss: {seen}");
-    ensure!((disturbed.1 - auc).abs() < AUC_TOLERANCE, "AUC: {seen}");
+    eprintln!("loss and AUC: {summary}");
+    ensure!(loss - best < LOSS_MAX, "the loss is too far above the optimum: {summary}");
+    ensure!((disturbed.0 - loss).abs() < LOSS_TOLERANCE, "loss: {summary}");
+    ensure!((disturbed.1 - auc).abs() < AUC_TOLERANCE, "AUC: {summary}");
     cluster.stop()
 }

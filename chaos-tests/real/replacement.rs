@@ -1,4 +1,5 @@
-//! Back to the wished number of replicas by itself: a lost backup is replaced by a cut and the log after it, while pushes go on.
+//! Shards return to the desired replica count automatically: under load, a lost backup is rebuilt
+//! from a snapshot and the log that follows it.
 
 use anyhow::{Context, Result, ensure};
 use downpour_chaos_tests::cluster::{DEADLINE, TestCluster};
@@ -9,38 +10,39 @@ const JOB: &str = "replaced";
 const SHARDS: u32 = 8;
 
 #[test]
-fn a_lost_backup_is_replaced_while_pushes_go_on() -> Result<()> {
+fn lost_backup_is_replaced_under_load() -> Result<()> {
     let mut cluster = TestCluster::start(3)?;
     let job = downpour_probe::job(JOB, SHARDS, 2);
     let mut probe = cluster.runtime.block_on(Probe::join(&cluster.coordinators, &job, 0))?;
     cluster.runtime.block_on(probe.push_until(|tally| tally.acknowledged >= 500))?;
 
     cluster.push_during(&mut probe, lose_and_replace)?;
-    cluster.counts_each_push_once(probe)?;
+    cluster.verify_exactly_once(probe)?;
     cluster.stop()
 }
 
-/// Each server is lost in turn; between two losses every shard gets back what it had.
+/// Kills each server in turn, and waits for the shards to be fully replicated again in between.
 fn lose_and_replace(cluster: &mut TestCluster) -> Result<()> {
-    // Two servers are left, and all must be on both. Then one alone holds what no other life ever had.
+    // After the first crash, every shard must be replicated to both remaining servers. After the
+    // second, one server has the only replica of every shard.
     let (first, _) = cluster.primary(JOB, ShardId(0))?;
-    cluster.processes.servers[first].kill().context("kill the first")?;
+    cluster.processes.servers[first].kill().context("kill the first server")?;
     all_in_sync(cluster).context("after the first loss")?;
     let (second, _) = cluster.primary(JOB, ShardId(0))?;
-    cluster.processes.servers[second].kill().context("kill the second")?;
-    // It returns with nothing, and is made a member again.
+    cluster.processes.servers[second].kill().context("kill the second server")?;
+    // The server restarts empty and rejoins the in-sync sets.
     cluster.processes.servers[first].start()?;
     cluster.processes.servers[first].wait_ready(DEADLINE)?;
-    all_in_sync(cluster).context("after the return of the first")?;
+    all_in_sync(cluster).context("after restarting the first server")?;
     let third = (0..3).find(|index| ![first, second].contains(index)).context("three servers")?;
-    cluster.processes.servers[third].kill().context("kill the third")?;
+    cluster.processes.servers[third].kill().context("kill the third server")?;
     let (last, _) = cluster.primary(JOB, ShardId(0))?;
-    ensure!(last != second, "the second is dead");
+    ensure!(last != second, "the primary is a dead server");
     Ok(())
 }
 
 fn all_in_sync(cluster: &TestCluster) -> Result<()> {
-    let whole = || async {
+    let replicated = || async {
         let status = cluster.coordinators.cluster().await.ok()?;
         let view = cluster.coordinators.job(JOB).await.ok()?;
         let alive = |server: downpour_core::id::ServerRef| {
@@ -49,9 +51,13 @@ fn all_in_sync(cluster: &TestCluster) -> Result<()> {
             })
         };
         let two = |route: &downpour_core::routing::ShardRoute| {
-            route.in_sync.len() == 2 && route.in_sync.iter().all(|&member| alive(member))
+            route.in_sync.len() == 2 && route.in_sync.iter().all(|&replica| alive(replica))
         };
         view.shards.iter().all(two).then_some(())
     };
-    cluster.runtime.block_on(wait_for("every shard to have two members", DEADLINE, whole))
+    cluster.runtime.block_on(wait_for(
+        "every shard to have two in-sync replicas",
+        DEADLINE,
+        replicated,
+    ))
 }

@@ -55,7 +55,7 @@ fn rolling_restart_with_stale_addresses_loses_nothing() -> Result<()> {
         cluster.runtime.block_on(wait_for("two replicas of every shard", DEADLINE, replicated))?;
         (0..2).try_for_each(|server| wait_for_readiness(cluster, server, "ready"))
     })?;
-    cluster.counts_each_push_once(probe)?;
+    cluster.verify_exactly_once(probe)?;
     cluster.discard();
     Ok(())
 }

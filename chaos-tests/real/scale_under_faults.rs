@@ -1,4 +1,5 @@
-//! A cluster grows from two servers to four and shrinks again while its processes are killed, stopped and cut off: nothing is lost, nothing is applied twice.
+//! Scales a cluster from two servers to four and back while its processes are killed, paused and
+//! partitioned. No push may be lost or applied twice.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use downpour_chaos_tests::faults::Scenario;
 use downpour_chaos_tests::scenario::{Options, run};
 
 #[test]
-fn nothing_acknowledged_is_lost_while_shards_move_under_mixed_faults() -> Result<()> {
+fn no_push_is_lost_while_scaling_under_mixed_faults() -> Result<()> {
     let options = Options {
         duration: Duration::from_secs(5),
         seed: 5,
@@ -18,7 +19,7 @@ fn nothing_acknowledged_is_lost_while_shards_move_under_mixed_faults() -> Result
     };
     let report = run(Scenario::Scale, &options)?;
     ensure!(report.passed(), "{report:?}");
-    let scale = report.scale.as_ref().context("it scales")?;
+    let scale = report.scale.as_ref().context("the report has no scale section")?;
     ensure!(scale.rounds > 0 && scale.moves > 0, "{report:?}");
     ensure!(report.faults.values().sum::<u64>() > 0 && report.promotions > 0, "{report:?}");
     Ok(())

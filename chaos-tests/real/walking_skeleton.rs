@@ -1,4 +1,5 @@
-//! The promise in small: an acknowledged push survives the death of the server that took it, and its repeat is recognised.
+//! Minimal end-to-end test: an acknowledged push survives the crash of its primary, and a retry of
+//! it is deduplicated.
 
 use std::time::Duration;
 
@@ -9,12 +10,12 @@ use downpour_core::id::ShardId;
 use downpour_core::view::JobView;
 use downpour_probe::{Probe, counting_table, wait_for};
 use downpour_proto::v1;
-use downpour_proto::v1::push_part_reply::Result as PartResult;
+use downpour_proto::v1::push_part_response::Result as PartResult;
 
 const KEY: u64 = 42;
 
 #[test]
-fn an_acknowledged_push_survives_its_primary_and_its_repeat_is_recognised() -> Result<()> {
+fn acked_push_survives_failover_and_retry_is_deduplicated() -> Result<()> {
     let mut cluster = TestCluster::start(2)?;
     let job = downpour_probe::job("skeleton", 1, 2);
     let (session, table) = cluster.runtime.block_on(async {
@@ -24,7 +25,8 @@ fn an_acknowledged_push_survives_its_primary_and_its_repeat_is_recognised() -> R
         anyhow::Ok((session, table))
     })?;
 
-    // A session of its own, whose one push this test sends by hand, to send the same bytes again.
+    // Open a separate session and build its only push by hand, so that the test can resend the same
+    // bytes.
     let by_hand = cluster.runtime.block_on(async {
         let job = session.job();
         let reply =
@@ -55,26 +57,26 @@ fn an_acknowledged_push_survives_its_primary_and_its_repeat_is_recognised() -> R
     };
 
     let first = cluster.runtime.block_on(send_until_done(&session, &push))?;
-    ensure!(!first.repeated && first.refusal.is_none(), "the first push: {first:?}");
+    ensure!(!first.repeated && first.rejection.is_none(), "the first push: {first:?}");
 
     let (victim, epoch) = cluster.primary("skeleton", ShardId(0))?;
     cluster.processes.servers[victim].kill()?;
 
     let again = cluster.runtime.block_on(send_until_done(&session, &push))?;
-    ensure!(again.repeated && again.refusal.is_none(), "the repeat: {again:?}");
+    ensure!(again.repeated && again.rejection.is_none(), "the retry: {again:?}");
     let (survivor, promoted) = cluster.primary("skeleton", ShardId(0))?;
     ensure!(survivor != victim && promoted > epoch, "epoch {epoch}, then {promoted}");
 
     let mut value = [0.0];
     let rows = TableRows { variable: table, keys: &[KEY], values: &mut value };
     cluster.runtime.block_on(session.pull(&mut [rows], None))?;
-    ensure!(value == [1.0], "applied once, found {value:?}");
+    ensure!(value == [1.0], "the push should be applied once, found {value:?}");
     cluster.runtime.block_on(session.close())?;
     cluster.stop()
 }
 
 #[test]
-fn a_client_that_pushes_through_a_failover_loses_and_repeats_nothing() -> Result<()> {
+fn failover_neither_loses_nor_duplicates_pushes() -> Result<()> {
     let mut cluster = TestCluster::start(2)?;
     let job = downpour_probe::job("failover", 8, 2);
     let mut probe = cluster.runtime.block_on(Probe::join(&cluster.coordinators, &job, 0))?;
@@ -82,7 +84,7 @@ fn a_client_that_pushes_through_a_failover_loses_and_repeats_nothing() -> Result
     cluster.runtime.block_on(probe.push_until(|tally| tally.acknowledged >= 200))?;
     let (victim, _) = cluster.primary("failover", ShardId(0))?;
     let victim = &mut cluster.processes.servers[victim];
-    // The server dies while pushes are under way.
+    // Kill the server while pushes are in flight.
     let killed = std::thread::scope(|scope| {
         let pushing = scope.spawn(|| {
             cluster.runtime.block_on(probe.push_until(|tally| tally.acknowledged >= 2_000))
@@ -95,11 +97,12 @@ fn a_client_that_pushes_through_a_failover_loses_and_repeats_nothing() -> Result
     });
     killed?;
 
-    cluster.counts_each_push_once(probe)?;
+    cluster.verify_exactly_once(probe)?;
     cluster.stop()
 }
 
-/// Sends the push to whoever is primary, on a stream of its own each time, until it is done.
+/// Sends the push to the current primary, on a new stream for each attempt, until it has an
+/// outcome.
 async fn send_until_done(
     session: &Session,
     push: &impl Fn(u64, u64, &JobView) -> v1::PushRequest,

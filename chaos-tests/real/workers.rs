@@ -1,14 +1,15 @@
-//! The scenario `workers` in small: a worker dies in the midst of a pass and another joins, and every sample is trained.
+//! A small version of the `workers` scenario: one worker is killed in the middle of an epoch and
+//! another joins, and every sample is still trained.
 
 use anyhow::{Result, ensure};
 use downpour_chaos_tests::workers::{Sizes, run};
 use downpour_psctl::local::{Interrupt, binary};
 
-/// Left out where the worker was not built, which needs LibTorch.
+/// Skipped if `downpour-worker`, which needs LibTorch, has not been built.
 #[test]
-fn every_sample_is_trained_although_a_worker_dies_and_another_joins() -> Result<()> {
+fn every_sample_is_trained_when_a_worker_is_replaced() -> Result<()> {
     if let Err(missing) = binary("downpour-bench-worker", None) {
-        eprintln!("left out: {missing}");
+        eprintln!("skipped: {missing}");
         return Ok(());
     }
     let sizes = Sizes {
@@ -20,7 +21,7 @@ fn every_sample_is_trained_although_a_worker_dies_and_another_joins() -> Result<
         killed: 1,
         joined: 1,
     };
-    // What the model is worth, so few samples do not tell.
+    // There are too few samples to check the quality of the model.
     let report = run(sizes, 1, 1, &Interrupt::default())?;
     ensure!(report.trained_all(), "{report:?}");
     ensure!(report.disturbed.iter().all(|one| (one.kills, one.joins) == (1, 1)), "{report:?}");

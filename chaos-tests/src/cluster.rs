@@ -1,4 +1,4 @@
-//! A cluster of the real binaries, and what a test asks it.
+//! A test cluster of real processes, with helpers to query it.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,58 +19,60 @@ use crate::proxy::Proxy;
 use downpour_probe::{Probe, Tally, wait_for};
 
 const COORDINATORS: usize = 3;
-/// Often, so that a run has some.
+/// Coordinator arguments that compact the log often enough for a run to include Raft snapshots.
 const SNAPSHOTS: [&str; 2] = ["--compact-entries", "64"];
 
-/// How long anything may take that a test waits for.
+/// Timeout for anything that a test waits for.
 pub const DEADLINE: Duration = Duration::from_secs(60);
-/// Pushes that need what a change has left behind.
+/// Number of pushes that must be acknowledged after a change, to exercise the resulting state.
 const PUSHES_AFTER: u64 = 500;
 
-/// What a cluster is to be like.
+/// Configuration of a test cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Setup {
-    /// Parameter servers.
+    /// Number of parameter servers.
     pub servers: usize,
-    /// Of these, how many are not started yet.
+    /// How many of the `servers` are not started at launch.
     pub servers_later: usize,
-    /// Everything goes through proxies, so that the network can be disturbed.
+    /// Whether all traffic goes through proxies, so that network faults can be injected.
     pub proxied: bool,
-    /// Each coordinator has a small disk of its own, which can be filled; needs the right to mount.
+    /// Whether each coordinator gets a small disk that can be filled. Requires permission to mount.
     pub small_disks: bool,
-    /// For coordinators, beside what they always get.
+    /// Extra command-line arguments for the coordinators.
     pub coordinator_args: Vec<String>,
-    /// For servers, beside what they always get.
+    /// Extra command-line arguments for the servers.
     pub server_args: Vec<String>,
-    /// Ends every wait early.
+    /// Cancels every wait when set.
     pub interrupt: Interrupt,
 }
 
-/// A running cluster, a runtime for clients of it, and a handle to its coordinators.
+/// A running cluster, with a runtime for its clients and a handle to its coordinators.
 ///
-/// Dropped, it is killed, and its logs stay: a test that fails returns early. Who needs none says so ([`stop`](TestCluster::stop), [`discard`](TestCluster::discard)),
-/// or interrupts it.
+/// Dropping it kills the cluster but keeps the logs, because a failing test returns early. The logs
+/// are deleted after [`stop`](TestCluster::stop), [`discard`](TestCluster::discard) or an
+/// interrupt.
 pub struct TestCluster {
-    /// The processes.
+    /// The coordinator and server processes.
     pub processes: LocalCluster,
-    /// Where clients of this process run.
+    /// The runtime for clients in this process.
     pub runtime: Runtime,
-    /// The control plane.
+    /// A client for the coordinators.
     pub coordinators: Coordinators,
-    /// What everything goes through, if it is proxied.
+    /// The network shared by the proxies, if the cluster is proxied.
     pub network: Option<Network>,
-    /// Of each coordinator, if they are small.
+    /// The disk of each coordinator, if small disks are enabled.
     pub disks: Vec<SmallDisk>,
-    /// One before each process, coordinators first, if it is proxied.
+    /// The proxy in front of each process, coordinators first, if the cluster is proxied.
     pub proxies: Vec<Proxy>,
-    /// Those of coordinators that have left, in front of others now: servers start with the addresses of the first ones.
+    /// Proxies of removed coordinators. They now forward to other coordinators, because servers are
+    /// started with the original addresses.
     pub(crate) old_proxies: Vec<Proxy>,
-    /// Of coordinators that have left.
+    /// Log files of removed coordinators.
     pub(crate) old_logs: Vec<PathBuf>,
     interrupt: Interrupt,
-    /// Nobody needs the logs.
-    over: bool,
-    // Last: nothing runs or is mounted there any more.
+    /// Whether the logs can be deleted on drop.
+    discard_logs: bool,
+    // Declared last so that it is dropped after the processes and mounts that use it.
     dir: TempDir,
 }
 
@@ -78,15 +80,17 @@ impl TestCluster {
     /// Starts three coordinators and `servers` servers.
     ///
     /// # Errors
-    /// A binary is missing (`cargo build --bins` makes them) or does not become ready.
+    /// Fails if a binary is missing (build it with `cargo build --bins`) or a process does not
+    /// become ready.
     pub fn start(servers: usize) -> Result<TestCluster> {
         Self::launch(&Setup { servers, ..Setup::default() })
     }
 
-    /// Starts three coordinators and servers as `setup` says.
+    /// Starts three coordinators and the servers described by `setup`.
     ///
     /// # Errors
-    /// The same, or the system lacks something that the setup needs.
+    /// Fails if a binary is missing, a process does not become ready, or the system lacks a feature
+    /// that `setup` needs.
     pub fn launch(setup: &Setup) -> Result<TestCluster> {
         leftovers::remove();
         let dir = tempfile::Builder::new().prefix("downpour-chaos-").tempdir()?;
@@ -107,8 +111,8 @@ impl TestCluster {
             server_args: setup.server_args.clone(),
             ..Options::default()
         };
-        let processes = LocalCluster::lay_out(&options)
-            .context("start a cluster (`cargo build --bins` makes the binaries it needs)")?;
+        let processes = LocalCluster::prepare(&options)
+            .context("start a cluster (build its binaries with `cargo build --bins`)")?;
         for (proxy, process) in
             proxies.iter().zip(processes.coordinators.iter().chain(&processes.servers))
         {
@@ -126,18 +130,18 @@ impl TestCluster {
             old_proxies: Vec::new(),
             old_logs: Vec::new(),
             interrupt: setup.interrupt.clone(),
-            over: false,
+            discard_logs: false,
             dir,
         };
         for index in (0..COORDINATORS).filter(|_| setup.small_disks) {
             cluster.disks.push(SmallDisk::mount(&cluster.data_dir(index))?);
         }
         let servers = setup.servers - setup.servers_later;
-        cluster.processes.start_some(servers, options.ready_within)?;
+        cluster.processes.start_some(servers, options.ready_timeout)?;
         Ok(cluster)
     }
 
-    /// What a coordinator keeps.
+    /// Returns the data directory of a coordinator.
     #[must_use]
     pub fn data_dir(&self, coordinator: usize) -> PathBuf {
         let name = self.processes.coordinators[coordinator].name();
@@ -145,10 +149,12 @@ impl TestCluster {
         self.dir.path().join("coordinators").join(number)
     }
 
-    /// Runs `change` while a client pushes, which goes on until some more are acknowledged. Where `change` fails, they may never be: the client stops at once.
+    /// Runs `change` while `probe` pushes, and continues until some more pushes are acknowledged.
+    /// If `change` fails, the probe stops immediately, because its pushes may never be
+    /// acknowledged.
     ///
     /// # Errors
-    /// Why `change` failed, or a push was refused.
+    /// Fails if `change` fails or a push is rejected.
     pub fn push_during(
         &mut self,
         probe: &mut Probe,
@@ -180,11 +186,12 @@ impl TestCluster {
         })
     }
 
-    /// Reads back what a probe that was alone in its job pushed.
+    /// Verifies that each push of `probe`, which must be the job's only client, was applied exactly
+    /// once.
     ///
     /// # Errors
-    /// An acknowledged push is missing or there twice, or the client saw an error.
-    pub fn counts_each_push_once(&self, mut probe: Probe) -> Result<()> {
+    /// Fails if an acknowledged push is missing or duplicated, or if the client saw an error.
+    pub fn verify_exactly_once(&self, mut probe: Probe) -> Result<()> {
         let counters = self.runtime.block_on(probe.counters())?;
         let tally = self.runtime.block_on(probe.verify())?;
         ensure!(tally.lost == 0 && tally.duplicated == 0, "{tally:?}");
@@ -197,29 +204,30 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Where checkpoints go: a folder that every process reaches.
+    /// Returns the checkpoint directory, which every process can access.
     #[must_use]
     pub fn checkpoints(&self) -> PathBuf {
         self.dir.path().join("checkpoints")
     }
 
-    /// Index of the coordinator that leads now.
+    /// Returns the index of the current coordinator leader.
     ///
     /// # Errors
-    /// There was no leader for a long time.
+    /// Fails if there is no leader within [`DEADLINE`].
     pub fn leader(&self) -> Result<usize> {
         let leader = || async {
             let cluster = self.coordinators.cluster().await.ok()?;
             let leader = cluster.members.iter().find(|member| member.leader)?;
             self.coordinator_at(&leader.address)
         };
-        self.runtime.block_on(wait_for("a leading coordinator", DEADLINE, leader))
+        self.runtime.block_on(wait_for("a coordinator leader", DEADLINE, leader))
     }
 
-    /// Index of the server process that is primary of `shard` of the job, and the shard's epoch.
+    /// Returns the index of the server that is the primary of `shard`, and the shard's primary
+    /// epoch.
     ///
     /// # Errors
-    /// The job does not exist or the shard is lost.
+    /// Fails if the job does not exist or the shard is lost.
     pub fn primary(&self, job: &str, shard: ShardId) -> Result<(usize, u64)> {
         self.runtime.block_on(async {
             let cluster = self.coordinators.cluster().await?;
@@ -233,36 +241,36 @@ impl TestCluster {
 
     fn index_of(
         &self,
-        cluster: &downpour_proto::v1::GetClusterReply,
+        cluster: &downpour_proto::v1::GetClusterResponse,
         node: NodeId,
     ) -> Result<usize> {
         let node = cluster.nodes.iter().find(|view| view.node == node.0);
         let name = &node.context("the primary's node is not listed")?.name;
         let index = self.processes.servers.iter().position(|process| process.name() == name);
-        index.with_context(|| format!("no process is called {name}"))
+        index.with_context(|| format!("no process is named {name}"))
     }
 
-    /// Ends every process in order.
+    /// Shuts down every process gracefully.
     ///
     /// # Errors
-    /// One did not end cleanly on SIGTERM.
+    /// Fails if a process does not exit cleanly on SIGTERM.
     pub fn stop(mut self) -> Result<()> {
         let errors = self.processes.stop(DEADLINE);
-        ensure!(errors.is_empty(), "processes did not end cleanly: {errors:?}");
+        ensure!(errors.is_empty(), "processes did not exit cleanly: {errors:?}");
         self.discard();
         Ok(())
     }
 
-    /// Kills what still runs, as the test wants it: nobody needs the logs.
+    /// Kills all remaining processes and deletes the logs.
     pub fn discard(mut self) {
-        self.over = true;
+        self.discard_logs = true;
         drop(self);
     }
 }
 
 impl Drop for TestCluster {
     fn drop(&mut self) {
-        if !self.over && !self.interrupt.is_set() {
+        if !self.discard_logs && !self.interrupt.is_set() {
             self.dir.disable_cleanup(true);
             eprintln!("the logs of the cluster are in {}", self.processes.log_dir().display());
         }

@@ -1,4 +1,4 @@
-//! Small disks for coordinators, which can be filled, and files that can be damaged.
+//! Disk faults: small file systems that can be filled, and file corruption.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Read as _, Seek as _, SeekFrom, Write as _};
@@ -7,37 +7,37 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-/// Several times what the log of a coordinator takes in a run.
+/// Size of a small disk: several times the size of a coordinator's log in one run.
 const SIZE: &str = "128m";
 const BALLAST: &str = "ballast";
-/// What mounts are listed as, followed by the process that made them.
+/// Prefix of the mount source name. It is followed by the id of the process that created the mount.
 const SOURCE: &str = "downpour-chaos-";
 
-/// A file system of its own at a directory. Dropped, it is unmounted.
+/// A small tmpfs mounted on a directory. It is unmounted on drop.
 #[derive(Debug)]
 pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Mounts an empty one.
+    /// Mounts an empty file system at `at`.
     ///
     /// # Errors
-    /// This process may not.
+    /// Fails if this process lacks permission to mount.
     pub fn mount(at: &Path) -> Result<Self> {
         let (size, source) = (format!("size={SIZE}"), format!("{SOURCE}{}", std::process::id()));
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", &size, &source]).arg(at);
         let output = mount.output().context("run mount")?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "mount a small disk at {}: {said}", at.display());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "mount a small disk at {}: {stderr}", at.display());
         Ok(Self(at.to_owned()))
     }
 
-    /// Leaves no room on it.
+    /// Fills the disk with a ballast file.
     ///
     /// # Errors
-    /// It cannot be written for another reason.
+    /// Fails if a write fails for a reason other than a full disk.
     pub fn fill(&self) -> Result<()> {
-        let mut ballast = File::create(self.0.join(BALLAST)).context("make a ballast")?;
+        let mut ballast = File::create(self.0.join(BALLAST)).context("create the ballast file")?;
         for size in [1 << 20, 1 << 12, 1] {
             let block = vec![0; size];
             loop {
@@ -51,12 +51,12 @@ impl SmallDisk {
         Ok(())
     }
 
-    /// Makes room again.
+    /// Frees the space taken by [`fill`](Self::fill).
     ///
     /// # Errors
-    /// The system does not let it.
+    /// Fails if the ballast file cannot be removed.
     pub fn free(&self) -> Result<()> {
-        fs::remove_file(self.0.join(BALLAST)).context("remove the ballast")
+        fs::remove_file(self.0.join(BALLAST)).context("remove the ballast file")
     }
 }
 
@@ -67,14 +67,15 @@ impl Drop for SmallDisk {
 }
 
 pub(crate) fn unmount(at: &Path) {
-    // Lazily: a process that is just dying may still hold a file.
+    // Unmount lazily, because an exiting process may still have a file open.
     match Command::new("umount").arg("--lazy").arg(at).status() {
         Ok(status) if status.success() => {}
-        _ => eprintln!("{} is still mounted: umount it", at.display()),
+        _ => eprintln!("cannot unmount {}; run umount on it manually", at.display()),
     }
 }
 
-/// Small disks in a list of mounts (proc_pid_mounts(5)), each with the process that made it.
+/// Parses a mount table (proc_pid_mounts(5)), and returns the creating process id and the path of
+/// each small disk.
 pub(crate) fn mounted(mounts: &str) -> impl Iterator<Item = (u32, PathBuf)> {
     mounts.lines().filter_map(|line| {
         let (source, rest) = line.split_once(' ')?;
@@ -84,20 +85,22 @@ pub(crate) fn mounted(mounts: &str) -> impl Iterator<Item = (u32, PathBuf)> {
     })
 }
 
-/// Whether this process may mount: found out by doing it, for a right that the kernel grants may still be withheld by a container.
+/// Returns true if this process can mount. It tries a mount, because a container may block one that
+/// the kernel's capabilities allow.
 #[must_use]
 pub fn may_mount() -> bool {
     let trial = std::env::temp_dir().join(format!("downpour-mount-{}", std::process::id()));
     let mounted = fs::create_dir_all(&trial).is_ok() && SmallDisk::mount(&trial).is_ok();
-    // An empty directory that cannot be removed is no reason to fail.
+    // Ignore a failure to remove the empty directory.
     _ = fs::remove_dir(&trial);
     mounted
 }
 
-/// Flips a bit of what a coordinator wrote below `directory`, at a place that `draw` chooses; gives the file.
+/// Flips one bit in the coordinator log under `directory`, at a position chosen by `draw`, and
+/// returns the file's path.
 ///
 /// # Errors
-/// There is nothing that could be damaged.
+/// Fails if the log file is missing, empty or not writable.
 pub fn damage(directory: &Path, draw: u64) -> Result<PathBuf> {
     let path = directory.join("log/db");
     let mut file = OpenOptions::new().read(true).write(true).open(&path);
@@ -105,7 +108,7 @@ pub fn damage(directory: &Path, draw: u64) -> Result<PathBuf> {
         file.as_mut().map_err(|error| anyhow::anyhow!("open {}: {error}", path.display()))?;
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
-    // Most of the file is room that nobody reads: damage a byte that says something.
+    // Most of the file is unused, so corrupt a nonzero byte.
     let written: Vec<usize> = (0..bytes.len()).filter(|&at| bytes[at] != 0).collect();
     ensure!(!written.is_empty(), "{} is empty", path.display());
     let at = written[draw as usize % written.len()];
@@ -120,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_disks_are_told_from_other_mounts_with_the_process_that_made_them() {
+    fn mount_table_yields_only_small_disks_with_their_owner() {
         let mounts = "proc /proc proc rw 0 0\n\
                       downpour-chaos-71 /tmp/a\\040b/coordinators/1 tmpfs rw,size=131072k 0 0\n\
                       tmpfs /tmp/downpour-chaos-72 tmpfs rw 0 0\n";

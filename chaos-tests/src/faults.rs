@@ -1,7 +1,8 @@
-//! What goes wrong, and when: a pure function of the scenario and a seed.
+//! The fault schedule: a pure function of the scenario and a seed.
 //!
-//! Kinds are dealt like cards, each round of the scenario's deck shuffled, so that a long run has every kind about equally often. Who is hit
-//! is a drawn number; the harness takes it modulo those that can be hit when the time has come.
+//! Fault kinds are dealt from the scenario's deck, which is reshuffled for each round, so a long
+//! run has every kind about equally often. The victim is a random number, which the harness reduces
+//! modulo the number of eligible processes at injection time.
 
 use std::time::Duration;
 
@@ -9,68 +10,72 @@ use clap::ValueEnum;
 use downpour_core::mix::mix64;
 use serde::Serialize;
 
-/// What happens to the cluster.
+/// A chaos scenario.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Scenario {
-    /// A server is killed and started again, empty.
+    /// Kill a server and restart it, empty.
     KillPs,
-    /// The leading coordinator is killed and started again; while nobody leads, a job is created and a worker joins it.
+    /// Kill and restart the coordinator leader. While there is no leader, create a job and add a
+    /// worker to it.
     KillCoordinator,
-    /// Servers and coordinators are cut off, also in one direction only, and the network is slow at times.
+    /// Partition servers and coordinators, sometimes in one direction only, and slow down the
+    /// network.
     Partition,
-    /// Servers and coordinators stand still, shorter and longer than the failure timeout.
+    /// Pause servers and coordinators, for both shorter and longer than the failure timeout.
     Pause,
-    /// A coordinator's disk fills up, or a file on it is damaged.
+    /// Fill a coordinator's disk, or corrupt a file on it.
     DiskFull,
-    /// All of these, and coordinators are replaced.
+    /// Inject all of the above, and replace coordinators.
     Mixed,
-    /// No fault: two servers more, and away again.
+    /// Add two servers and remove them again, without faults.
     Scale,
-    /// No fault: 8 of 64 shards carry 60 % of the rows, and are all on one of four servers.
+    /// Put 60% of the load on 8 of 64 shards, all on one of four servers, without faults.
     Hot,
-    /// Three of six workers are killed in the midst of a pass, and two join.
+    /// Kill three of six workers in the middle of an epoch, and add two new ones.
     Workers,
 }
 
-/// One kind of fault.
+/// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
-    /// SIGKILL of a server.
+    /// Sends SIGKILL to a server.
     KillServer,
-    /// SIGSTOP of a server, shorter than any timeout.
+    /// Pauses a server with SIGSTOP for less than any timeout.
     PauseServer,
-    /// SIGSTOP of a server until it has been judged dead.
+    /// Pauses a server with SIGSTOP long enough for it to be marked dead.
     PauseServerLong,
-    /// Nothing passes to or from a server.
+    /// Blocks all traffic to and from a server.
     PartitionServer,
-    /// A server hears everybody and nobody hears it.
+    /// Blocks a server's outgoing traffic only.
     PartitionServerOneWay,
-    /// SIGKILL of the coordinator that leads.
+    /// Sends SIGKILL to the coordinator leader.
     KillLeader,
-    /// SIGKILL of any coordinator.
+    /// Sends SIGKILL to a random coordinator.
     KillCoordinator,
-    /// SIGSTOP of the coordinator that leads, longer than an election takes.
+    /// Pauses the coordinator leader with SIGSTOP for longer than an election takes.
     PauseLeader,
-    /// Nothing passes to or from a coordinator.
+    /// Blocks all traffic to and from a coordinator.
     PartitionCoordinator,
-    /// Every byte is late.
+    /// Delays all traffic.
     Delay,
-    /// Some segments are lost on the way, and what follows them waits until they were sent again.
+    /// Simulates packet loss: some segments, and the data behind them, wait for a retransmission.
     Loss,
-    /// Every connection of a server breaks.
+    /// Resets every connection of a server.
     Reset,
-    /// A coordinator's disk fills up: it must stop by itself.
+    /// Fills a coordinator's disk. The coordinator must exit on its own.
     DiskFull,
-    /// A byte on a coordinator's disk changes: it must refuse to start, and come back without its data.
+    /// Corrupts a byte on a coordinator's disk. The coordinator must fail to start, and then
+    /// recover with an empty data directory.
     CorruptFile,
-    /// A coordinator joins the group, and once it votes another one, which may lead, leaves for good. Every other time the leader dies while the new one learns.
+    /// Adds a coordinator and, once it is a voter, permanently removes another one, possibly the
+    /// leader. Half of the time, the leader crashes while the new coordinator is a learner.
     ReplaceCoordinator,
 }
 
 impl Kind {
-    /// As in the report.
+    /// Returns the name used in the report.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -92,9 +97,10 @@ impl Kind {
         }
     }
 
-    /// A server may leave its in-sync sets: must not come before all sets are full, or the last copy of a shard may go.
+    /// Returns true if the fault can remove a server from its in-sync sets. Such a fault must wait
+    /// until all sets are full, or a shard could lose its last replica.
     #[must_use]
-    pub fn lethal(self) -> bool {
+    pub fn can_lose_replica(self) -> bool {
         matches!(
             self,
             Kind::KillServer
@@ -104,9 +110,10 @@ impl Kind {
         )
     }
 
-    /// A coordinator is gone for a while: must not come before all are back, or no majority is left.
+    /// Returns true if the fault takes a coordinator down. Such a fault must wait until all
+    /// coordinators are back, or the group could lose its quorum.
     #[must_use]
-    pub fn of_a_coordinator(self) -> bool {
+    pub fn affects_coordinator(self) -> bool {
         matches!(
             self,
             Kind::KillLeader
@@ -119,8 +126,9 @@ impl Kind {
         )
     }
 
-    /// Shortest and longest time until the harness undoes it. Servers are judged dead after 1.5 s, elections take up to 1 s.
-    fn lasts_ms(self) -> (u64, u64) {
+    /// Returns the minimum and maximum duration of the fault, in milliseconds. Servers are marked
+    /// dead after 1.5 s, and elections take up to 1 s.
+    fn duration_range_ms(self) -> (u64, u64) {
         match self {
             Kind::PauseServer => (100, 700),
             Kind::KillServer | Kind::PauseServerLong => (2_500, 4_000),
@@ -136,7 +144,7 @@ impl Kind {
 }
 
 impl Scenario {
-    /// Its kinds, those that shall be more frequent several times.
+    /// Returns the scenario's fault kinds. Listing a kind several times makes it more frequent.
     #[must_use]
     pub fn deck(self) -> &'static [Kind] {
         match self {
@@ -173,41 +181,41 @@ impl Scenario {
         }
     }
 
-    /// Whether any of its faults is one of these.
+    /// Returns true if the scenario includes any of `kinds`.
     #[must_use]
     pub fn has(self, kinds: &[Kind]) -> bool {
         self.deck().iter().any(|kind| kinds.contains(kind))
     }
 }
 
-/// One fault.
+/// A scheduled fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fault {
-    /// What.
+    /// The kind of fault.
     pub kind: Kind,
-    /// Time since the one before.
+    /// Delay since the previous fault.
     pub after: Duration,
-    /// Time until it is undone.
-    pub lasts: Duration,
-    /// Who, modulo those that can be hit.
+    /// Time until the fault is reverted.
+    pub duration: Duration,
+    /// A random number that selects the victim, modulo the number of eligible processes.
     pub victim: u64,
 }
 
-/// All faults of a run, without end.
+/// An endless iterator over the faults of a run.
 #[derive(Clone, Debug)]
 pub struct Schedule {
     deck: &'static [Kind],
     dealt: Vec<Kind>,
-    after_lethal: bool,
+    after_replica_loss: bool,
     state: u64,
 }
 
 impl Schedule {
-    /// The faults of `scenario` that belong to `seed`.
+    /// Creates the schedule of `scenario` for `seed`.
     #[must_use]
     pub fn new(scenario: Scenario, seed: u64) -> Self {
         let deck = scenario.deck();
-        Schedule { deck, dealt: Vec::new(), after_lethal: false, state: mix64(!seed) }
+        Schedule { deck, dealt: Vec::new(), after_replica_loss: false, state: mix64(!seed) }
     }
 
     fn draw(&mut self) -> u64 {
@@ -215,8 +223,8 @@ impl Schedule {
         mix64(self.state)
     }
 
-    fn between(&mut self, (least, most): (u64, u64)) -> Duration {
-        Duration::from_millis(least + self.draw() % (most - least + 1))
+    fn between(&mut self, (min, max): (u64, u64)) -> Duration {
+        Duration::from_millis(min + self.draw() % (max - min + 1))
     }
 
     fn shuffled(&mut self) -> Vec<Kind> {
@@ -237,11 +245,16 @@ impl Iterator for Schedule {
             self.dealt = self.shuffled();
         }
         let kind = self.dealt.pop()?;
-        // What follows the loss of a server shall often meet the failover.
-        let soon = self.after_lethal && self.draw().is_multiple_of(2);
+        // After a server loss, the next fault should often hit during the failover.
+        let soon = self.after_replica_loss && self.draw().is_multiple_of(2);
         let after = self.between(if soon { (50, 1_000) } else { (500, 3_500) });
-        self.after_lethal = kind.lethal();
-        Some(Fault { kind, after, lasts: self.between(kind.lasts_ms()), victim: self.draw() })
+        self.after_replica_loss = kind.can_lose_replica();
+        Some(Fault {
+            kind,
+            after,
+            duration: self.between(kind.duration_range_ms()),
+            victim: self.draw(),
+        })
     }
 }
 
@@ -256,13 +269,13 @@ mod tests {
     }
 
     #[test]
-    fn the_same_seed_gives_the_same_faults_and_another_gives_others() {
+    fn schedule_is_determined_by_the_seed() {
         assert_eq!(faults(7, 100), faults(7, 100));
         assert_ne!(faults(7, 100), faults(8, 100));
     }
 
     #[test]
-    fn every_round_has_every_card_of_the_deck() {
+    fn every_round_has_every_fault_kind() {
         let deck = Scenario::Mixed.deck();
         let mut wanted = deck.to_vec();
         wanted.sort_unstable();
@@ -274,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mixed_run_of_ten_minutes_has_time_for_ten_of_each_kind() {
+    fn ten_minute_mixed_run_fits_ten_faults_of_each_kind() {
         let deck = Scenario::Mixed.deck();
         let faults = faults(1, 10 * deck.len());
         let mut counts = BTreeMap::new();
@@ -285,11 +298,11 @@ mod tests {
     }
 
     #[test]
-    fn a_long_pause_outlasts_the_failure_timeout_and_a_short_one_does_not() {
+    fn only_long_pauses_exceed_the_failure_timeout() {
         for fault in faults(5, 1000) {
             match fault.kind {
-                Kind::PauseServer => assert!(fault.lasts < Duration::from_millis(1000)),
-                Kind::PauseServerLong => assert!(fault.lasts > Duration::from_millis(1500)),
+                Kind::PauseServer => assert!(fault.duration < Duration::from_millis(1000)),
+                Kind::PauseServerLong => assert!(fault.duration > Duration::from_millis(1500)),
                 _ => {}
             }
         }

@@ -1,8 +1,11 @@
-//! Hosts on one machine: network namespaces, each with an address and a link of its own to one bridge, through which this process speaks to them.
+//! Simulated hosts on one machine. Each is a network namespace with its own address and a link to a
+//! shared bridge, through which this process reaches it.
 //!
-//! What the kernel's own TCP does when a link is down or frames get lost is in the tests that use them, and in none of those behind a [`proxy`](crate::proxy). A link that is down cuts
-//! both directions. One direction is cut by telling a host a wrong hardware address for everybody: what it sends goes to nobody, without an error, and it hears the others on. That works
-//! on every kernel with namespaces; filters of `tc` and `iptables` do not.
+//! Unlike tests behind a [`proxy`](crate::proxy), tests on these hosts exercise the kernel's TCP
+//! behavior when a link is down or frames are lost. Taking a link down blocks both directions. To
+//! block one direction, a host is given a wrong MAC address for every peer, so its frames are
+//! dropped without an error while it still receives. This works on every kernel with namespaces,
+//! whereas `tc` and `iptables` filters do not.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -12,34 +15,35 @@ use anyhow::{Context, Result, ensure};
 
 use crate::leftovers;
 
-/// What all names of devices and namespaces begin with, followed by the process that made them.
-const MARK: &str = "dp";
-/// For the benchmarks of network devices (RFC 2544), and so for nobody's machines.
+/// Prefix of all device and namespace names. It is followed by the id of the creating process.
+const NAME_PREFIX: &str = "dp";
+/// A range reserved for benchmarking (RFC 2544), so it does not conflict with real hosts.
 const NETWORK: &str = "198.18";
-/// Nobody's: locally administered.
-const NOWHERE: &str = "02:00:00:00:00:01";
+/// A locally administered MAC address that no device has.
+const UNUSED_MAC: &str = "02:00:00:00:00:01";
 const PREFIX_BITS: u32 = 24;
 const GATEWAY: usize = 254;
 
-/// Hosts that go when this is dropped.
+/// A set of network namespaces, removed on drop.
 #[derive(Debug)]
 pub struct Hosts {
-    /// Of this process.
-    mark: String,
+    /// The name prefix, including the id of this process.
+    prefix: String,
     subnet: String,
     count: usize,
 }
 
 impl Hosts {
-    /// So many hosts, numbered from 0.
+    /// Creates `count` hosts, numbered from 0.
     ///
     /// # Errors
-    /// This process may not make network namespaces, or the machine lacks `ip` or a device for them: the message says which.
+    /// Fails if this process may not create network namespaces, or if the machine lacks `ip` or a
+    /// required device type.
     pub fn new(count: usize) -> Result<Self> {
         leftovers::remove();
         let pid = std::process::id();
-        let (mark, subnet) = (format!("{MARK}{pid}"), format!("{NETWORK}.{}", pid % 256));
-        let hosts = Hosts { mark, subnet, count };
+        let (prefix, subnet) = (format!("{NAME_PREFIX}{pid}"), format!("{NETWORK}.{}", pid % 256));
+        let hosts = Hosts { prefix, subnet, count };
         let (bridge, own) = (hosts.bridge(), hosts.with_prefix(&hosts.address_of(GATEWAY)));
         ip(&["link", "add", &bridge, "type", "bridge"])?;
         ip(&["addr", "add", &own, "dev", &bridge])?;
@@ -57,43 +61,47 @@ impl Hosts {
         Ok(hosts)
     }
 
-    /// Its address.
+    /// Returns the IP address of `host`.
     #[must_use]
     pub fn address(&self, host: usize) -> String {
         self.address_of(host + 1)
     }
 
-    /// Starts a program on a host, with its stderr in a file.
+    /// Starts `program` on `host`, and appends its stderr to the file `log`.
     ///
     /// # Errors
-    /// It cannot be started.
+    /// Fails if the log cannot be opened or the program cannot be started.
     pub fn start(&self, host: usize, program: &str, args: &[String], log: &str) -> Result<Program> {
-        let said = fs::OpenOptions::new().create(true).append(true).open(log);
+        let stderr = fs::OpenOptions::new().create(true).append(true).open(log);
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.name(host), program]).args(args);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(said.context("make a log")?);
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(stderr.context("open the log file")?);
         Ok(Program(command.spawn().with_context(|| format!("start {program}"))?))
     }
 
-    /// From now on nothing passes to or from a host, or everything again.
+    /// Takes the link of `host` down if `cut_off` is true, and brings it up otherwise.
     ///
     /// # Errors
-    /// The system does not let it.
+    /// Fails if the `ip` command fails.
     pub fn cut_off(&self, host: usize, cut_off: bool) -> Result<()> {
         ip(&["link", "set", &self.link(host), if cut_off { "down" } else { "up" }])
     }
 
-    /// From now on nobody hears a host, which hears the others, or all hear it again.
+    /// Drops the outgoing traffic of `host` if `mute` is true, and restores it otherwise. Incoming
+    /// traffic is not affected.
     ///
     /// # Errors
-    /// The system does not let it.
+    /// Fails if the `ip` command fails.
     pub fn mute(&self, host: usize, mute: bool) -> Result<()> {
         let name = self.name(host);
         let others = (0..self.count).filter(|&other| other != host).map(|other| other + 1);
         for other in others.chain([GATEWAY]) {
             let address = self.address_of(other);
             if mute {
-                let wrong = ["lladdr", NOWHERE, "nud", "permanent", "dev", "eth0"];
+                let wrong = ["lladdr", UNUSED_MAC, "nud", "permanent", "dev", "eth0"];
                 ip(&[&["-n", &name, "neigh", "replace", &address][..], &wrong].concat())?;
             } else {
                 ip(&["-n", &name, "neigh", "del", &address, "dev", "eth0"])?;
@@ -111,21 +119,21 @@ impl Hosts {
     }
 
     fn bridge(&self) -> String {
-        format!("{}b", self.mark)
+        format!("{}b", self.prefix)
     }
 
     fn name(&self, host: usize) -> String {
-        format!("{}-{host}", self.mark)
+        format!("{}-{host}", self.prefix)
     }
 
     fn link(&self, host: usize) -> String {
-        format!("{}v{host}", self.mark)
+        format!("{}v{host}", self.prefix)
     }
 }
 
 impl Drop for Hosts {
     fn drop(&mut self) {
-        // What was not made, or is gone already, needs no word.
+        // Ignore errors, because a device may not have been created or may already be gone.
         for host in 0..self.count {
             _ = ip(&["link", "del", &self.link(host)]);
             _ = ip(&["netns", "del", &self.name(host)]);
@@ -134,26 +142,27 @@ impl Drop for Hosts {
     }
 }
 
-/// The process that made a device or a namespace, if it has one of the names above.
-pub(crate) fn maker(name: &str) -> Option<u32> {
-    let rest = name.strip_prefix(MARK)?;
+/// Returns the id of the process that created a device or namespace, if the name is one that
+/// `Hosts` uses.
+pub(crate) fn owner_pid(name: &str) -> Option<u32> {
+    let rest = name.strip_prefix(NAME_PREFIX)?;
     let (process, what) = rest.split_at(rest.find(|one: char| !one.is_ascii_digit())?);
     let host = what.strip_prefix(['v', '-']).is_some_and(|host| host.parse::<usize>().is_ok());
     (host || what == "b").then(|| process.parse().ok())?
 }
 
-/// A program on a host. Dropped, it is killed.
+/// A process running on a host. It is killed on drop.
 #[derive(Debug)]
 pub struct Program(Child);
 
 impl Program {
-    /// Fails when it has ended.
+    /// Checks that the process is still running.
     ///
     /// # Errors
-    /// It has.
+    /// Fails if the process has exited.
     pub fn check(&mut self) -> Result<()> {
-        let ended = self.0.try_wait().context("look at a process")?;
-        ensure!(ended.is_none(), "a program ended: {ended:?}");
+        let ended = self.0.try_wait().context("check the status of a process")?;
+        ensure!(ended.is_none(), "a process exited unexpectedly: {ended:?}");
         Ok(())
     }
 }
@@ -166,14 +175,15 @@ impl Drop for Program {
 }
 
 pub(crate) fn ip(args: &[&str]) -> Result<()> {
-    // The kernel takes a namespace down in the background, and may not be done with one of the run before.
+    // Retry, because the kernel deletes namespaces asynchronously and may still be busy with one
+    // from the previous run.
     for attempt in 0.. {
-        let output = Command::new("ip").args(args).output().context("run ip (of iproute2)")?;
+        let output = Command::new("ip").args(args).output().context("run ip (from iproute2)")?;
         if output.status.success() {
             return Ok(());
         }
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(attempt < 3 && said.contains("busy"), "ip {}: {}", args.join(" "), said.trim());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(attempt < 3 && stderr.contains("busy"), "ip {}: {}", args.join(" "), stderr.trim());
         thread::sleep(Duration::from_millis(100));
     }
     Ok(())
@@ -186,15 +196,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_hosts_are_made_of_names_its_process_and_nothing_else_does() {
-        let hosts = Hosts { mark: format!("{MARK}4711"), subnet: NETWORK.into(), count: 12 };
-        // Nothing of it was made, and nothing is to be removed.
+    fn only_harness_device_names_yield_an_owner_pid() {
+        let hosts =
+            Hosts { prefix: format!("{NAME_PREFIX}4711"), subnet: NETWORK.into(), count: 12 };
+        // No devices were created, so skip the cleanup.
         let hosts = ManuallyDrop::new(hosts);
         for name in [hosts.bridge(), hosts.name(0), hosts.link(11)] {
-            assert_eq!(maker(&name), Some(4711), "{name}");
+            assert_eq!(owner_pid(&name), Some(4711), "{name}");
         }
         for name in ["lo", "eth0", "dp", "dp0", "dp0p1s1", "dpb", "dp1vhost0", "dummy0"] {
-            assert_eq!(maker(name), None, "{name}");
+            assert_eq!(owner_pid(name), None, "{name}");
         }
     }
 }

@@ -1,7 +1,9 @@
-//! Few shards have most of the work and are all on one server: a cluster that looks after itself spreads them while clients push, and then leaves them alone.
+//! The `hot` scenario: a few shards on one server carry most of the load. Automatic rebalancing
+//! must spread them while clients push, and then stop moving shards.
 //!
-//! Every shard has one copy, so that a change of primary is a move and the other way round. Until the load was seen, the other servers take no copies:
-//! the leader looks for itself, and must not begin in the midst of the measurement.
+//! Every shard has one replica, so primary changes and moves correspond one to one. The other
+//! servers are cordoned until the initial load has been measured, so that the leader does not start
+//! rebalancing during the measurement.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,29 +20,32 @@ use downpour_proto::v1;
 use crate::cluster::{DEADLINE, Setup, TestCluster};
 use crate::faults::Scenario;
 use crate::monitor::Monitor;
-use crate::report::{BeforeAndAfter, Hot, Report};
-use crate::scenario::{Options, count};
+use crate::report::{BeforeAndAfter, HotReport, Report};
+use crate::scenario::{Options, verify_clients};
 
 const JOB: &str = "probe";
 const SERVERS: usize = 4;
 const SHARDS: u32 = 64;
 const HOT: usize = 8;
 const COLD: usize = SHARDS as usize - HOT;
-/// Rows that each push names on a hot shard and on any other: 60 % of all are on the hot ones.
+/// Rows per push on each hot shard. With `COLD_ROWS` on the others, the hot shards get 60% of all
+/// rows.
 const HOT_ROWS: usize = 43;
 const COLD_ROWS: usize = 4;
-/// Of the load that is to be seen first.
-const UNEVEN: f64 = 1.8;
-/// Until the shards are spread, beside the quiet time.
-const PATIENCE: Duration = Duration::from_secs(300);
+/// The load of the busiest server, as a multiple of the mean, that must be observed before
+/// rebalancing starts.
+const IMBALANCE_MIN: f64 = 1.8;
+/// Time allowed for spreading the shards, not counting the quiet period.
+const REBALANCE_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL: Duration = Duration::from_millis(100);
-/// Reports are smoothed over some seconds, and those of a shard begin anew where it goes.
-const REPORTS: Duration = Duration::from_secs(15);
+/// Time for load reports to settle. They are smoothed over several seconds, and restart when a
+/// shard moves.
+const REPORT_SETTLE_TIME: Duration = Duration::from_secs(15);
 
-/// Runs it.
+/// Runs the scenario.
 ///
 /// # Errors
-/// The cluster cannot be started, or does not come to rest.
+/// Fails if the cluster cannot be started or rebalancing does not settle.
 pub(crate) fn run(options: &Options) -> Result<Report> {
     let cluster = TestCluster::launch(&Setup {
         servers: SERVERS,
@@ -65,10 +70,11 @@ fn spread(cluster: &TestCluster, options: &Options) -> Result<Report> {
         probes.push(runtime.block_on(joining)?);
     }
     let view = runtime.block_on(coordinators.job(JOB))?;
-    let (burdened, hot) = hot_shards(&view).context("a server that leads enough shards")?;
+    let (hot_server, hot) =
+        hot_shards(&view).context("no server is the primary of enough shards")?;
     let others = |admission| -> Result<()> {
         let nodes = runtime.block_on(coordinators.cluster())?.nodes;
-        for node in nodes.iter().map(|node| NodeId(node.node)).filter(|node| *node != burdened) {
+        for node in nodes.iter().map(|node| NodeId(node.node)).filter(|node| *node != hot_server) {
             runtime.block_on(coordinators.admit_node(node, admission))?;
         }
         Ok(())
@@ -79,7 +85,7 @@ fn spread(cluster: &TestCluster, options: &Options) -> Result<Report> {
     let rows = |shard: ShardId| if hot.contains(&shard) { HOT_ROWS } else { COLD_ROWS };
     let mut clients = Vec::new();
     for mut probe in probes {
-        probe.weigh(rows);
+        probe.set_rows_per_shard(rows);
         let stop = stop.clone();
         clients.push(runtime.spawn(async move {
             probe.push_until_set(&stop).await?;
@@ -91,59 +97,63 @@ fn spread(cluster: &TestCluster, options: &Options) -> Result<Report> {
         Monitor::start(coordinators, JOB)
     };
     let uneven = || async {
-        let load = reported(coordinators.cluster().await.ok()?)?;
-        (load >= UNEVEN).then_some(load)
+        let load = reported_imbalance(coordinators.cluster().await.ok()?)?;
+        (load >= IMBALANCE_MIN).then_some(load)
     };
     let before = runtime.block_on(wait_for("the servers to report the load", DEADLINE, uneven))?;
     let pushed = |view: &JobView| busiest(view, |shard| rows(shard) as f64);
-    let mut found = Hot {
+    let mut found = HotReport {
         rows_share: (HOT * HOT_ROWS) as f64 / (HOT * HOT_ROWS + COLD * COLD_ROWS) as f64,
         load: BeforeAndAfter { before, after: 0.0 },
         pushed: BeforeAndAfter { before: pushed(&view), after: 0.0 },
-        ..Hot::default()
+        ..HotReport::default()
     };
-    eprintln!("one server has {before:.2} times the mean load; shards may move from now on");
+    eprintln!("one server has {before:.2} times the mean load; enabling shard moves");
     let began = Instant::now();
     others(Admission::Open)?;
-    let moved = rest(&monitor, options, began)?;
-    found.moves = monitor.seen().promotions;
+    let moved = wait_until_settled(&monitor, options, began)?;
+    found.moves = monitor.observed().promotions;
     found.spread_s = (moved - began).as_secs_f64();
     found.quiet_s = moved.elapsed().as_secs_f64();
     let view = runtime.block_on(coordinators.job(JOB))?;
     found.pushed.after = pushed(&view);
     let status = runtime.block_on(coordinators.cluster())?;
-    found.load.after = reported(status).context("no load is reported any more")?;
+    found.load.after = reported_imbalance(status).context("the servers stopped reporting load")?;
     stop.store(true, Ordering::Relaxed);
 
-    eprintln!("reading everything back");
-    let tally = runtime.block_on(count(clients))?;
+    eprintln!("verifying all rows");
+    let tally = runtime.block_on(verify_clients(clients))?;
     let report = Report::of(Scenario::Hot, options, BTreeMap::new(), &tally);
-    Ok(Report { hot: Some(found), ..report.with_seen(&monitor.seen()).with_waits(&acks) })
+    Ok(Report {
+        hot: Some(found),
+        ..report.with_observations(&monitor.observed()).with_recovery_times(&acks)
+    })
 }
 
-/// Waits until nothing has moved for the quiet time; says when the last move was done.
-fn rest(monitor: &Monitor, options: &Options, began: Instant) -> Result<Instant> {
-    let quiet = options.quiet.max(REPORTS);
+/// Waits until no shard has moved for the quiet period, and returns the time at which the last move
+/// finished.
+fn wait_until_settled(monitor: &Monitor, options: &Options, began: Instant) -> Result<Instant> {
+    let quiet = options.quiet.max(REPORT_SETTLE_TIME);
     let (mut moves, mut last) = (0, began);
     loop {
         ensure!(!options.interrupt.is_set(), "interrupted");
-        let seen = monitor.seen();
-        if seen.promotions > moves || seen.moving > 0 {
-            (moves, last) = (seen.promotions, Instant::now());
+        let observed = monitor.observed();
+        if observed.promotions > moves || observed.moving > 0 {
+            (moves, last) = (observed.promotions, Instant::now());
         }
         if moves > 0 && last.elapsed() >= quiet {
             return Ok(last);
         }
         ensure!(
-            began.elapsed() < PATIENCE + quiet,
-            "{moves} moves within {PATIENCE:?}, {} under way: it does not come to rest",
-            seen.moving
+            began.elapsed() < REBALANCE_TIMEOUT + quiet,
+            "rebalancing did not settle: {moves} moves within {REBALANCE_TIMEOUT:?}, {} in flight",
+            observed.moving
         );
         std::thread::sleep(POLL);
     }
 }
 
-/// A server, and shards that it leads.
+/// Picks a server and `HOT` shards of which it is the primary.
 fn hot_shards(view: &JobView) -> Option<(NodeId, BTreeSet<ShardId>)> {
     let mut led: BTreeMap<NodeId, BTreeSet<ShardId>> = BTreeMap::new();
     for (route, shard) in view.shards.iter().zip(0..) {
@@ -155,8 +165,9 @@ fn hot_shards(view: &JobView) -> Option<(NodeId, BTreeSet<ShardId>)> {
     led.into_iter().find(|(_, shards)| shards.len() == HOT)
 }
 
-/// Of the busiest server, times the mean; nothing while a shard has not been reported.
-fn reported(cluster: v1::GetClusterReply) -> Option<f64> {
+/// Returns the load of the busiest server as a multiple of the mean, or `None` until every shard
+/// has been reported.
+fn reported_imbalance(cluster: v1::GetClusterResponse) -> Option<f64> {
     let of_job = |job: &v1::JobStatus| {
         let spec = job.view.as_ref().and_then(|view| view.spec.as_ref());
         spec.is_some_and(|spec| spec.name == JOB)
@@ -194,7 +205,7 @@ mod tests {
                 set_version: 1,
                 primary: Some(primary),
                 in_sync: vec![primary],
-                joining: None,
+                learner: None,
                 moving: None,
             }
         };
@@ -205,15 +216,15 @@ mod tests {
             variables: Vec::new(),
             shards: primaries.map(route).collect(),
             sessions: downpour_core::cells::ClosedSessions::default(),
-            orders: downpour_core::checkpoint::Orders::default(),
+            requests: downpour_core::checkpoint::JobRequests::default(),
             consistency: downpour_core::consistency::Consistency::default(),
         }
     }
 
     #[test]
-    fn the_hot_shards_are_on_one_server_and_have_60_percent_of_the_rows() {
+    fn hot_shards_are_on_one_server_with_60_percent_of_rows() {
         let view = view((0..SHARDS).map(|shard| shard % 4 + 1));
-        let (node, hot) = hot_shards(&view).expect("each leads 16");
+        let (node, hot) = hot_shards(&view).expect("each server is the primary of 16 shards");
         assert_eq!((node, hot.len()), (NodeId(1), HOT));
         let rows = |shard: ShardId| if hot.contains(&shard) { HOT_ROWS } else { COLD_ROWS } as f64;
         let all: f64 = (0..SHARDS).map(|shard| rows(ShardId(shard))).sum();
@@ -224,8 +235,8 @@ mod tests {
     }
 
     #[test]
-    fn a_load_is_told_once_every_shard_was_reported() {
-        let mut cluster = v1::GetClusterReply::default();
+    fn load_is_known_once_every_shard_is_reported() {
+        let mut cluster = v1::GetClusterResponse::default();
         let report = |shard| v1::ShardReport { shard, rows_per_s: 2.0, ..Default::default() };
         let mut status = v1::JobStatus {
             view: Some((&view((0..SHARDS).map(|shard| shard % 4 + 1))).into()),
@@ -233,9 +244,9 @@ mod tests {
             ..Default::default()
         };
         cluster.jobs = vec![status.clone()];
-        assert_eq!(reported(cluster.clone()), None);
+        assert_eq!(reported_imbalance(cluster.clone()), None);
         status.reports.push(report(0));
         cluster.jobs = vec![status];
-        assert_eq!(reported(cluster), Some(1.0));
+        assert_eq!(reported_imbalance(cluster), Some(1.0));
     }
 }

@@ -1,7 +1,8 @@
-//! Does to a cluster what a schedule says, and undoes it.
+//! Injects the scheduled faults into a cluster and reverts them.
 //!
-//! Faults overlap; two things are waited for, each with a deadline: full in-sync sets before the next fault that may cost a copy, and all
-//! coordinators before the next that takes one away. A process that ends without having been told to is an error.
+//! Faults may overlap, with two exceptions. A fault that can lose a replica waits for full in-sync
+//! sets, and a fault that takes down a coordinator waits for all coordinators. Both waits have a
+//! timeout. A process that exits unexpectedly is an error.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,61 +16,61 @@ use crate::cluster::{DEADLINE, TestCluster};
 use crate::disk;
 use crate::faults::{Fault, Kind};
 use crate::monitor::Monitor;
-use crate::network::{Cut, Network};
-use crate::report::During;
+use crate::network::{Network, Partition};
+use crate::report::Overlaps;
 use downpour_probe::acks::{Acks, Outage};
 use downpour_probe::{Probe, Tally};
 
 const POLL: Duration = Duration::from_millis(10);
-/// Pushes of a worker that joins while nobody leads.
+/// Number of pushes sent by a worker that joins while there is no leader.
 const NEWCOMER_PUSHES: u64 = 20;
 
-/// Who is hit, by index.
+/// The target of a fault, by process index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Victim {
     Server(usize),
     Coordinator(usize),
-    Everybody,
+    All,
 }
 
-/// A fault that is not undone yet.
-struct Active {
+/// A fault that has not been reverted yet.
+struct ActiveFault {
     fault: Fault,
     victim: Victim,
     until: Instant,
     change: Change,
 }
 
-/// How far the group of coordinators is with a change.
+/// Progress of a coordinator membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Change {
-    /// Nothing was begun.
+    /// No change has started.
     None,
-    /// The member of this number does not vote yet, as far as is known.
-    Joins(u64),
-    /// The victim is no member any more.
-    Leaves,
+    /// The member with this id has been added, but has not yet been seen as a voter.
+    Adding(u64),
+    /// The victim has been removed from the group.
+    Removed,
 }
 
-/// See the module.
+/// Injects faults into a [`TestCluster`] and reverts them.
 pub struct Injector<'a> {
     cluster: &'a mut TestCluster,
     monitor: &'a Monitor,
     acks: &'a Acks,
     interrupt: Interrupt,
     start: Instant,
-    active: Vec<Active>,
+    active: Vec<ActiveFault>,
     newcomers: Vec<tokio::task::JoinHandle<Result<Tally>>>,
-    /// The group of coordinators is not the one that was founded.
+    /// Whether the coordinator group has changed since it was bootstrapped.
     replaced: bool,
-    /// By kind.
+    /// Number of injected faults, by kind.
     pub faults: BTreeMap<&'static str, u64>,
-    /// What they coincided with.
-    pub during: During,
+    /// Number of faults that coincided with a failover, a catch-up or a checkpoint.
+    pub during: Overlaps,
 }
 
 impl<'a> Injector<'a> {
-    /// Nothing has happened yet.
+    /// Creates an injector with no active faults.
     #[must_use]
     pub fn new(
         cluster: &'a mut TestCluster,
@@ -87,15 +88,16 @@ impl<'a> Injector<'a> {
             newcomers: Vec::new(),
             replaced: false,
             faults: BTreeMap::new(),
-            during: During::default(),
+            during: Overlaps::default(),
         }
     }
 
-    /// Injects faults as long as each can still be undone before all is `over`, which is asked of a moment to come; then waits until the cluster is
-    /// whole again.
+    /// Injects faults from `schedule` for as long as each can be reverted before the run ends, then
+    /// waits for the cluster to recover. `over` returns true if the run is over at the given
+    /// instant, which may be in the future.
     ///
     /// # Errors
-    /// The cluster does not recover in time, a process crashed, or the run was interrupted.
+    /// Fails if the cluster does not recover in time, a process crashes, or the run is interrupted.
     pub fn run(
         &mut self,
         schedule: impl Iterator<Item = Fault>,
@@ -103,14 +105,14 @@ impl<'a> Injector<'a> {
     ) -> Result<()> {
         for fault in schedule {
             let at = Instant::now() + fault.after;
-            if over(at + fault.lasts) {
+            if over(at + fault.duration) {
                 break;
             }
             while Instant::now() < at {
                 self.step()?;
             }
-            self.make_way(&fault)?;
-            if over(Instant::now() + fault.lasts) {
+            self.wait_until_safe(&fault)?;
+            if over(Instant::now() + fault.duration) {
                 break;
             }
             self.inject(fault)?;
@@ -118,15 +120,15 @@ impl<'a> Injector<'a> {
         while !over(Instant::now()) {
             self.step()?;
         }
-        self.wait(|injector| injector.active.is_empty(), "the last faults to be undone")?;
-        self.wait(Self::coordinators_are_whole, "all coordinators to be ready")?;
+        self.wait(|injector| injector.active.is_empty(), "the last faults to be reverted")?;
+        self.wait(Self::coordinators_are_healthy, "all coordinators to be ready")?;
         self.wait_for_servers()
     }
 
-    /// What the workers saw that joined while nobody led.
+    /// Returns the combined tally of the workers that joined while there was no leader.
     ///
     /// # Errors
-    /// One could not join, push or read.
+    /// Fails if one of them could not join, push or read.
     pub fn newcomers(&mut self) -> Result<Tally> {
         let mut tally = Tally::default();
         for newcomer in self.newcomers.drain(..) {
@@ -136,15 +138,15 @@ impl<'a> Injector<'a> {
         Ok(tally)
     }
 
-    /// Undoes what is due and looks after the processes.
+    /// Reverts expired faults and checks that no process has exited unexpectedly.
     fn step(&mut self) -> Result<()> {
         ensure!(!self.interrupt.is_set(), "interrupted");
         for waited in self.acks.take_ended() {
-            self.say(&format!("every shard takes pushes again, after {waited:.1?}"));
+            self.log(&format!("every shard accepts pushes again after {waited:.1?}"));
         }
         let now = Instant::now();
         for mut active in std::mem::take(&mut self.active) {
-            if now < active.until || !self.undo(&mut active)? {
+            if now < active.until || !self.revert(&mut active)? {
                 self.active.push(active);
             }
         }
@@ -160,7 +162,7 @@ impl<'a> Injector<'a> {
             }
         }
         self.cluster.processes.servers.iter_mut().try_for_each(Process::check)?;
-        self.cluster.refuse_for_the_dead();
+        self.cluster.close_proxies_of_dead_processes();
         std::thread::sleep(POLL);
         Ok(())
     }
@@ -168,54 +170,59 @@ impl<'a> Injector<'a> {
     fn wait(&mut self, mut until: impl FnMut(&mut Self) -> bool, what: &str) -> Result<()> {
         let began = Instant::now();
         while !until(self) {
-            ensure!(began.elapsed() < DEADLINE, "waited {DEADLINE:?} for {what}");
+            ensure!(began.elapsed() < DEADLINE, "timed out after {DEADLINE:?} waiting for {what}");
             self.step()?;
         }
         Ok(())
     }
 
-    fn make_way(&mut self, fault: &Fault) -> Result<()> {
+    fn wait_until_safe(&mut self, fault: &Fault) -> Result<()> {
         let kind = fault.kind;
-        if kind.lethal() {
+        if kind.can_lose_replica() {
             self.wait_for_servers()?;
-        } else if kind.of_a_coordinator() {
-            self.wait(Self::coordinators_are_whole, "all coordinators to be ready")?;
+        } else if kind.affects_coordinator() {
+            self.wait(Self::coordinators_are_healthy, "all coordinators to be ready")?;
         } else if matches!(kind, Kind::Delay | Kind::Loss) {
             let calm = |injector: &mut Self| {
                 injector.active.iter().all(|active| active.fault.kind != kind)
             };
-            self.wait(calm, "the network to be fast")?;
+            self.wait(calm, "the previous network fault to end")?;
         } else {
             self.wait(
                 |injector| injector.free_server(fault.victim).is_some(),
-                "a server that runs",
+                "a server without an active fault",
             )?;
         }
         Ok(())
     }
 
-    fn coordinators_are_whole(&mut self) -> bool {
-        let idle = self.active.iter().all(|active| !active.fault.kind.of_a_coordinator());
+    fn coordinators_are_healthy(&mut self) -> bool {
+        let idle = self.active.iter().all(|active| !active.fault.kind.affects_coordinator());
         idle && all_ready(&mut self.cluster.processes.coordinators)
     }
 
-    /// Until all live and every in-sync set is full, by a state that was asked for after they were ready.
+    /// Waits until all servers are alive and every in-sync set is full, according to a state
+    /// requested after the servers became ready.
     fn wait_for_servers(&mut self) -> Result<()> {
-        let hit = |active: &Active| matches!(active.victim, Victim::Server(_));
-        self.wait(|injector| !injector.active.iter().any(hit), "the servers to be left alone")?;
+        let hit = |active: &ActiveFault| matches!(active.victim, Victim::Server(_));
+        self.wait(|injector| !injector.active.iter().any(hit), "all server faults to end")?;
         let ready = |injector: &mut Self| all_ready(&mut injector.cluster.processes.servers);
         self.wait(ready, "all servers to be ready")?;
         let (since, servers) = (Instant::now(), self.cluster.processes.servers.len());
         let full = |injector: &mut Self| {
-            let seen = injector.monitor.seen();
-            seen.asked.is_some_and(|asked| asked > since)
-                && seen.short == 0
-                && seen.alive == servers
+            let observed = injector.monitor.observed();
+            observed.requested_at.is_some_and(|requested_at| requested_at > since)
+                && observed.under_replicated == 0
+                && observed.alive == servers
         };
         self.wait(full, "full in-sync sets").with_context(|| {
-            let seen = self.monitor.seen();
-            let (short, lost, alive) = (seen.short, seen.lost, seen.alive);
-            format!("{short} shards are short of replicas, {lost} lost; {alive} of {servers} servers live")
+            let observed = self.monitor.observed();
+            let (under_replicated, lost, alive) =
+                (observed.under_replicated, observed.lost, observed.alive);
+            format!(
+                "{under_replicated} shards are under-replicated and {lost} are lost; {alive} of \
+                 {servers} servers are alive"
+            )
         })
     }
 
@@ -228,21 +235,21 @@ impl<'a> Injector<'a> {
 
     fn inject(&mut self, fault: Fault) -> Result<()> {
         let failing_over = self.acks.waiting();
-        let seen = self.monitor.seen();
+        let observed = self.monitor.observed();
         let victim = self.victim(&fault)?;
         let now = Instant::now();
         match fault.kind {
             Kind::KillServer => self.acks.outage(Outage::Reset, now),
-            kind if kind.lethal() => self.acks.outage(Outage::Silence, now),
+            kind if kind.can_lose_replica() => self.acks.outage(Outage::Silence, now),
             _ => {}
         }
         let change = self.hit(&fault, victim)?;
-        self.say(&format!("{} {} for {:?}", fault.kind.name(), self.name(victim), fault.lasts));
+        self.log(&format!("{} {} for {:?}", fault.kind.name(), self.name(victim), fault.duration));
         *self.faults.entry(fault.kind.name()).or_default() += 1;
         self.during.failover += u64::from(failing_over);
-        self.during.catch_up += u64::from(seen.short > 0);
-        self.during.checkpoint += u64::from(seen.checkpointing);
-        self.active.push(Active { fault, victim, until: now + fault.lasts, change });
+        self.during.catch_up += u64::from(observed.under_replicated > 0);
+        self.during.checkpoint += u64::from(observed.checkpointing);
+        self.active.push(ActiveFault { fault, victim, until: now + fault.duration, change });
         Ok(())
     }
 
@@ -250,11 +257,13 @@ impl<'a> Injector<'a> {
         let any = |count: usize| fault.victim as usize % count;
         Ok(match fault.kind {
             Kind::KillLeader | Kind::PauseLeader => Victim::Coordinator(self.cluster.leader()?),
-            Kind::Delay | Kind::Loss => Victim::Everybody,
-            kind if kind.of_a_coordinator() => {
+            Kind::Delay | Kind::Loss => Victim::All,
+            kind if kind.affects_coordinator() => {
                 Victim::Coordinator(any(self.cluster.processes.coordinators.len()))
             }
-            _ => Victim::Server(self.free_server(fault.victim).context("no server is left alone")?),
+            _ => Victim::Server(
+                self.free_server(fault.victim).context("every server has an active fault")?,
+            ),
         })
     }
 
@@ -264,7 +273,7 @@ impl<'a> Injector<'a> {
             Victim::Coordinator(index) => {
                 self.cluster.processes.coordinators[index].name().to_owned()
             }
-            Victim::Everybody => "everybody".to_owned(),
+            Victim::All => "all processes".to_owned(),
         }
     }
 
@@ -272,7 +281,7 @@ impl<'a> Injector<'a> {
         match victim {
             Victim::Server(index) => Ok(&mut self.cluster.processes.servers[index]),
             Victim::Coordinator(index) => Ok(&mut self.cluster.processes.coordinators[index]),
-            Victim::Everybody => bail!("everybody is no process"),
+            Victim::All => bail!("this fault needs a single process as its victim"),
         }
     }
 
@@ -281,16 +290,16 @@ impl<'a> Injector<'a> {
             Kind::KillServer | Kind::KillCoordinator | Kind::KillLeader => {
                 self.process(victim)?.kill()?;
                 if fault.kind == Kind::KillLeader {
-                    self.welcome_newcomer();
+                    self.spawn_newcomer();
                 }
             }
             Kind::PauseServer | Kind::PauseServerLong | Kind::PauseLeader => {
                 self.process(victim)?.signal(Signal::STOP)?;
             }
             Kind::PartitionServer | Kind::PartitionServerOneWay | Kind::PartitionCoordinator => {
-                let cuts = self.cuts(fault.kind, victim);
+                let partitions = self.partitions(fault.kind, victim);
                 let network = self.network()?;
-                cuts.into_iter().for_each(|cut| network.cut(cut));
+                partitions.into_iter().for_each(|partition| network.partition(partition));
             }
             Kind::Delay => {
                 self.network()?.set_delay(Duration::from_millis(5 + fault.victim % 45));
@@ -315,14 +324,14 @@ impl<'a> Injector<'a> {
                     leader.kill()?;
                     leader.start()?;
                 }
-                return Ok(Change::Joins(joins));
+                return Ok(Change::Adding(joins));
             }
         }
         Ok(Change::None)
     }
 
-    /// True: it is undone. False: not yet, ask again.
-    fn undo(&mut self, active: &mut Active) -> Result<bool> {
+    /// Tries to revert a fault. Returns false if the caller must try again later.
+    fn revert(&mut self, active: &mut ActiveFault) -> Result<bool> {
         let (victim, name) = (active.victim, self.name(active.victim));
         match active.fault.kind {
             Kind::KillServer | Kind::KillCoordinator | Kind::KillLeader => {
@@ -334,43 +343,44 @@ impl<'a> Injector<'a> {
             kind @ (Kind::PartitionServer
             | Kind::PartitionServerOneWay
             | Kind::PartitionCoordinator) => {
-                let cuts = self.cuts(kind, victim);
+                let partitions = self.partitions(kind, victim);
                 let network = self.network()?;
-                cuts.iter().for_each(|cut| network.heal(cut));
+                partitions.iter().for_each(|partition| network.heal(partition));
             }
             Kind::Delay => self.network()?.set_delay(Duration::ZERO),
             Kind::Loss => self.network()?.set_loss(0),
             Kind::Reset => {}
             Kind::DiskFull => {
                 if !self.has_stopped(active, "stop although its disk is full")? {
-                    self.write_something();
+                    self.trigger_log_write();
                     return Ok(false);
                 }
                 self.disk(victim)?.free()?;
                 self.process(victim)?.start()?;
             }
             Kind::CorruptFile => {
-                if let Change::Joins(id) = active.change {
-                    return self.votes(id, active);
+                if let Change::Adding(id) = active.change {
+                    return self.is_voter(id, active);
                 }
                 let Victim::Coordinator(index) = victim else {
                     bail!("only coordinators have files")
                 };
-                // A bit of what nobody reads any more may have been hit.
+                // The flipped bit may be in data that is never read again.
                 let coordinator = self.process(victim)?;
                 if coordinator.wait_ready(Duration::ZERO).is_err() {
-                    if !self.has_stopped(active, "refuse a damaged file")? {
+                    if !self.has_stopped(active, "reject a corrupt file")? {
                         return Ok(false);
                     }
                     if self.replaced {
-                        // Since the group changed, who forgot what it promised is no member that it would take back (docs/protocol.md 12.4).
-                        self.cluster.remove_member(self.cluster.member(index)?)?;
+                        // Once the membership has changed, a member that lost its Raft state cannot
+                        // rejoin under its old id (docs/protocol.md 12.4).
+                        self.cluster.remove_member(self.cluster.member_id(index)?)?;
                         self.cluster.forget_coordinator(index);
-                        active.change = Change::Joins(self.cluster.add_coordinator()?);
-                        active.victim = Victim::Everybody;
+                        active.change = Change::Adding(self.cluster.add_coordinator()?);
+                        active.victim = Victim::All;
                         return Ok(false);
                     }
-                    empty(&self.cluster.data_dir(index))?;
+                    clear_directory(&self.cluster.data_dir(index))?;
                     self.process(victim)?.start()?;
                 }
             }
@@ -379,10 +389,10 @@ impl<'a> Injector<'a> {
                     bail!("only coordinators are replaced")
                 };
                 match active.change {
-                    Change::Joins(id) => {
-                        if self.votes(id, active)? {
-                            self.cluster.remove_member(self.cluster.member(index)?)?;
-                            active.change = Change::Leaves;
+                    Change::Adding(id) => {
+                        if self.is_voter(id, active)? {
+                            self.cluster.remove_member(self.cluster.member_id(index)?)?;
+                            active.change = Change::Removed;
                         }
                         return Ok(false);
                     }
@@ -391,50 +401,50 @@ impl<'a> Injector<'a> {
                 }
             }
         }
-        self.say(&format!("{} {name} is over", active.fault.kind.name()));
+        self.log(&format!("reverted {} {name}", active.fault.kind.name()));
         Ok(true)
     }
 
-    /// Whether a member that joined votes by now.
-    fn votes(&self, id: u64, active: &Active) -> Result<bool> {
-        ensure!(Instant::now() < active.until + DEADLINE, "member {id} does not vote");
+    /// Returns true if the added member `id` has become a voter.
+    fn is_voter(&self, id: u64, active: &ActiveFault) -> Result<bool> {
+        ensure!(Instant::now() < active.until + DEADLINE, "member {id} did not become a voter");
         let members = self.cluster.members()?;
         Ok(members.iter().any(|member| member.id == id && !member.learner))
     }
 
-    /// Whether a member that was removed has ended, as it should.
-    fn has_left(&mut self, active: &Active) -> Result<bool> {
+    /// Returns true if the removed member has exited cleanly.
+    fn has_left(&mut self, active: &ActiveFault) -> Result<bool> {
         let late = Instant::now() > active.until + DEADLINE;
         let process = self.process(active.victim)?;
         match process.poll()? {
             Some(status) if status.success() => Ok(true),
-            Some(status) => bail!("{} ended ({status}):\n{}", process.name(), process.tail()),
-            None if late => bail!("{} goes on though it was removed", process.name()),
+            Some(status) => bail!("{} exited ({status}):\n{}", process.name(), process.tail()),
+            None if late => bail!("{} is still running after its removal", process.name()),
             None => Ok(false),
         }
     }
 
-    /// Whether the victim has ended by itself, and not in a crash of the harness's making.
-    fn has_stopped(&mut self, active: &Active, what: &str) -> Result<bool> {
+    /// Returns true if the victim has exited with an error code. A panic or a signal is an error.
+    fn has_stopped(&mut self, active: &ActiveFault, what: &str) -> Result<bool> {
         let late = Instant::now() > active.until + DEADLINE;
         let process = self.process(active.victim)?;
         match process.poll()? {
             Some(status) if status.code().is_some_and(|code| code != 0 && code != 101) => Ok(true),
-            Some(status) => bail!("{} ended ({status}):\n{}", process.name(), process.tail()),
+            Some(status) => bail!("{} exited ({status}):\n{}", process.name(), process.tail()),
             None if late => bail!("{} did not {what}", process.name()),
             None => Ok(false),
         }
     }
 
-    fn cuts(&self, kind: Kind, victim: Victim) -> Vec<Cut> {
+    fn partitions(&self, kind: Kind, victim: Victim) -> Vec<Partition> {
         let name = Some(self.name(victim));
-        let outwards = Cut { from: name.clone(), to: None };
-        let inwards = Cut { from: None, to: name };
+        let outwards = Partition { from: name.clone(), to: None };
+        let inwards = Partition { from: None, to: name };
         if kind == Kind::PartitionServerOneWay { vec![outwards] } else { vec![outwards, inwards] }
     }
 
     fn network(&self) -> Result<&Network> {
-        self.cluster.network.as_ref().context("no network is between them")
+        self.cluster.network.as_ref().context("network faults require a proxied cluster")
     }
 
     fn disk(&self, victim: Victim) -> Result<&disk::SmallDisk> {
@@ -442,11 +452,11 @@ impl<'a> Injector<'a> {
         self.cluster.disks.get(index).context("the coordinators have no small disks")
     }
 
-    /// A member notices a full disk when it writes.
-    fn write_something(&self) {
+    /// Triggers a log write, because a coordinator notices a full disk only when it writes.
+    fn trigger_log_write(&self) {
         let coordinators = self.cluster.coordinators.clone().with_deadline(Duration::from_secs(2));
         self.cluster.runtime.block_on(async {
-            // Whether it succeeds is no matter here.
+            // The result does not matter.
             if let Ok((job, _)) =
                 coordinators.create_job(&downpour_probe::job("write", 64, 1)).await
             {
@@ -455,23 +465,27 @@ impl<'a> Injector<'a> {
         });
     }
 
-    /// While nobody leads, a job is created, and a worker joins it, pushes and reads.
-    fn welcome_newcomer(&mut self) {
+    /// Spawns a worker that creates a job while there is no leader, then pushes to it and reads it
+    /// back.
+    fn spawn_newcomer(&mut self) {
         let coordinators = self.cluster.coordinators.clone();
         let job = downpour_probe::job(&format!("newcomer-{}", self.newcomers.len()), 4, 2);
         self.newcomers.push(self.cluster.runtime.spawn(async move {
             let mut probe = Probe::join(&coordinators, &job, 0).await?;
             probe.push_until(|tally| tally.acknowledged >= NEWCOMER_PUSHES).await?;
-            // Its gaps are those of a cluster that makes a job.
+            // Ignore its acknowledgment gaps, which include the creation of the job.
             let tally = Tally { longest_ack_gap_ms: 0, ..probe.verify().await? };
-            ensure!(tally.acknowledged >= NEWCOMER_PUSHES, "its session ended: {tally:?}");
+            ensure!(
+                tally.acknowledged >= NEWCOMER_PUSHES,
+                "the newcomer's session ended early: {tally:?}"
+            );
             let made = coordinators.job(&job.name).await?;
             coordinators.delete_job(made.job).await?;
             Ok(tally)
         }));
     }
 
-    fn say(&self, what: &str) {
+    fn log(&self, what: &str) {
         eprintln!("{:6.1} s: {what}", self.start.elapsed().as_secs_f64());
     }
 }
@@ -480,8 +494,8 @@ fn all_ready(processes: &mut [Process]) -> bool {
     processes.iter_mut().all(|process| process.wait_ready(Duration::ZERO).is_ok())
 }
 
-/// Removes what is in a directory, which may be a mount.
-fn empty(directory: &std::path::Path) -> Result<()> {
+/// Removes the contents of `directory` but not the directory itself, which may be a mount point.
+fn clear_directory(directory: &std::path::Path) -> Result<()> {
     for entry in fs::read_dir(directory).context("list a data directory")? {
         let path = entry?.path();
         let removed =

@@ -1,15 +1,21 @@
-//! A cluster under faults.
+//! Fault-injection tests against a cluster of real processes.
 //!
-//! Follow one run (`downpour-chaos`, or [`scenario::run`] from a test): [`faults`] says what goes wrong and when, from a seed alone. [`cluster`] starts
-//! the real binaries, each behind a [`proxy`] of one [`network`] and on a [`disk`] of its own where a fault needs that. Clients
-//! ([`downpour_probe`], docs/protocol.md 10) push without pause; [`downpour_probe::acks`] notes how long they waited after each loss of a server. [`inject`] does what the
-//! schedule says and undoes it (`members`: the group of coordinators changes), [`monitor`] watches the committed state meanwhile. In the end every row is read back, and [`report`] says
-//! whether the promises were kept. The scenario `scale` has no faults unless it is told whose: servers come and go, and it says what moved and what
-//! clients noticed. In `hot`, few shards have most of the work, and a cluster that looks after itself spreads them. In [`workers`] it is workers that are killed and that join.
+//! A run starts from `downpour-chaos`, or from [`scenario::run`] in a test. [`faults`] derives the
+//! fault schedule from a seed. [`cluster`] starts the binaries, each behind a [`proxy`] on a shared
+//! [`network`] and with its own [`disk`] if a fault needs one. Clients ([`downpour_probe`],
+//! docs/protocol.md 10) push continuously, and [`downpour_probe::acks`] records how long they stall
+//! after each server loss. [`inject`] injects and reverts the faults, `members` changes the
+//! coordinator group, and [`monitor`] watches the committed state. Finally every row is read back,
+//! and [`report`] checks the invariants.
 //!
-//! [`hosts`] are network namespaces, for the tests that want the kernel's own TCP to meet a link that is down. What a run that was killed leaves behind of such things, `leftovers` removes when the next one starts.
+//! Three scenarios work differently. `scale` adds and removes servers, by default without faults,
+//! and reports the data moved and the impact on clients. `hot` concentrates the load on a few
+//! shards and checks that automatic rebalancing spreads them. [`workers`] kills and adds workers.
 //!
-//! The tests that use real processes are in `real/`, one file for each promise.
+//! [`hosts`] provides network namespaces for tests of link failures with the kernel's TCP stack.
+//! `leftovers` removes the namespaces and mounts of killed runs when the next run starts.
+//!
+//! The tests are in `real/`, one file per guarantee.
 
 #![forbid(unsafe_code)]
 

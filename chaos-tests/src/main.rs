@@ -1,4 +1,5 @@
-//! `downpour-chaos`: runs one scenario against a cluster of real processes on loopback and says what the clients saw.
+//! `downpour-chaos`: runs one scenario against a cluster of real processes on loopback and reports
+//! what the clients observed.
 
 #![forbid(unsafe_code)]
 
@@ -8,64 +9,71 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, ValueEnum};
 use downpour_chaos_tests::faults::Scenario;
-use downpour_chaos_tests::report::Scale;
+use downpour_chaos_tests::report::ScaleReport;
 use downpour_chaos_tests::scenario::{Options, run};
 use downpour_chaos_tests::workers;
 use downpour_psctl::local::Interrupt;
 use serde::Serialize;
 
-/// A push makes some small pieces of memory for each shard, many at once: with it that costs a fraction (docs/performance.md).
+/// Each push makes many small allocations, several per shard, which mimalloc makes much cheaper
+/// (docs/performance.md).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Disturbs a local cluster of 3 coordinators and 3 servers (every shard twice) while clients push without pause, then counts what was lost or applied twice.
+/// Inject faults into a local cluster of 3 coordinators and 3 servers (2 replicas per shard) under
+/// continuous load, then count lost and duplicated pushes.
 ///
-/// Exits 0 when nothing was lost, nothing was applied twice, no epoch went back and at most one push in a hundred has an unknown outcome (kill-coordinator, scale: and no client saw an error; mixed,
-/// from 600 seconds on: and enough happened; hot: and the load is spread as promised; workers: every sample was trained, none again that was not in flight, and the model is as good), and a release
-/// build was as fast as promised; 1 otherwise, and when the cluster did not recover in time. What was not kept is named on stderr.
+/// Exits with 0 if no push was lost or applied twice, no primary epoch decreased, at most 1% of the
+/// pushes have an unknown outcome and, in a release build, the performance targets were met. Some
+/// scenarios check more. kill-coordinator and scale: no client saw an error. mixed, from 600
+/// seconds on: enough events occurred. hot: the load was spread. workers: every sample was trained,
+/// only in-flight samples were retrained, and model quality is unchanged. Exits with 1 if a check
+/// fails or the cluster does not recover in time. Failed checks are printed to stderr.
 #[derive(Parser)]
 #[command(after_help = "\
 Examples:
   downpour-chaos --scenario kill-coordinator --seconds 120 -o json
   downpour-chaos --scenario mixed --seconds 600 --seed 7
   downpour-chaos --scenario scale --faults mixed --mib 256 --seconds 300 -o json
-  downpour-chaos --scenario hot -o json            8 of 64 shards, on one of 4 servers, with 60 % of the rows
-  downpour-chaos --scenario workers -o json        3 of 6 workers are killed in the midst of a pass, 2 join
-
-The same seed gives the same faults in the same order. Progress goes to stderr. A full disk needs the right to mount and is left out
-without it. The logs are kept when something went wrong.")]
+  downpour-chaos --scenario hot -o json            8 of 64 shards, on one of 4 servers, get 60% of the rows
+  downpour-chaos --scenario workers -o json        3 of 6 workers are killed mid-epoch, and 2 join
+The same seed produces the same faults in the same order. Progress is printed to stderr. The disk-full fault is skipped
+without permission to mount. Logs are kept if the run fails.")]
 struct Args {
-    /// What happens to the cluster
+    /// Scenario to run
     #[arg(long, value_enum)]
     scenario: Scenario,
-    /// How long the clients push
+    /// How long the clients push, in seconds
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// What the faults follow from; without it one is drawn, and told
+    /// Seed of the fault schedule (default: random, printed to stderr)
     #[arg(long)]
     seed: Option<u64>,
-    /// Mebibytes of rows that the job of `scale` has before
+    /// Initial size of the job in the `scale` scenario, in MiB
     #[arg(long, default_value_t = 2048)]
     mib: u64,
-    /// Of these rows, of 60 floats, as many as each push of `scale` changes; a push has one float for each shard besides
+    /// Rows (of 60 floats) that each push updates in the `scale` scenario, in addition to one float
+    /// per shard
     #[arg(long, value_name = "ROWS", default_value_t = 1024, value_parser = clap::value_parser!(u64).range(..=65_536))]
     push_rows: u64,
-    /// The faults of which scenario happen while `scale` grows and shrinks, again and again until --seconds are over
+    /// Inject the faults of this scenario during `scale`, which then repeats until --seconds have
+    /// elapsed
     #[arg(long, value_enum, value_name = "SCENARIO")]
     faults: Option<Scenario>,
-    /// Seconds for which nothing may move once `hot` is over
+    /// How long no shard may move at the end of the `hot` scenario, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     quiet: u64,
-    /// Samples that `workers` trains on
+    /// Number of training samples in the `workers` scenario
     #[arg(long, default_value_t = 400_000, value_parser = clap::value_parser!(u64).range(10_000..=100_000_000))]
     rows: u64,
-    /// Disturbed trainings of `workers`, each with another seed, after an undisturbed one
+    /// Number of runs with faults in the `workers` scenario, each with its own seed, after one
+    /// baseline run
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=100))]
     runs: u64,
-    /// Clients that push from the start
+    /// Number of clients that push from the start
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=64))]
     clients: u64,
-    /// Form of the report on stdout
+    /// Output format of the report
     #[arg(short, long, value_enum, default_value_t = Output::Table)]
     output: Output,
 }
@@ -77,33 +85,33 @@ enum Output {
 }
 
 fn main() -> ExitCode {
-    disturb(&Args::parse()).unwrap_or_else(|error| {
+    run_scenario(&Args::parse()).unwrap_or_else(|error| {
         eprintln!("downpour-chaos: {error:#}");
         ExitCode::FAILURE
     })
 }
 
-fn disturb(args: &Args) -> Result<ExitCode> {
+fn run_scenario(args: &Args) -> Result<ExitCode> {
     let seed = args.seed.unwrap_or_else(|| {
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         now.map_or(0, |since| u64::from(since.subsec_nanos()))
     });
     eprintln!("seed {seed}");
-    let interrupt = Interrupt::on_signals().context("handle signals")?;
+    let interrupt = Interrupt::on_signals().context("install signal handlers")?;
     if args.scenario == Scenario::Workers {
         let sizes = workers::Sizes { rows: args.rows, ..workers::Sizes::default() };
         let report = workers::run(sizes, seed, args.runs, &interrupt)?;
-        report.broken().iter().for_each(|broken| eprintln!("{broken}"));
+        report.violations().iter().for_each(|violations| eprintln!("{violations}"));
         return print(args.output, &report, report.passed());
     }
     ensure!(
         args.faults.is_none() || args.scenario == Scenario::Scale,
-        "--faults is for the scenario scale"
+        "--faults requires --scenario scale"
     );
-    let harmless = [Scenario::Scale, Scenario::Hot, Scenario::Workers];
+    let fault_free = [Scenario::Scale, Scenario::Hot, Scenario::Workers];
     ensure!(
-        args.faults.is_none_or(|faults| !harmless.contains(&faults)),
-        "--faults: scale, hot and workers have no faults of their own"
+        args.faults.is_none_or(|faults| !fault_free.contains(&faults)),
+        "--faults cannot be scale, hot or workers: these scenarios have no fault schedule"
     );
     let options = Options {
         duration: Duration::from_secs(args.seconds),
@@ -116,11 +124,14 @@ fn disturb(args: &Args) -> Result<ExitCode> {
         interrupt,
     };
     let report = run(args.scenario, &options)?;
-    let mut broken = report.broken();
+    let mut violations = report.violations();
     let scale = report.scale.iter().filter(|_| args.faults.is_none());
-    broken.extend(scale.flat_map(Scale::broken));
-    broken.iter().chain(&report.slow()).for_each(|broken| eprintln!("{broken}"));
-    print(args.output, &report, broken.is_empty() && report.was_fast())
+    violations.extend(scale.flat_map(ScaleReport::violations));
+    violations
+        .iter()
+        .chain(&report.missed_targets())
+        .for_each(|violations| eprintln!("{violations}"));
+    print(args.output, &report, violations.is_empty() && report.met_targets())
 }
 
 fn print(output: Output, report: &impl Serialize, passed: bool) -> Result<ExitCode> {
@@ -133,7 +144,7 @@ fn print(output: Output, report: &impl Serialize, passed: bool) -> Result<ExitCo
 
 fn print_table(report: &impl Serialize) -> Result<()> {
     let serde_json::Value::Object(fields) = serde_json::to_value(report)? else {
-        unreachable!("a struct is an object");
+        unreachable!("a report serializes to a JSON object");
     };
     for (name, value) in fields {
         println!("{name:20} {value}");

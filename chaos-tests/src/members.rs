@@ -1,4 +1,4 @@
-//! The group of coordinators changes while everything else goes on: one joins, one leaves for good.
+//! Adds and removes coordinators in a running test cluster.
 
 use anyhow::{Context, Result};
 use downpour_proto::v1;
@@ -8,7 +8,7 @@ use crate::disk::SmallDisk;
 use crate::proxy::Proxy;
 
 impl TestCluster {
-    /// Index of the coordinator that is reached there.
+    /// Returns the index of the coordinator that advertises `address`.
     pub(crate) fn coordinator_at(&self, address: &str) -> Option<usize> {
         let coordinators = &self.processes.coordinators;
         if self.network.is_none() {
@@ -18,27 +18,28 @@ impl TestCluster {
         proxies.position(|proxy| proxy.address().to_string() == address)
     }
 
-    fn reached_at(&self, coordinator: usize) -> String {
+    fn advertised_address(&self, coordinator: usize) -> String {
         match &self.network {
             Some(_) => self.proxies[coordinator].address().to_string(),
             None => self.processes.coordinators[coordinator].address().to_owned(),
         }
     }
 
-    /// Members of the group.
+    /// Returns the members of the Raft group.
     pub(crate) fn members(&self) -> Result<Vec<v1::MemberView>> {
         Ok(self.runtime.block_on(self.coordinators.cluster())?.members)
     }
 
-    /// Number of a coordinator in the group.
-    pub(crate) fn member(&self, coordinator: usize) -> Result<u64> {
-        let address = self.reached_at(coordinator);
+    /// Returns the Raft member id of a coordinator.
+    pub(crate) fn member_id(&self, coordinator: usize) -> Result<u64> {
+        let address = self.advertised_address(coordinator);
         let members = self.members()?;
         let member = members.iter().find(|member| member.address == address);
-        Ok(member.with_context(|| format!("no member is reached at {address}"))?.id)
+        Ok(member.with_context(|| format!("no member has the address {address}"))?.id)
     }
 
-    /// Starts one more coordinator, the last one in every list, and has it let in: its number in the group. It does not vote yet.
+    /// Starts a new coordinator, appends it to every per-coordinator list and adds it to the group
+    /// as a learner. Returns its member id.
     pub(crate) fn add_coordinator(&mut self) -> Result<u64> {
         let (number, at) = (self.processes.next_coordinator(), self.processes.coordinators.len());
         let name = format!("coordinator-{number}");
@@ -57,22 +58,27 @@ impl TestCluster {
             self.proxies.insert(at, proxy);
             self.move_old_proxies();
         }
-        let request =
-            v1::AddCoordinatorRequest { id: 0, address: self.reached_at(at), dry_run: false };
+        let request = v1::AddCoordinatorRequest {
+            id: 0,
+            address: self.advertised_address(at),
+            dry_run: false,
+        };
         let added = self.runtime.block_on(self.coordinators.add_coordinator(request));
-        Ok(added.with_context(|| format!("let {name} in"))?.id)
+        Ok(added.with_context(|| format!("add {name} to the group"))?.id)
     }
 
-    /// Has a member removed from the group; where the answer to that was lost, it was no member any more. Its process ends by itself, if it runs.
+    /// Removes a member from the group. Also succeeds if it is already gone, as happens when a
+    /// response is lost. The member's process exits on its own.
     pub(crate) fn remove_member(&self, id: u64) -> Result<()> {
         let request = v1::RemoveCoordinatorRequest { id, dry_run: false };
         let removed = self.runtime.block_on(self.coordinators.remove_coordinator(request));
         removed.map(drop).with_context(|| format!("remove member {id}"))
     }
 
-    /// A coordinator that is no member any more, and whose process has ended, is gone. Whoever asks for it by its old address reaches another one.
+    /// Drops a coordinator that has been removed from the group and has exited. Its old address now
+    /// forwards to another coordinator.
     pub(crate) fn forget_coordinator(&mut self, coordinator: usize) {
-        let process = self.processes.forget_coordinator(coordinator);
+        let process = self.processes.detach_coordinator(coordinator);
         self.old_logs.push(process.log().to_owned());
         if self.network.is_some() {
             self.old_proxies.push(self.proxies.remove(coordinator));
@@ -83,7 +89,7 @@ impl TestCluster {
         self.move_old_proxies();
     }
 
-    /// Each old address leads to a coordinator that there is.
+    /// Points each old address at an existing coordinator.
     fn move_old_proxies(&self) {
         let others = self.processes.coordinators.iter().cycle();
         for (proxy, process) in self.old_proxies.iter().zip(others) {
@@ -91,13 +97,14 @@ impl TestCluster {
         }
     }
 
-    /// Nobody listens at the address of a process that does not run; a proxy before it would, and whoever asks would connect again and again.
-    pub(crate) fn refuse_for_the_dead(&self) {
+    /// Makes the proxies of stopped processes refuse connections, as the processes' own ports do.
+    /// Otherwise clients would connect successfully and reconnect in a loop.
+    pub(crate) fn close_proxies_of_dead_processes(&self) {
         let coordinators = &self.processes.coordinators;
         let processes = coordinators.iter().chain(&self.processes.servers);
         let old = self.old_proxies.iter().zip(coordinators.iter().cycle());
         for (proxy, process) in self.proxies.iter().zip(processes).chain(old) {
-            proxy.refuse(!process.is_running());
+            proxy.refuse_connections(!process.is_running());
         }
     }
 }

@@ -1,4 +1,5 @@
-//! What the committed state says while faults happen: epochs, in-sync sets, leaders.
+//! Watches primary epochs, in-sync sets and leaders in the committed state while faults are
+//! injected.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,36 +14,41 @@ use tokio::task::JoinHandle;
 
 const INTERVAL: Duration = Duration::from_millis(50);
 
-/// Counts, over all states that were seen.
+/// The latest observed cluster state, and event counts over all observed states.
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
-    /// Terms of coordinators that had a leader, with who it was.
+pub struct Observations {
+    /// The coordinator leader of each Raft term that had one.
     leaders: BTreeMap<u64, u64>,
     epochs: Vec<Epoch>,
-    /// Shards that came under another primary.
+    /// Number of primary changes.
     pub promotions: u64,
-    /// Shards that were seen in a lower epoch than before.
+    /// Number of times a shard's primary epoch was lower than previously observed.
     pub epochs_regressed: u64,
-    /// Shards whose in-sync set is smaller than the job wants, as last seen.
-    pub short: usize,
-    /// Shards without any copy, as last seen.
+    /// Number of under-replicated shards in the latest state.
+    pub under_replicated: usize,
+    /// Number of shards without any replica in the latest state.
     pub lost: usize,
-    /// Shards of which a copy moves, as last seen.
+    /// Number of shards with a move in flight in the latest state.
     pub moving: usize,
-    /// Of each shard, as last seen.
-    under_way: Vec<Option<Move>>,
-    /// Copies that went from one server to another.
+    /// The in-flight move of each shard in the latest state.
+    in_flight: Vec<Option<Move>>,
+    /// Number of completed moves.
     pub moves: u64,
-    /// A checkpoint is being taken, as last seen.
+    /// Whether a checkpoint is in progress in the latest state.
     pub checkpointing: bool,
-    /// Servers that are known to live, as last seen.
+    /// Number of live servers in the latest state.
     pub alive: usize,
-    /// When the last state that was seen was asked for.
-    pub asked: Option<Instant>,
+    /// Time at which the latest state was requested.
+    pub requested_at: Option<Instant>,
 }
 
-impl Seen {
-    fn cluster(&mut self, cluster: &v1::GetClusterReply, job: &str, asked: Instant) {
+impl Observations {
+    fn observe_cluster(
+        &mut self,
+        cluster: &v1::GetClusterResponse,
+        job: &str,
+        requested_at: Instant,
+    ) {
         for member in cluster.members.iter().filter(|member| member.leader) {
             self.leaders.insert(member.term, member.id);
         }
@@ -50,81 +56,83 @@ impl Seen {
         let views = cluster.jobs.iter().filter_map(|job| job.view.clone());
         let mut views = views.filter_map(|view| JobView::try_from(view).ok());
         if let Some(view) = views.find(|view| view.spec.name == job) {
-            self.job(&view);
-            self.asked = Some(asked);
+            self.observe_job(&view);
+            self.requested_at = Some(requested_at);
         }
     }
 
-    fn job(&mut self, view: &JobView) {
+    fn observe_job(&mut self, view: &JobView) {
         self.epochs.resize(view.shards.len(), Epoch(1));
         for (known, route) in self.epochs.iter_mut().zip(&view.shards) {
             self.promotions += route.epoch.0.saturating_sub(known.0);
             self.epochs_regressed += u64::from(route.epoch < *known);
             *known = route.epoch.max(*known);
         }
-        for (before, route) in self.under_way.iter().zip(&view.shards) {
+        for (before, route) in self.in_flight.iter().zip(&view.shards) {
             let over = before.filter(|_| route.moving != *before);
             self.moves += u64::from(over.is_some_and(|Move { from, to }| {
                 route.in_sync.contains(&to) && !route.in_sync.contains(&from)
             }));
         }
-        self.under_way = view.shards.iter().map(|route| route.moving).collect();
-        self.checkpointing = view.orders.checkpoint.is_some();
+        self.in_flight = view.shards.iter().map(|route| route.moving).collect();
+        self.checkpointing = view.requests.checkpoint.is_some();
         let wanted = view.spec.replicas as usize;
-        self.short = view.shards.iter().filter(|route| route.in_sync.len() < wanted).count();
-        self.moving = self.under_way.iter().flatten().count();
+        self.under_replicated =
+            view.shards.iter().filter(|route| route.in_sync.len() < wanted).count();
+        self.moving = self.in_flight.iter().flatten().count();
         self.lost = view.shards.iter().filter(|route| route.lost()).count();
     }
 
-    /// Leaders of coordinators after the first: a later term is another leadership, even of the same member.
+    /// Returns the number of coordinator leader changes. A new term counts even if the same member
+    /// leads it.
     #[must_use]
     pub fn leader_changes(&self) -> u64 {
         self.leaders.len().saturating_sub(1) as u64
     }
 }
 
-/// Asks again and again, until it is dropped.
+/// Polls the coordinators in the background until dropped.
 #[derive(Debug)]
 pub struct Monitor {
-    seen: Arc<Mutex<Seen>>,
-    asking: JoinHandle<()>,
+    observed: Arc<Mutex<Observations>>,
+    poller: JoinHandle<()>,
 }
 
 impl Monitor {
-    /// Watches the job of this name. Called on a runtime.
+    /// Starts watching the job named `job`. Must be called within a tokio runtime.
     #[must_use]
     pub fn start(coordinators: &Coordinators, job: &str) -> Self {
-        let seen: Arc<Mutex<Seen>> = Arc::default();
+        let observed: Arc<Mutex<Observations>> = Arc::default();
         let coordinators = coordinators.clone().with_deadline(Duration::from_secs(2));
-        let (job, shared) = (job.to_owned(), seen.clone());
-        let asking = tokio::spawn(async move {
+        let (job, shared) = (job.to_owned(), observed.clone());
+        let poller = tokio::spawn(async move {
             loop {
-                // Without a leader there is no answer, and nothing to see.
-                let asked = Instant::now();
+                // The request fails while there is no leader.
+                let requested_at = Instant::now();
                 if let Ok(cluster) = coordinators.cluster().await {
-                    lock(&shared).cluster(&cluster, &job, asked);
+                    lock(&shared).observe_cluster(&cluster, &job, requested_at);
                 }
                 tokio::time::sleep(INTERVAL).await;
             }
         });
-        Monitor { seen, asking }
+        Monitor { observed, poller }
     }
 
-    /// So far.
+    /// Returns the observations so far.
     #[must_use]
-    pub fn seen(&self) -> Seen {
-        lock(&self.seen).clone()
+    pub fn observed(&self) -> Observations {
+        lock(&self.observed).clone()
     }
 }
 
 impl Drop for Monitor {
     fn drop(&mut self) {
-        self.asking.abort();
+        self.poller.abort();
     }
 }
 
-fn lock(seen: &Mutex<Seen>) -> MutexGuard<'_, Seen> {
-    seen.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(observed: &Mutex<Observations>) -> MutexGuard<'_, Observations> {
+    observed.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -141,7 +149,7 @@ mod tests {
             set_version: 1,
             primary: None,
             in_sync: Vec::new(),
-            joining: None,
+            learner: None,
             moving: None,
         };
         JobView {
@@ -151,38 +159,38 @@ mod tests {
             variables: Vec::new(),
             shards: epochs.map(route).into(),
             sessions: ClosedSessions::default(),
-            orders: downpour_core::checkpoint::Orders::default(),
+            requests: downpour_core::checkpoint::JobRequests::default(),
             consistency: downpour_core::consistency::Consistency::default(),
         }
     }
 
     #[test]
-    fn promotions_add_up_and_an_epoch_that_falls_is_counted() {
-        let mut seen = Seen::default();
-        seen.job(&view([1, 1]));
-        seen.job(&view([3, 2]));
-        assert_eq!((seen.promotions, seen.epochs_regressed), (3, 0));
-        seen.job(&view([3, 1]));
-        seen.job(&view([3, 2]));
-        assert_eq!((seen.promotions, seen.epochs_regressed), (3, 1));
-        assert_eq!((seen.short, seen.lost), (2, 2));
+    fn counts_promotions_and_epoch_regressions() {
+        let mut observed = Observations::default();
+        observed.observe_job(&view([1, 1]));
+        observed.observe_job(&view([3, 2]));
+        assert_eq!((observed.promotions, observed.epochs_regressed), (3, 0));
+        observed.observe_job(&view([3, 1]));
+        observed.observe_job(&view([3, 2]));
+        assert_eq!((observed.promotions, observed.epochs_regressed), (3, 1));
+        assert_eq!((observed.under_replicated, observed.lost), (2, 2));
     }
 
     #[test]
-    fn a_move_counts_when_the_copy_has_arrived_and_not_when_it_was_given_up() {
+    fn counts_completed_moves_but_not_aborted_ones() {
         let [from, to] =
             [1, 2].map(|node| ServerRef { node: NodeId(node), incarnation: Incarnation(1) });
-        let (mut begun, mut ended) = (view([1, 1]), view([1, 1]));
-        for route in &mut begun.shards {
+        let (mut started, mut ended) = (view([1, 1]), view([1, 1]));
+        for route in &mut started.shards {
             (route.in_sync, route.moving) = (vec![from], Some(Move { from, to }));
         }
         ended.shards[0].in_sync = vec![to];
         ended.shards[1].in_sync = vec![from];
-        let mut seen = Seen::default();
-        seen.job(&begun);
-        assert_eq!((seen.moving, seen.moves), (2, 0));
-        seen.job(&ended);
-        seen.job(&ended);
-        assert_eq!((seen.moving, seen.moves), (0, 1));
+        let mut observed = Observations::default();
+        observed.observe_job(&started);
+        assert_eq!((observed.moving, observed.moves), (2, 0));
+        observed.observe_job(&ended);
+        observed.observe_job(&ended);
+        assert_eq!((observed.moving, observed.moves), (0, 1));
     }
 }

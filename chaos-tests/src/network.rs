@@ -1,7 +1,10 @@
-//! A network between processes that can be cut and slowed: what all [proxies](crate::proxy) of a cluster share.
+//! Network conditions shared by all [proxies](crate::proxy) of a cluster: partitions, delay and
+//! loss.
 //!
-//! Bytes that may not pass wait, as TCP's do until it has sent them again: a connection outlives a short partition, and what was sent
-//! meanwhile arrives late. A proxy learns who connects from the kernel: the socket's inode, and whose it is among this process's children.
+//! Blocked bytes wait, as they do in TCP until they are retransmitted. A connection therefore
+//! survives a short partition, and the data sent meanwhile arrives late. A proxy identifies the
+//! connecting process by looking up the socket's inode among the open files of this process's
+//! children.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,125 +18,134 @@ use downpour_core::mix::mix64;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-/// A direction in which nothing passes; `None` is everybody.
+/// A blocked direction of traffic. `None` matches every process.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Cut {
-    /// Who is not heard.
+pub struct Partition {
+    /// Name of the sending process.
     pub from: Option<String>,
-    /// Who does not hear.
+    /// Name of the receiving process.
     pub to: Option<String>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Weather {
-    cuts: BTreeSet<Cut>,
+struct Conditions {
+    partitions: BTreeSet<Partition>,
     delay: Duration,
-    /// Of a thousand segments.
+    /// Segment loss rate, in parts per thousand.
     lost_permille: u64,
-    /// How often the connections of each were broken.
-    broken: BTreeMap<String, u64>,
+    /// Number of times each process's connections have been reset.
+    resets: BTreeMap<String, u64>,
 }
 
-impl Weather {
-    fn passes(&self, from: &str, to: &str) -> bool {
+impl Conditions {
+    fn allows(&self, from: &str, to: &str) -> bool {
         let is = |end: &Option<String>, name: &str| end.as_ref().is_none_or(|end| end == name);
-        !self.cuts.iter().any(|cut| is(&cut.from, from) && is(&cut.to, to))
+        !self.partitions.iter().any(|partition| is(&partition.from, from) && is(&partition.to, to))
     }
 }
 
-/// See the module. Clones are the same network.
+/// A network that can be partitioned and slowed down. Clones share the same state.
 #[derive(Clone)]
 pub struct Network {
-    passages: Passages,
+    handle: NetworkHandle,
     runtime: Arc<Runtime>,
 }
 
-/// What proxies ask.
+/// The handle through which proxies query the network conditions.
 #[derive(Clone, Default)]
-pub(crate) struct Passages {
-    weather: Arc<watch::Sender<Weather>>,
-    /// That passed so far.
+pub(crate) struct NetworkHandle {
+    conditions: Arc<watch::Sender<Conditions>>,
+    /// Number of segments sent while loss was enabled.
     segments: Arc<AtomicU64>,
 }
 
-impl Passages {
+impl NetworkHandle {
     pub(crate) fn delay(&self) -> Duration {
-        self.weather.borrow().delay
+        self.conditions.borrow().delay
     }
 
-    /// Whether a segment is lost, and has to be sent again.
-    pub(crate) fn loses(&self) -> bool {
-        let permille = self.weather.borrow().lost_permille;
+    /// Decides whether the next segment is lost and must be retransmitted.
+    pub(crate) fn drops_segment(&self) -> bool {
+        let permille = self.conditions.borrow().lost_permille;
         let segment = |segments: &AtomicU64| segments.fetch_add(1, Ordering::Relaxed);
         permille > 0 && mix64(segment(&self.segments)) % 1000 < permille
     }
 
-    /// Returns when the connections of one of these are broken.
-    pub(crate) async fn break_of(&self, ends: [&str; 2]) {
-        let mut weather = self.weather.subscribe();
-        let count = |weather: &Weather| ends.map(|end| weather.broken.get(end).copied());
-        let before = count(&weather.borrow_and_update());
-        // The sender lives in `self`.
-        _ = weather.wait_for(|weather| count(weather) != before).await;
+    /// Waits until the connections of either process in `ends` are reset.
+    pub(crate) async fn wait_for_reset(&self, ends: [&str; 2]) {
+        let mut conditions = self.conditions.subscribe();
+        let count = |conditions: &Conditions| ends.map(|end| conditions.resets.get(end).copied());
+        let before = count(&conditions.borrow_and_update());
+        // This cannot fail, because `self` owns the sender.
+        _ = conditions.wait_for(|conditions| count(conditions) != before).await;
     }
 
-    /// Returns when something may pass from one to the other.
-    pub(crate) async fn passage(&self, from: &str, to: &str) {
-        let mut weather = self.weather.subscribe();
-        // The sender lives in `self`.
-        _ = weather.wait_for(|weather| weather.passes(from, to)).await;
+    /// Waits until traffic from `from` to `to` is allowed.
+    pub(crate) async fn wait_until_allowed(&self, from: &str, to: &str) {
+        let mut conditions = self.conditions.subscribe();
+        // This cannot fail, because `self` owns the sender.
+        _ = conditions.wait_for(|conditions| conditions.allows(from, to)).await;
     }
 }
 
 impl Network {
-    /// Everything passes at once.
+    /// Creates a network without partitions, delay or loss.
     ///
     /// # Errors
-    /// No thread can be started.
+    /// Fails if the runtime cannot be started.
     pub fn new() -> Result<Self> {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
-        // Looking up who connects is what blocks: many at once would take the cores from those who are looked up.
+        // The blocking threads look up connecting processes. Limit them so that they do not starve
+        // the cluster of CPU.
         let runtime = runtime.worker_threads(1).max_blocking_threads(2).enable_all();
         let runtime = runtime.build().context("start a runtime")?;
-        Ok(Self { passages: Passages::default(), runtime: Arc::new(runtime) })
+        Ok(Self { handle: NetworkHandle::default(), runtime: Arc::new(runtime) })
     }
 
     pub(crate) fn runtime(&self) -> Arc<Runtime> {
         self.runtime.clone()
     }
 
-    pub(crate) fn passages(&self) -> Passages {
-        self.passages.clone()
+    pub(crate) fn handle(&self) -> NetworkHandle {
+        self.handle.clone()
     }
 
-    /// From now on nothing passes there.
-    pub fn cut(&self, cut: Cut) {
-        self.passages.weather.send_modify(|weather| _ = weather.cuts.insert(cut));
+    /// Blocks traffic in the given direction.
+    pub fn partition(&self, partition: Partition) {
+        self.handle
+            .conditions
+            .send_modify(|conditions| _ = conditions.partitions.insert(partition));
     }
 
-    /// From now on everything passes there again, first what waited.
-    pub fn heal(&self, cut: &Cut) {
-        self.passages.weather.send_modify(|weather| _ = weather.cuts.remove(cut));
+    /// Removes a partition. Blocked data is delivered first.
+    pub fn heal(&self, partition: &Partition) {
+        self.handle
+            .conditions
+            .send_modify(|conditions| _ = conditions.partitions.remove(partition));
     }
 
-    /// How long every byte takes from now on.
+    /// Sets the delay added to all traffic.
     pub fn set_delay(&self, delay: Duration) {
-        self.passages.weather.send_modify(|weather| weather.delay = delay);
+        self.handle.conditions.send_modify(|conditions| conditions.delay = delay);
     }
 
-    /// How many of a thousand segments are lost from now on. A proxy of streams cannot lose bytes: what follows a lost segment waits with it until TCP has sent it again.
+    /// Sets the segment loss rate, in parts per thousand. A stream proxy cannot drop bytes, so a
+    /// lost segment and the data behind it are delayed by the retransmission time.
     pub fn set_loss(&self, permille: u64) {
-        self.passages.weather.send_modify(|weather| weather.lost_permille = permille);
+        self.handle.conditions.send_modify(|conditions| conditions.lost_permille = permille);
     }
 
-    /// Breaks every connection to and from a process; new ones are taken.
+    /// Resets every connection to and from a process. New connections are still accepted.
     pub fn break_connections(&self, name: &str) {
-        let broken = |weather: &mut Weather| *weather.broken.entry(name.into()).or_default() += 1;
-        self.passages.weather.send_modify(broken);
+        let broken =
+            |conditions: &mut Conditions| *conditions.resets.entry(name.into()).or_default() += 1;
+        self.handle.conditions.send_modify(broken);
     }
 }
 
-/// Which process has the connection from this port to that one on loopback: the `--name` of a child of this process, or `coordinator-` and the last part of its `--data-dir`, or nobody, `""`: this process itself, and who has ended meanwhile.
+/// Returns the name of the child process that owns the loopback connection from port `from` to port
+/// `to`. The name is its `--name`, or `coordinator-` plus the last component of its `--data-dir`.
+/// Returns `""` for this process itself and for processes that have exited.
 pub(crate) fn process_at(from: u16, to: u16) -> String {
     let found = inode(from, to).and_then(|inode| {
         let socket = format!("socket:[{inode}]");
@@ -144,13 +156,14 @@ pub(crate) fn process_at(from: u16, to: u16) -> String {
 
 fn inode(from: u16, to: u16) -> Option<String> {
     let table = fs::read_to_string("/proc/net/tcp").ok()?;
-    // Sought as it is written there: the table has thousands of lines after a storm of connections.
+    // Search the raw text instead of parsing it, because the table has thousands of lines after a
+    // connection storm.
     let ends = format!(" 0100007F:{from:04X} 0100007F:{to:04X} ");
     let after = &table[table.find(&ends)? + ends.len()..];
     after.split_whitespace().nth(6).map(ToOwned::to_owned)
 }
 
-/// Of all threads of this process.
+/// Returns the ids of the child processes of all threads of this process.
 fn children() -> Vec<String> {
     let threads = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
     let lists =
@@ -178,26 +191,26 @@ fn name_of(pid: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn cut(from: Option<&str>, to: Option<&str>) -> Cut {
-        Cut { from: from.map(Into::into), to: to.map(Into::into) }
+    fn partition(from: Option<&str>, to: Option<&str>) -> Partition {
+        Partition { from: from.map(Into::into), to: to.map(Into::into) }
     }
 
     #[test]
-    fn a_cut_stops_one_direction_and_healing_opens_it() {
+    fn partition_blocks_one_direction_until_healed() {
         let network = Network::new().unwrap();
-        let passes = |from, to| network.passages.weather.borrow().passes(from, to);
-        network.cut(cut(Some("a"), Some("b")));
-        assert!(!passes("a", "b") && passes("b", "a") && passes("a", "c"));
-        network.cut(cut(None, Some("c")));
-        assert!(!passes("a", "c") && !passes("", "c") && passes("c", "a"));
-        network.heal(&cut(Some("a"), Some("b")));
-        assert!(passes("a", "b") && !passes("a", "c"));
+        let allows = |from, to| network.handle.conditions.borrow().allows(from, to);
+        network.partition(partition(Some("a"), Some("b")));
+        assert!(!allows("a", "b") && allows("b", "a") && allows("a", "c"));
+        network.partition(partition(None, Some("c")));
+        assert!(!allows("a", "c") && !allows("", "c") && allows("c", "a"));
+        network.heal(&partition(Some("a"), Some("b")));
+        assert!(allows("a", "b") && !allows("a", "c"));
     }
 
     #[test]
-    fn about_as_many_segments_are_lost_as_shall_be_and_none_later() {
+    fn loss_rate_matches_the_setting() {
         let network = Network::new().unwrap();
-        let lost = || (0..10_000).filter(|_| network.passages.loses()).count();
+        let lost = || (0..10_000).filter(|_| network.handle.drops_segment()).count();
         network.set_loss(30);
         assert!((200..400).contains(&lost()));
         network.set_loss(0);
@@ -205,12 +218,12 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_of_this_process_is_nobodys() {
+    fn own_connection_has_no_process_name() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let to = listener.local_addr().unwrap();
         let connection = std::net::TcpStream::connect(to).unwrap();
         let from = connection.local_addr().unwrap().port();
-        assert!(inode(from, to.port()).is_some(), "the kernel does not list it");
+        assert!(inode(from, to.port()).is_some(), "the connection is not in /proc/net/tcp");
         assert_eq!(process_at(from, to.port()), "");
     }
 }

@@ -1,7 +1,8 @@
-//! A slow network: a TCP proxy in front of a server, which gives every byte a delay and counts the requests that are under way.
+//! A TCP proxy in front of a server that delays all traffic and counts in-flight requests.
 //!
-//! A server that is told to `--advertise` the proxy's address is reached through it by all clients. Proxies that share a
-//! [`Network`] also hold back what [`crate::network`] does not let through.
+//! Clients reach a server through the proxy if the server is started with `--advertise` set to the
+//! proxy's address. Proxies that share a [`Network`] also apply its partitions, delay and loss (see
+//! [`crate::network`]).
 
 use std::collections::{HashSet, VecDeque};
 use std::future::pending;
@@ -21,15 +22,16 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep_until};
 
-use crate::network::{self, Network, Passages};
+use crate::network::{self, Network, NetworkHandle};
 
-/// After so long a segment that was lost is sent again (Linux: 200 ms at least).
+/// Time until a lost segment is retransmitted (at least 200 ms on Linux).
 const RETRANSMISSION: Duration = Duration::from_millis(200);
 const BACKLOG: u32 = 1024;
-/// Read at once.
+/// Size of one read, in bytes.
 const READ_BYTES: usize = 1 << 16;
 
-/// The proxy, with a runtime of its own or that of its network. Dropped, it takes no more connections; those that are there end with the runtime.
+/// A TCP proxy that runs on its own runtime or on that of its network. After it is dropped it
+/// accepts no new connections, and existing ones end with the runtime.
 pub struct Proxy {
     address: SocketAddr,
     shared: Arc<Shared>,
@@ -38,52 +40,53 @@ pub struct Proxy {
 }
 
 struct Shared {
-    /// Whom it is in front of, as the network knows it.
+    /// The network's name for the process behind the proxy.
     name: Mutex<String>,
-    network: Option<Passages>,
+    network: Option<NetworkHandle>,
     delay: Duration,
     target: watch::Sender<Option<String>>,
-    traffic: Mutex<Traffic>,
-    /// Answers pass.
+    stats: Mutex<RequestStats>,
+    /// Whether responses are forwarded.
     open: watch::Sender<bool>,
-    /// Connections are taken.
+    /// Whether the proxy accepts connections.
     listens: watch::Sender<bool>,
 }
 
-/// Requests in frames; what travels as gRPC passes uncounted.
+/// Statistics of framed requests. gRPC requests are not counted.
 #[derive(Default)]
-struct Traffic {
-    /// (connection, number) of each.
-    under_way: HashSet<(u64, u64)>,
-    most: usize,
-    answers_from: usize,
+struct RequestStats {
+    /// The connection and request number of each in-flight request.
+    in_flight: HashSet<(u64, u64)>,
+    peak: usize,
+    release_at: usize,
 }
 
 impl Proxy {
-    /// Listens (`127.0.0.1:0`: on a free port). Connections wait until [`Proxy::forward_to`] names their target.
+    /// Starts a proxy on `listen` (use `127.0.0.1:0` for a free port). Connections wait until
+    /// [`Proxy::forward_to`] sets the target.
     ///
     /// # Errors
-    /// The address is taken.
+    /// Fails if the address is in use.
     pub fn start(listen: &str, delay: Duration) -> Result<Self> {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(1).enable_all().build().context("start a runtime")?;
         Self::on(Arc::new(runtime), listen, String::new(), None, delay)
     }
 
-    /// On a free port, in front of the process of this name.
+    /// Starts a proxy on a free port, in front of the process called `name` in `network`.
     ///
     /// # Errors
-    /// There is no free port.
+    /// Fails if there is no free port.
     pub fn in_network(network: &Network, name: String) -> Result<Self> {
-        let passages = Some(network.passages());
-        Self::on(network.runtime(), "127.0.0.1:0", name, passages, Duration::ZERO)
+        let handle = Some(network.handle());
+        Self::on(network.runtime(), "127.0.0.1:0", name, handle, Duration::ZERO)
     }
 
     fn on(
         runtime: Arc<Runtime>,
         listen: &str,
         name: String,
-        network: Option<Passages>,
+        network: Option<NetworkHandle>,
         delay: Duration,
     ) -> Result<Self> {
         let listener = runtime.block_on(TcpListener::bind(listen)).context("listen")?;
@@ -93,7 +96,7 @@ impl Proxy {
             network,
             delay,
             target: watch::Sender::new(None),
-            traffic: Mutex::default(),
+            stats: Mutex::default(),
             open: watch::Sender::new(true),
             listens: watch::Sender::new(true),
         });
@@ -101,42 +104,45 @@ impl Proxy {
         Ok(Self { address, shared, accepting, _runtime: runtime })
     }
 
-    /// Where clients shall connect.
+    /// Returns the address that clients should connect to.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Whom connections reach, also those that wait.
+    /// Sets the target address of new and waiting connections.
     pub fn forward_to(&self, target: &str) {
         self.shared.target.send_replace(Some(target.to_owned()));
     }
 
-    /// New connections reach another process from now on, of this name in the network.
+    /// Redirects new connections to another process, called `name` in the network.
     pub fn move_to(&self, name: &str, target: &str) {
         *self.shared.name.lock().unwrap_or_else(PoisonError::into_inner) = name.to_owned();
         self.forward_to(target);
     }
 
-    /// Refuses connections, as the system does where nobody listens, or takes them again.
-    pub fn refuse(&self, refuse: bool) {
-        self.shared
-            .listens
-            .send_if_modified(|listens| std::mem::replace(listens, !refuse) == refuse);
+    /// Stops listening if `refuse` is true, so that the OS refuses connections. Otherwise resumes
+    /// listening.
+    pub fn refuse_connections(&self, refuse_connections: bool) {
+        self.shared.listens.send_if_modified(|listens| {
+            std::mem::replace(listens, !refuse_connections) == refuse_connections
+        });
     }
 
-    /// Holds all answers back until so many requests are under way at once, and never again after. Not in a network, where nobody counts them.
-    pub fn hold_answers_until(&self, requests: usize) {
-        let mut traffic = self.shared.traffic();
-        traffic.answers_from = requests;
-        traffic.most = 0;
+    /// Withholds all responses until `requests` requests are in flight at once, and forwards them
+    /// normally afterwards. Not supported in a [`Network`], where requests are not counted.
+    pub fn withhold_responses_until(&self, requests: usize) {
+        let mut stats = self.shared.stats();
+        stats.release_at = requests;
+        stats.peak = 0;
         self.shared.open.send_replace(false);
     }
 
-    /// Most requests that were under way at once, since the answers were last held; in a network always 0.
+    /// Returns the peak number of in-flight requests since responses were last withheld. Always 0
+    /// in a [`Network`].
     #[must_use]
-    pub fn most_under_way(&self) -> usize {
-        self.shared.traffic().most
+    pub fn peak_in_flight(&self) -> usize {
+        self.shared.stats().peak
     }
 }
 
@@ -147,23 +153,28 @@ impl Drop for Proxy {
 }
 
 impl Shared {
-    fn traffic(&self) -> MutexGuard<'_, Traffic> {
-        self.traffic.lock().unwrap_or_else(PoisonError::into_inner)
+    fn stats(&self) -> MutexGuard<'_, RequestStats> {
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How long every byte takes now.
+    /// Returns the current total delay.
     fn delay(&self) -> Duration {
-        self.delay + self.network.as_ref().map_or(Duration::ZERO, Passages::delay)
+        self.delay + self.network.as_ref().map_or(Duration::ZERO, NetworkHandle::delay)
     }
 
-    /// Returns when bytes that are due at a time may go on.
-    async fn passage(&self, due: Option<Instant>, (source, target): (&str, &str), requests: bool) {
+    /// Waits until data that is due at `due` may be forwarded. Never returns if `due` is `None`.
+    async fn wait_until_due(
+        &self,
+        due: Option<Instant>,
+        (source, target): (&str, &str),
+        requests: bool,
+    ) {
         let Some(due) = due else { return pending().await };
         if due > Instant::now() {
             sleep_until(due).await;
         }
         if let Some(network) = &self.network {
-            network.passage(source, target).await;
+            network.wait_until_allowed(source, target).await;
         } else if !requests {
             _ = self.open.subscribe().wait_for(|open| *open).await;
         }
@@ -173,16 +184,16 @@ impl Shared {
         self.name.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn saw(&self, request: (u64, u64), kind: Kind) {
-        let mut traffic = self.traffic();
+    fn record_frame(&self, request: (u64, u64), kind: Kind) {
+        let mut stats = self.stats();
         match kind {
-            Kind::Pull | Kind::Push => _ = traffic.under_way.insert(request),
-            Kind::Pulled | Kind::Pushed | Kind::Failed => _ = traffic.under_way.remove(&request),
-            // Servers among themselves.
+            Kind::Pull | Kind::Push => _ = stats.in_flight.insert(request),
+            Kind::Pulled | Kind::Pushed | Kind::Failed => _ = stats.in_flight.remove(&request),
+            // Replication traffic between servers is not counted.
             Kind::Replicate | Kind::Replicated => {}
         }
-        traffic.most = traffic.most.max(traffic.under_way.len());
-        if traffic.most >= traffic.answers_from {
+        stats.peak = stats.peak.max(stats.in_flight.len());
+        if stats.peak >= stats.release_at {
             self.open.send_replace(true);
         }
     }
@@ -201,7 +212,8 @@ async fn accept(mut listener: TcpListener, shared: Arc<Shared>) -> std::io::Resu
             }
             () = async { _ = listens.wait_for(|listens| !listens).await } => {
                 drop(listener);
-                // Bound, nobody else takes the port; not listening, the system refuses.
+                // Stay bound to keep the port, but do not listen, so that the OS refuses
+                // connections.
                 let socket = TcpSocket::new_v4()?;
                 socket.set_reuseaddr(true)?;
                 socket.bind(address)?;
@@ -212,7 +224,7 @@ async fn accept(mut listener: TcpListener, shared: Arc<Shared>) -> std::io::Resu
     }
 }
 
-/// Ends with the connection, whoever closes it.
+/// Forwards one connection until it is closed.
 async fn forward(
     client: TcpStream,
     port: u16,
@@ -222,7 +234,8 @@ async fn forward(
     let source = match &shared.network {
         Some(_) => {
             let at = client.local_addr()?.port();
-            // All traffic waits while the runtime's thread looks that up: elections fail for it when many connect at once.
+            // The lookup blocks. On the runtime thread it would stall all traffic, and elections
+            // would fail when many processes connect at once.
             let looked_up = tokio::task::spawn_blocking(move || network::process_at(port, at));
             looked_up.await.map_err(std::io::Error::other)?
         }
@@ -248,64 +261,65 @@ async fn forward(
     let name = shared.name();
     let both = async {
         tokio::try_join!(
-            carry(from_client, to_server, frames(true), &shared, (&source, &name)),
-            carry(from_server, to_client, frames(false), &shared, (&name, &source)),
+            relay(from_client, to_server, frames(true), &shared, (&source, &name)),
+            relay(from_server, to_client, frames(false), &shared, (&name, &source)),
         )
     };
     let Some(network) = &shared.network else { return both.await.map(drop) };
     tokio::select! {
         ended = both => ended.map(drop),
-        // What is dropped with unread bytes is reset.
-        () = network.break_of([&source, &name]) => Ok(()),
+        // Dropping a socket with unread data resets the connection.
+        () = network.wait_for_reset([&source, &name]) => Ok(()),
     }
 }
 
-/// Reads what comes, and writes it a delay later; in fair weather at once, by few system calls: the processors are the cluster's.
-async fn carry(
+/// Copies one direction of a connection, applying the delay. Without faults it forwards immediately
+/// and with few system calls, to leave the CPUs to the cluster.
+async fn relay(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
     mut frames: Frames<'_>,
     shared: &Shared,
     ends: (&str, &str),
 ) -> std::io::Result<()> {
-    let mut late = VecDeque::<(Instant, BytesMut)>::new();
+    let mut delayed = VecDeque::<(Instant, BytesMut)>::new();
     let mut buffer = BytesMut::new();
-    let mut again = Instant::now();
+    let mut retransmit_at = Instant::now();
     let mut ended = false;
-    while !(ended && late.is_empty()) {
+    while !(ended && delayed.is_empty()) {
         buffer.reserve(READ_BYTES);
-        let due = late.front().map(|&(at, _)| at);
+        let due = delayed.front().map(|&(at, _)| at);
         tokio::select! {
             biased;
-            () = shared.passage(due, ends, frames.requests) => {
-                let Some((_, bytes)) = late.pop_front() else { continue };
-                // Through a network there is nobody who asks for its requests.
+            () = shared.wait_until_due(due, ends, frames.requests) => {
+                let Some((_, bytes)) = delayed.pop_front() else { continue };
+                // Requests are counted only outside a `Network`.
                 if shared.network.is_none() {
-                    frames.each(&bytes, |request, kind| shared.saw(request, kind));
+                    frames.each(&bytes, |request, kind| shared.record_frame(request, kind));
                 }
                 to.write_all(&bytes).await?;
             }
             read = from.read_buf(&mut buffer), if !ended => {
                 ended = read? == 0;
                 let now = Instant::now();
-                if now >= again && shared.network.as_ref().is_some_and(Passages::loses) {
-                    again = now + RETRANSMISSION;
+                if now >= retransmit_at && shared.network.as_ref().is_some_and(NetworkHandle::drops_segment) {
+                    retransmit_at = now + RETRANSMISSION;
                 }
-                late.push_back(((now + shared.delay()).max(again), buffer.split()));
+                delayed.push_back(((now + shared.delay()).max(retransmit_at), buffer.split()));
             }
         }
     }
     to.shutdown().await
 }
 
-/// The frames of one direction of a connection.
+/// Parses the frames in one direction of a connection.
 struct Frames<'a> {
     connection: u64,
     requests: bool,
-    /// The client began as framed connections begin.
+    /// Whether the client opened the connection with the framed protocol's hello.
     framed: &'a AtomicBool,
     started: bool,
-    /// The beginning of the next frame.
+    /// The received part of the next frame.
     buffer: BytesMut,
 }
 

@@ -1,4 +1,4 @@
-//! What a run showed.
+//! The report of a chaos run, and the checks on it.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -7,82 +7,84 @@ use std::time::Duration;
 use serde::Serialize;
 
 use crate::faults::{Kind, Scenario};
-use crate::monitor::Seen;
+use crate::monitor::Observations;
 use crate::scenario::Options;
 use downpour_probe::Tally;
 use downpour_probe::acks::{Acks, Outage, Recovery};
 
-/// From then on a run of everything at once has time for all that was promised of it.
-const LONG: Duration = Duration::from_secs(600);
-/// Fewer waits have no median that tells anything.
-const MEDIAN_OF: usize = 20;
+/// Minimum duration of a mixed run for the coverage checks to apply.
+const LONG_RUN: Duration = Duration::from_secs(600);
+/// Minimum number of recoveries for their median to be meaningful.
+const MEDIAN_SAMPLES_MIN: usize = 20;
 
-/// See the module. Every number is there in every report.
+/// The results of one run. Every count is present in every report.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// Which scenario.
+    /// The scenario that was run.
     pub scenario: Scenario,
-    /// What its faults followed from.
+    /// The seed of the fault schedule.
     pub seed: u64,
-    /// For how long the clients were to push.
+    /// The configured duration of the load.
     #[serde(skip)]
     pub duration: Duration,
-    /// Faults by kind.
+    /// Number of injected faults, by kind.
     pub faults: BTreeMap<&'static str, u64>,
-    /// Faults that happened while something was under way.
-    pub during: During,
-    /// Checkpoints that are listed after the run, every byte of them as it was written.
+    /// Number of faults that coincided with another event.
+    pub during: Overlaps,
+    /// Number of checkpoints that were listed and fully verified after the run.
     pub checkpoints: u64,
-    /// Shards that came under another primary.
+    /// Number of primary changes.
     pub promotions: u64,
-    /// Leaderships of the coordinators after the first.
+    /// Number of coordinator leader changes.
     pub leader_changes: u64,
-    /// Pushes that were acknowledged.
+    /// Number of acknowledged pushes.
     pub pushes_acked: u64,
-    /// Pushes that failed without telling whether they were applied.
+    /// Number of pushes that failed with an unknown outcome.
     pub pushes_unknown: u64,
-    /// Acknowledged pushes whose effect is missing.
+    /// Number of acknowledged pushes whose effect is missing.
     pub lost: u64,
-    /// Pushes whose effect is there more than once.
+    /// Number of pushes that were applied more than once.
     pub duplicated: u64,
-    /// Shards that were seen in a lower epoch than before.
+    /// Number of times a shard's primary epoch was lower than previously observed.
     pub epochs_regressed: u64,
-    /// Servers judged dead, by how that was known.
+    /// Number of servers marked dead, by detection method.
     pub detected_by: DetectedBy,
-    /// From SIGKILL of a server to the first acknowledgement of a push that was sent after it and touches all shards.
+    /// Time from the SIGKILL of a server to the first acknowledgment of a later push, which touches
+    /// all shards.
     pub recovery_ms: Recovery,
-    /// The same from a long SIGSTOP, or a partition.
+    /// Like `recovery_ms`, but measured from a long SIGSTOP or a partition.
     pub recovery_silence_ms: Recovery,
-    /// Longest time between two acknowledgements of one client.
+    /// Longest time between two acknowledgments of one client, in milliseconds.
     pub longest_ack_gap_ms: u64,
-    /// Errors that the client's user would have seen.
+    /// Number of errors that the client library returned to its caller.
     pub client_errors: u64,
-    /// Of a cluster that grows and shrinks.
+    /// Results of the `scale` scenario.
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
-    pub scale: Option<Scale>,
-    /// Of hot shards.
+    pub scale: Option<ScaleReport>,
+    /// Results of the `hot` scenario.
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
-    pub hot: Option<Hot>,
+    pub hot: Option<HotReport>,
 }
 
-/// What came of shards that have more to do than others and were all on one server.
+/// Results of the `hot` scenario, in which the busiest shards start on one server.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub struct Hot {
-    /// Share of the rows that clients push to the hot shards.
+pub struct HotReport {
+    /// Fraction of the pushed rows that go to the hot shards.
     pub rows_share: f64,
-    /// Of the busiest server, times the mean: rows a second of the shards that it leads, as the servers report them.
+    /// Load of the busiest server as a multiple of the mean, from the rows per second that the
+    /// servers report for their primaries.
     pub load: BeforeAndAfter,
-    /// The same, by what clients push.
+    /// Like `load`, but computed from the rows that the clients push.
     pub pushed: BeforeAndAfter,
-    /// Copies that went from one server to another.
+    /// Number of replicas moved between servers.
     pub moves: u64,
-    /// From when shards could go anywhere until the last move was done.
+    /// Seconds from enabling moves until the last move finished.
     pub spread_s: f64,
-    /// Nothing moved for so long after it.
+    /// Seconds without any move after the last one.
     pub quiet_s: f64,
 }
 
-/// One number twice.
+/// A measurement taken before and after rebalancing.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 #[allow(missing_docs)]
 pub struct BeforeAndAfter {
@@ -90,8 +92,8 @@ pub struct BeforeAndAfter {
     pub after: f64,
 }
 
-impl Hot {
-    /// Whether it is as good as was promised.
+impl HotReport {
+    /// Returns true if 1 to 12 moves reduced the imbalance from at least 1.8 to at most 1.15.
     #[must_use]
     pub fn is_spread(&self) -> bool {
         let good = |load: &BeforeAndAfter| load.before >= 1.8 && load.after <= 1.15;
@@ -99,122 +101,130 @@ impl Hot {
     }
 }
 
-/// What a cluster that grows and shrinks showed.
+/// Results of the `scale` scenario.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Scale {
-    /// Times that it grew and shrank.
+pub struct ScaleReport {
+    /// Number of scale-out and scale-in cycles.
     pub rounds: u64,
-    /// Copies that went from one server to another.
+    /// Number of replicas moved between servers.
     pub moves: u64,
-    /// Of copies that were sent, as the servers count them that still live.
+    /// Bytes of snapshot transfers, as counted by the servers that are still running.
     pub bytes_moved: u64,
-    /// Of the same, as the plans said.
+    /// Bytes that the placement plans estimated for the same moves.
     pub bytes_planned: u64,
-    /// 99 of 100 pushes were acknowledged within this.
+    /// 99th percentile of the push latency.
     pub push_p99_ms: Latency,
-    /// Longest that any push waited while shards moved.
+    /// Maximum push latency while shards moved, in milliseconds.
     pub longest_stall_ms: f64,
-    /// Pushes in the worst second while shards moved, in percent of the mean before.
+    /// Push throughput in the worst second while shards moved, as a percentage of the earlier mean.
     pub worst_window_pct: f64,
-    /// What the host of this machine took of its processor time in that second, in percent.
+    /// Percentage of CPU time stolen by the host machine in the worst second.
     pub worst_window_stolen_pct: f64,
-    /// How fast the processors were, in percent of the fastest that was seen: what else runs on their cores slows them.
-    pub processor_speed_pct: Speed,
-    /// Pushes a second once the cluster was again as it had been, in percent of those before: what the machine itself changed
-    /// meanwhile.
+    /// CPU speed as a percentage of the fastest sample. Other load on the same cores reduces it.
+    pub processor_speed_pct: CpuSpeed,
+    /// Push throughput after scaling back in, as a percentage of that before scaling out. It shows
+    /// how much the machine's own performance drifted.
     pub after_pct: f64,
-    /// From the start of the new servers until they had their part; the last time, where it grew several times.
+    /// Seconds from starting the new servers until they had their share of the replicas, in the
+    /// last cycle.
     pub grown_s: f64,
-    /// From the first drain until the new servers held nothing.
+    /// Seconds from the first drain until the new servers had no replicas.
     pub shrunk_s: f64,
 }
 
-impl Scale {
-    /// What was promised of 2 GiB that move in peace, release binaries and two cores, and was not so.
+impl ScaleReport {
+    /// Returns the missed performance targets. They assume moving 2 GiB without faults, with
+    /// release binaries on two cores.
     #[must_use]
-    pub fn broken(&self) -> Vec<String> {
+    pub fn violations(&self) -> Vec<String> {
         let Latency { before, during } = self.push_p99_ms;
         let (planned, moved) = (self.bytes_planned as f64, self.bytes_moved as f64);
-        let promises = [
-            ("the longest way took seconds", self.grown_s.max(self.shrunk_s), 180.0),
-            ("a push waited ms", self.longest_stall_ms, 250.0),
-            ("a second had % fewer pushes than before", 100.0 - self.worst_window_pct, 50.0),
-            ("99 of 100 pushes took times as long as before", during / before, 3.0),
-            ("planned and moved bytes differ by %", 100.0 * (planned / moved - 1.0).abs(), 10.0),
+        let limits = [
+            ("slower scaling direction (s)", self.grown_s.max(self.shrunk_s), 180.0),
+            ("maximum push latency (ms)", self.longest_stall_ms, 250.0),
+            ("throughput drop in the worst second (%)", 100.0 - self.worst_window_pct, 50.0),
+            ("p99 push latency relative to before", during / before, 3.0),
+            (
+                "difference between planned and moved bytes (%)",
+                100.0 * (planned / moved - 1.0).abs(),
+                10.0,
+            ),
         ];
-        too_much(&promises).collect()
+        above_limit(&limits).collect()
     }
 }
 
-/// Of what was seen, with the most that was promised, what is more.
-fn too_much<T: PartialOrd + Display>(promises: &[(&str, T, T)]) -> impl Iterator<Item = String> {
-    let broken = promises.iter().filter(|(_, seen, most)| seen > most);
-    broken.map(|(what, seen, most)| format!("{what}: {seen:.1}, at most {most}"))
+/// Returns a message for each `(name, value, limit)` whose value is above its limit.
+fn above_limit<T: PartialOrd + Display>(limits: &[(&str, T, T)]) -> impl Iterator<Item = String> {
+    let violations = limits.iter().filter(|(_, observed, max)| observed > max);
+    violations.map(|(what, observed, max)| format!("{what}: {observed:.1}, expected at most {max}"))
 }
 
-/// Of what was seen, with the least that was promised, what is less.
-fn too_little(promises: &[(&str, u64, u64)]) -> impl Iterator<Item = String> {
-    let broken = promises.iter().filter(|(_, seen, least)| seen < least);
-    broken.map(|(what, seen, least)| format!("{what}: {seen}, at least {least}"))
+/// Returns a message for each `(name, value, limit)` whose value is below its limit.
+fn below_limit(limits: &[(&str, u64, u64)]) -> impl Iterator<Item = String> {
+    let violations = limits.iter().filter(|(_, observed, min)| observed < min);
+    violations.map(|(what, observed, min)| format!("{what}: {observed}, expected at least {min}"))
 }
 
-/// Milliseconds.
+/// A latency before and during shard moves, in milliseconds.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Latency {
-    /// While nothing moved.
+    /// Latency before any shard moved.
     pub before: f64,
-    /// While shards moved.
+    /// Latency while shards moved.
     pub during: f64,
 }
 
-/// Percent.
+/// CPU speed, as a percentage of the fastest sample.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub struct Speed {
-    /// In the mean of the time before.
+pub struct CpuSpeed {
+    /// Mean speed before any shard moved.
     pub before: f64,
-    /// In the worst second.
+    /// Speed in the second with the lowest throughput.
     pub worst_window: f64,
 }
 
-/// Counts of faults.
+/// Number of faults that coincided with each kind of event.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub struct During {
-    /// A checkpoint was being written.
+pub struct Overlaps {
+    /// Faults injected while a checkpoint was being written.
     pub checkpoint: u64,
-    /// An in-sync set was not full.
+    /// Faults injected while a shard was under-replicated.
     pub catch_up: u64,
-    /// A server was gone, and no push had been acknowledged since.
+    /// Faults injected after a server loss and before the next acknowledged push.
     pub failover: u64,
 }
 
-/// Counts of judgements.
+/// Number of servers marked dead, by detection method.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct DetectedBy {
-    /// Its address refused connections.
+    /// Servers whose address refused connections.
     pub reset: u64,
-    /// It was not heard in time.
+    /// Servers whose heartbeats timed out.
     pub silence: u64,
 }
 
 impl DetectedBy {
-    /// From the logs of all coordinators: a judgement that several leaders, or one in several attempts, made of one life counts once.
+    /// Parses the logs of all coordinators. Each server incarnation counts once, even if several
+    /// leaders or several attempts marked it dead.
     pub(crate) fn from_logs<'a>(logs: impl IntoIterator<Item = &'a str>) -> Self {
-        let mut judged: BTreeMap<&str, bool> = BTreeMap::new();
+        let mut marked_dead: BTreeMap<&str, bool> = BTreeMap::new();
         for line in logs.into_iter().flat_map(str::lines) {
-            let Some((_, said)) = line.split_once("judging servers dead: ") else { continue };
-            let silent = said.starts_with("not heard");
-            for life in said.split("ServerRef").skip(1) {
-                let life = life.split_once('}').map_or(life, |(life, _)| life);
-                judged.entry(life).or_insert(silent);
+            let Some((_, message)) = line.split_once("marking servers dead: ") else { continue };
+            let timed_out = message.starts_with("heartbeat timed out");
+            for incarnation in message.split("ServerRef").skip(1) {
+                let incarnation =
+                    incarnation.split_once('}').map_or(incarnation, |(incarnation, _)| incarnation);
+                marked_dead.entry(incarnation).or_insert(timed_out);
             }
         }
-        let silence = judged.values().filter(|silent| **silent).count() as u64;
-        DetectedBy { reset: judged.len() as u64 - silence, silence }
+        let silence = marked_dead.values().filter(|timed_out| **timed_out).count() as u64;
+        DetectedBy { reset: marked_dead.len() as u64 - silence, silence }
     }
 }
 
 impl Report {
-    /// What the clients saw; nothing else yet.
+    /// Creates a report that contains only the clients' observations.
     pub(crate) fn of(
         scenario: Scenario,
         options: &Options,
@@ -226,7 +236,7 @@ impl Report {
             seed: options.seed,
             duration: options.duration,
             faults,
-            during: During::default(),
+            during: Overlaps::default(),
             checkpoints: 0,
             promotions: 0,
             leader_changes: 0,
@@ -245,12 +255,12 @@ impl Report {
         }
     }
 
-    pub(crate) fn with_seen(self, seen: &Seen) -> Self {
-        let (promotions, leader_changes) = (seen.promotions, seen.leader_changes());
-        Report { promotions, leader_changes, epochs_regressed: seen.epochs_regressed, ..self }
+    pub(crate) fn with_observations(self, observed: &Observations) -> Self {
+        let (promotions, leader_changes) = (observed.promotions, observed.leader_changes());
+        Report { promotions, leader_changes, epochs_regressed: observed.epochs_regressed, ..self }
     }
 
-    pub(crate) fn with_waits(self, acks: &Acks) -> Self {
+    pub(crate) fn with_recovery_times(self, acks: &Acks) -> Self {
         let recovery_ms = acks.recovery(Outage::Reset);
         Report { recovery_ms, recovery_silence_ms: acks.recovery(Outage::Silence), ..self }
     }
@@ -259,88 +269,91 @@ impl Report {
         Report { detected_by: DetectedBy::from_logs(logs.iter().map(String::as_str)), ..self }
     }
 
-    /// The promises that were not kept, without those of speed ([`Report::slow`], [`Scale::broken`]).
+    /// Returns the failed checks, except for the performance targets ([`Report::missed_targets`],
+    /// [`ScaleReport::violations`]).
     #[must_use]
-    pub fn broken(&self) -> Vec<String> {
-        // Clients notice neither that a cluster grows and shrinks nor who leads the coordinators.
+    pub fn violations(&self) -> Vec<String> {
+        // Neither scaling nor a coordinator leader change may cause client errors.
         let unnoticed = self.scale.is_some() || self.scenario == Scenario::KillCoordinator;
         let errors_max = if unnoticed { 0 } else { u64::MAX };
-        let most = [
-            ("acknowledged pushes that are missing", self.lost, 0),
-            ("pushes that are there more than once", self.duplicated, 0),
-            ("epochs that went back", self.epochs_regressed, 0),
+        let max = [
+            ("lost acknowledged pushes", self.lost, 0),
+            ("duplicated pushes", self.duplicated, 0),
+            ("primary epoch regressions", self.epochs_regressed, 0),
             ("pushes with an unknown outcome", self.pushes_unknown, self.pushes_acked / 100),
-            ("errors that a client's user would have seen", self.client_errors, errors_max),
+            ("client errors", self.client_errors, errors_max),
         ];
-        let mut broken: Vec<String> = too_much(&most).collect();
+        let mut violations: Vec<String> = above_limit(&max).collect();
         if self.is_long() {
-            let During { checkpoint, catch_up, failover } = self.during;
-            let least = [
+            let Overlaps { checkpoint, catch_up, failover } = self.during;
+            let min = [
                 ("faults", self.faults.values().sum(), 120),
                 ("faults of the rarest kind", self.rarest_fault(), 10),
                 ("faults during a checkpoint", checkpoint, 1),
-                ("faults while a shard was short of a copy", catch_up, 1),
+                ("faults while a shard was under-replicated", catch_up, 1),
                 ("faults during a failover", failover, 1),
                 ("promotions", self.promotions, 30),
-                ("changes of the leading coordinator", self.leader_changes, 20),
+                ("coordinator leader changes", self.leader_changes, 20),
             ];
-            broken.extend(too_little(&least));
+            violations.extend(below_limit(&min));
         }
         if self.hot.is_some_and(|hot| !hot.is_spread()) {
-            broken.push("the load of the hot shards is not spread as promised".into());
+            violations.push(
+                "rebalancing did not spread the load of the hot shards within the targets".into(),
+            );
         }
-        broken
+        violations
     }
 
-    /// What was promised of release binaries on two cores, and took longer.
+    /// Returns the missed performance targets, which assume release binaries on two cores.
     #[must_use]
-    pub fn slow(&self) -> Vec<String> {
-        // While a cluster grows and shrinks, other times hold.
+    pub fn missed_targets(&self) -> Vec<String> {
+        // The `scale` scenario has its own targets.
         if self.scale.is_some() {
             return Vec::new();
         }
         let Recovery { p50, n, .. } = self.recovery_ms;
-        let mut most = vec![(
-            "ms until the first push after a server fell silent",
+        let mut max = vec![(
+            "maximum recovery time after an unresponsive server (ms)",
             self.recovery_silence_ms.max,
             4000,
         )];
-        if n >= MEDIAN_OF {
-            most.push(("ms until the first push after a server died, at the median", p50, 1000));
+        if n >= MEDIAN_SAMPLES_MIN {
+            max.push(("median recovery time after a server crash (ms)", p50, 1000));
         }
         if self.scenario == Scenario::KillCoordinator {
-            most.push(("ms between two acknowledgements", self.longest_ack_gap_ms, 250));
+            max.push(("longest gap between acknowledgments (ms)", self.longest_ack_gap_ms, 250));
         }
-        let mut slow: Vec<String> = too_much(&most).collect();
+        let mut slow: Vec<String> = above_limit(&max).collect();
         if self.is_long() {
-            slow.extend(too_little(&[("acknowledged pushes", self.pushes_acked, 1_000_000)]));
+            slow.extend(below_limit(&[("acknowledged pushes", self.pushes_acked, 1_000_000)]));
         }
         slow
     }
 
     fn is_long(&self) -> bool {
-        self.scenario == Scenario::Mixed && self.duration >= LONG
+        self.scenario == Scenario::Mixed && self.duration >= LONG_RUN
     }
 
-    /// How often the kind of fault happened that did so least.
+    /// Returns the count of the least frequent fault kind.
     fn rarest_fault(&self) -> u64 {
         let count = |kind: &Kind| self.faults.get(kind.name()).copied();
-        // A full disk needs the right to mount.
+        // The disk-full fault is absent without permission to mount.
         let kinds = self.scenario.deck().iter();
         let kinds = kinds.filter(|kind| **kind != Kind::DiskFull || count(kind).is_some());
         kinds.map(|kind| count(kind).unwrap_or(0)).min().unwrap_or(0)
     }
 
-    /// Whether the promises were kept, without those of speed.
+    /// Returns true if all checks passed, ignoring the performance targets.
     #[must_use]
     pub fn passed(&self) -> bool {
-        self.broken().is_empty()
+        self.violations().is_empty()
     }
 
-    /// Whether it was as fast as promised. Of other than release binaries nothing was.
+    /// Returns true if the performance targets were met. Debug builds have no targets.
     #[must_use]
-    pub fn was_fast(&self) -> bool {
-        cfg!(debug_assertions) || self.slow().is_empty()
+    pub fn met_targets(&self) -> bool {
+        cfg!(debug_assertions) || self.missed_targets().is_empty()
     }
 }
 
@@ -349,8 +362,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_slower_than_promised_is_named() {
-        let kept = Scale {
+    fn missed_scale_targets_are_reported() {
+        let kept = ScaleReport {
             bytes_moved: 100,
             bytes_planned: 95,
             push_p99_ms: Latency { before: 5.0, during: 9.0 },
@@ -358,15 +371,16 @@ mod tests {
             worst_window_pct: 54.0,
             grown_s: 58.0,
             shrunk_s: 90.0,
-            ..Scale::default()
+            ..ScaleReport::default()
         };
-        assert_eq!(kept.broken(), Vec::<String>::new());
-        let broken = Scale { worst_window_pct: 48.8, longest_stall_ms: 267.0, ..kept }.broken();
+        assert_eq!(kept.violations(), Vec::<String>::new());
+        let violations =
+            ScaleReport { worst_window_pct: 48.8, longest_stall_ms: 267.0, ..kept }.violations();
         assert_eq!(
-            broken,
+            violations,
             [
-                "a push waited ms: 267.0, at most 250",
-                "a second had % fewer pushes than before: 51.2, at most 50"
+                "maximum push latency (ms): 267.0, expected at most 250",
+                "throughput drop in the worst second (%): 51.2, expected at most 50"
             ]
         );
     }
@@ -377,72 +391,78 @@ mod tests {
     }
 
     #[test]
-    fn what_clients_may_not_see_is_named() {
+    fn client_visible_failures_are_reported() {
         let mut tally =
             Tally { acknowledged: 1000, unknown: 10, client_errors: 1, ..Tally::default() };
-        assert_eq!(report(Scenario::Mixed, 60, &tally).broken(), [""; 0]);
-        let broken = report(Scenario::KillCoordinator, 60, &tally).broken();
-        assert_eq!(broken, ["errors that a client's user would have seen: 1, at most 0"]);
+        assert_eq!(report(Scenario::Mixed, 60, &tally).violations(), [""; 0]);
+        let violations = report(Scenario::KillCoordinator, 60, &tally).violations();
+        assert_eq!(violations, ["client errors: 1, expected at most 0"]);
         (tally.unknown, tally.lost) = (11, 2);
-        let broken = [
-            "acknowledged pushes that are missing: 2, at most 0",
-            "pushes with an unknown outcome: 11, at most 10",
+        let violations = [
+            "lost acknowledged pushes: 2, expected at most 0",
+            "pushes with an unknown outcome: 11, expected at most 10",
         ];
-        assert_eq!(report(Scenario::Mixed, 60, &tally).broken(), broken);
+        assert_eq!(report(Scenario::Mixed, 60, &tally).violations(), violations);
     }
 
     #[test]
-    fn a_long_run_of_everything_has_met_everything() {
+    fn long_mixed_run_requires_full_fault_coverage() {
         let tally = Tally { acknowledged: 999_999, ..Tally::default() };
         let faults = Scenario::Mixed.deck().iter().map(|kind| (kind.name(), 10));
         let mut long = Report {
             faults: faults.filter(|(name, _)| *name != Kind::DiskFull.name()).collect(),
-            during: During { checkpoint: 1, catch_up: 1, failover: 1 },
+            during: Overlaps { checkpoint: 1, catch_up: 1, failover: 1 },
             promotions: 30,
             leader_changes: 20,
             ..report(Scenario::Mixed, 600, &tally)
         };
-        assert_eq!(long.broken(), [""; 0], "a disk cannot be filled everywhere");
-        assert_eq!(long.slow(), ["acknowledged pushes: 999999, at least 1000000"]);
+        assert_eq!(long.violations(), [""; 0], "the disk-full fault is optional");
+        assert_eq!(
+            long.missed_targets(),
+            ["acknowledged pushes: 999999, expected at least 1000000"]
+        );
         long.faults.remove(Kind::Loss.name());
         long.during.failover = 0;
-        let broken = [
-            "faults of the rarest kind: 0, at least 10",
-            "faults during a failover: 0, at least 1",
+        let violations = [
+            "faults of the rarest kind: 0, expected at least 10",
+            "faults during a failover: 0, expected at least 1",
         ];
-        assert_eq!(long.broken(), broken);
+        assert_eq!(long.violations(), violations);
         long.duration = Duration::from_secs(60);
-        assert_eq!((long.broken(), long.slow()), (Vec::new(), Vec::new()));
+        assert_eq!((long.violations(), long.missed_targets()), (Vec::new(), Vec::new()));
     }
 
     #[test]
-    fn a_failover_or_a_change_of_leader_that_takes_long_is_named() {
+    fn slow_failovers_and_leader_changes_are_reported() {
         let tally = Tally { longest_ack_gap_ms: 5000, ..Tally::default() };
         let late = |n| Report {
             recovery_ms: Recovery { p50: 20_000, max: 20_000, n },
             recovery_silence_ms: Recovery { p50: 1200, max: 4001, n: 3 },
             ..report(Scenario::KillCoordinator, 60, &tally)
         };
-        let silence = "ms until the first push after a server fell silent: 4001, at most 4000";
-        let median =
-            "ms until the first push after a server died, at the median: 20000, at most 1000";
-        let gap = "ms between two acknowledgements: 5000, at most 250";
-        assert_eq!(late(20).slow(), [silence, median, gap]);
-        assert_eq!(late(19).slow(), [silence, gap]);
+        let silence = "maximum recovery time after an unresponsive server (ms): 4001, expected at most \
+             4000";
+        let median = "median recovery time after a server crash (ms): 20000, expected at most 1000";
+        let gap = "longest gap between acknowledgments (ms): 5000, expected at most 250";
+        assert_eq!(late(20).missed_targets(), [silence, median, gap]);
+        assert_eq!(late(19).missed_targets(), [silence, gap]);
         let other = Report { scenario: Scenario::KillPs, ..late(19) };
-        assert_eq!(other.slow(), [silence]);
-        assert!(other.passed(), "tests assert no times");
+        assert_eq!(other.missed_targets(), [silence]);
+        assert!(other.passed(), "`passed` ignores the performance targets");
     }
 
     #[test]
-    fn a_judgement_of_one_life_counts_once() {
-        let line = |how: &str, node: u64| {
+    fn each_dead_incarnation_is_counted_once() {
+        let line = |reason: &str, node: u64| {
             format!(
-                "10:00 WARN judging servers dead: {how} servers=[ServerRef {{ node: NodeId({node}) }}]\n"
+                "10:00 WARN marking servers dead: {reason} servers=[ServerRef {{ node: \
+                 NodeId({node}) }}]\n"
             )
         };
-        let first = line("not heard in time", 1) + &line("not heard in time", 1);
-        let second = line("not heard in time", 1) + "something else\n" + &line("refused", 2);
+        let first = line("heartbeat timed out", 1) + &line("heartbeat timed out", 1);
+        let second = line("heartbeat timed out", 1)
+            + "something else\n"
+            + &line("heartbeat is late and connections are refused", 2);
         let found = DetectedBy::from_logs([first.as_str(), &second]);
         assert_eq!(found, DetectedBy { reset: 1, silence: 1 });
     }

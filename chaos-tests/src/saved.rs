@@ -1,4 +1,5 @@
-//! Checkpoints that are taken while faults happen: each one that is listed afterwards must be whole.
+//! Takes checkpoints while faults are injected, and verifies that every checkpoint listed
+//! afterwards is complete.
 
 use std::time::Duration;
 
@@ -14,29 +15,31 @@ use downpour_proto::v1;
 
 use crate::cluster::{DEADLINE, TestCluster};
 
-/// Often, so that faults meet one.
-const EVERY: Duration = Duration::from_secs(2);
+/// The checkpoint interval. It is short so that faults overlap with checkpoints.
+const INTERVAL: Duration = Duration::from_secs(2);
 const KEPT: u32 = 4;
-/// One full, then increments.
+/// Every third checkpoint is full, and the others are incremental.
 const FULL_EVERY: u32 = 3;
 
-/// The checkpoints of one job.
+/// The scheduled checkpoints of one job.
 #[derive(Debug)]
-pub(crate) struct Saved {
+pub(crate) struct ScheduledCheckpoints {
     job: String,
     uri: String,
 }
 
-impl Saved {
-    /// Has the coordinators take checkpoints of a job again and again.
+impl ScheduledCheckpoints {
+    /// Schedules periodic checkpoints of `job`.
     pub(crate) fn schedule(cluster: &TestCluster, job: &str) -> Result<Self> {
-        let saved =
-            Saved { job: job.into(), uri: format!("file://{}", cluster.checkpoints().display()) };
-        cluster.runtime.block_on(saved.every(&cluster.coordinators, EVERY))?;
+        let saved = ScheduledCheckpoints {
+            job: job.into(),
+            uri: format!("file://{}", cluster.checkpoints().display()),
+        };
+        cluster.runtime.block_on(saved.set_interval(&cluster.coordinators, INTERVAL))?;
         Ok(saved)
     }
 
-    async fn every(&self, coordinators: &Coordinators, every: Duration) -> Result<()> {
+    async fn set_interval(&self, coordinators: &Coordinators, every: Duration) -> Result<()> {
         let schedule = v1::CheckpointSchedule {
             uri: self.uri.clone(),
             every_ms: every.as_millis() as u64,
@@ -49,39 +52,43 @@ impl Saved {
         coordinators.schedule_checkpoints(job, schedule).await.context("schedule checkpoints")
     }
 
-    /// Ends the schedule and reads every byte of all checkpoints that are there; says how many.
+    /// Disables the schedule, verifies every byte of all listed checkpoints, and returns their
+    /// number.
     ///
     /// # Errors
-    /// One that is listed is not whole, or the last one does not end.
+    /// Fails if a listed checkpoint is incomplete or corrupt, or if the last checkpoint does not
+    /// finish.
     pub(crate) fn verify(&self, cluster: &TestCluster) -> Result<u64> {
         cluster.runtime.block_on(async {
             let coordinators = &cluster.coordinators;
-            self.every(coordinators, Duration::ZERO).await?;
+            self.set_interval(coordinators, Duration::ZERO).await?;
             let ended = || async {
                 let view = coordinators.job(&self.job).await.ok()?;
-                view.orders.checkpoint.is_none().then_some(())
+                view.requests.checkpoint.is_none().then_some(())
             };
-            wait_for("the last checkpoint to end", DEADLINE, ended).await?;
+            wait_for("the last checkpoint to finish", DEADLINE, ended).await?;
             let catalog = Catalog::new(Store::open(&self.uri, Access::Write)?);
             let mut count = 0;
             for (_, manifest) in catalog.list(&self.job).await? {
-                count += u64::from(is_whole(&catalog, manifest?).await?);
+                count += u64::from(verify_listed(&catalog, manifest?).await?);
             }
             Ok(count)
         })
     }
 }
 
-/// Reads every byte of a checkpoint that was listed. False: it has been deleted since, as old ones are.
-async fn is_whole(catalog: &Catalog, manifest: Manifest) -> Result<bool> {
+/// Verifies every byte of a listed checkpoint. Returns false if retention has deleted it since it
+/// was listed.
+async fn verify_listed(catalog: &Catalog, manifest: Manifest) -> Result<bool> {
     let (job, name) = (manifest.job.name.clone(), manifest.checkpoint.clone());
     let Err(problem) = catalog.verify(manifest, &Scratch::default(), |_| ()).await else {
         return Ok(true);
     };
-    // Deletion marks first.
+    // Deletion marks a checkpoint before it removes any file.
     match catalog.manifest(&job, &name).await {
         Err(Error::Missing(_)) => Ok(false),
-        _ => Err(problem).with_context(|| format!("checkpoint {name} is listed")),
+        _ => Err(problem)
+            .with_context(|| format!("checkpoint {name} is listed but fails verification")),
     }
 }
 
@@ -98,10 +105,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_listed_checkpoint_without_a_file_is_broken_unless_it_was_deleted_since() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let uri = format!("file://{}", folder.path().display());
-        let catalog = Catalog::new(Store::open(&uri, Access::Write).expect("a place"));
+    async fn missing_file_is_an_error_unless_checkpoint_was_deleted() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let uri = format!("file://{}", dir.path().display());
+        let catalog = Catalog::new(Store::open(&uri, Access::Write).expect("open the store"));
         let file = ShardEntry {
             lsn: Lsn::new(Epoch(1), 1),
             newer_than: Lsn::ZERO,
@@ -121,12 +128,14 @@ mod tests {
             sessions: ClosedSessions::default(),
             chain: Vec::new(),
             files: vec![file],
-            ledger: None,
+            task_queue: None,
             consistency: Consistency::default(),
         };
         catalog.create_manifest(&manifest).await.expect("written");
-        is_whole(&catalog, manifest.clone()).await.expect_err("its file is missing");
+        verify_listed(&catalog, manifest.clone()).await.expect_err("its file is missing");
         catalog.delete("saved", &manifest.checkpoint).await.expect("deleted");
-        assert!(!is_whole(&catalog, manifest).await.expect("nothing is broken"));
+        assert!(
+            !verify_listed(&catalog, manifest).await.expect("a deleted checkpoint is not an error")
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! A cluster grows from two servers to four and shrinks again, while clients push without pause: what moved, and what they noticed.
+//! The `scale` scenario: scales a cluster from two servers to four and back under continuous load,
+//! and measures the data moved and the impact on clients.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,7 +17,7 @@ use downpour_probe::bulk::{self, Bulk};
 use downpour_probe::{Tally, job, wait_for};
 use downpour_proto::v1;
 use downpour_proto::v1::shard_placement::Placing;
-use downpour_psctl::estimate::CopyCost;
+use downpour_psctl::estimate::TransferCost;
 use downpour_psctl::local::Interrupt;
 use tokio::runtime::Handle;
 
@@ -24,48 +25,51 @@ use crate::cluster::{DEADLINE, Setup, TestCluster};
 use crate::faults::Scenario;
 use crate::inject::Injector;
 use crate::monitor::Monitor;
-use crate::processors::{self, Processors};
-use crate::report::{During, Latency, Report, Scale, Speed};
-use crate::scenario::{Options, count, logs, schedule, setup_for, start_client};
+use crate::processors::{self, CpuSamples};
+use crate::report::{CpuSpeed, Latency, Overlaps, Report, ScaleReport};
+use crate::scenario::{Options, logs, schedule, setup_for, start_client, verify_clients};
 
 const JOB: &str = "probe";
-const FIRST: usize = 2;
-const ALL: usize = 4;
+const INITIAL_SERVERS: usize = 2;
+const MAX_SERVERS: usize = 4;
 const SHARDS: u32 = 64;
 const REPLICAS: u32 = 2;
-/// Most of what the pushes are compared with. The neighbours of a virtual machine make it fast or slow for tens of seconds: less might all be one or the other.
-const CALM: Duration = Duration::from_secs(60);
-/// How long one direction may take.
-const PATIENCE: Duration = Duration::from_secs(600);
-/// Plans until there is nothing more to do.
+/// Maximum duration of the baseline measurement. Neighboring virtual machines change the CPU speed
+/// for tens of seconds at a time, so a shorter baseline could be biased.
+const BASELINE_MAX: Duration = Duration::from_secs(60);
+/// Timeout for scaling in one direction.
+const SCALE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Maximum number of placement plans per scale-out.
 const ROUNDS_MAX: usize = 8;
-/// Between two questions.
+/// Polling interval.
 const POLL: Duration = Duration::from_millis(50);
-/// Windows of a second that begin in one, for the worst of them may begin at any time.
-const WINDOWS_A_SECOND: usize = 10;
-/// Between two plans where faults happen.
-const SOON: Duration = Duration::from_secs(1);
-/// Servers have reported what they hold.
-const REPORTED: Duration = Duration::from_secs(5);
+/// Number of overlapping one-second windows that start per second, because the worst second may
+/// start at any time.
+const WINDOWS_PER_SECOND: usize = 10;
+/// Delay between placement plans while faults are injected.
+const REPLAN_DELAY: Duration = Duration::from_secs(1);
+/// Time for the servers to report their shard sizes.
+const REPORT_DELAY: Duration = Duration::from_secs(5);
 
-/// Runs it.
+/// Runs the scenario.
 ///
 /// # Errors
-/// The cluster cannot be started, or does not grow or shrink in time.
+/// Fails if the cluster cannot be started, or does not scale out or in before the timeout.
 pub(crate) fn run(options: &Options) -> Result<Report> {
     let mut setup = Setup {
-        servers: ALL,
-        servers_later: ALL - FIRST,
+        servers: MAX_SERVERS,
+        servers_later: MAX_SERVERS - INITIAL_SERVERS,
         ..setup_for(options.faults.unwrap_or(Scenario::Scale), options)
     };
     if options.faults.is_some() {
-        // Servers would be killed again before they had got their part at the pace that spares pushes.
-        setup.server_args = ["--copy-bytes-per-s", "0"].map(String::from).into();
+        // Disable the transfer throttle, or servers would be killed again before they receive their
+        // replicas.
+        setup.server_args = ["--transfer-bytes-per-s", "0"].map(String::from).into();
     }
     let mut cluster = TestCluster::launch(&setup)?;
     let report = grow_and_shrink(&mut cluster, options)?;
     if report.passed() {
-        cluster.processes.servers.truncate(FIRST);
+        cluster.processes.servers.truncate(INITIAL_SERVERS);
         cluster.stop()?;
     }
     Ok(report)
@@ -85,59 +89,59 @@ fn grow_and_shrink(cluster: &mut TestCluster, options: &Options) -> Result<Repor
         let _on = cluster.runtime.enter();
         Monitor::start(&cluster.coordinators, &main.name)
     };
-    // Long enough for a rate, and for the servers to report.
-    pause(REPORTED, &options.interrupt)?;
+    // Warm up until the throughput is stable and the servers have reported.
+    pause(REPORT_DELAY, &options.interrupt)?;
     drop(acks.take_pushes());
-    let processors = processors::Watch::start();
-    let calm = options.duration.min(CALM);
-    pause(calm, &options.interrupt)?;
+    let processors = processors::CpuSampler::start();
+    let baseline = options.duration.min(BASELINE_MAX);
+    pause(baseline, &options.interrupt)?;
     let before = acks.take_pushes();
 
     let mut operator = Operator::new(cluster, options);
-    let disturbed = match options.faults {
-        None => calmly(cluster, &mut operator).map(|()| Disturbed::default()),
-        Some(faults) => disturbed(cluster, &mut operator, (&monitor, &acks), faults, options),
+    let with_faults = match options.faults {
+        None => scale_without_faults(cluster, &mut operator).map(|()| FaultSummary::default()),
+        Some(faults) => with_faults(cluster, &mut operator, (&monitor, &acks), faults, options),
     }?;
     let mut scale = operator.scale;
     let during = acks.take_pushes();
-    pause(calm, &options.interrupt)?;
+    pause(baseline, &options.interrupt)?;
     let after = acks.take_pushes();
     stop.store(true, Ordering::Relaxed);
-    scale.moves = monitor.seen().moves;
+    scale.moves = monitor.observed().moves;
     measure(&mut scale, [&before, &during, &after], &processors.finish());
 
-    eprintln!("reading everything back");
-    let tally = cluster.runtime.block_on(count(clients))?.merge(&disturbed.newcomers);
-    let report = Report::of(Scenario::Scale, options, disturbed.faults, &tally);
-    Ok(Report { scale: Some(scale), during: disturbed.during, ..report }
-        .with_seen(&monitor.seen())
-        .with_waits(&acks)
+    eprintln!("verifying all rows");
+    let tally = cluster.runtime.block_on(verify_clients(clients))?.merge(&with_faults.newcomers);
+    let report = Report::of(Scenario::Scale, options, with_faults.faults, &tally);
+    Ok(Report { scale: Some(scale), during: with_faults.during, ..report }
+        .with_observations(&monitor.observed())
+        .with_recovery_times(&acks)
         .with_logs(&logs(cluster)?))
 }
 
-fn calmly(cluster: &mut TestCluster, operator: &mut Operator) -> Result<()> {
+fn scale_without_faults(cluster: &mut TestCluster, operator: &mut Operator) -> Result<()> {
     let began = Instant::now();
-    for server in &mut cluster.processes.servers[FIRST..] {
+    for server in &mut cluster.processes.servers[INITIAL_SERVERS..] {
         server.start()?;
     }
-    for server in &mut cluster.processes.servers[FIRST..] {
+    for server in &mut cluster.processes.servers[INITIAL_SERVERS..] {
         server.wait_ready(DEADLINE)?;
     }
-    eprintln!("two servers more");
+    eprintln!("added two servers");
     operator.grow()?;
     operator.scale.grown_s = began.elapsed().as_secs_f64();
-    eprintln!("grown in {:.1} s", operator.scale.grown_s);
-    pause(REPORTED, &operator.interrupt)?;
+    eprintln!("scaled out in {:.1} s", operator.scale.grown_s);
+    pause(REPORT_DELAY, &operator.interrupt)?;
     let began = Instant::now();
     let leaving = operator.shrink()?;
     operator.scale.shrunk_s = began.elapsed().as_secs_f64();
     operator.scale.rounds = 1;
-    eprintln!("shrunk in {:.1} s", operator.scale.shrunk_s);
-    operator.scale.bytes_moved = copied_bytes(cluster);
-    forget(cluster, operator, leaving)
+    eprintln!("scaled in after {:.1} s", operator.scale.shrunk_s);
+    operator.scale.bytes_moved = transferred_bytes(cluster);
+    remove_servers(cluster, operator, leaving)
 }
 
-/// For so long, unless somebody interrupts it.
+/// Sleeps for `time`, or fails if the run is interrupted.
 fn pause(time: Duration, interrupt: &Interrupt) -> Result<()> {
     let end = Instant::now() + time;
     while Instant::now() < end {
@@ -147,68 +151,73 @@ fn pause(time: Duration, interrupt: &Interrupt) -> Result<()> {
     Ok(())
 }
 
-/// What happened meanwhile.
+/// A summary of the faults injected during scaling.
 #[derive(Default)]
-struct Disturbed {
+struct FaultSummary {
     faults: BTreeMap<&'static str, u64>,
-    during: During,
+    during: Overlaps,
     newcomers: Tally,
 }
 
-/// Grows and shrinks again and again while a scenario's faults happen to all servers, also to those that are coming, and to the coordinators.
-fn disturbed(
+/// Scales out and in repeatedly while the faults of a scenario hit the coordinators and all
+/// servers, including the new ones.
+fn with_faults(
     cluster: &mut TestCluster,
     operator: &mut Operator,
     (monitor, acks): (&Monitor, &Acks),
     faults: Scenario,
     options: &Options,
-) -> Result<Disturbed> {
+) -> Result<FaultSummary> {
     let schedule = schedule(cluster, faults, options.seed);
-    for server in &mut cluster.processes.servers[FIRST..] {
+    for server in &mut cluster.processes.servers[INITIAL_SERVERS..] {
         server.start()?;
     }
-    let given_up = operator.given_up.clone();
+    let aborted = operator.aborted.clone();
     let over = AtomicBool::new(false);
     let mut injector = Injector::new(cluster, monitor, acks, options.interrupt.clone());
     let (injected, leaving) = std::thread::scope(|scope| {
         let operating = scope.spawn(|| {
             let end = Instant::now() + options.duration;
-            let leaving = operator.again_and_again(|| Instant::now() >= end);
+            let leaving = operator.cycle_until(|| Instant::now() >= end);
             over.store(true, Ordering::Relaxed);
             leaving
         });
         let injected = injector.run(schedule, |_| over.load(Ordering::Relaxed));
-        // Whatever it waits for will not come, if faults could not be undone.
-        given_up.store(true, Ordering::Relaxed);
+        // Stop the operator, which would wait forever if a fault could not be reverted.
+        aborted.store(true, Ordering::Relaxed);
         (injected, operating.join())
     });
     let leaving = leaving.map_err(|_| anyhow!("the operator panicked"));
     injected?;
     let leaving = leaving??;
-    let found = Disturbed {
+    let found = FaultSummary {
         faults: std::mem::take(&mut injector.faults),
         during: injector.during,
         newcomers: injector.newcomers()?,
     };
-    operator.given_up.store(false, Ordering::Relaxed);
-    operator.scale.bytes_moved = copied_bytes(cluster);
-    forget(cluster, operator, leaving)?;
+    operator.aborted.store(false, Ordering::Relaxed);
+    operator.scale.bytes_moved = transferred_bytes(cluster);
+    remove_servers(cluster, operator, leaving)?;
     Ok(found)
 }
 
-/// Ends the servers that hold nothing any more.
-fn forget(cluster: &mut TestCluster, operator: &Operator, leaving: Vec<NodeId>) -> Result<()> {
-    for server in &mut cluster.processes.servers[FIRST..] {
+/// Stops the drained servers and removes them from the cluster.
+fn remove_servers(
+    cluster: &mut TestCluster,
+    operator: &Operator,
+    leaving: Vec<NodeId>,
+) -> Result<()> {
+    for server in &mut cluster.processes.servers[INITIAL_SERVERS..] {
         server.stop(DEADLINE)?;
     }
     for node in leaving {
-        let forget = || async { cluster.coordinators.remove_node(node).await.ok() };
-        operator.handle.block_on(wait_for("a server to be forgotten", DEADLINE, forget))?;
+        let remove_servers = || async { cluster.coordinators.remove_node(node).await.ok() };
+        operator.handle.block_on(wait_for("a server to be removed", DEADLINE, remove_servers))?;
     }
     Ok(())
 }
 
-/// Makes rows that have to move.
+/// Creates the rows that will have to move.
 async fn fill(cluster: &TestCluster, job: &JobSpec, options: &Options) -> Result<Bulk> {
     let job = Job::Create(job.clone());
     let session = Session::open(&cluster.coordinators, &job, SessionOptions::worker("fill"));
@@ -218,128 +227,139 @@ async fn fill(cluster: &TestCluster, job: &JobSpec, options: &Options) -> Result
     Ok(bulk)
 }
 
-/// Whoever changes the number of servers. It knows the coordinators alone, so that faults can happen to the processes meanwhile.
+/// Scales the cluster as an operator would. It uses only the coordinator API, so the injector can
+/// control the processes at the same time.
 struct Operator {
     coordinators: Coordinators,
     handle: Handle,
-    /// Servers that come and go.
+    /// Names of the servers that are added and removed.
     names: Vec<String>,
-    /// Faults happen: what fails is asked again, and a plan may come to nothing.
-    insists: bool,
-    /// Nothing is waited for any more.
-    given_up: Arc<AtomicBool>,
+    /// Whether faults are being injected. If so, failed requests are retried and placements may
+    /// fail.
+    retries: bool,
+    /// Aborts all waits when set.
+    aborted: Arc<AtomicBool>,
     interrupt: Interrupt,
-    scale: Scale,
+    scale: ScaleReport,
 }
 
 impl Operator {
     fn new(cluster: &TestCluster, options: &Options) -> Self {
-        let names = cluster.processes.servers[FIRST..].iter();
+        let names = cluster.processes.servers[INITIAL_SERVERS..].iter();
         Operator {
             coordinators: cluster.coordinators.clone(),
             handle: cluster.runtime.handle().clone(),
             names: names.map(|server| server.name().to_owned()).collect(),
-            insists: options.faults.is_some(),
-            given_up: Arc::default(),
+            retries: options.faults.is_some(),
+            aborted: Arc::default(),
             interrupt: options.interrupt.clone(),
-            scale: Scale::default(),
+            scale: ScaleReport::default(),
         }
     }
 
-    /// Until there is an answer.
-    fn ask<T, F: Future<Output = Result<T, Error>>>(&self, call: impl Fn() -> F) -> Result<T> {
-        let end = Instant::now() + PATIENCE;
+    /// Runs `call`, and retries it until the timeout if faults are being injected.
+    fn request<T, F: Future<Output = Result<T, Error>>>(&self, call: impl Fn() -> F) -> Result<T> {
+        let end = Instant::now() + SCALE_TIMEOUT;
         loop {
             match self.handle.block_on(call()) {
                 Ok(answer) => return Ok(answer),
-                Err(error) if !self.insists || Instant::now() > end => return Err(error.into()),
-                Err(_) => self.rest()?,
+                Err(error) if !self.retries || Instant::now() > end => return Err(error.into()),
+                Err(_) => self.sleep()?,
             }
         }
     }
 
-    fn rest(&self) -> Result<()> {
+    fn sleep(&self) -> Result<()> {
         ensure!(!self.interrupt.is_set(), "interrupted");
-        ensure!(!self.given_up.load(Ordering::Relaxed), "the faults ended before this did");
+        ensure!(
+            !self.aborted.load(Ordering::Relaxed),
+            "fault injection stopped before scaling finished"
+        );
         std::thread::sleep(POLL);
         Ok(())
     }
 
-    fn until(&self, what: &str, condition: impl Fn(&JobView) -> bool) -> Result<()> {
-        let end = Instant::now() + PATIENCE;
-        while !condition(&self.ask(|| self.coordinators.job(JOB))?) {
-            ensure!(Instant::now() < end, "{what}: not within {PATIENCE:?}");
-            self.rest()?;
+    fn wait_until(&self, what: &str, condition: impl Fn(&JobView) -> bool) -> Result<()> {
+        let end = Instant::now() + SCALE_TIMEOUT;
+        while !condition(&self.request(|| self.coordinators.job(JOB))?) {
+            ensure!(Instant::now() < end, "timed out after {SCALE_TIMEOUT:?} waiting for {what}");
+            self.sleep()?;
         }
         Ok(())
     }
 
-    /// Plans and places until every server has its part.
+    /// Plans and applies placements until every server has its share of the replicas.
     fn grow(&mut self) -> Result<()> {
         let began = Instant::now();
         for round in 0.. {
-            ensure!(began.elapsed() < PATIENCE, "not grown within {PATIENCE:?}");
-            self.rest()?;
-            let planned = self.ask(|| self.coordinators.plan_placement(None))?.placements;
-            let part = SHARDS * REPLICAS / ALL as u32 / 2;
-            let done = match self.insists {
-                true => self.least_copies()? >= part,
+            ensure!(
+                began.elapsed() < SCALE_TIMEOUT,
+                "scale-out did not finish within {SCALE_TIMEOUT:?}"
+            );
+            self.sleep()?;
+            let planned = self.request(|| self.coordinators.plan_placement(None))?.placements;
+            let part = SHARDS * REPLICAS / MAX_SERVERS as u32 / 2;
+            let done = match self.retries {
+                true => self.min_replicas()? >= part,
                 false => planned.is_empty() || round == ROUNDS_MAX,
             };
             if done {
                 break;
             }
-            self.note(&planned)?;
-            let problems = self.ask(|| self.coordinators.place_shards(planned.clone()))?;
-            ensure!(self.insists || problems.iter().all(String::is_empty), "{problems:?}");
-            self.until("every move to end", |view| {
+            self.add_planned_bytes(&planned)?;
+            let problems = self.request(|| self.coordinators.place_shards(planned.clone()))?;
+            ensure!(self.retries || problems.iter().all(String::is_empty), "{problems:?}");
+            self.wait_until("every move to finish", |view| {
                 view.shards.iter().all(|one| one.moving.is_none())
             })?;
-            pause(if self.insists { SOON } else { REPORTED }, &self.interrupt)?;
+            pause(if self.retries { REPLAN_DELAY } else { REPORT_DELAY }, &self.interrupt)?;
         }
-        ensure!(self.least_copies()? > 0, "a server holds nothing");
+        ensure!(self.min_replicas()? > 0, "a server has no replicas");
         Ok(())
     }
 
-    /// Of the server that has fewest; none where one has not come yet.
-    fn least_copies(&self) -> Result<u32> {
-        let view = self.ask(|| self.coordinators.job(JOB))?;
-        let mut copies: BTreeMap<NodeId, u32> = BTreeMap::new();
-        for member in view.shards.iter().flat_map(|route| &route.in_sync) {
-            *copies.entry(member.node).or_default() += 1;
+    /// Returns the smallest number of replicas on any server, or 0 if a server has not registered
+    /// yet.
+    fn min_replicas(&self) -> Result<u32> {
+        let view = self.request(|| self.coordinators.job(JOB))?;
+        let mut replicas: BTreeMap<NodeId, u32> = BTreeMap::new();
+        for replica in view.shards.iter().flat_map(|route| &route.in_sync) {
+            *replicas.entry(replica.node).or_default() += 1;
         }
-        Ok(if copies.len() < ALL { 0 } else { copies.into_values().min().unwrap_or(0) })
+        Ok(if replicas.len() < MAX_SERVERS { 0 } else { replicas.into_values().min().unwrap_or(0) })
     }
 
-    /// The numbers of those that come and go.
+    /// Returns the node ids of the servers that are added and removed.
     fn leaving(&self) -> Result<Vec<NodeId>> {
-        let status = self.ask(|| self.coordinators.cluster())?;
+        let status = self.request(|| self.coordinators.cluster())?;
         let leaving = status.nodes.iter().filter(|node| self.names.contains(&node.name));
         Ok(leaving.map(|node| NodeId(node.node)).collect())
     }
 
     fn admit(&self, node: NodeId, admission: Admission) -> Result<()> {
-        self.ask(|| self.coordinators.admit_node(node, admission))
+        self.request(|| self.coordinators.admit_node(node, admission))
     }
 
     fn shrink(&mut self) -> Result<Vec<NodeId>> {
         let leaving = self.leaving()?;
         for &node in &leaving {
-            // Before the drain: what one of them holds must not go to the other.
+            // Cordon all of them before draining, so that replicas do not move from one to the
+            // other.
             self.admit(node, Admission::Cordoned)?;
         }
-        let planned = self.ask(|| self.coordinators.plan_drain(&leaving))?;
-        self.note(&planned.placements)?;
+        let planned = self.request(|| self.coordinators.plan_drain(&leaving))?;
+        self.add_planned_bytes(&planned.placements)?;
         leaving.iter().try_for_each(|&node| self.admit(node, Admission::Draining))?;
-        self.until("the servers to hold nothing", |view| {
-            let mut members = view.shards.iter().flat_map(|one| &one.in_sync);
-            members.all(|member| !leaving.contains(&member.node))
+        self.wait_until("the drained servers to have no replicas", |view| {
+            let mut replicas = view.shards.iter().flat_map(|one| &one.in_sync);
+            replicas.all(|replica| !leaving.contains(&replica.node))
         })?;
         Ok(leaving)
     }
 
-    /// At least once, and until it is over. The servers that were drained stay there, empty, until they are opened again.
-    fn again_and_again(&mut self, over: impl Fn() -> bool) -> Result<Vec<NodeId>> {
+    /// Scales out and in at least once, and repeats until `over` returns true. Drained servers keep
+    /// running, empty, until the next cycle reopens them.
+    fn cycle_until(&mut self, over: impl Fn() -> bool) -> Result<Vec<NodeId>> {
         loop {
             let began = Instant::now();
             self.grow()?;
@@ -348,8 +368,8 @@ impl Operator {
             let leaving = self.shrink()?;
             self.scale.shrunk_s = began.elapsed().as_secs_f64();
             self.scale.rounds += 1;
-            let Scale { grown_s, shrunk_s, .. } = self.scale;
-            eprintln!("grown in {grown_s:.1} s, shrunk in {shrunk_s:.1} s");
+            let ScaleReport { grown_s, shrunk_s, .. } = self.scale;
+            eprintln!("scaled out in {grown_s:.1} s, scaled in after {shrunk_s:.1} s");
             if over() {
                 return Ok(leaving);
             }
@@ -357,9 +377,9 @@ impl Operator {
         }
     }
 
-    /// Adds up the bytes that a plan moves.
-    fn note(&mut self, placements: &[v1::ShardPlacement]) -> Result<()> {
-        let status = self.ask(|| self.coordinators.cluster())?;
+    /// Adds the estimated size of the planned moves to `bytes_planned`.
+    fn add_planned_bytes(&mut self, placements: &[v1::ShardPlacement]) -> Result<()> {
+        let status = self.request(|| self.coordinators.cluster())?;
         for placement in placements {
             if !matches!(placement.placing, Some(Placing::Move(_))) {
                 continue;
@@ -369,7 +389,7 @@ impl Operator {
             let cost = job.and_then(|(view, job)| {
                 let source = view.shards.get(placement.shard as usize)?.primary?;
                 let report = job.reports.iter().find(|one| one.shard == placement.shard)?;
-                Some(CopyCost::of(&status, source, report))
+                Some(TransferCost::of(&status, source, report))
             });
             self.scale.bytes_planned += cost.map_or(0, |cost| cost.bytes + cost.log_bytes);
         }
@@ -377,14 +397,14 @@ impl Operator {
     }
 }
 
-/// Of all servers that run.
-fn copied_bytes(cluster: &TestCluster) -> u64 {
+/// Returns the total bytes of snapshot transfers over all running servers.
+fn transferred_bytes(cluster: &TestCluster) -> u64 {
     let running = cluster.processes.servers.iter();
-    let copied = running.filter_map(|one| one.metric("downpour_ps_copied_bytes_total"));
+    let copied = running.filter_map(|one| one.metric("downpour_ps_transferred_bytes_total"));
     copied.sum::<f64>() as u64
 }
 
-fn measure(scale: &mut Scale, pushes: [&[(Instant, Instant)]; 3], processors: &Processors) {
+fn measure(scale: &mut ScaleReport, pushes: [&[(Instant, Instant)]; 3], processors: &CpuSamples) {
     let [before, during, after] = pushes;
     let latencies = |pushes: &[(Instant, Instant)]| {
         let mut all: Vec<f64> = pushes
@@ -395,52 +415,53 @@ fn measure(scale: &mut Scale, pushes: [&[(Instant, Instant)]; 3], processors: &P
         all
     };
     let p99 = |all: &[f64]| all.get(all.len() * 99 / 100).copied().unwrap_or(0.0);
-    let (calm, moving) = (latencies(before), latencies(during));
-    scale.push_p99_ms = Latency { before: p99(&calm), during: p99(&moving) };
+    let (baseline, moving) = (latencies(before), latencies(during));
+    scale.push_p99_ms = Latency { before: p99(&baseline), during: p99(&moving) };
     scale.longest_stall_ms = moving.last().copied().unwrap_or(0.0);
     let ends = |pushes: &[(Instant, Instant)]| pushes.iter().map(|push| push.1).collect::<Vec<_>>();
     let [before, during, after] = [before, during, after].map(ends);
-    let (Some(calm), Some(rate), Some(rate_after)) = (span(&before), rate(&before), rate(&after))
+    let (Some(baseline), Some(rate), Some(rate_after)) =
+        (span(&before), rate(&before), rate(&after))
     else {
         return;
     };
     scale.after_pct = 100.0 * rate_after / rate;
-    // What the machine does beside this shows in the seconds before.
-    Window::worst("before", &before, rate, processors);
-    let worst = Window::worst("since", &during, rate, processors);
+    // Print the baseline too, because it shows the machine's own noise.
+    Window::worst("before scaling", &before, rate, processors);
+    let worst = Window::worst("during scaling", &during, rate, processors);
     (scale.worst_window_pct, scale.worst_window_stolen_pct) = (worst.pushes, worst.stolen);
     scale.processor_speed_pct =
-        Speed { before: processors.speed(calm.0, calm.1), worst_window: worst.speed };
+        CpuSpeed { before: processors.speed(baseline.0, baseline.1), worst_window: worst.speed };
 }
 
-/// Pushes a second, by when they ended.
+/// Returns the throughput in pushes per second, given their completion times.
 fn rate(ends: &[Instant]) -> Option<f64> {
     let (first, last) = span(ends)?;
     Some(ends.len() as f64 / (last - first).as_secs_f64())
 }
 
-/// The first and the last.
+/// Returns the earliest and the latest instant.
 fn span(ends: &[Instant]) -> Option<(Instant, Instant)> {
     Some((*ends.iter().min()?, *ends.iter().max()?))
 }
 
-/// A second, each in percent.
+/// Measurements over one second, each in percent.
 #[derive(Clone, Copy, Debug, Default)]
 struct Window {
-    /// Of the mean before.
+    /// Push throughput relative to the baseline mean.
     pushes: f64,
-    /// Of the processors' time, by the machine's host.
+    /// Share of CPU time stolen by the host machine.
     stolen: f64,
-    /// Of the processors' best.
+    /// CPU speed relative to the fastest sample.
     speed: f64,
 }
 
 impl Window {
-    /// Tells of each second what there was, and gives the one with the fewest pushes.
-    fn worst(when: &str, ends: &[Instant], rate: f64, processors: &Processors) -> Window {
+    /// Prints the measurements for each second, and returns the window with the lowest throughput.
+    fn worst(when: &str, ends: &[Instant], rate: f64, processors: &CpuSamples) -> Window {
         let Some(&first) = ends.iter().min() else { return Window::default() };
         let windows = shares_of_windows(ends, rate).into_iter().zip(0..).map(|(pushes, at)| {
-            let from = first + Duration::from_secs(1) * at / WINDOWS_A_SECOND as u32;
+            let from = first + Duration::from_secs(1) * at / WINDOWS_PER_SECOND as u32;
             let to = from + Duration::from_secs(1);
             let (stolen, speed) = (processors.stolen(from, to), processors.speed(from, to));
             Window { pushes, stolen, speed }
@@ -448,9 +469,10 @@ impl Window {
         let windows: Vec<Window> = windows.collect();
         let fewest = |a: &&Window, b: &&Window| a.pushes.total_cmp(&b.pushes);
         let worst = windows.iter().min_by(fewest).copied().unwrap_or_default();
-        let seconds = windows.iter().step_by(WINDOWS_A_SECOND).map(Window::to_string);
+        let seconds = windows.iter().step_by(WINDOWS_PER_SECOND).map(Window::to_string);
         eprintln!(
-            "each second {when}: pushes in % of the mean before / % of the processors stolen / their speed in % of their best: {}; the worst: {worst}",
+            "per second {when} (throughput in % of baseline / % of CPU time stolen / CPU speed \
+             in % of best): {}; worst: {worst}",
             seconds.collect::<Vec<_>>().join(" "),
         );
         worst
@@ -463,17 +485,18 @@ impl fmt::Display for Window {
     }
 }
 
-/// Pushes that ended in each window of a second, in percent of `rate`. A window begins every tenth of a second; those that are not over at the end are left out.
+/// Returns the throughput of each one-second window as a percentage of `rate`. A window starts
+/// every 100 ms, and incomplete windows at the end are omitted.
 fn shares_of_windows(ends: &[Instant], rate: f64) -> Vec<f64> {
     let Some(first) = ends.iter().min() else { return Vec::new() };
     let mut counts: Vec<u64> = Vec::new();
     for end in ends {
-        let at = (*end - *first).as_millis() as usize * WINDOWS_A_SECOND / 1000;
+        let at = (*end - *first).as_millis() as usize * WINDOWS_PER_SECOND / 1000;
         counts.resize(counts.len().max(at + 1), 0);
         counts[at] += 1;
     }
     counts.pop();
-    let windows = counts.windows(WINDOWS_A_SECOND);
+    let windows = counts.windows(WINDOWS_PER_SECOND);
     windows.map(|window| 100.0 * window.iter().sum::<u64>() as f64 / rate).collect()
 }
 
@@ -482,22 +505,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_worst_second_is_told_against_the_mean_before_and_the_last_one_is_not_whole() {
+    fn worst_window_is_relative_to_baseline_and_complete() {
         let start = Instant::now();
         let at = |ms: u64| start + Duration::from_millis(ms);
         let push = |sent_ms, took_ms| (at(sent_ms), at(sent_ms + took_ms));
-        // 10 a second for two seconds, each in 5 ms.
+        // Before: 10 pushes per second for two seconds, 5 ms each.
         let before: Vec<_> = (0..=20).map(|number| push(number * 100, 5)).collect();
-        // Then 10 in the first second, 4 in the second, one in what is left.
+        // During: 10 pushes in the first second, 4 in the next, and 1 in the remainder.
         let during = (0..10).map(|number| push(5_000 + number * 100, 5));
         let during: Vec<_> = during
             .chain((0..4).map(|number| push(6_100 + number * 100, 400)))
             .chain([push(7_100, 5)])
             .collect();
-        let mut scale = Scale::default();
-        // And 8 a second.
+        let mut scale = ScaleReport::default();
+        // After: 8 pushes per second.
         let after: Vec<_> = (0..=16).map(|number| push(8_000 + number * 125, 5)).collect();
-        measure(&mut scale, [&before, &during, &after], &Processors::default());
+        measure(&mut scale, [&before, &during, &after], &CpuSamples::default());
         assert_eq!(scale.after_pct.round() as u64, 81);
         assert_eq!(scale.longest_stall_ms.round() as u64, 400);
         assert_eq!(scale.push_p99_ms.before.round() as u64, 5);

@@ -1,4 +1,4 @@
-//! One run: a cluster, clients that never pause, and the faults of a scenario.
+//! Runs one scenario: a cluster, clients that push continuously, and the scenario's faults.
 
 use std::fs;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ use crate::hot;
 use crate::inject::Injector;
 use crate::monitor::Monitor;
 use crate::report::Report;
-use crate::saved::Saved;
+use crate::saved::ScheduledCheckpoints;
 use crate::scale;
 use downpour_probe::acks::Acks;
 use downpour_probe::bulk::Bulk;
@@ -28,24 +28,24 @@ const SERVERS: usize = 3;
 const SHARDS: u32 = 24;
 const REPLICAS: u32 = 2;
 
-/// How a scenario runs.
+/// Options of a scenario run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How long the clients push.
+    /// How long the clients push. Default: 60 s.
     pub duration: Duration,
-    /// What the faults follow from.
+    /// Seed of the fault schedule. Default: 1.
     pub seed: u64,
-    /// Clients that push from the start.
+    /// Number of clients that push from the start. Default: 2.
     pub clients: u64,
-    /// Bytes of rows that are there before a cluster grows and shrinks.
+    /// Initial size of the job in the `scale` scenario, in bytes. Default: 2 GiB.
     pub bytes: u64,
-    /// Of these rows, as many as each push changes then.
+    /// Number of rows that each push updates in the `scale` scenario. Default: 1024.
     pub push_rows: u64,
-    /// Whose faults happen while it does.
+    /// The scenario whose faults are injected during `scale`. Default: none.
     pub faults: Option<Scenario>,
-    /// For how long nothing may move once hot shards are spread.
+    /// How long no shard may move at the end of the `hot` scenario. Default: 300 s.
     pub quiet: Duration,
-    /// Ends the run early.
+    /// Aborts the run when set.
     pub interrupt: Interrupt,
 }
 
@@ -64,31 +64,35 @@ impl Default for Options {
     }
 }
 
-/// Runs a scenario: on a cluster of three coordinators and three servers, where it does not want others.
+/// Runs a scenario. The cluster has three coordinators and, unless the scenario needs another size,
+/// three servers.
 ///
 /// # Errors
-/// The cluster cannot be started, does not recover from a fault in time, or the run was interrupted.
+/// Fails if the cluster cannot be started or does not recover from a fault in time, or if the run
+/// is interrupted.
 pub fn run(scenario: Scenario, options: &Options) -> Result<Report> {
     match scenario {
         Scenario::Scale => return scale::run(options),
         Scenario::Hot => return hot::run(options),
-        Scenario::Workers => bail!("what happens to workers has a report of its own"),
+        Scenario::Workers => {
+            bail!("the workers scenario has its own report; run it with `workers::run`")
+        }
         _ => {}
     }
     let setup = Setup { servers: SERVERS, ..setup_for(scenario, options) };
     let mut cluster = TestCluster::launch(&setup)?;
-    let report = disturb(&mut cluster, scenario, options)?;
-    if report.passed() && report.was_fast() {
+    let report = run_with_faults(&mut cluster, scenario, options)?;
+    if report.passed() && report.met_targets() {
         cluster.stop()?;
     }
     Ok(report)
 }
 
-/// What a cluster needs so that the faults of a scenario can happen to it.
+/// Returns the cluster setup that the faults of `scenario` require.
 pub(crate) fn setup_for(scenario: Scenario, options: &Options) -> Setup {
     let may_mount = disk::may_mount();
     if scenario.has(&[Kind::DiskFull]) && !may_mount {
-        eprintln!("disk_full is left out: it needs the right to mount (run as root)");
+        eprintln!("skipping the disk_full fault: it needs permission to mount (run as root)");
     }
     let network = [
         Kind::PartitionServer,
@@ -104,7 +108,7 @@ pub(crate) fn setup_for(scenario: Scenario, options: &Options) -> Setup {
     }
 }
 
-/// The faults of a scenario, without those that this cluster cannot have.
+/// Returns the fault schedule of `scenario`, without the faults that this cluster does not support.
 pub(crate) fn schedule(
     cluster: &TestCluster,
     scenario: Scenario,
@@ -114,7 +118,11 @@ pub(crate) fn schedule(
     Schedule::new(scenario, seed).filter(move |fault| !(no_disk && fault.kind == Kind::DiskFull))
 }
 
-fn disturb(cluster: &mut TestCluster, scenario: Scenario, options: &Options) -> Result<Report> {
+fn run_with_faults(
+    cluster: &mut TestCluster,
+    scenario: Scenario,
+    options: &Options,
+) -> Result<Report> {
     let main = job("probe", SHARDS, REPLICAS);
     let acks = Arc::new(Acks::default());
     let stop = Arc::new(AtomicBool::new(false));
@@ -122,8 +130,9 @@ fn disturb(cluster: &mut TestCluster, scenario: Scenario, options: &Options) -> 
     for index in 0..options.clients {
         clients.push(start_client(cluster, &main, index, None, &acks, &stop)?);
     }
-    let saved =
-        (scenario == Scenario::Mixed).then(|| Saved::schedule(cluster, &main.name)).transpose()?;
+    let saved = (scenario == Scenario::Mixed)
+        .then(|| ScheduledCheckpoints::schedule(cluster, &main.name))
+        .transpose()?;
     let monitor = {
         let _on = cluster.runtime.enter();
         Monitor::start(&cluster.coordinators, &main.name)
@@ -136,17 +145,17 @@ fn disturb(cluster: &mut TestCluster, scenario: Scenario, options: &Options) -> 
     let mut tally = injector.newcomers()?;
 
     stop.store(true, Ordering::Relaxed);
-    eprintln!("reading everything back");
-    let counted = cluster.runtime.block_on(count(clients))?;
+    eprintln!("verifying all rows");
+    let counted = cluster.runtime.block_on(verify_clients(clients))?;
     tally = tally.merge(&counted);
     let checkpoints = saved.map_or(Ok(0), |saved| saved.verify(cluster))?;
     Ok(Report { during, checkpoints, ..Report::of(scenario, options, faults, &tally) }
-        .with_seen(&monitor.seen())
-        .with_waits(&acks)
+        .with_observations(&monitor.observed())
+        .with_recovery_times(&acks)
         .with_logs(&logs(cluster)?))
 }
 
-/// What the coordinators said.
+/// Reads the logs of all current and former coordinators.
 pub(crate) fn logs(cluster: &TestCluster) -> Result<Vec<String>> {
     let logs = cluster.processes.coordinators.iter().map(Process::log);
     let logs = logs
@@ -155,7 +164,7 @@ pub(crate) fn logs(cluster: &TestCluster) -> Result<Vec<String>> {
     logs.collect()
 }
 
-pub(crate) async fn count(clients: Vec<JoinHandle<Result<Probe>>>) -> Result<Tally> {
+pub(crate) async fn verify_clients(clients: Vec<JoinHandle<Result<Probe>>>) -> Result<Tally> {
     let mut probes = Vec::new();
     for client in clients {
         probes.push(client.await.context("a client panicked")??);
@@ -174,7 +183,7 @@ pub(crate) fn start_client(
     let joining = Probe::join_timed(&cluster.coordinators, job, index, acks.clone());
     let mut probe = cluster.runtime.block_on(joining)?;
     if let Some(bulk) = bulk {
-        probe.carry(Arc::clone(bulk));
+        probe.set_bulk(Arc::clone(bulk));
     }
     let stop = Arc::clone(stop);
     Ok(cluster.runtime.spawn(async move {

@@ -1,8 +1,11 @@
-//! Workers that come and go in the midst of a pass, and what the model is worth afterwards (docs/protocol.md 7.7).
+//! The `workers` scenario: kills and adds workers in the middle of an epoch, and checks sample
+//! coverage and model quality (docs/protocol.md 7.7).
 //!
-//! `downpour-gen` makes clicks with numbered rows. Six processes of `downpour-worker count-clicks` train a factorization machine on them, and with each sample a
-//! row that counts how often it was trained: once in peace, then, from each seed, while three of them are killed and two others join. Who is to be
-//! killed is stopped first: what it has started then is what may be trained again.
+//! `downpour-gen` generates click data with numbered rows. Six `downpour-worker count-clicks`
+//! processes train a factorization machine on it, and count in a separate table how often each
+//! sample is trained. The first run has no faults. In each later run, three workers chosen by the
+//! seed are killed and two new ones join. A victim is paused before it is killed, to record its
+//! started tasks, which are the only ones that may be trained twice.
 
 use std::fs;
 use std::path::PathBuf;
@@ -21,32 +24,32 @@ use crate::cluster::{DEADLINE, Setup, TestCluster};
 use crate::faults::Scenario;
 
 const SERVERS: usize = 2;
-/// Between the models of two trainings.
+/// Maximum AUC difference between a run with faults and the baseline.
 const AUC_TOLERANCE: f64 = 0.003;
-/// Below the best possible one.
+/// Maximum gap between the baseline AUC and the best possible AUC.
 const AUC_GAP_MAX: f64 = 0.05;
-/// Who is killed is soon no member any more.
+/// A short session timeout, so that the sessions of killed workers expire quickly.
 const SESSION_TIMEOUT: [&str; 2] = ["--session-timeout-ms", "3000"];
-/// Longest that a training may take.
-const PATIENCE: Duration = Duration::from_secs(1800);
+/// Timeout for one training run.
+const TRAINING_TIMEOUT: Duration = Duration::from_secs(1800);
 const POLL: Duration = Duration::from_millis(5);
 
-/// How much there is to train on, and by whom.
+/// The size of the dataset and the number of workers.
 #[derive(Clone, Copy, Debug)]
 pub struct Sizes {
-    /// Samples of a pass.
+    /// Number of samples per epoch.
     pub rows: u64,
-    /// Samples of a task.
+    /// Number of samples per task.
     pub task_rows: u64,
-    /// Samples that the model is judged on.
+    /// Number of held-out samples for evaluation.
     pub test_rows: u64,
-    /// Of a step.
+    /// Batch size, in samples.
     pub batch: u64,
-    /// Workers from the start.
+    /// Initial number of workers.
     pub workers: usize,
-    /// Of these, how many are killed; at most 4.
+    /// Number of workers to kill, at most 4.
     pub killed: u64,
-    /// Workers that join, each after a death.
+    /// Number of workers to add, each after a kill.
     pub joined: u64,
 }
 
@@ -64,96 +67,108 @@ impl Default for Sizes {
     }
 }
 
-/// What came of it.
+/// Results of the `workers` scenario.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     /// Always `workers`.
     pub scenario: Scenario,
-    /// Of the first disturbed training; the others have the numbers after it.
+    /// Seed of the first run with faults. Later runs use consecutive seeds.
     pub seed: u64,
-    /// Samples of the pass.
+    /// Number of samples per epoch.
     pub samples: u64,
-    /// Tasks of the pass.
+    /// Number of tasks per epoch.
     pub tasks: u64,
-    /// The AUC of the truth itself on the same held-out rows.
+    /// AUC of the true model on the held-out samples.
     pub auc_best: f64,
-    /// In peace.
-    pub undisturbed: Training,
-    /// With deaths and joins.
-    pub disturbed: Vec<Training>,
-    /// Largest, between the undisturbed training and another.
+    /// The baseline run, without faults.
+    pub undisturbed: TrainingRun,
+    /// The runs in which workers are killed and added.
+    pub disturbed: Vec<TrainingRun>,
+    /// Largest AUC difference between the baseline and a run with faults.
     pub auc_difference: f64,
 }
 
-/// One training.
+/// Results of one training run.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub struct Training {
-    /// What the deaths followed from.
+pub struct TrainingRun {
+    /// The seed that determined the kills.
     pub seed: u64,
-    /// On rows that nobody trained on.
+    /// AUC on the held-out samples.
     pub auc: f64,
-    /// Samples that were never trained.
+    /// Number of samples that were never trained.
     pub never: u64,
-    /// Samples that were trained exactly once.
+    /// Number of samples that were trained exactly once.
     pub once: u64,
-    /// Samples that were trained more often.
+    /// Number of samples that were trained more than once.
     pub more: u64,
-    /// Tasks with such samples.
+    /// Number of tasks with a sample that was trained more than once.
     pub tasks_again: u64,
-    /// Tasks that those who were killed had started: nobody trains what is only leased.
+    /// Number of tasks that the killed workers had started. Tasks that were only leased have not
+    /// been trained.
     pub tasks_in_flight: u64,
-    /// Workers that were killed.
+    /// Number of workers that were killed.
     pub kills: u64,
-    /// Workers that joined in the midst.
+    /// Number of workers that joined during the run.
     pub joins: u64,
-    /// From the start of the first worker to the end of the last.
+    /// Seconds from the start of the first worker to the exit of the last.
     pub seconds: f64,
 }
 
-impl Training {
-    /// Every sample was trained, and none again that nobody had in flight.
+impl TrainingRun {
+    /// Returns true if every sample was trained, and no more tasks were retrained than the killed
+    /// workers had in flight.
     #[must_use]
-    pub fn is_whole(&self) -> bool {
+    pub fn trained_all(&self) -> bool {
         self.never == 0 && self.tasks_again <= self.tasks_in_flight
     }
 }
 
 impl Report {
-    /// The promises that were not kept.
+    /// Returns the failed checks.
     #[must_use]
-    pub fn broken(&self) -> Vec<String> {
-        let mut broken = Vec::new();
+    pub fn violations(&self) -> Vec<String> {
+        let mut violations = Vec::new();
         if !self.trained_all() {
-            broken
-                .push("a sample was never trained, or one again that nobody had in flight".into());
+            violations.push(
+                "a sample was never trained, or more tasks were retrained than were in \
+                     flight"
+                    .into(),
+            );
         }
         let gap = self.auc_best - self.undisturbed.auc;
         if gap > AUC_GAP_MAX {
-            broken.push(format!("undisturbed, the model is {gap:.4} below the best AUC; at most {AUC_GAP_MAX} shows that it has learned (more --rows?)"));
+            violations.push(format!(
+                "the baseline AUC is {gap:.4} below the best possible, expected at most \
+                 {AUC_GAP_MAX}; try more --rows"
+            ));
         }
         if self.auc_difference > AUC_TOLERANCE {
-            broken.push(format!("AUC differs by {:.4}, at most {AUC_TOLERANCE} was promised (with few --rows it differs by chance)", self.auc_difference));
+            violations.push(format!(
+                "AUC differs from the baseline by {:.4}, expected at most {AUC_TOLERANCE}; with \
+                 few --rows this can be noise",
+                self.auc_difference
+            ));
         }
-        broken
+        violations
     }
 
-    /// Whether the promises were kept.
+    /// Returns true if all checks passed.
     #[must_use]
     pub fn passed(&self) -> bool {
-        self.broken().is_empty()
+        self.violations().is_empty()
     }
 
-    /// Whether every training trained every sample, and none again that nobody had in flight.
+    /// Returns true if every run trained every sample and retrained only in-flight tasks.
     #[must_use]
     pub fn trained_all(&self) -> bool {
-        self.undisturbed.is_whole() && self.disturbed.iter().all(Training::is_whole)
+        self.undisturbed.trained_all() && self.disturbed.iter().all(TrainingRun::trained_all)
     }
 }
 
-/// Trains in peace, and then so many times with deaths and joins.
+/// Trains once without faults, and then `runs` times while workers are killed and added.
 ///
 /// # Errors
-/// A program is missing, a training does not end in time, or the run was interrupted.
+/// Fails if a binary is missing, a training run times out, or the run is interrupted.
 pub fn run(sizes: Sizes, seed: u64, runs: u64, interrupt: &Interrupt) -> Result<Report> {
     let cluster = TestCluster::launch(&Setup {
         servers: SERVERS,
@@ -162,7 +177,7 @@ pub fn run(sizes: Sizes, seed: u64, runs: u64, interrupt: &Interrupt) -> Result<
         ..Setup::default()
     })?;
     let report = trainings(&cluster, sizes, (seed, runs), interrupt)?;
-    // What a model is worth no log tells.
+    // The logs do not help to debug model quality, so keep them only for coverage failures.
     if report.trained_all() {
         cluster.stop()?;
     }
@@ -175,15 +190,15 @@ fn trainings(
     (seed, runs): (u64, u64),
     interrupt: &Interrupt,
 ) -> Result<Report> {
-    let mut field = Field { cluster, sizes, interrupt, data: PathBuf::new(), started: 0 };
+    let mut runner = Runner { cluster, sizes, interrupt, data: PathBuf::new(), started: 0 };
     eprintln!("writing {} samples", sizes.rows);
-    let auc_best = field.write_data()?;
-    let undisturbed = field.training("peace", None)?;
-    eprintln!("in peace: {undisturbed:?}");
+    let auc_best = runner.write_data()?;
+    let undisturbed = runner.training("peace", None)?;
+    eprintln!("baseline: {undisturbed:?}");
     let mut disturbed = Vec::new();
     for seed in (0..runs).map(|number| seed.wrapping_add(number)) {
-        let training = field.training(&format!("seed-{seed}"), Some(seed))?;
-        eprintln!("disturbed: {training:?}");
+        let training = runner.training(&format!("seed-{seed}"), Some(seed))?;
+        eprintln!("with faults: {training:?}");
         disturbed.push(training);
     }
     let differences = disturbed.iter().map(|one| (one.auc - undisturbed.auc).abs());
@@ -199,18 +214,18 @@ fn trainings(
     })
 }
 
-/// Where the workers are.
-struct Field<'a> {
+/// Starts and supervises the worker processes.
+struct Runner<'a> {
     cluster: &'a TestCluster,
     sizes: Sizes,
     interrupt: &'a Interrupt,
     data: PathBuf,
-    /// Programs so far: each has a name of its own.
+    /// Number of processes started so far, used to give each a unique name.
     started: u64,
 }
 
-impl Field<'_> {
-    /// What the best model would score.
+impl Runner<'_> {
+    /// Generates the dataset and returns the best possible AUC.
     fn write_data(&mut self) -> Result<f64> {
         self.data = self.cluster.processes.subdir("clicks")?;
         let Sizes { rows, task_rows, test_rows, .. } = self.sizes;
@@ -221,9 +236,9 @@ impl Field<'_> {
         let mut args: Vec<String> = args.split_whitespace().map(Into::into).collect();
         args.push(self.data.display().to_string());
         let mut program = self.cluster.processes.run("gen", "downpour-gen", args)?;
-        program.wait_success(PATIENCE)?;
-        let best = said(&program)?["ceiling"]["auc"].as_f64();
-        best.context("downpour-gen does not say what is best")
+        program.wait_success(TRAINING_TIMEOUT)?;
+        let best = last_json_line(&program)?["ceiling"]["auc"].as_f64();
+        best.context("the output of downpour-gen has no ceiling.auc")
     }
 
     fn start(&mut self, job: &str, mode: &str) -> Result<Process> {
@@ -237,53 +252,55 @@ impl Field<'_> {
         Ok(self.cluster.processes.run(&name, "downpour-bench-worker", args)?)
     }
 
-    fn training(&mut self, job: &str, seed: Option<u64>) -> Result<Training> {
+    fn training(&mut self, job: &str, seed: Option<u64>) -> Result<TrainingRun> {
         let began = Instant::now();
-        let mut training = Training { seed: seed.unwrap_or(0), ..Training::default() };
+        let mut training = TrainingRun { seed: seed.unwrap_or(0), ..TrainingRun::default() };
         let workers = (0..self.sizes.workers).map(|_| self.start(job, "train"));
         let mut workers: Vec<Process> = workers.collect::<Result<_>>()?;
         if let Some(seed) = seed {
-            self.disturb(job, seed, &mut workers, &mut training)?;
+            self.kill_and_add_workers(job, seed, &mut workers, &mut training)?;
         }
         for worker in &mut workers {
-            worker.wait_success(PATIENCE)?;
+            worker.wait_success(TRAINING_TIMEOUT)?;
         }
         training.seconds = began.elapsed().as_secs_f64();
         let tasks = self.sizes.rows.div_ceil(self.sizes.task_rows);
         let done = self.status(job)?.map_or(0, |job| tasks_done(&job));
-        ensure!(done == tasks, "{done} of {tasks} tasks are done, and all workers have ended");
+        ensure!(done == tasks, "all workers exited, but only {done} of {tasks} tasks are done");
         let mut evaluation = self.start(job, "evaluate")?;
-        evaluation.wait_success(PATIENCE)?;
-        training.auc = said(&evaluation)?["auc"].as_f64().context("no AUC")?;
+        evaluation.wait_success(TRAINING_TIMEOUT)?;
+        training.auc = last_json_line(&evaluation)?["auc"]
+            .as_f64()
+            .context("the evaluation output has no AUC")?;
         self.count(job, &mut training)?;
         let view = self.cluster.runtime.block_on(self.cluster.coordinators.job(job))?;
         self.cluster.runtime.block_on(self.cluster.coordinators.delete_job(view.job))?;
         Ok(training)
     }
 
-    fn disturb(
+    fn kill_and_add_workers(
         &mut self,
         job: &str,
         seed: u64,
         workers: &mut Vec<Process>,
-        training: &mut Training,
+        training: &mut TrainingRun,
     ) -> Result<()> {
         let Sizes { rows, task_rows, killed: deaths, joined, .. } = self.sizes;
         let all = rows.div_ceil(task_rows);
         let draw = |number: u64, below: u64| mix64(mix64(seed).wrapping_add(number)) % below.max(1);
-        let mut killed = Killed::default();
+        let mut killed = KilledWorkers::default();
         for death in 0..deaths {
-            // Apart from each other, and while there is something left to do.
+            // Space the kills apart, and schedule them while tasks remain.
             let when = all * (death + 1) / 5 + draw(death, all / 10);
             self.wait_for(job, |status| {
-                killed.look(status);
+                killed.observe(status);
                 tasks_done(status) >= when
             })?;
             let mut victim = workers.remove(draw(deaths + death, workers.len() as u64) as usize);
             victim.check()?;
             victim.signal(Signal::STOP)?;
             killed.0.push((victim.name().to_owned(), 0));
-            killed.look(&self.status(job)?.context("the job is gone")?);
+            killed.observe(&self.status(job)?.context("the job no longer exists")?);
             victim.kill()?;
             training.kills += 1;
             if training.joins < joined {
@@ -291,39 +308,39 @@ impl Field<'_> {
                 training.joins += 1;
             }
         }
-        self.wait_for(job, |status| killed.look(status) == 0)?;
-        training.tasks_in_flight = killed.0.iter().map(|(_, held)| held).sum();
+        self.wait_for(job, |status| killed.observe(status) == 0)?;
+        training.tasks_in_flight = killed.0.iter().map(|(_, tasks)| tasks).sum();
         Ok(())
     }
 
     fn wait_for(&self, job: &str, mut condition: impl FnMut(&v1::JobStatus) -> bool) -> Result<()> {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TRAINING_TIMEOUT;
         loop {
             ensure!(!self.interrupt.is_set(), "interrupted");
             if self.status(job)?.is_some_and(|status| condition(&status)) {
                 return Ok(());
             }
-            ensure!(Instant::now() < end, "{job} does not get on");
+            ensure!(Instant::now() < end, "job {job} timed out");
             std::thread::sleep(POLL);
         }
     }
 
     fn status(&self, name: &str) -> Result<Option<v1::JobStatus>> {
         let cluster = self.cluster.runtime.block_on(self.cluster.coordinators.cluster())?;
-        let is_it = |job: &v1::JobStatus| {
+        let has_name = |job: &v1::JobStatus| {
             let spec = job.view.as_ref().and_then(|view| view.spec.as_ref());
             spec.is_some_and(|spec| spec.name == name)
         };
-        Ok(cluster.jobs.into_iter().find(is_it))
+        Ok(cluster.jobs.into_iter().find(has_name))
     }
 
-    /// How often each sample was trained.
-    fn count(&self, job: &str, training: &mut Training) -> Result<()> {
+    /// Reads how often each sample was trained and records the counts in `training`.
+    fn count(&self, job: &str, training: &mut TrainingRun) -> Result<()> {
         let counts = self.cluster.runtime.block_on(async {
             let coordinators = &self.cluster.coordinators;
             let view: JobView = coordinators.job(job).await?;
             let counted = view.variables.iter().find(|one| one.spec.name == "samples");
-            let variable = counted.context("nobody counted")?.id;
+            let variable = counted.context("the job has no `samples` table")?.id;
             let options = SessionOptions { deadline: DEADLINE, ..SessionOptions::worker("count") };
             let session = Session::open(coordinators, &Job::Existing(job.into()), options).await?;
             let mut counts: Vec<f32> = Vec::new();
@@ -332,28 +349,30 @@ impl Field<'_> {
                 let mut values = vec![0.0; keys.len()];
                 let rows = TableRows { variable, keys, values: &mut values };
                 session.pull(&mut [rows], None).await.context("read the counters")?;
-                // Each time takes one off.
+                // Training a sample subtracts 1 from its row.
                 counts.extend(values.iter().map(|value| -value));
             }
             session.close().await?;
             anyhow::Ok(counts)
         })?;
-        tell(&counts, self.sizes.task_rows as usize, training);
+        summarize(&counts, self.sizes.task_rows as usize, training);
         Ok(())
     }
 }
 
-/// Workers that were killed, each with the most tasks that it was seen to have started since it was stopped: what it had asked for before may still come true.
+/// The killed workers, each with the peak number of started tasks observed since it was paused. A
+/// request it sent before the pause may still be committed.
 #[derive(Default)]
-struct Killed(Vec<(String, u64)>);
+struct KilledWorkers(Vec<(String, u64)>);
 
-impl Killed {
-    /// How many of them are still taken for members.
-    fn look(&mut self, status: &v1::JobStatus) -> usize {
+impl KilledWorkers {
+    /// Updates the peaks from `status`, and returns how many of the killed workers still have an
+    /// open session.
+    fn observe(&mut self, status: &v1::JobStatus) -> usize {
         let mut open = 0;
-        for (name, most) in &mut self.0 {
+        for (name, peak) in &mut self.0 {
             for session in status.sessions.iter().filter(|session| session.name == *name) {
-                *most = (*most).max(session.tasks_started.into());
+                *peak = (*peak).max(session.tasks_started.into());
                 open += 1;
             }
         }
@@ -361,8 +380,8 @@ impl Killed {
     }
 }
 
-/// Tasks are stretches of as many samples.
-fn tell(counts: &[f32], task_rows: usize, training: &mut Training) {
+/// Summarizes the per-sample `counts` in `training`. A task is `task_rows` consecutive samples.
+fn summarize(counts: &[f32], task_rows: usize, training: &mut TrainingRun) {
     let with = |wanted: fn(&f32) -> bool| counts.iter().filter(|count| wanted(count)).count();
     training.never = with(|count| *count < 1.0) as u64;
     training.more = with(|count| *count > 1.0) as u64;
@@ -373,15 +392,15 @@ fn tell(counts: &[f32], task_rows: usize, training: &mut Training) {
 }
 
 fn tasks_done(status: &v1::JobStatus) -> u64 {
-    status.ledger.as_ref().map_or(0, |ledger| ledger.tasks_done)
+    status.task_queue.as_ref().map_or(0, |ledger| ledger.tasks_done)
 }
 
-/// The last line of what it said.
-fn said(program: &Process) -> Result<serde_json::Value> {
+/// Parses the last JSON line in the log of `program`.
+fn last_json_line(program: &Process) -> Result<serde_json::Value> {
     let log = program.log();
     let text = fs::read_to_string(log).with_context(|| format!("read {}", log.display()))?;
     let Some(line) = text.lines().rev().find(|line| line.starts_with('{')) else {
-        bail!("{} says nothing:\n{text}", program.name())
+        bail!("{} printed no JSON:\n{text}", program.name())
     };
     serde_json::from_str(line).with_context(|| format!("{}: {line}", program.name()))
 }
@@ -391,32 +410,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_most_that_a_dead_worker_was_seen_to_have_started_counts() {
+    fn killed_worker_counts_its_peak_of_started_tasks() {
         let has = |name: &str, tasks_started| v1::SessionView {
             name: name.into(),
             tasks_started,
-            // With those that it may lose before it begins them.
-            tasks_held: tasks_started + 4,
+            // Includes leased tasks, which may be reassigned before they start.
+            tasks_leased: tasks_started + 4,
             ..Default::default()
         };
         let status = |sessions| v1::JobStatus { sessions, ..Default::default() };
-        let mut killed = Killed(vec![("a".into(), 0), ("b".into(), 0)]);
-        assert_eq!(killed.look(&status(vec![has("a", 2), has("b", 1), has("c", 9)])), 2);
-        assert_eq!(killed.look(&status(vec![has("a", 3)])), 1);
-        assert_eq!(killed.look(&status(Vec::new())), 0);
+        let mut killed = KilledWorkers(vec![("a".into(), 0), ("b".into(), 0)]);
+        assert_eq!(killed.observe(&status(vec![has("a", 2), has("b", 1), has("c", 9)])), 2);
+        assert_eq!(killed.observe(&status(vec![has("a", 3)])), 1);
+        assert_eq!(killed.observe(&status(Vec::new())), 0);
         assert_eq!(killed.0, [("a".into(), 3), ("b".into(), 1)]);
     }
 
     #[test]
-    fn samples_are_counted_by_how_often_they_were_trained_and_tasks_that_were_trained_again() {
-        let mut training = Training { tasks_in_flight: 1, ..Training::default() };
-        tell(&[1.0, 1.0, 2.0, 3.0, 1.0, 1.0, 1.0], 2, &mut training);
-        let Training { never, once, more, tasks_again, .. } = training;
+    fn counts_missed_and_retrained_samples_and_tasks() {
+        let mut training = TrainingRun { tasks_in_flight: 1, ..TrainingRun::default() };
+        summarize(&[1.0, 1.0, 2.0, 3.0, 1.0, 1.0, 1.0], 2, &mut training);
+        let TrainingRun { never, once, more, tasks_again, .. } = training;
         assert_eq!((never, once, more, tasks_again), (0, 5, 2, 1));
-        assert!(training.is_whole());
-        tell(&[1.0, 2.0, 2.0, 1.0], 2, &mut training);
-        assert!(!training.is_whole(), "nobody had the second one");
-        tell(&[1.0, 0.0], 2, &mut training);
-        assert!(training.never == 1 && !training.is_whole());
+        assert!(training.trained_all());
+        summarize(&[1.0, 2.0, 2.0, 1.0], 2, &mut training);
+        assert!(!training.trained_all(), "only one task was in flight");
+        summarize(&[1.0, 0.0], 2, &mut training);
+        assert!(training.never == 1 && !training.trained_all());
     }
 }

@@ -1,4 +1,4 @@
-//! The checkpoints in a store: finding, proving, deleting.
+//! Lists, verifies and deletes the checkpoints in a store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -9,17 +9,17 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tracing::warn;
 
 use crate::manifest::{Manifest, ShardEntry};
-use crate::name::{CheckpointName, DELETED, MANIFEST, job_folder, job_of_folder};
+use crate::name::{CheckpointName, DELETED, MANIFEST, job_dir_name, job_from_dir_name};
 use crate::read::ShardReader;
 use crate::store::{Store, Stored};
 use crate::write::{Scratch, ShardFile};
 use crate::{Error, Malformed};
 
-/// Largest manifest: of 65,536 shards and 4,096 variables.
+/// Maximum size of a manifest. Large enough for 65,536 shards and 4,096 variables.
 const MANIFEST_BYTES_MAX: u64 = 64 << 20;
-/// Files or folders that are looked for at a time.
-const LOOKS_AT_ONCE: usize = 32;
-/// Checkpoints that are looked at to find what is left of some.
+/// Maximum number of concurrent file lookups or directory listings.
+const CONCURRENT_LOOKUPS_MAX: usize = 32;
+/// Maximum number of checkpoints that one sweep inspects for leftover files.
 const SWEPT_MAX: usize = 100;
 
 /// The checkpoints of one store.
@@ -28,77 +28,80 @@ pub struct Catalog {
     store: Store,
 }
 
-/// One file of what a shard is restored from.
+/// One of the files that a shard is restored from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Link {
-    /// The checkpoint that it is in.
+pub struct ChainFile {
+    /// The checkpoint that contains the file.
     pub checkpoint: CheckpointName,
-    /// What its manifest says.
+    /// The file's entry in that checkpoint's manifest.
     pub entry: ShardEntry,
 }
 
-/// What [`Catalog::latest`] found.
+/// The result of [`Catalog::latest`].
 #[derive(Debug)]
 pub struct Latest {
-    /// Of the newest whole checkpoint.
+    /// The manifest of the newest complete checkpoint.
     pub manifest: Manifest,
-    /// Newer ones that were passed over, newest first, and what is wrong with each.
+    /// Newer checkpoints that were skipped, newest first, each with its error.
     pub damaged: Vec<(CheckpointName, Error)>,
 }
 
-/// What [`Catalog::keep`] did.
+/// The result of [`Catalog::prune`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Kept {
-    /// What stays, oldest first.
+pub struct PruneResult {
+    /// The retained checkpoints, oldest first.
     pub kept: Vec<CheckpointName>,
-    /// What was deleted, newest first.
+    /// The deleted checkpoints, newest first.
     pub deleted: Vec<CheckpointName>,
 }
 
-/// The checkpoints of a job, by whether they are to be kept.
+/// A job's checkpoints, split into those to retain and those to delete.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Sorted {
-    /// What stays, oldest first.
+pub struct RetentionPlan {
+    /// The checkpoints to retain, oldest first.
     pub kept: Vec<CheckpointName>,
-    /// What is older than that and not needed, newest first: an increment before what it builds on.
+    /// Older checkpoints that are no longer needed, newest first, so that an incremental checkpoint
+    /// precedes its base.
     pub surplus: Vec<Manifest>,
 }
 
 impl Catalog {
-    /// Of a store.
+    /// Creates a catalog of the checkpoints in `store`.
     #[must_use]
     pub fn new(store: Store) -> Self {
         Catalog { store }
     }
 
-    /// Where it is.
+    /// Returns the underlying store.
     #[must_use]
     pub fn store(&self) -> &Store {
         &self.store
     }
 
-    /// Jobs that have a folder here.
+    /// Returns the names of the jobs that have a directory in the store.
     ///
     /// # Errors
-    /// The place failed.
+    /// Fails if the store cannot be listed.
     pub async fn jobs(&self) -> Result<Vec<String>, Error> {
-        let folders = self.store.folders("").await?;
-        Ok(folders.iter().filter_map(|folder| job_of_folder(folder)).collect())
+        let dirs = self.store.list_dirs("").await?;
+        Ok(dirs.iter().filter_map(|dir| job_from_dir_name(dir)).collect())
     }
 
-    /// The checkpoints of a job that have a folder, oldest first; those that were never finished have no manifest.
+    /// Returns the names of a job's checkpoint directories, oldest first. This includes unfinished
+    /// checkpoints, which have no manifest.
     ///
     /// # Errors
-    /// The place failed.
+    /// Fails if the store cannot be listed.
     pub async fn names(&self, job: &str) -> Result<Vec<CheckpointName>, Error> {
-        let folders = self.store.folders(&self.folder(job)?).await?;
-        Ok(folders.into_iter().filter_map(|name| CheckpointName::new(name).ok()).collect())
+        let dirs = self.store.list_dirs(&self.job_dir(job)?).await?;
+        Ok(dirs.into_iter().filter_map(|name| CheckpointName::new(name).ok()).collect())
     }
 
-    /// The whole checkpoints of a job, oldest first. A manifest that is damaged is an error in its place.
+    /// Returns a job's complete checkpoints, oldest first. A damaged manifest appears as an error
+    /// in its entry.
     ///
     /// # Errors
-    /// The place failed.
+    /// Fails if the store cannot be read.
     pub async fn list(
         &self,
         job: &str,
@@ -107,8 +110,9 @@ impl Catalog {
             let manifest = self.manifest(job, &name).await;
             (name, manifest)
         });
-        // There may be thousands, and a bucket takes its time for each.
-        let mut manifests = stream::iter(manifests).buffered(LOOKS_AT_ONCE);
+        // Read concurrently: there may be thousands of manifests, and object stores have high
+        // latency.
+        let mut manifests = stream::iter(manifests).buffered(CONCURRENT_LOOKUPS_MAX);
         let mut listed = Vec::new();
         while let Some((name, manifest)) = manifests.next().await {
             match manifest {
@@ -120,23 +124,24 @@ impl Catalog {
         Ok(listed)
     }
 
-    /// What a checkpoint consists of.
+    /// Reads the manifest of a checkpoint.
     ///
     /// # Errors
-    /// It is missing, deleted or damaged.
+    /// Fails if the manifest is missing or damaged, or the checkpoint is marked for deletion.
     pub async fn manifest(&self, job: &str, name: &CheckpointName) -> Result<Manifest, Error> {
         let manifest = self.manifest_even_if_marked(job, name).await?;
-        // Looked for last: deleting marks first, so a manifest without a mark was whole when it was read.
+        // Check the marker last. Deletion writes the marker first, so if there is none, the
+        // checkpoint was complete when its manifest was read.
         if self.is_deleted(job, name).await? {
             return Err(Error::Missing(self.store.full_name(&self.object(job, name, MANIFEST)?)));
         }
         Ok(manifest)
     }
 
-    /// Whether a checkpoint is marked as deleted: whatever else is there of it goes.
+    /// Returns true if the checkpoint is marked for deletion, even if some of its files remain.
     ///
     /// # Errors
-    /// The place failed.
+    /// Fails if the store cannot be read.
     pub async fn is_deleted(&self, job: &str, name: &CheckpointName) -> Result<bool, Error> {
         self.store.exists(&self.object(job, name, DELETED)?).await
     }
@@ -148,28 +153,32 @@ impl Catalog {
     ) -> Result<Manifest, Error> {
         let object = self.object(job, name, MANIFEST)?;
         let text = self.store.read(&object, MANIFEST_BYTES_MAX).await?;
-        let bad = |bad: Malformed| bad.of(self.store.full_name(&object));
+        let bad = |bad: Malformed| bad.in_object(self.store.full_name(&object));
         let manifest = Manifest::from_json(&text).map_err(bad)?;
         if manifest.checkpoint != *name || manifest.job.name != job {
             let found = format!("{} of job {:?}", manifest.checkpoint, manifest.job.name);
-            let problem = format!("is of {found}, but lies in the folder of another");
+            let problem = format!(
+                "manifest describes {found}, but is stored in another checkpoint's directory"
+            );
             return Err(bad(Malformed::new("checkpoint", problem)));
         }
         Ok(manifest)
     }
 
-    /// The newest checkpoint whose manifest is whole and whose files are [there](Catalog::look). Those that are passed over are told in the log.
+    /// Returns the newest checkpoint whose manifest is valid and whose files
+    /// [exist](Catalog::check_files). Logs a warning for each damaged checkpoint it skips.
     ///
     /// # Errors
-    /// There is none ([`Error::Missing`]), all that there are are damaged, or the place failed.
+    /// Fails if there is no checkpoint ([`Error::Missing`]), all checkpoints are damaged, or the
+    /// store cannot be read.
     pub async fn latest(&self, job: &str) -> Result<Latest, Error> {
         self.latest_before(job, None).await
     }
 
-    /// As [`Catalog::latest`], of those that are older than `before`.
+    /// Like [`Catalog::latest`], but considers only checkpoints older than `before`.
     ///
     /// # Errors
-    /// See there.
+    /// See [`Catalog::latest`].
     pub async fn latest_before(
         &self,
         job: &str,
@@ -179,37 +188,38 @@ impl Catalog {
         let names = self.names(job).await?;
         for name in names.iter().rev().filter(|name| before.is_none_or(|before| *name < before)) {
             let manifest = match self.manifest(job, name).await {
-                // It is being written, or was deleted.
+                // The checkpoint is still being written, or was deleted.
                 Err(Error::Missing(_)) => continue,
                 manifest => manifest,
             };
             let found = match manifest {
-                Ok(manifest) => self.look(&manifest).await.map(|()| manifest),
+                Ok(manifest) => self.check_files(&manifest).await.map(|()| manifest),
                 broken => broken,
             };
             match found {
                 Ok(manifest) => return Ok(Latest { manifest, damaged }),
                 Err(error @ (Error::Missing(_) | Error::Structure { .. } | Error::Size { .. })) => {
-                    warn!(job, checkpoint = %name, %error, "it is damaged: an older one is looked for");
+                    warn!(job, checkpoint = %name, %error, "checkpoint is damaged; trying an older one");
                     damaged.push((name.clone(), error));
                 }
                 Err(error) => return Err(error),
             }
         }
-        let folder = self.store.full_name(&self.folder(job)?);
+        let dir = self.store.full_name(&self.job_dir(job)?);
         match damaged.first() {
-            // Who finds none begins from nothing, and must not do so here.
+            // Not `Error::Missing`: callers treat that as a reason to start training from scratch.
             Some((_, error)) => {
-                Err(Malformed::new("checkpoints", format!("none is whole: {error}")).of(folder))
+                Err(Malformed::new("checkpoints", format!("all are damaged: {error}"))
+                    .in_object(dir))
             }
-            None => Err(Error::Missing(format!("a whole checkpoint in {folder}"))),
+            None => Err(Error::Missing(format!("complete checkpoint in {dir}"))),
         }
     }
 
-    /// Stores the file of a shard and says what the manifest has to say of it.
+    /// Stores a shard file and returns its manifest entry.
     ///
     /// # Errors
-    /// The name is taken, or the place failed.
+    /// Fails if the file already exists or the store cannot be written.
     pub async fn create_file(
         &self,
         job: &str,
@@ -225,50 +235,61 @@ impl Catalog {
         Ok(ShardEntry { bytes, crc32, ..entry })
     }
 
-    /// Makes a checkpoint one. Its files must be there.
+    /// Writes the manifest, which completes the checkpoint. All shard files must already be stored.
     ///
     /// # Errors
-    /// It is one already, it was deleted meanwhile or what it builds on was, or the place failed.
+    /// Fails if the manifest already exists, the checkpoint or one of its bases was deleted in the
+    /// meantime, or the store cannot be written.
     pub async fn create_manifest(&self, manifest: &Manifest) -> Result<(), Error> {
         let Manifest { checkpoint, job, .. } = manifest;
         let object = self.object(&job.name, checkpoint, MANIFEST)?;
         let json = manifest.to_json();
         let stored = self.store.create(&object, json.len() as u64, io::Cursor::new(json)).await;
         let created = match stored {
-            // Who wrote it may have died before it looked.
+            // The previous writer may have crashed before the check below, so run it in this case
+            // too.
             created @ (Ok(_) | Err(Error::Exists(_))) => created.map(drop),
             Err(error) => return Err(error),
         };
-        // Whoever writes may have slept since it had the right to, while another wrote and deleted the same one. And whoever deletes marks first and looks then who builds on that.
+        // This writer may have been paused while another one wrote and deleted the same checkpoint.
+        // A base may also be gone: deletion writes its marker first and only then looks for
+        // dependents.
         for one in [checkpoint].into_iter().chain(&manifest.chain) {
             if self.is_deleted(&job.name, one).await? {
-                // What another wrote may count already: that is decided elsewhere.
+                // Only clean up our own manifest. One from another writer may already be committed,
+                // which is decided elsewhere.
                 if created.is_ok() {
                     self.mark(&job.name, checkpoint).await?;
                     self.erase(&job.name, checkpoint).await?;
                 }
-                return Err(Error::Missing(self.store.full_name(&self.of(&job.name, one)?)));
+                return Err(Error::Missing(
+                    self.store.full_name(&self.checkpoint_dir(&job.name, one)?),
+                ));
             }
         }
         created
     }
 
-    /// The manifests that `manifest` builds on, oldest first, and itself. Of one that others build on a mark means nothing but that nothing new builds on it.
+    /// Returns the manifests that `manifest` is based on, oldest first, followed by `manifest`
+    /// itself. Deletion markers on bases are ignored: they only prevent new dependents.
     ///
     /// # Errors
-    /// One is missing or damaged, or they do not belong together.
+    /// Fails if a manifest is missing or damaged, or the manifests do not form a chain.
     pub async fn chain(&self, manifest: Manifest) -> Result<Vec<Manifest>, Error> {
         let mut chain = Vec::with_capacity(manifest.chain.len() + 1);
         for name in &manifest.chain {
             let base = self.manifest_even_if_marked(&manifest.job.name, name).await?;
-            let whole = base.chain == manifest.chain[..chain.len()];
-            if !whole
+            let complete = base.chain == manifest.chain[..chain.len()];
+            if !complete
                 || base.job.shards != manifest.job.shards
                 || base.job.seed != manifest.job.seed
             {
                 let object = self.object(&manifest.job.name, name, MANIFEST)?;
-                let problem = format!("is not what {} builds on", manifest.checkpoint);
-                return Err(Malformed::new("chain", problem).of(self.store.full_name(&object)));
+                let problem =
+                    format!("not the base that checkpoint {} was taken from", manifest.checkpoint);
+                return Err(
+                    Malformed::new("chain", problem).in_object(self.store.full_name(&object))
+                );
             }
             chain.push(base);
         }
@@ -276,10 +297,10 @@ impl Catalog {
         Ok(chain)
     }
 
-    /// A checkpoint that another one may build on.
+    /// Returns the manifest of a checkpoint if it can be the base of an incremental checkpoint.
     ///
     /// # Errors
-    /// It or what it builds on is missing, marked as deleted or damaged.
+    /// Fails if the checkpoint or one of its bases is missing, marked for deletion or damaged.
     pub async fn base(&self, job: &str, name: &CheckpointName) -> Result<Manifest, Error> {
         let base = self.manifest(job, name).await?;
         for one in &base.chain {
@@ -288,10 +309,10 @@ impl Catalog {
         Ok(base)
     }
 
-    /// Opens a file of a checkpoint, its bytes and its structure proved.
+    /// Opens a shard file of a checkpoint and verifies its checksum and structure.
     ///
     /// # Errors
-    /// Names the file: missing, cut off, corrupt, or of another checkpoint.
+    /// Fails if the file is missing, truncated or corrupt, or belongs to another checkpoint.
     pub async fn open_file(
         &self,
         manifest: &Manifest,
@@ -314,62 +335,71 @@ impl Catalog {
             object: name.clone(),
             source: io::Error::other(error),
         })??;
-        manifest.check_head(shard, opened.head()).map_err(|bad| bad.of(name))?;
+        manifest.check_header(shard, opened.header()).map_err(|bad| bad.in_object(name))?;
         Ok(opened)
     }
 
-    /// Looks whether all files of a checkpoint and of what it builds on are there, and as long as they were. What is in them is proved by whoever reads them.
+    /// Checks that all files of a checkpoint and its bases exist and have the expected size. Their
+    /// contents are verified when they are read.
     ///
     /// # Errors
-    /// Names a file that is missing or has another size.
-    pub async fn look(&self, manifest: &Manifest) -> Result<(), Error> {
+    /// Fails if a file is missing or has the wrong size.
+    pub async fn check_files(&self, manifest: &Manifest) -> Result<(), Error> {
         let chain = self.chain(manifest.clone()).await?;
         let mut files = Vec::new();
         for shard in (0..manifest.job.shards).map(ShardId) {
-            for (of, link) in links(&chain, shard).map_err(|bad| bad.of(self.store.uri()))? {
-                files.push(self.file(of, shard, &link.entry)?);
+            for (owner, chain_file) in
+                chain_files(&chain, shard).map_err(|bad| bad.in_object(self.store.uri()))?
+            {
+                files.push(self.file(owner, shard, &chain_file.entry)?);
             }
         }
-        self.look_for(files).await
+        self.check_sizes(files).await
     }
 
-    /// As [`Catalog::look`], for the files of this checkpoint alone.
+    /// Like [`Catalog::check_files`], but ignores the checkpoint's bases.
     ///
     /// # Errors
-    /// See there.
-    pub async fn look_at_own(&self, manifest: &Manifest) -> Result<(), Error> {
+    /// See [`Catalog::check_files`].
+    pub async fn check_own_files(&self, manifest: &Manifest) -> Result<(), Error> {
         let files = (0..).map(ShardId).zip(&manifest.files);
         let files = files.map(|(shard, entry)| self.file(manifest, shard, entry));
-        self.look_for(files.collect::<Result<_, _>>()?).await
+        self.check_sizes(files.collect::<Result<_, _>>()?).await
     }
 
-    /// Objects with their sizes. Their folders are listed: a request for each file of a thousand shards and their increments takes a bucket minutes.
-    async fn look_for(&self, files: Vec<(String, u64)>) -> Result<(), Error> {
-        let mut folders: BTreeMap<String, Vec<(String, u64)>> = BTreeMap::new();
+    /// Checks that each object exists with the given size. Uses directory listings, because one
+    /// request per file takes minutes on an object store with a thousand shards and incremental
+    /// checkpoints.
+    async fn check_sizes(&self, files: Vec<(String, u64)>) -> Result<(), Error> {
+        let mut dirs: BTreeMap<String, Vec<(String, u64)>> = BTreeMap::new();
         for (object, bytes) in files {
-            let (folder, name) = object.rsplit_once('/').unwrap_or(("", &object));
-            folders.entry(folder.into()).or_default().push((name.into(), bytes));
+            let (dir, name) = object.rsplit_once('/').unwrap_or(("", &object));
+            dirs.entry(dir.into()).or_default().push((name.into(), bytes));
         }
-        let lists = folders.into_iter().map(|(folder, files)| self.not_listed(folder, files));
-        let doubtful = stream::iter(lists).buffer_unordered(LOOKS_AT_ONCE).concat().await;
-        // A listing may be behind, or fail for the name of a stranger's file: only a file itself says that it is not right.
-        let look =
-            |(object, bytes): (String, u64)| async move { self.store.look(&object, bytes).await };
-        let looks = doubtful.into_iter().map(look);
-        stream::iter(looks).buffer_unordered(LOOKS_AT_ONCE).try_collect().await
+        let lists = dirs.into_iter().map(|(dir, files)| self.not_listed(dir, files));
+        let suspects = stream::iter(lists).buffer_unordered(CONCURRENT_LOOKUPS_MAX).concat().await;
+        // A listing may be stale, or fail on the name of an unrelated file. Check each suspect file
+        // directly before reporting an error.
+        let check = |(object, bytes): (String, u64)| async move {
+            self.store.check_size(&object, bytes).await
+        };
+        let checks = suspects.into_iter().map(check);
+        stream::iter(checks).buffer_unordered(CONCURRENT_LOOKUPS_MAX).try_collect().await
     }
 
-    /// Of a folder's files, the objects that its listing does not show with these sizes.
-    async fn not_listed(&self, folder: String, files: Vec<(String, u64)>) -> Vec<(String, u64)> {
-        let listed = self.store.sizes(&folder).await.unwrap_or_default();
+    /// Returns the objects among `files` that the directory listing does not show with the expected
+    /// size.
+    async fn not_listed(&self, dir: String, files: Vec<(String, u64)>) -> Vec<(String, u64)> {
+        let listed = self.store.list_sizes(&dir).await.unwrap_or_default();
         let others = files.into_iter().filter(|(name, bytes)| listed.get(name) != Some(bytes));
-        others.map(|(name, bytes)| (format!("{folder}/{name}"), bytes)).collect()
+        others.map(|(name, bytes)| (format!("{dir}/{name}"), bytes)).collect()
     }
 
-    /// Reads every byte of a checkpoint and of what it builds on. `progress` is told the bytes of each file that is right.
+    /// Reads and verifies every byte of a checkpoint and its bases. Calls `progress` with the size
+    /// of each verified file.
     ///
     /// # Errors
-    /// Names the first file that is not.
+    /// Fails on the first invalid file.
     pub async fn verify(
         &self,
         manifest: Manifest,
@@ -379,25 +409,29 @@ impl Catalog {
         let chain = self.chain(manifest).await?;
         let shards = chain.last().map_or(0, |manifest| manifest.job.shards);
         for shard in (0..shards).map(ShardId) {
-            for (manifest, link) in links(&chain, shard).map_err(|bad| bad.of(self.store.uri()))? {
+            for (manifest, chain_file) in
+                chain_files(&chain, shard).map_err(|bad| bad.in_object(self.store.uri()))?
+            {
                 let reader = self.open_file(manifest, shard, scratch).await?;
                 let checked = threads::blocking(move || reader.check()).await;
-                let object = self.store.full_name(&link.entry.object(shard));
+                let object = self.store.full_name(&chain_file.entry.object(shard));
                 checked
                     .map_err(|error| Error::Io { object, source: io::Error::other(error) })??;
-                progress(link.entry.bytes);
+                progress(chain_file.entry.bytes);
             }
         }
         Ok(())
     }
 
-    /// Deletes a checkpoint: its manifest first, so that it is never listed without its files. One that was broken off, or is marked already, too.
+    /// Deletes a checkpoint, even one that is unfinished or already marked for deletion. The
+    /// manifest is removed first, so the checkpoint is never listed without its files.
     ///
     /// # Errors
-    /// Nothing is there of it, another one builds on it, or the place failed.
+    /// Fails if the checkpoint does not exist, another checkpoint is based on it, or the store
+    /// fails.
     pub async fn delete(&self, job: &str, name: &CheckpointName) -> Result<(), Error> {
         if !self.names(job).await?.contains(name) {
-            return Err(Error::Missing(self.store.full_name(&self.of(job, name)?)));
+            return Err(Error::Missing(self.store.full_name(&self.checkpoint_dir(job, name)?)));
         }
         for (other, manifest) in self.list(job).await? {
             if manifest.is_ok_and(|manifest| manifest.chain.contains(name)) {
@@ -410,60 +444,62 @@ impl Catalog {
         }
     }
 
-    /// Which checkpoints of a job are beyond the newest `count`, those that are `used`, and what these build on.
+    /// Determines which of a job's checkpoints to retain: the newest `count`, those in `used`, and
+    /// their bases. All others are surplus.
     ///
     /// # Errors
-    /// The place failed.
-    pub async fn sort(
+    /// Fails if the store cannot be read.
+    pub async fn plan_retention(
         &self,
         job: &str,
         count: usize,
         used: &[CheckpointName],
-    ) -> Result<Sorted, Error> {
+    ) -> Result<RetentionPlan, Error> {
         let listed = self.list(job).await?;
-        let whole: BTreeMap<CheckpointName, Manifest> = listed
+        let complete: BTreeMap<CheckpointName, Manifest> = listed
             .into_iter()
             .filter_map(|(name, manifest)| Some((name, manifest.ok()?)))
             .collect();
-        let newest = whole.values().rev().take(count);
-        let used = used.iter().filter_map(|name| whole.get(name));
+        let newest = complete.values().rev().take(count);
+        let used = used.iter().filter_map(|name| complete.get(name));
         let needed: BTreeSet<CheckpointName> = newest
             .chain(used)
             .flat_map(|manifest| manifest.chain.iter().chain([&manifest.checkpoint]))
             .cloned()
             .collect();
         let (kept, surplus): (Vec<_>, Vec<_>) =
-            whole.into_iter().partition(|(name, _)| needed.contains(name));
-        Ok(Sorted {
+            complete.into_iter().partition(|(name, _)| needed.contains(name));
+        Ok(RetentionPlan {
             kept: kept.into_iter().map(|(name, _)| name).collect(),
             surplus: surplus.into_iter().rev().map(|(_, manifest)| manifest).collect(),
         })
     }
 
-    /// Deletes what [`Catalog::sort`] finds to be surplus.
+    /// Deletes the checkpoints that [`Catalog::plan_retention`] reports as surplus.
     ///
     /// # Errors
-    /// The place failed.
-    pub async fn keep(
+    /// Fails if a store operation fails.
+    pub async fn prune(
         &self,
         job: &str,
         count: usize,
         used: &[CheckpointName],
-    ) -> Result<Kept, Error> {
-        let Sorted { mut kept, surplus } = self.sort(job, count, used).await?;
+    ) -> Result<PruneResult, Error> {
+        let RetentionPlan { mut kept, surplus } = self.plan_retention(job, count, used).await?;
         let mut deleted: Vec<_> = surplus.into_iter().map(|manifest| manifest.checkpoint).collect();
         for (name, _) in self.delete_all(job, &deleted).await? {
             deleted.retain(|one| *one != name);
             kept.push(name);
         }
         kept.sort_unstable();
-        Ok(Kept { kept, deleted })
+        Ok(PruneResult { kept, deleted })
     }
 
-    /// Deletes what there is of checkpoints, whole or not, but for those that others build on: it returns these, each with one that does.
+    /// Deletes the given checkpoints, complete or not, except those that other checkpoints are
+    /// based on. Returns each skipped checkpoint with one of its dependents.
     ///
     /// # Errors
-    /// The place failed.
+    /// Fails if a store operation fails.
     pub async fn delete_all(
         &self,
         job: &str,
@@ -475,7 +511,8 @@ impl Catalog {
         for name in names {
             self.mark(job, name).await?;
         }
-        // Only now: who writes an increment looks for marks after it has written its manifest, so one of the two sees the other.
+        // List only after marking. The writer of an incremental checkpoint checks for markers after
+        // writing its manifest, so at least one side sees the other.
         let listed = self.list(job).await?;
         let mut needed = Vec::new();
         for name in names {
@@ -483,48 +520,55 @@ impl Catalog {
             let mut others = listed.iter();
             match others.find(|(_, manifest)| manifest.as_ref().is_ok_and(builds_on)) {
                 None => self.erase(job, name).await?,
-                // The mark stays: others may have looked before that one was there, and delete it still.
+                // Keep the marker: a concurrent deleter may have listed before the dependent
+                // existed, and may still delete this checkpoint.
                 Some((by, _)) => needed.push((name.clone(), by.clone())),
             }
         }
         Ok(needed)
     }
 
-    /// Deletes what is left of the checkpoints before `before` that are none, or none any more: files that a server wrote too late, and marks.
-    /// `before` must be so long ago that nobody who began then still writes. What others build on stays, marked or not. Those that are known to be `kept`, oldest first, are not looked at,
-    /// and of the others only the newest: the rest was when it was the newest, and there may be thousands that nobody deletes.
+    /// Removes the leftovers of unfinished or deleted checkpoints older than `before`: files that a
+    /// server wrote too late, and deletion markers.
+    ///
+    /// `before` must be old enough that no writer from that time is still active. Bases of other
+    /// checkpoints are retained, marked or not. Checkpoints in `kept` (sorted oldest first) are
+    /// skipped. Of the rest, only the newest are inspected: earlier sweeps covered the older ones,
+    /// and there may be thousands that are never deleted.
     ///
     /// # Errors
-    /// The place failed.
+    /// Fails if a store operation fails.
     pub async fn sweep(
         &self,
         job: &str,
         before: &CheckpointName,
         kept: &[CheckpointName],
     ) -> Result<(), Error> {
-        let mut none = Vec::new();
+        let mut leftovers = Vec::new();
         let is_old = |name: &CheckpointName| name < before && kept.binary_search(name).is_err();
         let old = self.names(job).await?.into_iter().filter(is_old);
         for name in old.rev().take(SWEPT_MAX) {
             if let Err(Error::Missing(_)) = self.manifest(job, &name).await {
-                none.push(name);
+                leftovers.push(name);
             }
         }
-        if none.is_empty() {
+        if leftovers.is_empty() {
             return Ok(());
         }
         let listed = self.list(job).await?;
-        let whole = listed.iter().filter_map(|(_, manifest)| manifest.as_ref().ok());
-        let bases: BTreeSet<&CheckpointName> = whole.flat_map(|one| &one.chain).collect();
-        for name in none.iter().filter(|name| !bases.contains(name)) {
-            // The mark last, as `erase` has the manifest first: what is broken off half-way is no checkpoint.
+        let complete = listed.iter().filter_map(|(_, manifest)| manifest.as_ref().ok());
+        let bases: BTreeSet<&CheckpointName> = complete.flat_map(|one| &one.chain).collect();
+        for name in leftovers.iter().filter(|name| !bases.contains(name)) {
+            // Remove the manifest first and the marker last, so that an interrupted sweep leaves
+            // nothing that looks like a complete checkpoint.
             self.erase(job, name).await?;
-            self.store.delete_folder(&self.of(job, name)?, None).await?;
+            self.store.delete_dir(&self.checkpoint_dir(job, name)?, None).await?;
         }
         Ok(())
     }
 
-    /// Marks a checkpoint as deleted: a manifest that somebody writes later, who was to write it long ago, is none.
+    /// Marks a checkpoint for deletion. The marker also invalidates a manifest that a delayed
+    /// writer stores later.
     async fn mark(&self, job: &str, name: &CheckpointName) -> Result<(), Error> {
         match self.store.create(&self.object(job, name, DELETED)?, 0, io::empty()).await {
             Ok(_) | Err(Error::Exists(_)) => Ok(()),
@@ -532,60 +576,68 @@ impl Catalog {
         }
     }
 
-    /// Deletes what is marked: its manifest first, so that it is never listed without its files.
+    /// Deletes a marked checkpoint except for its marker. The manifest is removed first, so the
+    /// checkpoint is never listed without its files.
     async fn erase(&self, job: &str, name: &CheckpointName) -> Result<(), Error> {
         self.store.delete(&self.object(job, name, MANIFEST)?).await?;
-        self.store.delete_folder(&self.of(job, name)?, Some(DELETED)).await
+        self.store.delete_dir(&self.checkpoint_dir(job, name)?, Some(DELETED)).await
     }
 
-    /// Where the file of a shard is, and its size.
+    /// Returns the object name and size of a shard file.
     fn file(
         &self,
-        of: &Manifest,
+        owner: &Manifest,
         shard: ShardId,
         entry: &ShardEntry,
     ) -> Result<(String, u64), Error> {
-        let object = self.object(&of.job.name, &of.checkpoint, &entry.object(shard))?;
+        let object = self.object(&owner.job.name, &owner.checkpoint, &entry.object(shard))?;
         Ok((object, entry.bytes))
     }
 
-    fn of(&self, job: &str, name: &CheckpointName) -> Result<String, Error> {
-        Ok(format!("{}/{name}", self.folder(job)?))
+    fn checkpoint_dir(&self, job: &str, name: &CheckpointName) -> Result<String, Error> {
+        Ok(format!("{}/{name}", self.job_dir(job)?))
     }
 
-    fn folder(&self, job: &str) -> Result<String, Error> {
-        job_folder(job).map_err(|bad| bad.of(self.store.uri()))
+    fn job_dir(&self, job: &str) -> Result<String, Error> {
+        job_dir_name(job).map_err(|bad| bad.in_object(self.store.uri()))
     }
 
     fn object(&self, job: &str, name: &CheckpointName, file: &str) -> Result<String, Error> {
-        Ok(format!("{}/{file}", self.of(job, name)?))
+        Ok(format!("{}/{file}", self.checkpoint_dir(job, name)?))
     }
 }
 
-/// What a shard is restored from, in order: the newest file that holds everything, and the increments after it. Each increment begins where the one
-/// before it ended.
+/// Returns the files that restore a shard, in order: its newest full file, then the incremental
+/// files after it. Each incremental file must start at the LSN where the previous file ends.
 ///
 /// # Errors
-/// There is a gap.
-pub fn links(chain: &[Manifest], shard: ShardId) -> Result<Vec<(&Manifest, Link)>, Malformed> {
-    let link = |manifest: &Manifest| {
+/// Fails if there is a gap between two files.
+pub fn chain_files(
+    chain: &[Manifest],
+    shard: ShardId,
+) -> Result<Vec<(&Manifest, ChainFile)>, Malformed> {
+    let chain_file = |manifest: &Manifest| {
         let entry = manifest.files.get(shard.0 as usize)?.clone();
-        Some(Link { checkpoint: manifest.checkpoint.clone(), entry })
+        Some(ChainFile { checkpoint: manifest.checkpoint.clone(), entry })
     };
-    let mut links = Vec::new();
-    for (manifest, link) in chain.iter().filter_map(|manifest| Some((manifest, link(manifest)?))) {
-        if link.entry.newer_than == Lsn::ZERO {
-            links.clear();
+    let mut chain_files = Vec::new();
+    for (manifest, chain_file) in
+        chain.iter().filter_map(|manifest| Some((manifest, chain_file(manifest)?)))
+    {
+        if chain_file.entry.newer_than == Lsn::ZERO {
+            chain_files.clear();
         }
-        let before = links.last().map_or(Lsn::ZERO, |(_, link): &(_, Link)| link.entry.lsn);
-        if link.entry.newer_than != before {
-            let (from, name) = (link.entry.newer_than, &link.checkpoint);
+        let before = chain_files
+            .last()
+            .map_or(Lsn::ZERO, |(_, chain_file): &(_, ChainFile)| chain_file.entry.lsn);
+        if chain_file.entry.newer_than != before {
+            let (from, name) = (chain_file.entry.newer_than, &chain_file.checkpoint);
             let problem = format!(
-                "shard {shard} of {name} begins at {from}, and what it builds on ends at {before}"
+                "shard {shard} of {name} starts at LSN {from}, but its base ends at {before}"
             );
             return Err(Malformed::new("chain", problem));
         }
-        links.push((manifest, link));
+        chain_files.push((manifest, chain_file));
     }
-    Ok(links)
+    Ok(chain_files)
 }

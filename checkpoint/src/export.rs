@@ -1,4 +1,5 @@
-//! A model out of a checkpoint, for programs that know nothing of shards: one safetensors file of all dense variables, and one of each table with its keys rising.
+//! Exports a model from a checkpoint for programs that are unaware of shards: one safetensors file
+//! with all dense variables, and one per table with keys in ascending order.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -9,11 +10,11 @@ use std::sync::Arc;
 use downpour_core::id::ShardId;
 use downpour_core::spec::{Shape, Variable};
 use downpour_proto::threads;
-use downpour_proto::v1::{self, cut_piece::Piece};
+use downpour_proto::v1::{self, snapshot_chunk::Chunk};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::catalog::{Catalog, links};
+use crate::catalog::{Catalog, chain_files};
 use crate::manifest::Manifest;
 use crate::read::ShardReader;
 use crate::sort::Sorter;
@@ -21,49 +22,56 @@ use crate::spool::Spool;
 use crate::write::Scratch;
 use crate::{Error, Malformed};
 
-/// The file of the dense variables, each under its name.
+/// The name of the file that holds all dense variables, each as a tensor with the variable's name.
 pub const DENSE_FILE: &str = "dense.safetensors";
 const FLOAT_BYTES: usize = 4;
-/// Temporary files of tables: a process may open only so many. Neighbours share one where there are more tables, and its room is free when the last of them is written.
+/// Maximum number of temporary sort files, to stay below the open file limit. With more tables than
+/// this, adjacent tables share a file, whose space is freed once the last of them is written.
 const SORT_FILES_MAX: usize = 64;
 
-/// A table that was written.
+/// An exported embedding table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ExportedTable {
-    /// Its name in the job.
+    /// The table's name in the job.
     pub name: String,
-    /// In the folder: tensors `keys` (U64, rising) and `rows` (F32).
+    /// The file name in the export directory. The file has the tensors `keys` (U64, ascending) and
+    /// `rows` (F32).
     pub file: String,
-    /// Keys.
+    /// The number of rows.
     pub rows: u64,
 }
 
-/// Writes the variables of a checkpoint, the last of a chain, into a folder that is there. Memory is bounded by `scratch`, the dense variables and the keys of a shard; `progress` is
-/// told of each shard that is read.
+/// Exports the variables of the last checkpoint in `chain` to an existing directory.
+///
+/// Memory use is bounded by the limit in `scratch`, plus the dense variables and the keys of one
+/// shard. Calls `progress` after reading each shard.
 ///
 /// # Errors
-/// Names the file of the checkpoint, or of the folder.
+/// Fails if a checkpoint file cannot be read or an output file cannot be written.
 pub async fn export(
     catalog: &Catalog,
     chain: &[Manifest],
-    folder: &Path,
+    dir: &Path,
     scratch: &Scratch,
     mut progress: impl FnMut(ShardId),
 ) -> Result<Vec<ExportedTable>, Error> {
     let Some(manifest) = chain.last() else { return Ok(Vec::new()) };
-    // One for the file that is read and the other for what is sorted of it; then one for what is merged and the other for what is written.
+    // Split the memory limit in two: first between reading and sorting, then between merging and
+    // writing.
     let half = Scratch { memory_bytes_max: scratch.memory_bytes_max / 2, ..scratch.clone() };
-    let failed = |source| Error::Io { object: scratch.folder.display().to_string(), source };
-    let mut model = Model::new(manifest, folder, &half).map_err(failed)?;
+    let failed = |source| Error::Io { object: scratch.dir.display().to_string(), source };
+    let mut model = Model::new(manifest, dir, &half).map_err(failed)?;
     for shard in (0..manifest.job.shards).map(ShardId) {
-        for (manifest, link) in links(chain, shard).map_err(|bad| bad.of(catalog.store().uri()))? {
-            let object = link.entry.object(shard);
+        for (manifest, chain_file) in
+            chain_files(chain, shard).map_err(|bad| bad.in_object(catalog.store().uri()))?
+        {
+            let object = chain_file.entry.object(shard);
             let reader = catalog.open_file(manifest, shard, &half).await?;
-            model = blocking(object, move || model.take(reader)).await?;
+            model = blocking(object, move || model.read_shard(reader)).await?;
         }
         progress(shard);
     }
-    blocking(folder.display().to_string(), move || model.write()).await
+    blocking(dir.display().to_string(), move || model.write()).await
 }
 
 async fn blocking<T: Send + 'static>(
@@ -74,23 +82,24 @@ async fn blocking<T: Send + 'static>(
     done.map_err(|error| Error::Io { object, source: io::Error::other(error) })?
 }
 
-/// What is read of the variables so far.
+/// The variables read so far.
 struct Model {
     checkpoint: String,
-    folder: PathBuf,
+    dir: PathBuf,
     memory_bytes_max: usize,
     variables: Vec<Variable>,
     tables: BTreeMap<u32, Sorter>,
-    /// Values of the blocks that were read: what a manifest says of sizes takes no memory.
+    /// The values read so far, by variable and block. Nothing is preallocated from the sizes in the
+    /// manifest.
     dense: BTreeMap<u32, BTreeMap<u32, Vec<u8>>>,
 }
 
 impl Model {
-    fn new(manifest: &Manifest, folder: &Path, scratch: &Scratch) -> io::Result<Self> {
+    fn new(manifest: &Manifest, dir: &Path, scratch: &Scratch) -> io::Result<Self> {
         let variables = &manifest.variables;
         let mut model = Self {
             checkpoint: manifest.checkpoint.to_string(),
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             memory_bytes_max: scratch.memory_bytes_max,
             variables: variables.clone(),
             tables: BTreeMap::new(),
@@ -105,33 +114,34 @@ impl Model {
                 }
             }
         }
-        let of_table = scratch.memory_bytes_max / tables.len().max(1);
-        for neighbours in tables.chunks(tables.len().div_ceil(SORT_FILES_MAX).max(1)) {
-            let file = Arc::new(tempfile::tempfile_in(&scratch.folder)?);
-            for &(id, row_bytes) in neighbours {
-                model.tables.insert(id, Sorter::new(row_bytes, of_table, Arc::clone(&file)));
+        let bytes_per_table = scratch.memory_bytes_max / tables.len().max(1);
+        for adjacent in tables.chunks(tables.len().div_ceil(SORT_FILES_MAX).max(1)) {
+            let file = Arc::new(tempfile::tempfile_in(&scratch.dir)?);
+            for &(id, row_bytes) in adjacent {
+                model.tables.insert(id, Sorter::new(row_bytes, bytes_per_table, Arc::clone(&file)));
             }
         }
         Ok(model)
     }
 
-    fn take(mut self, mut reader: ShardReader) -> Result<Self, Error> {
+    fn read_shard(mut self, mut reader: ShardReader) -> Result<Self, Error> {
         while let Some(piece) = reader.next_piece()? {
             match piece {
-                Piece::Rows(rows) => self.rows(&rows).map_err(|error| self.io(error))?,
-                Piece::Blocks(blocks) => self.blocks(&blocks),
+                Chunk::Rows(rows) => self.add_rows(&rows).map_err(|error| self.io_error(error))?,
+                Chunk::Blocks(blocks) => self.add_blocks(&blocks),
                 _ => {}
             }
         }
         Ok(self)
     }
 
-    fn io(&self, source: io::Error) -> Error {
-        Error::Io { object: self.folder.display().to_string(), source }
+    fn io_error(&self, source: io::Error) -> Error {
+        Error::Io { object: self.dir.display().to_string(), source }
     }
 
-    /// Weights stand before the slots of the optimizer.
-    fn rows(&mut self, rows: &v1::CutRows) -> io::Result<()> {
+    /// Adds the weights of `rows` to their table's sorter. The optimizer slots that follow the
+    /// weights in each row are dropped.
+    fn add_rows(&mut self, rows: &v1::SnapshotRows) -> io::Result<()> {
         let Some(sorter) = self.tables.get_mut(&rows.variable) else { return Ok(()) };
         let keys = rows.keys.as_chunks::<8>().0;
         let stride = rows.floats.len() / keys.len().max(1);
@@ -141,7 +151,7 @@ impl Model {
         Ok(())
     }
 
-    fn blocks(&mut self, blocks: &v1::CutBlocks) {
+    fn add_blocks(&mut self, blocks: &v1::SnapshotBlocks) {
         let variable = self.variables.iter().find(|variable| variable.id.0 == blocks.variable);
         let Some(Shape::Dense(dense)) = variable.map(|variable| &variable.spec.shape) else {
             return;
@@ -165,13 +175,14 @@ impl Model {
                 continue;
             };
             if !values.keys().copied().eq(0..shape.blocks()) {
-                let problem = "has no values yet: it was saved before its first ones were there";
-                return Err(Malformed::new(&spec.name, problem).of(self.checkpoint.as_str()));
+                let problem =
+                    "has no values: the checkpoint was taken before the variable was initialized";
+                return Err(Malformed::new(&spec.name, problem).in_object(self.checkpoint.as_str()));
             }
             dense.push((spec.name.as_str(), "F32", shape.shape.clone(), values));
         }
         let file = |name: &str| {
-            let path = self.folder.join(name);
+            let path = self.dir.join(name);
             File::create_new(&path)
                 .map_err(|source| Error::Io { object: path.display().to_string(), source })
         };
@@ -186,11 +197,11 @@ impl Model {
             .chain(blocks)
             .try_for_each(|bytes| all.write_all(bytes))
             .and_then(|()| all.flush())
-            .map_err(|error| self.io(error))?;
+            .map_err(|error| self.io_error(error))?;
 
-        // All of them first, so that the one that is merged has the memory of all.
-        let spilt = self.tables.values_mut().try_for_each(Sorter::spill);
-        spilt.map_err(|error| self.io(error))?;
+        // Spill all tables first, so that each merge can use the entire memory limit.
+        let spilled = self.tables.values_mut().try_for_each(Sorter::spill);
+        spilled.map_err(|error| self.io_error(error))?;
         let mut tables = Vec::new();
         for Variable { id, spec } in &self.variables {
             let (Shape::Table(table), Some(sorter)) = (&spec.shape, self.tables.remove(&id.0))
@@ -198,27 +209,28 @@ impl Model {
                 continue;
             };
             let name = format!("table-{id}.safetensors");
-            let mut spool = Spool::new(2, self.memory_bytes_max, self.folder.clone());
+            let mut spool = Spool::new(2, self.memory_bytes_max, self.dir.clone());
             let mut rows = 0;
             let merged = sorter.merge(self.memory_bytes_max, |key, row| {
                 rows += 1;
                 spool.append(0, &key.to_le_bytes())?;
                 spool.append(1, row)
             });
-            merged.map_err(|error| self.io(error))?;
+            merged.map_err(|error| self.io_error(error))?;
             let head = header([
                 ("keys", "U64", vec![rows], spool.bytes(0)),
                 ("rows", "F32", vec![rows, table.dim.into()], spool.bytes(1)),
             ]);
             let mut all = spool.into_reader(head, &[0, 1]);
-            io::copy(&mut all, &mut file(&name)?).map_err(|error| self.io(error))?;
+            io::copy(&mut all, &mut file(&name)?).map_err(|error| self.io_error(error))?;
             tables.push(ExportedTable { name: spec.name.clone(), file: name, rows });
         }
         Ok(tables)
     }
 }
 
-/// The beginning of a safetensors file whose tensors (name, dtype, shape, bytes) follow in this order.
+/// Builds the header of a safetensors file from its tensors (name, dtype, shape, bytes), in file
+/// order.
 fn header<'a>(tensors: impl IntoIterator<Item = (&'a str, &'a str, Vec<u64>, u64)>) -> Vec<u8> {
     let mut at = 0;
     let entry = |(name, dtype, shape, bytes): (&str, &str, Vec<u64>, u64)| {
@@ -228,7 +240,7 @@ fn header<'a>(tensors: impl IntoIterator<Item = (&'a str, &'a str, Vec<u64>, u64
     };
     let entries: serde_json::Map<_, _> = tensors.into_iter().map(entry).collect();
     let mut text = serde_json::Value::Object(entries).to_string().into_bytes();
-    // Tensors begin at a multiple of 8.
+    // Pad so that the tensor data is aligned to 8 bytes.
     text.resize(text.len().next_multiple_of(8), b' ');
     [&(text.len() as u64).to_le_bytes()[..], &text].concat()
 }
@@ -246,7 +258,7 @@ mod tests {
     use crate::name::CheckpointName;
 
     #[test]
-    fn however_many_tables_do_not_fit_into_memory_few_files_are_open() {
+    fn spilling_many_tables_opens_few_files() {
         const TABLES: u32 = 700;
         let table = |id| {
             let shape = Shape::Table(TableSpec::new(1, Init::Zeros, "g"));
@@ -264,18 +276,18 @@ mod tests {
             sessions: ClosedSessions::default(),
             chain: Vec::new(),
             files: Vec::new(),
-            ledger: None,
+            task_queue: None,
             consistency: Consistency::default(),
         };
-        let folder = tempfile::tempdir().unwrap();
-        let scratch = Scratch { folder: folder.path().to_owned(), memory_bytes_max: 0 };
-        let mut model = Model::new(&manifest, folder.path(), &scratch).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let scratch = Scratch { dir: dir.path().to_owned(), memory_bytes_max: 0 };
+        let mut model = Model::new(&manifest, dir.path(), &scratch).unwrap();
         for key in 0..2u64 {
             for variable in 1..=TABLES {
                 let floats = (variable as f32 + key as f32 / 2.0).to_le_bytes().to_vec().into();
                 let keys = key.to_le_bytes().to_vec().into();
-                let rows = v1::CutRows { variable, keys, floats, ..Default::default() };
-                model.rows(&rows).unwrap();
+                let rows = v1::SnapshotRows { variable, keys, floats, ..Default::default() };
+                model.add_rows(&rows).unwrap();
             }
         }
         let open = std::fs::read_dir("/proc/self/fd").unwrap().count();
@@ -283,7 +295,7 @@ mod tests {
         let tables = model.write().unwrap();
         assert_eq!(tables.len(), TABLES as usize);
         for (id, table) in (1..).zip(tables) {
-            let bytes = std::fs::read(folder.path().join(table.file)).unwrap();
+            let bytes = std::fs::read(dir.path().join(table.file)).unwrap();
             let first = id as f32;
             let rows = [first, first + 0.5].map(f32::to_le_bytes).concat();
             assert!(table.rows == 2 && bytes.ends_with(&rows), "table {id}");

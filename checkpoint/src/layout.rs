@@ -1,9 +1,9 @@
-//! Which tensors a variable is made of.
+//! The tensors that represent a variable in a shard file.
 
 use downpour_core::spec::{Shape, Variable};
 use serde::{Deserialize, Serialize};
 
-/// What a tensor's elements are.
+/// The element type of a tensor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs)]
 pub enum Dtype {
@@ -13,7 +13,7 @@ pub enum Dtype {
 }
 
 impl Dtype {
-    /// Bytes of one element.
+    /// Returns the size of one element in bytes.
     #[must_use]
     pub const fn bytes(self) -> u64 {
         match self {
@@ -23,18 +23,20 @@ impl Dtype {
     }
 }
 
-/// One tensor of a variable. Tables: a line for each row. Dense variables: a number for each block, and the blocks' floats one after the other.
+/// One tensor of a variable. A table has one entry per row in each tensor. A dense variable has one
+/// id and LSN per block, and its float tensors concatenate the blocks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Column {
-    /// `<variable>/<what>`: no name of an optimizer slot holds a `/`, so the last one ends the variable's name.
+    /// The tensor name, `<variable>/<column>`. Optimizer slot names contain no `/`, so the last `/`
+    /// ends the variable's name.
     pub name: String,
-    /// Of its elements.
+    /// The element type.
     pub dtype: Dtype,
-    /// Floats in a table's line. None: the tensor has one dimension.
+    /// The number of floats per table row, or `None` for a one-dimensional tensor.
     pub width: Option<usize>,
 }
 
-/// The tensors of a variable in their order: keys or block numbers, LSNs, weights, optimizer slots.
+/// Returns a variable's tensors in order: keys or block ids, LSNs, weights, optimizer slots.
 #[must_use]
 pub fn columns(variable: &Variable) -> Vec<Column> {
     let spec = &variable.spec;
@@ -54,7 +56,8 @@ pub fn columns(variable: &Variable) -> Vec<Column> {
     [identity, column("lsn", Dtype::U64, None), weights].into_iter().chain(slots).collect()
 }
 
-/// Floats of each column from the weights on, for a line of `dim` weights.
+/// Returns the number of floats in the weight column and in each optimizer slot, for a row of `dim`
+/// weights.
 #[must_use]
 pub fn float_widths(variable: &Variable, dim: usize) -> Vec<usize> {
     let slots = variable.spec.optimizer.slots().iter();

@@ -1,12 +1,16 @@
-//! Checkpoints: what is written of a job while it trains, and read when it begins again (docs/protocol.md 8).
+//! Writes checkpoints of a running job and reads them back for a restore (docs/protocol.md 8).
 //!
-//! Follow one checkpoint: each shard's rows go through a [`write::ShardWriter`], which makes one safetensors file of them;
-//! [`store::Store`] puts it into a directory or a bucket under a name that no other attempt has ([`name`]); the [`manifest`] names all
-//! files with their sizes and checksums and is written last. A checkpoint without a manifest does not exist.
-//! Follow one restore: [`catalog::Catalog`] finds the manifest and the chain of increments below it, [`store::Store::fetch`] brings each file
-//! and refuses it unless size and checksum are those of the manifest, and [`read::ShardReader`] checks every tensor and hands out the rows.
+//! To write a checkpoint, a [`write::ShardWriter`] turns each shard into one safetensors file.
+//! [`store::Store`] saves the file in a directory or bucket, under a [`name`] unique to the
+//! attempt. The [`manifest`] lists all files with their sizes and checksums and is written last. A
+//! checkpoint does not exist until it has a manifest.
 //!
-//! When a checkpoint is taken, and of which cut, is decided elsewhere: nothing here knows a server or a coordinator.
+//! To restore, [`catalog::Catalog`] finds the manifest and its chain of base checkpoints.
+//! [`store::Store::fetch`] downloads each file and rejects it unless its size and checksum match
+//! the manifest. [`read::ShardReader`] validates every tensor and yields the rows.
+//!
+//! This crate does not depend on servers or coordinators, which decide when to take a checkpoint
+//! and from which snapshot.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -29,97 +33,97 @@ use downpour_core::spec::InvalidSpec;
 use downpour_proto::Invalid;
 use thiserror::Error;
 
-/// What is wrong with a checkpoint or the place where it is. Each names the object that it is about.
+/// An error in a checkpoint or its store. Every variant names the affected object.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// The place cannot be used as it is written.
-    #[error("{uri}: {problem}; write file:///folder or s3://bucket/prefix")]
+    /// The store URI is invalid.
+    #[error("{uri}: {problem}; expected file:///directory or s3://bucket/prefix")]
     Uri {
-        /// As given.
+        /// The URI as given.
         uri: String,
-        /// What is wrong with it.
+        /// The reason it is invalid.
         problem: String,
     },
-    /// There is no such checkpoint or object.
-    #[error("{0}: is not there")]
+    /// The checkpoint or object does not exist.
+    #[error("{0}: not found")]
     Missing(String),
-    /// Somebody wrote it before: it is left as it is.
-    #[error("{0}: exists already, and nothing that was written is ever overwritten")]
+    /// The object already exists and was left unchanged.
+    #[error("{0}: already exists; checkpoint files are never overwritten")]
     Exists(String),
-    /// Cut off, or longer than it was.
-    #[error("{object}: has {bytes} bytes, and the manifest says {expected}")]
+    /// The file's size does not match the manifest.
+    #[error("{object}: size is {bytes} bytes, but the manifest says {expected}")]
     Size {
-        /// The file.
+        /// The file's name.
         object: String,
-        /// It has.
+        /// The actual size in bytes.
         bytes: u64,
-        /// It should have.
+        /// The expected size in bytes.
         expected: u64,
     },
-    /// Not the bytes that were written.
-    #[error("{object}: its checksum is {crc32:08x}, and {expected:08x} was written: it is corrupt")]
+    /// The file's checksum does not match the manifest.
+    #[error("{object}: file is corrupt: checksum is {crc32:08x}, expected {expected:08x}")]
     Checksum {
-        /// The file.
+        /// The file's name.
         object: String,
-        /// It has.
+        /// The actual checksum.
         crc32: u32,
-        /// It should have.
+        /// The expected checksum.
         expected: u32,
     },
-    /// Not what this program writes.
+    /// The file is malformed.
     #[error("{object}: {field}: {problem}")]
     Structure {
-        /// The file.
+        /// The file's name.
         object: String,
-        /// Which part of it.
+        /// The invalid field.
         field: String,
-        /// What is wrong with it.
+        /// The reason it is invalid.
         problem: String,
     },
-    /// Something else needs it.
-    #[error("{object} is needed by {by}: delete that first")]
+    /// The checkpoint cannot be deleted because another one is based on it.
+    #[error("{object} is needed by {by}; delete that checkpoint first")]
     Needed {
-        /// What was to be deleted.
+        /// The checkpoint that was to be deleted.
         object: String,
-        /// The checkpoint that builds on it.
+        /// The checkpoint that is based on it.
         by: String,
     },
-    /// The directory or bucket refused.
+    /// An operation on the directory or bucket failed.
     #[error("{object}: {source}")]
     Store {
-        /// What was asked for.
+        /// The requested object.
         object: String,
-        /// Why it failed.
+        /// The underlying error.
         source: object_store::Error,
     },
-    /// A file of this machine.
+    /// An operation on a local file failed.
     #[error("{object}: {source}")]
     Io {
-        /// What was read or written.
+        /// The file that was being read or written.
         object: String,
-        /// Why it failed.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
-/// A part of a file that is not as it must be; [`Malformed::of`] adds which file.
+/// An invalid field in a file. [`Malformed::in_object`] adds the file's name.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{field}: {problem}")]
 pub struct Malformed {
-    /// Which part.
+    /// The invalid field.
     pub field: String,
-    /// What is wrong with it.
+    /// The reason it is invalid.
     pub problem: String,
 }
 
 impl Malformed {
-    /// A problem with `field`.
+    /// Creates an error for `field`.
     pub fn new(field: impl Into<String>, problem: impl Into<String>) -> Self {
         Malformed { field: field.into(), problem: problem.into() }
     }
 
-    /// It is a part of `object`.
-    pub fn of(self, object: impl Into<String>) -> Error {
+    /// Converts this into an [`Error::Structure`] for the file `object`.
+    pub fn in_object(self, object: impl Into<String>) -> Error {
         Error::Structure { object: object.into(), field: self.field, problem: self.problem }
     }
 }

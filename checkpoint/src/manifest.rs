@@ -1,77 +1,78 @@
-//! The manifest: what a checkpoint consists of.
+//! The manifest, which lists the contents of a checkpoint.
 //!
 //! ```text
 //! {"crc32":"1f3c0a77","manifest":{"format":1,"checkpoint":"20261122T224110-123-0badcafe","job":{…},…}}
 //! ```
 //!
-//! The checksum is that of the text of `manifest`, byte by byte.
+//! The checksum covers the exact bytes of the `manifest` value.
 
 use std::collections::BTreeMap;
 
 use downpour_core::cells::ClosedSessions;
 use downpour_core::consistency::Consistency;
 use downpour_core::id::{Lsn, ShardId, VariableId};
-use downpour_core::ledger::Ledger;
+use downpour_core::ledger::TaskQueue;
 use downpour_core::spec::{JobSpec, Variable, check_range};
 use downpour_proto::v1;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::Malformed;
-use crate::head::{FORMAT, Head, check_format, check_unique_names};
+use crate::head::{FORMAT, ShardHeader, check_format, check_unique_names};
 use crate::name::{CheckpointName, shard_object};
 
-/// Most checkpoints of a chain: a restore reads each.
+/// Maximum number of base checkpoints in a chain. A restore reads every one of them.
 pub const CHAIN_MAX: usize = 256;
 
-/// A whole checkpoint.
+/// The description of a complete checkpoint.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Manifest {
-    /// Its name.
+    /// The checkpoint's name.
     pub checkpoint: CheckpointName,
-    /// Milliseconds since 1970 when it began.
+    /// The time the checkpoint started, in milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// The job: its name, shards and seed.
+    /// The job's specification, including its name, shard count and seed.
     pub job: JobSpec,
-    /// In order of definition.
+    /// The job's variables, in order of definition.
     pub variables: Vec<Variable>,
-    /// Dense variables that had their first values.
+    /// The dense variables that had been initialized.
     pub initialized: Vec<VariableId>,
     /// The job's labels.
     pub labels: BTreeMap<String, String>,
-    /// Sessions that had ended.
+    /// The sessions that had ended.
     pub sessions: ClosedSessions,
-    /// Checkpoints that this one builds on, the full one first. Empty: it is full.
+    /// The base checkpoints, starting with the full one. Empty for a full checkpoint.
     pub chain: Vec<CheckpointName>,
-    /// A file for each shard, in order.
+    /// One file per shard, in shard order.
     pub files: Vec<ShardEntry>,
-    /// What was trained of the job's data, nothing of it held: what is done is in every shard.
-    pub ledger: Option<Ledger>,
-    /// How far its workers were allowed to drift apart.
+    /// The job's progress through its data, without leases. Every completed task is reflected in
+    /// every shard.
+    pub task_queue: Option<TaskQueue>,
+    /// The job's consistency settings.
     pub consistency: Consistency,
 }
 
-/// The file of a shard.
+/// The manifest entry for one shard file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardEntry {
-    /// The shard is here.
+    /// The LSN of the shard's snapshot.
     pub lsn: Lsn,
-    /// The file holds what is newer; [`Lsn::ZERO`]: everything.
+    /// The file holds the changes after this LSN; [`Lsn::ZERO`] for a full snapshot.
     pub newer_than: Lsn,
-    /// Which attempt wrote it.
+    /// The number of the attempt that wrote the file.
     pub attempt: u32,
-    /// Size.
+    /// The file size in bytes.
     pub bytes: u64,
-    /// Checksum (CRC-32, IEEE).
+    /// The file's checksum (CRC-32, IEEE).
     pub crc32: u32,
-    /// Rows in it.
+    /// The number of table rows in the file.
     pub rows: u64,
-    /// Blocks in it.
+    /// The number of dense blocks in the file.
     pub blocks: u64,
 }
 
 impl ShardEntry {
-    /// Its name in the checkpoint's folder.
+    /// Returns the file's name within the checkpoint directory.
     #[must_use]
     pub fn object(&self, shard: ShardId) -> String {
         shard_object(shard, self.lsn, self.attempt)
@@ -88,7 +89,7 @@ struct Envelope<'a> {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Text {
+struct ManifestJson {
     format: u32,
     checkpoint: String,
     created_ms: u64,
@@ -98,19 +99,20 @@ struct Text {
     labels: BTreeMap<String, String>,
     sessions: v1::ClosedSessions,
     chain: Vec<String>,
-    files: Vec<FileText>,
+    files: Vec<ShardEntryJson>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    ledger: Option<v1::LedgerRecord>,
-    /// Not given: everything is asynchronous.
+    #[serde(rename = "ledger")]
+    task_queue: Option<v1::TaskQueueRecord>,
+    /// Omitted for the default, fully asynchronous training.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     consistency: Option<v1::Consistency>,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct FileText {
+struct ShardEntryJson {
     shard: u32,
-    /// For people and scripts; follows from the rest.
+    /// The file name, for people and scripts. It is derived from the other fields.
     object: String,
     epoch: u64,
     lsn: u64,
@@ -123,10 +125,10 @@ struct FileText {
 }
 
 impl Manifest {
-    /// As it is stored.
+    /// Serializes the manifest to its stored form.
     #[must_use]
     pub fn to_json(&self) -> Vec<u8> {
-        let file = |(entry, shard): (&ShardEntry, u32)| FileText {
+        let file = |(entry, shard): (&ShardEntry, u32)| ShardEntryJson {
             shard,
             object: entry.object(ShardId(shard)),
             epoch: entry.lsn.epoch().0,
@@ -138,7 +140,7 @@ impl Manifest {
             rows: entry.rows,
             blocks: entry.blocks,
         };
-        let text = Text {
+        let text = ManifestJson {
             format: FORMAT,
             checkpoint: self.checkpoint.to_string(),
             created_ms: self.created_ms,
@@ -149,29 +151,31 @@ impl Manifest {
             sessions: (&self.sessions).into(),
             chain: self.chain.iter().map(ToString::to_string).collect(),
             files: self.files.iter().zip(0..).map(file).collect(),
-            ledger: self.ledger.as_ref().map(Into::into),
+            task_queue: self.task_queue.as_ref().map(Into::into),
             consistency: (self.consistency != Consistency::default())
                 .then(|| (&self.consistency).into()),
         };
-        let text = serde_json::to_string(&text).expect("numbers and text are JSON");
+        let text = serde_json::to_string(&text).expect("a manifest always serializes to JSON");
         let crc32 = crc32fast::hash(text.as_bytes());
         format!("{{\"crc32\":\"{crc32:08x}\",\"manifest\":{text}}}\n").into_bytes()
     }
 
-    /// Reads and checks what [`Manifest::to_json`] wrote.
+    /// Parses and validates the output of [`Manifest::to_json`].
     ///
     /// # Errors
-    /// Names the field.
+    /// Fails if the checksum does not match or a field is invalid.
     pub fn from_json(json: &[u8]) -> Result<Manifest, Malformed> {
         let broken = |error: serde_json::Error| Malformed::new("manifest", error.to_string());
         let envelope: Envelope<'_> = serde_json::from_slice(json).map_err(broken)?;
         let crc32 = format!("{:08x}", crc32fast::hash(envelope.manifest.get().as_bytes()));
         if crc32 != envelope.crc32 {
-            let problem =
-                format!("is {}, but the manifest's is {crc32}: it is corrupt", envelope.crc32);
+            let problem = format!(
+                "is {}, but the contents hash to {crc32}: the manifest is corrupt",
+                envelope.crc32
+            );
             return Err(Malformed::new("crc32", problem));
         }
-        let text: Text = serde_json::from_str(envelope.manifest.get()).map_err(broken)?;
+        let text: ManifestJson = serde_json::from_str(envelope.manifest.get()).map_err(broken)?;
         check_format(text.format)?;
         let job = JobSpec::try_from(text.job)?;
         let variables = text.variables.into_iter().map(Variable::try_from);
@@ -189,10 +193,10 @@ impl Manifest {
         let files = files.collect::<Result<Vec<_>, _>>()?;
         let checkpoint = CheckpointName::new(text.checkpoint)?;
         if chain.contains(&checkpoint) {
-            return Err(Malformed::new("chain", "must not hold the checkpoint itself"));
+            return Err(Malformed::new("chain", "must not contain the checkpoint itself"));
         }
         if chain.is_empty() && files.iter().any(|file| file.newer_than != Lsn::ZERO) {
-            return Err(Malformed::new("chain", "is empty, but a file is an increment"));
+            return Err(Malformed::new("chain", "is empty, but a shard file is incremental"));
         }
         Ok(Manifest {
             checkpoint,
@@ -204,49 +208,49 @@ impl Manifest {
             sessions: text.sessions.try_into()?,
             chain,
             files,
-            ledger: text.ledger.map(Ledger::try_from).transpose()?,
+            task_queue: text.task_queue.map(TaskQueue::try_from).transpose()?,
             consistency: text.consistency.unwrap_or_default().try_into()?,
         })
     }
 
-    /// Bytes of all its files.
+    /// Returns the total size of the shard files in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).sum()
     }
 
-    /// Rows in its files.
+    /// Returns the total number of rows in the shard files.
     #[must_use]
     pub fn rows(&self) -> u64 {
         self.files.iter().map(|file| file.rows).sum()
     }
 
-    /// Whether a file with this head is the one that the manifest means.
+    /// Checks that a shard file's header matches this manifest.
     ///
     /// # Errors
-    /// Names the field in which they differ.
-    pub fn check_head(&self, shard: ShardId, head: &Head) -> Result<(), Malformed> {
+    /// Fails with the first field that does not match.
+    pub fn check_header(&self, shard: ShardId, head: &ShardHeader) -> Result<(), Malformed> {
         let entry = self.files.get(shard.0 as usize);
         let entry = entry.ok_or_else(|| Malformed::new("shard", "is not in the manifest"))?;
-        let (of, variables) = (&head.owner, head.variables());
+        let (owner, variables) = (&head.owner, head.variables());
         let same = [
-            ("job", of.job == self.job.name),
-            ("shards", of.shards == self.job.shards),
-            ("shard", of.shard == shard),
-            ("seed", of.seed == self.job.seed),
+            ("job", owner.job == self.job.name),
+            ("shards", owner.shards == self.job.shards),
+            ("shard", owner.shard == shard),
+            ("seed", owner.seed == self.job.seed),
             ("lsn", head.lsn() == entry.lsn),
             ("newer_than", head.newer_than() == entry.newer_than),
-            // Some may have been defined after the shard's cut.
+            // More variables may have been defined after the shard's snapshot was taken.
             ("variables", self.variables.starts_with(variables)),
         ];
         match same.into_iter().find(|(_, same)| !same) {
-            Some((field, _)) => Err(Malformed::new(field, "is not what the manifest says")),
+            Some((field, _)) => Err(Malformed::new(field, "does not match the manifest")),
             None => Ok(()),
         }
     }
 }
 
-fn entry(text: FileText, shard: ShardId) -> Result<ShardEntry, Malformed> {
+fn entry(text: ShardEntryJson, shard: ShardId) -> Result<ShardEntry, Malformed> {
     let bad =
         |field: &str, problem: &str| Malformed::new(format!("files[{}].{field}", shard.0), problem);
     let crc32 = u32::from_str_radix(&text.crc32, 16)
@@ -263,13 +267,13 @@ fn entry(text: FileText, shard: ShardId) -> Result<ShardEntry, Malformed> {
         blocks: text.blocks,
     };
     if text.shard != shard.0 {
-        return Err(bad("shard", "the files must be in the order of their shards, one each"));
+        return Err(bad("shard", "expected one file per shard, in shard order"));
     }
     if text.epoch != entry.lsn.epoch().0 || text.object != entry.object(shard) {
-        return Err(bad("object", "must follow from shard, epoch, lsn and attempt"));
+        return Err(bad("object", "does not match shard, epoch, lsn and attempt"));
     }
     if entry.newer_than > entry.lsn {
-        return Err(bad("newer_than", "must not be after lsn"));
+        return Err(bad("newer_than", "must not be greater than lsn"));
     }
     Ok(entry)
 }

@@ -1,7 +1,8 @@
-//! A shard's file, checked tensor by tensor, and its rows and blocks in pieces of bounded size.
+//! Validates a shard file and reads its rows and blocks in pieces of bounded size.
 //!
-//! The bytes are those of the manifest's checksum; still nothing in them is believed: a tensor that is not where, or not as large as the
-//! definitions in the head say, a key of another shard, an LSN outside the file's range or a number that is not finite refuses the file.
+//! The contents are untrusted even when the checksum matches. A file is rejected if a tensor's
+//! offset or size does not match the variable definitions, a key belongs to another shard, an LSN
+//! is outside the file's range, or a value is not finite.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -11,58 +12,59 @@ use downpour_core::routing::shard_of;
 use downpour_core::spec::{DenseSpec, Shape, TableSpec, Variable};
 use downpour_core::tensor_bytes::{FLOAT_BYTES, all_finite};
 use downpour_proto::v1;
-use downpour_proto::v1::cut_piece::Piece;
+use downpour_proto::v1::snapshot_chunk::Chunk;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use crate::head::Head;
+use crate::head::ShardHeader;
 use crate::layout::{Dtype, columns, float_widths};
 use crate::{Error, Malformed};
 
-/// Largest header: it has the cells of 65,536 sessions and the definitions of 4,096 variables. (The format's own bound is 100 MB.)
+/// Maximum header size: enough for 65,536 session states and 4,096 variable definitions. The
+/// safetensors limit is 100 MB.
 const HEADER_BYTES_MAX: u64 = 96 << 20;
-/// Rows' floats in one piece, about.
+/// Approximate size of the row data in one piece.
 const PIECE_BYTES: usize = 1 << 20;
-/// Cells in one piece.
-const CELLS_PIECE_MAX: usize = 256;
+/// Maximum number of session states in one piece.
+const SESSIONS_PER_PIECE_MAX: usize = 256;
 
-/// What can be read from.
+/// A seekable input for a [`ShardReader`].
 pub trait Source: Read + Seek + Send {}
 
 impl<T: Read + Seek + Send> Source for T {}
 
-/// A file whose structure is right; its rows are checked as they are read.
+/// Reads a shard file. The structure is validated on open, and the values as they are read.
 pub struct ShardReader {
     object: String,
     input: Box<dyn Source>,
-    head: Head,
-    /// Those that were not read yet.
-    left: VecDeque<Tensors>,
-    lines_done: u64,
-    /// Of the blocks that were read.
+    header: ShardHeader,
+    /// The variables that have not been fully read.
+    remaining: VecDeque<Tensors>,
+    entries_done: u64,
+    /// The number of values read so far from the current dense variable.
     floats_done: u64,
-    /// Rows and blocks of the whole file.
+    /// The number of rows in the entire file.
     rows: u64,
     blocks: u64,
     stage: Stage,
 }
 
 enum Stage {
-    Small,
-    /// So many were read.
-    Cells(usize),
+    Metadata,
+    /// Reading session states; holds the number read so far.
+    Sessions(usize),
     Parameters,
     End,
 }
 
 struct Tensors {
-    /// In the head's list.
+    /// The variable's index in the header.
     index: usize,
-    /// Elements of the first tensor: rows or blocks.
-    lines: u64,
-    /// Elements of a dense variable's values.
+    /// The number of rows or blocks.
+    entry_count: u64,
+    /// The number of values of a dense variable.
     values: u64,
-    /// Where each column starts in the file.
+    /// The file offset of each column.
     starts: Vec<u64>,
 }
 
@@ -75,92 +77,93 @@ struct Tensor {
 }
 
 impl ShardReader {
-    /// Reads the header of a file of `bytes` bytes and checks that every tensor is as it must be.
+    /// Reads the header of a file of `bytes` bytes and validates the layout of every tensor.
     ///
     /// # Errors
-    /// Names `object` and the field.
+    /// Fails if the file is malformed. The error names `object` and the field.
     pub fn open(object: &str, bytes: u64, input: impl Source + 'static) -> Result<Self, Error> {
         let mut input: Box<dyn Source> = Box::new(input);
-        let header = read_header(&mut input, bytes).map_err(|bad| bad.of(object))?;
+        let header = read_header(&mut input, bytes).map_err(|bad| bad.in_object(object))?;
         let (head, left) = header;
         let lines = |table: bool| {
             let of = |left: &&Tensors| matches!(shape(&head, left), Shape::Table(_)) == table;
-            left.iter().filter(of).map(|tensors| tensors.lines).sum()
+            left.iter().filter(of).map(|tensors| tensors.entry_count).sum()
         };
         let (rows, blocks) = (lines(true), lines(false));
         let mut reader = ShardReader {
             object: object.to_owned(),
             input,
-            head,
-            left: left.into(),
-            lines_done: 0,
+            header: head,
+            remaining: left.into(),
+            entries_done: 0,
             floats_done: 0,
             rows,
             blocks,
-            stage: Stage::Small,
+            stage: Stage::Metadata,
         };
-        reader.check_names()?;
+        reader.check_keys_and_blocks()?;
         Ok(reader)
     }
 
-    /// What the file says of itself.
+    /// Returns the file's header.
     #[must_use]
-    pub fn head(&self) -> &Head {
-        &self.head
+    pub fn header(&self) -> &ShardHeader {
+        &self.header
     }
 
-    /// Rows and blocks in the file.
+    /// Returns the number of rows and the number of blocks in the file.
     #[must_use]
-    pub fn lines(&self) -> (u64, u64) {
+    pub fn counts(&self) -> (u64, u64) {
         (self.rows, self.blocks)
     }
 
-    /// The next piece of the cut that was written; none after its end.
+    /// Returns the next piece of the stored snapshot, or `None` after the last one.
     ///
     /// # Errors
-    /// Names the file and the tensor.
-    pub fn next_piece(&mut self) -> Result<Option<Piece>, Error> {
-        let cells = &self.head.cells;
+    /// Fails if a tensor is unreadable or invalid. The error names the file and the tensor.
+    pub fn next_piece(&mut self) -> Result<Option<Chunk>, Error> {
+        let sessions = &self.header.sessions;
         match self.stage {
-            Stage::Small => {
-                self.stage = Stage::Cells(0);
-                Ok(Some(Piece::Small(self.head.small.clone())))
+            Stage::Metadata => {
+                self.stage = Stage::Sessions(0);
+                Ok(Some(Chunk::Metadata(self.header.metadata.clone())))
             }
-            Stage::Cells(read) if read < cells.len() => {
-                let cells = cells[read..].iter().take(CELLS_PIECE_MAX).cloned().collect();
-                self.stage = Stage::Cells(read + CELLS_PIECE_MAX);
-                Ok(Some(Piece::Cells(v1::CutCells { cells })))
+            Stage::Sessions(read) if read < sessions.len() => {
+                let sessions =
+                    sessions[read..].iter().take(SESSIONS_PER_PIECE_MAX).cloned().collect();
+                self.stage = Stage::Sessions(read + SESSIONS_PER_PIECE_MAX);
+                Ok(Some(Chunk::Sessions(v1::SnapshotSessions { sessions })))
             }
-            Stage::Cells(_) | Stage::Parameters => {
+            Stage::Sessions(_) | Stage::Parameters => {
                 self.stage = Stage::Parameters;
-                let piece = self.parameters().map_err(|bad| bad.of(self.object.as_str()))?;
+                let piece = self.parameters().map_err(|bad| bad.in_object(self.object.as_str()))?;
                 if piece.is_some() {
                     return Ok(piece);
                 }
                 self.stage = Stage::End;
-                Ok(Some(Piece::End(v1::CutEnd { rows: self.rows, blocks: self.blocks })))
+                Ok(Some(Chunk::End(v1::SnapshotEnd { rows: self.rows, blocks: self.blocks })))
             }
             Stage::End => Ok(None),
         }
     }
 
-    /// Reads all that is left, for the checks alone.
+    /// Reads and validates the rest of the file, discarding the data.
     ///
     /// # Errors
-    /// As [`ShardReader::next_piece`].
+    /// See [`ShardReader::next_piece`].
     pub fn check(mut self) -> Result<(), Error> {
         while self.next_piece()?.is_some() {}
         Ok(())
     }
 
-    fn parameters(&mut self) -> Result<Option<Piece>, Malformed> {
-        while let Some(tensors) = self.left.front() {
-            if self.lines_done == tensors.lines {
-                self.left.pop_front();
-                (self.lines_done, self.floats_done) = (0, 0);
+    fn parameters(&mut self) -> Result<Option<Chunk>, Malformed> {
+        while let Some(tensors) = self.remaining.front() {
+            if self.entries_done == tensors.entry_count {
+                self.remaining.pop_front();
+                (self.entries_done, self.floats_done) = (0, 0);
                 continue;
             }
-            return match shape(&self.head, tensors).clone() {
+            return match shape(&self.header, tensors).clone() {
                 Shape::Table(table) => self.rows_piece(&table).map(Some),
                 Shape::Dense(dense) => self.block_piece(&dense).map(Some),
             };
@@ -168,12 +171,12 @@ impl ShardReader {
         Ok(None)
     }
 
-    /// Keys and numbers of blocks: each once, and of this shard.
-    fn check_names(&mut self) -> Result<(), Error> {
-        for at in 0..self.left.len() {
-            let Tensors { index, lines, values, ref starts } = self.left[at];
-            let (start, variable) = (starts[0], &self.head.variables()[index]);
-            let of = &self.head.owner;
+    /// Checks that all keys and block ids are unique and belong to this shard.
+    fn check_keys_and_blocks(&mut self) -> Result<(), Error> {
+        for at in 0..self.remaining.len() {
+            let Tensors { index, entry_count: lines, values, ref starts } = self.remaining[at];
+            let (start, variable) = (starts[0], &self.header.variables()[index]);
+            let of = &self.header.owner;
             let place = (variable.spec.routing_salt(), of.shards, of.shard);
             let columns = columns(variable);
             let checked = match &variable.spec.shape {
@@ -183,28 +186,29 @@ impl ShardReader {
                     .and_then(|bytes| check_blocks(&bytes, values, dense, place)),
             };
             checked.map_err(|error| {
-                Malformed::new(&columns[0].name, error.to_string()).of(self.object.as_str())
+                Malformed::new(&columns[0].name, error.to_string()).in_object(self.object.as_str())
             })?;
         }
         Ok(())
     }
 
-    fn rows_piece(&mut self, table: &TableSpec) -> Result<Piece, Malformed> {
-        let tensors = &self.left[0];
-        let variable = &self.head.variables()[tensors.index];
+    fn rows_piece(&mut self, table: &TableSpec) -> Result<Chunk, Malformed> {
+        let tensors = &self.remaining[0];
+        let variable = &self.header.variables()[tensors.index];
         let columns = columns(variable);
         let dim = table.dim as usize;
         let widths = float_widths(variable, dim);
         let stride = widths.iter().sum::<usize>() * FLOAT_BYTES;
-        let count = (PIECE_BYTES / stride).max(1).min((tensors.lines - self.lines_done) as usize);
-        let done = self.lines_done;
+        let count =
+            (PIECE_BYTES / stride).max(1).min((tensors.entry_count - self.entries_done) as usize);
+        let done = self.entries_done;
         let mut column = |index: usize, width: usize| {
             let start = tensors.starts[index] + done * width as u64;
             read_at(&mut self.input, start, (count * width) as u64)
                 .map_err(|error| Malformed::new(&columns[index].name, error.to_string()))
         };
         let (keys, lsns) = (column(0, 8)?, column(1, 8)?);
-        check_lsns(&columns[1].name, &lsns, &self.head)?;
+        check_lsns(&columns[1].name, &lsns, &self.header)?;
         let mut floats = vec![0; count * stride];
         let mut place = 0;
         for (&width, index) in widths.iter().zip(2..) {
@@ -217,17 +221,17 @@ impl ShardReader {
             place += bytes;
         }
         let variable = variable.id.0;
-        self.lines_done += count as u64;
+        self.entries_done += count as u64;
         let (keys, lsns, floats) = (keys.into(), lsns.into(), floats.into());
-        Ok(Piece::Rows(v1::CutRows { variable, keys, lsns, floats }))
+        Ok(Chunk::Rows(v1::SnapshotRows { variable, keys, lsns, floats }))
     }
 
-    /// The lengths of the blocks before this one in the file give its place.
-    fn block_piece(&mut self, dense: &DenseSpec) -> Result<Piece, Malformed> {
-        let tensors = &self.left[0];
-        let variable = &self.head.variables()[tensors.index];
+    /// Reads the next block. Its offset is the total length of the blocks before it.
+    fn block_piece(&mut self, dense: &DenseSpec) -> Result<Chunk, Malformed> {
+        let tensors = &self.remaining[0];
+        let variable = &self.header.variables()[tensors.index];
         let columns = columns(variable);
-        let done = self.lines_done;
+        let done = self.entries_done;
         let mut part = |index: usize, start: u64, bytes: usize| {
             read_at(&mut self.input, tensors.starts[index] + start, bytes as u64)
                 .map_err(|error| Malformed::new(&columns[index].name, error.to_string()))
@@ -235,7 +239,7 @@ impl ShardReader {
         let number = part(0, done * 4, 4)?;
         let block = u32_of(&number);
         let lsn = part(1, done * 8, 8)?;
-        check_lsns(&columns[1].name, &lsn, &self.head)?;
+        check_lsns(&columns[1].name, &lsn, &self.header)?;
         let bytes = dense.block_len(block) * FLOAT_BYTES;
         let start = self.floats_done * FLOAT_BYTES as u64;
         let mut floats = Vec::with_capacity(bytes * (columns.len() - 2));
@@ -245,10 +249,10 @@ impl ShardReader {
             floats.extend_from_slice(&values);
         }
         let variable = variable.id.0;
-        self.lines_done += 1;
+        self.entries_done += 1;
         self.floats_done += (bytes / FLOAT_BYTES) as u64;
         let (blocks, lsns, floats) = (vec![block], vec![u64_of(&lsn)], floats.into());
-        Ok(Piece::Blocks(v1::CutBlocks { variable, blocks, lsns, floats }))
+        Ok(Chunk::Blocks(v1::SnapshotBlocks { variable, blocks, lsns, floats }))
     }
 }
 
@@ -258,18 +262,21 @@ impl std::fmt::Debug for ShardReader {
     }
 }
 
-fn shape<'a>(head: &'a Head, tensors: &Tensors) -> &'a Shape {
+fn shape<'a>(head: &'a ShardHeader, tensors: &Tensors) -> &'a Shape {
     &head.variables()[tensors.index].spec.shape
 }
 
-fn read_header(input: &mut dyn Source, bytes: u64) -> Result<(Head, Vec<Tensors>), Malformed> {
+fn read_header(
+    input: &mut dyn Source,
+    bytes: u64,
+) -> Result<(ShardHeader, Vec<Tensors>), Malformed> {
     let broken = |error: io::Error| Malformed::new("header", error.to_string());
     let mut length = [0; 8];
     input.seek(SeekFrom::Start(0)).map_err(broken)?;
     input.read_exact(&mut length).map_err(broken)?;
     let length = u64::from_le_bytes(length);
     if length > HEADER_BYTES_MAX || length > bytes.saturating_sub(8) {
-        let problem = format!("has a length of {length} bytes in a file of {bytes}");
+        let problem = format!("length of {length} bytes is invalid for a file of {bytes} bytes");
         return Err(Malformed::new("header", problem));
     }
     let mut json = vec![0; length as usize];
@@ -279,29 +286,30 @@ fn read_header(input: &mut dyn Source, bytes: u64) -> Result<(Head, Vec<Tensors>
         serde_json::from_slice(&json).map_err(json_error)?;
     let metadata = entries
         .remove("__metadata__")
-        .ok_or_else(|| Malformed::new("__metadata__", "is not given"))?;
+        .ok_or_else(|| Malformed::new("__metadata__", "is missing"))?;
     let metadata: BTreeMap<String, String> =
         serde_json::from_str(metadata.get()).map_err(json_error)?;
     let head = metadata
         .get("downpour")
-        .ok_or_else(|| Malformed::new("__metadata__.downpour", "is not given"))?;
-    let head = Head::from_json(head)?;
+        .ok_or_else(|| Malformed::new("__metadata__.downpour", "is missing"))?;
+    let head = ShardHeader::from_json(head)?;
     let mut left = Vec::new();
-    let mut places = Vec::new();
+    let mut offsets = Vec::new();
     for (index, variable) in head.variables().iter().enumerate() {
         let (lines, values, tensors) = take_tensors(variable, &mut entries)?;
         let starts = tensors.iter().map(|tensor| 8 + length + tensor.data_offsets[0]).collect();
-        places.extend(tensors.iter().map(|tensor| tensor.data_offsets));
-        left.push(Tensors { index, lines, values, starts });
+        offsets.extend(tensors.iter().map(|tensor| tensor.data_offsets));
+        left.push(Tensors { index, entry_count: lines, values, starts });
     }
     if let Some((name, _)) = entries.first_key_value() {
-        return Err(Malformed::new(name, "belongs to no variable of the file"));
+        return Err(Malformed::new(name, "does not belong to any variable in the file"));
     }
-    check_places(places, bytes - 8 - length)?;
+    check_offsets(offsets, bytes - 8 - length)?;
     Ok((head, left))
 }
 
-/// The tensors of a variable with as many lines each, in the order of its columns.
+/// Removes a variable's tensors from `entries` and validates them. Returns the number of rows or
+/// blocks, the number of dense values, and the tensors in column order.
 fn take_tensors(
     variable: &Variable,
     entries: &mut BTreeMap<String, &RawValue>,
@@ -311,13 +319,14 @@ fn take_tensors(
     let mut tensors = Vec::new();
     for column in columns(variable) {
         let bad = |problem: String| Malformed::new(&column.name, problem);
-        let json = entries.remove(&column.name).ok_or_else(|| bad("is not there".into()))?;
+        let json = entries.remove(&column.name).ok_or_else(|| bad("is missing".into()))?;
         let tensor: Tensor =
             serde_json::from_str(json.get()).map_err(|error| bad(error.to_string()))?;
         if tensor.dtype != column.dtype {
-            return Err(bad(format!("has {:?}, not {:?}", tensor.dtype, column.dtype)));
+            return Err(bad(format!("has dtype {:?}, expected {:?}", tensor.dtype, column.dtype)));
         }
-        // Names and LSNs have a line each; so have a table's floats. The floats of blocks are as many for each slot as for the values.
+        // Keys, block ids, LSNs and table floats have one entry per row or block. Each slot of a
+        // dense variable has as many floats as its values.
         let flat_floats = column.dtype == Dtype::F32 && column.width.is_none();
         let expected = if flat_floats { &mut values } else { &mut lines };
         let first = tensor.shape.first().copied().unwrap_or_default();
@@ -325,71 +334,76 @@ fn take_tensors(
         let shape: Vec<u64> =
             std::iter::once(lines).chain(column.width.map(|width| width as u64)).collect();
         if tensor.shape != shape {
-            return Err(bad(format!("has the shape {:?}, not {shape:?}", tensor.shape)));
+            return Err(bad(format!("has shape {:?}, expected {shape:?}", tensor.shape)));
         }
         let elements = shape.iter().try_fold(1u64, |product, &size| product.checked_mul(size));
         let bytes = elements.and_then(|elements| elements.checked_mul(column.dtype.bytes()));
         let [start, end] = tensor.data_offsets;
         if bytes.is_none() || bytes != end.checked_sub(start) {
-            return Err(bad(format!("has the offsets {start} to {end} for the shape {shape:?}")));
+            return Err(bad(format!("offsets {start} to {end} do not match shape {shape:?}")));
         }
         tensors.push(tensor);
     }
     Ok((lines.unwrap_or_default(), values.unwrap_or_default(), tensors))
 }
 
-/// Tensors lie side by side and fill the file.
-fn check_places(mut places: Vec<[u64; 2]>, bytes: u64) -> Result<(), Malformed> {
-    places.sort_unstable();
-    let end = places.iter().try_fold(0, |at, place| (place[0] == at).then_some(place[1]));
+/// Checks that the tensors are contiguous and fill the file.
+fn check_offsets(mut offsets: Vec<[u64; 2]>, bytes: u64) -> Result<(), Malformed> {
+    offsets.sort_unstable();
+    let end = offsets.iter().try_fold(0, |at, place| (place[0] == at).then_some(place[1]));
     if end == Some(bytes) {
         return Ok(());
     }
-    let problem = format!("they do not fill the {bytes} bytes behind the header without gaps");
+    let problem = format!("tensors do not fill the {bytes} bytes after the header without gaps");
     Err(Malformed::new("data_offsets", problem))
 }
 
-/// (routing salt, shards, shard)
-type Place = (u64, u32, ShardId);
+/// The routing salt, the shard count and the file's shard.
+type ShardRouting = (u64, u32, ShardId);
 
-fn check_keys(bytes: &[u8], (salt, shards, shard): Place) -> io::Result<()> {
+fn check_keys(bytes: &[u8], (salt, shards, shard): ShardRouting) -> io::Result<()> {
     let mut keys: Vec<u64> = bytes.chunks_exact(8).map(u64_of).collect();
     if let Some(key) = keys.iter().find(|&&key| shard_of(key, salt, shards) != shard) {
         return Err(io::Error::other(format!("key {key} belongs to another shard")));
     }
     keys.sort_unstable();
     match keys.windows(2).find(|pair| pair[0] == pair[1]) {
-        Some(pair) => Err(io::Error::other(format!("key {} is there twice", pair[0]))),
+        Some(pair) => Err(io::Error::other(format!("key {} appears twice", pair[0]))),
         None => Ok(()),
     }
 }
 
-fn check_blocks(bytes: &[u8], values: u64, dense: &DenseSpec, place: Place) -> io::Result<()> {
+fn check_blocks(
+    bytes: &[u8],
+    values: u64,
+    dense: &DenseSpec,
+    place: ShardRouting,
+) -> io::Result<()> {
     let (salt, shards, shard) = place;
     let mut blocks: Vec<u32> = bytes.chunks_exact(4).map(u32_of).collect();
     let other =
         |&&block: &&u32| block >= dense.blocks() || shard_of(block.into(), salt, shards) != shard;
     if let Some(block) = blocks.iter().find(other) {
-        return Err(io::Error::other(format!("block {block} is not one of this shard")));
+        return Err(io::Error::other(format!("block {block} does not belong to this shard")));
     }
     let floats: u64 = blocks.iter().map(|&block| dense.block_len(block) as u64).sum();
     if floats != values {
-        let problem = format!("the blocks have {floats} floats, and {values} are there");
+        let problem = format!("the blocks need {floats} floats, but the file has {values}");
         return Err(io::Error::other(problem));
     }
     blocks.sort_unstable();
     match blocks.windows(2).find(|pair| pair[0] == pair[1]) {
-        Some(pair) => Err(io::Error::other(format!("block {} is there twice", pair[0]))),
+        Some(pair) => Err(io::Error::other(format!("block {} appears twice", pair[0]))),
         None => Ok(()),
     }
 }
 
-fn check_lsns(name: &str, lsns: &[u8], head: &Head) -> Result<(), Malformed> {
+fn check_lsns(name: &str, lsns: &[u8], head: &ShardHeader) -> Result<(), Malformed> {
     let (after, last) = (head.newer_than(), head.lsn());
     let mut lsns = lsns.chunks_exact(8).map(|word| Lsn(u64_of(word)));
     match lsns.find(|&lsn| lsn <= after || lsn > last) {
         Some(lsn) => {
-            Err(Malformed::new(name, format!("{lsn} is not after {after} and up to {last}")))
+            Err(Malformed::new(name, format!("LSN {lsn} is outside the range ({after}, {last}]")))
         }
         None => Ok(()),
     }
@@ -399,7 +413,7 @@ fn check_finite(name: &str, floats: &[u8]) -> Result<(), Malformed> {
     if all_finite(floats) {
         Ok(())
     } else {
-        Err(Malformed::new(name, "holds a number that is not finite"))
+        Err(Malformed::new(name, "contains a value that is not finite"))
     }
 }
 
@@ -411,7 +425,7 @@ fn u64_of(word: &[u8]) -> u64 {
     word.iter().rev().fold(0, |sum, &byte| sum << 8 | u64::from(byte))
 }
 
-/// The caller checked that the file is this long.
+/// Reads `bytes` bytes at offset `start`. The caller must have checked the file's length.
 fn read_at(input: &mut dyn Source, start: u64, bytes: u64) -> io::Result<Vec<u8>> {
     let mut content = vec![0; bytes as usize];
     input.seek(SeekFrom::Start(start))?;

@@ -1,4 +1,4 @@
-//! Rows of a table by rising key in bounded memory: sorted runs in a temporary file, merged at the end.
+//! An external merge sort of table rows by key, in bounded memory.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -9,10 +9,10 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 const KEY_BYTES: usize = 8;
-/// Of a row's place, while rows are sorted.
-const PLACE_BYTES: usize = size_of::<usize>();
+/// The size of a row's index during sorting.
+const INDEX_BYTES: usize = size_of::<usize>();
 
-/// Takes rows in any order. Of a key that comes more than once the last row stays.
+/// Sorts rows by key. If a key is pushed more than once, the last row wins.
 #[derive(Debug)]
 pub(crate) struct Sorter {
     row_bytes: usize,
@@ -20,18 +20,19 @@ pub(crate) struct Sorter {
     keys: Vec<u64>,
     rows: Vec<u8>,
     file: Arc<File>,
-    /// Where each begins, and its rows.
+    /// The file offset and row count of each sorted run.
     runs: Vec<(u64, u64)>,
 }
 
 impl Sorter {
-    /// What does not fit into memory is appended to `file`, to which others may append theirs, one after the other.
+    /// Creates a sorter that spills to `file`. Sorters may share a file if they do not write
+    /// concurrently.
     pub(crate) fn new(row_bytes: usize, memory_bytes_max: usize, file: Arc<File>) -> Self {
         let (keys, rows, runs) = (Vec::new(), Vec::new(), Vec::new());
         Self { row_bytes, memory_bytes_max, keys, rows, file, runs }
     }
 
-    /// Of a row.
+    /// Returns the size of one row in bytes.
     pub(crate) fn row_bytes(&self) -> usize {
         self.row_bytes
     }
@@ -40,11 +41,11 @@ impl Sorter {
         debug_assert_eq!(row.len(), self.row_bytes);
         self.keys.push(key);
         self.rows.extend_from_slice(row);
-        let held = self.rows.len() + self.keys.len() * (KEY_BYTES + PLACE_BYTES);
-        if held > self.memory_bytes_max { self.spill() } else { Ok(()) }
+        let buffered = self.rows.len() + self.keys.len() * (KEY_BYTES + INDEX_BYTES);
+        if buffered > self.memory_bytes_max { self.spill() } else { Ok(()) }
     }
 
-    /// Writes what is in memory as a run, and frees it.
+    /// Writes the buffered rows as a sorted run and frees their memory.
     pub(crate) fn spill(&mut self) -> io::Result<()> {
         let (keys, rows) = (take(&mut self.keys), take(&mut self.rows));
         let mut file = &*self.file;
@@ -53,8 +54,8 @@ impl Sorter {
         order.sort_by_key(|&i| keys[i]);
         let mut out = io::BufWriter::with_capacity(1 << 20, file);
         let mut written = 0;
-        for (place, &i) in order.iter().enumerate() {
-            if order.get(place + 1).is_some_and(|&next| keys[next] == keys[i]) {
+        for (position, &i) in order.iter().enumerate() {
+            if order.get(position + 1).is_some_and(|&next| keys[next] == keys[i]) {
                 continue;
             }
             out.write_all(&keys[i].to_le_bytes())?;
@@ -66,7 +67,8 @@ impl Sorter {
         Ok(())
     }
 
-    /// Every key once, rising, with its row. What is read of the runs takes `memory_bytes_max`.
+    /// Calls `each` once per key, in ascending order. The read buffers of the runs share
+    /// `memory_bytes_max`.
     pub(crate) fn merge(
         mut self,
         memory_bytes_max: usize,
@@ -77,7 +79,7 @@ impl Sorter {
         let window_bytes = window_bytes(memory_bytes_max, self.runs.len(), record);
         let run = |(at, rows): (u64, u64)| {
             let end = at + rows * record as u64;
-            Run { at, end, record, window_bytes, window: Vec::new(), place: 0 }
+            Run { at, end, record, window_bytes, window: Vec::new(), position: 0 }
         };
         let mut runs: Vec<Run> = self.runs.into_iter().map(run).collect();
         let mut next = BinaryHeap::new();
@@ -85,48 +87,48 @@ impl Sorter {
             next.extend(run.key(&self.file)?.map(|key| Reverse((key, number))));
         }
         while let Some(Reverse((key, number))) = next.pop() {
-            // Of equal keys the one of the latest run comes last.
+            // For equal keys, the latest run is popped last and wins.
             if next.peek().is_none_or(|Reverse((other, _))| *other != key) {
                 each(key, runs[number].row())?;
             }
-            runs[number].place += record;
+            runs[number].position += record;
             next.extend(runs[number].key(&self.file)?.map(|key| Reverse((key, number))));
         }
         Ok(())
     }
 }
 
-/// Of each run that is in memory while so many are merged: whole records, at least one.
+/// Returns the size of each run's read buffer: a whole number of records, at least one.
 fn window_bytes(memory_bytes_max: usize, runs: usize, record: usize) -> usize {
     (memory_bytes_max / runs.max(1) / record).max(1) * record
 }
 
-/// A sorted run that is being read.
+/// A cursor over a sorted run.
 struct Run {
     at: u64,
     end: u64,
     record: usize,
     window_bytes: usize,
     window: Vec<u8>,
-    place: usize,
+    position: usize,
 }
 
 impl Run {
-    /// The key of its next row.
+    /// Returns the key of the next row, refilling the buffer if needed.
     fn key(&mut self, file: &File) -> io::Result<Option<u64>> {
-        if self.place == self.window.len() {
+        if self.position == self.window.len() {
             let bytes = (self.end - self.at).min(self.window_bytes as u64) as usize;
             self.window.resize(bytes, 0);
             file.read_exact_at(&mut self.window, self.at)?;
             self.at += bytes as u64;
-            self.place = 0;
+            self.position = 0;
         }
-        let key = self.window[self.place..].first_chunk().copied();
+        let key = self.window[self.position..].first_chunk().copied();
         Ok(key.map(u64::from_le_bytes))
     }
 
     fn row(&self) -> &[u8] {
-        &self.window[self.place + KEY_BYTES..self.place + self.record]
+        &self.window[self.position + KEY_BYTES..self.position + self.record]
     }
 }
 
@@ -139,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn however_many_runs_there_are_what_is_read_of_them_stays_within_the_bound() {
+    fn merge_buffers_stay_within_the_memory_limit() {
         for (runs, window) in [(1, 1_000_000), (1000, 1000), (20_000, 50), (1_000_000, 10)] {
             assert_eq!(window_bytes(1_000_000, runs, 10), window, "{runs} runs");
         }
@@ -147,7 +149,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn keys_rise_and_the_last_row_of_each_stays_however_little_memory_there_is(
+        fn merge_sorts_keys_and_keeps_the_last_row(
             rows in prop::collection::vec((0u64..50, any::<u32>()), 0..400),
             memory_bytes_max in 0usize..2000,
         ) {

@@ -1,18 +1,18 @@
-//! Tensors that grow side by side in bounded memory: what is over the bound waits in a nameless temporary file.
+//! Builds several tensors at once in bounded memory, spilling to an unnamed temporary file.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 
-/// Bytes of one column that are written at once, at least: smaller ones stay in memory.
+/// Minimum number of bytes of one column to spill at once. Smaller buffers stay in memory.
 const EXTENT_BYTES_MIN: usize = 16 << 10;
 
-/// Columns that grow.
+/// A set of append-only byte columns.
 #[derive(Debug)]
 pub(crate) struct Spool {
     columns: Vec<Column>,
     file: Option<File>,
-    folder: PathBuf,
+    dir: PathBuf,
     file_bytes: u64,
     in_memory: usize,
     memory_bytes_max: usize,
@@ -20,19 +20,19 @@ pub(crate) struct Spool {
 
 #[derive(Debug, Default)]
 struct Column {
-    /// Places in the file: (start, bytes).
+    /// The spilled ranges of the file, as (offset, length).
     extents: Vec<(u64, u64)>,
     tail: Vec<u8>,
     bytes: u64,
 }
 
 impl Spool {
-    pub(crate) fn new(columns: usize, memory_bytes_max: usize, folder: PathBuf) -> Self {
+    pub(crate) fn new(columns: usize, memory_bytes_max: usize, dir: PathBuf) -> Self {
         let columns = std::iter::repeat_with(Column::default).take(columns).collect();
-        Spool { columns, file: None, folder, file_bytes: 0, in_memory: 0, memory_bytes_max }
+        Spool { columns, file: None, dir, file_bytes: 0, in_memory: 0, memory_bytes_max }
     }
 
-    /// Appends to a column.
+    /// Appends `bytes` to a column.
     pub(crate) fn append(&mut self, column: usize, bytes: &[u8]) -> io::Result<()> {
         let column = &mut self.columns[column];
         column.tail.extend_from_slice(bytes);
@@ -41,14 +41,14 @@ impl Spool {
         if self.in_memory > self.memory_bytes_max { self.spill() } else { Ok(()) }
     }
 
-    /// Bytes of a column.
+    /// Returns the size of a column in bytes.
     pub(crate) fn bytes(&self, column: usize) -> u64 {
         self.columns[column].bytes
     }
 
     fn spill(&mut self) -> io::Result<()> {
         if self.file.is_none() {
-            self.file = Some(tempfile::tempfile_in(&self.folder)?);
+            self.file = Some(tempfile::tempfile_in(&self.dir)?);
         }
         let Some(file) = &mut self.file else { return Ok(()) };
         for column in &mut self.columns {
@@ -61,12 +61,13 @@ impl Spool {
                 self.in_memory -= bytes;
             }
         }
-        // Many small columns: they may stay, and the next spill comes when they have grown.
+        // Many small columns may still exceed the limit. Raise it so that the next spill waits
+        // until they have grown.
         self.memory_bytes_max = self.memory_bytes_max.max(2 * self.in_memory);
         Ok(())
     }
 
-    /// The columns in this order, behind `header`.
+    /// Returns a reader that yields `header`, then the columns in `order`.
     pub(crate) fn into_reader(mut self, header: Vec<u8>, order: &[usize]) -> SpoolReader {
         let bytes = header.len() as u64 + self.columns.iter().map(|one| one.bytes).sum::<u64>();
         let mut pieces = vec![Piece::Memory(header)];
@@ -86,19 +87,19 @@ enum Piece {
     File { at: u64, bytes: u64 },
 }
 
-/// The bytes of a whole file, in order.
+/// Reads the bytes of an assembled file sequentially.
 #[derive(Debug)]
 pub struct SpoolReader {
-    /// The next one is the last.
+    /// The remaining pieces, in reverse order.
     pieces: Vec<Piece>,
     file: Option<File>,
-    /// Bytes of the next piece that were read.
+    /// The number of bytes already read from the current piece.
     done: u64,
     bytes: u64,
 }
 
 impl SpoolReader {
-    /// How many there are.
+    /// Returns the total size in bytes.
     #[must_use]
     pub fn size(&self) -> u64 {
         self.bytes
@@ -121,7 +122,7 @@ impl Read for SpoolReader {
             if read > 0 || out.is_empty() {
                 return Ok(read);
             }
-            // A file that lost its end would give a file that lost its middle.
+            // A truncated temporary file would otherwise produce output with a gap in the middle.
             if matches!(piece, Piece::File { bytes, .. } if self.done < *bytes) {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }

@@ -1,8 +1,10 @@
-//! The directory or bucket that checkpoints are in.
+//! The directory or bucket that stores checkpoints.
 //!
-//! Nothing is ever overwritten. A directory: temporary file, fsync, hard link to the name (which fails where the name is taken), fsync of the directory.
-//! A bucket: `If-None-Match: *`; a file too large for one request goes up in parts, which S3 cannot make conditional everywhere: it is looked
-//! for first, and its name, with epoch, position and attempt, is nobody else's.
+//! Objects are never overwritten. In a directory, a write goes to a temporary file, which is synced
+//! and hard-linked to its final name (this fails if the name exists); then the directory is synced.
+//! In a bucket, a write uses `If-None-Match: *`. Large files use multipart uploads, which not every
+//! S3 implementation can make conditional. For those, the store first checks that the object does
+//! not exist, and the epoch, position and attempt in the name make it unique to one writer.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -27,72 +29,75 @@ use tokio::sync::mpsc;
 use crate::Error;
 use crate::write::Scratch;
 
-/// Bytes of one part of a large file, unless that makes more of them than a bucket takes.
+/// The part size of a multipart upload, unless the file would need more than `PARTS_MAX` parts.
 const PART_BYTES: u64 = 8 << 20;
 const PARTS_MAX: u64 = 10_000;
-/// Up to here a file is one request.
+/// Files up to this size are uploaded in a single request.
 const SINGLE_BYTES_MAX: u64 = 16 << 20;
-/// Bytes that one request reads: it has 30 seconds for all of them, and is taken up again only for as long as requests are repeated.
+/// Maximum bytes per read request. A request must finish within 30 seconds, and is resumed only
+/// until `RETRY_TIMEOUT`.
 const RANGE_BYTES: u64 = 32 << 20;
-/// Requests to a bucket are repeated for so long.
+/// How long a request to a bucket is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRIES_MAX: usize = 6;
 
-/// Where checkpoints are.
+/// A directory or bucket that stores checkpoints.
 #[derive(Clone, Debug)]
 pub struct Store {
     uri: String,
     objects: Arc<dyn ObjectStore>,
-    /// Of everything in a bucket that belongs to this store.
+    /// The key prefix of this store's objects in a bucket.
     prefix: Path,
-    /// Given for a directory: parts become a file only when all are there, and only under a name that is free.
+    /// Set for a directory. There, a multipart upload is staged and then renamed, unless the name
+    /// exists.
     files: Option<Arc<LocalFileSystem>>,
 }
 
-/// What is to be done with a place.
+/// The mode in which a store is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// It must exist.
+    /// For reading. The directory must exist.
     Read,
-    /// A directory is made if it is not there.
+    /// For writing. The directory is created if needed.
     Write,
 }
 
-/// What was stored.
+/// The size and checksum of a stored object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stored {
-    /// Size.
+    /// The size in bytes.
     pub bytes: u64,
-    /// Checksum.
+    /// The CRC-32 checksum.
     pub crc32: u32,
 }
 
 impl Store {
-    /// Opens `file:///folder` or `s3://bucket/prefix`. Credentials, region and endpoint of a bucket come from the environment (`AWS_ACCESS_KEY_ID`,
-    /// `AWS_SECRET_ACCESS_KEY`, `AWS_REGION`, `AWS_ENDPOINT`, `AWS_ALLOW_HTTP`, …).
+    /// Opens `file:///directory` or `s3://bucket/prefix`. A bucket's credentials, region and
+    /// endpoint come from the environment (`AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`,
+    /// `AWS_REGION`, `AWS_ENDPOINT`, `AWS_ALLOW_HTTP`, …).
     ///
     /// # Errors
-    /// The place is not written so, or is not there.
+    /// Fails if the URI is invalid or the directory does not exist.
     pub fn open(uri: &str, access: Access) -> Result<Store, Error> {
         let invalid = |problem: &str| Error::Uri { uri: uri.into(), problem: problem.into() };
-        if let Some(folder) = uri.strip_prefix("file://") {
-            if !folder.starts_with('/') {
-                return Err(invalid("a folder must be absolute"));
+        if let Some(dir) = uri.strip_prefix("file://") {
+            if !dir.starts_with('/') {
+                return Err(invalid("the directory must be an absolute path"));
             }
-            return Self::folder(uri, PathBuf::from(folder), access);
+            return Self::open_dir(uri, PathBuf::from(dir), access);
         }
         #[cfg(downpour_sim)]
         if uri.starts_with("s3://") {
             return Ok(Self::simulated(uri));
         }
-        let Some(place) = uri.strip_prefix("s3://") else {
-            return Err(invalid("is neither file:// nor s3://"));
+        let Some(location) = uri.strip_prefix("s3://") else {
+            return Err(invalid("unsupported scheme"));
         };
-        let (bucket, prefix) = place.split_once('/').unwrap_or((place, ""));
+        let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
         if bucket.is_empty() {
-            return Err(invalid("names no bucket"));
+            return Err(invalid("the bucket name is missing"));
         }
-        // Fails where the process has chosen one before, which is as good.
+        // This fails if the process already has a default provider, which is fine.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let retry = RetryConfig {
             max_retries: RETRIES_MAX,
@@ -110,14 +115,14 @@ impl Store {
         Ok(Store { uri: trimmed(uri), objects: Arc::new(bucket), prefix, files: None })
     }
 
-    fn folder(uri: &str, folder: PathBuf, access: Access) -> Result<Store, Error> {
+    fn open_dir(uri: &str, dir: PathBuf, access: Access) -> Result<Store, Error> {
         let failed = |source| Error::Io { object: uri.into(), source };
         if access == Access::Write {
-            fs::create_dir_all(&folder).map_err(failed)?;
-        } else if !folder.is_dir() {
+            fs::create_dir_all(&dir).map_err(failed)?;
+        } else if !dir.is_dir() {
             return Err(Error::Missing(uri.into()));
         }
-        let files = LocalFileSystem::new_with_prefix(&folder)
+        let files = LocalFileSystem::new_with_prefix(&dir)
             .map_err(|source| Error::Store { object: uri.into(), source })?
             .with_fsync(true)
             .with_automatic_cleanup(true);
@@ -130,7 +135,7 @@ impl Store {
         })
     }
 
-    /// One bucket for the whole simulation: it outlives whoever writes to it.
+    /// Returns the simulation's single in-memory bucket, which outlives the simulated processes.
     #[cfg(downpour_sim)]
     fn simulated(uri: &str) -> Store {
         use object_store::memory::InMemory;
@@ -139,22 +144,24 @@ impl Store {
         Store { uri: trimmed(uri), objects, prefix, files: None }
     }
 
-    /// As it was opened, without a slash at the end.
+    /// Returns the store's URI without a trailing slash.
     #[must_use]
     pub fn uri(&self) -> &str {
         &self.uri
     }
 
-    /// How `object` is told to people.
+    /// Returns the full URI of `object`, for messages.
     #[must_use]
     pub fn full_name(&self, object: &str) -> String {
         format!("{}/{object}", self.uri)
     }
 
-    /// Stores what `content` gives, about `bytes`, under a name that is free. The memory that it takes is some parts.
+    /// Creates an object from `content`, whose approximate size is `bytes`. Buffers only a few
+    /// parts in memory.
     ///
     /// # Errors
-    /// The name is taken, or the place or the content failed; nothing is there under the name then.
+    /// Fails if the object already exists, the store fails, or `content` cannot be read. A failed
+    /// write leaves no partial object.
     pub async fn create(
         &self,
         object: &str,
@@ -165,16 +172,16 @@ impl Store {
         let reading = threads::blocking(move || read_parts(content, part_bytes(bytes), &send));
         let mut upload = None;
         let stored = self.put(object, &mut parts, &mut upload).await;
-        // A reader that waits for room ends.
+        // Unblock the reader if it is waiting for channel capacity.
         drop(parts);
         if stored.is_err()
             && let Some(mut upload) = upload
         {
-            // A bucket keeps its parts, which nobody sees and somebody pays for, until it is told.
+            // A bucket keeps, and bills for, the invisible parts of an upload until it is aborted.
             let _ = upload.abort().await;
         }
         let broken = |source| Error::Io { object: self.full_name(object), source };
-        // What was stored of a content that broke off is half a file.
+        // If reading the content failed, whatever was stored is incomplete.
         match (reading.await.map_err(|error| broken(io::Error::other(error)))?, stored) {
             (_, Err(error)) => Err(error),
             (Ok(()), Ok(stored)) => Ok(stored),
@@ -188,7 +195,7 @@ impl Store {
         parts: &mut mpsc::Receiver<io::Result<Bytes>>,
         upload: &mut Option<Box<dyn MultipartUpload>>,
     ) -> Result<Stored, Error> {
-        let failed = |source| self.failed(object, source);
+        let failed = |source| self.map_error(object, source);
         let broken = |source| Error::Io { object: self.full_name(object), source };
         let path = self.path(object);
         let mut crc32 = crc32fast::Hasher::new();
@@ -233,67 +240,68 @@ impl Store {
                 }
             }
         }
-        self.uncache(&path).await;
+        self.evict_from_page_cache(&path).await;
         Ok(Stored { bytes, crc32: crc32.finalize() })
     }
 
-    /// Gives the system back the memory in which it keeps what was just written to a directory: nobody reads it soon, the next file needs as much, and
-    /// memory that is not its own yet is dear (docs/performance.md). It is on the disk, so nothing is lost with it; where this fails it stays.
-    async fn uncache(&self, path: &Path) {
+    /// Evicts a newly written file from the page cache, on a best-effort basis. The file is already
+    /// on disk and will not be read soon, and reusing its pages for the next file is cheaper than
+    /// touching fresh memory (docs/performance.md).
+    async fn evict_from_page_cache(&self, path: &Path) {
         let Some(files) = &self.files else { return };
         let Ok(file) = files.path_to_filesystem(path) else { return };
-        let uncached = threads::blocking(move || {
+        let evicted = threads::blocking(move || {
             let file = File::open(file)?;
             rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?;
             io::Result::Ok(())
         });
-        _ = uncached.await;
+        _ = evicted.await;
     }
 
-    /// A small object, whole.
+    /// Reads a small object into memory.
     ///
     /// # Errors
-    /// It is not there, or larger than `bytes_max`.
+    /// Fails if the object does not exist or is larger than `bytes_max`.
     pub async fn read(&self, object: &str, bytes_max: u64) -> Result<Bytes, Error> {
-        let failed = |source| self.failed(object, source);
-        let answer = self.objects.get(&self.path(object)).await.map_err(failed)?;
-        let bytes = answer.meta.size;
+        let failed = |source| self.map_error(object, source);
+        let response = self.objects.get(&self.path(object)).await.map_err(failed)?;
+        let bytes = response.meta.size;
         if bytes > bytes_max {
             return Err(Error::Size { object: self.full_name(object), bytes, expected: bytes_max });
         }
-        answer.bytes().await.map_err(failed)
+        response.bytes().await.map_err(failed)
     }
 
-    /// Looks whether an object is there, and as long as it was when it was stored.
+    /// Checks that an object exists and has `expected` bytes.
     ///
     /// # Errors
-    /// It is missing or has another size, or the place failed.
-    pub async fn look(&self, object: &str, expected: u64) -> Result<(), Error> {
+    /// Fails if the object is missing or has another size, or the store fails.
+    pub async fn check_size(&self, object: &str, expected: u64) -> Result<(), Error> {
         let found = self.objects.head(&self.path(object)).await;
-        let bytes = found.map_err(|source| self.failed(object, source))?.size;
+        let bytes = found.map_err(|source| self.map_error(object, source))?.size;
         match bytes == expected {
             true => Ok(()),
             false => Err(Error::Size { object: self.full_name(object), bytes, expected }),
         }
     }
 
-    /// Brings a file here, and refuses it unless it is what was stored.
+    /// Downloads an object to a temporary file and verifies its size and checksum.
     ///
     /// # Errors
-    /// It is missing, cut off, or not the bytes that were written.
+    /// Fails if the object is missing, truncated or corrupt.
     pub async fn fetch(
         &self,
         object: &str,
         expected: Stored,
         scratch: &Scratch,
     ) -> Result<tempfile::SpooledTempFile, Error> {
-        let failed = |source| self.failed(object, source);
-        self.look(object, expected.bytes).await?;
+        let failed = |source| self.map_error(object, source);
+        self.check_size(object, expected.bytes).await?;
         let path = self.path(object);
         let (send, mut receive) = mpsc::channel::<Bytes>(4);
-        let (memory, folder) = (scratch.memory_bytes_max, scratch.folder.clone());
+        let (memory, dir) = (scratch.memory_bytes_max, scratch.dir.clone());
         let writing = threads::blocking(move || {
-            let mut file = tempfile::spooled_tempfile_in(memory, folder);
+            let mut file = tempfile::spooled_tempfile_in(memory, dir);
             let (mut crc32, mut bytes) = (crc32fast::Hasher::new(), 0);
             while let Some(chunk) = threads::receive(&mut receive) {
                 crc32.update(&chunk);
@@ -305,10 +313,10 @@ impl Store {
         });
         'file: for range in ranges(expected.bytes) {
             let options = GetOptions::new().with_range(Some(range));
-            let answer = self.objects.get_opts(&path, options).await.map_err(failed)?;
-            let mut chunks = answer.into_stream();
+            let response = self.objects.get_opts(&path, options).await.map_err(failed)?;
+            let mut chunks = response.into_stream();
             while let Some(chunk) = chunks.try_next().await.map_err(failed)? {
-                // The writer ends only with an error of its own.
+                // The writer stops early only on an error, which is reported below.
                 if send.send(chunk).await.is_err() {
                     break 'file;
                 }
@@ -332,82 +340,84 @@ impl Store {
         Ok(file)
     }
 
-    /// Folders in `folder` (empty: of the store), by name.
+    /// Returns the sorted names of the subdirectories of `dir`. An empty `dir` is the store's root.
     ///
     /// # Errors
-    /// The place failed.
-    pub async fn folders(&self, folder: &str) -> Result<Vec<String>, Error> {
-        let path = self.path(folder);
+    /// Fails if the store cannot be listed.
+    pub async fn list_dirs(&self, dir: &str) -> Result<Vec<String>, Error> {
+        let path = self.path(dir);
         let listed = self.objects.list_with_delimiter(Some(&path)).await;
-        let listed = listed.map_err(|source| self.failed(folder, source))?;
+        let listed = listed.map_err(|source| self.map_error(dir, source))?;
         let names = listed.common_prefixes.iter().filter_map(Path::filename);
         let mut names: Vec<String> = names.map(str::to_owned).collect();
         names.sort_unstable();
         Ok(names)
     }
 
-    /// The objects in a folder, by their names in it, with their sizes. A bucket tells a thousand with one answer.
+    /// Returns the name and size of each object in a directory. A bucket lists 1,000 objects per
+    /// request.
     ///
     /// # Errors
-    /// The place failed.
-    pub async fn sizes(&self, folder: &str) -> Result<BTreeMap<String, u64>, Error> {
-        let listed = self.objects.list_with_delimiter(Some(&self.path(folder))).await;
-        let objects = listed.map_err(|source| self.failed(folder, source))?.objects;
+    /// Fails if the store cannot be listed.
+    pub async fn list_sizes(&self, dir: &str) -> Result<BTreeMap<String, u64>, Error> {
+        let listed = self.objects.list_with_delimiter(Some(&self.path(dir))).await;
+        let objects = listed.map_err(|source| self.map_error(dir, source))?.objects;
         Ok(objects
             .iter()
             .filter_map(|one| Some((one.location.filename()?.to_owned(), one.size)))
             .collect())
     }
 
-    /// Deletes an object.
+    /// Deletes an object if it exists.
     ///
     /// # Errors
-    /// The place failed. That it is not there is no error.
+    /// Fails if the store fails. A missing object is not an error.
     pub async fn delete(&self, object: &str) -> Result<(), Error> {
         match self.objects.delete(&self.path(object)).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(source) => Err(self.failed(object, source)),
+            Err(source) => Err(self.map_error(object, source)),
         }
     }
 
-    /// Whether an object is there.
+    /// Returns true if the object exists.
     ///
     /// # Errors
-    /// The place failed.
+    /// Fails if the store cannot be read.
     pub async fn exists(&self, object: &str) -> Result<bool, Error> {
         match self.objects.head(&self.path(object)).await {
             Ok(_) => Ok(true),
             Err(object_store::Error::NotFound { .. }) => Ok(false),
-            Err(source) => Err(self.failed(object, source)),
+            Err(source) => Err(self.map_error(object, source)),
         }
     }
 
-    /// Deletes everything in a folder but the object `kept` of it.
+    /// Deletes everything in a directory except the object named `kept`.
     ///
     /// # Errors
-    /// The place failed.
-    pub async fn delete_folder(&self, folder: &str, kept: Option<&str>) -> Result<(), Error> {
+    /// Fails if a store operation fails.
+    pub async fn delete_dir(&self, dir: &str, kept: Option<&str>) -> Result<(), Error> {
         if let Some(files) = &self.files {
-            let path = files.path_to_filesystem(&self.path(folder));
-            let path = path.map_err(|source| self.failed(folder, source))?;
-            let broken = |source| Error::Io { object: self.full_name(folder), source };
+            let path = files.path_to_filesystem(&self.path(dir));
+            let path = path.map_err(|source| self.map_error(dir, source))?;
+            let broken = |source| Error::Io { object: self.full_name(dir), source };
             let deleted = threads::blocking(move || delete_staged(&path)).await;
             deleted.map_err(|error| broken(io::Error::other(error)))?.map_err(broken)?;
         }
-        let kept = kept.map(|kept| self.path(&format!("{folder}/{kept}")));
-        let all = self.objects.list(Some(&self.path(folder))).map_ok(|meta| meta.location);
+        let kept = kept.map(|kept| self.path(&format!("{dir}/{kept}")));
+        let all = self.objects.list(Some(&self.path(dir))).map_ok(|meta| meta.location);
         let all = all.try_filter(move |path| std::future::ready(Some(path) != kept.as_ref()));
         let mut deleted = self.objects.delete_stream(all.boxed());
         while let Some(one) = deleted.next().await {
             match one {
                 Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
-                Err(source) => return Err(self.failed(folder, source)),
+                Err(source) => return Err(self.map_error(dir, source)),
             }
         }
         Ok(())
     }
 
-    /// Names that are checked have no characters that a path could take for something else.
+    /// Returns the path of `object`. Validated names contain no characters with a special meaning
+    /// in paths.
     fn path(&self, object: &str) -> Path {
         let parts = self.prefix.parts().map(|part| part.as_ref().to_owned());
         Path::from_iter(
@@ -415,7 +425,7 @@ impl Store {
         )
     }
 
-    fn failed(&self, object: &str, source: object_store::Error) -> Error {
+    fn map_error(&self, object: &str, source: object_store::Error) -> Error {
         let name = self.full_name(object);
         match source {
             object_store::Error::NotFound { .. } => Error::Missing(name),
@@ -426,38 +436,39 @@ impl Store {
     }
 }
 
-/// A bucket takes its time.
+/// Simulates the latency of an object store.
 #[cfg(downpour_sim)]
 async fn simulated_wait() {
     use std::hash::{BuildHasher as _, RandomState};
-    let drawn = RandomState::new().hash_one("wait") % 300;
-    tokio::time::sleep(Duration::from_millis(10 + drawn)).await;
+    let jitter = RandomState::new().hash_one("wait") % 300;
+    tokio::time::sleep(Duration::from_millis(10 + jitter)).await;
 }
 
 fn trimmed(uri: &str) -> String {
     uri.trim_end_matches('/').to_owned()
 }
 
-/// Of each part of a file of so many: they have one size, which some buckets insist on.
+/// Returns the part size for a file of `bytes` bytes. Some object stores require equally sized
+/// parts.
 fn part_bytes(bytes: u64) -> u64 {
     PART_BYTES.max(bytes.div_ceil(PARTS_MAX))
 }
 
-/// What is read of a file by one request after the other.
+/// Splits a file into the byte ranges that are requested one after another.
 fn ranges(bytes: u64) -> impl Iterator<Item = Range<u64>> {
     let starts = (0..bytes).step_by(RANGE_BYTES as usize);
     starts.map(move |start| start..bytes.min(start + RANGE_BYTES))
 }
 
-/// Deletes what somebody who was killed had begun to write to a folder, and the folder if nothing else is there. Its names are those that [`LocalFileSystem`]
-/// neither lists nor deletes.
-fn delete_staged(folder: &std::path::Path) -> io::Result<()> {
-    // Somebody else may delete it too, or be done with it just now.
+/// Deletes the staging files that a killed writer left in a directory, and the directory itself if
+/// it is then empty. [`LocalFileSystem`] neither lists nor deletes such files.
+fn delete_staged(dir: &std::path::Path) -> io::Result<()> {
+    // Another process may delete or finish the file concurrently.
     let unless_gone = |deleted: io::Result<()>| match deleted {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     };
-    let entries = match fs::read_dir(folder) {
+    let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) => return unless_gone(Err(error)),
     };
@@ -467,11 +478,11 @@ fn delete_staged(folder: &std::path::Path) -> io::Result<()> {
             unless_gone(fs::remove_file(entry.path()))?;
         }
     }
-    _ = fs::remove_dir(folder);
+    _ = fs::remove_dir(dir);
     Ok(())
 }
 
-/// Sends what is read in parts of one size, but for the last.
+/// Reads `content` and sends it in parts of `part_bytes`. The last part may be shorter.
 fn read_parts(
     mut content: impl Read,
     part_bytes: u64,
@@ -482,7 +493,7 @@ fn read_parts(
         match content.by_ref().take(part_bytes).read_to_end(&mut part) {
             Ok(0) => return Ok(()),
             Ok(_) => {
-                // Nobody wants the rest: the store failed, and says so.
+                // The receiver is gone because the upload failed. It reports the error itself.
                 if !threads::send(parts, Ok(part.into())) {
                     return Ok(());
                 }
@@ -500,7 +511,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_file_goes_up_in_as_many_parts_as_a_bucket_takes_and_comes_back_in_short_requests() {
+    fn large_file_respects_part_and_range_limits() {
         for (bytes, parts) in [(0u64, 0), (20 << 20, 3), (1 << 40, PARTS_MAX)] {
             assert_eq!(bytes.div_ceil(part_bytes(bytes)), parts, "{bytes} bytes");
         }
@@ -510,7 +521,7 @@ mod tests {
                 ranges.iter().try_fold(0, |at, range| (range.start == at).then_some(range.end));
             assert_eq!(end, Some(bytes), "{ranges:?}");
             assert!(ranges.iter().all(|range| range.end - range.start <= RANGE_BYTES));
-            assert!(ranges.iter().all(|range| !range.is_empty()), "no request for nothing");
+            assert!(ranges.iter().all(|range| !range.is_empty()), "no range is empty");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One shard's rows and blocks become one safetensors file.
+//! Writes the snapshot of one shard as a safetensors file.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,18 +9,19 @@ use downpour_core::spec::{Shape, Variable, VariableSpec};
 use downpour_core::tensor_bytes::FLOAT_BYTES;
 use downpour_proto::tensor::KEY_BYTES;
 use downpour_proto::v1;
-use downpour_proto::v1::cut_piece::Piece;
+use downpour_proto::v1::snapshot_chunk::Chunk;
 use serde::Serialize;
 use thiserror::Error;
 
 pub use crate::spool::SpoolReader;
 
 use crate::Malformed;
-use crate::head::{Head, Owner};
+use crate::head::{ShardHeader, ShardIdentity};
 use crate::layout::{Dtype, columns, float_widths};
 use crate::spool::Spool;
 
-/// Takes the pieces of a cut and keeps them in bounded memory until the file can be laid out: a tensor's place in it depends on the sizes of those before.
+/// Builds a shard file from the pieces of a snapshot. A tensor's offset depends on the sizes of the
+/// tensors before it, so the pieces are spooled, in bounded memory, until the last one arrives.
 #[derive(Debug)]
 pub struct ShardWriter {
     scratch: Scratch,
@@ -29,129 +30,137 @@ pub struct ShardWriter {
 
 #[derive(Debug)]
 enum Stage {
-    /// Nothing came yet.
-    New(Owner),
+    /// No piece has been written yet.
+    New(ShardIdentity),
     Open(Box<Open>),
 }
 
 #[derive(Debug)]
 struct Open {
-    head: Head,
+    head: ShardHeader,
     variables: Vec<Tensors>,
     spool: Spool,
     rows: u64,
     blocks: u64,
 }
 
-/// Where a variable's tensors are.
+/// The location of a variable's tensors in the spool.
 #[derive(Debug)]
 struct Tensors {
-    /// Of the variable's first.
+    /// The index of the variable's first column.
     column: usize,
     lines: u64,
 }
 
-/// Where files may wait that are too large for memory.
+/// Temporary storage for files that are too large for memory.
 #[derive(Clone, Debug)]
 pub struct Scratch {
-    /// A folder for nameless temporary files.
-    pub folder: PathBuf,
-    /// Above this the file is used.
+    /// The directory for unnamed temporary files. Default: the system's temporary directory.
+    pub dir: PathBuf,
+    /// The number of bytes above which data spills to disk. Default: 32 MiB.
     pub memory_bytes_max: usize,
 }
 
 impl Default for Scratch {
     fn default() -> Self {
-        Scratch { folder: std::env::temp_dir(), memory_bytes_max: 32 << 20 }
+        Scratch { dir: std::env::temp_dir(), memory_bytes_max: 32 << 20 }
     }
 }
 
 impl Scratch {
-    /// Whether a file can be made there: found out before it is wanted.
+    /// Checks that a temporary file can be created, so that a bad directory is detected early.
     ///
     /// # Errors
-    /// It cannot.
+    /// Fails if the file cannot be created.
     pub fn check(&self) -> io::Result<()> {
-        tempfile::tempfile_in(&self.folder).map(drop)
+        tempfile::tempfile_in(&self.dir).map(drop)
     }
 }
 
-/// A file that is ready to be stored: read it from its beginning to its end.
+/// A shard file that is ready to be stored.
 #[derive(Debug)]
 pub struct ShardFile {
-    /// The shard is here.
+    /// The LSN of the snapshot.
     pub lsn: Lsn,
-    /// What is not newer was left out.
+    /// The file holds only the changes after this LSN.
     pub newer_than: Lsn,
-    /// Its bytes.
+    /// The file's contents.
     pub content: SpoolReader,
-    /// Rows of all tables.
+    /// The total number of rows in all tables.
     pub rows: u64,
-    /// Blocks of all dense variables.
+    /// The total number of blocks in all dense variables.
     pub blocks: u64,
 }
 
 impl ShardWriter {
-    /// For a shard.
+    /// Creates a writer for one shard.
     #[must_use]
-    pub fn new(owner: Owner, scratch: Scratch) -> Self {
+    pub fn new(owner: ShardIdentity, scratch: Scratch) -> Self {
         ShardWriter { scratch, stage: Stage::New(owner) }
     }
 
-    /// Takes the next piece. The file, when it was the last.
+    /// Writes the next piece. Returns the finished file after the last piece.
     ///
     /// # Errors
-    /// The piece does not fit those before, or the disk for what does not fit into memory failed.
-    pub fn take(mut self, piece: Piece) -> Result<Progress, Unwritten> {
+    /// Fails if the piece is inconsistent with the previous ones, or a temporary file cannot be
+    /// written.
+    pub fn write_piece(mut self, piece: Chunk) -> Result<Progress, WriteError> {
         match (piece, &mut self.stage) {
-            (Piece::Small(small), Stage::New(owner)) => {
-                let head = Head::new(owner.clone(), small, Vec::new())?;
+            (Chunk::Metadata(metadata), Stage::New(owner)) => {
+                let head = ShardHeader::new(owner.clone(), metadata, Vec::new())?;
                 self.stage = Stage::Open(Box::new(Open::new(head, self.scratch.clone())));
             }
-            (Piece::Cells(cells), Stage::Open(open)) => open.head.add_cells(cells.cells),
-            // Of a round that is over for whoever goes on from here: all sessions have ended, or the shard has missed its end.
-            (Piece::Contribution(_), Stage::Open(_)) => {}
-            (Piece::Rows(rows), Stage::Open(open)) => open.rows(&rows)?,
-            (Piece::Blocks(blocks), Stage::Open(open)) => open.blocks(&blocks)?,
-            (Piece::End(end), Stage::Open(open)) => {
-                if (end.rows, end.blocks) != (open.rows, open.blocks) {
-                    return Err(Malformed::new("end", "counts other rows and blocks").into());
-                }
-                let Stage::Open(open) = self.stage else { return Err(out_of_turn().into()) };
-                return Ok(Progress::Whole(open.finish()));
+            (Chunk::Sessions(sessions), Stage::Open(open)) => {
+                open.head.add_sessions(sessions.sessions)
             }
-            _ => return Err(out_of_turn().into()),
+            // Contributions are not stored. Their round is over by the time the file is loaded:
+            // either all sessions have ended, or the shard has missed the end of the round.
+            (Chunk::Contribution(_), Stage::Open(_)) => {}
+            (Chunk::Rows(rows), Stage::Open(open)) => open.rows(&rows)?,
+            (Chunk::Blocks(blocks), Stage::Open(open)) => open.blocks(&blocks)?,
+            (Chunk::End(end), Stage::Open(open)) => {
+                if (end.rows, end.blocks) != (open.rows, open.blocks) {
+                    return Err(Malformed::new(
+                        "end",
+                        "row and block counts do not match the pieces received",
+                    )
+                    .into());
+                }
+                let Stage::Open(open) = self.stage else { return Err(out_of_order().into()) };
+                return Ok(Progress::Complete(open.finish()));
+            }
+            _ => return Err(out_of_order().into()),
         }
         Ok(Progress::More(self))
     }
 }
 
-/// What came of a piece.
+/// The result of writing one piece.
 #[derive(Debug)]
 pub enum Progress {
-    /// There are more to come.
+    /// More pieces are expected.
     More(ShardWriter),
-    /// It was the last.
-    Whole(ShardFile),
+    /// The last piece was written, and the file is complete.
+    Complete(ShardFile),
 }
 
-/// Why there is no file.
+/// An error while building a shard file.
 #[derive(Debug, Error)]
-pub enum Unwritten {
-    /// The pieces do not fit together.
+pub enum WriteError {
+    /// The pieces are inconsistent.
     #[error(transparent)]
     Malformed(#[from] Malformed),
-    /// The disk for temporary files failed.
-    #[error("write a temporary file: {0}")]
+    /// A temporary file could not be written.
+    #[error("cannot write a temporary file: {0}")]
     Io(#[from] io::Error),
 }
 
-fn out_of_turn() -> Malformed {
-    Malformed::new("piece", "comes out of turn")
+fn out_of_order() -> Malformed {
+    Malformed::new("piece", "arrived out of order")
 }
 
 impl Open {
-    fn new(head: Head, scratch: Scratch) -> Self {
+    fn new(head: ShardHeader, scratch: Scratch) -> Self {
         let mut next = 0;
         let tensors = |variable: &Variable| {
             let column = next;
@@ -159,23 +168,25 @@ impl Open {
             Tensors { column, lines: 0 }
         };
         let variables = head.variables().iter().map(tensors).collect();
-        let spool = Spool::new(next, scratch.memory_bytes_max, scratch.folder);
+        let spool = Spool::new(next, scratch.memory_bytes_max, scratch.dir);
         Open { head, variables, spool, rows: 0, blocks: 0 }
     }
 
-    fn rows(&mut self, rows: &v1::CutRows) -> Result<(), Unwritten> {
-        let at = place(rows.variable);
+    fn rows(&mut self, rows: &v1::SnapshotRows) -> Result<(), WriteError> {
+        let at = variable_index(rows.variable);
         let Some(variable @ Variable { spec: VariableSpec { shape: Shape::Table(table), .. }, .. }) =
             self.head.variables().get(at)
         else {
-            return Err(Malformed::new("rows.variable", "is no table of the cut").into());
+            return Err(Malformed::new("rows.variable", "is not a table in this snapshot").into());
         };
         let widths = float_widths(variable, table.dim as usize);
         let row_bytes = widths.iter().sum::<usize>() * FLOAT_BYTES;
         let count = rows.keys.len() / KEY_BYTES;
         let expected = (count * KEY_BYTES, count * KEY_BYTES, count * row_bytes);
         if (rows.keys.len(), rows.lsns.len(), rows.floats.len()) != expected {
-            return Err(Malformed::new("rows.floats", "are not as many as the keys ask for").into());
+            return Err(
+                Malformed::new("rows.floats", "length does not match the number of keys").into()
+            );
         }
         let Tensors { column, lines } = &mut self.variables[at];
         self.spool.append(*column, &rows.keys)?;
@@ -188,9 +199,10 @@ impl Open {
         Ok(())
     }
 
-    /// In whatever order blocks come, they are told apart by their numbers; but a reader finds them by the sum of the lengths before.
-    fn blocks(&mut self, blocks: &v1::CutBlocks) -> Result<(), Unwritten> {
-        let at = place(blocks.variable);
+    /// Appends dense blocks. They may arrive in any order: their ids are stored, and a reader finds
+    /// each block by summing the lengths of those before it.
+    fn blocks(&mut self, blocks: &v1::SnapshotBlocks) -> Result<(), WriteError> {
+        let at = variable_index(blocks.variable);
         let Some(variable @ Variable { spec: VariableSpec { shape: Shape::Dense(dense), .. }, .. }) =
             self.head.variables().get(at)
         else {
@@ -202,7 +214,7 @@ impl Open {
             let widths = float_widths(variable, dense.block_len(number));
             let bytes = widths.iter().sum::<usize>() * FLOAT_BYTES;
             let Some((block, tail)) = rest.split_at_checked(bytes) else {
-                return Err(Malformed::new("blocks.floats", "are too few for the blocks").into());
+                return Err(Malformed::new("blocks.floats", "is too short for the blocks").into());
             };
             self.spool.append(*column, &number.to_le_bytes())?;
             self.spool.append(*column + 1, &lsn.to_le_bytes())?;
@@ -212,14 +224,14 @@ impl Open {
             self.blocks += 1;
         }
         if !rest.is_empty() || blocks.blocks.len() != blocks.lsns.len() {
-            return Err(Malformed::new("blocks.floats", "are more than the blocks ask for").into());
+            return Err(Malformed::new("blocks.floats", "is too long for the blocks").into());
         }
         Ok(())
     }
 
     fn finish(self) -> ShardFile {
         let Open { head, variables, spool, rows, blocks } = self;
-        // Eight bytes wide first: every tensor is then aligned to its elements.
+        // Write the 8-byte tensors first, so that every tensor is aligned to its element size.
         let mut tensors = BTreeMap::new();
         let mut order = Vec::new();
         let mut at = 0;
@@ -250,12 +262,13 @@ impl Open {
     }
 }
 
-/// Where a variable is in the head's list.
-fn place(variable: u32) -> usize {
+/// Returns a variable's index in the header.
+fn variable_index(variable: u32) -> usize {
     (variable as usize).wrapping_sub(1)
 }
 
-/// Appends weights and slots of a row or block to their columns, from `column` on.
+/// Appends the weights and optimizer slots of a row or block to consecutive columns, starting at
+/// `column`.
 fn split(spool: &mut Spool, column: usize, widths: &[usize], mut floats: &[u8]) -> io::Result<()> {
     for (column, width) in (column..).zip(widths) {
         let (part, rest) = floats.split_at(width * FLOAT_BYTES);
@@ -272,8 +285,9 @@ struct Tensor {
     data_offsets: [u64; 2],
 }
 
-/// Eight bytes of length, then JSON, padded with spaces so that the tensors begin aligned.
-fn header(head: &Head, tensors: &BTreeMap<String, Tensor>) -> Vec<u8> {
+/// Builds the safetensors header: an 8-byte length, then JSON padded with spaces to align the
+/// tensor data.
+fn header(head: &ShardHeader, tensors: &BTreeMap<String, Tensor>) -> Vec<u8> {
     #[derive(Serialize)]
     struct Header<'a> {
         __metadata__: BTreeMap<&'a str, String>,
@@ -283,7 +297,8 @@ fn header(head: &Head, tensors: &BTreeMap<String, Tensor>) -> Vec<u8> {
     let metadata =
         BTreeMap::from([("format", "downpour".to_owned()), ("downpour", head.to_json())]);
     let header = Header { __metadata__: metadata, tensors };
-    let mut json = serde_json::to_vec(&header).expect("names and numbers are JSON");
+    let mut json =
+        serde_json::to_vec(&header).expect("a safetensors header always serializes to JSON");
     json.resize(json.len().next_multiple_of(8), b' ');
     [&(json.len() as u64).to_le_bytes()[..], &json].concat()
 }

@@ -1,4 +1,4 @@
-//! What Python makes of a shard's file.
+//! Checks that Python can read a shard file.
 
 mod support;
 
@@ -40,8 +40,8 @@ print("read", len(tensors), "tensors")
 #[test]
 fn python_reads_keys_rows_and_optimizer_slots() {
     let Some(path) = python() else { return };
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("shard.safetensors");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("shard.safetensors");
     let shard = ShardId(1);
     let pieces = pieces(shard, Lsn(0), 600);
     std::fs::write(&file, bytes_of(write(shard, &pieces, Scratch::default()))).unwrap();

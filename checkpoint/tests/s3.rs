@@ -1,4 +1,4 @@
-//! What a store and a catalog do in a bucket.
+//! Tests of the store and the catalog against an S3 bucket.
 
 mod support;
 
@@ -12,8 +12,8 @@ use support::bucket::with_bucket;
 use support::{JOB, checkpoint};
 
 #[test]
-fn a_bucket_is_as_good_as_a_directory() {
-    with_bucket("a_bucket_is_as_good_as_a_directory", || {
+fn store_and_catalog_work_in_a_bucket() {
+    with_bucket("store_and_catalog_work_in_a_bucket", || {
         tokio::runtime::Runtime::new().unwrap().block_on(in_a_bucket());
     });
 }
@@ -21,7 +21,7 @@ fn a_bucket_is_as_good_as_a_directory() {
 async fn in_a_bucket() {
     let store = Store::open("s3://models/some/prefix/", Access::Write).unwrap();
     let scratch = Scratch::default();
-    // One request, and parts of which not all come back with one.
+    // Cover a single request, and a multipart upload that takes several requests to read back.
     for bytes in [10usize, 40 << 20] {
         let content = || Cursor::new(vec![7; bytes]);
         let name = format!("files/{bytes}");
@@ -34,14 +34,14 @@ async fn in_a_bucket() {
         assert!(matches!(wrong.await, Err(Error::Checksum { .. })));
     }
     let sizes = [10u64, 40 << 20].map(|bytes| (bytes.to_string(), bytes));
-    assert_eq!(store.sizes("files").await.unwrap(), sizes.into());
+    assert_eq!(store.list_sizes("files").await.unwrap(), sizes.into());
     let catalog = Catalog::new(store);
     let full = checkpoint(&catalog, 1, &[], 400).await;
     let one = checkpoint(&catalog, 2, &[&full], 30).await;
     let other = checkpoint(&catalog, 3, &[], 400).await;
     catalog.verify(one.clone(), &scratch, |_| {}).await.unwrap();
     assert_eq!(catalog.latest(JOB).await.unwrap().manifest, other);
-    let kept = catalog.keep(JOB, 1, &[]).await.unwrap();
+    let kept = catalog.prune(JOB, 1, &[]).await.unwrap();
     assert_eq!(kept.deleted, [one.checkpoint, full.checkpoint]);
     catalog.sweep(JOB, &other.checkpoint, &[]).await.unwrap();
     assert_eq!(catalog.names(JOB).await.unwrap(), [other.checkpoint]);

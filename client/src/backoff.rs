@@ -1,10 +1,11 @@
-//! How long to wait before the next attempt.
+//! Retry delays.
 
 use std::time::Duration;
 
 use downpour_core::mix::mix64;
 
-/// Doubling waits with a bound. The jitter is a pure function of (seed, attempt): two clients differ, one client repeats itself.
+/// Capped exponential backoff. The jitter is a pure function of the seed and the attempt, so
+/// clients differ from each other but each is reproducible.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Backoff {
     pub(crate) first: Duration,
@@ -12,11 +13,12 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    /// The wait before attempt `attempt` (from 0): between half of the doubled wait and all of it.
-    pub(crate) fn wait(self, seed: u64, attempt: u32) -> Duration {
-        let whole = self.first.saturating_mul(1 << attempt.min(20)).min(self.max);
-        let share = (mix64(seed ^ u64::from(attempt).rotate_left(32)) >> 40) as f64;
-        whole.mul_f64(0.5 + share / f64::from(1 << 25))
+    /// Returns the delay before retry `attempt` (from 0): between 50% and 100% of the exponential
+    /// delay.
+    pub(crate) fn delay(self, seed: u64, attempt: u32) -> Duration {
+        let full = self.first.saturating_mul(1 << attempt.min(20)).min(self.max);
+        let jitter = (mix64(seed ^ u64::from(attempt).rotate_left(32)) >> 40) as f64;
+        full.mul_f64(0.5 + jitter / f64::from(1 << 25))
     }
 }
 
@@ -25,13 +27,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_double_up_to_the_bound_and_seeds_differ() {
+    fn delay_doubles_up_to_the_cap_with_seeded_jitter() {
         let backoff = Backoff { first: Duration::from_millis(2), max: Duration::from_millis(100) };
         for attempt in 0..64 {
-            let whole = Duration::from_millis(2 << attempt.min(20)).min(backoff.max);
-            let wait = backoff.wait(7, attempt);
-            assert!(wait >= whole / 2 && wait <= whole, "{attempt}: {wait:?}");
+            let full = Duration::from_millis(2 << attempt.min(20)).min(backoff.max);
+            let wait = backoff.delay(7, attempt);
+            assert!(wait >= full / 2 && wait <= full, "{attempt}: {wait:?}");
         }
-        assert_ne!(backoff.wait(1, 5), backoff.wait(2, 5));
+        assert_ne!(backoff.delay(1, 5), backoff.delay(2, 5));
     }
 }

@@ -1,20 +1,21 @@
-//! Memory of pushes on their way: taken again once they are acknowledged.
+//! A pool of buffers for in-flight pushes. A buffer is reused once its pushes are acknowledged.
 
 use bytes::BytesMut;
 
-/// Smallest buffer, so that small pushes share one.
+/// Minimum buffer size, so that small pushes share a buffer.
 const BUFFER_BYTES_MIN: usize = 64 << 10;
-/// Buffers that are kept. More only hold memory that nobody uses again soon.
+/// Maximum number of pooled buffers. Any more would rarely be reused.
 const BUFFERS_MAX: usize = 64;
 
-/// Buffers that are taken in turns. Fresh memory costs more than copying into it, and so does memory that has left the cache, so there are no more
-/// of them than pushes are unacknowledged at a time.
+/// A pool of reusable buffers. Touching fresh or uncached memory costs more than the copy itself,
+/// so the pool grows only to the number of unacknowledged pushes.
 #[derive(Debug, Default)]
-pub(crate) struct Buffers(Vec<BytesMut>);
+pub(crate) struct BufferPool(Vec<BytesMut>);
 
-impl Buffers {
-    /// A buffer with room for `bytes`, of which everything that was cut off before is gone.
-    pub(crate) fn with_room(&mut self, bytes: usize) -> &mut BytesMut {
+impl BufferPool {
+    /// Returns a buffer with at least `bytes` of spare capacity, reclaiming released memory if
+    /// possible.
+    pub(crate) fn with_capacity(&mut self, bytes: usize) -> &mut BytesMut {
         let free = self.0.iter_mut().position(|buffer| {
             buffer.capacity() - buffer.len() >= bytes || buffer.try_reclaim(bytes)
         });
@@ -34,25 +35,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_comes_back_once_nothing_refers_to_it() {
-        let mut buffers = Buffers::default();
+    fn buffer_is_reused_once_it_is_unreferenced() {
+        let mut buffers = BufferPool::default();
         let mut held = Vec::new();
         for _ in 0..3 {
-            let buffer = buffers.with_room(100_000);
+            let buffer = buffers.with_capacity(100_000);
             buffer.resize(100_000, 1);
             held.push(buffer.split().freeze());
         }
         assert_eq!(buffers.0.len(), 3);
         let first = held.remove(0);
-        let place = first.as_ptr();
+        let address = first.as_ptr();
         drop(first);
-        let buffer = buffers.with_room(100_000);
+        let buffer = buffers.with_capacity(100_000);
         buffer.resize(100_000, 2);
-        assert_eq!(buffer.split().freeze().as_ptr(), place);
+        assert_eq!(buffer.split().freeze().as_ptr(), address);
         assert!(held.iter().all(|bytes| bytes.iter().all(|&byte| byte == 1)));
         drop(held);
         for _ in 0..100 {
-            buffers.with_room(1000).resize(1000, 0);
+            buffers.with_capacity(1000).resize(1000, 0);
             buffers.0.iter_mut().for_each(|buffer| drop(buffer.split()));
         }
         assert_eq!(buffers.0.len(), 3);

@@ -1,4 +1,4 @@
-//! Calls about checkpoints.
+//! Coordinator RPCs for checkpoints.
 
 use std::time::Duration;
 
@@ -6,56 +6,61 @@ use downpour_core::id::JobId;
 use downpour_proto::v1;
 use tokio::time::{Instant, sleep};
 
-use crate::{Coordinators, Error, Refused};
+use crate::{Coordinators, Error, RejectionKind};
 
-/// Between two looks at something that takes time.
-const LOOK: Duration = Duration::from_millis(100);
-/// For a coordinator to read manifests and look for files: of a long chain in a bucket these are some hundred requests.
-const BUCKET: Duration = Duration::from_secs(60);
+/// The interval between polls of a checkpoint's progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Extra time for a coordinator to read manifests and check files. A long chain in a bucket takes
+/// several hundred requests.
+const STORE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How far a checkpoint is.
+/// The progress of a checkpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Saving {
-    /// That are stored.
+pub struct CheckpointProgress {
+    /// The number of shards stored so far.
     pub shards: u32,
-    /// Why one could not be stored, or loaded, the last time; it is tried again.
+    /// The latest error in storing or loading a shard. The operation is retried.
     pub problem: Option<String>,
 }
 
 impl Coordinators {
-    /// Begins a checkpoint. An empty `uri` is that of the job's schedule.
+    /// Starts a checkpoint. If `uri` is empty, the store of the job's schedule is used.
     ///
     /// # Errors
-    /// Another one is being taken ([`Refused::Conflict`](crate::Refused::Conflict)), or the place cannot be used.
+    /// Fails if another checkpoint is in progress
+    /// ([`RejectionKind::Conflict`](crate::RejectionKind::Conflict)) or the store is unusable.
     pub async fn create_checkpoint(
         &self,
         job: JobId,
         uri: &str,
         incremental: bool,
-    ) -> Result<v1::CreateCheckpointReply, Error> {
-        self.create_checkpoint_at_clock(job, uri, incremental, Duration::ZERO).await
+    ) -> Result<v1::CreateCheckpointResponse, Error> {
+        self.create_checkpoint_with_barrier(job, uri, incremental, Duration::ZERO).await
     }
 
-    /// Begins one that is cut between two steps of all workers: they end the tasks, or the steps, that they have begun, and hold until every shard is stored, all together for at most `hold`. Then
-    /// it is given up. Zero: an [ordinary one](Coordinators::create_checkpoint).
+    /// Starts a checkpoint with a barrier, so that it falls between two steps of every worker.
+    ///
+    /// Workers finish the tasks or steps they have started, then wait until every shard is stored.
+    /// The checkpoint is aborted if this takes longer than `barrier_timeout` in total. A zero
+    /// timeout takes an [ordinary checkpoint](Coordinators::create_checkpoint).
     ///
     /// # Errors
-    /// As above; or the job is paused.
-    pub async fn create_checkpoint_at_clock(
+    /// See [`Coordinators::create_checkpoint`]. Also fails if the job is paused.
+    pub async fn create_checkpoint_with_barrier(
         &self,
         job: JobId,
         uri: &str,
         incremental: bool,
-        hold: Duration,
-    ) -> Result<v1::CreateCheckpointReply, Error> {
+        barrier_timeout: Duration,
+    ) -> Result<v1::CreateCheckpointResponse, Error> {
         let request = v1::CreateCheckpointRequest {
             job: job.0,
             uri: uri.into(),
             incremental,
             request_id: self.request_id(),
-            hold_ms: hold.as_millis() as u64,
+            barrier_timeout_ms: barrier_timeout.as_millis() as u64,
         };
-        self.patient(BUCKET)
+        self.with_extra_timeout(STORE_TIMEOUT)
             .call("create checkpoint", |mut member| {
                 let request = request.clone();
                 async move { member.create_checkpoint(request).await }
@@ -63,85 +68,92 @@ impl Coordinators {
             .await
     }
 
-    /// Takes a checkpoint, after the one that is being taken if there is one, and waits until each has ended: see [`Coordinators::checkpoint_ended`].
+    /// Takes a checkpoint and waits for it to finish; see [`Coordinators::wait_for_checkpoint`]. If
+    /// another checkpoint is in progress, waits for that one first.
     ///
     /// # Errors
-    /// It cannot begin, did not end in time, or the job was deleted.
+    /// Fails if the checkpoint cannot start, times out, or the job is deleted.
     pub async fn take_checkpoint(
         &self,
         job: JobId,
         uri: &str,
         incremental: bool,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<v1::EndedCheckpoint, Error> {
-        let deadline = Instant::now() + patience;
-        let begun = loop {
+        let deadline = Instant::now() + timeout;
+        let started = loop {
             match self.create_checkpoint(job, uri, incremental).await {
-                Err(Error::Refused { code: Refused::Conflict, .. })
+                Err(Error::Rejected { code: RejectionKind::Conflict, .. })
                     if Instant::now() < deadline => {}
-                begun => break begun?,
+                started => break started?,
             }
-            let open = self.checkpoints(job).await?.0.open.and_then(|open| open.order);
+            let open = self.checkpoints(job).await?.0.open.and_then(|open| open.spec);
             match open {
                 Some(open) => {
-                    drop(self.checkpoint_ended(job, &open.checkpoint, patience, |_| ()).await?);
+                    drop(self.wait_for_checkpoint(job, &open.checkpoint, timeout, |_| ()).await?);
                 }
-                None => sleep(LOOK).await,
+                None => sleep(POLL_INTERVAL).await,
             }
         };
-        self.checkpoint_ended(job, &begun.checkpoint, patience, |_| ()).await
+        self.wait_for_checkpoint(job, &started.checkpoint, timeout, |_| ()).await
     }
 
-    /// What a job's checkpoints are, and how far the open one is.
+    /// Returns the state of a job's checkpoints and the progress of the current one.
     ///
     /// # Errors
-    /// There is no such job.
-    pub async fn checkpoints(&self, job: JobId) -> Result<(v1::JobCheckpoints, Saving), Error> {
+    /// Fails if the job does not exist.
+    pub async fn checkpoints(
+        &self,
+        job: JobId,
+    ) -> Result<(v1::JobCheckpoints, CheckpointProgress), Error> {
         let cluster = self.cluster().await?;
-        let is_it =
+        let is_job =
             |status: &v1::JobStatus| status.view.as_ref().is_some_and(|view| view.job == job.0);
         let missing = || Error::NotFound { what: "find job", message: format!("no job {job}") };
-        let status = cluster.jobs.into_iter().find(is_it).ok_or_else(missing)?;
+        let status = cluster.jobs.into_iter().find(is_job).ok_or_else(missing)?;
         let problem = status.file_failures.into_iter().next().map(|failure| failure.problem);
-        let saving = Saving { shards: status.saved_shards, problem };
-        Ok((status.checkpoints.unwrap_or_default(), saving))
+        let current = CheckpointProgress { shards: status.saved_shards, problem };
+        Ok((status.checkpoints.unwrap_or_default(), current))
     }
 
-    /// Waits until a checkpoint ended, and says how; or how a later one did, where others came after it between two looks. `progress` is told how far it is.
+    /// Waits for a checkpoint to finish and returns its outcome. If later checkpoints finished
+    /// between two polls, returns the outcome of one of those instead. Calls `progress` after each
+    /// poll.
     ///
     /// # Errors
-    /// No more of it was stored for so long as `patience`, or the job was deleted.
-    pub async fn checkpoint_ended(
+    /// Fails if no shard is stored for `timeout`, or the job is deleted.
+    pub async fn wait_for_checkpoint(
         &self,
         job: JobId,
         checkpoint: &str,
-        patience: Duration,
-        mut progress: impl FnMut(&Saving),
+        timeout: Duration,
+        mut progress: impl FnMut(&CheckpointProgress),
     ) -> Result<v1::EndedCheckpoint, Error> {
-        let (mut deadline, mut stored) = (Instant::now() + patience, 0);
+        let (mut deadline, mut stored) = (Instant::now() + timeout, 0);
         loop {
-            let (checkpoints, saving) = self.checkpoints(job).await?;
-            progress(&saving);
-            if saving.shards > stored {
-                (deadline, stored) = (Instant::now() + patience, saving.shards);
+            let (checkpoints, current) = self.checkpoints(job).await?;
+            progress(&current);
+            if current.shards > stored {
+                (deadline, stored) = (Instant::now() + timeout, current.shards);
             }
             if let Some(ended) = ended(checkpoints, checkpoint) {
                 return Ok(ended);
             }
             if Instant::now() > deadline {
-                let Saving { shards, problem } = saving;
+                let CheckpointProgress { shards, problem } = current;
                 let why = problem.map_or_else(String::new, |problem| format!(": {problem}"));
                 let last = format!(
-                    "checkpoint {checkpoint} is not whole, {shards} shards are stored{why}"
+                    "checkpoint {checkpoint} is incomplete with {shards} shards stored{why}"
                 );
                 let what = "wait for a checkpoint";
-                return Err(Error::Deadline { what, within: patience, last });
+                return Err(Error::Deadline { what, timeout: timeout, last });
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Sets when checkpoints of a job begin by themselves. Without `every_ms` and `every_steps`: never. None: as workers ask for.
+    /// Sets a job's automatic checkpoint schedule. A schedule with neither `every_ms` nor
+    /// `every_steps` disables automatic checkpoints. `None` leaves the schedule to the workers.
     ///
     /// # Errors
     /// See [`Coordinators::call`].
@@ -159,15 +171,15 @@ impl Coordinators {
         .map(drop)
     }
 
-    /// A new job with the state of a checkpoint; its shards serve when they are loaded.
+    /// Creates a job from a checkpoint. Each shard starts serving once it is loaded.
     ///
     /// # Errors
-    /// There is no such checkpoint, or a job of the name exists.
+    /// Fails if the checkpoint does not exist, or a job with that name already exists.
     pub async fn restore_job(
         &self,
         request: &v1::RestoreJobRequest,
-    ) -> Result<v1::RestoreJobReply, Error> {
-        self.patient(BUCKET)
+    ) -> Result<v1::RestoreJobResponse, Error> {
+        self.with_extra_timeout(STORE_TIMEOUT)
             .call("restore job", |mut member| {
                 let request = request.clone();
                 async move { member.restore_job(request).await }
@@ -176,16 +188,18 @@ impl Coordinators {
     }
 }
 
-/// How the checkpoint of this name ended. Only the last whole one and the last that failed are known; where one that began later is whole, it has what this one would have.
+/// Returns the outcome of the checkpoint `name`, or `None` if it has not finished. Only the last
+/// complete and the last failed checkpoint are known; a later complete checkpoint supersedes this
+/// one.
 fn ended(checkpoints: v1::JobCheckpoints, name: &str) -> Option<v1::EndedCheckpoint> {
-    let v1::JobCheckpoints { whole, failed, .. } = checkpoints;
-    // One is taken at a time, and names are in the order of time.
-    let whole = whole.filter(|whole| *whole.checkpoint >= *name);
+    let v1::JobCheckpoints { complete, failed, .. } = checkpoints;
+    // Checkpoints run one at a time, and their names sort chronologically.
+    let complete = complete.filter(|complete| *complete.checkpoint >= *name);
     let failed = failed.filter(|failed| *failed.checkpoint >= *name);
-    match (whole, failed) {
+    match (complete, failed) {
         (Some(_), Some(failed)) if failed.checkpoint == name => Some(failed),
-        // Without a whole one since, this one failed too.
-        (whole, failed) => whole.or(failed),
+        // If no checkpoint has completed since, this one failed too.
+        (complete, failed) => complete.or(failed),
     }
 }
 
@@ -194,23 +208,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_checkpoint_that_others_followed_between_two_looks_has_ended() {
-        let ended_as = |whole: &str, failed: &str| {
+    fn outcome_is_found_after_later_checkpoints_finish() {
+        let ended_as = |complete: &str, failed: &str| {
             let ended = |checkpoint: &str, error: &str| {
                 let (checkpoint, error) = (checkpoint.to_owned(), error.to_owned());
                 let ended = v1::EndedCheckpoint { checkpoint, error, ..Default::default() };
                 Some(ended).filter(|ended| !ended.checkpoint.is_empty())
             };
-            let (whole, failed) = (ended(whole, ""), ended(failed, "full"));
-            let checkpoints = v1::JobCheckpoints { whole, failed, ..Default::default() };
+            let (complete, failed) = (ended(complete, ""), ended(failed, "full"));
+            let checkpoints = v1::JobCheckpoints { complete, failed, ..Default::default() };
             super::ended(checkpoints, "5").map(|ended| (ended.checkpoint, ended.error.is_empty()))
         };
-        let is = |name: &str, whole| Some((name.to_owned(), whole));
+        let is = |name: &str, complete| Some((name.to_owned(), complete));
         assert_eq!(ended_as("", ""), None);
         assert_eq!(ended_as("4", "3"), None, "both are older");
         assert_eq!(ended_as("5", "4"), is("5", true));
         assert_eq!(ended_as("4", "5"), is("5", false));
-        assert_eq!(ended_as("6", "5"), is("5", false), "as it was asked for");
+        assert_eq!(ended_as("6", "5"), is("5", false), "the requested checkpoint takes precedence");
         assert_eq!(ended_as("5", "6"), is("5", true));
         assert_eq!(ended_as("6", "4"), is("6", true));
         assert_eq!(ended_as("4", "6"), is("6", false));

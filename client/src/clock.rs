@@ -1,5 +1,6 @@
-//! A worker among the others of its job: it tells its clock to the job's shard 0, waits there until it may begin a step, and brings the ends of rounds to all
-//! shards (docs/protocol.md 7).
+//! The worker's side of the clock protocol (docs/protocol.md 7). A worker reports its clock to
+//! shard 0 of the job, waits there until it may start a step, and announces the end of each round
+//! to all shards.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -9,9 +10,9 @@ use std::time::Duration;
 use downpour_core::consistency::{Consistency, Mode};
 use downpour_core::id::{Epoch, ServerRef, ShardId, VariableId};
 use downpour_core::view::JobView;
-use downpour_proto::v1::advance_reply::Result as AdvanceResult;
+use downpour_proto::v1::advance_response::Result as AdvanceResult;
 use downpour_proto::v1::clock_client::ClockClient;
-use downpour_proto::v1::round_part_reply::Result as RoundResult;
+use downpour_proto::v1::round_part_response::Result as RoundResult;
 use downpour_proto::{convert, transport, v1};
 use futures::future::join_all;
 use tokio::sync::watch;
@@ -21,89 +22,106 @@ use tonic::transport::Channel;
 
 use crate::backoff::Backoff;
 use crate::state::JobState;
-use crate::watch::Watched;
+use crate::watch::JobWatch;
 use crate::{Error, Session};
 
-/// Where a job's clocks are.
+/// The shard that holds a job's clock table.
 const CLOCK_SHARD: ShardId = ShardId(0);
-/// A wait for others is asked for again after this.
+/// The duration of one long poll while waiting for other workers.
 const WAIT_MS: u32 = 5_000;
-/// For one attempt beyond what it waits: a server that hangs is asked again, and perhaps another one.
-const ATTEMPT: Duration = Duration::from_secs(5);
+/// The timeout of one attempt, on top of the long poll. After it the request is retried, possibly
+/// on another server.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(2), max: Duration::from_millis(200) };
-/// Failed attempts in a row after which the routing looks old.
-const ATTEMPTS_UNTIL_NUDGE: u32 = 4;
+/// The number of consecutive failures after which the routing table is suspected to be stale.
+const ATTEMPTS_BEFORE_REFRESH: u32 = 4;
 
-/// A worker's clock. Make one for each loop that trains, one loop after the other, and [leave](Clock::leave) when no step begins any more, or before waiting for what others must do first
-/// (the last tasks of a pass, say): they would wait for this worker. One that is only dropped is waited for until its session ends.
+/// A worker's clock.
+///
+/// Create one per training loop, and use only one at a time. Call [`Clock::leave`] after the last
+/// step, and before waiting on other workers (for the last tasks of an epoch, for example), because
+/// they would otherwise wait for this one. If the clock is dropped without leaving, the others wait
+/// until its session ends.
 pub struct Clock {
     session: Session,
     servers: HashMap<ServerRef, ClockClient<Channel>>,
-    /// What shard 0 has or is to be told. None: nothing of the job has clocks, as far as this worker has come.
-    seat: Option<Seat>,
-    /// The last round whose end was brought to all shards.
-    brought: u64,
+    /// This worker's entry in the clock table of shard 0. `None` while the job does not use clocks.
+    participant: Option<Participant>,
+    /// The last round whose end was announced to all shards.
+    announced_round: u64,
     waited: Duration,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Seat {
-    /// Which of the session's seats, from 1.
-    number: u64,
-    /// As shard 0 answered last.
+struct Participant {
+    /// The participant id within the session, starting at 1.
+    id: u64,
+    /// The clock in the latest response from shard 0.
     clock: u64,
-    /// Steps in no round that ended since then. None: they do not count, for they began before rounds held, or before it was known whether any do.
-    ended: Option<u64>,
-    /// The round that the last step contributed to, until its fate is known.
+    /// The number of steps outside rounds that finished since that response. `None` if such steps
+    /// do not count, because they started before rounds took effect or before the mode was known.
+    unreported: Option<u64>,
+    /// The round that the last step contributed to, until its outcome is known.
     contributed: Option<u64>,
-    /// Some shard had closed that round before: it is told as if nothing was contributed.
+    /// Whether a shard had already closed that round. If so, the step is reported as having
+    /// contributed nothing.
     late: bool,
-    /// It is being given back, as far as is known.
-    leaves: bool,
+    /// Whether a request to leave may have been sent.
+    leaving: bool,
 }
 
-impl Seat {
-    /// That of a step that is to begin. What was perhaps given back is not had any more: shard 0 heeds nothing of that number.
-    fn taken(before: Option<Seat>, seats: &AtomicU64) -> Seat {
+impl Participant {
+    /// Returns the participant for the next step. One that may have left gets a new id, because
+    /// shard 0 ignores ids that have left.
+    fn for_next_step(before: Option<Participant>, participant_ids: &AtomicU64) -> Participant {
         match before {
-            Some(seat) if !seat.leaves => seat,
-            given_back => {
-                let number = seats.fetch_add(1, Ordering::Relaxed) + 1;
-                Seat { number, ended: None, leaves: false, ..given_back.unwrap_or_default() }
+            Some(participant) if !participant.leaving => participant,
+            previous => {
+                let number = participant_ids.fetch_add(1, Ordering::Relaxed) + 1;
+                Participant {
+                    id: number,
+                    unreported: None,
+                    leaving: false,
+                    ..previous.unwrap_or_default()
+                }
             }
         }
     }
 
-    /// The clock to tell. Steps in no round are told one by one, for rounds may hold after any of them: who is counted past a round that others contribute to
-    /// has shard 0 end the next one before every shard knows of that one's end, and shards would drop what shard 0 counted.
-    fn tells(&self) -> u64 {
-        self.contributed.unwrap_or_else(|| self.clock + self.ended.unwrap_or_default().min(1))
+    /// Returns the clock to report. Steps outside rounds are reported one at a time, because rounds
+    /// may take effect after any of them. A worker that skipped past an open round would let shard
+    /// 0 end the next round before every shard knew that the first had ended, and shards would drop
+    /// contributions that shard 0 had counted.
+    fn clock_to_report(&self) -> u64 {
+        self.contributed.unwrap_or_else(|| self.clock + self.unreported.unwrap_or_default().min(1))
     }
 
-    /// Shard 0 heard that, and says which clock it has now, and whether rounds hold there.
-    fn answered(&mut self, clock: u64, in_rounds: bool) {
-        let left = self.ended.map_or(0, |ended| ended.saturating_sub(1));
+    /// Records the response from shard 0: this worker's clock, and whether rounds are in effect at
+    /// that clock.
+    fn on_response(&mut self, clock: u64, in_rounds: bool) {
+        let left = self.unreported.map_or(0, |ended| ended.saturating_sub(1));
         self.clock = clock;
-        self.ended = (!in_rounds).then_some(left);
+        self.unreported = (!in_rounds).then_some(left);
     }
 }
 
-/// A step that may begin.
+/// Describes a step that may start.
 #[derive(Clone, Debug, Default)]
-pub struct Begun {
-    /// The job's clock of this worker; none where nothing has clocks.
+pub struct StepInfo {
+    /// This worker's clock in the job, or `None` if the job does not use clocks.
     pub clock: Option<u64>,
-    /// How many steps it is ahead of the slowest.
+    /// The number of steps that this worker is ahead of the slowest one.
     pub ahead: u64,
-    /// The modes of this step.
+    /// The consistency modes in effect for this step.
     pub consistency: Consistency,
-    /// Whether the contributions of the last step were counted; none where it was in no round.
+    /// Whether the previous step's contributions were counted, or `None` if that step was not in a
+    /// round.
     pub counted: Option<bool>,
 }
 
-impl Begun {
-    /// The round that this step contributes to with the gradients of some variables; none where it does with none.
+impl StepInfo {
+    /// Returns the round that this step contributes to, or `None` if no mode is synchronous.
     #[must_use]
     pub fn round(&self, view: &JobView) -> Option<StepRound> {
         let number = self.clock? + 1;
@@ -116,17 +134,18 @@ impl Begun {
     }
 }
 
-/// Which gradients of a push are kept until their round is over, to be applied together with those of the others.
+/// The synchronous round of a step. Servers buffer the gradients of its variables until the round
+/// ends, then apply them together with those of the other workers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StepRound {
-    /// From 1.
+    /// The round number, starting at 1.
     pub number: u64,
-    /// Of these.
+    /// The variables that are updated synchronously.
     pub variables: Arc<BTreeSet<VariableId>>,
 }
 
 impl StepRound {
-    /// Makes contributions of the gradients that are some.
+    /// Converts the gradient updates of synchronous variables into contributions to this round.
     pub(crate) fn mark(&self, updates: &mut [v1::Update]) {
         use v1::contribution::Body as Part;
         use v1::update::Body;
@@ -148,134 +167,144 @@ impl StepRound {
     }
 }
 
-/// Why one attempt brought nothing.
-enum Failed {
-    /// It is known where to ask now.
+/// The reason that an attempt failed.
+enum AttemptError {
+    /// The shard has a new primary, which can be tried immediately.
     Moved,
-    Later(String),
-    Over(Error),
+    Retryable(String),
+    Fatal(Error),
 }
 
-impl From<Status> for Failed {
+impl From<Status> for AttemptError {
     fn from(status: Status) -> Self {
-        match Error::permanent("tell the clock", &status) {
-            Some(error) => Failed::Over(error),
-            None => Failed::Later(status.message().to_owned()),
+        match Error::permanent("advance the clock", &status) {
+            Some(error) => AttemptError::Fatal(error),
+            None => AttemptError::Retryable(status.message().to_owned()),
         }
     }
 }
 
 impl Clock {
-    /// Of a session that is about to train.
+    /// Creates a clock for a session that is about to train.
     #[must_use]
     pub fn new(session: &Session) -> Self {
         Clock {
             session: session.clone(),
             servers: HashMap::new(),
-            seat: None,
-            brought: 0,
+            participant: None,
+            announced_round: 0,
             waited: Duration::ZERO,
         }
     }
 
-    /// Nothing has clocks: [`Clock::begin`] returns at once and asks nobody.
+    /// Returns true if the job does not use clocks. [`Clock::start_step`] then returns immediately,
+    /// without an RPC.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.seat.is_none() && !self.session.state().view.consistency.has_clocks()
+        self.participant.is_none() && !self.session.state().view.consistency.has_clocks()
     }
 
-    /// A step is over, all of its pushes acknowledged; it was in this round. `late`: nothing of it may count, because it pushed nothing, or a shard
-    /// [dropped](crate::PushOutcome::late) what it got; also where shard 0 was set back and the round is open there again.
-    pub fn finished(&mut self, round: Option<u64>, late: bool) {
-        let Some(seat) = &mut self.seat else { return };
+    /// Records that a step has finished and all its pushes are acknowledged. `round` is the step's
+    /// round, if any.
+    ///
+    /// Set `late` if the step must not count: it pushed nothing, or a shard
+    /// [dropped](crate::PushOutcome::late) its contribution. This applies even if shard 0 was
+    /// rolled back and has reopened the round.
+    pub fn finish_step(&mut self, round: Option<u64>, late: bool) {
+        let Some(participant) = &mut self.participant else { return };
         match round {
-            Some(_) => (seat.contributed, seat.late) = (round, late),
-            None => seat.ended = seat.ended.map(|ended| ended + 1),
+            Some(_) => (participant.contributed, participant.late) = (round, late),
+            None => participant.unreported = participant.unreported.map(|ended| ended + 1),
         }
     }
 
-    /// Whether the fate of the last step's contributions is not known yet: [`Clock::begin`] tells it.
+    /// Returns true if the outcome of the last step's contributions is not known yet.
+    /// [`Clock::start_step`] reports it.
     #[must_use]
     pub fn awaits_round(&self) -> bool {
-        self.seat.is_some_and(|seat| seat.contributed.is_some())
+        self.participant.is_some_and(|participant| participant.contributed.is_some())
     }
 
-    /// How long steps had to wait for others.
+    /// Returns the total time that steps have waited for other workers.
     #[must_use]
     pub fn waited(&self) -> Duration {
         self.waited
     }
 
-    /// Waits until the next step may begin. May be dropped, and called again.
+    /// Waits until the next step may start. This method is cancel safe.
     ///
     /// # Errors
-    /// The session ended, or nobody answers for as long as its deadline.
-    pub async fn begin(&mut self) -> Result<Begun, Error> {
+    /// Fails if the session has ended, or no server responds before the session's deadline.
+    pub async fn start_step(&mut self) -> Result<StepInfo, Error> {
         if self.is_idle() {
-            return Ok(Begun::default());
+            return Ok(StepInfo::default());
         }
-        let begun = Instant::now();
-        // Also if this is dropped before the answer: the servers may have heard of it, so it has to leave.
-        let mut seat = Seat::taken(self.seat, self.session.seats());
-        self.seat = Some(seat);
-        let mut patience = Patience::new(&self.session, "bring the end of a round");
-        let (seated, consistency) = loop {
-            let mut seated = self.told().await?;
-            let consistency = seated.consistency.take().unwrap_or_default();
+        let started = Instant::now();
+        // Store the participant now: if this future is dropped, shard 0 may already have registered
+        // it, and it must leave later.
+        let mut participant =
+            Participant::for_next_step(self.participant, self.session.participant_ids());
+        self.participant = Some(participant);
+        let mut retrier = Retrier::new(&self.session, "announce the end of a round");
+        let (grant, consistency) = loop {
+            let mut grant = self.advance().await?;
+            let consistency = grant.consistency.take().unwrap_or_default();
             let consistency = Consistency::try_from(consistency)?;
-            seat.answered(seated.clock, consistency.backup_workers().is_some());
-            self.seat = Some(seat);
-            let more = seat.ended.is_some_and(|ended| ended > 0);
-            if more || !seated.may_begin {
-                patience = Patience::new(&self.session, "bring the end of a round");
+            participant.on_response(grant.clock, consistency.backup_workers().is_some());
+            self.participant = Some(participant);
+            let more = participant.unreported.is_some_and(|ended| ended > 0);
+            if more || !grant.may_start {
+                retrier = Retrier::new(&self.session, "announce the end of a round");
                 continue;
             }
-            let number = seated.last_round.as_ref().map_or(0, |round| round.number);
-            if number <= self.brought {
-                break (seated, consistency);
+            let number = grant.last_round.as_ref().map_or(0, |round| round.number);
+            if number <= self.announced_round {
+                break (grant, consistency);
             }
-            // Where shards do not hear of it from shard 0, that one is asked again: it may have been set back to before this round.
-            if self.bring(number, &mut patience).await? {
-                self.brought = number;
-                break (seated, consistency);
+            // If some shards cannot confirm the round with shard 0, query shard 0 again: it may
+            // have been rolled back to before this round.
+            if self.announce_round_end(number, &mut retrier).await? {
+                self.announced_round = number;
+                break (grant, consistency);
             }
         };
-        self.waited += begun.elapsed();
-        let counted = seat.contributed.map(|round| seated.counted == round && !seat.late);
-        self.seat = Some(Seat { contributed: None, late: false, ..seat });
-        if seated.may_leave && counted.is_none() {
+        self.waited += started.elapsed();
+        let counted =
+            participant.contributed.map(|round| grant.counted == round && !participant.late);
+        self.participant = Some(Participant { contributed: None, late: false, ..participant });
+        if grant.may_leave && counted.is_none() {
             self.leave().await?;
-            return Ok(Begun::default());
+            return Ok(StepInfo::default());
         }
-        Ok(Begun {
-            clock: Some(seated.clock),
-            ahead: seated.clock.saturating_sub(seated.floor),
+        Ok(StepInfo {
+            clock: Some(grant.clock),
+            ahead: grant.clock.saturating_sub(grant.min_clock),
             consistency,
             counted,
         })
     }
 
-    /// No step begins any more: nobody waits for this worker.
+    /// Leaves the clock table, so that other workers no longer wait for this one.
     ///
     /// # Errors
-    /// As [`Clock::begin`].
+    /// See [`Clock::start_step`].
     pub async fn leave(&mut self) -> Result<(), Error> {
-        if let Some(seat) = &mut self.seat {
-            // Also if this is dropped before the answer.
-            seat.leaves = true;
-            self.told().await?;
-            self.seat = None;
+        if let Some(participant) = &mut self.participant {
+            // Set this first, in case the future is dropped before the response arrives.
+            participant.leaving = true;
+            self.advance().await?;
+            self.participant = None;
         }
         Ok(())
     }
 
-    /// Tells shard 0, and waits there for a while.
-    async fn told(&mut self) -> Result<v1::Seated, Error> {
-        let seat = self.seat.unwrap_or_default();
-        let mut patience = Patience::new(&self.session, "tell the clock");
+    /// Reports the clock to shard 0 and long-polls for a step grant.
+    async fn advance(&mut self) -> Result<v1::StepGrant, Error> {
+        let participant = self.participant.unwrap_or_default();
+        let mut retrier = Retrier::new(&self.session, "advance the clock");
         loop {
             let state = self.session.state();
-            let asked = match self.server(&state, CLOCK_SHARD) {
+            let result = match self.server(&state, CLOCK_SHARD) {
                 Ok((server, epoch, mut client)) => {
                     let request = v1::AdvanceRequest {
                         job: self.session.job().0,
@@ -283,51 +312,56 @@ impl Clock {
                         epoch: epoch.0,
                         session: self.session.id().0,
                         view_version: state.view.version,
-                        clock: seat.tells(),
-                        contributes: seat.contributed.is_some() && !seat.late,
-                        leaves: seat.leaves,
+                        clock: participant.clock_to_report(),
+                        contributes: participant.contributed.is_some() && !participant.late,
+                        leaves: participant.leaving,
                         wait_ms: WAIT_MS,
-                        seat: seat.number,
+                        participant_id: participant.id,
                     };
-                    let within = ATTEMPT + Duration::from_millis(WAIT_MS.into());
-                    let asking = async {
+                    let within = ATTEMPT_TIMEOUT + Duration::from_millis(WAIT_MS.into());
+                    let calls = async {
                         match timeout(within, client.advance(request)).await {
-                            Ok(answer) => Ok(answer?.into_inner()),
-                            Err(_) => Err(Failed::Later("no answer".into())),
+                            Ok(response) => Ok(response?.into_inner()),
+                            Err(_) => Err(AttemptError::Retryable("request timed out".into())),
                         }
                     };
-                    patience.ended(asking).await?.and_then(|reply| self.advanced(reply))
+                    retrier.unless_closed(calls).await?.and_then(|reply| self.parse_advance(reply))
                 }
                 Err(failed) => Err(failed),
             };
-            match asked {
-                Ok(seated) => return Ok(seated),
-                Err(failed) => patience.wait(self.session.watched(), failed).await?,
+            match result {
+                Ok(grant) => return Ok(grant),
+                Err(failed) => retrier.wait(self.session.watched(), failed).await?,
             }
         }
     }
 
-    fn advanced(&self, reply: v1::AdvanceReply) -> Result<v1::Seated, Failed> {
+    fn parse_advance(&self, reply: v1::AdvanceResponse) -> Result<v1::StepGrant, AttemptError> {
         match reply.result {
-            Some(AdvanceResult::Seated(seated)) => Ok(seated),
-            Some(AdvanceResult::Redirect(redirect)) => Err(self.redirected(CLOCK_SHARD, redirect)),
+            Some(AdvanceResult::Grant(grant)) => Ok(grant),
+            Some(AdvanceResult::Redirect(redirect)) => Err(self.on_redirect(CLOCK_SHARD, redirect)),
             Some(AdvanceResult::Retry(retry)) => {
-                Err(Failed::Later(format!("{:?}", retry.reason())))
+                Err(AttemptError::Retryable(format!("{:?}", retry.reason())))
             }
             Some(AdvanceResult::SessionClosed(_)) => {
-                Err(Failed::Over(Error::SessionClosed(self.session.id())))
+                Err(AttemptError::Fatal(Error::SessionClosed(self.session.id())))
             }
-            None => Err(Failed::Later("an answer without a result".into())),
+            None => Err(AttemptError::Retryable("response has no result".into())),
         }
     }
 
-    /// Brings the end of a round to every shard of the job but the one that told of it. False: some shards have not taken it after a while.
-    async fn bring(&mut self, number: u64, patience: &mut Patience) -> Result<bool, Error> {
+    /// Announces the end of a round to every shard except shard 0. Returns false if some shards
+    /// have not accepted it after several attempts.
+    async fn announce_round_end(
+        &mut self,
+        number: u64,
+        retrier: &mut Retrier,
+    ) -> Result<bool, Error> {
         let shards = (0..self.session.state().view.spec.shards).map(ShardId);
         let mut left: BTreeSet<ShardId> = shards.filter(|shard| *shard != CLOCK_SHARD).collect();
-        for _ in 0..ATTEMPTS_UNTIL_NUDGE {
+        for _ in 0..ATTEMPTS_BEFORE_REFRESH {
             let state = self.session.state();
-            let mut last = Failed::Later(String::from("no shard has a primary"));
+            let mut last = AttemptError::Retryable(String::from("no shard has a primary"));
             let mut requests: BTreeMap<ServerRef, (ClockClient<Channel>, Vec<v1::RoundPart>)> =
                 BTreeMap::new();
             for shard in &left {
@@ -340,20 +374,20 @@ impl Clock {
                 }
             }
             let job = self.session.job().0;
-            let asking = requests.into_iter().map(|(server, (mut client, parts))| async move {
-                let round = Some(v1::Round { number, members: Vec::new() });
+            let calls = requests.into_iter().map(|(server, (mut client, parts))| async move {
+                let round = Some(v1::Round { number, contributors: Vec::new() });
                 let incarnation = server.incarnation.0;
                 let request = v1::EndRoundRequest { job, incarnation, round, parts };
-                match timeout(ATTEMPT, client.end_round(request)).await {
-                    Ok(answer) => Ok(answer?.into_inner()),
-                    Err(_) => Err(Failed::Later("no answer".into())),
+                match timeout(ATTEMPT_TIMEOUT, client.end_round(request)).await {
+                    Ok(response) => Ok(response?.into_inner()),
+                    Err(_) => Err(AttemptError::Retryable("request timed out".into())),
                 }
             });
-            for reply in patience.ended(join_all(asking)).await? {
+            for reply in retrier.unless_closed(join_all(calls)).await? {
                 match reply {
                     Ok(reply) => {
                         for part in reply.parts {
-                            match self.ended(&part) {
+                            match self.parse_round_end(&part) {
                                 Ok(()) => _ = left.remove(&ShardId(part.shard)),
                                 Err(failed) => last = failed,
                             }
@@ -365,52 +399,58 @@ impl Clock {
             if left.is_empty() {
                 return Ok(true);
             }
-            patience.wait(self.session.watched(), last).await?;
+            retrier.wait(self.session.watched(), last).await?;
         }
         Ok(false)
     }
 
-    fn ended(&self, part: &v1::RoundPartReply) -> Result<(), Failed> {
+    fn parse_round_end(&self, part: &v1::RoundPartResponse) -> Result<(), AttemptError> {
         match &part.result {
             Some(RoundResult::Done(true)) => Ok(()),
             Some(RoundResult::Redirect(redirect)) => {
-                Err(self.redirected(ShardId(part.shard), *redirect))
+                Err(self.on_redirect(ShardId(part.shard), *redirect))
             }
-            Some(RoundResult::Retry(retry)) => Err(Failed::Later(format!("{:?}", retry.reason()))),
+            Some(RoundResult::Retry(retry)) => {
+                Err(AttemptError::Retryable(format!("{:?}", retry.reason())))
+            }
             Some(RoundResult::Done(false)) | None => {
-                Err(Failed::Later("an answer without a result".into()))
+                Err(AttemptError::Retryable("response has no result".into()))
             }
         }
     }
 
-    fn redirected(&self, shard: ShardId, redirect: v1::Redirect) -> Failed {
+    fn on_redirect(&self, shard: ShardId, redirect: v1::Redirect) -> AttemptError {
         let primary = redirect.primary.map(|primary| convert::server("primary", Some(primary)));
         let Ok(primary) = primary.transpose() else {
-            return Failed::Later("a redirect to nobody".into());
+            return AttemptError::Retryable("redirect names an invalid primary".into());
         };
-        let mut news = false;
+        let mut changed = false;
         self.session.watched().update(|state| {
-            news = state.redirected(shard, Epoch(redirect.epoch), primary);
-            news
+            changed = state.apply_redirect(shard, Epoch(redirect.epoch), primary);
+            changed
         });
-        if news { Failed::Moved } else { Failed::Later(format!("shard {shard} is not there")) }
+        if changed {
+            AttemptError::Moved
+        } else {
+            AttemptError::Retryable(format!("shard {shard} is not on this server"))
+        }
     }
 
-    /// Who has a shard, and a connection there.
+    /// Returns a shard's primary, its epoch and a client for it.
     fn server(
         &mut self,
         state: &JobState,
         shard: ShardId,
-    ) -> Result<(ServerRef, Epoch, ClockClient<Channel>), Failed> {
+    ) -> Result<(ServerRef, Epoch, ClockClient<Channel>), AttemptError> {
         let route = state.route(shard);
-        let nobody = || Failed::Later(format!("shard {shard} has no primary that is known"));
-        let server = route.primary.ok_or_else(nobody)?;
-        let address = state.address(server).ok_or_else(nobody)?;
+        let no_primary = || AttemptError::Retryable(format!("shard {shard} has no known primary"));
+        let server = route.primary.ok_or_else(no_primary)?;
+        let address = state.address(server).ok_or_else(no_primary)?;
         if let Some(client) = self.servers.get(&server) {
             return Ok((server, route.epoch, client.clone()));
         }
         let channel = transport::channel(address);
-        let channel = channel.map_err(|invalid| Failed::Later(invalid.to_string()))?;
+        let channel = channel.map_err(|invalid| AttemptError::Retryable(invalid.to_string()))?;
         let client = ClockClient::new(channel);
         self.servers.retain(|server, _| state.address(*server).is_some());
         self.servers.insert(server, client.clone());
@@ -418,59 +458,59 @@ impl Clock {
     }
 }
 
-/// Attempts at one thing, until the session's deadline.
-struct Patience {
+/// The retry state of one operation, bounded by the session's deadline.
+struct Retrier {
     what: &'static str,
-    within: Duration,
-    until: Instant,
+    timeout: Duration,
+    deadline: Instant,
     attempts: u32,
     seed: u64,
     changes: watch::Receiver<Arc<JobState>>,
-    over: watch::Receiver<Option<Error>>,
+    closed: watch::Receiver<Option<Error>>,
 }
 
-impl Patience {
+impl Retrier {
     fn new(session: &Session, what: &'static str) -> Self {
         let within = session.deadline();
-        Patience {
+        Retrier {
             what,
-            within,
-            until: Instant::now() + within,
+            timeout: within,
+            deadline: Instant::now() + within,
             attempts: 0,
             seed: session.id().0,
             changes: session.watch(),
-            over: session.watch_end(),
+            closed: session.watch_end(),
         }
     }
 
-    /// What `work` gives, unless the session ends first.
-    async fn ended<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Error> {
+    /// Runs `work`, or fails if the session ends first.
+    async fn unless_closed<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Error> {
         let done = tokio::select! {
             biased;
-            over = self.over.wait_for(Option::is_some) => Err(over.ok().and_then(|over| over.clone())),
+            over = self.closed.wait_for(Option::is_some) => Err(over.ok().and_then(|over| over.clone())),
             done = work => Ok(done),
         };
         done.map_err(|over| over.unwrap_or(Error::JobDeleted))
     }
 
-    /// Waits before the next attempt: for a while, or until the job's state changes.
-    async fn wait(&mut self, watched: &Watched, failed: Failed) -> Result<(), Error> {
+    /// Waits before the next attempt, until the backoff elapses or the job's state changes.
+    async fn wait(&mut self, watched: &JobWatch, failed: AttemptError) -> Result<(), Error> {
         let last = match failed {
-            Failed::Moved => return Ok(()),
-            Failed::Over(error) => return Err(error),
-            Failed::Later(last) => last,
+            AttemptError::Moved => return Ok(()),
+            AttemptError::Fatal(error) => return Err(error),
+            AttemptError::Retryable(last) => last,
         };
-        if Instant::now() >= self.until {
-            return Err(Error::Deadline { what: self.what, within: self.within, last });
+        if Instant::now() >= self.deadline {
+            return Err(Error::Deadline { what: self.what, timeout: self.timeout, last });
         }
         self.attempts += 1;
-        if self.attempts.is_multiple_of(ATTEMPTS_UNTIL_NUDGE) {
-            watched.nudge();
+        if self.attempts.is_multiple_of(ATTEMPTS_BEFORE_REFRESH) {
+            watched.refresh();
         }
-        let pause = BACKOFF.wait(self.seed, self.attempts);
+        let pause = BACKOFF.delay(self.seed, self.attempts);
         self.changes.mark_unchanged();
         let mut changes = self.changes.clone();
-        self.ended(async {
+        self.unless_closed(async {
             tokio::select! {
                 () = sleep(pause) => {}
                 _ = changes.changed() => {}
@@ -485,35 +525,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seat_that_was_perhaps_given_back_is_taken_anew_and_the_clock_goes_on() {
-        let seats = AtomicU64::new(0);
-        let mut seat = Seat::taken(None, &seats);
-        assert_eq!((seat.number, seat.clock), (1, 0));
-        seat.clock = 27;
-        assert_eq!(Seat::taken(Some(seat), &seats).number, 1);
-        seat.leaves = true;
-        let seat = Seat::taken(Some(seat), &seats);
-        assert_eq!((seat.number, seat.clock, seat.leaves), (2, 27, false));
-        assert_eq!(Seat::taken(None, &seats).number, 3);
+    fn participant_that_may_have_left_gets_a_new_id() {
+        let participant_ids = AtomicU64::new(0);
+        let mut participant = Participant::for_next_step(None, &participant_ids);
+        assert_eq!((participant.id, participant.clock), (1, 0));
+        participant.clock = 27;
+        assert_eq!(Participant::for_next_step(Some(participant), &participant_ids).id, 1);
+        participant.leaving = true;
+        let participant = Participant::for_next_step(Some(participant), &participant_ids);
+        assert_eq!((participant.id, participant.clock, participant.leaving), (2, 27, false));
+        assert_eq!(Participant::for_next_step(None, &participant_ids).id, 3);
     }
 
     #[test]
-    fn steps_in_no_round_are_told_one_by_one_until_rounds_hold() {
-        let told = |rounds_since: u64| {
-            let mut seat = Seat { clock: 4, ended: Some(3), ..Seat::default() };
-            let mut told = Vec::new();
-            while seat.ended.is_some_and(|ended| ended > 0) {
-                told.push(seat.tells());
-                seat.answered(seat.tells(), seat.tells() >= rounds_since);
+    fn steps_outside_rounds_are_reported_one_at_a_time() {
+        let reported = |rounds_since: u64| {
+            let mut participant =
+                Participant { clock: 4, unreported: Some(3), ..Participant::default() };
+            let mut reported = Vec::new();
+            while participant.unreported.is_some_and(|ended| ended > 0) {
+                reported.push(participant.clock_to_report());
+                participant.on_response(
+                    participant.clock_to_report(),
+                    participant.clock_to_report() >= rounds_since,
+                );
             }
-            told
+            reported
         };
-        assert_eq!(told(u64::MAX), [5, 6, 7]);
-        assert_eq!(told(6), [5, 6]);
+        assert_eq!(reported(u64::MAX), [5, 6, 7]);
+        assert_eq!(reported(6), [5, 6]);
     }
 
     #[test]
-    fn only_gradients_of_variables_in_rounds_become_contributions() {
+    fn only_synchronous_gradients_become_contributions() {
         let rows = |variable| v1::Update {
             variable,
             body: Some(v1::update::Body::Rows(v1::RowGradients::default())),

@@ -1,4 +1,4 @@
-//! Calls to the control plane, at whichever member answers.
+//! RPCs to the coordinator group, with leader discovery and retries.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -11,7 +11,7 @@ use downpour_core::id::{JobId, SessionId, VariableId};
 use downpour_core::mix::mix64;
 use downpour_core::spec::{JobSpec, VariableSpec};
 use downpour_core::view::JobView;
-use downpour_proto::group::{Connection, Known};
+use downpour_proto::group::{Connection, MembershipVersion};
 use downpour_proto::transport::{self, LEADER_METADATA, MESSAGE_BYTES_MAX};
 use downpour_proto::v1::{self, coordinator_client::CoordinatorClient};
 use parking_lot::Mutex;
@@ -22,27 +22,28 @@ use tonic::{Code, Response, Status};
 use crate::Error;
 use crate::backoff::Backoff;
 
-/// The generated client of one member.
+/// The generated gRPC client for one coordinator.
 pub type Member = CoordinatorClient<Connection>;
 
-/// For one call, retries included.
+/// The default deadline of a call, including retries.
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(10);
-/// For one attempt: a member that hangs is left for another.
-const ATTEMPT: Duration = Duration::from_secs(2);
+/// The timeout of one attempt, after which another member is tried.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(10), max: Duration::from_millis(500) };
-/// Members that a leader hint may add to those the caller gave.
+/// Maximum number of addresses learned from the group, in addition to those the caller gave.
 const HINTED_MAX: usize = 16;
 
-/// The coordinator group. A cheap clone; all clones share connections and what they know of the leader.
+/// A client for the coordinator group. Clones are cheap, and share connections and the known
+/// leader.
 ///
-/// Each call goes to the member that led last, follows the hint of one that does not lead, goes on to the next member when one fails, and
-/// waits a little longer each time, until its deadline.
+/// A call goes to the last known leader. It follows leader hints, moves to the next member on
+/// failure, and retries with exponential backoff until its deadline.
 #[derive(Clone)]
 pub struct Coordinators {
     shared: Arc<Shared>,
     deadline: Duration,
-    attempt: Duration,
+    attempt_timeout: Duration,
 }
 
 struct Shared {
@@ -50,71 +51,85 @@ struct Shared {
     seed: u64,
     calls: AtomicU64,
     members: Mutex<Members>,
-    /// Told with each call: who knows less of the group refuses it.
-    known: Known,
+    /// The latest membership version seen. It is sent with every call, and members that are behind
+    /// it reject the call.
+    membership_version: MembershipVersion,
 }
 
 struct Members {
     channels: HashMap<String, Channel>,
-    /// Whom the next attempt asks.
+    /// The address for the next attempt.
     target: String,
-    /// Where the members are: as the group last said, then those of the caller's that it did not name.
+    /// The member addresses last reported by the group, followed by the remaining ones that the
+    /// caller gave.
     addresses: Vec<String>,
-    /// Position in the coordinators' log of what it said.
+    /// The Raft log index of that report.
     version: u64,
 }
 
 impl Coordinators {
-    /// The members at these addresses (`host:port`); some are enough, the leader is found through them. Connects when first used.
+    /// Creates a client for the coordinators at `addresses` (`host:port`). A subset of the group is
+    /// enough to find the leader. Connects lazily.
     ///
     /// # Errors
-    /// There is no address.
+    /// Fails if `addresses` is empty.
     pub fn new<A: Into<String>>(addresses: impl IntoIterator<Item = A>) -> Result<Self, Error> {
         let addresses: Vec<String> = addresses.into_iter().map(Into::into).collect();
         let Some(target) = addresses.first().cloned() else {
-            return Err(Error::invalid("coordinators", "no address is given"));
+            return Err(Error::invalid("coordinators", "no address given; expected host:port"));
         };
-        // Differs between processes and between handles, which is all that jitter needs.
+        // Jitter only needs a seed that differs between processes and between clients.
         let seed = RandomState::new().hash_one(std::process::id());
         let (channels, known) = (HashMap::new(), addresses.clone());
         let members = Members { channels, target, addresses: known, version: 0 };
         let members = Mutex::new(members);
-        let known = Known::default();
-        let shared = Shared { addresses, seed, calls: AtomicU64::new(0), members, known };
-        Ok(Coordinators { shared: Arc::new(shared), deadline: DEADLINE_DEFAULT, attempt: ATTEMPT })
+        let known = MembershipVersion::default();
+        let shared = Shared {
+            addresses,
+            seed,
+            calls: AtomicU64::new(0),
+            members,
+            membership_version: known,
+        };
+        Ok(Coordinators {
+            shared: Arc::new(shared),
+            deadline: DEADLINE_DEFAULT,
+            attempt_timeout: ATTEMPT_TIMEOUT,
+        })
     }
 
-    /// As [`Coordinators::new`], from `host:port,host:port`.
+    /// Like [`Coordinators::new`], but parses a list of the form `host:port,host:port`.
     ///
     /// # Errors
-    /// There is no address.
+    /// Fails if the list is empty.
     pub fn parse(addresses: &str) -> Result<Self, Error> {
         Coordinators::new(addresses.split(',').map(str::trim).filter(|address| !address.is_empty()))
     }
 
-    /// The same group with another deadline for each call, retries included (10 s at first).
+    /// Sets the deadline of each call, including retries. Default: 10 s.
     #[must_use]
     pub fn with_deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
         self
     }
 
-    /// For what a member needs so much longer to answer.
-    pub(crate) fn patient(&self, longer: Duration) -> Self {
-        let (attempt, deadline) = (self.attempt + longer, self.deadline + longer);
-        Coordinators { attempt, deadline, ..self.clone() }
+    /// Returns a client whose attempt timeout and deadline are extended by `longer`, for slow RPCs.
+    pub(crate) fn with_extra_timeout(&self, longer: Duration) -> Self {
+        let (attempt, deadline) = (self.attempt_timeout + longer, self.deadline + longer);
+        Coordinators { attempt_timeout: attempt, deadline, ..self.clone() }
     }
 
-    /// As given.
+    /// Returns the addresses that this client was created with.
     #[must_use]
     pub fn addresses(&self) -> &[String] {
         &self.shared.addresses
     }
 
-    /// One call of the Coordinator service; `what` names it in errors ("create job"). It may be sent more than once.
+    /// Makes one call to the Coordinator service, with retries, so the request may be sent more
+    /// than once. `what` names the operation in errors, such as "create job".
     ///
     /// # Errors
-    /// The group refuses it, or nobody answers before the deadline.
+    /// Fails if the group rejects the request or does not respond before the deadline.
     pub async fn call<T, F, Fut>(&self, what: &'static str, call: F) -> Result<T, Error>
     where
         F: Fn(Member) -> Fut,
@@ -123,7 +138,7 @@ impl Coordinators {
         self.call_over(what, |connection| call(member(connection))).await
     }
 
-    /// One call of any of the members' services.
+    /// Like [`Coordinators::call`], but for any service of the coordinators.
     pub(crate) async fn call_over<T, F, Fut>(&self, what: &'static str, call: F) -> Result<T, Error>
     where
         F: Fn(Connection) -> Fut,
@@ -133,34 +148,34 @@ impl Coordinators {
         let mut hints_followed = 0;
         let mut attempt = 0;
         let mut last = None;
-        let over = |last| Error::Deadline { what, within: self.deadline, last };
+        let timed_out = |last| Error::Deadline { what, timeout: self.deadline, last };
         loop {
             let left = end.saturating_duration_since(Instant::now());
             let address = self.shared.target();
             let connection = self.shared.connection(&address)?;
-            let status = match timeout(left.min(self.attempt), call(connection)).await {
+            let status = match timeout(left.min(self.attempt_timeout), call(connection)).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) => status,
-                // It had less time than it may take: what went wrong before tells more.
-                Err(_) if left < self.attempt && last.is_some() => {
-                    return Err(over(last.unwrap_or_default()));
+                // The deadline shortened this attempt, so the previous error is more informative.
+                Err(_) if left < self.attempt_timeout && last.is_some() => {
+                    return Err(timed_out(last.unwrap_or_default()));
                 }
-                Err(_) => Status::deadline_exceeded("the member did not answer"),
+                Err(_) => Status::deadline_exceeded("the coordinator did not respond"),
             };
             if let Some(error) = Error::permanent(what, &status) {
                 return Err(error);
             }
             let hint = (status.code() == Code::Unavailable).then(|| leader(&status)).flatten();
-            let hinted = self.shared.move_on(&address, hint);
-            // A hint is followed at once, but two members that name each other must not make a busy loop.
+            let hinted = self.shared.fail_over(&address, hint);
+            // Follow a hint immediately, but avoid a busy loop if two members point to each other.
             if hinted && hints_followed <= self.shared.members.lock().addresses.len() {
                 hints_followed += 1;
                 continue;
             }
             let problem = format!("{address}: {:?}: {}", status.code(), status.message());
-            let wait = BACKOFF.wait(self.shared.next_seed(), attempt);
+            let wait = BACKOFF.delay(self.shared.next_seed(), attempt);
             if Instant::now() + wait >= end {
-                return Err(over(problem));
+                return Err(timed_out(problem));
             }
             last = Some(problem);
             sleep(wait).await;
@@ -169,10 +184,11 @@ impl Coordinators {
         }
     }
 
-    /// Creates a job, or joins one with an equal spec. The flag says whether it was created.
+    /// Creates a job, or returns the existing one if its spec is equal. The flag is true if the job
+    /// was created.
     ///
     /// # Errors
-    /// [`Error::JobDiffers`] names the field in which an existing job differs.
+    /// Returns [`Error::JobMismatch`] if the job exists with a different spec.
     pub async fn create_job(&self, spec: &JobSpec) -> Result<(JobView, bool), Error> {
         spec.validate()?;
         let request = v1::CreateJobRequest { spec: Some(spec.into()) };
@@ -188,10 +204,10 @@ impl Coordinators {
         }
     }
 
-    /// The job of this name.
+    /// Returns the job with the given name.
     ///
     /// # Errors
-    /// [`Error::NotFound`] when there is none.
+    /// Returns [`Error::NotFound`] if there is no such job.
     pub async fn job(&self, name: &str) -> Result<JobView, Error> {
         let cluster = self.cluster().await?;
         let jobs = cluster.jobs.into_iter().filter_map(|job| job.view);
@@ -202,7 +218,7 @@ impl Coordinators {
         }
     }
 
-    /// Deletes a job with everything in it.
+    /// Deletes a job and all its state.
     ///
     /// # Errors
     /// See [`Coordinators::call`].
@@ -210,10 +226,11 @@ impl Coordinators {
         self.delete_job_if(job, 0).await
     }
 
-    /// The same, if the job's view is of this version still (0: whatever it is).
+    /// Deletes a job if its view is still at `version`. Version 0 deletes unconditionally.
     ///
     /// # Errors
-    /// It has changed meanwhile ([`Refused::Conflict`](crate::Refused::Conflict)); see [`Coordinators::call`].
+    /// Fails with [`RejectionKind::Conflict`](crate::RejectionKind::Conflict) if the view has
+    /// changed. See also [`Coordinators::call`].
     pub async fn delete_job_if(&self, job: JobId, version: u64) -> Result<(), Error> {
         let request = v1::DeleteJobRequest { job: job.0, if_version: version };
         self.call("delete job", |mut member| async move { member.delete_job(request).await })
@@ -221,7 +238,7 @@ impl Coordinators {
             .map(drop)
     }
 
-    /// Defines variables, all or none; [`crate::Session::define`] says more.
+    /// Defines variables atomically. See [`crate::Session::define`].
     ///
     /// # Errors
     /// See [`Coordinators::call`].
@@ -230,7 +247,7 @@ impl Coordinators {
         job: JobId,
         session: SessionId,
         variables: &[VariableSpec],
-    ) -> Result<v1::DefineVariablesReply, Error> {
+    ) -> Result<v1::DefineVariablesResponse, Error> {
         let request = v1::DefineVariablesRequest {
             job: job.0,
             session: session.0,
@@ -243,7 +260,7 @@ impl Coordinators {
         .await
     }
 
-    /// Says that all first values of these dense variables are pushed and acknowledged.
+    /// Reports that the initial values of these dense variables have been pushed and acknowledged.
     ///
     /// # Errors
     /// See [`Coordinators::call`].
@@ -263,8 +280,8 @@ impl Coordinators {
         .map(drop)
     }
 
-    /// Sets a label of a job (an empty value removes it), if `expected` is given only where that is the value now. Returns whether it was
-    /// changed and the value as it is now.
+    /// Sets a job label, or removes it if `value` is empty. If `expected` is given, this is a
+    /// compare-and-set. Returns whether the label changed, and its current value.
     ///
     /// # Errors
     /// See [`Coordinators::call`].
@@ -290,7 +307,7 @@ impl Coordinators {
         Ok((reply.changed, reply.value))
     }
 
-    /// Becomes a member of a job. [`crate::Session`] does this and keeps it open.
+    /// Opens a session in a job. [`crate::Session`] calls this and keeps the session alive.
     ///
     /// # Errors
     /// See [`Coordinators::call`].
@@ -299,7 +316,7 @@ impl Coordinators {
         job: JobId,
         name: &str,
         kind: v1::SessionKind,
-    ) -> Result<v1::OpenSessionReply, Error> {
+    ) -> Result<v1::OpenSessionResponse, Error> {
         let request = v1::OpenSessionRequest {
             job: job.0,
             name: name.into(),
@@ -313,7 +330,8 @@ impl Coordinators {
         .await
     }
 
-    /// Keeps a session open; false when it is closed. `holds`: see [`v1::RenewSessionRequest`].
+    /// Renews a session. Returns false if it is closed. `barrier` names the checkpoint whose
+    /// barrier the session is waiting at, or is empty; see [`v1::RenewSessionRequest`].
     ///
     /// # Errors
     /// See [`Coordinators::call`].
@@ -322,10 +340,11 @@ impl Coordinators {
         job: JobId,
         session: SessionId,
         progress: Option<v1::WorkerProgress>,
-        holds: &str,
+        barrier: &str,
     ) -> Result<bool, Error> {
         let (job, session) = (job.0, session.0);
-        let request = v1::RenewSessionRequest { job, session, progress, holds: holds.into() };
+        let request =
+            v1::RenewSessionRequest { job, session, progress, barrier_checkpoint: barrier.into() };
         let reply = self
             .call("renew session", |mut member| {
                 let request = request.clone();
@@ -335,7 +354,7 @@ impl Coordinators {
         Ok(reply.open)
     }
 
-    /// Ends a session.
+    /// Closes a session.
     ///
     /// # Errors
     /// See [`Coordinators::call`].
@@ -346,18 +365,19 @@ impl Coordinators {
             .map(drop)
     }
 
-    /// Everything that is committed.
+    /// Returns the committed state of the cluster.
     ///
     /// # Errors
     /// See [`Coordinators::call`].
-    pub async fn cluster(&self) -> Result<v1::GetClusterReply, Error> {
+    pub async fn cluster(&self) -> Result<v1::GetClusterResponse, Error> {
         self.call("read the cluster", |mut member| async move {
             member.get_cluster(v1::GetClusterRequest {}).await
         })
         .await
     }
 
-    /// A new `request_id`: unique among the calls of this process and, by its time and process number, among processes.
+    /// Returns a new request id. A per-call value makes it unique within this process; the time and
+    /// process id make it unique across processes.
     #[must_use]
     pub fn request_id(&self) -> String {
         let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
@@ -366,7 +386,8 @@ impl Coordinators {
         format!("{:x}-{nanos:x}-{count:x}", std::process::id())
     }
 
-    /// A member to keep a stream with: the `turn`th, whoever leads. Clients begin at different ones.
+    /// Returns the member to use for attempt `turn` at opening a stream, leader or not. Clients
+    /// start at different members to spread the load.
     pub(crate) fn any_member(&self, turn: usize) -> Result<Member, Error> {
         let address = {
             let addresses = &self.shared.members.lock().addresses;
@@ -376,38 +397,42 @@ impl Coordinators {
         Ok(member(self.shared.connection(&address)?))
     }
 
-    /// The group says where its members are, as of this position in its log. Those of them that are no addresses are passed over.
-    pub(crate) fn learn(&self, addresses: Vec<String>, version: u64) {
+    /// Records the member addresses that the group reported at log index `version`. Ignores invalid
+    /// addresses and stale reports.
+    pub(crate) fn update_members(&self, addresses: Vec<String>, version: u64) {
         let known = addresses.into_iter().filter(|address| transport::channel(address).is_ok());
         let mut addresses: Vec<String> = known.take(HINTED_MAX).collect();
         let mut members = self.shared.members.lock();
         if addresses.is_empty() || version < members.version {
             return;
         }
-        // The caller's come last: who was replaced one by one is found there at worst.
+        // Keep the caller's addresses as a last resort: they may still reach the group after all
+        // members were replaced.
         let given = self.shared.addresses.iter().filter(|one| !addresses.contains(one)).cloned();
         let given: Vec<String> = given.collect();
         addresses.extend(given);
         let Members { channels, target, .. } = &mut *members;
         channels.retain(|address, _| addresses.contains(address) || address == target);
         (members.addresses, members.version) = (addresses, version);
-        self.shared.known.raise(version);
+        self.shared.membership_version.raise(version);
     }
 
-    /// Wait before reconnecting a stream for the `attempt`th time in a row.
+    /// Returns the delay before consecutive reconnection `attempt` of a stream.
     pub(crate) fn stream_backoff(&self, attempt: u32) -> Duration {
-        BACKOFF.wait(self.shared.next_seed(), attempt)
+        BACKOFF.delay(self.shared.next_seed(), attempt)
     }
 
-    /// Makes of "already exists" an error that names the field.
+    /// Converts an "already exists" error into one that names the mismatched field.
     async fn explain_job(&self, spec: &JobSpec, error: Error) -> Error {
-        let exists =
-            matches!(error, Error::Refused { code: crate::error::Refused::AlreadyExists, .. });
+        let exists = matches!(
+            error,
+            Error::Rejected { code: crate::error::RejectionKind::AlreadyExists, .. }
+        );
         if !exists {
             return error;
         }
         match self.job(&spec.name).await {
-            Ok(view) => job_difference(&view.spec, spec).unwrap_or(error),
+            Ok(view) => job_mismatch(&view.spec, spec).unwrap_or(error),
             Err(_) => error,
         }
     }
@@ -425,21 +450,22 @@ impl Shared {
             None => transport::channel(address)?,
         };
         members.channels.insert(address.into(), channel.clone());
-        Ok(self.known.over(channel))
+        Ok(self.membership_version.intercept(channel))
     }
 
-    /// `failed` did not answer: ask the hinted leader next, else the member after it. True when there is a new leader to ask.
-    fn move_on(&self, failed: &str, hint: Option<String>) -> bool {
+    /// Selects the next target after `failed` did not respond: the hinted leader, or else the next
+    /// member. Returns true if it follows the hint.
+    fn fail_over(&self, failed: &str, hint: Option<String>) -> bool {
         let mut members = self.members.lock();
         if let Some(hint) = hint.filter(|hint| hint != failed) {
             let known = members.channels.contains_key(&hint) || members.addresses.contains(&hint);
-            let room = members.channels.len() < members.addresses.len() + HINTED_MAX;
-            if known || (room && transport::channel(&hint).is_ok()) {
+            let has_capacity = members.channels.len() < members.addresses.len() + HINTED_MAX;
+            if known || (has_capacity && transport::channel(&hint).is_ok()) {
                 members.target = hint;
                 return true;
             }
         }
-        // Another call may have moved on already.
+        // A concurrent call may already have changed the target.
         if members.target == failed {
             let at = members.addresses.iter().position(|address| address == failed);
             let next = at.map_or(0, |at| (at + 1) % members.addresses.len());
@@ -464,13 +490,14 @@ fn leader(status: &Status) -> Option<String> {
 }
 
 fn view(view: Option<v1::JobView>) -> Result<JobView, Error> {
-    let answer = |problem: String| Error::Protocol { from: "the coordinator".into(), problem };
-    let view = view.ok_or_else(|| answer("view is not given".into()))?;
-    JobView::try_from(view).map_err(|invalid| answer(invalid.to_string()))
+    let protocol_error =
+        |problem: String| Error::Protocol { from: "the coordinator".into(), problem };
+    let view = view.ok_or_else(|| protocol_error("view is missing".into()))?;
+    JobView::try_from(view).map_err(|invalid| protocol_error(invalid.to_string()))
 }
 
-/// The first field in which two specs of one job differ.
-pub(crate) fn job_difference(cluster: &JobSpec, wanted: &JobSpec) -> Option<Error> {
+/// Returns an error for the first field in which two specs of a job differ.
+pub(crate) fn job_mismatch(cluster: &JobSpec, wanted: &JobSpec) -> Option<Error> {
     let fields = [
         ("shards", u64::from(cluster.shards), u64::from(wanted.shards)),
         ("replicas", cluster.replicas.into(), wanted.replicas.into()),
@@ -478,7 +505,7 @@ pub(crate) fn job_difference(cluster: &JobSpec, wanted: &JobSpec) -> Option<Erro
         ("seed", cluster.seed, wanted.seed),
     ];
     let (field, cluster, wanted_value) = fields.into_iter().find(|field| field.1 != field.2)?;
-    Some(Error::JobDiffers {
+    Some(Error::JobMismatch {
         job: wanted.name.clone(),
         field,
         cluster: cluster.to_string(),
@@ -491,25 +518,25 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn members_that_were_replaced_are_asked_last_and_old_news_of_them_is_no_news() {
+    async fn replaced_members_are_tried_last_and_stale_lists_ignored() {
         let coordinators = Coordinators::parse("a:1,b:1").expect("addresses");
         let known = || coordinators.shared.members.lock().addresses.clone();
-        coordinators.learn(vec!["b:1".into(), "c:1".into(), "no address".into()], 7);
+        coordinators.update_members(vec!["b:1".into(), "c:1".into(), "no address".into()], 7);
         assert_eq!(known(), ["b:1", "c:1", "a:1"]);
-        coordinators.learn(vec!["a:1".into(), "b:1".into()], 6);
-        coordinators.learn(Vec::new(), 9);
-        assert_eq!(
-            known(),
-            ["b:1", "c:1", "a:1"],
-            "a member that is behind, one that knows nobody"
-        );
-        coordinators.learn(vec!["d:1".into()], 8);
+        coordinators.update_members(vec!["a:1".into(), "b:1".into()], 6);
+        coordinators.update_members(Vec::new(), 9);
+        assert_eq!(known(), ["b:1", "c:1", "a:1"], "stale and empty member lists are ignored");
+        coordinators.update_members(vec!["d:1".into()], 8);
         assert_eq!(known(), ["d:1", "a:1", "b:1"]);
-        assert_eq!(coordinators.shared.known.now(), 8, "whoever knows less is not believed");
-        // What fails is left for the members of now, then for those that were given.
+        assert_eq!(
+            coordinators.shared.membership_version.get(),
+            8,
+            "the latest membership version is remembered"
+        );
+        // Failover cycles through the current members, then the addresses that the caller gave.
         for next in ["b:1", "d:1", "a:1"] {
             let failed = coordinators.shared.target();
-            coordinators.shared.move_on(&failed, None);
+            coordinators.shared.fail_over(&failed, None);
             assert_eq!(coordinators.shared.target(), next);
         }
     }

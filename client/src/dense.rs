@@ -1,4 +1,4 @@
-//! Dense variables on the client: which blocks live where, and the values that were pulled so far.
+//! The shard layout of dense variables, and the client's cache of their values.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,20 +14,21 @@ use downpour_proto::v1;
 use parking_lot::Mutex;
 
 use crate::Error;
-use crate::encode::unknown;
+use crate::encode::unknown_variable;
 
-/// Where the blocks of one dense variable live. Worked out once: a job's shards never change.
+/// The assignment of a dense variable's blocks to shards. It is computed once, since a job's shard
+/// count never changes.
 #[derive(Debug)]
 pub(crate) struct DenseLayout {
     pub(crate) variable: VariableId,
     pub(crate) floats: usize,
     block_floats: usize,
-    /// By shard, only those that hold blocks: (shard, its blocks rising).
+    /// Each shard that holds blocks, with its block ids in ascending order. Sorted by shard.
     pub(crate) shards: Vec<(ShardId, Vec<u32>)>,
 }
 
 impl DenseLayout {
-    /// `None` for a table.
+    /// Computes the layout of a dense variable. Returns `None` for a table.
     pub(crate) fn new(variable: &Variable, shards: u32) -> Option<Self> {
         let Shape::Dense(dense) = &variable.spec.shape else { return None };
         let salt = variable.spec.routing_salt();
@@ -44,34 +45,41 @@ impl DenseLayout {
         })
     }
 
-    /// Blocks of one shard, rising.
+    /// Returns the blocks on `shard` in ascending order.
     pub(crate) fn blocks_on(&self, shard: ShardId) -> &[u32] {
         let at = self.shards.binary_search_by_key(&shard, |(shard, _)| *shard);
         at.map_or(&[], |at| &self.shards[at].1)
     }
 
-    /// Where block `block` lies in the flat tensor.
+    /// Returns the range of `block` in the flattened tensor.
     pub(crate) fn range(&self, block: u32) -> Range<usize> {
         let start = block as usize * self.block_floats;
         start..(start + self.block_floats).min(self.floats)
     }
 
-    /// All blocks in pieces of so many bytes; a block that is larger is one by itself. Of two pieces of a shard that follow each other, the first block of the second had no room in the first.
+    /// Greedily groups each shard's blocks into pieces of at most `bytes_max` bytes. A larger block
+    /// forms its own piece. The first block of a piece never fits into the shard's previous piece.
     fn pieces(&self, bytes_max: usize) -> Vec<Piece> {
         let mut pieces: Vec<Piece> = Vec::new();
-        for (home, (_, blocks)) in self.shards.iter().enumerate() {
-            let mut room = 0;
+        for (shard_index, (_, blocks)) in self.shards.iter().enumerate() {
+            let mut spare = 0;
             for (at, &block) in blocks.iter().enumerate() {
                 let bytes = self.range(block).len() * FLOAT_BYTES;
-                match pieces.last_mut().filter(|_| at > 0 && bytes <= room) {
+                match pieces.last_mut().filter(|_| at > 0 && bytes <= spare) {
                     Some(piece) => {
-                        (piece.own.end, piece.uninitialized) = (at + 1, piece.uninitialized + 1);
-                        room -= bytes;
+                        (piece.block_range.end, piece.uninitialized) =
+                            (at + 1, piece.uninitialized + 1);
+                        spare -= bytes;
                     }
                     None => {
                         let own = at..at + 1;
-                        pieces.push(Piece { home, own, have: Lsn::ZERO, uninitialized: 1 });
-                        room = bytes_max.saturating_sub(bytes);
+                        pieces.push(Piece {
+                            shard_index,
+                            block_range: own,
+                            have: Lsn::ZERO,
+                            uninitialized: 1,
+                        });
+                        spare = bytes_max.saturating_sub(bytes);
                     }
                 }
             }
@@ -79,13 +87,13 @@ impl DenseLayout {
         pieces
     }
 
-    /// Floats of these blocks.
+    /// Returns the total number of floats in `blocks`.
     pub(crate) fn floats_of(&self, blocks: &[u32]) -> usize {
         blocks.iter().map(|&block| self.range(block).len()).sum()
     }
 }
 
-/// The layouts of a job's dense variables, each worked out when it is first needed.
+/// The layouts of a job's dense variables, computed lazily.
 #[derive(Debug, Default)]
 pub(crate) struct Layouts(Mutex<BTreeMap<VariableId, Arc<DenseLayout>>>);
 
@@ -94,9 +102,9 @@ impl Layouts {
         if let Some(layout) = self.0.lock().get(&id) {
             return Ok(layout.clone());
         }
-        let variable = view.variable(id).ok_or_else(|| unknown(id))?;
+        let variable = view.variable(id).ok_or_else(|| unknown_variable(id))?;
         let layout = DenseLayout::new(variable, view.spec.shards).ok_or_else(|| {
-            let problem = format!("{:?} is a table, not dense", variable.spec.name);
+            let problem = format!("{:?} is a table, not a dense variable", variable.spec.name);
             Error::invalid("variable", problem)
         })?;
         let layout = Arc::new(layout);
@@ -105,8 +113,8 @@ impl Layouts {
     }
 }
 
-/// Values of dense variables as of the last pull. A pull asks each shard only for blocks that are newer, so keep it between pulls; made by
-/// [`crate::Session::dense_cache`].
+/// The values of dense variables as of the last pull. Keep the cache between pulls, so that shards
+/// send only the blocks that changed. Created by [`crate::Session::dense_cache`].
 #[derive(Clone, Debug)]
 pub struct DenseCache {
     pub(crate) tensors: Vec<CachedTensor>,
@@ -119,21 +127,22 @@ pub(crate) struct CachedTensor {
     pub(crate) pieces: Vec<Piece>,
 }
 
-/// Blocks of one shard that are pulled together: as many as a message has room for, so that its bytes are still in the cache when they are copied on.
+/// Blocks of one shard that are pulled together. A piece is limited to one message, so that its
+/// bytes are still in the CPU cache when they are copied out.
 #[derive(Clone, Debug)]
 pub(crate) struct Piece {
-    /// Place in `layout.shards`.
-    home: usize,
-    /// Which of the shard's blocks; at least one.
-    own: Range<usize>,
-    /// The values contain every record up to here.
+    /// The shard's index in `layout.shards`.
+    shard_index: usize,
+    /// A non-empty range of indices into the shard's block list.
+    block_range: Range<usize>,
+    /// The cached values reflect every record up to this LSN.
     pub(crate) have: Lsn,
-    /// Blocks that were never initialised, as of `have`.
+    /// The number of blocks that were uninitialized as of `have`.
     uninitialized: u32,
 }
 
 impl DenseCache {
-    /// For pulls with so many bytes in a message.
+    /// Creates a cache for pulls whose messages hold `message_bytes` bytes.
     pub(crate) fn new(mut layouts: Vec<Arc<DenseLayout>>, message_bytes: usize) -> Self {
         layouts.sort_unstable_by_key(|layout| layout.variable);
         layouts.dedup_by_key(|layout| layout.variable);
@@ -145,18 +154,20 @@ impl DenseCache {
         DenseCache { tensors: tensors.collect() }
     }
 
-    /// The variables, rising.
+    /// Returns the ids of the cached variables in ascending order.
     pub fn variables(&self) -> impl Iterator<Item = VariableId> + '_ {
         self.tensors.iter().map(|tensor| tensor.layout.variable)
     }
 
-    /// The whole tensor, row-major; zeros before the first pull. `None` for a variable that is not in this cache.
+    /// Returns the entire tensor in row-major order, or `None` if the variable is not in this
+    /// cache. The values are zero before the first pull.
     #[must_use]
     pub fn values(&self, variable: VariableId) -> Option<&[f32]> {
         Some(&self.tensor(variable)?.values)
     }
 
-    /// Blocks that have no first values yet; until it is 0 the tensor is not what its initializer made.
+    /// Returns the number of blocks that have no initial values yet. The tensor is valid only once
+    /// this is 0.
     #[must_use]
     pub fn uninitialized(&self, variable: VariableId) -> Option<u64> {
         let pieces = &self.tensor(variable)?.pieces;
@@ -170,17 +181,17 @@ impl DenseCache {
 }
 
 impl CachedTensor {
-    /// Shard and blocks of a piece.
+    /// Returns the shard and the blocks of a piece.
     pub(crate) fn blocks(&self, piece: &Piece) -> (ShardId, &[u32]) {
-        let (shard, blocks) = &self.layout.shards[piece.home];
-        (*shard, &blocks[piece.own.clone()])
+        let (shard, blocks) = &self.layout.shards[piece.shard_index];
+        (*shard, &blocks[piece.block_range.clone()])
     }
 
-    /// Takes newer blocks of the `at`th piece over.
+    /// Copies the pulled blocks of piece `at` into the cache.
     ///
     /// # Errors
-    /// What is wrong with the answer; nothing was taken over then.
-    pub(crate) fn take(
+    /// Fails, leaving the cache unchanged, if the response is invalid.
+    pub(crate) fn update(
         &mut self,
         at: usize,
         lsn: Lsn,
@@ -188,17 +199,19 @@ impl CachedTensor {
     ) -> Result<(), String> {
         let (shard, own) = self.blocks(&self.pieces[at]);
         let blocks = &pulled.blocks;
-        let rising = blocks.windows(2).all(|pair| pair[0] < pair[1]);
-        if !rising || !blocks.iter().all(|block| own.binary_search(block).is_ok()) {
-            return Err(format!("blocks of shard {shard} that do not rise or were not asked for"));
+        let ascending = blocks.windows(2).all(|pair| pair[0] < pair[1]);
+        if !ascending || !blocks.iter().all(|block| own.binary_search(block).is_ok()) {
+            return Err(format!(
+                "shard {shard} returned blocks that are out of order or were not requested"
+            ));
         }
         if pulled.values.len() != self.layout.floats_of(blocks) * FLOAT_BYTES {
             return Err(format!("{} bytes for {} blocks", pulled.values.len(), blocks.len()));
         }
         if pulled.uninitialized as usize > own.len() {
-            return Err("more blocks without a value than there are".into());
+            return Err("more uninitialized blocks than were requested".into());
         }
-        let values = pulled.values.clone().into_whole();
+        let values = pulled.values.clone().into_contiguous();
         let mut bytes = &values[..];
         for &block in blocks {
             let target = &mut self.values[self.layout.range(block)];

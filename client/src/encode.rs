@@ -1,4 +1,5 @@
-//! A push batch cut into the parts of its shards: keys and gradients are copied once, from the caller's slices into outgoing bytes; or not at all where the caller shares them.
+//! Splits a push batch into one part per shard. Keys and gradients are copied once, from the
+//! caller's slices into the outgoing buffers, or not at all if the caller shares them.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,26 +11,26 @@ use downpour_core::spec::Shape;
 use downpour_core::tensor_bytes::FLOAT_BYTES;
 use downpour_core::view::JobView;
 use downpour_proto::gather::OWN_BUFFER_BYTES;
-use downpour_proto::tensor::{KEY_BYTES, Places, put_floats, put_rows};
+use downpour_proto::tensor::{KEY_BYTES, RowSelection, put_floats, put_rows};
 use downpour_proto::transport::MESSAGE_BYTES_MAX;
 use downpour_proto::v1::{self, update::Body};
 
 use crate::Error;
-use crate::buffers::Buffers;
+use crate::buffers::BufferPool;
 use crate::dense::{DenseLayout, Layouts};
 use crate::floats::Floats;
 use crate::outbox::OutPart;
 use crate::partition::{Arrangement, Partition};
 use crate::push::{DenseTensor, PushBatch, RowGradients};
 
-/// What a part costs beside its tensors.
+/// The encoding overhead of a part, excluding its tensors.
 const PART_BYTES: usize = 64;
-/// The number of a block, as a varint.
+/// Maximum size of a block id as a varint.
 const NUMBER_BYTES_MAX: usize = 5;
-/// Room for what a message holds beside one part.
+/// Maximum size of a part. The margin is for the rest of the message.
 const PART_BYTES_MAX: usize = MESSAGE_BYTES_MAX - (1 << 16);
 
-/// About how many bytes the parts of a batch will have.
+/// Estimates the encoded size of a batch in bytes.
 pub(crate) fn size(batch: &PushBatch<'_>) -> usize {
     let rows = batch
         .rows
@@ -39,37 +40,38 @@ pub(crate) fn size(batch: &PushBatch<'_>) -> usize {
     rows.chain(dense.map(|dense| dense.floats.len() * FLOAT_BYTES + PART_BYTES)).sum()
 }
 
-/// A batch that fits the job's variables. Its parts are made one after the other, so that the first are on their way while the others are made.
+/// A batch that has been validated against the job's variables. Parts are encoded incrementally, so
+/// that the first are sent while the rest are encoded.
 #[derive(Debug)]
 pub(crate) struct Encoder<'a> {
-    /// Rising by variable.
+    /// Sorted by variable id.
     sources: Vec<Source<'a>>,
-    /// By shard.
+    /// Indexed by shard.
     sizes: Vec<PartSize>,
 }
 
-/// Bytes of a shard's part; 0 where there is none.
+/// The size of a shard's part in bytes; 0 if the shard has none.
 #[derive(Clone, Copy, Debug, Default)]
 struct PartSize {
-    all: usize,
-    /// Those that are not sent from where they are, at most.
+    total: usize,
+    /// An upper bound on the bytes that must be copied into a buffer.
     copied: usize,
 }
 
 #[derive(Debug)]
 struct Source<'a> {
     variable: VariableId,
-    what: What<'a>,
+    payload: Payload<'a>,
 }
 
 #[derive(Debug)]
-enum What<'a> {
+enum Payload<'a> {
     Rows {
         rows: RowGradients<'a>,
-        columns: Columns,
+        columns: TableLayout,
         partition: Partition,
-        /// The gradients as they travel, where those of a shard need not be put together.
-        whole: Option<Bytes>,
+        /// The gradients in wire format, if each shard's rows can be sent without copying.
+        zero_copy: Option<Bytes>,
     },
     Gradients(Tensor<'a>),
     Values(Tensor<'a>),
@@ -79,15 +81,15 @@ enum What<'a> {
 struct Tensor<'a> {
     floats: Floats<'a>,
     layout: Arc<DenseLayout>,
-    /// The floats as they travel, where the blocks of a shard need not be put together.
-    whole: Option<Bytes>,
+    /// The floats in wire format, if the blocks can be sent without copying.
+    zero_copy: Option<Bytes>,
 }
 
 impl<'a> Encoder<'a> {
-    /// Checks the whole batch.
+    /// Validates the entire batch.
     ///
     /// # Errors
-    /// Names what does not fit.
+    /// Fails if the batch does not match the job's variables, or a part is too large.
     pub(crate) fn new(
         batch: &PushBatch<'a>,
         view: &JobView,
@@ -96,10 +98,10 @@ impl<'a> Encoder<'a> {
         let tensor = |dense: &DenseTensor<'a>| {
             let layout = layouts.get(view, dense.variable)?;
             check_floats("dense", dense.floats.len(), layout.floats)?;
-            // Small blocks would be copied all the same, and each would cost the memory of a buffer.
+            // Small blocks would be copied later anyway, and each would cost a buffer of its own.
             let large = layout.range(0).len() * FLOAT_BYTES >= OWN_BUFFER_BYTES;
-            let whole = dense.floats.bytes().filter(|_| large);
-            Ok::<_, Error>(Tensor { floats: dense.floats, layout, whole })
+            let zero_copy = dense.floats.bytes().filter(|_| large);
+            Ok::<_, Error>(Tensor { floats: dense.floats, layout, zero_copy })
         };
         let mut sources =
             Vec::with_capacity(batch.rows.len() + batch.dense.len() + batch.values.len());
@@ -107,18 +109,18 @@ impl<'a> Encoder<'a> {
             let columns = table(view, rows.variable)?;
             check_floats("gradients", rows.gradients.len(), rows.keys.len() * columns.dim)?;
             let partition = Partition::new(rows.keys, columns.arrangement)?;
-            let as_they_lie = partition.arranged() && columns.format == RowFormat::F32;
-            let whole = rows.gradients.bytes().filter(|_| as_they_lie);
-            let what = What::Rows { rows, columns, partition, whole };
-            sources.push(Source { variable: rows.variable, what });
+            let wire_compatible = partition.arranged() && columns.format == RowFormat::F32;
+            let zero_copy = rows.gradients.bytes().filter(|_| wire_compatible);
+            let payload = Payload::Rows { rows, columns, partition, zero_copy };
+            sources.push(Source { variable: rows.variable, payload });
         }
         for dense in &batch.dense {
-            let what = What::Gradients(tensor(dense)?);
-            sources.push(Source { variable: dense.variable, what });
+            let payload = Payload::Gradients(tensor(dense)?);
+            sources.push(Source { variable: dense.variable, payload });
         }
         for dense in &batch.values {
-            let what = What::Values(tensor(dense)?);
-            sources.push(Source { variable: dense.variable, what });
+            let payload = Payload::Values(tensor(dense)?);
+            sources.push(Source { variable: dense.variable, payload });
         }
         sources.sort_unstable_by_key(|source| source.variable);
         if let Some(pair) = sources.windows(2).find(|pair| pair[0].variable == pair[1].variable) {
@@ -129,34 +131,35 @@ impl<'a> Encoder<'a> {
         for (shard, size) in (0..).map(ShardId).zip(&mut sizes) {
             for source in &sources {
                 let bytes = source.bytes(shard);
-                size.all += if bytes > 0 { bytes + PART_BYTES } else { 0 };
+                size.total += if bytes > 0 { bytes + PART_BYTES } else { 0 };
                 size.copied += if source.is_copied() { bytes } else { 0 };
             }
-            size.all += if size.all > 0 { PART_BYTES } else { 0 };
-            check_part(shard, size.all)?;
+            size.total += if size.total > 0 { PART_BYTES } else { 0 };
+            check_part(shard, size.total)?;
         }
         Ok(Encoder { sources, sizes })
     }
 
-    /// The parts of the next shards of `left`, at most about `bytes`, in memory of `buffers`.
+    /// Encodes the parts of the next shards in `left`, up to about `bytes` bytes, using memory from
+    /// `buffers`.
     pub(crate) fn parts(
         &self,
         left: &mut Range<u32>,
         bytes: usize,
-        buffers: &mut Buffers,
+        buffers: &mut BufferPool,
     ) -> Vec<OutPart> {
         let (mut shards, mut sum, mut copied) = (Vec::new(), 0, 0);
         while let Some(shard) = left.clone().next().map(ShardId) {
             let size = self.sizes[shard.0 as usize];
-            if sum > 0 && sum + size.all > bytes {
+            if sum > 0 && sum + size.total > bytes {
                 break;
             }
             left.next();
-            sum += size.all;
+            sum += size.total;
             copied += size.copied;
-            shards.push((shard, size.all));
+            shards.push((shard, size.total));
         }
-        let out = buffers.with_room(copied);
+        let out = buffers.with_capacity(copied);
         let parts = shards.into_iter().filter(|(_, bytes)| *bytes > 0).map(|(shard, bytes)| {
             let mut updates = Vec::with_capacity(self.sources.len().min(bytes / PART_BYTES));
             updates.extend(self.sources.iter().filter_map(|source| source.update(shard, out)));
@@ -165,30 +168,30 @@ impl<'a> Encoder<'a> {
         parts.collect()
     }
 
-    /// All shards of the job.
+    /// Returns the range of all shard ids of the job.
     pub(crate) fn shards(&self) -> Range<u32> {
         0..self.sizes.len() as u32
     }
 }
 
 impl Source<'_> {
-    /// Its floats are not sent from where they are.
+    /// Returns true if the floats must be copied into a buffer before sending.
     fn is_copied(&self) -> bool {
-        match &self.what {
-            What::Rows { whole, .. }
-            | What::Gradients(Tensor { whole, .. })
-            | What::Values(Tensor { whole, .. }) => whole.is_none(),
+        match &self.payload {
+            Payload::Rows { zero_copy, .. }
+            | Payload::Gradients(Tensor { zero_copy, .. })
+            | Payload::Values(Tensor { zero_copy, .. }) => zero_copy.is_none(),
         }
     }
 
-    /// Bytes of its tensors for a shard.
+    /// Returns the size in bytes of this variable's tensors for `shard`.
     fn bytes(&self, shard: ShardId) -> usize {
-        match &self.what {
-            What::Rows { columns, partition, .. } => {
+        match &self.payload {
+            Payload::Rows { columns, partition, .. } => {
                 let row_bytes = KEY_BYTES + columns.format.row_bytes(columns.dim);
                 partition.on(shard).len() * row_bytes
             }
-            What::Gradients(Tensor { layout, .. }) | What::Values(Tensor { layout, .. }) => {
+            Payload::Gradients(Tensor { layout, .. }) | Payload::Values(Tensor { layout, .. }) => {
                 let blocks = layout.blocks_on(shard);
                 layout.floats_of(blocks) * FLOAT_BYTES + blocks.len() * NUMBER_BYTES_MAX
             }
@@ -196,27 +199,27 @@ impl Source<'_> {
     }
 
     fn update(&self, shard: ShardId, out: &mut BytesMut) -> Option<v1::Update> {
-        let body = match &self.what {
-            What::Rows { rows, columns, partition, whole } => {
-                let places = partition.on(shard);
-                if places.is_empty() {
+        let body = match &self.payload {
+            Payload::Rows { rows, columns, partition, zero_copy } => {
+                let positions = partition.on(shard);
+                if positions.is_empty() {
                     return None;
                 }
-                let keys = partition.keys(shard, 0..places.len());
-                let gradients = match (whole, &places) {
-                    (Some(whole), Places::Range(range)) => {
+                let keys = partition.keys(shard, 0..positions.len());
+                let gradients = match (zero_copy, &positions) {
+                    (Some(zero_copy), RowSelection::Range(range)) => {
                         let row_bytes = columns.dim * FLOAT_BYTES;
-                        whole.slice(range.start * row_bytes..range.end * row_bytes)
+                        zero_copy.slice(range.start * row_bytes..range.end * row_bytes)
                     }
                     _ => {
-                        put_rows(out, columns.format, &rows.gradients, columns.dim, &places);
+                        put_rows(out, columns.format, &rows.gradients, columns.dim, &positions);
                         out.split().freeze()
                     }
                 };
                 Body::Rows(v1::RowGradients { keys, gradients })
             }
-            What::Gradients(tensor) => Body::Gradients(tensor.blocks_on(shard, out)?),
-            What::Values(tensor) => Body::Values(tensor.blocks_on(shard, out)?),
+            Payload::Gradients(tensor) => Body::Gradients(tensor.blocks_on(shard, out)?),
+            Payload::Values(tensor) => Body::Values(tensor.blocks_on(shard, out)?),
         };
         Some(v1::Update { variable: self.variable.0, body: Some(body) })
     }
@@ -229,9 +232,9 @@ impl Tensor<'_> {
             return None;
         }
         let ranges = blocks.iter().map(|&block| self.layout.range(block));
-        let values = match &self.whole {
-            Some(whole) => ranges
-                .map(|range| whole.slice(range.start * FLOAT_BYTES..range.end * FLOAT_BYTES))
+        let values = match &self.zero_copy {
+            Some(zero_copy) => ranges
+                .map(|range| zero_copy.slice(range.start * FLOAT_BYTES..range.end * FLOAT_BYTES))
                 .collect(),
             None => {
                 ranges.for_each(|range| put_floats(out, &self.floats[range]));
@@ -245,27 +248,28 @@ impl Tensor<'_> {
 fn check_part(shard: ShardId, bytes: usize) -> Result<(), Error> {
     if bytes > PART_BYTES_MAX {
         let problem = format!(
-            "{bytes} bytes for shard {shard}, at most {PART_BYTES_MAX} fit into a message: push less at once or give the job more shards"
+            "{bytes} bytes for shard {shard} exceed the message limit of {PART_BYTES_MAX}; push \
+             less at once or give the job more shards"
         );
         return Err(Error::invalid("gradients", problem));
     }
     Ok(())
 }
 
-/// What is to be known of a table to move its rows.
+/// The properties of a table that are needed to route and encode its rows.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Columns {
+pub(crate) struct TableLayout {
     pub(crate) dim: usize,
     pub(crate) arrangement: Arrangement,
     pub(crate) format: RowFormat,
 }
 
-/// A table of the job; names what is wrong otherwise.
-pub(crate) fn table(view: &JobView, id: VariableId) -> Result<Columns, Error> {
+/// Looks up the layout of a table. Fails if the variable is unknown or dense.
+pub(crate) fn table(view: &JobView, id: VariableId) -> Result<TableLayout, Error> {
     let variable = view.variable(id);
-    let variable = variable.ok_or_else(|| unknown(id))?;
+    let variable = variable.ok_or_else(|| unknown_variable(id))?;
     match &variable.spec.shape {
-        Shape::Table(table) => Ok(Columns {
+        Shape::Table(table) => Ok(TableLayout {
             dim: table.dim as usize,
             arrangement: Arrangement {
                 salt: variable.spec.routing_salt(),
@@ -280,16 +284,16 @@ pub(crate) fn table(view: &JobView, id: VariableId) -> Result<Columns, Error> {
     }
 }
 
-pub(crate) fn unknown(id: VariableId) -> Error {
+pub(crate) fn unknown_variable(id: VariableId) -> Error {
     Error::invalid("variable", format!("the job has no variable {id}"))
 }
 
-/// Names a tensor whose length does not fit.
+/// Checks that a tensor has the expected number of floats.
 pub(crate) fn check_floats(field: &'static str, has: usize, needs: usize) -> Result<(), Error> {
     if has == needs {
         return Ok(());
     }
-    Err(Error::invalid(field, format!("has {has} floats, {needs} are needed")))
+    Err(Error::invalid(field, format!("has {has} floats, expected {needs}")))
 }
 
 #[cfg(test)]
@@ -308,10 +312,10 @@ mod tests {
     use proptest::prelude::*;
 
     const TENSOR: usize = 3200;
-    /// Floats of a block: large enough to be sent from where it is.
+    /// The number of floats per block: large enough to be sent without copying.
     const BLOCK: usize = 512;
 
-    /// Variable 1 is a table of 2 floats a row, variable 2 a tensor, variable 3 as 1.
+    /// Returns a job in which variables 1 and 3 are tables of dimension 2, and variable 2 is dense.
     fn job() -> JobView {
         let table = || Shape::Table(TableSpec::new(2, Init::Zeros, "t"));
         let dense =
@@ -328,7 +332,7 @@ mod tests {
     proptest! {
         #[test]
         fn every_gradient_arrives_once_on_its_shard(
-            keys: std::collections::BTreeSet<u64>, first_values: bool, group_bytes in 0usize..1000, shared: bool,
+            keys: std::collections::BTreeSet<u64>, initial_values: bool, group_bytes in 0usize..1000, shared: bool,
         ) {
             let job = job();
             let mut keys: Vec<u64> = keys.into_iter().collect();
@@ -344,11 +348,11 @@ mod tests {
             let row = |id| RowGradients { variable: VariableId(id), keys: &keys, gradients };
             let dense = vec![DenseTensor { variable: VariableId(2), floats: sent }];
             let mut batch = PushBatch { rows: vec![row(3), row(1)], dense, ..Default::default() };
-            if first_values {
+            if initial_values {
                 std::mem::swap(&mut batch.dense, &mut batch.values);
             }
             let encoder = Encoder::new(&batch, &job, &Layouts::default()).unwrap();
-            let (mut left, mut buffers, mut parts) = (encoder.shards(), Buffers::default(), Vec::new());
+            let (mut left, mut buffers, mut parts) = (encoder.shards(), BufferPool::default(), Vec::new());
             while !left.is_empty() {
                 parts.extend(encoder.parts(&mut left, group_bytes, &mut buffers));
             }
@@ -367,9 +371,9 @@ mod tests {
                             }
                         }
                         Body::Gradients(sent) | Body::Values(sent) => {
-                            let values = sent.values.clone().into_whole();
+                            let values = sent.values.clone().into_contiguous();
                             let is_values = matches!(update.body, Some(Body::Values(_)));
-                            prop_assert_eq!(is_values, first_values);
+                            prop_assert_eq!(is_values, initial_values);
                             let own = dense_blocks_on(&job.variables[1].spec, part.shard, 2);
                             prop_assert_eq!(&sent.blocks, &own);
                             let wanted = own.iter().flat_map(|&block| {
@@ -379,7 +383,7 @@ mod tests {
                             prop_assert!(floats(&values).eq(wanted));
                             blocks += own.len();
                         }
-                        Body::Contribution(_) => prop_assert!(false, "nobody asked for one"),
+                        Body::Contribution(_) => prop_assert!(false, "unexpected contribution"),
                     }
                 }
             }
@@ -396,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_that_does_not_fit_into_a_message_is_refused_with_advice() {
+    fn oversized_part_is_rejected_with_advice() {
         assert!(check_part(ShardId(0), PART_BYTES_MAX).is_ok());
         let error = check_part(ShardId(0), PART_BYTES_MAX + 1).unwrap_err();
         assert!(error.to_string().contains("more shards"));

@@ -1,29 +1,29 @@
-//! What can go wrong, by what the caller can do about it.
+//! Client errors, classified by how the caller can recover.
 
 use std::time::Duration;
 
-use downpour_core::cells::Refusal;
+use downpour_core::cells::Rejection;
 use downpour_core::id::{SessionId, ShardId};
 use downpour_proto::Invalid;
 use thiserror::Error;
 use tonic::Code;
 
-/// Why a call failed.
+/// An error returned by the client.
 #[derive(Clone, Debug, Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// An argument is wrong: change it.
+    /// An argument is invalid.
     #[error("{field}: {problem}")]
     Invalid {
-        /// Which argument.
+        /// The name of the argument.
         field: &'static str,
-        /// What is wrong with it.
+        /// The reason it is invalid.
         problem: String,
     },
-    /// The cluster has this job with another definition.
+    /// The job already exists with a different spec.
     #[error("job {job:?} exists with {field} = {cluster}, not {wanted}")]
-    JobDiffers {
-        /// Name of the job.
+    JobMismatch {
+        /// The job's name.
         job: String,
         /// The field that differs.
         field: &'static str,
@@ -32,10 +32,10 @@ pub enum Error {
         /// Its value in the caller's definition.
         wanted: String,
     },
-    /// The job has this variable with another definition.
+    /// The variable already exists with a different spec.
     #[error("variable {variable:?} exists with {field} = {cluster}, not {wanted}")]
-    VariableDiffers {
-        /// Name of the variable.
+    VariableMismatch {
+        /// The variable's name.
         variable: String,
         /// The field that differs.
         field: &'static str,
@@ -44,120 +44,121 @@ pub enum Error {
         /// Its value in the caller's definition.
         wanted: String,
     },
-    /// The cluster has no such job, node or session.
+    /// The job, node or session does not exist.
     #[error("{what}: not found: {message}")]
     NotFound {
-        /// What was being done.
+        /// The operation that failed.
         what: &'static str,
-        /// What the coordinator said.
+        /// The coordinator's error message.
         message: String,
     },
-    /// The cluster refuses the request, and would refuse it again.
-    #[error("{what}: refused ({code:?}): {message}")]
-    Refused {
-        /// What was being done.
+    /// The cluster rejected the request. Retrying it unchanged does not help.
+    #[error("{what}: rejected ({code:?}): {message}")]
+    Rejected {
+        /// The operation that failed.
         what: &'static str,
-        /// The kind of refusal.
-        code: Refused,
-        /// What the server said.
+        /// The kind of rejection.
+        code: RejectionKind,
+        /// The server's error message.
         message: String,
     },
-    /// Nobody gave an answer in time. Whether a change happened is unknown; it may be repeated.
-    #[error("{what}: no answer within {within:?}; last problem: {last}")]
+    /// The call timed out. It may or may not have taken effect, and can be retried.
+    #[error("{what}: timed out after {timeout:?}; last error: {last}")]
     Deadline {
-        /// What was being done.
+        /// The operation that failed.
         what: &'static str,
-        /// The time that it was given.
-        within: Duration,
-        /// What stood in the way last.
+        /// The timeout that elapsed.
+        timeout: Duration,
+        /// The error of the last attempt.
         last: String,
     },
-    /// It is not known whether these gradients were applied, and it never will be: they are not sent again.
+    /// It is unknown whether the push was applied. It will not be retried.
     #[error("outcome of the push is unknown: {reason}")]
     Unknown {
-        /// Why it is not known.
+        /// The reason that the outcome is unknown.
         reason: String,
     },
-    /// A shard refused its part of a push for good; see [`crate::PushOutcome::applied`].
+    /// A shard permanently rejected its part of a push; see [`crate::PushOutcome::applied`].
     #[error(
-        "shard {shard} refused the gradients of variable {}: {}",
-        refusal.variable,
-        refusal.reason
+        "shard {shard} rejected the gradients of variable {}: {}",
+        rejection.variable,
+        rejection.reason
     )]
-    PushRefused {
-        /// The shard.
+    PushRejected {
+        /// The shard that rejected the push.
         shard: ShardId,
-        /// Why, and which variable.
-        refusal: Refusal,
+        /// The reason and the affected variable.
+        rejection: Rejection,
     },
-    /// The coordinator closed the session: open a new one.
+    /// The coordinator closed the session. Open a new one to continue.
     #[error("session {0} is closed")]
     SessionClosed(SessionId),
-    /// An operator closed the session (`psctl worker evict`): its worker is not wanted any more.
+    /// An operator closed the session with `psctl worker evict`. The worker should exit.
     #[error("session {0} was evicted by an operator")]
     Evicted(SessionId),
     /// The job was deleted.
     #[error("the job was deleted")]
     JobDeleted,
-    /// A shard has forgotten pushes that it had acknowledged: its state was lost or restored. Open a new session.
+    /// A shard no longer has pushes that it had acknowledged, because its state was lost or
+    /// restored. Open a new session to continue.
     #[error(
-        "shard {shard} went back: it expects push {expected} of this session, \
-         {acknowledged} were acknowledged"
+        "shard {shard} was rolled back: it expects push {expected} of this session, but had \
+         acknowledged {acknowledged}"
     )]
     RolledBack {
-        /// The shard.
+        /// The shard that was rolled back.
         shard: ShardId,
-        /// The number that the shard would apply next.
+        /// The sequence number that the shard expects next.
         expected: u64,
-        /// The highest number that it had acknowledged.
+        /// The highest sequence number that the shard had acknowledged.
         acknowledged: u64,
     },
-    /// A server broke the contract.
-    #[error("{from} answered against the protocol: {problem}")]
+    /// A server or coordinator violated the protocol.
+    #[error("invalid response from {from}: {problem}")]
     Protocol {
-        /// Who.
+        /// The sender of the response.
         from: String,
-        /// What is wrong with the answer.
+        /// The reason that the response is invalid.
         problem: String,
     },
 }
 
-/// Kinds of [`Error::Refused`].
+/// The kind of an [`Error::Rejected`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Refused {
-    /// A field of the request is wrong.
+pub enum RejectionKind {
+    /// A field of the request is invalid.
     InvalidArgument,
-    /// A name is taken by something that differs.
+    /// The name is already in use with a different definition.
     AlreadyExists,
-    /// The state forbids it.
+    /// The current state does not allow the operation.
     FailedPrecondition,
-    /// Something else is under way, or was first: look again, and ask again.
+    /// A concurrent operation is in progress or came first. Re-read the state before retrying.
     Conflict,
-    /// The message is over a limit.
+    /// The message exceeds a size limit.
     TooLarge,
-    /// Anything else that repeating does not help against.
+    /// Any other permanent error.
     Other,
 }
 
-/// What helps against an error.
+/// How to recover from an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
-    /// The same call again may succeed later.
+    /// The same call may succeed later.
     Later,
-    /// A new session may succeed.
+    /// The call may succeed in a new session.
     NewSession,
-    /// Nothing: the call or the cluster has to change.
+    /// Retrying does not help until the call or the cluster changes.
     Never,
 }
 
 impl Error {
-    /// A wrong argument.
+    /// Creates an [`Error::Invalid`].
     pub(crate) fn invalid(field: &'static str, problem: impl Into<String>) -> Self {
         Error::Invalid { field, problem: problem.into() }
     }
 
-    /// What helps.
+    /// Returns how to recover from this error.
     #[must_use]
     pub fn retry(&self) -> Retry {
         match self {
@@ -165,38 +166,42 @@ impl Error {
             Error::SessionClosed(_) | Error::RolledBack { .. } => Retry::NewSession,
             Error::Unknown { .. }
             | Error::Evicted(_)
-            | Error::PushRefused { .. }
+            | Error::PushRejected { .. }
             | Error::Invalid { .. }
-            | Error::JobDiffers { .. }
-            | Error::VariableDiffers { .. }
+            | Error::JobMismatch { .. }
+            | Error::VariableMismatch { .. }
             | Error::NotFound { .. }
-            | Error::Refused { .. }
+            | Error::Rejected { .. }
             | Error::JobDeleted
             | Error::Protocol { .. } => Retry::Never,
         }
     }
 
-    /// The error of a status that repeating does not help against; `None` for one that it may.
+    /// Converts a non-retryable gRPC status into an error. Returns `None` if the status is
+    /// retryable.
     pub(crate) fn permanent(what: &'static str, status: &tonic::Status) -> Option<Self> {
         let code = match status.code() {
             Code::NotFound => {
                 return Some(Error::NotFound { what, message: status.message().into() });
             }
-            Code::InvalidArgument => Refused::InvalidArgument,
-            Code::AlreadyExists => Refused::AlreadyExists,
-            Code::FailedPrecondition => Refused::FailedPrecondition,
-            Code::Aborted => Refused::Conflict,
-            Code::OutOfRange => Refused::TooLarge,
-            Code::Unimplemented | Code::PermissionDenied | Code::Unauthenticated => Refused::Other,
+            Code::InvalidArgument => RejectionKind::InvalidArgument,
+            Code::AlreadyExists => RejectionKind::AlreadyExists,
+            Code::FailedPrecondition => RejectionKind::FailedPrecondition,
+            Code::Aborted => RejectionKind::Conflict,
+            Code::OutOfRange => RejectionKind::TooLarge,
+            Code::Unimplemented | Code::PermissionDenied | Code::Unauthenticated => {
+                RejectionKind::Other
+            }
             _ => return None,
         };
         let message = match (status.code(), status.message()) {
             (Code::Unimplemented, "") => {
-                "whoever answers there knows no such call: is it another process than the one that was meant, or another version?"
+                "RPC not implemented by the peer; check the address and that both sides run the \
+                 same version"
             }
             (_, message) => message,
         };
-        Some(Error::Refused { what, code, message: message.into() })
+        Some(Error::Rejected { what, code, message: message.into() })
     }
 }
 

@@ -1,4 +1,4 @@
-//! The first values of dense variables: one session gives them, all others wait for them.
+//! Initializes dense variables: one session pushes the initial values while the others wait.
 
 use std::time::Duration;
 
@@ -8,53 +8,60 @@ use tokio::time::sleep;
 
 use crate::push::{DenseTensor, PushBatch};
 use crate::session::{Defined, Session};
-use crate::{Error, Refused};
+use crate::{Error, RejectionKind};
 
-/// Between two looks at whether another session has given them.
-const POLL: Duration = Duration::from_millis(50);
+/// The interval between checks for initial values from another session.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Session {
-    /// Defines variables as [`Session::define`] does, and returns when all dense ones have first values. `first` has a slice for each variable: what this session
-    /// gives if it is the one to do so, all floats of a tensor, row-major, and nothing for a table.
+    /// Defines variables like [`Session::define`], then waits until all dense variables are
+    /// initialized.
     ///
-    /// Waits for as long as another session takes; if that one ends before, somebody else gives them.
+    /// `initial` has one slice per variable: the full tensor in row-major order, or an empty slice
+    /// for a table. It is used only if this session is chosen as the initializer. Otherwise, the
+    /// call waits without a timeout. If the initializer's session ends first, another session takes
+    /// over.
     ///
     /// # Errors
-    /// Those of [`Session::define`] and [`Session::push`].
+    /// See [`Session::define`] and [`Session::push`].
     pub async fn define_with_values(
         &self,
         variables: &[VariableSpec],
-        first: &[&[f32]],
+        initial: &[&[f32]],
     ) -> Result<Vec<Defined>, Error> {
         loop {
             let defined = self.define(variables).await?;
-            let lacks = |one: &&Defined| {
+            let uninitialized = |one: &&Defined| {
                 matches!(one.variable.spec.shape, Shape::Dense(_)) && !one.initialized
             };
-            if !defined.iter().any(|one| lacks(&one)) {
+            if !defined.iter().any(|one| uninitialized(&one)) {
                 return Ok(defined);
             }
-            let mine = defined.iter().zip(first).filter(|(one, _)| lacks(one) && one.initializer);
+            let mine = defined
+                .iter()
+                .zip(initial)
+                .filter(|(one, _)| uninitialized(one) && one.initializer);
             let values: Vec<DenseTensor> = mine
                 .map(|(one, &floats)| DenseTensor {
                     variable: one.variable.id,
                     floats: floats.into(),
                 })
                 .collect();
-            let given: Vec<VariableId> = values.iter().map(|tensor| tensor.variable).collect();
-            if !given.is_empty() {
+            let pushed: Vec<VariableId> = values.iter().map(|tensor| tensor.variable).collect();
+            if !pushed.is_empty() {
                 let batch = PushBatch { values, ..PushBatch::default() };
                 self.push(&batch).await?.await?.applied()?;
-                match self.mark_initialized(&given).await {
-                    // A shard was set back to a checkpoint meanwhile: some of them may be gone.
-                    Err(Error::Refused { code: Refused::FailedPrecondition, .. }) => {}
+                match self.mark_initialized(&pushed).await {
+                    // A shard was rolled back to a checkpoint in the meantime, so some values may
+                    // be lost. Retry.
+                    Err(Error::Rejected { code: RejectionKind::FailedPrecondition, .. }) => {}
                     marked => {
                         marked?;
                         continue;
                     }
                 }
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }

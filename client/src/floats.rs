@@ -1,21 +1,23 @@
-//! Floats that pushes take along.
+//! Borrowed and shared float buffers for pushes.
 
 use std::ops::{Deref, Range};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-/// Gradients of a push: copied into outgoing memory, or sent from where they are.
+/// The gradients of a push, either copied into an outgoing buffer or sent without copying.
 #[derive(Clone, Copy, Debug)]
 pub enum Floats<'a> {
-    /// Copied before [`crate::Session::push`] returns: the caller's memory is free again.
+    /// Copied before [`crate::Session::push`] returns, so the caller can reuse the memory.
     Borrowed(&'a [f32]),
-    /// Kept until every server has acknowledged them, and not copied: of rows where keys come in the order of their table's [`crate::Arrangement`] and rows travel as
-    /// `f32`. For wide rows the copy is a tenth of what a client does, for dense tensors half.
+    /// Retained until every server has acknowledged the push, and sent without copying. For table
+    /// rows, this requires keys in the order of the table's [`crate::Arrangement`] and the `f32`
+    /// row format. Copying is about a tenth of the client's work for wide rows, and half for dense
+    /// tensors.
     Shared(&'a SharedFloats),
 }
 
-/// Floats that never change any more, with several owners. A clone is cheap.
+/// An immutable, reference-counted slice of floats. Clones are cheap.
 #[derive(Clone, Debug)]
 pub struct SharedFloats {
     floats: Arc<Vec<f32>>,
@@ -23,10 +25,10 @@ pub struct SharedFloats {
 }
 
 impl SharedFloats {
-    /// Some of them, without a copy.
+    /// Returns a subslice without copying.
     ///
     /// # Panics
-    /// If `range` does not lie within them.
+    /// Panics if `range` is out of bounds.
     #[must_use]
     pub fn slice(&self, range: Range<usize>) -> Self {
         assert!(range.start <= range.end && range.end <= self.len(), "{range:?} of {}", self.len());
@@ -37,7 +39,7 @@ impl SharedFloats {
         }
     }
 
-    /// As they travel, without a copy; none on machines that write numbers the other way round.
+    /// Returns the floats in wire format without copying, or `None` on big-endian machines.
     fn bytes(&self) -> Option<Bytes> {
         cfg!(target_endian = "little").then(|| Bytes::from_owner(self.clone()))
     }
@@ -58,7 +60,7 @@ impl Deref for SharedFloats {
     }
 }
 
-/// As this machine has them.
+/// Views the floats as native-endian bytes.
 impl AsRef<[u8]> for SharedFloats {
     fn as_ref(&self) -> &[u8] {
         bytemuck::cast_slice(self)
@@ -66,7 +68,7 @@ impl AsRef<[u8]> for SharedFloats {
 }
 
 impl Floats<'_> {
-    /// As they travel, if that takes no copy.
+    /// Returns the floats in wire format, if that needs no copy.
     pub(crate) fn bytes(&self) -> Option<Bytes> {
         match self {
             Floats::Borrowed(_) => None,

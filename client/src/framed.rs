@@ -1,4 +1,4 @@
-//! Connections of frames (`downpour_proto::frame`) to one server.
+//! Framed connections (`downpour_proto::frame`) to one server.
 
 use std::collections::VecDeque;
 
@@ -10,24 +10,25 @@ use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
 
-/// Requests that are taken at once, and leave with one call of the system.
+/// Maximum number of requests that are dequeued together and sent with one system call.
 const BATCH_MAX: usize = 64;
 
-/// What travels on one connection: requests one way, their answers in the same order the other.
+/// A request-response protocol on one connection. Responses arrive in request order.
 trait Exchange {
     type Request;
 
-    /// Appends a request.
+    /// Queues a request on the connection.
     fn send(&mut self, request: Self::Request, connection: &mut Connection);
 
-    /// Takes the answer to the oldest request.
+    /// Handles the response to the oldest outstanding request.
     ///
     /// # Errors
-    /// It is none, and the connection cannot be trusted any more.
+    /// Fails if the frame is not a valid response. The connection must then be closed.
     fn receive(&mut self, frame: Frame) -> Result<(), Status>;
 }
 
-/// Connects, and carries requests until the connection or the queue ends, or answers stay away. Returns why.
+/// Connects and sends requests until the connection fails or times out, or the queue closes.
+/// Returns the reason.
 async fn run<E: Exchange>(
     address: &str,
     hello: Hello,
@@ -44,11 +45,11 @@ async fn run<E: Exchange>(
         tokio::select! {
             count = requests.recv_many(&mut batch, BATCH_MAX) => {
                 if count == 0 {
-                    return Status::cancelled("not needed any more");
+                    return Status::cancelled("the request queue was closed");
                 }
                 batch.drain(..).for_each(|request| exchange.send(request, &mut connection));
             }
-            turned = connection.turn() => {
+            turned = connection.drive() => {
                 if let Err(error) = turned {
                     return broken(error);
                 }
@@ -58,7 +59,8 @@ async fn run<E: Exchange>(
                             if let Err(status) = exchange.receive(frame) {
                                 return status;
                             }
-                            // Whoever waited for it copies it out of this buffer, before more comes in.
+                            // Let the caller copy the response out of this buffer before more data
+                            // arrives.
                             tokio::task::yield_now().await;
                         }
                         Ok(None) => break,
@@ -70,36 +72,36 @@ async fn run<E: Exchange>(
     }
 }
 
-/// Pulls from one server: a connection that is made when it is first needed and again after it broke.
+/// Sends pulls to one server. Connects lazily, and reconnects after a failure.
 #[derive(Debug, Default)]
-pub(crate) struct Pulls(Mutex<Option<mpsc::UnboundedSender<Call>>>);
+pub(crate) struct PullConnection(Mutex<Option<mpsc::UnboundedSender<Call>>>);
 
 #[derive(Debug)]
 struct Call {
     request: v1::PullRequest,
-    answer: oneshot::Sender<Result<v1::PullReply, Status>>,
+    respond: oneshot::Sender<Result<v1::PullResponse, Status>>,
 }
 
 #[derive(Default)]
-struct Pulling {
+struct PullExchange {
     next: u64,
-    waiting: VecDeque<(u64, oneshot::Sender<Result<v1::PullReply, Status>>)>,
+    waiting: VecDeque<(u64, oneshot::Sender<Result<v1::PullResponse, Status>>)>,
 }
 
-impl Pulls {
-    /// One pull.
+impl PullConnection {
+    /// Sends a pull and waits for the response.
     ///
     /// # Errors
-    /// What the server says, or that it cannot be reached.
+    /// Fails if the server returns an error or is unreachable.
     pub(crate) async fn pull(
         &self,
         address: &str,
         hello: Hello,
         request: v1::PullRequest,
-    ) -> Result<v1::PullReply, Status> {
-        let (answer, reply) = oneshot::channel();
-        self.send(address, hello, Call { request, answer });
-        reply.await.unwrap_or_else(|_| Err(Status::unavailable("the connection broke")))
+    ) -> Result<v1::PullResponse, Status> {
+        let (respond, reply) = oneshot::channel();
+        self.send(address, hello, Call { request, respond });
+        reply.await.unwrap_or_else(|_| Err(Status::unavailable("the connection was lost")))
     }
 
     fn send(&self, address: &str, hello: Hello, call: Call) {
@@ -112,65 +114,65 @@ impl Pulls {
             },
         };
         let (sender, mut queue) = mpsc::unbounded_channel();
-        // It cannot be closed: `queue` is here.
+        // This cannot fail, because `queue` is still in scope.
         _ = sender.send(call);
         *calls = Some(sender);
         let address = address.to_owned();
         tokio::spawn(async move {
-            let mut pulling = Pulling::default();
+            let mut pulling = PullExchange::default();
             let status = run(&address, hello, &mut queue, &mut pulling).await;
             queue.close();
             while let Some(call) = queue.recv().await {
-                _ = call.answer.send(Err(status.clone()));
+                _ = call.respond.send(Err(status.clone()));
             }
-            for (_, answer) in pulling.waiting {
-                _ = answer.send(Err(status.clone()));
+            for (_, respond) in pulling.waiting {
+                _ = respond.send(Err(status.clone()));
             }
         });
     }
 }
 
-impl Exchange for Pulling {
+impl Exchange for PullExchange {
     type Request = Call;
 
-    fn send(&mut self, Call { request, answer }: Call, connection: &mut Connection) {
+    fn send(&mut self, Call { request, respond }: Call, connection: &mut Connection) {
         self.next += 1;
         connection.send(Kind::Pull, self.next, &request);
-        self.waiting.push_back((self.next, answer));
+        self.waiting.push_back((self.next, respond));
     }
 
     fn receive(&mut self, Frame { kind, request, body }: Frame) -> Result<(), Status> {
-        let (_, answer) = self
-            .waiting
-            .pop_front()
-            .filter(|(number, _)| *number == request)
-            .ok_or_else(|| Status::internal("an answer to another pull"))?;
+        let (_, respond) =
+            self.waiting.pop_front().filter(|(number, _)| *number == request).ok_or_else(|| {
+                Status::internal("response does not match the oldest pending pull")
+            })?;
         let reply = match kind {
             Kind::Pulled => {
-                v1::PullReply::decode(body).map_err(|error| Status::internal(error.to_string()))
+                v1::PullResponse::decode(body).map_err(|error| Status::internal(error.to_string()))
             }
             Kind::Failed => Err(failure(body)),
-            _ => return Err(Status::internal("an answer that is none to a pull")),
+            _ => return Err(Status::internal("unexpected frame kind in response to a pull")),
         };
-        // Whoever asked may have given up.
-        _ = answer.send(reply);
+        // The caller may have canceled the pull.
+        _ = respond.send(reply);
         Ok(())
     }
 }
 
-struct Pushing<F>(F);
+struct PushExchange<F>(F);
 
-/// Sends requests in order until the connection or the queue ends; `report` gets the replies. Returns why it ended.
+/// Sends pushes in order until the connection fails or the queue closes, and passes each response
+/// to `report`. Returns the reason it stopped.
 pub(crate) async fn push(
     address: &str,
     hello: Hello,
     mut requests: mpsc::UnboundedReceiver<v1::PushRequest>,
-    report: impl FnMut(v1::PushReply),
+    report: impl FnMut(v1::PushResponse),
 ) -> Status {
-    run(address, hello, &mut requests, &mut Pushing(report)).await
+    run(address, hello, &mut requests, &mut PushExchange(report)).await
 }
 
-impl<F: FnMut(v1::PushReply)> Exchange for Pushing<F> {
+impl<F: FnMut(v1::PushResponse)> Exchange for PushExchange<F> {
     type Request = v1::PushRequest;
 
     fn send(&mut self, request: v1::PushRequest, connection: &mut Connection) {
@@ -180,12 +182,12 @@ impl<F: FnMut(v1::PushReply)> Exchange for Pushing<F> {
     fn receive(&mut self, Frame { kind, body, .. }: Frame) -> Result<(), Status> {
         match kind {
             Kind::Pushed => {
-                let reply = v1::PushReply::decode(body);
+                let reply = v1::PushResponse::decode(body);
                 (self.0)(reply.map_err(|error| Status::internal(error.to_string()))?);
                 Ok(())
             }
             Kind::Failed => Err(failure(body)),
-            _ => Err(Status::internal("an answer that is none to a push")),
+            _ => Err(Status::internal("unexpected frame kind in response to a push")),
         }
     }
 }
@@ -200,30 +202,29 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_connection_that_takes_requests_and_answers_none_is_given_up_and_the_next_one_answers()
-     {
+    async fn unresponsive_connection_times_out_and_is_replaced() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
         let server = tokio::spawn(async move {
-            let (mut forgotten, _) = listener.accept().await.expect("a connection");
+            let (mut ignored, _) = listener.accept().await.expect("a connection");
             let swallow =
-                async { while forgotten.read(&mut [0; 1024]).await.is_ok_and(|n| n > 0) {} };
-            let answer = async {
-                let (mut stream, _) = listener.accept().await.expect("another one");
+                async { while ignored.read(&mut [0; 1024]).await.is_ok_and(|n| n > 0) {} };
+            let respond = async {
+                let (mut stream, _) = listener.accept().await.expect("a second connection");
                 let mut request = [0; HELLO_BYTES + HEADER_BYTES];
                 stream.read_exact(&mut request).await.expect("a request");
-                let mut answer = Segments::default();
-                answer.frame(Kind::Pulled, 1, &v1::PullReply::default());
-                stream.write_all_buf(answer.outgoing()).await.expect("sent");
+                let mut respond = Segments::default();
+                respond.frame(Kind::Pulled, 1, &v1::PullResponse::default());
+                stream.write_all_buf(respond.outgoing()).await.expect("sent");
                 stream
             };
-            tokio::join!(swallow, answer)
+            tokio::join!(swallow, respond)
         });
-        let (pulls, hello) = (Pulls::default(), Hello { session: 1, lane: 0 });
+        let (pulls, hello) = (PullConnection::default(), Hello { session: 1, lane: 0 });
         let pull = || pulls.pull(&address, hello, v1::PullRequest::default());
-        let given_up = pull().await.expect_err("nobody answers");
-        assert_eq!(given_up.code(), tonic::Code::Unavailable);
-        assert_eq!(pull().await.expect("an answer"), v1::PullReply::default());
-        server.await.expect("it saw the first connection end");
+        let error = pull().await.expect_err("the first connection is unresponsive");
+        assert_eq!(error.code(), tonic::Code::Unavailable);
+        assert_eq!(pull().await.expect("a response"), v1::PullResponse::default());
+        server.await.expect("the server saw the first connection close");
     }
 }

@@ -1,4 +1,5 @@
-//! A session holds for a checkpoint at a clock (docs/protocol.md 8.8): what it has begun is whole, and nothing begins before every shard is stored.
+//! The client's side of a checkpoint barrier (docs/protocol.md 8.8). The session finishes the work
+//! it has started, and starts no more until every shard is stored.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,127 +9,133 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 
 use crate::Coordinators;
-use crate::watch::Watched;
+use crate::watch::JobWatch;
 
-/// Most that a session is busy with at a time.
-const BUSY_MAX: u32 = 1 << 16;
-/// Between two looks at another member, whether the hold is over.
-const LOOK: Duration = Duration::from_secs(3);
-/// After the coordinators could not be told.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Maximum number of [`WorkGuard`]s that a session can have at once.
+const WORK_PERMITS: u32 = 1 << 16;
+/// While at the barrier, the interval between checks with another coordinator for its release.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// The delay before retrying a failed report to the coordinators.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// See [`Session::busy`](crate::Session::busy).
+/// Marks a unit of work as in progress. See [`Session::start_work`](crate::Session::start_work).
 #[derive(Debug)]
-#[must_use = "the session holds when it is dropped"]
-pub struct Busy(#[expect(dead_code, reason = "given back when dropped")] OwnedSemaphorePermit);
+#[must_use = "the session may stop at a checkpoint barrier as soon as this guard is dropped"]
+pub struct WorkGuard(#[expect(dead_code, reason = "released on drop")] OwnedSemaphorePermit);
 
-/// What a session is busy with.
+/// Tracks a session's work in progress.
 #[derive(Clone, Debug)]
-pub(crate) struct Doing(Arc<Semaphore>);
+pub(crate) struct WorkTracker(Arc<Semaphore>);
 
-impl Doing {
+impl WorkTracker {
     pub(crate) fn new() -> Self {
-        Doing(Arc::new(Semaphore::new(BUSY_MAX as usize)))
+        WorkTracker(Arc::new(Semaphore::new(WORK_PERMITS as usize)))
     }
 
-    /// Waits while the session holds. None: never, nobody closes it.
-    pub(crate) async fn begin(&self) -> Option<Busy> {
-        Arc::clone(&self.0).acquire_owned().await.ok().map(Busy)
+    /// Starts a unit of work, waiting while the session is at a barrier. Never returns `None` in
+    /// practice, because the semaphore is never closed.
+    pub(crate) async fn start(&self) -> Option<WorkGuard> {
+        Arc::clone(&self.0).acquire_owned().await.ok().map(WorkGuard)
     }
 }
 
-/// All that a session could be busy with, and all pushes that it could have under way: who has it knows that there are none.
-pub(crate) struct Everything {
-    _busy: OwnedSemaphorePermit,
+/// All of a session's work and push permits. Holding them proves that nothing is in progress.
+pub(crate) struct AllPermits {
+    _work: OwnedSemaphorePermit,
     _pushes: OwnedSemaphorePermit,
 }
 
-/// Holds whenever the job's view says that a checkpoint wants it.
-pub(crate) struct Holder {
+/// Stops the session at the barrier whenever the job's view requests one.
+pub(crate) struct BarrierTask {
     pub(crate) coordinators: Coordinators,
     pub(crate) job: JobId,
     pub(crate) session: SessionId,
-    pub(crate) watched: Watched,
-    pub(crate) doing: Doing,
-    /// Each push has a share until it is acknowledged; these are all there are.
+    pub(crate) watched: JobWatch,
+    pub(crate) work: WorkTracker,
+    /// The push semaphore and its total number of permits. Each push holds permits until it is
+    /// acknowledged.
     pub(crate) in_flight: (Arc<Semaphore>, u32),
 }
 
-impl Holder {
-    /// What a session that is opened during a hold begins with, so that none of its pushes is ahead of [`Holder::run`].
-    pub(crate) fn at_once(&self) -> Option<Everything> {
-        self.watched.now().view.orders.hold()?;
+impl BarrierTask {
+    /// Takes all permits if a barrier is active. A session that opens during a barrier calls this
+    /// so that no push can get ahead of [`BarrierTask::run`].
+    pub(crate) fn acquire_if_active(&self) -> Option<AllPermits> {
+        self.watched.current().view.requests.barrier()?;
         let (in_flight, all) = &self.in_flight;
-        Some(Everything {
-            _busy: Arc::clone(&self.doing.0).try_acquire_many_owned(BUSY_MAX).ok()?,
+        Some(AllPermits {
+            _work: Arc::clone(&self.work.0).try_acquire_many_owned(WORK_PERMITS).ok()?,
             _pushes: Arc::clone(in_flight).try_acquire_many_owned(*all).ok()?,
         })
     }
 
-    /// `everything`: of [`Holder::at_once`].
-    pub(crate) async fn run(self, mut everything: Option<Everything>) {
+    /// Runs until the session ends. `permits` is the result of [`BarrierTask::acquire_if_active`].
+    pub(crate) async fn run(self, mut permits: Option<AllPermits>) {
         let mut state = self.watched.subscribe();
         loop {
-            let hold = state.borrow_and_update().view.orders.hold().map(str::to_owned);
-            let Some(checkpoint) = hold else {
-                everything = None;
+            let barrier = state.borrow_and_update().view.requests.barrier().map(str::to_owned);
+            let Some(checkpoint) = barrier else {
+                permits = None;
                 if state.changed().await.is_err() {
                     return;
                 }
                 continue;
             };
-            let over = state.wait_for(|state| state.view.orders.hold() != Some(&*checkpoint));
+            let released =
+                state.wait_for(|state| state.view.requests.barrier() != Some(&*checkpoint));
             tokio::select! {
-                over = over => if over.is_err() { return },
-                () = self.hold(&checkpoint, everything.take()) => {}
+                released = released => if released.is_err() { return },
+                () = self.wait_at_barrier(&checkpoint, permits.take()) => {}
             }
         }
     }
 
-    /// Until it is dropped.
-    async fn hold(&self, checkpoint: &str, everything: Option<Everything>) {
-        let asked = Instant::now();
-        let _everything = match everything {
-            Some(everything) => everything,
-            None => match self.everything().await {
-                Some(everything) => everything,
+    /// Waits at the barrier until this future is dropped.
+    async fn wait_at_barrier(&self, checkpoint: &str, permits: Option<AllPermits>) {
+        let requested = Instant::now();
+        let _permits = match permits {
+            Some(permits) => permits,
+            None => match self.acquire_all().await {
+                Some(permits) => permits,
                 None => return,
             },
         };
-        let _held = Held { checkpoint, since: Instant::now() };
-        tracing::info!(checkpoint, after = ?asked.elapsed(), "holds until it is stored");
+        let _timer = BarrierTimer { checkpoint, since: Instant::now() };
+        tracing::info!(checkpoint, after = ?requested.elapsed(), "waiting at the checkpoint barrier");
         while let Err(error) =
             self.coordinators.renew_session(self.job, self.session, None, checkpoint).await
         {
-            tracing::warn!(session = %self.session, %error, "say that the session holds");
-            sleep(PAUSE).await;
+            tracing::warn!(session = %self.session, %error, "cannot report reaching the checkpoint barrier");
+            sleep(RETRY_DELAY).await;
         }
         loop {
-            sleep(LOOK).await;
-            // Who holds asks nobody for anything, and would not find out that the member that it watches is cut off from the others.
-            self.watched.nudge();
+            sleep(RECHECK_INTERVAL).await;
+            // A waiting session sends no requests, so it would not otherwise notice that the
+            // coordinator it watches is partitioned from the others.
+            self.watched.refresh();
         }
     }
 
-    /// Waits until nothing is under way. Whoever wants to begin something waits behind this. None: the session is over.
-    async fn everything(&self) -> Option<Everything> {
+    /// Waits until nothing is in progress. New work queues behind this call. Returns `None` if the
+    /// session has ended.
+    async fn acquire_all(&self) -> Option<AllPermits> {
         let (in_flight, all) = &self.in_flight;
-        Some(Everything {
-            _busy: Arc::clone(&self.doing.0).acquire_many_owned(BUSY_MAX).await.ok()?,
+        Some(AllPermits {
+            _work: Arc::clone(&self.work.0).acquire_many_owned(WORK_PERMITS).await.ok()?,
             _pushes: Arc::clone(in_flight).acquire_many_owned(*all).await.ok()?,
         })
     }
 }
 
-/// Says for how long it was.
-struct Held<'a> {
+/// Logs the time spent at the barrier when dropped.
+struct BarrierTimer<'a> {
     checkpoint: &'a str,
     since: Instant,
 }
 
-impl Drop for Held<'_> {
+impl Drop for BarrierTimer<'_> {
     fn drop(&mut self) {
-        let Held { checkpoint, since } = self;
-        tracing::info!(checkpoint, held = ?since.elapsed(), "goes on");
+        let BarrierTimer { checkpoint, since } = self;
+        tracing::info!(checkpoint, held = ?since.elapsed(), "resuming after the checkpoint barrier");
     }
 }

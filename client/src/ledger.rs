@@ -1,4 +1,4 @@
-//! Calls of workers that share the tasks of their job's data.
+//! Coordinator RPCs for a job's task queue.
 
 use downpour_core::id::{JobId, SessionId};
 use downpour_core::ledger::Plan;
@@ -7,39 +7,40 @@ use downpour_proto::v1;
 use crate::{Coordinators, Error};
 
 impl Coordinators {
-    /// Says what data a worker is to train with the others of its job.
+    /// Defines the data that this worker trains on together with the job's other workers.
     ///
     /// # Errors
-    /// "Already exists" where the job is in the midst of other data. See [`Coordinators::call`].
-    pub async fn define_ledger(
+    /// Fails with "already exists" if the job is partway through different data. See also
+    /// [`Coordinators::call`].
+    pub async fn define_task_queue(
         &self,
         job: JobId,
         session: SessionId,
         plan: &Plan,
-    ) -> Result<v1::LedgerView, Error> {
+    ) -> Result<v1::TaskQueueView, Error> {
         let (job, session) = (job.0, session.0);
-        let request = v1::DefineLedgerRequest { job, session, plan: Some(plan.into()) };
+        let request = v1::DefineTaskQueueRequest { job, session, plan: Some(plan.into()) };
         let reply = self
-            .call("define the tasks", |mut member| {
+            .call("define the task queue", |mut member| {
                 let request = request.clone();
-                async move { member.define_ledger(request).await }
+                async move { member.define_task_queue(request).await }
             })
             .await?;
-        let problem = "ledger is not given".into();
-        reply.ledger.ok_or_else(|| Error::Protocol { from: "the coordinator".into(), problem })
+        let problem = "task queue is missing".into();
+        reply.task_queue.ok_or_else(|| Error::Protocol { from: "the coordinator".into(), problem })
     }
 
-    /// Tells what a worker did of its job's tasks, and asks for more.
+    /// Reports a worker's task progress and requests more tasks.
     ///
     /// # Errors
     /// See [`Coordinators::call`].
-    pub async fn advance_ledger(
+    pub async fn advance_task_queue(
         &self,
-        request: &v1::AdvanceLedgerRequest,
-    ) -> Result<v1::AdvanceLedgerReply, Error> {
-        self.call("ask for tasks", |mut member| {
+        request: &v1::AdvanceTaskQueueRequest,
+    ) -> Result<v1::AdvanceTaskQueueResponse, Error> {
+        self.call("request tasks", |mut member| {
             let request = request.clone();
-            async move { member.advance_ledger(request).await }
+            async move { member.advance_task_queue(request).await }
         })
         .await
     }

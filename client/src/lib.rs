@@ -1,29 +1,37 @@
-//! Client of a Downpour cluster: async, and it knows no LibTorch. [`blocking`] is the same over plain slices, without async.
+//! An async client for a Downpour cluster. It does not depend on LibTorch.
 //!
-//! # Map
+//! # Overview
 //!
-//! - [`Coordinators`]: calls to the control plane at whichever member answers; follows the leader.
-//! - [`Session`]: membership of a job, renewed in the background. [`Session::define`] its variables.
-//! - [`JobState`]: the newest view of the job and its servers. A watch keeps it, redirects of servers run ahead of it.
-//! - [`Error`] by what the caller can do; [`Error::retry`] says it.
+//! - [`Coordinators`] makes control-plane calls and follows the leader.
+//! - [`Session`] is one client's membership in a job, renewed in the background. Declare variables
+//!   with [`Session::define`].
+//! - [`JobState`] is the latest view of the job and its servers. A watch updates it, and server
+//!   redirects take effect ahead of the watch.
+//! - [`Error`] is classified by how the caller can recover; see [`Error::retry`].
 //!
-//! Follow one pull ([`Session::pull`]): `partition` deals the keys to shards, `pull::plan` puts shards into messages of about 384 KiB
-//! (over gRPC: 1 MiB) for their servers, the answers are decoded from where they arrived into the caller's buffers, and what was redirected is asked again.
+//! In a pull ([`Session::pull`]), `partition` assigns the keys to shards, and `pull::plan` groups
+//! the shards into per-server messages of about 384 KiB (1 MiB over gRPC). Responses are decoded
+//! directly into the caller's buffers, and redirected parts are retried.
 //!
-//! Follow one push ([`Session::push`]): `encode` copies keys and gradients once into the outgoing bytes of each shard, or takes [`SharedFloats`] as they are; the one `pusher` task
-//! gives them to the pure `outbox`, which numbers them and decides what to send where, and again after a failure; a [`PushTicket`] brings
-//! the [`PushOutcome`]. `docs/protocol.md`, section 2, is the contract.
+//! In a push ([`Session::push`]), `encode` copies keys and gradients once into each shard's
+//! outgoing buffer, or sends [`SharedFloats`] without copying. The `pusher` task passes the parts
+//! to `outbox`, a pure state machine that assigns sequence numbers and decides what to send or
+//! resend. A [`PushTicket`] resolves to the [`PushOutcome`]. Section 2 of `docs/protocol.md`
+//! defines the contract.
 //!
-//! A worker that is to keep step with the others asks its [`Clock`] before each step.
+//! A worker that synchronizes with other workers consults its [`Clock`] before each step.
 //!
-//! Pulls and pushes travel as [`Transport`] says: frames on plain TCP (`framed`), or gRPC. `servers` hides which.
+//! [`Transport`] selects frames over plain TCP (`framed`) or gRPC for pulls and pushes. `servers`
+//! abstracts over both.
 //!
-//! Keys must be sorted and unique, and gradients of equal keys summed, before they come here.
+//! Keys must be unique, so sum the gradients of duplicate keys before a push. Keys ordered by
+//! [`Arrangement`] are fastest.
 //!
 //! # Example
 //!
 //! ```no_run
-//! use downpour_client::{Coordinators, Error, Job, PushBatch, RowGradients, Session, SessionOptions, TableRows};
+//! use downpour_client::{Coordinators, Error, Job, PushBatch, RowGradients};
+//! use downpour_client::{Session, SessionOptions, TableRows};
 //! use downpour_core::init::Init;
 //! use downpour_core::optimizer::{OptimizerSpec, Sgd};
 //! use downpour_core::spec::{JobSpec, Shape, TableSpec, VariableSpec};
@@ -31,7 +39,8 @@
 //! # async fn example() -> Result<(), Error> {
 //! let coordinators = Coordinators::parse("127.0.0.1:7070,127.0.0.1:7071")?;
 //! let spec = JobSpec { name: "ctr".into(), shards: 64, replicas: 2, min_in_sync: 1, seed: 1 };
-//! let session = Session::open(&coordinators, &Job::Create(spec), SessionOptions::worker("me")).await?;
+//! let options = SessionOptions::worker("me");
+//! let session = Session::open(&coordinators, &Job::Create(spec), options).await?;
 //!
 //! let table = TableSpec::new(2, Init::Zeros, "item");
 //! let optimizer = OptimizerSpec::Sgd(Sgd { learning_rate: 0.1 });
@@ -79,14 +88,14 @@ mod session;
 mod state;
 mod watch;
 
-pub use checkpoint::Saving;
-pub use clock::{Begun, Clock, StepRound};
+pub use checkpoint::CheckpointProgress;
+pub use clock::{Clock, StepInfo, StepRound};
 pub use coordinator::{Coordinators, Member};
 pub use dense::DenseCache;
 pub use downpour_proto::v1::SessionKind;
-pub use error::{Error, Refused, Retry};
+pub use error::{Error, RejectionKind, Retry};
 pub use floats::{Floats, SharedFloats};
-pub use hold::Busy;
+pub use hold::WorkGuard;
 pub use partition::Arrangement;
 pub use pull::{Pulled, TableRows};
 pub use push::{DenseTensor, PushBatch, PushOutcome, PushTicket, RolledBack, RowGradients};

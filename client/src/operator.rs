@@ -1,4 +1,4 @@
-//! Calls of operators: where shards are.
+//! Operator RPCs: shard placement, cluster membership and job control.
 
 use downpour_core::consistency::{Consistency, Mode};
 use downpour_core::id::{JobId, NodeId, SessionId, VariableId};
@@ -19,35 +19,35 @@ fn operator(connection: Connection) -> OperatorClient<Connection> {
 }
 
 impl Coordinators {
-    /// Where shards should go by what is measured: those of one job, or of all. Changes nothing.
+    /// Plans shard moves from the measured load, for one job or for all. This is a dry run.
     ///
     /// # Errors
-    /// There is no such job.
+    /// Fails if the job does not exist.
     pub async fn plan_placement(
         &self,
         job: Option<JobId>,
-    ) -> Result<v1::PlanPlacementReply, Error> {
+    ) -> Result<v1::PlanPlacementResponse, Error> {
         let job = job.map_or(0, |job| job.0);
         self.plan_servers(v1::PlanPlacementRequest { job, ..Default::default() }).await
     }
 
-    /// What would move if these servers were drained. Changes nothing.
+    /// Plans the moves that draining `nodes` would cause. This is a dry run.
     ///
     /// # Errors
-    /// One of them is not there.
-    pub async fn plan_drain(&self, nodes: &[NodeId]) -> Result<v1::PlanPlacementReply, Error> {
+    /// Fails if one of the servers does not exist.
+    pub async fn plan_drain(&self, nodes: &[NodeId]) -> Result<v1::PlanPlacementResponse, Error> {
         let drain = nodes.iter().map(|node| node.0).collect();
         self.plan_servers(v1::PlanPlacementRequest { drain, ..Default::default() }).await
     }
 
-    /// What would move with other servers than there are. Changes nothing.
+    /// Plans the moves for a hypothetical set of servers. This is a dry run.
     ///
     /// # Errors
-    /// One that is named is not there.
+    /// Fails if a server named in the request does not exist.
     pub async fn plan_servers(
         &self,
         request: v1::PlanPlacementRequest,
-    ) -> Result<v1::PlanPlacementReply, Error> {
+    ) -> Result<v1::PlanPlacementResponse, Error> {
         self.call_over("plan the placement", |channel| {
             let request = request.clone();
             async move { operator(channel).plan_placement(request).await }
@@ -55,19 +55,20 @@ impl Coordinators {
         .await
     }
 
-    /// Begins moves, changes primaries, undoes moves. Says of each why it was passed over, if it was.
+    /// Starts or cancels moves, and changes primaries. Returns, for each placement, the reason it
+    /// was skipped, if any.
     ///
     /// # Errors
-    /// It was one alone, and cannot be; or some changed meanwhile.
+    /// Fails if the only placement is not possible, or some of the shards changed concurrently.
     pub async fn place_shards(
         &self,
         placements: Vec<v1::ShardPlacement>,
     ) -> Result<Vec<String>, Error> {
         let promotes = |one: &&v1::ShardPlacement| matches!(one.placing, Some(Placing::Promote(_)));
-        let longer = turns::duration(placements.iter().filter(promotes).count());
+        let extra = turns::duration(placements.iter().filter(promotes).count());
         let request = v1::PlaceShardsRequest { placements };
         let reply = self
-            .patient(longer)
+            .with_extra_timeout(extra)
             .call_over("place shards", |channel| {
                 let request = request.clone();
                 async move { operator(channel).place_shards(request).await }
@@ -76,10 +77,10 @@ impl Coordinators {
         Ok(reply.problems)
     }
 
-    /// What [`Coordinators::place_shards`] would say now. Changes nothing.
+    /// Returns what [`Coordinators::place_shards`] would return, without changing anything.
     ///
     /// # Errors
-    /// It is one alone, and cannot be.
+    /// Fails if the only placement is not possible.
     pub async fn check_placements(
         &self,
         placements: Vec<v1::ShardPlacement>,
@@ -94,10 +95,10 @@ impl Coordinators {
         Ok(reply.problems)
     }
 
-    /// Says whether a server is given copies.
+    /// Sets whether a server may be assigned replicas.
     ///
     /// # Errors
-    /// There is no such server.
+    /// Fails if the server does not exist.
     pub async fn admit_node(&self, node: NodeId, admission: Admission) -> Result<(), Error> {
         let admission = v1::Admission::from(admission).into();
         let request = v1::AdmitNodeRequest { node: node.0, admission };
@@ -108,10 +109,10 @@ impl Coordinators {
         .map(drop)
     }
 
-    /// Forgets a server that is gone and holds nothing.
+    /// Removes a dead server that has no replicas from the cluster.
     ///
     /// # Errors
-    /// It lives, or holds shards.
+    /// Fails if the server is alive or still has replicas.
     pub async fn remove_node(&self, node: NodeId) -> Result<(), Error> {
         let request = v1::RemoveNodeRequest { node: node.0 };
         self.call_over("remove the node", |channel| async move {
@@ -121,7 +122,7 @@ impl Coordinators {
         .map(drop)
     }
 
-    /// What was decided of late, oldest first.
+    /// Returns recent cluster events, oldest first.
     ///
     /// # Errors
     /// See [`Coordinators::call`].
@@ -134,14 +135,16 @@ impl Coordinators {
         Ok(reply.events)
     }
 
-    /// Adds a member to the group (number 0: the next), or says whether it could be. Gives its number, and false where it is a member already.
+    /// Adds a coordinator to the group, or checks whether it could be added. Id 0 selects the next
+    /// free id. The response has the id, and a flag that is false if the coordinator was already a
+    /// member.
     ///
     /// # Errors
-    /// It cannot be added now.
+    /// Fails if the coordinator cannot be added now.
     pub async fn add_coordinator(
         &self,
         request: v1::AddCoordinatorRequest,
-    ) -> Result<v1::AddCoordinatorReply, Error> {
+    ) -> Result<v1::AddCoordinatorResponse, Error> {
         self.call_over("add the coordinator", |channel| {
             let request = request.clone();
             async move { operator(channel).add_coordinator(request).await }
@@ -149,10 +152,11 @@ impl Coordinators {
         .await
     }
 
-    /// Removes a member from the group, or says whether it could be. False: it is none any more.
+    /// Removes a coordinator from the group, or checks whether it could be removed. Returns false
+    /// if it is no longer a member.
     ///
     /// # Errors
-    /// It cannot be removed now.
+    /// Fails if the coordinator cannot be removed now.
     pub async fn remove_coordinator(
         &self,
         request: v1::RemoveCoordinatorRequest,
@@ -165,24 +169,26 @@ impl Coordinators {
         Ok(reply.removed)
     }
 
-    /// Has another member lead (0: whoever is furthest), unless somebody else than `from` does already. Gives who leads.
+    /// Transfers leadership to member `to` (0 for the most up-to-date one), unless `from` is no
+    /// longer the leader. Returns the leader's id.
     ///
     /// # Errors
-    /// It cannot.
+    /// Fails if leadership cannot be transferred.
     pub async fn transfer_leader(&self, from: u64, to: u64) -> Result<u64, Error> {
         let request = v1::TransferLeaderRequest { from, to };
         let reply = self
-            .call_over("hand over leadership", |channel| async move {
+            .call_over("transfer leadership", |channel| async move {
                 operator(channel).transfer_leader(request).await
             })
             .await?;
         Ok(reply.leader)
     }
 
-    /// Has the workers of a job hold before their next step, or go on. False: it was so before.
+    /// Pauses a job's workers before their next step, or resumes them. Returns false if the job was
+    /// already in that state.
     ///
     /// # Errors
-    /// There is no such job.
+    /// Fails if the job does not exist.
     pub async fn pause_job(&self, job: JobId, paused: bool) -> Result<bool, Error> {
         let request = v1::PauseJobRequest { job: job.0, paused };
         let reply = self
@@ -193,10 +199,11 @@ impl Coordinators {
         Ok(reply.changed)
     }
 
-    /// Closes a session for good; its worker ends with [`Error::Evicted`]. False: it was closed before.
+    /// Closes a session permanently; its worker fails with [`Error::Evicted`]. Returns false if the
+    /// session was already closed.
     ///
     /// # Errors
-    /// There is no such job, or never was such a session.
+    /// Fails if the job does not exist or the session never existed.
     pub async fn evict_session(&self, job: JobId, session: SessionId) -> Result<bool, Error> {
         let request = v1::EvictSessionRequest { job: job.0, session: session.0 };
         let reply = self
@@ -207,10 +214,11 @@ impl Coordinators {
         Ok(reply.evicted)
     }
 
-    /// Says how far the workers of a job may drift apart. Gives the version of the job's view that has it.
+    /// Sets a job's consistency modes. Returns the version of the job's view that includes the
+    /// change.
     ///
     /// # Errors
-    /// There is no such job or variable.
+    /// Fails if the job or a variable does not exist.
     pub async fn set_consistency(
         &self,
         job: JobId,
@@ -220,18 +228,20 @@ impl Coordinators {
         self.change_consistency(job, all).await
     }
 
-    /// The same for one variable; the others stay as they are.
+    /// Sets the consistency mode of one variable. Returns the version of the job's view that
+    /// includes the change.
     ///
     /// # Errors
-    /// There is no such job or variable.
+    /// Fails if the job or the variable does not exist.
     pub async fn set_mode(
         &self,
         job: JobId,
         variable: VariableId,
         mode: Mode,
     ) -> Result<u64, Error> {
-        let of = v1::VariableMode { variable: variable.0, mode: Some(mode.into()) };
-        self.change_consistency(job, v1::set_consistency_request::Change::Variable(of)).await
+        let variable_mode = v1::VariableMode { variable: variable.0, mode: Some(mode.into()) };
+        self.change_consistency(job, v1::set_consistency_request::Change::Variable(variable_mode))
+            .await
     }
 
     async fn change_consistency(

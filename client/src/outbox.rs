@@ -1,20 +1,26 @@
-//! Exactly-once on the client's side, pure: which part of which push goes where next.
+//! The client's half of exactly-once delivery: a pure state machine that decides which parts of
+//! which pushes to send, and where.
 //!
-//! Each shard has a queue of unacknowledged parts whose numbers are contiguous, and a cursor. The cursor goes back to the front whenever
-//! something says that parts may not have arrived: a redirect, a refusal for the moment, a gap, a broken link, a new primary. Everything
-//! behind it is then sent again, in order, and the shard's cells recognise what it has already. Each going back starts a new *generation*
-//! of sends; what an answer to an older generation complains about was seen to already, so only its acknowledgements count. A generation
-//! begins with one part alone, and the rest follows its acknowledgement: a server that is not ready is not sent everything each time.
+//! Each shard has a cursor into a queue of unacknowledged parts with contiguous sequence numbers.
+//! The cursor rewinds whenever parts may not have arrived: on a redirect, a retryable error, a gap,
+//! a broken stream or a new primary. The parts are then resent in order, and the shard deduplicates
+//! them.
 //!
-//! At most half of [`OUTCOME_WINDOW`] parts of a shard are on their way, so that the shard still remembers the outcome of each repeat.
+//! Each rewind starts a new *generation* of sends. Errors from older generations have already been
+//! handled, so only their acknowledgments count. A generation starts by probing with one part and
+//! sends the rest once that is acknowledged, so that a server that is not ready does not receive
+//! the entire queue on every retry.
+//!
+//! At most half of [`OUTCOME_WINDOW`] parts per shard are in flight, so that the shard still knows
+//! the outcome of every retried part.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use downpour_core::cells::{OUTCOME_WINDOW, Refusal};
+use downpour_core::cells::{OUTCOME_WINDOW, Rejection};
 use downpour_core::id::{Epoch, JobId, Lsn, ServerRef, SessionId, ShardId};
-use downpour_proto::v1::{self, push_part_reply::Result as PartResult};
+use downpour_proto::v1::{self, push_part_response::Result as PartResult};
 
 use crate::backoff::Backoff;
 use crate::push::{PushOutcome, RolledBack};
@@ -25,15 +31,15 @@ const WINDOW: usize = OUTCOME_WINDOW as usize / 2;
 const BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(2), max: Duration::from_millis(100) };
 
-/// One accepted push.
+/// Identifies an accepted push.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PushId(u64);
 
-/// One stream to one server.
+/// Identifies one stream to one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct LinkId(u64);
+pub(crate) struct StreamId(u64);
 
-/// What a push wants of one shard.
+/// The part of a push that is addressed to one shard.
 #[derive(Clone, Debug)]
 pub(crate) struct OutPart {
     pub(crate) shard: ShardId,
@@ -41,16 +47,17 @@ pub(crate) struct OutPart {
     pub(crate) bytes: usize,
 }
 
-/// To be sent on `link`, in order; a link that is not there yet is to be opened to `server`.
+/// A request to send on `stream`, in order. If the stream does not exist yet, the caller opens it
+/// to `server`.
 #[derive(Debug)]
-pub(crate) struct Send {
-    pub(crate) link: LinkId,
+pub(crate) struct OutRequest {
+    pub(crate) stream: StreamId,
     pub(crate) server: ServerRef,
     pub(crate) lane: u32,
     pub(crate) request: v1::PushRequest,
 }
 
-/// What a server said about who owns a shard.
+/// A server's redirect to a shard's primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Redirected {
     pub(crate) shard: ShardId,
@@ -58,19 +65,19 @@ pub(crate) struct Redirected {
     pub(crate) primary: Option<ServerRef>,
 }
 
-/// Why a shard's parts wait.
+/// The reason that a shard's parts are being retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Trouble {
+pub(crate) struct Stall {
     pub(crate) shard: ShardId,
     pub(crate) cause: Cause,
-    /// In a row.
+    /// The number of consecutive failed attempts.
     pub(crate) attempts: u32,
 }
 
-/// Kinds of [`Trouble`].
+/// The cause of a [`Stall`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
-    LinkDown,
+    StreamDown,
     Redirect,
     Retry(v1::RetryReason),
     Gap,
@@ -81,51 +88,52 @@ pub(crate) enum Cause {
 pub(crate) struct Outbox {
     job: JobId,
     session: SessionId,
-    /// Size that requests aim at.
+    /// The target size of a request in bytes.
     message_bytes: usize,
     shards: Vec<Queue>,
     pushes: BTreeMap<PushId, Pending>,
-    /// By server and lane.
-    links: BTreeMap<(ServerRef, u32), Link>,
-    /// Streams to each server: a shard keeps to one of them while any of its parts is on its way, so its parts stay in order.
+    /// The open streams, by server and lane.
+    streams: BTreeMap<(ServerRef, u32), PushStream>,
+    /// The number of streams per server. A shard stays on one lane while it has parts in flight,
+    /// which keeps them in order.
     lanes: u32,
-    /// Shards that may have something to send, now or after their hold.
+    /// The shards that may have parts to send, now or after their backoff.
     ready: BTreeSet<ShardId>,
     completed: Vec<(PushId, Result<PushOutcome, Error>)>,
     rolled_back: Vec<RolledBack>,
-    trouble: Option<Trouble>,
+    stall: Option<Stall>,
     next_push: u64,
     next_request: u64,
-    next_link: u64,
+    next_stream: u64,
     failed: Option<Error>,
 }
 
 #[derive(Debug)]
 struct Queue {
-    /// Epoch in which the shard was last set back to a checkpoint, as far as known: what the numbers here count from.
-    numbering: Epoch,
-    /// The same by the newest view, before the shard itself said so.
-    set_back: Epoch,
-    /// Highest number acknowledged with all before it; the front of `parts` is the next.
+    /// The epoch of the shard's last known rollback. Sequence numbers are relative to it.
+    rollback_epoch: Epoch,
+    /// The rollback epoch according to the latest view, which the shard may not have confirmed yet.
+    roll_back: Epoch,
+    /// All sequence numbers up to this one are acknowledged. The front of `parts` has the next one.
     acknowledged: u64,
-    clocks: Clocks,
+    clocks: ClockHistory,
     parts: VecDeque<Part>,
-    /// How many from the front were sent in this generation.
+    /// The number of parts at the front of the queue that were sent in this generation.
     sent: usize,
-    /// That they were sent on.
+    /// The lane that they were sent on.
     lane: u32,
     generation: u64,
-    /// Nothing of this generation was acknowledged yet.
+    /// True until a part of this generation is acknowledged.
     probing: bool,
     route: Route,
-    hold_until: Option<Duration>,
+    backoff_until: Option<Duration>,
     attempts: u32,
 }
 
 #[derive(Debug)]
 struct Part {
     push: PushId,
-    of: Of,
+    origin: Origin,
     updates: Vec<v1::Update>,
     bytes: usize,
     done: bool,
@@ -135,67 +143,68 @@ struct Part {
 struct Pending {
     clock: u64,
     view_version: u64,
-    /// What its gradients were computed with.
+    /// The pull that the gradients were computed from.
     read: Option<Arc<Pulled>>,
     parts_left: usize,
     outcome: PushOutcome,
 }
 
 #[derive(Debug)]
-struct Link {
-    id: LinkId,
-    /// Requests that wait for their reply, oldest first.
+struct PushStream {
+    id: StreamId,
+    /// The requests awaiting a response, oldest first.
     waiting: VecDeque<(u64, Vec<Sent>)>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Sent {
     shard: ShardId,
-    numbering: Epoch,
+    rollback_epoch: Epoch,
     sequence: u64,
     generation: u64,
 }
 
-/// What acknowledged pushes of a shard were of.
+/// The worker clocks of a shard's acknowledged pushes, run-length encoded.
 #[derive(Debug, Default)]
-struct Clocks {
-    /// Number of a push, and what it was of; those after it follow one by one until the next.
-    runs: VecDeque<(u64, Of)>,
+struct ClockHistory {
+    /// The first sequence number and origin of each run. Within a run, the clock increases by one
+    /// per push.
+    runs: VecDeque<(u64, Origin)>,
 }
 
-/// What a push was of.
+/// The origin of a push.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Of {
-    /// The step at this clock.
+enum Origin {
+    /// A training step at this clock.
     Clock(u64),
-    /// Nothing: it asked what the shard lost.
-    Nothing,
+    /// An empty push that asks a rolled-back shard what it lost.
+    Probe,
 }
 
-/// Runs that are remembered of a shard.
+/// Maximum number of runs kept per shard.
 const RUNS_MAX: usize = 4096;
 
-impl Clocks {
-    fn note(&mut self, sequence: u64, of: Of) {
-        if self.of(sequence) != Some(of) {
-            self.runs.push_back((sequence, of));
+impl ClockHistory {
+    fn record(&mut self, sequence: u64, origin: Origin) {
+        if self.origin(sequence) != Some(origin) {
+            self.runs.push_back((sequence, origin));
         }
         if self.runs.len() > RUNS_MAX {
             self.runs.pop_front();
         }
     }
 
-    fn of(&self, sequence: u64) -> Option<Of> {
+    fn origin(&self, sequence: u64) -> Option<Origin> {
         let after = self.runs.partition_point(|(first, _)| *first <= sequence);
-        let (first, of) = self.runs.get(after.checked_sub(1)?)?;
-        Some(match of {
-            Of::Clock(clock) => Of::Clock(clock + (sequence - first)),
-            Of::Nothing => Of::Nothing,
+        let (first, origin) = self.runs.get(after.checked_sub(1)?)?;
+        Some(match origin {
+            Origin::Clock(clock) => Origin::Clock(clock + (sequence - first)),
+            Origin::Probe => Origin::Probe,
         })
     }
 
-    /// Forgets those from `sequence` on.
-    fn cut(&mut self, sequence: u64) {
+    /// Discards the entries from `sequence` onward.
+    fn truncate(&mut self, sequence: u64) {
         self.runs.truncate(self.runs.partition_point(|(first, _)| *first < sequence));
     }
 }
@@ -209,17 +218,17 @@ impl Outbox {
         routes: impl Iterator<Item = Route>,
     ) -> Self {
         let queue = |route| Queue {
-            numbering: Epoch(0),
-            set_back: Epoch(0),
+            rollback_epoch: Epoch(0),
+            roll_back: Epoch(0),
             acknowledged: 0,
-            clocks: Clocks::default(),
+            clocks: ClockHistory::default(),
             parts: VecDeque::new(),
             sent: 0,
             lane: 0,
             generation: 0,
             probing: false,
             route,
-            hold_until: None,
+            backoff_until: None,
             attempts: 0,
         };
         Outbox {
@@ -228,30 +237,30 @@ impl Outbox {
             message_bytes,
             shards: routes.map(queue).collect(),
             pushes: BTreeMap::new(),
-            links: BTreeMap::new(),
+            streams: BTreeMap::new(),
             lanes,
             ready: BTreeSet::new(),
             completed: Vec::new(),
             rolled_back: Vec::new(),
-            trouble: None,
+            stall: None,
             next_push: 1,
             next_request: 1,
-            next_link: 1,
+            next_stream: 1,
             failed: None,
         }
     }
 
-    /// Deals shards to so many streams from now on, each as soon as nothing of it is on its way.
+    /// Sets the number of lanes. Each shard switches once it has no parts in flight.
     pub(crate) fn use_lanes(&mut self, lanes: u32) {
         self.lanes = lanes;
     }
 
-    /// Accepts a push that was computed with nothing that was pulled.
+    /// Accepts a push that is not based on a pull.
     pub(crate) fn push(&mut self, clock: u64, view_version: u64, parts: Vec<OutPart>) -> PushId {
         self.push_read(clock, view_version, None, parts)
     }
 
-    /// Accepts a push: each part takes the next number of its shard.
+    /// Accepts a push and assigns each part the next sequence number of its shard.
     pub(crate) fn push_read(
         &mut self,
         clock: u64,
@@ -276,7 +285,7 @@ impl Outbox {
             let OutPart { shard, updates, bytes } = part;
             self.shards[shard.0 as usize].parts.push_back(Part {
                 push,
-                of: if updates.is_empty() { Of::Nothing } else { Of::Clock(clock) },
+                origin: if updates.is_empty() { Origin::Probe } else { Origin::Clock(clock) },
                 updates,
                 bytes,
                 done: false,
@@ -286,18 +295,19 @@ impl Outbox {
         push
     }
 
-    /// What to send now. Parts of one push for one server travel together, up to about `message_bytes`.
-    pub(crate) fn sends(&mut self, now: Duration) -> Vec<Send> {
+    /// Returns the requests to send now. Parts of one push for the same server share a request, up
+    /// to about `message_bytes`.
+    pub(crate) fn sends(&mut self, now: Duration) -> Vec<OutRequest> {
         let mut chosen: Vec<(PushId, (ServerRef, u32), ShardId, u64)> =
             Vec::with_capacity(self.ready.len());
         for shard in std::mem::take(&mut self.ready) {
             let queue = &mut self.shards[shard.0 as usize];
             let Some(server) = queue.route.primary else { continue };
-            if queue.hold_until.is_some_and(|until| now < until) {
+            if queue.backoff_until.is_some_and(|until| now < until) {
                 self.ready.insert(shard);
                 continue;
             }
-            queue.hold_until = None;
+            queue.backoff_until = None;
             if queue.sent == 0 {
                 queue.lane = shard.0 % self.lanes;
             }
@@ -311,32 +321,33 @@ impl Outbox {
             }
             queue.sent = queue.sent.max(end);
         }
-        // Of one shard the pushes and the numbers rise together, so this keeps each shard's order.
+        // Within a shard, push ids and sequence numbers increase together, so sorting preserves its
+        // order.
         chosen.sort_unstable();
-        let mut sends: Vec<Send> = Vec::new();
+        let mut sends: Vec<OutRequest> = Vec::new();
         let mut bytes = 0;
         let mut open: Option<(PushId, (ServerRef, u32))> = None;
         for (push, to, shard, sequence) in chosen {
             let queue = &self.shards[shard.0 as usize];
             let part = &queue.parts[(sequence - queue.acknowledged - 1) as usize];
-            let (numbering, generation) = (queue.numbering, queue.generation);
-            let sent = Sent { shard, numbering, sequence, generation };
+            let (rollback_epoch, generation) = (queue.rollback_epoch, queue.generation);
+            let sent = Sent { shard, rollback_epoch, sequence, generation };
             let read = self.pushes.get(&push).and_then(|pending| pending.read.as_ref());
             let wire = v1::PushPart {
                 shard: shard.0,
                 epoch: queue.route.epoch.0,
                 sequence,
                 updates: part.updates.clone(),
-                numbering: numbering.0,
+                rollback_epoch: rollback_epoch.0,
                 read: read.and_then(|read| read.read(shard)),
             };
             let part_bytes = part.bytes;
             if open != Some((push, to)) || bytes + part_bytes > self.message_bytes {
                 (open, bytes) = (Some((push, to)), 0);
-                sends.push(self.begin(push, to));
+                sends.push(self.start_request(push, to));
             }
             bytes += part_bytes;
-            let waiting = self.links.get_mut(&to).and_then(|link| link.waiting.back_mut());
+            let waiting = self.streams.get_mut(&to).and_then(|stream| stream.waiting.back_mut());
             if let (Some(send), Some((_, parts))) = (sends.last_mut(), waiting) {
                 send.request.parts.push(wire);
                 parts.push(sent);
@@ -345,17 +356,18 @@ impl Outbox {
         sends
     }
 
-    /// A request of `push` to a lane of a server without parts yet, entered as the newest on its link.
-    fn begin(&mut self, push: PushId, to: (ServerRef, u32)) -> Send {
+    /// Creates an empty request of `push` for a server's lane, and registers it as the newest on
+    /// that stream.
+    fn start_request(&mut self, push: PushId, to: (ServerRef, u32)) -> OutRequest {
         let (server, lane) = to;
-        let (next_request, next_link) = (&mut self.next_request, &mut self.next_link);
-        let link = self.links.entry(to).or_insert_with(|| {
-            *next_link += 1;
-            Link { id: LinkId(*next_link - 1), waiting: VecDeque::new() }
+        let (next_request, next_stream) = (&mut self.next_request, &mut self.next_stream);
+        let stream = self.streams.entry(to).or_insert_with(|| {
+            *next_stream += 1;
+            PushStream { id: StreamId(*next_stream - 1), waiting: VecDeque::new() }
         });
         let request = *next_request;
         *next_request += 1;
-        link.waiting.push_back((request, Vec::new()));
+        stream.waiting.push_back((request, Vec::new()));
         let pending = self.pushes.get(&push);
         let request = v1::PushRequest {
             request,
@@ -366,72 +378,75 @@ impl Outbox {
             clock: pending.map_or(0, |pending| pending.clock),
             parts: Vec::new(),
         };
-        Send { link: link.id, server, lane, request }
+        OutRequest { stream: stream.id, server, lane, request }
     }
 
-    /// When [`Outbox::sends`] has something again, if nothing else happens before.
-    pub(crate) fn wake(&self) -> Option<Duration> {
-        let holds = self.ready.iter().filter_map(|shard| self.shards[shard.0 as usize].hold_until);
-        holds.min()
+    /// Returns the time at which the earliest backoff ends and [`Outbox::sends`] should be called
+    /// again.
+    pub(crate) fn next_wakeup(&self) -> Option<Duration> {
+        let backoffs =
+            self.ready.iter().filter_map(|shard| self.shards[shard.0 as usize].backoff_until);
+        backoffs.min()
     }
 
-    /// An answer that came on `link`. Returns what it says about who owns shards.
+    /// Handles a response received on `stream`. Returns the redirects that it contains.
     ///
     /// # Errors
-    /// The answer is not one to what was asked: the link cannot be trusted any more.
+    /// Fails if the response does not match the request. The stream must then be closed.
     pub(crate) fn reply(
         &mut self,
-        link: LinkId,
-        reply: v1::PushReply,
+        stream: StreamId,
+        reply: v1::PushResponse,
         now: Duration,
     ) -> Result<Vec<Redirected>, &'static str> {
-        let Some(known) = self.links.values_mut().find(|known| known.id == link) else {
+        let Some(known) = self.streams.values_mut().find(|known| known.id == stream) else {
             return Ok(Vec::new());
         };
-        // Checked as a whole before anything of it counts: what is wrong goes back to the front with its link.
-        let (request, sent) = known.waiting.front().ok_or("a reply to nothing")?;
+        // Validate the entire response before applying any of it. If it is invalid, closing the
+        // stream resends all its parts.
+        let (request, sent) = known.waiting.front().ok_or("response without a pending request")?;
         if *request != reply.request || sent.len() != reply.parts.len() {
-            return Err("a reply to another request");
+            return Err("response does not match the oldest pending request");
         }
-        let answers = sent.iter().zip(reply.parts).map(|(sent, part)| {
+        let responses = sent.iter().zip(reply.parts).map(|(sent, part)| {
             if (sent.shard.0, sent.sequence) != (part.shard, part.sequence) {
-                return Err("a reply to other parts");
+                return Err("response parts do not match the request");
             }
-            Ok((*sent, Answer::read(part.result.ok_or("a part without a result")?)?))
+            Ok((*sent, PartResponse::parse(part.result.ok_or("response part has no result")?)?))
         });
-        let answers = answers.collect::<Result<Vec<_>, _>>()?;
+        let responses = responses.collect::<Result<Vec<_>, _>>()?;
         known.waiting.pop_front();
         let mut redirects = Vec::new();
-        for (sent, answer) in answers {
-            match answer {
-                Answer::Done(done) => self.done(sent, done),
-                Answer::Redirect(epoch, primary) => {
+        for (sent, response) in responses {
+            match response {
+                PartResponse::Done(done) => self.done(sent, done),
+                PartResponse::Redirect(epoch, primary) => {
                     redirects.push(Redirected { shard: sent.shard, epoch, primary });
-                    self.go_back(sent, Cause::Redirect, now);
+                    self.rewind(sent, Cause::Redirect, now);
                 }
-                Answer::Retry(reason) => self.go_back(sent, Cause::Retry(reason), now),
-                Answer::Gap(expected, numbering) => {
-                    self.gap(sent, expected, numbering, now);
+                PartResponse::Retry(reason) => self.rewind(sent, Cause::Retry(reason), now),
+                PartResponse::Gap(expected, rollback_epoch) => {
+                    self.gap(sent, expected, rollback_epoch, now);
                 }
-                Answer::SessionClosed => self.fail(Error::SessionClosed(self.session)),
+                PartResponse::SessionClosed => self.fail(Error::SessionClosed(self.session)),
             }
         }
         Ok(redirects)
     }
 
-    /// A link broke: what was sent on it may or may not have arrived.
-    pub(crate) fn link_down(&mut self, link: LinkId, now: Duration) {
-        let known = self.links.iter().find(|(_, known)| known.id == link);
+    /// Handles a broken stream. Its pending parts may not have arrived, so they are resent.
+    pub(crate) fn stream_down(&mut self, stream: StreamId, now: Duration) {
+        let known = self.streams.iter().find(|(_, known)| known.id == stream);
         let Some((&to, known)) = known else { return };
         let sent: Vec<Sent> =
             known.waiting.iter().flat_map(|(_, sent)| sent.iter().copied()).collect();
-        self.links.remove(&to);
+        self.streams.remove(&to);
         for sent in sent {
-            self.go_back(sent, Cause::LinkDown, now);
+            self.rewind(sent, Cause::StreamDown, now);
         }
     }
 
-    /// Takes over where shards are; a shard that moved is sent again from its front.
+    /// Updates the routes. A shard whose route changed resends its queue from the front.
     pub(crate) fn reroute(&mut self, route: impl Fn(ShardId) -> Route) {
         for (shard, queue) in (0..).map(ShardId).zip(&mut self.shards) {
             let new = route(shard);
@@ -440,30 +455,35 @@ impl Outbox {
             }
             queue.route = new;
             queue.restart();
-            (queue.hold_until, queue.attempts) = (None, 0);
+            (queue.backoff_until, queue.attempts) = (None, 0);
             self.ready.insert(shard);
         }
     }
 
-    /// Takes over which shards were set back to a checkpoint, and in which epoch.
-    pub(crate) fn set_back(&mut self, set_back_in: impl Fn(ShardId) -> Option<Epoch>) {
+    /// Records which shards were rolled back to a checkpoint, and in which epoch.
+    pub(crate) fn note_rollbacks(&mut self, rollback_epoch_of: impl Fn(ShardId) -> Option<Epoch>) {
         for shard in (0..self.shards.len() as u32).map(ShardId) {
-            if let Some(epoch) = set_back_in(shard) {
-                self.shards[shard.0 as usize].set_back = epoch;
-                self.ask(shard);
+            if let Some(epoch) = rollback_epoch_of(shard) {
+                self.shards[shard.0 as usize].roll_back = epoch;
+                self.probe_rollback(shard);
             }
         }
     }
 
-    /// A shard that was set back and has nothing more to be sent is asked what it lost, by a push of nothing.
-    fn ask(&mut self, shard: ShardId) {
+    /// Sends an empty push to a rolled-back shard that has nothing queued, to learn which pushes it
+    /// lost.
+    fn probe_rollback(&mut self, shard: ShardId) {
         let queue = &self.shards[shard.0 as usize];
-        if queue.set_back > queue.numbering && queue.acknowledged > 0 && queue.parts.is_empty() {
+        if queue.roll_back > queue.rollback_epoch
+            && queue.acknowledged > 0
+            && queue.parts.is_empty()
+        {
             self.push(0, 0, vec![OutPart { shard, updates: Vec::new(), bytes: 0 }]);
         }
     }
 
-    /// Ends everything: no push is sent any more, and those without an outcome are unknown.
+    /// Fails the outbox permanently. Nothing more is sent, and pending pushes complete with an
+    /// unknown outcome.
     pub(crate) fn fail(&mut self, error: Error) {
         if self.failed.is_some() {
             return;
@@ -473,44 +493,45 @@ impl Outbox {
         self.completed.extend(open.map(|push| (push, Err(unknown.clone()))));
         self.shards.iter_mut().for_each(|queue| queue.parts.clear());
         self.ready.clear();
-        self.links.clear();
+        self.streams.clear();
         self.failed = Some(error);
     }
 
-    /// Why everything ended.
+    /// Returns the error that failed the outbox, if any.
     pub(crate) fn failed(&self) -> Option<&Error> {
         self.failed.as_ref()
     }
 
-    /// Pushes that have their outcome since the last call.
+    /// Returns the pushes that completed since the last call.
     pub(crate) fn take_completed(&mut self) -> Vec<(PushId, Result<PushOutcome, Error>)> {
         std::mem::take(&mut self.completed)
     }
 
-    /// What shards lost since the last call.
+    /// Returns the pushes that were found to be rolled back since the last call.
     pub(crate) fn take_rolled_back(&mut self) -> Vec<RolledBack> {
         std::mem::take(&mut self.rolled_back)
     }
 
-    /// What made a shard wait since the last call, if anything; the newest.
-    pub(crate) fn take_trouble(&mut self) -> Option<Trouble> {
-        self.trouble.take()
+    /// Returns the most recent stall since the last call, if any.
+    pub(crate) fn take_stall(&mut self) -> Option<Stall> {
+        self.stall.take()
     }
 
-    /// The newest push that was accepted.
+    /// Returns the id of the most recently accepted push.
     pub(crate) fn newest(&self) -> PushId {
         PushId(self.next_push - 1)
     }
 
-    /// Whether `push` and all before it have their outcome.
+    /// Returns true if `push` and all earlier pushes have completed.
     pub(crate) fn settled(&self, push: PushId) -> bool {
         self.pushes.first_key_value().is_none_or(|(oldest, _)| *oldest > push)
     }
 
-    fn done(&mut self, sent: Sent, Done { lsn, refusal, stale_clocks }: Done) {
+    fn done(&mut self, sent: Sent, Done { lsn, rejection, stale_clocks }: Done) {
         let queue = &mut self.shards[sent.shard.0 as usize];
-        if sent.numbering != queue.numbering {
-            // What the number meant is rolled back, or sent again under another.
+        if sent.rollback_epoch != queue.rollback_epoch {
+            // The part with this sequence number was rolled back, or is being resent under a new
+            // number.
             return;
         }
         queue.attempts = 0;
@@ -520,7 +541,7 @@ impl Outbox {
                 self.ready.insert(sent.shard);
             }
         }
-        // An older number is a repeat of what was acknowledged over another link.
+        // An older sequence number duplicates an acknowledgment received on another stream.
         let Some(index) = sent.sequence.checked_sub(queue.acknowledged + 1) else { return };
         let Some(part) = queue.parts.get_mut(index as usize).filter(|part| !part.done) else {
             return;
@@ -532,16 +553,16 @@ impl Outbox {
             && let Some(part) = queue.parts.pop_front()
         {
             queue.acknowledged += 1;
-            queue.clocks.note(queue.acknowledged, part.of);
+            queue.clocks.record(queue.acknowledged, part.origin);
             queue.sent = queue.sent.saturating_sub(1);
         }
         if !queue.parts.is_empty() {
             self.ready.insert(sent.shard);
         }
-        self.ask(sent.shard);
+        self.probe_rollback(sent.shard);
         let Some(pending) = self.pushes.get_mut(&push) else { return };
         pending.outcome.lsns.insert(sent.shard, lsn);
-        pending.outcome.refusals.extend(refusal.map(|refusal| (sent.shard, refusal)));
+        pending.outcome.rejections.extend(rejection.map(|rejection| (sent.shard, rejection)));
         pending.outcome.stale_clocks = pending.outcome.stale_clocks.max(stale_clocks);
         pending.parts_left -= 1;
         if pending.parts_left == 0
@@ -551,42 +572,43 @@ impl Outbox {
         }
     }
 
-    fn gap(&mut self, sent: Sent, expected: u64, numbering: Epoch, now: Duration) {
+    fn gap(&mut self, sent: Sent, expected: u64, rollback_epoch: Epoch, now: Duration) {
         let queue = &mut self.shards[sent.shard.0 as usize];
-        if numbering > queue.numbering {
+        if rollback_epoch > queue.rollback_epoch {
             if expected == 0 || expected > queue.acknowledged + 1 + queue.parts.len() as u64 {
                 let from = format!("the server of shard {}", sent.shard);
-                let problem = format!("misses push {expected}, which was never sent");
+                let problem = format!("expects push {expected}, which was never sent");
                 return self.fail(Error::Protocol { from, problem });
             }
-            let lost = queue.set_back(sent.shard, expected, numbering);
+            let lost = queue.roll_back(sent.shard, expected, rollback_epoch);
             self.rolled_back.extend(lost);
             self.ready.insert(sent.shard);
         } else if sent.generation == queue.generation && expected <= queue.acknowledged {
             let acknowledged = queue.acknowledged;
             self.fail(Error::RolledBack { shard: sent.shard, expected, acknowledged });
         } else {
-            self.go_back(sent, Cause::Gap, now);
+            self.rewind(sent, Cause::Gap, now);
         }
     }
 
-    /// The front of the shard is sent again after a while, if this send is of the newest generation.
-    fn go_back(&mut self, sent: Sent, cause: Cause, now: Duration) {
+    /// Rewinds the shard's queue and resends it after a backoff, unless `sent` is from an older
+    /// generation.
+    fn rewind(&mut self, sent: Sent, cause: Cause, now: Duration) {
         let queue = &mut self.shards[sent.shard.0 as usize];
         if sent.generation != queue.generation || queue.parts.is_empty() {
             return;
         }
         let seed = self.session.0 ^ u64::from(sent.shard.0) << 40;
-        queue.hold_until = Some(now + BACKOFF.wait(seed, queue.attempts));
+        queue.backoff_until = Some(now + BACKOFF.delay(seed, queue.attempts));
         queue.attempts += 1;
         queue.restart();
         self.ready.insert(sent.shard);
-        self.trouble = Some(Trouble { shard: sent.shard, cause, attempts: queue.attempts });
+        self.stall = Some(Stall { shard: sent.shard, cause, attempts: queue.attempts });
     }
 }
 
-/// A [`PartResult`] that was checked.
-enum Answer {
+/// A validated [`PartResult`].
+enum PartResponse {
     Done(Done),
     Redirect(Epoch, Option<ServerRef>),
     Retry(v1::RetryReason),
@@ -594,43 +616,43 @@ enum Answer {
     SessionClosed,
 }
 
-/// What became of a part.
+/// The outcome of one part.
 struct Done {
     lsn: Lsn,
-    refusal: Option<Refusal>,
+    rejection: Option<Rejection>,
     stale_clocks: Option<u64>,
 }
 
-impl Answer {
-    fn read(result: PartResult) -> Result<Self, &'static str> {
+impl PartResponse {
+    fn parse(result: PartResult) -> Result<Self, &'static str> {
         Ok(match result {
             PartResult::Done(outcome) => {
-                let refusal = outcome.refusal.map(Refusal::try_from).transpose();
-                let refusal = refusal.map_err(|_| "a refusal without a reason")?;
+                let rejection = outcome.rejection.map(Rejection::try_from).transpose();
+                let rejection = rejection.map_err(|_| "rejection has no reason")?;
                 let v1::PushOutcome { lsn, stale_clocks, .. } = outcome;
-                Answer::Done(Done { lsn: Lsn(lsn), refusal, stale_clocks })
+                PartResponse::Done(Done { lsn: Lsn(lsn), rejection, stale_clocks })
             }
             PartResult::Redirect(redirect) => {
                 let primary = redirect.primary.map(ServerRef::try_from).transpose();
-                let primary = primary.map_err(|_| "a redirect to no server")?;
-                Answer::Redirect(Epoch(redirect.epoch), primary)
+                let primary = primary.map_err(|_| "redirect names an invalid server")?;
+                PartResponse::Redirect(Epoch(redirect.epoch), primary)
             }
-            PartResult::Retry(retry) => Answer::Retry(retry.reason()),
-            PartResult::Gap(gap) => Answer::Gap(gap.expected, Epoch(gap.numbering)),
-            PartResult::SessionClosed(_) => Answer::SessionClosed,
+            PartResult::Retry(retry) => PartResponse::Retry(retry.reason()),
+            PartResult::Gap(gap) => PartResponse::Gap(gap.expected, Epoch(gap.rollback_epoch)),
+            PartResult::SessionClosed(_) => PartResponse::SessionClosed,
         })
     }
 }
 
 impl Queue {
-    /// The shard goes on from a checkpoint, after number `expected - 1`. What was acknowledged since is lost and returned; what was not is sent (again),
-    /// numbered on from there.
-    fn set_back(&mut self, shard: ShardId, expected: u64, epoch: Epoch) -> Vec<RolledBack> {
+    /// Handles a rollback of the shard to sequence number `expected - 1`. Returns the acknowledged
+    /// pushes that were lost. Unacknowledged parts are renumbered from `expected` and resent.
+    fn roll_back(&mut self, shard: ShardId, expected: u64, epoch: Epoch) -> Vec<RolledBack> {
         let mut lost: Vec<RolledBack> = Vec::new();
-        let mut lose = |sequence: u64, of: Option<Of>| {
-            let clock = match of {
-                Some(Of::Nothing) => return,
-                Some(Of::Clock(clock)) => Some(clock),
+        let mut lose = |sequence: u64, origin: Option<Origin>| {
+            let clock = match origin {
+                Some(Origin::Probe) => return,
+                Some(Origin::Clock(clock)) => Some(clock),
                 None => None,
             };
             match lost.last_mut() {
@@ -645,22 +667,22 @@ impl Queue {
             }
         };
         for sequence in expected..=self.acknowledged {
-            lose(sequence, self.clocks.of(sequence));
+            lose(sequence, self.clocks.origin(sequence));
         }
         let mut sequence = self.acknowledged;
         self.parts.retain(|part| {
             sequence += 1;
             let gone = part.done && sequence >= expected;
             if gone {
-                lose(sequence, Some(part.of));
+                lose(sequence, Some(part.origin));
             }
             !gone
         });
         self.acknowledged = self.acknowledged.min(expected - 1);
-        self.clocks.cut(expected);
-        self.numbering = epoch;
+        self.clocks.truncate(expected);
+        self.rollback_epoch = epoch;
         self.restart();
-        (self.hold_until, self.attempts) = (None, 0);
+        (self.backoff_until, self.attempts) = (None, 0);
         lost
     }
 

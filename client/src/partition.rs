@@ -1,4 +1,4 @@
-//! Keys dealt to shards.
+//! Partitions keys by shard.
 
 use std::ops::Range;
 
@@ -6,36 +6,43 @@ use bytes::{Bytes, BytesMut};
 use downpour_core::id::ShardId;
 use downpour_core::instruction_set::InstructionSet;
 use downpour_core::routing::{all_on, shard_of, shards_of};
-use downpour_core::tensor_bytes::all_rise;
-use downpour_proto::tensor::{KEY_BYTES, Places, put_keys_at};
+use downpour_core::tensor_bytes::strictly_ascending;
+use downpour_proto::tensor::{KEY_BYTES, RowSelection, put_keys_at};
 
 use crate::Error;
 
-/// The order of a table's keys in which those of one shard are neighbours. Keys of a pull or a push may come in any order; in this one rows are copied shard by shard as they lie.
-/// In another they are gathered from all over memory, which for large batches costs more than all else that a client does; keys that do not even rise are sorted first.
+/// The order of a table's keys that groups them by shard, ascending within each shard.
+///
+/// Pulls and pushes accept keys in any order, but in this one each shard's rows are copied
+/// contiguously. In any other order the rows are gathered from scattered memory, which dominates
+/// the client's cost for large batches, and keys that are not ascending must be sorted first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Arrangement {
-    /// Of the table's group ([`downpour_core::spec::VariableSpec::routing_salt`]).
+    /// The routing salt of the table's group ([`downpour_core::spec::VariableSpec::routing_salt`]).
     pub salt: u64,
-    /// Of the job.
+    /// The number of shards in the job.
     pub shards: u32,
 }
 
-/// Bits of a key, at most, that [`Arrangement::arrange`] sorts by.
+/// Maximum number of high key bits that [`Arrangement::arrange`] radix-sorts by.
 const DIGIT_BITS_MAX: u32 = 11;
-/// Keys of a shard that may share them: these are put right one by one.
+/// Maximum number of keys per shard that may share a radix digit. Such keys are ordered by
+/// insertion sort.
 const SAME_DIGIT_MAX: u32 = 32;
-/// Keys for one turn of a loop. The compiler unrolls none that may panic, and counting turns is a quarter of these.
+/// The number of keys per loop iteration. The compiler does not unroll loops that may panic, and
+/// loop overhead is a quarter of the time here.
 const UNROLLED: usize = 4;
-/// Keys of a shard, on average, from which on they are checked together.
+/// The average number of keys per shard at which each shard's keys are checked in bulk.
 const MANY_KEYS: usize = 64;
-/// Their end is looked for in steps of so many.
+/// The step size of the search for the end of a shard's keys.
 const STRIDE: usize = 16;
 
 impl Arrangement {
-    /// Puts keys into this order, each once.
+    /// Sorts `keys` into this order and removes duplicates.
     ///
-    /// Two passes of a radix sort: by the highest bits, then by shard. Of evenly spread keys that leaves few out of place; others are sorted before.
+    /// Uses two radix sort passes, by the highest bits and then by shard, which leaves few
+    /// uniformly distributed keys out of order. Skewed keys get a comparison sort instead of the
+    /// first pass.
     pub fn arrange(self, keys: &mut Vec<u64>) {
         let count = InstructionSet::best().run(
             #[inline(always)]
@@ -44,7 +51,7 @@ impl Arrangement {
         keys.truncate(count);
     }
 
-    /// Moves the arranged keys to the front, and says how many they are.
+    /// Moves the arranged, unique keys to the front and returns their count.
     #[inline(always)]
     fn sort(self, keys: &mut [u64]) -> usize {
         let digit_bits = keys.len().max(2).ilog2().min(DIGIT_BITS_MAX);
@@ -59,38 +66,40 @@ impl Arrangement {
             sorted.copy_from_slice(keys);
             sorted.sort_unstable();
         } else {
-            sum_before(&mut digits);
-            deal(keys, keys, digit, &mut sorted, &mut digits);
+            exclusive_prefix_sum(&mut digits);
+            scatter(keys, keys, digit, &mut sorted, &mut digits);
         }
         let mut starts = vec![0u32; self.shards as usize + 1];
-        let homes = shards_of(&sorted, self.salt, self.shards);
-        count(&homes, |home| home as usize, &mut starts);
-        sum_before(&mut starts);
-        deal(&sorted, &homes, |home| home as usize, keys, &mut starts.clone());
+        let shard_ids = shards_of(&sorted, self.salt, self.shards);
+        count(&shard_ids, |shard_id| shard_id as usize, &mut starts);
+        exclusive_prefix_sum(&mut starts);
+        scatter(&sorted, &shard_ids, |shard_id| shard_id as usize, keys, &mut starts.clone());
         let mut end = 0;
         for shard in starts.windows(2) {
-            end = settle(keys, shard[0] as usize..shard[1] as usize, end);
+            end = insertion_sort(keys, shard[0] as usize..shard[1] as usize, end);
         }
         end
     }
 
-    fn home(self, key: u64) -> u32 {
+    fn shard_index(self, key: u64) -> u32 {
         shard_of(key, self.salt, self.shards).0
     }
 
-    /// Where the keys of each shard begin, and where those of the last one end; nothing unless they are arranged.
+    /// Returns the start offset of each shard's keys, followed by the total, or `None` if the keys
+    /// are not arranged.
     fn starts(self, keys: &[u64]) -> Option<Vec<u32>> {
         if cfg!(target_endian = "little") && keys.len() >= MANY_KEYS * self.shards as usize {
             return self.starts_of_many(keys);
         }
-        // No branch depends on where a shard ends: after some ten keys, no processor foresees it.
-        let homes = shards_of(keys, self.salt, self.shards);
+        // Avoid branching on shard boundaries, which are unpredictable with a few dozen keys per
+        // shard.
+        let shard_ids = shards_of(keys, self.salt, self.shards);
         let (mut starts, mut arranged) = (vec![0; self.shards as usize + 1], true);
-        for (homes, keys) in homes.windows(2).zip(keys.windows(2)) {
-            arranged &= homes[0] + u32::from(keys[0] >= keys[1]) <= homes[1];
+        for (shard_ids, keys) in shard_ids.windows(2).zip(keys.windows(2)) {
+            arranged &= shard_ids[0] + u32::from(keys[0] >= keys[1]) <= shard_ids[1];
         }
-        for (end, &home) in (1..).zip(&homes) {
-            starts[home as usize + 1] = end;
+        for (end, &shard_id) in (1..).zip(&shard_ids) {
+            starts[shard_id as usize + 1] = end;
         }
         let mut end = 0;
         for start in &mut starts {
@@ -100,16 +109,17 @@ impl Arrangement {
         arranged.then_some(starts)
     }
 
-    /// The same by looking for where each shard would end, and then at all its keys at once.
+    /// Like `starts`, for many keys: searches for the end of each shard, then validates its keys in
+    /// bulk.
     fn starts_of_many(self, keys: &[u64]) -> Option<Vec<u32>> {
         let (mut starts, mut rest) = (Vec::with_capacity(self.shards as usize + 1), keys);
         starts.push(0);
         for shard in 0..self.shards {
-            let here = |key: &&u64| self.home(**key) == shard;
+            let here = |key: &&u64| self.shard_index(**key) == shard;
             let strides = rest.iter().skip(STRIDE).step_by(STRIDE).take_while(here).count();
             let count = strides * STRIDE + rest[strides * STRIDE..].iter().take_while(here).count();
             let own = bytemuck::cast_slice(rest.split_off(..count)?);
-            if !all_rise(own) || !all_on(ShardId(shard), own, self.salt, self.shards) {
+            if !strictly_ascending(own) || !all_on(ShardId(shard), own, self.salt, self.shards) {
                 return None;
             }
             starts.push((keys.len() - rest.len()) as u32);
@@ -118,111 +128,118 @@ impl Arrangement {
     }
 }
 
-/// Replaces each count by the sum of those before it.
-fn sum_before(counts: &mut [u32]) {
+/// Replaces the counts with their exclusive prefix sums.
+fn exclusive_prefix_sum(counts: &mut [u32]) {
     let mut sum = 0;
     for count in counts {
         sum += std::mem::replace(count, sum);
     }
 }
 
-/// Adds how many marks each class has.
+/// Adds the number of items in each class to `counts`.
 #[inline(always)]
-fn count<T: Copy>(marks: &[T], class: impl Fn(T) -> usize, counts: &mut [u32]) {
-    let mut count = |marks: &[T]| marks.iter().for_each(|&mark| counts[class(mark)] += 1);
-    let (groups, rest) = marks.as_chunks::<UNROLLED>();
+fn count<T: Copy>(items: &[T], class: impl Fn(T) -> usize, counts: &mut [u32]) {
+    let mut count = |items: &[T]| items.iter().for_each(|&item| counts[class(item)] += 1);
+    let (groups, rest) = items.as_chunks::<UNROLLED>();
     for group in groups {
         count(group);
     }
     count(rest);
 }
 
-/// Copies keys, in their order, to where those begin whose mark has the same class.
+/// Performs the scatter step of a stable counting sort: copies each key to the next free position
+/// of its class.
 #[inline(always)]
-fn deal<T: Copy>(
+fn scatter<T: Copy>(
     keys: &[u64],
-    marks: &[T],
+    items: &[T],
     class: impl Fn(T) -> usize,
     to: &mut [u64],
     starts: &mut [u32],
 ) {
-    let mut deal = |key: u64, mark: T| {
-        let next = &mut starts[class(mark)];
+    let mut scatter = |key: u64, item: T| {
+        let next = &mut starts[class(item)];
         to[std::mem::replace(next, *next + 1) as usize] = key;
     };
-    let (keys, marks) = (keys.as_chunks::<UNROLLED>(), marks.as_chunks::<UNROLLED>());
-    for (keys, marks) in keys.0.iter().zip(marks.0) {
+    let (keys, items) = (keys.as_chunks::<UNROLLED>(), items.as_chunks::<UNROLLED>());
+    for (keys, items) in keys.0.iter().zip(items.0) {
         for at in 0..UNROLLED {
-            deal(keys[at], marks[at]);
+            scatter(keys[at], items[at]);
         }
     }
-    for (&key, &mark) in keys.1.iter().zip(marks.1) {
-        deal(key, mark);
+    for (&key, &item) in keys.1.iter().zip(items.1) {
+        scatter(key, item);
     }
 }
 
-/// Moves the keys of a shard, nearly all of which rise, down to `first`, rising and each once. Returns where they end.
-fn settle(keys: &mut [u64], mut shard: Range<usize>, first: usize) -> usize {
+/// Insertion-sorts and deduplicates the nearly sorted keys of a shard, moving them down to index
+/// `first`. Returns the end index.
+fn insertion_sort(keys: &mut [u64], mut shard: Range<usize>, first: usize) -> usize {
     let Some(mut last) = shard.next().map(|at| keys[at]) else { return first };
     keys[first] = last;
     let mut end = first + 1;
     for at in shard {
         let key = keys[at];
         if key >= last {
-            // Written in any case: no processor foresees which keys come again.
+            // Write unconditionally, because a branch on duplicates would be unpredictable.
             keys[end] = key;
             end += usize::from(key > last);
             last = key;
             continue;
         }
-        let place = end - keys[first..end].iter().rev().take_while(|&&one| one >= key).count();
-        if keys[place] != key {
-            keys.copy_within(place..end, place + 1);
-            keys[place] = key;
+        let position = end - keys[first..end].iter().rev().take_while(|&&one| one >= key).count();
+        if keys[position] != key {
+            keys.copy_within(position..end, position + 1);
+            keys[position] = key;
             end += 1;
         }
     }
     end
 }
 
-/// Where the keys of each shard are, rising within each.
+/// The positions of each shard's keys, in ascending key order.
 #[derive(Debug)]
 pub(crate) struct Partition {
-    /// Positions, shard after shard; nothing where the keys are arranged.
+    /// The key positions grouped by shard, or `None` if the keys are already arranged.
     order: Option<Vec<u32>>,
-    /// Those from `starts[s]` to `starts[s + 1]` belong to shard s.
+    /// Shard `s` owns the range `starts[s]..starts[s + 1]`.
     starts: Vec<u32>,
-    /// As they travel, shard after shard: one copy of all costs less than one for each shard.
+    /// The keys in wire format, grouped by shard. One copy of all keys is cheaper than one per
+    /// shard.
     keys: Bytes,
 }
 
 impl Partition {
-    /// Deals keys.
+    /// Partitions `keys` by shard.
     ///
     /// # Errors
-    /// One is there twice.
+    /// Fails if a key appears twice.
     pub(crate) fn new(keys: &[u64], arrangement: Arrangement) -> Result<Self, Error> {
         if u32::try_from(keys.len()).is_err() {
-            return Err(Error::invalid("keys", format!("{} are too many", keys.len())));
+            return Err(Error::invalid(
+                "keys",
+                format!("{} keys are too many for one request", keys.len()),
+            ));
         }
         if let Some(starts) = arrangement.starts(keys) {
             return Ok(Partition::with_keys(keys, None, starts));
         }
-        let homes = shards_of(keys, arrangement.salt, arrangement.shards);
-        // Counted two to the right and summed: `starts[s + 1]` is where shard s begins.
+        let shard_ids = shards_of(keys, arrangement.salt, arrangement.shards);
+        // Counts are offset by two, so that after summing, `starts[s + 1]` is the start of shard
+        // `s`.
         let mut starts = vec![0u32; arrangement.shards as usize + 2];
-        for &home in &homes {
-            starts[home as usize + 2] += 1;
+        for &shard_id in &shard_ids {
+            starts[shard_id as usize + 2] += 1;
         }
         for shard in 2..starts.len() {
             starts[shard] += starts[shard - 1];
         }
-        let rising = || keys.windows(2).all(|pair| pair[0] < pair[1]);
-        let order = if rising() {
-            // What is sorted before stays sorted on its shard.
+        let ascending = || keys.windows(2).all(|pair| pair[0] < pair[1]);
+        let order = if ascending() {
+            // A stable counting sort keeps each shard's keys in ascending order.
             let (mut order, mut cursors) = (vec![0; keys.len()], starts[1..].to_vec());
-            for (position, &home) in (0u32..).zip(&homes) {
-                let cursor = &mut cursors[home as usize];
+            for (position, &shard_id) in (0u32..).zip(&shard_ids) {
+                let cursor = &mut cursors[shard_id as usize];
                 order[*cursor as usize] = position;
                 *cursor += 1;
             }
@@ -230,9 +247,9 @@ impl Partition {
         } else {
             let key = |at: u32| keys[at as usize];
             let mut order: Vec<u32> = (0..keys.len() as u32).collect();
-            order.sort_unstable_by_key(|&at| (homes[at as usize], key(at)));
+            order.sort_unstable_by_key(|&at| (shard_ids[at as usize], key(at)));
             if let Some(pair) = order.windows(2).find(|pair| key(pair[0]) == key(pair[1])) {
-                return Err(Error::invalid("keys", format!("{} is there twice", key(pair[0]))));
+                return Err(Error::invalid("keys", format!("key {} appears twice", key(pair[0]))));
             }
             order
         };
@@ -242,29 +259,29 @@ impl Partition {
 
     fn with_keys(keys: &[u64], order: Option<Vec<u32>>, starts: Vec<u32>) -> Self {
         let mut bytes = BytesMut::with_capacity(keys.len() * KEY_BYTES);
-        let all = order.as_deref().map_or(Places::Range(0..keys.len()), Places::At);
+        let all = order.as_deref().map_or(RowSelection::Range(0..keys.len()), RowSelection::At);
         put_keys_at(&mut bytes, keys, &all);
         Partition { order, starts, keys: bytes.freeze() }
     }
 
-    /// Some of the keys of one shard, as they travel.
-    pub(crate) fn keys(&self, shard: ShardId, some: Range<usize>) -> Bytes {
+    /// Returns a range of one shard's keys in wire format.
+    pub(crate) fn keys(&self, shard: ShardId, subrange: Range<usize>) -> Bytes {
         let first = self.starts[shard.0 as usize] as usize;
-        self.keys.slice((first + some.start) * KEY_BYTES..(first + some.end) * KEY_BYTES)
+        self.keys.slice((first + subrange.start) * KEY_BYTES..(first + subrange.end) * KEY_BYTES)
     }
 
-    /// Whether the keys of each shard are neighbours.
+    /// Returns true if each shard's keys are contiguous in the input.
     pub(crate) fn arranged(&self) -> bool {
         self.order.is_none()
     }
 
-    /// Where the keys of one shard are.
-    pub(crate) fn on(&self, shard: ShardId) -> Places<'_> {
+    /// Returns the positions of one shard's keys.
+    pub(crate) fn on(&self, shard: ShardId) -> RowSelection<'_> {
         let at = shard.0 as usize;
         let range = self.starts[at] as usize..self.starts[at + 1] as usize;
         match &self.order {
-            Some(order) => Places::At(&order[range]),
-            None => Places::Range(range),
+            Some(order) => RowSelection::At(&order[range]),
+            None => RowSelection::Range(range),
         }
     }
 }
@@ -277,39 +294,39 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_key_is_on_its_shard_once_and_in_order_however_they_come(
+        fn partition_sorts_keys_by_shard_for_any_input_order(
             keys: std::collections::BTreeSet<u64>, salt: u64, shards in 1u32..100,
         ) {
             let arrangement = Arrangement { salt, shards };
-            let rising: Vec<u64> = keys.into_iter().collect();
-            let mut expected = rising.clone();
+            let ascending: Vec<u64> = keys.into_iter().collect();
+            let mut expected = ascending.clone();
             expected.sort_by_key(|&key| (shard_of(key, salt, shards), key));
-            let falling: Vec<u64> = rising.iter().rev().copied().collect();
-            let mut arranged = [&falling[..], &rising].concat();
+            let descending: Vec<u64> = ascending.iter().rev().copied().collect();
+            let mut arranged = [&descending[..], &ascending].concat();
             arrangement.arrange(&mut arranged);
             prop_assert_eq!(&arranged, &expected);
-            for keys in [rising, falling, arranged] {
+            for keys in [ascending, descending, arranged] {
                 let partition = Partition::new(&keys, arrangement).unwrap();
-                let mut dealt = Vec::new();
+                let mut partitioned = Vec::new();
                 for shard in (0..shards).map(ShardId) {
                     let here: Vec<u64> = match partition.on(shard) {
-                        Places::Range(range) => keys[range].to_vec(),
-                        Places::At(positions) => positions.iter().map(|&at| keys[at as usize]).collect(),
+                        RowSelection::Range(range) => keys[range].to_vec(),
+                        RowSelection::At(positions) => positions.iter().map(|&at| keys[at as usize]).collect(),
                     };
                     prop_assert!(here.windows(2).all(|pair| pair[0] < pair[1]));
                     prop_assert!(here.iter().all(|&key| shard_of(key, salt, shards) == shard));
                     let raw: Vec<u8> = here.iter().flat_map(|key| key.to_le_bytes()).collect();
                     let half = here.len() / 2;
-                    prop_assert_eq!([0..half, half..here.len()].map(|some| partition.keys(shard, some)).concat(), raw);
-                    dealt.extend(here);
+                    prop_assert_eq!([0..half, half..here.len()].map(|subrange| partition.keys(shard, subrange)).concat(), raw);
+                    partitioned.extend(here);
                 }
-                prop_assert_eq!(&dealt, &expected);
+                prop_assert_eq!(&partitioned, &expected);
             }
         }
     }
 
     #[test]
-    fn keys_of_any_spread_are_arranged() {
+    fn keys_of_any_distribution_are_arranged() {
         let mixed = |key: u64| mix64(key % 20_000);
         let clustered = |key: u64| if key == 7 { u64::MAX } else { mixed(key) >> 40 };
         for spread in [&mixed as &dyn Fn(u64) -> u64, &clustered, &|key| key, &|_| 3] {
@@ -318,7 +335,7 @@ mod tests {
                 let arrangement = Arrangement { salt: 5, shards };
                 let (mut arranged, mut expected) = (keys.clone(), keys.clone());
                 arrangement.arrange(&mut arranged);
-                expected.sort_unstable_by_key(|&key| (arrangement.home(key), key));
+                expected.sort_unstable_by_key(|&key| (arrangement.shard_index(key), key));
                 expected.dedup();
                 assert!(arranged == expected);
             }
@@ -326,30 +343,31 @@ mod tests {
     }
 
     #[test]
-    fn among_many_keys_one_that_is_out_of_place_or_there_twice_is_noticed() {
+    fn misplaced_or_duplicate_key_is_detected_among_many() {
         let arrangement = Arrangement { salt: 5, shards: 3 };
         let mut keys: Vec<u64> = (0..4 * MANY_KEYS as u64).map(mix64).collect();
         arrangement.arrange(&mut keys);
         let before =
-            |shard| keys.iter().filter(|&&key| arrangement.home(key) < shard).count() as u32;
+            |shard| keys.iter().filter(|&&key| arrangement.shard_index(key) < shard).count() as u32;
         assert_eq!(arrangement.starts(&keys), Some((0..=3).map(before).collect()));
         for at in 1..keys.len() {
-            // The last is in order, but may be of another shard.
+            // The last candidate is in ascending order but may belong to another shard.
             for wrong in [keys[at - 1], keys[0], keys[at] + 1] {
                 let mut keys = keys.clone();
                 keys[at] = wrong;
-                let in_order =
-                    keys.is_sorted_by(|&a, &b| (arrangement.home(a), a) < (arrangement.home(b), b));
+                let in_order = keys.is_sorted_by(|&a, &b| {
+                    (arrangement.shard_index(a), a) < (arrangement.shard_index(b), b)
+                });
                 assert_eq!(arrangement.starts(&keys).is_some(), in_order, "{wrong} at {at}");
             }
         }
     }
 
     #[test]
-    fn a_key_that_is_there_twice_is_named() {
+    fn duplicate_key_is_named_in_the_error() {
         for keys in [[1, 3, 3], [3, 1, 3]] {
             let error = Partition::new(&keys, Arrangement { salt: 0, shards: 4 }).unwrap_err();
-            assert_eq!(error.to_string(), "keys: 3 is there twice");
+            assert_eq!(error.to_string(), "keys: key 3 appears twice");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Reading rows and dense blocks.
+//! Pulls table rows and dense blocks from servers.
 
 mod plan;
 
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use downpour_core::id::{Epoch, JobId, Lsn, ServerRef, ShardId, VariableId};
 use downpour_core::planted::{Bug, planted};
-use downpour_proto::v1::{self, pull_part_reply::Result as PartResult};
+use downpour_proto::v1::{self, pull_part_response::Result as PartResult};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::sync::watch;
@@ -20,59 +20,61 @@ use crate::backoff::Backoff;
 use crate::dense::DenseCache;
 use crate::servers::Servers;
 use crate::state::JobState;
-use crate::watch::Watched;
+use crate::watch::JobWatch;
 use plan::{Message, Plan, Work};
 
-/// Rows of one table to read.
+/// A request for rows of one table, with the buffer that receives them.
 #[derive(Debug)]
 pub struct TableRows<'a> {
-    /// The table.
+    /// The table to read.
     pub variable: VariableId,
-    /// Each once; fastest in the order of the table's [`crate::Arrangement`].
+    /// Unique keys. The order of the table's [`crate::Arrangement`] is fastest.
     pub keys: &'a [u64],
-    /// Where the rows go, in the order of the keys: `keys.len() * dim` floats.
+    /// The output buffer of `keys.len() * dim` floats, filled in key order.
     pub values: &'a mut [f32],
 }
 
-/// What a pull read.
+/// The shard positions at which a pull read its values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pulled {
-    /// For each shard that was asked: the values contain every record up to here (the lowest, when it was asked in several messages). The
-    /// staleness of a push that later gets LSN `x` of the same epoch there is `x.count() - lsn.count() - 1`: the records in between.
+    /// For each shard read, the LSN up to which the values include every record (the minimum over
+    /// several messages). If a later push gets LSN `x` in the same epoch, its staleness is the
+    /// number of records in between: `x.count() - lsn.count() - 1`.
     pub lsns: BTreeMap<ShardId, Lsn>,
-    /// For each of them its clock then, the lowest too: how many steps the furthest worker had finished, as far as the shard knew.
+    /// For each shard read, its clock (also the minimum): the most steps that any worker was known
+    /// to have finished.
     pub clocks: BTreeMap<ShardId, u64>,
 }
 
 impl Pulled {
-    /// What a push to a shard says of it.
+    /// Returns the read position that a push reports to `shard`.
     pub(crate) fn read(&self, shard: ShardId) -> Option<v1::Read> {
         let (lsn, clock) = (self.lsns.get(&shard)?.0, *self.clocks.get(&shard)?);
         Some(v1::Read { lsn, clock })
     }
 }
 
-/// For one attempt: a server that hangs without its connection breaking.
-const ATTEMPT: Duration = Duration::from_secs(10);
-/// Bytes of answers under way at once: enough for 10 Gbit/s over 10 ms.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
+/// The timeout of one attempt, for a server that hangs with its connection open.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum response bytes in flight: enough for 10 Gbit/s at a latency of 10 ms.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 const BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(2), max: Duration::from_millis(100) };
-/// Failed attempts in a row after which the routing looks old.
-const ATTEMPTS_UNTIL_NUDGE: u32 = 4;
+/// The number of consecutive failures after which the routing table is suspected to be stale.
+const ATTEMPTS_BEFORE_REFRESH: u32 = 4;
 
-/// What pulls of one session share.
+/// The state shared by all pulls of one session.
 pub(crate) struct Puller {
     pub(crate) job: JobId,
-    pub(crate) watched: Watched,
+    pub(crate) watched: JobWatch,
     pub(crate) servers: Servers,
     pub(crate) ended: watch::Sender<Option<Error>>,
     pub(crate) deadline: Duration,
 }
 
-/// Why a message brought nothing.
-enum Failed {
-    /// A shard of it has a new epoch.
+/// The reason that a pull message failed.
+enum AttemptError {
+    /// One of its shards has a new primary epoch.
     Moved,
     Status(Status),
 }
@@ -87,7 +89,7 @@ impl Puller {
         let mut changes = self.watched.subscribe();
         let mut ended = self.ended.subscribe();
         let (plan, mut work) = Plan::new(
-            &self.watched.now().view,
+            &self.watched.current().view,
             tables,
             dense.as_deref(),
             self.servers.message_bytes(),
@@ -96,35 +98,35 @@ impl Puller {
         tokio::pin!(deadline);
         let mut pulled = Pulled::default();
         let mut queue: VecDeque<Message> = VecDeque::new();
-        let mut flying = FuturesUnordered::new();
+        let mut in_flight = FuturesUnordered::new();
         let mut retry_at = Instant::now();
         let (mut attempts, mut last) =
-            (0, String::from("no shard has a primary (`psctl status` says why)"));
+            (0, String::from("no shard has a primary (see `psctl status`)"));
         loop {
             if !work.is_empty() && retry_at <= Instant::now() {
                 let state = changes.borrow_and_update().clone();
                 let (bytes, lanes) = (self.servers.message_bytes(), self.servers.lanes());
                 queue.extend(Plan::messages(&mut work, bytes, lanes, |shard| state.route(shard)));
-                retry_at = Instant::now() + BACKOFF.wait(u64::from(attempts), attempts);
+                retry_at = Instant::now() + BACKOFF.delay(u64::from(attempts), attempts);
             }
-            while flying.len() < ANSWER_BYTES_MAX / self.servers.message_bytes()
+            while in_flight.len() < RESPONSE_BYTES_MAX / self.servers.message_bytes()
                 && let Some(message) = queue.pop_front()
             {
                 let request = plan.request(self.job, &message, tables, dense.as_deref());
-                flying.push(self.ask(message, request));
+                in_flight.push(self.send(message, request));
             }
-            if flying.is_empty() && work.is_empty() {
+            if in_flight.is_empty() && work.is_empty() {
                 return Ok(pulled);
             }
             tokio::select! {
-                Some((message, answer)) = flying.next() => {
-                    let failed = match answer {
+                Some((message, response)) = in_flight.next() => {
+                    let failed = match response {
                         Ok(reply) => {
                             let dense = dense.as_deref_mut();
-                            self.take(&plan, message, reply, tables, dense, &mut pulled)?
+                            self.apply_response(&plan, message, reply, tables, dense, &mut pulled)?
                         }
-                        Err(Failed::Moved) => Some((message.into_work(), "it moved".into())),
-                        Err(Failed::Status(status)) => {
+                        Err(AttemptError::Moved) => Some((message.into_work(), "a shard changed its primary".into())),
+                        Err(AttemptError::Status(status)) => {
                             let code = status.code();
                             if matches!(code, Code::InvalidArgument | Code::OutOfRange)
                                 && let Some(error) = Error::permanent("pull", &status)
@@ -136,12 +138,12 @@ impl Puller {
                             Some((message.into_work(), format!("server {server}: {problem}")))
                         }
                     };
-                    if let Some((again, problem)) = failed {
-                        work.extend(again);
+                    if let Some((to_retry, problem)) = failed {
+                        work.extend(to_retry);
                         last = problem;
                         attempts += 1;
-                        if attempts >= ATTEMPTS_UNTIL_NUDGE {
-                            self.watched.nudge();
+                        if attempts >= ATTEMPTS_BEFORE_REFRESH {
+                            self.watched.refresh();
                         }
                     }
                 }
@@ -156,75 +158,78 @@ impl Puller {
                     return Err(end.clone().unwrap_or(Error::JobDeleted));
                 }
                 () = &mut deadline => {
-                    return Err(Error::Deadline { what: "pull", within: self.deadline, last });
+                    return Err(Error::Deadline { what: "pull", timeout: self.deadline, last });
                 }
             }
         }
     }
 
-    /// One message. Ends early when one of its shards has a new epoch.
-    async fn ask(
+    /// Sends one message and waits for the response. Returns early if one of its shards gets a new
+    /// epoch.
+    async fn send(
         &self,
         message: Message,
         request: v1::PullRequest,
-    ) -> (Message, Result<v1::PullReply, Failed>) {
+    ) -> (Message, Result<v1::PullResponse, AttemptError>) {
         let mut changes = self.watched.subscribe();
-        let Some(mut server) = self.servers.get(&self.watched.now(), message.server) else {
-            let status = Status::unavailable("its address is not known");
-            return (message, Err(Failed::Status(status)));
+        let Some(mut server) = self.servers.get(&self.watched.current(), message.server) else {
+            let status = Status::unavailable("the server's address is unknown");
+            return (message, Err(AttemptError::Status(status)));
         };
         let moved = async {
             let newer = |state: &Arc<JobState>| {
                 message.parts.iter().any(|part| state.route(part.shard).epoch > part.epoch)
             };
-            // Ends with an error when nobody watches any more; then nothing will move.
+            // An error means that the watch has stopped, so no route will change any more.
             if changes.wait_for(newer).await.is_err() {
                 std::future::pending::<()>().await;
             }
         };
-        let answer = tokio::select! {
-            answer = timeout(ATTEMPT, server.pull(message.lane, request)) => match answer {
+        let response = tokio::select! {
+            response = timeout(ATTEMPT_TIMEOUT, server.pull(message.lane, request)) => match response {
                 Ok(Ok(reply)) => Ok(reply),
-                Ok(Err(status)) => Err(Failed::Status(status)),
-                Err(_) => Err(Failed::Status(Status::deadline_exceeded("no answer"))),
+                Ok(Err(status)) => Err(AttemptError::Status(status)),
+                Err(_) => Err(AttemptError::Status(Status::deadline_exceeded("request timed out"))),
             },
-            () = moved => Err(Failed::Moved),
+            () = moved => Err(AttemptError::Moved),
         };
-        (message, answer)
+        (message, response)
     }
 
-    /// Takes the values of an answer over; returns what has to be asked again, and why.
-    fn take(
+    /// Copies the values of a response into the caller's buffers. Returns the work that must be
+    /// retried, and the reason.
+    fn apply_response(
         &self,
         plan: &Plan,
         message: Message,
-        reply: v1::PullReply,
+        reply: v1::PullResponse,
         tables: &mut [TableRows<'_>],
         mut dense: Option<&mut DenseCache>,
         pulled: &mut Pulled,
     ) -> Result<Option<(Vec<Work>, String)>, Error> {
         let server = message.server;
-        let broken =
+        let protocol_error =
             |problem: String| Error::Protocol { from: format!("server {server}"), problem };
         if reply.parts.len() != message.parts.len() {
-            return Err(broken("not as many parts as were asked for".into()));
+            return Err(protocol_error("the number of parts does not match the request".into()));
         }
-        self.servers.heard(reply.crowded);
-        let state = self.watched.now();
-        let mut again: Option<(Vec<Work>, String)> = None;
+        self.servers.set_crowded(reply.crowded);
+        let state = self.watched.current();
+        let mut to_retry: Option<(Vec<Work>, String)> = None;
         let mut redirects = Vec::new();
-        for (part, answer) in message.parts.into_iter().zip(reply.parts) {
+        for (part, response) in message.parts.into_iter().zip(reply.parts) {
             let shard = part.shard;
-            if answer.shard != shard.0 {
-                return Err(broken("an answer for another shard".into()));
+            if response.shard != shard.0 {
+                return Err(protocol_error("response is for another shard".into()));
             }
-            let problem = match answer.result {
-                // A primary that was replaced must not be believed any more (docs/protocol.md 1.2).
+            let problem = match response.result {
+                // Ignore responses from a primary that has been replaced (docs/protocol.md 1.2).
                 Some(PartResult::Pulled(_)) if state.route(shard).epoch > part.epoch => {
-                    "its answer is of an older epoch".into()
+                    "response is from an older epoch".into()
                 }
                 Some(PartResult::Pulled(values)) => {
-                    plan.take(&part, &values, tables, dense.as_deref_mut()).map_err(broken)?;
+                    plan.apply_part(&part, &values, tables, dense.as_deref_mut())
+                        .map_err(protocol_error)?;
                     let lsn = pulled.lsns.entry(shard).or_insert(Lsn(values.lsn));
                     *lsn = (*lsn).min(Lsn(values.lsn));
                     let clock = pulled.clocks.entry(shard).or_insert(values.clock);
@@ -233,15 +238,15 @@ impl Puller {
                 }
                 Some(PartResult::Redirect(redirect)) => {
                     let primary = redirect.primary.map(ServerRef::try_from).transpose();
-                    let primary = primary.map_err(|invalid| broken(invalid.to_string()))?;
+                    let primary = primary.map_err(|invalid| protocol_error(invalid.to_string()))?;
                     redirects.push((shard, Epoch(redirect.epoch), primary));
-                    format!("it is not the primary in epoch {}", part.epoch)
+                    format!("not the primary in epoch {}", part.epoch)
                 }
                 Some(PartResult::Retry(retry)) => format!("{:?}", retry.reason()),
-                None => return Err(broken("a part without a result".into())),
+                None => return Err(protocol_error("response part has no result".into())),
             };
-            let (work, last) = again.get_or_insert_default();
-            if planted(Bug::PullAgainOnlyLast) {
+            let (work, last) = to_retry.get_or_insert_default();
+            if planted(Bug::RetryOnlyLastShard) {
                 work.clear();
             }
             work.extend(part.work);
@@ -249,12 +254,12 @@ impl Puller {
         }
         if !redirects.is_empty() {
             self.watched.update(|state| {
-                redirects.iter().fold(false, |news, &(shard, epoch, primary)| {
-                    state.redirected(shard, epoch, primary) || news
+                redirects.iter().fold(false, |changed, &(shard, epoch, primary)| {
+                    state.apply_redirect(shard, epoch, primary) || changed
                 })
             });
         }
-        Ok(again)
+        Ok(to_retry)
     }
 }
 
@@ -277,7 +282,7 @@ mod tests {
     const MESSAGE_BYTES: usize = 1 << 20;
     const TABLE: VariableId = VariableId(1);
 
-    /// One table with rows of one float on two shards.
+    /// Returns a puller for a job with two shards and one table of dimension 1.
     fn puller() -> Puller {
         let mut state = state();
         let shape = Shape::Table(TableSpec::new(1, Init::Zeros, "t"));
@@ -286,56 +291,65 @@ mod tests {
         state.view.variables.push(Variable { id: TABLE, spec });
         Puller {
             job: JobId(1),
-            watched: Watched::new(state),
+            watched: JobWatch::new(state),
             servers: Servers::new(SessionId(1), Transport::Grpc, 1),
             ended: watch::Sender::new(None),
             deadline: Duration::from_secs(1),
         }
     }
 
-    fn pulled(part: &v1::PullPart) -> v1::PullPartReply {
+    fn pulled(part: &v1::PullPart) -> v1::PullPartResponse {
         let bytes: Vec<u8> =
             part.rows[0].keys.chunks(8).flat_map(|_| 5.0f32.to_le_bytes()).collect();
         let values = v1::PulledPart { lsn: 3, rows: vec![bytes.into()], ..Default::default() };
-        v1::PullPartReply { shard: part.shard, result: Some(PartResult::Pulled(values)) }
+        v1::PullPartResponse { shard: part.shard, result: Some(PartResult::Pulled(values)) }
     }
 
-    /// What is left to do when `change` happens between the question and the honest answer, and the values then.
-    fn left_after(change: impl Fn(&Puller, &Message, &mut v1::PullReply)) -> (usize, Vec<f32>) {
+    /// Runs a pull, calling `change` between each request and its valid response. Returns the
+    /// amount of work left to retry, and the values.
+    fn left_after(change: impl Fn(&Puller, &Message, &mut v1::PullResponse)) -> (usize, Vec<f32>) {
         let puller = puller();
         let keys: Vec<u64> = (0..64).collect();
         let mut values = vec![0.0; 64];
         let mut tables = [TableRows { variable: TABLE, keys: &keys, values: &mut values }];
-        let state = puller.watched.now();
+        let state = puller.watched.current();
         let (plan, mut work) =
             Plan::new(&state.view, &tables, None, MESSAGE_BYTES).expect("a plan");
         let messages = Plan::messages(&mut work, MESSAGE_BYTES, 1, |shard| state.route(shard));
         let mut left = 0;
         for message in messages {
             let request = plan.request(JobId(1), &message, &tables, None);
-            let mut reply =
-                v1::PullReply { parts: request.parts.iter().map(pulled).collect(), crowded: false };
+            let mut reply = v1::PullResponse {
+                parts: request.parts.iter().map(pulled).collect(),
+                crowded: false,
+            };
             change(&puller, &message, &mut reply);
-            let taken =
-                puller.take(&plan, message, reply, &mut tables, None, &mut Pulled::default());
-            left += taken.expect("an honest answer").map_or(0, |(work, _)| work.len());
+            let taken = puller.apply_response(
+                &plan,
+                message,
+                reply,
+                &mut tables,
+                None,
+                &mut Pulled::default(),
+            );
+            left += taken.expect("a valid response").map_or(0, |(work, _)| work.len());
         }
         (left, values)
     }
 
     #[test]
-    fn an_answer_of_an_epoch_below_the_highest_seen_is_not_believed() {
+    fn response_from_an_older_epoch_is_ignored() {
         assert_eq!(left_after(|_, _, _| {}), (0, vec![5.0; 64]));
         let left = left_after(|puller, message, _| {
             let part = &message.parts[0];
             let higher = Epoch(part.epoch.0 + 1);
-            puller.watched.update(|state| state.redirected(part.shard, higher, None));
+            puller.watched.update(|state| state.apply_redirect(part.shard, higher, None));
         });
         assert_eq!(left, (2, vec![0.0; 64]));
     }
 
     #[test]
-    fn a_redirect_is_learnt_and_its_part_is_asked_again() {
+    fn redirected_part_is_retried() {
         let left = left_after(|puller, message, reply| {
             let elsewhere =
                 v1::Redirect { epoch: 9, primary: Some(v1::ServerRef { node: 7, incarnation: 7 }) };
@@ -343,7 +357,7 @@ mod tests {
             if shard == ShardId(1) {
                 reply.parts[0].result = Some(PartResult::Redirect(elsewhere));
             }
-            assert_eq!(puller.watched.now().route(shard).epoch, Epoch(1));
+            assert_eq!(puller.watched.current().route(shard).epoch, Epoch(1));
         });
         assert_eq!(left.0, 1);
         assert!(left.1.contains(&5.0) && left.1.contains(&0.0));

@@ -1,4 +1,4 @@
-//! Sending gradients.
+//! The types for pushing gradients.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use downpour_core::cells::{Refusal, RefusalReason};
+use downpour_core::cells::{Rejection, RejectionReason};
 use downpour_core::id::{Epoch, Lsn, ShardId, VariableId};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -16,18 +16,19 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use crate::{Error, Floats, Pulled, StepRound};
 
-/// Pushes that a shard had acknowledged and that are lost all the same: every copy of it died, and it goes on from a checkpoint (docs/protocol.md 8.5).
+/// A range of acknowledged pushes that were lost because all replicas of a shard failed and it was
+/// restored from a checkpoint (docs/protocol.md 8.5).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RolledBack {
-    /// Which shard.
+    /// The shard that was rolled back.
     pub shard: ShardId,
-    /// That it goes on with.
+    /// The primary epoch in which the shard resumed.
     pub epoch: Epoch,
-    /// Number of the first of these pushes among the session's to this shard.
+    /// The sequence number of the session's first lost push to this shard.
     pub first: u64,
-    /// Number of the last.
+    /// The sequence number of the last lost push.
     pub last: u64,
-    /// Clocks of the first and the last; none where they are no longer known.
+    /// The clocks of the first and last lost push, if still known.
     pub clocks: Option<(u64, u64)>,
 }
 
@@ -40,116 +41,127 @@ impl fmt::Display for RolledBack {
         }
         write!(
             f,
-            ", which it had acknowledged: every copy of it died, and it goes on from a checkpoint in epoch {epoch}"
+            ", which it had acknowledged: all its replicas failed, and it was restored from a \
+             checkpoint in epoch {epoch}"
         )
     }
 }
 
-/// Gradients of one step, and first values of dense variables. Each variable appears at most once.
+/// The gradients of one step, or the initial values of dense variables. Each variable may appear at
+/// most once.
 #[derive(Clone, Debug, Default)]
 pub struct PushBatch<'a> {
-    /// Steps that the client had finished when it computed these.
+    /// The number of steps that the client had finished when it computed the gradients.
     pub clock: u64,
-    /// Of tables.
+    /// Gradients of embedding tables.
     pub rows: Vec<RowGradients<'a>>,
     /// Gradients of dense variables.
     pub dense: Vec<DenseTensor<'a>>,
-    /// First values of dense variables: a block that has a value keeps it.
+    /// Initial values of dense variables. A block that is already initialized keeps its value.
     pub values: Vec<DenseTensor<'a>>,
-    /// Given: the gradients of some variables are applied at the end of a round ([`crate::Clock`]).
+    /// If set, the gradients of the round's variables are applied when the round ends (see
+    /// [`crate::Clock`]).
     pub round: Option<StepRound>,
-    /// What the gradients were computed with. Given, servers measure how stale they are, and scale learning rates that are to heed it.
+    /// The pull that the gradients were computed from. If set, servers measure their staleness and
+    /// scale staleness-aware learning rates.
     pub read: Option<Arc<Pulled>>,
 }
 
-/// Gradients of rows of one table.
+/// Gradients for rows of one table.
 #[derive(Clone, Copy, Debug)]
 pub struct RowGradients<'a> {
-    /// The table.
+    /// The table to update.
     pub variable: VariableId,
-    /// Each once (fastest in the order of the table's [`crate::Arrangement`]): gradients of equal keys are summed before.
+    /// Unique keys; sum the gradients of duplicates first. The order of the table's
+    /// [`crate::Arrangement`] is fastest.
     pub keys: &'a [u64],
-    /// In the order of the keys: `keys.len() * dim` floats.
+    /// The gradients in key order: `keys.len() * dim` floats.
     pub gradients: Floats<'a>,
 }
 
-/// A whole dense tensor, row-major.
+/// An entire dense tensor in row-major order.
 #[derive(Clone, Copy, Debug)]
 pub struct DenseTensor<'a> {
-    /// The variable.
+    /// The dense variable to update.
     pub variable: VariableId,
-    /// All its floats.
+    /// All elements of the tensor.
     pub floats: Floats<'a>,
 }
 
-/// What became of a push: every part of it was consumed by its shard, once.
+/// The outcome of a push, each part of which was processed exactly once by its shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PushOutcome {
-    /// The LSN that each shard gave (for a part that had been applied before: one at or after it).
+    /// The LSN that each shard assigned. For a duplicate part, this is at or after the original
+    /// LSN.
     pub lsns: BTreeMap<ShardId, Lsn>,
-    /// Shards that refused their part for good, and why: whole, or [in part](Refusal::partial). The others applied theirs.
-    pub refusals: Vec<(ShardId, Refusal)>,
-    /// How far a shard's clock had gone on since what [`PushBatch::read`] says: the most of all shards. None: no shard said so.
+    /// The shards that permanently rejected their part, entirely or [partially](Refusal::partial),
+    /// with the reason. All other shards applied theirs.
+    pub rejections: Vec<(ShardId, Rejection)>,
+    /// The most that any shard's clock had advanced since [`PushBatch::read`], or `None` if no
+    /// shard reported it.
     pub stale_clocks: Option<u64>,
 }
 
 impl PushOutcome {
-    /// A shard dropped what was contributed to a round that is over there.
+    /// Returns true if a shard dropped a contribution because its round had already ended.
     #[must_use]
     pub fn late(&self) -> bool {
-        self.refusals.iter().any(|(_, refusal)| refusal.reason == RefusalReason::RoundOver)
+        self.rejections.iter().any(|(_, rejection)| rejection.reason == RejectionReason::RoundOver)
     }
 
-    /// An error when a shard refused its part, or some of it.
+    /// Checks that every shard applied its entire part.
     ///
     /// # Errors
-    /// [`Error::PushRefused`] with the first refusal.
+    /// Returns [`Error::PushRejected`] with the first rejection.
     pub fn applied(self) -> Result<Self, Error> {
-        match self.refusals.first() {
-            Some(&(shard, refusal)) => Err(Error::PushRefused { shard, refusal }),
+        match self.rejections.first() {
+            Some(&(shard, rejection)) => Err(Error::PushRejected { shard, rejection }),
             None => Ok(self),
         }
     }
 
-    /// An error when a shard refused its part as a whole. That a server has no memory for new keys is none: they stay in
-    /// [`refusals`](Self::refusals), all known keys were trained, and training may go on.
+    /// Like [`applied`](Self::applied), but tolerates new keys that a server rejected for lack of
+    /// memory. Existing keys were still updated, so training can continue. These rejections remain
+    /// in [`rejections`](Self::rejections).
     ///
     /// # Errors
-    /// [`Error::PushRefused`] with the first of these refusals.
+    /// Returns [`Error::PushRejected`] with the first rejection of an entire part.
     pub fn applied_to_known_keys(self) -> Result<Self, Error> {
-        match self.refusals.iter().find(|(_, refusal)| !refusal.partial()) {
-            Some(&(shard, refusal)) => Err(Error::PushRefused { shard, refusal }),
+        match self.rejections.iter().find(|(_, rejection)| !rejection.is_partial()) {
+            Some(&(shard, rejection)) => Err(Error::PushRejected { shard, rejection }),
             None => Ok(self),
         }
     }
 }
 
-/// The outcome of a push, to be awaited. Dropping it does not take the push back.
+/// A future for the outcome of a push. Dropping it does not cancel the push.
 ///
-/// Fails with [`Error::Unknown`] at the session's deadline (the session goes on trying as long as it is open, since later pushes need this
-/// one's numbers) or when the session ends.
+/// Fails with [`Error::Unknown`] if the session's deadline passes or the session ends. After the
+/// deadline, an open session keeps retrying the push, because later pushes depend on its sequence
+/// numbers.
 #[derive(Debug)]
 pub struct PushTicket {
-    /// Of the push's pieces, each for some of its shards.
+    /// One receiver per group of shards in the push.
     pending: Vec<oneshot::Receiver<Result<PushOutcome, Error>>>,
-    /// Of the pieces that have theirs.
+    /// The merged outcome of the groups that have completed.
     outcome: PushOutcome,
-    within: Duration,
+    timeout: Duration,
     deadline: Pin<Box<Sleep>>,
-    trouble: Arc<Mutex<String>>,
+    last_error: Arc<Mutex<String>>,
 }
 
 impl PushTicket {
     pub(crate) fn new(
         pending: Vec<oneshot::Receiver<Result<PushOutcome, Error>>>,
-        within: Duration,
-        trouble: Arc<Mutex<String>>,
+        timeout: Duration,
+        last_error: Arc<Mutex<String>>,
     ) -> Self {
-        let (outcome, deadline) = (PushOutcome::default(), Box::pin(sleep(within)));
-        PushTicket { pending, outcome, within, deadline, trouble }
+        let (outcome, deadline) = (PushOutcome::default(), Box::pin(sleep(timeout)));
+        PushTicket { pending, outcome, timeout, deadline, last_error }
     }
 
-    /// The outcome if it is there; `None` means to ask again later. After an outcome: [`Error::Unknown`].
+    /// Returns the outcome without waiting, or `None` if it is not ready. Once an outcome has been
+    /// returned, further calls return [`Error::Unknown`].
     pub fn try_outcome(&mut self) -> Option<Result<PushOutcome, Error>> {
         let gathered = self.gather(|pending| match pending.try_recv() {
             Ok(outcome) => Poll::Ready(outcome),
@@ -158,11 +170,13 @@ impl PushTicket {
         });
         match gathered {
             Poll::Ready(outcome) => Some(outcome),
-            Poll::Pending => (Instant::now() >= self.deadline.deadline()).then(|| Err(self.late())),
+            Poll::Pending => {
+                (Instant::now() >= self.deadline.deadline()).then(|| Err(self.timeout_error()))
+            }
         }
     }
 
-    /// Takes the outcomes that are there over, and gives the whole once all are.
+    /// Merges the available outcomes, and returns the result once all have arrived.
     fn gather(
         &mut self,
         mut poll: impl FnMut(
@@ -177,7 +191,7 @@ impl PushTicket {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Ok(outcome)) => {
                     self.outcome.lsns.extend(outcome.lsns);
-                    self.outcome.refusals.extend(outcome.refusals);
+                    self.outcome.rejections.extend(outcome.rejections);
                     self.outcome.stale_clocks = self.outcome.stale_clocks.max(outcome.stale_clocks);
                     self.pending.pop();
                 }
@@ -188,13 +202,14 @@ impl PushTicket {
             }
         }
         let mut outcome = std::mem::take(&mut self.outcome);
-        outcome.refusals.sort_unstable_by_key(|(shard, _)| *shard);
+        outcome.rejections.sort_unstable_by_key(|(shard, _)| *shard);
         Poll::Ready(Ok(outcome))
     }
 
-    fn late(&self) -> Error {
-        let trouble = self.trouble.lock().clone();
-        let reason = format!("not acknowledged within {:?}; last problem: {trouble}", self.within);
+    fn timeout_error(&self) -> Error {
+        let last_error = self.last_error.lock().clone();
+        let reason =
+            format!("not acknowledged within {:?}; last error: {last_error}", self.timeout);
         Error::Unknown { reason }
     }
 }
@@ -209,7 +224,7 @@ impl Future for PushTicket {
         if gathered.is_ready() {
             return gathered;
         }
-        self.deadline.as_mut().poll(context).map(|()| Err(self.late()))
+        self.deadline.as_mut().poll(context).map(|()| Err(self.timeout_error()))
     }
 }
 

@@ -1,4 +1,5 @@
-//! The task that owns the [`Outbox`] and its streams: it performs what the outbox decides.
+//! The task that owns the [`Outbox`] and its streams, and performs the I/O that the outbox
+//! requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,53 +13,55 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tonic::Status;
 
-use crate::outbox::{Cause, LinkId, OutPart, Outbox, PushId, Send, Trouble};
+use crate::outbox::{Cause, OutPart, OutRequest, Outbox, PushId, Stall, StreamId};
 use crate::push::{PushOutcome, RolledBack};
 use crate::servers::Servers;
 use crate::state::JobState;
-use crate::watch::Watched;
+use crate::watch::JobWatch;
 use crate::{Error, Pulled};
 
-/// Failed attempts in a row after which the routing looks old.
-const ATTEMPTS_UNTIL_NUDGE: u32 = 4;
-/// Between two looks at whether the oldest push is still the same: then a server may be silent, and a member that says nothing of it may be silent, too.
-const LOOK: Duration = Duration::from_secs(1);
-/// Inputs taken before the outbox is asked what to send.
+/// The number of consecutive failures after which the routing table is suspected to be stale.
+const ATTEMPTS_BEFORE_REFRESH: u32 = 4;
+/// The interval between checks that the oldest push has changed. If it has not, its server may be
+/// unresponsive, and so may the watched coordinator that has not reported that.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of inputs processed before polling the outbox for requests.
 const BATCH_MAX: usize = 64;
-/// Stretches of pushes that were rolled back that a session remembers.
+/// Maximum number of rolled-back push ranges that a session keeps.
 const ROLLED_BACK_MAX: usize = 10_000;
 
-/// What others ask of the pusher.
+/// A command for the pusher task.
 pub(crate) enum Input {
     Push(Accepted),
-    /// Answered when every push accepted so far has its outcome.
+    /// Completes when every push accepted so far has an outcome.
     Flush(oneshot::Sender<Result<(), Error>>),
 }
 
-/// A push, or what one holds for some of its shards, encoded.
+/// An encoded push, or its parts for one group of shards.
 pub(crate) struct Accepted {
     pub(crate) clock: u64,
     pub(crate) view_version: u64,
     pub(crate) read: Option<Arc<Pulled>>,
     pub(crate) parts: Vec<OutPart>,
-    /// That pulls take: a push is served by the thread that has read its rows.
+    /// The number of lanes that pulls use, so that a push is served by the thread that read its
+    /// rows.
     pub(crate) lanes: u32,
     pub(crate) outcome: oneshot::Sender<Result<PushOutcome, Error>>,
-    /// The caller's share of the bytes in flight, given back with the last outcome.
-    pub(crate) share: Arc<OwnedSemaphorePermit>,
+    /// The push's share of the in-flight byte limit, released with its last outcome.
+    pub(crate) permit: Arc<OwnedSemaphorePermit>,
 }
 
-/// Who waits for an outcome, and the share that is held until then.
+/// The sender for a push's outcome, and the permit that is held until then.
 type Waiting = (oneshot::Sender<Result<PushOutcome, Error>>, Arc<OwnedSemaphorePermit>);
 
-/// What links report.
-struct LinkEvent {
+/// A response or failure reported by a stream.
+struct StreamEvent {
     server: ServerRef,
-    link: LinkId,
-    what: Result<v1::PushReply, Status>,
+    stream: StreamId,
+    result: Result<v1::PushResponse, Status>,
 }
 
-struct OpenLink {
+struct OpenStream {
     server: ServerRef,
     requests: mpsc::UnboundedSender<v1::PushRequest>,
     task: AbortHandle,
@@ -66,28 +69,28 @@ struct OpenLink {
 
 pub(crate) struct Pusher {
     outbox: Outbox,
-    watched: Watched,
+    watched: JobWatch,
     changes: watch::Receiver<Arc<JobState>>,
-    /// Set by whoever finds that the session is over.
+    /// Set by whichever task first finds that the session has ended.
     ended: watch::Sender<Option<Error>>,
-    /// What made pushes wait last, for the messages of tickets that give up.
-    trouble: Arc<Mutex<String>>,
+    /// The most recent cause of a retry, for the error message of a ticket that times out.
+    last_error: Arc<Mutex<String>>,
     rolled_back: Arc<Mutex<Vec<RolledBack>>>,
     servers: Servers,
     started: Instant,
     waiting: BTreeMap<PushId, Waiting>,
     flushes: Vec<(PushId, oneshot::Sender<Result<(), Error>>)>,
-    links: BTreeMap<LinkId, OpenLink>,
-    /// Unbounded: what is in flight is bounded by the shares of the pushes.
-    events: mpsc::UnboundedSender<LinkEvent>,
+    streams: BTreeMap<StreamId, OpenStream>,
+    /// This channel can be unbounded, because the push permits limit what is in flight.
+    events: mpsc::UnboundedSender<StreamEvent>,
     tasks: JoinSet<()>,
 }
 
 impl Pusher {
-    /// Starts the task on `tasks`; pushes go to the returned channel.
+    /// Spawns the pusher on `tasks` and returns its input channel.
     pub(crate) fn start(
         outbox: Outbox,
-        watched: Watched,
+        watched: JobWatch,
         servers: Servers,
         ended: watch::Sender<Option<Error>>,
         trouble: Arc<Mutex<String>>,
@@ -101,13 +104,13 @@ impl Pusher {
             changes: watched.subscribe(),
             watched,
             ended,
-            trouble,
+            last_error: trouble,
             rolled_back,
             servers,
             started: Instant::now(),
             waiting: BTreeMap::new(),
             flushes: Vec::new(),
-            links: BTreeMap::new(),
+            streams: BTreeMap::new(),
             events,
             tasks: JoinSet::new(),
         };
@@ -118,16 +121,16 @@ impl Pusher {
     async fn run(
         mut self,
         mut inputs: mpsc::Receiver<Input>,
-        mut events: mpsc::UnboundedReceiver<LinkEvent>,
+        mut events: mpsc::UnboundedReceiver<StreamEvent>,
     ) {
         let mut ended = self.ended.subscribe();
         self.changes.mark_changed();
         let (mut input_batch, mut event_batch) = (Vec::new(), Vec::new());
-        let mut looks = interval(LOOK);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut stall_checks = interval(STALL_CHECK_INTERVAL);
+        stall_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut oldest = None;
         loop {
-            let wake = self.outbox.wake().map(|wake| self.started + wake);
+            let wake = self.outbox.next_wakeup().map(|wake| self.started + wake);
             tokio::select! {
                 count = inputs.recv_many(&mut input_batch, BATCH_MAX) => {
                     if count == 0 {
@@ -141,10 +144,10 @@ impl Pusher {
                     end.into_iter().for_each(|error| self.outbox.fail(error));
                 }
                 () = sleep_until(wake) => {}
-                _ = looks.tick() => {
+                _ = stall_checks.tick() => {
                     let before = std::mem::replace(&mut oldest, self.waiting.keys().next().copied());
                     if before.is_some() && before == oldest {
-                        self.watched.nudge();
+                        self.watched.refresh();
                     }
                 }
             }
@@ -179,23 +182,23 @@ impl Pusher {
                 let Accepted { clock, view_version, read, parts, lanes, .. } = push;
                 self.outbox.use_lanes(lanes);
                 let id = self.outbox.push_read(clock, view_version, read, parts);
-                self.waiting.insert(id, (push.outcome, push.share));
+                self.waiting.insert(id, (push.outcome, push.permit));
             }
             Input::Flush(done) => self.flushes.push((self.outbox.newest(), done)),
         }
     }
 
-    fn event(&mut self, event: LinkEvent) {
-        let LinkEvent { server, link, what } = event;
+    fn event(&mut self, event: StreamEvent) {
+        let StreamEvent { server, stream, result } = event;
         let now = self.now();
-        let status = match what {
-            Ok(reply) => match self.outbox.reply(link, reply, now) {
+        let status = match result {
+            Ok(reply) => match self.outbox.reply(stream, reply, now) {
                 Ok(redirects) if redirects.is_empty() => return,
                 Ok(redirects) => {
                     self.watched.update(|state| {
-                        redirects.iter().fold(false, |news, &redirect| {
+                        redirects.iter().fold(false, |changed, &redirect| {
                             let crate::outbox::Redirected { shard, epoch, primary } = redirect;
-                            state.redirected(shard, epoch, primary) || news
+                            state.apply_redirect(shard, epoch, primary) || changed
                         })
                     });
                     return;
@@ -204,13 +207,13 @@ impl Pusher {
             },
             Err(status) => status,
         };
-        if let Some(error) = refused(&status) {
+        if let Some(error) = permanent_error(&status) {
             self.outbox.fail(error);
             return;
         }
         tracing::debug!(%server, code = ?status.code(), message = status.message(), "push stream ended");
-        self.outbox.link_down(link, now);
-        if let Some(open) = self.links.remove(&link) {
+        self.outbox.stream_down(stream, now);
+        if let Some(open) = self.streams.remove(&stream) {
             open.task.abort();
         }
     }
@@ -218,14 +221,14 @@ impl Pusher {
     fn reroute(&mut self) {
         let state = self.changes.borrow_and_update().clone();
         self.outbox.reroute(|shard| state.route(shard));
-        self.outbox.set_back(|shard| state.view.orders.set_back_in(shard));
+        self.outbox.note_rollbacks(|shard| state.view.requests.rollback_epoch(shard));
         let now = self.now();
         let outbox = &mut self.outbox;
-        // A server that was replaced will not answer any more.
-        self.links.retain(|&link, open| {
+        // A server incarnation that was replaced will never respond.
+        self.streams.retain(|&stream, open| {
             let current = state.address(open.server).is_some();
             if !current {
-                outbox.link_down(link, now);
+                outbox.stream_down(stream, now);
                 open.task.abort();
             }
             current
@@ -234,40 +237,40 @@ impl Pusher {
 
     fn send(&mut self) {
         for send in self.outbox.sends(self.now()) {
-            let open = match self.links.get(&send.link) {
+            let open = match self.streams.get(&send.stream) {
                 Some(open) => open,
                 None => {
                     let open = self.open(&send);
-                    self.links.entry(send.link).or_insert(open)
+                    self.streams.entry(send.stream).or_insert(open)
                 }
             };
-            // A link that has ended says so in an event of its own.
+            // A closed stream is reported by its own event.
             let _ = open.requests.send(send.request);
         }
     }
 
-    fn open(&mut self, send: &Send) -> OpenLink {
-        let Send { server, lane, link, .. } = *send;
+    fn open(&mut self, send: &OutRequest) -> OpenStream {
+        let OutRequest { server, lane, stream, .. } = *send;
         let (requests, queue) = mpsc::unbounded_channel();
         let connected = self.servers.get(&self.changes.borrow(), server);
         let events = self.events.clone();
         let task = self.tasks.spawn(async move {
-            // Whoever listens no more needs no report.
-            let report = |what| _ = events.send(LinkEvent { server, link, what });
+            // A send error only means that the pusher has stopped.
+            let report = |result| _ = events.send(StreamEvent { server, stream, result });
             let status = match connected {
                 Some(connected) => connected.push(lane, queue, |reply| report(Ok(reply))).await,
-                None => Status::unavailable("the server's address is not known"),
+                None => Status::unavailable("the server's address is unknown"),
             };
             report(Err(status));
         });
-        OpenLink { server, requests, task }
+        OpenStream { server, requests, task }
     }
 
-    /// Hands out what the outbox has finished.
+    /// Delivers completed pushes, flushes and rollbacks from the outbox.
     fn report(&mut self) {
         while self.tasks.try_join_next().is_some() {}
         for (push, outcome) in self.outbox.take_completed() {
-            if let Some((ticket, _share)) = self.waiting.remove(&push) {
+            if let Some((ticket, _permit)) = self.waiting.remove(&push) {
                 let _ = ticket.send(outcome);
             }
         }
@@ -287,38 +290,38 @@ impl Pusher {
                 all.push(lost);
             }
         }
-        if let Some(trouble) = self.outbox.take_trouble() {
-            if trouble.attempts >= ATTEMPTS_UNTIL_NUDGE {
-                self.watched.nudge();
+        if let Some(trouble) = self.outbox.take_stall() {
+            if trouble.attempts >= ATTEMPTS_BEFORE_REFRESH {
+                self.watched.refresh();
             }
-            *self.trouble.lock() = describe(trouble, &self.changes.borrow());
+            *self.last_error.lock() = describe(trouble, &self.changes.borrow());
         }
     }
 }
 
-/// The same request would be refused again: the client and the server disagree about the contract.
-fn refused(status: &Status) -> Option<Error> {
+/// Returns an error if retrying cannot help, because client and server disagree on the protocol.
+fn permanent_error(status: &Status) -> Option<Error> {
     use tonic::Code;
     matches!(status.code(), Code::InvalidArgument | Code::OutOfRange)
         .then(|| Error::permanent("push", status))
         .flatten()
 }
 
-fn describe(trouble: Trouble, state: &JobState) -> String {
-    let Trouble { shard, cause, attempts } = trouble;
+fn describe(trouble: Stall, state: &JobState) -> String {
+    let Stall { shard, cause, attempts } = trouble;
     let cause = match cause {
-        Cause::LinkDown => "the connection broke",
+        Cause::StreamDown => "the connection was lost",
         Cause::Redirect => "the server is not its primary",
-        Cause::Gap => "the server misses an earlier push",
+        Cause::Gap => "the server is missing an earlier push",
         Cause::Retry(v1::RetryReason::Overloaded) => "the server is overloaded",
         Cause::Retry(v1::RetryReason::TooFewInSync) => "too few replicas are in sync",
-        Cause::Retry(v1::RetryReason::NoLease) => "the primary is alone and has no lease",
-        Cause::Retry(v1::RetryReason::Lost) => "every replica is gone",
+        Cause::Retry(v1::RetryReason::NoLease) => "the primary has no backup and no lease",
+        Cause::Retry(v1::RetryReason::Lost) => "all replicas are lost",
         Cause::Retry(_) => "the server is not ready",
     };
     let route = state.route(shard);
     let primary = route.primary.and_then(|server| state.address(server));
-    let primary = primary.unwrap_or("nowhere");
+    let primary = primary.unwrap_or("an unknown address");
     format!("shard {shard} at {primary}, epoch {}: {cause} ({attempts} in a row)", route.epoch)
 }
 

@@ -1,4 +1,4 @@
-//! Connections to servers, one set for each life of a server.
+//! Connections to servers, one set per server incarnation.
 
 use std::collections::HashMap;
 use std::str::FromStr;
@@ -20,19 +20,20 @@ use crate::Error;
 use crate::framed;
 use crate::state::JobState;
 
-/// How pulls and pushes travel. Both carry the same messages to the same port.
+/// The transport for pulls and pushes. Both carry the same messages to the same port.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Transport {
-    /// Frames on plain TCP connections: the faster one.
+    /// Frames over plain TCP. This is the default, and the faster option.
     #[default]
     Framed,
-    /// gRPC, for networks that route HTTP/2 and nothing else.
+    /// gRPC, for networks that route only HTTP/2.
     Grpc,
 }
 
 impl Transport {
-    /// Streams to one of so many servers that shards are dealt to, at most: in their streams requests stay in order. Several threads of a server then work for one client; where there are several servers they do so
-    /// anyway, and each message costs as much as some hundred rows.
+    /// Returns the maximum number of ordered streams per server, given the number of servers.
+    /// Multiple lanes let several threads of a single server work for one client. With several
+    /// servers that happens anyway, and each extra message costs as much as a few hundred rows.
     pub(crate) fn lanes(self, servers: usize) -> u32 {
         match self {
             Transport::Framed if servers <= 1 => LANES,
@@ -40,7 +41,7 @@ impl Transport {
         }
     }
 
-    /// Size that messages aim at (docs/measurements.md, "What was tried").
+    /// Returns the target message size (docs/measurements.md, "What was tried").
     pub(crate) fn message_bytes(self) -> usize {
         match self {
             Transport::Framed => 384 << 10,
@@ -56,23 +57,27 @@ impl FromStr for Transport {
         match name {
             "framed" => Ok(Transport::Framed),
             "grpc" => Ok(Transport::Grpc),
-            _ => Err(Error::invalid("transport", format!("{name:?} is neither framed nor grpc"))),
+            _ => Err(Error::invalid(
+                "transport",
+                format!("unknown transport {name:?}; expected framed or grpc"),
+            )),
         }
     }
 }
 
-/// Made when they are first used, dropped when their server is replaced.
+/// A pool of server connections. Each is created on first use and dropped when its server is
+/// replaced.
 #[derive(Debug)]
 pub(crate) struct Servers {
     session: SessionId,
     transport: Transport,
     lanes: u32,
-    /// What the last answer to a pull said.
+    /// Whether the last pull response reported that the server is busy with other clients.
     crowded: AtomicBool,
     known: Mutex<HashMap<ServerRef, Server>>,
 }
 
-/// One life of a server. A cheap clone.
+/// A connection to one server incarnation. Clones are cheap.
 #[derive(Clone, Debug)]
 pub(crate) enum Server {
     Framed(Arc<Framed>),
@@ -83,8 +88,8 @@ pub(crate) enum Server {
 pub(crate) struct Framed {
     address: String,
     session: SessionId,
-    /// By lane.
-    pulls: [framed::Pulls; LANES as usize],
+    /// Indexed by lane.
+    pulls: [framed::PullConnection; LANES as usize],
 }
 
 impl Servers {
@@ -98,22 +103,23 @@ impl Servers {
         }
     }
 
-    /// Those of [`Transport::lanes`] that are worth their messages now.
+    /// Returns the number of lanes to use now: one if the server is busy, otherwise
+    /// [`Transport::lanes`].
     pub(crate) fn lanes(&self) -> u32 {
         if self.crowded.load(Ordering::Relaxed) { 1 } else { self.lanes }
     }
 
-    /// A server said whether other clients keep its threads at work.
-    pub(crate) fn heard(&self, crowded: bool) {
+    /// Records whether a server reported that other clients keep its threads busy.
+    pub(crate) fn set_crowded(&self, crowded: bool) {
         self.crowded.store(crowded, Ordering::Relaxed);
     }
 
-    /// Size that messages aim at.
+    /// Returns the target message size.
     pub(crate) fn message_bytes(&self) -> usize {
         self.transport.message_bytes()
     }
 
-    /// `None` while the address of this life of the server is unknown.
+    /// Returns the connection to `server`, or `None` if the address of that incarnation is unknown.
     pub(crate) fn get(&self, state: &JobState, server: ServerRef) -> Option<Server> {
         let address = state.address(server)?;
         let mut known = self.known.lock();
@@ -145,15 +151,15 @@ impl Framed {
 }
 
 impl Server {
-    /// One pull, of shards of one lane.
+    /// Sends a pull for shards of one lane.
     ///
     /// # Errors
-    /// What the server says, or that it cannot be reached.
+    /// Fails if the server returns an error or is unreachable.
     pub(crate) async fn pull(
         &mut self,
         lane: u32,
         request: v1::PullRequest,
-    ) -> Result<v1::PullReply, Status> {
+    ) -> Result<v1::PullResponse, Status> {
         match self {
             Server::Framed(server) => {
                 let pulls = &server.pulls[lane as usize % server.pulls.len()];
@@ -163,12 +169,13 @@ impl Server {
         }
     }
 
-    /// Sends pushes of shards of one lane in order until the connection or the queue ends; `report` gets the replies. Returns why it ended.
+    /// Sends the pushes of one lane in order until the connection fails or the queue closes, and
+    /// passes each response to `report`. Returns the reason it stopped.
     pub(crate) async fn push(
         self,
         lane: u32,
         requests: mpsc::UnboundedReceiver<v1::PushRequest>,
-        mut report: impl FnMut(v1::PushReply),
+        mut report: impl FnMut(v1::PushResponse),
     ) -> Status {
         match self {
             Server::Framed(server) => {

@@ -1,11 +1,11 @@
-//! One client's membership of a job.
+//! A session: one client's membership in a job.
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use downpour_core::checkpoint::Orders;
+use downpour_core::checkpoint::JobRequests;
 use downpour_core::id::{JobId, SessionId, ShardId, VariableId};
 use downpour_core::spec::{JobSpec, Variable, VariableSpec};
 use downpour_core::view::{JobView, NodeView};
@@ -15,55 +15,58 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::buffers::Buffers;
+use crate::buffers::BufferPool;
 use crate::dense::{DenseCache, Layouts};
 use crate::encode::Encoder;
-use crate::hold::{Busy, Doing, Holder};
+use crate::hold::{BarrierTask, WorkGuard, WorkTracker};
 use crate::outbox::Outbox;
 use crate::partition::Arrangement;
 use crate::pull::{Pulled, Puller, TableRows};
 use crate::push::{PushBatch, PushTicket, RolledBack};
 use crate::pusher::{Accepted, Input, Pusher};
 use crate::servers::{Servers, Transport};
-use crate::state::{JobState, variable_difference};
-use crate::watch::Watched;
-use crate::{Coordinators, Error, Refused, encode};
+use crate::state::{JobState, variable_mismatch};
+use crate::watch::JobWatch;
+use crate::{Coordinators, Error, RejectionKind, encode};
 
-/// Renewals within a session's timeout.
-const RENEWALS: u32 = 4;
-/// Stretches of pushes that were rolled back that a renewal names, the newest.
-const TOLD_MAX: usize = 64;
-/// A view that is known to be newer should have arrived by then.
-const VIEW_PATIENCE: Duration = Duration::from_millis(500);
-/// Why a session is over, or nothing does.
-const EXPLAINED_WITHIN: Duration = Duration::from_secs(5);
+/// The number of renewals per session timeout.
+const RENEWALS_PER_TIMEOUT: u32 = 4;
+/// Maximum number of rolled-back push ranges in one renewal. The newest are sent.
+const REPORTED_ROLLBACKS_MAX: usize = 64;
+/// How long to wait for a view that is known to exist before switching the watch to another
+/// coordinator.
+const VIEW_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long [`Session::explain`] waits for the view to show why the session ended.
+const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Which job a session joins.
+/// The job that a session joins.
 #[derive(Clone, Debug)]
 pub enum Job {
-    /// The job with this definition; it is created where it does not exist.
+    /// The job with this spec, which is created if it does not exist.
     Create(JobSpec),
-    /// The job of this name, which must exist.
+    /// The existing job with this name.
     Existing(String),
 }
 
-/// How a session behaves.
+/// The configuration of a session.
 #[derive(Clone, Debug)]
 pub struct SessionOptions {
-    /// What people see in lists: host and process, for example.
+    /// A display name for listings, such as the host and process id.
     pub name: String,
-    /// Worker, evaluator or operator.
+    /// The session's role: worker, evaluator or operator.
     pub kind: SessionKind,
-    /// For a pull, retries included; for a push to be accepted; and for its outcome, counted from then.
+    /// The timeout for a pull, including retries; for a push to be accepted; and, from then, for
+    /// its outcome. Default: 30 s.
     pub deadline: Duration,
-    /// Gradient bytes that may wait for their acknowledgement, that of pushes whose ticket gave up included; [`Session::push`] waits beyond.
+    /// Maximum unacknowledged gradient bytes, including pushes whose tickets timed out.
+    /// [`Session::push`] waits at this limit. Default: 64 MiB.
     pub in_flight_bytes_max: usize,
-    /// How pulls and pushes travel.
+    /// The transport for pulls and pushes. Default: [`Transport::Framed`].
     pub transport: Transport,
 }
 
 impl SessionOptions {
-    /// A worker of this name: 30 s, 64 MiB.
+    /// Returns the default options for a worker called `name`.
     #[must_use]
     pub fn worker(name: impl Into<String>) -> Self {
         SessionOptions {
@@ -76,41 +79,45 @@ impl SessionOptions {
     }
 }
 
-/// A variable as the job has it now.
+/// The current state of a variable in a job.
 #[derive(Clone, Debug)]
 pub struct Defined {
-    /// Its number and definition.
+    /// The variable's id and definition.
     pub variable: Variable,
-    /// Dense variables: this session is to give the first values, as [`Session::define_with_values`] does.
+    /// For a dense variable, whether this session must push the initial values, as
+    /// [`Session::define_with_values`] does.
     pub initializer: bool,
-    /// Dense variables: the first values are there.
+    /// For a dense variable, whether it has its initial values.
     pub initialized: bool,
 }
 
-/// What a worker says of itself, for people.
+/// A worker's self-reported progress, for display only.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Progress {
-    /// Steps finished.
+    /// The number of steps finished.
     pub clock: u64,
-    /// Samples finished.
+    /// The number of samples processed.
     pub samples: u64,
-    /// Recent speed.
+    /// The recent throughput in samples per second.
     pub samples_per_s: f64,
-    /// Recent loss.
+    /// The recent training loss.
     pub loss: f64,
 }
 
-/// How long the newest steps of a worker took, from their rows to the acknowledgement of their push. 0: there was none.
+/// The latency of a worker's recent steps, from getting their rows to the acknowledgment of their
+/// push. Zero if there were no steps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StepTimes {
-    /// That half of them took at most, in microseconds.
+    /// The median step latency in microseconds.
     pub median_us: u64,
-    /// That 95 of 100 took at most.
+    /// The 95th percentile of step latency in microseconds.
     pub p95_us: u64,
 }
 
-/// Membership of a job: a cheap clone, all clones are one session. It is renewed in the background, and closed by [`Session::close`] or, as
-/// well as that goes, when the last clone is dropped (pushes without an outcome are then not sent again).
+/// One client's membership in a job. Clones are cheap and share the same session.
+///
+/// The session is renewed in the background. It is closed by [`Session::close`] or, on a
+/// best-effort basis, when the last clone is dropped. Pending pushes are not retried after that.
 #[derive(Clone)]
 pub struct Session(Arc<Inner>);
 
@@ -118,30 +125,31 @@ struct Inner {
     coordinators: Coordinators,
     id: SessionId,
     options: SessionOptions,
-    watched: Watched,
+    watched: JobWatch,
     puller: Puller,
     pusher: mpsc::Sender<Input>,
     in_flight: Arc<Semaphore>,
-    doing: Doing,
-    trouble: Arc<Mutex<String>>,
+    work: WorkTracker,
+    last_error: Arc<Mutex<String>>,
     rolled_back: Arc<Mutex<Vec<RolledBack>>>,
     layouts: Layouts,
-    /// Of a push, what is encoded for each lane before it is sent: a message for each server.
+    /// The bytes of a push that are encoded per lane before sending: one message per server.
     group_bytes: usize,
-    outgoing: Mutex<Buffers>,
-    /// How many seats it took among the clocks of its job, in whatever loop: shard 0 heeds no number that is not above those that were given back.
-    seats: AtomicU64,
+    outgoing: Mutex<BufferPool>,
+    /// The number of participant ids issued, across all training loops. Shard 0 ignores any id that
+    /// is not greater than those that have left.
+    participant_ids: AtomicU64,
     progress: Arc<Mutex<Option<v1::WorkerProgress>>>,
     ended: watch::Sender<Option<Error>>,
-    /// Ended with the session.
+    /// The background tasks, which are aborted when the session is dropped.
     _tasks: JoinSet<()>,
 }
 
 impl Session {
-    /// Joins a job, which is created where [`Job::Create`] says so.
+    /// Opens a session in a job. With [`Job::Create`], creates the job if it does not exist.
     ///
     /// # Errors
-    /// [`Error::JobDiffers`] names the field in which an existing job differs.
+    /// Returns [`Error::JobMismatch`] if the job exists with a different spec.
     pub async fn open(
         coordinators: &Coordinators,
         job: &Job,
@@ -155,17 +163,19 @@ impl Session {
             Job::Existing(name) => coordinators.job(name).await?.job,
         };
         let opened = coordinators.open_session(job, &options.name, options.kind).await?;
-        let broken = |problem: String| Error::Protocol { from: "the coordinator".into(), problem };
+        let protocol_error =
+            |problem: String| Error::Protocol { from: "the coordinator".into(), problem };
         let (id, renewal) = (SessionId(opened.session), Duration::from_millis(opened.timeout_ms));
         if id.0 == 0 || renewal.is_zero() {
-            return Err(broken("a session without a number or a timeout".into()));
+            return Err(protocol_error("session has no id or no timeout".into()));
         }
         let view = opened.view.map(JobView::try_from).transpose();
-        let view = view.map_err(|invalid| broken(invalid.to_string()))?;
+        let view = view.map_err(|invalid| protocol_error(invalid.to_string()))?;
         let view = view.filter(|view| view.job == job);
-        let view = view.ok_or_else(|| broken("view is not of the job".into()))?;
+        let view =
+            view.ok_or_else(|| protocol_error("view is missing or belongs to another job".into()))?;
         let nodes = opened.nodes.into_iter().map(NodeView::try_from).collect::<Result<Vec<_>, _>>();
-        let nodes = nodes.map_err(|invalid| broken(invalid.to_string()))?;
+        let nodes = nodes.map_err(|invalid| protocol_error(invalid.to_string()))?;
 
         let shards = (0..view.spec.shards).map(ShardId);
         let state = JobState::new(view, nodes);
@@ -179,40 +189,40 @@ impl Session {
             lanes,
             shards.map(|shard| state.route(shard)),
         );
-        let watched = Watched::new(state);
+        let watched = JobWatch::new(state);
         let (ended, _) = watch::channel(None);
         let progress = Arc::new(Mutex::new(None));
-        let trouble = Arc::new(Mutex::new(String::from("no answer yet")));
+        let last_error = Arc::new(Mutex::new(String::from("no response yet")));
         let rolled_back = Arc::new(Mutex::new(Vec::new()));
         let mut tasks = JoinSet::new();
         tasks.spawn(watched.clone().follow(coordinators.clone()));
         tasks.spawn(end_with_job(watched.subscribe(), id, ended.clone()));
         let renewals = coordinators.clone().with_deadline(renewal);
-        let told = Told { progress: progress.clone(), rolled_back: rolled_back.clone() };
-        tasks.spawn(renew(renewals, job, id, renewal, told, ended.clone()));
+        let report = RenewalReport { progress: progress.clone(), rolled_back: rolled_back.clone() };
+        tasks.spawn(renew(renewals, job, id, renewal, report, ended.clone()));
         let servers = Servers::new(id, options.transport, lanes);
         let pusher = Pusher::start(
             outbox,
             watched.clone(),
             servers,
             ended.clone(),
-            trouble.clone(),
+            last_error.clone(),
             rolled_back.clone(),
             &mut tasks,
         );
         let permits = in_flight_max(&options);
-        let (in_flight, doing) = (Arc::new(Semaphore::new(permits as usize)), Doing::new());
+        let (in_flight, work) = (Arc::new(Semaphore::new(permits as usize)), WorkTracker::new());
         if options.kind == SessionKind::Worker {
-            let holder = Holder {
+            let barrier_task = BarrierTask {
                 coordinators: coordinators.clone(),
                 job,
                 session: id,
                 watched: watched.clone(),
-                doing: doing.clone(),
+                work: work.clone(),
                 in_flight: (in_flight.clone(), permits),
             };
-            let everything = holder.at_once();
-            tasks.spawn(holder.run(everything));
+            let barrier_permits = barrier_task.acquire_if_active();
+            tasks.spawn(barrier_task.run(barrier_permits));
         }
         Ok(Session(Arc::new(Inner {
             coordinators: coordinators.clone(),
@@ -228,118 +238,128 @@ impl Session {
             watched,
             pusher,
             in_flight,
-            doing,
-            trouble,
+            work,
+            last_error,
             rolled_back,
             layouts: Layouts::default(),
             group_bytes,
             outgoing: Mutex::default(),
-            seats: AtomicU64::new(0),
+            participant_ids: AtomicU64::new(0),
             progress,
             ended,
             _tasks: tasks,
         })))
     }
 
-    /// Its number; it never comes back.
+    /// Returns the session's id. Ids are never reused.
     #[must_use]
     pub fn id(&self) -> SessionId {
         self.0.id
     }
 
-    /// The job's number.
+    /// Returns the job's id.
     #[must_use]
     pub fn job(&self) -> JobId {
         self.0.puller.job
     }
 
-    /// Of [`SessionOptions`].
+    /// Returns [`SessionOptions::deadline`].
     #[must_use]
     pub fn deadline(&self) -> Duration {
         self.0.options.deadline
     }
 
-    /// What is known of the job now.
+    /// Returns the latest known state of the job.
     #[must_use]
     pub fn state(&self) -> Arc<JobState> {
-        self.0.watched.now()
+        self.0.watched.current()
     }
 
-    /// What is known of the job, now and whenever it changes.
+    /// Returns a receiver that tracks the state of the job.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Arc<JobState>> {
         self.0.watched.subscribe()
     }
 
-    /// The state and its upkeep.
-    pub(crate) fn watched(&self) -> &Watched {
+    /// Returns the shared job state.
+    pub(crate) fn watched(&self) -> &JobWatch {
         &self.0.watched
     }
 
-    /// Counts the seats that it took.
-    pub(crate) fn seats(&self) -> &AtomicU64 {
-        &self.0.seats
+    /// Returns the counter of participant ids.
+    pub(crate) fn participant_ids(&self) -> &AtomicU64 {
+        &self.0.participant_ids
     }
 
-    /// Tells when the session is over.
+    /// Returns a receiver that is notified when the session ends.
     pub(crate) fn watch_end(&self) -> watch::Receiver<Option<Error>> {
         self.0.ended.subscribe()
     }
 
-    /// Why the session is over, if it is.
+    /// Returns the reason that the session ended, or `None` if it is open.
     #[must_use]
     pub fn ended(&self) -> Option<Error> {
         self.0.ended.borrow().clone()
     }
 
-    /// Whether an operator wants workers to begin no further step. Pulls and pushes work all the same. False once the session is over.
+    /// Returns true if an operator has paused the job, so that this worker should not start another
+    /// step. Pulls and pushes still work. Returns false once the session has ended.
     #[must_use]
     pub fn paused(&self) -> bool {
-        let works = self.0.options.kind == v1::SessionKind::Worker && self.ended().is_none();
-        works && self.state().view.orders.paused
+        let is_active_worker =
+            self.0.options.kind == v1::SessionKind::Worker && self.ended().is_none();
+        is_active_worker && self.state().view.requests.paused
     }
 
-    /// Waits until the job is not paused and no checkpoint wants the session to hold, or the session is over.
+    /// Waits until the job is neither paused nor at a checkpoint barrier, or the session ends.
     pub async fn resumed(&self) {
-        self.until(|orders| !orders.paused && orders.hold().is_none()).await;
+        self.until(|requests| !requests.paused && requests.barrier().is_none()).await;
     }
 
-    /// Something begins that a checkpoint at a clock is to have whole or not at all: several pushes, a round, a task. Waits while the session holds for one; and the session holds for the next
-    /// when all that this returned is dropped, everything pushed is acknowledged, and no push begins. So a single push needs none.
+    /// Starts a unit of work, such as several pushes, a round or a task, that a barrier checkpoint
+    /// must include entirely or not at all.
+    ///
+    /// Waits while the session is at a barrier. The session reaches the next barrier once all
+    /// guards are dropped and all pushes are acknowledged, so a single push needs no guard.
     ///
     /// # Errors
-    /// Why the session ended.
-    pub async fn busy(&self) -> Result<Busy, Error> {
+    /// Fails if the session has ended.
+    pub async fn start_work(&self) -> Result<WorkGuard, Error> {
         let mut ended = self.0.ended.subscribe();
-        let over = Error::SessionClosed(self.0.id);
+        let end_reason = Error::SessionClosed(self.0.id);
         tokio::select! {
             biased;
-            end = ended.wait_for(Option::is_some) => Err(end.ok().and_then(|end| end.clone()).unwrap_or(over)),
-            busy = self.0.doing.begin() => busy.ok_or(over),
+            end = ended.wait_for(Option::is_some) => Err(end.ok().and_then(|end| end.clone()).unwrap_or(end_reason)),
+            guard = self.0.work.start() => guard.ok_or(end_reason),
         }
     }
 
-    /// Whether a checkpoint wants the session to hold: who is [busy](Session::busy) ends what it has begun, and begins nothing. False once the session is over.
+    /// Returns true if a checkpoint barrier is requested. The caller should then finish its
+    /// [current work](Session::start_work) and start no more. Returns false once the session has
+    /// ended.
     #[must_use]
-    pub fn is_to_hold(&self) -> bool {
-        let works = self.0.options.kind == v1::SessionKind::Worker && self.ended().is_none();
-        works && self.state().view.orders.hold().is_some()
+    pub fn barrier_requested(&self) -> bool {
+        let is_active_worker =
+            self.0.options.kind == v1::SessionKind::Worker && self.ended().is_none();
+        is_active_worker && self.state().view.requests.barrier().is_some()
     }
 
-    /// Waits until a checkpoint wants the session to hold, or the session is over.
-    pub async fn asked_to_hold(&self) {
-        self.until(|orders| orders.hold().is_some()).await;
+    /// Waits until a checkpoint barrier is requested or the session ends.
+    pub async fn wait_for_barrier_request(&self) {
+        self.until(|requests| requests.barrier().is_some()).await;
     }
 
-    async fn until(&self, holds: impl Fn(&Orders) -> bool) {
+    async fn until(&self, condition: impl Fn(&JobRequests) -> bool) {
         let (mut ended, mut state) = (self.0.ended.subscribe(), self.watch());
         tokio::select! {
             _ = ended.wait_for(Option::is_some) => {}
-            _ = state.wait_for(|state| holds(&state.view.orders)) => {}
+            _ = state.wait_for(|state| condition(&state.view.requests)) => {}
         }
     }
 
-    /// The same error, or what lies behind it: a server may say that a session is closed, and a coordinator that it knows none of this number, before the job's view has said why.
+    /// Returns the root cause of `error` if one is found, or else `error` itself. A server or
+    /// coordinator may report a closed or unknown session before the job's view shows the reason,
+    /// such as an eviction.
     pub async fn explain(&self, error: Error) -> Error {
         let unknown = match &error {
             Error::NotFound { .. } => true,
@@ -348,31 +368,32 @@ impl Session {
         };
         let id = self.0.id;
         let mut state = self.watch();
-        let known = state.wait_for(|state| over(state, id).is_some());
-        // The member that is watched may be cut off from the one that answered.
-        let impatient = async {
+        let known = state.wait_for(|state| end_reason(state, id).is_some());
+        // The watched coordinator may be partitioned from the one that responded.
+        let refresh = async {
             loop {
-                sleep(VIEW_PATIENCE).await;
-                self.0.watched.nudge();
+                sleep(VIEW_TIMEOUT).await;
+                self.0.watched.refresh();
             }
         };
-        let looked = async {
+        let explained = async {
             tokio::select! {
-                state = known => state.ok().and_then(|state| over(&state, id)),
-                () = impatient => None,
+                state = known => state.ok().and_then(|state| end_reason(&state, id)),
+                () = refresh => None,
             }
         };
-        match timeout(EXPLAINED_WITHIN, looked).await {
+        match timeout(EXPLAIN_TIMEOUT, explained).await {
             Ok(Some(why)) if unknown || matches!(why, Error::Evicted(_)) => why,
             _ => error,
         }
     }
 
-    /// Defines variables, all or none. One that exists with an equal definition is the same variable. Repeat the call to learn whether dense
-    /// variables are initialised by now, or whether this session has become their initializer.
+    /// Defines variables atomically. Redefining a variable with an equal spec returns the existing
+    /// one. Call this again to learn whether dense variables are initialized, or whether this
+    /// session has become their initializer.
     ///
     /// # Errors
-    /// [`Error::VariableDiffers`] names the field in which an existing variable differs.
+    /// Returns [`Error::VariableMismatch`] if a variable exists with a different spec.
     pub async fn define(&self, variables: &[VariableSpec]) -> Result<Vec<Defined>, Error> {
         variables.iter().try_for_each(VariableSpec::validate)?;
         let inner = &*self.0;
@@ -381,18 +402,18 @@ impl Session {
             Ok(reply) => reply,
             Err(error) => return Err(self.explain_variables(variables, error).await),
         };
-        let broken = |problem: &str| Error::Protocol {
+        let protocol_error = |problem: &str| Error::Protocol {
             from: "the coordinator".into(),
             problem: problem.into(),
         };
         if reply.variables.len() != variables.len() {
-            return Err(broken("not as many variables as were defined"));
+            return Err(protocol_error("the number of variables does not match the request"));
         }
         let defined = reply.variables.into_iter().zip(variables).map(|(defined, wanted)| {
-            let variable = defined.variable.ok_or_else(|| broken("variable is not given"))?;
+            let variable = defined.variable.ok_or_else(|| protocol_error("variable is missing"))?;
             let variable = Variable::try_from(variable)?;
             if variable.spec.name != wanted.name {
-                return Err(broken("a definition of another variable"));
+                return Err(protocol_error("definition is for another variable"));
             }
             Ok(Defined {
                 variable,
@@ -405,41 +426,43 @@ impl Session {
         Ok(defined)
     }
 
-    /// Says that all first values of these dense variables are acknowledged.
+    /// Reports that the initial values of these dense variables are acknowledged.
     pub(crate) async fn mark_initialized(&self, variables: &[VariableId]) -> Result<(), Error> {
         self.0.coordinators.mark_initialized(self.job(), self.0.id, variables).await
     }
 
-    /// What the next renewal tells the coordinators.
+    /// Sets the progress that the next renewal reports to the coordinators.
     pub fn set_progress(&self, progress: Progress) {
         let Progress { clock, samples, samples_per_s, loss } = progress;
-        let mut told = self.0.progress.lock();
-        let before = told.take().unwrap_or_default();
-        *told = Some(v1::WorkerProgress { clock, samples, samples_per_s, loss, ..before });
+        let mut report = self.0.progress.lock();
+        let before = report.take().unwrap_or_default();
+        *report = Some(v1::WorkerProgress { clock, samples, samples_per_s, loss, ..before });
     }
 
-    /// The same of its steps.
+    /// Sets the step latencies that the next renewal reports to the coordinators.
     pub fn set_step_times(&self, times: StepTimes) {
-        let mut told = self.0.progress.lock();
-        let told = told.get_or_insert_default();
-        (told.step_median_us, told.step_p95_us) = (times.median_us, times.p95_us);
+        let mut report = self.0.progress.lock();
+        let report = report.get_or_insert_default();
+        (report.step_median_us, report.step_p95_us) = (times.median_us, times.p95_us);
     }
 
-    /// Counts what an earlier session of the same program lost to this one, which goes on from there: [`Session::rolled_back`] and the coordinators tell both.
+    /// Carries over the rolled-back pushes of an earlier session that this one continues. They are
+    /// included in [`Session::rolled_back`] and reported to the coordinators.
     pub fn inherit_rolled_back(&self, earlier: Vec<RolledBack>) {
         self.0.rolled_back.lock().splice(0..0, earlier);
     }
 
-    /// What shards lost so far of the pushes that this session had acknowledgements for, in the order in which it was found out (at most 10,000 stretches).
+    /// Returns the ranges of this session's acknowledged pushes that were rolled back, in order of
+    /// discovery. At most 10,000 ranges are kept.
     #[must_use]
     pub fn rolled_back(&self) -> Vec<RolledBack> {
         self.0.rolled_back.lock().clone()
     }
 
-    /// A cache for these dense variables.
+    /// Creates a cache for the given dense variables.
     ///
     /// # Errors
-    /// A variable is unknown or a table.
+    /// Fails if a variable is unknown or is a table.
     pub fn dense_cache(&self, variables: &[VariableId]) -> Result<DenseCache, Error> {
         let state = self.state();
         let layouts = variables.iter().map(|&variable| self.0.layouts.get(&state.view, variable));
@@ -449,20 +472,22 @@ impl Session {
         ))
     }
 
-    /// The order in which keys of a table are dealt best.
+    /// Returns the most efficient key order for a table.
     ///
     /// # Errors
-    /// The job has no such table.
+    /// Fails if the job has no such table.
     pub fn arrangement(&self, table: VariableId) -> Result<Arrangement, Error> {
         Ok(encode::table(&self.state().view, table)?.arrangement)
     }
 
-    /// Reads rows into the caller's buffers and newer dense blocks into `dense`: one round of requests, tables and dense together, at most
-    /// one small group of concurrent messages for each server. Repeats what was redirected or refused for the moment until the session's
-    /// deadline. May see pushes that are not acknowledged yet.
+    /// Reads table rows into the caller's buffers, and changed dense blocks into `dense`.
+    ///
+    /// Tables and dense variables are fetched together, in one round of concurrent requests.
+    /// Redirects and retryable errors are retried until the session's deadline. A pull may observe
+    /// pushes that are not yet acknowledged.
     ///
     /// # Errors
-    /// [`Error::Deadline`]; the buffers then hold some of the rows.
+    /// Returns [`Error::Deadline`] on a timeout, in which case the buffers may be partially filled.
     pub async fn pull(
         &self,
         tables: &mut [TableRows<'_>],
@@ -471,25 +496,31 @@ impl Session {
         self.0.puller.pull(tables, dense).await
     }
 
-    /// Takes the gradients over and returns a ticket for the outcome. Waits while more than `in_flight_bytes_max` are unacknowledged. Exactly
-    /// once: each shard applies its part once and in order, whatever fails in between. So a push whose ticket gave up is kept, and counts among
-    /// those bytes, until it is acknowledged: it is still sent again.
+    /// Queues a batch of gradients and returns a ticket for the outcome. Waits while
+    /// `in_flight_bytes_max` bytes are unacknowledged.
     ///
-    /// Dropping the future before it is done may leave the push sent to some shards only.
+    /// Each shard applies its part exactly once and in order, despite failures. A push whose ticket
+    /// has timed out is therefore still retried, and counts toward the limit until it is
+    /// acknowledged.
+    ///
+    /// This method is not cancel safe: dropping the future may leave the push sent to only some
+    /// shards.
     ///
     /// # Errors
-    /// [`Error::Deadline`] where there is no room by the session's deadline, which counts anew after the session held for a checkpoint; the batch
-    /// does not fit the variables; or the session is over. Nothing was sent then.
+    /// Returns [`Error::Deadline`] if no capacity frees up within the session's deadline, which
+    /// restarts after a checkpoint barrier. Also fails if the batch does not match the variables or
+    /// the session has ended. Nothing is sent in these cases.
     pub async fn push(&self, batch: &PushBatch<'_>) -> Result<PushTicket, Error> {
         let inner = &*self.0;
         let bytes = encode::size(batch).clamp(1, in_flight_max(&inner.options) as usize) as u32;
-        let share = Arc::new(self.room(bytes).await?);
+        let permit = Arc::new(self.acquire_permit(bytes).await?);
         let state = self.state();
         let encoder = Encoder::new(batch, &state.view, &inner.layouts)?;
         let (mut left, mut outcomes) = (encoder.shards(), Vec::new());
         let lanes = inner.puller.servers.lanes();
         let group_bytes = inner.group_bytes * lanes as usize;
-        // A shard's part is whole in one of them, so the outbox takes each as a push of its own.
+        // Each shard's part is entirely in one group, so the outbox can treat each group as a
+        // separate push.
         loop {
             let mut parts = encoder.parts(&mut left, group_bytes, &mut inner.outgoing.lock());
             if let Some(round) = &batch.round {
@@ -497,73 +528,77 @@ impl Session {
             }
             let (outcome, pending) = oneshot::channel();
             let (clock, view_version) = (batch.clock, state.view.version);
-            let (share, read) = (Arc::clone(&share), batch.read.clone());
-            let accepted = Accepted { clock, view_version, read, parts, lanes, outcome, share };
-            let refused = inner.pusher.send(Input::Push(accepted)).await.is_err();
-            if refused && outcomes.is_empty() {
+            let (permit, read) = (Arc::clone(&permit), batch.read.clone());
+            let accepted = Accepted { clock, view_version, read, parts, lanes, outcome, permit };
+            let closed = inner.pusher.send(Input::Push(accepted)).await.is_err();
+            if closed && outcomes.is_empty() {
                 return Err(self.ended().unwrap_or(Error::SessionClosed(inner.id)));
             }
-            // Where the session ended meanwhile, the sender is gone and the outcome unknown.
+            // If the session ended in the meantime, the sender is dropped and the outcome is
+            // unknown.
             outcomes.push(pending);
-            if left.is_empty() || refused {
+            if left.is_empty() || closed {
                 return Ok(PushTicket::new(
                     outcomes,
                     inner.options.deadline,
-                    inner.trouble.clone(),
+                    inner.last_error.clone(),
                 ));
             }
-            // What is encoded goes out now, and servers apply it while the rest is encoded.
+            // Send this group now, so that servers apply it while the rest is encoded.
             tokio::task::yield_now().await;
         }
     }
 
-    /// Waits for a share of the bytes in flight.
-    async fn room(&self, bytes: u32) -> Result<OwnedSemaphorePermit, Error> {
+    /// Waits for a permit for `bytes` in-flight bytes.
+    async fn acquire_permit(&self, bytes: u32) -> Result<OwnedSemaphorePermit, Error> {
         let inner = &*self.0;
         let mut ended = inner.ended.subscribe();
-        let mut share = pin!(inner.in_flight.clone().acquire_many_owned(bytes));
+        let mut permit = pin!(inner.in_flight.clone().acquire_many_owned(bytes));
         loop {
-            // A hold takes all the room for as long as the checkpoint needs: nothing is late then.
-            let holds = self.state().view.orders.hold().is_some();
+            // A barrier holds all permits for as long as the checkpoint takes, so the deadline does
+            // not apply then.
+            let condition = self.state().view.requests.barrier().is_some();
             tokio::select! {
                 biased;
                 Ok(end) = ended.wait_for(Option::is_some) => {
                     return Err(end.clone().unwrap_or(Error::SessionClosed(inner.id)));
                 }
-                share = &mut share => return share.map_err(|_| Error::SessionClosed(inner.id)),
-                () = self.until(|orders| orders.hold().is_some() != holds) => {}
-                () = sleep(inner.options.deadline), if !holds => {
-                    return Err(self.late("wait for earlier pushes"));
+                permit = &mut permit => return permit.map_err(|_| Error::SessionClosed(inner.id)),
+                () = self.until(|requests| requests.barrier().is_some() != condition) => {}
+                () = sleep(inner.options.deadline), if !condition => {
+                    return Err(self.timeout_error("wait for earlier pushes"));
                 }
             }
         }
     }
 
-    /// Pushes are not acknowledged by the session's deadline.
-    fn late(&self, what: &'static str) -> Error {
-        let last = self.0.trouble.lock().clone();
-        Error::Deadline { what, within: self.0.options.deadline, last }
+    /// Returns the error for pushes that were not acknowledged within the session's deadline.
+    fn timeout_error(&self, what: &'static str) -> Error {
+        let last = self.0.last_error.lock().clone();
+        Error::Deadline { what, timeout: self.0.options.deadline, last }
     }
 
-    /// Waits until every push accepted so far has its outcome (that of each is in its ticket).
+    /// Waits until every push accepted so far has an outcome. The outcomes are delivered through
+    /// the tickets.
     ///
     /// # Errors
-    /// [`Error::Deadline`] at the session's deadline, or why the session ended.
+    /// Returns [`Error::Deadline`] on a timeout, or the reason that the session ended.
     pub async fn flush(&self) -> Result<(), Error> {
         let inner = &*self.0;
         let (done, flushed) = oneshot::channel();
-        let over = || self.ended().unwrap_or(Error::SessionClosed(inner.id));
-        inner.pusher.send(Input::Flush(done)).await.map_err(|_| over())?;
+        let end_reason = || self.ended().unwrap_or(Error::SessionClosed(inner.id));
+        inner.pusher.send(Input::Flush(done)).await.map_err(|_| end_reason())?;
         match timeout(inner.options.deadline, flushed).await {
-            Ok(flushed) => flushed.unwrap_or_else(|_| Err(over())),
-            Err(_) => Err(self.late("flush")),
+            Ok(flushed) => flushed.unwrap_or_else(|_| Err(end_reason())),
+            Err(_) => Err(self.timeout_error("flush")),
         }
     }
 
-    /// Ends the session. Pushes without an outcome become [`Error::Unknown`]: flush before.
+    /// Closes the session. Pending pushes fail with [`Error::Unknown`], so call [`Session::flush`]
+    /// first.
     ///
     /// # Errors
-    /// See [`Coordinators::call`]; the session is over for this client all the same.
+    /// See [`Coordinators::call`]. The session is closed locally even if the call fails.
     pub async fn close(&self) -> Result<(), Error> {
         let id = self.0.id;
         end(&self.0.ended, Error::SessionClosed(id));
@@ -573,22 +608,22 @@ impl Session {
         }
     }
 
-    /// Waits until the job's view is at least this new.
+    /// Waits until the job's view reaches `version`.
     async fn wait_for_version(&self, version: u64) -> Result<(), Error> {
         let within = self.0.options.deadline;
         let mut watch = self.watch();
         let seen = watch.wait_for(|state| state.view.version >= version || state.deleted);
-        // The member that is watched may be cut off from the one that answered.
-        let impatient = async {
+        // The watched coordinator may be partitioned from the one that responded.
+        let refresh = async {
             loop {
-                sleep(VIEW_PATIENCE).await;
-                self.0.watched.nudge();
+                sleep(VIEW_TIMEOUT).await;
+                self.0.watched.refresh();
             }
         };
         let seen = async {
             tokio::select! {
                 seen = seen => seen.is_ok_and(|state| state.deleted),
-                () = impatient => false,
+                () = refresh => false,
             }
         };
         match timeout(within, seen).await {
@@ -596,23 +631,23 @@ impl Session {
             Ok(true) => Err(Error::JobDeleted),
             Err(_) => {
                 let last = format!("the view of the job did not reach version {version}");
-                Err(Error::Deadline { what: "define variables", within, last })
+                Err(Error::Deadline { what: "define variables", timeout: within, last })
             }
         }
     }
 
-    /// Makes of "already exists" an error that names the variable and the field.
+    /// Converts an "already exists" error into one that names the mismatched variable and field.
     async fn explain_variables(&self, wanted: &[VariableSpec], error: Error) -> Error {
-        if !matches!(error, Error::Refused { code: Refused::AlreadyExists, .. }) {
+        if !matches!(error, Error::Rejected { code: RejectionKind::AlreadyExists, .. }) {
             return error;
         }
         let name = self.state().view.spec.name.clone();
         let Ok(view) = self.0.coordinators.job(&name).await else { return error };
         let different = wanted.iter().find_map(|wanted| {
             let cluster = view.variables.iter().find(|known| known.spec.name == wanted.name)?;
-            let (field, cluster, value) = variable_difference(&cluster.spec, wanted)?;
+            let (field, cluster, value) = variable_mismatch(&cluster.spec, wanted)?;
             let variable = wanted.name.clone();
-            Some(Error::VariableDiffers { variable, field, cluster, wanted: value })
+            Some(Error::VariableMismatch { variable, field, cluster, wanted: value })
         });
         different.unwrap_or(error)
     }
@@ -620,26 +655,26 @@ impl Session {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        let over = self.ended.borrow().is_some();
+        let end_reason = self.ended.borrow().is_some();
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        if !over {
+        if !end_reason {
             let (coordinators, job, id) = (self.coordinators.clone(), self.puller.job, self.id);
             runtime.spawn(async move {
                 if let Err(error) = coordinators.close_session(job, id).await {
-                    tracing::debug!(session = %id, %error, "close a dropped session");
+                    tracing::debug!(session = %id, %error, "cannot close a dropped session");
                 }
             });
         }
     }
 }
 
-/// Gradient bytes that may wait for their acknowledgement, as far as they are counted.
+/// Returns the in-flight byte limit, capped at what a semaphore can count.
 fn in_flight_max(options: &SessionOptions) -> u32 {
     let most = Semaphore::MAX_PERMITS.min(u32::MAX as usize);
     options.in_flight_bytes_max.min(most) as u32
 }
 
-/// The first reason stays.
+/// Ends the session with `error`, unless it has already ended.
 fn end(ended: &watch::Sender<Option<Error>>, error: Error) {
     ended.send_if_modified(|ended| {
         let first = ended.is_none();
@@ -648,8 +683,8 @@ fn end(ended: &watch::Sender<Option<Error>>, error: Error) {
     });
 }
 
-/// What renewals tell.
-struct Told {
+/// The data that renewals report.
+struct RenewalReport {
     progress: Arc<Mutex<Option<v1::WorkerProgress>>>,
     rolled_back: Arc<Mutex<Vec<RolledBack>>>,
 }
@@ -665,19 +700,21 @@ fn wire(lost: &RolledBack) -> v1::RolledBackPushes {
     }
 }
 
-/// Keeps the session open. What cannot be reached for a while may still count as open: only an answer ends it.
+/// Renews the session periodically. Only a response can end it: while the coordinators are
+/// unreachable, it may still be open.
 async fn renew(
     coordinators: Coordinators,
     job: JobId,
     session: SessionId,
     timeout: Duration,
-    told: Told,
+    report: RenewalReport,
     ended: watch::Sender<Option<Error>>,
 ) {
     loop {
-        sleep(timeout / RENEWALS).await;
-        let mut progress = told.progress.lock().clone();
-        let lost: Vec<_> = told.rolled_back.lock().iter().rev().take(TOLD_MAX).map(wire).collect();
+        sleep(timeout / RENEWALS_PER_TIMEOUT).await;
+        let mut progress = report.progress.lock().clone();
+        let lost: Vec<_> =
+            report.rolled_back.lock().iter().rev().take(REPORTED_ROLLBACKS_MAX).map(wire).collect();
         if !lost.is_empty() {
             progress.get_or_insert_default().rolled_back = lost;
         }
@@ -686,30 +723,31 @@ async fn renew(
             Ok(false) | Err(Error::NotFound { .. }) => {
                 return end(&ended, Error::SessionClosed(session));
             }
-            Err(error) => tracing::warn!(%session, %error, "renew the session"),
+            Err(error) => tracing::warn!(%session, %error, "cannot renew the session"),
         }
     }
 }
 
-/// The watch may know sooner than a renewal.
+/// Ends the session as soon as the watch shows that it is closed, which may be before the next
+/// renewal.
 async fn end_with_job(
     mut state: watch::Receiver<Arc<JobState>>,
     session: SessionId,
     ended: watch::Sender<Option<Error>>,
 ) {
-    if let Ok(state) = state.wait_for(|state| over(state, session).is_some()).await
-        && let Some(error) = over(&state, session)
+    if let Ok(state) = state.wait_for(|state| end_reason(state, session).is_some()).await
+        && let Some(error) = end_reason(&state, session)
     {
         end(&ended, error);
     }
 }
 
-/// Why a session is over, if it is.
-fn over(state: &JobState, session: SessionId) -> Option<Error> {
+/// Returns the reason that a session has ended according to `state`, if it has.
+fn end_reason(state: &JobState, session: SessionId) -> Option<Error> {
     let view = &state.view;
     match state.deleted {
         true => Some(Error::JobDeleted),
-        false if view.orders.evicted.contains(&session) => Some(Error::Evicted(session)),
+        false if view.requests.evicted.contains(&session) => Some(Error::Evicted(session)),
         false => view.sessions.contains(session).then_some(Error::SessionClosed(session)),
     }
 }

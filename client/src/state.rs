@@ -1,4 +1,5 @@
-//! What a client knows of its job: the newest view, the servers, and what redirects told it in between.
+//! The client's knowledge of its job: the latest view, the servers, and redirects that are newer
+//! than the view.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,39 +7,40 @@ use downpour_core::id::{Epoch, NodeId, ServerRef, ShardId};
 use downpour_core::spec::{Variable, VariableSpec};
 use downpour_core::view::{JobView, NodeView};
 
-/// A job at a moment. Only goes forward: an older view, an older life of a server or an older redirect changes nothing.
+/// The known state of a job. It only moves forward: older views, server incarnations and redirects
+/// are ignored.
 #[derive(Clone, Debug)]
 pub struct JobState {
-    /// The newest view.
+    /// The latest view of the job.
     pub view: JobView,
-    /// Servers by number.
+    /// The servers, by node id.
     pub nodes: BTreeMap<NodeId, NodeView>,
-    /// Position of the coordinators' log that this contains.
+    /// The index in the coordinators' log that this state reflects.
     pub version: u64,
-    /// The job was deleted.
+    /// Whether the job was deleted.
     pub deleted: bool,
-    /// Redirects that are ahead of the view.
+    /// Redirects that are newer than the view.
     hints: BTreeMap<ShardId, (Epoch, Option<ServerRef>)>,
 }
 
-/// Where requests for a shard go now.
+/// The current destination of requests for a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Route {
-    /// Highest epoch seen.
+    /// The highest primary epoch seen.
     pub epoch: Epoch,
-    /// Its primary; `None` while it is unknown or the shard is lost.
+    /// The primary in that epoch, or `None` if it is unknown or the shard is lost.
     pub primary: Option<ServerRef>,
 }
 
 impl JobState {
-    /// From the answer that opened a session.
+    /// Creates the state from the response that opened a session.
     #[must_use]
     pub fn new(view: JobView, nodes: impl IntoIterator<Item = NodeView>) -> Self {
         let nodes = nodes.into_iter().map(|node| (node.server.node, node)).collect();
         JobState { view, nodes, version: 0, deleted: false, hints: BTreeMap::new() }
     }
 
-    /// Where `shard` is. A shard that the job does not have is nowhere.
+    /// Returns the route to `shard`. An unknown shard has epoch 0 and no primary.
     #[must_use]
     pub fn route(&self, shard: ShardId) -> Route {
         let viewed = self.view.route(shard);
@@ -52,62 +54,67 @@ impl JobState {
         }
     }
 
-    /// How many servers have a primary of the job; at least 1.
+    /// Returns the number of servers that host a primary of the job, but at least 1.
     pub(crate) fn primaries(&self) -> usize {
         let primaries = self.view.shards.iter().filter_map(|route| route.primary);
         primaries.collect::<BTreeSet<_>>().len().max(1)
     }
 
-    /// Address of one life of a server; `None` when it is not the one that is known.
+    /// Returns the address of a server, or `None` if `server` is not its latest known incarnation.
     #[must_use]
     pub fn address(&self, server: ServerRef) -> Option<&str> {
         let node = self.nodes.get(&server.node)?;
         (node.server == server).then_some(node.address.as_str())
     }
 
-    /// The variable of this name.
+    /// Returns the variable with the given name.
     #[must_use]
     pub fn variable_named(&self, name: &str) -> Option<&Variable> {
         self.view.variables.iter().find(|variable| variable.spec.name == name)
     }
 
-    /// Takes note of a view; true when it says something new. One of another name is of another job: a group of coordinators that lost its data and was founded anew counts
-    /// jobs from 1 again, and this one is gone.
-    pub(crate) fn learn_view(&mut self, view: JobView) -> bool {
+    /// Applies a view and returns true if the state changed. A view with the same job id but
+    /// another name means that this job is gone: a coordinator group that was recreated after
+    /// losing its data numbers jobs from 1 again.
+    pub(crate) fn apply_view(&mut self, view: JobView) -> bool {
         if view.job != self.view.job || view.version <= self.view.version {
             return false;
         }
         if view.spec.name != self.view.spec.name {
             return !std::mem::replace(&mut self.deleted, true);
         }
-        // The coordinators mint epochs, so a newer view has no lower one; a hint that is still ahead stays.
+        // Only coordinators create epochs, so a newer view never has a lower one. Keep the hints
+        // that are still ahead.
         self.hints.retain(|&shard, hint| view.route(shard).is_some_and(|seen| hint.0 > seen.epoch));
         self.view = view;
         true
     }
 
-    /// Takes note of a server; true when it says something new. Within one life only "judged dead" is news.
-    pub(crate) fn learn_node(&mut self, node: NodeView) -> bool {
-        let news = self.nodes.get(&node.server.node).is_none_or(|known| {
-            let (known_life, life) = (known.server.incarnation, node.server.incarnation);
-            life > known_life || (life == known_life && known.alive && !node.alive)
+    /// Applies a server update and returns true if the state changed. Within one incarnation, the
+    /// only accepted change is being marked dead.
+    pub(crate) fn apply_node(&mut self, node: NodeView) -> bool {
+        let is_newer = self.nodes.get(&node.server.node).is_none_or(|known| {
+            let (known_incarnation, incarnation) =
+                (known.server.incarnation, node.server.incarnation);
+            incarnation > known_incarnation
+                || (incarnation == known_incarnation && known.alive && !node.alive)
         });
-        if news {
+        if is_newer {
             self.nodes.insert(node.server.node, node);
         }
-        news
+        is_newer
     }
 
-    /// Takes note of a server's redirect; true when it is ahead of what is known.
-    pub(crate) fn redirected(
+    /// Applies a server's redirect and returns true if it is newer than the known route.
+    pub(crate) fn apply_redirect(
         &mut self,
         shard: ShardId,
         epoch: Epoch,
         primary: Option<ServerRef>,
     ) -> bool {
         let known = self.route(shard);
-        let news = epoch > known.epoch || (epoch == known.epoch && known.primary.is_none());
-        let useful = news
+        let is_newer = epoch > known.epoch || (epoch == known.epoch && known.primary.is_none());
+        let useful = is_newer
             && (epoch, primary) != (known.epoch, known.primary)
             && self.view.route(shard).is_some_and(|viewed| epoch > viewed.epoch);
         if useful {
@@ -117,8 +124,9 @@ impl JobState {
     }
 }
 
-/// The first field in which two definitions of one variable differ: (field, cluster's, wanted).
-pub(crate) fn variable_difference(
+/// Returns the first field in which two specs of a variable differ, as (field, cluster's value,
+/// requested value).
+pub(crate) fn variable_mismatch(
     cluster: &VariableSpec,
     wanted: &VariableSpec,
 ) -> Option<(&'static str, String, String)> {
@@ -185,14 +193,14 @@ pub(crate) mod tests {
         }
     }
 
-    /// Two shards in epoch 1: on server 1@1 and on server 2@2.
+    /// Returns a view with two shards in epoch 1, on servers 1@1 and 2@2.
     pub(crate) fn view(version: u64) -> JobView {
         let route = |primary| ShardRoute {
             epoch: Epoch(1),
             set_version: 1,
             primary: Some(primary),
             in_sync: vec![primary],
-            joining: None,
+            learner: None,
             moving: None,
         };
         JobView {
@@ -202,7 +210,7 @@ pub(crate) mod tests {
             variables: Vec::new(),
             shards: vec![route(server(1, 1)), route(server(2, 2))],
             sessions: ClosedSessions::default(),
-            orders: downpour_core::checkpoint::Orders::default(),
+            requests: downpour_core::checkpoint::JobRequests::default(),
             consistency: downpour_core::consistency::Consistency::default(),
         }
     }
@@ -212,40 +220,43 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_redirect_leads_until_the_view_has_caught_up() {
+    fn redirect_takes_precedence_until_the_view_catches_up() {
         let mut state = state();
         let shard = ShardId(0);
-        assert!(!state.redirected(shard, Epoch(1), Some(server(2, 2))), "not ahead of the view");
-        assert!(state.redirected(shard, Epoch(3), None));
+        assert!(
+            !state.apply_redirect(shard, Epoch(1), Some(server(2, 2))),
+            "not ahead of the view"
+        );
+        assert!(state.apply_redirect(shard, Epoch(3), None));
         assert_eq!(state.route(shard), Route { epoch: Epoch(3), primary: None });
-        assert!(state.redirected(shard, Epoch(3), Some(server(2, 2))));
-        assert!(!state.redirected(shard, Epoch(2), Some(server(1, 1))), "older than the hint");
+        assert!(state.apply_redirect(shard, Epoch(3), Some(server(2, 2))));
+        assert!(!state.apply_redirect(shard, Epoch(2), Some(server(1, 1))), "older than the hint");
         let mut newer = view(2);
         newer.shards[0].epoch = Epoch(2);
-        assert!(state.learn_view(newer));
+        assert!(state.apply_view(newer));
         assert_eq!(state.route(shard).epoch, Epoch(3), "still ahead");
         let mut newest = view(3);
         newest.shards[0].epoch = Epoch(3);
-        assert!(state.learn_view(newest));
-        assert_eq!(state.route(shard).primary, Some(server(1, 1)), "what is committed counts");
-        assert!(!state.redirected(ShardId(9), Epoch(9), None), "no such shard");
+        assert!(state.apply_view(newest));
+        assert_eq!(state.route(shard).primary, Some(server(1, 1)), "the committed route wins");
+        assert!(!state.apply_redirect(ShardId(9), Epoch(9), None), "no such shard");
     }
 
     #[test]
-    fn a_job_of_the_same_number_and_another_name_is_another_one() {
+    fn same_job_id_with_another_name_means_deleted() {
         let mut state = state();
         let mut other = view(2);
         other.spec.name += "-2";
-        assert!(state.learn_view(other.clone()) && state.deleted);
-        assert!(!state.learn_view(other));
+        assert!(state.apply_view(other.clone()) && state.deleted);
+        assert!(!state.apply_view(other));
         assert_eq!(state.view, view(1));
     }
 
     #[test]
-    fn an_address_belongs_to_one_life() {
+    fn address_belongs_to_one_incarnation() {
         let mut state = state();
         assert_eq!(state.address(server(1, 1)), Some("127.0.0.1:7001"));
-        state.learn_node(node(1, 5, true));
+        state.apply_node(node(1, 5, true));
         assert_eq!(state.address(server(1, 1)), None);
     }
 }

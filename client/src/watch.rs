@@ -1,4 +1,4 @@
-//! Keeps a [`JobState`] up to date through any member that answers.
+//! Keeps a [`JobState`] up to date by watching any reachable coordinator.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,27 +13,27 @@ use tonic::{Status, Streaming};
 use crate::state::JobState;
 use crate::{Coordinators, Error};
 
-/// A watch that was just begun is not left because somebody is impatient.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// A member tells all it knows at once. One that says nothing for so long is left for another, at first; twice as long after each that was, for what it says may be long,
-/// and the way to all of them slow.
-const SILENCE_MIN: Duration = Duration::from_millis(400);
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// The minimum age of a watch before a refresh request switches it to another coordinator.
+const WATCH_AGE_MIN: Duration = Duration::from_secs(1);
+/// The initial timeout for the first event, which a coordinator sends immediately. It doubles after
+/// each expiry, because the event may be large and the network slow.
+const FIRST_EVENT_TIMEOUT_MIN: Duration = Duration::from_millis(400);
+const FIRST_EVENT_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
-/// The newest state of a job, and a way to say that it looks old.
+/// The latest state of a job, with a way to request a refresh.
 #[derive(Clone, Debug)]
-pub(crate) struct Watched {
+pub(crate) struct JobWatch {
     state: Arc<watch::Sender<Arc<JobState>>>,
-    nudge: Arc<Notify>,
+    refresh: Arc<Notify>,
 }
 
-impl Watched {
+impl JobWatch {
     pub(crate) fn new(state: JobState) -> Self {
         let (state, _) = watch::channel(Arc::new(state));
-        Watched { state: Arc::new(state), nudge: Arc::new(Notify::new()) }
+        JobWatch { state: Arc::new(state), refresh: Arc::new(Notify::new()) }
     }
 
-    pub(crate) fn now(&self) -> Arc<JobState> {
+    pub(crate) fn current(&self) -> Arc<JobState> {
         self.state.borrow().clone()
     }
 
@@ -41,39 +41,41 @@ impl Watched {
         self.state.subscribe()
     }
 
-    /// Changes the state; `change` says whether it did.
+    /// Modifies the state. Subscribers are notified if `change` returns true.
     pub(crate) fn update(&self, change: impl FnOnce(&mut JobState) -> bool) {
         self.state.send_if_modified(|state| change(Arc::make_mut(state)));
     }
 
-    /// What this state says does not work: ask another member.
-    pub(crate) fn nudge(&self) {
-        self.nudge.notify_one();
+    /// Signals that the state appears stale, so that the watch switches to another coordinator.
+    pub(crate) fn refresh(&self) {
+        self.refresh.notify_one();
     }
 
-    /// Follows the job until this is dropped. Survives every failure: the state is then as old as the last answer, and the data plane goes on
-    /// with it.
+    /// Watches the job until this future is dropped, reconnecting after every failure. In the
+    /// meantime, pulls and pushes continue with the last known state.
     pub(crate) async fn follow(self, coordinators: Coordinators) {
-        let job = self.now().view.job;
-        let (mut turn, mut attempt, mut silence) = (0, 0, SILENCE_MIN);
+        let job = self.current().view.job;
+        let (mut turn, mut attempt, mut first_event_timeout) = (0, 0, FIRST_EVENT_TIMEOUT_MIN);
         loop {
-            let begun = Instant::now();
-            let ended = match timeout(silence, begin(&coordinators, job, turn)).await {
+            let started = Instant::now();
+            let ended = match timeout(first_event_timeout, open_watch(&coordinators, job, turn))
+                .await
+            {
                 Ok(Ok(events)) => {
-                    silence = SILENCE_MIN;
-                    self.follow_one(&coordinators, events, begun).await
+                    first_event_timeout = FIRST_EVENT_TIMEOUT_MIN;
+                    self.follow_one(&coordinators, events, started).await
                 }
                 Ok(Err(status)) => Err(status.message().to_owned()),
                 Err(_) => {
-                    silence = (2 * silence).min(SILENCE_MAX);
-                    Err("the member says nothing".into())
+                    first_event_timeout = (2 * first_event_timeout).min(FIRST_EVENT_TIMEOUT_MAX);
+                    Err("the coordinator sent no initial event".into())
                 }
             };
             if let Err(problem) = ended {
                 tracing::debug!(%job, problem, "watch ended");
             }
             turn += 1;
-            attempt = if begun.elapsed() > PATIENCE { 0 } else { attempt + 1 };
+            attempt = if started.elapsed() > WATCH_AGE_MIN { 0 } else { attempt + 1 };
             tokio::time::sleep(coordinators.stream_backoff(attempt)).await;
         }
     }
@@ -82,15 +84,15 @@ impl Watched {
         &self,
         coordinators: &Coordinators,
         (mut events, mut next): (Streaming<v1::WatchEvent>, Option<v1::WatchEvent>),
-        begun: Instant,
+        started: Instant,
     ) -> Result<(), String> {
-        let impatient = async {
-            tokio::time::sleep_until(begun + PATIENCE).await;
-            self.nudge.notified().await;
+        let refresh_requested = async {
+            tokio::time::sleep_until(started + WATCH_AGE_MIN).await;
+            self.refresh.notified().await;
         };
         let follow = async {
             while let Some(event) = next {
-                coordinators.learn(event.coordinators.clone(), event.coordinators_version);
+                coordinators.update_members(event.coordinators.clone(), event.coordinators_version);
                 let event = Event::read(event).map_err(|error| error.to_string())?;
                 self.update(|state| event.apply(state));
                 next = events.message().await.map_err(|status| status.message().to_owned())?;
@@ -99,13 +101,13 @@ impl Watched {
         };
         tokio::select! {
             ended = follow => ended,
-            () = impatient => Err("left for another member".into()),
+            () = refresh_requested => Err("switching to another coordinator".into()),
         }
     }
 }
 
-/// What a member says of a job, and the first of it.
-async fn begin(
+/// Opens a watch on a job, and returns the stream and its first event.
+async fn open_watch(
     coordinators: &Coordinators,
     job: JobId,
     turn: usize,
@@ -119,7 +121,7 @@ async fn begin(
 
 struct Event {
     version: u64,
-    whole: bool,
+    full: bool,
     jobs: Vec<JobView>,
     deleted: Vec<JobId>,
     nodes: Vec<NodeView>,
@@ -129,36 +131,38 @@ impl Event {
     fn read(event: v1::WatchEvent) -> Result<Self, Error> {
         Ok(Event {
             version: event.version,
-            whole: event.whole,
+            full: event.full,
             jobs: event.jobs.into_iter().map(JobView::try_from).collect::<Result<_, _>>()?,
             deleted: event.deleted_jobs.into_iter().map(JobId).collect(),
             nodes: event.nodes.into_iter().map(NodeView::try_from).collect::<Result<_, _>>()?,
         })
     }
 
-    /// True when it says something new. A member that is behind is not listened to until it has caught up.
+    /// Applies the event and returns true if the state changed. Events from a lagging coordinator
+    /// are ignored until it catches up.
     fn apply(self, state: &mut JobState) -> bool {
         if self.version < state.version {
             return false;
         }
         let job = state.view.job;
         let gone = self.deleted.contains(&job)
-            || (self.whole && self.jobs.iter().all(|view| view.job != job));
-        // A member may not have heard of a job that was just created; once a version is known that holds it, absence means deletion.
-        let deleted = gone && !state.deleted && (state.version > 0 || !self.whole);
-        let mut news = deleted;
+            || (self.full && self.jobs.iter().all(|view| view.job != job));
+        // A coordinator may not have seen a newly created job yet. Absence means deletion only once
+        // a version that contains the job is known.
+        let deleted = gone && !state.deleted && (state.version > 0 || !self.full);
+        let mut changed = deleted;
         state.deleted |= deleted;
         if !gone {
-            news |= self.version > state.version;
+            changed |= self.version > state.version;
             state.version = self.version;
         }
         for view in self.jobs {
-            news |= state.learn_view(view);
+            changed |= state.apply_view(view);
         }
         for node in self.nodes {
-            news |= state.learn_node(node);
+            changed |= state.apply_node(node);
         }
-        news
+        changed
     }
 }
 
@@ -167,12 +171,12 @@ mod tests {
     use super::*;
     use crate::state::tests::{node, state, view};
 
-    fn event(version: u64, whole: bool, jobs: Vec<JobView>) -> Event {
-        Event { version, whole, jobs, deleted: Vec::new(), nodes: Vec::new() }
+    fn event(version: u64, full: bool, jobs: Vec<JobView>) -> Event {
+        Event { version, full, jobs, deleted: Vec::new(), nodes: Vec::new() }
     }
 
     #[test]
-    fn a_member_that_is_behind_is_not_listened_to() {
+    fn events_from_a_lagging_member_are_ignored() {
         let mut state = state();
         assert!(event(10, true, vec![view(5)]).apply(&mut state));
         assert!(!event(9, true, vec![view(6)]).apply(&mut state));
@@ -185,9 +189,12 @@ mod tests {
     }
 
     #[test]
-    fn a_job_is_deleted_by_name_or_by_its_absence_from_what_is_newer() {
+    fn job_is_deleted_explicitly_or_by_later_absence() {
         let mut fresh = state();
-        assert!(!event(3, true, Vec::new()).apply(&mut fresh), "not heard of it yet");
+        assert!(
+            !event(3, true, Vec::new()).apply(&mut fresh),
+            "the member has not seen the job yet"
+        );
         assert!(!fresh.deleted);
         event(4, true, vec![view(2)]).apply(&mut fresh);
         assert!(event(5, true, Vec::new()).apply(&mut fresh));
@@ -199,14 +206,16 @@ mod tests {
     }
 
     #[test]
-    fn servers_only_get_newer() {
+    fn server_state_only_moves_forward() {
         let mut state = state();
-        let with =
-            |life, alive| Event { nodes: vec![node(1, life, alive)], ..event(1, false, vec![]) };
+        let with = |incarnation, alive| Event {
+            nodes: vec![node(1, incarnation, alive)],
+            ..event(1, false, vec![])
+        };
         assert!(with(20, true).apply(&mut state));
         assert!(!with(19, true).apply(&mut state));
         assert!(with(20, false).apply(&mut state));
-        assert!(!with(20, true).apply(&mut state), "the dead stay dead");
+        assert!(!with(20, true).apply(&mut state), "a dead incarnation stays dead");
         assert!(with(21, true).apply(&mut state));
     }
 }

@@ -1,4 +1,5 @@
-//! Where shards should go, by what the servers report: the committed state and the reports, as the pure planner wants them, and its plan as commands.
+//! Adapts the committed state and the servers' load reports to the pure rebalancing planner, and
+//! turns its plan into placement commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,37 +10,41 @@ use downpour_core::view::Admission;
 use parking_lot::Mutex;
 
 use crate::liveness::Liveness;
-use crate::room::{Rooms, capacity};
-use crate::state::moves::{Placement, Placing};
-use crate::state::{Cluster, Life};
+use crate::room::{ClusterHeadroom, capacity};
+use crate::state::moves::{Placement, PlacementAction};
+use crate::state::{Cluster, ServerStatus};
 
-/// When an operator asks.
-pub const BY_HAND: Options =
+/// Planner options for a rebalance that an operator requests.
+pub const MANUAL_OPTIONS: Options =
     Options { start: 1.08, goal: 1.05, steps_max: 4096, promotions_only: false };
-/// When the leader looks by itself: only what is worth it, and a part at a time, for what is measured changes with each.
-pub const BY_ITSELF: Options =
+/// Planner options for automatic rebalancing. The threshold is higher and the plan is short,
+/// because every step changes the measured load.
+pub const AUTO_OPTIONS: Options =
     Options { start: 1.15, goal: 1.07, steps_max: 16, promotions_only: false };
 
-/// Most moves in one command.
+/// Maximum number of moves in one command.
 const LIST_MAX: usize = 1000;
 
-/// A plan with its reasons.
+/// A rebalancing plan, with a reason for each placement.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Planned {
-    /// What is to be committed.
+pub struct RebalancePlan {
+    /// The placements to commit.
     pub placements: Vec<Placement>,
-    /// Of each server its work, in parts of the whole: before and after.
+    /// Each server's fraction of the total load, before and after the plan.
     pub shares: Vec<(ServerRef, f64, f64)>,
-    /// Copies on servers that are drained which nobody can take.
+    /// Number of replicas on draining servers that no other server can accept.
     pub stuck: usize,
-    /// Some of these for want of room alone, which reports may bring without a commit.
-    pub full: bool,
+    /// True if some replicas are stuck only for lack of capacity. New load reports can change this
+    /// without a commit.
+    pub out_of_capacity: bool,
 }
 
-impl Planned {
-    /// What can be committed now, and no more than one command takes: the first of each shard, and none of one that moves already. The rest is planned anew after it.
+impl RebalancePlan {
+    /// Returns the placements that can be committed now, at most one command's worth: the first
+    /// placement of each shard that is not already moving. The caller plans the rest again
+    /// afterward.
     #[must_use]
-    pub fn due(&self, cluster: &Cluster) -> Vec<Placement> {
+    pub fn next_batch(&self, cluster: &Cluster) -> Vec<Placement> {
         let mut seen = BTreeSet::new();
         let moves = |one: &Placement| {
             let route = cluster.job(one.job).and_then(|job| job.view.route(one.shard));
@@ -51,7 +56,10 @@ impl Planned {
     }
 }
 
-/// What should be done: for one job, or for all. `more` servers are taken to be there besides. Planning may take long: reports are locked only while they are read, for who comes with a heartbeat waits for that.
+/// Plans a rebalance of one job (`only`) or of all jobs, assuming `more` additional servers.
+///
+/// Planning can be slow, so `liveness` is locked only while the reports are read. Heartbeats wait
+/// for that lock.
 #[must_use]
 pub fn plan(
     cluster: &Cluster,
@@ -59,12 +67,13 @@ pub fn plan(
     only: Option<JobId>,
     more: u32,
     options: Options,
-) -> Planned {
-    let (servers, shards) = board(cluster, &liveness.lock(), only, more);
+) -> RebalancePlan {
+    let (servers, shards) = planner_input(cluster, &liveness.lock(), only, more);
     let plan = rebalance::plan(&servers, &shards, options);
-    planned(cluster, &servers, &shards, plan, |step, from| {
+    to_rebalance_plan(cluster, &servers, &shards, plan, |step, from| {
         format!(
-            "{from} has {:.2} times its part of the work and {:.2} times that of the memory, this shard is {:.1} % of all work",
+            "{from} has {:.2}x its fair share of load and {:.2}x its fair share of memory; this \
+             shard is {:.1}% of the total load",
             step.from.work,
             step.from.memory,
             100.0 * step.share,
@@ -72,30 +81,33 @@ pub fn plan(
     })
 }
 
-/// The moves away from servers that are drained, as far as there is somebody to go to; see [`rebalance::evacuate`].
+/// Plans moves off draining servers, as far as other servers can accept the replicas. See
+/// [`rebalance::evacuate`].
 #[must_use]
 pub fn evacuations(
     cluster: &Cluster,
     liveness: &Mutex<Liveness>,
     tried: &BTreeMap<(JobId, ShardId), ServerRef>,
-) -> Planned {
+) -> RebalancePlan {
     let mut nodes = cluster.nodes.values().map(|node| &node.view);
     if !nodes.any(|view| view.alive && view.admission == Admission::Draining) {
-        return Planned::default();
+        return RebalancePlan::default();
     }
-    let (servers, shards) = board(cluster, &liveness.lock(), None, 0);
+    let (servers, shards) = planner_input(cluster, &liveness.lock(), None, 0);
     let plan = rebalance::evacuate(&servers, &shards, tried);
-    planned(cluster, &servers, &shards, plan, |_, from| format!("{from} is being drained"))
+    to_rebalance_plan(cluster, &servers, &shards, plan, |_, from| {
+        format!("{from} is being drained")
+    })
 }
 
-/// As the planner wants them.
-fn board(
+/// Returns the live servers and their shards in the planner's input format.
+fn planner_input(
     cluster: &Cluster,
     liveness: &Liveness,
     only: Option<JobId>,
     more: u32,
 ) -> (Vec<Server>, Vec<Shard>) {
-    let rooms = Rooms::new(cluster, liveness);
+    let headroom = ClusterHeadroom::new(cluster, liveness);
     let nodes = cluster.nodes.values().map(|node| &node.view).filter(|view| view.alive);
     let mut servers: Vec<Server> = nodes
         .map(|view| {
@@ -103,33 +115,33 @@ fn board(
             Server {
                 server: view.server,
                 zone: view.zone.clone(),
-                open: cluster.takes_copies(view.server),
-                leaves: view.admission == Admission::Draining,
+                open: cluster.accepts_replicas(view.server),
+                draining: view.admission == Admission::Draining,
                 cores: load.cores,
                 capacity: capacity(&load),
-                room: rooms.of(view.server),
+                headroom: headroom.of(view.server),
             }
         })
         .collect();
-    servers.extend(to_come(cluster, &servers, more));
+    servers.extend(hypothetical_servers(cluster, &servers, more));
     let routes = cluster.routes().filter(|(_, _, _, route)| !route.lost());
     let shards = routes.filter_map(|(job, shard, replicas, route)| {
         let wanted = only.is_none_or(|only| only == job);
         let report = liveness.last_report(job, shard).unwrap_or_default();
-        let after_moves = |member: &ServerRef| match route.moving {
-            Some(moving) if moving.from == *member => moving.to,
-            _ => *member,
+        let after_moves = |replica: &ServerRef| match route.moving {
+            Some(moving) if moving.from == *replica => moving.to,
+            _ => *replica,
         };
-        let members = route.in_sync.iter().chain(&route.joining);
-        let mut members: Vec<ServerRef> = members.map(after_moves).collect();
-        members.sort_unstable();
-        members.dedup();
+        let replica_set = route.in_sync.iter().chain(&route.learner);
+        let mut replica_set: Vec<ServerRef> = replica_set.map(after_moves).collect();
+        replica_set.sort_unstable();
+        replica_set.dedup();
         Some(Shard {
             job,
             shard,
             primary: after_moves(&route.primary?),
-            members,
-            bytes: report.copy_bytes,
+            replicas: replica_set,
+            bytes: report.replica_bytes,
             pulls: Traffic { rows: report.pull_rows_per_s, bytes: report.pull_bytes_per_s },
             pushes: Traffic { rows: report.rows_per_s, bytes: report.log_bytes_per_s },
             settled: wanted && is_settled(cluster, route, replicas),
@@ -138,50 +150,53 @@ fn board(
     (servers, shards.collect())
 }
 
-/// Servers that are not there yet: open, empty, and made like the one that registered last. They have no incarnation, and numbers above all others.
-fn to_come(cluster: &Cluster, servers: &[Server], more: u32) -> Vec<Server> {
+/// Returns `more` hypothetical servers that are open, empty and sized like the most recently
+/// registered server. They have no incarnation, and their node IDs are above all existing ones.
+fn hypothetical_servers(cluster: &Cluster, servers: &[Server], more: u32) -> Vec<Server> {
     let newest = servers.iter().max_by_key(|one| one.server.incarnation).cloned();
     let last = cluster.nodes.keys().next_back().map_or(0, |node| node.0);
     let server = |number| {
         let server = ServerRef { node: NodeId(number), incarnation: Incarnation(0) };
-        let like = newest.clone()?;
-        let room = rebalance::Room((like.capacity > 0).then_some(like.capacity));
-        Some(Server { server, open: true, leaves: false, room, ..like })
+        let template = newest.clone()?;
+        let free = rebalance::Headroom((template.capacity > 0).then_some(template.capacity));
+        Some(Server { server, open: true, draining: false, headroom: free, ..template })
     };
     (1..=more).filter_map(|one| server(last.saturating_add(one))).collect()
 }
 
-/// Whether there is nothing else to be done with it first.
+/// Returns true if the shard is fully replicated on live servers and has no learner or move.
 fn is_settled(cluster: &Cluster, route: &ShardRoute, replicas: u32) -> bool {
-    let alive = route.in_sync.iter().all(|member| cluster.life(*member) == Life::Alive);
-    let whole = route.in_sync.len() == replicas as usize;
-    alive && whole && route.joining.is_none() && route.moving.is_none()
+    let alive =
+        route.in_sync.iter().all(|replica| cluster.server_status(*replica) == ServerStatus::Alive);
+    let fully_replicated = route.in_sync.len() == replicas as usize;
+    alive && fully_replicated && route.learner.is_none() && route.moving.is_none()
 }
 
-/// With a reason for each step, made of it and of the name of the server that it takes from.
-fn planned(
+/// Converts the planner's steps to placements. `reason` builds each explanation from the step and
+/// the name of its source server.
+fn to_rebalance_plan(
     cluster: &Cluster,
     servers: &[Server],
     shards: &[Shard],
     plan: Plan,
     reason: impl Fn(&Step, &str) -> String,
-) -> Planned {
+) -> RebalancePlan {
     let Plan { steps, before, after, stuck, full } = plan;
     let placement = |step: &Step| {
         let &Shard { job, shard, primary, .. } = shards.get(step.shard)?;
         let route = cluster.job(job)?.view.route(shard)?;
         let (placing, from) = match step.change {
-            Change::Promote(to) => (Placing::Promote(to), primary),
-            Change::Move(moving) => (Placing::Move(moving), moving.from),
+            Change::Promote(to) => (PlacementAction::Promote(to), primary),
+            Change::Move(moving) => (PlacementAction::Move(moving), moving.from),
         };
         let reason = reason(step, &cluster.name(from));
         Some(Placement::of((job, shard, route), placing, &reason))
     };
     let shares = servers.iter().zip(before).zip(after);
-    Planned {
+    RebalancePlan {
         placements: steps.iter().filter_map(placement).collect(),
         shares: shares.map(|((server, before), after)| (server.server, before, after)).collect(),
         stuck,
-        full,
+        out_of_capacity: full,
     }
 }

@@ -1,4 +1,4 @@
-//! Work that goes on beside other work, one piece at a time for each key: a disk or a bucket that hangs holds up nothing else.
+//! Background tasks, at most one per key, so that a hung disk or bucket blocks only its own key.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -8,34 +8,37 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 use tracing::warn;
 
-/// What takes longer is broken off; whoever looks next begins it again.
-const PATIENCE: Duration = Duration::from_secs(900);
+/// Time after which a task is aborted. The caller's next check starts it again.
+const TASK_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// See the module. All of it ends when this is dropped.
+/// A set of background tasks with at most one task per key. Dropping it aborts all tasks.
 #[derive(Debug)]
-pub(crate) struct Beside<K> {
+pub(crate) struct KeyedTasks<K> {
     tasks: JoinSet<()>,
     running: BTreeMap<K, AbortHandle>,
 }
 
-impl<K: Ord> Beside<K> {
+impl<K: Ord> KeyedTasks<K> {
     pub(crate) fn new() -> Self {
-        Beside { tasks: JoinSet::new(), running: BTreeMap::new() }
+        KeyedTasks { tasks: JoinSet::new(), running: BTreeMap::new() }
     }
 
-    /// Whether there is work of this key.
+    /// Returns true if a task with this key is running.
     pub(crate) fn is_busy(&self, key: &K) -> bool {
         self.running.get(key).is_some_and(|task| !task.is_finished())
     }
 
-    /// Begins `work`, unless there is some of this key.
-    pub(crate) fn begin(&mut self, key: K, work: impl Future<Output = ()> + Send + 'static) {
+    /// Spawns `work` unless a task with this key is already running.
+    pub(crate) fn spawn(&mut self, key: K, work: impl Future<Output = ()> + Send + 'static) {
         while self.tasks.try_join_next().is_some() {}
         self.running.retain(|_, task| !task.is_finished());
         if let Entry::Vacant(free) = self.running.entry(key) {
             free.insert(self.tasks.spawn(async {
-                if timeout(PATIENCE, work).await.is_err() {
-                    warn!("broken off after {PATIENCE:?}, to be begun again: a disk or bucket hangs, or has too much to do");
+                if timeout(TASK_TIMEOUT, work).await.is_err() {
+                    warn!(
+                        "background task timed out after {TASK_TIMEOUT:?} and will be retried; a \
+                         disk or bucket may be hung or overloaded"
+                    );
                 }
             }));
         }
@@ -48,28 +51,28 @@ mod tests {
     use tokio::sync::mpsc;
 
     #[tokio::test]
-    async fn what_hangs_holds_up_its_own_key_alone() {
-        let (told, mut heard) = mpsc::unbounded_channel();
-        let mut beside = Beside::new();
+    async fn hung_task_blocks_only_its_own_key() {
+        let (sender, mut receiver) = mpsc::unbounded_channel();
+        let mut tasks = KeyedTasks::new();
         let work = |key, hangs: bool| {
-            let told = told.clone();
+            let sender = sender.clone();
             async move {
-                told.send(key).expect("heard");
+                sender.send(key).expect("receiver is alive");
                 if hangs {
                     std::future::pending::<()>().await;
                 }
             }
         };
-        beside.begin("bucket", work("bucket", true));
-        assert_eq!(heard.recv().await, Some("bucket"));
+        tasks.spawn("bucket", work("bucket", true));
+        assert_eq!(receiver.recv().await, Some("bucket"));
         for _ in 0..3 {
-            beside.begin("bucket", work("bucket", true));
-            beside.begin("disk", work("disk", false));
-            assert_eq!(heard.recv().await, Some("disk"), "and the bucket's not twice");
-            while beside.is_busy(&"disk") {
+            tasks.spawn("bucket", work("bucket", true));
+            tasks.spawn("disk", work("disk", false));
+            assert_eq!(receiver.recv().await, Some("disk"), "the bucket task must not start twice");
+            while tasks.is_busy(&"disk") {
                 tokio::task::yield_now().await;
             }
         }
-        assert!(beside.is_busy(&"bucket"));
+        assert!(tasks.is_busy(&"bucket"));
     }
 }

@@ -1,7 +1,8 @@
-//! What may enter the log, and its encoding there.
+//! Commands of the Raft log and their encoding.
 //!
-//! A change that somebody asks for is logged as the request that asked: [`Logged`] wraps the messages of the wire contract, whose rules of
-//! compatibility are also those of the log. [`Command`] is the same, checked: what a handler lets through, and what apply reads.
+//! A client's change is logged as the request that asked for it: [`Logged`] wraps the wire
+//! messages, so the log follows the compatibility rules of the wire contract. [`Command`] is the
+//! validated form, which handlers check before proposing and the state machine applies.
 
 pub mod deleting;
 pub mod saving;
@@ -10,54 +11,56 @@ use std::collections::BTreeMap;
 
 use downpour_checkpoint::manifest::CHAIN_MAX;
 use downpour_checkpoint::name::CheckpointName;
-use downpour_core::checkpoint::{RestoreOrder, SetBack};
+use downpour_core::checkpoint::{RestoreSpec, Rollback};
 use downpour_core::consistency::{Consistency, Mode};
 use downpour_core::id::{Epoch, JobId, Lsn, NodeId, ServerRef, SessionId, ShardId, VariableId};
-use downpour_core::ledger::{Advance, Ledger, Plan};
+use downpour_core::ledger::{Advance, Plan, TaskQueue};
 use downpour_core::spec::{JobSpec, Variable, VariableSpec, check_name, check_range};
 use downpour_core::view::Admission;
 use downpour_proto::{Invalid, clock, convert, v1};
 use prost::Message;
 
-use crate::state::deletions::Filed;
-use crate::state::joins::Join;
-use crate::state::lost::{Again, SettingBack};
-use crate::state::moves::{Placement, Placing};
+use crate::state::deletions::CheckpointRef;
+use crate::state::joins::LearnerAssignment;
+use crate::state::lost::{RollbackPlan, ShardRecovery};
+use crate::state::moves::{Placement, PlacementAction};
 use deleting::{CheckpointList, Checkpoints};
 use saving::{BeginCheckpoint, CheckpointEnd, CheckpointStart, EndCheckpoint};
 
-/// Largest command, encoded.
+/// Maximum size of an encoded command, in bytes.
 pub const COMMAND_BYTES_MAX: usize = 1 << 20;
-/// Most variables in one request: an empty one takes two bytes encoded, and far more here.
+/// Maximum number of variables in one request. An empty variable is two bytes encoded but much
+/// larger once decoded.
 const VARIABLES_MAX: u64 = 4096;
-/// Highest number of a session that a checkpoint may know: those that follow are counted on from there.
+/// Highest session ID that a checkpoint may contain. New session IDs continue from that value.
 const SESSION_MAX: u64 = u64::MAX / 2;
-/// Most placements in one request.
+/// Maximum number of placements in one request.
 const PLACEMENTS_MAX: u64 = 4096;
-/// Longest `request_id`.
+/// Maximum length of a `request_id`, in bytes.
 const REQUEST_ID_BYTES_MAX: usize = 64;
-/// Longest address, zone, name of a session.
+/// Maximum length of an address, zone or session name, in bytes.
 const TEXT_BYTES_MAX: usize = 256;
-/// Longest place of checkpoints.
+/// Maximum length of a checkpoint location URI, in bytes.
 const URI_BYTES_MAX: usize = 1024;
-/// Longest value of a label.
+/// Maximum length of a label value, in bytes.
 const LABEL_VALUE_BYTES_MAX: usize = 4096;
 
-/// A command as it is in the log.
+/// A command as stored in the Raft log.
 #[derive(Clone, PartialEq, Message)]
-pub struct Logged {
-    /// What is to be done.
+pub struct LoggedCommand {
+    /// The command.
     #[prost(
         oneof = "Body",
         tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, 23, 24, 25, 26, 60, 61, 70, 80, 81, 82, 101, 102, 103"
     )]
     pub body: Option<Body>,
-    /// Wall time of who proposed it, in milliseconds since 1970: for people.
+    /// The proposer's wall-clock time, in milliseconds since the Unix epoch. Shown in the event
+    /// log.
     #[prost(uint64, tag = "100")]
     pub at_ms: u64,
 }
 
-/// The kinds of commands. The first eight are asked for; the rest are the leader's own decisions.
+/// The kinds of logged commands: client requests and the leader's own decisions.
 #[derive(Clone, PartialEq, prost::Oneof)]
 #[allow(missing_docs)]
 pub enum Body {
@@ -80,11 +83,11 @@ pub enum Body {
     #[prost(message, tag = "9")]
     CloseSessions(SessionList),
     #[prost(message, tag = "10")]
-    JudgeDead(ServerList),
+    MarkDead(ServerList),
     #[prost(message, tag = "11")]
     Revive(v1::ServerRef),
     #[prost(message, tag = "12")]
-    PlanJoins(JoinList),
+    AddLearners(LearnerList),
     #[prost(message, tag = "13")]
     ReplacePrimary(v1::ChangeInSyncRequest),
     #[prost(message, tag = "14")]
@@ -104,49 +107,49 @@ pub enum Body {
     #[prost(message, tag = "24")]
     RestoreJob(RestoreJob),
     #[prost(message, tag = "25")]
-    SetBack(SetBackShards),
+    Rollback(RollbackShards),
     #[prost(message, tag = "26")]
-    Hold(v1::RenewSessionRequest),
+    ReachBarrier(v1::RenewSessionRequest),
     #[prost(message, tag = "80")]
-    BeginMember(v1::JoinRequest),
+    StartMember(v1::JoinRequest),
     #[prost(message, tag = "81")]
     PauseJob(v1::PauseJobRequest),
     #[prost(message, tag = "82")]
     EvictSession(v1::EvictSessionRequest),
     #[prost(message, tag = "60")]
-    DefineLedger(v1::DefineLedgerRequest),
+    DefineTaskQueue(v1::DefineTaskQueueRequest),
     #[prost(message, tag = "61")]
-    AdvanceLedger(v1::AdvanceLedgerRequest),
+    AdvanceTaskQueue(v1::AdvanceTaskQueueRequest),
     #[prost(message, tag = "70")]
     SetConsistency(v1::SetConsistencyRequest),
     #[prost(message, tag = "101")]
-    Condemn(CheckpointList),
+    MarkForDeletion(CheckpointList),
     #[prost(message, tag = "102")]
     Pin(CheckpointList),
     #[prost(message, tag = "103")]
-    Forget(CheckpointList),
+    ConfirmDeleted(CheckpointList),
 }
 
-/// Sessions of any jobs.
+/// A list of sessions, possibly of different jobs.
 #[derive(Clone, PartialEq, Message)]
 pub struct SessionList {
-    /// Each with its job.
+    /// The sessions, each with its job.
     #[prost(message, repeated, tag = "1")]
     pub sessions: Vec<v1::CloseSessionRequest>,
 }
 
-/// Members that shards lack.
+/// A list of learners to add to shards.
 #[derive(Clone, PartialEq, Message)]
-pub struct JoinList {
-    /// Each of another shard.
+pub struct LearnerList {
+    /// The learner assignments, at most one per shard.
     #[prost(message, repeated, tag = "1")]
-    pub joins: Vec<JoinEntry>,
+    pub learners: Vec<LearnerEntry>,
 }
 
-/// See [`Join`].
+/// Log encoding of [`LearnerAssignment`].
 #[derive(Clone, PartialEq, Message)]
 #[allow(missing_docs)]
-pub struct JoinEntry {
+pub struct LearnerEntry {
     #[prost(uint64, tag = "1")]
     pub job: u64,
     #[prost(uint32, tag = "2")]
@@ -159,9 +162,9 @@ pub struct JoinEntry {
     pub server: Option<v1::ServerRef>,
 }
 
-impl From<Join> for JoinEntry {
-    fn from(join: Join) -> Self {
-        JoinEntry {
+impl From<LearnerAssignment> for LearnerEntry {
+    fn from(join: LearnerAssignment) -> Self {
+        LearnerEntry {
             job: join.job.0,
             shard: join.shard.0,
             epoch: join.epoch.0,
@@ -171,11 +174,11 @@ impl From<Join> for JoinEntry {
     }
 }
 
-impl TryFrom<JoinEntry> for Join {
+impl TryFrom<LearnerEntry> for LearnerAssignment {
     type Error = Invalid;
 
-    fn try_from(entry: JoinEntry) -> Result<Self, Invalid> {
-        Ok(Join {
+    fn try_from(entry: LearnerEntry) -> Result<Self, Invalid> {
+        Ok(LearnerAssignment {
             job: job(entry.job)?,
             shard: ShardId(entry.shard),
             epoch: Epoch(entry.epoch),
@@ -185,15 +188,15 @@ impl TryFrom<JoinEntry> for Join {
     }
 }
 
-/// Lives of servers.
+/// A list of server incarnations.
 #[derive(Clone, PartialEq, Message)]
 pub struct ServerList {
-    /// Each with its node.
+    /// The incarnations, each with its node ID.
     #[prost(message, repeated, tag = "1")]
     pub servers: Vec<v1::ServerRef>,
 }
 
-/// A job begins with what a manifest says.
+/// Command that creates a job from the contents of a checkpoint manifest.
 #[derive(Clone, PartialEq, Message)]
 #[allow(missing_docs)]
 pub struct RestoreJob {
@@ -205,52 +208,52 @@ pub struct RestoreJob {
     pub initialized: Vec<u32>,
     #[prost(btree_map = "string, string", tag = "4")]
     pub labels: BTreeMap<String, String>,
-    /// Sessions up to here have ended.
+    /// Sessions with IDs up to this value are closed.
     #[prost(uint64, tag = "5")]
     pub high_water: u64,
     #[prost(message, optional, tag = "6")]
-    pub order: Option<v1::RestoreOrder>,
+    pub request: Option<v1::RestoreSpec>,
     #[prost(bool, tag = "7")]
     pub replace: bool,
     /// See [`v1::RestoreJobRequest`].
     #[prost(uint64, tag = "8")]
     pub if_version: u64,
     #[prost(message, optional, tag = "60")]
-    pub ledger: Option<v1::LedgerRecord>,
+    pub task_queue: Option<v1::TaskQueueRecord>,
     #[prost(message, optional, tag = "110")]
     pub consistency: Option<v1::Consistency>,
 }
 
-/// Lost shards of a job go on from a checkpoint.
+/// Command that rolls back lost shards of a job to a checkpoint.
 #[derive(Clone, PartialEq, Message)]
 #[allow(missing_docs)]
-pub struct SetBackShards {
+pub struct RollbackShards {
     #[prost(uint64, tag = "1")]
     pub job: u64,
     #[prost(string, tag = "2")]
     pub uri: String,
-    /// Name of the job that the checkpoint is of.
+    /// Name of the job that the checkpoint was taken from.
     #[prost(string, tag = "3")]
-    pub of: String,
+    pub job_name: String,
     #[prost(string, tag = "4")]
     pub checkpoint: String,
-    /// Epochs below this one are in the checkpoint.
+    /// Lowest allowed new primary epoch. The checkpoint contains only lower epochs.
     #[prost(uint64, tag = "5")]
     pub epoch_min: u64,
     #[prost(message, repeated, tag = "6")]
-    pub shards: Vec<AgainEntry>,
+    pub shards: Vec<ShardRecoveryEntry>,
     #[prost(btree_map = "string, string", tag = "7")]
     pub labels: BTreeMap<String, String>,
     #[prost(uint32, repeated, tag = "8")]
     pub initialized: Vec<u32>,
     #[prost(message, optional, tag = "60")]
-    pub ledger: Option<v1::LedgerRecord>,
+    pub task_queue: Option<v1::TaskQueueRecord>,
 }
 
-/// See [`Again`].
+/// Log encoding of [`ShardRecovery`].
 #[derive(Clone, PartialEq, Message)]
 #[allow(missing_docs)]
-pub struct AgainEntry {
+pub struct ShardRecoveryEntry {
     #[prost(uint32, tag = "1")]
     pub shard: u32,
     #[prost(uint64, tag = "2")]
@@ -258,39 +261,44 @@ pub struct AgainEntry {
     #[prost(message, optional, tag = "3")]
     pub server: Option<v1::ServerRef>,
     #[prost(uint64, tag = "4")]
-    pub judged: u64,
+    pub marked_dead_at: u64,
 }
 
-impl From<Again> for AgainEntry {
-    fn from(again: Again) -> Self {
-        let Again { shard, epoch, server, judged } = again;
-        AgainEntry { shard: shard.0, epoch: epoch.0, server: Some(server.into()), judged }
+impl From<ShardRecovery> for ShardRecoveryEntry {
+    fn from(recovery: ShardRecovery) -> Self {
+        let ShardRecovery { shard, epoch, server, marked_dead_at } = recovery;
+        ShardRecoveryEntry {
+            shard: shard.0,
+            epoch: epoch.0,
+            server: Some(server.into()),
+            marked_dead_at,
+        }
     }
 }
 
-impl TryFrom<AgainEntry> for Again {
+impl TryFrom<ShardRecoveryEntry> for ShardRecovery {
     type Error = Invalid;
 
-    fn try_from(entry: AgainEntry) -> Result<Self, Invalid> {
+    fn try_from(entry: ShardRecoveryEntry) -> Result<Self, Invalid> {
         let server = convert::server("server", entry.server)?;
         let (shard, epoch) = (ShardId(entry.shard), Epoch(entry.epoch));
-        Ok(Again { shard, epoch, server, judged: entry.judged })
+        Ok(ShardRecovery { shard, epoch, server, marked_dead_at: entry.marked_dead_at })
     }
 }
 
 impl Body {
-    /// As it goes into the log, proposed at this wall time.
+    /// Validates the command and encodes it for the log, with `at_ms` as its proposal time.
     ///
     /// # Errors
-    /// It is not a valid command, or larger than the log takes.
+    /// Fails if the command is invalid or exceeds [`COMMAND_BYTES_MAX`].
     pub fn to_log(self, at_ms: u64) -> Result<Vec<u8>, Invalid> {
         if let Body::DefineVariables(request) = &self {
             check_range("variables", request.variables.len() as u64, 0, VARIABLES_MAX)?;
         }
-        let logged = Logged { body: Some(self), at_ms };
+        let logged = LoggedCommand { body: Some(self), at_ms };
         let bytes = logged.encoded_len();
         if bytes > COMMAND_BYTES_MAX {
-            let problem = format!("has {bytes} bytes; send at most {COMMAND_BYTES_MAX}");
+            let problem = format!("is {bytes} bytes, but the limit is {COMMAND_BYTES_MAX}");
             return Err(Invalid::new("request", problem));
         }
         let bytes = logged.encode_to_vec();
@@ -299,98 +307,101 @@ impl Body {
     }
 }
 
-/// A command whose fields are within their bounds.
+/// A validated command.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Command {
-    /// A server announces a new life.
+    /// Registers a new incarnation of a server.
     RegisterServer(Registration),
-    /// A primary changes the in-sync set of its shard.
+    /// Changes a shard's in-sync set at the request of its primary.
     ChangeInSync(InSyncChange),
-    /// A job begins.
+    /// Creates a job.
     CreateJob(JobSpec),
-    /// A job and all it holds is forgotten, if its view is of this version.
+    /// Deletes a job and all its state. If a version is given, the job's view must have that
+    /// version.
     DeleteJob(JobId, Option<u64>),
-    /// A session defines variables.
+    /// Defines variables on behalf of a session.
     DefineVariables(JobId, SessionId, Vec<VariableSpec>),
-    /// A session has pushed the first values of these.
+    /// Records that a session has pushed the initial values of these variables.
     MarkInitialized(JobId, SessionId, Vec<VariableId>),
-    /// A label changes.
+    /// Sets or removes a job label.
     LabelJob(JobId, LabelChange),
-    /// A client becomes a member of a job.
-    OpenSession(JobId, Opening),
-    /// Sessions that ended or were not renewed.
+    /// Opens a client session in a job.
+    OpenSession(JobId, NewSession),
+    /// Closes sessions that ended or expired.
     CloseSessions(Vec<(JobId, SessionId)>),
-    /// Lives that were silent for too long.
-    JudgeDead(Vec<ServerRef>),
-    /// A life that was judged dead and is heard again while it still holds what nobody else has.
+    /// Marks incarnations dead because they missed their heartbeats.
+    MarkDead(Vec<ServerRef>),
+    /// Revives an incarnation that was marked dead, sent a heartbeat again and is still in an
+    /// in-sync set.
     Revive(ServerRef),
-    /// Shards that lack a member are to get one.
-    PlanJoins(Vec<Join>),
-    /// Copies move, or primaries change.
+    /// Assigns learners to shards that need another replica.
+    AddLearners(Vec<LearnerAssignment>),
+    /// Moves replicas or changes primaries.
     Place(Vec<Placement>),
-    /// A server is opened, cordoned or drained.
+    /// Uncordons, cordons or drains a server.
     Admit(NodeId, Admission),
-    /// A server that is gone is forgotten.
+    /// Removes a dead server from the cluster.
     RemoveNode(NodeId),
-    /// The others in its set are heard, but not by the primary.
+    /// Replaces a primary that has diverged, or that cannot reach backups that the leader can
+    /// reach.
     ReplacePrimary(InSyncChange),
-    /// Primaries are to write what they hold.
+    /// Starts a checkpoint: primaries must save their shards.
     BeginCheckpoint(CheckpointStart),
-    /// They wrote it.
+    /// Records shards that were saved for a checkpoint.
     ShardsSaved(JobId, String, Vec<v1::ShardSaved>),
-    /// A checkpoint is whole, or was given up.
+    /// Completes or aborts a checkpoint.
     EndCheckpoint(CheckpointEnd),
-    /// When checkpoints begin by themselves.
-    /// None: what workers ask for holds again.
+    /// Sets a job's checkpoint schedule. `None` clears it, so that workers can set it again.
     ScheduleCheckpoints(JobId, Option<v1::CheckpointSchedule>),
-    /// A job begins from a checkpoint.
-    RestoreJob(Restoring),
-    /// Lost shards go on from one.
-    SetBack(SettingBack),
-    /// A session holds for a checkpoint at a clock.
-    Hold(JobId, SessionId, String),
-    /// A member of the coordinators that was added at this address begins, with a data directory of this birth.
-    BeginMember(String, u64),
-    /// Workers of a job hold, or go on.
+    /// Creates a job from a checkpoint.
+    RestoreJob(JobRestore),
+    /// Rolls back lost shards to a checkpoint.
+    Rollback(RollbackPlan),
+    /// Records that a session has reached the barrier of the named checkpoint.
+    ReachBarrier(JobId, SessionId, String),
+    /// Binds the Raft member that was added at this address to the data directory with this ID.
+    StartMember(String, u64),
+    /// Pauses or resumes the workers of a job.
     PauseJob(JobId, bool),
-    /// An operator closes a session.
+    /// Closes a session at an operator's request.
     EvictSession(JobId, SessionId),
-    /// A worker says what it is to train.
-    DefineLedger(JobId, SessionId, Plan),
-    /// What it did of the ledger of this generation, and wants.
-    AdvanceLedger(JobId, SessionId, u64, Advance),
-    /// The workers of a job may drift apart as far as this.
+    /// Defines the job's task queue from a worker's plan.
+    DefineTaskQueue(JobId, SessionId, Plan),
+    /// Reports a worker's finished tasks and requests new ones from the task queue of this
+    /// generation.
+    AdvanceTaskQueue(JobId, SessionId, u64, Advance),
+    /// Changes the consistency modes of a job.
     SetConsistency(JobId, ConsistencyChange),
-    /// Checkpoints are to be deleted, if nothing needs them.
-    Condemn(Checkpoints),
-    /// One is about to be read, to make a job of it.
-    Pin(Filed),
-    /// These are deleted.
-    Forget(Checkpoints),
+    /// Marks checkpoints for deletion unless they are in use.
+    MarkForDeletion(Checkpoints),
+    /// Protects a checkpoint from deletion while a job is restored from it.
+    Pin(CheckpointRef),
+    /// Records that these checkpoints have been deleted.
+    ConfirmDeleted(Checkpoints),
 }
 
 /// See [`v1::SetConsistencyRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConsistencyChange {
-    /// Everything.
+    /// Replaces all consistency settings of the job.
     All(Consistency),
-    /// One variable.
+    /// Sets the mode of one variable.
     Variable(VariableId, Mode),
 }
 
-/// See [`RestoreJob`].
+/// Validated form of [`RestoreJob`].
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs)]
-pub struct Restoring {
+pub struct JobRestore {
     pub spec: JobSpec,
     pub variables: Vec<Variable>,
     pub initialized: Vec<VariableId>,
     pub labels: BTreeMap<String, String>,
     pub high_water: u64,
-    pub order: RestoreOrder,
+    pub request: RestoreSpec,
     pub replace: bool,
     pub if_version: Option<u64>,
-    pub ledger: Option<Ledger>,
+    pub task_queue: Option<TaskQueue>,
     pub consistency: Consistency,
 }
 
@@ -419,7 +430,7 @@ pub struct InSyncChange {
     pub primary: ServerRef,
     pub add: Vec<ServerRef>,
     pub remove: Vec<ServerRef>,
-    pub differs: bool,
+    pub diverged: bool,
 }
 
 /// See [`v1::LabelJobRequest`].
@@ -434,30 +445,31 @@ pub struct LabelChange {
 /// See [`v1::OpenSessionRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub struct Opening {
+pub struct NewSession {
     pub name: String,
     pub kind: v1::SessionKind,
     pub request_id: String,
 }
 
 impl Command {
-    /// Reads a command from the log, and the wall time at which it was proposed.
+    /// Decodes a log entry. Returns the command and its proposal time in milliseconds since the
+    /// Unix epoch.
     ///
     /// # Errors
-    /// The bytes are not what [`Body::to_log`] writes.
+    /// Fails if the bytes were not written by [`Body::to_log`].
     pub fn decode(bytes: &[u8]) -> Result<(Command, u64), Invalid> {
-        let logged = Logged::decode(bytes);
+        let logged = LoggedCommand::decode(bytes);
         let logged = logged.map_err(|error| Invalid::new("command", error.to_string()))?;
         let at_ms = logged.at_ms;
         Ok((logged.try_into()?, at_ms))
     }
 }
 
-impl TryFrom<Logged> for Command {
+impl TryFrom<LoggedCommand> for Command {
     type Error = Invalid;
 
-    fn try_from(logged: Logged) -> Result<Command, Invalid> {
-        logged.body.ok_or_else(|| Invalid::new("command", "is of an unknown kind"))?.try_into()
+    fn try_from(logged: LoggedCommand) -> Result<Command, Invalid> {
+        logged.body.ok_or_else(|| Invalid::new("command", "has an unknown type"))?.try_into()
     }
 }
 
@@ -469,11 +481,11 @@ impl TryFrom<Body> for Command {
             Body::RegisterServer(request) => Command::RegisterServer(request.try_into()?),
             Body::ChangeInSync(request) => Command::ChangeInSync(request.try_into()?),
             Body::CreateJob(request) => {
-                let spec = request.spec.ok_or_else(|| Invalid::new("spec", "is not given"))?;
+                let spec = request.spec.ok_or_else(|| Invalid::new("spec", "is required"))?;
                 Command::CreateJob(spec.try_into()?)
             }
             Body::DeleteJob(request) => {
-                Command::DeleteJob(job(request.job)?, given(request.if_version))
+                Command::DeleteJob(job(request.job)?, nonzero(request.if_version))
             }
             Body::DefineVariables(request) => {
                 let variables = request.variables.into_iter().map(TryInto::try_into);
@@ -498,27 +510,27 @@ impl TryFrom<Body> for Command {
             Body::OpenSession(request) => {
                 let (id, kind) = (job(request.job)?, request.kind());
                 if kind == v1::SessionKind::Unspecified {
-                    return Err(Invalid::new("kind", "is not given or not known"));
+                    return Err(Invalid::new("kind", "is missing or unknown"));
                 }
                 bounded("name", &request.name, TEXT_BYTES_MAX)?;
                 let request_id = request_id(request.request_id)?;
-                Command::OpenSession(id, Opening { name: request.name, kind, request_id })
+                Command::OpenSession(id, NewSession { name: request.name, kind, request_id })
             }
             Body::CloseSessions(list) => {
                 let sessions = list.sessions.into_iter();
                 let checked = sessions.map(|one| Ok((job(one.job)?, session(one.session)?)));
                 Command::CloseSessions(checked.collect::<Result<_, Invalid>>()?)
             }
-            Body::JudgeDead(list) => Command::JudgeDead(servers(list.servers)?),
+            Body::MarkDead(list) => Command::MarkDead(servers(list.servers)?),
             Body::Revive(server) => Command::Revive(server.try_into()?),
             Body::ReplacePrimary(request) => Command::ReplacePrimary(request.try_into()?),
-            Body::PlanJoins(list) => {
-                let joins = list.joins.into_iter().map(Join::try_from);
-                Command::PlanJoins(joins.collect::<Result<_, _>>()?)
+            Body::AddLearners(list) => {
+                let joins = list.learners.into_iter().map(LearnerAssignment::try_from);
+                Command::AddLearners(joins.collect::<Result<_, _>>()?)
             }
             Body::Place(request) => Command::Place(placements(request.placements)?),
             Body::Admit(request) => {
-                let unknown = |_| Invalid::new("admission", "is not known");
+                let unknown = |_| Invalid::new("admission", "is unknown");
                 let admission = v1::Admission::try_from(request.admission).map_err(unknown)?;
                 Command::Admit(node(request.node)?, admission.into())
             }
@@ -538,52 +550,57 @@ impl TryFrom<Body> for Command {
                 Command::ScheduleCheckpoints(job, request.schedule)
             }
             Body::RestoreJob(restore) => Command::RestoreJob(restore.try_into()?),
-            Body::SetBack(setting) => Command::SetBack(setting.try_into()?),
-            Body::Hold(v1::RenewSessionRequest { job: id, session: one, holds, .. }) => {
-                check_checkpoint(&holds)?;
-                Command::Hold(job(id)?, session(one)?, holds)
+            Body::Rollback(rollback) => Command::Rollback(rollback.try_into()?),
+            Body::ReachBarrier(v1::RenewSessionRequest {
+                job: id,
+                session: one,
+                barrier_checkpoint: checkpoint_name,
+                ..
+            }) => {
+                check_checkpoint(&checkpoint_name)?;
+                Command::ReachBarrier(job(id)?, session(one)?, checkpoint_name)
             }
-            Body::BeginMember(v1::JoinRequest { address, birth, .. }) => {
+            Body::StartMember(v1::JoinRequest { address, directory_id: birth, .. }) => {
                 check_address("address", &address)?;
                 check_range("birth", birth, 1, u64::MAX)?;
-                Command::BeginMember(address, birth)
+                Command::StartMember(address, birth)
             }
             Body::PauseJob(request) => Command::PauseJob(job(request.job)?, request.paused),
             Body::EvictSession(request) => {
                 Command::EvictSession(job(request.job)?, session(request.session)?)
             }
-            Body::DefineLedger(request) => {
-                let v1::DefineLedgerRequest { job: id, session: one, plan } = request;
-                let plan = plan.ok_or_else(|| Invalid::new("plan", "is not given"))?.try_into()?;
-                Command::DefineLedger(job(id)?, session(one)?, plan)
+            Body::DefineTaskQueue(request) => {
+                let v1::DefineTaskQueueRequest { job: id, session: one, plan } = request;
+                let plan = plan.ok_or_else(|| Invalid::new("plan", "is required"))?.try_into()?;
+                Command::DefineTaskQueue(job(id)?, session(one)?, plan)
             }
-            Body::AdvanceLedger(request) => {
+            Body::AdvanceTaskQueue(request) => {
                 let (id, one) = (job(request.job)?, session(request.session)?);
-                Command::AdvanceLedger(id, one, request.generation, request.try_into()?)
+                Command::AdvanceTaskQueue(id, one, request.generation, request.try_into()?)
             }
             Body::SetConsistency(request) => {
                 use v1::set_consistency_request::Change;
                 let id = job(request.job)?;
-                let missing = || Invalid::new("change", "is not given");
+                let missing = || Invalid::new("change", "is required");
                 let change = match request.change.ok_or_else(missing)? {
                     Change::All(all) => {
                         let count = all.variables.len() as u64;
                         check_range("all.variables", count, 0, VARIABLES_MAX)?;
                         ConsistencyChange::All(all.try_into()?)
                     }
-                    Change::Variable(of) => {
-                        let (variable, mode) = clock::variable_mode(of)?;
+                    Change::Variable(job_name) => {
+                        let (variable, mode) = clock::variable_mode(job_name)?;
                         ConsistencyChange::Variable(variable, mode)
                     }
                 };
                 Command::SetConsistency(id, change)
             }
-            Body::Condemn(list) => Command::Condemn(list.try_into()?),
+            Body::MarkForDeletion(list) => Command::MarkForDeletion(list.try_into()?),
             Body::Pin(list) => match Checkpoints::try_from(list)?.pop() {
                 Some((filed, _)) => Command::Pin(filed),
-                None => return Err(Invalid::new("checkpoints", "is not given")),
+                None => return Err(Invalid::new("checkpoints", "is required")),
             },
-            Body::Forget(list) => Command::Forget(list.try_into()?),
+            Body::ConfirmDeleted(list) => Command::ConfirmDeleted(list.try_into()?),
         })
     }
 }
@@ -591,7 +608,7 @@ impl TryFrom<Body> for Command {
 impl From<Placement> for v1::ShardPlacement {
     fn from(placement: Placement) -> Self {
         use v1::shard_placement::Placing as Wire;
-        let Placement { job, shard, epoch, set_version, placing, reason } = placement;
+        let Placement { job, shard, epoch, set_version, action: placing, reason } = placement;
         v1::ShardPlacement {
             job: job.0,
             shard: shard.0,
@@ -599,9 +616,9 @@ impl From<Placement> for v1::ShardPlacement {
             set_version,
             reason,
             placing: Some(match placing {
-                Placing::Move(moving) => Wire::Move(moving.into()),
-                Placing::Promote(to) => Wire::Promote(to.into()),
-                Placing::Cancel => Wire::Cancel(true),
+                PlacementAction::Move(moving) => Wire::Move(moving.into()),
+                PlacementAction::Promote(to) => Wire::Promote(to.into()),
+                PlacementAction::Cancel => Wire::Cancel(true),
             }),
         }
     }
@@ -616,17 +633,17 @@ impl TryFrom<v1::ShardPlacement> for Placement {
         check_range("epoch", epoch, 1, u64::MAX)?;
         check_range("set_version", set_version, 1, u64::MAX)?;
         bounded("reason", &reason, TEXT_BYTES_MAX)?;
-        let missing = || Invalid::new("placing", "is not given");
+        let missing = || Invalid::new("placing", "is required");
         Ok(Placement {
             job: job(id)?,
             shard: ShardId(shard),
             epoch: Epoch(epoch),
             set_version,
             reason,
-            placing: match placing.ok_or_else(missing)? {
-                Wire::Move(moving) => Placing::Move(moving.try_into()?),
-                Wire::Promote(to) => Placing::Promote(to.try_into()?),
-                Wire::Cancel(true) => Placing::Cancel,
+            action: match placing.ok_or_else(missing)? {
+                Wire::Move(moving) => PlacementAction::Move(moving.try_into()?),
+                Wire::Promote(to) => PlacementAction::Promote(to.try_into()?),
+                Wire::Cancel(true) => PlacementAction::Cancel,
                 Wire::Cancel(false) => return Err(missing()),
             },
         })
@@ -634,78 +651,78 @@ impl TryFrom<v1::ShardPlacement> for Placement {
 }
 
 fn node(node: u32) -> Result<NodeId, Invalid> {
-    if node == 0 { Err(Invalid::new("node", "is not given")) } else { Ok(NodeId(node)) }
+    if node == 0 { Err(Invalid::new("node", "is required")) } else { Ok(NodeId(node)) }
 }
 
-impl TryFrom<RestoreJob> for Restoring {
+impl TryFrom<RestoreJob> for JobRestore {
     type Error = Invalid;
 
     fn try_from(restore: RestoreJob) -> Result<Self, Invalid> {
-        let missing = |field| move || Invalid::new(field, "is not given");
+        let missing = |field| move || Invalid::new(field, "is required");
         let RestoreJob {
             spec,
             variables,
             initialized,
             labels,
             high_water,
-            order,
+            request,
             replace,
             if_version,
-            ledger,
+            task_queue,
             consistency,
         } = restore;
-        let order: RestoreOrder = order.ok_or_else(missing("order"))?.into();
-        check_uri(&order.uri)?;
-        check_name("order.job", &order.job)?;
-        check_checkpoint(&order.checkpoint)?;
-        // What a file says, whoever wrote it: nothing may come to an end soon after.
-        check_range("order.epoch", order.epoch.0, 1, Lsn::EPOCH_MAX.0 / 2)?;
+        let request: RestoreSpec = request.ok_or_else(missing("order"))?.into();
+        check_uri(&request.uri)?;
+        check_name("order.job", &request.job)?;
+        check_checkpoint(&request.checkpoint)?;
+        // These values come from an untrusted file, so they must leave the counters space to grow.
+        check_range("order.epoch", request.epoch.0, 1, Lsn::EPOCH_MAX.0 / 2)?;
         check_range("high_water", high_water, 0, SESSION_MAX)?;
         let variables = variables.into_iter().map(Variable::try_from);
         let variables = variables.collect::<Result<Vec<_>, _>>()?;
         for (variable, id) in variables.iter().zip(1..) {
             check_range("variables.id", variable.id.0.into(), id, id)?;
         }
-        Ok(Restoring {
+        Ok(JobRestore {
             spec: spec.ok_or_else(missing("spec"))?.try_into()?,
             variables,
             initialized: initialized.into_iter().map(VariableId).collect(),
             labels,
             high_water,
-            order,
+            request,
             replace,
-            if_version: given(if_version),
-            ledger: ledger.map(Ledger::try_from).transpose()?,
+            if_version: nonzero(if_version),
+            task_queue: task_queue.map(TaskQueue::try_from).transpose()?,
             consistency: consistency.unwrap_or_default().try_into()?,
         })
     }
 }
 
-impl TryFrom<SetBackShards> for SettingBack {
+impl TryFrom<RollbackShards> for RollbackPlan {
     type Error = Invalid;
 
-    fn try_from(setting: SetBackShards) -> Result<Self, Invalid> {
-        let SetBackShards {
+    fn try_from(rollback: RollbackShards) -> Result<Self, Invalid> {
+        let RollbackShards {
             job: id,
             uri,
-            of,
+            job_name,
             checkpoint,
             epoch_min,
             shards,
             labels,
             initialized,
-            ledger,
-        } = setting;
+            task_queue,
+        } = rollback;
         check_uri(&uri)?;
-        check_name("of", &of)?;
+        check_name("of", &job_name)?;
         check_checkpoint(&checkpoint)?;
         check_range("epoch_min", epoch_min, 1, Lsn::EPOCH_MAX.0 / 2)?;
-        let shards = shards.into_iter().map(Again::try_from).collect::<Result<_, _>>()?;
-        let from = SetBack { uri, job: of, checkpoint, shards: BTreeMap::new() };
+        let shards = shards.into_iter().map(ShardRecovery::try_from).collect::<Result<_, _>>()?;
+        let from = Rollback { uri, job: job_name, checkpoint, shards: BTreeMap::new() };
         let initialized = initialized.into_iter().map(VariableId).collect();
         let (job, epoch_min) = (job(id)?, Epoch(epoch_min));
-        let ledger = ledger.map(Ledger::try_from).transpose()?;
-        Ok(SettingBack { job, from, epoch_min, shards, labels, initialized, ledger })
+        let task_queue = task_queue.map(TaskQueue::try_from).transpose()?;
+        Ok(RollbackPlan { job, from, epoch_min, shards, labels, initialized, task_queue })
     }
 }
 
@@ -744,32 +761,32 @@ impl TryFrom<v1::ChangeInSyncRequest> for InSyncChange {
             primary: convert::server("primary", request.primary)?,
             add: servers(request.add)?,
             remove: servers(request.remove)?,
-            differs: request.differs,
+            diverged: request.diverged,
         })
     }
 }
 
-/// The number of a job that a request must name.
+/// Validates the required job ID of a request.
 ///
 /// # Errors
-/// It is not given.
+/// Fails if the ID is 0 (unset).
 pub fn job(job: u64) -> Result<JobId, Invalid> {
-    if job == 0 { Err(Invalid::new("job", "is not given")) } else { Ok(JobId(job)) }
+    if job == 0 { Err(Invalid::new("job", "is required")) } else { Ok(JobId(job)) }
 }
 
-/// The number of a session that a request must name.
+/// Validates the required session ID of a request.
 ///
 /// # Errors
-/// It is not given.
+/// Fails if the ID is 0 (unset).
 pub fn session(session: u64) -> Result<SessionId, Invalid> {
     if session == 0 {
-        return Err(Invalid::new("session", "is not given"));
+        return Err(Invalid::new("session", "is required"));
     }
     Ok(SessionId(session))
 }
 
-/// A number that 0 stands for the absence of.
-fn given(number: u64) -> Option<u64> {
+/// Converts 0 (unset) to `None`.
+fn nonzero(number: u64) -> Option<u64> {
     Some(number).filter(|&number| number > 0)
 }
 
@@ -777,16 +794,16 @@ fn servers(servers: Vec<v1::ServerRef>) -> Result<Vec<ServerRef>, Invalid> {
     servers.into_iter().map(ServerRef::try_from).collect()
 }
 
-/// Of one request.
+/// Validates the placements of one request.
 pub(crate) fn placements(list: Vec<v1::ShardPlacement>) -> Result<Vec<Placement>, Invalid> {
     check_range("placements", list.len() as u64, 0, PLACEMENTS_MAX)?;
     list.into_iter().map(Placement::try_from).collect()
 }
 
-/// That it is host:port.
+/// Checks that `address` has the form `host:port`.
 ///
 /// # Errors
-/// It is not.
+/// Fails if the address is malformed or too long.
 pub fn check_address(field: &'static str, address: &str) -> Result<(), Invalid> {
     bounded(field, address, TEXT_BYTES_MAX)?;
     let known = address.rsplit_once(':').is_some_and(|(host, port)| {
@@ -797,7 +814,7 @@ pub fn check_address(field: &'static str, address: &str) -> Result<(), Invalid> 
 
 fn bounded(field: &'static str, text: &str, bytes_max: usize) -> Result<(), Invalid> {
     if text.len() > bytes_max {
-        let problem = format!("has {} bytes, more than {bytes_max}", text.len());
+        let problem = format!("is {} bytes, but the limit is {bytes_max}", text.len());
         return Err(Invalid::new(field, problem));
     }
     Ok(())
@@ -807,7 +824,7 @@ fn check_schedule(schedule: &v1::CheckpointSchedule) -> Result<(), Invalid> {
     if schedule.every_ms > 0 {
         check_range("schedule.every_ms", schedule.every_ms, 1000, u64::MAX)?;
     }
-    if schedule.begins_any() {
+    if schedule.is_enabled() {
         check_uri(&schedule.uri)?;
         check_range("schedule.full_every", schedule.full_every.into(), 0, CHAIN_MAX as u64)?;
     }
@@ -819,18 +836,21 @@ fn check_checkpoint(name: &str) -> Result<(), Invalid> {
     checked.map(|_| ()).map_err(|bad| Invalid::new("checkpoint", bad.problem))
 }
 
-/// That a place is named at all; whether it can be reached shows where it is used.
+/// Checks the syntax of a checkpoint location. Reachability is checked when the location is used.
 fn check_uri(uri: &str) -> Result<(), Invalid> {
     bounded("uri", uri, URI_BYTES_MAX)?;
     if uri.starts_with("file:///") || uri.starts_with("s3://") {
         return Ok(());
     }
-    Err(Invalid::new("uri", format!("{uri:?} is neither file:///folder nor s3://bucket/prefix")))
+    Err(Invalid::new(
+        "uri",
+        format!("{uri:?} must have the form file:///directory or s3://bucket/prefix"),
+    ))
 }
 
 pub(crate) fn request_id(id: String) -> Result<String, Invalid> {
     if id.is_empty() || id.len() > REQUEST_ID_BYTES_MAX {
-        let problem = format!("must have 1 to {REQUEST_ID_BYTES_MAX} bytes");
+        let problem = format!("must be 1 to {REQUEST_ID_BYTES_MAX} bytes long");
         return Err(Invalid::new("request_id", problem));
     }
     Ok(id)

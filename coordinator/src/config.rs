@@ -1,4 +1,4 @@
-//! The options of a coordinator.
+//! Coordinator configuration.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,89 +9,103 @@ use downpour_core::spec::check_name;
 use downpour_node::config::{Common, Options, Problem, check_host_port};
 use serde::{Deserialize, Serialize};
 
-use crate::balance::BY_ITSELF;
+use crate::balance::AUTO_OPTIONS;
 use crate::liveness::Timeouts;
 use crate::raft;
-use crate::rescue::Patience;
-use crate::service::Times;
+use crate::rescue::RecoveryTimeouts;
+use crate::service::Timing;
 use crate::state::joins::Limits;
 
 const MEMBERS_MAX: usize = 5;
 const COMPACT_BYTES: u64 = 64 << 20;
 const KEEP_ENTRIES_SHARE: u64 = 4;
-/// A lease must outlast this many of the longest elections (protocol 4.1).
+/// A lease must last at least this many maximum election timeouts (protocol 4.1).
 const ELECTIONS_PER_LEASE: u64 = 3;
 
-/// A member of the control plane: it knows where every shard of every job lives
+/// Run a coordinator, a member of the control plane that tracks the placement of every shard
 #[derive(Clone, Debug, clap::Args, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Config {
-    /// Number of this member, as in --peers; 0: of the member there whose address is --advertise (so that the members of a StatefulSet can have the
-    /// same options), or 1 where it is alone
+    /// ID of this member in --peers. If 0, use the --peers entry whose address equals --advertise
+    /// (so that all pods of a StatefulSet can share their options), or 1 without --peers
     #[arg(long, value_name = "NUMBER")]
     pub id: u64,
-    /// The members that found the group, this one too: NUMBER=HOST:PORT, 1, 3 or 5 of them; without it this member is alone. It stays as it is when the group is changed later (psctl coordinator add, remove)
+    /// Founding members of the Raft group, including this one, as NUMBER=HOST:PORT. Use 1, 3 or 5
+    /// members; omit for a single coordinator. Leave it unchanged after psctl coordinator add or
+    /// remove
     #[arg(long, value_name = "NUMBER=HOST:PORT,...", value_delimiter = ',')]
     pub peers: Vec<String>,
-    /// Members of a group that runs, some are enough: this one joins it, unless its address is in --peers; it waits until psctl coordinator add has let it in, and is told its number
+    /// Addresses of some members of a running group to join. Ignored if this member's address is in
+    /// --peers. The process waits until psctl coordinator add admits it, and gets its ID from the
+    /// group
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     pub join: Vec<String>,
-    /// Name of the cluster; members of different clusters refuse each other
+    /// Cluster name. Members of different clusters reject each other
     #[arg(long, value_name = "NAME")]
     pub cluster: String,
-    /// Directory of the log and snapshots, of this member alone
+    /// Directory for the Raft log and snapshots. Each member needs its own
     #[arg(long, value_name = "DIRECTORY")]
     pub data_dir: PathBuf,
-    /// Servers are told to heartbeat this often
+    /// Interval between server heartbeats, in milliseconds
     #[arg(long, value_name = "MS")]
     pub heartbeat_ms: u64,
-    /// A server that is not heard for this long (or is late and refuses connections) is judged dead: its shards go to the other members of their in-sync sets
+    /// Time without a heartbeat after which a server is marked dead and its shards fail over to
+    /// other in-sync replicas, in milliseconds. A server that is late and refuses connections is
+    /// marked dead sooner
     #[arg(long, value_name = "MS")]
     pub failure_timeout_ms: u64,
-    /// A server that alone holds a shard may go on for this long without an answer to its heartbeats. More than before counts from the next server that registers on; less at once, but lost shards are waited for as long as the longest that there was
+    /// How long a server with the only replica of a shard may keep serving without a heartbeat
+    /// response, in milliseconds. An increase takes effect when the next server registers. A
+    /// decrease takes effect immediately, but recovery of lost shards still waits for the longest
+    /// lease ever granted
     #[arg(long, value_name = "MS")]
     pub lease_ms: u64,
-    /// A shard whose last copy is on a server that is judged dead, and that may only be unreachable, goes on from the job's newest checkpoint after this (and a lease); 0: it is waited for. Copies that are known to be gone are not waited for. Servers that register under this option acknowledge nothing more once they are cut off from the coordinators for so long: nothing is rolled back that was acknowledged later
+    /// How long to wait (plus one lease) for a dead but possibly only unreachable server with a
+    /// shard's last replica, before rolling the shard back to the job's newest checkpoint, in
+    /// milliseconds. 0 waits forever. Does not apply to replicas that are known to be gone. Servers
+    /// that register while this is set stop acknowledging pushes after losing contact with the
+    /// coordinators for this long, so no later push is acknowledged and then rolled back
     #[arg(long, value_name = "MS")]
     pub restore_after_ms: u64,
-    /// A session that is not renewed for this long is closed
+    /// Time without a renewal after which a session is closed, in milliseconds
     #[arg(long, value_name = "MS")]
     pub session_timeout_ms: u64,
-    /// Unit of Raft's time; the leader heartbeats every two
+    /// Length of a Raft tick, in milliseconds. The leader sends a heartbeat every two ticks
     #[arg(long, value_name = "MS")]
     pub raft_tick_ms: u64,
-    /// Ticks without a leader before an election; each is drawn from once to twice this
+    /// Minimum election timeout, in ticks. Each timeout is drawn from one to two times this value
     #[arg(long, value_name = "TICKS")]
     pub raft_election_ticks: u64,
-    /// Log entries after which a snapshot takes their place
+    /// Number of log entries after which the log is compacted into a snapshot
     #[arg(long, value_name = "ENTRIES")]
     pub compact_entries: u64,
-    /// Copies that one server sends at once, and as many that it takes, when shards get members and when they move
+    /// Maximum concurrent snapshot transfers that one server sends, and also that it receives,
+    /// during re-replication and shard moves
     #[arg(long, value_name = "COUNT")]
-    pub copies_per_server: u32,
-    /// Moves of shards that are under way in the cluster at once; the others wait
+    pub transfers_per_server: u32,
+    /// Maximum concurrent shard moves in the cluster. Further moves are queued
     #[arg(long, value_name = "COUNT")]
     pub moves_max: usize,
-    /// What the leader does by itself where load is uneven for some time: nothing (off), have other members become primaries, which copies nothing (primaries), or also
-    /// move copies (all)
-    #[arg(long, value_enum, value_name = "WHAT")]
+    /// How the leader reacts to sustained load imbalance: do nothing (off), promote other replicas
+    /// without transferring data (primaries), or also move replicas (all)
+    #[arg(long, value_enum, value_name = "MODE")]
     pub auto_rebalance: AutoRebalance,
-    /// What every server has
+    /// Options shared by all Downpour servers
     #[command(flatten)]
     #[serde(flatten)]
     pub common: Common,
 }
 
-/// What the leader does by itself where load is uneven.
+/// How the leader reacts to sustained load imbalance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AutoRebalance {
-    /// Nothing.
+    /// Do not rebalance automatically.
     #[default]
     Off,
-    /// Primaries change between members.
+    /// Promote other in-sync replicas, without transferring data.
     Primaries,
-    /// Copies move too.
+    /// Promote replicas and move them between servers.
     All,
 }
 
@@ -111,8 +125,9 @@ impl Default for Config {
             raft_tick_ms: 50,
             raft_election_ticks: 10,
             compact_entries: 8192,
-            // A copy that is open makes pushes to its shard dearer and keeps their log: two take as long as one after the other, each twice as long.
-            copies_per_server: 1,
+            // An open transfer slows pushes to its shard and retains their log. Two concurrent
+            // transfers finish no sooner than two in sequence, and each stays open twice as long.
+            transfers_per_server: 1,
             moves_max: 4,
             auto_rebalance: AutoRebalance::Off,
             common: Common { listen: "127.0.0.1:7070".into(), ..Common::default() },
@@ -132,7 +147,7 @@ impl Options for Config {
         check(
             "cluster",
             check_name("cluster", &self.cluster).is_err(),
-            "must be 1 to 200 of A-Z a-z 0-9 . _ - /",
+            "must be 1 to 200 characters from A-Z a-z 0-9 . _ - /",
         );
         check("raft_tick_ms", self.raft_tick_ms == 0, "must not be 0");
         check(
@@ -140,29 +155,30 @@ impl Options for Config {
             !(4..1000).contains(&self.raft_election_ticks),
             "must be 4 to 999",
         );
-        check("copies_per_server", self.copies_per_server == 0, "must not be 0");
+        check("transfers_per_server", self.transfers_per_server == 0, "must not be 0");
         check("moves_max", self.moves_max == 0, "must not be 0");
         check("compact_entries", self.compact_entries == 0, "must not be 0");
         check("heartbeat_ms", self.heartbeat_ms == 0, "must not be 0");
         let heartbeats = self.failure_timeout_ms < 2 * self.heartbeat_ms;
-        check("failure_timeout_ms", heartbeats, "must be at least two heartbeat_ms");
+        check("failure_timeout_ms", heartbeats, "must be at least 2 x heartbeat_ms");
         let election_ms = 2 * self.raft_election_ticks * self.raft_tick_ms;
-        let short = self.lease_ms < ELECTIONS_PER_LEASE * election_ms;
+        let too_short = self.lease_ms < ELECTIONS_PER_LEASE * election_ms;
         check(
             "lease_ms",
-            short,
-            "must be at least three of the longest elections (2 x raft_election_ticks x raft_tick_ms)",
+            too_short,
+            "must be at least 3 times the maximum election timeout (2 x raft_election_ticks x \
+             raft_tick_ms)",
         );
         check("session_timeout_ms", self.session_timeout_ms == 0, "must not be 0");
         match self.members() {
             Ok(members) => {
-                check("peers", members.len() > MEMBERS_MAX, "must be at most 5");
-                let joins = self.is_stranger_to(&members);
+                check("peers", members.len() > MEMBERS_MAX, "must list at most 5 members");
+                let joins = self.joins_existing_group(&members);
                 if !joins {
                     problems.extend(self.member(&members).err());
                 }
                 if joins && self.id != 0 {
-                    let problem = "must not be given: the group that it joins says it";
+                    let problem = "must not be set with --join: the group assigns the ID";
                     problems.push(Problem::new("id", problem));
                 }
                 let malformed = |one: &&String| check_host_port("join", one).is_some();
@@ -178,10 +194,10 @@ impl Options for Config {
 }
 
 impl Config {
-    /// host:port by member; empty: this one is alone.
+    /// Parses `peers` into `host:port` by member ID. The map is empty for a single coordinator.
     ///
     /// # Errors
-    /// An entry is not NUMBER=HOST:PORT, or a number or address is there twice.
+    /// Fails if an entry is not NUMBER=HOST:PORT, or if an ID or address appears twice.
     pub fn members(&self) -> Result<BTreeMap<u64, String>, Problem> {
         let mut members = BTreeMap::new();
         for peer in &self.peers {
@@ -194,47 +210,50 @@ impl Config {
             }
             let twice = members.values().any(|other| other == address);
             if twice || members.insert(id, address.to_owned()).is_some() {
-                return Err(Problem::new("peers", format!("names {id} or {address} twice")));
+                return Err(Problem::new(
+                    "peers",
+                    format!("lists ID {id} or address {address} twice"),
+                ));
             }
         }
         Ok(members)
     }
 
-    /// This one's number among `members`.
+    /// Returns this member's ID in `members`.
     ///
     /// # Errors
-    /// It is not there.
+    /// Fails if this member is not in `members`.
     pub(crate) fn member(&self, members: &BTreeMap<u64, String>) -> Result<u64, Problem> {
         if self.id == 0 && !members.is_empty() {
             let own = self.common.advertise.as_ref();
             let found = members.iter().find(|&(_, address)| Some(address) == own);
             return found.map(|(&id, _)| id).ok_or_else(|| {
-                Problem::new("id", "is needed, or an --advertise that is one of --peers")
+                Problem::new("id", "is required unless --advertise matches an address in --peers")
             });
         }
         let id = self.id.max(1);
         let known = members.is_empty() || members.contains_key(&id);
-        known.then_some(id).ok_or_else(|| Problem::new("peers", "must have this member's id too"))
+        known.then_some(id).ok_or_else(|| Problem::new("peers", "must include this member's id"))
     }
 
-    /// Whether this one joins a group that runs.
+    /// Returns true if this member joins a running group instead of founding one.
     ///
     /// # Errors
     /// See [`Config::members`].
     pub fn joins(&self) -> Result<bool, Problem> {
-        Ok(self.is_stranger_to(&self.members()?))
+        Ok(self.joins_existing_group(&self.members()?))
     }
 
-    fn is_stranger_to(&self, founders: &BTreeMap<u64, String>) -> bool {
+    fn joins_existing_group(&self, founders: &BTreeMap<u64, String>) -> bool {
         let own = self.common.advertise.as_ref().unwrap_or(&self.common.listen);
         let founder = founders.values().any(|address| address == own);
         !self.join.is_empty() && !founder
     }
 
-    /// What servers and clients are told of time.
+    /// Returns the intervals and timeouts that are sent to servers and clients.
     #[must_use]
-    pub fn times(&self) -> Times {
-        Times {
+    pub fn timing(&self) -> Timing {
+        Timing {
             heartbeat_ms: self.heartbeat_ms,
             lease_ms: self.lease_ms,
             session_timeout_ms: self.session_timeout_ms,
@@ -242,21 +261,21 @@ impl Config {
         }
     }
 
-    /// How long silence is borne.
+    /// Returns the failure detection timeouts.
     #[must_use]
     pub fn timeouts(&self) -> Timeouts {
         Timeouts {
             failure: Duration::from_millis(self.failure_timeout_ms),
-            // The next heartbeat is overdue by a fifth.
+            // A server is suspected once its heartbeat is a fifth of an interval late.
             suspicion: Duration::from_millis(self.heartbeat_ms + self.heartbeat_ms / 5),
             session: Duration::from_millis(self.session_timeout_ms),
         }
     }
 
-    /// How long lost shards are waited for.
+    /// Returns how long to wait before rolling back lost shards.
     #[must_use]
-    pub fn patience(&self) -> Patience {
-        Patience {
+    pub fn recovery_timeouts(&self) -> RecoveryTimeouts {
+        RecoveryTimeouts {
             lease: Duration::from_millis(self.lease_ms),
             unreachable: Some(self.restore_after_ms)
                 .filter(|&after_ms| after_ms > 0)
@@ -264,13 +283,13 @@ impl Config {
         }
     }
 
-    /// What goes on at once.
+    /// Returns the limits on concurrent snapshot transfers and moves.
     #[must_use]
     pub fn limits(&self) -> Limits {
-        Limits { joins_per_server: self.copies_per_server, moves: self.moves_max }
+        Limits { transfers_per_server: self.transfers_per_server, moves: self.moves_max }
     }
 
-    /// What is done by itself where load is uneven; none: nothing.
+    /// Returns the planner options for automatic rebalancing, or `None` if it is off.
     #[must_use]
     pub fn rebalancing(&self) -> Option<rebalance::Options> {
         let promotions_only = match self.auto_rebalance {
@@ -278,10 +297,10 @@ impl Config {
             AutoRebalance::Primaries => true,
             AutoRebalance::All => false,
         };
-        Some(rebalance::Options { promotions_only, ..BY_ITSELF })
+        Some(rebalance::Options { promotions_only, ..AUTO_OPTIONS })
     }
 
-    /// How member `id` takes part in Raft, in a group that these founded.
+    /// Returns the Raft options of member `id` in the group founded by `founders`.
     #[must_use]
     pub fn raft(&self, id: u64, founders: BTreeMap<u64, String>) -> raft::Options {
         raft::Options {
@@ -315,22 +334,22 @@ mod tests {
         ["1=member-0.members:7070", "2=member-1.members:7070", "3=member-2.members:7070"];
 
     #[test]
-    fn members_with_the_same_options_find_their_numbers_by_their_addresses() {
+    fn members_derive_their_id_from_their_address() {
         for ordinal in 0..3 {
             let config = pod(ordinal, &PEERS);
             let members = config.members().expect("well-formed");
             assert_eq!(config.member(&members), Ok(ordinal + 1));
             assert_eq!(config.problems(), []);
         }
-        assert_eq!(pod(0, &[]).member(&BTreeMap::new()), Ok(1), "alone");
+        assert_eq!(pod(0, &[]).member(&BTreeMap::new()), Ok(1), "a single member has ID 1");
     }
 
     #[test]
-    fn a_member_that_is_not_there_is_refused_and_never_another_one() {
+    fn member_missing_from_peers_is_rejected() {
         let stranger = pod(3, &PEERS);
         assert_eq!(stranger.problems().len(), 1, "{:?}", stranger.problems());
-        let silent = Config { common: Common::default(), ..stranger.clone() };
-        assert_eq!(silent.problems().len(), 1);
+        let unadvertised = Config { common: Common::default(), ..stranger.clone() };
+        assert_eq!(unadvertised.problems().len(), 1);
         assert_eq!(Config { id: 4, ..stranger.clone() }.problems().len(), 1);
         let numbered = Config { id: 2, ..stranger };
         assert_eq!(numbered.member(&numbered.members().expect("well-formed")), Ok(2));

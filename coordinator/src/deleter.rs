@@ -1,6 +1,8 @@
-//! On the leader: checkpoints that are condemned are deleted, in each place beside the others (docs/protocol.md 8.6).
+//! Leader task that deletes checkpoints marked for deletion, concurrently for each location
+//! (docs/protocol.md 8.6).
 //!
-//! What is condemned stays so until it is gone, so any leader may delete it, at any time, and more than one.
+//! A checkpoint stays marked until it is gone, so deletion is safe for any leader at any time, even
+//! for several at once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,47 +15,48 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::beside::Beside;
+use crate::beside::KeyedTasks;
 use crate::command::Body;
 use crate::command::deleting::{CHECKPOINTS_MAX, CheckpointList};
 use crate::raft::Handle;
-use crate::scribe::{newest_there, open};
+use crate::scribe::{newest_in_location, open};
 use crate::state::Cluster;
 
-const ROUND: Duration = Duration::from_millis(200);
-/// A place that failed is left alone for so long.
-const FAILED_PAUSE: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Delay before a failed deletion is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// What is to be deleted of one job in one place, the newest first: an increment before what it builds on.
-type Condemned = BTreeMap<(String, String), Vec<CheckpointName>>;
+/// Checkpoints to delete by location and job name, newest first, so that an incremental checkpoint
+/// is deleted before its base.
+type PendingDeletions = BTreeMap<(String, String), Vec<CheckpointName>>;
 
-/// Works while this member leads, until told to stop.
+/// Deletes marked checkpoints whenever this member is the leader, until `stop` is canceled.
 pub async fn run(handle: Handle, stop: CancellationToken) {
-    let mut places = Beside::new();
-    let mut rounds = tokio::time::interval(ROUND);
-    rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut tasks = KeyedTasks::new();
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            _ = rounds.tick() => {}
+            _ = ticks.tick() => {}
             () = stop.cancelled() => return,
         }
-        if !handle.status().leads() {
+        if !handle.status().is_leader() {
             continue;
         }
         let cluster = handle.cluster();
-        for ((uri, of), names) in condemned(&cluster) {
+        for ((uri, job_name), names) in pending_deletions(&cluster) {
             let handle = handle.clone();
-            let known = newest_there(&cluster, &uri, &of).is_some();
-            places.begin((uri.clone(), of.clone()), async move {
-                match delete(&uri, &of, &names, known).await {
+            let known = newest_in_location(&cluster, &uri, &job_name).is_some();
+            tasks.spawn((uri.clone(), job_name.clone()), async move {
+                match delete(&uri, &job_name, &names, known).await {
                     Ok(()) => {
-                        let gone = CheckpointList::of(&uri, &of, &names);
-                        // Where this is not committed, it is found to be deleted once more.
-                        _ = handle.propose(Body::Forget(gone)).await;
+                        let gone = CheckpointList::of(&uri, &job_name, &names);
+                        // If this is not committed, a later iteration repeats the deletion.
+                        _ = handle.propose(Body::ConfirmDeleted(gone)).await;
                     }
                     Err(error) => {
-                        warn!(job = of, uri, %error, "what is left of checkpoints is not deleted");
-                        tokio::time::sleep(FAILED_PAUSE).await;
+                        warn!(job = job_name, uri, %error, "failed to delete checkpoints; will retry");
+                        tokio::time::sleep(RETRY_DELAY).await;
                     }
                 }
             });
@@ -61,37 +64,39 @@ pub async fn run(handle: Handle, stop: CancellationToken) {
     }
 }
 
-fn condemned(cluster: &Cluster) -> Condemned {
-    let mut condemned = Condemned::new();
-    for one in cluster.deletions.condemned.iter().rev() {
-        let names = condemned.entry((one.uri.clone(), one.job.clone())).or_default();
+fn pending_deletions(cluster: &Cluster) -> PendingDeletions {
+    let mut pending_deletions = PendingDeletions::new();
+    for one in cluster.deletions.pending_deletion.iter().rev() {
+        let names = pending_deletions.entry((one.uri.clone(), one.job.clone())).or_default();
         if let Ok(name) = CheckpointName::new(one.checkpoint.as_str())
             && names.len() < CHECKPOINTS_MAX
         {
             names.push(name);
         }
     }
-    condemned
+    pending_deletions
 }
 
-/// `known`: others of the job are in this place.
+/// Deletes the named checkpoints. `known` is true if the job has other checkpoints in this
+/// location.
 async fn delete(
     uri: &str,
-    of: &str,
+    job_name: &str,
     names: &[CheckpointName],
     known: bool,
 ) -> Result<(), StoreError> {
     let catalog = Catalog::new(open(uri, Access::Read).await?);
-    // A folder that is not mounted on this machine is not there, or empty: what is in the true one would be forgotten.
-    if known && catalog.names(of).await?.is_empty() {
-        return Err(StoreError::Missing(catalog.store().full_name(of)));
+    // An unmounted directory looks missing or empty. Reporting success would leak the checkpoints
+    // in the real directory.
+    if known && catalog.names(job_name).await?.is_empty() {
+        return Err(StoreError::Missing(catalog.store().full_name(job_name)));
     }
-    let needed = catalog.delete_all(of, names).await?;
+    let needed = catalog.delete_all(job_name, names).await?;
     for name in names {
         match needed.iter().find(|(one, _)| one == name) {
-            None => info!(job = of, checkpoint = %name, "checkpoint deleted"),
+            None => info!(job = job_name, checkpoint = %name, "checkpoint deleted"),
             Some((_, by)) => {
-                warn!(job = of, checkpoint = %name, %by, "checkpoint stays: another one builds on it");
+                warn!(job = job_name, checkpoint = %name, %by, "checkpoint not deleted: it is the base of another checkpoint");
             }
         }
     }
@@ -103,35 +108,36 @@ mod tests {
     use super::*;
     use crate::state::Job;
     use crate::state::tests::Machine;
-    use crate::state::tests::checkpoints::{begun, ended, saved};
+    use crate::state::tests::checkpoints::{ended, saved, start_in};
     use downpour_core::id::JobId;
 
     #[tokio::test]
-    async fn checkpoints_that_were_given_up_are_not_listed_even_if_their_manifests_are_written() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let uri = format!("file://{}", folder.path().display());
-        let catalog = Catalog::new(open(&uri, Access::Write).await.expect("a place"));
+    async fn aborted_checkpoint_is_not_listed_even_with_a_manifest() {
+        let directory = tempfile::tempdir().expect("create temporary directory");
+        let uri = format!("file://{}", directory.path().display());
+        let catalog = Catalog::new(open(&uri, Access::Write).await.expect("open store"));
         let listed = async || catalog.list("ctr").await.expect("readable").len();
         let (mut machine, _) = Machine::with_job(1, 1);
         let mut manifests = Vec::new();
         for name in ["a", "b"] {
-            for command in [begun(&uri, name), saved(name, 1, 9)] {
+            for command in [start_in(&uri, name), saved(name, 1, 9)] {
                 machine.apply(command).expect("allowed");
             }
             let manifest = machine.state.cluster().job(JobId(1)).and_then(Job::manifest);
-            manifests.push(manifest.expect("all is stored"));
+            manifests.push(manifest.expect("all shards are saved"));
             machine.apply(ended(name, "given up")).expect("allowed");
         }
-        catalog.create_manifest(&manifests[0]).await.expect("a leader writes it");
+        catalog.create_manifest(&manifests[0]).await.expect("write manifest");
         assert_eq!(listed().await, 1);
-        let condemned = condemned(machine.state.cluster());
-        let names: Vec<&str> = condemned.values().flatten().map(CheckpointName::as_str).collect();
-        assert_eq!(names, ["b", "a"], "the newest first");
-        for ((uri, of), names) in &condemned {
-            delete(uri, of, names, false).await.expect("deleted");
+        let pending_deletions = pending_deletions(machine.state.cluster());
+        let names: Vec<&str> =
+            pending_deletions.values().flatten().map(CheckpointName::as_str).collect();
+        assert_eq!(names, ["b", "a"], "newest first");
+        for ((uri, job_name), names) in &pending_deletions {
+            delete(uri, job_name, names, false).await.expect("deleted");
         }
         assert_eq!(listed().await, 0);
-        // Leaders that had slept.
+        // Stale leaders try to write the manifests after the deletion.
         for manifest in &manifests {
             let late = catalog.create_manifest(manifest).await;
             assert!(matches!(late, Err(StoreError::Missing(_))), "{late:?}");
@@ -140,14 +146,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_in_a_folder_that_is_not_mounted_here_is_not_taken_for_deleted() {
-        let folder = tempfile::tempdir().expect("a folder");
+    async fn deletion_fails_if_directory_is_not_mounted() {
+        let directory = tempfile::tempdir().expect("create temporary directory");
         let names = [CheckpointName::at(1, 0)];
-        let there = format!("file://{}", folder.path().display());
-        for uri in [format!("{there}/mount"), there] {
+        let root = format!("file://{}", directory.path().display());
+        for uri in [format!("{root}/mount"), root] {
             let deleted = delete(&uri, "ctr", &names, true).await;
             assert!(matches!(deleted, Err(StoreError::Missing(_))), "{uri}: {deleted:?}");
         }
-        assert_eq!(folder.path().read_dir().expect("readable").count(), 0, "and nothing is marked");
+        assert_eq!(
+            directory.path().read_dir().expect("readable").count(),
+            0,
+            "no deletion marker may be written"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! What a simulation sees of the coordinators in its process without asking them over the network (docs/simulation.md).
+//! Lets a simulation inspect the coordinators in its process without using the network
+//! (docs/simulation.md).
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -7,30 +8,33 @@ use parking_lot::Mutex;
 
 use crate::state::State;
 
-/// Entries between two looks: encoding the state costs as much as applying some hundred.
-const EVERY: u64 = 32;
+/// Number of entries between state comparisons. Encoding the state costs as much as applying a few
+/// hundred entries.
+const COMPARE_INTERVAL: u64 = 32;
 
-/// What was there after an entry, and who came to it first.
+/// For each log index, the first member that reached it and the hash of that member's state.
 static STATES: Mutex<BTreeMap<u64, (u64, u64)>> = Mutex::new(BTreeMap::new());
-static DIFFERING: Mutex<Option<String>> = Mutex::new(None);
+static DIVERGENCE: Mutex<Option<String>> = Mutex::new(None);
 
-/// A member that is about to apply the next entry has everything up to this one: by itself, again after a restart, or by a snapshot.
-pub(crate) fn reached(member: u64, index: u64, state: &State) {
-    if !index.is_multiple_of(EVERY) {
+/// Compares a member's state at `index` with the first state recorded there. Called before the next
+/// entry is applied, however the member got there: normally, by replay or from a snapshot.
+pub(crate) fn record_state(member: u64, index: u64, state: &State) {
+    if !index.is_multiple_of(COMPARE_INTERVAL) {
         return;
     }
     let mut hasher = DefaultHasher::new();
     state.snapshot().hash(&mut hasher);
-    let here = hasher.finish();
-    let (first, there) = *STATES.lock().entry(index).or_insert((member, here));
-    if here != there {
-        let how = format!("members {first} and {member} after entry {index}");
-        DIFFERING.lock().get_or_insert(how);
+    let hash = hasher.finish();
+    let (first, expected) = *STATES.lock().entry(index).or_insert((member, hash));
+    if hash != expected {
+        let description = format!("members {first} and {member} after entry {index}");
+        DIVERGENCE.lock().get_or_insert(description);
     }
 }
 
-/// Whose states were not the same after the same entry, if any.
+/// Returns a description of the first two members whose states differed at the same log index, if
+/// any.
 #[must_use]
-pub fn differing() -> Option<String> {
-    DIFFERING.lock().clone()
+pub fn divergence() -> Option<String> {
+    DIVERGENCE.lock().clone()
 }

@@ -1,11 +1,16 @@
 //! The control plane of Downpour.
 //!
-//! Follow one change: [`service`] decodes the request, [`command`] checks it, [`raft`] makes it durable on a majority and applies it to
-//! [`state`], whose outcome is the answer. Follow one fact to its watchers: the driver publishes the new [`state::Cluster`],
-//! and each [`service::watch`] stream sends what its watcher lacks. Who lives is volatile: [`liveness`] remembers on the leader who was
-//! heard, and [`overseer`] turns silence into commands and moves shards; [`balance`] says where they should be, and [`placer`] puts them there; [`scribe`] begins checkpoints and writes their manifests, [`deleter`] deletes old ones. [`server`] starts all of it, [`config`] says how.
+//! A change flows as follows: [`service`] decodes the request, [`command`] validates it, and
+//! [`raft`] makes it durable on a majority and applies it to [`state`], which produces the
+//! response. The driver then publishes the new [`state::Cluster`], and each [`service::watch`]
+//! stream sends the difference to its watcher.
 //!
-//! Bytes of models never pass here, and nothing here knows what a gradient is.
+//! Liveness is not replicated: [`liveness`] tracks heartbeats on the leader, and [`overseer`] turns
+//! timeouts into commands and advances shard moves. [`balance`] plans placements and [`placer`]
+//! commits them. [`scribe`] starts checkpoints and writes their manifests, and [`deleter`] deletes
+//! old ones. [`server`] starts all of these from a [`config`].
+//!
+//! Model parameters and gradients never pass through this crate.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]

@@ -1,7 +1,10 @@
-//! Who was heard, and when: volatile. Time comes in as a parameter.
+//! Tracks heartbeats, session renewals and load reports in memory. Callers pass in the current
+//! time.
 //!
-//! Silence counts only while somebody listened: a leader gives everybody a full timeout after it was itself paused. Servers tell all members that they live, so a new leader
-//! knows who was silent while others were not: such a server has to say something at once. Of others that it has not heard yet, a third of a timeout counts.
+//! Time without a heartbeat counts only while this process was running: a leader that was paused
+//! gives every server a full timeout. Servers send heartbeats to all members, so a new leader knows
+//! which servers were unresponsive while others were not, and those must send a heartbeat promptly.
+//! For all other servers, a third of the timeout counts as already elapsed.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,35 +15,37 @@ use downpour_proto::v1;
 
 use crate::state::Cluster;
 
-/// That are remembered of a server.
+/// Maximum number of file failures kept per server.
 const FILE_FAILURES_MAX: usize = 100;
-/// Length of what one of them says.
+/// Maximum length of a file failure's message, in bytes.
 const PROBLEM_BYTES_MAX: usize = 8192;
 
-/// How long silence is borne.
+/// Failure detection timeouts.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
-    /// Of a server.
+    /// Time without a heartbeat after which a server is marked dead.
     pub failure: Duration,
-    /// Of a server that refuses connections.
+    /// Time without a heartbeat after which a server is probed, and marked dead if it refuses
+    /// connections.
     pub suspicion: Duration,
-    /// Of a session.
+    /// Time without a renewal after which a session is closed.
     pub session: Duration,
 }
 
-/// See the module.
+/// The latest heartbeats, session renewals and reports that this member received.
 #[derive(Debug)]
 pub struct Liveness {
-    /// Term of the leadership that these were heard in; None: this member does not lead.
+    /// The Raft term in which this member is the leader, or `None` if it is not the leader.
     term: Option<u64>,
-    /// Since when somebody listened without a pause that matters to servers.
+    /// End of the last pause of this process that was long enough to affect server timeouts.
     since: Instant,
-    /// The same for sessions, whose silence is borne longer.
+    /// Like `since`, but for the longer session timeout.
     sessions_since: Instant,
     checked: Instant,
     servers: BTreeMap<ServerRef, Instant>,
-    /// Those that were really heard: to the others silence is only not counted yet.
-    heard: BTreeMap<ServerRef, Instant>,
+    /// Time of each server's last actual heartbeat. In contrast, `servers` also holds assumed times
+    /// for servers that have not sent one yet.
+    last_heartbeat: BTreeMap<ServerRef, Instant>,
     sessions: BTreeMap<SessionId, Renewal>,
     reports: BTreeMap<(JobId, ShardId), v1::ShardReport>,
     loads: BTreeMap<ServerRef, v1::NodeLoad>,
@@ -55,7 +60,7 @@ struct Renewal {
 }
 
 impl Liveness {
-    /// Nobody was heard.
+    /// Creates a tracker that has received no heartbeats.
     #[must_use]
     pub fn new(now: Instant) -> Self {
         Liveness {
@@ -64,7 +69,7 @@ impl Liveness {
             sessions_since: now,
             checked: now,
             servers: BTreeMap::new(),
-            heard: BTreeMap::new(),
+            last_heartbeat: BTreeMap::new(),
             sessions: BTreeMap::new(),
             reports: BTreeMap::new(),
             loads: BTreeMap::new(),
@@ -72,42 +77,53 @@ impl Liveness {
         }
     }
 
-    /// Tells in which term this member leads, if it does. A change forgets everything but who was heard.
-    pub fn lead(&mut self, term: Option<u64>, cluster: &Cluster, timeouts: Timeouts, now: Instant) {
+    /// Sets the term in which this member is the leader, or `None` if it is not. A change resets
+    /// everything except the heartbeat times.
+    pub fn set_leader_term(
+        &mut self,
+        term: Option<u64>,
+        cluster: &Cluster,
+        timeouts: Timeouts,
+        now: Instant,
+    ) {
         if self.term == term {
             return;
         }
-        let before = |silence| now.checked_sub(silence).unwrap_or(now);
-        // Whoever lives has the time of two heartbeats at least.
+        let before = |time_since_heartbeat| now.checked_sub(time_since_heartbeat).unwrap_or(now);
+        // Give every live server at least two heartbeat intervals.
         let needed = 2 * timeouts.suspicion;
         let unknown = before((timeouts.failure / 3).min(timeouts.failure.saturating_sub(needed)));
-        // And of one where it was silent for longer than another: it tells all members.
+        // A server that was unresponsive while others were not gets only one interval, because
+        // servers send heartbeats to all members.
         let since = before(timeouts.failure.saturating_sub(timeouts.suspicion)).min(unknown);
-        let newest = self.heard.values().max().copied();
-        let heard = |server| {
-            let heard = *self.heard.get(&server)?;
-            let silent = newest.is_some_and(|newest| newest - heard > timeouts.suspicion);
-            silent.then(|| heard.max(self.since).clamp(since, unknown))
+        let newest = self.last_heartbeat.values().max().copied();
+        let last_heartbeat = |server| {
+            let last_heartbeat = *self.last_heartbeat.get(&server)?;
+            let unresponsive =
+                newest.is_some_and(|newest| newest - last_heartbeat > timeouts.suspicion);
+            unresponsive.then(|| last_heartbeat.max(self.since).clamp(since, unknown))
         };
         let servers = cluster.nodes.values().map(|node| node.view.server);
-        let servers = servers.map(|server| (server, heard(server).unwrap_or(unknown))).collect();
-        let (heard, checked) = (std::mem::take(&mut self.heard), self.checked);
-        *self = Liveness { term, since, checked, servers, heard, ..Liveness::new(now) };
+        let servers =
+            servers.map(|server| (server, last_heartbeat(server).unwrap_or(unknown))).collect();
+        let (last_heartbeat, checked) = (std::mem::take(&mut self.last_heartbeat), self.checked);
+        *self = Liveness { term, since, checked, servers, last_heartbeat, ..Liveness::new(now) };
     }
 
-    /// A server was heard.
-    pub fn hear(&mut self, server: ServerRef, now: Instant) {
+    /// Records a heartbeat from `server`.
+    pub fn record_heartbeat(&mut self, server: ServerRef, now: Instant) {
         self.servers.insert(server, now);
-        self.heard.insert(server, now);
+        self.last_heartbeat.insert(server, now);
     }
 
-    /// Whether a server was heard after `since`.
+    /// Returns true if `server` sent a heartbeat after `since`.
     #[must_use]
-    pub fn heard_since(&self, server: ServerRef, since: Instant) -> bool {
-        self.heard.get(&server).is_some_and(|heard| *heard > since)
+    pub fn has_heartbeat_since(&self, server: ServerRef, since: Instant) -> bool {
+        self.last_heartbeat.get(&server).is_some_and(|last_heartbeat| *last_heartbeat > since)
     }
 
-    /// A primary said what it holds of a shard. One that has just begun has no rates yet: those of the one before it hold until then.
+    /// Records a primary's shard report. A new primary has no rates yet, so its first report
+    /// inherits the rates of the previous primary.
     pub fn report(&mut self, mut report: v1::ShardReport) {
         let key = (JobId(report.job), ShardId(report.shard));
         if let Some(before) = self.reports.get(&key) {
@@ -124,13 +140,13 @@ impl Liveness {
         self.reports.insert(key, report);
     }
 
-    /// A server said how it is as a whole.
-    pub fn take_load(&mut self, server: ServerRef, load: v1::NodeLoad) {
+    /// Records a server's load report.
+    pub fn record_load(&mut self, server: ServerRef, load: v1::NodeLoad) {
         self.loads.insert(server, load);
     }
 
-    /// A server said which shards it cannot load or save: all of them.
-    pub fn take_file_failures(&mut self, server: ServerRef, mut failures: Vec<v1::FileFailure>) {
+    /// Replaces the list of shards that a server cannot load or save.
+    pub fn record_file_failures(&mut self, server: ServerRef, mut failures: Vec<v1::FileFailure>) {
         failures.truncate(FILE_FAILURES_MAX);
         failures.retain(|failure| failure.problem.len() <= PROBLEM_BYTES_MAX);
         if failures.is_empty() {
@@ -140,7 +156,7 @@ impl Liveness {
         }
     }
 
-    /// Shards of a job that their primaries cannot load or save.
+    /// Returns the load and save failures that the job's current primaries have reported.
     #[must_use]
     pub fn file_failures(&self, job: &JobView) -> Vec<v1::FileFailure> {
         let failures = self
@@ -154,13 +170,13 @@ impl Liveness {
         failures.filter(current).map(|(_, one)| one.clone()).collect()
     }
 
-    /// What a server last said of itself.
+    /// Returns the latest load report of `server`.
     #[must_use]
     pub fn load(&self, server: ServerRef) -> Option<v1::NodeLoad> {
         self.loads.get(&server).copied()
     }
 
-    /// A session was renewed.
+    /// Records a session renewal.
     pub fn renew(
         &mut self,
         job: JobId,
@@ -168,24 +184,26 @@ impl Liveness {
         progress: Option<v1::WorkerProgress>,
         now: Instant,
     ) {
-        // A server that asks whether a session is open says nothing of it.
+        // A server that checks whether a session is open sends no progress, so keep the previous
+        // value.
         let progress = progress.or_else(|| self.progress(session));
         self.sessions.insert(session, Renewal { job, at: now, progress });
     }
 
-    /// What the session last said of itself.
+    /// Returns the latest progress that the session reported.
     #[must_use]
     pub fn progress(&self, session: SessionId) -> Option<v1::WorkerProgress> {
         self.sessions.get(&session)?.progress.clone()
     }
 
-    /// What the newest primary that said anything last said of the shard: right after a change it is the one before, and the shard is not without load for that.
+    /// Returns the shard's latest report. Right after a primary change this is the previous
+    /// primary's report, so that the shard does not appear idle.
     #[must_use]
     pub fn last_report(&self, job: JobId, shard: ShardId) -> Option<v1::ShardReport> {
         self.reports.get(&(job, shard)).copied()
     }
 
-    /// Steps of the furthest worker of the job, as far as the primaries of its shards have said.
+    /// Returns the highest worker clock that the job's primaries have reported.
     #[must_use]
     pub fn clock(&self, cluster: &Cluster, job: JobId) -> u64 {
         let shards = cluster.job(job).map_or(&[][..], |job| &job.view.shards);
@@ -194,7 +212,8 @@ impl Liveness {
         reports.map(|report| report.clock).max().unwrap_or(0)
     }
 
-    /// Live servers that are late, whose death may show earlier than in silence: with their addresses.
+    /// Returns the live servers whose heartbeat is late, with their addresses. Probing them can
+    /// detect a crash before the failure timeout.
     #[must_use]
     pub fn suspects(
         &self,
@@ -204,33 +223,40 @@ impl Liveness {
     ) -> Vec<(ServerRef, String)> {
         let alive = cluster.nodes.values().filter(|node| node.view.alive);
         let late = alive.filter(|node| {
-            self.term.is_some() && self.silence(node.view.server, now) > timeouts.suspicion
+            self.term.is_some()
+                && self.time_since_heartbeat(node.view.server, now) > timeouts.suspicion
         });
         late.map(|node| (node.view.server, node.view.address.clone())).collect()
     }
 
-    /// Whether several servers are alive, and all of them have been silent for half of what one may be.
+    /// Returns true if this member is the leader, at least two servers are alive, and none of them
+    /// has sent a heartbeat for half the failure timeout.
     #[must_use]
-    pub fn hears_nobody(&self, cluster: &Cluster, timeouts: Timeouts, now: Instant) -> bool {
+    pub fn all_unresponsive(&self, cluster: &Cluster, timeouts: Timeouts, now: Instant) -> bool {
         let mut alive = cluster.nodes.values().filter(|node| node.view.alive);
         let several = alive.clone().nth(1).is_some();
-        let silent = |server| self.silence(server, now) > timeouts.failure / 2;
-        self.term.is_some() && several && alive.all(|node| silent(node.view.server))
+        let unresponsive = |server| self.time_since_heartbeat(server, now) > timeouts.failure / 2;
+        self.term.is_some() && several && alive.all(|node| unresponsive(node.view.server))
     }
 
-    /// How long a server has been silent while somebody listened. None at all: nobody has asked for it yet.
-    fn silence(&self, server: ServerRef, now: Instant) -> Duration {
-        self.servers.get(&server).map_or(Duration::ZERO, |&heard| now - heard.max(self.since))
+    /// Returns the time since the server's last heartbeat, not counting time before a pause of this
+    /// process. Returns zero for a server that is not tracked yet.
+    fn time_since_heartbeat(&self, server: ServerRef, now: Instant) -> Duration {
+        self.servers
+            .get(&server)
+            .map_or(Duration::ZERO, |&last_heartbeat| now - last_heartbeat.max(self.since))
     }
 
-    /// Live servers and open sessions that were silent for too long. Forgets what is not in the cluster any more.
+    /// Returns the live servers and open sessions that have timed out. Also drops the entries of
+    /// servers, sessions and jobs that no longer exist.
     pub fn overdue(
         &mut self,
         cluster: &Cluster,
         timeouts: Timeouts,
         now: Instant,
     ) -> (Vec<ServerRef>, Vec<(JobId, SessionId)>) {
-        // Half a timeout between two checks: this process did not run, and may have heard nobody for that reason.
+        // A gap of half a timeout between checks means that this process was paused and may have
+        // missed heartbeats.
         let pause = now - self.checked;
         if pause > timeouts.failure / 2 {
             self.since = now;
@@ -243,7 +269,7 @@ impl Liveness {
             cluster.nodes.get(&server.node).is_some_and(|node| node.view.server == *server)
         };
         self.servers.retain(|server, _| newest(server));
-        self.heard.retain(|server, _| newest(server));
+        self.last_heartbeat.retain(|server, _| newest(server));
         if self.term.is_none() {
             return (Vec::new(), Vec::new());
         }
@@ -255,11 +281,12 @@ impl Liveness {
         self.sessions.retain(|session, renewal| is_open(renewal.job, *session));
         self.reports.retain(|(job, _), _| cluster.jobs.contains_key(job));
         let (since, sessions_since) = (self.since, self.sessions_since);
-        let silent = |heard: Instant, since, timeout| now - heard.max(since) > timeout;
+        let unresponsive =
+            |last_heartbeat: Instant, since, timeout| now - last_heartbeat.max(since) > timeout;
         let alive = cluster.nodes.values().filter(|node| node.view.alive);
-        // Whoever is seen for the first time is heard now: it registered a moment ago.
+        // A server seen for the first time has just registered, so its timeout starts now.
         let servers = alive.map(|node| node.view.server).filter(|server| {
-            silent(*self.servers.entry(*server).or_insert(now), since, timeouts.failure)
+            unresponsive(*self.servers.entry(*server).or_insert(now), since, timeouts.failure)
         });
         let servers = servers.collect();
         let sessions = cluster
@@ -268,8 +295,8 @@ impl Liveness {
             .flat_map(|(&job, state)| state.sessions.keys().map(move |&session| (job, session)));
         let closed = sessions.filter(|&(job, session)| {
             let fresh = Renewal { job, at: now, progress: None };
-            let heard = self.sessions.entry(session).or_insert(fresh).at;
-            silent(heard, sessions_since, timeouts.session)
+            let last_heartbeat = self.sessions.entry(session).or_insert(fresh).at;
+            unresponsive(last_heartbeat, sessions_since, timeouts.session)
         });
         let closed = closed.collect();
         (servers, closed)
@@ -310,8 +337,8 @@ mod tests {
         Cluster { version: 1, nodes, ..Cluster::default() }
     }
 
-    /// Checks every 10 ms; gives the time of the first check that judged.
-    fn judged_at(
+    /// Checks every 10 ms and returns the time of the first check that finds a server overdue.
+    fn timed_out_at(
         liveness: &mut Liveness,
         start: Instant,
         checks_ms: std::ops::Range<u64>,
@@ -323,16 +350,16 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_server_is_judged_after_the_timeout_and_a_heard_one_is_not() {
+    fn server_times_out_after_its_last_heartbeat() {
         let start = Instant::now();
         let mut liveness = Liveness::new(start);
-        liveness.lead(Some(1), &cluster(), TIMEOUTS, start);
-        liveness.hear(SERVER, start + Duration::from_millis(50));
-        assert_eq!(judged_at(&mut liveness, start, 0..1000), Some(160));
+        liveness.set_leader_term(Some(1), &cluster(), TIMEOUTS, start);
+        liveness.record_heartbeat(SERVER, start + Duration::from_millis(50));
+        assert_eq!(timed_out_at(&mut liveness, start, 0..1000), Some(160));
     }
 
     #[test]
-    fn one_silent_server_is_not_all_of_them() {
+    fn all_unresponsive_requires_several_unresponsive_servers() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let other = ServerRef { node: NodeId(2), incarnation: Incarnation(1) };
@@ -341,106 +368,117 @@ mod tests {
         node.view.server = other;
         two.nodes.insert(other.node, Arc::new(node));
         let mut liveness = Liveness::new(start);
-        liveness.lead(Some(1), &two, TIMEOUTS, start);
-        liveness.hear(SERVER, start);
-        liveness.hear(other, at(40));
-        assert!(!liveness.hears_nobody(&two, TIMEOUTS, at(80)));
-        assert!(liveness.hears_nobody(&two, TIMEOUTS, at(100)));
-        assert!(!liveness.hears_nobody(&cluster(), TIMEOUTS, at(100)), "of one nobody can tell");
-        liveness.hear(other, at(100));
-        assert!(!liveness.hears_nobody(&two, TIMEOUTS, at(110)));
+        liveness.set_leader_term(Some(1), &two, TIMEOUTS, start);
+        liveness.record_heartbeat(SERVER, start);
+        liveness.record_heartbeat(other, at(40));
+        assert!(!liveness.all_unresponsive(&two, TIMEOUTS, at(80)));
+        assert!(liveness.all_unresponsive(&two, TIMEOUTS, at(100)));
+        assert!(
+            !liveness.all_unresponsive(&cluster(), TIMEOUTS, at(100)),
+            "a single server is inconclusive"
+        );
+        liveness.record_heartbeat(other, at(100));
+        assert!(!liveness.all_unresponsive(&two, TIMEOUTS, at(110)));
     }
 
     #[test]
-    fn a_late_server_is_suspected_while_the_leader_listens() {
+    fn leader_suspects_late_server_unless_it_was_paused() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let mut liveness = Liveness::new(start);
         let suspects = |liveness: &Liveness, now| liveness.suspects(&cluster(), TIMEOUTS, now);
-        liveness.hear(SERVER, start);
-        assert_eq!(suspects(&liveness, at(30)), [], "it does not lead");
-        liveness.lead(Some(1), &cluster(), TIMEOUTS, start);
-        liveness.hear(SERVER, start);
+        liveness.record_heartbeat(SERVER, start);
+        assert_eq!(suspects(&liveness, at(30)), [], "this member is not the leader");
+        liveness.set_leader_term(Some(1), &cluster(), TIMEOUTS, start);
+        liveness.record_heartbeat(SERVER, start);
         assert_eq!(suspects(&liveness, at(20)), []);
         assert_eq!(suspects(&liveness, at(30)), [(SERVER, "host:1".to_owned())]);
-        // A pause of the leader is no silence of the server.
+        // A pause of the leader does not count against the server.
         liveness.overdue(&cluster(), TIMEOUTS, at(90));
         assert_eq!(suspects(&liveness, at(100)), []);
     }
 
     #[test]
-    fn only_a_leader_judges() {
+    fn only_leader_times_out_servers() {
         let start = Instant::now();
-        assert_eq!(judged_at(&mut Liveness::new(start), start, 0..1000), None);
+        assert_eq!(timed_out_at(&mut Liveness::new(start), start, 0..1000), None);
     }
 
     #[test]
-    fn a_new_leader_counts_a_third_of_a_timeout_in_which_nobody_led() {
+    fn new_leader_counts_a_third_of_the_timeout_as_elapsed() {
         let start = Instant::now();
         let mut liveness = Liveness::new(start);
-        liveness.lead(Some(1), &cluster(), TIMEOUTS, start);
-        assert_eq!(judged_at(&mut liveness, start, 0..60), None);
-        liveness.lead(Some(2), &cluster(), TIMEOUTS, start + Duration::from_millis(60));
-        assert_eq!(judged_at(&mut liveness, start, 60..1000), Some(130));
-        // Where that would leave less than two heartbeats, there is none to count.
+        liveness.set_leader_term(Some(1), &cluster(), TIMEOUTS, start);
+        assert_eq!(timed_out_at(&mut liveness, start, 0..60), None);
+        liveness.set_leader_term(Some(2), &cluster(), TIMEOUTS, start + Duration::from_millis(60));
+        assert_eq!(timed_out_at(&mut liveness, start, 60..1000), Some(130));
+        // Nothing counts as elapsed if that would leave less than two heartbeat intervals.
         let timeouts = Timeouts { suspicion: TIMEOUTS.failure / 2, ..TIMEOUTS };
-        liveness.lead(Some(3), &cluster(), timeouts, start + Duration::from_millis(130));
-        assert_eq!(judged_at(&mut liveness, start, 130..1000), Some(240));
+        liveness.set_leader_term(Some(3), &cluster(), timeouts, start + Duration::from_millis(130));
+        assert_eq!(timed_out_at(&mut liveness, start, 130..1000), Some(240));
     }
 
     #[test]
-    fn a_new_leader_knows_who_was_silent_while_others_were_not() {
+    fn new_leader_uses_heartbeats_received_as_follower() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let other = ServerRef { node: NodeId(2), incarnation: Incarnation(1) };
-        // It followed, and heard both for a while, then only the other one.
-        let follower = |silent_from| {
+        // As a follower, this member receives heartbeats from both servers, then only from `other`.
+        let follower = |unresponsive_from| {
             let mut liveness = Liveness::new(start);
             for ms in (0..300).step_by(10) {
-                if ms < silent_from {
-                    liveness.hear(SERVER, at(ms));
+                if ms < unresponsive_from {
+                    liveness.record_heartbeat(SERVER, at(ms));
                 }
-                liveness.hear(other, at(ms));
+                liveness.record_heartbeat(other, at(ms));
                 liveness.overdue(&cluster(), TIMEOUTS, at(ms));
-                // Of the two only the first is in the cluster.
-                liveness.heard.insert(other, at(ms));
+                // `other` is not in the cluster, so `overdue` dropped its entry.
+                liveness.last_heartbeat.insert(other, at(ms));
             }
-            liveness.lead(Some(1), &cluster(), TIMEOUTS, at(300));
+            liveness.set_leader_term(Some(1), &cluster(), TIMEOUTS, at(300));
             liveness
         };
         assert_eq!(
-            judged_at(&mut follower(100), start, 300..1000),
+            timed_out_at(&mut follower(100), start, 300..1000),
             Some(330),
-            "one heartbeat more"
+            "the server gets one more heartbeat interval"
         );
-        assert_eq!(judged_at(&mut follower(240), start, 300..1000), Some(340));
-        assert_eq!(judged_at(&mut follower(300), start, 300..1000), Some(370), "it was not silent");
+        assert_eq!(timed_out_at(&mut follower(240), start, 300..1000), Some(340));
+        assert_eq!(
+            timed_out_at(&mut follower(300), start, 300..1000),
+            Some(370),
+            "the server was responsive"
+        );
         let mut paused = follower(100);
-        assert_eq!(judged_at(&mut paused, start, 400..1000), Some(510), "it was paused itself");
+        assert_eq!(
+            timed_out_at(&mut paused, start, 400..1000),
+            Some(510),
+            "the leader itself was paused"
+        );
     }
 
     #[test]
-    fn a_server_that_registered_a_moment_ago_has_a_full_timeout() {
+    fn newly_registered_server_gets_a_full_timeout() {
         let start = Instant::now();
         let mut liveness = Liveness::new(start);
-        liveness.lead(Some(1), &Cluster::default(), TIMEOUTS, start);
+        liveness.set_leader_term(Some(1), &Cluster::default(), TIMEOUTS, start);
         for ms in (0..500).step_by(10) {
             liveness.overdue(&Cluster::default(), TIMEOUTS, start + Duration::from_millis(ms));
         }
-        assert_eq!(judged_at(&mut liveness, start, 500..1000), Some(610));
+        assert_eq!(timed_out_at(&mut liveness, start, 500..1000), Some(610));
     }
 
     #[test]
-    fn a_leader_that_was_paused_gives_everybody_a_full_timeout() {
+    fn paused_leader_gives_servers_a_full_timeout() {
         let start = Instant::now();
         let mut liveness = Liveness::new(start);
-        liveness.lead(Some(1), &cluster(), TIMEOUTS, start);
-        assert_eq!(judged_at(&mut liveness, start, 0..50), None);
-        assert_eq!(judged_at(&mut liveness, start, 5000..6000), Some(5110));
+        liveness.set_leader_term(Some(1), &cluster(), TIMEOUTS, start);
+        assert_eq!(timed_out_at(&mut liveness, start, 0..50), None);
+        assert_eq!(timed_out_at(&mut liveness, start, 5000..6000), Some(5110));
     }
 
     #[test]
-    fn what_a_former_primary_said_counts_until_the_new_one_says_something() {
+    fn old_primary_report_is_kept_until_new_primary_reports() {
         let mut liveness = Liveness::new(Instant::now());
         let report = |epoch, rows, rows_per_s| v1::ShardReport {
             job: 1,
@@ -457,13 +495,17 @@ mod tests {
         assert_eq!(shown(&liveness), None);
         liveness.report(report(1, 3, 10.0));
         assert_eq!(shown(&liveness), Some((1, 3, 10.0)));
-        // Its first report has no rate yet.
+        // The new primary's first report has no rates yet.
         liveness.report(report(2, 4, 0.0));
         assert_eq!(shown(&liveness), Some((2, 4, 10.0)));
         liveness.report(report(2, 5, 20.0));
         liveness.report(report(1, 9, 90.0));
-        assert_eq!(shown(&liveness), Some((2, 5, 20.0)), "a late word of the former one");
+        assert_eq!(
+            shown(&liveness),
+            Some((2, 5, 20.0)),
+            "a late report from the old primary is ignored"
+        );
         liveness.report(report(2, 5, 0.0));
-        assert_eq!(shown(&liveness), Some((2, 5, 0.0)), "nobody pushes any more");
+        assert_eq!(shown(&liveness), Some((2, 5, 0.0)), "pushes have stopped");
     }
 }

@@ -1,4 +1,4 @@
-//! The coordinator's process.
+//! The coordinator binary.
 
 use std::process::ExitCode;
 
@@ -8,7 +8,8 @@ use downpour_node::process::{self, Node};
 
 const PROGRAM: Program = Program {
     name: "downpour-coordinator",
-    about: "A member of the control plane of Downpour: it knows where every shard of every job lives",
+    about: "Run a Downpour coordinator, a member of the control plane that tracks the placement of \
+         every shard",
 };
 
 async fn serve(config: Config, node: Node) -> anyhow::Result<()> {

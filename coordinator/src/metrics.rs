@@ -1,62 +1,71 @@
-//! What `/metrics` shows of a coordinator.
+//! The coordinator's Prometheus metrics, served at `/metrics`.
 
 use downpour_core::routing::ShardRoute;
 use downpour_node::metrics::{Histogram, IntCounter, IntGauge, IntGaugeVec, Metrics, Registry};
 
 use crate::raft::Status;
 use crate::state::lost::lost;
-use crate::state::{Cluster, Life};
+use crate::state::{Cluster, ServerStatus};
 
-/// Of the driver.
+/// Metrics of the Raft driver.
 #[derive(Clone, Debug)]
 pub struct RaftMetrics {
     term: IntGauge,
-    leads: IntGauge,
+    is_leader: IntGauge,
     commit: IntGauge,
     applied: IntGauge,
-    /// Changes that this member appended as leader.
+    /// Number of proposals that this member appended as leader.
     pub proposals: IntCounter,
-    /// Snapshots that this member took.
+    /// Number of snapshots that this member took.
     pub snapshots: IntCounter,
-    /// Writing a change of the log until it is durable.
+    /// Latency of durable Raft log writes, in seconds.
     pub persist_seconds: Histogram,
 }
 
 impl RaftMetrics {
-    /// Registers them.
+    /// Registers the metrics with `registry`.
     #[must_use]
     pub fn new(registry: &Registry) -> Self {
         let metrics = Metrics::new(registry);
         RaftMetrics {
-            term: metrics.gauge("downpour_coordinator_raft_term", "Term of Raft"),
-            leads: metrics.gauge("downpour_coordinator_raft_leads", "1 on the leader, else 0"),
-            commit: metrics.gauge("downpour_coordinator_raft_commit", "Index that is committed"),
-            applied: metrics.gauge("downpour_coordinator_raft_applied", "Index that is applied"),
+            term: metrics.gauge("downpour_coordinator_raft_term", "Current Raft term"),
+            is_leader: metrics.gauge(
+                "downpour_coordinator_raft_is_leader",
+                "1 if this member is the Raft leader, otherwise 0",
+            ),
+            commit: metrics.gauge(
+                "downpour_coordinator_raft_commit",
+                "Index of the last committed Raft log entry",
+            ),
+            applied: metrics.gauge(
+                "downpour_coordinator_raft_applied",
+                "Index of the last applied Raft log entry",
+            ),
             proposals: metrics.counter(
                 "downpour_coordinator_raft_proposals_total",
-                "Changes that this member appended as leader",
+                "Proposals that this member appended as leader",
             ),
             snapshots: metrics.counter(
                 "downpour_coordinator_raft_snapshots_total",
-                "Snapshots that this member took",
+                "Raft snapshots that this member took",
             ),
             persist_seconds: metrics.latency(
                 "downpour_coordinator_raft_persist_seconds",
-                "Writing a change of the log until it survives a power cut",
+                "Latency of durable Raft log writes",
             ),
         }
     }
 
-    /// Takes over how the member stands.
+    /// Updates the gauges from this member's Raft status.
     pub fn observe(&self, status: &Status) {
         self.term.set(status.term as i64);
-        self.leads.set(status.leads().into());
+        self.is_leader.set(status.is_leader().into());
         self.commit.set(status.commit as i64);
         self.applied.set(status.applied as i64);
     }
 }
 
-/// Of the state, as this member has it.
+/// Metrics of the cluster state as applied on this member.
 #[derive(Clone, Debug)]
 pub struct ClusterMetrics {
     servers: IntGauge,
@@ -65,50 +74,53 @@ pub struct ClusterMetrics {
     sessions: IntGauge,
     shards: IntGauge,
     shards_lost: IntGauge,
-    shards_short: IntGauge,
-    /// By job, in seconds since the epoch.
-    checkpoint_whole: IntGaugeVec,
+    shards_under_replicated: IntGauge,
+    /// Start time of each job's newest complete checkpoint, in seconds since the Unix epoch.
+    checkpoint_last_success: IntGaugeVec,
     checkpoint_failed: IntGaugeVec,
-    /// Servers that this member judged dead as leader.
-    pub judged: IntCounter,
-    /// Members that this member wished for as leader, for shards that lack one.
-    pub joins: IntCounter,
-    /// Sessions that this member closed as leader because they were not renewed.
+    /// Number of servers that this member marked dead as leader.
+    pub server_failures: IntCounter,
+    /// Number of learners that this member planned as leader.
+    pub learners_planned: IntCounter,
+    /// Number of expired sessions that this member closed as leader.
     pub expired: IntCounter,
 }
 
 impl ClusterMetrics {
-    /// Registers them.
+    /// Registers the metrics with `registry`.
     #[must_use]
     pub fn new(registry: &Registry) -> Self {
         let metrics = Metrics::new(registry);
         let gauge = |name, help| metrics.gauge(&format!("downpour_coordinator_{name}"), help);
         let counter = |name, help| metrics.counter(&format!("downpour_coordinator_{name}"), help);
         ClusterMetrics {
-            servers: gauge("servers", "Servers by name"),
-            servers_dead: gauge("servers_dead", "Servers whose newest life was judged dead"),
-            jobs: gauge("jobs", "Jobs"),
+            servers: gauge("servers", "Registered servers"),
+            servers_dead: gauge("servers_dead", "Servers whose latest incarnation is marked dead"),
+            jobs: gauge("jobs", "Jobs in the cluster"),
             sessions: gauge("sessions", "Open sessions of all jobs"),
             shards: gauge("shards", "Shards of all jobs"),
-            shards_lost: gauge("shards_lost", "Shards of which no replica lives"),
-            shards_short: gauge(
-                "shards_short",
-                "Shards with fewer replicas in sync than their job wants",
+            shards_lost: gauge("shards_lost", "Shards with no live replica"),
+            shards_under_replicated: gauge(
+                "shards_under_replicated",
+                "Shards with fewer live in-sync replicas than their job requires",
             ),
-            checkpoint_whole: metrics.gauge_by(
-                "downpour_coordinator_checkpoint_whole_timestamp_seconds",
-                "When the newest whole checkpoint of a job began; absent: it has none",
+            checkpoint_last_success: metrics.gauge_by(
+                "downpour_coordinator_checkpoint_last_success_timestamp_seconds",
+                "Start time of the job's newest complete checkpoint; absent if there is none",
                 &["job"],
             ),
             checkpoint_failed: metrics.gauge_by(
                 "downpour_coordinator_checkpoint_failed_timestamp_seconds",
-                "When the last checkpoint of a job that failed began; absent: none did",
+                "Start time of the job's last failed checkpoint; absent if none has failed",
                 &["job"],
             ),
-            judged: counter("servers_judged_total", "Servers that this member judged dead"),
-            joins: counter(
-                "joins_planned_total",
-                "Members that this member wished for, for shards that lack one",
+            server_failures: counter(
+                "server_failures_total",
+                "Servers that this member marked dead as leader",
+            ),
+            learners_planned: counter(
+                "learners_planned_total",
+                "Learners that this member planned as leader, for re-replication and moves",
             ),
             expired: counter(
                 "sessions_expired_total",
@@ -117,41 +129,47 @@ impl ClusterMetrics {
         }
     }
 
-    /// Takes over the state.
+    /// Updates the gauges from the cluster state.
     pub fn observe(&self, cluster: &Cluster) {
         let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         self.servers.set(count(cluster.nodes.len()));
         self.servers_dead
             .set(count(cluster.nodes.values().filter(|node| !node.view.alive).count()));
-        // Not each time: a series that is away when it is asked for ends.
+        // Reset only when the number of jobs changes: a series that is missing during a scrape goes
+        // stale.
         if self.jobs.get() != count(cluster.jobs.len()) {
-            self.checkpoint_whole.reset();
+            self.checkpoint_last_success.reset();
             self.checkpoint_failed.reset();
         }
         self.jobs.set(count(cluster.jobs.len()));
         self.sessions.set(count(cluster.jobs.values().map(|job| job.sessions.len()).sum()));
-        let (mut shards, mut short) = (0, 0);
+        let (mut shards, mut under_replicated) = (0, 0);
         for job in cluster.jobs.values() {
             let name = job.view.spec.name.as_str();
             let wanted = job.view.spec.replicas as usize;
-            let living = |route: &ShardRoute| {
-                let members =
-                    route.in_sync.iter().filter(|&&member| cluster.life(member) == Life::Alive);
-                members.count()
+            let live_replicas = |route: &ShardRoute| {
+                let replicas = route
+                    .in_sync
+                    .iter()
+                    .filter(|&&replica| cluster.server_status(replica) == ServerStatus::Alive);
+                replicas.count()
             };
             shards += job.view.shards.len();
-            short += job.view.shards.iter().filter(|route| living(route) < wanted).count();
-            for (checkpoint, began) in [
-                (&job.checkpoints.whole, &self.checkpoint_whole),
+            under_replicated +=
+                job.view.shards.iter().filter(|route| live_replicas(route) < wanted).count();
+            for (checkpoint, start_time) in [
+                (&job.checkpoints.complete, &self.checkpoint_last_success),
                 (&job.checkpoints.failed, &self.checkpoint_failed),
             ] {
                 if let Some(checkpoint) = checkpoint {
-                    began.with_label_values(&[name]).set((checkpoint.created_ms / 1000) as i64);
+                    start_time
+                        .with_label_values(&[name])
+                        .set((checkpoint.created_ms / 1000) as i64);
                 }
             }
         }
         self.shards.set(count(shards));
         self.shards_lost.set(count(lost(cluster).len()));
-        self.shards_short.set(count(short));
+        self.shards_under_replicated.set(count(under_replicated));
     }
 }

@@ -1,7 +1,9 @@
-//! Turns silence into commands, on the leader, has shards that lack members get them, and carries on with moves.
+//! Leader task that detects failed servers and expired sessions, assigns learners to
+//! under-replicated shards and advances shard moves.
 //!
-//! A server that is late with its heartbeat and at whose address nobody listens is dead already: its system refuses connections to it. That is
-//! asked twice, and does not wait for the failure timeout. A wrong judgement would cost a failover and nothing more: epochs fence.
+//! If a server's heartbeat is late and its address refuses connections twice, the server is marked
+//! dead without waiting for the failure timeout. A false positive costs only a failover, because
+//! primary epochs fence the old primary.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -20,56 +22,59 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use crate::balance;
-use crate::beside::Beside;
-use crate::command::{Body, JoinEntry, JoinList, ServerList, SessionList};
+use crate::beside::KeyedTasks;
+use crate::command::{Body, LearnerEntry, LearnerList, ServerList, SessionList};
 use crate::liveness::{Liveness, Timeouts};
 use crate::metrics::ClusterMetrics;
 use crate::placer::Placer;
 use crate::raft::Handle;
-use crate::room::Rooms;
+use crate::room::ClusterHeadroom;
 use crate::state::Cluster;
 use crate::state::joins::{self, Limits};
 use crate::state::moves::{self, Placement};
 
-/// Checks this often within the shorter timeout.
+/// Number of checks per failure timeout or session timeout, whichever is shorter.
 const CHECKS_PER_TIMEOUT: u32 = 15;
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(10);
-/// For a connection to a suspect: a machine that says nothing must not hold up the checks.
+/// Connection timeout of a probe, so that an unresponsive machine does not delay the checks.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(50);
-/// Between the two connections to a suspect.
+/// Delay between the two probes of a suspected server.
 const PROBE_PAUSE: Duration = Duration::from_millis(20);
-/// Most suspects that are asked at once.
+/// Maximum number of servers probed concurrently.
 const PROBES_MAX: usize = 256;
-/// Most of a kind in one command; the rest follows at the next check.
+/// Maximum number of servers or sessions in one command. The next check handles the rest.
 const LIST_MAX: usize = 10_000;
 
-/// Between two looks at load. Servers report every two seconds, and what they report lags.
-const LOOK_INTERVAL: Duration = Duration::from_secs(10);
-/// Looks in a row at which there must be something to do before it is done.
-const LOOKS: u32 = 3;
+/// Interval between load checks. Servers report every two seconds, and their reports lag.
+const LOAD_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of consecutive load checks that must find an imbalance before rebalancing starts.
+const IMBALANCED_CHECKS_MIN: u32 = 3;
 
-/// After it has handed the lead over because it heard nobody, a leader judges for so long: then it is not that only this one hears nobody.
-const HANDED_OVER: Duration = Duration::from_secs(30);
+/// Minimum time between leadership transfers caused by losing contact with all servers. If this
+/// member is the leader again within this time, the other members cannot reach the servers either,
+/// so it marks them dead.
+const LEADER_TRANSFER_COOLDOWN: Duration = Duration::from_secs(30);
 
-/// How shards move.
+/// Settings for shard moves.
 #[derive(Clone, Copy, Debug)]
-pub struct Moves {
-    /// What goes on at once.
+pub struct MoveOptions {
+    /// Limits on concurrent snapshot transfers and moves.
     pub limits: Limits,
-    /// What is done where load is uneven, if anything is.
+    /// Planner options for automatic rebalancing, or `None` if it is off.
     pub rebalancing: Option<rebalance::Options>,
 }
 
-/// When load was looked at, by this leader.
-struct Looks {
+/// State of this leader's periodic load checks.
+struct LoadChecks {
     term: Option<u64>,
     last: Instant,
-    /// At so many in a row there was something to do.
+    /// Number of consecutive checks that found an imbalance.
     uneven: u32,
 }
 
-impl Looks {
-    /// What is to be done about uneven load now. Nothing while anything else goes on, nor until it has been so for a while.
+impl LoadChecks {
+    /// Returns the placements that would fix a load imbalance. Returns none while a move or learner
+    /// is in flight, or until the imbalance has lasted for several checks.
     fn due(
         &mut self,
         (term, now): (Option<u64>, Instant),
@@ -78,21 +83,21 @@ impl Looks {
         options: rebalance::Options,
     ) -> Vec<Placement> {
         if self.term != term {
-            *self = Looks { term, last: now, uneven: 0 };
+            *self = LoadChecks { term, last: now, uneven: 0 };
         }
-        if now - self.last < LOOK_INTERVAL {
+        if now - self.last < LOAD_CHECK_INTERVAL {
             return Vec::new();
         }
         self.last = now;
         let busy =
-            cluster.routes().any(|(.., route)| route.moving.is_some() || route.joining.is_some());
+            cluster.routes().any(|(.., route)| route.moving.is_some() || route.learner.is_some());
         let planned = if busy {
-            balance::Planned::default()
+            balance::RebalancePlan::default()
         } else {
             balance::plan(cluster, liveness, None, 0, options)
         };
         self.uneven = if planned.placements.is_empty() { 0 } else { self.uneven + 1 };
-        if self.uneven < LOOKS {
+        if self.uneven < IMBALANCED_CHECKS_MIN {
             return Vec::new();
         }
         self.uneven = 0;
@@ -100,12 +105,12 @@ impl Looks {
     }
 }
 
-/// Judges until told to stop.
+/// Runs failure detection and placement reconciliation until `stop` is canceled.
 pub async fn run(
     (handle, placer): (Handle, Placer),
     liveness: Arc<Mutex<Liveness>>,
     timeouts: Timeouts,
-    moving: Moves,
+    move_options: MoveOptions,
     metrics: ClusterMetrics,
     stop: CancellationToken,
 ) {
@@ -114,10 +119,11 @@ pub async fn run(
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut observed, mut planned) = (None, None);
     let mut tried = BTreeMap::new();
-    let mut looks = Looks { term: None, last: Instant::now(), uneven: 0 };
-    let mut handed_over: Option<Instant> = None;
-    // It takes turns with operators, and judging must not wait for that.
-    let mut placing = Beside::new();
+    let mut load_checks = LoadChecks { term: None, last: Instant::now(), uneven: 0 };
+    let mut transferred_at: Option<Instant> = None;
+    // Placements share a rate limit with operator requests, so they run in the background to avoid
+    // delaying failure detection.
+    let mut placing = KeyedTasks::new();
     loop {
         tokio::select! {
             _ = checks.tick() => {}
@@ -128,30 +134,31 @@ pub async fn run(
             metrics.observe(&cluster);
         }
         let now = Instant::now();
-        let (dead, ended, alone) = {
+        let (dead, ended, isolated) = {
             let mut liveness = liveness.lock();
-            let term = status.leads().then_some(status.term);
-            liveness.lead(term, &cluster, timeouts, now);
+            let term = status.is_leader().then_some(status.term);
+            liveness.set_leader_term(term, &cluster, timeouts, now);
             let (dead, ended) = liveness.overdue(&cluster, timeouts, now);
-            let alone = !dead.is_empty() && liveness.hears_nobody(&cluster, timeouts, now);
-            (dead, ended, alone)
+            let isolated = !dead.is_empty() && liveness.all_unresponsive(&cluster, timeouts, now);
+            (dead, ended, isolated)
         };
-        if alone && handed_over.is_none_or(|at| now - at >= HANDED_OVER) {
-            // Rather this member is cut off from them than all of them died at once. Another one may hear them.
-            handed_over = Some(now);
+        if isolated && transferred_at.is_none_or(|at| now - at >= LEADER_TRANSFER_COOLDOWN) {
+            // It is more likely that this member is partitioned than that all servers died at once.
+            // Another member may be able to reach them.
+            transferred_at = Some(now);
             if handle.transfer_leader(status.id, 0).await.is_ok() {
-                warn!(servers = ?dead, "hears no server, and leaves the lead to another member");
+                warn!(servers = ?dead, "no heartbeats from any server; transferring leadership to another member");
                 continue;
             }
         }
         if !dead.is_empty() {
-            warn!(servers = ?dead, "judging servers dead: not heard in time");
-            judge(&handle, dead, &metrics).await;
+            warn!(servers = ?dead, "marking servers dead: heartbeat timed out");
+            mark_dead(&handle, dead, &metrics).await;
         }
-        let gone = refusing(&handle, &liveness, timeouts).await;
+        let gone = not_listening(&handle, &liveness, timeouts).await;
         if !gone.is_empty() {
-            warn!(servers = ?gone, "judging servers dead: late, and connections are refused");
-            judge(&handle, gone, &metrics).await;
+            warn!(servers = ?gone, "marking servers dead: heartbeat is late and connections are refused");
+            mark_dead(&handle, gone, &metrics).await;
         }
         if !ended.is_empty() {
             warn!(sessions = ?ended, "closing sessions: not renewed in time");
@@ -163,10 +170,10 @@ pub async fn run(
             propose(&handle, Body::CloseSessions(SessionList { sessions: sessions.collect() }))
                 .await;
         }
-        let leads = status.leads().then_some(status.term);
+        let leads = status.is_leader().then_some(status.term);
         let busy = placing.is_busy(&());
-        if let (Some(options), Some(_), false) = (moving.rebalancing, leads, busy) {
-            let placements = looks.due((leads, now), &cluster, &liveness, options);
+        if let (Some(options), Some(_), false) = (move_options.rebalancing, leads, busy) {
+            let placements = load_checks.due((leads, now), &cluster, &liveness, options);
             place(&mut placing, &placer, placements);
         }
         if leads.is_none()
@@ -176,89 +183,94 @@ pub async fn run(
         }
         let mut placements = moves::promotions(&cluster);
         let evacuations = balance::evacuations(&cluster, &liveness, &tried);
-        placements.extend(evacuations.due(&cluster));
-        // What waits for room is looked at again: reports change without a commit.
-        if !placements.is_empty() || evacuations.full {
+        placements.extend(evacuations.next_batch(&cluster));
+        // Plan again at the next check if a move waits for capacity, because load reports change
+        // without a commit.
+        if !placements.is_empty() || evacuations.out_of_capacity {
             planned = None;
         }
         if !placements.is_empty() {
             place(&mut placing, &placer, placements);
         }
         let cluster = handle.cluster();
-        let mut room = Rooms::new(&cluster, &liveness.lock());
-        let joins = joins::plan(&cluster, &tried, moving.limits, &mut room);
-        if !joins.is_empty() || room.refused() {
-            // Whether they were committed shows in the state.
+        let mut headroom = ClusterHeadroom::new(&cluster, &liveness.lock());
+        let learners = joins::plan(&cluster, &tried, move_options.limits, &mut headroom);
+        if !learners.is_empty() || headroom.blocked() {
+            // Plan again at the next check, when the state shows whether the learners were
+            // committed.
             planned = None;
         }
-        if !joins.is_empty() {
-            info!(?joins, "shards lack members");
-            metrics.joins.inc_by(joins.len() as u64);
+        if !learners.is_empty() {
+            info!(?learners, "assigning learners to shards");
+            metrics.learners_planned.inc_by(learners.len() as u64);
             tried.retain(|(job, _), _| cluster.jobs.contains_key(job));
-            tried.extend(joins.iter().map(|join| ((join.job, join.shard), join.server)));
-            let joins = joins.into_iter().map(JoinEntry::from).collect();
+            tried.extend(learners.iter().map(|join| ((join.job, join.shard), join.server)));
+            let learners = learners.into_iter().map(LearnerEntry::from).collect();
             failpoint::pass("before-join").await;
-            propose(&handle, Body::PlanJoins(JoinList { joins })).await;
+            propose(&handle, Body::AddLearners(LearnerList { learners })).await;
             failpoint::pass("after-join").await;
         }
     }
 }
 
-/// Unless some are being placed: what is due is found again.
-fn place(placing: &mut Beside<()>, placer: &Placer, placements: Vec<Placement>) {
+/// Commits placements in the background. Does nothing if a previous batch is still running; a later
+/// check finds these placements again.
+fn place(placing: &mut KeyedTasks<()>, placer: &Placer, placements: Vec<Placement>) {
     if placements.is_empty() || placing.is_busy(&()) {
         return;
     }
-    info!(?placements, "shards are to be placed");
+    info!(?placements, "committing shard placements");
     let placements = placements.into_iter().map(v1::ShardPlacement::from).collect();
     let placer = placer.clone();
-    placing.begin((), async move {
+    placing.spawn((), async move {
         if let Err(error) = placer.place(placements).await {
-            debug!(%error, "shards are not placed yet");
+            debug!(%error, "failed to commit shard placements; will retry");
         }
     });
 }
 
-async fn judge(handle: &Handle, dead: Vec<ServerRef>, metrics: &ClusterMetrics) {
-    metrics.judged.inc_by(dead.len() as u64);
+async fn mark_dead(handle: &Handle, dead: Vec<ServerRef>, metrics: &ClusterMetrics) {
+    metrics.server_failures.inc_by(dead.len() as u64);
     let servers = dead.into_iter().take(LIST_MAX).map(v1::ServerRef::from).collect();
-    propose(handle, Body::JudgeDead(ServerList { servers })).await;
+    propose(handle, Body::MarkDead(ServerList { servers })).await;
 }
 
-/// Servers that are late, refuse two connections, and are still not heard.
-async fn refusing(
+/// Returns the servers whose heartbeat is late, that refuse two connections, and that are still
+/// late afterward.
+async fn not_listening(
     handle: &Handle,
     liveness: &Mutex<Liveness>,
     timeouts: Timeouts,
 ) -> Vec<ServerRef> {
     let suspects = || liveness.lock().suspects(&handle.cluster(), timeouts, Instant::now());
-    let mut asked = JoinSet::new();
+    let mut probes = JoinSet::new();
     for (server, address) in suspects().into_iter().take(PROBES_MAX) {
-        asked.spawn(async move {
-            let refused = refuses(&address).await && {
+        probes.spawn(async move {
+            let refused = is_connection_refused(&address).await && {
                 tokio::time::sleep(PROBE_PAUSE).await;
-                refuses(&address).await
+                is_connection_refused(&address).await
             };
             refused.then_some(server)
         });
     }
-    let mut refusing: Vec<ServerRef> = asked.join_all().await.into_iter().flatten().collect();
-    if !refusing.is_empty() {
+    let mut not_listening: Vec<ServerRef> = probes.join_all().await.into_iter().flatten().collect();
+    if !not_listening.is_empty() {
         let still = suspects();
-        refusing.retain(|one| still.iter().any(|(server, _)| server == one));
+        not_listening.retain(|one| still.iter().any(|(server, _)| server == one));
     }
-    refusing
+    not_listening
 }
 
-async fn refuses(address: &str) -> bool {
+async fn is_connection_refused(address: &str) -> bool {
     let connected = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await;
     matches!(connected, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
 }
 
-/// Whether it was committed shows in the state: what is still overdue is proposed again.
+/// Proposes a command and only logs errors. The next check proposes again whatever is still
+/// overdue.
 async fn propose(handle: &Handle, body: Body) {
     if let Err(error) = handle.propose(body).await {
-        debug!(%error, "a judgement was not committed");
+        debug!(%error, "proposal was not committed; will retry");
     }
 }
 
@@ -269,27 +281,28 @@ mod tests {
     use super::*;
     use crate::command::{Command, Registration};
     use crate::state::State;
-    use crate::state::moves::Placing;
+    use crate::state::moves::PlacementAction;
 
     const SHARDS: u32 = 8;
     const NEVER: [u64; 0] = [];
-    const OPTIONS: rebalance::Options = balance::BY_ITSELF;
+    const OPTIONS: rebalance::Options = balance::AUTO_OPTIONS;
 
-    /// Three servers and a job whose every shard has one copy, most of them on few servers once [`World::report`] has said so.
-    struct World {
+    /// Three servers and a job with one replica per shard. [`Fixture::report`] sets the load.
+    struct Fixture {
         state: State,
         index: u64,
         liveness: Mutex<Liveness>,
         start: Instant,
-        looks: Looks,
+        load_checks: LoadChecks,
     }
 
-    impl World {
+    impl Fixture {
         fn new() -> Self {
             let start = Instant::now();
-            let looks = Looks { term: None, last: start, uneven: 0 };
+            let load_checks = LoadChecks { term: None, last: start, uneven: 0 };
             let liveness = Mutex::new(Liveness::new(start));
-            let mut world = Self { state: State::default(), index: 0, liveness, start, looks };
+            let mut fixture =
+                Self { state: State::default(), index: 0, liveness, start, load_checks };
             for number in 0..3 {
                 let name = format!("ps-{number}");
                 let (address, zone) = ("host:1".into(), String::new());
@@ -303,18 +316,18 @@ mod tests {
                     isolation_ms: 0,
                     lease_ms: 0,
                 };
-                world.apply(Command::RegisterServer(registration));
+                fixture.apply(Command::RegisterServer(registration));
             }
             let (replicas, min_in_sync) = (1, 1);
             let name = "ctr".into();
-            world.apply(Command::CreateJob(JobSpec {
+            fixture.apply(Command::CreateJob(JobSpec {
                 name,
                 shards: SHARDS,
                 replicas,
                 min_in_sync,
                 seed: 1,
             }));
-            world
+            fixture
         }
 
         fn apply(&mut self, command: Command) {
@@ -322,92 +335,97 @@ mod tests {
             self.state.apply(self.index, command).expect("allowed");
         }
 
-        /// Shards of node 1 have `hot` rows a second each, all others one hundred.
+        /// Reports `hot` rows per second for each shard of node 1, and 100 for all other shards.
         fn report(&mut self, hot: f64) {
             let primaries: Vec<_> =
                 self.state.cluster().routes().map(|(.., route)| route.primary).collect();
             for (shard, primary) in (0..).zip(primaries) {
-                let primary = primary.expect("it lives");
+                let primary = primary.expect("shard has a primary");
                 let rows_per_s = if primary.node.0 == 1 { hot } else { 100.0 };
                 let report = v1::ShardReport { job: 1, shard, rows_per_s, ..Default::default() };
                 self.liveness.lock().report(report);
             }
         }
 
-        /// What is due `seconds` after the start.
+        /// Returns the placements that are due `seconds` after the start.
         fn due(&mut self, term: u64, seconds: u64) -> Vec<Placement> {
             let now = self.start + Duration::from_secs(seconds);
-            self.looks.due((Some(term), now), self.state.cluster(), &self.liveness, OPTIONS)
+            self.load_checks.due((Some(term), now), self.state.cluster(), &self.liveness, OPTIONS)
         }
 
-        /// At which of the checks, one a second, something is due.
+        /// Checks once per second and returns the seconds at which placements are due.
         fn due_at(&mut self, term: u64, seconds: std::ops::Range<u64>) -> Vec<u64> {
             seconds.filter(|&second| !self.due(term, second).is_empty()).collect()
         }
     }
 
     #[test]
-    fn load_that_stays_uneven_is_spread_after_three_looks_and_not_again_before_three_more() {
-        let mut world = World::new();
-        world.report(1000.0);
-        assert_eq!(world.due_at(1, 0..61), [30, 60]);
+    fn sustained_imbalance_is_rebalanced_every_third_check() {
+        let mut fixture = Fixture::new();
+        fixture.report(1000.0);
+        assert_eq!(fixture.due_at(1, 0..61), [30, 60]);
     }
 
     #[test]
-    fn even_load_is_left_alone_and_a_peak_between_is_forgotten() {
-        let mut world = World::new();
-        world.report(100.0);
-        assert_eq!(world.due_at(1, 0..61), NEVER);
-        world.report(1000.0);
-        assert_eq!(world.due_at(1, 61..81), NEVER, "two looks");
-        world.report(100.0);
-        assert_eq!(world.due_at(1, 81..91), NEVER);
-        world.report(1000.0);
-        assert_eq!(world.due_at(1, 91..121), [120]);
+    fn even_load_and_short_peaks_are_not_rebalanced() {
+        let mut fixture = Fixture::new();
+        fixture.report(100.0);
+        assert_eq!(fixture.due_at(1, 0..61), NEVER);
+        fixture.report(1000.0);
+        assert_eq!(fixture.due_at(1, 61..81), NEVER, "only two checks so far");
+        fixture.report(100.0);
+        assert_eq!(fixture.due_at(1, 81..91), NEVER);
+        fixture.report(1000.0);
+        assert_eq!(fixture.due_at(1, 91..121), [120]);
     }
 
     #[test]
-    fn a_new_leader_looks_for_as_long_as_the_last_one() {
-        let mut world = World::new();
-        world.report(1000.0);
-        assert_eq!(world.due_at(1, 0..30), NEVER);
-        assert_eq!(world.due_at(2, 30..61), [60]);
+    fn new_leader_restarts_the_imbalance_count() {
+        let mut fixture = Fixture::new();
+        fixture.report(1000.0);
+        assert_eq!(fixture.due_at(1, 0..30), NEVER);
+        assert_eq!(fixture.due_at(2, 30..61), [60]);
     }
 
     #[test]
-    fn nothing_is_due_while_a_copy_moves_and_the_looks_begin_anew_after_it() {
-        let mut world = World::new();
-        world.report(1000.0);
-        let due: Vec<_> = (0..=30).flat_map(|second| world.due(1, second)).collect();
-        let moves = due.iter().filter(|one| matches!(one.placing, Placing::Move(_)));
+    fn imbalance_count_restarts_after_moves_end() {
+        let mut fixture = Fixture::new();
+        fixture.report(1000.0);
+        let due: Vec<_> = (0..=30).flat_map(|second| fixture.due(1, second)).collect();
+        let moves = due.iter().filter(|one| matches!(one.action, PlacementAction::Move(_)));
         assert!(moves.count() > 0, "{due:?}");
-        world.apply(Command::Place(due.clone()));
-        assert_eq!(world.due_at(1, 31..91), NEVER, "they are not done");
-        // Called off: the load is as uneven as before.
+        fixture.apply(Command::Place(due.clone()));
+        assert_eq!(fixture.due_at(1, 31..91), NEVER, "the moves are still in flight");
+        // Cancel the moves, which leaves the load as uneven as before.
         for one in due {
             let route =
-                world.state.cluster().job(one.job).and_then(|job| job.view.route(one.shard));
-            let route = route.expect("known");
+                fixture.state.cluster().job(one.job).and_then(|job| job.view.route(one.shard));
+            let route = route.expect("shard exists");
             let (epoch, set_version) = (route.epoch, route.set_version);
-            world.apply(Command::Place(vec![Placement {
+            fixture.apply(Command::Place(vec![Placement {
                 epoch,
                 set_version,
-                placing: Placing::Cancel,
+                action: PlacementAction::Cancel,
                 ..one
             }]));
         }
-        assert_eq!(world.due_at(1, 91..121), [120]);
+        assert_eq!(fixture.due_at(1, 91..121), [120]);
     }
 
     #[test]
-    fn where_only_primaries_may_go_no_copy_moves() {
-        let mut world = World::new();
-        world.report(1000.0);
+    fn promotions_only_mode_moves_no_replica() {
+        let mut fixture = Fixture::new();
+        fixture.report(1000.0);
         let only = rebalance::Options { promotions_only: true, ..OPTIONS };
         for second in 0..61 {
-            let now = world.start + Duration::from_secs(second);
-            let due = world.looks.due((Some(1), now), world.state.cluster(), &world.liveness, only);
-            // A shard of one copy has nowhere to go.
+            let now = fixture.start + Duration::from_secs(second);
+            let due = fixture.load_checks.due(
+                (Some(1), now),
+                fixture.state.cluster(),
+                &fixture.liveness,
+                only,
+            );
+            // A shard with one replica has no other replica to promote.
             assert_eq!(due, []);
         }
     }

@@ -1,8 +1,9 @@
-//! The one way by which shards get other places, whoever wants it: few primaries change at a time, for who pushes to all of them waits for all.
+//! Commits all shard placements and limits the rate of promotions. A push spans all shards, so it
+//! stalls while any of them changes primary.
 
 use std::sync::Arc;
 
-use downpour_core::turns::{TURN, at_once};
+use downpour_core::turns::{BATCH_INTERVAL, batch_size};
 use downpour_node::failpoint;
 use downpour_proto::v1;
 use downpour_proto::v1::shard_placement::Placing;
@@ -14,26 +15,26 @@ use crate::command::Body;
 use crate::raft::{Error, Handle};
 use crate::state::Reply;
 
-/// All clones take turns.
+/// Commits shard placements. All clones share one promotion rate limit.
 #[derive(Clone, Debug)]
 pub struct Placer {
     handle: Handle,
-    turns: Turns,
+    limiter: PromotionLimiter,
 }
 
 impl Placer {
-    /// Proposes to this member.
+    /// Creates a placer that proposes through `handle`.
     #[must_use]
     pub fn new(handle: Handle) -> Self {
-        Placer { handle, turns: Turns::default() }
+        Placer { handle, limiter: PromotionLimiter::default() }
     }
 
-    /// Commits them all; what cannot be done (any more) is passed over.
+    /// Commits all placements. Placements that are stale or impossible are skipped.
     ///
     /// # Errors
-    /// Some were not committed.
+    /// Fails if a proposal is not committed. Earlier batches may have been committed.
     pub async fn place(&self, placements: Vec<v1::ShardPlacement>) -> Result<(), Error> {
-        self.turns.take(placements, |some| self.commit(some)).await
+        self.limiter.commit_batched(placements, |batch| self.commit(batch)).await
     }
 
     async fn commit(&self, placements: Vec<v1::ShardPlacement>) -> Result<(), Error> {
@@ -44,7 +45,7 @@ impl Placer {
         failpoint::pass(before).await;
         let reply = self.handle.propose(Body::Place(v1::PlaceShardsRequest { placements }));
         if let Reply::Placed(placed) = reply.await? {
-            info!(placed, "shards are placed");
+            info!(placed, "shard placements committed");
         }
         failpoint::pass(after).await;
         Ok(())
@@ -52,14 +53,15 @@ impl Placer {
 }
 
 #[derive(Clone, Debug, Default)]
-struct Turns {
-    /// When the next one may be.
-    free: Arc<Mutex<Option<Instant>>>,
+struct PromotionLimiter {
+    /// Earliest time of the next batch of promotions.
+    next_slot: Arc<Mutex<Option<Instant>>>,
 }
 
-impl Turns {
-    /// At once what changes no primary, the rest some at a time, one turn after the other.
-    async fn take<F: Future<Output = Result<(), Error>>>(
+impl PromotionLimiter {
+    /// Commits all other placements immediately, then commits the promotions in small, spaced
+    /// batches.
+    async fn commit_batched<F: Future<Output = Result<(), Error>>>(
         &self,
         placements: Vec<v1::ShardPlacement>,
         commit: impl Fn(Vec<v1::ShardPlacement>) -> F,
@@ -68,18 +70,18 @@ impl Turns {
         if !others.is_empty() {
             commit(others).await?;
         }
-        for some in promotions.chunks(at_once(promotions.len())) {
+        for batch in promotions.chunks(batch_size(promotions.len())) {
             sleep_until(self.next(Instant::now())).await;
-            commit(some.to_vec()).await?;
+            commit(batch.to_vec()).await?;
         }
         Ok(())
     }
 
     fn next(&self, now: Instant) -> Instant {
-        let mut free = self.free.lock();
-        let turn = free.map_or(now, |free| free.max(now));
-        *free = Some(turn + TURN);
-        turn
+        let mut free = self.next_slot.lock();
+        let slot = free.map_or(now, |free| free.max(now));
+        *free = Some(slot + BATCH_INTERVAL);
+        slot
     }
 }
 
@@ -105,29 +107,35 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn few_primaries_change_at_once_and_everything_is_placed() {
-        for (promotions, turns) in [(0, 0), (2, 1), (5, 3)] {
+    async fn promotions_are_batched_and_all_placements_commit() {
+        for (promotions, limiter) in [(0, 0), (2, 1), (5, 3)] {
             let made = Mutex::new(Vec::new());
-            let commit = |some: Vec<v1::ShardPlacement>| {
-                made.lock().push(some);
+            let commit = |batch: Vec<v1::ShardPlacement>| {
+                made.lock().push(batch);
                 std::future::ready(Ok(()))
             };
-            let placed = Turns::default().take(placements(30, promotions), commit).await;
+            let placed = PromotionLimiter::default()
+                .commit_batched(placements(30, promotions), commit)
+                .await;
             placed.expect("committed");
             let made = made.into_inner();
             let shards: Vec<u32> = made.iter().flatten().map(|one| one.shard).collect();
             assert_eq!(shards, (0..30 + promotions).collect::<Vec<_>>());
-            assert!(made.len() == 1 + turns && made[1..].iter().all(|some| some.len() <= 2));
+            assert!(made.len() == 1 + limiter && made[1..].iter().all(|batch| batch.len() <= 2));
         }
     }
 
     #[tokio::test]
-    async fn turns_are_apart_whoever_asks() {
-        let (turns, now) = (Turns::default(), Instant::now());
-        let other = turns.clone();
-        assert_eq!([turns.next(now), other.next(now)], [now, now + TURN]);
-        assert_eq!(turns.next(now + TURN / 2), now + 2 * TURN);
-        let later = now + 9 * TURN;
-        assert_eq!([other.next(later), turns.next(later)], [later, later + TURN], "nobody asked");
+    async fn clones_share_the_promotion_rate_limit() {
+        let (limiter, now) = (PromotionLimiter::default(), Instant::now());
+        let other = limiter.clone();
+        assert_eq!([limiter.next(now), other.next(now)], [now, now + BATCH_INTERVAL]);
+        assert_eq!(limiter.next(now + BATCH_INTERVAL / 2), now + 2 * BATCH_INTERVAL);
+        let later = now + 9 * BATCH_INTERVAL;
+        assert_eq!(
+            [other.next(later), limiter.next(later)],
+            [later, later + BATCH_INTERVAL],
+            "idle time does not accumulate"
+        );
     }
 }

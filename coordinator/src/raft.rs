@@ -1,13 +1,17 @@
-//! The replicated log: one group of members that agree on the order of commands.
+//! The Raft log, by which the coordinators agree on the order of commands.
 //!
-//! Follow a change: [`Handle::propose`] queues it, [`driver`] (the one owner of everything) appends it, [`log`] makes it durable,
-//! [`peers`] carries it to the other members, and when a majority has it the driver applies it to the [`State`](crate::state::State),
-//! publishes the new [`Cluster`](crate::state::Cluster) and answers by [`pending`]. Follow a read: [`Handle::read`] waits for a ReadIndex that
-//! began after it was called.
+//! [`Handle::propose`] queues a change. [`driver`], which owns all Raft state, appends it, [`log`]
+//! makes it durable, and [`peers`] sends it to the other members. Once a majority has it, the
+//! driver applies it to the [`State`](crate::state::State), publishes the new
+//! [`Cluster`](crate::state::Cluster) and responds through [`pending`]. [`Handle::read`] waits for
+//! a ReadIndex that started after the call.
 //!
-//! The order that everything rests on: what a message promises is on the disk before the message leaves. Only the driver sends, and it sends
-//! such messages after [`log::Log::persist`] has returned. A member that may have lost its disk promises nothing at all: [`joining`].
-//! The group itself changes by entries of the log ([`group`]); a member that is added while it runs asks who it is ([`entry`]).
+//! The key invariant is that state is on disk before any message that depends on it is sent. Only
+//! the driver sends, and it sends such messages after [`log::Log::persist`] has returned. A member
+//! that may have lost its disk does not vote until it has caught up ([`joining`]).
+//!
+//! Membership changes are log entries ([`group`]). A member that is added to a running group
+//! requests its ID from the group ([`entry`]).
 
 pub mod driver;
 pub(crate) mod entry;
@@ -24,4 +28,4 @@ mod tracing_drain;
 
 pub use driver::{Driver, Fatal, Options};
 pub(crate) use handle::unix_ms;
-pub use handle::{Error, Handle, Member, Status, Wish, WishKind};
+pub use handle::{Error, Handle, Member, MembershipRequest, MembershipRequestKind, Status};

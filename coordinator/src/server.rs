@@ -1,4 +1,4 @@
-//! One member from its options to its end.
+//! Starts, runs and shuts down one coordinator.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
@@ -20,27 +20,28 @@ use crate::overseer;
 use crate::placer::Placer;
 use crate::raft::entry::{self, Directory};
 use crate::raft::log::{self, Admission, Disk, Identity, Log};
-use crate::raft::peers::{Carrier, Group, Links, Receiver};
+use crate::raft::peers::{Group, PeerQueues, PeerTransport, Receiver};
 use crate::raft::sled_disk::SledDisk;
 use crate::raft::{Driver, Fatal, Handle};
 use crate::service::Service;
 
-/// How long connections have to end after their streams have ended.
+/// Time allowed for connections to close after their streams have ended.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs a member until the node's shutdown token is cancelled (leadership is handed over first) or it cannot go on.
+/// Runs a coordinator until the node's shutdown token is canceled or a fatal error occurs.
+/// Transfers leadership before shutting down.
 ///
 /// # Errors
-/// The data directory cannot be used, or the member cannot keep its promises: see [`Fatal`].
+/// Fails if the data directory is unusable or Raft stops with a [`Fatal`] error.
 pub async fn run(config: Config, listener: TcpListener, node: Node) -> anyhow::Result<()> {
     let directory = config.data_dir.clone();
     run_on(move || SledDisk::open(&directory), config, listener, node).await
 }
 
-/// As [`run`], with the disk that `open` gives.
+/// Like [`run`], but uses the disk returned by `open`.
 ///
 /// # Errors
-/// The same.
+/// See [`run`].
 pub async fn run_on<D: Disk>(
     open: impl FnOnce() -> Result<D, log::Error> + Send + 'static,
     config: Config,
@@ -48,43 +49,47 @@ pub async fn run_on<D: Disk>(
     node: Node,
 ) -> anyhow::Result<()> {
     let stop = node.shutdown.token();
-    let beginning = begin(open, &config, &listener);
-    let Some(begun) = stop.run_until_cancelled(beginning).await else { return Ok(()) };
-    let (log, group) = begun?;
+    let opening = open_log(open, &config, &listener);
+    let Some(opened) = stop.run_until_cancelled(opening).await else { return Ok(()) };
+    let (log, group) = opened?;
     let admission = log.image().admission;
-    let links = Links::default();
+    let queues = PeerQueues::default();
     let metrics = RaftMetrics::new(&node.registry);
     let options = config.raft(group.me, group.members.clone());
-    let (driver, handle) = Driver::new(options, log, links.clone(), metrics)?;
-    let carrier = Carrier::start(&group, &links, admission, &handle, &node.shutdown)?;
-    // It blocks on its disk.
-    let mut ended = threads::dedicated("raft", driver.run()).context("start raft's thread")?;
+    let (driver, handle) = Driver::new(options, log, queues.clone(), metrics)?;
+    let peers = PeerTransport::start(&group, &queues, admission, &handle, &node.shutdown)?;
+    // The driver blocks on disk I/O, so it needs its own thread.
+    let mut ended = threads::dedicated("raft", driver.run()).context("start the Raft thread")?;
 
     let status = handle.watch_status();
     node.readiness.check("raft", move || match status.borrow().ready {
         true => Ok(()),
-        false => Err("no leader yet, not caught up with it, or not yet told by every other member what it knows (the data directory is new)".into()),
+        false => Err(
+            "waiting for a leader, for catch-up, or (with a new data directory) for a handshake \
+             with every other member"
+                .into(),
+        ),
     });
     node.readiness.started();
     let liveness = Arc::new(Mutex::new(Liveness::new(Instant::now())));
     let placer = Placer::new(handle.clone());
-    let overseeing = overseer::run(
+    let reconciling = overseer::run(
         (handle.clone(), placer.clone()),
         liveness.clone(),
         config.timeouts(),
-        overseer::Moves { limits: config.limits(), rebalancing: config.rebalancing() },
+        overseer::MoveOptions { limits: config.limits(), rebalancing: config.rebalancing() },
         ClusterMetrics::new(&node.registry),
         stop.clone(),
     );
-    node.shutdown.spawn("overseer", overseeing);
+    node.shutdown.spawn("reconciler", reconciling);
 
     node.shutdown
-        .spawn("scribe", crate::scribe::run(handle.clone(), liveness.clone(), stop.clone()));
-    node.shutdown.spawn("deleter", crate::deleter::run(handle.clone(), stop.clone()));
-    let rescuing = crate::rescue::run(handle.clone(), config.patience(), stop.clone());
-    node.shutdown.spawn("rescue", rescuing);
+        .spawn("checkpointer", crate::scribe::run(handle.clone(), liveness.clone(), stop.clone()));
+    node.shutdown.spawn("retention", crate::deleter::run(handle.clone(), stop.clone()));
+    let recovering = crate::rescue::run(handle.clone(), config.recovery_timeouts(), stop.clone());
+    node.shutdown.spawn("recovery", recovering);
 
-    // Raft's streams must last until leadership is handed over: they end after `stop`.
+    // Raft streams must stay open until leadership is transferred, so they close after `stop`.
     let closed = CancellationToken::new();
     let _close = closed.clone().drop_guard();
     let (service, operator) = Service::servers(
@@ -92,10 +97,10 @@ pub async fn run_on<D: Disk>(
         liveness,
         group.clone(),
         placer,
-        config.times(),
+        config.timing(),
         closed.clone(),
     );
-    let receiver = Receiver::service(carrier, closed.clone());
+    let receiver = Receiver::service(peers, closed.clone());
     let serving = transport::server_builder()
         .trace_fn(downpour_node::trace::server_span)
         .add_service(service)
@@ -109,30 +114,30 @@ pub async fn run_on<D: Disk>(
     info!(member = group.me, members = ?group.members, cluster = group.cluster, "serving");
 
     let result = tokio::select! {
-        ended = &mut ended => ended.context("raft's thread panicked").flatten_fatal(),
+        ended = &mut ended => ended.context("the Raft thread panicked").flatten_fatal(),
         () = stop.cancelled() => leave(&handle, ended).await,
     };
     closed.cancel();
     match tokio::time::timeout(CLOSE_TIMEOUT, &mut serving).await {
         Ok(served) => served.context("gRPC")?.context("serve gRPC")?,
         Err(_) => {
-            // A peer behind a broken network takes no answer and says no farewell.
+            // A partitioned peer never acknowledges the shutdown.
             warn!("some connections did not close in time");
             serving.abort();
         }
     }
-    links.close();
+    queues.close();
     result
 }
 
-/// Not 0, and different in all likelihood each time: each of the standard library's hash builders has a key of its own, from the system.
+/// Returns a random nonzero number. Each `RandomState` has its own key, seeded by the OS.
 fn random() -> u64 {
     RandomState::new().hash_one(std::process::id()) | 1
 }
 
 async fn leave(handle: &Handle, ended: oneshot::Receiver<Result<(), Fatal>>) -> anyhow::Result<()> {
     handle.leave().await;
-    ended.await.context("raft's thread panicked").flatten_fatal()
+    ended.await.context("the Raft thread panicked").flatten_fatal()
 }
 
 trait FlattenFatal {
@@ -145,45 +150,46 @@ impl FlattenFatal for anyhow::Result<Result<(), Fatal>> {
     }
 }
 
-/// The member's log, and the group as far as known. A process that joins asks the group who it is, where its directory does not say so.
-async fn begin<D: Disk>(
+/// Opens the log and determines the initial membership. A joining process with an unused data
+/// directory requests its member ID from the group.
+async fn open_log<D: Disk>(
     open: impl FnOnce() -> Result<D, log::Error> + Send + 'static,
     config: &Config,
     listener: &TcpListener,
 ) -> anyhow::Result<(Log<D>, Group)> {
-    let wrong = |problem| anyhow::anyhow!("{problem:?}");
+    let invalid_config = |problem| anyhow::anyhow!("{problem:?}");
     let own = match &config.common.advertise {
         Some(address) => address.clone(),
-        None => listener.local_addr().context("read the address")?.to_string(),
+        None => listener.local_addr().context("read the listen address")?.to_string(),
     };
     let cluster = config.cluster.clone();
-    if !config.joins().map_err(wrong)? {
-        let mut members = config.members().map_err(wrong)?;
-        let me = config.member(&members).map_err(wrong)?;
+    if !config.joins().map_err(invalid_config)? {
+        let mut members = config.members().map_err(invalid_config)?;
+        let me = config.member(&members).map_err(invalid_config)?;
         let address = members.entry(me).or_insert(own).clone();
         let founders: Vec<u64> = members.keys().copied().collect();
         let identity = Identity { cluster, member: me, voters: founders.clone() };
         let group = Group { cluster: identity.cluster.clone(), me, address, members, founders };
-        // Alone it can only have forgotten what nobody else knew.
-        let fresh = Admission { birth: random(), joining: identity.voters.len() > 1 };
+        // A single member need not catch up: no other member relies on what it may have lost.
+        let fresh = Admission { directory_id: random(), joining: identity.voters.len() > 1 };
         let opening = threads::blocking(move || Log::open(open()?, &identity, fresh));
         return Ok((opening.await.context("open the log")??, group));
     }
-    let (name, drawn) = (cluster.clone(), random());
-    let looking = threads::blocking(move || entry::look(open()?, &name, drawn));
-    let (disk, birth) = match looking.await.context("open the log")?? {
-        Directory::Of(log, Identity { member: me, voters: founders, .. }) => {
-            // One that founded its group alone and has others by now.
+    let (name, random_id) = (cluster.clone(), random());
+    let inspecting = threads::blocking(move || entry::inspect(open()?, &name, random_id));
+    let (disk, directory_id) = match inspecting.await.context("open the log")?? {
+        Directory::Owned(log, Identity { member: me, voters: founders, .. }) => {
+            // This member may have founded the group alone and added others since.
             let founder = founders.contains(&me).then(|| (me, own.clone()));
             let members = founder.into_iter().collect();
             return Ok((*log, Group { cluster, me, address: own, members, founders }));
         }
-        Directory::Nobodys(disk, birth) => (disk, birth),
+        Directory::Unowned(disk, directory_id) => (disk, directory_id),
     };
-    let group = entry::ask(&config.join, &cluster, &own, birth).await?;
+    let group = entry::request_join(&config.join, &cluster, &own, directory_id).await?;
     let identity = Identity { cluster, member: group.me, voters: group.founders.clone() };
-    // Its number is new: there is nothing that it could have forgotten.
-    let fresh = Admission { birth, joining: false };
+    // The member ID is new, so there is no earlier state that it could have lost.
+    let fresh = Admission { directory_id, joining: false };
     let opening = threads::blocking(move || Log::open(disk, &identity, fresh));
     Ok((opening.await.context("open the log")??, group))
 }

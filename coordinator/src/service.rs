@@ -1,4 +1,5 @@
-//! The gRPC service: decode, ask the [`Handle`], encode. What a request means is decided in [`crate::state`].
+//! The gRPC service. It decodes requests, calls the [`Handle`] and encodes responses;
+//! [`crate::state`] implements their semantics.
 
 mod behind;
 mod cluster;
@@ -32,65 +33,68 @@ use crate::placer::Placer;
 use crate::raft::Handle;
 use crate::raft::peers::Group;
 use crate::scribe::{self, Failure};
-use crate::state::{Cluster, Life, Reply};
-use behind::Behind;
+use crate::state::{Cluster, Reply, ServerStatus};
+use behind::MembershipGuard;
 use status::mismatch;
 
-/// Stretches of rolled back pushes that a renewal may name.
+/// Maximum number of rolled-back push ranges in one session renewal.
 const ROLLED_BACK_MAX: u64 = 64;
-/// Largest request, for what its many small parts take once they are decoded is many times more. The largest there are: commands, and
-/// heartbeats with some 30 bytes for each shard that a server leads.
+/// Maximum size of a request, in bytes. A request with many small parts takes many times its size
+/// once decoded. The largest valid requests are commands, and heartbeats with about 30 bytes per
+/// primary shard.
 const REQUEST_BYTES_MAX: usize = 2 * COMMAND_BYTES_MAX;
 
-/// What servers and clients are told of time.
+/// Intervals and timeouts that are sent to servers and clients.
 #[derive(Clone, Copy, Debug)]
-pub struct Times {
-    /// Servers heartbeat this often.
+pub struct Timing {
+    /// Interval between server heartbeats, in milliseconds.
     pub heartbeat_ms: u64,
-    /// An answered heartbeat is a lease of this.
+    /// Length of the lease that a heartbeat response grants, in milliseconds.
     pub lease_ms: u64,
-    /// Sessions not renewed for this are closed.
+    /// Time without a renewal after which a session is closed, in milliseconds.
     pub session_timeout_ms: u64,
-    /// Servers that register and are then cut off for this acknowledge nothing more; 0: no bound.
+    /// Time without coordinator contact after which a newly registered server stops acknowledging
+    /// pushes, in milliseconds. 0 means no limit.
     pub isolation_ms: u64,
 }
 
-/// The service of one member.
+/// The gRPC service of one coordinator.
 #[derive(Clone, Debug)]
 pub struct Service {
     handle: Handle,
     liveness: Arc<Mutex<Liveness>>,
     group: Group,
     placer: Placer,
-    times: Times,
+    timing: Timing,
     stop: CancellationToken,
 }
 
-type Answer<T> = Result<Response<T>, Status>;
-/// A service that refuses whoever knows more of the group than this member.
-type UpToDate<S> = InterceptedService<S, Behind>;
+type RpcResult<T> = Result<Response<T>, Status>;
+/// A service that rejects callers that have seen a newer Raft membership than this member.
+type Guarded<S> = InterceptedService<S, MembershipGuard>;
 
 impl Service {
-    /// Both to be added to a gRPC server. Their streams end when `stop` is cancelled.
+    /// Creates the coordinator and operator services for a gRPC server. Their streams end when
+    /// `stop` is canceled.
     #[must_use]
     pub fn servers(
         handle: Handle,
         liveness: Arc<Mutex<Liveness>>,
         group: Group,
         placer: Placer,
-        times: Times,
+        timing: Timing,
         stop: CancellationToken,
-    ) -> (UpToDate<CoordinatorServer<Service>>, UpToDate<OperatorServer<Service>>) {
-        let behind = Behind(handle.clone());
-        let service = Service { handle, liveness, group, placer, times, stop };
+    ) -> (Guarded<CoordinatorServer<Service>>, Guarded<OperatorServer<Service>>) {
+        let guard = MembershipGuard(handle.clone());
+        let service = Service { handle, liveness, group, placer, timing, stop };
         let operator = OperatorServer::new(service.clone())
             .max_decoding_message_size(REQUEST_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let coordinator = CoordinatorServer::new(service)
             .max_decoding_message_size(REQUEST_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let operator = InterceptedService::new(operator, behind.clone());
-        (InterceptedService::new(coordinator, behind), operator)
+        let operator = InterceptedService::new(operator, guard.clone());
+        (InterceptedService::new(coordinator, guard), operator)
     }
 
     async fn propose(&self, body: Body) -> Result<Reply, Status> {
@@ -108,70 +112,79 @@ impl Service {
         Ok((cluster, view))
     }
 
-    /// A second server under a name in use would end the first one's life, which would then end the second's: neither would keep a shard.
-    /// A server that restarts elsewhere waits until its old life is judged; at its old address it surely is the same one.
+    /// Rejects a registration if a live server at another address has the same name.
+    ///
+    /// Two servers with one name would keep replacing each other's incarnation, and neither would
+    /// keep a shard. A server that restarts at a new address waits until its old incarnation is
+    /// marked dead. At the old address it must be the same server.
     async fn check_name_is_free(&self, request: &v1::RegisterServerRequest) -> Result<(), Status> {
         let cluster = self.read().await?;
         let mut alive = cluster.nodes.values().map(|node| &node.view).filter(|view| view.alive);
         let named = alive.find(|view| view.name == request.name);
         match named.filter(|view| view.address != request.address) {
             Some(view) => Err(Status::unavailable(format!(
-                "{} is alive at {}: stop it, or register under another name",
+                "server {} is already running at {}; stop it or register under another name",
                 view.name, view.address
             ))),
             None => Ok(()),
         }
     }
 
-    /// No lease is longer than what is committed: that long everybody waits who waits for leases to end, also a leader whose option is lower.
+    /// Returns the lease to grant. It never exceeds the committed maximum, which is how long every
+    /// leader waits for leases to expire, even one configured with a shorter lease.
     fn lease_ms(&self, cluster: &Cluster) -> u64 {
-        shorter(self.times.lease_ms, cluster.lease_ms)
+        effective_lease_ms(self.timing.lease_ms, cluster.lease_ms)
     }
 
-    /// Whether all of these are heard within two heartbeats from now, on the leader. Who is stopped or gone is not.
-    async fn hears_all(&self, servers: &[v1::ServerRef]) -> bool {
+    /// Returns true if this member is the leader and receives a new heartbeat from every one of
+    /// `servers` within two heartbeat intervals.
+    async fn all_reachable(&self, servers: &[v1::ServerRef]) -> bool {
         let arrived = Instant::now();
         let servers = servers.iter().filter_map(|server| ServerRef::try_from(*server).ok());
         let servers: Vec<ServerRef> = servers.collect();
-        let patience = Duration::from_millis(2 * self.times.heartbeat_ms);
-        let mut looks = tokio::time::interval(patience / 20);
+        let timeout = Duration::from_millis(2 * self.timing.heartbeat_ms);
+        let mut ticks = tokio::time::interval(timeout / 20);
         let cluster = self.handle.cluster();
-        if servers.iter().any(|server| cluster.life(*server) != Life::Alive) {
+        if servers.iter().any(|server| cluster.server_status(*server) != ServerStatus::Alive) {
             return false;
         }
-        while self.handle.status().leads() && arrived.elapsed() <= patience {
-            looks.tick().await;
+        while self.handle.status().is_leader() && arrived.elapsed() <= timeout {
+            ticks.tick().await;
             let liveness = self.liveness.lock();
-            if servers.iter().all(|server| liveness.heard_since(*server, arrived)) {
+            if servers.iter().all(|server| liveness.has_heartbeat_since(*server, arrived)) {
                 return true;
             }
         }
         false
     }
 
-    /// Whether `server` may go on as it is. One that was judged dead while it holds what nobody else has may.
+    /// Returns true if this incarnation may keep running. Revives it if it was marked dead but is
+    /// still in an in-sync set.
     async fn admit(&self, cluster: &Cluster, server: ServerRef) -> Result<bool, Status> {
-        match cluster.life(server) {
-            Life::Alive => Ok(true),
-            Life::Judged if cluster.holds_shards(server) => {
+        match cluster.server_status(server) {
+            ServerStatus::Alive => Ok(true),
+            ServerStatus::Dead if cluster.has_replicas(server) => {
                 self.propose(Body::Revive(server.into())).await?;
-                // Not where the last that it held was given away meanwhile.
-                let alive = self.handle.cluster().life(server) == Life::Alive;
-                info!(%server, alive, "a server that was judged dead is heard again");
+                // The revival has no effect if the server's last shard was reassigned meanwhile.
+                let alive = self.handle.cluster().server_status(server) == ServerStatus::Alive;
+                info!(%server, alive, "received a heartbeat from a server that was marked dead");
                 Ok(alive)
             }
-            Life::Judged | Life::Over => Ok(false),
+            ServerStatus::Dead | ServerStatus::Replaced => Ok(false),
         }
     }
 }
 
-/// When it was last decided what a server is: whoever knows that knows what was decided of its shards before it was heard again.
+/// Returns the log index of the server's last status change. A server that has seen this version
+/// knows all decisions about its shards from before it was revived.
 fn last_change(cluster: &Cluster, server: ServerRef) -> u64 {
     cluster.nodes.get(&server.node).map_or(0, |node| node.version)
 }
 
-/// Of a leader's option and what is committed. Nothing is, where no server has registered since leases are: then the option counts, or nobody alone would have a lease.
-fn shorter(option_ms: u64, committed_ms: u64) -> u64 {
+/// Returns the shorter of the configured and the committed lease. The committed lease is 0 if all
+/// servers registered before leases were recorded; the configured lease then applies, so that sole
+/// replicas still get one.
+fn effective_lease_ms(option_ms: u64, committed_ms: u64) -> u64 {
     if committed_ms == 0 { option_ms } else { option_ms.min(committed_ms) }
 }
 
@@ -199,65 +212,74 @@ impl Coordinator for Service {
     async fn register_server(
         &self,
         request: Request<v1::RegisterServerRequest>,
-    ) -> Answer<v1::RegisterServerReply> {
+    ) -> RpcResult<v1::RegisterServerResponse> {
         let mut request = request.into_inner();
         self.check_name_is_free(&request).await?;
-        (request.isolation_ms, request.lease_ms) = (self.times.isolation_ms, self.times.lease_ms);
+        (request.isolation_ms, request.lease_ms) = (self.timing.isolation_ms, self.timing.lease_ms);
         let reply = self.propose(Body::RegisterServer(request)).await?;
         let Reply::Registered(server) = reply else { return Err(mismatch(&reply)) };
-        // As committed: it may have been asked for before, at a leader with other options.
+        // Use the committed value: this may be a retry of a request to a leader with other options.
         let cluster = self.handle.cluster();
         let node = cluster.nodes.get(&server.node).filter(|node| node.view.server == server);
-        let over = || Status::unavailable(format!("{server} was replaced at once"));
-        let isolation_ms = node.ok_or_else(over)?.isolation_ms;
-        self.liveness.lock().hear(server, Instant::now());
-        info!(%server, "registered");
-        let heartbeat_ms = self.times.heartbeat_ms;
+        let replaced =
+            || Status::unavailable(format!("{server} was replaced right after it registered"));
+        let isolation_ms = node.ok_or_else(replaced)?.isolation_ms;
+        self.liveness.lock().record_heartbeat(server, Instant::now());
+        info!(%server, "server registered");
+        let heartbeat_ms = self.timing.heartbeat_ms;
         let server = Some(server.into());
-        Ok(Response::new(v1::RegisterServerReply { server, heartbeat_ms, isolation_ms }))
+        Ok(Response::new(v1::RegisterServerResponse { server, heartbeat_ms, isolation_ms }))
     }
 
-    /// The lease is safe because leadership was confirmed after the request arrived: nobody else can have given away before that what
-    /// the server holds alone.
+    /// Records a heartbeat and grants a lease. The lease is safe because leadership is confirmed
+    /// after the request arrives, so no other leader can have reassigned the server's shards before
+    /// then.
     async fn heartbeat(
         &self,
         request: Request<v1::HeartbeatRequest>,
-    ) -> Answer<v1::HeartbeatReply> {
+    ) -> RpcResult<v1::HeartbeatResponse> {
         let v1::HeartbeatRequest { server, reports, load, file_failures } = request.into_inner();
         let server = convert::server("server", server)?;
-        let hear = || self.liveness.lock().hear(server, Instant::now());
-        // Also where this member does not lead: it may soon.
-        if self.handle.cluster().life(server) != Life::Over {
-            hear();
+        let record_heartbeat = || self.liveness.lock().record_heartbeat(server, Instant::now());
+        // Followers record heartbeats too, because they may become the leader soon.
+        if self.handle.cluster().server_status(server) != ServerStatus::Replaced {
+            record_heartbeat();
         }
         let cluster = self.read().await?;
-        // Again: a slow majority is not its silence. And before it is revived, or the silence before this would count at once.
-        hear();
+        // Record it again so that a slow quorum does not count against the server. Do so before
+        // reviving the server, or it would time out again immediately.
+        record_heartbeat();
         if !self.admit(&cluster, server).await? {
-            return Ok(Response::new(v1::HeartbeatReply { lease_ms: 0, fenced: true, version: 0 }));
+            return Ok(Response::new(v1::HeartbeatResponse {
+                lease_ms: 0,
+                fenced: true,
+                version: 0,
+            }));
         }
         let mut liveness = self.liveness.lock();
         let exists = |report: &v1::ShardReport| {
             let job = cluster.job(JobId(report.job));
             let route = job.and_then(|job| job.view.route(ShardId(report.shard)));
-            // Nobody can have begun a tenure that was not committed: it would count for ever.
+            // Ignore reports from uncommitted primary epochs. One would shadow all later reports.
             route.is_some_and(|route| report.epoch <= route.epoch.0)
         };
         for report in reports.into_iter().filter(exists) {
             liveness.report(report);
         }
         if let Some(load) = load {
-            liveness.take_load(server, load);
-            liveness.take_file_failures(server, file_failures);
+            liveness.record_load(server, load);
+            liveness.record_file_failures(server, file_failures);
         }
         let lease_ms = self.lease_ms(&cluster);
         let version = last_change(&self.handle.cluster(), server);
-        Ok(Response::new(v1::HeartbeatReply { lease_ms, fenced: false, version }))
+        Ok(Response::new(v1::HeartbeatResponse { lease_ms, fenced: false, version }))
     }
 
-    async fn watch(&self, request: Request<v1::WatchRequest>) -> Answer<watch::Events> {
+    async fn watch(&self, request: Request<v1::WatchRequest>) -> RpcResult<watch::Events> {
         if !self.handle.status().ready {
-            return Err(Status::unavailable("this member does not know the cluster's state yet"));
+            return Err(Status::unavailable(
+                "this coordinator has not caught up with the cluster state yet",
+            ));
         }
         let job = Some(request.into_inner().job).filter(|&job| job != 0).map(JobId);
         let events =
@@ -268,26 +290,26 @@ impl Coordinator for Service {
     async fn change_in_sync(
         &self,
         request: Request<v1::ChangeInSyncRequest>,
-    ) -> Answer<v1::ChangeInSyncReply> {
+    ) -> RpcResult<v1::ChangeInSyncResponse> {
         let request = request.into_inner();
         let (job, shard) = (request.job, ShardId(request.shard));
         let primary = convert::server("primary", request.primary)?;
-        let cut_off = request.unreachable && self.hears_all(&request.remove).await;
-        let replace = request.differs || cut_off;
+        let isolated = request.unreachable && self.all_reachable(&request.remove).await;
+        let replace = request.diverged || isolated;
         let change = if replace { Body::ReplacePrimary } else { Body::ChangeInSync };
-        // Committed, and the primary does not know it.
+        // Failpoint: the change is committed, but the primary has no response yet.
         let committed = if request.add.is_empty() { "removal-committed" } else { "add-committed" };
         let reply = self.propose(change(request)).await?;
         failpoint::pass(committed).await;
         let Reply::InSync { changed, route } = reply else { return Err(mismatch(&reply)) };
-        info!(job, %shard, changed, epoch = %route.epoch, set = ?route.in_sync, "in-sync set");
-        // Committed after the request arrived: that confirms leadership as a ReadIndex does.
+        info!(job, %shard, changed, epoch = %route.epoch, set = ?route.in_sync, "handled in-sync set change");
+        // A commit after the request arrived confirms leadership, as a ReadIndex does.
         let cluster = self.handle.cluster();
-        let heard = cluster.life(primary) == Life::Alive;
-        Ok(Response::new(v1::ChangeInSyncReply {
+        let alive = cluster.server_status(primary) == ServerStatus::Alive;
+        Ok(Response::new(v1::ChangeInSyncResponse {
             changed,
             route: Some(convert::shard_route(shard, &route)),
-            lease_ms: if heard { self.lease_ms(&cluster) } else { 0 },
+            lease_ms: if alive { self.lease_ms(&cluster) } else { 0 },
             version: last_change(&cluster, primary),
         }))
     }
@@ -295,28 +317,28 @@ impl Coordinator for Service {
     async fn create_job(
         &self,
         request: Request<v1::CreateJobRequest>,
-    ) -> Answer<v1::CreateJobReply> {
+    ) -> RpcResult<v1::CreateJobResponse> {
         let reply = self.propose(Body::CreateJob(request.into_inner())).await?;
         let Reply::Created { job, created } = reply else { return Err(mismatch(&reply)) };
         let (_, view) = self.view(job)?;
-        info!(%job, name = view.spec.name, created, "job");
-        Ok(Response::new(v1::CreateJobReply { view: Some((&view).into()), created }))
+        info!(%job, name = view.spec.name, created, "job created or found");
+        Ok(Response::new(v1::CreateJobResponse { view: Some((&view).into()), created }))
     }
 
     async fn delete_job(
         &self,
         request: Request<v1::DeleteJobRequest>,
-    ) -> Answer<v1::DeleteJobReply> {
+    ) -> RpcResult<v1::DeleteJobResponse> {
         let request = request.into_inner();
         self.propose(Body::DeleteJob(request)).await?;
         info!(job = request.job, "job deleted");
-        Ok(Response::new(v1::DeleteJobReply {}))
+        Ok(Response::new(v1::DeleteJobResponse {}))
     }
 
     async fn define_variables(
         &self,
         request: Request<v1::DefineVariablesRequest>,
-    ) -> Answer<v1::DefineVariablesReply> {
+    ) -> RpcResult<v1::DefineVariablesResponse> {
         let reply = self.propose(Body::DefineVariables(request.into_inner())).await?;
         let Reply::Defined { variables, version } = reply else { return Err(mismatch(&reply)) };
         let variables = variables.iter().map(|defined| v1::DefinedVariable {
@@ -324,27 +346,30 @@ impl Coordinator for Service {
             initializer: defined.initializer.map_or(0, |session| session.0),
             initialized: defined.initialized,
         });
-        Ok(Response::new(v1::DefineVariablesReply { variables: variables.collect(), version }))
+        Ok(Response::new(v1::DefineVariablesResponse { variables: variables.collect(), version }))
     }
 
     async fn mark_initialized(
         &self,
         request: Request<v1::MarkInitializedRequest>,
-    ) -> Answer<v1::MarkInitializedReply> {
+    ) -> RpcResult<v1::MarkInitializedResponse> {
         self.propose(Body::MarkInitialized(request.into_inner())).await?;
-        Ok(Response::new(v1::MarkInitializedReply {}))
+        Ok(Response::new(v1::MarkInitializedResponse {}))
     }
 
-    async fn label_job(&self, request: Request<v1::LabelJobRequest>) -> Answer<v1::LabelJobReply> {
+    async fn label_job(
+        &self,
+        request: Request<v1::LabelJobRequest>,
+    ) -> RpcResult<v1::LabelJobResponse> {
         let reply = self.propose(Body::LabelJob(request.into_inner())).await?;
-        let Reply::Labelled { changed, value } = reply else { return Err(mismatch(&reply)) };
-        Ok(Response::new(v1::LabelJobReply { changed, value }))
+        let Reply::Labeled { changed, value } = reply else { return Err(mismatch(&reply)) };
+        Ok(Response::new(v1::LabelJobResponse { changed, value }))
     }
 
     async fn open_session(
         &self,
         request: Request<v1::OpenSessionRequest>,
-    ) -> Answer<v1::OpenSessionReply> {
+    ) -> RpcResult<v1::OpenSessionResponse> {
         let request = request.into_inner();
         let (job, name) = (JobId(request.job), request.name.clone());
         let reply = self.propose(Body::OpenSession(request)).await?;
@@ -352,9 +377,9 @@ impl Coordinator for Service {
         self.liveness.lock().renew(job, session, None, Instant::now());
         info!(%job, %session, name, "session opened");
         let (cluster, view) = self.view(job)?;
-        Ok(Response::new(v1::OpenSessionReply {
+        Ok(Response::new(v1::OpenSessionResponse {
             session: session.0,
-            timeout_ms: self.times.session_timeout_ms,
+            timeout_ms: self.timing.session_timeout_ms,
             view: Some((&view).into()),
             nodes: cluster.nodes.values().map(|node| (&node.view).into()).collect(),
         }))
@@ -363,7 +388,7 @@ impl Coordinator for Service {
     async fn renew_session(
         &self,
         request: Request<v1::RenewSessionRequest>,
-    ) -> Answer<v1::RenewSessionReply> {
+    ) -> RpcResult<v1::RenewSessionResponse> {
         let arrived = Instant::now();
         let mut request = request.into_inner();
         let (job, session) = (command::job(request.job)?, command::session(request.session)?);
@@ -375,94 +400,101 @@ impl Coordinator for Service {
         if open {
             self.liveness.lock().renew(job, session, request.progress.take(), arrived);
         }
-        // Asked for again, it is so already.
-        if cluster.job(job).is_some_and(|job| job.awaits(session, &request.holds)) {
-            self.propose(Body::Hold(request)).await?;
+        // A repeated barrier report needs no proposal.
+        if cluster.job(job).is_some_and(|job| job.awaits(session, &request.barrier_checkpoint)) {
+            self.propose(Body::ReachBarrier(request)).await?;
         }
-        Ok(Response::new(v1::RenewSessionReply { open }))
+        Ok(Response::new(v1::RenewSessionResponse { open }))
     }
 
     async fn close_session(
         &self,
         request: Request<v1::CloseSessionRequest>,
-    ) -> Answer<v1::CloseSessionReply> {
+    ) -> RpcResult<v1::CloseSessionResponse> {
         let request = request.into_inner();
         self.propose(Body::CloseSessions(SessionList { sessions: vec![request] })).await?;
         info!(job = request.job, session = request.session, "session closed");
-        Ok(Response::new(v1::CloseSessionReply {}))
+        Ok(Response::new(v1::CloseSessionResponse {}))
     }
 
     async fn create_checkpoint(
         &self,
         request: Request<v1::CreateCheckpointRequest>,
-    ) -> Answer<v1::CreateCheckpointReply> {
-        let v1::CreateCheckpointRequest { job, uri, incremental, request_id, hold_ms } =
+    ) -> RpcResult<v1::CreateCheckpointResponse> {
+        let v1::CreateCheckpointRequest { job, uri, incremental, request_id, barrier_timeout_ms } =
             request.into_inner();
         let (job, request_id) = (command::job(job)?, command::request_id(request_id)?);
         let nonce = crc32fast::hash(request_id.as_bytes());
         let clock = self.liveness.lock().clock(&self.handle.cluster(), job);
-        let asked = scribe::Asked { uri: &uri, incremental, nonce, clock, hold_ms };
-        let begun = scribe::begin(&self.handle, job, asked).await;
+        let start_request =
+            scribe::StartRequest { uri: &uri, incremental, nonce, clock, barrier_timeout_ms };
+        let begun = scribe::begin(&self.handle, job, start_request).await;
         let (checkpoint, chain) = begun.map_err(|failure| self.failure(failure))?;
-        Ok(Response::new(v1::CreateCheckpointReply { checkpoint: checkpoint.to_string(), chain }))
+        Ok(Response::new(v1::CreateCheckpointResponse {
+            checkpoint: checkpoint.to_string(),
+            chain,
+        }))
     }
 
     async fn report_saved(
         &self,
         request: Request<v1::ReportSavedRequest>,
-    ) -> Answer<v1::ReportSavedReply> {
+    ) -> RpcResult<v1::ReportSavedResponse> {
         let request = request.into_inner();
         let (job, checkpoint) = (JobId(request.job), request.checkpoint.clone());
         self.propose(Body::ShardsSaved(request)).await?;
         let cluster = self.handle.cluster();
         let open = cluster.job(job).and_then(|job| job.checkpoints.open.as_ref());
-        let is_it = |open: &&v1::OpenCheckpoint| {
-            open.order.as_ref().is_some_and(|order| order.checkpoint == checkpoint)
+        let is_reported = |open: &&v1::OpenCheckpoint| {
+            open.spec.as_ref().is_some_and(|spec| spec.checkpoint == checkpoint)
         };
-        let stored = open.filter(is_it).map(|open| open.saved.iter().map(|saved| saved.shard));
-        Ok(Response::new(v1::ReportSavedReply { stored: stored.into_iter().flatten().collect() }))
+        let stored =
+            open.filter(is_reported).map(|open| open.saved.iter().map(|saved| saved.shard));
+        Ok(Response::new(v1::ReportSavedResponse {
+            stored: stored.into_iter().flatten().collect(),
+        }))
     }
 
     async fn schedule_checkpoints(
         &self,
         request: Request<v1::ScheduleCheckpointsRequest>,
-    ) -> Answer<v1::ScheduleCheckpointsReply> {
+    ) -> RpcResult<v1::ScheduleCheckpointsResponse> {
         self.propose(Body::ScheduleCheckpoints(request.into_inner())).await?;
-        Ok(Response::new(v1::ScheduleCheckpointsReply {}))
+        Ok(Response::new(v1::ScheduleCheckpointsResponse {}))
     }
 
     async fn restore_job(
         &self,
         request: Request<v1::RestoreJobRequest>,
-    ) -> Answer<v1::RestoreJobReply> {
-        // Who does not lead need not look.
+    ) -> RpcResult<v1::RestoreJobResponse> {
+        // Confirm leadership first, so that followers do not access the store.
         self.read().await?;
         let restoring = scribe::restore(&self.handle, request.into_inner()).await;
         let (restore, checkpoint) = restoring.map_err(|failure| self.failure(failure))?;
         let reply = self.propose(Body::RestoreJob(restore)).await?;
         let Reply::Created { job, .. } = reply else { return Err(mismatch(&reply)) };
-        info!(%job, %checkpoint, "job begins from a checkpoint");
-        Ok(Response::new(v1::RestoreJobReply { job: job.0, checkpoint: checkpoint.to_string() }))
+        info!(%job, %checkpoint, "restoring job from checkpoint");
+        Ok(Response::new(v1::RestoreJobResponse { job: job.0, checkpoint: checkpoint.to_string() }))
     }
 
-    async fn define_ledger(
+    async fn define_task_queue(
         &self,
-        request: Request<v1::DefineLedgerRequest>,
-    ) -> Answer<v1::DefineLedgerReply> {
-        self.define_ledger(request.into_inner()).await.map(Response::new)
+        request: Request<v1::DefineTaskQueueRequest>,
+    ) -> RpcResult<v1::DefineTaskQueueResponse> {
+        self.define_task_queue(request.into_inner()).await.map(Response::new)
     }
 
-    async fn advance_ledger(
+    async fn advance_task_queue(
         &self,
-        request: Request<v1::AdvanceLedgerRequest>,
-    ) -> Answer<v1::AdvanceLedgerReply> {
-        self.advance_ledger(request.into_inner()).await.map(Response::new)
+        request: Request<v1::AdvanceTaskQueueRequest>,
+    ) -> RpcResult<v1::AdvanceTaskQueueResponse> {
+        self.advance_task_queue(request.into_inner()).await.map(Response::new)
     }
 
     async fn get_cluster(
         &self,
         _request: Request<v1::GetClusterRequest>,
-    ) -> Answer<v1::GetClusterReply> {
+    ) -> RpcResult<v1::GetClusterResponse> {
         let cluster = self.read().await?;
         Ok(Response::new(self.cluster_reply(&cluster)))
     }
@@ -470,11 +502,18 @@ impl Coordinator for Service {
 
 #[cfg(test)]
 mod tests {
-    use super::shorter;
+    use super::effective_lease_ms;
 
     #[test]
-    fn a_lease_is_no_longer_than_what_is_committed_once_something_is() {
-        assert_eq!(shorter(10_000, 0), 10_000, "all servers registered at an earlier version");
-        assert_eq!([shorter(10_000, 20_000), shorter(10_000, 5_000)], [10_000, 5_000]);
+    fn lease_is_capped_by_the_committed_lease() {
+        assert_eq!(
+            effective_lease_ms(10_000, 0),
+            10_000,
+            "all servers registered before leases were recorded"
+        );
+        assert_eq!(
+            [effective_lease_ms(10_000, 20_000), effective_lease_ms(10_000, 5_000)],
+            [10_000, 5_000]
+        );
     }
 }

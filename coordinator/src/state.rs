@@ -1,12 +1,24 @@
-//! The replicated state machine: everything that must survive, and what each command does to it.
+//! The replicated state machine: the cluster's durable state and the effect of each command.
 //!
-//! Plain data. No clock, no I/O, no randomness, nothing that iterates in another order on another member: the same commands give the same
-//! state everywhere. A command that is refused changes nothing. [`Cluster`] is the part that others see: it is cheap to clone, and each node
-//! and job in it names the position in the log that last changed it, so that a watcher can be told exactly what it lacks.
+//! It is deterministic: it uses no clock, I/O, randomness or unordered iteration, so the same
+//! commands produce the same state on every member. A rejected command changes nothing. [`Cluster`]
+//! is the public part and is cheap to clone. Each node and job records the log index of its last
+//! change, so watchers can be sent only what they lack.
 //!
-//! Follow a command: [`State::apply`] dispatches to [`nodes`] (registering, judging), [`jobs`] (creating, variables, labels) or [`sessions`], or [`ledgers`] (who trains what);
-//! whenever a life of a server begins or ends, [`routes`] decides what that means for each shard; [`joins`] finds those that lack a member, [`moves`] carries copies elsewhere. [`members`] is the group of coordinators itself, [`deletions`] what is to go of checkpoints, [`holds`] who holds for one. [`snapshot`] is the encoding of it
-//! all, and [`size`] keeps that within one message.
+//! [`State::apply`] dispatches to these modules:
+//!
+//! - [`nodes`]: registering servers and marking them dead.
+//! - [`jobs`]: jobs, variables and labels.
+//! - [`sessions`]: client sessions.
+//! - [`ledgers`]: task queues.
+//! - [`routes`]: the effect of server failures and restarts on each shard.
+//! - [`joins`]: learners for under-replicated shards.
+//! - [`moves`]: moving replicas between servers.
+//! - [`members`]: membership of the coordinator group.
+//! - [`deletions`]: checkpoint deletion and pins.
+//! - [`holds`]: checkpoint barriers.
+//!
+//! [`snapshot`] encodes the state, and [`size`] keeps that encoding within one message.
 
 pub mod checkpoints;
 mod consistency;
@@ -32,7 +44,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use downpour_core::id::{JobId, NodeId, ServerRef, SessionId, VariableId};
-use downpour_core::ledger::Ledger;
+use downpour_core::ledger::TaskQueue;
 use downpour_core::placement::Candidate;
 use downpour_core::routing::ShardRoute;
 use downpour_core::spec::Variable;
@@ -41,22 +53,23 @@ use downpour_proto::v1;
 use thiserror::Error;
 
 use crate::command::Command;
-use requests::Requests;
+use requests::ResponseCache;
 
 pub use events::Event;
-pub use nodes::Life;
+pub use nodes::ServerStatus;
 
-/// Everything.
+/// The complete replicated state.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct State {
     cluster: Cluster,
     last: Counters,
-    requests: Requests,
-    /// Wall time of the newest command, as its leader knew it: for people, and so that no life of a server has the number of one that a lost log knew.
+    requests: ResponseCache,
+    /// The leader's wall-clock time of the newest command. Used for events and pins, and to keep
+    /// incarnation numbers unique even if the log is lost.
     now_ms: u64,
 }
 
-/// Numbers that were given out last. They only rise: none is ever used again.
+/// The most recently assigned IDs. They only increase, so IDs are never reused.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Counters {
     node: u32,
@@ -65,176 +78,179 @@ struct Counters {
     session: u64,
 }
 
-/// What everybody may see of the state.
+/// The public part of the replicated state.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Cluster {
-    /// Position in the log of the last command that was applied.
+    /// Log index of the last applied entry.
     pub version: u64,
-    /// Servers by their stable number.
+    /// Servers by node ID.
     pub nodes: BTreeMap<NodeId, Arc<Node>>,
-    /// Jobs by number.
+    /// Jobs by ID.
     pub jobs: BTreeMap<JobId, Arc<Job>>,
-    /// Tasks of the jobs' data. Apart from the jobs: they change with every task, and no watcher is told.
-    pub ledgers: BTreeMap<JobId, Arc<Ledger>>,
-    /// What was decided of late, oldest first.
+    /// Task queues by job. Stored apart from the jobs because they change with every task, which
+    /// must not notify watchers.
+    pub task_queues: BTreeMap<JobId, Arc<TaskQueue>>,
+    /// The recent events, oldest first.
     pub events: Arc<VecDeque<Event>>,
-    /// The group of coordinators, where it was changed.
+    /// Membership of the coordinator group. Empty until the first membership change.
     pub members: Arc<members::Members>,
-    /// Checkpoints that are to be deleted, or must not be.
+    /// Checkpoints that are marked for deletion or pinned.
     pub deletions: Arc<deletions::Deletions>,
-    /// The longest lease that a leader may have given: none gives longer ones, and all wait for it, whatever their option is.
+    /// The longest lease that any leader may have granted, in milliseconds. No leader grants a
+    /// longer one, and every leader waits at least this long for leases to expire.
     pub lease_ms: u64,
 }
 
-/// A server.
+/// A registered server.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Node {
-    /// As everybody sees it.
+    /// The server as clients and other servers see it.
     pub view: NodeView,
-    /// Position in the log of its last change.
+    /// Log index of the server's last change.
     pub version: u64,
     /// See [`v1::RegisterServerRequest`].
     pub origin: String,
-    /// Cut off for so long, this life acknowledges nothing more; 0: no bound.
+    /// Time without coordinator contact after which this incarnation stops acknowledging pushes, in
+    /// milliseconds. 0 means no limit.
     pub isolation_ms: u64,
 }
 
-/// A job.
+/// The state of a job.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Job {
-    /// As clients and servers see it.
+    /// The job as clients and servers see it.
     pub view: JobView,
-    /// For people and tools.
+    /// Key-value labels for operators and tools.
     pub labels: BTreeMap<String, String>,
     /// Open sessions.
     pub sessions: BTreeMap<SessionId, Session>,
-    /// Taken, being taken, to be taken.
+    /// The job's open, last complete and last failed checkpoints, and its schedule.
     pub checkpoints: v1::JobCheckpoints,
-    /// Dense variables.
-    dense: BTreeMap<VariableId, Dense>,
-    /// Shards that were set back since all of them last were.
-    back: lost::Back,
+    /// Initialization state of the dense variables.
+    dense: BTreeMap<VariableId, DenseInit>,
+    /// Shards rolled back since the last time that all shards had been rolled back.
+    rollback_progress: lost::RollbackProgress,
 }
 
 /// An open session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Session {
-    /// What people see.
+    /// The display name.
     pub name: String,
-    /// What it is for.
+    /// The session's role, such as worker or evaluator.
     pub kind: v1::SessionKind,
 }
 
-/// Who gives a dense variable its first values.
+/// Which session initializes a dense variable, and whether it has finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Dense {
+struct DenseInit {
     initializer: SessionId,
     initialized: bool,
 }
 
-/// What a command that was applied answers.
+/// The result of a successful command.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
-    /// Nothing but that it is so.
+    /// The command succeeded and returns no data.
     Done,
-    /// The server's new life.
+    /// The server's new incarnation.
     Registered(ServerRef),
-    /// Whether the set changed, and how it is now.
+    /// The result of an in-sync set change.
     InSync {
-        /// The compare-and-swap succeeded.
+        /// True if the compare-and-swap succeeded.
         changed: bool,
-        /// As committed.
+        /// The shard's committed route.
         route: ShardRoute,
     },
-    /// The job, new or as it was.
+    /// The job that was created or already existed.
     Created {
-        /// Its number.
+        /// The job ID.
         job: JobId,
-        /// It did not exist before.
+        /// True if the job did not exist before.
         created: bool,
     },
-    /// The variables in the order of the request.
+    /// The result of defining variables.
     Defined {
-        /// Each with who initialises it.
+        /// The variables and their initializers, in request order.
         variables: Vec<Defined>,
-        /// Version of the job's view that has them all.
+        /// A version of the job's view that contains all of the variables.
         version: u64,
     },
-    /// The label.
-    Labelled {
-        /// The compare-and-swap succeeded.
+    /// The result of a label change.
+    Labeled {
+        /// True if the compare-and-swap succeeded.
         changed: bool,
-        /// As committed; empty: absent.
+        /// The committed value, or an empty string if the label is absent.
         value: String,
     },
     /// The new session.
     Opened(SessionId),
-    /// So many of the changes were made.
+    /// The number of placements that were applied.
     Placed(u32),
-    /// Whether it was not so before.
+    /// True if the command changed anything.
     Changed(bool),
-    /// A member of the group of coordinators.
+    /// The result of a command about a coordinator.
     Member {
-        /// Its number.
+        /// The member ID.
         id: u64,
-        /// It was not so before.
+        /// True if the command changed anything.
         changed: bool,
     },
-    /// Version of the job's view that has it.
-    Viewed(u64),
+    /// A version of the job's view that contains the change.
+    ViewVersion(u64),
 }
 
 /// A variable that a session defined.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Defined {
-    /// Its definition and number.
+    /// The variable's ID and definition.
     pub variable: Variable,
-    /// Dense only: who pushes its first values.
+    /// The session that pushes the initial values. `None` for embedding tables.
     pub initializer: Option<SessionId>,
-    /// Its first values are there (always, for a table).
+    /// True if the initial values have been pushed. Always true for embedding tables.
     pub initialized: bool,
 }
 
-/// Why a command changed nothing.
+/// Why a command was rejected. A rejected command changes nothing.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-pub enum Refused {
-    /// There is no such job, node, session.
+pub enum Rejection {
+    /// The job, node or session does not exist.
     #[error("{0}")]
     NotFound(String),
-    /// The name is taken by something that differs.
+    /// The name is already used with a different definition.
     #[error("{0}")]
     AlreadyExists(String),
-    /// The state forbids it.
+    /// The current state does not allow the command.
     #[error("{0}")]
     FailedPrecondition(String),
-    /// Something else is under way, or was first: to be looked at again, and asked for again.
+    /// A concurrent operation conflicts with the command. Read the state again before retrying.
     #[error("{0}")]
     Conflict(String),
-    /// Not yet: to be asked for again.
+    /// The command cannot be applied yet. Retry later.
     #[error("{0}")]
-    Later(String),
+    RetryLater(String),
 }
 
-/// What became of a command.
-pub type Outcome = Result<Reply, Refused>;
+/// The result of applying a command.
+pub type Outcome = Result<Reply, Rejection>;
 
 impl State {
-    /// What everybody may see.
+    /// Returns the public part of the state.
     #[must_use]
     pub fn cluster(&self) -> &Cluster {
         &self.cluster
     }
 
-    /// Applies the command at `index` of the log.
+    /// Applies the command at log index `index`.
     pub fn apply(&mut self, index: u64, command: Command) -> Outcome {
         debug_assert!(index > self.cluster.version);
         self.cluster.version = index;
         match command {
             Command::RegisterServer(registration) => self.register_server(registration),
-            Command::JudgeDead(servers) => self.judge_dead(&servers),
+            Command::MarkDead(servers) => self.mark_dead(&servers),
             Command::Revive(server) => self.revive(server),
             Command::ReplacePrimary(change) => self.replace_primary(&change),
-            Command::PlanJoins(joins) => self.plan_joins(&joins),
+            Command::AddLearners(joins) => self.add_learners(&joins),
             Command::Place(placements) => self.place(placements),
             Command::Admit(node, admission) => self.admit(node, admission),
             Command::RemoveNode(node) => self.remove_node(node),
@@ -252,81 +268,90 @@ impl State {
             Command::ShardsSaved(job, name, saved) => self.shards_saved(job, &name, saved),
             Command::EndCheckpoint(end) => self.end_checkpoint(end),
             Command::ScheduleCheckpoints(job, schedule) => self.schedule_checkpoints(job, schedule),
-            Command::RestoreJob(restoring) => self.restore_job(restoring),
-            Command::SetBack(setting) => self.set_back(setting),
-            Command::Hold(job, session, checkpoint) => self.hold(job, session, &checkpoint),
-            Command::BeginMember(address, birth) => self.begin_member(&address, birth),
+            Command::RestoreJob(restore) => self.restore_job(restore),
+            Command::Rollback(rollback) => self.roll_back(rollback),
+            Command::ReachBarrier(job, session, checkpoint) => {
+                self.reach_barrier(job, session, &checkpoint)
+            }
+            Command::StartMember(address, directory_id) => {
+                self.start_member(&address, directory_id)
+            }
             Command::PauseJob(job, paused) => self.pause_job(job, paused),
             Command::EvictSession(job, session) => self.evict_session(job, session),
-            Command::DefineLedger(job, session, plan) => self.define_ledger(job, session, plan),
-            Command::AdvanceLedger(job, session, generation, advance) => {
-                self.advance_ledger(job, session, generation, &advance)
+            Command::DefineTaskQueue(job, session, plan) => {
+                self.define_task_queue(job, session, plan)
+            }
+            Command::AdvanceTaskQueue(job, session, generation, advance) => {
+                self.advance_task_queue(job, session, generation, &advance)
             }
             Command::SetConsistency(job, change) => self.set_consistency(job, change),
-            Command::Condemn(checkpoints) => self.condemn(checkpoints),
+            Command::MarkForDeletion(checkpoints) => self.mark_for_deletion(checkpoints),
             Command::Pin(checkpoint) => self.pin(checkpoint),
-            Command::Forget(checkpoints) => self.forget_condemned(&checkpoints),
+            Command::ConfirmDeleted(checkpoints) => self.confirm_deleted(&checkpoints),
         }
     }
 
-    /// Tells the wall time at which the next command was proposed. It never goes back.
-    pub fn tell_time(&mut self, now_ms: u64) {
+    /// Sets the wall-clock time at which the next command was proposed. Earlier times are ignored.
+    pub fn advance_time(&mut self, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
     }
 
-    /// Takes note of an entry of the log that holds no command.
+    /// Advances the version past a log entry that has no command.
     pub fn skip(&mut self, index: u64) {
         debug_assert!(index > self.cluster.version);
         self.cluster.version = index;
     }
 
-    fn job(&self, job: JobId) -> Result<&Job, Refused> {
-        self.cluster.job(job).ok_or_else(|| Refused::NotFound(format!("there is no job {job}")))
+    fn job(&self, job: JobId) -> Result<&Job, Rejection> {
+        self.cluster.job(job).ok_or_else(|| Rejection::NotFound(format!("there is no job {job}")))
     }
 
-    /// The job, to be changed. Copies it where somebody still looks at the old one.
+    /// Returns the job for modification, cloning it if a published state still shares it.
     fn job_mut(&mut self, job: JobId) -> &mut Job {
-        Arc::make_mut(self.cluster.jobs.get_mut(&job).expect("callers looked it up"))
+        Arc::make_mut(
+            self.cluster.jobs.get_mut(&job).expect("the caller checked that the job exists"),
+        )
     }
 }
 
 impl Cluster {
-    /// The job of this number.
+    /// Returns the job with this ID.
     #[must_use]
     pub fn job(&self, job: JobId) -> Option<&Job> {
         self.jobs.get(&job).map(AsRef::as_ref)
     }
 
-    /// The servers that may be given copies with what they hold, once all moves are done.
+    /// Returns the servers that accept replicas, with their replica and primary counts after all
+    /// moves finish.
     fn candidates(&self) -> Vec<Candidate> {
-        // Copies and primaries.
-        let mut held: BTreeMap<ServerRef, (u64, u64)> = BTreeMap::new();
+        // (replicas, primaries) of each server.
+        let mut counts: BTreeMap<ServerRef, (u64, u64)> = BTreeMap::new();
         for (_, _, _, route) in self.routes() {
             let arriving = route.moving.map(|moving| moving.to);
             let arriving = arriving.filter(|to| !route.in_sync.contains(to));
-            let joining = route.joining.filter(|joining| arriving != Some(*joining));
+            let learner = route.learner.filter(|learner| arriving != Some(*learner));
             let leaving = route.moving.map(|moving| moving.from);
             let staying = route.in_sync.iter().copied().filter(|one| leaving != Some(*one));
-            for member in staying.chain(joining).chain(arriving) {
-                held.entry(member).or_default().0 += 1;
+            for replica in staying.chain(learner).chain(arriving) {
+                counts.entry(replica).or_default().0 += 1;
             }
             let moved = route.moving.filter(|moving| route.primary == Some(moving.from));
             if let Some(primary) = moved.map(|moving| moving.to).or(route.primary) {
-                held.entry(primary).or_default().1 += 1;
+                counts.entry(primary).or_default().1 += 1;
             }
         }
         let nodes = self.nodes.values().map(|node| &node.view);
-        let open = nodes.filter(|view| self.takes_copies(view.server));
+        let open = nodes.filter(|view| self.accepts_replicas(view.server));
         let candidate = |view: &NodeView| {
-            let (copies, primaries) = held.get(&view.server).copied().unwrap_or_default();
-            Candidate { server: view.server, zone: view.zone.clone(), copies, primaries }
+            let (replicas, primaries) = counts.get(&view.server).copied().unwrap_or_default();
+            Candidate { server: view.server, zone: view.zone.clone(), replicas, primaries }
         };
         open.map(candidate).collect()
     }
 
-    /// Whether `server` is in an in-sync set: whether anything would be lost with it.
+    /// Returns true if `server` is in any shard's in-sync set.
     #[must_use]
-    pub fn holds_shards(&self, server: ServerRef) -> bool {
+    pub fn has_replicas(&self, server: ServerRef) -> bool {
         let mut routes = self.jobs.values().flat_map(|job| &job.view.shards);
         routes.any(|route| route.in_sync.contains(&server))
     }

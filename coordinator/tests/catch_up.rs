@@ -1,4 +1,5 @@
-//! Members that were away come back by log or by snapshot; one that lost its disk is silent until it has; one that has an old copy does not come back at all.
+//! A member that was down catches up from the log or a snapshot. A member that lost its disk does
+//! not vote until it has caught up, and one with a stale copy of its data cannot rejoin.
 
 mod support;
 
@@ -13,11 +14,11 @@ fn compact_often(config: &mut Config) {
 async fn label(group: &Group, job: u64, value: u64) {
     let request =
         v1::LabelJobRequest { job, key: "count".into(), value: value.to_string(), expected: None };
-    group.ask(async |mut client| client.label_job(request.clone()).await).await.unwrap();
+    group.call(async |mut client| client.label_job(request.clone()).await).await.unwrap();
 }
 
-/// Makes `member` the leader by cutting off who leads instead, and reads from it.
-async fn read_from(group: &Group, member: u64, others: &[u64]) -> v1::GetClusterReply {
+/// Isolates leaders until `member` is elected, then reads the cluster state from it.
+async fn read_from(group: &Group, member: u64, others: &[u64]) -> v1::GetClusterResponse {
     loop {
         let leader = group.leader().await;
         if leader == member {
@@ -32,7 +33,7 @@ async fn read_from(group: &Group, member: u64, others: &[u64]) -> v1::GetCluster
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_was_away_for_long_catches_up_by_snapshot() {
+async fn lagging_member_catches_up_by_snapshot() {
     let mut group = Group::start_with(3, compact_often).await;
     group.register("ps-0", "").await;
     let job = group.create_job("ctr", 256, 1).await;
@@ -57,7 +58,7 @@ async fn a_member_that_was_away_for_long_catches_up_by_snapshot() {
     let cluster = read_from(&group, away, &others).await;
     assert_eq!(cluster.jobs[0].labels["count"], "100");
     assert_eq!(cluster.jobs[0].view.as_ref(), Some(&job));
-    // And from its own disk.
+    // The member also recovers that state from its own disk.
     group.stop(away).await.unwrap();
     group.restart(away).await;
     let cluster = read_from(&group, away, &others).await;
@@ -65,7 +66,7 @@ async fn a_member_that_was_away_for_long_catches_up_by_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn five_members_go_on_without_two_and_all_restart() {
+async fn five_members_tolerate_two_failures_and_a_full_restart() {
     let mut group = Group::start_with(5, compact_often).await;
     group.register("ps-0", "").await;
     let job = group.create_job("ctr", 4, 1).await.job;
@@ -91,7 +92,7 @@ async fn five_members_go_on_without_two_and_all_restart() {
     assert_eq!(cluster.members.iter().filter(|member| member.leader).count(), 1);
 }
 
-/// Until the leader knows that `member` has what it has itself.
+/// Waits until the leader sees that `member` has replicated its entire log.
 async fn caught_up(group: &Group, leader: u64, member: u64) {
     let matched = || async {
         let cluster = support::get_cluster(&group.client(leader)).await?;
@@ -99,13 +100,13 @@ async fn caught_up(group: &Group, leader: u64, member: u64) {
         if matched(member) == matched(leader) {
             return Ok(());
         }
-        Err(tonic::Status::unavailable("it lags"))
+        Err(tonic::Status::unavailable("the member is behind"))
     };
-    eventually("the leader knows what it has", matched).await;
+    eventually("the member catches up", matched).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_with_an_old_copy_of_its_data_stops_and_says_so() {
+async fn member_with_stale_data_exits_with_an_error() {
     let mut group = Group::start(3).await;
     group.register("ps-0", "").await;
     let leader = group.leader().await;
@@ -121,7 +122,7 @@ async fn a_member_with_an_old_copy_of_its_data_stops_and_says_so() {
     std::fs::remove_dir_all(group.data_dir(victim)).unwrap();
     copy_dir(copy.path(), &group.data_dir(victim));
     group.restart(victim).await;
-    let error = group.ended(victim).await.unwrap_err();
+    let error = group.wait_for_exit(victim).await.unwrap_err();
     assert!(error.to_string().contains("must not vote with what it forgot"), "{error:#}");
     group.register("ps-2", "").await;
 }
@@ -139,7 +140,7 @@ fn copy_dir(from: &std::path::Path, to: &std::path::Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_lost_its_disk_comes_back_by_itself_and_votes_once_it_is_ready() {
+async fn member_with_lost_disk_rejoins_and_votes_once_ready() {
     let mut group = Group::start_with(3, compact_often).await;
     for number in 0..40 {
         group.register(&format!("ps-{number}"), "").await;
@@ -160,7 +161,7 @@ async fn a_member_that_lost_its_disk_comes_back_by_itself_and_votes_once_it_is_r
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_of_other_clusters_are_refused() {
+async fn messages_from_other_clusters_are_rejected() {
     let mut group = Group::start(1).await;
     group.leader().await;
     let envelope = v1::RaftEnvelope {
@@ -168,7 +169,7 @@ async fn members_of_other_clusters_are_refused() {
         source: 2,
         target: 1,
         message: Vec::new().into(),
-        birth: 0,
+        directory_id: 0,
         ..v1::RaftEnvelope::default()
     };
     let mut client = group.raft_client(1);

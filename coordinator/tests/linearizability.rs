@@ -1,4 +1,4 @@
-//! Reads through any member are linearizable, whatever happens to leaders and links.
+//! Reads through any member are linearizable despite leader crashes and partitions.
 
 #[path = "support/linearizability.rs"]
 mod checker;
@@ -20,15 +20,15 @@ use tonic::Status;
 
 const CLIENTS: u64 = 5;
 const KEYS: [&str; 2] = ["left", "right"];
-/// A client that hears nothing for this long counts the outcome as unknown.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// Timeout after which a client records the outcome of an operation as unknown.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn operation(invoked: u64, answered: u64, effect: Effect) -> Operation {
     Operation { invoked, answered: Some(answered), effect }
 }
 
 #[test]
-fn the_checker_accepts_what_an_order_explains() {
+fn checker_accepts_a_linearizable_history() {
     use Effect::{NoSwap, Read, Swap, Write};
     let history = [
         operation(0, 10, Write(1)),
@@ -45,7 +45,7 @@ fn the_checker_accepts_what_an_order_explains() {
 }
 
 #[test]
-fn the_checker_rejects_a_stale_read() {
+fn checker_rejects_a_stale_read() {
     use Effect::{Read, Write};
     let history = [operation(0, 1, Write(1)), operation(2, 3, Write(2)), operation(4, 5, Read(1))];
     assert!(!linearizable(&history));
@@ -54,11 +54,11 @@ fn the_checker_rejects_a_stale_read() {
         operation(1, 2, Read(1)),
         operation(3, 4, Read(0)),
     ];
-    assert!(!linearizable(&backwards), "what was seen once cannot be unseen");
+    assert!(!linearizable(&backwards), "a read must not go back to an older value");
 }
 
 #[test]
-fn the_checker_rejects_a_swap_that_two_clients_won() {
+fn checker_rejects_a_swap_won_by_two_clients() {
     let swap = |new| Effect::Swap { expected: 0, new };
     assert!(!linearizable(&[operation(0, 9, swap(1)), operation(0, 9, swap(2))]));
 }
@@ -66,9 +66,9 @@ fn the_checker_rejects_a_swap_that_two_clients_won() {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// A history that a register really went through is accepted, however its intervals are widened.
+    /// The history of a real register is accepted however far its intervals are widened.
     #[test]
-    fn the_checker_accepts_every_real_history(
+    fn checker_accepts_every_real_history(
         steps in prop::collection::vec((0u8..4, 0u64..30, 0u64..30), 1..60),
     ) {
         let mut value = 0;
@@ -90,7 +90,7 @@ proptest! {
     }
 }
 
-/// One client: it sets, swaps and reads labels through all members in turn, and writes down what it was told.
+/// A client that writes, swaps and reads labels through all members and records the responses.
 struct Worker {
     number: u64,
     job: u64,
@@ -107,15 +107,15 @@ impl Worker {
             if stop.is_cancelled() {
                 break;
             }
-            // Which key, kind and member: mixed, so that each meets each.
+            // Choose the key, operation and member pseudo-randomly, so that all combinations occur.
             let choice = mix64(turn * CLIENTS + self.number) as usize;
             let key = KEYS[choice % KEYS.len()];
             let client = self.clients[choice / 8 % self.clients.len()].clone();
-            // Unique over all clients.
+            // The value is unique across clients.
             let new = turn * CLIENTS + self.number;
             let expected = self.seen.get(key).copied().unwrap_or(0);
             let invoked = self.now();
-            let told = match choice / 64 % 3 {
+            let response = match choice / 64 % 3 {
                 0 => self.read(client, key).await.map(Effect::Read).map_err(|_| None),
                 1 => self.label(client, key, new, None).await.map_err(|_| Some(Effect::Write(new))),
                 _ => {
@@ -123,7 +123,7 @@ impl Worker {
                     swapped.map_err(|_| Some(Effect::Swap { expected, new }))
                 }
             };
-            let (effect, answered) = match told {
+            let (effect, answered) = match response {
                 Ok(effect) => (effect, Some(self.now())),
                 Err(Some(effect)) => (effect, None),
                 Err(None) => continue,
@@ -147,8 +147,8 @@ impl Worker {
     }
 
     async fn read(&self, client: Client, key: &str) -> Result<u64, Status> {
-        let reading = tokio::time::timeout(PATIENCE, get_cluster(&client));
-        let cluster = reading.await.map_err(|_| Status::deadline_exceeded("patience"))??;
+        let reading = tokio::time::timeout(REQUEST_TIMEOUT, get_cluster(&client));
+        let cluster = reading.await.map_err(|_| Status::deadline_exceeded("timed out"))??;
         let value = cluster.jobs[0].labels.get(key).map(String::as_str);
         Ok(value.unwrap_or("0").parse().unwrap())
     }
@@ -167,8 +167,8 @@ impl Worker {
             value: text(new),
             expected: expected.map(text),
         };
-        let labelling = tokio::time::timeout(PATIENCE, client.label_job(request));
-        let reply = labelling.await.map_err(|_| Status::deadline_exceeded("patience"))??;
+        let labelling = tokio::time::timeout(REQUEST_TIMEOUT, client.label_job(request));
+        let reply = labelling.await.map_err(|_| Status::deadline_exceeded("timed out"))??;
         let reply = reply.into_inner();
         Ok(match expected {
             None => Effect::Write(new),
@@ -181,7 +181,7 @@ impl Worker {
     }
 }
 
-/// Clients at work on one job's labels.
+/// Concurrent clients that operate on the labels of one job.
 struct Load {
     answers: Arc<AtomicU64>,
     stop: CancellationToken,
@@ -208,17 +208,17 @@ impl Load {
         Load { answers, stop, workers }
     }
 
-    /// Waits until so many more operations were answered.
+    /// Waits until `more` additional operations have completed.
     async fn answered(&self, more: u64) {
         let goal = self.answers.load(Ordering::Relaxed) + more;
-        eventually("clients get answers", || async {
+        eventually("operations complete", || async {
             let answers = self.answers.load(Ordering::Relaxed);
             if answers >= goal { Ok(()) } else { Err((answers, goal)) }
         })
         .await;
     }
 
-    /// Ends the clients; checks what they were told.
+    /// Stops the clients and checks that their histories are linearizable.
     async fn check(self) {
         self.stop.cancel();
         let mut histories: BTreeMap<&str, Vec<Operation>> = BTreeMap::new();
@@ -231,21 +231,24 @@ impl Load {
             let unknown = history.iter().filter(|one| one.answered.is_none()).count();
             eprintln!("{key}: {} operations, {unknown} of unknown outcome", history.len());
             assert!(linearizable(&history), "{key}: {history:?}");
-            assert!(!linearizable(&with_stale_read(&history)), "a planted stale read is found");
+            assert!(
+                !linearizable(&with_stale_read(&history)),
+                "the checker should find a planted stale read"
+            );
         }
     }
 }
 
-/// The history with one read more, at its end, of a value that another had taken the place of.
+/// Returns `history` with a final read of a value that had already been overwritten.
 fn with_stale_read(history: &[Operation]) -> Vec<Operation> {
     let reads = history.iter().filter_map(|one| match one.effect {
         Effect::Read(value) if value != 0 => Some((one.invoked, one.answered?, value)),
         _ => None,
     });
     let reads: Vec<_> = reads.collect();
-    let &(last, _, current) = reads.iter().max().expect("somebody read");
+    let &(last, _, current) = reads.iter().max().expect("the history has a read");
     let stale = reads.iter().find(|(_, answered, value)| *answered < last && *value != current);
-    let stale = stale.expect("the register moved on").2;
+    let stale = stale.expect("the register changed between reads").2;
     let end = history.iter().filter_map(|one| one.answered).max().unwrap();
     let mut planted = history.to_vec();
     planted.push(operation(end + 1, end + 2, Effect::Read(stale)));
@@ -253,7 +256,7 @@ fn with_stale_read(history: &[Operation]) -> Vec<Operation> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn histories_are_linearizable_while_leaders_die_and_links_are_cut() {
+async fn histories_are_linearizable_under_crashes_and_partitions() {
     const PROGRESS: u64 = 40;
     let mut group = Group::start(3).await;
     let load = Load::start(&group).await;
@@ -274,9 +277,9 @@ async fn histories_are_linearizable_while_leaders_die_and_links_are_cut() {
                 group.isolate(leader, false);
             }
             _ => {
-                group.link(leader, others[0], false);
+                group.set_link(leader, others[0], false);
                 load.answered(PROGRESS).await;
-                group.link(leader, others[0], true);
+                group.set_link(leader, others[0], true);
             }
         }
         load.answered(PROGRESS).await;
@@ -288,29 +291,31 @@ async fn histories_are_linearizable_while_leaders_die_and_links_are_cut() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_isolated_old_leader_answers_no_read_and_no_heartbeat() {
+async fn isolated_old_leader_serves_no_reads_or_heartbeats() {
     let group = Group::start(3).await;
     let server = group.register("ps-0", "").await;
     let old = group.leader().await;
     let others: Vec<u64> = group.ids().into_iter().filter(|&id| id != old).collect();
     let heartbeat = v1::HeartbeatRequest { server: Some(server), ..Default::default() };
     group.client(old).heartbeat(heartbeat.clone()).await.unwrap();
-    // A leader may answer those before it has asked itself how far it must be to show anything.
+    // A leader may serve heartbeats before it has determined the index it must reach to serve
+    // watches.
     let watch = || async { group.client(old).watch(v1::WatchRequest { job: 0 }).await.map(drop) };
-    eventually("it shows what it knows", watch).await;
+    eventually("the leader serves watches", watch).await;
     group.isolate(old, true);
     let new = group.leader_among(&others).await;
     let spec = v1::JobSpec { name: "new".into(), shards: 1, replicas: 1, min_in_sync: 1, seed: 1 };
     group.client(new).create_job(v1::CreateJobRequest { spec: Some(spec) }).await.unwrap();
 
-    // Whatever the old leader believes: what it answers now would lack the job.
+    // The old leader must not respond, even if it still considers itself the leader: its state
+    // lacks the new job.
     get_cluster(&group.client(old)).await.unwrap_err();
     group.client(old).heartbeat(heartbeat).await.unwrap_err();
-    // It still shows what it knows.
+    // It still serves watches from its local state.
     watch().await.unwrap();
 
     group.isolate(old, false);
-    let reply = eventually("it is a follower or leads again", || async {
+    let reply = eventually("the old leader follows or leads again", || async {
         match get_cluster(&group.client(old)).await {
             Ok(cluster) => Ok(Some(cluster)),
             Err(status) if status.metadata().contains_key("downpour-leader") => Ok(None),

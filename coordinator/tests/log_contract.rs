@@ -1,10 +1,10 @@
-//! One suite that every kind of disk must pass under the log.
+//! A contract test suite for every `Disk` implementation under the Raft log.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use downpour_coordinator::raft::log::{Admission, Disk, Error, Identity, Log};
-use downpour_coordinator::raft::mem_disk::{MemDisk, Platters};
+use downpour_coordinator::raft::mem_disk::{MemDisk, StableStorage};
 use downpour_coordinator::raft::sled_disk::SledDisk;
 use proptest::prelude::*;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
@@ -43,8 +43,8 @@ fn all<D: Disk>(log: &Log<D>) -> Vec<Entry> {
     log.entries(first, last + 1, None, GetEntriesContext::empty(false)).unwrap()
 }
 
-/// Something that can be opened again after the process that had it is gone.
-trait Kind {
+/// Storage that can be reopened after the process that used it has exited.
+trait Backend {
     type Disk: Disk;
     fn disk(&self) -> Self::Disk;
 
@@ -53,7 +53,7 @@ trait Kind {
     }
 }
 
-impl Kind for Platters {
+impl Backend for StableStorage {
     type Disk = MemDisk;
 
     fn disk(&self) -> MemDisk {
@@ -61,7 +61,7 @@ impl Kind for Platters {
     }
 }
 
-impl Kind for tempfile::TempDir {
+impl Backend for tempfile::TempDir {
     type Disk = SledDisk;
 
     fn disk(&self) -> SledDisk {
@@ -69,8 +69,8 @@ impl Kind for tempfile::TempDir {
     }
 }
 
-fn what_is_appended_is_read_again_after_a_crash(kind: &impl Kind) {
-    let mut log = kind.open();
+fn check_appends_survive_a_crash(backend: &impl Backend) {
+    let mut log = backend.open();
     assert_eq!((log.first_index().unwrap(), log.last_index().unwrap()), (1, 0));
     assert_eq!(log.initial_state().unwrap().conf_state.voters, [1, 2, 3]);
     log.persist(&entries(1..=5, 1), Some(&hard_state(1, 2, 0)), true).unwrap();
@@ -78,28 +78,28 @@ fn what_is_appended_is_read_again_after_a_crash(kind: &impl Kind) {
     let written = all(&log);
     assert_eq!(written.len(), 9);
     drop(log);
-    let log = kind.open();
+    let log = backend.open();
     assert_eq!(all(&log), written);
     assert_eq!(log.initial_state().unwrap().hard_state, hard_state(2, 3, 4));
     assert_eq!((log.term(5).unwrap(), log.term(6).unwrap()), (1, 2));
     assert!(log.term(10).is_err());
 }
 
-fn an_overwritten_tail_is_gone(kind: &impl Kind) {
-    let mut log = kind.open();
+fn check_overwritten_tail(backend: &impl Backend) {
+    let mut log = backend.open();
     log.persist(&entries(1..=9, 1), None, true).unwrap();
     log.persist(&[entry(4, 2, 200_000)], None, true).unwrap();
     log.persist(&entries(4..=5, 3), None, true).unwrap();
     let expected: Vec<Entry> = [entries(1..=3, 1), entries(4..=5, 3)].concat();
     assert_eq!(all(&log), expected);
     drop(log);
-    assert_eq!(all(&kind.open()), expected);
+    assert_eq!(all(&backend.open()), expected);
 }
 
-fn a_snapshot_takes_the_place_of_a_prefix_but_for_what_is_kept(kind: &impl Kind) {
-    let mut log = kind.open();
+fn check_compaction(backend: &impl Backend) {
+    let mut log = backend.open();
     log.persist(&entries(1..=20, 1), Some(&hard_state(1, 1, 20)), true).unwrap();
-    assert!(log.snapshot(1, 2).is_err(), "there is none yet");
+    assert!(log.snapshot(1, 2).is_err(), "there is no snapshot yet");
     log.compact(15, b"state at 15".to_vec(), 5).unwrap();
     let check = |log: &Log<_>| {
         assert_eq!((log.first_index().unwrap(), log.last_index().unwrap()), (11, 20));
@@ -108,90 +108,92 @@ fn a_snapshot_takes_the_place_of_a_prefix_but_for_what_is_kept(kind: &impl Kind)
         let snapshot = log.snapshot(15, 2).unwrap();
         assert_eq!(&snapshot.data[..], b"state at 15");
         assert_eq!(snapshot.get_metadata().get_conf_state().voters, [1, 2, 3]);
-        assert!(log.snapshot(16, 2).is_err(), "not new enough");
+        assert!(log.snapshot(16, 2).is_err(), "the snapshot is too old");
     };
     check(&log);
     drop(log);
-    let mut log = kind.open();
+    let mut log = backend.open();
     check(&log);
     log.compact(20, b"state at 20".to_vec(), 0).unwrap();
     drop(log);
-    let log = kind.open();
+    let log = backend.open();
     assert_eq!((log.first_index().unwrap(), log.last_index().unwrap()), (21, 20));
     assert_eq!(&log.snapshot(20, 2).unwrap().data[..], b"state at 20");
 }
 
-fn a_snapshot_of_the_leader_takes_the_place_of_everything(kind: &impl Kind) {
-    let mut log = kind.open();
+fn check_snapshot_install(backend: &impl Backend) {
+    let mut log = backend.open();
     log.persist(&entries(1..=4, 1), Some(&hard_state(1, 1, 2)), true).unwrap();
     log.install(&snapshot(50, 7, b"all of it"), Some(&hard_state(8, 3, 2))).unwrap();
     log.persist(&entries(51..=52, 8), None, true).unwrap();
     drop(log);
-    let log = kind.open();
+    let log = backend.open();
     assert_eq!(all(&log), entries(51..=52, 8));
     assert_eq!(log.term(50).unwrap(), 7);
     assert_eq!(log.initial_state().unwrap().hard_state, hard_state(8, 3, 50));
     assert_eq!(&log.snapshot(50, 2).unwrap().data[..], b"all of it");
 }
 
-fn a_directory_belongs_to_one_member_of_one_cluster(kind: &impl Kind) {
-    drop(kind.open());
+fn check_identity(backend: &impl Backend) {
+    drop(backend.open());
     let others = [
         Identity { cluster: "other".into(), ..identity() },
         Identity { member: 2, ..identity() },
         Identity { voters: vec![1], ..identity() },
     ];
     for other in others {
-        let error = Log::open(kind.disk(), &other, Admission::default()).err().expect("refused");
-        assert!(matches!(error, Error::Stranger { .. }), "{error}");
+        let error = Log::open(backend.disk(), &other, Admission::default())
+            .err()
+            .expect("the identity is rejected");
+        assert!(matches!(error, Error::IdentityMismatch { .. }), "{error}");
         assert!(error.to_string().contains("cluster \"test\""), "{error}");
     }
 }
 
 #[test]
-fn disks_keep_what_is_appended() {
-    what_is_appended_is_read_again_after_a_crash(&Platters::default());
-    what_is_appended_is_read_again_after_a_crash(&tempfile::tempdir().unwrap());
+fn disks_keep_appended_entries() {
+    check_appends_survive_a_crash(&StableStorage::default());
+    check_appends_survive_a_crash(&tempfile::tempdir().unwrap());
 }
 
 #[test]
-fn disks_forget_an_overwritten_tail() {
-    an_overwritten_tail_is_gone(&Platters::default());
-    an_overwritten_tail_is_gone(&tempfile::tempdir().unwrap());
+fn disks_drop_an_overwritten_tail() {
+    check_overwritten_tail(&StableStorage::default());
+    check_overwritten_tail(&tempfile::tempdir().unwrap());
 }
 
 #[test]
 fn disks_compact() {
-    a_snapshot_takes_the_place_of_a_prefix_but_for_what_is_kept(&Platters::default());
-    a_snapshot_takes_the_place_of_a_prefix_but_for_what_is_kept(&tempfile::tempdir().unwrap());
+    check_compaction(&StableStorage::default());
+    check_compaction(&tempfile::tempdir().unwrap());
 }
 
 #[test]
 fn disks_install_snapshots() {
-    a_snapshot_of_the_leader_takes_the_place_of_everything(&Platters::default());
-    a_snapshot_of_the_leader_takes_the_place_of_everything(&tempfile::tempdir().unwrap());
+    check_snapshot_install(&StableStorage::default());
+    check_snapshot_install(&tempfile::tempdir().unwrap());
 }
 
 #[test]
-fn disks_know_their_owner() {
-    a_directory_belongs_to_one_member_of_one_cluster(&Platters::default());
-    a_directory_belongs_to_one_member_of_one_cluster(&tempfile::tempdir().unwrap());
+fn disks_reject_another_identity() {
+    check_identity(&StableStorage::default());
+    check_identity(&tempfile::tempdir().unwrap());
 }
 
 #[test]
-fn what_was_not_synced_may_be_lost_and_nothing_else() {
-    let platters = Platters::default();
-    let mut log = platters.open();
+fn crash_loses_only_unsynced_writes() {
+    let storage = StableStorage::default();
+    let mut log = storage.open();
     log.persist(&entries(1..=3, 1), Some(&hard_state(1, 1, 0)), true).unwrap();
     log.set_commit(3).unwrap();
     drop(log);
-    let log = platters.open();
+    let log = storage.open();
     assert_eq!(all(&log), entries(1..=3, 1));
     assert_eq!(log.initial_state().unwrap().hard_state.commit, 0);
 }
 
 #[test]
-fn large_entries_make_no_blob_files() {
+fn large_entries_create_no_blob_files() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = directory.open();
     let written: Vec<Entry> =
@@ -222,17 +224,17 @@ fn only_the_newest_snapshot_is_kept() {
 }
 
 #[test]
-fn a_directory_in_use_is_refused() {
+fn directory_in_use_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let _log = directory.open();
     let error = SledDisk::open(directory.path()).unwrap_err();
     assert!(error.to_string().contains("another process is using it"), "{error}");
 }
 
-/// Changes one byte of a record.
+/// Corrupts one byte of a record.
 fn damage(directory: &Path, key: &[u8]) {
     let config = sled::Config::new().path(directory.join("log")).segment_size(8 << 20);
-    // Sled's threads let go of its lock a moment after its owner is gone.
+    // Retry, because sled's threads release its lock shortly after the owner is dropped.
     let db = std::iter::repeat_with(|| config.open()).take(1_000_000).find_map(Result::ok).unwrap();
     let mut value = db.get(key).unwrap().expect("the record exists").to_vec();
     *value.last_mut().unwrap() ^= 1;
@@ -241,7 +243,7 @@ fn damage(directory: &Path, key: &[u8]) {
 }
 
 #[test]
-fn a_damaged_record_is_named_and_not_believed() {
+fn corrupt_record_is_rejected_by_name() {
     let entry_key = [b"l".as_slice(), &7u64.to_be_bytes(), &0u16.to_be_bytes()].concat();
     let records: [(&[u8], &str); 4] = [
         (&entry_key, "entry 7"),
@@ -256,15 +258,15 @@ fn a_damaged_record_is_named_and_not_believed() {
         log.compact(2, b"state".to_vec(), 0).unwrap();
         drop(log);
         damage(directory.path(), key);
-        let error =
-            Log::open(directory.disk(), &identity(), Admission::default()).expect_err("refused");
+        let error = Log::open(directory.disk(), &identity(), Admission::default())
+            .expect_err("the corrupt record is rejected");
         assert!(matches!(error, Error::Corrupted { .. }), "{error}");
         assert!(error.to_string().starts_with(name), "{error}");
     }
 }
 
 #[test]
-fn a_damaged_snapshot_is_named_and_not_believed() {
+fn corrupt_snapshot_is_rejected_by_name() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = directory.open();
     log.persist(&entries(1..=9, 1), None, true).unwrap();
@@ -273,14 +275,14 @@ fn a_damaged_snapshot_is_named_and_not_believed() {
     let file = std::fs::read_dir(directory.path()).unwrap().map(|file| file.unwrap().path());
     let snapshot = file.into_iter().find(|path| path.to_string_lossy().contains("snapshot-"));
     std::fs::write(snapshot.unwrap(), b"stale").unwrap();
-    let error =
-        Log::open(directory.disk(), &identity(), Admission::default()).expect_err("refused");
+    let error = Log::open(directory.disk(), &identity(), Admission::default())
+        .expect_err("the corrupt snapshot is rejected");
     assert!(error.to_string().contains("its checksum differs"), "{error}");
 }
 
-/// What sled finds damaged it silently takes for the end of its log.
+/// On its own, sled treats corrupt data as the end of its log and reports no error.
 #[test]
-fn a_flipped_bit_in_a_file_is_named_or_does_no_harm() {
+fn flipped_bit_is_detected_or_harmless() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = directory.open();
     for index in 1..=20 {
@@ -289,13 +291,13 @@ fn a_flipped_bit_in_a_file_is_named_or_does_no_harm() {
     }
     let written = log.image().clone();
     drop(log);
-    let mut refused = 0;
+    let mut rejected = 0;
     for file in ["log/db", "witness"] {
         let path = directory.path().join(file);
-        let whole = std::fs::read(&path).unwrap();
-        let used: Vec<usize> = (0..whole.len()).filter(|&at| whole[at] != 0).collect();
+        let original = std::fs::read(&path).unwrap();
+        let used: Vec<usize> = (0..original.len()).filter(|&at| original[at] != 0).collect();
         for at in used.iter().step_by(used.len() / 12 + 1).chain(used.last()) {
-            let mut damaged = whole.clone();
+            let mut damaged = original.clone();
             damaged[*at] ^= 0x40;
             std::fs::write(&path, damaged).unwrap();
             let opened = SledDisk::open(directory.path())
@@ -304,23 +306,23 @@ fn a_flipped_bit_in_a_file_is_named_or_does_no_harm() {
                 Ok(log) => assert_eq!(*log.image(), written, "{file}, byte {at}"),
                 Err(error) => {
                     assert!(error.to_string().contains("move this member's data"), "{error}");
-                    refused += 1;
+                    rejected += 1;
                 }
             }
-            std::fs::write(&path, &whole).unwrap();
+            std::fs::write(&path, &original).unwrap();
         }
     }
-    assert!(refused > 10, "only {refused} were found");
+    assert!(rejected > 10, "only {rejected} corruptions were detected");
 }
 
 #[test]
-fn a_compacted_log_takes_no_more_room_however_much_was_written() {
+fn compacted_log_has_bounded_size() {
     const BATCH: u64 = 1000;
     const ENTRY_BYTES: u64 = 1000;
-    const MOST_BYTES: u64 = 64 << 20;
+    const MAX_BYTES: u64 = 64 << 20;
     let directory = tempfile::tempdir().unwrap();
     let mut log = directory.open();
-    for batch in 0..2 * MOST_BYTES / (BATCH * ENTRY_BYTES) {
+    for batch in 0..2 * MAX_BYTES / (BATCH * ENTRY_BYTES) {
         let (first, last) = (batch * BATCH + 1, (batch + 1) * BATCH);
         let entries: Vec<_> =
             (first..=last).map(|index| entry(index, 1, ENTRY_BYTES as usize)).collect();
@@ -328,12 +330,12 @@ fn a_compacted_log_takes_no_more_room_however_much_was_written() {
         log.compact(last, vec![1; 20_000], BATCH).unwrap();
     }
     let bytes = std::fs::metadata(directory.path().join("log/db")).unwrap().len();
-    assert!(bytes < MOST_BYTES, "{bytes} bytes");
+    assert!(bytes < MAX_BYTES, "{bytes} bytes");
 }
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Appends so many from so far before the end, under a higher term.
+    /// Appends `count` entries with a higher term, starting `back` entries before the end.
     Append {
         back: u64,
         count: u64,
@@ -353,10 +355,10 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn follows_the_model(kind: &impl Kind, steps: &[Step]) {
+fn check_against_model(backend: &impl Backend, steps: &[Step]) {
     let mut model: BTreeMap<u64, Entry> = BTreeMap::new();
     let (mut first, mut last, mut snapshot) = (1u64, 0u64, 0u64);
-    let mut log = Some(kind.open());
+    let mut log = Some(backend.open());
     for (term, step) in (1..).zip(steps) {
         match *step {
             Step::Append { back, count } => {
@@ -379,7 +381,7 @@ fn follows_the_model(kind: &impl Kind, steps: &[Step]) {
             }
             Step::Reopen => {
                 drop(log.take());
-                log = Some(kind.open());
+                log = Some(backend.open());
             }
         }
         let log = log.as_ref().unwrap();
@@ -392,10 +394,10 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn disks_follow_a_model_through_overwriting_compacting_and_reopening(
+    fn disks_match_a_model_under_random_operations(
         steps in prop::collection::vec(step(), 1..24),
     ) {
-        follows_the_model(&Platters::default(), &steps);
-        follows_the_model(&tempfile::tempdir().unwrap(), &steps);
+        check_against_model(&StableStorage::default(), &steps);
+        check_against_model(&tempfile::tempdir().unwrap(), &steps);
     }
 }

@@ -1,4 +1,4 @@
-//! The binary: options, exit statuses, signals.
+//! Tests the coordinator binary: options, exit statuses and signals.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -19,7 +19,7 @@ fn coordinator(data: &Path, listen: &str) -> Command {
     command
 }
 
-/// Killed at the end of its test, however that ends.
+/// A child process that is killed on drop.
 struct Process(Child);
 
 impl Process {
@@ -27,21 +27,21 @@ impl Process {
         Process(command.stdout(Stdio::piped()).spawn().unwrap())
     }
 
-    /// Asks it to end.
+    /// Sends SIGTERM and waits for the process to exit.
     fn stop(self) -> (i32, String, String) {
         let pid = rustix::process::Pid::from_child(&self.0);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
-        self.end()
+        self.wait()
     }
 
-    /// Waits for its end; gives its status and what it wrote.
-    fn end(mut self) -> (i32, String, String) {
+    /// Waits for the process to exit, and returns its exit code, stdout and stderr.
+    fn wait(mut self) -> (i32, String, String) {
         let started = Instant::now();
         let status = loop {
             if let Some(status) = self.0.try_wait().unwrap() {
-                break status.code().expect("not killed");
+                break status.code().expect("the process was not killed by a signal");
             }
-            assert!(started.elapsed() < DEADLINE, "it does not end");
+            assert!(started.elapsed() < DEADLINE, "the process did not exit");
             std::thread::sleep(Duration::from_millis(5));
         };
         let (mut out, mut err) = (String::new(), String::new());
@@ -83,7 +83,7 @@ fn ready(http: &str) -> String {
 }
 
 #[test]
-fn it_becomes_ready_shows_metrics_and_ends_cleanly_on_sigterm() {
+fn becomes_ready_serves_metrics_and_exits_on_sigterm() {
     let (data, http) = (tempfile::tempdir().unwrap(), free_address());
     let process = Process::spawn(coordinator(data.path(), "127.0.0.1:0").args(["--http", &http]));
     ready(&http);
@@ -96,14 +96,14 @@ fn it_becomes_ready_shows_metrics_and_ends_cleanly_on_sigterm() {
 }
 
 #[test]
-fn a_member_that_waits_for_others_ends_cleanly_too() {
+fn member_waiting_for_peers_exits_cleanly() {
     let (data, listen, http) = (tempfile::tempdir().unwrap(), free_address(), free_address());
     let peers = format!("1={listen},2={},3={}", free_address(), free_address());
     let mut command = coordinator(data.path(), &listen);
     let process = Process::spawn(command.args(["--id", "1", "--peers", &peers, "--http", &http]));
     let started = Instant::now();
     while !get(&http, "/readyz").is_ok_and(|reply| reply.contains("no leader yet")) {
-        assert!(started.elapsed() < DEADLINE, "it does not wait for the others");
+        assert!(started.elapsed() < DEADLINE, "the member does not report that it has no leader");
         std::thread::sleep(Duration::from_millis(5));
     }
     let (status, _, text) = process.stop();
@@ -111,11 +111,12 @@ fn a_member_that_waits_for_others_ends_cleanly_too() {
 }
 
 #[tokio::test]
-async fn who_takes_no_answer_does_not_keep_it_from_ending() {
+async fn stalled_client_does_not_block_shutdown() {
     let (data, listen, http) = (tempfile::tempdir().unwrap(), free_address(), free_address());
     let process = Process::spawn(coordinator(data.path(), &listen).args(["--http", &http]));
     ready(&http);
-    // It answers pings, and has no room for what it asked for.
+    // The client responds to pings, but its flow-control window is zero, so it never receives the
+    // response.
     let endpoint = Endpoint::from_shared(format!("http://{listen}")).unwrap();
     let channel = endpoint.initial_stream_window_size(0).connect().await.unwrap();
     let mut client = CoordinatorClient::new(channel);
@@ -125,7 +126,7 @@ async fn who_takes_no_answer_does_not_keep_it_from_ending() {
 }
 
 #[tokio::test]
-async fn what_was_answered_survives_sigkill() {
+async fn acknowledged_writes_survive_sigkill() {
     let data = tempfile::tempdir().unwrap();
     let (listen, http) = (free_address(), free_address());
     let mut last = 0;
@@ -149,33 +150,33 @@ async fn what_was_answered_survives_sigkill() {
 }
 
 #[test]
-fn a_port_in_use_is_an_error_that_names_it() {
+fn port_in_use_is_reported() {
     let data = tempfile::tempdir().unwrap();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
-    let (status, _, text) = Process::spawn(&mut coordinator(data.path(), &address)).end();
+    let (status, _, text) = Process::spawn(&mut coordinator(data.path(), &address)).wait();
     assert_eq!(status, 1);
     assert!(text.contains(&address) && text.contains("in use"), "{text}");
 }
 
 #[test]
-fn a_data_directory_in_use_or_of_another_member_is_an_error_that_says_so() {
+fn locked_or_foreign_data_directory_is_reported() {
     let (data, http) = (tempfile::tempdir().unwrap(), free_address());
     let first = Process::spawn(coordinator(data.path(), "127.0.0.1:0").args(["--http", &http]));
     ready(&http);
     let second = Process::spawn(&mut coordinator(data.path(), "127.0.0.1:0"));
-    let (status, _, text) = second.end();
+    let (status, _, text) = second.wait();
     assert_eq!(status, 1);
     assert!(text.contains("another process is using it"), "{text}");
     drop(first);
     let other = Process::spawn(coordinator(data.path(), "127.0.0.1:0").args(["--id", "2"]));
-    let (status, _, text) = other.end();
+    let (status, _, text) = other.wait();
     assert_eq!(status, 1);
     assert!(text.contains("belongs to member 1"), "{text}");
 }
 
 #[test]
-fn wrong_options_are_usage_errors_by_name() {
+fn invalid_options_are_reported_by_name() {
     let data = tempfile::tempdir().unwrap();
     let cases: [(&[&str], &str); 5] = [
         (&["--peers", "1=127.0.0.1:1,2"], "peers"),
@@ -186,19 +187,19 @@ fn wrong_options_are_usage_errors_by_name() {
     ];
     for (args, wanted) in cases {
         let mut command = coordinator(data.path(), "127.0.0.1:0");
-        let (status, _, text) = Process::spawn(command.args(args)).end();
+        let (status, _, text) = Process::spawn(command.args(args)).wait();
         assert_eq!(status, 2);
         assert!(text.contains(wanted), "{text}");
     }
 }
 
 #[test]
-fn the_configuration_can_be_printed() {
+fn configuration_can_be_dumped() {
     let data = tempfile::tempdir().unwrap();
     let mut command = coordinator(data.path(), "127.0.0.1:0");
     command.args(["--id", "2", "--dump-config"]);
     command.args(["--peers", "1=127.0.0.1:1,2=127.0.0.1:2,3=127.0.0.1:3"]);
-    let (status, text, _) = Process::spawn(&mut command).end();
+    let (status, text, _) = Process::spawn(&mut command).wait();
     assert_eq!(status, 0);
     for wanted in ["failure_timeout_ms = 1500", "2=127.0.0.1:2"] {
         assert!(text.contains(wanted), "{text}");

@@ -1,4 +1,5 @@
-//! What servers, clients and watchers experience: leases, judgements, sessions, events.
+//! Coordinator behavior as seen by servers, clients and watchers: leases, failure detection,
+//! sessions and events.
 
 mod support;
 
@@ -10,19 +11,19 @@ use support::{DEADLINE, Group, eventually, get_cluster, unique};
 use tokio::task::JoinHandle;
 use tonic::{Status, Streaming};
 
-/// Silence is borne for a moment only.
-fn impatient(config: &mut Config) {
+/// Configures short failure and session timeouts.
+fn short_timeouts(config: &mut Config) {
     config.heartbeat_ms = 30;
     config.failure_timeout_ms = 600;
     config.session_timeout_ms = 600;
 }
 
-async fn heartbeat(group: &Group, server: v1::ServerRef) -> v1::HeartbeatReply {
+async fn heartbeat(group: &Group, server: v1::ServerRef) -> v1::HeartbeatResponse {
     let request = v1::HeartbeatRequest { server: Some(server), ..Default::default() };
-    group.ask(async |mut client| client.heartbeat(request.clone()).await).await.unwrap()
+    group.call(async |mut client| client.heartbeat(request.clone()).await).await.unwrap()
 }
 
-/// A server that lives until it is aborted.
+/// Sends heartbeats for `server` until the task is aborted.
 fn keep_alive(group: &Group, server: v1::ServerRef) -> JoinHandle<()> {
     let clients: Vec<_> = group.ids().into_iter().map(|id| group.client(id)).collect();
     let request = v1::HeartbeatRequest { server: Some(server), ..Default::default() };
@@ -32,7 +33,7 @@ fn keep_alive(group: &Group, server: v1::ServerRef) -> JoinHandle<()> {
             ticks.tick().await;
             for client in &clients {
                 if let Ok(reply) = client.clone().heartbeat(request.clone()).await {
-                    assert!(!reply.get_ref().fenced, "it was heard all the time");
+                    assert!(!reply.get_ref().fenced, "a server that sends heartbeats was fenced");
                     break;
                 }
             }
@@ -51,69 +52,73 @@ async fn watch(group: &Group, id: u64, job: u64) -> Streaming<v1::WatchEvent> {
 
 async fn next(events: &mut Streaming<v1::WatchEvent>) -> v1::WatchEvent {
     let event = tokio::time::timeout(DEADLINE, events.message()).await.expect("in time");
-    event.unwrap().expect("the stream goes on")
+    event.unwrap().expect("the stream is open")
 }
 
-async fn open_session(group: &Group, job: u64) -> v1::OpenSessionReply {
+async fn open_session(group: &Group, job: u64) -> v1::OpenSessionResponse {
     let request = v1::OpenSessionRequest {
         job,
         name: "worker".into(),
         kind: v1::SessionKind::Worker.into(),
         request_id: unique(),
     };
-    group.ask(async |mut client| client.open_session(request.clone()).await).await.unwrap()
+    group.call(async |mut client| client.open_session(request.clone()).await).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_shards_of_a_silent_server_go_to_those_that_are_heard_and_it_is_fenced() {
-    let group = Group::start_with(3, impatient).await;
-    let (silent, heard) = (group.register("ps-0", "").await, group.register("ps-1", "").await);
-    let _alive = keep_alive(&group, heard);
+async fn unresponsive_server_is_failed_over_and_fenced() {
+    let group = Group::start_with(3, short_timeouts).await;
+    let (unresponsive, healthy) =
+        (group.register("ps-0", "").await, group.register("ps-1", "").await);
+    let _alive = keep_alive(&group, healthy);
     let job = group.create_job("ctr", 4, 2).await;
     let mut events = watch(&group, 1, job.job).await;
     let mut routes = job.shards.clone();
-    while routes.iter().any(|route| route.primary != Some(heard)) {
+    while routes.iter().any(|route| route.primary != Some(healthy)) {
         let event = next(&mut events).await;
         routes = event.jobs.into_iter().next().map_or(routes, |view| view.shards);
     }
     for (before, after) in job.shards.iter().zip(&routes) {
-        let moved = before.primary == Some(silent);
+        let moved = before.primary == Some(unresponsive);
         assert_eq!(after.epoch, before.epoch + u64::from(moved));
-        assert_eq!(after.in_sync.contains(&silent), !moved, "only a primary is judged");
+        assert_eq!(
+            after.in_sync.contains(&unresponsive),
+            !moved,
+            "the failover removes the server only where it was primary"
+        );
     }
     let change = v1::ChangeInSyncRequest {
         job: job.job,
-        primary: Some(heard),
-        remove: vec![silent],
+        primary: Some(healthy),
+        remove: vec![unresponsive],
         ..Default::default()
     };
-    for route in routes.iter().filter(|route| route.in_sync.contains(&silent)) {
+    for route in routes.iter().filter(|route| route.in_sync.contains(&unresponsive)) {
         let change = v1::ChangeInSyncRequest {
             shard: route.shard,
             epoch: route.epoch,
             set_version: route.set_version,
             ..change.clone()
         };
-        let reply = group.ask(async |mut client| client.change_in_sync(change.clone()).await);
+        let reply = group.call(async |mut client| client.change_in_sync(change.clone()).await);
         let reply = reply.await.unwrap();
         assert!(reply.changed && reply.lease_ms > 0, "{reply:?}");
-        assert_eq!(reply.route.unwrap().in_sync, [heard]);
+        assert_eq!(reply.route.unwrap().in_sync, [healthy]);
     }
-    let reply = heartbeat(&group, silent).await;
+    let reply = heartbeat(&group, unresponsive).await;
     assert_eq!((reply.fenced, reply.lease_ms), (true, 0));
     let again = group.register("ps-0", "").await;
-    assert!(again.node == silent.node && again.incarnation > heard.incarnation);
+    assert!(again.node == unresponsive.node && again.incarnation > healthy.incarnation);
     assert!(!heartbeat(&group, again).await.fenced);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_primary_that_cannot_reach_others_which_are_heard_is_replaced_and_goes_on_without_silent_ones()
- {
+async fn primary_is_replaced_only_if_unreachable_backup_is_alive() {
     let group = Group::start_with(3, |config| config.heartbeat_ms = 100).await;
     let (one, two) = (group.register("ps-0", "").await, group.register("ps-1", "").await);
     let job = group.create_job("ctr", 2, 2).await;
     let report = async |route: &v1::ShardRoute| {
-        let primary = route.primary.expect("not lost");
+        let primary = route.primary.expect("the shard has a primary");
         let change = v1::ChangeInSyncRequest {
             job: job.job,
             shard: route.shard,
@@ -124,22 +129,27 @@ async fn a_primary_that_cannot_reach_others_which_are_heard_is_replaced_and_goes
             unreachable: true,
             ..Default::default()
         };
-        let reply = group.ask(async |mut client| client.change_in_sync(change.clone()).await).await;
-        reply.unwrap().route.expect("as committed")
+        let reply =
+            group.call(async |mut client| client.change_in_sync(change.clone()).await).await;
+        reply.unwrap().route.expect("the response has the committed route")
     };
-    let silent = report(&job.shards[0]).await;
-    assert_eq!((silent.epoch, silent.primary), (1, job.shards[0].primary), "nobody was heard");
+    let unresponsive = report(&job.shards[0]).await;
+    assert_eq!(
+        (unresponsive.epoch, unresponsive.primary),
+        (1, job.shards[0].primary),
+        "no server has sent a heartbeat"
+    );
     let alive = [keep_alive(&group, one), keep_alive(&group, two)];
     let replaced = report(&job.shards[1]).await;
     assert_eq!(replaced.epoch, 2);
     assert_ne!(replaced.primary, job.shards[1].primary);
-    assert_eq!(replaced.in_sync, [replaced.primary.expect("not lost")]);
+    assert_eq!(replaced.in_sync, [replaced.primary.expect("the shard has a primary")]);
     alive.iter().for_each(JoinHandle::abort);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_alone_holds_a_shard_is_waited_for_and_welcomed_back() {
-    let group = Group::start_with(1, impatient).await;
+async fn server_with_the_only_replica_is_not_fenced() {
+    let group = Group::start_with(1, short_timeouts).await;
     let server = group.register("ps-0", "").await;
     let job = group.create_job("ctr", 2, 1).await;
     let mut events = watch(&group, 1, 0).await;
@@ -152,8 +162,8 @@ async fn a_server_that_alone_holds_a_shard_is_waited_for_and_welcomed_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_server_under_the_name_of_a_live_one_waits_until_that_one_is_judged() {
-    let group = Group::start_with(1, impatient).await;
+async fn duplicate_name_is_rejected_until_the_server_is_dead() {
+    let group = Group::start_with(1, short_timeouts).await;
     let first = group.register("ps-0", "").await;
     let alive = keep_alive(&group, first);
     let job = group.create_job("ctr", 2, 1).await;
@@ -165,24 +175,27 @@ async fn a_second_server_under_the_name_of_a_live_one_waits_until_that_one_is_ju
         origin: "here".into(),
         ..Default::default()
     };
-    let refused = group.client(1).register_server(elsewhere.clone()).await.unwrap_err();
-    assert_eq!(refused.code(), tonic::Code::Unavailable);
-    let said = refused.message();
-    assert!(said.starts_with("ps-0 is alive at 127.0.0.1:"), "{said}");
-    assert!(said.ends_with(": stop it, or register under another name"), "{said}");
+    let rejected = group.client(1).register_server(elsewhere.clone()).await.unwrap_err();
+    assert_eq!(rejected.code(), tonic::Code::Unavailable);
+    let message = rejected.message();
+    assert!(message.starts_with("ps-0 is alive at 127.0.0.1:"), "{message}");
+    assert!(message.ends_with(": stop it, or register under another name"), "{message}");
     let cluster = get_cluster(&group.client(1)).await.unwrap();
-    assert_eq!(cluster.jobs[0].view.as_ref(), Some(&job), "the first one keeps its shards");
+    assert_eq!(cluster.jobs[0].view.as_ref(), Some(&job), "the first server keeps its shards");
     alive.abort();
     let restarted = group.register("ps-0", "").await;
-    assert!(restarted.incarnation > first.incarnation, "at its address it is replaced at once");
-    let ask = group.ask(async |mut client| client.register_server(elsewhere.clone()).await);
-    let moved = ask.await.unwrap().server.unwrap();
+    assert!(
+        restarted.incarnation > first.incarnation,
+        "a restart at the same address replaces the server immediately"
+    );
+    let response = group.call(async |mut client| client.register_server(elsewhere.clone()).await);
+    let moved = response.await.unwrap().server.unwrap();
     assert!(moved.node == first.node && moved.incarnation > restarted.incarnation);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_is_judged_because_leaders_change() {
-    let mut group = Group::start_with(3, impatient).await;
+async fn leader_changes_do_not_mark_servers_dead() {
+    let mut group = Group::start_with(3, short_timeouts).await;
     let server = group.register("ps-0", "").await;
     let alive = keep_alive(&group, server);
     for _ in 0..3 {
@@ -197,24 +210,25 @@ async fn nobody_is_judged_because_leaders_change() {
     let leader = group.leader().await;
     let cluster = get_cluster(&group.client(leader)).await.unwrap();
     assert!(cluster.nodes[0].alive && cluster.nodes[0].incarnation == server.incarnation);
-    assert!(!alive.is_finished(), "it was never fenced");
+    assert!(!alive.is_finished(), "the server was never fenced");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_session_that_is_not_renewed_is_closed_and_a_renewed_one_is_not() {
-    let group = Group::start_with(3, impatient).await;
+async fn session_expires_unless_renewed() {
+    let group = Group::start_with(3, short_timeouts).await;
     group.register("ps-0", "").await;
     let job = group.create_job("ctr", 2, 1).await.job;
-    let (silent, renewed) = (open_session(&group, job).await, open_session(&group, job).await);
-    assert_eq!((silent.timeout_ms, silent.nodes.len()), (600, 1));
+    let (unresponsive, renewed) =
+        (open_session(&group, job).await, open_session(&group, job).await);
+    assert_eq!((unresponsive.timeout_ms, unresponsive.nodes.len()), (600, 1));
     let renew = async |session| {
         let request = v1::RenewSessionRequest {
             job,
             session,
             progress: Some(v1::WorkerProgress { samples: 7, ..Default::default() }),
-            holds: String::new(),
+            barrier_checkpoint: String::new(),
         };
-        let reply = group.ask(async |mut client| client.renew_session(request.clone()).await);
+        let reply = group.call(async |mut client| client.renew_session(request.clone()).await);
         reply.await.unwrap().open
     };
     let mut events = watch(&group, 1, job).await;
@@ -222,13 +236,13 @@ async fn a_session_that_is_not_renewed_is_closed_and_a_renewed_one_is_not() {
         assert!(renew(renewed.session).await);
         let event = tokio::time::timeout(Duration::from_millis(50), events.message()).await;
         let Ok(event) = event else { continue };
-        let jobs = event.unwrap().expect("the stream goes on").jobs;
+        let jobs = event.unwrap().expect("the stream is open").jobs;
         let closed = jobs.iter().filter_map(|view| view.sessions.as_ref());
-        if closed.into_iter().any(|closed| closed.high_water >= silent.session) {
+        if closed.into_iter().any(|closed| closed.high_water >= unresponsive.session) {
             break;
         }
     }
-    assert!(!renew(silent.session).await);
+    assert!(!renew(unresponsive.session).await);
     let leader = group.leader().await;
     let cluster = get_cluster(&group.client(leader)).await.unwrap();
     let sessions = &cluster.jobs[0].sessions;
@@ -238,28 +252,35 @@ async fn a_session_that_is_not_renewed_is_closed_and_a_renewed_one_is_not() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watcher_is_told_the_whole_then_the_changes_and_never_goes_back() {
+async fn watch_sends_full_state_then_ordered_changes() {
     let mut group = Group::start(1).await;
     group.register("ps-0", "").await;
     let first = group.create_job("first", 2, 1).await;
     let mut all = watch(&group, 1, 0).await;
     let event = next(&mut all).await;
-    assert!(event.whole && event.jobs == [first.clone()] && event.nodes.len() == 1);
+    assert!(event.full && event.jobs == [first.clone()] && event.nodes.len() == 1);
     let mut one = watch(&group, 1, first.job).await;
-    assert!(next(&mut one).await.whole);
+    assert!(next(&mut one).await.full);
 
     let second = group.create_job("second", 2, 1).await;
     let event_2 = next(&mut all).await;
-    assert!(!event_2.whole && event_2.version > event.version);
-    assert_eq!((event_2.jobs, event_2.nodes.len()), (vec![second.clone()], 0), "what changed");
+    assert!(!event_2.full && event_2.version > event.version);
+    assert_eq!(
+        (event_2.jobs, event_2.nodes.len()),
+        (vec![second.clone()], 0),
+        "only the change is sent"
+    );
     group.register("ps-1", "").await;
     let event_3 = next(&mut all).await;
     assert!(event_3.jobs.is_empty() && event_3.nodes.len() == 1);
     let event = next(&mut one).await;
-    assert!(event.jobs.is_empty() && event.nodes.len() == 1, "not the other job: {event:?}");
+    assert!(
+        event.jobs.is_empty() && event.nodes.len() == 1,
+        "the other job should be filtered out: {event:?}"
+    );
 
     let delete = v1::DeleteJobRequest { job: first.job, if_version: 0 };
-    group.ask(async |mut client| client.delete_job(delete).await).await.unwrap();
+    group.call(async |mut client| client.delete_job(delete).await).await.unwrap();
     for events in [&mut all, &mut one] {
         let event = next(events).await;
         assert_eq!((event.deleted_jobs, event.jobs.len()), (vec![first.job], 0));
@@ -271,54 +292,56 @@ async fn a_watcher_is_told_the_whole_then_the_changes_and_never_goes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reports_of_the_primary_are_shown_and_reports_of_nonsense_are_not() {
+async fn only_valid_shard_reports_are_shown() {
     let group = Group::start(1).await;
     let server = group.register("ps-0", "").await;
     let job = group.create_job("ctr", 2, 1).await.job;
     let report = |job, shard| v1::ShardReport { job, shard, rows: 5, ..Default::default() };
-    let cannot = |job, shard, epoch| v1::FileFailure { job, shard, epoch, ..Default::default() };
-    let nonsense = [cannot(job, 99, 1), cannot(99, 0, 1), cannot(job, 0, 7)];
+    let failure = |job, shard, epoch| v1::FileFailure { job, shard, epoch, ..Default::default() };
+    let invalid = [failure(job, 99, 1), failure(99, 0, 1), failure(job, 0, 7)];
     let request = v1::HeartbeatRequest {
         server: Some(server),
         reports: vec![report(job, 1), report(job, 99), report(99, 0)],
         load: Some(v1::NodeLoad::default()),
-        file_failures: [&nonsense[..], &[cannot(job, 0, 1)]].concat(),
+        file_failures: [&invalid[..], &[failure(job, 0, 1)]].concat(),
     };
-    // One that comes just when the leader forgets what deleted jobs reported may be forgotten with it: the next one counts.
+    // A report can be lost if it arrives while the leader prunes the reports of deleted jobs, so
+    // retry.
     let status = eventually("a report is shown", || async {
-        group.ask(async |mut client| client.heartbeat(request.clone()).await).await?;
+        group.call(async |mut client| client.heartbeat(request.clone()).await).await?;
         let status = get_cluster(&group.client(1)).await?.jobs.remove(0);
         if status.reports.is_empty() { Err(Status::not_found("a report")) } else { Ok(status) }
     });
     let status = status.await;
     assert_eq!(status.reports, [report(job, 1)]);
-    assert_eq!(status.file_failures, [cannot(job, 0, 1)]);
+    assert_eq!(status.file_failures, [failure(job, 0, 1)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_late_server_that_refuses_connections_is_judged_before_the_failure_timeout() {
-    // Longer than any wait of this test.
-    let patient = |config: &mut Config| config.failure_timeout_ms = 2 * DEADLINE.as_millis() as u64;
-    let mut group = Group::start_with(1, patient).await;
+async fn refused_connection_marks_a_late_server_dead_early() {
+    // The failure timeout is longer than any wait in this test.
+    let long_timeouts =
+        |config: &mut Config| config.failure_timeout_ms = 2 * DEADLINE.as_millis() as u64;
+    let mut group = Group::start_with(1, long_timeouts).await;
     let server = group.register("ps-0", "").await;
     heartbeat(&group, server).await;
     group.close_servers();
-    let judged = || async {
+    let marked_dead = || async {
         let cluster = get_cluster(&group.client(1)).await?;
         if cluster.nodes[0].alive {
-            return Err(tonic::Status::unavailable("it counts as alive"));
+            return Err(tonic::Status::unavailable("the server is still considered alive"));
         }
         Ok(())
     };
-    eventually("it is judged", judged).await;
+    eventually("the server is marked dead", marked_dead).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_lease_is_longer_than_what_a_leader_with_another_option_waits_for() {
-    let patient = |config: &mut Config| {
+async fn longer_lease_is_granted_only_once_committed() {
+    let long_timeouts = |config: &mut Config| {
         (config.lease_ms, config.failure_timeout_ms) = (5_000, 60_000);
     };
-    let mut group = Group::start_with(1, patient).await;
+    let mut group = Group::start_with(1, long_timeouts).await;
     let server = group.register("ps-0", "").await;
     assert_eq!(heartbeat(&group, server).await.lease_ms, 5_000);
     for (lease_ms, now, after) in [(20_000, 5_000, 20_000), (3_000, 3_000, 3_000)] {
@@ -326,7 +349,7 @@ async fn no_lease_is_longer_than_what_a_leader_with_another_option_waits_for() {
         group.adjust(1, |config| config.lease_ms = lease_ms);
         group.restart(1).await;
         assert_eq!(heartbeat(&group, server).await.lease_ms, now);
-        // From then on it is committed.
+        // The next command commits the new lease duration.
         group.register(&format!("ps-{lease_ms}"), "").await;
         assert_eq!(heartbeat(&group, server).await.lease_ms, after);
     }

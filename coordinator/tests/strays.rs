@@ -1,4 +1,4 @@
-//! Messages that no member of a healthy group sends: none ends a member.
+//! Messages that no member of a healthy group would send must not crash a member.
 
 #[path = "support/network.rs"]
 mod network;
@@ -7,13 +7,15 @@ use network::Network;
 use raft::eraftpb::{Entry, Message, MessageType};
 
 #[tokio::test]
-async fn no_stray_message_about_what_a_member_lacks_ends_it() {
+async fn stray_messages_do_not_crash_a_member() {
     let mut network = Network::new(true);
     network.commit(10).await;
     let leader = network.leader().unwrap();
     let (victim, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let term = network.members[&leader].0.status().term;
-    network.carry_until(|network| network.members[&victim].0.status().leader == Some(leader)).await;
+    network
+        .deliver_until(|network| network.members[&victim].0.status().leader == Some(leader))
+        .await;
     let stray = |kind, from, term| {
         let mut message = Message::default();
         message.set_msg_type(kind);
@@ -23,7 +25,8 @@ async fn no_stray_message_about_what_a_member_lacks_ends_it() {
     };
     let mut gap = Message { index: 0, ..stray(MessageType::MsgAppend, leader, term) };
     gap.entries = vec![Entry { index: 99_999, term, ..Entry::default() }].into();
-    // A vote that is asked for when leadership is handed over is heard whoever leads, and no election comes after the last term.
+    // A vote request from a leadership transfer is processed even while there is a leader, and no
+    // election could follow the maximum term.
     let mut vote = stray(MessageType::MsgRequestVote, 77, u64::MAX);
     vote.context = b"CampaignTransfer".to_vec().into();
     let strays = [
@@ -39,5 +42,5 @@ async fn no_stray_message_about_what_a_member_lacks_ends_it() {
     }
     network.commit(10).await;
     assert!(network.members.values().all(|(_, task)| !task.is_finished()));
-    assert!(network.members[&victim].0.status().term < 50, "and none set the term");
+    assert!(network.members[&victim].0.status().term < 50, "a stray message changed the term");
 }

@@ -1,6 +1,8 @@
-//! Exactly-once: what each session last did to a shard (docs/protocol.md 1.4, 1.5 and 2.2).
+//! Exactly-once push deduplication: the last push that each session made to a shard
+//! (docs/protocol.md 1.4, 1.5 and 2.2).
 //!
-//! The cells are replicated state: they change only when a record is applied, so a retry after a failover is still recognised.
+//! The dedup table is replicated state. It changes only when a record is applied, so a retry is
+//! still recognized after a failover.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -11,237 +13,269 @@ use thiserror::Error;
 use crate::id::{Lsn, SessionId, VariableId};
 use crate::planted::{Bug, planted};
 
-/// Refusals that a cell remembers. A client may have at most this many pushes to a shard unacknowledged, so a repeat is always inside.
+/// Number of most recent pushes for which a session's rejections are remembered. A client may have
+/// at most this many unacknowledged pushes per shard, so a duplicate always falls inside the
+/// window.
 pub const OUTCOME_WINDOW: u64 = 1024;
 
-/// Sessions that a shard remembers. A job has at most 16,384 open at once; the rest is for those that ended and whose closing the shard has
-/// not logged yet. Without a bound, made-up numbers of sessions would fill the memory.
-pub const CELLS_MAX: usize = 65_536;
+/// Maximum number of sessions that a shard tracks. A job has at most 16,384 open sessions; the
+/// remainder is for ended sessions whose close record the shard has not logged yet. The limit stops
+/// fabricated session IDs from exhausting memory.
+pub const TRACKED_SESSIONS_MAX: usize = 65_536;
 
-/// Why a push was consumed without being applied, or not whole.
+/// The reason why a push was fully or partially rejected. Its sequence number is still consumed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RefusalReason {
-    /// A gradient is infinite or not a number.
+pub enum RejectionReason {
+    /// A gradient is infinite or NaN.
     NotFinite,
     /// The job has no such variable.
     UnknownVariable,
-    /// The update does not fit the variable's definition.
+    /// The update does not match the variable's definition.
     WrongShape,
-    /// The server has no memory for keys that it does not know. Everything else of the push was applied.
+    /// The server is at its memory limit and rejected new keys. The rest of the push was applied.
     MemoryLimit,
-    /// It contributed to a round that was over. Everything else of the push was applied.
+    /// The push contributed to a round that had already ended. The rest of the push was applied.
     RoundOver,
-    /// What is contributed to its round is more than a server keeps.
+    /// The contributions to the round exceed the server's limit.
     RoundTooLarge,
 }
 
-impl fmt::Display for RefusalReason {
+impl fmt::Display for RejectionReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::NotFinite => "a gradient is infinite or not a number",
+            Self::NotFinite => "a gradient is infinite or NaN",
             Self::UnknownVariable => "the job has no such variable",
-            Self::WrongShape => "the update does not fit the variable's definition",
+            Self::WrongShape => "the update does not match the variable's definition",
             Self::MemoryLimit => {
-                "new keys were refused: the server is at its memory limit (known keys were trained)"
+                "new keys were rejected: the server is at its memory limit (existing keys were \
+                 updated)"
             }
-            Self::RoundOver => "the round that it contributed to was over",
+            Self::RoundOver => "the round that the push contributed to had already ended",
             Self::RoundTooLarge => {
-                "what workers contribute to one round is more than a server keeps: give the job more shards, or smaller batches or fewer workers to a round, or servers more --contribution-bytes-max"
+                "the contributions to one round exceed the server's limit: use more shards, \
+                 smaller batches or fewer workers per round, or raise --contribution-bytes-max on \
+                 the servers"
             }
         })
     }
 }
 
-/// A permanent refusal: the number is consumed and the reason recorded.
+/// A permanent rejection of a push. The sequence number is consumed and the reason is recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Refusal {
-    /// Why.
-    pub reason: RefusalReason,
-    /// The first variable it is about.
+pub struct Rejection {
+    /// The reason for the rejection.
+    pub reason: RejectionReason,
+    /// The first affected variable.
     pub variable: VariableId,
 }
 
-impl Refusal {
-    /// Whether the rest of the push was applied.
+impl Rejection {
+    /// Returns true if the rest of the push was applied.
     #[must_use]
-    pub fn partial(&self) -> bool {
-        matches!(self.reason, RefusalReason::MemoryLimit | RefusalReason::RoundOver)
+    pub fn is_partial(&self) -> bool {
+        matches!(self.reason, RejectionReason::MemoryLimit | RejectionReason::RoundOver)
     }
 }
 
-/// What a primary does with a push of this session and number.
+/// The action that a primary takes for a push with a given session and sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// The next one: apply it.
+pub enum DedupVerdict {
+    /// The push is the next in sequence and should be applied.
     Apply,
-    /// Seen. Acknowledge with this outcome once the commit LSN has reached `lsn`.
-    Repeat {
+    /// The push is a duplicate. Acknowledge it with the recorded outcome once the commit LSN
+    /// reaches `lsn`.
+    Duplicate {
         /// LSN of the session's newest record on this shard.
         lsn: Lsn,
         /// The recorded outcome.
-        refusal: Option<Refusal>,
+        rejection: Option<Rejection>,
     },
-    /// One before it is missing.
+    /// An earlier push is missing.
     Gap {
-        /// The number that would be applied.
+        /// The sequence number that the shard expects next.
         expected: u64,
     },
-    /// The session has ended, or this shard never knew it and cannot tell it from one that ended.
+    /// The session has ended, or it is unknown to this shard and indistinguishable from an ended
+    /// one.
     Closed,
 }
 
-/// Sessions of a job that have ended: all up to `high_water` but for `open`.
+/// The ended sessions of a job: all sessions up to `high_water`, except those in `open`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClosedSessions {
-    /// Every session up to here is closed, but for those in `open`.
+    /// The ID up to which (inclusive) every session is closed, except those in `open`.
     pub high_water: u64,
-    /// Sessions up to `high_water` that are open.
+    /// Sessions up to `high_water` that are still open.
     pub open: BTreeSet<SessionId>,
 }
 
 impl ClosedSessions {
-    /// Whether `session` has ended.
+    /// Returns true if `session` has ended.
     #[must_use]
     pub fn contains(&self, session: SessionId) -> bool {
         session.0 <= self.high_water && !self.open.contains(&session)
     }
 }
 
-/// What a shard remembers of one session.
+/// A shard's deduplication state for one session.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cell {
-    /// Number of its last push.
+pub struct SessionState {
+    /// Sequence number of the session's last push.
     pub last: u64,
-    /// LSN of that.
+    /// LSN of the session's last push.
     pub lsn: Lsn,
-    /// Those of its last pushes that were refused, by number.
-    pub refusals: VecDeque<(u64, Refusal)>,
+    /// Rejections among the session's recent pushes, ordered by sequence number.
+    pub rejections: VecDeque<(u64, Rejection)>,
 }
 
-impl Cell {
-    /// Whether its last push contributed to a round that was over: nothing of it is waited for.
+impl SessionState {
+    /// Returns true if the session's last push contributed to a round that had already ended, so
+    /// there is no contribution to wait for.
     #[must_use]
-    pub fn came_late(&self) -> bool {
-        let last = self.refusals.back().filter(|(number, _)| *number == self.last);
-        last.is_some_and(|(_, refusal)| refusal.reason == RefusalReason::RoundOver)
+    pub fn last_push_was_late(&self) -> bool {
+        let last = self.rejections.back().filter(|(number, _)| *number == self.last);
+        last.is_some_and(|(_, rejection)| rejection.reason == RejectionReason::RoundOver)
     }
 }
 
-/// Why a cell cannot be one of these.
+/// The error returned when a session state cannot be restored into a dedup table.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-pub enum CannotRestore {
-    /// Closed sessions have none.
-    #[error("session {0} is closed, or comes twice")]
+pub enum DedupRestoreError {
+    /// The session is closed, invalid or already present.
+    #[error("session {0} is closed or appears twice")]
     Session(SessionId),
-    /// Cells are bounded.
-    #[error("there are more than {CELLS_MAX} cells")]
+    /// The table is full.
+    #[error("the dedup table has more than {TRACKED_SESSIONS_MAX} sessions")]
     TooMany,
-    /// It has no last push, or refusals that are not of its last pushes in order.
-    #[error("the cell of session {0} names pushes that cannot be")]
+    /// The state has no last push, or its rejections are out of order or outside the outcome
+    /// window.
+    #[error("the state of session {0} has invalid sequence numbers")]
     Pushes(SessionId),
 }
 
-/// The cells of one shard.
+/// The deduplication state of all sessions on one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SessionCells {
-    cells: BTreeMap<SessionId, Cell>,
+pub struct DedupTable {
+    sessions: BTreeMap<SessionId, SessionState>,
     closed: ClosedSessions,
 }
 
-impl SessionCells {
-    /// What to do with push `sequence` of `session`. Reads only.
+impl DedupTable {
+    /// Decides how to handle push `sequence` of `session`, without changing the table.
     #[must_use]
-    pub fn check(&self, session: SessionId, sequence: u64) -> Verdict {
+    pub fn check(&self, session: SessionId, sequence: u64) -> DedupVerdict {
         if self.closed.contains(session) && !planted(Bug::DropClosedMark) {
-            return Verdict::Closed;
+            return DedupVerdict::Closed;
         }
-        let Some(cell) = self.cells.get(&session) else {
-            return if sequence == 1 { Verdict::Apply } else { Verdict::Gap { expected: 1 } };
+        let Some(state) = self.sessions.get(&session) else {
+            return if sequence == 1 {
+                DedupVerdict::Apply
+            } else {
+                DedupVerdict::Gap { expected: 1 }
+            };
         };
-        if sequence == cell.last + 1 {
-            Verdict::Apply
-        } else if sequence > cell.last {
-            Verdict::Gap { expected: cell.last + 1 }
+        if sequence == state.last + 1 {
+            DedupVerdict::Apply
+        } else if sequence > state.last {
+            DedupVerdict::Gap { expected: state.last + 1 }
         } else {
-            let refusal = cell.refusals.iter().find(|(number, _)| *number == sequence);
-            Verdict::Repeat { lsn: cell.lsn, refusal: refusal.map(|(_, refusal)| *refusal) }
+            let rejection = state.rejections.iter().find(|(number, _)| *number == sequence);
+            DedupVerdict::Duplicate {
+                lsn: state.lsn,
+                rejection: rejection.map(|(_, rejection)| *rejection),
+            }
         }
     }
 
-    /// The number that `session` is to send next.
+    /// Returns the next sequence number expected from `session`.
     #[must_use]
     pub fn next(&self, session: SessionId) -> u64 {
-        self.cells.get(&session).map_or(1, |cell| cell.last + 1)
+        self.sessions.get(&session).map_or(1, |state| state.last + 1)
     }
 
-    /// Whether a push of `session` finds or gets a cell. A primary asks before it logs; a record that is logged is applied in any case.
+    /// Returns true if `session` already has an entry or there is capacity for one. A primary
+    /// checks this before logging a push; a logged record is always applied.
     #[must_use]
-    pub fn has_room(&self, session: SessionId) -> bool {
-        self.cells.len() < CELLS_MAX || self.cells.contains_key(&session)
+    pub fn has_capacity(&self, session: SessionId) -> bool {
+        self.sessions.len() < TRACKED_SESSIONS_MAX || self.sessions.contains_key(&session)
     }
 
-    /// Records that push `sequence` was applied or refused at `lsn`. Called by apply, on primary and backups alike, with the number that
-    /// [`SessionCells::check`] let through.
+    /// Records that push `sequence` was applied or rejected at `lsn`. The primary and the backups
+    /// call this when they apply a record, with a sequence number that [`DedupTable::check`]
+    /// accepted.
     pub fn record(
         &mut self,
         session: SessionId,
         sequence: u64,
         lsn: Lsn,
-        refusal: Option<Refusal>,
+        rejection: Option<Rejection>,
     ) {
-        let cell =
-            self.cells.entry(session).or_insert(Cell { last: 0, lsn, refusals: VecDeque::new() });
-        debug_assert_eq!(cell.last + 1, sequence, "check() guards this");
-        (cell.last, cell.lsn) = (sequence, lsn);
-        if let Some(refusal) = refusal {
-            cell.refusals.push_back((sequence, refusal));
+        let state = self.sessions.entry(session).or_insert(SessionState {
+            last: 0,
+            lsn,
+            rejections: VecDeque::new(),
+        });
+        debug_assert_eq!(state.last + 1, sequence, "check() accepts only the next sequence number");
+        (state.last, state.lsn) = (sequence, lsn);
+        if let Some(rejection) = rejection {
+            state.rejections.push_back((sequence, rejection));
         }
-        while cell.refusals.front().is_some_and(|(number, _)| number + OUTCOME_WINDOW <= sequence) {
-            cell.refusals.pop_front();
+        while state
+            .rejections
+            .front()
+            .is_some_and(|(number, _)| number + OUTCOME_WINDOW <= sequence)
+        {
+            state.rejections.pop_front();
         }
     }
 
-    /// Applies a close record: ended sessions lose their cells and are refused for ever.
+    /// Applies a close record: drops the state of ended sessions and rejects their pushes
+    /// permanently.
     pub fn close(&mut self, closed: ClosedSessions) {
-        self.cells.retain(|session, _| !closed.contains(*session));
+        self.sessions.retain(|session, _| !closed.contains(*session));
         if closed.high_water > self.closed.high_water || !planted(Bug::CloseOnlyNewest) {
             self.closed = closed;
         }
     }
 
-    /// Cells without any session but those that are closed, to be [restored](SessionCells::restore).
+    /// Creates an empty table with the given closed sessions, ready for [`DedupTable::restore`].
     #[must_use]
     pub fn with_closed(closed: ClosedSessions) -> Self {
-        SessionCells { cells: BTreeMap::new(), closed }
+        DedupTable { sessions: BTreeMap::new(), closed }
     }
 
-    /// The cells of the sessions after `after`, in order.
-    pub fn after(&self, after: SessionId) -> impl Iterator<Item = (SessionId, &Cell)> {
+    /// Iterates over the states of the sessions whose ID is greater than `after`, in order.
+    pub fn after(&self, after: SessionId) -> impl Iterator<Item = (SessionId, &SessionState)> {
         let later = (Bound::Excluded(after), Bound::Unbounded);
-        self.cells.range(later).map(|(session, cell)| (*session, cell))
+        self.sessions.range(later).map(|(session, state)| (*session, state))
     }
 
-    /// Puts back a cell as [`SessionCells::after`] gave it.
+    /// Restores a session state that [`DedupTable::after`] returned.
     ///
     /// # Errors
-    /// It cannot be one of these.
-    pub fn restore(&mut self, session: SessionId, cell: Cell) -> Result<(), CannotRestore> {
-        if !self.has_room(session) {
-            return Err(CannotRestore::TooMany);
+    /// Fails if the table is full, the session is closed or already present, or the state is
+    /// inconsistent.
+    pub fn restore(
+        &mut self,
+        session: SessionId,
+        state: SessionState,
+    ) -> Result<(), DedupRestoreError> {
+        if !self.has_capacity(session) {
+            return Err(DedupRestoreError::TooMany);
         }
-        if session.0 == 0 || self.closed.contains(session) || self.cells.contains_key(&session) {
-            return Err(CannotRestore::Session(session));
+        if session.0 == 0 || self.closed.contains(session) || self.sessions.contains_key(&session) {
+            return Err(DedupRestoreError::Session(session));
         }
-        let mut numbers = cell.refusals.iter().map(|(number, _)| *number);
-        let recent = |number: u64| number <= cell.last && cell.last - number < OUTCOME_WINDOW;
-        if cell.last == 0 || !numbers.clone().is_sorted_by(|a, b| a < b) || !numbers.all(recent) {
-            return Err(CannotRestore::Pushes(session));
+        let mut numbers = state.rejections.iter().map(|(number, _)| *number);
+        let recent = |number: u64| number <= state.last && state.last - number < OUTCOME_WINDOW;
+        if state.last == 0 || !numbers.clone().is_sorted_by(|a, b| a < b) || !numbers.all(recent) {
+            return Err(DedupRestoreError::Pushes(session));
         }
-        self.cells.insert(session, cell);
+        self.sessions.insert(session, state);
         Ok(())
     }
 
-    /// The sessions that were closed by the last close record.
+    /// Returns the sessions that the last close record closed.
     #[must_use]
     pub fn closed(&self) -> &ClosedSessions {
         &self.closed
@@ -260,82 +294,98 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_applied_once_and_in_order() {
-        let mut cells = SessionCells::default();
-        assert_eq!(cells.check(SESSION, 2), Verdict::Gap { expected: 1 });
-        assert_eq!(cells.check(SESSION, 1), Verdict::Apply);
-        cells.record(SESSION, 1, at(1), None);
-        assert_eq!(cells.check(SESSION, 1), Verdict::Repeat { lsn: at(1), refusal: None });
-        assert_eq!(cells.check(SESSION, 3), Verdict::Gap { expected: 2 });
-        assert_eq!(cells.check(SESSION, 2), Verdict::Apply);
+    fn pushes_are_applied_once_and_in_order() {
+        let mut table = DedupTable::default();
+        assert_eq!(table.check(SESSION, 2), DedupVerdict::Gap { expected: 1 });
+        assert_eq!(table.check(SESSION, 1), DedupVerdict::Apply);
+        table.record(SESSION, 1, at(1), None);
+        assert_eq!(
+            table.check(SESSION, 1),
+            DedupVerdict::Duplicate { lsn: at(1), rejection: None }
+        );
+        assert_eq!(table.check(SESSION, 3), DedupVerdict::Gap { expected: 2 });
+        assert_eq!(table.check(SESSION, 2), DedupVerdict::Apply);
     }
 
     #[test]
-    fn a_refusal_consumes_its_number_and_is_told_again() {
-        let mut cells = SessionCells::default();
-        let refusal = Refusal { reason: RefusalReason::NotFinite, variable: VariableId(3) };
-        cells.record(SESSION, 1, at(1), Some(refusal));
-        cells.record(SESSION, 2, at(2), None);
-        assert_eq!(cells.check(SESSION, 1), Verdict::Repeat { lsn: at(2), refusal: Some(refusal) });
-        assert_eq!(cells.check(SESSION, 2), Verdict::Repeat { lsn: at(2), refusal: None });
+    fn rejection_consumes_sequence_number_and_is_replayed() {
+        let mut table = DedupTable::default();
+        let rejection = Rejection { reason: RejectionReason::NotFinite, variable: VariableId(3) };
+        table.record(SESSION, 1, at(1), Some(rejection));
+        table.record(SESSION, 2, at(2), None);
+        assert_eq!(
+            table.check(SESSION, 1),
+            DedupVerdict::Duplicate { lsn: at(2), rejection: Some(rejection) }
+        );
+        assert_eq!(
+            table.check(SESSION, 2),
+            DedupVerdict::Duplicate { lsn: at(2), rejection: None }
+        );
         for sequence in 3..=OUTCOME_WINDOW + 1 {
-            cells.record(SESSION, sequence, at(sequence), None);
+            table.record(SESSION, sequence, at(sequence), None);
         }
-        assert!(cells.cells[&SESSION].refusals.is_empty(), "bounded by the window");
+        assert!(table.sessions[&SESSION].rejections.is_empty(), "bounded by the window");
     }
 
     #[test]
-    fn cells_are_bounded_and_a_known_session_goes_on_until_closing_makes_room() {
-        let mut cells = SessionCells::default();
-        let stranger = SessionId(u64::MAX);
-        for session in 1..=CELLS_MAX as u64 {
-            assert!(cells.has_room(stranger));
-            cells.record(SessionId(session), 1, at(session), None);
+    fn full_table_accepts_only_known_sessions_until_some_close() {
+        let mut table = DedupTable::default();
+        let unknown = SessionId(u64::MAX);
+        for session in 1..=TRACKED_SESSIONS_MAX as u64 {
+            assert!(table.has_capacity(unknown));
+            table.record(SessionId(session), 1, at(session), None);
         }
-        assert!(!cells.has_room(stranger));
-        assert!(cells.has_room(SESSION));
-        cells.close(ClosedSessions { high_water: 7, open: [SessionId(5)].into() });
-        assert!(cells.has_room(stranger));
+        assert!(!table.has_capacity(unknown));
+        assert!(table.has_capacity(SESSION));
+        table.close(ClosedSessions { high_water: 7, open: [SessionId(5)].into() });
+        assert!(table.has_capacity(unknown));
     }
 
     #[test]
-    fn cells_that_are_put_back_are_the_same_and_those_that_cannot_be_are_refused() {
-        let refusal = Refusal { reason: RefusalReason::NotFinite, variable: VariableId(3) };
-        let mut cells = SessionCells::default();
-        cells.record(SessionId(5), 1, at(1), Some(refusal));
-        cells.record(SESSION, 1, at(2), None);
-        cells.close(ClosedSessions { high_water: 6, open: [SessionId(5)].into() });
-        let mut back = SessionCells::with_closed(cells.closed().clone());
-        for (session, cell) in cells.after(SessionId(0)) {
-            back.restore(session, cell.clone()).expect("as it was");
+    fn restore_round_trips_and_rejects_invalid_session_states() {
+        let rejection = Rejection { reason: RejectionReason::NotFinite, variable: VariableId(3) };
+        let mut table = DedupTable::default();
+        table.record(SessionId(5), 1, at(1), Some(rejection));
+        table.record(SESSION, 1, at(2), None);
+        table.close(ClosedSessions { high_water: 6, open: [SessionId(5)].into() });
+        let mut restored = DedupTable::with_closed(table.closed().clone());
+        for (session, state) in table.after(SessionId(0)) {
+            restored.restore(session, state.clone()).expect("the state is valid");
         }
-        assert_eq!(back, cells);
-        assert_eq!(cells.after(SessionId(5)).count(), 1);
-        let good = Cell { last: 2000, lsn: at(1), refusals: [(1000, refusal)].into() };
+        assert_eq!(restored, table);
+        assert_eq!(table.after(SessionId(5)).count(), 1);
+        let good = SessionState { last: 2000, lsn: at(1), rejections: [(1000, rejection)].into() };
         for session in [0, 4, 5] {
-            let refused = Err(CannotRestore::Session(SessionId(session)));
-            assert_eq!(back.restore(SessionId(session), good.clone()), refused);
+            let rejected = Err(DedupRestoreError::Session(SessionId(session)));
+            assert_eq!(restored.restore(SessionId(session), good.clone()), rejected);
         }
         let session = SessionId(9);
-        let refused = Err(CannotRestore::Pushes(session));
-        assert_eq!(back.restore(session, Cell { last: 0, ..good.clone() }), refused);
+        let rejected = Err(DedupRestoreError::Pushes(session));
+        assert_eq!(restored.restore(session, SessionState { last: 0, ..good.clone() }), rejected);
         for numbers in [vec![900], vec![2001], vec![1500, 1500], vec![0]] {
-            let refusals = numbers.into_iter().map(|number| (number, refusal)).collect();
-            assert_eq!(back.restore(session, Cell { refusals, ..good.clone() }), refused);
+            let rejections = numbers.into_iter().map(|number| (number, rejection)).collect();
+            assert_eq!(
+                restored.restore(session, SessionState { rejections, ..good.clone() }),
+                rejected
+            );
         }
-        assert_eq!(back.restore(session, good), Ok(()));
+        assert_eq!(restored.restore(session, good), Ok(()));
     }
 
     #[test]
-    fn a_closed_session_is_refused_for_ever_and_an_open_older_one_is_not() {
-        let mut cells = SessionCells::default();
-        cells.record(SessionId(5), 1, at(1), None);
-        cells.record(SESSION, 1, at(2), None);
-        cells.close(ClosedSessions { high_water: 7, open: [SessionId(5)].into() });
-        assert_eq!(cells.check(SESSION, 1), Verdict::Closed);
-        assert_eq!(cells.check(SESSION, 2), Verdict::Closed);
-        assert_eq!(cells.check(SessionId(6), 1), Verdict::Closed, "unknown is not new");
-        assert_eq!(cells.check(SessionId(5), 2), Verdict::Apply);
-        assert_eq!(cells.check(SessionId(8), 1), Verdict::Apply);
+    fn closed_session_is_rejected_but_older_open_one_is_not() {
+        let mut table = DedupTable::default();
+        table.record(SessionId(5), 1, at(1), None);
+        table.record(SESSION, 1, at(2), None);
+        table.close(ClosedSessions { high_water: 7, open: [SessionId(5)].into() });
+        assert_eq!(table.check(SESSION, 1), DedupVerdict::Closed);
+        assert_eq!(table.check(SESSION, 2), DedupVerdict::Closed);
+        assert_eq!(
+            table.check(SessionId(6), 1),
+            DedupVerdict::Closed,
+            "an unknown session below the high-water mark counts as closed"
+        );
+        assert_eq!(table.check(SessionId(5), 2), DedupVerdict::Apply);
+        assert_eq!(table.check(SessionId(8), 1), DedupVerdict::Apply);
     }
 }

@@ -1,112 +1,117 @@
-//! What a job's view says of checkpoints.
+//! The checkpoint, restore and pause requests in a job's view.
 
 use std::collections::BTreeMap;
 
 use crate::id::{Epoch, Lsn, SessionId, ShardId};
 
-/// What is asked of those who take part in a job: primaries, those who restore, workers.
+/// The coordinator's current requests to a job's primaries and workers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Orders {
-    /// A checkpoint is being taken.
-    pub checkpoint: Option<CheckpointOrder>,
-    /// The job began from one.
-    pub restore: Option<RestoreOrder>,
-    /// Shards that were lost and begin again from one, each in its newest such epoch.
-    pub set_back: Vec<SetBack>,
-    /// Workers begin no further step.
+pub struct JobRequests {
+    /// The checkpoint in progress, if any.
+    pub checkpoint: Option<CheckpointSpec>,
+    /// The checkpoint that the job was restored from, if any.
+    pub restore: Option<RestoreSpec>,
+    /// Lost shards that were rolled back to a checkpoint. Only each shard's latest rollback is
+    /// listed.
+    pub rollbacks: Vec<Rollback>,
+    /// Whether workers should stop starting new steps.
     pub paused: bool,
-    /// Sessions that an operator closed, the newest last: at most [`Orders::EVICTED_MAX`].
+    /// Sessions that an operator evicted, oldest first. Holds at most [`JobRequests::EVICTED_MAX`].
     pub evicted: Vec<SessionId>,
 }
 
-impl Orders {
-    /// How many are remembered: for their workers to say why they end.
+impl JobRequests {
+    /// The number of evicted sessions to remember, so that their workers can report why they exit.
     pub const EVICTED_MAX: usize = 64;
 
-    /// The checkpoint for which workers hold.
+    /// Returns the name of the checkpoint whose barrier workers must wait at, if any.
     #[must_use]
-    pub fn hold(&self) -> Option<&str> {
-        let order = self.checkpoint.as_ref().filter(|order| order.hold != Hold::None);
-        order.map(|order| order.checkpoint.as_str())
+    pub fn barrier(&self) -> Option<&str> {
+        let spec = self.checkpoint.as_ref().filter(|spec| spec.barrier != BarrierState::None);
+        spec.map(|spec| spec.checkpoint.as_str())
     }
 
-    /// What the primary of [`RestoreOrder::epoch`] loads a shard from.
+    /// Returns the checkpoint that the primary of [`RestoreSpec::epoch`] loads `shard` from, if
+    /// any.
     #[must_use]
-    pub fn restore_of(&self, shard: ShardId) -> Option<RestoreOrder> {
-        let again = self.set_back.iter().find_map(|back| {
-            let epoch = *back.shards.get(&shard)?;
-            let SetBack { uri, job, checkpoint, .. } = back.clone();
-            Some(RestoreOrder { uri, job, checkpoint, epoch })
+    pub fn restore_of(&self, shard: ShardId) -> Option<RestoreSpec> {
+        let rolled_back = self.rollbacks.iter().find_map(|rollback| {
+            let epoch = *rollback.shards.get(&shard)?;
+            let Rollback { uri, job, checkpoint, .. } = rollback.clone();
+            Some(RestoreSpec { uri, job, checkpoint, epoch })
         });
-        again.or_else(|| self.restore.clone())
+        rolled_back.or_else(|| self.restore.clone())
     }
 
-    /// The epoch in which a shard was last set back to a checkpoint of its job.
+    /// Returns the primary epoch in which `shard` was last rolled back to a checkpoint, if ever.
     #[must_use]
-    pub fn set_back_in(&self, shard: ShardId) -> Option<Epoch> {
-        self.set_back.iter().find_map(|back| back.shards.get(&shard).copied())
+    pub fn rollback_epoch(&self, shard: ShardId) -> Option<Epoch> {
+        self.rollbacks.iter().find_map(|rollback| rollback.shards.get(&shard).copied())
     }
 
-    /// Takes note that shards are set back, which they may have been before.
-    pub fn set_back(&mut self, mut back: SetBack) {
-        for known in &mut self.set_back {
-            known.shards.retain(|shard, _| !back.shards.contains_key(shard));
-            if (&known.uri, &known.checkpoint) == (&back.uri, &back.checkpoint) {
-                back.shards.append(&mut known.shards);
+    /// Records a rollback, replacing any earlier rollback of the same shards.
+    pub fn rollbacks(&mut self, mut rollback: Rollback) {
+        for known in &mut self.rollbacks {
+            known.shards.retain(|shard, _| !rollback.shards.contains_key(shard));
+            if (&known.uri, &known.checkpoint) == (&rollback.uri, &rollback.checkpoint) {
+                rollback.shards.append(&mut known.shards);
             }
         }
-        self.set_back.retain(|known| !known.shards.is_empty());
-        self.set_back.push(back);
+        self.rollbacks.retain(|known| !known.shards.is_empty());
+        self.rollbacks.push(rollback);
     }
 }
 
-/// Shards of a job that go on from what a checkpoint holds of them; all pushes since are rolled back (docs/protocol.md 8.5).
+/// Shards that resume from a checkpoint. All later pushes to them are lost (docs/protocol.md 8.5).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SetBack {
-    /// Where the checkpoint is.
+pub struct Rollback {
+    /// The URI of the checkpoint store.
     pub uri: String,
-    /// Name of the job that it is of.
+    /// The name of the job that the checkpoint belongs to.
     pub job: String,
-    /// Its name.
+    /// The checkpoint's name.
     pub checkpoint: String,
-    /// The epoch that each begins with.
+    /// The primary epoch in which each shard resumes.
     pub shards: BTreeMap<ShardId, Epoch>,
 }
 
-/// A checkpoint that is being taken.
+/// A checkpoint in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CheckpointOrder {
-    /// Where.
+pub struct CheckpointSpec {
+    /// The URI of the checkpoint store.
     pub uri: String,
-    /// Its name.
+    /// The checkpoint's name.
     pub checkpoint: String,
-    /// Of each shard in order: what is newer than this; empty: everything.
+    /// For an incremental checkpoint, each shard's base LSN, in shard order. Empty for a full
+    /// checkpoint.
     pub newer_than: Vec<Lsn>,
-    /// Whether workers hold meanwhile.
-    pub hold: Hold,
+    /// Whether workers wait at a barrier during the checkpoint.
+    pub barrier: BarrierState,
 }
 
-/// Whether workers hold while a checkpoint is taken (docs/protocol.md 8.8).
+/// The state of a checkpoint's barrier (docs/protocol.md 8.8).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Hold {
-    /// They train on: each shard is exact by itself.
+pub enum BarrierState {
+    /// There is no barrier. Workers keep training, and each shard's snapshot is consistent on its
+    /// own.
     #[default]
     None,
-    /// They are to, and not all do: no shard is cut yet.
+    /// Not all workers have reached the barrier, so no snapshot is taken yet.
     Awaited,
-    /// All do: shards are cut.
+    /// All workers are at the barrier, and snapshots may be taken.
     Complete,
 }
 
-/// What a job began from.
+/// The checkpoint that a job or shard is restored from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RestoreOrder {
-    /// Where it is.
+pub struct RestoreSpec {
+    /// The URI of the checkpoint store.
     pub uri: String,
-    /// Name of the job that it is of.
+    /// The name of the job that the checkpoint belongs to.
     pub job: String,
-    /// Its name.
+    /// The checkpoint's name.
     pub checkpoint: String,
-    /// The primary of this epoch loads its shard; later ones have it from there.
+    /// The primary epoch in which the shard is loaded. Later primaries get the state through
+    /// replication.
     pub epoch: Epoch,
 }

@@ -1,4 +1,5 @@
-//! How far workers may drift apart: the consistency of a job, for each variable (docs/consistency.md).
+//! Consistency modes, which limit how far workers may drift apart. A job has one mode per variable
+//! (docs/consistency.md).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,41 +8,45 @@ use std::str::FromStr;
 use crate::id::VariableId;
 use crate::spec::{InvalidSpec, Shape, Variable, check_range};
 
-/// Largest bound of `ssp`. Beyond some thousands of steps nobody would notice a bound.
+/// Maximum staleness bound of `ssp`. A bound above a few thousand steps has no practical effect.
 pub const BOUND_MAX: u32 = 1 << 20;
-/// Most backup workers of `sync`.
+/// Maximum number of backup workers in `sync` mode.
 pub const BACKUP_WORKERS_MAX: u32 = 1 << 14;
 
-/// When pushes of one variable become visible to others, and who waits for whom.
+/// A consistency mode: when a variable's pushes become visible, and when workers wait for each
+/// other.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Mode {
-    /// A push is applied when it arrives, and nobody waits for anybody.
+    /// Pushes are applied on arrival and workers never wait for each other.
     #[default]
     Async,
-    /// As async, but nobody begins a step while it has finished more than `bound` steps more than the slowest.
+    /// Stale synchronous parallel. Like `Async`, but a worker cannot start a step while it is more
+    /// than `bound` steps ahead of the slowest worker.
     Ssp {
-        /// In steps.
+        /// The staleness bound, in steps.
         bound: u32,
     },
-    /// The mean of what the workers contribute to a round is applied once, and the next round begins then.
+    /// The mean of the workers' contributions to a round is applied once, and then the next round
+    /// starts.
     Sync {
-        /// So many workers are not waited for: a round ends without the slowest, and what they computed for it is dropped.
+        /// Number of slowest workers that a round does not wait for. Their gradients for that round
+        /// are dropped.
         backup_workers: u32,
     },
 }
 
 impl Mode {
-    /// Checks every bound.
+    /// Checks that the mode's parameters are in range.
     ///
     /// # Errors
-    /// Names the field.
+    /// Returns an error that names the invalid field.
     pub fn validate(self) -> Result<(), InvalidSpec> {
         match self {
             Mode::Async => Ok(()),
             Mode::Ssp { bound } => check_range("ssp.bound", bound.into(), 0, BOUND_MAX.into()),
             Mode::Sync { backup_workers } => {
-                let most = BACKUP_WORKERS_MAX.into();
-                check_range("sync.backup_workers", backup_workers.into(), 0, most)
+                let max = BACKUP_WORKERS_MAX.into();
+                check_range("sync.backup_workers", backup_workers.into(), 0, max)
             }
         }
     }
@@ -58,10 +63,11 @@ impl fmt::Display for Mode {
     }
 }
 
-/// A text is not a mode.
+/// The error returned when a string is not a valid consistency mode.
 #[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
 #[error(
-    "{0:?} is none of async, ssp(STEPS), sync, sync(BACKUP_WORKERS), hybrid, hybrid(BACKUP_WORKERS)"
+    "invalid consistency mode {0:?}: expected async, ssp(STEPS), sync, sync(BACKUP_WORKERS), \
+     hybrid or hybrid(BACKUP_WORKERS)"
 )]
 pub struct UnknownMode(String);
 
@@ -70,7 +76,7 @@ impl FromStr for Mode {
 
     fn from_str(text: &str) -> Result<Self, UnknownMode> {
         let unknown = || UnknownMode(text.into());
-        let (name, number) = call(text).ok_or_else(unknown)?;
+        let (name, number) = parse_call(text).ok_or_else(unknown)?;
         let mode = match (name, number) {
             ("async", None) => Mode::Async,
             ("ssp", Some(bound)) => Mode::Ssp { bound },
@@ -84,47 +90,47 @@ impl FromStr for Mode {
     }
 }
 
-/// `name` or `name(number)`.
-fn call(text: &str) -> Option<(&str, Option<u32>)> {
+/// Parses `name` or `name(number)`.
+fn parse_call(text: &str) -> Option<(&str, Option<u32>)> {
     match text.split_once('(') {
         None => Some((text, None)),
         Some((name, rest)) => Some((name, Some(rest.strip_suffix(')')?.parse().ok()?))),
     }
 }
 
-/// The modes of a job's variables.
+/// The consistency modes of a job's variables.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Consistency {
-    /// Of tables, but for those in `variables`.
+    /// The mode of embedding tables that are not listed in `variables`.
     pub tables: Mode,
-    /// Of dense variables, but for those in `variables`.
+    /// The mode of dense variables that are not listed in `variables`.
     pub dense: Mode,
-    /// Of these.
+    /// Per-variable overrides.
     pub variables: BTreeMap<VariableId, Mode>,
 }
 
 impl Consistency {
-    /// Everything in one mode.
+    /// Uses `mode` for all variables.
     #[must_use]
     pub fn all(mode: Mode) -> Self {
         Consistency { tables: mode, dense: mode, variables: BTreeMap::new() }
     }
 
-    /// Dense variables synchronous, tables asynchronous.
+    /// Uses synchronous mode for dense variables and asynchronous mode for tables.
     #[must_use]
     pub fn hybrid(backup_workers: u32) -> Self {
         Consistency { dense: Mode::Sync { backup_workers }, ..Consistency::default() }
     }
 
-    /// Checks every bound.
+    /// Checks that the parameters of all modes are in range.
     ///
     /// # Errors
-    /// Names the field.
+    /// Returns an error that names the invalid field.
     pub fn validate(&self) -> Result<(), InvalidSpec> {
         self.modes().try_for_each(Mode::validate)
     }
 
-    /// The mode of a variable.
+    /// Returns the mode of a variable.
     #[must_use]
     pub fn of(&self, variable: &Variable) -> Mode {
         let shared = match variable.spec.shape {
@@ -134,13 +140,15 @@ impl Consistency {
         self.variables.get(&variable.id).copied().unwrap_or(shared)
     }
 
-    /// Whether workers tell their clocks at all.
+    /// Returns true if workers report their clocks, which they do unless all variables are
+    /// asynchronous.
     #[must_use]
     pub fn has_clocks(&self) -> bool {
         self.modes().any(|mode| mode != Mode::Async)
     }
 
-    /// How many steps more than the slowest a worker may have finished when it begins one: the narrowest bound.
+    /// Returns the tightest `ssp` bound: how many steps a worker may be ahead of the slowest when
+    /// it starts a step.
     #[must_use]
     pub fn bound(&self) -> Option<u32> {
         let bounds = self.modes().filter_map(|mode| match mode {
@@ -150,7 +158,8 @@ impl Consistency {
         bounds.min()
     }
 
-    /// Given if there are rounds: how many workers a round does not wait for. All variables have the same rounds, so the fewest count.
+    /// Returns the number of workers that a round does not wait for, or `None` if no variable is
+    /// synchronous. All variables share the same rounds, so the smallest number applies.
     #[must_use]
     pub fn backup_workers(&self) -> Option<u32> {
         let workers = self.modes().filter_map(|mode| match mode {
@@ -160,7 +169,7 @@ impl Consistency {
         workers.min()
     }
 
-    /// As it is displayed, with the names that `name` gives to variables with modes of their own.
+    /// Formats the modes like `Display`, using `name` to label variables that have an override.
     #[must_use]
     pub fn with_names(&self, name: impl Fn(VariableId) -> String) -> String {
         let shared = match (self.tables, self.dense) {
@@ -169,8 +178,8 @@ impl Consistency {
             (Mode::Async, Mode::Sync { backup_workers }) => format!("hybrid({backup_workers})"),
             (tables, dense) => format!("tables {tables}, dense {dense}"),
         };
-        let own = self.variables.iter().map(|(id, mode)| format!(", {} {mode}", name(*id)));
-        shared + &own.collect::<String>()
+        let overrides = self.variables.iter().map(|(id, mode)| format!(", {} {mode}", name(*id)));
+        shared + &overrides.collect::<String>()
     }
 
     fn modes(&self) -> impl Iterator<Item = Mode> {
@@ -187,9 +196,9 @@ impl fmt::Display for Consistency {
 impl FromStr for Consistency {
     type Err = UnknownMode;
 
-    /// A mode for all variables, or `hybrid`.
+    /// Parses `hybrid` or a single mode for all variables.
     fn from_str(text: &str) -> Result<Self, UnknownMode> {
-        match call(text) {
+        match parse_call(text) {
             Some(("hybrid", number)) => {
                 let hybrid = Consistency::hybrid(number.unwrap_or_default());
                 hybrid.validate().map_err(|_| UnknownMode(text.into()))?;
@@ -205,9 +214,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mode_reads_as_it_is_written() {
+    fn mode_round_trips_through_its_string_form() {
         for text in ["async", "ssp(4)", "ssp(0)", "sync", "sync(2)", "hybrid", "hybrid(1)"] {
-            let parsed: Consistency = text.parse().expect("a mode");
+            let parsed: Consistency = text.parse().expect("a valid mode");
             assert_eq!(parsed.to_string(), text);
         }
         for text in ["", "ssp", "ssp()", "ssp(4", "ssp(-1)", "async(1)", "sync(x)", "ssp(9999999)"]
@@ -217,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn the_narrowest_bound_and_the_fewest_backup_workers_count() {
+    fn tightest_bound_and_fewest_backup_workers_apply() {
         let mut mixed = Consistency::hybrid(2);
         assert_eq!((mixed.bound(), mixed.backup_workers()), (None, Some(2)));
         mixed.variables.insert(VariableId(3), Mode::Ssp { bound: 5 });

@@ -1,8 +1,9 @@
-//! Looking at sixteen bytes at once.
+//! SIMD search for a byte among sixteen bytes.
 
 #![allow(unsafe_code)]
 
-/// A bit for each of sixteen bytes that is `byte`. They come as four words, the lowest byte of each first.
+/// Returns a mask with one bit set for each of the sixteen bytes that equals `byte`. The bytes are
+/// given as four little-endian words.
 #[inline(always)]
 #[must_use]
 pub fn find_bytes(words: [u32; 4], byte: u8) -> u32 {
@@ -15,11 +16,11 @@ pub fn find_bytes(words: [u32; 4], byte: u8) -> u32 {
         _mm_movemask_epi8(same).cast_unsigned()
     }
     #[cfg(not(target_arch = "x86_64"))]
-    one_by_one(words, byte)
+    find_bytes_scalar(words, byte)
 }
 
 #[cfg(any(test, not(target_arch = "x86_64")))]
-fn one_by_one(words: [u32; 4], byte: u8) -> u32 {
+fn find_bytes_scalar(words: [u32; 4], byte: u8) -> u32 {
     let bytes = words.into_iter().flat_map(u32::to_le_bytes);
     bytes.zip(0..).fold(0, |found, (one, at)| found | u32::from(one == byte) << at)
 }
@@ -32,15 +33,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_byte_is_found_where_it_is(bytes: [u8; 16], wanted in 0usize..16) {
-            // Few different ones, so that some are there more than once.
+        fn mask_has_a_bit_for_each_matching_byte(bytes: [u8; 16], wanted in 0usize..16) {
+            // Use few distinct values so that some repeat.
             let words: [u32; 4] = std::array::from_fn(|word| {
                 u32::from_le_bytes(std::array::from_fn(|at| bytes[word * 4 + at] % 4 * 0x55))
             });
             let byte = words[wanted / 4].to_le_bytes()[wanted % 4];
             let found = find_bytes(words, byte);
             prop_assert!(found >> wanted & 1 == 1);
-            prop_assert_eq!(found, one_by_one(words, byte));
+            prop_assert_eq!(found, find_bytes_scalar(words, byte));
         }
     }
 }

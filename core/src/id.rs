@@ -1,4 +1,4 @@
-//! Names of things as numbers that cannot be mixed up.
+//! Strongly typed numeric identifiers.
 
 use std::fmt;
 
@@ -17,40 +17,41 @@ macro_rules! id {
 }
 
 id!(
-    /// A server by its stable name; survives restarts.
+    /// The id of a server. It is tied to the server's name and survives restarts.
     NodeId(u32)
 );
 id!(
-    /// One life of a server process. Unique in a cluster, rising.
+    /// The id of one run of a server process. Incarnations increase and are unique within a
+    /// cluster.
     Incarnation(u64)
 );
 id!(
-    /// A model being trained.
+    /// The id of a job: a model being trained.
     JobId(u64)
 );
 id!(
-    /// A variable of a job, in order of definition from 1.
+    /// The id of a variable within its job, assigned from 1 in order of definition.
     VariableId(u32)
 );
 id!(
-    /// A slice of every variable of a job, from 0.
+    /// The index of a shard, from 0. A shard holds a slice of every variable of a job.
     ShardId(u32)
 );
 id!(
-    /// One client's membership of a job; its number never comes back.
+    /// The id of a client's session in a job. It is never reused.
     SessionId(u64)
 );
 id!(
-    /// Number of one primary's tenure of a shard, from 1.
+    /// The term of one primary of a shard, counted from 1.
     Epoch(u64)
 );
 
-/// One life of one server: what in-sync sets and primaries are made of.
+/// One incarnation of a server. Primaries and in-sync sets are expressed in these.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServerRef {
-    /// The server's stable number.
+    /// The server's stable id.
     pub node: NodeId,
-    /// Which of its lives.
+    /// The incarnation of its process.
     pub incarnation: Incarnation,
 }
 
@@ -60,40 +61,41 @@ impl fmt::Display for ServerRef {
     }
 }
 
-/// Bits of an [`Lsn`] that count within an epoch.
+/// The number of low bits of an [`Lsn`] that count records within an epoch.
 const LSN_COUNT_BITS: u32 = 40;
 
-/// A position in one shard's log: `epoch << 40 | n`, n contiguous from 1 within an epoch. Integer order is log order, and no position is
-/// ever used twice.
+/// A log sequence number: a position in one shard's log. It equals `epoch << 40 | n`, where `n`
+/// counts contiguously from 1 within a primary epoch. Integer order is log order, and no LSN is
+/// ever reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Lsn(pub u64);
 
 impl Lsn {
-    /// Before the first record of a shard.
+    /// The position before a shard's first record.
     pub const ZERO: Lsn = Lsn(0);
-    /// Highest epoch that fits.
+    /// The highest epoch that an LSN can encode.
     pub const EPOCH_MAX: Epoch = Epoch((1 << (64 - LSN_COUNT_BITS)) - 1);
 
-    /// Position `count` of `epoch`.
+    /// Returns the LSN of record `count` in `epoch`.
     #[must_use]
     pub fn new(epoch: Epoch, count: u64) -> Lsn {
         debug_assert!(epoch <= Lsn::EPOCH_MAX && count >> LSN_COUNT_BITS == 0);
         Lsn(epoch.0 << LSN_COUNT_BITS | count)
     }
 
-    /// The epoch that the record belongs to.
+    /// Returns the primary epoch of the record.
     #[must_use]
     pub fn epoch(self) -> Epoch {
         Epoch(self.0 >> LSN_COUNT_BITS)
     }
 
-    /// Count within the epoch, from 1.
+    /// Returns the record's number within its epoch, from 1.
     #[must_use]
     pub fn count(self) -> u64 {
         self.0 & ((1 << LSN_COUNT_BITS) - 1)
     }
 
-    /// The position that a record of `epoch` takes directly after this one.
+    /// Returns the LSN of the next record, if it is written in `epoch`.
     #[must_use]
     pub fn next_in(self, epoch: Epoch) -> Lsn {
         if self.epoch() == epoch { Lsn(self.0 + 1) } else { Lsn::new(epoch, 1) }

@@ -1,46 +1,49 @@
-//! The value of a parameter that was never pushed: a pure function of (seed, variable, key), the same on every machine.
+//! Initial parameter values. The value of a parameter that was never pushed is a pure function of
+//! (seed, variable, key) and is identical on every machine.
 //!
-//! Element `i` of row `key` uses the 64 bits
+//! Element `i` of row `key` uses these 64 bits:
 //!
 //! ```text
 //! stream = mix64(key ^ mix64(seed ^ mix64(variable_salt)))
-//! bits   = mix64(stream + (i + 1) * 0x9E3779B97F4A7C15)        // wrapping: SplitMix64 seeded with `stream`
+//! bits   = mix64(stream + (i + 1) * 0x9E3779B97F4A7C15)  // wrapping: SplitMix64 seeded with `stream`
 //! ```
 //!
-//! - uniform: `u = (bits >> 40) * 2^-24`, the result is `low + (high - low) * u`;
-//! - normal: `p = (2 * (bits >> 12) + 1) * 2^-53`, the result is `mean + std * quantile(p)`, with the quantile function of
-//!   the standard normal distribution by Wichura's algorithm AS 241 (PPND16; Applied Statistics 37, 1988), whose logarithm is
-//!   the fixed series of `ln`.
+//! - Uniform: `u = (bits >> 40) * 2^-24`, and the result is `low + (high - low) * u`.
+//! - Normal: `p = (2 * (bits >> 12) + 1) * 2^-53`, and the result is `mean + std * quantile(p)`.
+//!   The standard normal quantile function is Wichura's algorithm AS 241 (PPND16; Applied
+//!   Statistics 37, 1988), with the logarithm computed by the fixed series in `ln`.
 //!
-//! All of it is f64 arithmetic with + − × ÷ √ in the order written, rounded once to f32 at the end: no fused multiply-add and
-//! no function of the platform's math library. `golden/init.py` is a second implementation; it made `testdata/init.json`.
+//! All arithmetic is f64, uses only + − × ÷ √ in the order written, and is rounded to f32 once at
+//! the end. It uses no fused multiply-add and no platform math library. `golden/init.py` is an
+//! independent implementation that generated `testdata/init.json`.
 
 use crate::mix::mix64;
 use crate::parameter::{InvalidParameter, require};
 
-pub use normal::Drawn;
+pub use normal::NormalSamples;
 use normal::QUANTILE_MAX;
 
 mod normal;
 
-/// How a row begins. `Zeros` suits wide (linear) weights and counters; `Uniform` or `Normal` with a spread of about
-/// `1 / sqrt(dim)` or less suits embeddings.
+/// The distribution of a row's initial values. Use `Zeros` for wide (linear) weights and counters.
+/// For embeddings, use `Uniform` or `Normal` with a scale of about `1 / sqrt(dim)` or less.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Init {
     /// Every element is 0.
     Zeros,
     /// Every element is this value.
     Constant(f32),
-    /// Evenly spread over 2^24 values from `low` to `high`; `high` itself appears only by rounding.
+    /// Uniformly distributed over 2^24 values from `low` to `high`. `high` itself occurs only
+    /// through rounding.
     Uniform {
-        /// Smallest value.
+        /// Lower bound, inclusive.
         low: f32,
         /// Upper bound.
         high: f32,
     },
-    /// Normally distributed, not truncated: no value is further than 8.3 `std` from `mean`.
+    /// Normally distributed without truncation. Every value is within 8.3 `std` of `mean`.
     Normal {
-        /// Centre.
+        /// Mean.
         mean: f32,
         /// Standard deviation.
         std: f32,
@@ -48,7 +51,7 @@ pub enum Init {
 }
 
 impl Init {
-    /// Refuses what could give a value that is not finite, and names the field.
+    /// Rejects parameters that could produce a non-finite value. The error names the invalid field.
     pub fn validate(&self) -> Result<(), InvalidParameter> {
         match *self {
             Self::Zeros => Ok(()),
@@ -62,38 +65,47 @@ impl Init {
                 require(mean.is_finite(), "init.normal.mean", mean, "finite")?;
                 let valid = std.is_finite() && std >= 0.0;
                 require(valid, "init.normal.std", std, "finite and at least 0")?;
-                let furthest = f64::from(mean).abs() + QUANTILE_MAX * f64::from(std);
-                let fits = furthest <= f64::from(f32::MAX);
+                let max_magnitude = f64::from(mean).abs() + QUANTILE_MAX * f64::from(std);
+                let fits = max_magnitude <= f64::from(f32::MAX);
                 require(fits, "init.normal.std", std, "small enough that all values are finite")
             }
         }
     }
 }
 
-/// The first values of the rows of one variable.
+/// Generates the initial values of one variable's rows.
 #[derive(Clone, Copy, Debug)]
 pub struct Initializer {
     init: Init,
-    /// Of the job's seed and the variable.
+    /// Hash of the job's seed and the variable's salt.
     mixed: u64,
 }
 
 impl Initializer {
-    /// `variable_salt` is [`salt`](crate::mix::salt) of the variable's *name*, which restores and renumbered variables keep. `init` has passed
+    /// Creates an initializer. `variable_salt` is the [`salt`](crate::mix::salt) of the variable's
+    /// *name*, which is stable across restores and renumbering. `init` must have passed
     /// [`Init::validate`].
     #[must_use]
     pub fn new(init: Init, seed: u64, variable_salt: u64) -> Self {
         Initializer { init, mixed: mix64(seed ^ mix64(variable_salt)) }
     }
 
-    /// Does together what is slow about rows that will be [written](Initializer::write) in this order: each is a variable, a key and a dimension.
-    pub fn draw<'a>(rows: impl Iterator<Item = (&'a Initializer, u64, usize)>) -> Drawn {
-        let normal = rows.filter(|(of, ..)| matches!(of.init, Init::Normal { .. }));
-        Drawn::ahead(normal.map(|(of, key, dim)| (of.stream(key), dim)))
+    /// Precomputes, in one batch, the normal samples for rows that will be
+    /// [written](Initializer::write) in this order. Each item is an initializer, a key and a
+    /// dimension.
+    pub fn presample<'a>(
+        rows: impl Iterator<Item = (&'a Initializer, u64, usize)>,
+    ) -> NormalSamples {
+        let normal =
+            rows.filter(|(initializer, ..)| matches!(initializer.init, Init::Normal { .. }));
+        NormalSamples::precompute(
+            normal.map(|(initializer, key, dim)| (initializer.stream(key), dim)),
+        )
     }
 
-    /// Writes row `key` into `out`, whose length is the row's dimension. Every value is finite; element `i` depends neither on `out.len()` nor on `drawn`.
-    pub fn write(&self, key: u64, drawn: &mut Drawn, out: &mut [f32]) {
+    /// Writes the initial values of row `key` into `out`, whose length is the row's dimension.
+    /// Every value is finite, and element `i` depends on neither `out.len()` nor `samples`.
+    pub fn write(&self, key: u64, samples: &mut NormalSamples, out: &mut [f32]) {
         let stream = self.stream(key);
         match self.init {
             Init::Zeros => out.fill(0.0),
@@ -105,7 +117,7 @@ impl Initializer {
                     *x = (low + width * ((bits >> 40) as f64 * TWO_POW_MINUS_24)) as f32;
                 }
             }
-            Init::Normal { mean, std } => drawn.fill(stream, mean.into(), std.into(), out),
+            Init::Normal { mean, std } => samples.fill(stream, mean.into(), std.into(), out),
         }
     }
 
@@ -115,12 +127,13 @@ impl Initializer {
     }
 }
 
-/// Between the streams of two elements of a row.
+/// The SplitMix64 counter increment between consecutive elements of a row.
 pub const ELEMENT_STEP: u64 = 0x9E37_79B9_7F4A_7C15;
 
 const TWO_POW_MINUS_24: f64 = 1.0 / (1u64 << 24) as f64;
 
-/// Mixed, it gives the 64 random bits of element `n`, counted from 1.
+/// Returns the counter of element `n` (starting at 1). Hashing it gives the element's 64 random
+/// bits.
 #[inline(always)]
 fn element_counter(stream: u64, n: u64) -> u64 {
     stream.wrapping_add(n.wrapping_mul(ELEMENT_STEP))

@@ -1,27 +1,30 @@
-//! The vector instructions of this machine: arithmetic is compiled once for each set below and the best one is chosen at run time.
+//! Runtime SIMD dispatch. Kernels are compiled once per instruction set, and the best set that the
+//! CPU supports is chosen at run time.
 //!
-//! **Every set gives the same bits** (docs/protocol.md 2). The compiler only ever widens the loops: it neither contracts a
-//! multiplication and an addition into one rounding nor reorders a sum, because nothing here allows it to. A test runs every
-//! kernel under every set that the machine has and compares.
+//! **Every instruction set gives bit-identical results** (docs/protocol.md 2). The compiler only
+//! widens loops. It never fuses a multiplication and an addition or reorders a sum, because no code
+//! here permits that. A test runs every kernel under every supported set and compares the results.
 //!
-//! AVX-512 gains little for the optimizers (a division of 16 floats takes as long as two of 8). It is used because it multiplies
-//! numbers of 64 bits, as every hash of a key does.
+//! AVX-512 barely helps the optimizers, since dividing 16 floats takes as long as dividing 8 twice.
+//! It is used for its 64-bit multiplication, which every key hash needs.
 //!
-//! `unsafe` here is calling a function that was compiled for instructions which the machine might lack.
+//! The only `unsafe` operation here is calling a function compiled for instructions that the CPU
+//! might lack.
 
 #![allow(unsafe_code)]
 
 use std::sync::LazyLock;
 
-/// An instruction set that this machine has: only detection makes one other than the baseline.
+/// An instruction set that this CPU supports. Only feature detection can create a value other than
+/// the baseline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InstructionSet(Level);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Level {
-    /// What every machine of this architecture has: SSE2 on x86-64, NEON on aarch64.
+    /// The set that every CPU of the architecture supports: SSE2 on x86-64, NEON on aarch64.
     Baseline,
-    /// With the instructions on bits that came at the same time.
+    /// AVX2 with BMI1 and BMI2.
     #[cfg(target_arch = "x86_64")]
     Avx2,
     #[cfg(target_arch = "x86_64")]
@@ -29,7 +32,7 @@ enum Level {
 }
 
 impl InstructionSet {
-    /// The best that this machine has. Detection is cached: this costs a load.
+    /// Returns the best set that this CPU supports. Detection is cached, so this costs one load.
     #[inline]
     #[must_use]
     pub fn best() -> Self {
@@ -37,21 +40,24 @@ impl InstructionSet {
         Self(*BEST)
     }
 
-    /// Runs `work` as compiled for this set. It and all that it calls must be `#[inline(always)]`: what is not inlined is compiled for the baseline.
+    /// Runs `work` compiled for this set. The closure and everything that it calls must be
+    /// `#[inline(always)]`, because code that is not inlined is compiled for the baseline.
     #[inline(always)]
     pub fn run<T>(self, work: impl FnOnce() -> T) -> T {
         match self.0 {
             Level::Baseline => baseline(work),
-            // SAFETY: a value of this level is made only where the machine was found to have these features.
+            // SAFETY: this level is constructed only after detecting that the CPU has these
+            // features.
             #[cfg(target_arch = "x86_64")]
             Level::Avx2 => unsafe { avx2(work) },
-            // SAFETY: a value of this level is made only where the machine was found to have these features.
+            // SAFETY: this level is constructed only after detecting that the CPU has these
+            // features.
             #[cfg(target_arch = "x86_64")]
             Level::Avx512 => unsafe { avx512(work) },
         }
     }
 
-    /// Every set that is compiled, and whether this machine has it.
+    /// Returns the name of every compiled set, with the set itself if this CPU supports it.
     #[cfg(test)]
     pub(crate) fn all() -> Vec<(String, Option<Self>)> {
         #[cfg(target_arch = "x86_64")]
@@ -61,13 +67,14 @@ impl InstructionSet {
         [(Level::Baseline, true)]
             .into_iter()
             .chain(wider)
-            .map(|(level, here)| (format!("{level:?}"), here.then_some(Self(level))))
+            .map(|(level, supported)| (format!("{level:?}"), supported.then_some(Self(level))))
             .collect()
     }
 }
 
 fn detect() -> Level {
-    // VBMI2 is not used: it tells Ice Lake, Zen 4 and what came later from processors whose clock drops with wide vectors.
+    // VBMI2 is not used, but it distinguishes Ice Lake, Zen 4 and later CPUs from those that
+    // downclock when running wide vectors.
     #[cfg(target_arch = "x86_64")]
     if has_avx512() && std::arch::is_x86_feature_detected!("avx512vbmi2") {
         return Level::Avx512;
@@ -93,7 +100,7 @@ fn has_avx512() -> bool {
         && std::arch::is_x86_feature_detected!("avx512bw")
 }
 
-/// Not inlined, like the others: who chooses among them stays small.
+/// Never inlined, like the other variants, to keep the dispatching caller small.
 #[inline(never)]
 fn baseline<T>(work: impl FnOnce() -> T) -> T {
     work()

@@ -1,9 +1,15 @@
-//! Who trains which task of a dataset (docs/protocol.md 7.7): pending, leased, done, pass by pass.
+//! The task queue, which assigns a dataset's tasks to workers, epoch by epoch (docs/protocol.md
+//! 7.7).
 //!
-//! Tasks are known by their *position* in the order of the pass, which [`Order`] makes of a seed. They are given out by rising position, so what is done needs no list: everything
-//! before `next` that nobody holds and that has not come back. Follow one task: [`Ledger::advance`] leases it to a session (*ahead*, it may still be given to another), then
-//! *starts* it (it stays with that session until that gives it back or ends), and takes note that it is done. A session trains a task only after a committed answer said that it is
-//! started, so each task of a pass is trained once, and more often only when its session ended before it was done.
+//! A task is identified by its *position* in the epoch's order, which [`TaskOrder`] derives from a
+//! seed. Tasks are leased in ascending position, so completed tasks need no list: they are all
+//! positions before `next` that are neither leased nor returned.
+//!
+//! [`TaskQueue::advance`] first leases a task to a session *ahead*, when it can still be
+//! reassigned. It then marks the task as *started*, after which it stays with the session until
+//! that returns it or ends. Finally it records the task as done. A session trains a task only after
+//! a committed response marks it as started, so each task is trained once per epoch, and again only
+//! if its session ended before finishing it.
 
 mod order;
 #[cfg(test)]
@@ -14,340 +20,352 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::id::SessionId;
 use crate::spec::{InvalidSpec, check_range};
 
-pub use order::Order;
+pub use order::TaskOrder;
 
-/// Most tasks of a dataset.
+/// Maximum number of tasks in a dataset.
 pub const TASKS_MAX: u32 = 1 << 24;
-/// Most passes.
-pub const PASSES_MAX: u64 = u32::MAX as u64;
-/// Most tasks that are leased or have come back at a time: what a snapshot, a command and a manifest have room for.
-pub const OUT_MAX: usize = 16_384;
-/// Most tasks that one session holds.
-pub const HELD_MAX: u32 = 4096;
-/// Most bytes of what tells one dataset from another.
+/// Maximum number of epochs.
+pub const EPOCHS_MAX: u64 = u32::MAX as u64;
+/// Maximum number of tasks that are leased or returned at once. This bounds the size of Raft
+/// snapshots, commands and manifests.
+pub const OUTSTANDING_MAX: usize = 16_384;
+/// Maximum number of started tasks per session, and likewise of tasks leased ahead.
+pub const LEASED_MAX: u32 = 4096;
+/// Maximum length of a dataset's fingerprint in bytes.
 const DATA_BYTES_MAX: u64 = 64;
-/// A step that takes so many times the median of the others' is a straggler's.
-const SLOW: u64 = 2;
+/// A worker is a straggler if its step latency exceeds the median of the others by this factor.
+const STRAGGLER_FACTOR: u64 = 2;
 
-/// What is to be trained. Workers that share a ledger agree on all of it but the passes.
+/// Describes the data to train on. Workers that share a task queue must agree on everything but the
+/// number of epochs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Plan {
-    /// Tells one dataset from another.
+    /// A fingerprint that identifies the dataset.
     pub data: String,
-    /// How many tasks it has.
+    /// The number of tasks in the dataset.
     pub tasks: u32,
-    /// How often each is trained.
-    pub passes: u64,
-    /// Of the order of tasks.
+    /// The number of epochs to train.
+    pub epochs: u64,
+    /// The seed for shuffling the tasks.
     pub seed: u64,
-    /// Or in the dataset's own order.
+    /// Whether tasks are shuffled. If not, they are trained in dataset order.
     pub shuffled: bool,
 }
 
-/// A worker's part of the job's data.
+/// The task leases and statistics of one session.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Holder {
-    /// Of the newest request that was heard.
+pub struct WorkerLeases {
+    /// The sequence number of the latest request that was applied.
     pub turn: u64,
-    /// What 95 of 100 steps took at most, in microseconds. 0: not known.
+    /// The 95th percentile of step latency in microseconds, or 0 if unknown.
     pub step_us: u64,
-    /// By position: nobody else gets them as long as the session is open and does not give them back.
+    /// The positions of started tasks. They are not reassigned until the session returns them or
+    /// ends.
     pub started: BTreeSet<u32>,
-    /// By position: may be given to another.
+    /// The positions of tasks leased ahead, which may be reassigned.
     pub ahead: BTreeSet<u32>,
-    /// How many it has done, in all passes.
+    /// The number of tasks that the session has completed, over all epochs.
     pub done: u64,
 }
 
-impl Holder {
-    fn held(&self) -> usize {
+impl WorkerLeases {
+    fn leased(&self) -> usize {
         self.started.len() + self.ahead.len()
     }
 }
 
-/// What was trained, over all passes.
+/// Training totals over all epochs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Totals {
-    /// Tasks.
+    /// The number of completed tasks.
     pub tasks: u64,
-    /// Rows in them.
+    /// The number of samples in those tasks.
     pub samples: u64,
-    /// One after the highest clock under which a task was done.
+    /// One more than the highest clock at which a task was completed.
     pub clock: u64,
 }
 
-/// The tasks of a job.
+/// The state of a job's tasks.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Ledger {
+pub struct TaskQueue {
     plan: Plan,
-    /// Tells it from those before it: what is asked of another changes nothing.
+    /// Distinguishes this queue from the job's earlier ones. Requests for another generation have
+    /// no effect.
     generation: u64,
-    /// From 0. That of the plan's passes: all is done.
-    pass: u64,
-    /// No task from this position on was given out.
+    /// The current epoch, from 0. Equals the plan's number of epochs when training is finished.
+    epoch: u64,
+    /// The first position that has never been leased in this epoch.
     next: u32,
-    /// Was given out, and came back before it was done.
+    /// Tasks that were leased and then returned unfinished.
     returned: BTreeSet<u32>,
-    holders: BTreeMap<SessionId, Holder>,
+    workers: BTreeMap<SessionId, WorkerLeases>,
     totals: Totals,
-    /// Who did the last task of the last pass.
+    /// The session that completed the last task of the last epoch.
     finished_by: Option<SessionId>,
 }
 
-/// A ledger in pieces, to be encoded. What comes back is checked by [`Ledger::from_parts`].
+/// The fields of a task queue, for serialization. [`TaskQueue::from_parts`] validates them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub struct Parts {
+pub struct TaskQueueParts {
     pub plan: Plan,
     pub generation: u64,
-    pub pass: u64,
+    pub epoch: u64,
     pub next: u32,
     pub returned: BTreeSet<u32>,
-    pub holders: BTreeMap<SessionId, Holder>,
+    pub workers: BTreeMap<SessionId, WorkerLeases>,
     pub totals: Totals,
     pub finished_by: Option<SessionId>,
 }
 
-/// What a worker did and wants. Whatever is asked twice, or late, changes something once: `turn` rises with each request.
+/// A worker's progress report and request for tasks. `turn` increases with each request, so
+/// duplicate and stale requests have no effect.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Advance {
-    /// From 1.
+    /// The request's sequence number, from 1.
     pub turn: u64,
-    /// That the positions are of.
-    pub pass: u64,
-    /// Tasks whose pushes are all acknowledged.
-    pub done: Vec<Done>,
-    /// Tasks that it does not train, or has not trained whole.
-    pub back: Vec<u32>,
-    /// So many tasks are to be started and not done.
+    /// The epoch that the positions refer to.
+    pub epoch: u64,
+    /// Tasks whose pushes have all been acknowledged.
+    pub done: Vec<CompletedTask>,
+    /// Tasks that the worker returns untrained or partially trained.
+    pub returned: Vec<u32>,
+    /// The desired number of started, unfinished tasks.
     pub started: u32,
-    /// And so many leased beyond these.
+    /// The desired number of additional tasks leased ahead.
     pub ahead: u32,
-    /// See [`Holder::step_us`].
+    /// See [`WorkerLeases::step_us`].
     pub step_us: u64,
-    /// It gives everything back and wants nothing.
+    /// Whether the worker returns all its tasks and wants no more.
     pub leave: bool,
 }
 
-/// A task that was trained.
+/// A completed task.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Done {
-    /// Which.
+pub struct CompletedTask {
+    /// The task's position in the epoch.
     pub position: u32,
-    /// Of the step that had its last row.
+    /// The clock of the step that trained the task's last sample.
     pub clock: u64,
-    /// How many it has.
+    /// The number of samples in the task.
     pub rows: u64,
 }
 
 impl Plan {
-    /// Checks bounds.
+    /// Checks that all fields are within bounds.
     ///
     /// # Errors
-    /// Names the field.
+    /// Fails with the name of the invalid field.
     pub fn validate(&self) -> Result<(), InvalidSpec> {
         check_range("data", self.data.len() as u64, 1, DATA_BYTES_MAX)?;
         check_range("tasks", self.tasks.into(), 1, TASKS_MAX.into())?;
-        check_range("passes", self.passes, 1, PASSES_MAX)
+        check_range("epochs", self.epochs, 1, EPOCHS_MAX)
     }
 
-    /// The order of the tasks in a pass.
+    /// Returns the order of the tasks in an epoch.
     #[must_use]
-    pub fn order(&self, pass: u64) -> Order {
-        Order::new(self.tasks, self.shuffled.then_some(self.seed), pass)
+    pub fn order(&self, epoch: u64) -> TaskOrder {
+        TaskOrder::new(self.tasks, self.shuffled.then_some(self.seed), epoch)
     }
 
-    /// What differs, in words, where two plans are not of the same rows in the same order.
+    /// Describes how `now` differs from this plan. Returns an empty list if both cover the same
+    /// rows in the same order.
     #[must_use]
     pub fn differences(&self, now: &Plan) -> Vec<String> {
         let mut differences = Vec::new();
         if (&self.data, self.tasks) != (&now.data, now.tasks) {
             let (was, is) = (self.tasks, now.tasks);
-            differences.push(format!("the training data has other files, or other rows in them ({was} tasks then, {is} now)"));
+            differences.push(format!(
+                "the training data has different files or rows (was {was} tasks, now {is})"
+            ));
         }
         match (self.shuffled, now.shuffled) {
             (true, true) if self.seed != now.seed => {
-                differences.push(format!("the seed was {} and is {}", self.seed, now.seed));
+                differences.push(format!("the seed changed from {} to {}", self.seed, now.seed));
             }
-            (true, false) => differences.push("the rows were shuffled and are not".into()),
-            (false, true) => differences.push("the rows were not shuffled and are".into()),
+            (true, false) => differences.push("shuffling was turned off".into()),
+            (false, true) => differences.push("shuffling was turned on".into()),
             _ => {}
         }
         differences
     }
 }
 
-impl Ledger {
-    /// Of a plan, with nothing done.
+impl TaskQueue {
+    /// Creates a queue in which no task is done.
     #[must_use]
     pub fn new(plan: Plan, generation: u64) -> Self {
-        Ledger {
+        TaskQueue {
             plan,
             generation,
-            pass: 0,
+            epoch: 0,
             next: 0,
             returned: BTreeSet::new(),
-            holders: BTreeMap::new(),
+            workers: BTreeMap::new(),
             totals: Totals::default(),
             finished_by: None,
         }
     }
 
-    /// Its steps count on from this clock: the job has trained other rows before.
+    /// Continues counting steps from `clock`, for a job that has already trained on other data.
     #[must_use]
-    pub fn after(mut self, clock: u64) -> Self {
+    pub fn starting_at_clock(mut self, clock: u64) -> Self {
         self.totals.clock = clock;
         self
     }
 
-    /// What is to be trained.
+    /// Returns the training plan.
     #[must_use]
     pub fn plan(&self) -> &Plan {
         &self.plan
     }
 
-    /// Tells it from those before it.
+    /// Returns the generation, which distinguishes this queue from the job's earlier ones.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// The pass, from 0; as many as there are when all is done.
+    /// Returns the current epoch, from 0, or the number of epochs once training is finished.
     #[must_use]
-    pub fn pass(&self) -> u64 {
-        self.pass
+    pub fn epoch(&self) -> u64 {
+        self.epoch
     }
 
-    /// Whether every task of every pass is done.
+    /// Returns true if every task of every epoch is done.
     #[must_use]
-    pub fn is_over(&self) -> bool {
-        self.pass >= self.plan.passes
+    pub fn is_finished(&self) -> bool {
+        self.epoch >= self.plan.epochs
     }
 
-    /// What was trained.
+    /// Returns the totals over all epochs.
     #[must_use]
     pub fn totals(&self) -> Totals {
         self.totals
     }
 
-    /// Who did the last task of the last pass.
+    /// Returns the session that completed the last task of the last epoch.
     #[must_use]
     pub fn finished_by(&self) -> Option<SessionId> {
         self.finished_by
     }
 
-    /// What a session has.
+    /// Returns the leases of a session.
     #[must_use]
-    pub fn holder(&self, session: SessionId) -> Option<&Holder> {
-        self.holders.get(&session)
+    pub fn leases(&self, session: SessionId) -> Option<&WorkerLeases> {
+        self.workers.get(&session)
     }
 
-    /// Tasks of the pass that are leased, and that nobody has and that are not done.
+    /// Returns the numbers of leased and of pending tasks in the current epoch.
     #[must_use]
     pub fn leased_and_pending(&self) -> (u32, u32) {
-        if self.is_over() {
+        if self.is_finished() {
             return (0, 0);
         }
-        let leased: usize = self.holders.values().map(Holder::held).sum();
+        let leased: usize = self.workers.values().map(WorkerLeases::leased).sum();
         (leased as u32, self.plan.tasks - self.next + self.returned.len() as u32)
     }
 
-    /// Tasks of the pass that are done.
+    /// Returns the number of completed tasks in the current epoch.
     #[must_use]
     pub fn done(&self) -> u32 {
         let (leased, pending) = self.leased_and_pending();
         self.plan.tasks - leased - pending
     }
 
-    /// Nothing was done and nobody holds anything.
+    /// Returns true if no task has been completed and none is leased.
     #[must_use]
     pub fn is_untouched(&self) -> bool {
-        self.totals.tasks == 0 && self.holders.values().all(|holder| holder.held() == 0)
+        self.totals.tasks == 0 && self.workers.values().all(|leases| leases.leased() == 0)
     }
 
-    /// Whoever asks for more passes gets them; fewer are none less.
-    pub fn extend(&mut self, passes: u64) {
-        if passes > self.plan.passes {
-            self.plan.passes = passes;
+    /// Raises the number of epochs. A smaller number has no effect.
+    pub fn extend(&mut self, epochs: u64) {
+        if epochs > self.plan.epochs {
+            self.plan.epochs = epochs;
             self.finished_by = None;
         }
     }
 
-    /// Takes note of what a session did, and gives it what it wants and what there is.
+    /// Records a session's progress and leases it the tasks it requests, as far as they are
+    /// available.
     pub fn advance(&mut self, session: SessionId, request: &Advance) {
-        let holder = self.holders.entry(session).or_default();
-        if request.turn <= holder.turn {
+        let leases = self.workers.entry(session).or_default();
+        if request.turn <= leases.turn {
             return;
         }
-        (holder.turn, holder.step_us) = (request.turn, request.step_us);
-        // Where it is of an earlier pass it is a repeat: that pass ended when everything in it was done.
-        if request.pass == self.pass {
+        (leases.turn, leases.step_us) = (request.turn, request.step_us);
+        // A report for an earlier epoch is a duplicate, because an epoch ends only when all its
+        // tasks are done.
+        if request.epoch == self.epoch {
             for done in &request.done {
-                if holder.started.remove(&done.position) {
-                    holder.done += 1;
+                if leases.started.remove(&done.position) {
+                    leases.done += 1;
                     self.totals.tasks += 1;
                     self.totals.samples = self.totals.samples.saturating_add(done.rows);
                     self.totals.clock = self.totals.clock.max(done.clock.saturating_add(1));
                 }
             }
-            for position in &request.back {
-                if holder.started.remove(position) || holder.ahead.remove(position) {
+            for position in &request.returned {
+                if leases.started.remove(position) || leases.ahead.remove(position) {
                     self.returned.insert(*position);
                 }
             }
         }
         if request.leave {
-            self.returned.append(&mut holder.started);
-            self.returned.append(&mut holder.ahead);
+            self.returned.append(&mut leases.started);
+            self.returned.append(&mut leases.ahead);
         }
-        if !self.is_over() && self.leased_and_pending() == (0, 0) {
-            (self.pass, self.next) = (self.pass + 1, 0);
-            self.finished_by = self.is_over().then_some(session);
+        if !self.is_finished() && self.leased_and_pending() == (0, 0) {
+            (self.epoch, self.next) = (self.epoch + 1, 0);
+            self.finished_by = self.is_finished().then_some(session);
         }
-        if !request.leave && !self.is_over() {
-            self.grant(session, request.started.min(HELD_MAX), request.ahead.min(HELD_MAX));
+        if !request.leave && !self.is_finished() {
+            self.grant(session, request.started.min(LEASED_MAX), request.ahead.min(LEASED_MAX));
         }
     }
 
-    /// Whether [`Ledger::advance`] would change more than the turn and what is said of speed.
+    /// Returns true if [`TaskQueue::advance`] would change more than the session's turn and step
+    /// latency.
     #[must_use]
     pub fn would_change(&self, session: SessionId, request: &Advance) -> bool {
-        let mut then = self.clone();
-        then.advance(session, request);
-        let default = Holder::default();
-        let now = self.holder(session).unwrap_or(&default);
-        let then_one = then.holder(session).unwrap_or(&default);
-        let same = (&then_one.started, &then_one.ahead) == (&now.started, &now.ahead);
-        // Who leaves with nothing too: what it asked for before must give it nothing any more.
+        let mut after = self.clone();
+        after.advance(session, request);
+        let default = WorkerLeases::default();
+        let now = self.leases(session).unwrap_or(&default);
+        let leases_after = after.leases(session).unwrap_or(&default);
+        let same = (&leases_after.started, &leases_after.ahead) == (&now.started, &now.ahead);
+        // Leaving counts even without tasks: it must prevent the session's delayed requests from
+        // leasing any.
         let leaves = request.leave && request.turn > now.turn;
-        !same || then_one.done != now.done || then.pass != self.pass || leaves
+        !same || leases_after.done != now.done || after.epoch != self.epoch || leaves
     }
 
     fn grant(&mut self, session: SessionId, started: u32, ahead: u32) {
-        let mut out = self.holders.values().map(Holder::held).sum();
-        while self.count(session, |holder| &holder.started) < started {
-            let own = self.holders.get_mut(&session).and_then(|holder| holder.ahead.pop_first());
+        let mut out = self.workers.values().map(WorkerLeases::leased).sum();
+        while self.count(session, |leases| &leases.started) < started {
+            let own = self.workers.get_mut(&session).and_then(|leases| leases.ahead.pop_first());
             let Some(position) =
                 own.or_else(|| self.take(&mut out)).or_else(|| self.steal(session))
             else {
                 break;
             };
-            self.holders.entry(session).or_default().started.insert(position);
+            self.workers.entry(session).or_default().started.insert(position);
         }
-        while self.count(session, |holder| &holder.ahead) < ahead {
+        while self.count(session, |leases| &leases.ahead) < ahead {
             let Some(position) = self.take(&mut out) else { break };
-            self.holders.entry(session).or_default().ahead.insert(position);
+            self.workers.entry(session).or_default().ahead.insert(position);
         }
     }
 
-    fn count(&self, session: SessionId, of: impl Fn(&Holder) -> &BTreeSet<u32>) -> u32 {
-        self.holders.get(&session).map_or(0, |holder| of(holder).len() as u32)
+    fn count(&self, session: SessionId, of: impl Fn(&WorkerLeases) -> &BTreeSet<u32>) -> u32 {
+        self.workers.get(&session).map_or(0, |leases| of(leases).len() as u32)
     }
 
-    /// A task that nobody has, where `out` are leased.
+    /// Takes a pending task, if any. `out` is the number of leased tasks, and is updated.
     fn take(&mut self, out: &mut usize) -> Option<u32> {
         let position = self.returned.pop_first().or_else(|| {
-            let new = self.next < self.plan.tasks && *out < OUT_MAX;
+            let new = self.next < self.plan.tasks && *out < OUTSTANDING_MAX;
             self.next += u32::from(new);
             new.then(|| self.next - 1)
         })?;
@@ -355,66 +373,79 @@ impl Ledger {
         Some(position)
     }
 
-    /// For who has nothing at all: a task that another has not started, from whom it would wait the longest.
+    /// If `session` has no started task, takes an unstarted one from the session that would reach
+    /// it last.
     fn steal(&mut self, session: SessionId) -> Option<u32> {
-        if self.count(session, |holder| &holder.started) > 0 {
+        if self.count(session, |leases| &leases.started) > 0 {
             return None;
         }
-        let waits = |holder: &Holder| holder.step_us.max(1).saturating_mul(holder.held() as u64);
-        let others = self.holders.iter().filter(|(id, _)| **id != session);
+        let waits =
+            |leases: &WorkerLeases| leases.step_us.max(1).saturating_mul(leases.leased() as u64);
+        let others = self.workers.iter().filter(|(id, _)| **id != session);
         let (&from, _) = others
-            .filter(|(_, holder)| !holder.ahead.is_empty())
-            .max_by_key(|(id, holder)| (waits(holder), **id))?;
-        self.holders.get_mut(&from)?.ahead.pop_last()
+            .filter(|(_, leases)| !leases.ahead.is_empty())
+            .max_by_key(|(id, leases)| (waits(leases), **id))?;
+        self.workers.get_mut(&from)?.ahead.pop_last()
     }
 
-    /// Whether a session's steps take much longer than those of the others: it is to start a task only when it has nothing else to do.
+    /// Returns true if a session is a straggler: its steps take much longer than those of the
+    /// others. It should start a task only when it is idle.
     #[must_use]
-    pub fn is_slow(&self, session: SessionId) -> bool {
-        let mine = self.holder(session).map_or(0, |holder| holder.step_us);
-        let others = self.holders.iter().filter(|(id, _)| **id != session);
+    pub fn is_straggler(&self, session: SessionId) -> bool {
+        let mine = self.leases(session).map_or(0, |leases| leases.step_us);
+        let others = self.workers.iter().filter(|(id, _)| **id != session);
         let mut others: Vec<u64> =
-            others.map(|(_, holder)| holder.step_us).filter(|&step_us| step_us > 0).collect();
+            others.map(|(_, leases)| leases.step_us).filter(|&step_us| step_us > 0).collect();
         others.sort_unstable();
         let median = others.get(others.len().saturating_sub(1) / 2);
-        median.is_some_and(|&median| mine > median.saturating_mul(SLOW))
+        median.is_some_and(|&median| mine > median.saturating_mul(STRAGGLER_FACTOR))
     }
 
-    /// A session has ended: what it held is for others.
-    pub fn give_back(&mut self, session: SessionId) {
-        if let Some(mut holder) = self.holders.remove(&session) {
-            self.returned.append(&mut holder.started);
-            self.returned.append(&mut holder.ahead);
+    /// Releases the tasks of a session that has ended, so that others can lease them.
+    pub fn release(&mut self, session: SessionId) {
+        if let Some(mut leases) = self.workers.remove(&session) {
+            self.returned.append(&mut leases.started);
+            self.returned.append(&mut leases.ahead);
         }
     }
 
-    /// As a checkpoint holds it, and as a job goes on from it: done is done, and what was held is trained again.
+    /// Returns a copy without leases, for checkpoints and restores. Completed tasks stay completed,
+    /// and leased tasks become pending.
     #[must_use]
-    pub fn without_holders(&self, generation: u64) -> Ledger {
-        let mut ledger = self.clone();
-        let sessions: Vec<SessionId> = ledger.holders.keys().copied().collect();
-        sessions.into_iter().for_each(|session| ledger.give_back(session));
-        Ledger { generation, finished_by: None, ..ledger }
+    pub fn without_leases(&self, generation: u64) -> TaskQueue {
+        let mut queue = self.clone();
+        let sessions: Vec<SessionId> = queue.workers.keys().copied().collect();
+        sessions.into_iter().for_each(|session| queue.release(session));
+        TaskQueue { generation, finished_by: None, ..queue }
     }
 
-    /// To be encoded.
+    /// Returns the queue's fields for serialization.
     #[must_use]
-    pub fn to_parts(&self) -> Parts {
-        let Ledger { plan, generation, pass, next, returned, holders, totals, finished_by } =
+    pub fn to_parts(&self) -> TaskQueueParts {
+        let TaskQueue { plan, generation, epoch, next, returned, workers, totals, finished_by } =
             self.clone();
-        Parts { plan, generation, pass, next, returned, holders, totals, finished_by }
+        TaskQueueParts { plan, generation, epoch, next, returned, workers, totals, finished_by }
     }
 
-    /// What was encoded.
+    /// Rebuilds a queue from its serialized fields.
     ///
     /// # Errors
-    /// No ledger can be like this.
-    pub fn from_parts(parts: Parts) -> Result<Ledger, InvalidSpec> {
-        let Parts { plan, generation, pass, next, returned, holders, totals, finished_by } = parts;
+    /// Fails if the fields are inconsistent.
+    pub fn from_parts(parts: TaskQueueParts) -> Result<TaskQueue, InvalidSpec> {
+        let TaskQueueParts {
+            plan,
+            generation,
+            epoch,
+            next,
+            returned,
+            workers,
+            totals,
+            finished_by,
+        } = parts;
         plan.validate()?;
-        check_range("pass", pass, 0, plan.passes)?;
+        check_range("epoch", epoch, 0, plan.epochs)?;
         check_range("next", next.into(), 0, plan.tasks.into())?;
-        let out = holders.values().flat_map(|holder| holder.started.iter().chain(&holder.ahead));
+        let out = workers.values().flat_map(|leases| leases.started.iter().chain(&leases.ahead));
         let mut seen = returned.clone();
         let (mut count, mut last) = (returned.len(), returned.last().copied());
         for &position in out {
@@ -423,10 +454,10 @@ impl Ledger {
             seen.insert(position);
         }
         if seen.len() != count || last.is_some_and(|last| last >= next) {
-            let problem = "a task is held twice, or was never given out";
+            let problem = "a task is listed twice, or was never leased";
             return Err(InvalidSpec::new("returned", problem));
         }
-        check_range("returned", count as u64, 0, OUT_MAX as u64)?;
-        Ok(Ledger { plan, generation, pass, next, returned, holders, totals, finished_by })
+        check_range("returned", count as u64, 0, OUTSTANDING_MAX as u64)?;
+        Ok(TaskQueue { plan, generation, epoch, next, returned, workers, totals, finished_by })
     }
 }

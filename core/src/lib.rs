@@ -1,13 +1,19 @@
-//! The domain of Downpour, pure: no I/O, no clock, no randomness, no async.
+//! The pure domain logic of Downpour: no I/O, clocks, randomness or async.
 //!
-//! Names: [`id`] (who and where in a log), [`spec`] (what users define), [`view`] (what the coordinator tells everybody).
-//! Where things live: [`routing`] (key → shard), [`placement`] (shard → servers), [`rebalance`] (the same by what is measured).
-//! Who waits for whom: [`consistency`] (the modes), [`clocks`] (who has finished how many steps).
-//! Exactly once: [`cells`] (what each session last did to a shard), [`lineage`] (which log positions belong to a shard's history), [`ledger`] (who trains which task).
-//! Arithmetic, bit for bit the same on every machine: [`mix`] (hashing), [`init`] (first values), [`optimizer`] (updates),
-//! [`tensor_bytes`] (raw tensors read in place). Speed alone: [`instruction_set`] (vectors), [`prefetch`] (asking for memory before it is needed), [`find_bytes`] (sixteen at once). For the simulation alone: [`planted`].
+//! - Vocabulary: [`id`] (identifiers and log positions), [`spec`] (job and variable definitions),
+//!   [`view`] (the state that coordinators publish).
+//! - Placement: [`routing`] (key to shard), [`placement`] (shard to servers), [`rebalance`] (moves
+//!   based on measured load).
+//! - Synchronization: [`consistency`] (the modes), [`clocks`] (each worker's step count).
+//! - Exactly-once semantics: [`cells`] (push deduplication), [`lineage`] (the LSNs in a shard's
+//!   history), [`ledger`] (the task queue).
+//! - Arithmetic that is bit-identical on every machine: [`mix`] (hashing), [`init`] (initial
+//!   values), [`optimizer`] (updates), [`tensor_bytes`] (raw tensors read in place).
+//! - Performance: [`instruction_set`] (SIMD dispatch), [`prefetch`] (memory prefetching),
+//!   [`find_bytes`] (SIMD byte search).
+//! - Simulation only: [`planted`] (planted bugs).
 
-// `find_bytes`, `instruction_set` and `prefetch` alone may, and say why.
+// Only `find_bytes`, `instruction_set` and `prefetch` may use unsafe code, and each explains why.
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
 

@@ -1,18 +1,20 @@
-//! Which LSNs belong to a shard's history.
+//! Tracks which LSNs belong to a shard's history.
 
 use crate::id::{Epoch, Lsn};
 
-/// The epochs of a shard's log with the last position before each: enough to say whether a position that somebody remembers was ever part of
-/// *this* history. A pull may have seen a record that died unacknowledged with its primary.
+/// The primary epochs of a shard's log, each with the last LSN before it.
+///
+/// This is enough to decide whether an LSN was ever part of *this* history. A pull may have
+/// observed an unacknowledged record that was lost with its primary.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lineage {
-    /// (epoch, LSN of the record before its first), rising.
+    /// Pairs of an epoch and the LSN before its first record, in ascending order.
     starts: Vec<(Epoch, Lsn)>,
     last: Lsn,
 }
 
 impl Lineage {
-    /// Takes note of the next record.
+    /// Appends the LSN of the next record.
     pub fn advance(&mut self, lsn: Lsn) {
         debug_assert!(lsn > self.last);
         if lsn.epoch() != self.last.epoch() {
@@ -21,13 +23,14 @@ impl Lineage {
         self.last = lsn;
     }
 
-    /// The epochs with the position before the first record of each, as [`Lineage::restore`] takes them.
+    /// Returns each epoch with the LSN before its first record, in the form that
+    /// [`Lineage::restore`] takes.
     #[must_use]
     pub fn starts(&self) -> &[(Epoch, Lsn)] {
         &self.starts
     }
 
-    /// A history that ends at `last`; none where there can be no such one.
+    /// Rebuilds a history that ends at `last`. Returns `None` if the parts are inconsistent.
     #[must_use]
     pub fn restore(starts: Vec<(Epoch, Lsn)>, last: Lsn) -> Option<Lineage> {
         let mut end = Lsn::ZERO;
@@ -42,13 +45,13 @@ impl Lineage {
         (end == last).then_some(Lineage { starts, last })
     }
 
-    /// Position of the last record.
+    /// Returns the LSN of the last record.
     #[must_use]
     pub fn last(&self) -> Lsn {
         self.last
     }
 
-    /// Whether `lsn` is a position of this history ([`Lsn::ZERO`] always is).
+    /// Returns true if `lsn` is part of this history. [`Lsn::ZERO`] always is.
     #[must_use]
     pub fn contains(&self, lsn: Lsn) -> bool {
         if lsn == Lsn::ZERO {
@@ -61,7 +64,7 @@ impl Lineage {
         lsn.count() > 0 && lsn <= end
     }
 
-    /// How many records came after `lsn`. None where it is no position of this history.
+    /// Returns the number of records after `lsn`, or `None` if `lsn` is not part of this history.
     #[must_use]
     pub fn since(&self, lsn: Lsn) -> Option<u64> {
         if !self.contains(lsn) {
@@ -83,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_that_died_with_its_primary_is_not_part_of_the_history() {
+    fn record_lost_with_its_primary_is_not_in_the_history() {
         let mut lineage = Lineage::default();
         for lsn in [Lsn::new(Epoch(1), 1), Lsn::new(Epoch(1), 2), Lsn::new(Epoch(3), 1)] {
             lineage.advance(lsn);
@@ -93,11 +96,11 @@ mod tests {
         assert!(lineage.contains(Lsn::new(Epoch(3), 1)));
         assert!(!lineage.contains(Lsn::new(Epoch(1), 3)), "lost with the primary of epoch 1");
         assert!(!lineage.contains(Lsn::new(Epoch(2), 1)), "nothing was logged in epoch 2");
-        assert!(!lineage.contains(Lsn::new(Epoch(3), 2)), "not yet");
+        assert!(!lineage.contains(Lsn::new(Epoch(3), 2)), "not logged yet");
     }
 
     #[test]
-    fn records_are_counted_over_epochs_and_only_from_what_was_part_of_the_history() {
+    fn since_counts_records_across_epochs() {
         let at = |epoch, count| Lsn::new(Epoch(epoch), count);
         let mut lineage = Lineage::default();
         assert_eq!(lineage.since(Lsn::ZERO), Some(0));
@@ -110,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_history_that_is_put_back_is_the_same_and_one_that_cannot_be_is_refused() {
+    fn restore_round_trips_and_rejects_invalid_histories() {
         let mut lineage = Lineage::default();
         assert_eq!(Lineage::restore(Vec::new(), Lsn::ZERO), Some(lineage.clone()));
         let at = |epoch, count| Lsn::new(Epoch(epoch), count);

@@ -1,7 +1,7 @@
-//! The published hash of Downpour: it decides which shard a key is on and what a new row holds, so clients, servers and
-//! foreign implementations must agree on it to the bit.
+//! Downpour's stable hash functions. They determine the shard of a key and the initial values of a
+//! row, so clients, servers and third-party implementations must match them bit for bit.
 //!
-//! Both functions, complete, in Python:
+//! A complete Python implementation of both functions:
 //!
 //! ```python
 //! def mix64(z, M=2**64 - 1):
@@ -13,11 +13,11 @@
 //!     return mix64(h)
 //! ```
 
-/// What [`mix64`] multiplies by.
+/// The multipliers of [`mix64`].
 pub const MIX: [u64; 2] = [0xBF58_476D_1CE4_E5B9, 0x94D0_49BB_1331_11EB];
-/// The basis that FNV-1a starts from where nothing is salted.
+/// The standard FNV-1a offset basis, used for unsalted hashes.
 pub const FNV_OFFSET: u64 = 0xCBF2_9CE4_8422_2325;
-/// What FNV-1a multiplies by.
+/// The FNV-1a prime.
 pub const FNV_PRIME: u64 = 0x0000_0100_0000_01B3;
 
 /// The finalizer of SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number generators", OOPSLA 2014, with
@@ -30,7 +30,7 @@ pub const fn mix64(mut z: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// FNV-1a over `bytes`, from `basis` on.
+/// Returns the FNV-1a hash of `bytes`, starting from `basis`.
 #[inline]
 #[must_use]
 pub const fn fnv1a(basis: u64, bytes: &[u8]) -> u64 {
@@ -45,7 +45,8 @@ pub const fn fnv1a(basis: u64, bytes: &[u8]) -> u64 {
     hash
 }
 
-/// The 64-bit salt of a name (of a table's group, of a variable): [`fnv1a`] over its UTF-8 bytes, then [`mix64`].
+/// Returns the 64-bit salt of a variable name or table group name: [`fnv1a`] of its UTF-8 bytes,
+/// followed by [`mix64`].
 #[must_use]
 pub const fn salt(name: &str) -> u64 {
     mix64(fnv1a(FNV_OFFSET, name.as_bytes()))
@@ -55,7 +56,7 @@ pub const fn salt(name: &str) -> u64 {
 mod tests {
     use super::*;
 
-    /// Printed by the Python in this module's documentation.
+    /// The expected values come from the Python code in the module documentation.
     #[test]
     fn golden_values() {
         for (input, output) in MIXED {

@@ -1,25 +1,32 @@
-//! The arithmetic that a shard applies to a row (or a dense block) when a gradient arrives.
+//! Optimizers: the arithmetic that a shard applies to a row or a dense block when a gradient
+//! arrives.
 //!
-//! Follow one push: the primary evaluates [`OptimizerSpec::scalars`] once per update and writes them into the log record;
-//! every replica builds an [`Update`] from the variable's definition and the record's scalars, and calls [`Update::apply_all`] for
-//! its rows with the gradients' bytes where they arrived. `row` has the loop over a row's elements, and each optimizer's file what
-//! becomes of one element.
+//! For each update, the primary evaluates [`OptimizerSpec::scalars`] once and writes the result
+//! into the log record. Every replica builds an [`Update`] from the variable's definition and those
+//! scalars, then calls [`Update::apply_all`] on its rows, reading the gradients directly from the
+//! receive buffer. The `row` module has the loop over a row's elements, and each optimizer's module
+//! defines the update of one element.
 //!
 //! # Bit identity
 //!
-//! A backup applies gradients itself, so each kernel gives the same bits on every machine: + − × ÷ √ on f32 in the order
-//! written, no fused multiply-add, no reciprocal approximation, no math library; the one reduction (sums of squares over a row, of
-//! [`RowwiseAdagrad`] and of clipping) has a fixed lane order. The compiler neither contracts nor reassociates these, so
-//! vectorising changes no bit: kernels are compiled for several instruction sets, and the machine's best one is chosen at run time.
-//! It supposes the default floating point environment: a process that turns on flush-to-zero (LibTorch can) must not apply.
+//! Backups apply gradients themselves, so each kernel must give bit-identical results on every
+//! machine. Kernels use only + − × ÷ √ on f32 in the order written, with no fused multiply-add,
+//! reciprocal approximation or math library. The only reduction, the sum of squares over a row used
+//! by [`RowwiseAdagrad`] and clipping, has a fixed lane order. The compiler neither contracts nor
+//! reassociates these operations, so vectorization does not change the result. Kernels are compiled
+//! for several instruction sets, and the best one is chosen at run time.
 //!
-//! # Numbers that are not finite
+//! This assumes the default floating-point environment. A process that enables flush-to-zero (as
+//! LibTorch can) must not apply updates.
 //!
-//! NaN and infinity are never stored. Who accepts a push refuses gradients that are not finite
-//! ([`all_finite`](crate::tensor_bytes::all_finite)). A finite gradient can still overflow (its square, or the sum): **an
-//! element whose new weight or new optimizer slots would not be finite is left as it was, weight and slots alike**, and apply
-//! returns how many there were. The whole row is left where a number that belongs to it is not finite: the accumulator of row-wise
-//! Adagrad, the norm of clipping.
+//! # Non-finite values
+//!
+//! NaN and infinity are never stored. The primary rejects pushes with non-finite gradients
+//! ([`all_finite`](crate::tensor_bytes::all_finite)), but a finite gradient can still overflow when
+//! squared or summed. **If an element's new weight or optimizer slots would not be finite, both are
+//! left unchanged**, and the apply functions return the number of skipped elements. The entire row
+//! is skipped if a per-row value is not finite: the row-wise Adagrad accumulator or the clipping
+//! norm.
 
 mod adagrad;
 mod adam;
@@ -42,58 +49,62 @@ pub use ftrl::Ftrl;
 pub use momentum::Momentum;
 pub use rms_prop::RmsProp;
 pub use rowwise_adagrad::RowwiseAdagrad;
-pub use schedule::{Course, Schedule};
+pub use schedule::{LrDecay, Schedule};
 pub use sgd::Sgd;
 pub use staleness::{Scaling, Staleness, UnknownScaling};
 
 use crate::instruction_set::InstructionSet;
 use crate::parameter::{InvalidParameter, require};
 use crate::tensor_bytes::FLOAT_BYTES;
-use row::{AsItCame, Gradient, Modified, Row};
+use row::{Gradient, Modified, Row, Unmodified};
 
-/// What a push does to a variable: plain data, part of the variable's definition.
+/// The optimizer configuration of a variable. It is plain data and part of the variable's
+/// definition.
 ///
-/// `OptimizerSpec::Sgd(sgd)`, or `sgd.into()`, is that optimizer at a constant learning rate with nothing else to it.
+/// `OptimizerSpec::Sgd(sgd)` and `sgd.into()` give that optimizer with a constant learning rate and
+/// no other options.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct OptimizerSpec {
-    /// Which optimizer, with its parameters.
+    /// The optimizer algorithm and its hyperparameters.
     pub rule: Rule,
-    /// What the clock makes of the learning rate.
+    /// The learning rate schedule, driven by the job's clock.
     pub schedule: Schedule,
-    /// What the age of the weights that a gradient was computed with makes of it.
+    /// How the learning rate is scaled down for stale gradients.
     pub staleness: Scaling,
-    /// Longest that the gradient of a row may be, for tables: a longer one is scaled down to this Euclidean norm. It comes before
-    /// everything else that is done with a gradient.
+    /// Maximum Euclidean norm of a row's gradient, for tables. A larger gradient is scaled down to
+    /// this norm before any other processing.
     pub clip_row_norm: Option<f32>,
-    /// λ: `λ·w` is added to the gradient of each weight that a push names, as `weight_decay` does in PyTorch's optimizers other
-    /// than AdamW. Rows that a push does not name do not decay. [`AdamW`] and [`Ftrl`] have a decay of their own instead.
+    /// L2 penalty λ. `λ·w` is added to the gradient of each pushed weight, like `weight_decay` in
+    /// PyTorch optimizers other than AdamW. Rows that are not pushed do not decay. [`AdamW`] and
+    /// [`Ftrl`] have their own decay parameters instead.
     pub l2_decay: f32,
 }
 
-/// Which optimizer a variable has, with its parameters.
+/// An optimizer algorithm with its hyperparameters.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Rule {
-    /// Gradient descent.
+    /// Stochastic gradient descent.
     Sgd(Sgd),
     /// Gradient descent with momentum.
     Momentum(Momentum),
-    /// A learning rate per parameter.
+    /// Adagrad, with an adaptive learning rate per parameter.
     Adagrad(Adagrad),
-    /// A learning rate per row, for tables: a block of a dense variable would count as one row.
+    /// Adagrad with an adaptive learning rate per row, meant for tables. A block of a dense
+    /// variable would count as one row.
     RowwiseAdagrad(RowwiseAdagrad),
-    /// A running mean of the gradient's square.
+    /// RMSProp, which keeps a moving average of the squared gradient.
     RmsProp(RmsProp),
-    /// Running means of the gradient and of its square.
+    /// Adam, which keeps moving averages of the gradient and its square.
     Adam(Adam),
     /// Adam with decoupled weight decay.
     AdamW(AdamW),
-    /// Follow the regularised leader: sparse weights.
+    /// FTRL (follow the regularized leader), which produces sparse weights.
     Ftrl(Ftrl),
 }
 
 macro_rules! rules {
     ($($name:ident),+) => {
-        /// The optimizers as they are most often wanted: named like the variants of [`Rule`].
+        /// Shorthand constructors for the common case, named after the variants of [`Rule`].
         #[allow(non_snake_case)]
         impl OptimizerSpec {
             $(
@@ -117,10 +128,10 @@ macro_rules! rules {
 
 rules!(Sgd, Momentum, Adagrad, RowwiseAdagrad, RmsProp, Adam, AdamW, Ftrl);
 
-/// One optimizer slot: state kept beside the parameters of a row.
+/// An optimizer slot: state that is stored alongside the parameters of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OptimizerSlot {
-    /// Name of its tensor in checkpoints.
+    /// Name of the slot's tensor in checkpoints.
     pub name: &'static str,
     shape: SlotShape,
 }
@@ -140,7 +151,7 @@ impl OptimizerSlot {
         Self { name, shape: SlotShape::PerRow }
     }
 
-    /// Floats for a row of `dim` floats.
+    /// Returns the number of floats in this slot for a row of `dim` floats.
     #[must_use]
     pub const fn width(self, dim: usize) -> usize {
         match self.shape {
@@ -150,10 +161,11 @@ impl OptimizerSlot {
     }
 }
 
-/// What the primary resolves once per update and writes into the log record, so that apply needs no clock, schedule or power.
+/// Values that the primary computes once per update and writes into the log record, so that
+/// applying the record needs no clock, schedule or exponentiation.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct StepScalars {
-    /// Learning rate of this update, the schedule and its staleness worked in.
+    /// Learning rate of this update, after the schedule and staleness scaling.
     pub learning_rate: f32,
     /// `beta1^step`; 0 for optimizers without betas.
     pub beta1_power: f64,
@@ -162,14 +174,14 @@ pub struct StepScalars {
 }
 
 impl OptimizerSpec {
-    /// An optimizer at a constant learning rate, without clipping and decay.
+    /// Creates a spec with a constant learning rate and no clipping or decay.
     #[must_use]
     pub const fn new(rule: Rule) -> Self {
-        let schedule = Schedule { warm_up_steps: 0, then: Course::Constant };
+        let schedule = Schedule { warm_up_steps: 0, then: LrDecay::Constant };
         Self { rule, schedule, staleness: Scaling::None, clip_row_norm: None, l2_decay: 0.0 }
     }
 
-    /// Refuses parameters that cannot work, and names the field.
+    /// Rejects invalid hyperparameters. The error names the invalid field.
     pub fn validate(&self) -> Result<(), InvalidParameter> {
         match &self.rule {
             Rule::Sgd(sgd) => sgd.validate(),
@@ -186,16 +198,17 @@ impl OptimizerSpec {
         if let Some(norm) = self.clip_row_norm {
             require_positive("clip_row_norm", norm)?;
         }
-        require_not_negative("l2_decay", self.l2_decay)?;
-        let own = match &self.rule {
-            Rule::AdamW(_) => Some("0 beside adam_w, which has weight_decay"),
-            Rule::Ftrl(_) => Some("0 beside ftrl, which has l2"),
+        require_non_negative("l2_decay", self.l2_decay)?;
+        let conflict = match &self.rule {
+            Rule::AdamW(_) => Some("0 with adam_w (use weight_decay instead)"),
+            Rule::Ftrl(_) => Some("0 with ftrl (use l2 instead)"),
             _ => None,
         };
-        own.map_or(Ok(()), |rule| require(self.l2_decay == 0.0, "l2_decay", self.l2_decay, rule))
+        conflict
+            .map_or(Ok(()), |rule| require(self.l2_decay == 0.0, "l2_decay", self.l2_decay, rule))
     }
 
-    /// The optimizer slots, in the order in which they lie in a row's state.
+    /// Returns the optimizer slots in the order in which a row's state stores them.
     #[must_use]
     pub const fn slots(&self) -> &'static [OptimizerSlot] {
         match &self.rule {
@@ -210,13 +223,14 @@ impl OptimizerSpec {
         }
     }
 
-    /// Floats of state beside a row of `dim` floats: the sum of the slots' widths.
+    /// Returns the number of state floats for a row of `dim` floats, which is the sum of the slot
+    /// widths.
     #[must_use]
     pub fn state_width(&self, dim: usize) -> usize {
         self.slots().iter().map(|slot| slot.width(dim)).sum()
     }
 
-    /// Writes the state of a row that was never pushed.
+    /// Writes the initial optimizer state of a row.
     pub fn init_state(&self, state: &mut [f32]) {
         state.fill(match &self.rule {
             Rule::Adagrad(adagrad) => adagrad.initial_accumulator,
@@ -225,7 +239,7 @@ impl OptimizerSpec {
         });
     }
 
-    /// The learning rate at `clock`.
+    /// Returns the learning rate at `clock`.
     #[must_use]
     pub fn learning_rate(&self, clock: u64) -> f32 {
         let base = match &self.rule {
@@ -241,9 +255,11 @@ impl OptimizerSpec {
         self.schedule.learning_rate(base, clock)
     }
 
-    /// The scalars of update number `step` of this variable on this shard, at `clock` of the job. `step` counts the pushes that this
-    /// shard applied to the variable, this one included: the first is 1 (and 0 is taken as 1). See [`Adam`] for what that means to
-    /// rows.
+    /// Returns the scalars for update number `step` of this variable on this shard, at the job's
+    /// `clock`.
+    ///
+    /// `step` counts the pushes that this shard has applied to the variable, including this one. It
+    /// starts at 1, and 0 is treated as 1. See [`Adam`] for the effect on individual rows.
     #[must_use]
     pub fn scalars(&self, step: u64, clock: u64) -> StepScalars {
         let (beta1_power, beta2_power) = match &self.rule {
@@ -255,15 +271,20 @@ impl OptimizerSpec {
         StepScalars { learning_rate: self.learning_rate(clock), beta1_power, beta2_power }
     }
 
-    /// [`OptimizerSpec::scalars`] of an update that is so stale.
+    /// Like [`OptimizerSpec::scalars`], but scales the learning rate for the given staleness.
     #[must_use]
-    pub fn scalars_of_stale(&self, step: u64, clock: u64, staleness: Staleness) -> StepScalars {
+    pub fn scalars_with_staleness(
+        &self,
+        step: u64,
+        clock: u64,
+        staleness: Staleness,
+    ) -> StepScalars {
         let scalars = self.scalars(step, clock);
         let learning_rate = self.staleness.learning_rate(scalars.learning_rate, staleness);
         StepScalars { learning_rate, ..scalars }
     }
 
-    /// The kernel for all rows of one update.
+    /// Builds the kernel that applies one update to all of its rows.
     #[must_use]
     pub fn update(&self, scalars: &StepScalars) -> Update {
         self.update_with(scalars, InstructionSet::best())
@@ -289,7 +310,7 @@ impl OptimizerSpec {
         Update { kernel, modified, instructions }
     }
 
-    /// [`Update::apply`] for a single row or block.
+    /// Builds the update and calls [`Update::apply`] on a single row or block.
     pub fn apply(
         &self,
         scalars: &StepScalars,
@@ -301,7 +322,7 @@ impl OptimizerSpec {
     }
 }
 
-/// An optimizer with everything that is constant over the rows of one update worked out.
+/// An optimizer kernel with all per-update constants precomputed.
 #[derive(Debug, Clone, Copy)]
 pub struct Update {
     kernel: Kernel,
@@ -321,29 +342,42 @@ enum Kernel {
 }
 
 impl Update {
-    /// Applies one gradient to one row (or block) of `dim` floats in place and returns how many of its elements were left as
-    /// they were because their new values would not be finite.
+    /// Applies a gradient in place to one row or block of `dim` floats. Returns the number of
+    /// elements that were skipped because their new values would not be finite.
     ///
-    /// `gradient` holds `dim` little-endian f32 at any alignment; `state` holds the optimizer slots one after the other.
+    /// `gradient` holds `dim` little-endian f32 values at any alignment. `state` holds the
+    /// optimizer slots consecutively.
     ///
     /// # Panics
     ///
-    /// If the lengths do not belong together: who decodes a record checks them against the variable's definition.
+    /// Panics if the lengths do not match. The code that decodes a record must check them against
+    /// the variable's definition.
     pub fn apply(&self, weights: &mut [f32], state: &mut [f32], gradient: &[u8]) -> u32 {
-        assert_eq!(gradient.len(), weights.len() * FLOAT_BYTES, "bytes of the gradient");
+        assert_eq!(
+            gradient.len(),
+            weights.len() * FLOAT_BYTES,
+            "gradient length must match the row"
+        );
         self.run(std::iter::once(Row { weights, state, bytes: gradient })) as u32
     }
 
-    /// [`Update::apply`] for rows of `dim` weights, each followed by its slots, whose gradients lie one after the other. The kernel is chosen once for all: for a
-    /// short row that takes longer than its arithmetic.
+    /// Like [`Update::apply`], for many rows. Each row has `dim` weights followed by its slots, and
+    /// `gradients` holds the rows' gradients consecutively. The kernel is dispatched once for all
+    /// rows, because dispatch costs more than the arithmetic of a short row.
     ///
     /// # Panics
     ///
-    /// If there is not one gradient for each row, or a row's slots do not belong to its weights.
+    /// Panics if there is not exactly one gradient per row, or if a row's slots do not match its
+    /// weights.
     pub fn apply_all(&self, dim: usize, rows: &mut [&mut [f32]], gradients: &[u8]) -> u64 {
-        assert_eq!(gradients.len(), rows.len() * dim * FLOAT_BYTES, "bytes of the gradients");
+        assert_eq!(
+            gradients.len(),
+            rows.len() * dim * FLOAT_BYTES,
+            "gradient length must match the rows"
+        );
         match dim {
-            // Where the compiler knows that a row is one group, no loop is left of it.
+            // When the compiler knows that a row is exactly one group, it eliminates the inner
+            // loop.
             row::WIDE => self.run(row::with_gradients(|| row::WIDE, rows, gradients)),
             _ => self.run(row::with_gradients(move || dim, rows, gradients)),
         }
@@ -363,7 +397,7 @@ impl Update {
 
     fn run_kernel<'a>(&self, kernel: impl row::Kernel, rows: impl Iterator<Item = Row<'a>>) -> u64 {
         match self.modified {
-            None => self.run_with(kernel, AsItCame, rows),
+            None => self.run_with(kernel, Unmodified, rows),
             Some(modified) => self.run_with(kernel, modified, rows),
         }
     }
@@ -379,7 +413,7 @@ impl Update {
             move || {
                 let mut skipped = 0;
                 for row in rows {
-                    skipped += match gradient.of_row(&row) {
+                    skipped += match gradient.for_row(&row) {
                         Some(gradient) => u64::from(kernel.apply(row, gradient)),
                         None => row.weights.len() as u64,
                     };
@@ -390,7 +424,7 @@ impl Update {
     }
 }
 
-/// `base^exponent` by repeated squaring, from the lowest bit of the exponent up.
+/// Computes `base^exponent` by repeated squaring, starting at the lowest bit of the exponent.
 fn power(mut base: f64, mut exponent: u64) -> f64 {
     let mut result = 1.0;
     while exponent > 0 {
@@ -403,12 +437,13 @@ fn power(mut base: f64, mut exponent: u64) -> f64 {
     result
 }
 
-/// Any finite learning rate: 0 freezes, and a negative one climbs (counting rows use −1).
+/// Accepts any finite learning rate. Zero freezes the weights, and a negative rate ascends the
+/// gradient (rows used as counters have −1).
 fn require_learning_rate(field: &'static str, value: f32) -> Result<(), InvalidParameter> {
     require(value.is_finite(), field, value, "finite")
 }
 
-fn require_not_negative(field: &'static str, value: f32) -> Result<(), InvalidParameter> {
+fn require_non_negative(field: &'static str, value: f32) -> Result<(), InvalidParameter> {
     require(value.is_finite() && value >= 0.0, field, value, "finite and at least 0")
 }
 
@@ -416,6 +451,6 @@ fn require_positive(field: &'static str, value: f32) -> Result<(), InvalidParame
     require(value.is_finite() && value > 0.0, field, value, "finite and above 0")
 }
 
-fn require_share(field: &'static str, value: f64) -> Result<(), InvalidParameter> {
+fn require_fraction(field: &'static str, value: f64) -> Result<(), InvalidParameter> {
     require((0.0..1.0).contains(&value), field, value, "at least 0 and below 1")
 }

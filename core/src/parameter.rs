@@ -1,22 +1,22 @@
-//! What is wrong with a number that a user gave in the definition of a variable.
+//! Validation of the numeric parameters in a variable's definition.
 
-/// A parameter of an optimizer or of an initial value that cannot be used.
+/// An invalid parameter of an optimizer or initializer.
 #[derive(Debug, Clone, Copy, PartialEq, thiserror::Error)]
 #[error("{field} is {value}, but must be {rule}")]
 pub struct InvalidParameter {
-    /// Path of the field as its user knows it, for example `adam.beta1`.
+    /// The user-facing path of the field, for example `adam.beta1`.
     pub field: &'static str,
-    /// What was given.
+    /// The invalid value.
     pub value: f64,
-    /// What is accepted, in words that follow "must be".
+    /// The requirement, phrased to follow "must be".
     pub rule: &'static str,
 }
 
 pub(crate) fn require(
-    holds: bool,
+    valid: bool,
     field: &'static str,
     value: impl Into<f64>,
     rule: &'static str,
 ) -> Result<(), InvalidParameter> {
-    if holds { Ok(()) } else { Err(InvalidParameter { field, value: value.into(), rule }) }
+    if valid { Ok(()) } else { Err(InvalidParameter { field, value: value.into(), rule }) }
 }

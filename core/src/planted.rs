@@ -1,65 +1,69 @@
-//! Bugs that the simulation (docs/simulation.md) puts back, to show that it finds them. In every other build [`planted`] is false and costs nothing.
+//! Planted bugs, which the simulation (docs/simulation.md) enables to prove that it detects them.
+//! In all other builds, [`planted`] is a constant `false` and costs nothing.
 
-/// A way to break a promise.
+/// A planted bug that violates an invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     /// A push is acknowledged before the backups have it.
     AckBeforeBackup,
-    /// A repeated push is acknowledged before the first one is committed.
+    /// A duplicate push is acknowledged before the original is committed.
     RepeatBeforeCommit,
-    /// A new primary serves without fencing and levelling the other members.
-    SkipFenceAndLevel,
+    /// A new primary serves without fencing the other replicas and catching them up.
+    SkipFenceAndCatchUp,
     /// A server outside the in-sync set is promoted.
     PromoteOutsider,
-    /// A server that restarts empty under its old name is taken for the one that it was.
+    /// A server that restarts empty under its old name is mistaken for its previous incarnation.
     KeepIncarnation,
     /// A shard forgets that a session was closed.
     DropClosedMark,
-    /// A Raft message leaves before what it promises is on the disk.
+    /// A Raft message is sent before the state that it depends on is persisted.
     SendBeforeDisk,
-    /// Files of a checkpoint have the same name in every tenure, and are overwritten: also by a primary that was replaced.
+    /// Checkpoint files have the same name in every primary epoch, so a deposed primary can
+    /// overwrite them.
     StaleCheckpoint,
-    /// Rows of a cut come with the optimizer slots of a later moment.
-    SlotsOfAnotherMoment,
-    /// A copy of a shard lacks the cells.
-    ForgetCells,
-    /// A server that the coordinators do not hear goes on for ever.
+    /// Snapshot rows carry optimizer slots from a later point in time.
+    TornSnapshotSlots,
+    /// A shard snapshot omits the dedup table.
+    ForgetDedupTable,
+    /// A server that the coordinators cannot reach keeps serving forever.
     ForgetIsolation,
-    /// A push is acknowledged by fewer members than the job wants.
+    /// A push is acknowledged with fewer in-sync replicas than the job requires.
     IgnoreMinInSync,
-    /// A shard does not note that an older session was closed after a younger one.
+    /// A shard ignores the closing of an older session after a newer one was closed.
     CloseOnlyNewest,
-    /// Coordinators that start from a snapshot give the numbers of closed sessions again.
+    /// Coordinators that start from a snapshot reuse the IDs of closed sessions.
     ReuseSessionNumbers,
-    /// Of several shards that a server does not serve, a pull asks only the last again.
-    PullAgainOnlyLast,
-    /// A shard that may only be unreachable is set back while who has it may still acknowledge.
-    SetBackTooEarly,
+    /// When a server does not serve several of a pull's shards, the client retries only the last
+    /// one.
+    RetryOnlyLastShard,
+    /// A shard that may only be unreachable is rolled back while its primary can still acknowledge
+    /// pushes.
+    RollBackTooEarly,
 }
 
 impl Bug {
-    /// All of them, with their names on the command line.
+    /// All bugs, with their command-line names.
     pub const ALL: [(&'static str, Bug); 16] = [
         ("ack-before-backup", Bug::AckBeforeBackup),
         ("repeat-before-commit", Bug::RepeatBeforeCommit),
-        ("skip-fence-and-level", Bug::SkipFenceAndLevel),
+        ("skip-fence-and-level", Bug::SkipFenceAndCatchUp),
         ("promote-outsider", Bug::PromoteOutsider),
         ("keep-incarnation", Bug::KeepIncarnation),
         ("drop-closed-mark", Bug::DropClosedMark),
         ("send-before-disk", Bug::SendBeforeDisk),
         ("stale-checkpoint", Bug::StaleCheckpoint),
-        ("slots-of-another-moment", Bug::SlotsOfAnotherMoment),
-        ("forget-cells", Bug::ForgetCells),
+        ("slots-of-another-moment", Bug::TornSnapshotSlots),
+        ("forget-cells", Bug::ForgetDedupTable),
         ("forget-isolation", Bug::ForgetIsolation),
         ("ignore-min-in-sync", Bug::IgnoreMinInSync),
         ("close-only-newest", Bug::CloseOnlyNewest),
         ("reuse-session-numbers", Bug::ReuseSessionNumbers),
-        ("pull-again-only-last", Bug::PullAgainOnlyLast),
-        ("set-back-too-early", Bug::SetBackTooEarly),
+        ("pull-again-only-last", Bug::RetryOnlyLastShard),
+        ("set-back-too-early", Bug::RollBackTooEarly),
     ];
 }
 
-/// Whether the promise is to be broken.
+/// Returns true if the bug is enabled, which it never is outside the simulation.
 #[cfg(not(downpour_sim))]
 #[must_use]
 #[inline(always)]
@@ -70,14 +74,14 @@ pub const fn planted(_: Bug) -> bool {
 #[cfg(downpour_sim)]
 static PLANTED: std::sync::OnceLock<Bug> = std::sync::OnceLock::new();
 
-/// Whether the promise is to be broken.
+/// Returns true if `bug` is enabled.
 #[cfg(downpour_sim)]
 #[must_use]
 pub fn planted(bug: Bug) -> bool {
     PLANTED.get() == Some(&bug)
 }
 
-/// Breaks one promise from here on.
+/// Enables `bug` for the rest of the process. Only the first call has an effect.
 #[cfg(downpour_sim)]
 pub fn plant(bug: Bug) {
     PLANTED.get_or_init(|| bug);

@@ -1,76 +1,81 @@
-//! Asking for memory before it is needed.
+//! Software prefetching.
 
 #![allow(unsafe_code)]
 
 use std::sync::LazyLock;
 
-/// Bytes of a cache line.
+/// Size of a cache line, in bytes.
 const LINE_BYTES: usize = 64;
 
-/// Which cache a line is brought into, as x86 numbers them.
-const FIRST_CACHE: i32 = 3;
-const SECOND_CACHE: i32 = 1;
+/// The x86 locality hints that select the cache to prefetch into.
+const L1_HINT: i32 = 3;
+const L2_HINT: i32 = 1;
 
-/// `place` may be anything: this changes nothing but speed.
+/// Prefetches `address`, which need not be valid. This affects only performance.
 #[inline(always)]
-fn ask<const CACHE: i32, T>(place: *const T) {
+fn prefetch_into<const CACHE: i32, T>(address: *const T) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
-    // SAFETY: SSE is part of x86-64, and a prefetch neither faults nor reads what the program can see.
+    // SAFETY: SSE is part of x86-64, and a prefetch never faults and has no effect that the program
+    // can observe.
     unsafe {
-        std::arch::x86_64::_mm_prefetch::<CACHE>(place.cast());
+        std::arch::x86_64::_mm_prefetch::<CACHE>(address.cast());
     }
     #[cfg(not(all(target_arch = "x86_64", not(miri))))]
-    let _ = place;
+    let _ = address;
 }
 
-/// Asks for the cache line of `place`, which may be anything: it changes nothing but speed. Into the second cache: more such requests can be on their way
-/// than into the first.
+/// Prefetches the cache line of `address` into the L2 cache, which allows more outstanding requests
+/// than L1. The address need not be valid.
 #[inline(always)]
-pub fn prefetch<T>(place: *const T) {
-    ask::<SECOND_CACHE, T>(place);
+pub fn prefetch<T>(address: *const T) {
+    prefetch_into::<L2_HINT, T>(address);
 }
 
-/// The same into the first cache, for a few lines that are read in a moment. Many at once are for [`Prefetcher`].
+/// Prefetches the cache line of `address` into the L1 cache. Use this for a few lines that are
+/// about to be read, and [`Prefetcher`] for many lines.
 #[inline(always)]
-pub fn prefetch_near<T>(place: *const T) {
-    ask::<FIRST_CACHE, T>(place);
+pub fn prefetch_near<T>(address: *const T) {
+    prefetch_into::<L1_HINT, T>(address);
 }
 
-/// Asks for many lines at once, into the cache that is faster for that on this machine (docs/measurements.md, "Which cache").
+/// Prefetches many lines at once, into the cache level that is faster for this on the current CPU.
 ///
-/// On an Ice Lake that is the first. A Zen 4 drops a quarter to a half of such requests for its first cache, and each of these lines is then waited for by
-/// itself; those for the second it keeps.
+/// On Ice Lake that is L1. Zen 4 drops a quarter to a half of such L1 requests, and each dropped
+/// line then stalls separately. It does not drop L2 requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Prefetcher {
-    into_first: bool,
+    into_l1: bool,
 }
 
 impl Prefetcher {
-    /// That of this machine. Detection is cached: this costs a load.
+    /// Returns the prefetcher for this CPU. Detection is cached, so this costs one load.
     #[inline]
     #[must_use]
     pub fn best() -> Self {
-        static BEST: LazyLock<Prefetcher> = LazyLock::new(|| Prefetcher::of(&vendor()));
+        static BEST: LazyLock<Prefetcher> = LazyLock::new(|| Prefetcher::for_vendor(&vendor()));
         *BEST
     }
 
-    /// The second cache costs a tenth where the first would do, the first a half where it does not: who is not known gets the second.
-    fn of(vendor: &[u8]) -> Self {
-        Prefetcher { into_first: vendor == b"GenuineIntel" }
+    /// Unknown vendors get L2. Choosing L2 wrongly costs about 10%, while choosing L1 wrongly costs
+    /// about 50%.
+    fn for_vendor(vendor: &[u8]) -> Self {
+        Prefetcher { into_l1: vendor == b"GenuineIntel" }
     }
 
-    /// Asks for the line of `place`, which may be anything.
+    /// Prefetches the cache line of `address`, which need not be valid.
     #[inline(always)]
-    pub fn line<T>(self, place: *const T) {
-        if self.into_first { prefetch_near(place) } else { prefetch(place) }
+    pub fn line<T>(self, address: *const T) {
+        if self.into_l1 { prefetch_near(address) } else { prefetch(address) }
     }
 
-    /// Asks for every line that holds some of the `count` elements from `first` on. They need not exist.
+    /// Prefetches every cache line that overlaps the `count` elements starting at `first`. The
+    /// range need not be valid.
     #[inline(always)]
     pub fn range<T>(self, first: *const T, count: usize) {
         let mut line = first.cast::<u8>().map_addr(|address| address & !(LINE_BYTES - 1));
         let end = first.wrapping_add(count).cast();
-        // Not a counted loop: the compiler would unroll it, and then lookups take a third longer (measured).
+        // Avoid a counted loop: the compiler would unroll it, which was measured to make lookups
+        // take a third longer.
         while line < end {
             self.line(line);
             line = line.wrapping_add(LINE_BYTES);
@@ -78,12 +83,12 @@ impl Prefetcher {
     }
 }
 
-/// Who made the processor, as it says itself; nothing where it cannot be asked.
+/// Returns the CPUID vendor string, or an empty string if CPUID is unavailable.
 fn vendor() -> Vec<u8> {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
     {
-        // SAFETY: every x86-64 answers leaf 0.
-        #[allow(unused_unsafe, reason = "older compilers that are supported ask for it")]
+        // SAFETY: every x86-64 CPU supports CPUID leaf 0.
+        #[allow(unused_unsafe, reason = "older supported compilers require it")]
         let name = unsafe { std::arch::x86_64::__cpuid(0) };
         [name.ebx, name.edx, name.ecx].map(u32::to_le_bytes).concat()
     }
@@ -96,19 +101,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_intel_gets_the_first_cache() {
-        assert!(Prefetcher::of(b"GenuineIntel").into_first);
-        assert!(!Prefetcher::of(b"AuthenticAMD").into_first);
-        assert!(!Prefetcher::of(b"").into_first);
+    fn only_intel_prefetches_into_l1() {
+        assert!(Prefetcher::for_vendor(b"GenuineIntel").into_l1);
+        assert!(!Prefetcher::for_vendor(b"AuthenticAMD").into_l1);
+        assert!(!Prefetcher::for_vendor(b"").into_l1);
     }
 
     #[test]
     #[cfg(all(target_arch = "x86_64", target_os = "linux", not(miri)))]
-    fn the_vendor_is_the_one_that_the_system_names() {
-        let told = std::fs::read_to_string("/proc/cpuinfo").expect("Linux has it");
-        let named = told.lines().find_map(|line| line.strip_prefix("vendor_id")?.split_once(": "));
+    fn vendor_matches_proc_cpuinfo() {
+        let cpuinfo =
+            std::fs::read_to_string("/proc/cpuinfo").expect("Linux provides /proc/cpuinfo");
+        let named =
+            cpuinfo.lines().find_map(|line| line.strip_prefix("vendor_id")?.split_once(": "));
         let (_, named) = named.expect("a vendor");
         assert_eq!(vendor(), named.as_bytes());
-        assert_eq!(Prefetcher::best(), Prefetcher::of(named.as_bytes()));
+        assert_eq!(Prefetcher::best(), Prefetcher::for_vendor(named.as_bytes()));
     }
 }

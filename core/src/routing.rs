@@ -1,12 +1,13 @@
-//! Key → shard, and where each shard is.
+//! Maps keys to shards, and describes where each shard is.
 
 use crate::id::{Epoch, ServerRef, ShardId};
 use crate::instruction_set::InstructionSet;
 use crate::mix::mix64;
 use crate::tensor_bytes;
 
-/// The shard of a key (or of a block number of a dense variable). `salt` is [`crate::mix::salt`] of the name of the table's group, or of
-/// the dense variable's name: one hot key in many tables does not land on one shard each time.
+/// Returns the shard of a key, or of a dense variable's block id. `salt` is the
+/// [`crate::mix::salt`] of the table's group or of the dense variable's name, so that a key that is
+/// hot in many tables does not always map to the same shard.
 #[inline]
 #[must_use]
 pub fn shard_of(key: u64, salt: u64, shards: u32) -> ShardId {
@@ -14,7 +15,7 @@ pub fn shard_of(key: u64, salt: u64, shards: u32) -> ShardId {
     ShardId((scaled >> 64) as u32)
 }
 
-/// The number of the [`shard_of`] each key. Several are looked at at once.
+/// Returns the [`shard_of`] each key, computed with SIMD.
 #[must_use]
 pub fn shards_of(keys: &[u64], salt: u64, shards: u32) -> Vec<u32> {
     let mut numbers = vec![0; keys.len()];
@@ -23,7 +24,8 @@ pub fn shards_of(keys: &[u64], salt: u64, shards: u32) -> Vec<u32> {
         #[inline(always)]
         move || {
             for (number, key) in out.iter_mut().zip(keys) {
-                // The same product by halves: vectors have none of 128 bits.
+                // Compute the same product from 32-bit halves, because SIMD has no 128-bit
+                // multiplication.
                 let (hash, shards) = (mix64(key ^ salt), u64::from(shards));
                 let carry = ((hash & 0xFFFF_FFFF) * shards) >> 32;
                 *number = (((hash >> 32) * shards + carry) >> 32) as u32;
@@ -33,7 +35,7 @@ pub fn shards_of(keys: &[u64], salt: u64, shards: u32) -> Vec<u32> {
     numbers
 }
 
-/// Whether [`shard_of`] is `shard` for every key of a raw tensor (u64, little-endian). Several keys are looked at at once.
+/// Returns true if every key in a raw tensor (little-endian `u64`) belongs to `shard`. Uses SIMD.
 #[must_use]
 pub fn all_on(shard: ShardId, keys: &[u8], salt: u64, shards: u32) -> bool {
     if shard.0 >= shards {
@@ -54,52 +56,56 @@ pub fn all_on(shard: ShardId, keys: &[u8], salt: u64, shards: u32) -> bool {
     )
 }
 
-/// Where a shard is: committed state of the coordinator.
+/// The placement of a shard, as committed by the coordinators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardRoute {
-    /// Tenure of the primary.
+    /// The current primary epoch.
     pub epoch: Epoch,
-    /// Rises with every change of `in_sync`, of `joining` and of `moving`.
+    /// Increases with every change to `in_sync`, `learner` or `moving`.
     pub set_version: u64,
-    /// None when the shard is lost.
+    /// The primary, or `None` if the shard is lost.
     pub primary: Option<ServerRef>,
-    /// Members that must have a push before it is acknowledged, sorted; the primary is among them. Empty when the shard is lost.
+    /// The replicas that must have a push before it is acknowledged, sorted and including the
+    /// primary. Empty if the shard is lost.
     pub in_sync: Vec<ServerRef>,
-    /// Who is to become a member: the primary copies the shard to it and then adds it. It is in no set, and counts for nothing until then.
-    pub joining: Option<ServerRef>,
-    /// A copy that is to move. How far that is follows from the rest: see [`ShardRoute::step`].
+    /// A server that is catching up to become a replica. The primary sends it a snapshot and then
+    /// adds it to the in-sync set. Until then it does not count as a replica.
+    pub learner: Option<ServerRef>,
+    /// The move in progress, if any. Its stage is derived from the other fields; see
+    /// [`ShardRoute::step`].
     pub moving: Option<Move>,
 }
 
-/// A copy of a shard that is to go from one server to another: the new one joins, becomes the primary if the old one was it, and then the old one leaves.
+/// A move of a replica between servers. The destination joins as a learner, becomes the primary if
+/// the source was, and then the source is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Move {
-    /// Who holds it, and will not.
+    /// The server that gives up the replica.
     pub from: ServerRef,
-    /// Who will hold it.
+    /// The server that receives the replica.
     pub to: ServerRef,
 }
 
-/// What a move waits for.
+/// The stage of a move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MoveStep {
-    /// Its turn.
+    /// Waiting for the transfer to start.
     Queued,
-    /// The copy, and its addition to the in-sync set.
+    /// Waiting for the snapshot transfer and for the destination to enter the in-sync set.
     Copying,
-    /// The committed change of primary: up to here it can be undone.
+    /// Waiting for the change of primary to be committed. The move can be canceled until then.
     Promotion,
-    /// The primary, which has the old one removed when it serves.
+    /// Waiting for the primary to remove the source replica, which it does once it is serving.
     Removal,
 }
 
 impl ShardRoute {
-    /// What the move of this shard waits for; none if there is no move.
+    /// Returns the stage of this shard's move, or `None` if there is no move.
     #[must_use]
     pub fn step(&self) -> Option<MoveStep> {
         let Move { from, to } = self.moving?;
         Some(if !self.in_sync.contains(&to) {
-            if self.joining == Some(to) { MoveStep::Copying } else { MoveStep::Queued }
+            if self.learner == Some(to) { MoveStep::Copying } else { MoveStep::Queued }
         } else if self.primary == Some(from) {
             MoveStep::Promotion
         } else {
@@ -107,7 +113,8 @@ impl ShardRoute {
         })
     }
 
-    /// The member that the primary is to have removed, of a job that wants `replicas` copies. One that is still needed stays until another has joined.
+    /// Returns the replica that the primary should remove, given the job's replication factor. A
+    /// replica that is still needed stays until another has joined.
     #[must_use]
     pub fn leaving(&self, replicas: u32) -> Option<ServerRef> {
         let spare = self.in_sync.len() > replicas as usize;
@@ -115,22 +122,22 @@ impl ShardRoute {
         self.in_sync.contains(&moving.from).then_some(moving.from)
     }
 
-    /// The members without who is about to leave.
+    /// Returns the in-sync replicas, except one that is about to be removed.
     pub fn staying(&self) -> impl Iterator<Item = ServerRef> + '_ {
         let arrived = self.moving.filter(|moving| self.in_sync.contains(&moving.to));
         let leaving = arrived.map(|moving| moving.from);
-        self.in_sync.iter().copied().filter(move |member| Some(*member) != leaving)
+        self.in_sync.iter().copied().filter(move |replica| Some(*replica) != leaving)
     }
 
-    /// Every member of the last in-sync set is known dead.
+    /// Returns true if every replica in the last in-sync set is marked dead.
     #[must_use]
     pub fn lost(&self) -> bool {
         self.primary.is_none()
     }
 
-    /// The in-sync members but `server`.
+    /// Returns the in-sync replicas other than `server`.
     pub fn others(&self, server: ServerRef) -> impl Iterator<Item = ServerRef> + '_ {
-        self.in_sync.iter().copied().filter(move |member| *member != server)
+        self.in_sync.iter().copied().filter(move |replica| *replica != server)
     }
 }
 
@@ -146,13 +153,13 @@ mod tests {
         }
 
         #[test]
-        fn many_keys_at_once_have_the_shards_of_each(keys: Vec<u64>, salt: u64, shards: u32) {
+        fn shards_of_matches_shard_of(keys: Vec<u64>, salt: u64, shards: u32) {
             let each: Vec<u32> = keys.iter().map(|&key| shard_of(key, salt, shards).0).collect();
             prop_assert_eq!(shards_of(&keys, salt, shards), each);
         }
 
         #[test]
-        fn one_key_of_another_shard_is_found_at_every_place(key: u64, other: u64, salt: u64, shards in 1u32..8, at in 0usize..37) {
+        fn all_on_detects_a_foreign_key_at_any_position(key: u64, other: u64, salt: u64, shards in 1u32..8, at in 0usize..37) {
             let mut keys = [key.to_le_bytes(); 37];
             keys[at] = other.to_le_bytes();
             for shard in (0..=shards).map(ShardId) {

@@ -1,19 +1,20 @@
-//! How the floats of a table's rows travel between clients and servers. Servers compute and keep f32 in any case.
+//! The wire format of table rows between clients and servers. Servers always compute and store f32.
 
 use crate::tensor_bytes::FLOAT_BYTES;
 
-/// The floats of rows and of their gradients on the wire.
+/// The float type of rows and their gradients on the wire.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RowFormat {
-    /// 32 bits: nothing is lost.
+    /// 32-bit floats, without loss.
     #[default]
     F32,
-    /// bfloat16, the upper half of an f32, rounded to the nearest (ties to even): half the bytes, 8 bits of precision.
+    /// bfloat16: the upper half of an f32, rounded to nearest (ties to even). It halves the size
+    /// and keeps 8 bits of precision.
     Bf16,
 }
 
 impl RowFormat {
-    /// Bytes of one float.
+    /// Returns the size of one float, in bytes.
     #[must_use]
     pub const fn float_bytes(self) -> usize {
         match self {
@@ -22,13 +23,13 @@ impl RowFormat {
         }
     }
 
-    /// Bytes of a row of `dim` floats.
+    /// Returns the size of a row of `dim` floats, in bytes.
     #[must_use]
     pub const fn row_bytes(self, dim: usize) -> usize {
         dim * self.float_bytes()
     }
 
-    /// Its name in commands and definitions.
+    /// Returns the name used in commands and variable definitions.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -38,14 +39,15 @@ impl RowFormat {
     }
 }
 
-/// The nearest bfloat16, ties to even. A finite number stays finite (the largest become the largest bfloat16), NaN stays NaN.
+/// Rounds to the nearest bfloat16, ties to even. Finite values stay finite by saturating at the
+/// largest bfloat16, and NaN stays NaN.
 #[must_use]
 #[inline]
 pub const fn to_bf16(value: f32) -> u16 {
     let bits = value.to_bits();
     let upper = (bits >> 16) as u16;
     if !value.is_finite() {
-        // The upper half of a NaN may be that of an infinity.
+        // Truncating a NaN could produce an infinity, so set a mantissa bit.
         return if value.is_nan() { upper | 1 << 6 } else { upper };
     }
     let rounded = ((bits as u64 + 0x7FFF + (upper & 1) as u64) >> 16) as u16;
@@ -53,14 +55,14 @@ pub const fn to_bf16(value: f32) -> u16 {
     if rounded & 0x7F80 == 0x7F80 { upper } else { rounded }
 }
 
-/// Exact.
+/// Converts a bfloat16 to f32 exactly.
 #[must_use]
 #[inline]
 pub const fn from_bf16(bits: u16) -> f32 {
     f32::from_bits((bits as u32) << 16)
 }
 
-/// Whether every bfloat16 of a raw tensor is finite.
+/// Returns true if every bfloat16 in a raw tensor is finite.
 #[must_use]
 pub fn all_finite_bf16(bytes: &[u8]) -> bool {
     const EXPONENT: u16 = 0x7F80;
@@ -78,25 +80,25 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_nearest_bfloat16_is_found(bits: u32) {
+        fn to_bf16_rounds_to_nearest(bits: u32) {
             let value = f32::from_bits(bits);
             let near = from_bf16(to_bf16(value));
             prop_assert_eq!(near.is_nan(), value.is_nan());
             prop_assert_eq!(near.is_finite(), value.is_finite());
             if value.is_finite() {
                 let error = (f64::from(near) - f64::from(value)).abs();
-                for neighbour in [to_bf16(value).wrapping_sub(1), to_bf16(value).wrapping_add(1)] {
-                    let other = from_bf16(neighbour);
+                for neighbor in [to_bf16(value).wrapping_sub(1), to_bf16(value).wrapping_add(1)] {
+                    let other = from_bf16(neighbor);
                     if other.is_finite() {
-                        let of_other = (f64::from(other) - f64::from(value)).abs();
-                        prop_assert!(error < of_other || (error == of_other && to_bf16(value) & 1 == 0));
+                        let other_error = (f64::from(other) - f64::from(value)).abs();
+                        prop_assert!(error < other_error || (error == other_error && to_bf16(value) & 1 == 0));
                     }
                 }
             }
         }
 
         #[test]
-        fn what_is_a_bfloat16_stays_as_it_is(bits: u16) {
+        fn bf16_values_round_trip(bits: u16) {
             let value = from_bf16(bits);
             prop_assert!(value.is_nan() || to_bf16(value) == bits);
             prop_assert_eq!(all_finite_bf16(&bits.to_le_bytes()), value.is_finite());
@@ -104,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn ties_go_to_the_even_neighbour_and_the_largest_stay_finite() {
+    fn ties_round_to_even_and_largest_values_stay_finite() {
         assert_eq!(to_bf16(1.0 + 1.0 / 256.0), to_bf16(1.0));
         assert_eq!(from_bf16(to_bf16(1.0 + 3.0 / 256.0)), 1.0 + 1.0 / 64.0);
         assert_eq!(to_bf16(f32::MAX), 0x7F7F);

@@ -1,4 +1,4 @@
-//! What users define: jobs and their variables.
+//! The definitions of jobs and variables.
 
 use thiserror::Error;
 
@@ -10,37 +10,38 @@ use crate::parameter::InvalidParameter;
 use crate::routing::shard_of;
 use crate::row_format::RowFormat;
 
-/// Most characters of a name.
+/// Maximum length of a name.
 pub const NAME_BYTES_MAX: usize = 200;
-/// Most shards of a job.
+/// Maximum number of shards in a job.
 pub const SHARDS_MAX: u32 = 65_536;
-/// Most replicas of a shard, the primary included.
+/// Maximum number of replicas of a shard, including the primary.
 pub const REPLICAS_MAX: u32 = 3;
-/// Most floats of a table's row.
+/// Maximum embedding dimension of a table.
 pub const DIM_MAX: u32 = 65_536;
-/// Most floats of a dense block, so that a block fits into a message.
+/// Maximum number of floats in a dense block, so that a block fits into one message.
 pub const BLOCK_FLOATS_MAX: u32 = 1 << 18;
-/// Most floats of one dense variable.
+/// Maximum number of floats in a dense variable.
 pub const DENSE_FLOATS_MAX: u64 = 1 << 36;
-/// Most blocks of one dense variable: servers go through all of them when the variable is defined.
+/// Maximum number of blocks in a dense variable. Servers iterate over all of them when it is
+/// defined.
 pub const DENSE_BLOCKS_MAX: u64 = 1 << 22;
-/// Most dimensions of a dense variable.
+/// Maximum rank of a dense variable.
 pub const DENSE_RANK_MAX: usize = 8;
-/// Floats of a dense block where the user does not say.
+/// The default number of floats in a dense block.
 pub const BLOCK_FLOATS_DEFAULT: u32 = 16_384;
 
-/// What is wrong with a definition; names the field.
+/// An invalid field in a definition.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{field}: {problem}")]
 pub struct InvalidSpec {
-    /// The field as the wire contract names it.
+    /// The field's name in the wire protocol.
     pub field: &'static str,
-    /// What is wrong with it.
+    /// The reason it is invalid.
     pub problem: String,
 }
 
 impl InvalidSpec {
-    /// A problem with `field`.
+    /// Creates an error for `field`.
     pub fn new(field: &'static str, problem: impl Into<String>) -> Self {
         InvalidSpec { field, problem: problem.into() }
     }
@@ -55,7 +56,8 @@ impl From<InvalidParameter> for InvalidSpec {
     }
 }
 
-/// Checks a name of a job, a variable, a node: `A-Z a-z 0-9 . _ - /`, 1 to [`NAME_BYTES_MAX`].
+/// Checks the name of a job, variable or node: 1 to [`NAME_BYTES_MAX`] characters from
+/// `A-Z a-z 0-9 . _ - /`.
 pub fn check_name(field: &'static str, name: &str) -> Result<(), InvalidSpec> {
     let allowed = |c: u8| c.is_ascii_alphanumeric() || b"._-/".contains(&c);
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
@@ -70,7 +72,7 @@ pub fn check_name(field: &'static str, name: &str) -> Result<(), InvalidSpec> {
     Ok(())
 }
 
-/// Checks that a count is within its bounds.
+/// Checks that `value` is in `low..=high`.
 pub fn check_range(
     field: &'static str,
     value: u64,
@@ -84,23 +86,23 @@ pub fn check_range(
     }
 }
 
-/// What a job is created with; it never changes afterwards.
+/// The immutable definition of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobSpec {
-    /// Unique in the cluster.
+    /// The job's name, unique in the cluster.
     pub name: String,
-    /// Shards of every variable.
+    /// The number of shards that every variable is split into.
     pub shards: u32,
-    /// Copies of each shard, the primary included.
+    /// The number of replicas of each shard, including the primary.
     pub replicas: u32,
-    /// Members that an in-sync set must keep for pushes to be accepted.
+    /// The minimum number of in-sync replicas for a shard to accept pushes.
     pub min_in_sync: u32,
-    /// Seed of every `init`.
+    /// The seed for every table's initializer.
     pub seed: u64,
 }
 
 impl JobSpec {
-    /// Checks every bound.
+    /// Checks that all fields are within bounds.
     pub fn validate(&self) -> Result<(), InvalidSpec> {
         check_name("name", &self.name)?;
         check_range("shards", self.shards.into(), 1, SHARDS_MAX.into())?;
@@ -109,56 +111,56 @@ impl JobSpec {
     }
 }
 
-/// An embedding table.
+/// The definition of an embedding table.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TableSpec {
-    /// Floats in a row.
+    /// The embedding dimension: the number of floats in a row.
     pub dim: u32,
-    /// Value of a row that was never pushed.
+    /// The initializer for rows that have never been pushed.
     pub init: Init,
-    /// Tables of one group place equal keys on one shard.
+    /// The routing group. Tables in the same group place equal keys on the same shard.
     pub group: String,
-    /// How its rows and their gradients travel.
+    /// The wire format of rows and their gradients.
     pub row_format: RowFormat,
 }
 
 impl TableSpec {
-    /// A table whose rows travel as they are.
+    /// Creates a table definition with the `f32` row format.
     #[must_use]
     pub fn new(dim: u32, init: Init, group: impl Into<String>) -> Self {
         TableSpec { dim, init, group: group.into(), row_format: RowFormat::F32 }
     }
 
-    /// Bytes of a row on the wire.
+    /// Returns the size of a row on the wire, in bytes.
     #[must_use]
     pub fn row_bytes(&self) -> usize {
         self.row_format.row_bytes(self.dim as usize)
     }
 }
 
-/// A dense tensor.
+/// The definition of a dense tensor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DenseSpec {
-    /// Sizes, row-major; empty for a scalar.
+    /// The tensor's shape, in row-major order. Empty for a scalar.
     pub shape: Vec<u64>,
-    /// Floats of a block.
+    /// The number of floats per block.
     pub block_floats: u32,
 }
 
 impl DenseSpec {
-    /// Floats of the whole tensor.
+    /// Returns the number of floats in the tensor.
     #[must_use]
     pub fn floats(&self) -> u64 {
         self.shape.iter().product()
     }
 
-    /// Number of blocks.
+    /// Returns the number of blocks.
     #[must_use]
     pub fn blocks(&self) -> u32 {
         self.floats().div_ceil(self.block_floats.into()) as u32
     }
 
-    /// Floats of block `block`.
+    /// Returns the number of floats in `block`. The last block may be shorter.
     #[must_use]
     pub fn block_len(&self, block: u32) -> usize {
         let start = u64::from(block) * u64::from(self.block_floats);
@@ -166,28 +168,28 @@ impl DenseSpec {
     }
 }
 
-/// Table or dense.
+/// The kind and shape of a variable.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Shape {
-    /// Rows by key.
+    /// An embedding table, whose rows are addressed by key.
     Table(TableSpec),
-    /// Blocks by number.
+    /// A dense tensor, split into numbered blocks.
     Dense(DenseSpec),
 }
 
-/// A variable, as its users define it.
+/// The definition of a variable.
 #[derive(Clone, Debug, PartialEq)]
 pub struct VariableSpec {
-    /// Unique in the job.
+    /// The variable's name, unique in the job.
     pub name: String,
-    /// What a push does to it.
+    /// The optimizer that applies pushed gradients.
     pub optimizer: OptimizerSpec,
-    /// What it is.
+    /// The variable's kind and shape.
     pub shape: Shape,
 }
 
 impl VariableSpec {
-    /// Checks every bound.
+    /// Checks that all fields are within bounds.
     pub fn validate(&self) -> Result<(), InvalidSpec> {
         check_name("name", &self.name)?;
         self.optimizer.validate()?;
@@ -204,7 +206,7 @@ impl VariableSpec {
                     _ => None,
                 };
                 if let Some(what) = for_rows {
-                    let problem = "is for tables: a block of a dense variable is no row";
+                    let problem = "applies only to tables, not to dense variables";
                     return Err(InvalidSpec::new("optimizer", format!("{what} {problem}")));
                 }
                 check_range("dense.shape", dense.shape.len() as u64, 0, DENSE_RANK_MAX as u64)?;
@@ -224,7 +226,8 @@ impl VariableSpec {
         }
     }
 
-    /// The salt of [`shard_of`]: of the table's group, or of the dense variable's name.
+    /// Returns the salt for [`shard_of`], derived from the table's group or the dense variable's
+    /// name.
     #[must_use]
     pub fn routing_salt(&self) -> u64 {
         match &self.shape {
@@ -234,16 +237,16 @@ impl VariableSpec {
     }
 }
 
-/// A variable of a job: its definition and its number.
+/// A variable of a job, with its id.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Variable {
-    /// In order of definition from 1.
+    /// The variable's id, assigned from 1 in order of definition.
     pub id: VariableId,
-    /// As defined.
+    /// The variable's definition.
     pub spec: VariableSpec,
 }
 
-/// The blocks of a dense variable that live on `shard`, rising.
+/// Returns the ids of a dense variable's blocks on `shard`, in ascending order.
 pub fn dense_blocks_on(spec: &VariableSpec, shard: ShardId, shards: u32) -> Vec<u32> {
     let Shape::Dense(dense) = &spec.shape else { return Vec::new() };
     let salt = spec.routing_salt();
@@ -259,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_out_of_bounds_is_refused_by_field() {
+    fn invalid_job_is_rejected_with_the_field_name() {
         assert_eq!(job().validate(), Ok(()));
         let field = |spec: JobSpec| spec.validate().unwrap_err().field;
         assert_eq!(field(JobSpec { name: "a b".into(), ..job() }), "name");

@@ -1,18 +1,19 @@
-//! Little-endian tensors of floats and of keys, read where the network put them: at any alignment, without a copy.
+//! Zero-copy access to little-endian tensors of floats and keys in network buffers, at any
+//! alignment.
 
 use crate::instruction_set::InstructionSet;
 
-/// Bytes of one f32.
+/// Size of an f32, in bytes.
 pub const FLOAT_BYTES: usize = size_of::<f32>();
 
-/// The floats of a raw tensor, in order. Bytes after the last whole float are ignored: who receives a tensor checks its
-/// length first.
+/// Iterates over the floats of a raw tensor. Trailing bytes are ignored, so the receiver must check
+/// the length first.
 #[inline(always)]
 pub fn floats(bytes: &[u8]) -> impl ExactSizeIterator<Item = f32> + '_ {
     bytes.chunks_exact(FLOAT_BYTES).map(float)
 }
 
-/// One float from its four bytes; `bytes` holds exactly four.
+/// Decodes a float from exactly four bytes.
 #[inline(always)]
 pub(crate) fn float(bytes: &[u8]) -> f32 {
     let mut word = [0; FLOAT_BYTES];
@@ -20,50 +21,52 @@ pub(crate) fn float(bytes: &[u8]) -> f32 {
     f32::from_le_bytes(word)
 }
 
-/// The bit of [`beyond_finite`] that numbers which are not finite have.
+/// The bit that [`non_finite_flag`] sets for non-finite values.
 const NOT_FINITE: u32 = 1 << 31;
 
-/// Has the bit [`NOT_FINITE`] exactly where `x` is not finite: such numbers have an exponent of ones, to which the lowest bit of an
-/// exponent is added. Many of them may be or-ed before anybody looks.
+/// Returns a word whose [`NOT_FINITE`] bit is set if and only if `x` is not finite. Such values
+/// have an all-ones exponent, so adding one to it carries into that bit. Many results can be ORed
+/// together and tested once.
 #[inline(always)]
-fn beyond_finite(x: f32) -> u32 {
+fn non_finite_flag(x: f32) -> u32 {
     const EXPONENT: u32 = 0x7F80_0000;
     (x.to_bits() & EXPONENT) + 0x0080_0000
 }
 
-/// Whether every f32 of a raw tensor is finite. No early exit: gradients are nearly always finite, and without it the loop is a few
-/// vector instructions for each cache line.
+/// Returns true if every f32 in a raw tensor is finite. There is no early exit: gradients are
+/// nearly always finite, and without one the loop takes a few vector instructions per cache line.
 #[must_use]
 pub fn all_finite(bytes: &[u8]) -> bool {
-    all_finite_by(InstructionSet::best(), bytes)
+    all_finite_with(InstructionSet::best(), bytes)
 }
 
-fn all_finite_by(instructions: InstructionSet, bytes: &[u8]) -> bool {
+fn all_finite_with(instructions: InstructionSet, bytes: &[u8]) -> bool {
     let bits = instructions.run(
         #[inline(always)]
-        || floats(bytes).fold(0, |bits, x| bits | beyond_finite(x)),
+        || floats(bytes).fold(0, |bits, x| bits | non_finite_flag(x)),
     );
     bits & NOT_FINITE == 0
 }
 
-/// The u64 of a raw tensor, in order.
+/// Iterates over the u64 keys of a raw tensor.
 #[inline(always)]
 pub fn keys(bytes: &[u8]) -> impl ExactSizeIterator<Item = u64> + '_ {
     bytes.as_chunks().0.iter().map(|key| u64::from_le_bytes(*key))
 }
 
-/// Whether every u64 of a raw tensor is above the one before it. No early exit, as in [`all_finite`].
+/// Returns true if the u64 keys of a raw tensor are strictly ascending. As in [`all_finite`], there
+/// is no early exit.
 #[must_use]
-pub fn all_rise(bytes: &[u8]) -> bool {
+pub fn strictly_ascending(bytes: &[u8]) -> bool {
     let later = bytes.get(size_of::<u64>()..).unwrap_or_default();
     InstructionSet::best().run(
         #[inline(always)]
         move || {
-            let mut falls = 0u64;
+            let mut violations = 0u64;
             for (key, next) in keys(bytes).zip(keys(later)) {
-                falls += u64::from(key >= next);
+                violations += u64::from(key >= next);
             }
-            falls == 0
+            violations == 0
         },
     )
 }
@@ -73,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_value_that_is_not_finite_is_found_at_every_place_and_alignment() {
+    fn non_finite_value_is_found_at_any_position_and_alignment() {
         for bad in
             [f32::NAN, -f32::NAN, f32::INFINITY, f32::NEG_INFINITY, f32::from_bits(0x7F80_0001)]
         {
@@ -85,7 +88,7 @@ mod tests {
                     let at = offset + place * FLOAT_BYTES;
                     bytes[at..at + FLOAT_BYTES].copy_from_slice(&bad.to_le_bytes());
                     for (name, set) in InstructionSet::all() {
-                        let found = set.is_none_or(|set| !all_finite_by(set, &bytes[offset..]));
+                        let found = set.is_none_or(|set| !all_finite_with(set, &bytes[offset..]));
                         assert!(found, "{bad} at {place} by {name}");
                     }
                 }
@@ -94,15 +97,15 @@ mod tests {
     }
 
     #[test]
-    fn one_key_that_does_not_rise_is_found_at_every_place() {
-        // Across the highest bit: vectors compare numbers with a sign.
-        let rising: Vec<_> = (0..41u64).map(|key| (key << 58).to_le_bytes()).collect();
-        assert!((0..=41).all(|count| all_rise(rising[..count].as_flattened())));
+    fn out_of_order_key_is_found_at_any_position() {
+        // The keys cross the top bit, because vector comparisons are signed.
+        let ascending: Vec<_> = (0..41u64).map(|key| (key << 58).to_le_bytes()).collect();
+        assert!((0..=41).all(|count| strictly_ascending(ascending[..count].as_flattened())));
         for place in 1..41 {
             for earlier in [0, place - 1] {
-                let mut keys = rising.clone();
+                let mut keys = ascending.clone();
                 keys[place] = keys[earlier];
-                assert!(!all_rise(keys.as_flattened()), "{earlier} at {place}");
+                assert!(!strictly_ascending(keys.as_flattened()), "{earlier} at {place}");
             }
         }
     }

@@ -1,24 +1,25 @@
-//! How many primaries change at once: few, for who pushes to all of them waits for all. Leaders keep to it, and who asks them gives them the time.
+//! Limits concurrent promotions. A push spans all shards, so it stalls while any of them changes
+//! primary. The leader enforces this rate, and clients extend their timeouts to match.
 
 use std::time::Duration;
 
-/// From one turn to the next.
-pub const TURN: Duration = Duration::from_millis(250);
-/// Primaries that change at once.
-const PROMOTIONS_MIN: usize = 2;
-/// A wish takes no more turns than this; then more are made at once.
-const TURNS_MAX: usize = 20;
+/// The interval between batches of promotions.
+pub const BATCH_INTERVAL: Duration = Duration::from_millis(250);
+/// The default number of promotions per batch.
+const BATCH_SIZE_MIN: usize = 2;
+/// Maximum number of batches per request. Larger requests use larger batches.
+const BATCHES_MAX: usize = 20;
 
-/// How many of so many primaries change in one turn.
+/// Returns the batch size for a request with `promotions` promotions.
 #[must_use]
-pub fn at_once(promotions: usize) -> usize {
-    PROMOTIONS_MIN.max(promotions.div_ceil(TURNS_MAX))
+pub fn batch_size(promotions: usize) -> usize {
+    BATCH_SIZE_MIN.max(promotions.div_ceil(BATCHES_MAX))
 }
 
-/// How long so many take.
+/// Returns how long `promotions` promotions take.
 #[must_use]
 pub fn duration(promotions: usize) -> Duration {
-    TURN * promotions.div_ceil(at_once(promotions)) as u32
+    BATCH_INTERVAL * promotions.div_ceil(batch_size(promotions)) as u32
 }
 
 #[cfg(test)]
@@ -26,8 +27,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_change_at_once_and_no_wish_takes_more_than_twenty_turns() {
-        assert_eq!([0, 40, 41, 400].map(at_once), [2, 2, 3, 20], "no more than twenty turns");
-        assert_eq!([0, 1, 5, 40, 400].map(duration), [0, 1, 3, 20, 20].map(|turns| TURN * turns));
+    fn promotions_use_small_batches_but_at_most_twenty() {
+        assert_eq!([0, 40, 41, 400].map(batch_size), [2, 2, 3, 20], "at most twenty batches");
+        assert_eq!(
+            [0, 1, 5, 40, 400].map(duration),
+            [0, 1, 3, 20, 20].map(|turns| BATCH_INTERVAL * turns)
+        );
     }
 }

@@ -1,7 +1,7 @@
-//! What the coordinator tells clients and servers.
+//! The state that coordinators publish to clients and servers.
 
 use crate::cells::ClosedSessions;
-use crate::checkpoint::Orders;
+use crate::checkpoint::JobRequests;
 use crate::consistency::Consistency;
 use crate::id::{JobId, ServerRef, ShardId, VariableId};
 use crate::routing::ShardRoute;
@@ -10,32 +10,32 @@ use crate::spec::{JobSpec, Variable};
 /// A job as clients and servers see it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JobView {
-    /// Its number.
+    /// The job's id.
     pub job: JobId,
-    /// What it was created with.
+    /// The job's definition.
     pub spec: JobSpec,
-    /// Rises with every change of this view.
+    /// Increases with every change to this view.
     pub version: u64,
-    /// In order of definition: variable `id` is at `id - 1`.
+    /// The variables in order of definition: variable `id` is at index `id - 1`.
     pub variables: Vec<Variable>,
-    /// One for each shard, in order.
+    /// The route of each shard, indexed by shard id.
     pub shards: Vec<ShardRoute>,
-    /// Sessions that have ended.
+    /// The sessions that have ended.
     pub sessions: ClosedSessions,
-    /// Of checkpoints.
-    pub orders: Orders,
-    /// How far its workers may drift apart.
+    /// The current checkpoint, restore and pause requests.
+    pub requests: JobRequests,
+    /// The job's consistency modes.
     pub consistency: Consistency,
 }
 
 impl JobView {
-    /// The variable of this number.
+    /// Returns the variable with the given id.
     #[must_use]
     pub fn variable(&self, id: VariableId) -> Option<&Variable> {
         self.variables.get((id.0 as usize).checked_sub(1)?)
     }
 
-    /// Where `shard` is.
+    /// Returns the route of `shard`.
     #[must_use]
     pub fn route(&self, shard: ShardId) -> Option<&ShardRoute> {
         self.shards.get(shard.0 as usize)
@@ -45,28 +45,28 @@ impl JobView {
 /// A server as clients and other servers see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeView {
-    /// Its stable name.
+    /// The server's stable name.
     pub name: String,
-    /// Its stable number and its newest life.
+    /// The server's id and latest incarnation.
     pub server: ServerRef,
-    /// host:port of its data plane.
+    /// The `host:port` of its data plane.
     pub address: String,
-    /// Where it stands: backups spread over zones.
+    /// The server's zone. Backups are spread across zones.
     pub zone: String,
-    /// False once this life was judged dead.
+    /// False once this incarnation is marked dead.
     pub alive: bool,
-    /// Whether it is given copies.
+    /// Whether the server may be assigned replicas.
     pub admission: Admission,
 }
 
-/// What an operator wants a server to hold.
+/// An operator's setting for whether a server hosts replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Admission {
-    /// What there is to hold.
+    /// The server accepts new replicas.
     #[default]
     Open,
-    /// What it holds, and nothing new.
+    /// The server keeps its replicas but accepts no new ones.
     Cordoned,
-    /// Nothing: what it holds moves away.
+    /// The server's replicas are moved to other servers.
     Draining,
 }

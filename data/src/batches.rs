@@ -3,29 +3,30 @@ use std::sync::Arc;
 use crate::rng::Rng;
 use crate::{BatchReader, Chunk, Dataset, Encoded, Encoder, Finished, Result, Task};
 
-/// How [`Batches`] cuts and mixes rows.
+/// Batching and shuffling options for [`Batches`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchOptions {
-    /// Rows of every batch but the last.
-    pub batch: usize,
-    /// Rows that wait in memory to be drawn at random; 0 keeps the order of the file.
+    /// Number of rows in every batch except the last.
+    pub batch_size: usize,
+    /// Size of the shuffle buffer, in rows. 0 disables shuffling and keeps the file order.
     pub shuffle_rows: usize,
-    /// The same seed and tasks give the same batches.
+    /// Shuffle seed. The same seed and tasks produce the same batches.
     pub seed: u64,
 }
 
-/// Tasks as a stream of batches of exactly [`BatchOptions::batch`] rows, across the borders of tasks.
+/// An iterator over batches of exactly [`BatchOptions::batch_size`] rows. A batch may span several
+/// tasks.
 ///
-/// Tasks are asked for one at a time, so the iterator may lease them from elsewhere. When it has none,
-/// the rows that are left come as a last, shorter batch, and then `None`; a later `next` asks for tasks
-/// again. A batch without rows can come last: it brings tasks in [`Encoded::finished`] that had none.
-/// After an error nothing follows.
+/// Tasks are requested one at a time, so the task iterator may lease them on demand. When it
+/// returns `None`, the remaining rows are yielded as a shorter batch, followed by `None`. A later
+/// call to `next` requests tasks again. The last batch may be empty if it only reports tasks
+/// without rows in [`Encoded::finished`]. The iterator ends after the first error.
 pub struct Batches {
     dataset: Arc<dyn Dataset>,
     encoder: Encoder,
     tasks: Box<dyn Iterator<Item = Task> + Send>,
     options: BatchOptions,
-    reading: Option<Reading>,
+    reading: Option<OpenTask>,
     building: Encoded,
     shuffle: Shuffle,
     failure: Option<crate::Error>,
@@ -33,17 +34,17 @@ pub struct Batches {
 }
 
 /// The task that is being read.
-struct Reading {
+struct OpenTask {
     task: Arc<Task>,
     reader: BatchReader,
-    /// What is not yet encoded.
+    /// Rows that have been read but not yet encoded.
     chunk: Option<Chunk>,
-    /// So far.
+    /// Number of rows read so far.
     rows: u64,
 }
 
 impl Batches {
-    /// `tasks` decides the order.
+    /// Creates an iterator that reads `tasks` from `dataset` in the given order.
     pub fn new(
         dataset: Arc<dyn Dataset>,
         encoder: Encoder,
@@ -56,7 +57,7 @@ impl Batches {
             shuffle: Shuffle::new(building.clone(), options.seed),
             encoder,
             tasks: Box::new(tasks.into_iter()),
-            options: BatchOptions { batch: options.batch.max(1), ..options },
+            options: BatchOptions { batch_size: options.batch_size.max(1), ..options },
             reading: None,
             building,
             failure: None,
@@ -64,10 +65,11 @@ impl Batches {
         }
     }
 
-    /// One batch, a last short one, or `None` where nothing is left.
+    /// Builds the next batch, which is short if the tasks run out. Returns `None` if no rows
+    /// remain.
     fn advance(&mut self) -> Result<Option<Encoded>> {
-        while self.building.rows() < self.options.batch {
-            let wanted = self.options.batch - self.building.rows();
+        while self.building.rows() < self.options.batch_size {
+            let wanted = self.options.batch_size - self.building.rows();
             if self.shuffle.rows() > self.options.shuffle_rows {
                 let spare = self.shuffle.rows() - self.options.shuffle_rows;
                 self.shuffle.draw(spare.min(wanted), &mut self.building);
@@ -81,9 +83,9 @@ impl Batches {
                 let task = Arc::new(task);
                 let reader = self.dataset.open(&task)?;
                 if self.options.shuffle_rows > 0 {
-                    self.shuffle.enter(&task);
+                    self.shuffle.start_task(&task);
                 }
-                self.reading = Some(Reading { task, reader, chunk: None, rows: 0 });
+                self.reading = Some(OpenTask { task, reader, chunk: None, rows: 0 });
             } else if self.shuffle.rows() > 0 {
                 self.shuffle.draw(self.shuffle.rows().min(wanted), &mut self.building);
             } else if self.building.rows() > 0 || !self.building.finished.is_empty() {
@@ -92,7 +94,8 @@ impl Batches {
                 return Ok(None);
             }
         }
-        // The end of a task is seen now and not one batch later, which might never come.
+        // Read ahead so that the end of a task is reported with this batch. There may be no next
+        // batch.
         if self.reading.as_ref().is_some_and(|reading| reading.chunk.is_none()) {
             self.failure = self.read().err();
         }
@@ -100,14 +103,14 @@ impl Batches {
         Ok(Some(std::mem::replace(&mut self.building, empty)))
     }
 
-    /// Encodes rows of a chunk into the batch, as many as it wants, or all into the shuffle buffer.
+    /// Encodes as many rows of `chunk` as the batch needs, or all of them into the shuffle buffer.
     fn take_rows(&mut self, chunk: Chunk) -> Result<()> {
         let Some(reading) = &mut self.reading else { return Ok(()) };
         let Chunk { batch, first_row } = chunk;
         if self.options.shuffle_rows > 0 {
             return self.shuffle.fill(&self.encoder, &reading.task, &batch, first_row);
         }
-        let count = batch.num_rows().min(self.options.batch - self.building.rows());
+        let count = batch.num_rows().min(self.options.batch_size - self.building.rows());
         let rows = batch.slice(0, count);
         self.encoder.append(&mut self.building, &reading.task, &rows, first_row)?;
         if count < batch.num_rows() {
@@ -119,7 +122,7 @@ impl Batches {
         Ok(())
     }
 
-    /// Reads a chunk, or notes that the task has no more.
+    /// Reads the next chunk, or records that the current task is exhausted.
     fn read(&mut self) -> Result<()> {
         let Some(reading) = &mut self.reading else { return Ok(()) };
         reading.chunk = reading.reader.next().transpose()?;
@@ -130,7 +133,7 @@ impl Batches {
                 let (task, rows) = (reading.task.clone(), reading.rows);
                 self.building.finished.push(Finished { task, rows });
             } else {
-                self.building.finished.extend(self.shuffle.leave(&reading.task));
+                self.building.finished.extend(self.shuffle.end_task(&reading.task));
             }
             self.reading = None;
         }
@@ -154,24 +157,24 @@ impl Iterator for Batches {
     }
 }
 
-/// Rows from which the next one is drawn at random. It holds at most twice the rows that wait, plus
-/// one chunk: drawn rows stay where they are until they are more than half.
+/// A shuffle buffer. Drawn rows are compacted away once they make up more than half of the storage,
+/// so it holds at most twice the pending rows plus one chunk.
 struct Shuffle {
     rows: Encoded,
     empty: Encoded,
-    /// Indices of the rows that wait.
+    /// Indices of the rows that have not been drawn.
     waiting: Vec<usize>,
-    /// Rows that came since they were last moved, and those that waited then: what tells when to move them again.
-    held: usize,
-    tasks: Vec<Waiting>,
+    /// Number of stored rows, including drawn ones. Determines when to compact.
+    stored_rows: usize,
+    tasks: Vec<BufferedTask>,
     rng: Rng,
 }
 
-/// A task of which rows wait or may still come.
-struct Waiting {
+/// A task that has rows in the shuffle buffer or is still being read.
+struct BufferedTask {
     task: Arc<Task>,
     rows: usize,
-    /// With those that wait no more.
+    /// Number of rows read from the task, including those already drawn.
     all_rows: u64,
     read: bool,
 }
@@ -179,15 +182,22 @@ struct Waiting {
 impl Shuffle {
     fn new(empty: Encoded, seed: u64) -> Self {
         let rows = empty.clone();
-        Self { rows, empty, waiting: Vec::new(), held: 0, tasks: Vec::new(), rng: Rng::new(seed) }
+        Self {
+            rows,
+            empty,
+            waiting: Vec::new(),
+            stored_rows: 0,
+            tasks: Vec::new(),
+            rng: Rng::new(seed),
+        }
     }
 
     fn rows(&self) -> usize {
         self.waiting.len()
     }
 
-    fn enter(&mut self, task: &Arc<Task>) {
-        self.tasks.push(Waiting { task: task.clone(), rows: 0, all_rows: 0, read: false });
+    fn start_task(&mut self, task: &Arc<Task>) {
+        self.tasks.push(BufferedTask { task: task.clone(), rows: 0, all_rows: 0, read: false });
     }
 
     fn position(&self, task: &Arc<Task>) -> Option<usize> {
@@ -204,7 +214,7 @@ impl Shuffle {
         let start = self.rows.rows();
         encoder.append(&mut self.rows, task, batch, first_row)?;
         self.waiting.extend(start..self.rows.rows());
-        self.held += self.rows.rows() - start;
+        self.stored_rows += self.rows.rows() - start;
         if let Some(at) = self.position(task) {
             self.tasks[at].rows += batch.num_rows();
             self.tasks[at].all_rows += batch.num_rows() as u64;
@@ -212,7 +222,7 @@ impl Shuffle {
         Ok(())
     }
 
-    /// Moves so many rows to the batch, and to its finished tasks those of which it was the last row.
+    /// Moves `count` random rows into `batch` and reports the tasks whose last row was among them.
     fn draw(&mut self, count: usize, batch: &mut Encoded) {
         let rng = &mut self.rng;
         let waiting = &mut self.waiting;
@@ -222,34 +232,34 @@ impl Shuffle {
         for row in rows {
             if let Some(at) = self.position(&self.rows.origins[row].task) {
                 self.tasks[at].rows -= 1;
-                batch.finished.extend(self.done(at));
+                batch.finished.extend(self.take_if_finished(at));
             }
         }
-        if self.held > 2 * self.waiting.len().max(MOVED_ROWS_MIN) {
+        if self.stored_rows > 2 * self.waiting.len().max(COMPACT_ROWS_MIN) {
             let mut kept = self.empty.clone();
             self.waiting.sort_unstable();
             kept.push_rows(&self.rows, &self.waiting);
             self.waiting = (0..kept.rows()).collect();
-            self.held = kept.rows();
+            self.stored_rows = kept.rows();
             self.rows = kept;
         }
     }
 
-    /// The task has no more rows to come.
-    fn leave(&mut self, task: &Arc<Task>) -> Option<Finished> {
+    /// Marks `task` as fully read. Returns it if none of its rows remain in the buffer.
+    fn end_task(&mut self, task: &Arc<Task>) -> Option<Finished> {
         let at = self.position(task)?;
         self.tasks[at].read = true;
-        self.done(at)
+        self.take_if_finished(at)
     }
 
-    fn done(&mut self, at: usize) -> Option<Finished> {
-        let Waiting { rows, read, .. } = self.tasks[at];
+    fn take_if_finished(&mut self, at: usize) -> Option<Finished> {
+        let BufferedTask { rows, read, .. } = self.tasks[at];
         (rows == 0 && read).then(|| {
-            let Waiting { task, all_rows, .. } = self.tasks.remove(at);
+            let BufferedTask { task, all_rows, .. } = self.tasks.remove(at);
             Finished { task, rows: all_rows }
         })
     }
 }
 
-/// Fewer drawn rows than this are not worth moving the others for.
-const MOVED_ROWS_MIN: usize = 1024;
+/// Minimum number of drawn rows that justifies compacting the shuffle buffer.
+const COMPACT_ROWS_MIN: usize = 1024;

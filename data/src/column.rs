@@ -1,4 +1,4 @@
-//! One Arrow column as what the schema asks of it: bytes to hash, numbers, raw keys, lists.
+//! Reads an Arrow column as the type the schema needs: bytes to hash, numbers, raw keys or lists.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -10,7 +10,7 @@ use arrow_buffer::NullBuffer;
 use arrow_schema::DataType;
 use arrow_schema::TimeUnit::{Microsecond, Millisecond, Nanosecond, Second};
 
-/// What is wrong with a value, without its place.
+/// Describes an invalid value. The caller adds the file, row and column.
 pub(crate) type Fault = String;
 
 pub(crate) struct Column<'a> {
@@ -32,12 +32,12 @@ enum Values<'a> {
         offsets: Vec<usize>,
         items: Box<Column<'a>>,
     },
-    /// A column that has no value in this file, so that nobody could tell its type.
-    Nothing,
+    /// A column that is entirely null in this file and therefore has no type.
+    AllNull,
 }
 
 impl<'a> Column<'a> {
-    /// `missing` are the strings that mean "no value".
+    /// Wraps `array`. Strings in `missing` are treated as missing values.
     pub(crate) fn new(array: &'a ArrayRef, missing: &'a [String]) -> Result<Self, Fault> {
         let nested = |array: &'a ArrayRef| Column::new(array, missing).map(Box::new);
         let values = match array.data_type() {
@@ -90,9 +90,9 @@ impl<'a> Column<'a> {
             DataType::Decimal32(_, scale) => decimal::<types::Decimal32Type>(array, *scale),
             DataType::Decimal64(_, scale) => decimal::<types::Decimal64Type>(array, *scale),
             DataType::Decimal128(_, scale) => decimal::<types::Decimal128Type>(array, *scale),
-            // All rows are null: `normalized_keys` needs a value.
+            // All rows are null. `normalized_keys` requires at least one dictionary value.
             DataType::Dictionary(..) if array.as_any_dictionary().values().is_empty() => {
-                Values::Nothing
+                Values::AllNull
             }
             DataType::Dictionary(..) => {
                 let dictionary = array.as_any_dictionary();
@@ -116,13 +116,16 @@ impl<'a> Column<'a> {
                 let offsets = (0..=list.len()).map(|i| i * *len as usize).collect();
                 Values::List { offsets, items: nested(list.values())? }
             }
-            DataType::Null => Values::Nothing,
-            other => return Err(format!("its type {other} is neither text, number nor list")),
+            DataType::Null => Values::AllNull,
+            other => {
+                return Err(format!("unsupported type {other}; expected text, a number or a list"));
+            }
         };
         Ok(Self { nulls: array.nulls(), values, missing })
     }
 
-    /// The items of row `i`, if this is a column of lists: no list is an empty one.
+    /// For a list column, returns a function from row index to item range, and the items. A null
+    /// list is empty.
     pub(crate) fn list(&self) -> Option<(impl Fn(usize) -> Range<usize> + '_, &Column<'a>)> {
         let Values::List { offsets, items } = &self.values else { return None };
         let range = |i: usize| if self.is_null(i) { 0..0 } else { offsets[i]..offsets[i + 1] };
@@ -134,16 +137,16 @@ impl<'a> Column<'a> {
     }
 
     fn is_null(&self, i: usize) -> bool {
-        matches!(self.values, Values::Nothing) || self.nulls.is_some_and(|nulls| nulls.is_null(i))
+        matches!(self.values, Values::AllNull) || self.nulls.is_some_and(|nulls| nulls.is_null(i))
     }
 
-    /// Nothing for the strings that mean "no value".
+    /// Returns `None` if `bytes` is empty or one of the missing-value markers.
     pub(crate) fn present<'b>(&self, bytes: &'b [u8]) -> Option<&'b [u8]> {
         let missing = bytes.is_empty() || self.missing.iter().any(|word| word.as_bytes() == bytes);
         (!missing).then_some(bytes)
     }
 
-    /// The bytes to hash: integers as their decimal digits.
+    /// Returns the bytes to hash for row `i`. Integers are formatted as decimal digits.
     pub(crate) fn text<'b>(
         &'b self,
         i: usize,
@@ -157,15 +160,15 @@ impl<'a> Column<'a> {
             Values::Signed(values) => Some(digits.format(values[i]).as_bytes()),
             Values::Unsigned(values) => Some(digits.format(values[i]).as_bytes()),
             Values::Float(values) => {
-                whole(values[i])?.map(|integer| digits.format(integer).as_bytes())
+                to_integer(values[i])?.map(|integer| digits.format(integer).as_bytes())
             }
             Values::Dictionary { keys, values } => values.text(keys[i], digits)?,
-            Values::List { .. } => return Err(LIST.into()),
-            Values::Nothing => None,
+            Values::List { .. } => return Err(UNEXPECTED_LIST.into()),
+            Values::AllNull => None,
         })
     }
 
-    /// An integer as it stands; a negative one in two's complement.
+    /// Returns row `i` as an unhashed key. Negative integers use two's complement.
     pub(crate) fn raw(&self, i: usize) -> Result<Option<u64>, Fault> {
         if self.is_null(i) {
             return Ok(None);
@@ -174,14 +177,14 @@ impl<'a> Column<'a> {
             Values::Bytes(get) => self.present(get(i)).map(raw_key).transpose()?,
             Values::Signed(values) => Some(values[i] as u64),
             Values::Unsigned(values) => Some(values[i]),
-            Values::Float(values) => whole(values[i])?.map(|integer| integer as u64),
+            Values::Float(values) => to_integer(values[i])?.map(|integer| integer as u64),
             Values::Dictionary { keys, values } => values.raw(keys[i])?,
-            Values::List { .. } => return Err(LIST.into()),
-            Values::Nothing => None,
+            Values::List { .. } => return Err(UNEXPECTED_LIST.into()),
+            Values::AllNull => None,
         })
     }
 
-    /// A finite number. NaN means "no value", as pandas writes it.
+    /// Returns row `i` as a finite number. NaN counts as missing, as in pandas.
     pub(crate) fn number(&self, i: usize) -> Result<Option<f64>, Fault> {
         if self.is_null(i) {
             return Ok(None);
@@ -192,8 +195,8 @@ impl<'a> Column<'a> {
             Values::Unsigned(values) => Some(values[i] as f64),
             Values::Float(values) => Some(values[i]),
             Values::Dictionary { keys, values } => values.number(keys[i])?,
-            Values::List { .. } => return Err(LIST.into()),
-            Values::Nothing => None,
+            Values::List { .. } => return Err(UNEXPECTED_LIST.into()),
+            Values::AllNull => None,
         };
         match number {
             Some(number) if number.is_nan() => Ok(None),
@@ -202,18 +205,18 @@ impl<'a> Column<'a> {
         }
     }
 
-    /// The text of a value, or nothing where it is missing or no text.
+    /// Returns the text of row `i`, or `None` if it is missing. Fails if the column is not text.
     pub(crate) fn bytes(&self, i: usize) -> Result<Option<&[u8]>, Fault> {
         match &self.values {
             Values::Bytes(get) if !self.is_null(i) => Ok(self.present(get(i))),
             Values::Dictionary { keys, values } if !self.is_null(i) => values.bytes(keys[i]),
-            Values::Bytes(_) | Values::Dictionary { .. } | Values::Nothing => Ok(None),
-            _ => Err("a separator is given, but the values are not text".into()),
+            Values::Bytes(_) | Values::Dictionary { .. } | Values::AllNull => Ok(None),
+            _ => Err("`separator` is set, but the column is not text".into()),
         }
     }
 }
 
-const LIST: &str = "it is a list, but one value is wanted";
+const UNEXPECTED_LIST: &str = "expected a single value, found a list";
 
 fn bytes<'a, A>(array: &'a A, get: impl Fn(&'a A, usize) -> &'a [u8] + 'a) -> Values<'a> {
     Values::Bytes(Box::new(move |i| get(array, i)))
@@ -227,43 +230,44 @@ fn unsigned<T: ArrowPrimitiveType<Native: Into<u64>>>(array: &ArrayRef) -> Value
     Values::Unsigned(array.as_primitive::<T>().values().iter().map(|x| (*x).into()).collect())
 }
 
-/// Decimals: integers where they are whole by their type and fit, else the nearest numbers.
+/// Converts decimals to integers if the scale is 0 and all values fit in `i64`, and to floats
+/// otherwise.
 fn decimal<T: ArrowPrimitiveType<Native: Into<i128>>>(array: &ArrayRef, scale: i8) -> Values<'_> {
     let values = array.as_primitive::<T>().values().iter().map(|x| (*x).into());
-    let whole = (scale == 0).then(|| values.clone().map(|x| i64::try_from(x).ok()).collect());
-    match whole.flatten() {
-        Some(whole) => Values::Signed(Cow::Owned(whole)),
+    let to_integer = (scale == 0).then(|| values.clone().map(|x| i64::try_from(x).ok()).collect());
+    match to_integer.flatten() {
+        Some(to_integer) => Values::Signed(Cow::Owned(to_integer)),
         None => Values::Float(values.map(|x| x as f64 / 10f64.powi(scale.into())).collect()),
     }
 }
 
-/// Text as an integer key.
+/// Parses text as an integer key.
 pub(crate) fn raw_key(text: &[u8]) -> Result<u64, Fault> {
     let parsed = std::str::from_utf8(text).ok().and_then(|text| {
         text.parse::<u64>().ok().or_else(|| text.parse::<i64>().ok().map(|key| key as u64))
     });
-    parsed.ok_or_else(|| format!("{} is not an integer of 64 bits", show(text)))
+    parsed.ok_or_else(|| format!("{} is not a 64-bit integer", show(text)))
 }
 
-/// Text as a number; spaces around it do not matter.
+/// Parses text as a number, ignoring surrounding whitespace.
 pub(crate) fn parse_number(text: &[u8]) -> Result<f64, Fault> {
     let parsed = std::str::from_utf8(text.trim_ascii()).ok().and_then(|text| text.parse().ok());
     parsed.ok_or_else(|| format!("{} is not a number", show(text)))
 }
 
-/// An integer that came as a float, as pandas writes a column of integers with gaps.
-fn whole(x: f64) -> Result<Option<i64>, Fault> {
+/// Converts a float to an integer. pandas writes integer columns with missing values as floats.
+fn to_integer(x: f64) -> Result<Option<i64>, Fault> {
     const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
     if x.is_nan() {
         Ok(None)
     } else if x.fract() == 0.0 && x.abs() <= EXACT_MAX {
         Ok(Some(x as i64))
     } else {
-        Err(format!("{x} is no integer: a key cannot be made of it (a [[bucket]] could)"))
+        Err(format!("{x} is not an integer and cannot be used as a key; use a [[bucket]] instead"))
     }
 }
 
-/// A value for a message: quoted, and cut where it is long.
+/// Quotes a value for an error message, truncating it if it is long.
 pub(crate) fn show(text: &[u8]) -> String {
     const SHOWN_MAX: usize = 40;
     let shown = String::from_utf8_lossy(&text[..text.len().min(SHOWN_MAX)]);

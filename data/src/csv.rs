@@ -1,4 +1,4 @@
-//! CSV and TSV, streamed line by line; a field is bytes, and an empty one is a missing value.
+//! Streaming CSV and TSV reader. Fields are read as bytes, and an empty field is a missing value.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use arrow_array::{ArrayRef, RecordBatch};
 use arrow_schema::{DataType, Field, Schema as ArrowSchema};
 
 use crate::column::show;
-use crate::files::{Layout, byte_range, place_of};
+use crate::files::{Layout, byte_range, column_index};
 use crate::lines::Lines;
 use crate::{BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, Result, Task};
 
@@ -19,7 +19,7 @@ pub(crate) fn open(
 ) -> Result<BatchReader> {
     let (start, end) = byte_range(task)?;
     let dialect = Dialect {
-        // The schema has checked that it is one byte.
+        // Schema validation guarantees that the delimiter is a single byte.
         delimiter: layout.file.delimiter.map_or(delimiter, |character| character as u8),
         quotes: layout.file.quotes.unwrap_or(quotes),
         trim: layout.file.trim,
@@ -31,13 +31,13 @@ pub(crate) fn open(
         let line = lines.next()?.ok_or_else(|| Error::file(&task.file, "the file is empty"))?;
         dialect
             .split(line, |_, field| header.push(String::from_utf8_lossy(field).into_owned()))
-            .map_err(|what| Error::Row { file: task.file.clone(), row: 1, what })?;
+            .map_err(|reason| Error::Row { file: task.file.clone(), row: 1, reason })?;
     }
     let names = if layout.text_columns.is_empty() { &header } else { &layout.text_columns };
     let mut builders: Vec<Option<usize>> = vec![None; names.len()];
     let mut fields = Vec::new();
     for name in &layout.wanted {
-        builders[place_of(name, names, &task.file)?] = Some(fields.len());
+        builders[column_index(name, names, &task.file)?] = Some(fields.len());
         fields.push(Field::new(name, DataType::Binary, false));
     }
     let mut lines = Lines::open(&task.file, start, end)?;
@@ -58,14 +58,15 @@ struct Reader {
     task: Task,
     lines: Lines,
     dialect: Dialect,
-    /// For each column of the file, which column of the batch it is.
+    /// Maps each column of the file to its column in the batch, or to `None` if it is unused.
     builders: Vec<Option<usize>>,
     schema: Arc<ArrowSchema>,
     failed: bool,
 }
 
 impl Reader {
-    /// Rows up to the chunk's bounds or to a blank line, so that row numbers stay contiguous.
+    /// Reads one chunk. Stops at the size limits or at a blank line, so that row numbers stay
+    /// contiguous.
     fn read(&mut self) -> Result<Option<Chunk>> {
         let mut columns: Vec<BinaryBuilder> =
             self.schema.fields().iter().map(|_| BinaryBuilder::new()).collect();
@@ -86,13 +87,15 @@ impl Reader {
             });
             let fault = match count {
                 Ok(count) if count == self.builders.len() => None,
-                Ok(count) => Some(format!("{count} fields, but {} columns", self.builders.len())),
-                Err(what) => Some(what),
+                Ok(count) => {
+                    Some(format!("found {count} fields, expected {}", self.builders.len()))
+                }
+                Err(reason) => Some(reason),
             };
             let number = self.lines.number();
-            if let Some(what) = fault {
+            if let Some(reason) = fault {
                 let row = self.task.row_in_file(number);
-                return Err(Error::Row { file: self.task.file.clone(), row, what });
+                return Err(Error::Row { file: self.task.file.clone(), row, reason });
             }
             if rows == 0 {
                 first_row = number;
@@ -131,13 +134,13 @@ struct Dialect {
 }
 
 impl Dialect {
-    /// Without the spaces before a field, where they do not count. A delimiter may be one itself.
+    /// Strips leading whitespace if `trim` is set. A whitespace delimiter is never stripped.
     fn trim_start(self, text: &[u8]) -> &[u8] {
         let space = |byte: &u8| self.trim && byte.is_ascii_whitespace() && *byte != self.delimiter;
         &text[text.iter().take_while(|byte| space(byte)).count()..]
     }
 
-    /// Hands each field of a line to `take` and returns their number.
+    /// Calls `take` for each field of `line` and returns the number of fields.
     fn split(
         self,
         line: &[u8],
@@ -155,14 +158,17 @@ impl Dialect {
                     None => None,
                     Some(byte) if *byte == self.delimiter => Some(&tail[1..]),
                     Some(_) => {
-                        return Err(format!("text behind the quoted field {}", show(&unquoted)));
+                        return Err(format!(
+                            "unexpected text after the quoted field {}",
+                            show(&unquoted)
+                        ));
                     }
                 }
             } else {
-                let cut = memchr::memchr(self.delimiter, rest);
-                let field = &rest[..cut.unwrap_or(rest.len())];
+                let delimiter_at = memchr::memchr(self.delimiter, rest);
+                let field = &rest[..delimiter_at.unwrap_or(rest.len())];
                 take(index, if self.trim { field.trim_ascii() } else { field });
-                cut.map(|cut| &rest[cut + 1..])
+                delimiter_at.map(|delimiter_at| &rest[delimiter_at + 1..])
             };
             index += 1;
             match end {
@@ -173,14 +179,14 @@ impl Dialect {
     }
 }
 
-/// Reads a field behind its opening quote; `""` is one quote. Returns what follows the closing one.
+/// Unescapes a quoted field into `field`. `text` starts after the opening quote, and `""` is a
+/// literal quote. Returns the text after the closing quote.
 fn unquote<'t>(mut text: &'t [u8], field: &mut Vec<u8>) -> std::result::Result<&'t [u8], String> {
     field.clear();
     loop {
         let Some(quote) = memchr::memchr(b'"', text) else {
             return Err(
-                "a quoted field is not closed on its line (line breaks inside a field are not read)"
-                    .into(),
+                "unterminated quoted field (line breaks inside a field are not supported)".into()
             );
         };
         field.extend_from_slice(&text[..quote]);

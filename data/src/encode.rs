@@ -10,7 +10,7 @@ use crate::{
     Task, Transform,
 };
 
-/// Turns Arrow rows into what a model wants, by a [`Schema`].
+/// Converts Arrow rows into model inputs according to a [`Schema`].
 #[derive(Clone, Debug)]
 pub struct Encoder {
     schema: Arc<Schema>,
@@ -26,14 +26,15 @@ impl Encoder {
         &self.schema
     }
 
-    /// Encodes rows of a task.
+    /// Encodes a chunk that was read from `task`.
     pub fn encode(&self, task: &Arc<Task>, chunk: &Chunk) -> Result<Encoded> {
         let mut encoded = Encoded::empty(&self.schema);
         self.append(&mut encoded, task, &chunk.batch, chunk.first_row)?;
         Ok(encoded)
     }
 
-    /// Encodes rows behind those that are there. After an error `out` is of no use.
+    /// Encodes `batch` and appends it to `out`. After an error, `out` is inconsistent and must be
+    /// discarded.
     pub(crate) fn append(
         &self,
         out: &mut Encoded,
@@ -60,7 +61,7 @@ impl Encoder {
     }
 }
 
-/// The rows that are being encoded, and where they are: what an error has to say.
+/// The rows being encoded, with their location for error messages.
 struct Rows<'a> {
     schema: &'a Schema,
     task: &'a Task,
@@ -82,20 +83,20 @@ impl<'a> Rows<'a> {
                 present: fields.iter().map(|field| field.name().clone()).collect(),
             });
         };
-        Column::new(array, &self.schema.spec().missing).map_err(|what| Error::Column {
+        Column::new(array, &self.schema.spec().missing).map_err(|reason| Error::Column {
             file: self.task.file.clone(),
             column: name.into(),
-            what,
+            reason,
         })
     }
 
-    /// The error for a fault in row `i` of this batch.
+    /// Returns a function that builds the error for an invalid value in row `i` of this batch.
     fn fault<'n>(&'n self, i: usize, column: &'n str) -> impl FnOnce(Fault) -> Error + 'n {
-        move |what| Error::Value {
+        move |reason| Error::Value {
             file: self.task.file.clone(),
             row: self.task.row_in_file(self.first_row + i as u64),
             column: column.into(),
-            what,
+            reason,
         }
     }
 
@@ -214,14 +215,14 @@ impl<'a> Rows<'a> {
         let (salt, mut digits) = (Salt::new(""), itoa::Buffer::new());
         for i in 0..self.count() {
             let user = column.text(i, &mut digits).map_err(self.fault(i, name))?;
-            let user = user.ok_or_else(|| self.fault(i, name)("the user is missing".into()))?;
+            let user = user.ok_or_else(|| self.fault(i, name)("the user ID is missing".into()))?;
             out.push(salt.key(user));
         }
         Ok(())
     }
 }
 
-/// A column of keys with what belongs to it.
+/// A key column with its optional weights, salt and length limit.
 struct Bag<'a> {
     values: Column<'a>,
     weights: Option<Column<'a>>,
@@ -250,12 +251,12 @@ impl Bag<'_> {
     }
 
     fn list(&self, i: usize, out: &mut Keys) -> std::result::Result<(), Fault> {
-        let (range, items) = self.values.list().ok_or("it is no list")?;
+        let (range, items) = self.values.list().ok_or("expected a list")?;
         let range = range(i);
         let weights = match &self.weights {
             None => None,
             Some(column) => {
-                let (weight_range, weights) = column.list().ok_or("the weights are no list")?;
+                let (weight_range, weights) = column.list().ok_or("expected a list of weights")?;
                 let weight_range = weight_range(i);
                 same_count(range.len(), weight_range.len())?;
                 Some((weight_range.start, weights))
@@ -306,17 +307,17 @@ impl Bag<'_> {
 }
 
 fn same_count(keys: usize, weights: usize) -> std::result::Result<(), Fault> {
-    if keys == weights { Ok(()) } else { Err(format!("{keys} keys, but {weights} weights")) }
+    if keys == weights { Ok(()) } else { Err(format!("found {keys} keys but {weights} weights")) }
 }
 
 fn weight_of(weights: &Column, i: usize) -> std::result::Result<f32, Fault> {
     narrow(weights.number(i)?.ok_or("the weight of a key is missing")?)
 }
 
-/// A number as the model has it.
+/// Converts to `f32`. Fails if the result is not finite.
 fn narrow(x: f64) -> std::result::Result<f32, Fault> {
     let narrow = x as f32;
-    if narrow.is_finite() { Ok(narrow) } else { Err(format!("{x} is no finite number of 32 bits")) }
+    if narrow.is_finite() { Ok(narrow) } else { Err(format!("{x} is not a finite 32-bit float")) }
 }
 
 fn bucket_of(
@@ -347,7 +348,7 @@ fn label_of(label: &Label, column: &Column, i: usize) -> std::result::Result<f32
     }
 }
 
-/// The pieces between separators.
+/// Splits `text` at each occurrence of `separator`.
 fn split<'t>(text: &'t [u8], separator: &'t [u8]) -> impl Iterator<Item = &'t [u8]> {
     let mut rest = Some(text);
     std::iter::from_fn(move || {

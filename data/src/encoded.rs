@@ -2,49 +2,51 @@ use std::sync::Arc;
 
 use crate::{Schema, Task};
 
-/// A batch as a model wants it. Features, numbers and labels are in the order of the [`Schema`].
+/// A batch of model inputs. Features, numbers and labels follow the order of the [`Schema`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Encoded {
     rows: usize,
-    /// One per [`Schema::features`].
+    /// The keys of each feature in [`Schema::features`].
     pub features: Vec<Keys>,
-    /// Row-major `[rows, schema.numbers().len()]`.
+    /// Numeric features, row-major with shape `[rows, schema.numbers().len()]`.
     pub numbers: Vec<f32>,
-    /// Row-major `[rows, schema.labels().len()]`.
+    /// Labels, row-major with shape `[rows, schema.labels().len()]`.
     pub labels: Vec<f32>,
-    /// One per row where the schema names a weight column, otherwise empty: every row counts 1.
+    /// Sample weights, one per row. Empty if the schema has no weight column, in which case every
+    /// weight is 1.
     pub weights: Vec<f32>,
-    /// One per row where the schema names a user column, otherwise empty.
+    /// Hashed user IDs, one per row. Empty if the schema has no user column.
     pub users: Vec<u64>,
-    /// Where each row came from.
+    /// The source location of each row.
     pub origins: Vec<Origin>,
-    /// Tasks whose last row is in this batch or was in an earlier one. [`crate::Batches`] names each
-    /// task once; a task is done when this batch is acknowledged.
+    /// Tasks whose rows are all in this or earlier batches. [`crate::Batches`] reports each task
+    /// once. A task is done once the push for this batch is acknowledged.
     pub finished: Vec<Finished>,
 }
 
-/// A task of which no row is left.
+/// A task whose rows have all been yielded.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Finished {
     pub task: Arc<Task>,
-    /// How many it had.
+    /// Number of rows in the task.
     pub rows: u64,
 }
 
-/// The keys of one feature: row `i` has `keys[offsets[i]..offsets[i + 1]]`; none is a zero vector.
+/// The keys of one feature in jagged layout: row `i` has `keys[offsets[i]..offsets[i + 1]]`. A row
+/// without keys embeds to a zero vector.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Keys {
     pub offsets: Vec<u32>,
     pub keys: Vec<u64>,
-    /// One per key where the schema names a weight column for the feature, otherwise empty.
+    /// One weight per key. Empty if the feature has no weight column.
     pub weights: Vec<f32>,
 }
 
-/// The place of one row.
+/// The source location of one row.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Origin {
     pub task: Arc<Task>,
-    /// As [`crate::Chunk::first_row`] counts.
+    /// The row number, counted like [`crate::Chunk::first_row`].
     pub row: u64,
 }
 
@@ -55,7 +57,7 @@ impl Default for Keys {
 }
 
 impl Keys {
-    /// The keys of row `i`.
+    /// Returns the keys of row `i`.
     #[must_use]
     pub fn row(&self, i: usize) -> &[u64] {
         &self.keys[self.range(i)]
@@ -66,7 +68,9 @@ impl Keys {
     }
 
     pub(crate) fn end_row(&mut self) {
-        self.offsets.push(u32::try_from(self.keys.len()).expect("a batch is bounded by its rows"));
+        self.offsets.push(
+            u32::try_from(self.keys.len()).expect("the number of keys in a batch fits in u32"),
+        );
     }
 
     fn push_rows(&mut self, from: &Keys, rows: &[usize]) {
@@ -82,7 +86,7 @@ impl Keys {
 }
 
 impl Encoded {
-    /// A batch without rows, of the schema's shape.
+    /// Creates an empty batch with the features of `schema`.
     #[must_use]
     pub fn empty(schema: &Schema) -> Self {
         Self { features: vec![Keys::default(); schema.features().len()], ..Self::default() }
@@ -93,9 +97,10 @@ impl Encoded {
         self.rows
     }
 
-    /// The places of the rows in words: `train.tsv rows 1025 to 2048; more.tsv row 3`.
+    /// Describes where the rows came from, such as `train.tsv rows 1025 to 2048; more.tsv row 3`.
     ///
-    /// It may read a text file to count its lines, so it is for reports and not for every batch.
+    /// This may scan a text file to count its lines, so use it for error reports rather than for
+    /// every batch.
     #[must_use]
     pub fn describe_rows(&self) -> String {
         const SPANS_MAX: usize = 20;
@@ -121,12 +126,12 @@ impl Encoded {
             })
             .collect();
         if spans.len() > SPANS_MAX {
-            words.push(format!("and {} more places", spans.len() - SPANS_MAX));
+            words.push(format!("and {} more ranges", spans.len() - SPANS_MAX));
         }
         words.join("; ")
     }
 
-    /// Appends rows of a batch of the same schema, column by column: each is walked once.
+    /// Appends the given rows of `from`, which must have the same schema. Visits each column once.
     pub(crate) fn push_rows(&mut self, from: &Encoded, rows: &[usize]) {
         for (keys, other) in self.features.iter_mut().zip(&from.features) {
             keys.push_rows(other, rows);

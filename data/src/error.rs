@@ -1,43 +1,44 @@
 use std::fmt;
 
-/// Why data could not be read, in words that name the file, the row and the column.
+/// An error from reading data. The message names the file, row and column where applicable.
 ///
-/// Rows count from 1 as in the file: lines of a text file (a header is line 1), rows of a Parquet file.
+/// Rows are numbered from 1: by line in a text file (the header is line 1), and by row in a Parquet
+/// file.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The schema contradicts itself or cannot be parsed.
+    /// The schema is inconsistent or cannot be parsed.
     #[error("schema: {0}")]
     Schema(String),
-    /// A path or pattern matches nothing that can be read as data.
-    #[error("{path}: {what}")]
-    NoData { path: String, what: String },
-    /// The file cannot be read at all: not there, empty, truncated, of an unknown format.
-    #[error("{file}: {what}")]
-    File { file: String, what: String },
-    /// A column that the schema names is not in the file.
+    /// A path or pattern matches no readable data.
+    #[error("{path}: {reason}")]
+    NoData { path: String, reason: String },
+    /// The file is missing, empty, truncated or of an unknown format.
+    #[error("{file}: {reason}")]
+    File { file: String, reason: String },
+    /// The file lacks a column that the schema uses.
     #[error("{file}: {}", missing_column(column, present))]
     MissingColumn { file: String, column: String, present: Vec<String> },
-    /// A column has a type from which the schema's wish cannot be served.
-    #[error("{file}: column {column:?}: {what}")]
-    Column { file: String, column: String, what: String },
-    /// A row cannot be cut into columns.
-    #[error("{file}: row {row}: {what}")]
-    Row { file: String, row: u64, what: String },
-    /// One value is unusable.
-    #[error("{file}: row {row}, column {column:?}: {what}")]
-    Value { file: String, row: u64, column: String, what: String },
+    /// A column's type cannot be converted to what the schema requires.
+    #[error("{file}: column {column:?}: {reason}")]
+    Column { file: String, column: String, reason: String },
+    /// A row cannot be split into columns.
+    #[error("{file}: row {row}: {reason}")]
+    Row { file: String, row: u64, reason: String },
+    /// A value is invalid.
+    #[error("{file}: row {row}, column {column:?}: {reason}")]
+    Value { file: String, row: u64, column: String, reason: String },
 }
 
-/// What every fallible function of this crate returns.
+/// The result type of this crate.
 pub type Result<T> = std::result::Result<T, Error>;
 
 impl Error {
-    pub(crate) fn file(file: impl Into<String>, what: impl fmt::Display) -> Self {
-        Self::File { file: file.into(), what: what.to_string() }
+    pub(crate) fn file(file: impl Into<String>, reason: impl fmt::Display) -> Self {
+        Self::File { file: file.into(), reason: reason.to_string() }
     }
 
-    pub(crate) fn schema(what: impl Into<String>) -> Self {
-        Self::Schema(what.into())
+    pub(crate) fn schema(reason: impl Into<String>) -> Self {
+        Self::Schema(reason.into())
     }
 }
 
@@ -56,7 +57,7 @@ fn missing_column(column: &str, present: &[String]) -> String {
     text
 }
 
-/// The name in `present` that a typing error could have turned into `wanted`.
+/// Returns the name in `present` that `wanted` is most likely a misspelling of.
 fn did_you_mean<'a>(wanted: &str, present: &'a [String]) -> Option<&'a str> {
     let wanted = wanted.to_lowercase();
     present

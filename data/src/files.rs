@@ -7,43 +7,52 @@ use std::sync::Arc;
 use crate::schema::{FileSpec, Format};
 use crate::{BatchReader, Dataset, Error, Part, Result, Schema, Task, csv, hash, libfm, parquet};
 
-/// Files as a [`Dataset`]: Parquet, CSV, TSV, libFM and libsvm, also mixed.
+/// A [`Dataset`] backed by Parquet, CSV, TSV, libFM or libsvm files. Formats can be mixed.
 pub struct Files {
     files: Vec<String>,
     layout: Arc<Layout>,
-    /// Most rows, and bytes of text, of a task; else what [`TASKS`] asks for.
+    /// Maximum task size as (Parquet rows, text bytes). If `None`, it is derived from
+    /// [`TARGET_TASKS`].
     task_max: Option<(u64, u64)>,
 }
 
-/// So many tasks there are at least, where a task is then not too small: they are what workers share, and what is trained again when one dies.
-const TASKS: u64 = 128;
-/// Of a task of Parquet: opening one in the middle of a row group passes over all rows before it.
+/// Minimum number of tasks, unless they would become too small. A task is the unit that workers
+/// share, and the unit that is retrained when a worker fails.
+const TARGET_TASKS: u64 = 128;
+/// Minimum and maximum rows of a Parquet task. Opening a task in the middle of a row group has to
+/// skip all earlier rows of the group.
 const TASK_ROWS: (u64, u64) = (1024, 1 << 16);
-/// Of a task of text, which can be opened anywhere.
+/// Minimum and maximum bytes of a text task. Text files can be opened at any offset.
 const TASK_BYTES: (u64, u64) = (64 << 10, 16 << 20);
 
-/// What readers need to know of a schema.
+/// The parts of a schema that the readers need.
 #[derive(Debug)]
 pub(crate) struct Layout {
     pub(crate) file: FileSpec,
-    /// Names of a text file's columns, if the schema gives them.
+    /// Column names for text files, if the schema lists them.
     pub(crate) text_columns: Vec<String>,
     /// The columns to read.
     pub(crate) wanted: BTreeSet<String>,
 }
 
-/// The dataset behind paths: files, directories and patterns (`train/*.parquet`).
+/// Opens a dataset from files, directories and glob patterns (`train/*.parquet`).
 ///
 /// Only the columns that the schema uses are read.
+///
+/// # Errors
+/// Fails if a path matches no data, or if a file is compressed or has an unknown format.
 pub fn open<S: AsRef<str>>(paths: &[S], schema: &Schema) -> Result<Files> {
     let mut files = BTreeSet::new();
     for path in paths {
         files.extend(find(path.as_ref(), schema.spec().file.format)?);
     }
     if files.is_empty() {
-        return Err(Error::NoData { path: "data".into(), what: "no file is named".into() });
+        return Err(Error::NoData {
+            path: "data".into(),
+            reason: "no files were specified".into(),
+        });
     }
-    // `latest.csv` beside the file that it links to is no further data.
+    // Drop duplicates, such as a symlink `latest.csv` next to its target.
     let mut real = HashSet::new();
     files.retain(|file| real.insert(fs::canonicalize(file).unwrap_or_else(|_| file.into())));
     let layout = Layout {
@@ -58,21 +67,23 @@ pub fn open<S: AsRef<str>>(paths: &[S], schema: &Schema) -> Result<Files> {
 }
 
 impl Files {
-    /// The files, sorted.
+    /// Returns the file paths in sorted order.
     #[must_use]
     pub fn files(&self) -> &[String] {
         &self.files
     }
 
-    /// Cuts into tasks of at most so many rows (Parquet) or bytes (text). Otherwise there are at least 128 of them, if they do not get smaller than 1,024 rows or 64 KiB,
-    /// and none has more than 65,536 rows or 16 MiB.
+    /// Limits each task to `rows_max` rows (Parquet) or `bytes_max` bytes (text).
+    ///
+    /// By default the data is split into at least 128 tasks, with the size limit clamped to between
+    /// 1,024 and 65,536 rows, or 64 KiB and 16 MiB.
     #[must_use]
     pub fn task_size(mut self, rows_max: u64, bytes_max: u64) -> Self {
         self.task_max = Some((rows_max.max(1), bytes_max.max(1)));
         self
     }
 
-    /// Most rows and bytes of a task.
+    /// Returns the maximum task size as (rows, bytes).
     fn task_max(&self) -> Result<(u64, u64)> {
         if let Some(max) = self.task_max {
             return Ok(max);
@@ -84,21 +95,24 @@ impl Files {
                 _ => bytes += size(file)?,
             }
         }
-        let share = |of: u64, (min, max): (u64, u64)| (of / TASKS).clamp(min, max);
+        let share = |of: u64, (min, max): (u64, u64)| (of / TARGET_TASKS).clamp(min, max);
         Ok((share(rows, TASK_ROWS), share(bytes, TASK_BYTES)))
     }
 
     fn format(&self, file: &str) -> Result<Format> {
         let path = Path::new(file);
-        if is_packed(path) {
-            return Err(Error::file(file, "compressed files are not read: unpack it first"));
+        if is_compressed(path) {
+            return Err(Error::file(
+                file,
+                "compressed files are not supported; decompress the file first",
+            ));
         }
         let known = self.layout.file.format.or_else(|| format_by_name(path));
         known.ok_or_else(|| {
             Error::file(
                 file,
-                "the name does not tell the format (.parquet, .csv, .tsv, .libfm, .libsvm); \
-                 give `format` under [file] in the schema",
+                "cannot infer the format from the file name (.parquet, .csv, .tsv, .libfm, \
+                 .libsvm); set `format` under [file] in the schema",
             )
         })
     }
@@ -115,8 +129,8 @@ impl Dataset for Files {
             }
         }
         if tasks.is_empty() {
-            let what = format!("no rows in any of {} files", self.files.len());
-            return Err(Error::NoData { path: self.files[0].clone(), what });
+            let reason = format!("no rows in any of {} files", self.files.len());
+            return Err(Error::NoData { path: self.files[0].clone(), reason });
         }
         Ok(tasks)
     }
@@ -139,28 +153,28 @@ impl Dataset for Files {
     }
 }
 
-/// Of the beginning and of the end of a file, for [`Dataset::fingerprint`].
-const END_BYTES: u64 = 16 << 10;
+/// Number of bytes that [`Dataset::fingerprint`] reads from each end of a file.
+const FINGERPRINT_BYTES: u64 = 16 << 10;
 
-/// How long a file is, how it begins and how it ends. Other rows show there: Parquet ends with the sizes and
-/// ranges of its columns.
+/// Returns the length, first bytes and last bytes of a file. This detects changed Parquet data,
+/// because the footer holds the sizes and value ranges of the columns.
 fn ends(file: &str) -> io::Result<Vec<u8>> {
     let mut handle = fs::File::open(file)?;
     let size = handle.metadata()?.len();
     let mut ends = size.to_le_bytes().to_vec();
-    handle.by_ref().take(END_BYTES).read_to_end(&mut ends)?;
-    handle.seek(SeekFrom::Start(size.saturating_sub(END_BYTES)))?;
-    handle.take(END_BYTES).read_to_end(&mut ends)?;
+    handle.by_ref().take(FINGERPRINT_BYTES).read_to_end(&mut ends)?;
+    handle.seek(SeekFrom::Start(size.saturating_sub(FINGERPRINT_BYTES)))?;
+    handle.take(FINGERPRINT_BYTES).read_to_end(&mut ends)?;
     Ok(ends)
 }
 
-/// Where a column is among those of a file.
-pub(crate) fn place_of(column: &str, present: &[impl AsRef<str>], file: &str) -> Result<usize> {
-    let mut places = (0..present.len()).filter(|&place| present[place].as_ref() == column);
-    match (places.next(), places.next()) {
-        (Some(place), None) => Ok(place),
+/// Returns the index of `column` in `present`. Fails if it is missing or duplicated.
+pub(crate) fn column_index(column: &str, present: &[impl AsRef<str>], file: &str) -> Result<usize> {
+    let mut matches = (0..present.len()).filter(|&index| present[index].as_ref() == column);
+    match (matches.next(), matches.next()) {
+        (Some(index), None) => Ok(index),
         (Some(_), Some(_)) => {
-            Err(Error::file(file, format!("column {column:?} is there twice: which is meant?")))
+            Err(Error::file(file, format!("column {column:?} appears more than once")))
         }
         (None, _) => Err(Error::MissingColumn {
             file: file.into(),
@@ -170,7 +184,7 @@ pub(crate) fn place_of(column: &str, present: &[impl AsRef<str>], file: &str) ->
     }
 }
 
-/// The byte range of a task of a text file.
+/// Returns the byte range of a text task.
 pub(crate) fn byte_range(task: &Task) -> Result<(u64, u64)> {
     match task.part {
         Part::Whole => Ok((0, u64::MAX)),
@@ -183,15 +197,15 @@ fn size(file: &str) -> Result<u64> {
     Ok(fs::metadata(file).map_err(|error| Error::file(file, error))?.len())
 }
 
-/// Equal byte ranges: a line belongs to the range in which it begins.
+/// Splits a text file into equal byte ranges. A line belongs to the range in which it starts.
 fn text_tasks(file: &str, bytes_max: u64) -> Result<Vec<Task>> {
     let size = size(file)?;
     if size == 0 {
         return Err(Error::file(file, "the file is empty"));
     }
     let count = size.div_ceil(bytes_max);
-    let cut = |i: u64| (u128::from(size) * u128::from(i) / u128::from(count)) as u64;
-    let part = |i| Part::Bytes { start: cut(i), end: cut(i + 1) };
+    let boundary = |i: u64| (u128::from(size) * u128::from(i) / u128::from(count)) as u64;
+    let part = |i| Part::Bytes { start: boundary(i), end: boundary(i + 1) };
     Ok((0..count).map(|i| Task { file: file.into(), part: part(i), rows: None }).collect())
 }
 
@@ -206,43 +220,51 @@ fn format_by_name(path: &Path) -> Option<Format> {
     }
 }
 
-/// Whether the name is that of a compressed file. (Parquet is compressed inside, and keeps its name.)
-fn is_packed(path: &Path) -> bool {
-    const ENDINGS: [&str; 6] = ["gz", "bz2", "xz", "zst", "lz4", "zip"];
-    let ending = path.extension();
-    ending.is_some_and(|ending| ENDINGS.iter().any(|packed| ending.eq_ignore_ascii_case(packed)))
+/// Returns true if the extension is that of a compressed file. Parquet's internal compression does
+/// not count.
+fn is_compressed(path: &Path) -> bool {
+    const EXTENSIONS: [&str; 6] = ["gz", "bz2", "xz", "zst", "lz4", "zip"];
+    let extension = path.extension();
+    extension.is_some_and(|extension| {
+        EXTENSIONS.iter().any(|compressed| extension.eq_ignore_ascii_case(compressed))
+    })
 }
 
-/// Whether something in a directory is data.
+/// Returns true if a directory entry should be read as data.
 fn is_data(path: &Path, format: Option<Format>) -> bool {
-    // Spark and others put markers such as _SUCCESS beside the data.
+    // Spark and similar tools write marker files such as `_SUCCESS` next to the data.
     let hidden = path
         .file_name()
         .is_some_and(|name| matches!(name.as_encoded_bytes().first(), Some(b'.' | b'_')));
     if hidden || !path.is_file() {
-        return !hidden && is_data_set(path);
+        return !hidden && is_dataset_dir(path);
     }
     let known = |path: &Path| match path.extension() {
-        // `part-00000`. What lies beside such data has an ending: schema.toml, README.md, a log.
+        // Accept names like `part-00000`. Other files next to them (schema.toml, README.md, logs)
+        // have an extension.
         None => format.is_some(),
         Some(_) => format_by_name(path).is_some(),
     };
-    if is_packed(path) {
-        // `Files::format` refuses it: left out, nobody would notice that its rows are missing. Unless it lies there unpacked too.
-        let unpacked = path.with_extension("");
-        let is_archive = path.extension().is_some_and(|ending| ending.eq_ignore_ascii_case("zip"))
-            && unpacked.extension().is_none();
-        return known(&unpacked) && !unpacked.exists() && !is_archive;
+    if is_compressed(path) {
+        // Include it so that `Files::format` rejects it, since skipping it would drop its rows
+        // unnoticed. Skip it only if a decompressed version exists too.
+        let decompressed = path.with_extension("");
+        let is_archive =
+            path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("zip"))
+                && decompressed.extension().is_none();
+        return known(&decompressed) && !decompressed.exists() && !is_archive;
     }
     known(path)
 }
 
-/// Whether this is a directory that stands for a file: Spark writes `clicks.parquet/part-00000.parquet`.
-fn is_data_set(path: &Path) -> bool {
+/// Returns true for a directory named like a data file, as in Spark's
+/// `clicks.parquet/part-00000.parquet`.
+fn is_dataset_dir(path: &Path) -> bool {
     path.is_dir() && format_by_name(path).is_some()
 }
 
-/// Whether a shell would leave out what this pattern matches: editors keep copies under names that begin with a dot. One that is written out is meant.
+/// Returns true if `found` is a dotfile that a shell would not match with `pattern`, such as an
+/// editor backup. A dot written in the pattern is honored.
 fn is_hidden(found: &Path, pattern: &str) -> bool {
     let parts: Vec<&str> = pattern.split('/').collect();
     let literal = parts.iter().take_while(|part| !part.contains(['*', '?', '['])).count();
@@ -253,12 +275,13 @@ fn is_hidden(found: &Path, pattern: &str) -> bool {
         && names.iter().any(|name| dotted(name.as_encoded_bytes()))
 }
 
-/// The files behind one path: itself, what a pattern matches, or what a directory holds. `format`: of the schema.
+/// Expands a file, directory or glob pattern into file paths. `format` is the schema's format, if
+/// set.
 fn find(path: &str, format: Option<Format>) -> Result<Vec<String>> {
-    let no_data = |what: &str| Error::NoData { path: path.into(), what: what.into() };
+    let no_data = |reason: &str| Error::NoData { path: path.into(), reason: reason.into() };
     let name = |path: &Path| {
         let name = path.to_str().map(String::from);
-        name.ok_or_else(|| Error::file(path.to_string_lossy(), "the file's name is not UTF-8"))
+        name.ok_or_else(|| Error::file(path.to_string_lossy(), "the file name is not valid UTF-8"))
     };
     if Path::new(path).is_dir() {
         let entries = fs::read_dir(path).map_err(|error| Error::file(path, error))?;
@@ -275,12 +298,12 @@ fn find(path: &str, format: Option<Format>) -> Result<Vec<String>> {
         return match (found.is_empty(), format) {
             (false, _) => Ok(found),
             (true, Some(_)) => Err(no_data(
-                "the directory holds no .parquet, .csv, .tsv, .libfm or .libsvm file, and none whose name has no ending; \
-                 name other files themselves, or by a pattern",
+                "the directory contains no .parquet, .csv, .tsv, .libfm or .libsvm file and no \
+                 file without an extension; specify other files by name or with a pattern",
             )),
             (true, None) => Err(no_data(
-                "the directory holds no .parquet, .csv, .tsv, .libfm or .libsvm file; \
-                 where names do not tell the format, give `format` under [file] in the schema",
+                "the directory contains no .parquet, .csv, .tsv, .libfm or .libsvm file; for \
+                 files without an extension, set `format` under [file] in the schema",
             )),
         };
     }
@@ -297,7 +320,7 @@ fn find(path: &str, format: Option<Format>) -> Result<Vec<String>> {
         if is_hidden(&found, path) {
             continue;
         }
-        if is_data_set(&found) {
+        if is_dataset_dir(&found) {
             files.extend(find(&name(&found)?, format)?);
         } else if !found.is_dir() {
             files.push(name(&found)?);

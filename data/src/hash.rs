@@ -1,11 +1,12 @@
-//! From values to 64-bit keys, to the letter (`docs/data.md` has the same in Python).
+//! The exact mapping from values to 64-bit keys. `docs/data.md` has a Python equivalent.
 //!
-//! A value is a string of bytes; an integer is its decimal digits, so that 42 in Parquet and `42` in
-//! CSV are one key. Keys must never change between versions: they name rows of trained models.
+//! A value is a byte string. An integer is hashed as its decimal digits, so 42 in Parquet and `42`
+//! in CSV produce the same key. Keys identify the rows of trained models and must never change
+//! between versions.
 
 use downpour_core::mix::{FNV_OFFSET, fnv1a, mix64};
 
-/// A field's salt: the same value under two salts gives two unrelated keys.
+/// A per-field hash salt. The same value hashes to unrelated keys under different salts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Salt {
     text: String,
@@ -13,34 +14,35 @@ pub struct Salt {
 }
 
 impl Salt {
-    /// The basis of the field's hashes is `mix64(fnv1a(salt))`.
+    /// Creates a salt with the hash basis `mix64(fnv1a(salt))`.
     #[must_use]
     pub fn new(salt: &str) -> Self {
         Self { text: salt.into(), basis: mix64(fnv1a(FNV_OFFSET, salt.as_bytes())) }
     }
 
-    /// What it was made from: all that another language needs for the same keys.
+    /// Returns the salt string, which is enough to reproduce the keys in another language.
     #[must_use]
     pub fn text(&self) -> &str {
         &self.text
     }
 
-    /// The key of one value: `mix64(fnv1a(value))`, where FNV-1a starts from the salt's basis.
+    /// Returns the key of `value`: `mix64(fnv1a(value))`, with FNV-1a starting from the salt's
+    /// basis.
     #[inline]
     #[must_use]
     pub fn key(&self, value: &[u8]) -> u64 {
         mix64(fnv1a(self.basis, value))
     }
 
-    /// The key of several values together, in their order. Each is hashed on its own, so that
-    /// ("ab", "c") and ("a", "bc") differ.
+    /// Returns the key of a feature cross. The order of `values` matters. Each value is hashed
+    /// separately, so ("ab", "c") and ("a", "bc") differ.
     #[inline]
     #[must_use]
     pub fn cross<'a>(&self, values: impl IntoIterator<Item = &'a [u8]>) -> u64 {
         values.into_iter().fold(self.basis, fold)
     }
 
-    /// The start of a cross that [`fold`] continues value by value.
+    /// Returns the initial hash of a cross, which [`fold`] extends one value at a time.
     pub(crate) fn start(&self) -> u64 {
         self.basis
     }

@@ -1,9 +1,10 @@
-//! Training data: files as a stream of Arrow record batches, turned by a schema into batches for a model.
+//! Reads training data as a stream of Arrow record batches and encodes it into model inputs.
 //!
-//! Follow one row: [`open`] finds files and makes a [`Dataset`], which lists its pieces as [`Task`]s and
-//! opens one as Arrow batches ([`Chunk`]); Parquet, CSV and libFM each have a module. The [`Encoder`]
-//! turns rows into [`Encoded`] (keys, numbers, labels) by the [`Schema`]; [`hash`] says how a value
-//! becomes a key. [`Batches`] does all of it for a stream of tasks, in batches of equal size.
+//! [`open`] finds files and returns a [`Dataset`], which splits them into [`Task`]s and reads each
+//! task as Arrow batches ([`Chunk`]). Parquet, CSV and libFM each have their own reader. The
+//! [`Encoder`] converts rows into [`Encoded`] keys, numbers and labels according to a [`Schema`],
+//! and [`hash`] defines how a value becomes a key. [`Batches`] combines these steps and yields
+//! fixed-size batches from a stream of tasks.
 //!
 //! ```no_run
 //! use std::sync::Arc;
@@ -12,7 +13,7 @@
 //! let schema = Schema::load("criteo.toml")?;
 //! let data = Arc::new(open(&["train/*.tsv"], &schema)?);
 //! let tasks = data.tasks()?;
-//! let options = BatchOptions { batch: 1024, shuffle_rows: 16_384, seed: 7 };
+//! let options = BatchOptions { batch_size: 1024, shuffle_rows: 16_384, seed: 7 };
 //! for batch in Batches::new(data, Encoder::new(schema), tasks, options) {
 //!     let batch = batch?;
 //!     println!("{} rows, {} keys of the first feature", batch.rows(), batch.features[0].keys.len());
@@ -20,8 +21,9 @@
 //! # downpour_data::Result::Ok(())
 //! ```
 //!
-//! [`generate`] makes data with a known ceiling. Nothing here knows the network, the cluster or
-//! LibTorch: who trains which task is decided elsewhere. `docs/data.md` is the manual for schema files.
+//! [`generate`] produces synthetic data with a known best achievable score. This crate does not
+//! depend on the network, the cluster or LibTorch, and does not assign tasks to workers. See
+//! `docs/data.md` for the schema file reference.
 
 mod batches;
 mod column;
@@ -48,11 +50,11 @@ pub use files::{Files, open};
 pub use hash::Salt;
 pub use schema::{
     Bucket, BucketSpec, Columns, CrossSpec, Feature, FileSpec, Format, KeySpec, Label, LabelRule,
-    LabelSpec, Number, NumberSpec, Pool, Schema, Source, Spec, Transform,
+    LabelSpec, Number, NumberSpec, Pooling, Schema, Source, Spec, Transform,
 };
 pub use task::{BatchReader, Chunk, Dataset, Part, Task};
 
-/// Rows of a [`Chunk`] that the readers here hand out.
+/// Maximum number of rows in a [`Chunk`] from the built-in readers.
 const CHUNK_ROWS_MAX: usize = 1024;
-/// A text chunk ends when it has so many bytes, however few its rows.
+/// A text chunk ends once it reaches this many bytes, regardless of its row count.
 const CHUNK_BYTES_MAX: usize = 4 << 20;

@@ -1,7 +1,9 @@
-//! libFM and libsvm text: `label index:value …`, `label field:index:value …`, also `qid:n`.
+//! Reader for libFM and libsvm text: `label index:value …` or `label field:index:value …`, with an
+//! optional `qid:n`.
 //!
-//! A line becomes the columns `label`, `qid`, `index` and `index.value` (lists), and `f<field>` and
-//! `f<field>.value` (lists) for each field; a field that stands there several times is a bag.
+//! Each line yields the columns `label` and `qid`, the list columns `index` and `index.value`, and
+//! the list columns `f<field>` and `f<field>.value` for each field. A field that occurs several
+//! times on a line is multi-valued.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -43,7 +45,7 @@ pub(crate) fn open(task: &Task, layout: &Layout) -> Result<BatchReader> {
     }))
 }
 
-/// The field of a column `f<field>`.
+/// Returns the field name of a column named `f<field>`.
 fn field(column: &str) -> Option<&[u8]> {
     column.strip_prefix('f').map(str::as_bytes).filter(|field| !field.is_empty())
 }
@@ -56,12 +58,12 @@ struct Reader {
     failed: bool,
 }
 
-/// The columns of the chunk that is being read.
+/// Column builders for the current chunk.
 #[derive(Default)]
 struct Columns {
     label: BinaryBuilder,
     qid: BinaryBuilder,
-    /// By field; indices without a field are under the empty name.
+    /// List builders by field. Indices without a field use the empty name.
     lists: HashMap<Vec<u8>, List>,
 }
 
@@ -71,11 +73,12 @@ struct List {
     values: ListBuilder<Float32Builder>,
 }
 
-/// What is wrong with a line, and in which column.
+/// The column name and description of a parse error.
 type Fault = (&'static str, String);
 
 impl Reader {
-    /// Rows up to the chunk's bounds or to a line without a row, so that row numbers stay contiguous.
+    /// Reads one chunk. Stops at the size limits or at a blank or comment line, so that row numbers
+    /// stay contiguous.
     fn read(&mut self) -> Result<Option<Chunk>> {
         let (mut rows, mut bytes, mut first_row) = (0, 0, 0);
         while rows < CHUNK_ROWS_MAX && bytes < CHUNK_BYTES_MAX {
@@ -90,11 +93,11 @@ impl Reader {
             bytes += line.len();
             let parsed = self.columns.append(line);
             let number = self.lines.number();
-            parsed.map_err(|(column, what)| Error::Value {
+            parsed.map_err(|(column, reason)| Error::Value {
                 file: self.task.file.clone(),
                 row: self.task.row_in_file(number),
                 column: column.into(),
-                what,
+                reason,
             })?;
             if rows == 0 {
                 first_row = number;
@@ -130,7 +133,10 @@ impl Columns {
         let mut tokens = line.split(u8::is_ascii_whitespace).filter(|token| !token.is_empty());
         let label = tokens.next().unwrap_or_default();
         if label.contains(&b':') {
-            return Err(("label", format!("the line begins with {} and no label", show(label))));
+            return Err((
+                "label",
+                format!("the line starts with {} instead of a label", show(label)),
+            ));
         }
         let mut qid: &[u8] = b"";
         for token in tokens {
@@ -154,7 +160,7 @@ impl Columns {
             let Some((index, value)) = parsed else {
                 return Err((
                     "index",
-                    format!("{}: the index must be an integer, the value a number", show(token)),
+                    format!("{}: the index must be an integer and the value a number", show(token)),
                 ));
             };
             if let Some(list) = self.lists.get_mut(field) {
@@ -163,14 +169,15 @@ impl Columns {
             } else if !self.lists.is_empty()
                 && self.lists.keys().all(|known| known.is_empty() != field.is_empty())
             {
-                // No row would ever have a key.
-                let what = match field {
+                // The schema does not match the file's notation, so no row would have any key.
+                let reason = match field {
                     b"" => {
-                        "has no field, but the schema names only columns of fields: name `index`"
+                        "has no field, but the schema only uses field columns; use the column \
+                         `index`"
                     }
-                    _ => "has a field, but the schema names only `index`: name `f<field>`",
+                    _ => "has a field, but the schema only uses `index`; use a column `f<field>`",
                 };
-                return Err(("index", format!("{} {what}", show(token))));
+                return Err(("index", format!("{} {reason}", show(token))));
             }
         }
         self.label.append_value(label);

@@ -1,4 +1,4 @@
-//! Lines of a text file, in byte ranges that begin and end anywhere.
+//! Reads the lines of a text file within an arbitrary byte range.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
@@ -6,17 +6,17 @@ use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use crate::{Error, Result};
 
 const BUFFER_BYTES: usize = 256 << 10;
-/// A longer line is no table but some other kind of file.
+/// Maximum line length. A longer line suggests that the file is not tabular text.
 const LINE_BYTES_MAX: u64 = 16 << 20;
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// The lines that begin in `start..end` of a file.
+/// A reader for the lines that start in the byte range `start..end` of a file.
 pub(crate) struct Lines {
     file: String,
     input: BufReader<File>,
     position: u64,
     end: u64,
-    /// Of the line that was read last, from 1 in this range.
+    /// The number of the last line read, counted from 1 within the range.
     number: u64,
     line: Vec<u8>,
 }
@@ -25,7 +25,7 @@ impl Lines {
     pub(crate) fn open(file: &str, start: u64, end: u64) -> Result<Self> {
         let failed = |error: io::Error| Error::file(file, error);
         let mut handle = File::open(file).map_err(failed)?;
-        // A line begins at `start` only if the byte before it ends one.
+        // A line starts at `start` only if the previous byte is a newline.
         handle.seek(SeekFrom::Start(start.saturating_sub(1))).map_err(failed)?;
         let mut lines = Self {
             file: file.into(),
@@ -42,7 +42,7 @@ impl Lines {
         Ok(lines)
     }
 
-    /// The next line without its end. [`Lines::number`] is its number.
+    /// Returns the next line without its terminator. [`Lines::number`] returns its line number.
     pub(crate) fn next(&mut self) -> Result<Option<&[u8]>> {
         if self.position >= self.end || !self.read()? {
             return Ok(None);
@@ -71,14 +71,17 @@ impl Lines {
         if count == LINE_BYTES_MAX && self.line.last() != Some(&b'\n') {
             return Err(Error::file(
                 &self.file,
-                format!("a line is longer than {} MiB: is this a text file?", LINE_BYTES_MAX >> 20),
+                format!(
+                    "a line is longer than {} MiB; check that this is a text file",
+                    LINE_BYTES_MAX >> 20
+                ),
             ));
         }
         Ok(count > 0)
     }
 }
 
-/// How many lines begin before byte `start`, which is not the file's first.
+/// Returns the number of lines that start before byte `start`, which must be greater than 0.
 pub(crate) fn count_before(file: &str, start: u64) -> io::Result<u64> {
     let mut input =
         BufReader::with_capacity(BUFFER_BYTES, File::open(file)?).take(start.saturating_sub(1));

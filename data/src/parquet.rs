@@ -1,4 +1,5 @@
-//! Parquet, page by page: a row group of any size is read in chunks, and only the columns in use.
+//! Streaming Parquet reader. Reads row groups of any size in small chunks, and only the columns in
+//! use.
 
 use std::fs::File;
 
@@ -10,16 +11,16 @@ use parquet::arrow::arrow_reader::{
 use parquet::basic::Compression;
 use parquet::file::metadata::{ColumnChunkMetaData, RowGroupMetaData};
 
-use crate::files::{Layout, place_of};
+use crate::files::{Layout, column_index};
 use crate::{BatchReader, CHUNK_ROWS_MAX, Chunk, Error, Part, Result, Task};
 
-/// Rows of a file.
+/// Returns the number of rows in a file.
 pub(crate) fn rows(file: &str) -> Result<u64> {
     let (_, metadata) = load(file)?;
     Ok(metadata.metadata().file_metadata().num_rows().max(0) as u64)
 }
 
-/// Row groups, cut where they have more than `rows_max` rows.
+/// Returns one task per row group, splitting groups that have more than `rows_max` rows.
 pub(crate) fn tasks(file: &str, rows_max: u64) -> Result<Vec<Task>> {
     let (_, metadata) = load(file)?;
     let mut tasks = Vec::new();
@@ -27,11 +28,11 @@ pub(crate) fn tasks(file: &str, rows_max: u64) -> Result<Vec<Task>> {
         let rows = u64::try_from(metadata.num_rows())
             .map_err(|_| Error::file(file, "a row group has a negative number of rows"))?;
         let count = rows.div_ceil(rows_max);
-        let cut = |i: u64| (u128::from(rows) * u128::from(i) / u128::from(count)) as u64;
+        let boundary = |i: u64| (u128::from(rows) * u128::from(i) / u128::from(count)) as u64;
         tasks.extend((0..count).map(|i| Task {
             file: file.into(),
-            part: Part::Rows { group: group as u32, start: cut(i), end: cut(i + 1) },
-            rows: Some(cut(i + 1) - cut(i)),
+            part: Part::Rows { group: group as u32, start: boundary(i), end: boundary(i + 1) },
+            rows: Some(boundary(i + 1) - boundary(i)),
         }));
     }
     Ok(tasks)
@@ -41,18 +42,18 @@ pub(crate) fn open(task: &Task, layout: &Layout) -> Result<BatchReader> {
     let (file, metadata) = load(&task.file)?;
     let fields = metadata.parquet_schema().root_schema().get_fields();
     let present: Vec<&str> = fields.iter().map(|field| field.name()).collect();
-    let roots = layout.wanted.iter().map(|name| place_of(name, &present, &task.file));
+    let roots = layout.wanted.iter().map(|name| column_index(name, &present, &task.file));
     let roots = roots.collect::<Result<Vec<_>>>()?;
     let projection = ProjectionMask::roots(metadata.parquet_schema(), roots);
     let groups = metadata.metadata().row_groups();
     let rows_of = |groups: &[RowGroupMetaData]| -> u64 {
         groups.iter().map(|group| group.num_rows().max(0) as u64).sum()
     };
-    if let Some(codec) = groups.iter().find_map(unread_codec) {
+    if let Some(codec) = groups.iter().find_map(unsupported_codec) {
         let codec = codec.to_string();
         let codec = codec.split('(').next().unwrap_or_default();
-        let read = "is not read here, only Snappy, Zstandard and none";
-        return Err(Error::file(&task.file, format!("its compression {codec} {read}")));
+        let read = "is not supported; use Snappy, Zstandard or no compression";
+        return Err(Error::file(&task.file, format!("compression codec {codec} {read}")));
     }
     let mut first_row = 1;
     let mut builder = ParquetRecordBatchReaderBuilder::new_with_metadata(file, metadata.clone())
@@ -65,7 +66,10 @@ pub(crate) fn open(task: &Task, layout: &Layout) -> Result<BatchReader> {
             if start > end
                 || groups.get(group).is_none_or(|g| rows_of(std::slice::from_ref(g)) < end)
             {
-                return Err(Error::file(&task.file, format!("it has no {task}: has it changed?")));
+                return Err(Error::file(
+                    &task.file,
+                    format!("{task} does not exist; the file may have changed"),
+                ));
             }
             first_row += rows_of(&groups[..group]) + start;
             builder = builder
@@ -74,7 +78,7 @@ pub(crate) fn open(task: &Task, layout: &Layout) -> Result<BatchReader> {
                 .with_limit((end - start) as usize);
         }
         Part::Bytes { .. } => {
-            return Err(Error::file(&task.file, "a Parquet file is not cut by bytes"));
+            return Err(Error::file(&task.file, "a Parquet file cannot be read by byte range"));
         }
     }
     let reader = builder.build().map_err(|error| unreadable(&task.file, error))?;
@@ -83,7 +87,7 @@ pub(crate) fn open(task: &Task, layout: &Layout) -> Result<BatchReader> {
 
 struct Reader {
     file: String,
-    /// Gone after the end or an error.
+    /// `None` after the end of the task or an error.
     reader: Option<ParquetRecordBatchReader>,
     first_row: u64,
 }
@@ -107,23 +111,26 @@ impl Iterator for Reader {
                 let row = self.first_row;
                 Some(Err(Error::file(
                     &self.file,
-                    format!("damaged near row {row} ({error}): was it written and copied whole?"),
+                    format!(
+                        "corrupt data near row {row} ({error}); check that the file was written \
+                         and copied completely"
+                    ),
                 )))
             }
         }
     }
 }
 
-/// A compression that this build leaves out.
-fn unread_codec(group: &RowGroupMetaData) -> Option<Compression> {
+/// Returns the first compression codec in `group` that this build does not support.
+fn unsupported_codec(group: &RowGroupMetaData) -> Option<Compression> {
     let codecs = group.columns().iter().map(ColumnChunkMetaData::compression);
     codecs.into_iter().find(|codec| {
         !matches!(codec, Compression::UNCOMPRESSED | Compression::SNAPPY | Compression::ZSTD(_))
     })
 }
 
-/// The file and its footer. Arrow's own schema in it is left out: plain types are enough here, and
-/// pandas' dictionaries come as the strings they are.
+/// Opens a file and reads its footer. The embedded Arrow schema is ignored: plain types are
+/// sufficient, and pandas categoricals are then read as strings.
 fn load(file: &str) -> Result<(File, ArrowReaderMetadata)> {
     let handle = File::open(file).map_err(|error| Error::file(file, error))?;
     if handle.metadata().map_err(|error| Error::file(file, error))?.len() == 0 {
@@ -137,6 +144,8 @@ fn load(file: &str) -> Result<(File, ArrowReaderMetadata)> {
 fn unreadable(file: &str, error: impl std::fmt::Display) -> Error {
     Error::file(
         file,
-        format!("not a whole Parquet file ({error}): was it written and copied whole?"),
+        format!(
+            "not a valid Parquet file ({error}); check that it was written and copied completely"
+        ),
     )
 }

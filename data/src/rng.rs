@@ -1,6 +1,7 @@
 use downpour_core::mix::mix64;
 
-/// splitmix64: the one source of randomness here, so that another language can follow it.
+/// SplitMix64. This is the crate's only random number generator, so its output is easy to reproduce
+/// in other languages.
 #[derive(Clone, Debug)]
 pub(crate) struct Rng(u64);
 
@@ -14,7 +15,7 @@ impl Rng {
         mix64(self.0)
     }
 
-    /// Uniform in `0..n`, for `n > 0`.
+    /// Returns a uniform value in `0..n`. `n` must be positive.
     pub(crate) fn below(&mut self, n: usize) -> usize {
         ((u128::from(self.next()) * n as u128) >> 64) as usize
     }

@@ -5,47 +5,51 @@ use serde::{Deserialize, Serialize};
 
 use crate::Result;
 
-/// A source of training data: what pieces it has, and one piece as Arrow record batches.
+/// A source of training data that is split into tasks, each readable as Arrow record batches.
 ///
-/// Implement it to bring a format of your own; [`crate::open`] makes one from files.
+/// Implement this trait to support a custom format. [`crate::open`] returns an implementation for
+/// files.
 pub trait Dataset: Send + Sync {
-    /// Every piece, in an order that depends on nothing but the data.
+    /// Returns all tasks. The order must depend only on the data.
     fn tasks(&self) -> Result<Vec<Task>>;
 
-    /// The rows of one piece, streamed. An implementation holds a bounded number of rows at a time.
+    /// Streams the rows of one task. Implementations must keep only a bounded number of rows in
+    /// memory.
     fn open(&self, task: &Task) -> Result<BatchReader>;
 
-    /// Tells the rows from others that are cut into the same pieces, without reading them all. It is the
-    /// same wherever the data lies. Without it a dataset is known by its pieces alone.
+    /// Returns a cheap hash that distinguishes this data from other data with the same tasks. It
+    /// must not depend on where the data is stored.
+    ///
+    /// The default implementation returns 0, so the dataset is identified by its tasks alone.
     fn fingerprint(&self) -> Result<u64> {
         Ok(0)
     }
 }
 
-/// The rows of a task, in file order. After an error nothing follows.
+/// An iterator over the rows of a task, in file order. It ends after the first error.
 pub type BatchReader = Box<dyn Iterator<Item = Result<Chunk>> + Send>;
 
-/// Some consecutive rows of a task.
+/// Consecutive rows of a task.
 #[derive(Clone, Debug)]
 pub struct Chunk {
     pub batch: RecordBatch,
-    /// The number of the first row, from 1: in a task of [`Part::Bytes`] counted from the part's
-    /// first line, in every other task from the start of the file.
+    /// The number of the first row, counted from 1. It is relative to the task's first line for
+    /// [`Part::Bytes`], and to the start of the file otherwise.
     pub first_row: u64,
 }
 
-/// A piece of a dataset that one worker trains at a time.
+/// A part of a dataset that one worker trains on at a time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Task {
     pub file: String,
     pub part: Part,
-    /// How many rows it has, where that is known without reading them.
+    /// Number of rows, if known without reading them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rows: Option<u64>,
 }
 
-/// Which part of its file a [`Task`] is.
+/// The part of a file that a [`Task`] covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Part {
@@ -56,7 +60,7 @@ pub enum Part {
         start: u64,
         end: u64,
     },
-    /// The lines of a text file that begin at `start` or later and before `end`.
+    /// The lines of a text file that start in the byte range `start..end`.
     Bytes {
         start: u64,
         end: u64,
@@ -64,13 +68,15 @@ pub enum Part {
 }
 
 impl Task {
-    /// A whole file whose number of rows is not known.
+    /// Creates a task for an entire file with an unknown number of rows.
     pub fn whole(file: impl Into<String>) -> Self {
         Self { file: file.into(), part: Part::Whole, rows: None }
     }
 
-    /// The number that a row of this task has in its file. Only here, where somebody asks for the row
-    /// by name, are the lines before a byte range counted.
+    /// Converts a row number of this task to a row number in its file.
+    ///
+    /// For a byte range, this scans the file to count the preceding lines, so use it only for error
+    /// reports.
     #[must_use]
     pub fn row_in_file(&self, row: u64) -> u64 {
         match self.part {
@@ -82,7 +88,7 @@ impl Task {
     }
 }
 
-/// `train.parquet (row group 3, rows 0 to 65536)`: what a log line says of a task.
+/// Formats a task for logs, such as `train.parquet (row group 3, rows 0 to 65536)`.
 impl fmt::Display for Task {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.part {

@@ -11,7 +11,7 @@ mod prepare;
 
 pub use gather::{Gather, Spacing};
 pub use gradient::TableGradient;
-pub use keys::{Bags, UniqueKeys, unique};
+pub use keys::{JaggedIndices, UniqueKeys, unique};
 pub use lookup::Rows;
 pub(crate) use lookup::lookup;
-pub(crate) use prepare::{LastRow, Prepared};
+pub(crate) use prepare::{LastRow, PreparedBatch};

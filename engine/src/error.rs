@@ -2,73 +2,76 @@ use std::fmt;
 
 use downpour_data::Encoded;
 
-/// Why a call failed, in words that say what to do.
+/// An error from the SDK.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The SDK blocks its thread and has a runtime of its own.
+    /// The SDK was called from an async runtime. It blocks the calling thread and has its own
+    /// runtime.
     #[error(
-        "called inside an async runtime, whose thread this would stop: call it from a plain thread \
-         (`std::thread::spawn`, or `tokio::task::spawn_blocking`)"
+        "the SDK blocks and cannot be called inside an async runtime; call it from a plain \
+         thread (`std::thread::spawn` or `tokio::task::spawn_blocking`)"
     )]
     InsideRuntime,
-    /// The runtime inside did not start.
-    #[error("start the runtime inside: {0}")]
+    /// The SDK's internal runtime or reader thread failed to start.
+    #[error("cannot start the SDK runtime: {0}")]
     Runtime(std::io::Error),
-    /// The cluster did not do what was asked.
+    /// A request to the cluster failed.
     #[error(transparent)]
     Cluster(#[from] downpour_client::Error),
-    /// The data cannot be read.
+    /// The data could not be read.
     #[error(transparent)]
     Data(#[from] downpour_data::Error),
-    /// An argument is wrong.
+    /// An argument is invalid, or the API was used incorrectly.
     #[error("{0}")]
     Usage(String),
-    /// The loss or a gradient is not a finite number.
+    /// The loss or a gradient is NaN or infinite.
     #[error("{0}")]
     NonFinite(Box<NonFinite>),
-    /// Every shard of the job was lost and went on from a checkpoint, and with it what its workers have trained: open the job anew to go on from there. See also
-    /// [`Job::began_again`](crate::Job::began_again).
+    /// All shards were lost and the job was rolled back to a checkpoint, along with its training
+    /// progress. Open the job again to resume from there. See also
+    /// [`Job::was_recreated`](crate::Job::was_recreated).
     #[error(
-        "the job lost every shard and was set back to a checkpoint, and what was trained since is trained again"
+        "the job lost all shards and was rolled back to a checkpoint; later progress will be \
+         retrained"
     )]
-    SetBack,
+    JobRolledBack,
     /// The token passed to [`Cluster::connect`](crate::Cluster::connect) was canceled.
     #[error("stopped by a signal")]
     Stopped,
-    /// A file of results could not be written.
-    #[error("write {path}: {source}")]
+    /// An output file could not be written.
+    #[error("cannot write {path}: {source}")]
     Write {
-        /// The file.
+        /// The path of the file.
         path: String,
-        /// Why.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
 }
 
-/// What every fallible function of this crate returns.
+/// The result type of this crate.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// A step whose loss or gradient is NaN or infinite, with the batch that led to it.
+/// A step whose loss or gradient is NaN or infinite, with the batch that caused it.
 #[derive(Debug)]
 pub struct NonFinite {
-    /// `loss`, or the name of a variable.
-    pub what: String,
+    /// The non-finite quantity: `loss`, or the name of a variable.
+    pub name: String,
     /// The loss of the step.
     pub loss: f64,
     /// The step's clock.
     pub clock: u64,
-    /// The rows: files and row numbers in [`Encoded::describe_rows`].
+    /// The batch. [`Encoded::describe_rows`] lists its files and row numbers.
     pub batch: Encoded,
 }
 
 impl fmt::Display for NonFinite {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (what, loss, clock) = (&self.what, self.loss, self.clock);
+        let (what, loss, clock) = (&self.name, self.loss, self.clock);
         let subject = match what.as_str() {
             "loss" => format!("the loss is {loss}"),
             variable => format!("the gradient of {variable} is not finite (loss {loss})"),
         };
-        write!(f, "step {clock}: {subject}, with the batch {}", self.batch.describe_rows())
+        write!(f, "step {clock}: {subject}; the batch is {}", self.batch.describe_rows())
     }
 }
 

@@ -32,11 +32,11 @@ use crate::spec::{Optimizers, Table, TableHandle};
 use crate::{Error, Result};
 pub use cluster::Cluster;
 pub use resume::Checkpoints;
-pub use tasks::Start;
-pub(crate) use tasks::{Next, Reading, Tasks};
-pub(crate) use underway::{OneUnderway, Underway};
+pub use tasks::StartPosition;
+pub(crate) use tasks::{NextTask, ReadOptions, Tasks};
+pub(crate) use underway::{InFlight, InFlightGuard};
 
-/// Which job to join, and what it shall be where it does not exist.
+/// A builder that joins a job, or creates it if it does not exist. Returned by [`Cluster::job`].
 #[must_use = "call `open`"]
 pub struct JobBuilder {
     cluster: Cluster,
@@ -53,24 +53,26 @@ pub struct JobBuilder {
     session: SessionOptions,
 }
 
-/// For the last pushes of a process that was told to stop: with the rest of stopping within what Kubernetes allows.
-const STOPPING_FLUSH: Duration = Duration::from_secs(5);
-/// How long [`Job::finish`] waits for what loops have under way that are still there: a round may wait for others.
-const LEFT_WITHIN: Duration = Duration::from_secs(60);
+/// Time allowed for the last pushes after a stop signal. Keeps the whole shutdown within the
+/// Kubernetes grace period.
+const STOP_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time that [`Job::finish`] waits for the in-flight work of loops that still exist. A synchronous
+/// round may be waiting for other workers.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// For the coordinators to hear that a process left which did not finish.
-const LEAVE_WITHIN: Duration = Duration::from_secs(2);
+/// Time allowed for closing the session when a job is dropped without [`Job::finish`].
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// For the coordinators to say what lies behind an error.
-const EXPLAINED_WITHIN: Duration = Duration::from_secs(5);
+/// Time allowed for asking the coordinators about the cause of an error.
+const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Each so-manieth scheduled checkpoint is full, those between hold what changed.
+/// One in this many scheduled checkpoints is full. The others are incremental.
 const FULL_EVERY: u32 = 10;
 
-/// The label with what the job's model minimises.
-const OBJECTIVE: &str = "objective";
+/// The job label that stores the training objective.
+const OBJECTIVE_LABEL: &str = "objective";
 
-/// Where a user does not say.
+/// Default number of shards.
 const SHARDS_DEFAULT: u32 = 64;
 
 impl JobBuilder {
@@ -92,93 +94,106 @@ impl JobBuilder {
         }
     }
 
-    /// Shards of every variable, 64 otherwise. Fixed for ever.
+    /// Sets the number of shards that every variable is split into. It cannot be changed later.
+    /// Default: 64.
     pub fn shards(mut self, shards: u32) -> Self {
         self.shards = Some(shards);
         self
     }
 
-    /// Copies of each shard, the primary included; 1 otherwise.
+    /// Sets the number of replicas per shard, including the primary. Default: 1.
     pub fn replicas(mut self, replicas: u32) -> Self {
         self.replicas = Some(replicas);
         self
     }
 
-    /// Copies that must be in sync for pushes to be accepted; 1 otherwise.
+    /// Sets the minimum number of in-sync replicas required to accept a push. Default: 1.
     pub fn min_in_sync(mut self, min_in_sync: u32) -> Self {
         self.min_in_sync = Some(min_in_sync);
         self
     }
 
-    /// Seed of the values that rows begin with; 0 otherwise.
+    /// Sets the seed for initializing embedding rows. Default: 0.
     pub fn seed(mut self, seed: u64) -> Self {
         self.seed = Some(seed);
         self
     }
 
-    /// As [`JobBuilder::seed`] where the job is new. One that exists keeps its own, whatever that is.
+    /// Like [`JobBuilder::seed`], but only if the job is created. An existing job keeps its seed.
     pub fn seed_if_new(mut self, seed: u64) -> Self {
         self.seed_if_new = seed;
         self
     }
 
-    /// Joins only: a job that does not exist is an error.
+    /// Makes [`JobBuilder::open`] fail if the job does not exist, instead of creating it.
     pub fn existing(mut self) -> Self {
         self.must_exist = true;
         self
     }
 
-    /// What people see of this process in lists; otherwise its host and number.
+    /// Sets the name of this worker in listings. Default: `host:pid`.
     pub fn worker_name(mut self, name: impl Into<String>) -> Self {
         self.session.name = name.into();
         self
     }
 
-    /// How long a pull, or the outcome of a push, may take before it is an error; 30 s otherwise.
+    /// Sets the timeout for a pull or for the acknowledgment of a push. Default: 30 seconds.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.session.deadline = deadline;
         self
     }
 
-    /// How pulls and pushes travel; frames on plain TCP otherwise.
+    /// Sets the transport for pulls and pushes. Default: frames over plain TCP.
     pub fn transport(mut self, transport: Transport) -> Self {
         self.session.transport = transport;
         self
     }
 
-    /// This process evaluates and does not train.
+    /// Joins as an evaluator, which does not train.
     pub fn evaluator(mut self) -> Self {
         self.session.kind = SessionKind::Evaluator;
         self
     }
 
-    /// Keeps checkpoints of the job while a training that is [shared](TrainBuilder::shared) runs, and begins the job from the newest
-    /// whole one where the cluster does not have it, or has lost every shard of it.
+    /// Enables checkpoints.
+    ///
+    /// They are taken periodically while a loop with [dynamic
+    /// sharding](TrainBuilder::dynamic_sharding) runs. If the cluster does not have the job or has
+    /// lost all its shards, [`JobBuilder::open`] restores it from the latest complete checkpoint.
     pub fn checkpoints(mut self, checkpoints: Checkpoints) -> Self {
         self.checkpoints = Some(checkpoints);
         self
     }
 
-    /// Deletes what there is of the job and begins from nothing; checkpoints are not read, and stay. Worker 0 of several does it once the
-    /// others have ended, and the others join it.
+    /// Deletes any existing job of this name and starts from scratch. Checkpoints are kept but not
+    /// loaded.
+    ///
+    /// With several workers, the chief (worker 0) resets the job once the previous workers have
+    /// exited, and the others then join it.
     pub fn start_over(mut self) -> Self {
         self.start_over = true;
         self
     }
 
-    /// This is the worker of this number, from 0, and called `worker-<number>` in lists.
+    /// Sets the index of this worker and names it `worker-<index>`. Worker 0 is the chief.
+    /// Default: 0.
     pub fn worker(mut self, index: usize) -> Self {
         self.worker = index;
         self.worker_name(resume::session_name(index))
     }
 
-    /// Creates the job, or joins it. What was said of it must agree with the job that exists.
+    /// Creates or joins the job.
+    ///
+    /// # Errors
+    /// Fails if an option that was set conflicts with the existing job, if a restore fails, or if
+    /// the cluster is unreachable.
     pub fn open(self) -> Result<Job> {
         let (coordinators, options) = (self.cluster.coordinators(), self.session.clone());
         let opening = async {
             match (self.start_over, &self.checkpoints) {
                 (true, _) => {
-                    // Worker 0 creates it anew, and deletes nothing for a definition that will be refused.
+                    // The chief will recreate the job. Validate first, so that an invalid spec does
+                    // not delete anything.
                     if self.worker == 0 {
                         self.spec(None).validate()?;
                     }
@@ -202,35 +217,36 @@ impl JobBuilder {
             }
             let wanted = Wanted::Create(spec);
             let session = match Session::open(coordinators, &wanted, options.clone()).await {
-                // Somebody had the job begin again between two steps of this.
+                // Another process replaced the job in the meantime. Retry once.
                 Err(ClientError::NotFound { .. }) => {
                     Session::open(coordinators, &wanted, options).await?
                 }
                 opened => opened?,
             };
             if self.start_over && self.worker == 0 {
-                resume::started_over(coordinators, session.job(), session.id()).await?;
+                resume::mark_reset(coordinators, session.job(), session.id()).await?;
             }
             Ok::<_, ClientError>(session)
         };
-        // It may take minutes, where shards are read from a checkpoint.
-        let session = self.cluster.join(opening)?;
+        // This can take minutes if shards are loaded from a checkpoint.
+        let session = self.cluster.block_on_interruptible(opening)?;
         let inner = Inner {
             cluster: self.cluster.clone(),
             session,
             checkpoints: self.checkpoints,
-            bound: Mutex::default(),
+            bindings: Mutex::default(),
             open_steps: Arc::default(),
-            underway: Underway::default(),
+            in_flight: InFlight::default(),
             tasks: Mutex::default(),
-            kept: Underway::default(),
-            trained: Mutex::default(),
-            turns: Arc::default(),
+            active_loops: InFlight::default(),
+            progress: Mutex::default(),
+            request_seq: Arc::default(),
         };
         Ok(Job { inner: Arc::new(inner) })
     }
 
-    /// What was said, and for the rest what the job is or else the defaults.
+    /// Builds the job spec. Options that were not set come from the existing job, or else from the
+    /// defaults.
     fn spec(&self, known: Option<JobSpec>) -> JobSpec {
         let known = known.unwrap_or_else(|| JobSpec {
             name: self.name.clone(),
@@ -249,7 +265,8 @@ impl JobBuilder {
     }
 }
 
-/// A job that this process is a member of. Cheap to clone; all clones are one session.
+/// A handle to a job that this process has joined. It is cheap to clone, and all clones share one
+/// session.
 #[derive(Clone)]
 pub struct Job {
     inner: Arc<Inner>,
@@ -259,49 +276,50 @@ struct Inner {
     cluster: Cluster,
     session: Session,
     checkpoints: Option<Checkpoints>,
-    bound: Mutex<Bound>,
-    /// Steps of training that were given out and are not finished.
+    bindings: Mutex<Bindings>,
+    /// Number of training steps that were handed out and have not finished.
     open_steps: Arc<AtomicUsize>,
-    /// Pushes of finished steps that do not count yet.
-    underway: Underway,
-    /// Of loops that share them.
+    /// Pushes of finished steps that have not taken effect yet.
+    in_flight: InFlight,
+    /// The task state of each loop that uses dynamic sharding.
     tasks: Mutex<Vec<Weak<Tasks>>>,
-    /// Loops that have not told yet which of their tasks are done.
-    kept: Underway,
-    /// Where the last loop of training ended.
-    trained: Mutex<Trained>,
-    /// Requests for tasks, of all loops.
-    turns: Arc<AtomicU64>,
+    /// Loops that have not yet reported their completed tasks.
+    active_loops: InFlight,
+    /// Where the last training loop ended.
+    progress: Mutex<TrainProgress>,
+    /// The sequence counter for task requests, shared by all loops.
+    request_seq: Arc<AtomicU64>,
 }
 
 impl Drop for Inner {
-    /// Who leaves without [`Job::finish`], mostly for an error, is no worker any more, and what it held is for others at once.
+    /// Closes the session if [`Job::finish`] was not called, usually after an error, so that its
+    /// tasks can be reassigned immediately.
     fn drop(&mut self) {
         if self.session.ended().is_none() {
-            // Where nobody hears it, the session ends when it is not renewed.
-            _ = self
-                .cluster
-                .block_on(async { tokio::time::timeout(LEAVE_WITHIN, self.session.close()).await });
+            // If this fails, the session expires because it is no longer renewed.
+            _ = self.cluster.block_on(async {
+                tokio::time::timeout(CLOSE_TIMEOUT, self.session.close()).await
+            });
         }
     }
 }
 
-/// How far the loops of a process are, one after the other.
+/// The cumulative progress of this process's training loops.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Trained {
-    /// Steps.
+pub(crate) struct TrainProgress {
+    /// Number of steps.
     pub(crate) clock: u64,
-    /// Rows.
+    /// Number of samples.
     pub(crate) samples: u64,
-    /// Where the last loop wrote what it did.
+    /// The output directory of the last loop.
     pub(crate) out: Option<PathBuf>,
 }
 
-/// What this process has told the SDK of the job.
+/// The variables and features that this process has registered for the job.
 #[derive(Default)]
-struct Bound {
+struct Bindings {
     dense: Vec<DenseVariable>,
-    /// Of the tables.
+    /// The distinct optimizers of the tables.
     optimizers: Vec<OptimizerSpec>,
 }
 
@@ -310,22 +328,25 @@ struct Bound {
 pub(crate) struct DenseVariable {
     pub(crate) name: String,
     pub(crate) id: VariableId,
-    /// Where this process trains it.
+    /// The optimizer, if this process trains the variable.
     optimizer: Option<OptimizerSpec>,
 }
 
 impl Job {
-    /// Defines a table, or checks that the job's table of this name is the same.
+    /// Defines an embedding table, or returns the existing table of this name.
+    ///
+    /// # Errors
+    /// Fails if the definition is invalid or differs from that of the existing table.
     pub fn table(&self, name: &str, table: Table) -> Result<TableHandle> {
         let spec = table.spec(name);
         let (dim, optimizer) = (dim_of(&spec), spec.optimizer);
-        let defined = self.cluster().join(self.session().define(&[spec]))?;
+        let defined = self.cluster().block_on_interruptible(self.session().define(&[spec]))?;
         let [defined] = defined.as_slice() else {
-            return Err(Error::usage("the cluster answered for another number of variables"));
+            return Err(Error::usage("the cluster returned an unexpected number of variables"));
         };
-        let mut bound = self.inner.bound.lock();
-        if !bound.optimizers.contains(&optimizer) {
-            bound.optimizers.push(optimizer);
+        let mut bindings = self.inner.bindings.lock();
+        if !bindings.optimizers.contains(&optimizer) {
+            bindings.optimizers.push(optimizer);
         }
         let id = defined.variable.id;
         Ok(TableHandle::new(name, dim, id, self.session().arrangement(id)?))
@@ -354,7 +375,7 @@ impl Job {
                 }),
             })
             .collect();
-        let values = self.cluster().join(async {
+        let values = self.cluster().block_on_interruptible(async {
             let defined = self.session().define_with_values(&specs, initial).await?;
             let ids: Vec<VariableId> = defined.iter().map(|one| one.variable.id).collect();
             self.pull_dense(&ids).await
@@ -363,7 +384,8 @@ impl Job {
         Ok(values)
     }
 
-    /// A table that the job has, whatever its optimizer.
+    /// Returns an existing table of the job, regardless of its optimizer. Fails if there is no such
+    /// table.
     pub fn existing_table(&self, name: &str) -> Result<TableHandle> {
         let state = self.session().state();
         match state.variable_named(name) {
@@ -372,12 +394,16 @@ impl Job {
             }
             _ => Err(Error::usage(format!(
                 "the job has no table {name:?}: {}",
-                trained_differently(&state)
+                mismatch_hint(&state)
             ))),
         }
     }
 
-    /// As [`Job::dense`], for variables that the job has, whatever their optimizer: for evaluation.
+    /// Like [`Job::dense`], but binds to existing variables regardless of their optimizer. Intended
+    /// for evaluation.
+    ///
+    /// # Errors
+    /// Fails if a variable does not exist or has a different shape.
     pub fn existing_dense(
         &self,
         shapes: &[(String, Vec<u64>)],
@@ -395,12 +421,12 @@ impl Job {
                     return Err(Error::usage(format!(
                         "the job has no dense variable {name:?} of shape {:?}: {}",
                         shape,
-                        trained_differently(&state)
+                        mismatch_hint(&state)
                     )));
                 }
             }
         }
-        let values = self.cluster().join(self.pull_dense(&ids))?;
+        let values = self.cluster().block_on_interruptible(self.pull_dense(&ids))?;
         self.bind(shapes, &values, None);
         Ok(values)
     }
@@ -411,21 +437,21 @@ impl Job {
         values: &[(VariableId, Vec<f32>)],
         optimizer: Option<OptimizerSpec>,
     ) {
-        let mut bound = self.inner.bound.lock();
+        let mut bindings = self.inner.bindings.lock();
         for ((name, _), &(id, _)) in shapes.iter().zip(values) {
-            bound.dense.retain(|other| other.id != id);
-            bound.dense.push(DenseVariable { name: name.clone(), id, optimizer });
+            bindings.dense.retain(|other| other.id != id);
+            bindings.dense.push(DenseVariable { name: name.clone(), id, optimizer });
         }
     }
 
-    /// Values of these variables, in this order.
+    /// Pulls the values of the dense variables `ids`, in that order.
     async fn pull_dense(&self, ids: &[VariableId]) -> Result<Vec<(VariableId, Vec<f32>)>> {
         let mut cache = self.session().dense_cache(ids)?;
         self.session().pull(&mut [], Some(&mut cache)).await?;
         let values = |&id: &VariableId| match (cache.values(id), cache.uninitialized(id)) {
             (Some(values), Some(0)) => Ok((id, values.to_vec())),
             _ => Err(Error::usage(format!(
-                "dense variable {id} has no first values: was the job trained?"
+                "dense variable {id} is not initialized; check that the job has been trained"
             ))),
         };
         ids.iter().map(values).collect()
@@ -439,52 +465,63 @@ impl Job {
         })
     }
 
-    /// Leaves the job, once every push is acknowledged. The job and its model stay. Where the process was told to stop, it waits a few
-    /// seconds only, and warns when it leaves pushes behind whose outcome is unknown.
+    /// Waits until all pushes are acknowledged, then leaves the job. The job and its model remain
+    /// in the cluster.
+    ///
+    /// After a stop signal, waits at most 5 seconds and logs a warning if the outcome of any push
+    /// is unknown.
     pub fn finish(&self) -> Result<()> {
-        let left = async {
-            // A loop may have been left and still be there.
-            self.underway().none().await;
+        let drained = async {
+            // A loop that the caller broke out of may not have been dropped yet.
+            self.in_flight().wait_idle().await;
             let tasks = self.inner.tasks.lock().clone();
             tasks.iter().filter_map(Weak::upgrade).for_each(|tasks| tasks.close());
-            self.inner.kept.none().await;
+            self.inner.active_loops.wait_idle().await;
         };
         self.cluster().block_on(async {
             tokio::select! {
-                _ = tokio::time::timeout(LEFT_WITHIN, left) => {}
+                _ = tokio::time::timeout(DRAIN_TIMEOUT, drained) => {}
                 () = self.cluster().stop().cancelled() => {}
             }
-            let within = if self.stopping() { STOPPING_FLUSH } else { Duration::MAX };
-            match tokio::time::timeout(within, self.session().flush()).await {
+            let timeout = if self.stopping() { STOP_FLUSH_TIMEOUT } else { Duration::MAX };
+            match tokio::time::timeout(timeout, self.session().flush()).await {
                 Ok(flushed) => flushed?,
-                Err(_) => tracing::warn!(?within, "left before the last pushes had an outcome"),
+                Err(_) => tracing::warn!(
+                    ?timeout,
+                    "left the job before the last pushes were acknowledged"
+                ),
             }
             self.session().close().await
         })??;
         Ok(())
     }
 
-    /// Pushes of this process that were acknowledged and are lost all the same, with a log line for each stretch when it was found out: every copy of a shard died,
-    /// and it went on from a checkpoint (docs/protocol.md 8.5).
+    /// Returns this process's pushes that were acknowledged but later lost, because all replicas of
+    /// a shard failed and it was rolled back to a checkpoint (docs/protocol.md 8.5). Each range is
+    /// also logged when it is detected.
     #[must_use]
     pub fn rolled_back(&self) -> Vec<RolledBack> {
         self.session().rolled_back()
     }
 
-    /// Has [`Job::rolled_back`] and `psctl worker list` go on with what this process lost before it opened the job anew, because it was set back.
+    /// Carries over the lost pushes from before this process reopened a rolled-back job, so that
+    /// [`Job::rolled_back`] and `psctl worker list` include them.
     pub fn inherit_rolled_back(&self, earlier: Vec<RolledBack>) {
         self.session().inherit_rolled_back(earlier);
     }
 
-    /// Whether the job that this process joined is gone, and one of its name has begun from a checkpoint instead: every shard was lost, and a worker that came then, or an
-    /// operator, had it begin again. What fails for that reason is as [`Error::SetBack`]: to open the job anew is to go on from there.
+    /// Returns true if this job was replaced by one of the same name that was restored from a
+    /// checkpoint.
+    ///
+    /// This happens when all shards are lost and another worker or an operator restores the job.
+    /// Treat the resulting errors like [`Error::JobRolledBack`]: open the job again to resume.
     #[must_use]
-    pub fn began_again(&self) -> bool {
+    pub fn was_recreated(&self) -> bool {
         let (coordinators, session) = (self.cluster().coordinators(), self.session());
-        let coordinators = coordinators.clone().with_deadline(EXPLAINED_WITHIN);
+        let coordinators = coordinators.clone().with_deadline(DIAGNOSE_TIMEOUT);
         let name = session.state().view.spec.name.clone();
-        let asked = resume::began_again(&coordinators, &name, session.job());
-        matches!(self.cluster().block_on(asked), Ok(Ok(true)))
+        let check = resume::was_recreated(&coordinators, &name, session.job());
+        matches!(self.cluster().block_on(check), Ok(Ok(true)))
     }
 
     /// Returns true once the token passed to [`Cluster::connect`] has been canceled.
@@ -501,7 +538,8 @@ impl Job {
         &self.inner.session
     }
 
-    /// Has the job saved by itself, if checkpoints were asked for. An equal schedule stays as it is.
+    /// Schedules periodic checkpoints, if configured. An identical existing schedule is left
+    /// unchanged.
     pub(crate) fn schedule_checkpoints(&self) -> Result<()> {
         let Some(Checkpoints { to, every, keep }) = &self.inner.checkpoints else { return Ok(()) };
         let schedule = v1::CheckpointSchedule {
@@ -516,8 +554,8 @@ impl Job {
         Ok(self.cluster().block_on(coordinators.schedule_checkpoints(job, schedule))??)
     }
 
-    /// Keeps with the job what its model needs beside its variables to score raw rows elsewhere: the name of the model and its features. `psctl export`
-    /// writes both out.
+    /// Stores the model name and feature definitions with the job. `psctl export` writes them out
+    /// so that raw rows can be scored elsewhere.
     pub fn describe(&self, model: &str, schema: &Schema) -> Result<()> {
         let (coordinators, session) = (self.cluster().coordinators(), self.session());
         let name = session.state().view.spec.name.clone();
@@ -525,26 +563,27 @@ impl Job {
         self.cluster().block_on(write)?
     }
 
-    /// Keeps with the job what its model minimises, for [`Job::objective`].
+    /// Stores the training objective with the job, for [`Job::objective`].
     pub fn set_objective(&self, objective: Objective) -> Result<()> {
         let (coordinators, job) = (self.cluster().coordinators(), self.session().job());
-        let kept = coordinators.label_job(job, OBJECTIVE, objective.name(), None);
+        let kept = coordinators.label_job(job, OBJECTIVE_LABEL, objective.name(), None);
         self.cluster().block_on(kept)??;
         Ok(())
     }
 
-    /// What the job's model minimises, as its training said; `None` where that said nothing.
+    /// Returns the objective stored by [`Job::set_objective`], if any.
     pub fn objective(&self) -> Result<Option<Objective>> {
         let name = self.session().state().view.spec.name.clone();
         let status = resume::status(self.cluster().coordinators(), &name);
         let status = self.cluster().block_on(status)??;
-        Ok(status.and_then(|job| Objective::named(job.labels.get(OBJECTIVE)?)))
+        Ok(status.and_then(|job| Objective::named(job.labels.get(OBJECTIVE_LABEL)?)))
     }
 
-    /// Saves the job where its [checkpoints](JobBuilder::checkpoints) go, and waits until that is done: the name. `None` where no checkpoints were asked for.
+    /// Takes a checkpoint in the [configured location](JobBuilder::checkpoints), waits until it is
+    /// complete and returns its name. Returns `None` if checkpoints are not configured.
     pub fn save(&self) -> Result<Option<String>> {
         let Some(Checkpoints { to, .. }) = &self.inner.checkpoints else { return Ok(None) };
-        self.settled()?;
+        self.wait_for_pushes()?;
         let (coordinators, session) = (self.cluster().coordinators(), self.session());
         let saved = self.cluster().block_on(resume::save(coordinators, session.job(), to))??;
         Ok(Some(saved))
@@ -554,63 +593,64 @@ impl Job {
         &self.inner.open_steps
     }
 
-    pub(crate) fn underway(&self) -> &Underway {
-        &self.inner.underway
+    pub(crate) fn in_flight(&self) -> &InFlight {
+        &self.inner.in_flight
     }
 
-    /// Notes who has tasks of this job, until what is returned is dropped.
-    pub(crate) fn keeps(&self, tasks: &Arc<Tasks>) -> OneUnderway {
+    /// Registers a loop's task state. The loop counts as active until the returned guard is
+    /// dropped.
+    pub(crate) fn register_tasks(&self, tasks: &Arc<Tasks>) -> InFlightGuard {
         let mut all = self.inner.tasks.lock();
         all.retain(|one| one.strong_count() > 0);
         all.push(Arc::downgrade(tasks));
-        self.inner.kept.one()
+        self.inner.active_loops.guard()
     }
 
-    /// Waits until every step that was pushed counts, or the process is told to stop.
-    pub fn settled(&self) -> Result<()> {
+    /// Waits until all queued pushes have taken effect, or a stop signal arrives.
+    pub fn wait_for_pushes(&self) -> Result<()> {
         self.cluster().block_on(async {
             tokio::select! {
-                () = self.underway().none() => {}
+                () = self.in_flight().wait_idle() => {}
                 () = self.cluster().stop().cancelled() => {}
             }
         })
     }
 
-    pub(crate) fn trained(&self) -> Trained {
-        self.inner.trained.lock().clone()
+    pub(crate) fn progress(&self) -> TrainProgress {
+        self.inner.progress.lock().clone()
     }
 
-    pub(crate) fn set_trained(&self, trained: Trained) {
-        *self.inner.trained.lock() = trained;
+    pub(crate) fn set_progress(&self, trained: TrainProgress) {
+        *self.inner.progress.lock() = trained;
     }
 
-    pub(crate) fn turns(&self) -> &Arc<AtomicU64> {
-        &self.inner.turns
+    pub(crate) fn request_seq(&self) -> &Arc<AtomicU64> {
+        &self.inner.request_seq
     }
 
-    /// By number, as a pull brings them.
+    /// Returns the dense variables sorted by ID, which is the order of a pull.
     pub(crate) fn dense_variables(&self) -> Vec<DenseVariable> {
-        let mut dense = self.inner.bound.lock().dense.clone();
+        let mut dense = self.inner.bindings.lock().dense.clone();
         dense.sort_by_key(|variable| variable.id);
         dense
     }
 
     pub(crate) fn optimizers(&self) -> Optimizers {
-        let bound = self.inner.bound.lock();
-        let dense = bound.dense.iter().filter_map(|variable| variable.optimizer).collect();
-        Optimizers { tables: bound.optimizers.clone(), dense }
+        let bindings = self.inner.bindings.lock();
+        let dense = bindings.dense.iter().filter_map(|variable| variable.optimizer).collect();
+        Optimizers { tables: bindings.optimizers.clone(), dense }
     }
 }
 
-/// An error says why the session is over, where that is what lies behind it.
-pub(crate) async fn explained<T>(session: &Session, outcome: Result<T>) -> Result<T> {
+/// Replaces a cluster error with the reason that the session ended, if that is the cause.
+pub(crate) async fn with_session_error<T>(session: &Session, outcome: Result<T>) -> Result<T> {
     match outcome {
         Err(Error::Cluster(error)) => Err(session.explain(error).await.into()),
         outcome => outcome,
     }
 }
 
-/// The name of a VarStore's tensor in the job: `prefix/name`, every character that a name may not have turned into `_`.
+/// Returns the variable name `prefix/name` for a tensor, with invalid characters replaced by `_`.
 pub fn variable_name(prefix: &str, tensor: &str) -> Result<String> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "._-/".contains(c);
     let name: String = tensor.chars().map(|c| if allowed(c) { c } else { '_' }).collect();
@@ -620,9 +660,12 @@ pub fn variable_name(prefix: &str, tensor: &str) -> Result<String> {
     Ok(name)
 }
 
-fn trained_differently(state: &JobState) -> String {
+fn mismatch_hint(state: &JobState) -> String {
     let names: Vec<&str> = state.view.variables.iter().map(|v| v.spec.name.as_str()).collect();
-    format!("give the model and schema that it was trained with; it has: {}", names.join(", "))
+    format!(
+        "use the same model and schema as in training; the job's variables are: {}",
+        names.join(", ")
+    )
 }
 
 fn dim_of(spec: &VariableSpec) -> u32 {

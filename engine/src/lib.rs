@@ -64,11 +64,11 @@ mod train;
 pub use downpour_client::{RolledBack, Transport};
 pub use downpour_core::id::VariableId;
 pub use downpour_core::init::Init;
-pub use downpour_core::optimizer::{Course, OptimizerSpec, Scaling, Schedule};
+pub use downpour_core::optimizer::{LrDecay, OptimizerSpec, Scaling, Schedule};
 pub use downpour_core::row_format::RowFormat;
-pub use downpour_data::{Dataset, Encoded, FileSpec, Pool, Schema};
+pub use downpour_data::{Dataset, Encoded, FileSpec, Pooling, Schema};
 pub use error::{Error, NonFinite, Result};
-pub use job::{Checkpoints, Cluster, Job, JobBuilder, Start, variable_name};
+pub use job::{Checkpoints, Cluster, Job, JobBuilder, StartPosition, variable_name};
 pub use spec::{
     Adagrad, Adam, AdamW, Feature, Features, Ftrl, Layout, Momentum, Parquet, Paths, RmsProp,
     RowwiseAdagrad, Sgd, Source, Table, TableHandle,

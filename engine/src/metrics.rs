@@ -1,7 +1,8 @@
-//! What a model is worth on data that it was not trained on: exact, weighted, accumulated sample by sample.
+//! Exact, weighted evaluation metrics that accumulate one sample at a time.
 //!
-//! Each metric is a value with `add` and `value`; `value` is `None` where it is not defined (no samples, or one class only).
-//! [`Auc`] and [`UserAuc`] keep every score, because an exact rank needs them: 9 and 17 bytes a sample.
+//! Each metric has `add` and `value` methods. `value` returns `None` if the metric is undefined,
+//! for example without samples or with only one class. [`Auc`] and [`UserAuc`] store every score to
+//! compute exact ranks, so their memory grows with the number of samples.
 
 mod auc;
 mod pointwise;
@@ -13,7 +14,7 @@ pub use pointwise::{Accuracy, LogLoss, Rmse, log_loss_of_logit};
 pub use ranking::{Ranking, RankingAt, rank_of};
 pub use report::{Objective, Report, Scorer, Scores};
 
-/// A weighted mean that accumulates.
+/// A running weighted mean.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Mean {
     sum: f64,
@@ -21,13 +22,13 @@ pub struct Mean {
 }
 
 impl Mean {
-    /// Counts `value` with `weight`.
+    /// Adds `value` with the given weight.
     pub fn add(&mut self, value: f64, weight: f64) {
         self.sum += value * weight;
         self.weight += weight;
     }
 
-    /// `None` before anything of a positive weight was added.
+    /// Returns the mean, or `None` if the total weight is not positive.
     #[must_use]
     pub fn value(&self) -> Option<f64> {
         (self.weight > 0.0).then(|| self.sum / self.weight)

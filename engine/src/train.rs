@@ -21,221 +21,256 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-use crate::job::{Job, Reading, Start, Tasks, Trained};
+use crate::job::{Job, ReadOptions, StartPosition, Tasks, TrainProgress};
 use crate::spec::{Features, Layout, Source};
 use crate::{Error, NonFinite, Result};
 pub use evaluate::{EvaluateBuilder, Evaluation};
 pub use every::Every;
-use metrics_log::Recorder;
+use metrics_log::MetricsLogger;
 pub use metrics_log::{GradientStats, Staleness};
-use pipeline::{Awaits, Command, Finished, Loaded, Traffic};
+use pipeline::{Blocker, Command, LoadedBatch, PushStats, TrainPipeline};
 pub use progress::Position;
 use progress::Progress;
 use step::Context;
 pub use step::{DenseWeights, Step};
 
-/// A training loop before it starts.
+/// A builder for a training loop, returned by [`Job::train`].
 #[must_use = "call `start`"]
 pub struct TrainBuilder {
     job: Job,
     opened: Result<(Arc<Layout>, Arc<dyn downpour_data::Dataset>)>,
-    reading: Reading,
-    depth: usize,
+    read_options: ReadOptions,
+    pipeline_depth: usize,
     in_order: bool,
     on_nonfinite: OnNonFinite,
     out: Option<PathBuf>,
     log_every: Every,
-    shared: bool,
+    dynamic_sharding: bool,
 }
 
-/// What follows a loss or a gradient that is not a finite number. The batch is saved in [`TrainBuilder::out`] either way.
+/// The action to take when a loss or gradient is NaN or infinite. In both cases, the first 10 such
+/// batches are saved in [`TrainBuilder::out`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnNonFinite {
     /// `backward` or `push` fails with [`Error::NonFinite`].
     #[default]
     Stop,
-    /// The step pushes nothing and training goes on.
+    /// The step pushes nothing and training continues. After 100 consecutive skipped steps,
+    /// training fails with [`Error::NonFinite`].
     Skip,
 }
 
 impl Job {
-    /// A training loop over a dataset, to be configured and started.
+    /// Returns a builder for a training loop over `source`.
     pub fn train(&self, source: impl Source, features: Features) -> TrainBuilder {
         let opened = features.layout().and_then(|layout| {
             let dataset = source.open(&layout.schema)?;
             Ok((Arc::new(layout), dataset))
         });
-        let reading = Reading { batch: 1024, epochs: 1, shuffle_rows: 1 << 16, seed: 0 };
+        let read_options =
+            ReadOptions { batch_size: 1024, epochs: 1, shuffle_rows: 1 << 16, seed: 0 };
         TrainBuilder {
             job: self.clone(),
             opened,
-            reading,
-            depth: 1,
+            read_options,
+            pipeline_depth: 1,
             in_order: false,
             on_nonfinite: OnNonFinite::Stop,
             out: None,
             log_every: Every::Steps(100),
-            shared: false,
+            dynamic_sharding: false,
         }
     }
 }
 
 impl TrainBuilder {
-    /// Rows of a step; 1024 otherwise.
-    pub fn batch(mut self, rows: usize) -> Self {
-        self.reading.batch = rows;
+    /// Sets the batch size, in samples. Default: 1024.
+    pub fn batch_size(mut self, rows: usize) -> Self {
+        self.read_options.batch_size = rows;
         self
     }
 
-    /// Passes over the data; 1 otherwise.
+    /// Sets the number of epochs. Default: 1.
     pub fn epochs(mut self, epochs: u64) -> Self {
-        self.reading.epochs = epochs;
+        self.read_options.epochs = epochs;
         self
     }
 
-    /// How many steps are in the pipeline; 1 otherwise. A step sees at least this worker's pushes up to `depth` steps before it: with 1 it
-    /// reads its own writes, with 2 the network works while the caller computes. In rounds (`sync` and `hybrid` jobs) steps are one after the other all the same: only one may be open.
-    pub fn depth(mut self, depth: usize) -> Self {
-        self.depth = depth;
+    /// Sets the maximum number of steps in flight. Default: 1.
+    ///
+    /// Step t sees at least this worker's pushes up to step t − `depth`. With 1, each step sees the
+    /// previous step's update. With 2, communication overlaps with computation. Jobs that train in
+    /// rounds (`sync` and `hybrid`) allow only one open step at any depth.
+    pub fn pipeline_depth(mut self, depth: usize) -> Self {
+        self.pipeline_depth = depth;
         self
     }
 
-    /// Pulls and pushes one after the other: a step sees exactly this worker's pushes up to `depth` steps before it, and one worker with a
-    /// seed is repeatable at any depth; at depth 1 it is anyway. The traffic of a step then costs two round trips that overlap with no other.
+    /// Serializes pulls and pushes. Default: false.
+    ///
+    /// Step t then sees exactly this worker's pushes up to step t − depth, so a seeded
+    /// single-worker run is reproducible at any pipeline depth. At depth 1 it always is. Each step
+    /// costs two round trips that do not overlap with any other.
     pub fn in_order(mut self, in_order: bool) -> Self {
         self.in_order = in_order;
         self
     }
 
-    /// Seed of the order of rows; 0 otherwise.
+    /// Sets the shuffle seed. Default: 0.
     pub fn seed(mut self, seed: u64) -> Self {
-        self.reading.seed = seed;
+        self.read_options.seed = seed;
         self
     }
 
-    /// Rows that wait in memory to be drawn at random; 65,536 otherwise. 0 keeps the order of the files.
+    /// Sets the size of the shuffle buffer, in rows. 0 keeps the file order. Default: 65,536.
     pub fn shuffle_rows(mut self, rows: usize) -> Self {
-        self.reading.shuffle_rows = rows;
+        self.read_options.shuffle_rows = rows;
         self
     }
 
-    /// What follows a number that is not finite; [`OnNonFinite::Stop`] otherwise.
+    /// Sets the action for a non-finite loss or gradient. Default: [`OnNonFinite::Stop`].
     pub fn on_nonfinite(mut self, on_nonfinite: OnNonFinite) -> Self {
         self.on_nonfinite = on_nonfinite;
         self
     }
 
-    /// The folder for `metrics.jsonl` and for batches that led to numbers that are not finite; none otherwise.
-    pub fn out(mut self, folder: impl Into<PathBuf>) -> Self {
-        self.out = Some(folder.into());
+    /// Sets the output directory for `metrics.jsonl` and dumps of non-finite batches. By default
+    /// nothing is written.
+    pub fn out(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.out = Some(dir.into());
         self
     }
 
-    /// How often a line is added to `metrics.jsonl`; every 100 steps otherwise.
+    /// Sets the interval between lines of `metrics.jsonl`. Default: 100 steps.
     pub fn log_every(mut self, every: Every) -> Self {
         self.log_every = every;
         self
     }
 
-    /// Shares the data with every other worker of the job that says so too, and goes on where the job is in it: the coordinators lease the tasks of a pass to workers, note
-    /// what is trained, and give what a worker held to others when it ends or dies. Workers come and go at any time; a pass ends when all of it is trained, each task once, and again only
-    /// where who trained it was gone before it was done. Checkpoints hold what is done, so a job that began from one goes on from there.
+    /// Shares the data with all other workers of the job that enable this, and resumes from the
+    /// job's position in it. By default, a loop trains on all of the data by itself.
     ///
-    /// All must have the same files and seed. It is an error when the job is in the midst of other data. [`Steps::began`] says where it is.
-    /// Without this a loop trains all of the data by itself.
-    pub fn shared(mut self) -> Self {
-        self.shared = true;
+    /// The coordinators lease each epoch's tasks to workers, record the completed ones, and
+    /// reassign the tasks of a worker that exits or fails. Workers can join and leave at any time.
+    /// Each task is trained once per epoch, and is repeated only if its worker was lost before
+    /// completing it. Checkpoints include the completed tasks, so a restored job resumes from
+    /// there.
+    ///
+    /// All workers must use the same files and seed. Starting fails if the job is partway through
+    /// different data. [`Steps::start_position`] returns the job's position.
+    pub fn dynamic_sharding(mut self) -> Self {
+        self.dynamic_sharding = true;
         self
     }
 
-    /// Starts reading and pulling.
+    /// Starts the reader and the pipeline, and returns the steps.
+    ///
+    /// This installs the signal handlers described in
+    /// [`Cluster::connect`](crate::Cluster::connect).
+    ///
+    /// # Errors
+    /// Fails if the features or options are invalid, if the data cannot be opened, or if the data
+    /// differs from that of the job's other workers.
     pub fn start(self) -> Result<Steps> {
         let shared = match &self.opened {
-            Ok((_, dataset)) if self.shared => {
+            Ok((_, dataset)) if self.dynamic_sharding => {
                 let (cluster, session) = (self.job.cluster(), self.job.session());
-                let (coordinators, turns) = (cluster.coordinators(), self.job.turns());
-                let begun =
-                    Tasks::begin(coordinators, session, &self.reading, dataset.as_ref(), turns);
-                let begun = cluster.block_on(begun)??;
+                let (coordinators, request_seq) = (cluster.coordinators(), self.job.request_seq());
+                let joined = Tasks::begin(
+                    coordinators,
+                    session,
+                    &self.read_options,
+                    dataset.as_ref(),
+                    request_seq,
+                );
+                let joined = cluster.block_on(joined)??;
                 self.job.schedule_checkpoints()?;
-                Some(begun)
+                Some(joined)
             }
             _ => None,
         };
-        let (tasks, began) = match shared {
+        let (tasks, start_position) = match shared {
             Some((tasks, start)) => (Some(tasks), start),
             None => {
-                // Learning rates that follow a schedule go on where the last loop was.
-                let Trained { clock, samples, .. } = self.job.trained();
-                (None, Start { clock, samples, ..Start::default() })
+                // Continue from the previous loop's clock, so that learning rate schedules do not
+                // restart.
+                let TrainProgress { clock, samples, .. } = self.job.progress();
+                (None, StartPosition { clock, samples, ..StartPosition::default() })
             }
         };
-        // What others wrote there before this process is of another run, unless it goes on with that.
-        let appends =
-            if self.shared { began.clock > 0 } else { self.job.trained().out == self.out };
-        let recorder = Recorder::new(
+        // An existing metrics file is from another run and is overwritten, unless this loop
+        // continues that run.
+        let appends = if self.dynamic_sharding {
+            start_position.clock > 0
+        } else {
+            self.job.progress().out == self.out
+        };
+        let metrics = MetricsLogger::new(
             (self.out.as_deref(), appends),
             self.log_every,
             self.job.optimizers(),
-            (began.clock, began.samples),
-            self.planned_samples(&began)?,
+            (start_position.clock, start_position.samples),
+            self.planned_samples(&start_position)?,
         )?;
-        Steps::start(self, Some(recorder), began, tasks)
+        Steps::start(self, Some(metrics), start_position, tasks)
     }
 
-    /// How many rows will have been trained in the end, nearly, where the files tell: by all workers where they share them.
-    fn planned_samples(&self, began: &Start) -> Result<Option<u64>> {
+    /// Estimates the total number of samples at the end of training, if the files have row counts.
+    /// With dynamic sharding, this covers all workers.
+    fn planned_samples(&self, start_position: &StartPosition) -> Result<Option<u64>> {
         let Ok((_, dataset)) = &self.opened else { return Ok(None) };
         let rows: Option<u64> = dataset.tasks()?.iter().map(|task| task.rows).sum();
-        let before = if self.shared { 0 } else { began.samples };
+        let before = if self.dynamic_sharding { 0 } else { start_position.samples };
         Ok(rows.map(|rows| {
-            rows.saturating_mul(self.reading.epochs.max(began.passes)).saturating_add(before)
+            rows.saturating_mul(self.read_options.epochs.max(start_position.epochs))
+                .saturating_add(before)
         }))
     }
 }
 
-/// So many steps without a good one between them end a run also where they may be skipped: its weights are spoilt.
-const SKIPPED_IN_A_ROW_MAX: u64 = 100;
+/// Number of consecutive non-finite steps after which training fails even with
+/// [`OnNonFinite::Skip`], because the weights have diverged.
+const CONSECUTIVE_SKIPS_MAX: u64 = 100;
 
 impl OnNonFinite {
-    /// Saves the batch, and stops or goes on.
-    fn decide(self, fault: NonFinite, recorder: &Mutex<Recorder>) -> Result<()> {
-        let saved = recorder.lock().save(&fault)?;
+    /// Saves the batch, then fails or skips the step.
+    fn decide(self, fault: NonFinite, metrics: &Mutex<MetricsLogger>) -> Result<()> {
+        let saved = metrics.lock().save(&fault)?;
         let saved = saved.map_or_else(String::new, |path| path.display().to_string());
         match self {
             OnNonFinite::Stop => {
-                tracing::error!(%saved, "a number is not finite");
+                tracing::error!(%saved, "non-finite loss or gradient");
                 Err(Error::NonFinite(Box::new(fault)))
             }
             OnNonFinite::Skip => {
                 tracing::warn!(%saved, "skipped: {fault}");
-                let in_a_row = recorder.lock().skipped(&fault);
-                if in_a_row < SKIPPED_IN_A_ROW_MAX {
+                let in_a_row = metrics.lock().skipped(&fault);
+                if in_a_row < CONSECUTIVE_SKIPS_MAX {
                     return Ok(());
                 }
-                tracing::error!(in_a_row, "nothing is learnt any more");
+                tracing::error!(in_a_row, "too many consecutive non-finite steps; stopping");
                 Err(Error::NonFinite(Box::new(fault)))
             }
         }
     }
 }
 
-/// The steps of a training loop.
+/// A running training loop. Call [`Steps::next`] to get each step.
 pub struct Steps {
     job: Job,
-    ready: mpsc::Receiver<Loaded>,
-    /// `None` once the pipeline has been told to end.
+    ready: mpsc::Receiver<LoadedBatch>,
+    /// `None` once the pipeline is shutting down.
     commands: Option<mpsc::Sender<Command>>,
-    /// Gives dense values back to the pipeline for the next pull.
+    /// Returns dense caches to the pipeline for reuse.
     caches: mpsc::UnboundedSender<DenseCache>,
-    traffic: Option<JoinHandle<Result<Vec<Finished>>>>,
-    /// How far the pipeline is.
-    told: watch::Receiver<Position>,
-    /// Of the job, and who keeps them, where they are shared.
+    pipeline: Option<JoinHandle<Result<Vec<PushStats>>>>,
+    /// The pipeline's progress.
+    position_rx: watch::Receiver<Position>,
+    /// The job's tasks and their lease loop, if dynamic sharding is enabled.
     tasks: Option<(Arc<Tasks>, JoinHandle<Result<()>>)>,
     finished_by_us: bool,
-    began: Start,
-    awaits: watch::Receiver<Awaits>,
+    start_position: StartPosition,
+    blocker: watch::Receiver<Blocker>,
     context: Arc<Context>,
     depth: usize,
     clock: u64,
@@ -247,35 +282,46 @@ impl Steps {
     /// Starts the reader and the pipeline. A loop without a `recorder` is an evaluation.
     fn start(
         builder: TrainBuilder,
-        recorder: Option<Recorder>,
-        began: Start,
+        metrics: Option<MetricsLogger>,
+        start_position: StartPosition,
         shared: Option<Arc<Tasks>>,
     ) -> Result<Self> {
-        let TrainBuilder { job, opened, reading, depth, in_order, on_nonfinite, out, .. } = builder;
+        let TrainBuilder {
+            job,
+            opened,
+            read_options,
+            pipeline_depth: depth,
+            in_order,
+            on_nonfinite,
+            out,
+            ..
+        } = builder;
         let (layout, dataset) = opened?;
-        if reading.batch == 0 || depth == 0 {
-            let batch = reading.batch;
-            let problem = format!("batch ({batch}) and depth ({depth}) must be above 0");
+        if read_options.batch_size == 0 || depth == 0 {
+            let batch = read_options.batch_size;
+            let problem =
+                format!("batch size ({batch}) and pipeline depth ({depth}) must be positive");
             return Err(Error::usage(problem));
         }
-        let open = if recorder.is_some() { job.open_steps().clone() } else { Arc::default() };
+        let open = if metrics.is_some() { job.open_steps().clone() } else { Arc::default() };
         let context = Arc::new(Context {
-            trains: recorder.is_some(),
+            trains: metrics.is_some(),
             on_nonfinite,
-            recorder: Mutex::new(recorder.unwrap_or_else(Recorder::silent)),
+            metrics: Mutex::new(metrics.unwrap_or_else(MetricsLogger::disabled)),
             dense: job.dense_variables(),
             open,
             skipped: Mutex::default(),
-            underway: job.underway().clone(),
+            in_flight: job.in_flight().clone(),
         });
-        let prepared = reader::start(dataset, layout, reading, shared.clone(), depth + 1)?;
+        let prepared = reader::start(dataset, layout, read_options, shared.clone(), depth + 1)?;
         let (ready_send, ready) = mpsc::channel(depth);
-        // An end for each open step and one lookup, for whose reply its step waits.
+        // Capacity for the end of every open step, plus one lookup. Lookups block, so there is at
+        // most one.
         let (commands, commands_receive) = mpsc::channel(depth + 1);
         let (caches, caches_receive) = mpsc::unbounded_channel();
-        let (tell, told) = watch::channel(Position::default());
-        let (tell_awaits, awaits) = watch::channel(Awaits::default());
-        let traffic = Traffic {
+        let (position_tx, reported) = watch::channel(Position::default());
+        let (blocker_tx, blocker) = watch::channel(Blocker::default());
+        let pipeline = TrainPipeline {
             session: job.session().clone(),
             dense: context.dense.iter().map(|variable| variable.id).collect(),
             dense_once: !context.trains,
@@ -285,36 +331,36 @@ impl Steps {
             ready: Some(ready_send),
             commands: commands_receive,
             caches: caches_receive,
-            clock: began.clock,
-            progress: Progress::new(began.clock, tell, shared.clone()),
-            awaits: tell_awaits,
+            clock: start_position.clock,
+            progress: Progress::new(start_position.clock, position_tx, shared.clone()),
+            blocker: blocker_tx,
         };
-        let traffic = job.cluster().runtime().spawn(traffic.run());
+        let pipeline = job.cluster().runtime().spawn(pipeline.run());
         let tasks = shared.map(|tasks| {
             let coordinators = job.cluster().coordinators().clone();
-            let keep = tasks.clone().keep(coordinators, job.session().clone());
-            let kept = job.keeps(&tasks);
-            let keep = async move {
-                let ended = keep.await;
-                drop(kept);
+            let lease_loop = tasks.clone().run(coordinators, job.session().clone());
+            let lease = job.register_tasks(&tasks);
+            let lease_loop = async move {
+                let ended = lease_loop.await;
+                drop(lease);
                 ended
             };
-            (tasks, job.cluster().runtime().spawn(keep))
+            (tasks, job.cluster().runtime().spawn(lease_loop))
         });
         Ok(Self {
             job,
             ready,
             commands: Some(commands),
             caches,
-            traffic: Some(traffic),
-            told,
+            pipeline: Some(pipeline),
+            position_rx: reported,
             tasks,
             finished_by_us: false,
-            awaits,
+            blocker,
             context,
             depth,
-            clock: began.clock,
-            began,
+            clock: start_position.clock,
+            start_position,
             out,
             waited: Duration::ZERO,
         })
@@ -327,55 +373,60 @@ impl Steps {
     ///
     /// Reports the failure of an earlier pull or push. Returns [`Error::Usage`] if the pipeline
     /// cannot continue until an open step is pushed or dropped.
-    #[allow(clippy::should_implement_trait, reason = "a fallible iterator, as the loop wants it")]
+    #[allow(
+        clippy::should_implement_trait,
+        reason = "a fallible iterator that returns `Result<Option<_>>` for use with `?`"
+    )]
     pub fn next(&mut self) -> Result<Option<Step>> {
         if self.open() >= self.depth {
             return Err(Error::usage(format!(
-                "{} steps are open and depth is {}: push or drop a step before asking for the next",
+                "{} steps are open and the pipeline depth is {}; push or drop a step before \
+                 requesting the next",
                 self.open(),
                 self.depth
             )));
         }
         if self.commands.is_none() {
-            // Steps may have been open when the data ended.
+            // Finish the shutdown, which fails the first time if steps were still open.
             self.end()?;
             return Ok(None);
         }
         if self.open() > 0 && self.is_in_rounds() {
-            return Err(overlaps(Awaits::Round));
+            return Err(open_step_error(Blocker::Round));
         }
         self.skip();
-        if self.tasks.as_ref().is_some_and(|(_, keep)| keep.is_finished()) {
-            self.tasks_end()?;
+        if self.tasks.as_ref().is_some_and(|(_, lease_loop)| lease_loop.is_finished()) {
+            self.finish_tasks()?;
         }
         if let Some((tasks, _)) = &self.tasks {
-            self.context.recorder.lock().job_trained(tasks.samples());
+            self.context.metrics.lock().set_job_samples(tasks.samples());
         }
-        self.context.recorder.lock().write_due(self.job.session(), false)?;
+        self.context.metrics.lock().write_due(self.job.session(), false)?;
         let open = self.open() > 0;
-        let (ready, stop, awaits) = (&mut self.ready, self.job.cluster().stop(), &mut self.awaits);
-        let asked = Instant::now();
+        let (ready, stop, blocker) =
+            (&mut self.ready, self.job.cluster().stop(), &mut self.blocker);
+        let wait_start = Instant::now();
         let loaded = self.job.cluster().block_on(async {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => Ok(None),
                 loaded = ready.recv() => Ok(loaded),
-                // It would never come.
-                Ok(awaits) = awaits.wait_for(|awaits| *awaits != Awaits::Nothing), if open => Err(overlaps(*awaits)),
+                // The next step depends on an open one, so waiting would deadlock.
+                Ok(blocker) = blocker.wait_for(|blocker| *blocker != Blocker::None), if open => Err(open_step_error(*blocker)),
             }
         })??;
         let ended = if loaded.is_none() { self.end() } else { Ok(()) };
-        self.waited += asked.elapsed();
+        self.waited += wait_start.elapsed();
         ended?;
         let (Some(loaded), Some(commands)) = (loaded, self.commands.clone()) else {
             return Ok(None);
         };
         if loaded.clock != self.clock {
-            // The first pull told that the job is further.
+            // The first pull showed that the job is further along.
             self.clock = loaded.clock;
-            self.context.recorder.lock().begins_at(loaded.clock);
+            self.context.metrics.lock().set_start_clock(loaded.clock);
         }
-        self.context.recorder.lock().finished(&loaded.finished);
+        self.context.metrics.lock().finished(&loaded.finished);
         self.clock += 1;
         Ok(Some(Step::new(loaded, &self.caches, commands, self.context.clone())))
     }
@@ -385,130 +436,145 @@ impl Steps {
         self.context.open.load(Ordering::Relaxed)
     }
 
-    /// The next step comes when the round of this one is over.
+    /// Returns true if the next step must wait for the current step's round to end.
     fn is_in_rounds(&self) -> bool {
         let state = self.job.session().state();
         let wanted = state.view.consistency.backup_workers().is_some();
-        // What was wanted before holds until everybody has come to the clock of the change.
-        self.context.trains && (wanted || *self.awaits.borrow() == Awaits::Round)
+        // After a mode change, the previous mode applies until all workers reach the clock of the
+        // change.
+        self.context.trains && (wanted || *self.blocker.borrow() == Blocker::Round)
     }
 
-    /// Where the job was in its data when this loop began, where it is [shared](TrainBuilder::shared).
+    /// Returns the job's position in its data when this loop started. Meaningful with [dynamic
+    /// sharding](TrainBuilder::dynamic_sharding).
     #[must_use]
-    pub fn began(&self) -> &Start {
-        &self.began
+    pub fn start_position(&self) -> &StartPosition {
+        &self.start_position
     }
 
-    /// How far it is: batches that this loop has trained, one after the other from where it began, their pushes acknowledged.
+    /// Returns this loop's progress: the consecutive batches from its start whose pushes are
+    /// acknowledged.
     #[must_use]
     pub fn position(&self) -> Position {
-        *self.told.borrow()
+        *self.position_rx.borrow()
     }
 
-    /// Whether every task of the job is done, and this worker did the last one: who has something to do when all is trained.
+    /// Returns true if all tasks of the job are done and this worker completed the last one. Use it
+    /// to pick one worker for final work, such as saving the model.
     #[must_use]
     pub fn finished_the_job(&self) -> bool {
         self.finished_by_us
     }
 
-    /// How long [`Steps::next`] has waited for rows, and in the end for acknowledgements: what a higher depth, or a faster cluster, would save.
+    /// Returns the total time that [`Steps::next`] has waited for batches and, at the end, for
+    /// acknowledgments. A deeper pipeline or a faster cluster could save up to this much.
     #[must_use]
     pub fn waited(&self) -> Duration {
         self.waited
     }
 
-    /// How stale the steps were whose pushes are acknowledged.
+    /// Returns the staleness of the steps whose pushes have been acknowledged.
     #[must_use]
     pub fn staleness(&self) -> Staleness {
-        self.context.recorder.lock().staleness()
+        self.context.metrics.lock().staleness()
     }
 
-    /// Ends the loop, also before its data does: what was pushed is acknowledged when this returns, and tasks that are not done are for other workers.
+    /// Ends the loop, even if data remains, and returns the final position. Waits until all pushes
+    /// are acknowledged, and releases unfinished tasks to other workers.
     pub fn finish(&mut self) -> Result<Position> {
         self.skip();
         self.end()?;
         Ok(self.position())
     }
 
-    /// Whoever goes on meant to drop the steps that it dropped.
+    /// Reports dropped steps as skipped. Since the caller is continuing, it dropped them on
+    /// purpose.
     fn skip(&self) {
         let Some(commands) = &self.commands else { return };
         for clock in self.context.skipped.lock().drain(..) {
-            // As in `Ticket::push`.
+            // This cannot fill the channel; see `StepGuard::push`.
             _ = commands.try_send(Command::Skip(clock));
         }
     }
 
-    /// What is done is told, and the rest given back.
-    fn tasks_end(&mut self) -> Result<()> {
-        let Some((tasks, keep)) = self.tasks.take() else { return Ok(()) };
+    /// Reports the completed tasks and releases the rest.
+    fn finish_tasks(&mut self) -> Result<()> {
+        let Some((tasks, lease_loop)) = self.tasks.take() else { return Ok(()) };
         tasks.close();
-        let kept = self.job.cluster().block_on(keep)?;
+        let lease = self.job.cluster().block_on(lease_loop)?;
         self.finished_by_us = tasks.finished_by() == self.job.session().id();
-        self.context.recorder.lock().job_trained(tasks.samples());
-        kept.unwrap_or_else(|lost| Err(Error::usage(format!("the task of tasks broke: {lost}"))))
+        self.context.metrics.lock().set_job_samples(tasks.samples());
+        lease.unwrap_or_else(|error| {
+            Err(Error::usage(format!("the task lease loop failed: {error}")))
+        })
     }
 
-    /// Waits until every push is acknowledged, or, after a signal, for a while.
+    /// Waits until all pushes are acknowledged, or at most [`STOP_GRACE`] after a stop signal.
     fn end(&mut self) -> Result<()> {
         self.ready.close();
         self.commands = None;
-        let Some(mut traffic) = self.traffic.take() else { return Ok(()) };
+        let Some(mut pipeline) = self.pipeline.take() else { return Ok(()) };
         if self.context.trains {
-            let samples = self.context.recorder.lock().total_samples();
-            self.job.set_trained(Trained { clock: self.clock, samples, out: self.out.clone() });
+            let samples = self.context.metrics.lock().total_samples();
+            self.job.set_progress(TrainProgress {
+                clock: self.clock,
+                samples,
+                out: self.out.clone(),
+            });
         }
         let open = self.open();
-        if open > 0 && !traffic.is_finished() {
-            // Once the steps are pushed, this is asked again.
-            self.traffic = Some(traffic);
+        if open > 0 && !pipeline.is_finished() {
+            // Keep the handle, so that this can be retried once the steps are pushed.
+            self.pipeline = Some(pipeline);
             return Err(Error::usage(format!(
-                "the loop is over and {open} steps are open: push or drop each step before you ask for the next"
+                "the loop has ended but {open} steps are open; push or drop each step before \
+                 requesting the next"
             )));
         }
-        let patience = if self.job.stopping() { STOP_GRACE } else { Duration::MAX };
+        let timeout = if self.job.stopping() { STOP_GRACE } else { Duration::MAX };
         let ended = self
             .job
             .cluster()
-            .block_on(async { tokio::time::timeout(patience, &mut traffic).await })?;
+            .block_on(async { tokio::time::timeout(timeout, &mut pipeline).await })?;
         let ended = match ended {
             Ok(Ok(finished)) => finished.map(|finished| {
-                self.context.recorder.lock().finished(&finished);
+                self.context.metrics.lock().finished(&finished);
             }),
-            Ok(Err(lost)) => Err(Error::usage(format!("the pipeline broke: {lost}"))),
+            Ok(Err(error)) => Err(Error::usage(format!("the training pipeline failed: {error}"))),
             Err(_) => {
-                traffic.abort();
+                pipeline.abort();
                 Ok(())
             }
         };
-        // Also after an error others may have the tasks; the first error tells more.
-        let told = self.tasks_end();
+        // Release the tasks even after an error, but report the original error first.
+        let reported = self.finish_tasks();
         ended?;
-        told?;
-        self.context.recorder.lock().write_due(self.job.session(), true)
+        reported?;
+        self.context.metrics.lock().write_due(self.job.session(), true)
     }
 }
 
-fn overlaps(awaits: Awaits) -> Error {
-    let why = match awaits {
-        Awaits::Pass => "the pass ends with it",
-        Awaits::Round | Awaits::Nothing => "the job trains in rounds",
+fn open_step_error(blocker: Blocker) -> Error {
+    let why = match blocker {
+        Blocker::Epoch => "the epoch cannot end without it",
+        Blocker::Round | Blocker::None => "the job trains in rounds",
     };
-    Error::usage(format!("a step is open and {why}: push or drop it before asking for the next"))
+    Error::usage(format!("a step is open and {why}; push or drop it before requesting the next"))
 }
 
-/// How long a stopped loop waits for what is under way.
+/// How long a loop waits for in-flight pushes after a stop signal.
 const STOP_GRACE: Duration = Duration::from_secs(10);
 
 impl Drop for Steps {
-    /// Left early: what was pushed is acknowledged before the job can be closed.
+    /// If the loop was left early, waits for its pushes to be acknowledged before the job can be
+    /// closed.
     fn drop(&mut self) {
         if !std::thread::panicking()
             && let Err(error) = self.end()
         {
-            tracing::warn!("at the end of a loop that was left early: {error}");
+            tracing::warn!("error while shutting down a loop that was left early: {error}");
         }
-        // Where it has not ended: others get what is not done.
+        // If shutdown did not complete, release the unfinished tasks to other workers.
         if let Some((tasks, _)) = &self.tasks {
             tasks.close();
         }

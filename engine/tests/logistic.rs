@@ -8,7 +8,13 @@ use downpour_psctl::local::{LocalCluster, Options, binary};
 
 fn logits(step: &Step, bias: f32) -> Vec<f32> {
     let mut weights = vec![0.0; step.batch().rows()];
-    step.gathers[0].gather_into(&step.rows[0].values, 1, &(0..1), &mut weights, Spacing::Bags(1));
+    step.gathers[0].gather_into(
+        &step.embedding[0].values,
+        1,
+        &(0..1),
+        &mut weights,
+        Spacing::PerBag(1),
+    );
     weights.iter().map(|weight| weight + bias).collect()
 }
 
@@ -34,14 +40,20 @@ fn logistic_model_trains_evaluates_and_stops() -> Result<(), Box<dyn std::error:
     let bias_of = |step: &Step| Some(step.weights.as_ref()?.values(bias)?[0]);
     let features = || Features::new().one("user", &users).label("click");
 
-    let mut steps = job.train(data(), features()).batch(20).epochs(2).depth(2).shared().start()?;
+    let mut steps = job
+        .train(data(), features())
+        .batch_size(20)
+        .epochs(2)
+        .pipeline_depth(2)
+        .dynamic_sharding()
+        .start()?;
     while let Some(mut step) = steps.next()? {
         let logits = logits(&step, bias_of(&step).unwrap());
         let error = |(logit, label): (&f32, &f32)| 1.0 / (1.0 + (-logit).exp()) - label;
         let errors: Vec<f32> = logits.iter().zip(&step.batch().labels).map(error).collect();
-        let rows = step.rows.remove(0);
+        let rows = step.embedding.remove(0);
         let mut gradient = vec![0.0; rows.values.len()];
-        step.gathers[0].scatter(1, &(0..1), &errors, Spacing::Bags(1), &mut gradient);
+        step.gathers[0].scatter(1, &(0..1), &errors, Spacing::PerBag(1), &mut gradient);
         let tables = vec![TableGradient { table: rows.table, keys: rows.keys, gradient }];
         let dense = vec![(bias, vec![errors.iter().sum()])];
         // A step may be finished on another thread.
@@ -49,7 +61,7 @@ fn logistic_model_trains_evaluates_and_stops() -> Result<(), Box<dyn std::error:
     }
     assert_eq!((steps.finish()?.samples, steps.finished_the_job()), (800, true));
 
-    let mut evaluation = job.evaluation(data(), features()).batch(64).start()?;
+    let mut evaluation = job.evaluation(data(), features()).batch_size(64).start()?;
     let mut learned_bias = 0.0;
     while let Some(step) = evaluation.next()? {
         learned_bias = bias_of(&step).unwrap_or(learned_bias);

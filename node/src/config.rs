@@ -1,10 +1,18 @@
-//! Options of a binary: defaults < TOML file (`--config`) < environment (`DOWNPOUR_<FIELD>`) < flags.
+//! Layered configuration: defaults < TOML file (`--config`) < environment (`DOWNPOUR_<FIELD>`) <
+//! flags.
 //!
-//! A binary declares one struct with `serde` and `clap::Args` ([`Options`]); the name of a field is its key in the file, in upper case
-//! its environment variable, with dashes its flag. Its defaults are those of `Default` alone: an `#[arg]` takes no
-//! `default_value`, because a flag that was not given must leave the other layers as they are. A `bool` is written
-//! `#[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = clap::ArgAction::Set)]`
-//! for the same reason (and can then be turned off again with `--field=false`).
+//! A binary declares one struct that derives `serde` and `clap::Args` ([`Options`]). A field's name
+//! is its key in the file. In upper case it is the environment variable, and with dashes it is the
+//! flag.
+//!
+//! Defaults come only from `Default`. An `#[arg]` must not have a `default_value`, because an
+//! absent flag must not override the other layers. For the same reason, declare a `bool` as
+//! follows, which also lets `--field=false` turn it off:
+//!
+//! ```text
+//! #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
+//!       action = clap::ArgAction::Set)]
+//! ```
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -21,13 +29,13 @@ mod tests;
 
 pub use common::{Common, LogFormat, check_host_port};
 
-/// The one struct of options of a binary.
+/// The options struct of a binary.
 pub trait Options: clap::Args + Serialize + DeserializeOwned + Default {
-    /// Everything that is wrong with these options, not only the first.
+    /// Validates the options and returns all problems, not only the first.
     fn problems(&self) -> Vec<Problem>;
 }
 
-/// One thing wrong with one field.
+/// A validation error for one field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
     field: &'static str,
@@ -35,22 +43,23 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// `field` as in the file; `problem` reads on from the field's name: "must not be 0".
+    /// Creates a problem for `field`, named as in the config file. `problem` is printed after the
+    /// field name, for example "must not be 0".
     pub fn new(field: &'static str, problem: impl Into<String>) -> Self {
         Self { field, problem: problem.into() }
     }
 }
 
-/// What `--help` and `--version` say of a binary.
+/// The description of a binary in `--help` and `--version`.
 #[derive(Clone, Copy, Debug)]
 pub struct Program {
     /// Name of the binary.
     pub name: &'static str,
-    /// One sentence.
+    /// A one-sentence description.
     pub about: &'static str,
 }
 
-/// Where the value of a field came from.
+/// The layer that set a field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Source {
     Default,
@@ -62,7 +71,7 @@ enum Source {
 impl fmt::Display for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Default => f.write_str("not given"),
+            Self::Default => f.write_str("default value"),
             Self::File(path) => write!(f, "file {path}"),
             Self::Environment(variable) => write!(f, "environment variable {variable}"),
             Self::Flag(flag) => write!(f, "flag {flag}"),
@@ -70,27 +79,30 @@ impl fmt::Display for Source {
     }
 }
 
-/// Why there are no options to run with.
+/// An error from parsing the options.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The command line is wrong, or asked for help or the version.
+    /// The command line is invalid, or requests the help or the version.
     #[error(transparent)]
     Usage(#[from] clap::Error),
-    /// One line for each problem, with the source and the field.
+    /// The options are invalid. There is one message per problem, naming the field and its source.
     #[error("{}", .0.join("\n"))]
     Invalid(Vec<String>),
 }
 
-/// What the command line asked for.
+/// The action requested by the command line.
 #[derive(Debug)]
 pub enum Outcome<C> {
-    /// Run with these.
+    /// Run with these options.
     Run(C),
     /// Print this TOML (`--dump-config`) and exit.
     Dump(String),
 }
 
-/// The options of this process; for `main`. Prints and exits on `--help`, `--version` and `--dump-config` (status 0) and on errors (status 2).
+/// Loads the options of this process. Call it from `main`.
+///
+/// Prints and exits with status 0 for `--help`, `--version` and `--dump-config`, and with status 2
+/// on errors.
 pub fn load<C: Options>(program: Program) -> C {
     let outcome = parse(program, std::env::args_os(), |name| std::env::var_os(name));
     match outcome {
@@ -109,13 +121,14 @@ pub fn load<C: Options>(program: Program) -> C {
     }
 }
 
-/// As [`load`], without touching the process. `args` begins with the name of the program.
+/// Like [`load`], but takes the arguments and environment as parameters and never exits. `args`
+/// starts with the program name.
 pub fn parse<C: Options>(
     program: Program,
     args: impl IntoIterator<Item = OsString>,
     environment: impl Fn(&str) -> Option<OsString>,
 ) -> Result<Outcome<C>, Error> {
-    // An empty variable counts as absent: deployment templates leave such behind.
+    // Treat an empty variable as unset, because deployment templates often produce them.
     let environment = |name: &str| environment(name).filter(|value| !value.is_empty());
     let fields = fields::<C>();
     let flags = command::<C>(program, &fields).try_get_matches_from(args)?;
@@ -150,12 +163,12 @@ pub fn parse<C: Options>(
         sources.insert(field.clone(), Source::Flag(flag_of(field)));
     }
 
-    // With a layer missing, what the options lack says nothing.
+    // Skip validation if a layer failed to load, because the errors would be misleading.
     if problems.is_empty() {
         problems.extend(options.problems().into_iter().map(|Problem { field, problem }| {
             let source = sources.get(field).unwrap_or(&Source::Default);
             format!(
-                "{field} {problem} ({source}; set it with {}, DOWNPOUR_{} or in the file)",
+                "{field} {problem} ({source}; set it with {}, DOWNPOUR_{} or in the config file)",
                 flag_of(field),
                 field.to_uppercase()
             )
@@ -165,7 +178,9 @@ pub fn parse<C: Options>(
         return Err(Error::Invalid(problems));
     }
     if flags.get_flag("dump-config") {
-        return Ok(Outcome::Dump(toml::to_string(&table(&options)).expect("a TOML table is TOML")));
+        return Ok(Outcome::Dump(
+            toml::to_string(&table(&options)).expect("a TOML table serializes"),
+        ));
     }
     Ok(Outcome::Run(options))
 }
@@ -174,7 +189,7 @@ fn flag_of(field: &str) -> String {
     format!("--{}", field.replace('_', "-"))
 }
 
-/// Names of all fields, those of flattened structs too.
+/// Returns the names of all fields, including those of flattened structs.
 fn fields<C: Options>() -> Vec<String> {
     let command = C::augment_args_for_update(Command::new("fields"));
     command.get_arguments().map(|arg| arg.get_id().to_string()).collect()
@@ -184,7 +199,8 @@ fn table<C: Serialize>(options: &C) -> Table {
     Table::try_from(options).expect("options are a struct of TOML values")
 }
 
-/// The command line: every field with its variable and default named in the help, and the two flags that every binary has.
+/// Builds the command line. It adds each field's environment variable and default to its help, and
+/// the `--config` and `--dump-config` flags.
 fn command<C: Options>(program: Program, fields: &[String]) -> Command {
     let defaults = table(&C::default());
     let mut command = C::augment_args_for_update(
@@ -199,7 +215,7 @@ fn command<C: Options>(program: Program, fields: &[String]) -> Command {
             assert!(
                 matches!(arg.get_action(), ArgAction::Set | ArgAction::Append)
                     && arg.get_default_values().is_empty(),
-                "option {field}: a default of clap would override the file",
+                "option {field}: a clap default would override the config file",
             );
             let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
             let long_help = arg.get_long_help().map(ToString::to_string);
@@ -216,13 +232,16 @@ fn command<C: Options>(program: Program, fields: &[String]) -> Command {
                 .long("config")
                 .value_name("FILE")
                 .value_parser(clap::value_parser!(OsString))
-                .help("TOML file with any of these options, dashes as underscores [env: DOWNPOUR_CONFIG]"),
+                .help(
+                    "Read options from a TOML file; keys are the flag names with underscores \
+                     [env: DOWNPOUR_CONFIG]",
+                ),
         )
         .arg(
             Arg::new("dump-config")
                 .long("dump-config")
                 .action(ArgAction::SetTrue)
-                .help("Print the resulting options as TOML and exit"),
+                .help("Print the effective configuration as TOML and exit"),
         )
 }
 
@@ -234,7 +253,8 @@ fn default_text(value: &toml::Value) -> String {
     }
 }
 
-/// The defaults overlaid with a file, and the keys that the file has; or every problem of the file.
+/// Overlays a config file on the defaults. Returns the options and the keys in the file, or all
+/// problems with it.
 fn read_file<C: Options>(path: &str, fields: &[String]) -> Result<(C, Vec<String>), Vec<String>> {
     let text = std::fs::read_to_string(path).map_err(|error| vec![error.to_string()])?;
     let file: Table = toml::from_str(&text).map_err(|error| vec![error.to_string()])?;
@@ -245,7 +265,8 @@ fn read_file<C: Options>(path: &str, fields: &[String]) -> Result<(C, Vec<String
             problems.push(format!("unknown option {key}"));
             continue;
         }
-        // Alone over the defaults, so that an error has a name: serde loses it in flattened structs.
+        // Deserialize after each key so that an error can name it. serde loses the field name in
+        // flattened structs.
         let previous = merged.insert(key.clone(), value.clone());
         if let Err(error) = merged.clone().try_into::<C>() {
             problems.push(format!("{key}: {}", error.message()));
@@ -262,7 +283,7 @@ fn read_file<C: Options>(path: &str, fields: &[String]) -> Result<(C, Vec<String
     }
 }
 
-/// Sets one field the way its flag would.
+/// Sets one field by parsing `value` as the argument of its flag.
 fn set_from_text<C: Options>(options: &mut C, field: &str, value: OsString) -> Result<(), String> {
     let mut flag = OsString::from(flag_of(field));
     flag.push("=");

@@ -1,6 +1,8 @@
-//! Named points in the work of coordinators and servers, where the simulation crashes whom it chooses (docs/simulation.md). In every other build a point is nothing.
+//! Named points in coordinator and server code at which the simulation can crash a process
+//! (docs/simulation.md). They are no-ops in all other builds.
 
-/// The work has come to `point`. In a simulation that waits for it, it stands still here until somebody has died.
+/// Marks that execution has reached `point`. If a simulation has armed this point, the task pauses
+/// here until the crash has been injected.
 #[cfg(not(downpour_sim))]
 #[inline(always)]
 pub async fn pass(_point: &'static str) {}
@@ -14,7 +16,7 @@ mod simulated {
     use std::sync::{Mutex, PoisonError};
     use std::time::Duration;
 
-    /// The point that is waited for, and whether somebody stands there.
+    /// The armed point, and whether a task has reached it.
     static ARMED: Mutex<Option<(&str, bool)>> = Mutex::new(None);
 
     fn armed<T>(call: impl FnOnce(&mut Option<(&'static str, bool)>) -> T) -> T {
@@ -29,13 +31,13 @@ mod simulated {
         armed(|armed| armed.is_some_and(|(_, reached)| reached))
     }
 
-    /// Who stands there goes on.
+    /// Disarms the point and resumes the tasks that are paused at it.
     pub fn disarm() {
         armed(|armed| *armed = None);
     }
 
     pub async fn pass(point: &'static str) {
-        let stands = || {
+        let is_paused = || {
             armed(|armed| match armed {
                 Some((waited_for, reached)) if *waited_for == point => {
                     *reached = true;
@@ -44,7 +46,7 @@ mod simulated {
                 _ => false,
             })
         };
-        while stands() {
+        while is_paused() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }

@@ -1,4 +1,4 @@
-//! The HTTP endpoint of a process: `/metrics`, `/healthz` (the process is alive), `/readyz` (it may be sent work).
+//! The HTTP endpoint of a process: `/metrics`, `/healthz` (liveness) and `/readyz` (readiness).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -23,20 +23,22 @@ use tokio_util::sync::CancellationToken;
 
 use crate::metrics;
 
-/// The check that fails until a process has added its own.
+/// Name of the check that fails until the process has registered its own checks.
 const STARTED: &str = "started";
 
-/// Connections at a time. Others wait with the system, where they take no file descriptor from what the process is for.
+/// Maximum number of concurrent connections. Further ones wait in the listen backlog, where they
+/// use none of the process's file descriptors.
 const CONNECTIONS_MAX: usize = 64;
-/// How long a connection may say nothing before its request begins: whoever only connects would keep out the probe of `/healthz`, which waits for 5 s, and has a
-/// process killed that lives.
-const SILENCE_MAX: Duration = Duration::from_secs(1);
-/// How long a connection may last: it is there for one request, whose answer takes milliseconds.
-const CONNECTION_MAX: Duration = Duration::from_secs(10);
+/// Time allowed for the first byte of a request. Without it, idle connections could block the
+/// `/healthz` probe, which times out after 5 s, and get a healthy process killed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum lifetime of a connection. It serves one request, which takes milliseconds.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Check = Box<dyn Fn() -> Result<(), String> + Send + Sync>;
 
-/// What must hold before a process may be sent work. Cheap to clone; ready when every check passes, so without any at once.
+/// The checks that must pass before a process is ready. With no checks, it is ready. Cheap to
+/// clone.
 #[derive(Clone, Default)]
 pub struct Readiness {
     checks: Arc<Mutex<BTreeMap<&'static str, Check>>>,
@@ -49,7 +51,8 @@ impl fmt::Debug for Readiness {
 }
 
 impl Readiness {
-    /// Adds a check, asked on each request; its error says what is missing. Must not block.
+    /// Adds a check that runs on every request and must not block. Its error is the reason the
+    /// process is not ready.
     pub fn check(
         &self,
         name: &'static str,
@@ -58,7 +61,8 @@ impl Readiness {
         self.checks.lock().unwrap_or_else(PoisonError::into_inner).insert(name, Box::new(check));
     }
 
-    /// The process has added all its checks: until it says so, a process that [`crate::process::run`] runs is not ready.
+    /// Declares that all checks have been added. A process started by [`crate::process::run`] is
+    /// not ready until it calls this.
     pub fn started(&self) {
         self.check(STARTED, || Ok(()));
     }
@@ -67,7 +71,7 @@ impl Readiness {
         self.check(STARTED, || Err("starting".into()));
     }
 
-    /// Adds a check whose outcome is set through the gate; closed at first.
+    /// Adds a check that is controlled by the returned gate. The gate starts closed, with `reason`.
     pub fn gate(&self, name: &'static str, reason: &str) -> Gate {
         let gate = Gate { closed: Arc::new(Mutex::new(Some(reason.to_owned()))) };
         let seen = gate.clone();
@@ -75,7 +79,7 @@ impl Readiness {
         gate
     }
 
-    /// Why the process is not ready, a line for each check that fails.
+    /// Returns one line for each failing check.
     pub fn reasons(&self) -> Vec<String> {
         let checks = self.checks.lock().unwrap_or_else(PoisonError::into_inner);
         checks
@@ -85,19 +89,19 @@ impl Readiness {
     }
 }
 
-/// One condition of readiness, opened and closed by whoever knows.
+/// A readiness condition that is set explicitly.
 #[derive(Clone, Debug)]
 pub struct Gate {
     closed: Arc<Mutex<Option<String>>>,
 }
 
 impl Gate {
-    /// The condition holds.
+    /// Marks the condition as met.
     pub fn open(&self) {
         self.set(None);
     }
 
-    /// The condition does not hold, and why.
+    /// Marks the condition as not met, for the given reason.
     pub fn close(&self, reason: impl Into<String>) {
         self.set(Some(reason.into()));
     }
@@ -111,16 +115,18 @@ impl Gate {
     }
 }
 
-/// Serves until `stop` is cancelled.
+/// Serves the HTTP endpoint until `stop` is canceled.
 pub async fn serve(
     listener: TcpListener,
     registry: Registry,
     readiness: Readiness,
     stop: CancellationToken,
 ) -> io::Result<()> {
-    let listener = Bounded::new(listener, CONNECTIONS_MAX, SILENCE_MAX, CONNECTION_MAX);
+    let listener =
+        BoundedListener::new(listener, CONNECTIONS_MAX, IDLE_TIMEOUT, CONNECTION_TIMEOUT);
     let serving = axum::serve(listener, router(registry, readiness));
-    // Not axum's graceful shutdown: it waits for connections on which nothing comes, and a scraper has nothing to lose.
+    // Avoid axum's graceful shutdown, which waits for idle connections. An interrupted scrape is
+    // harmless.
     tokio::select! {
         result = serving => result,
         () = stop.cancelled() => Ok(()),
@@ -148,41 +154,43 @@ fn router(registry: Registry, readiness: Readiness) -> Router {
         .route("/metrics", metrics)
         .route("/healthz", get(async || "alive\n"))
         .route("/readyz", ready)
-        .layer(map_response(last))
+        .layer(map_response(close_connection))
 }
 
-/// Nobody is to send another request on a connection whose time may be over just then.
-async fn last(mut response: Response) -> Response {
+/// Adds `Connection: close`, so that clients do not reuse a connection that is about to time out.
+async fn close_connection(mut response: Response) -> Response {
     response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     response
 }
 
-/// A listener with so many connections at a time, each for so long.
-struct Bounded {
+/// A listener that limits the number and the lifetime of its connections.
+struct BoundedListener {
     listener: TcpListener,
-    places: Arc<Semaphore>,
-    silent: Duration,
-    lasts: Duration,
+    permits: Arc<Semaphore>,
+    idle: Duration,
+    lifetime: Duration,
 }
 
-impl Bounded {
-    /// `silent`: until a request begins to arrive.
-    fn new(listener: TcpListener, connections: usize, silent: Duration, lasts: Duration) -> Self {
-        Self { listener, places: Arc::new(Semaphore::new(connections)), silent, lasts }
+impl BoundedListener {
+    /// Creates a listener. `idle` limits the wait for the first byte of a request, and `lifetime`
+    /// the whole connection.
+    fn new(listener: TcpListener, connections: usize, idle: Duration, lifetime: Duration) -> Self {
+        Self { listener, permits: Arc::new(Semaphore::new(connections)), idle, lifetime }
     }
 }
 
-impl Listener for Bounded {
+impl Listener for BoundedListener {
     type Io = Connection;
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (Connection, SocketAddr) {
-        // Before it accepts: who waits for a place is not accepted yet. Nobody closes the semaphore.
-        let place = self.places.clone().acquire_owned().await.ok();
+        // Acquire the permit first, so that waiting connections stay in the backlog. The semaphore
+        // is never closed.
+        let permit = self.permits.clone().acquire_owned().await.ok();
         let (stream, address) = Listener::accept(&mut self.listener).await;
-        let over = Box::pin(sleep(self.silent));
-        let lasts = Some(Instant::now() + self.lasts);
-        (Connection { stream, over, lasts, _place: place }, address)
+        let timer = Box::pin(sleep(self.idle));
+        let lifetime = Some(Instant::now() + self.lifetime);
+        (Connection { stream, timer, request_deadline: lifetime, _permit: permit }, address)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -190,25 +198,25 @@ impl Listener for Bounded {
     }
 }
 
-/// One of the connections of [`Bounded`].
+/// A connection accepted by [`BoundedListener`].
 struct Connection {
     stream: TcpStream,
-    /// When its time is.
-    over: Pin<Box<Sleep>>,
-    /// And when it is once a request begins to arrive; none: it has.
-    lasts: Option<Instant>,
-    /// Last: it is given back when the stream is closed.
-    _place: Option<OwnedSemaphorePermit>,
+    /// Fires when the connection times out.
+    timer: Pin<Box<Sleep>>,
+    /// The deadline that applies once the request starts to arrive, or `None` if it already has.
+    request_deadline: Option<Instant>,
+    /// Declared last so that the permit is released after the stream is closed.
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Connection {
-    /// An error instead of a wait once the time is over.
-    fn in_time<T>(
+    /// Turns a pending operation into a timeout error once the deadline has passed.
+    fn check_timeout<T>(
         &mut self,
         context: &mut Context<'_>,
         polled: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        if polled.is_pending() && self.over.as_mut().poll(context).is_ready() {
+        if polled.is_pending() && self.timer.as_mut().poll(context).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         polled
@@ -224,11 +232,11 @@ impl AsyncRead for Connection {
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.stream).poll_read(context, buffer);
         if buffer.filled().len() > before
-            && let Some(end) = self.lasts.take()
+            && let Some(end) = self.request_deadline.take()
         {
-            self.over.as_mut().reset(end);
+            self.timer.as_mut().reset(end);
         }
-        self.in_time(context, polled)
+        self.check_timeout(context, polled)
     }
 }
 
@@ -239,7 +247,7 @@ impl AsyncWrite for Connection {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.in_time(context, polled)
+        self.check_timeout(context, polled)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -259,7 +267,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
     async fn request(address: SocketAddr, path: &str) -> String {
         let mut stream = TcpStream::connect(address).await.expect("connect");
@@ -271,7 +279,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn readyz_follows_its_conditions_and_names_those_that_fail() {
+    async fn readyz_reports_failing_checks() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let address = listener.local_addr().expect("bound");
         let readiness = Readiness::default();
@@ -300,64 +308,64 @@ mod tests {
         assert!(request(address, "/metrics").await.ends_with("downpour_test_total 0\n"));
 
         stop.cancel();
-        server.await.expect("no panic").expect("clean end");
+        server.await.expect("no panic").expect("clean shutdown");
     }
 
-    /// Serves so many connections at a time, which may be silent for so long.
+    /// Starts a server with the given connection limit and idle timeout.
     async fn bounded(
         connections: usize,
-        silent: Duration,
+        idle: Duration,
     ) -> (SocketAddr, JoinHandle<io::Result<()>>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let address = listener.local_addr().expect("bound");
-        let listener = Bounded::new(listener, connections, silent, 2 * PATIENCE);
+        let listener = BoundedListener::new(listener, connections, idle, 2 * TEST_TIMEOUT);
         let router = router(Registry::new(), Readiness::default());
         (address, tokio::spawn(axum::serve(listener, router).into_future()))
     }
 
     #[tokio::test]
-    async fn who_connects_and_says_nothing_keeps_nobody_out_for_long() {
+    async fn idle_connection_does_not_block_others() {
         let (address, server) = bounded(1, Duration::from_millis(200)).await;
 
-        let mut silent = TcpStream::connect(address).await.expect("connect");
-        let reply = timeout(PATIENCE, request(address, "/readyz")).await.expect("in time");
+        let mut idle = TcpStream::connect(address).await.expect("connect");
+        let reply = timeout(TEST_TIMEOUT, request(address, "/readyz")).await.expect("in time");
         assert!(reply.starts_with("HTTP/1.1 200"), "{reply}");
-        let end = timeout(PATIENCE, silent.read(&mut [0])).await.expect("in time");
+        let end = timeout(TEST_TIMEOUT, idle.read(&mut [0])).await.expect("in time");
         assert!(matches!(end, Ok(0) | Err(_)), "{end:?}");
         server.abort();
     }
 
     #[tokio::test]
-    async fn a_request_that_has_begun_is_waited_for() {
+    async fn started_request_is_exempt_from_the_idle_timeout() {
         let (address, server) = bounded(2, Duration::from_secs(1)).await;
 
         let mut slow = TcpStream::connect(address).await.expect("connect");
         slow.write_all(b"GET /healthz HTTP/1.1\r\n").await.expect("send");
-        let mut silent = TcpStream::connect(address).await.expect("connect");
-        // It came later, and its time is over.
-        let end = timeout(PATIENCE, silent.read(&mut [0])).await.expect("in time");
+        let mut idle = TcpStream::connect(address).await.expect("connect");
+        // The idle connection was opened later than the slow one, and has timed out.
+        let end = timeout(TEST_TIMEOUT, idle.read(&mut [0])).await.expect("in time");
         assert!(matches!(end, Ok(0) | Err(_)), "{end:?}");
         slow.write_all(b"Host: test\r\n\r\n").await.expect("send");
         let mut reply = String::new();
-        let read = timeout(PATIENCE, slow.read_to_string(&mut reply)).await.expect("in time");
+        let read = timeout(TEST_TIMEOUT, slow.read_to_string(&mut reply)).await.expect("in time");
         read.expect("receive");
         assert!(reply.starts_with("HTTP/1.1 200"), "{reply}");
         server.abort();
     }
 
     #[tokio::test]
-    async fn connections_beyond_the_bound_are_accepted_when_others_have_ended() {
+    async fn connections_over_the_limit_wait_for_a_permit() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let address = listener.local_addr().expect("bound");
-        let mut listener = Bounded::new(listener, 1, PATIENCE, PATIENCE);
+        let mut listener = BoundedListener::new(listener, 1, TEST_TIMEOUT, TEST_TIMEOUT);
         let _clients = [
             TcpStream::connect(address).await.expect("connect"),
             TcpStream::connect(address).await.expect("connect"),
         ];
         let first = listener.accept().await;
         let second = timeout(Duration::ZERO, listener.accept()).await;
-        assert!(second.is_err(), "there is one place");
+        assert!(second.is_err(), "the limit is one connection");
         drop(first);
-        timeout(PATIENCE, listener.accept()).await.expect("a place is free");
+        timeout(TEST_TIMEOUT, listener.accept()).await.expect("a permit is available");
     }
 }

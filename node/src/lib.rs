@@ -1,16 +1,17 @@
-//! The shell that every server binary of Downpour shares.
+//! The process scaffolding shared by all Downpour server binaries.
 //!
-//! Follow a process from its first line to its exit status:
-//! [`config::load`] merges defaults < file < environment < flags into the binary's one struct of options;
-//! [`process::run`] then starts the runtime, [`telemetry`], the signal handling of [`shutdown`] and the [`http`] endpoint, and
-//! calls the binary's own `async fn` with a [`process::Node`]; that opens its port with [`listen::bind`] and serves until
-//! the token is cancelled; `run` waits for the tracked tasks up to a deadline, flushes traces and returns the exit status.
+//! [`config::load`] merges defaults < file < environment < flags into the binary's options struct.
+//! [`process::run`] then starts the runtime, [`telemetry`], the signal handling of [`shutdown`] and
+//! the [`http`] endpoint, and calls the binary's own `async fn` with a [`process::Node`]. That
+//! function opens its port with [`listen::bind`] and serves until the shutdown token is canceled.
+//! Finally, `run` waits up to a deadline for the tracked tasks, flushes the traces and returns the
+//! exit status.
 //!
 //! ```no_run
 //! use downpour_node::config::{self, Common, Options, Problem, Program};
 //! use downpour_node::process::{self, Node};
 //!
-//! /// Every option, declared once: field of the TOML file, `DOWNPOUR_NAME`, `--name`. Defaults are those of `Default`.
+//! Each field is a TOML key, an environment variable (`DOWNPOUR_NAME`) and a flag (`--name`).
 //! #[derive(Clone, Debug, Default, clap::Args, serde::Serialize, serde::Deserialize)]
 //! #[serde(default)]
 //! struct Config {
@@ -33,21 +34,23 @@
 //! }
 //!
 //! async fn serve(config: Config, node: Node) -> anyhow::Result<()> {
-//!     let _listener = downpour_node::listen::bind("listen", &config.common.listen, config.common.insecure).await?;
+//!     let Common { listen, insecure, .. } = &config.common;
+//!     let _listener = downpour_node::listen::bind("listen", listen, *insecure).await?;
 //!     node.readiness.started();
 //!     node.shutdown.token().cancelled().await;
 //!     Ok(())
 //! }
 //!
 //! fn main() -> std::process::ExitCode {
-//!     let config: Config = config::load(Program { name: "downpour-example", about: "An example" });
+//!     let program = Program { name: "downpour-example", about: "An example" };
+//!     let config: Config = config::load(program);
 //!     let common = config.common.clone();
 //!     process::run("downpour-example", &common, move |node| serve(config, node))
 //! }
 //! ```
 //!
-//! Beside these: [`metrics`] (histograms with buckets that fit) and [`trace`] (W3C trace context over gRPC). For the simulation alone: [`failpoint`].
-//! Nothing here knows what a shard or a job is.
+//! The crate also provides [`metrics`] (Prometheus helpers), [`trace`] (W3C trace context over
+//! gRPC) and, for the simulation, [`failpoint`]. It has no knowledge of shards or jobs.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]

@@ -1,44 +1,45 @@
-//! Opening a port, with an error that says what to change.
+//! Binds a TCP port, with errors that name the flag to change.
 
 use std::io;
 use std::net::SocketAddr;
 
 use tokio::net::TcpListener;
 
-/// Why a port is not open.
+/// An error from binding a port.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Somebody else listens there.
+    /// Another process is listening on the address.
     #[error("{address} (--{flag}) is in use by another process: choose another port with --{flag}")]
     InUse {
-        /// As given.
+        /// The address as configured.
         address: String,
-        /// Without dashes.
+        /// The flag that set the address, without leading dashes.
         flag: &'static str,
     },
-    /// Others could reach it, and there is neither encryption nor authentication.
+    /// The address is reachable from other machines, and `--insecure` is not set.
     #[error(
         "{address} (--{flag}) can be reached from other machines without encryption or authentication: pass --insecure to allow that"
     )]
     NotLoopback {
-        /// As given.
+        /// The address as configured.
         address: String,
-        /// Without dashes.
+        /// The flag that set the address, without leading dashes.
         flag: &'static str,
     },
-    /// Anything else: no such name, no such interface, a privileged port.
-    #[error("listen on {address} (--{flag}): {source}")]
+    /// Any other failure, such as an unknown host name, a missing interface or a privileged port.
+    #[error("cannot listen on {address} (--{flag}): {source}")]
     Other {
-        /// As given.
+        /// The address as configured.
         address: String,
-        /// Without dashes.
+        /// The flag that set the address, without leading dashes.
         flag: &'static str,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
 }
 
-/// Listens on `address` (host:port), which the flag `flag` (without dashes) gave. Beyond loopback only if `insecure`.
+/// Listens on `address` (`host:port`). `flag` names the option that set it, without leading dashes,
+/// for error messages. Non-loopback addresses require `insecure`.
 pub async fn bind(flag: &'static str, address: &str, insecure: bool) -> Result<TcpListener, Error> {
     let failed = |source: io::Error| match source.kind() {
         io::ErrorKind::AddrInUse => Error::InUse { address: address.to_owned(), flag },
@@ -57,18 +58,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_port_in_use_is_named_with_its_flag() {
+    async fn port_in_use_error_names_the_flag() {
         let first = bind("listen", "127.0.0.1:0", false).await.expect("a free port");
         let address = first.local_addr().expect("bound").to_string();
-        let error = bind("listen", &address, false).await.expect_err("taken");
+        let error = bind("listen", &address, false).await.expect_err("the port is in use");
         assert!(matches!(error, Error::InUse { .. }), "{error:?}");
         let text = error.to_string();
         assert!(text.contains(&address) && text.contains("--listen"), "{text}");
     }
 
     #[tokio::test]
-    async fn beyond_loopback_only_when_told() {
-        let error = bind("http", "0.0.0.0:0", false).await.expect_err("refused");
+    async fn non_loopback_address_requires_insecure() {
+        let error = bind("http", "0.0.0.0:0", false).await.expect_err("rejected");
         assert!(error.to_string().contains("--insecure"), "{error}");
         bind("http", "0.0.0.0:0", true).await.expect("allowed");
     }

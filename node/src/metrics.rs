@@ -1,7 +1,8 @@
-//! Prometheus metrics on a registry that is handed in; nothing here is global.
+//! Helpers for Prometheus metrics. The registry is passed in, and there is no global state.
 //!
-//! A component has one struct of metrics and builds it from the [`Registry`] of its [`Node`](crate::process::Node):
-//! register each with the helpers below, name it with its unit (`downpour_ps_push_seconds`), counters with `_total`.
+//! Each component has one struct of metrics, built from the [`Registry`] of its
+//! [`Node`](crate::process::Node) with the helpers below. A metric's name ends in its unit
+//! (`downpour_ps_push_seconds`), or in `_total` for a counter.
 
 use prometheus::core::{Collector, Metric as _};
 pub use prometheus::{
@@ -9,32 +10,34 @@ pub use prometheus::{
 };
 use prometheus::{HistogramOpts, Opts, TextEncoder};
 
-/// Upper bounds of latency buckets in seconds, 50 µs to 10 s. The defaults of the usual libraries begin at 5 ms (or, in milliseconds, at
-/// 5 s), where most of what Downpour does has ended long ago.
+/// Upper bounds of the latency buckets in seconds, from 50 µs to 10 s. The default buckets of
+/// common libraries start at 5 ms (or at 5 s, if meant as milliseconds), which is longer than most
+/// operations in Downpour take.
 pub const LATENCY_SECONDS: &[f64] = &[
     50e-6, 100e-6, 200e-6, 500e-6, 1e-3, 2e-3, 5e-3, 10e-3, 20e-3, 50e-3, 100e-3, 200e-3, 500e-3,
     1.0, 2.0, 5.0, 10.0,
 ];
 
-/// Makes metrics and registers them. A name that is taken or malformed is a mistake in the program, and panics when the process starts.
+/// Creates and registers metrics. A duplicate or malformed name is a bug, and panics at startup.
 #[derive(Clone, Debug)]
 pub struct Metrics {
     registry: Registry,
 }
 
 impl Metrics {
-    /// Everything that is made goes to `registry`.
+    /// Creates a builder that registers its metrics in `registry`.
     pub fn new(registry: &Registry) -> Self {
         Self { registry: registry.clone() }
     }
 
-    /// A histogram of seconds with the buckets of [`LATENCY_SECONDS`].
+    /// Registers a latency histogram, in seconds, with the buckets of [`LATENCY_SECONDS`].
     pub fn latency(&self, name: &str, help: &str) -> Histogram {
         let options = HistogramOpts::new(name, help).buckets(LATENCY_SECONDS.to_vec());
         self.register(Histogram::with_opts(options))
     }
 
-    /// A histogram of anything, with these upper bounds of buckets, by label. Resolve the labels once, not on each observation.
+    /// Registers a labeled histogram with the given bucket upper bounds. Resolve the labels once,
+    /// not for each observation.
     pub fn histogram_by(
         &self,
         name: &str,
@@ -46,30 +49,29 @@ impl Metrics {
         self.register(HistogramVec::new(options, labels))
     }
 
-    /// A counter.
+    /// Registers a counter.
     pub fn counter(&self, name: &str, help: &str) -> IntCounter {
         self.register(IntCounter::new(name, help))
     }
 
-    /// A counter by label.
+    /// Registers a labeled counter.
     pub fn counter_by(&self, name: &str, help: &str, labels: &[&str]) -> IntCounterVec {
         self.register(IntCounterVec::new(Opts::new(name, help), labels))
     }
 
-    /// A gauge of whole numbers.
+    /// Registers an integer gauge.
     pub fn gauge(&self, name: &str, help: &str) -> IntGauge {
         self.register(IntGauge::new(name, help))
     }
 
-    /// A gauge of whole numbers by label.
+    /// Registers a labeled integer gauge.
     pub fn gauge_by(&self, name: &str, help: &str, labels: &[&str]) -> IntGaugeVec {
         self.register(IntGaugeVec::new(Opts::new(name, help), labels))
     }
 
-    /// Registers a collector of your own, for values that are read when they are asked for.
+    /// Registers a custom collector, for values that are computed at scrape time.
     pub fn register<C: Collector + Clone + 'static>(&self, made: prometheus::Result<C>) -> C {
-        let collector =
-            made.expect("a metric's name, labels and buckets are constants of the program");
+        let collector = made.expect("metric names, labels and buckets are valid constants");
         self.registry
             .register(Box::new(collector.clone()))
             .expect("metric names are unique in a process");
@@ -77,7 +79,8 @@ impl Metrics {
     }
 }
 
-/// How many observations were in each bucket or a lower one, so far; at the end all, those above every bucket too.
+/// Returns the cumulative count of each bucket, followed by the total count, which includes
+/// observations above all buckets.
 #[must_use]
 pub fn cumulative(histogram: &Histogram) -> Vec<u64> {
     let metric = histogram.metric();
@@ -86,8 +89,9 @@ pub fn cumulative(histogram: &Histogram) -> Vec<u64> {
     buckets.chain([histogram.get_sample_count()]).collect()
 }
 
-/// What `share` of the observations of a latency between two counts were below, in seconds: as if those of a bucket were spread evenly
-/// over it. None: there were none. What was above all buckets counts as their end.
+/// Estimates the `share` quantile, in seconds, of the latencies observed between two results of
+/// [`cumulative`]. Interpolates linearly within a bucket, and clamps values above all buckets to
+/// the last bound. Returns `None` if there were no observations.
 #[must_use]
 pub fn latency_quantile(before: &[u64], now: &[u64], share: f64) -> Option<f64> {
     let grown = |at: usize| {
@@ -110,7 +114,7 @@ pub fn latency_quantile(before: &[u64], now: &[u64], share: f64) -> Option<f64> 
     Some(start)
 }
 
-/// Everything in `registry`, in the Prometheus text format.
+/// Renders all metrics in `registry` in the Prometheus text format.
 pub fn render(registry: &Registry) -> String {
     TextEncoder::new()
         .encode_to_string(&registry.gather())
@@ -122,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quantile_is_of_what_came_between_two_counts() {
+    fn quantile_covers_only_observations_between_two_counts() {
         let latency = Metrics::new(&Registry::new()).latency("waited_seconds", "Waits");
         latency.observe(5.0);
         let before = cumulative(&latency);
@@ -132,14 +136,14 @@ mod tests {
         }
         latency.observe(0.3);
         let now = cumulative(&latency);
-        let of = |share| latency_quantile(&before, &now, share).expect("there were some");
+        let of = |share| latency_quantile(&before, &now, share).expect("there are observations");
         assert!((0.000_149..0.000_152).contains(&of(0.5)), "{}", of(0.5));
         assert!((0.2..=0.5).contains(&of(0.995)), "{}", of(0.995));
         assert!((2.0..=5.0).contains(&latency_quantile(&[], &before, 0.5).expect("one")));
     }
 
     #[test]
-    fn what_is_above_all_buckets_counts_as_their_end() {
+    fn quantile_is_clamped_to_the_last_bucket() {
         let latency = Metrics::new(&Registry::new()).latency("waited_seconds", "Waits");
         latency.observe(20.0);
         let slow = cumulative(&latency);

@@ -1,4 +1,4 @@
-//! A server process from its options to its exit status.
+//! Runs a server process from startup to its exit status.
 
 use std::future::Future;
 use std::process::ExitCode;
@@ -13,23 +13,27 @@ use crate::http::{self, Readiness};
 use crate::shutdown::Shutdown;
 use crate::{listen, telemetry};
 
-/// For threads that block, once all tasks have ended or had their time.
-const BLOCKING_MAX: Duration = Duration::from_secs(1);
+/// Time allowed for blocking threads to finish after all tasks have finished or timed out.
+const BLOCKING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the shell hands to the binary's own code.
+/// The process-wide handles passed to a binary's own code.
 #[derive(Clone, Debug, Default)]
 pub struct Node {
-    /// When to stop, and who is waited for.
+    /// The shutdown signal, and the tasks that shutdown waits for.
     pub shutdown: Shutdown,
-    /// What `/readyz` says. A check "shutdown" is there already; once the others are, say [`Readiness::started`].
+    /// The checks behind `/readyz`. A "shutdown" check is preinstalled. Call [`Readiness::started`]
+    /// after adding the others.
     pub readiness: Readiness,
-    /// What `/metrics` shows.
+    /// The metrics served at `/metrics`.
     pub registry: Registry,
 }
 
-/// Runs `serve` as the process `service`: multi-thread runtime, telemetry, signals, HTTP endpoint. When `serve` returns the
-/// process stops (its error is the reason): tasks spawned on the [`Shutdown`] get `shutdown_ms` to end, traces are flushed. Status 0 after
-/// a clean end, 1 otherwise, with the error on stderr.
+/// Runs `serve` as the process `service`, with a multi-threaded runtime, telemetry, signal handling
+/// and the HTTP endpoint.
+///
+/// When `serve` returns, tasks spawned on the [`Shutdown`] get `shutdown_ms` to finish, and traces
+/// are flushed. Returns status 0 after a clean shutdown. Otherwise prints the error to stderr and
+/// returns status 1.
 pub fn run<F, S>(service: &'static str, common: &Common, serve: S) -> ExitCode
 where
     S: FnOnce(Node) -> F,
@@ -41,8 +45,9 @@ where
         .context("start the runtime")
         .and_then(|runtime| {
             let ended = runtime.block_on(run_async(service, common, serve));
-            // A thread that reads a large file would be waited for, however long that takes.
-            runtime.shutdown_timeout(BLOCKING_MAX);
+            // Without a timeout, shutdown would wait indefinitely for a thread that is reading a
+            // large file.
+            runtime.shutdown_timeout(BLOCKING_TIMEOUT);
             ended
         });
     match ended {
@@ -81,7 +86,7 @@ where
     F: Future<Output = anyhow::Result<()>>,
 {
     let Node { shutdown, readiness, registry } = node.clone();
-    shutdown.on_signals().context("handle signals")?;
+    shutdown.on_signals().context("install signal handlers")?;
     let seen = shutdown.clone();
     readiness.starting();
     readiness.check(
@@ -91,7 +96,8 @@ where
     if let Some(address) = &common.http {
         let listener = listen::bind("http", address, common.insecure).await?;
         info!(address = %listener.local_addr()?, "serving /metrics, /healthz and /readyz");
-        // Not tracked: it answers until the very end, so that a prober sees "stopping" and not a refused connection.
+        // The task is not tracked, so it serves until the process exits and probes see "stopping"
+        // instead of a refused connection.
         tokio::spawn(http::serve(listener, registry, readiness, Default::default()));
     }
     info!(service, version = env!("CARGO_PKG_VERSION"), pid = std::process::id(), "started");

@@ -1,4 +1,5 @@
-//! How a process ends: a token says *start to stop*, tracked tasks say *everyone has stopped*, a deadline bounds the wait.
+//! Graceful shutdown: a token signals tasks to stop, a tracker waits for them, and a deadline
+//! bounds the wait.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -12,7 +13,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{error, info, warn};
 
-/// The end of a process, and everything that must have ended before it. Cheap to clone.
+/// The shutdown signal of a process, and the tasks that must finish before it exits. Cheap to
+/// clone.
 #[derive(Clone, Debug, Default)]
 pub struct Shutdown {
     token: CancellationToken,
@@ -32,17 +34,19 @@ struct Shared {
 }
 
 impl Shutdown {
-    /// A root that nothing has cancelled.
+    /// Creates a handle whose token is not canceled.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Cancelled when the process is to stop. Every loop and every streaming handler selects on it.
+    /// Returns the token that is canceled when shutdown starts. Every loop and streaming handler
+    /// must select on it.
     pub fn token(&self) -> CancellationToken {
         self.token.clone()
     }
 
-    /// SIGTERM or SIGINT cancels the token; a second one exits at once with the status of a process that the signal killed.
+    /// Cancels the token on SIGTERM or SIGINT. A second signal exits immediately with status 128
+    /// plus the signal number.
     pub fn on_signals(&self) -> std::io::Result<()> {
         let (mut terminate, mut interrupt) =
             (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
@@ -54,7 +58,7 @@ impl Shutdown {
                     _ = interrupt.recv() => ("SIGINT", 128 + 2),
                 };
                 if this.is_stopping() {
-                    warn!(signal = name, "second signal: exit at once");
+                    warn!(signal = name, "received a second signal; exiting immediately");
                     std::process::exit(status);
                 }
                 info!(signal = name, "stopping");
@@ -92,7 +96,8 @@ impl Shutdown {
         });
     }
 
-    /// Runs a task that the process waits for when it stops. The name is for people, who read it when the task is late.
+    /// Spawns a task that shutdown waits for. `name` appears in the error if the task does not
+    /// finish in time.
     pub fn spawn<T: Send + 'static>(
         &self,
         name: impl Into<String>,
@@ -105,8 +110,8 @@ impl Shutdown {
         })
     }
 
-    /// As [`spawn`](Self::spawn), for a task without which the process is worth nothing: its error or panic stops the process, with
-    /// the error as its reason.
+    /// Like [`spawn`](Self::spawn), for a task that the process cannot run without. If the task
+    /// fails or panics, the process shuts down with that error.
     pub fn spawn_critical(
         &self,
         name: impl Into<String>,
@@ -124,14 +129,15 @@ impl Shutdown {
         });
     }
 
-    /// Stops the process with this error as its reason; the first one counts.
+    /// Starts a shutdown caused by `reason`. Only the first error is kept.
     pub fn fail(&self, reason: anyhow::Error) {
         error!(error = format!("{reason:#}"), "stopping because of an error");
         self.shared.failure.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(reason);
         self.token.cancel();
     }
 
-    /// Waits for the token, then up to `deadline` for all tasks. An error if a task failed or did not end.
+    /// Waits for the token to be canceled, then up to `deadline` for all tasks. Returns an error if
+    /// a task failed or did not finish.
     pub async fn finish(self, deadline: Duration) -> anyhow::Result<()> {
         self.token.cancelled().await;
         self.tracker.close();
@@ -143,12 +149,12 @@ impl Shutdown {
         }
         let running = self.shared.running.lock().unwrap_or_else(PoisonError::into_inner);
         let late: Vec<&str> = running.values().map(String::as_str).collect();
-        anyhow::ensure!(ended, "did not stop within {deadline:?}: {}", late.join(", "));
+        anyhow::ensure!(ended, "tasks did not stop within {deadline:?}: {}", late.join(", "));
         Ok(())
     }
 }
 
-/// Lists a task for as long as it runs, panics and aborts included.
+/// Keeps a task in the list of running tasks until it finishes, panics or is aborted.
 struct Entry {
     shared: Arc<Shared>,
     id: u64,
@@ -190,7 +196,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_error_of_a_critical_task_stops_the_process_and_is_its_reason() {
+    async fn critical_task_error_stops_the_process() {
         let shutdown = Shutdown::new();
         shutdown.spawn_critical("raft", async { anyhow::bail!("disk full") });
         let error = shutdown.finish(DEADLINE).await.expect_err("failed");
@@ -198,7 +204,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_panic_of_a_critical_task_stops_the_process() {
+    async fn critical_task_panic_stops_the_process() {
         let shutdown = Shutdown::new();
         shutdown.spawn_critical("raft", async { panic!("boom") });
         let error = shutdown.finish(DEADLINE).await.expect_err("failed");
@@ -206,7 +212,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_task_that_does_not_end_is_named_at_the_deadline() {
+    async fn stuck_task_is_named_at_the_deadline() {
         let shutdown = Shutdown::new();
         shutdown.spawn("stubborn", std::future::pending::<()>());
         shutdown.token().cancel();

@@ -1,4 +1,4 @@
-//! Logs on stderr, traces to an OTLP collector if one is configured.
+//! Sets up logging to stderr and, if configured, trace export to an OTLP collector.
 
 use std::time::Duration;
 
@@ -16,19 +16,20 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::config::{Common, LogFormat};
 
-/// Longest wait for the last traces to leave when the process ends.
+/// Timeout for exporting the remaining traces at shutdown.
 const FLUSH_DEADLINE: Duration = Duration::from_secs(3);
 
-/// Keeps the exporter; [`flush`](Self::flush) is the last thing that a process does.
+/// Owns the trace exporter. Call [`flush`](Self::flush) just before the process exits.
 #[derive(Debug)]
-#[must_use = "without flush the last traces are lost"]
+#[must_use = "the last traces are lost unless `flush` is called"]
 pub struct Guard {
     traces: Option<SdkTracerProvider>,
 }
 
-/// Sets up logs, traces and the reporting of panics for the whole process; once, inside its runtime. `service` names the process in traces.
+/// Sets up logging, tracing and panic reporting for the process. Call it once, inside the runtime.
+/// `service` is the service name in traces.
 pub fn init(service: &'static str, config: &Common) -> anyhow::Result<Guard> {
-    let filter = config.log_level.parse::<EnvFilter>().context("read log_level")?;
+    let filter = config.log_level.parse::<EnvFilter>().context("parse log_level")?;
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
     let log = match config.log_format {
         LogFormat::Text => {
@@ -39,7 +40,7 @@ pub fn init(service: &'static str, config: &Common) -> anyhow::Result<Guard> {
     let traces =
         config.otlp_endpoint.as_deref().map(|endpoint| exporter(service, endpoint)).transpose()?;
     let spans = traces.as_ref().map(|provider| {
-        // The exporter's own HTTP/2 would trace itself.
+        // Limit spans to INFO, or the exporter would trace its own HTTP/2 traffic.
         tracing_opentelemetry::layer()
             .with_tracer(provider.tracer(service))
             .with_filter(LevelFilter::INFO)
@@ -48,7 +49,7 @@ pub fn init(service: &'static str, config: &Common) -> anyhow::Result<Guard> {
         .with(log.with_filter(filter))
         .with(spans)
         .try_init()
-        .context("set up logs")?;
+        .context("set up logging")?;
     report_panics();
     Ok(Guard { traces })
 }
@@ -68,7 +69,7 @@ fn exporter(service: &'static str, endpoint: &str) -> anyhow::Result<SdkTracerPr
     Ok(SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource).build())
 }
 
-/// A panic is logged like any other error, then reported as before.
+/// Installs a panic hook that logs the panic and then calls the previous hook.
 fn report_panics() {
     let previous = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -77,23 +78,23 @@ fn report_panics() {
         let text = payload.downcast_ref::<&str>().copied();
         let message = text
             .or_else(|| payload.downcast_ref::<String>().map(String::as_str))
-            .unwrap_or("(not text)");
+            .unwrap_or("(non-string payload)");
         error!(place, message, "panic");
         previous(panic);
     }));
 }
 
 impl Guard {
-    /// Sends what is left of the traces, within a deadline.
+    /// Exports the remaining traces, with a timeout.
     pub async fn flush(self) {
         let Some(traces) = self.traces else { return };
         let flush =
             tokio::task::spawn_blocking(move || traces.shutdown_with_timeout(FLUSH_DEADLINE));
-        // The exporter's own limit comes first; this one holds when its thread hangs.
+        // The exporter's own timeout normally fires first. This one covers a hung exporter thread.
         match tokio::time::timeout(2 * FLUSH_DEADLINE, flush).await {
             Ok(Ok(Ok(()))) => {}
-            Ok(Ok(Err(error))) => warn!(%error, "traces lost at the end"),
-            Ok(Err(_)) | Err(_) => warn!("traces lost at the end"),
+            Ok(Ok(Err(error))) => warn!(%error, "failed to flush traces at shutdown"),
+            Ok(Err(_)) | Err(_) => warn!("failed to flush traces at shutdown"),
         }
     }
 }

@@ -1,6 +1,7 @@
-//! W3C trace context over gRPC: a caller [`inject`]s its span, the called side opens its own with [`server_span`].
+//! Propagates W3C trace context over gRPC. The client [`inject`]s its span, and the server opens a
+//! child with [`server_span`].
 //!
-//! Without a configured collector nothing leaves the process.
+//! Nothing leaves the process unless a collector is configured.
 
 use opentelemetry::propagation::{Extractor, Injector};
 use tonic::codegen::http;
@@ -9,7 +10,7 @@ use tonic::{Request, Status};
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 
-/// Interceptor of a client: names the current span as the parent of whatever the call causes.
+/// A client interceptor that sends the current span as the parent of the call.
 ///
 /// `CoordinatorClient::with_interceptor(channel, trace::inject)`
 #[allow(clippy::result_large_err, reason = "the signature of tonic's interceptors")]
@@ -21,7 +22,7 @@ pub fn inject(mut request: Request<()>) -> Result<Request<()>, Status> {
     Ok(request)
 }
 
-/// The span of one call (of the whole stream, where it streams), below the caller's where that named one.
+/// Returns the span for one call or stream, as a child of the caller's span if the request has one.
 ///
 /// `server_builder().trace_fn(downpour_node::trace::server_span)`
 pub fn server_span(request: &http::Request<()>) -> Span {
@@ -29,7 +30,7 @@ pub fn server_span(request: &http::Request<()>) -> Span {
     let context = opentelemetry::global::get_text_map_propagator(|propagator| {
         propagator.extract(&Incoming(request.headers()))
     });
-    // Fails only where the span is disabled or nothing exports traces.
+    // This fails only if the span is disabled or traces are not exported.
     let _ = span.set_parent(context);
     span
 }
@@ -68,14 +69,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_trace_crosses_a_call() {
+    fn trace_context_propagates_across_a_call() {
         opentelemetry::global::set_text_map_propagator(TraceContextPropagator::new());
         let provider = SdkTracerProvider::builder().build();
         let subscriber = tracing_subscriber::registry()
             .with(tracing_opentelemetry::layer().with_tracer(provider.tracer("test")));
         tracing::subscriber::with_default(subscriber, || {
             let caller = tracing::info_span!("call");
-            let request = caller.in_scope(|| inject(Request::new(()))).expect("it never refuses");
+            let request =
+                caller.in_scope(|| inject(Request::new(()))).expect("`inject` never fails");
             let mut received = http::Request::new(());
             *received.headers_mut() = request.into_parts().0.into_headers();
             assert!(received.headers().contains_key("traceparent"));

@@ -1,18 +1,20 @@
-//! How long clients waited: after each fault that takes a server away, until the first push that was sent after it was acknowledged.
+//! Measures recovery time: the time from a server outage until a push sent after it is
+//! acknowledged.
 //!
-//! Every push of the [probe](crate::Probe) touches every shard, so that one acknowledgement proves all shards that the server led.
+//! Every push of the [probe](crate::Probe) touches every shard, so one acknowledgment shows that
+//! all of the server's shards have recovered.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-/// How a server went.
+/// The way in which a server became unavailable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outage {
-    /// It died: whoever is connected to it is told so.
+    /// The server crashed, and its connections were reset.
     Reset,
-    /// It says nothing any more.
+    /// The server stopped responding.
     Silence,
 }
 
@@ -21,25 +23,25 @@ struct Wait {
     outage: Outage,
     since: Instant,
     ended: Option<Instant>,
-    told: bool,
+    reported: bool,
 }
 
-/// See the module; shared by all clients.
+/// Records outages and acknowledgments. Shared by all clients.
 #[derive(Debug, Default)]
 pub struct Acks {
     waits: Mutex<Vec<Wait>>,
-    /// Every push with when it was sent and acknowledged, where that is asked for.
+    /// The send and acknowledgment time of every push, if recording is enabled.
     pushes: Option<Mutex<Vec<(Instant, Instant)>>>,
 }
 
 impl Acks {
-    /// Remembers every push: some 32 bytes each.
+    /// Creates a tracker that also records every push, at about 32 bytes each.
     #[must_use]
     pub fn recording() -> Self {
         Acks { pushes: Some(Mutex::default()), ..Acks::default() }
     }
 
-    /// The pushes that were acknowledged since this was asked last: when each was sent, and when acknowledged.
+    /// Returns the send and acknowledgment times of the pushes acknowledged since the last call.
     #[must_use]
     pub fn take_pushes(&self) -> Vec<(Instant, Instant)> {
         let pushes = self
@@ -53,12 +55,12 @@ impl Acks {
         self.waits.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A server went now.
+    /// Records an outage that started at `since`.
     pub fn outage(&self, outage: Outage, since: Instant) {
-        self.waits().push(Wait { outage, since, ended: None, told: false });
+        self.waits().push(Wait { outage, since, ended: None, reported: false });
     }
 
-    /// A push that was sent then is acknowledged now.
+    /// Records that a push sent at `sent` was acknowledged at `now`.
     pub fn acknowledged(&self, sent: Instant, now: Instant) {
         if let Some(pushes) = &self.pushes {
             pushes.lock().unwrap_or_else(PoisonError::into_inner).push((sent, now));
@@ -68,42 +70,42 @@ impl Acks {
         open.filter(|wait| wait.since < sent).for_each(|wait| wait.ended = Some(now));
     }
 
-    /// Whether a server went and nothing was acknowledged since.
+    /// Returns true if no push sent after the latest outage has been acknowledged.
     #[must_use]
     pub fn waiting(&self) -> bool {
         self.waits().last().is_some_and(|wait| wait.ended.is_none())
     }
 
-    /// How long the waits were that ended since this was asked last.
+    /// Returns the recovery times of the outages that ended since the last call.
     #[must_use]
     pub fn take_ended(&self) -> Vec<Duration> {
         let mut waits = self.waits();
-        let ended = waits.iter_mut().filter(|wait| !wait.told).filter_map(|wait| {
+        let ended = waits.iter_mut().filter(|wait| !wait.reported).filter_map(|wait| {
             let lasted = wait.ended?.duration_since(wait.since);
-            wait.told = true;
+            wait.reported = true;
             Some(lasted)
         });
         ended.collect()
     }
 
-    /// How long the waits after such outages were.
+    /// Returns recovery time statistics for outages of the given kind.
     #[must_use]
     pub fn recovery(&self, outage: Outage) -> Recovery {
         let waits = self.waits();
-        let such = waits.iter().filter(|wait| wait.outage == outage);
-        let ended = such.filter_map(|wait| Some(wait.ended?.duration_since(wait.since)));
+        let matching = waits.iter().filter(|wait| wait.outage == outage);
+        let ended = matching.filter_map(|wait| Some(wait.ended?.duration_since(wait.since)));
         Recovery::of(ended.collect())
     }
 }
 
-/// Waits in milliseconds.
+/// Recovery time statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Recovery {
-    /// Median.
+    /// Median, in milliseconds.
     pub p50: u64,
-    /// Longest.
+    /// Maximum, in milliseconds.
     pub max: u64,
-    /// How many.
+    /// Number of recoveries.
     pub n: usize,
 }
 
@@ -124,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_push_that_was_sent_after_the_fault_ends_the_wait() {
+    fn only_a_push_sent_after_the_outage_ends_it() {
         let (acks, start) = (Acks::default(), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
         acks.outage(Outage::Reset, at(100));
@@ -140,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn the_median_and_the_longest_are_told() {
+    fn recovery_reports_median_and_maximum() {
         let waits = [5, 1, 9, 2, 7].map(Duration::from_millis).to_vec();
         assert_eq!(Recovery::of(waits), Recovery { p50: 5, max: 9, n: 5 });
         assert_eq!(Recovery::of(Vec::new()), Recovery::default());

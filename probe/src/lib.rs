@@ -1,4 +1,5 @@
-//! A client whose pushes can be counted afterwards ([`Probe`], docs/protocol.md 10), and [`acks`]: how long it waited.
+//! A client whose pushes can be verified afterwards ([`Probe`], docs/protocol.md 10). [`acks`]
+//! measures its recovery time after outages.
 
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
@@ -25,20 +26,21 @@ use downpour_core::spec::{JobSpec, Shape, TableSpec, VariableSpec};
 use crate::acks::Acks;
 use crate::bulk::Bulk;
 
-/// Pushes whose acknowledgement one client waits for at once.
+/// Maximum number of unacknowledged pushes per client.
 const IN_FLIGHT_MAX: usize = 8;
-/// Serial numbers of one client start here times its index, so they never meet.
+/// Size of each client's range of serial numbers. Client `i` starts at `i` times this value, so
+/// ranges do not overlap.
 const SERIALS_PER_CLIENT: u64 = 1 << 40;
 const SERIALS: &str = "probe/serials";
 const COUNTERS: &str = "probe/counters";
 
-/// The job of a probe: tables that count.
+/// Returns the spec of a job for probes.
 #[must_use]
 pub fn job(name: &str, shards: u32, replicas: u32) -> JobSpec {
     JobSpec { name: name.into(), shards, replicas, min_in_sync: 1, seed: 1 }
 }
 
-/// A table of single floats in which a push with gradient −1 adds 1.
+/// Returns the spec of a table with one float per row, to which a push with gradient −1 adds 1.
 #[must_use]
 pub fn counting_table(name: &str) -> VariableSpec {
     VariableSpec {
@@ -48,29 +50,30 @@ pub fn counting_table(name: &str) -> VariableSpec {
     }
 }
 
-/// What the probe saw.
+/// The counts observed by one or more probes.
 #[derive(Clone, Debug, Default)]
 pub struct Tally {
-    /// Pushes that were acknowledged.
+    /// Number of acknowledged pushes.
     pub acknowledged: u64,
-    /// Pushes that failed without telling whether they were applied.
+    /// Number of pushes that failed with an unknown outcome.
     pub unknown: u64,
-    /// Acknowledged pushes whose effect is missing.
+    /// Number of acknowledged pushes whose effect is missing.
     pub lost: u64,
-    /// Those of them that the session said are rolled back, because every copy of their shard was gone.
-    pub named: u64,
-    /// Parts of pushes to each shard that the session said are rolled back.
+    /// Number of lost pushes that the session reported as rolled back, because their shard lost all
+    /// replicas.
+    pub reported_lost: u64,
+    /// Number of push parts that the session reported as rolled back, by shard.
     pub rolled_back: BTreeMap<ShardId, u64>,
-    /// Pushes whose effect is there more than once.
+    /// Number of pushes that were applied more than once.
     pub duplicated: u64,
-    /// Longest time between two acknowledgements of one client.
+    /// Longest time between two acknowledgments of one client, in milliseconds.
     pub longest_ack_gap_ms: u64,
-    /// Errors that the client's user would have seen.
+    /// Number of errors that the client library returned to its caller.
     pub client_errors: u64,
 }
 
 impl Tally {
-    /// Of several clients together.
+    /// Combines the tallies of two clients.
     #[must_use]
     pub fn merge(self, other: &Tally) -> Tally {
         let mut rolled_back = self.rolled_back;
@@ -81,7 +84,7 @@ impl Tally {
             acknowledged: self.acknowledged + other.acknowledged,
             unknown: self.unknown + other.unknown,
             lost: self.lost + other.lost,
-            named: self.named + other.named,
+            reported_lost: self.reported_lost + other.reported_lost,
             rolled_back,
             duplicated: self.duplicated + other.duplicated,
             longest_ack_gap_ms: self.longest_ack_gap_ms.max(other.longest_ack_gap_ms),
@@ -90,39 +93,40 @@ impl Tally {
     }
 }
 
-/// One client that pushes without pause until it is told to stop.
+/// A client that pushes continuously until it is stopped.
 pub struct Probe {
     coordinators: Coordinators,
     job: JobSpec,
     session: Session,
     serials: VariableId,
     counters: VariableId,
-    /// Rows that every push increments besides its own: one on each shard, or as many as [`Probe::weigh`] was told.
+    /// Keys of the counter rows that every push increments in addition to its own serial row: one
+    /// per shard, unless changed by [`Probe::set_rows_per_shard`].
     counter_keys: Vec<u64>,
     bulk: Option<Arc<Bulk>>,
     acks: Arc<Acks>,
     next_serial: u64,
     first_serial: u64,
     unknown_serials: BTreeSet<u64>,
-    /// What sessions before this one said.
+    /// Rollbacks reported by earlier sessions.
     rolled_back: Vec<RolledBack>,
     tally: Tally,
     last_ack: Option<Instant>,
 }
 
 impl Probe {
-    /// Joins the job as client number `index`, from 0.
+    /// Joins the job as client number `index`, counted from 0. Creates the job if necessary.
     ///
     /// # Errors
-    /// The cluster does not answer, or has another job of this name.
+    /// Fails if the cluster is unreachable or has a different job with the same name.
     pub async fn join(coordinators: &Coordinators, job: &JobSpec, index: u64) -> Result<Probe> {
         Self::join_timed(coordinators, job, index, Arc::default()).await
     }
 
-    /// As [`Probe::join`]; tells `acks` of every acknowledgement.
+    /// Like [`Probe::join`], but records every acknowledgment in `acks`.
     ///
     /// # Errors
-    /// The same.
+    /// See [`Probe::join`].
     pub async fn join_timed(
         coordinators: &Coordinators,
         job: &JobSpec,
@@ -154,35 +158,39 @@ impl Probe {
         })
     }
 
-    /// From now on every push increments so many rows of each shard. All clients of a job must agree, and begin with it.
-    pub fn weigh(&mut self, rows: impl Fn(ShardId) -> usize) {
+    /// Makes every push increment `rows(shard)` counter rows on each shard. All clients of a job
+    /// must use the same setting from their first push.
+    pub fn set_rows_per_shard(&mut self, rows: impl Fn(ShardId) -> usize) {
         let salt = counting_table(COUNTERS).routing_salt();
         self.counter_keys = keys_on_shards(salt, self.job.shards, rows);
     }
 
-    /// From now on every push changes some of these rows too. All clients of a job must agree, and begin with it.
-    pub fn carry(&mut self, bulk: Arc<Bulk>) {
+    /// Makes every push also update some rows of `bulk`. All clients of a job must use the same
+    /// table from their first push.
+    pub fn set_bulk(&mut self, bulk: Arc<Bulk>) {
         self.bulk = Some(bulk);
     }
 
-    /// Pushes until somebody sets `stop`.
+    /// Pushes until `stop` is set.
     ///
     /// # Errors
-    /// As [`Probe::push_until`], or the session ended before that: what happens from then on meets a client that pushes nothing, and would pass for harmless.
+    /// Fails like [`Probe::push_until`], or if the session ends before `stop` is set. Later faults
+    /// would then hit an idle client and wrongly appear harmless.
     pub async fn push_until_set(&mut self, stop: &AtomicBool) -> Result<()> {
         self.push_until(|_| stop.load(Ordering::Relaxed)).await?;
         match self.session.ended() {
             Some(error) if !stop.load(Ordering::Relaxed) => {
-                bail!("the session ended before the client was to stop: {error}")
+                bail!("the session ended before the probe was stopped: {error}")
             }
             _ => Ok(()),
         }
     }
 
-    /// Pushes until `stop` says so, several at a time. Ends sooner when the session does, which [`Tally::client_errors`] counts.
+    /// Pushes, with several pushes in flight, until `stop` returns true. Returns early if the
+    /// session ends, which counts in [`Tally::client_errors`].
     ///
     /// # Errors
-    /// A batch does not fit (a bug of the probe).
+    /// Fails if a server rejects a push, which indicates a bug in the probe.
     pub async fn push_until(&mut self, mut stop: impl FnMut(&Tally) -> bool) -> Result<()> {
         let mut waiting: VecDeque<(u64, Instant, downpour_client::PushTicket)> = VecDeque::new();
         self.last_ack = Some(Instant::now());
@@ -207,7 +215,11 @@ impl Probe {
             let Some((serial, sent, ticket)) = waiting.pop_front() else { return Ok(()) };
             match ticket.await {
                 Ok(outcome) => {
-                    ensure!(outcome.refusals.is_empty(), "refused: {:?}", outcome.refusals);
+                    ensure!(
+                        outcome.rejections.is_empty(),
+                        "the push was rejected: {:?}",
+                        outcome.rejections
+                    );
                     self.acknowledge(sent);
                 }
                 Err(error) => self.failed(serial, &error),
@@ -245,10 +257,10 @@ impl Probe {
         self.unknown_serials.insert(serial);
     }
 
-    /// Reads every row that this probe pushed and counts what is missing and what is there twice.
+    /// Reads every serial row that this probe pushed, and counts lost and duplicated pushes.
     ///
     /// # Errors
-    /// The rows cannot be read.
+    /// Fails if the rows cannot be read.
     pub async fn verify(mut self) -> Result<Tally> {
         self.reopen().await?;
         self.tally.unknown = self.unknown_serials.len() as u64;
@@ -265,28 +277,30 @@ impl Probe {
                 let unknown = self.unknown_serials.contains(serial);
                 let lost = value < 1.0 && !unknown;
                 self.tally.lost += u64::from(lost);
-                self.tally.named += u64::from(lost && self.is_rolled_back(*serial));
+                self.tally.reported_lost += u64::from(lost && self.is_rolled_back(*serial));
                 self.tally.duplicated += u64::from(value > 1.0);
             }
         }
-        // Closed, or its cells stay until it times out; who cannot say so now is closed by the coordinator later.
+        // Close the session to free its state on the shards. If this fails, the coordinator closes
+        // it after the session timeout.
         _ = self.session.close().await;
         Ok(self.tally)
     }
 
-    /// Whether the session said so of this push, on the shard that its own row is on.
+    /// Returns true if the session reported this push as rolled back on the shard of its serial
+    /// row.
     fn is_rolled_back(&self, serial: u64) -> bool {
         let (shard, clock) = (self.shard_of_serial(serial), serial - self.first_serial);
-        let within = |(first, last): (u64, u64)| (first..=last).contains(&clock);
-        // Clocks of long ago are not remembered one by one.
-        { self.rolled_back.iter() }.any(|one| one.shard == shard && one.clocks.is_none_or(within))
+        let in_range = |(first, last): (u64, u64)| (first..=last).contains(&clock);
+        // The clock range of an old rollback is not retained, so it matches every push.
+        { self.rolled_back.iter() }.any(|one| one.shard == shard && one.clocks.is_none_or(in_range))
     }
 
     fn shard_of_serial(&self, serial: u64) -> ShardId {
         shard_of(serial, counting_table(SERIALS).routing_salt(), self.job.shards)
     }
 
-    /// A session that has ended reads no more.
+    /// Opens a new session if the current one has ended, because an ended session cannot pull.
     async fn reopen(&mut self) -> Result<()> {
         if self.session.ended().is_some() {
             self.rolled_back.extend(self.session.rolled_back());
@@ -296,10 +310,11 @@ impl Probe {
         Ok(())
     }
 
-    /// Value of every counter: each push of every client added 1.
+    /// Returns the shard and value of every counter. Each push of every client adds 1 to each
+    /// counter.
     ///
     /// # Errors
-    /// The rows cannot be read.
+    /// Fails if the rows cannot be read.
     pub async fn counters(&mut self) -> Result<Vec<(ShardId, f32)>> {
         self.reopen().await?;
         let keys = &self.counter_keys;
@@ -312,10 +327,11 @@ impl Probe {
     }
 }
 
-/// What all clients of a job found together. Besides each client's own rows, every push of everybody is in the counters of all shards, and in the [`Bulk`] rows that it changed.
+/// Verifies all probes of a job and returns their combined tally. Besides each client's serial
+/// rows, it checks the shared counters on all shards and the [`Bulk`] rows.
 ///
 /// # Errors
-/// The rows cannot be read.
+/// Fails if the rows cannot be read.
 pub async fn verify_all(mut probes: Vec<Probe>) -> Result<Tally> {
     let counters = match probes.first_mut() {
         Some(probe) => probe.counters().await?,
@@ -338,17 +354,17 @@ pub async fn verify_all(mut probes: Vec<Probe>) -> Result<Tally> {
     }
     tally.lost = tally.lost.max(lost);
     tally.duplicated = tally.duplicated.max(duplicated);
-    let (least, most) = (tally.acknowledged, tally.acknowledged + tally.unknown);
-    // Whole numbers, exact up to there: beyond, the rows of each client alone tell.
-    let exact = most < 1 << f32::MANTISSA_DIGITS;
+    let (min, max) = (tally.acknowledged, tally.acknowledged + tally.unknown);
+    // An `f32` counter is exact only up to 2^24. Beyond that, rely on the serial rows alone.
+    let exact = max < 1 << f32::MANTISSA_DIGITS;
     for counter in counters.into_iter().filter(|_| exact).map(|(_, counter)| counter as u64) {
-        tally.lost = tally.lost.max(least.saturating_sub(counter));
-        tally.duplicated = tally.duplicated.max(counter.saturating_sub(most));
+        tally.lost = tally.lost.max(min.saturating_sub(counter));
+        tally.duplicated = tally.duplicated.max(counter.saturating_sub(max));
     }
     Ok(tally)
 }
 
-/// The smallest keys on each shard, as many as it wants, sorted.
+/// Returns the `wanted(shard)` smallest keys of each shard, sorted.
 fn keys_on_shards(salt: u64, shards: u32, wanted: impl Fn(ShardId) -> usize) -> Vec<u64> {
     let mut wanted: Vec<usize> = (0..shards).map(|shard| wanted(ShardId(shard))).collect();
     let all: usize = wanted.iter().sum();
@@ -361,10 +377,10 @@ fn keys_on_shards(salt: u64, shards: u32, wanted: impl Fn(ShardId) -> usize) -> 
     (0..).filter(|key| missing(key)).take(all).collect()
 }
 
-/// Waits until `condition` gives a value, at most `deadline`.
+/// Polls `condition` until it returns `Some`, and returns that value.
 ///
 /// # Errors
-/// It never did; `what` says what was waited for.
+/// Fails after `deadline`. The message includes `what`, a description of the awaited event.
 pub async fn wait_for<T, F: Future<Output = Option<T>>>(
     what: &str,
     deadline: Duration,
@@ -375,7 +391,7 @@ pub async fn wait_for<T, F: Future<Output = Option<T>>>(
         if let Some(value) = condition().await {
             return Ok(value);
         }
-        ensure!(Instant::now() < end, "{what}: not within {deadline:?}");
+        ensure!(Instant::now() < end, "timed out after {deadline:?} waiting for {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -385,7 +401,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shard_gets_as_many_keys_as_it_wants_and_all_differ() {
+    fn each_shard_gets_the_requested_number_of_unique_keys() {
         let wanted = |shard: ShardId| if shard.0 < 3 { 21 } else { 2 };
         let (salt, shards) = (counting_table(COUNTERS).routing_salt(), 16);
         let keys = keys_on_shards(salt, shards, wanted);

@@ -1,17 +1,17 @@
-//! Wire ↔ domain: the only place where bytes from outside become types that the rest trusts.
+//! Converts between wire and domain types. This is where untrusted input becomes trusted.
 
 mod ledger;
 
 use std::collections::BTreeSet;
 
-use downpour_core::cells::{ClosedSessions, Refusal, RefusalReason};
-use downpour_core::checkpoint::{CheckpointOrder, Hold, Orders, RestoreOrder, SetBack};
+use downpour_core::cells::{ClosedSessions, Rejection, RejectionReason};
+use downpour_core::checkpoint::{BarrierState, CheckpointSpec, JobRequests, RestoreSpec, Rollback};
 use downpour_core::id::{
     Epoch, Incarnation, JobId, Lsn, NodeId, ServerRef, SessionId, ShardId, VariableId,
 };
 use downpour_core::init::Init;
 use downpour_core::optimizer::{
-    Adagrad, Adam, AdamW, Course, Ftrl, Momentum, OptimizerSpec, RmsProp, RowwiseAdagrad, Rule,
+    Adagrad, Adam, AdamW, Ftrl, LrDecay, Momentum, OptimizerSpec, RmsProp, RowwiseAdagrad, Rule,
     Scaling, Schedule, Sgd,
 };
 use downpour_core::routing::{Move, ShardRoute};
@@ -23,17 +23,17 @@ use downpour_core::view::{Admission, JobView, NodeView};
 
 use crate::{Invalid, v1};
 
-/// Most members of an in-sync set on the wire: a set may be wider than `replicas` while a shard moves.
+/// Maximum size of an in-sync set on the wire. A set can exceed `replicas` during a move.
 const IN_SYNC_MAX: usize = 16;
 
-fn given<T>(field: &'static str, value: Option<T>) -> Result<T, Invalid> {
-    value.ok_or_else(|| Invalid::new(field, "is not given"))
+fn required<T>(field: &'static str, value: Option<T>) -> Result<T, Invalid> {
+    value.ok_or_else(|| Invalid::new(field, "is required"))
 }
 
 impl v1::CheckpointSchedule {
-    /// Whether it begins any checkpoint: one of an operator may also say that none is to begin.
+    /// Returns true if the schedule starts checkpoints. An operator's schedule may disable them.
     #[must_use]
-    pub fn begins_any(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.every_ms > 0 || self.every_steps > 0
     }
 }
@@ -64,18 +64,18 @@ impl TryFrom<v1::ServerRef> for ServerRef {
 
     fn try_from(server: v1::ServerRef) -> Result<Self, Invalid> {
         if server.node == 0 || server.incarnation == 0 {
-            return Err(Invalid::new("server", "names no node or no incarnation"));
+            return Err(Invalid::new("server", "must have a nonzero node and incarnation"));
         }
         Ok(ServerRef { node: NodeId(server.node), incarnation: Incarnation(server.incarnation) })
     }
 }
 
-/// A server that a message must name.
+/// Converts a required server field.
 ///
 /// # Errors
-/// It is not given or not a server.
+/// Fails if the field is missing or has no node or incarnation.
 pub fn server(field: &'static str, server: Option<v1::ServerRef>) -> Result<ServerRef, Invalid> {
-    given(field, server)?.try_into()
+    required(field, server)?.try_into()
 }
 
 impl From<&Init> for v1::Init {
@@ -97,7 +97,7 @@ impl TryFrom<v1::Init> for Init {
 
     fn try_from(init: v1::Init) -> Result<Self, Invalid> {
         use v1::init::Kind;
-        let init = match given("table.init", init.kind)? {
+        let init = match required("table.init", init.kind)? {
             Kind::Constant(0.0) => Init::Zeros,
             Kind::Constant(value) => Init::Constant(value),
             Kind::Uniform(v1::UniformInit { low, high }) => Init::Uniform { low, high },
@@ -127,7 +127,7 @@ impl TryFrom<v1::Optimizer> for OptimizerSpec {
     fn try_from(optimizer: v1::Optimizer) -> Result<Self, Invalid> {
         let v1::Optimizer { kind, schedule, clip_row_norm, l2_decay, staleness } = optimizer;
         let optimizer = OptimizerSpec {
-            rule: given("optimizer", kind)?.into(),
+            rule: required("optimizer", kind)?.into(),
             schedule: schedule.map(Schedule::from).unwrap_or_default(),
             staleness: staleness.map_or(Ok(Scaling::None), Scaling::try_from)?,
             clip_row_norm,
@@ -214,7 +214,7 @@ impl TryFrom<v1::StalenessScaling> for Scaling {
 
     fn try_from(scaling: v1::StalenessScaling) -> Result<Self, Invalid> {
         use v1::staleness_scaling::Counted;
-        Ok(match given("staleness", scaling.counted)? {
+        Ok(match required("staleness", scaling.counted)? {
             Counted::Clocks(per) => Scaling::Clocks { per },
             Counted::Records(per) => Scaling::Records { per },
         })
@@ -225,9 +225,9 @@ impl From<Schedule> for v1::Schedule {
     fn from(schedule: Schedule) -> Self {
         use v1::schedule::Then;
         let then = match schedule.then {
-            Course::Constant => None,
-            Course::Step { every, factor } => Some(Then::Step(v1::StepSchedule { every, factor })),
-            Course::Cosine { steps, floor } => {
+            LrDecay::Constant => None,
+            LrDecay::Step { every, factor } => Some(Then::Step(v1::StepSchedule { every, factor })),
+            LrDecay::Cosine { steps, floor } => {
                 Some(Then::Cosine(v1::CosineSchedule { steps, floor }))
             }
         };
@@ -239,10 +239,10 @@ impl From<v1::Schedule> for Schedule {
     fn from(schedule: v1::Schedule) -> Self {
         use v1::schedule::Then;
         let then = match schedule.then {
-            None => Course::Constant,
-            Some(Then::Step(v1::StepSchedule { every, factor })) => Course::Step { every, factor },
+            None => LrDecay::Constant,
+            Some(Then::Step(v1::StepSchedule { every, factor })) => LrDecay::Step { every, factor },
             Some(Then::Cosine(v1::CosineSchedule { steps, floor })) => {
-                Course::Cosine { steps, floor }
+                LrDecay::Cosine { steps, floor }
             }
         };
         Schedule { warm_up_steps: schedule.warm_up_steps, then }
@@ -300,15 +300,15 @@ impl TryFrom<v1::VariableSpec> for VariableSpec {
 
     fn try_from(spec: v1::VariableSpec) -> Result<Self, Invalid> {
         use v1::variable_spec::Shape as Wire;
-        let shape = match given("shape", spec.shape)? {
+        let shape = match required("shape", spec.shape)? {
             Wire::Table(table) => Shape::Table(TableSpec {
                 dim: table.dim,
-                init: given("table.init", table.init)?.try_into()?,
+                init: required("table.init", table.init)?.try_into()?,
                 row_format: match table.row_format() {
                     v1::RowFormat::F32 if table.row_format == 0 => RowFormat::F32,
                     v1::RowFormat::Bf16 => RowFormat::Bf16,
                     v1::RowFormat::F32 => {
-                        let problem = format!("is {}, which nothing has", table.row_format);
+                        let problem = format!("has unknown value {}", table.row_format);
                         return Err(Invalid::new("table.row_format", problem));
                     }
                 },
@@ -318,7 +318,7 @@ impl TryFrom<v1::VariableSpec> for VariableSpec {
                 Shape::Dense(DenseSpec { shape: dense.shape, block_floats: dense.block_floats })
             }
         };
-        let optimizer = given("optimizer", spec.optimizer)?.try_into()?;
+        let optimizer = required("optimizer", spec.optimizer)?.try_into()?;
         let spec = VariableSpec { name: spec.name, optimizer, shape };
         spec.validate()?;
         Ok(spec)
@@ -336,14 +336,14 @@ impl TryFrom<v1::Variable> for Variable {
 
     fn try_from(variable: v1::Variable) -> Result<Self, Invalid> {
         if variable.id == 0 {
-            return Err(Invalid::new("variable.id", "is not given"));
+            return Err(Invalid::new("variable.id", "is required"));
         }
-        let spec = given("variable.spec", variable.spec)?.try_into()?;
+        let spec = required("variable.spec", variable.spec)?.try_into()?;
         Ok(Variable { id: VariableId(variable.id), spec })
     }
 }
 
-/// The wire form of a shard's route.
+/// Returns the wire form of a shard's route.
 #[must_use]
 pub fn shard_route(shard: ShardId, route: &ShardRoute) -> v1::ShardRoute {
     v1::ShardRoute {
@@ -353,7 +353,7 @@ pub fn shard_route(shard: ShardId, route: &ShardRoute) -> v1::ShardRoute {
         primary: route.primary.map(Into::into),
         in_sync: route.in_sync.iter().map(|&server| server.into()).collect(),
         lost: route.lost(),
-        joining: route.joining.map(Into::into),
+        learner: route.learner.map(Into::into),
         moving: route.moving.map(Into::into),
     }
 }
@@ -370,7 +370,7 @@ impl TryFrom<v1::ShardMove> for Move {
     fn try_from(moving: v1::ShardMove) -> Result<Self, Invalid> {
         let (from, to) = (server("moving.from", moving.from)?, server("moving.to", moving.to)?);
         if from.node == to.node {
-            return Err(Invalid::new("moving.to", "is where the copy is"));
+            return Err(Invalid::new("moving.to", "must be a different node from moving.from"));
         }
         Ok(Move { from, to })
     }
@@ -386,7 +386,7 @@ impl TryFrom<v1::ShardRoute> for ShardRoute {
         if route.in_sync.len() > IN_SYNC_MAX {
             return Err(Invalid::new(
                 "route.in_sync",
-                format!("has more than {IN_SYNC_MAX} members"),
+                format!("has more than {IN_SYNC_MAX} replicas"),
             ));
         }
         let mut in_sync =
@@ -398,26 +398,31 @@ impl TryFrom<v1::ShardRoute> for ShardRoute {
             Some(primary) if !in_sync.contains(&primary) => {
                 return Err(Invalid::new("route.primary", "is not in the in-sync set"));
             }
-            None if !route.lost => return Err(Invalid::new("route.primary", "is not given")),
+            None if !route.lost => {
+                return Err(Invalid::new("route.primary", "is required unless the shard is lost"));
+            }
             _ => {}
         }
-        let joining = route.joining.map(ServerRef::try_from).transpose()?;
-        if joining.is_some_and(|server| primary.is_none() || in_sync.contains(&server)) {
+        let learner = route.learner.map(ServerRef::try_from).transpose()?;
+        if learner.is_some_and(|server| primary.is_none() || in_sync.contains(&server)) {
             return Err(Invalid::new(
-                "route.joining",
-                "is in the in-sync set, or the shard is lost",
+                "route.learner",
+                "must not be in the in-sync set or be set for a lost shard",
             ));
         }
         let moving = route.moving.map(Move::try_from).transpose()?;
         if moving.is_some_and(|moving| !in_sync.contains(&moving.from)) {
-            return Err(Invalid::new("route.moving", "is not from the in-sync set"));
+            return Err(Invalid::new(
+                "route.moving",
+                "must move a replica that is in the in-sync set",
+            ));
         }
         Ok(ShardRoute {
             epoch: Epoch(route.epoch),
             set_version: route.set_version,
             primary,
             in_sync,
-            joining,
+            learner,
             moving,
         })
     }
@@ -438,7 +443,7 @@ impl TryFrom<v1::ClosedSessions> for ClosedSessions {
     fn try_from(sessions: v1::ClosedSessions) -> Result<Self, Invalid> {
         let open: BTreeSet<SessionId> = sessions.open.into_iter().map(SessionId).collect();
         if open.last().is_some_and(|last| last.0 > sessions.high_water) {
-            return Err(Invalid::new("sessions.open", "names a session above the high water"));
+            return Err(Invalid::new("sessions.open", "contains a session above high_water"));
         }
         Ok(ClosedSessions { high_water: sessions.high_water, open })
     }
@@ -454,11 +459,11 @@ impl From<&JobView> for v1::JobView {
             variables: view.variables.iter().map(Into::into).collect(),
             shards: shards.map(|(shard, route)| shard_route(shard, route)).collect(),
             sessions: Some((&view.sessions).into()),
-            checkpoint: view.orders.checkpoint.as_ref().map(Into::into),
-            restore: view.orders.restore.as_ref().map(Into::into),
-            set_back: view.orders.set_back.iter().map(Into::into).collect(),
-            paused: view.orders.paused,
-            evicted: view.orders.evicted.iter().map(|session| session.0).collect(),
+            checkpoint: view.requests.checkpoint.as_ref().map(Into::into),
+            restore: view.requests.restore.as_ref().map(Into::into),
+            rollbacks: view.requests.rollbacks.iter().map(Into::into).collect(),
+            paused: view.requests.paused,
+            evicted: view.requests.evicted.iter().map(|session| session.0).collect(),
             consistency: Some((&view.consistency).into()),
         }
     }
@@ -469,19 +474,19 @@ impl TryFrom<v1::JobView> for JobView {
 
     fn try_from(view: v1::JobView) -> Result<Self, Invalid> {
         if view.job == 0 {
-            return Err(Invalid::new("job", "is not given"));
+            return Err(Invalid::new("job", "is required"));
         }
-        let spec: JobSpec = given("spec", view.spec)?.try_into()?;
+        let spec: JobSpec = required("spec", view.spec)?.try_into()?;
         if view.shards.len() != spec.shards as usize {
-            return Err(Invalid::new("shards", "are not as many as the job has"));
+            return Err(Invalid::new("shards", "must have one route for each shard of the job"));
         }
         let variables =
             (view.variables.into_iter().map(Variable::try_from)).collect::<Result<Vec<_>, _>>()?;
         if !variables.iter().zip(1..).all(|(variable, id)| variable.id.0 == id) {
-            return Err(Invalid::new("variables", "are not numbered in order from 1"));
+            return Err(Invalid::new("variables", "must be numbered consecutively from 1"));
         }
         if !view.shards.iter().zip(0..).all(|(route, shard)| route.shard == shard) {
-            return Err(Invalid::new("shards", "are not in order"));
+            return Err(Invalid::new("shards", "must be in shard order"));
         }
         Ok(JobView {
             job: JobId(view.job),
@@ -491,12 +496,12 @@ impl TryFrom<v1::JobView> for JobView {
             shards: (view.shards.into_iter().map(ShardRoute::try_from))
                 .collect::<Result<_, _>>()?,
             sessions: view.sessions.unwrap_or_default().try_into()?,
-            orders: Orders {
+            requests: JobRequests {
                 checkpoint: view.checkpoint.map(Into::into),
                 restore: view.restore.map(Into::into),
-                set_back: view.set_back.into_iter().map(Into::into).collect(),
+                rollbacks: view.rollbacks.into_iter().map(Into::into).collect(),
                 paused: view.paused,
-                evicted: (view.evicted.into_iter().take(Orders::EVICTED_MAX))
+                evicted: (view.evicted.into_iter().take(JobRequests::EVICTED_MAX))
                     .map(SessionId)
                     .collect(),
             },
@@ -505,60 +510,60 @@ impl TryFrom<v1::JobView> for JobView {
     }
 }
 
-impl From<&CheckpointOrder> for v1::CheckpointOrder {
-    fn from(order: &CheckpointOrder) -> Self {
-        let CheckpointOrder { uri, checkpoint, newer_than, hold } = order.clone();
+impl From<&CheckpointSpec> for v1::CheckpointSpec {
+    fn from(spec: &CheckpointSpec) -> Self {
+        let CheckpointSpec { uri, checkpoint, newer_than, barrier } = spec.clone();
         let newer_than = newer_than.into_iter().map(|lsn| lsn.0).collect();
-        let hold = match hold {
-            Hold::None => v1::CheckpointHold::None,
-            Hold::Awaited => v1::CheckpointHold::Awaited,
-            Hold::Complete => v1::CheckpointHold::Complete,
+        let barrier = match barrier {
+            BarrierState::None => v1::CheckpointBarrier::None,
+            BarrierState::Awaited => v1::CheckpointBarrier::Pending,
+            BarrierState::Complete => v1::CheckpointBarrier::Reached,
         };
-        v1::CheckpointOrder { uri, checkpoint, newer_than, hold: hold.into() }
+        v1::CheckpointSpec { uri, checkpoint, newer_than, barrier: barrier.into() }
     }
 }
 
-impl From<v1::CheckpointOrder> for CheckpointOrder {
-    fn from(order: v1::CheckpointOrder) -> Self {
-        let hold = match order.hold() {
-            v1::CheckpointHold::None => Hold::None,
-            v1::CheckpointHold::Awaited => Hold::Awaited,
-            v1::CheckpointHold::Complete => Hold::Complete,
+impl From<v1::CheckpointSpec> for CheckpointSpec {
+    fn from(spec: v1::CheckpointSpec) -> Self {
+        let barrier = match spec.barrier() {
+            v1::CheckpointBarrier::None => BarrierState::None,
+            v1::CheckpointBarrier::Pending => BarrierState::Awaited,
+            v1::CheckpointBarrier::Reached => BarrierState::Complete,
         };
-        let v1::CheckpointOrder { uri, checkpoint, newer_than, .. } = order;
+        let v1::CheckpointSpec { uri, checkpoint, newer_than, .. } = spec;
         let newer_than = newer_than.into_iter().map(Lsn).collect();
-        CheckpointOrder { uri, checkpoint, newer_than, hold }
+        CheckpointSpec { uri, checkpoint, newer_than, barrier }
     }
 }
 
-impl From<&RestoreOrder> for v1::RestoreOrder {
-    fn from(order: &RestoreOrder) -> Self {
-        let RestoreOrder { uri, job, checkpoint, epoch } = order.clone();
-        v1::RestoreOrder { uri, job, checkpoint, epoch: epoch.0 }
+impl From<&RestoreSpec> for v1::RestoreSpec {
+    fn from(spec: &RestoreSpec) -> Self {
+        let RestoreSpec { uri, job, checkpoint, epoch } = spec.clone();
+        v1::RestoreSpec { uri, job, checkpoint, epoch: epoch.0 }
     }
 }
 
-impl From<v1::RestoreOrder> for RestoreOrder {
-    fn from(order: v1::RestoreOrder) -> Self {
-        let v1::RestoreOrder { uri, job, checkpoint, epoch } = order;
-        RestoreOrder { uri, job, checkpoint, epoch: Epoch(epoch) }
+impl From<v1::RestoreSpec> for RestoreSpec {
+    fn from(spec: v1::RestoreSpec) -> Self {
+        let v1::RestoreSpec { uri, job, checkpoint, epoch } = spec;
+        RestoreSpec { uri, job, checkpoint, epoch: Epoch(epoch) }
     }
 }
 
-impl From<&SetBack> for v1::SetBack {
-    fn from(back: &SetBack) -> Self {
-        let SetBack { uri, job, checkpoint, shards } = back.clone();
+impl From<&Rollback> for v1::Rollback {
+    fn from(back: &Rollback) -> Self {
+        let Rollback { uri, job, checkpoint, shards } = back.clone();
         let shard =
-            |(shard, epoch): (ShardId, Epoch)| v1::SetBackShard { shard: shard.0, epoch: epoch.0 };
-        v1::SetBack { uri, job, checkpoint, shards: shards.into_iter().map(shard).collect() }
+            |(shard, epoch): (ShardId, Epoch)| v1::RollbackShard { shard: shard.0, epoch: epoch.0 };
+        v1::Rollback { uri, job, checkpoint, shards: shards.into_iter().map(shard).collect() }
     }
 }
 
-impl From<v1::SetBack> for SetBack {
-    fn from(back: v1::SetBack) -> Self {
-        let v1::SetBack { uri, job, checkpoint, shards } = back;
+impl From<v1::Rollback> for Rollback {
+    fn from(back: v1::Rollback) -> Self {
+        let v1::Rollback { uri, job, checkpoint, shards } = back;
         let shards = shards.into_iter().map(|one| (ShardId(one.shard), Epoch(one.epoch))).collect();
-        SetBack { uri, job, checkpoint, shards }
+        Rollback { uri, job, checkpoint, shards }
     }
 }
 
@@ -601,7 +606,7 @@ impl TryFrom<v1::NodeView> for NodeView {
 
     fn try_from(node: v1::NodeView) -> Result<Self, Invalid> {
         check_name("node.name", &node.name)?;
-        let unknown = |_| Invalid::new("node.admission", "is not known");
+        let unknown = |_| Invalid::new("node.admission", "has an unknown value");
         let admission = v1::Admission::try_from(node.admission).map_err(unknown)?.into();
         let server = v1::ServerRef { node: node.node, incarnation: node.incarnation };
         Ok(NodeView {
@@ -615,36 +620,36 @@ impl TryFrom<v1::NodeView> for NodeView {
     }
 }
 
-impl From<Refusal> for v1::Refusal {
-    fn from(refusal: Refusal) -> Self {
-        let reason = match refusal.reason {
-            RefusalReason::NotFinite => v1::RefusalReason::NotFinite,
-            RefusalReason::UnknownVariable => v1::RefusalReason::UnknownVariable,
-            RefusalReason::WrongShape => v1::RefusalReason::WrongShape,
-            RefusalReason::MemoryLimit => v1::RefusalReason::MemoryLimit,
-            RefusalReason::RoundOver => v1::RefusalReason::RoundOver,
-            RefusalReason::RoundTooLarge => v1::RefusalReason::RoundTooLarge,
+impl From<Rejection> for v1::Rejection {
+    fn from(rejection: Rejection) -> Self {
+        let reason = match rejection.reason {
+            RejectionReason::NotFinite => v1::RejectionReason::NotFinite,
+            RejectionReason::UnknownVariable => v1::RejectionReason::UnknownVariable,
+            RejectionReason::WrongShape => v1::RejectionReason::WrongShape,
+            RejectionReason::MemoryLimit => v1::RejectionReason::MemoryLimit,
+            RejectionReason::RoundOver => v1::RejectionReason::RoundOver,
+            RejectionReason::RoundTooLarge => v1::RejectionReason::RoundTooLarge,
         };
-        v1::Refusal { reason: reason.into(), variable: refusal.variable.0 }
+        v1::Rejection { reason: reason.into(), variable: rejection.variable.0 }
     }
 }
 
-impl TryFrom<v1::Refusal> for Refusal {
+impl TryFrom<v1::Rejection> for Rejection {
     type Error = Invalid;
 
-    fn try_from(refusal: v1::Refusal) -> Result<Self, Invalid> {
-        let reason = match refusal.reason() {
-            v1::RefusalReason::NotFinite => RefusalReason::NotFinite,
-            v1::RefusalReason::UnknownVariable => RefusalReason::UnknownVariable,
-            v1::RefusalReason::WrongShape => RefusalReason::WrongShape,
-            v1::RefusalReason::MemoryLimit => RefusalReason::MemoryLimit,
-            v1::RefusalReason::RoundOver => RefusalReason::RoundOver,
-            v1::RefusalReason::RoundTooLarge => RefusalReason::RoundTooLarge,
-            v1::RefusalReason::Unspecified => {
-                return Err(Invalid::new("refusal.reason", "is not given"));
+    fn try_from(rejection: v1::Rejection) -> Result<Self, Invalid> {
+        let reason = match rejection.reason() {
+            v1::RejectionReason::NotFinite => RejectionReason::NotFinite,
+            v1::RejectionReason::UnknownVariable => RejectionReason::UnknownVariable,
+            v1::RejectionReason::WrongShape => RejectionReason::WrongShape,
+            v1::RejectionReason::MemoryLimit => RejectionReason::MemoryLimit,
+            v1::RejectionReason::RoundOver => RejectionReason::RoundOver,
+            v1::RejectionReason::RoundTooLarge => RejectionReason::RoundTooLarge,
+            v1::RejectionReason::Unspecified => {
+                return Err(Invalid::new("rejection.reason", "is required"));
             }
         };
-        Ok(Refusal { reason, variable: VariableId(refusal.variable) })
+        Ok(Rejection { reason, variable: VariableId(rejection.variable) })
     }
 }
 
@@ -666,7 +671,7 @@ mod tests {
             optimizer: OptimizerSpec {
                 schedule: Schedule {
                     warm_up_steps: 10,
-                    then: Course::Cosine { steps: 100, floor: 0.01 },
+                    then: LrDecay::Cosine { steps: 100, floor: 0.01 },
                 },
                 staleness: Scaling::Records { per: 3.0 },
                 clip_row_norm: Some(1.5),
@@ -690,7 +695,7 @@ mod tests {
             set_version: 4,
             primary: Some(server(2, 9)),
             in_sync: vec![server(1, 7), server(2, 9)],
-            joining: Some(server(3, 8)),
+            learner: Some(server(3, 8)),
             moving: Some(Move { from: server(1, 7), to: server(3, 8) }),
         };
         let lost = ShardRoute {
@@ -698,7 +703,7 @@ mod tests {
             set_version: 6,
             primary: None,
             in_sync: vec![],
-            joining: None,
+            learner: None,
             moving: None,
         };
         JobView {
@@ -711,7 +716,11 @@ mod tests {
             ],
             shards: vec![route, lost],
             sessions: ClosedSessions { high_water: 9, open: [SessionId(4)].into() },
-            orders: Orders { paused: true, evicted: vec![SessionId(8)], ..Orders::default() },
+            requests: JobRequests {
+                paused: true,
+                evicted: vec![SessionId(8)],
+                ..JobRequests::default()
+            },
             consistency: Consistency {
                 variables: [(VariableId(1), Mode::Ssp { bound: 3 })].into(),
                 ..Consistency::hybrid(2)
@@ -719,21 +728,21 @@ mod tests {
         }
     }
 
-    fn refused(change: impl FnOnce(&mut v1::JobView)) -> &'static str {
+    fn rejected(change: impl FnOnce(&mut v1::JobView)) -> &'static str {
         let mut wire = v1::JobView::from(&view());
         change(&mut wire);
         JobView::try_from(wire).unwrap_err().field
     }
 
     #[test]
-    fn a_view_survives_the_wire() {
+    fn job_view_round_trips() {
         let wire = v1::JobView::from(&view()).encode_to_vec();
         let back = JobView::try_from(v1::JobView::decode(wire.as_slice()).unwrap()).unwrap();
         assert_eq!(back, view());
     }
 
     #[test]
-    fn every_optimizer_and_schedule_survives_the_wire() {
+    fn every_optimizer_and_schedule_round_trips() {
         let (learning_rate, epsilon, initial_accumulator, momentum) = (0.1, 1e-8, 0.2, 0.7);
         let (beta1, beta2, weight_decay) = (0.9, 0.999, 0.3);
         let optimizers: [OptimizerSpec; 8] = [
@@ -746,12 +755,12 @@ mod tests {
             AdamW { learning_rate, beta1, beta2, epsilon, weight_decay }.into(),
             Ftrl { learning_rate, beta: 1.0, l1: 0.2, l2: 0.3 }.into(),
         ];
-        let courses = [
-            Course::Constant,
-            Course::Step { every: 3, factor: 0.5 },
-            Course::Cosine { steps: 4, floor: 0.25 },
+        let decays = [
+            LrDecay::Constant,
+            LrDecay::Step { every: 3, factor: 0.5 },
+            LrDecay::Cosine { steps: 4, floor: 0.25 },
         ];
-        for (spec, then) in optimizers.iter().flat_map(|spec| courses.map(|then| (spec, then))) {
+        for (spec, then) in optimizers.iter().flat_map(|spec| decays.map(|then| (spec, then))) {
             for (warm_up_steps, clip_row_norm, staleness) in [
                 (0, None, Scaling::None),
                 (7, Some(2.0), Scaling::Clocks { per: 2.0 }),
@@ -767,47 +776,48 @@ mod tests {
     }
 
     #[test]
-    fn a_view_that_cannot_be_is_refused_by_field() {
-        assert_eq!(refused(|view| view.job = 0), "job");
-        assert_eq!(refused(|view| view.spec = None), "spec");
-        assert_eq!(refused(|view| drop(view.shards.pop())), "shards");
-        assert_eq!(refused(|view| view.shards.swap(0, 1)), "shards");
-        assert_eq!(refused(|view| view.variables[1].id = 1), "variables");
-        assert_eq!(refused(|view| view.shards[0].epoch = 1 << 24), "route.epoch");
-        assert_eq!(refused(|view| view.shards[0].primary = None), "route.primary");
-        assert_eq!(refused(|view| view.shards[0].in_sync.clear()), "route.primary");
-        let member = |view: &mut v1::JobView| view.shards[0].joining = view.shards[0].primary;
-        assert_eq!(refused(member), "route.joining");
-        assert_eq!(refused(|view| view.shards[0].in_sync[0].incarnation = 0), "server");
+    fn invalid_job_view_error_names_the_field() {
+        assert_eq!(rejected(|view| view.job = 0), "job");
+        assert_eq!(rejected(|view| view.spec = None), "spec");
+        assert_eq!(rejected(|view| drop(view.shards.pop())), "shards");
+        assert_eq!(rejected(|view| view.shards.swap(0, 1)), "shards");
+        assert_eq!(rejected(|view| view.variables[1].id = 1), "variables");
+        assert_eq!(rejected(|view| view.shards[0].epoch = 1 << 24), "route.epoch");
+        assert_eq!(rejected(|view| view.shards[0].primary = None), "route.primary");
+        assert_eq!(rejected(|view| view.shards[0].in_sync.clear()), "route.primary");
+        let learner_in_sync =
+            |view: &mut v1::JobView| view.shards[0].learner = view.shards[0].primary;
+        assert_eq!(rejected(learner_in_sync), "route.learner");
+        assert_eq!(rejected(|view| view.shards[0].in_sync[0].incarnation = 0), "server");
         let none = v1::ClosedSessions { high_water: 3, open: vec![4] };
-        assert_eq!(refused(|view| view.sessions = Some(none)), "sessions.open");
+        assert_eq!(rejected(|view| view.sessions = Some(none)), "sessions.open");
     }
 
     #[test]
-    fn a_definition_that_cannot_work_is_refused_by_field() {
-        let refused = |change: fn(&mut v1::VariableSpec)| {
+    fn invalid_variable_spec_error_names_the_field() {
+        let rejected = |change: fn(&mut v1::VariableSpec)| {
             let mut wire = v1::VariableSpec::from(&view().variables[0].spec);
             change(&mut wire);
             VariableSpec::try_from(wire).unwrap_err().field
         };
-        assert_eq!(refused(|spec| spec.optimizer = None), "optimizer");
+        assert_eq!(rejected(|spec| spec.optimizer = None), "optimizer");
         fn optimizer(spec: &mut v1::VariableSpec) -> &mut v1::Optimizer {
-            spec.optimizer.as_mut().expect("it has one")
+            spec.optimizer.as_mut().expect("the spec has an optimizer")
         }
-        assert_eq!(refused(|spec| optimizer(spec).kind = None), "optimizer");
-        assert_eq!(refused(|spec| optimizer(spec).clip_row_norm = Some(0.0)), "clip_row_norm");
-        assert_eq!(refused(|spec| optimizer(spec).l2_decay = f32::NAN), "l2_decay");
+        assert_eq!(rejected(|spec| optimizer(spec).kind = None), "optimizer");
+        assert_eq!(rejected(|spec| optimizer(spec).clip_row_norm = Some(0.0)), "clip_row_norm");
+        assert_eq!(rejected(|spec| optimizer(spec).l2_decay = f32::NAN), "l2_decay");
         let uncounted = |spec: &mut v1::VariableSpec| {
             optimizer(spec).staleness = Some(v1::StalenessScaling::default());
         };
-        assert_eq!(refused(uncounted), "staleness");
-        let by_nothing = |spec: &mut v1::VariableSpec| {
+        assert_eq!(rejected(uncounted), "staleness");
+        let zero_scale = |spec: &mut v1::VariableSpec| {
             let counted = Some(v1::staleness_scaling::Counted::Clocks(0.0));
             optimizer(spec).staleness = Some(v1::StalenessScaling { counted });
         };
-        assert_eq!(refused(by_nothing), "staleness.clocks");
+        assert_eq!(rejected(zero_scale), "staleness.clocks");
         assert_eq!(
-            refused(|spec| {
+            rejected(|spec| {
                 let step = v1::StepSchedule { every: 0, factor: 0.5 };
                 let then = Some(v1::schedule::Then::Step(step));
                 optimizer(spec).schedule = Some(v1::Schedule { warm_up_steps: 0, then });
@@ -815,17 +825,17 @@ mod tests {
             "schedule.step.every"
         );
         assert_eq!(
-            refused(|spec| {
+            rejected(|spec| {
                 let dense = v1::DenseSpec { shape: vec![2], block_floats: 1 };
                 spec.shape = Some(v1::variable_spec::Shape::Dense(dense));
             }),
             "optimizer",
-            "clipping by row is for tables"
+            "row clipping applies only to tables"
         );
-        assert_eq!(refused(|spec| spec.shape = None), "shape");
-        assert_eq!(refused(|spec| spec.name.clear()), "name");
+        assert_eq!(rejected(|spec| spec.shape = None), "shape");
+        assert_eq!(rejected(|spec| spec.name.clear()), "name");
         assert_eq!(
-            refused(|spec| {
+            rejected(|spec| {
                 optimizer(spec).clip_row_norm = None;
                 let dense = v1::DenseSpec { shape: vec![u64::MAX, 2], block_floats: 1 };
                 spec.shape = Some(v1::variable_spec::Shape::Dense(dense));
@@ -835,13 +845,13 @@ mod tests {
     }
 
     proptest! {
-        /// Also of bytes that are nearly a view: one byte of a good one replaced.
+        /// Also covers a valid view with one byte replaced.
         #[test]
-        fn any_bytes_are_a_value_or_an_error(bytes: Vec<u8>, at: prop::sample::Index, byte: u8) {
-            let mut nearly = v1::JobView::from(&view()).encode_to_vec();
-            let at = at.index(nearly.len());
-            nearly[at] = byte;
-            for bytes in [bytes, nearly] {
+        fn decoding_arbitrary_bytes_never_panics(bytes: Vec<u8>, at: prop::sample::Index, byte: u8) {
+            let mut mutated = v1::JobView::from(&view()).encode_to_vec();
+            let at = at.index(mutated.len());
+            mutated[at] = byte;
+            for bytes in [bytes, mutated] {
                 if let Ok(wire) = v1::JobView::decode(bytes.as_slice()) {
                     let _ = JobView::try_from(wire);
                 }

@@ -1,9 +1,13 @@
-//! The data plane without HTTP/2: frames on a plain TCP connection, a message layer that does no I/O.
+//! Framing for the data plane over plain TCP, without HTTP/2. This module does no I/O.
 //!
-//! A connection begins with a [`Hello`] from the client, which no HTTP/2 connection begins with, so a server tells the two apart on one port. Then
-//! frames follow in both directions: a header of 16 bytes (length of the body, [`Kind`], three zeros, number of the request; little-endian)
-//! and the body, a message of `shard.proto` or `replica.proto`. Requests of one connection are answered in their order, each under its own number; a server that
-//! cannot read a request any more says why ([`Kind::Failed`]) and closes. Pulls, pushes and the log of one server for another travel on connections of their own.
+//! The client opens a connection with a [`Hello`], which differs from the HTTP/2 preface, so a
+//! server can serve both protocols on one port. Frames then flow in both directions. A frame has a
+//! 16-byte little-endian header (body length, [`Kind`], three zero bytes, request ID) and a body,
+//! which is a message from `shard.proto` or `replica.proto`.
+//!
+//! Responses arrive in request order and echo the request ID. A server that cannot parse a request
+//! sends [`Kind::Failed`] and closes the connection. Pulls, pushes and replication use separate
+//! connections.
 
 use bytes::buf::Limit;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -11,31 +15,38 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crate::Invalid;
 use crate::transport::MESSAGE_BYTES_MAX;
 
-/// Begins a [`Hello`]. The first byte alone tells it from HTTP/2, whose preface begins with `PRI`.
+/// Prefix of a [`Hello`]. Its first byte distinguishes it from the HTTP/2 preface, `PRI`.
 pub const MAGIC: [u8; 8] = *b"DOWNPOU1";
 
-/// Bytes of a [`Hello`].
+/// Encoded size of a [`Hello`], in bytes.
 pub const HELLO_BYTES: usize = MAGIC.len() + size_of::<u64>() + size_of::<u32>();
 
-/// Lanes of a client to the only server of its job: each has a connection for pulls and one for pushes. A shard's requests keep to the lane `shard % LANES`, so they stay
-/// in order, and two threads of the server work for one client. Where there are more servers when a session opens, each has one, and so has a server that says that it is crowded.
+/// Number of lanes that a client opens to a job's only server.
+///
+/// Each lane has one connection for pulls and one for pushes. A shard always uses lane
+/// `shard % LANES`, which keeps its requests in order while two server threads work for one client.
+/// The client uses a single lane if the job has several servers when the session opens, or if the
+/// server reports that it is crowded.
 pub const LANES: u32 = 2;
 
-/// Set in [`Hello::session`] where a server sends its log: the rest is the number of its node.
+/// Flag in [`Hello::session`] that marks a replication connection. The other bits are the sender's
+/// node ID.
 pub const SERVER: u64 = 1 << 63;
 
-/// What a client begins a connection with after [`MAGIC`]. It tells the server which of its threads serves the connection, and proves nothing: each
-/// request names its session.
+/// The first message on a connection, sent after [`MAGIC`].
+///
+/// It only selects the server thread and does not authenticate: each request names its own session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// Connections of one session and lane are served by one thread. A server says [`SERVER`] and who it is.
+    /// Session ID, or [`SERVER`] plus a node ID. One thread serves all connections with the same
+    /// session and lane.
     pub session: u64,
-    /// Lanes of one session are served by threads next to each other.
+    /// Lane index. Adjacent threads serve the lanes of a session.
     pub lane: u32,
 }
 
 impl Hello {
-    /// As it is sent.
+    /// Encodes the hello.
     #[must_use]
     pub fn to_bytes(self) -> [u8; HELLO_BYTES] {
         let mut bytes = [0; HELLO_BYTES];
@@ -46,44 +57,47 @@ impl Hello {
         bytes
     }
 
-    /// As it arrived.
+    /// Decodes a hello.
     ///
     /// # Errors
-    /// It is no hello of this version.
+    /// Fails if the bytes do not start with this protocol version's [`MAGIC`].
     pub fn from_bytes(bytes: [u8; HELLO_BYTES]) -> Result<Self, Invalid> {
         match bytes.split_first_chunk() {
             Some((&MAGIC, mut rest)) => {
                 Ok(Hello { session: rest.get_u64_le(), lane: rest.get_u32_le() })
             }
-            _ => Err(Invalid::new("hello", "is not that of this version")),
+            _ => Err(Invalid::new(
+                "hello",
+                "has an unsupported protocol version; check that both sides run the same version",
+            )),
         }
     }
 }
 
-/// Bytes before each body.
+/// Size of a frame header, in bytes.
 pub const HEADER_BYTES: usize = 16;
 
-/// Room that is made for what arrives next.
+/// Capacity to reserve for incoming data, in bytes.
 const READ_BYTES: usize = 256 << 10;
-/// Less room is not worth a system call.
+/// Smallest read that is worth a system call, in bytes.
 const READ_BYTES_MIN: usize = 32 << 10;
 
-/// What a body is.
+/// The message type of a frame's body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// `PullRequest`.
     Pull,
     /// `PushRequest`.
     Push,
-    /// `PullReply`.
+    /// `PullResponse`.
     Pulled,
-    /// `PushReply`.
+    /// `PushResponse`.
     Pushed,
     /// `ReplicateRequest`.
     Replicate,
-    /// `ReplicateReply`.
+    /// `ReplicateResponse`.
     Replicated,
-    /// `Failure`, in place of a reply.
+    /// `Failure`, sent instead of a response.
     Failed,
 }
 
@@ -107,38 +121,41 @@ impl Kind {
     }
 }
 
-/// One frame as it arrived.
+/// A received frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// What the body is.
+    /// The body's message type.
     pub kind: Kind,
-    /// Chosen by who asks, repeated in the answer.
+    /// Request ID, chosen by the client and echoed in the response.
     pub request: u64,
-    /// A message; it shares the receive buffer.
+    /// The encoded message. It shares memory with the receive buffer.
     pub body: Bytes,
 }
 
-/// Appends the header of a frame whose body has `body_bytes`.
+/// Appends the header of a frame with a body of `body_bytes` bytes.
 ///
 /// # Panics
-/// If the body is larger than [`MESSAGE_BYTES_MAX`], which every sender checks before.
+/// Panics if the body exceeds [`MESSAGE_BYTES_MAX`]. Senders must check this first.
 pub fn put_header(out: &mut BytesMut, kind: Kind, request: u64, body_bytes: usize) {
-    assert!(body_bytes <= MESSAGE_BYTES_MAX, "a body of {body_bytes} bytes");
+    assert!(body_bytes <= MESSAGE_BYTES_MAX, "frame body of {body_bytes} bytes exceeds the limit");
     out.put_u32_le(body_bytes as u32);
     out.put_u8(kind.code());
     out.put_bytes(0, 3);
     out.put_u64_le(request);
 }
 
-/// Makes room in `buffer` for what arrives next, of which the next frame needs at least `missing` bytes. While frames that were cut off it are kept (records that wait for a
-/// backup), what is left of its memory is used up before more is taken: each frame keeps all the memory that it shares.
+/// Reserves space in `buffer` for the next read, given that the next frame lacks `missing` bytes.
 ///
-/// What it gives to read into ends soon after that frame: whatever was read of the one after it may have to be moved, and takes this one's place in the cache.
-pub fn make_room(buffer: &mut BytesMut, missing: usize) -> Limit<&mut BytesMut> {
+/// A retained frame, such as a record waiting for a backup, pins the entire allocation that it
+/// shares. The current allocation is therefore used up before a new one is made.
+///
+/// The returned buffer ends shortly after the next frame. Bytes read beyond it might have to be
+/// moved, and would evict the frame from the CPU cache.
+pub fn reserve_for_read(buffer: &mut BytesMut, missing: usize) -> Limit<&mut BytesMut> {
     let needed = missing + HEADER_BYTES;
     let (wanted, next) = (needed.max(READ_BYTES), needed.max(READ_BYTES_MIN));
     let left = buffer.capacity() - buffer.len();
-    // What has arrived of a large frame is not copied for the sake of a longer read.
+    // Do not copy a partially received large frame just to allow a longer read.
     let stays = buffer.len() > READ_BYTES_MIN && left >= needed;
     if !stays && !buffer.try_reclaim(wanted) && left < next {
         buffer.reserve(wanted);
@@ -146,10 +163,10 @@ pub fn make_room(buffer: &mut BytesMut, missing: usize) -> Limit<&mut BytesMut> 
     buffer.limit(next)
 }
 
-/// Cuts the next frame off `buffer`, or says how many bytes are missing until it is whole.
+/// Removes the next frame from `buffer`, or returns the number of bytes that it still lacks.
 ///
 /// # Errors
-/// The bytes are no frame: nothing that follows can be read.
+/// Fails if the header is invalid. The rest of the stream is then unreadable.
 pub fn take(buffer: &mut BytesMut) -> Result<Result<Frame, usize>, Invalid> {
     let Some(mut header) = buffer.get(..HEADER_BYTES) else {
         return Ok(Err(HEADER_BYTES - buffer.len()));
@@ -158,10 +175,11 @@ pub fn take(buffer: &mut BytesMut) -> Result<Result<Frame, usize>, Invalid> {
     let (code, zeros) = (header.get_u8(), header.get_uint_le(3));
     let request = header.get_u64_le();
     let Some(kind) = Kind::from_code(code).filter(|_| zeros == 0) else {
-        return Err(Invalid::new("frame.kind", format!("is {code}, which nothing has")));
+        return Err(Invalid::new("frame.kind", format!("has unknown value {code}")));
     };
     if body_bytes > MESSAGE_BYTES_MAX {
-        let problem = format!("is {body_bytes} bytes, at most {MESSAGE_BYTES_MAX} are allowed");
+        let problem =
+            format!("is {body_bytes} bytes, which exceeds the limit of {MESSAGE_BYTES_MAX}");
         return Err(Invalid::new("frame.length", problem));
     }
     let missing = (HEADER_BYTES + body_bytes).saturating_sub(buffer.len());
@@ -179,19 +197,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_arrive_whole_and_in_order_however_the_bytes_are_cut(
+        fn frames_decode_in_order_however_the_bytes_are_split(
             frames in prop::collection::vec((0usize..7, any::<u64>(), any::<Vec<u8>>()), 0..10),
-            cuts in prop::collection::vec(1usize..40, 1..20),
+            splits in prop::collection::vec(1usize..40, 1..20),
         ) {
             let mut wire = BytesMut::new();
             for (kind, request, body) in &frames {
                 put_header(&mut wire, Kind::ALL[*kind], *request, body.len());
                 wire.extend_from_slice(body);
             }
-            let (mut buffer, mut cuts) = (BytesMut::new(), cuts.into_iter().cycle());
+            let (mut buffer, mut splits) = (BytesMut::new(), splits.into_iter().cycle());
             let mut arrived = Vec::new();
             while !wire.is_empty() {
-                let piece = wire.split_to(cuts.next().unwrap().min(wire.len()));
+                let piece = wire.split_to(splits.next().unwrap().min(wire.len()));
                 buffer.extend_from_slice(&piece);
                 loop {
                     match take(&mut buffer).unwrap() {
@@ -209,46 +227,54 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_frames_or_an_error(bytes: Vec<u8>) {
+        fn decoding_arbitrary_bytes_never_panics(bytes: Vec<u8>) {
             let mut buffer = BytesMut::from(&bytes[..]);
             while let Ok(Ok(_)) = take(&mut buffer) {}
         }
     }
 
     #[test]
-    fn small_frames_that_are_kept_lie_close_together() {
+    fn retained_small_frames_share_allocations() {
         let mut buffer = BytesMut::new();
         let mut kept: Vec<Bytes> = Vec::new();
         let mut pieces = 0;
         for request in 0..300 {
-            make_room(&mut buffer, HEADER_BYTES);
+            reserve_for_read(&mut buffer, HEADER_BYTES);
             put_header(&mut buffer, Kind::Push, request, 2048);
             buffer.put_bytes(7, 2048);
-            let frame = take(&mut buffer).expect("a frame").expect("whole");
+            let frame =
+                take(&mut buffer).expect("the header is valid").expect("the frame is complete");
             let end = kept.last().map(|last| last.as_ptr().wrapping_add(last.len() + HEADER_BYTES));
             pieces += usize::from(end != Some(frame.body.as_ptr()));
             kept.push(frame.body);
         }
-        let most = 300 * (2048 + HEADER_BYTES) / (READ_BYTES - READ_BYTES_MIN) + 1;
-        assert!(pieces <= most, "{pieces} pieces of memory");
+        let limit = 300 * (2048 + HEADER_BYTES) / (READ_BYTES - READ_BYTES_MIN) + 1;
+        assert!(pieces <= limit, "{pieces} allocations");
     }
 
     #[test]
-    fn a_read_ends_with_the_header_after_a_large_frame_which_stays_where_it_is() {
+    fn large_frame_is_not_moved_and_read_stops_at_next_header() {
         const BODY_BYTES: usize = 1 << 20;
         let mut buffer = BytesMut::new();
         put_header(&mut buffer, Kind::Push, 1, BODY_BYTES);
-        let mut room = make_room(&mut buffer, BODY_BYTES);
-        assert_eq!(room.remaining_mut(), BODY_BYTES + HEADER_BYTES);
-        room.put_bytes(7, BODY_BYTES - 1);
+        let mut spare = reserve_for_read(&mut buffer, BODY_BYTES);
+        assert_eq!(spare.remaining_mut(), BODY_BYTES + HEADER_BYTES);
+        spare.put_bytes(7, BODY_BYTES - 1);
         let before = (buffer.as_ptr(), buffer.capacity());
-        make_room(&mut buffer, 1).put_u8(7);
+        reserve_for_read(&mut buffer, 1).put_u8(7);
         assert_eq!((buffer.as_ptr(), buffer.capacity()), before);
-        assert_eq!(take(&mut buffer).expect("a frame").expect("whole").body.len(), BODY_BYTES);
+        assert_eq!(
+            take(&mut buffer)
+                .expect("the header is valid")
+                .expect("the frame is complete")
+                .body
+                .len(),
+            BODY_BYTES
+        );
     }
 
     #[test]
-    fn a_hello_is_read_back_and_another_version_is_refused() {
+    fn hello_round_trips_and_other_versions_are_rejected() {
         let hello = Hello { session: u64::MAX - 1, lane: 7 };
         let mut bytes = hello.to_bytes();
         assert_eq!(Hello::from_bytes(bytes), Ok(hello));
@@ -257,18 +283,18 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_a_frame_is_refused_by_field() {
-        let refused = |header: [u8; HEADER_BYTES]| {
+    fn invalid_header_error_names_the_field() {
+        let rejected = |header: [u8; HEADER_BYTES]| {
             take(&mut BytesMut::from(&header[..])).map_err(|invalid| invalid.field)
         };
         let mut header = [0; HEADER_BYTES];
-        assert_eq!(refused(header), Err("frame.kind"));
+        assert_eq!(rejected(header), Err("frame.kind"));
         header[4] = 1;
-        assert!(refused(header).is_ok());
+        assert!(rejected(header).is_ok());
         header[5] = 1;
-        assert_eq!(refused(header), Err("frame.kind"));
+        assert_eq!(rejected(header), Err("frame.kind"));
         header[5] = 0;
         header[..4].copy_from_slice(&(MESSAGE_BYTES_MAX as u32 + 1).to_le_bytes());
-        assert_eq!(refused(header), Err("frame.length"));
+        assert_eq!(rejected(header), Err("frame.length"));
     }
 }

@@ -1,4 +1,5 @@
-//! Who asks, on a connection of frames: what is appended leaves while there is room, and what arrives is cut into frames.
+//! The client side of a framed connection: writes queued requests and splits incoming data into
+//! frames.
 
 use std::io::{self, IoSlice};
 use std::time::Duration;
@@ -14,105 +15,107 @@ use crate::gather::{Gather, Outgoing, Segments};
 use crate::net::TcpStream;
 use crate::{Invalid, transport, v1};
 
-/// Buffers that one call of the system takes (`IOV_MAX`).
+/// Maximum number of buffers per system call (`IOV_MAX`).
 const BUFFERS_MAX: usize = 1024;
 
-/// Between two looks at whether anything arrives while answers are due.
-const LOOK: Duration = Duration::from_secs(1);
-/// After so many in vain a connection is given up: something on the way may still take what is sent, and have forgotten for whom. The system notices only a peer that takes nothing.
-const SILENT_LOOKS_MAX: u32 = 5;
+/// Interval between idle checks while responses are outstanding.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of consecutive idle checks after which the connection fails. A proxy may keep accepting
+/// data after losing its upstream, and the OS only detects a peer that accepts nothing.
+const IDLE_CHECKS_MAX: u32 = 5;
 
-/// A connection to a server.
+/// A framed connection to a server.
 #[derive(Debug)]
 pub struct Connection {
     stream: TcpStream,
     out: Segments,
     received: BytesMut,
-    /// Of the next frame, as far as is known.
+    /// Number of bytes known to be missing from the next frame.
     missing: usize,
-    /// Answers that have not come yet.
-    due: u64,
-    looks: Interval,
-    /// Looks since something arrived.
-    silent: u32,
+    /// Number of outstanding responses.
+    outstanding: u64,
+    idle_timer: Interval,
+    /// Number of idle checks since the last progress.
+    idle_checks: u32,
 }
 
 impl Connection {
-    /// Connects; the hello leaves with the first [`Connection::turn`].
+    /// Connects to `address` (host:port). The first [`Connection::drive`] sends the hello.
     ///
     /// # Errors
-    /// Nobody answers at `address` (host:port) in time.
+    /// Fails if the connection is refused or times out.
     pub async fn open(address: &str, hello: Hello) -> io::Result<Self> {
         let stream = transport::connect(address).await?;
         let mut out = Segments::default();
         out.raw(&hello.to_bytes());
-        let mut looks = interval(LOOK);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut idle_timer = interval(IDLE_CHECK_INTERVAL);
+        idle_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Ok(Connection {
             stream,
             out,
             received: BytesMut::new(),
             missing: 0,
-            due: 0,
-            looks,
-            silent: 0,
+            outstanding: 0,
+            idle_timer,
+            idle_checks: 0,
         })
     }
 
-    /// Appends a request.
+    /// Queues a request.
     ///
     /// # Panics
-    /// If it is larger than a frame may be; who builds a message checks that.
+    /// Panics if the message exceeds the frame size limit. Callers must check this first.
     pub fn send(&mut self, kind: Kind, request: u64, message: &impl Gather) {
         self.out.frame(kind, request, message);
-        self.due += 1;
+        self.outstanding += 1;
     }
 
-    /// Bytes that have not left yet.
-    pub fn waiting(&mut self) -> usize {
+    /// Returns the number of bytes not yet written to the socket.
+    pub fn unsent_bytes(&mut self) -> usize {
         self.out.outgoing().remaining()
     }
 
-    /// Writes, reads or looks, whichever goes first. May be cancelled: nothing is lost.
+    /// Performs one write, read or idle check, whichever is ready first. Cancel safe.
     ///
     /// # Errors
-    /// The connection broke, the other side closed it, or answers stay away.
-    pub async fn turn(&mut self) -> io::Result<()> {
-        let mut room = frame::make_room(&mut self.received, self.missing);
+    /// Fails if the connection breaks, the server closes it, or responses time out.
+    pub async fn drive(&mut self) -> io::Result<()> {
+        let mut spare = frame::reserve_for_read(&mut self.received, self.missing);
         let (mut read, mut write) = self.stream.split();
         let outgoing = self.out.outgoing();
         tokio::select! {
             written = write_some(&mut write, outgoing), if outgoing.has_remaining() => {
                 written?;
-                // A large request that is still leaving is taken, however long that lasts.
+                // A large request that is still being written counts as progress, however long it
+                // takes.
                 if outgoing.has_remaining() {
-                    self.silent = 0;
+                    self.idle_checks = 0;
                 }
             }
-            read = read.read_buf(&mut room) => {
+            read = read.read_buf(&mut spare) => {
                 if read? == 0 {
                     return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the server closed the connection"));
                 }
-                self.silent = 0;
+                self.idle_checks = 0;
             }
-            _ = self.looks.tick(), if self.due > 0 => {
-                self.silent += 1;
-                if self.silent > SILENT_LOOKS_MAX {
-                    return Err(io::Error::new(io::ErrorKind::TimedOut, "the server takes requests and answers none"));
+            _ = self.idle_timer.tick(), if self.outstanding > 0 => {
+                self.idle_checks += 1;
+                if self.idle_checks > IDLE_CHECKS_MAX {
+                    return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for a response from the server"));
                 }
             }
         }
         Ok(())
     }
 
-    /// The next frame that has arrived whole.
+    /// Returns the next complete frame, if one has arrived.
     ///
     /// # Errors
-    /// What arrived is no frame: nothing that follows can be read.
+    /// Fails if the data is not a valid frame. The rest of the stream is then unreadable.
     pub fn take(&mut self) -> Result<Option<Frame>, Invalid> {
         Ok(match frame::take(&mut self.received)? {
             Ok(frame) => {
-                self.due = self.due.saturating_sub(1);
+                self.outstanding = self.outstanding.saturating_sub(1);
                 Some(frame)
             }
             Err(missing) => {
@@ -123,12 +126,13 @@ impl Connection {
     }
 }
 
-/// Writes as much as `stream` takes with one call of the system. May be cancelled: nothing is lost.
+/// Writes as much as `stream` accepts in one system call. Cancel safe.
 ///
-/// Not by tokio, which offers 64 buffers at once. A message for 32 shards has 65, and its last bytes would be a packet of their own, for which the reader is woken again.
+/// Tokio's own helper passes at most 64 buffers at once. A message for 32 shards has 65, so its
+/// tail would become a separate packet and wake the reader a second time.
 ///
 /// # Errors
-/// The connection broke.
+/// Fails if the connection is broken.
 pub async fn write_some(
     stream: &mut (impl AsyncWrite + Unpin),
     outgoing: &mut Outgoing,
@@ -141,7 +145,7 @@ pub async fn write_some(
     Ok(())
 }
 
-/// What a server said instead of an answer, from the body of [`Kind::Failed`].
+/// Decodes the body of a [`Kind::Failed`] frame into a status.
 #[must_use]
 pub fn failure(body: Bytes) -> Status {
     match v1::Failure::decode(body) {
@@ -156,7 +160,7 @@ mod tests {
     use crate::gather::OWN_BUFFER_BYTES;
 
     #[tokio::test]
-    async fn a_message_of_many_tensors_leaves_with_as_few_writes_as_the_system_allows() {
+    async fn many_tensors_are_sent_with_the_fewest_writes() {
         for (tensors, wanted) in [(200, 1), (BUFFERS_MAX, 2)] {
             let rows = (0..tensors).map(|at| vec![at as u8; OWN_BUFFER_BYTES].into()).collect();
             let (part, mut segments) =
@@ -164,7 +168,7 @@ mod tests {
             part.gather(&mut segments);
             let (outgoing, mut wire, mut writes) = (segments.outgoing(), Vec::new(), 0);
             while outgoing.has_remaining() {
-                write_some(&mut wire, outgoing).await.expect("room");
+                write_some(&mut wire, outgoing).await.expect("writing to a Vec cannot fail");
                 writes += 1;
             }
             assert_eq!((writes, wire), (wanted, part.encode_to_vec()));

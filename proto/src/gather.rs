@@ -1,6 +1,7 @@
-//! Messages with bulk data as lists of buffers, for vectored writes: the tensors in them are not copied.
+//! Encodes messages as lists of buffers for vectored writes, without copying their tensors.
 //!
-//! The bytes are those that the generated code writes (a property test compares them); only `bytes` fields of some size stay where they are.
+//! The output is identical to that of the generated code, which a property test verifies. Only
+//! large `bytes` fields are referenced in place.
 
 use std::collections::VecDeque;
 
@@ -10,22 +11,23 @@ use prost::encoding::{WireType, encoded_len_varint};
 
 use crate::frame::{self, Kind};
 use crate::scattered::{self, Scattered};
-use crate::v1::{self, contribution, pull_part_reply, record, update};
+use crate::v1::{self, contribution, pull_part_response, record, update};
 
-/// A tensor shorter than this is cheaper to copy than to send as a buffer of its own.
+/// Size in bytes below which copying a tensor is cheaper than sending it as a separate buffer.
 pub const OWN_BUFFER_BYTES: usize = 2048;
 
-/// Memory for all else of messages, taken at once and used again: a buffer that begins empty is made anew behind each tensor.
+/// Size of the reusable buffer for everything but large tensors. A buffer that started empty would
+/// be reallocated after each tensor.
 const OPEN_BYTES: usize = 64 << 10;
 
-/// Bytes on their way to a socket.
+/// Encoded data waiting to be written to a socket.
 #[derive(Debug, Default)]
 pub struct Segments {
     sealed: Outgoing,
     open: BytesMut,
 }
 
-/// Buffers that are written one after the other, several with one call of the system.
+/// A queue of buffers for vectored writes.
 #[derive(Debug, Default)]
 pub struct Outgoing {
     buffers: VecDeque<Bytes>,
@@ -33,7 +35,7 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// What is left of them, in their order.
+    /// Returns the unwritten buffers, in order.
     pub(crate) fn buffers(&self) -> impl Iterator<Item = &[u8]> {
         self.buffers.iter().map(|buffer| &buffer[..])
     }
@@ -54,7 +56,11 @@ impl Buf for Outgoing {
     }
 
     fn advance(&mut self, mut count: usize) {
-        assert!(count <= self.remaining, "{count} of {} bytes", self.remaining);
+        assert!(
+            count <= self.remaining,
+            "cannot advance by {count} bytes: only {} remain",
+            self.remaining
+        );
         self.remaining -= count;
         while count > 0
             && let Some(front) = self.buffers.front_mut()
@@ -70,32 +76,33 @@ impl Buf for Outgoing {
 }
 
 impl Segments {
-    /// Appends a whole frame.
+    /// Appends a complete frame.
     ///
     /// # Panics
-    /// If the message is larger than a frame may be; who builds a message checks that.
+    /// Panics if the message exceeds the frame size limit. Callers must check this first.
     pub fn frame(&mut self, kind: Kind, request: u64, message: &impl Gather) {
         let len = message.encoded_len();
         if !self.open.try_reclaim(OPEN_BYTES) {
-            self.make_room();
+            self.ensure_capacity();
         }
         frame::put_header(&mut self.open, kind, request, len);
         message.gather(self);
     }
 
-    /// Appends bytes that are no frame.
+    /// Appends raw bytes without a frame header.
     pub fn raw(&mut self, bytes: &[u8]) {
         self.open.put_slice(bytes);
     }
 
-    /// Everything that was appended, as a buffer to write from.
+    /// Returns everything appended so far, as a buffer to write from.
     pub fn outgoing(&mut self) -> &mut Outgoing {
         self.seal();
         &mut self.sealed
     }
 
-    /// For a tensor that is copied and what follows it. A buffer that grew by itself would move all that is in it.
-    fn make_room(&mut self) {
+    /// Ensures capacity for a copied tensor and the fields after it. Letting the buffer grow would
+    /// move its contents.
+    fn ensure_capacity(&mut self) {
         if self.open.capacity() - self.open.len() < 2 * OWN_BUFFER_BYTES {
             self.seal();
             self.open = BytesMut::with_capacity(OPEN_BYTES);
@@ -108,7 +115,7 @@ impl Segments {
         }
     }
 
-    /// Not by prost, which makes a call and a copy for each byte that it puts into a `BytesMut`.
+    /// Appends a varint. Prost's encoder makes a call and a copy for each byte of a `BytesMut`.
     #[inline(always)]
     fn varint(&mut self, mut value: u64) {
         while value >= 0x80 {
@@ -123,7 +130,7 @@ impl Segments {
         self.varint((tag << 3 | wire_type as u32).into());
     }
 
-    /// What comes before so many bytes of a field.
+    /// Appends the tag and length of a length-delimited field.
     #[inline(always)]
     fn head(&mut self, tag: u32, len: usize) {
         self.key(tag, WireType::LengthDelimited);
@@ -139,14 +146,14 @@ impl Segments {
         }
     }
 
-    /// A `bytes` field, left out when empty.
+    /// Appends a `bytes` field unless it is empty.
     fn bytes(&mut self, tag: u32, bytes: &Bytes) {
         if !bytes.is_empty() {
             self.element(tag, bytes);
         }
     }
 
-    /// A `bytes` field that lies in pieces, left out when empty.
+    /// Appends a `bytes` field stored in several pieces, unless it is empty.
     fn scattered(&mut self, tag: u32, bytes: &Scattered) {
         if !bytes.is_empty() {
             self.head(tag, bytes.len());
@@ -154,7 +161,7 @@ impl Segments {
         }
     }
 
-    /// An element of a `repeated bytes` field.
+    /// Appends one element of a `repeated bytes` field.
     fn element(&mut self, tag: u32, bytes: &Bytes) {
         self.head(tag, bytes.len());
         self.piece(bytes);
@@ -162,7 +169,7 @@ impl Segments {
 
     fn piece(&mut self, bytes: &Bytes) {
         if bytes.len() < OWN_BUFFER_BYTES {
-            self.make_room();
+            self.ensure_capacity();
             self.open.extend_from_slice(bytes);
         } else {
             self.seal();
@@ -170,7 +177,7 @@ impl Segments {
         }
     }
 
-    /// A `repeated uint32` field, packed.
+    /// Appends a packed `repeated uint32` field.
     fn packed(&mut self, tag: u32, numbers: &[u32]) {
         if !numbers.is_empty() {
             self.head(tag, numbers.iter().map(|&n| encoded_len_varint(n.into())).sum());
@@ -195,23 +202,25 @@ impl Segments {
         }
     }
 
-    /// A message without bulk data, if it is there.
+    /// Appends a message without bulk data, if present.
     fn optional(&mut self, tag: u32, message: Option<&impl Message>) {
         if let Some(message) = message {
             self.small(tag, message);
         }
     }
 
-    /// A message without bulk data.
+    /// Appends a message without bulk data.
     fn small(&mut self, tag: u32, message: &impl Message) {
         self.head(tag, message.encoded_len());
         message.encode_raw(&mut self.open);
     }
 }
 
-/// A message that can be appended to [`Segments`]. Fields in the order of their numbers, as the generated code writes them.
+/// A message that can be appended to [`Segments`].
+///
+/// Implementations write fields in field number order, as the generated code does.
 pub trait Gather: Message {
-    /// Appends the message without its length.
+    /// Appends the message without a length prefix.
     fn gather(&self, out: &mut Segments);
 }
 
@@ -239,20 +248,20 @@ impl Gather for v1::PullRows {
     }
 }
 
-impl Gather for v1::PullReply {
+impl Gather for v1::PullResponse {
     fn gather(&self, out: &mut Segments) {
         self.parts.iter().for_each(|part| out.message(1, part));
         out.uint(2, self.crowded);
     }
 }
 
-impl Gather for v1::PullPartReply {
+impl Gather for v1::PullPartResponse {
     fn gather(&self, out: &mut Segments) {
         out.uint(1, self.shard);
         match &self.result {
-            Some(pull_part_reply::Result::Pulled(pulled)) => out.message(2, pulled),
-            Some(pull_part_reply::Result::Redirect(redirect)) => out.small(3, redirect),
-            Some(pull_part_reply::Result::Retry(retry)) => out.small(4, retry),
+            Some(pull_part_response::Result::Pulled(pulled)) => out.message(2, pulled),
+            Some(pull_part_response::Result::Redirect(redirect)) => out.small(3, redirect),
+            Some(pull_part_response::Result::Retry(retry)) => out.small(4, retry),
             None => {}
         }
     }
@@ -293,7 +302,7 @@ impl Gather for v1::PushPart {
         out.uint(2, self.epoch);
         out.uint(3, self.sequence);
         self.updates.iter().for_each(|update| out.message(4, update));
-        out.uint(5, self.numbering);
+        out.uint(5, self.rollback_epoch);
         out.optional(110, self.read.as_ref());
     }
 }
@@ -372,7 +381,7 @@ impl Gather for v1::PushRecord {
         out.uint(1, self.session);
         out.uint(2, self.sequence);
         out.uint(3, self.clock);
-        out.optional(4, self.refusal.as_ref());
+        out.optional(4, self.rejection.as_ref());
         self.updates.iter().for_each(|update| out.message(5, update));
     }
 }
@@ -389,7 +398,7 @@ impl Gather for v1::ResolvedUpdate {
     }
 }
 
-/// Small messages are copied.
+/// Implements `Gather` by copying, for small messages.
 macro_rules! copied {
     ($($message:ty),*) => {
         $(impl Gather for $message {
@@ -400,15 +409,15 @@ macro_rules! copied {
     };
 }
 
-copied!(v1::PushReply, v1::ReplicateReply, v1::Failure);
+copied!(v1::PushResponse, v1::ReplicateResponse, v1::Failure);
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::v1::push_part_reply;
+    use crate::v1::push_part_response;
     use proptest::prelude::*;
 
-    /// Tensors on both sides of the limit for a buffer of their own.
+    /// Generates tensors on both sides of `OWN_BUFFER_BYTES`.
     fn tensor() -> impl Strategy<Value = Bytes> {
         prop_oneof![Just(0usize), 1usize..100, OWN_BUFFER_BYTES - 1..OWN_BUFFER_BYTES + 2]
             .prop_map(|len| (0..len).map(|at| at as u8).collect())
@@ -431,7 +440,7 @@ mod tests {
         ]
     }
 
-    fn pulled() -> impl Strategy<Value = Option<pull_part_reply::Result>> {
+    fn pulled() -> impl Strategy<Value = Option<pull_part_response::Result>> {
         let dense = (any::<Vec<u32>>(), tensor(), any::<u32>()).prop_map(
             |(blocks, values, uninitialized)| v1::PulledDense {
                 blocks,
@@ -443,26 +452,26 @@ mod tests {
         prop_oneof![
             Just(None),
             any::<i32>()
-                .prop_map(|reason| Some(pull_part_reply::Result::Retry(v1::Retry { reason }))),
+                .prop_map(|reason| Some(pull_part_response::Result::Retry(v1::Retry { reason }))),
             any::<u64>().prop_map(|epoch| {
                 let primary = Some(v1::ServerRef { node: 1, incarnation: epoch });
-                Some(pull_part_reply::Result::Redirect(v1::Redirect { epoch, primary }))
+                Some(pull_part_response::Result::Redirect(v1::Redirect { epoch, primary }))
             }),
             (any::<u64>(), lists).prop_map(|(lsn, (rows, dense))| {
                 let clock = lsn.rotate_left(9);
-                Some(pull_part_reply::Result::Pulled(v1::PulledPart { lsn, rows, dense, clock }))
+                Some(pull_part_response::Result::Pulled(v1::PulledPart { lsn, rows, dense, clock }))
             }),
         ]
     }
 
-    fn same(message: &impl Gather) -> Result<(), TestCaseError> {
+    fn assert_same_encoding(message: &impl Gather) -> Result<(), TestCaseError> {
         let mut segments = Segments::default();
         segments.frame(Kind::Pull, 7, message);
         let outgoing = segments.outgoing();
         prop_assert_eq!(outgoing.buffers().map(<[u8]>::len).sum::<usize>(), outgoing.remaining());
         let mut wire = BytesMut::new();
         while outgoing.has_remaining() {
-            // Sockets take pieces that end anywhere.
+            // A socket write can end at any offset.
             let piece = outgoing.chunk().len().min(1000);
             wire.extend_from_slice(&outgoing.chunk()[..piece]);
             outgoing.advance(piece);
@@ -475,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn many_small_tensors_fill_one_buffer_after_the_other() {
+    fn small_tensors_are_packed_into_few_buffers() {
         let rows = (0..100).map(|byte| vec![byte; OWN_BUFFER_BYTES - 1].into()).collect();
         let (part, mut segments) =
             (v1::PulledPart { rows, ..Default::default() }, Segments::default());
@@ -487,7 +496,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn gathered_requests_are_what_the_generated_code_writes(
+        fn gathered_requests_match_the_generated_encoding(
             numbers: [u64; 6],
             updates in prop::collection::vec((any::<u32>(), body()), 0..4),
             tensors in prop::collection::vec((any::<u32>(), tensor()), 0..4),
@@ -495,35 +504,35 @@ mod tests {
         ) {
             let [request, job, session, incarnation, view_version, clock] = numbers;
             let updates = updates.into_iter().map(|(variable, body)| v1::Update { variable, body });
-            let part = v1::PushPart { shard, epoch: clock, sequence: job, updates: updates.collect(), numbering: job, read: Some(v1::Read { lsn: clock, clock: job }) };
+            let part = v1::PushPart { shard, epoch: clock, sequence: job, updates: updates.collect(), rollback_epoch: job, read: Some(v1::Read { lsn: clock, clock: job }) };
             let parts = vec![part, v1::PushPart::default()];
-            same(&v1::PushRequest { request, job, session, incarnation, view_version, clock, parts })?;
+            assert_same_encoding(&v1::PushRequest { request, job, session, incarnation, view_version, clock, parts })?;
             let rows = tensors.into_iter().map(|(variable, keys)| v1::PullRows { variable, keys });
             let dense = vec![v1::PullDense { variable: shard, have_lsn: clock, first_block: 1, end_block: shard }; 2];
             let part = v1::PullPart { shard, epoch: clock, rows: rows.collect(), dense };
-            same(&v1::PullRequest { job, incarnation, parts: vec![part, v1::PullPart::default()] })?;
+            assert_same_encoding(&v1::PullRequest { job, incarnation, parts: vec![part, v1::PullPart::default()] })?;
         }
 
         #[test]
-        fn gathered_replies_are_what_the_generated_code_writes(
+        fn gathered_responses_match_the_generated_encoding(
             parts in prop::collection::vec((any::<u32>(), pulled()), 0..4), lsn: u64,
         ) {
-            let parts = parts.into_iter().map(|(shard, result)| v1::PullPartReply { shard, result });
+            let parts = parts.into_iter().map(|(shard, result)| v1::PullPartResponse { shard, result });
             let parts: Vec<_> = parts.collect();
-            same(&v1::PullReply { crowded: parts.len() % 2 == 1, parts })?;
-            let done = v1::PushOutcome { lsn, repeated: true, refusal: None, stale_clocks: Some(lsn) };
-            let result = Some(push_part_reply::Result::Done(done));
-            let part = v1::PushPartReply { shard: 1, sequence: lsn, result };
-            same(&v1::PushReply { request: lsn, parts: vec![part] })?;
-            same(&v1::Failure { code: 3, message: "no".into() })?;
+            assert_same_encoding(&v1::PullResponse { crowded: parts.len() % 2 == 1, parts })?;
+            let done = v1::PushOutcome { lsn, repeated: true, rejection: None, stale_clocks: Some(lsn) };
+            let result = Some(push_part_response::Result::Done(done));
+            let part = v1::PushPartResponse { shard: 1, sequence: lsn, result };
+            assert_same_encoding(&v1::PushResponse { request: lsn, parts: vec![part] })?;
+            assert_same_encoding(&v1::Failure { code: 3, message: "no".into() })?;
         }
 
         #[test]
-        fn gathered_records_are_what_the_generated_code_writes(
+        fn gathered_records_match_the_generated_encoding(
             numbers: [u64; 4],
             powers: (f32, f64, f64),
             updates in prop::collection::vec((any::<u32>(), body()), 0..4),
-            refused: bool,
+            rejected: bool,
         ) {
             let [lsn, previous_lsn, session, clock] = numbers;
             let (learning_rate, beta1_power, beta2_power) = powers;
@@ -531,23 +540,23 @@ mod tests {
                 let update = Some(v1::Update { variable, body });
                 v1::ResolvedUpdate { update, learning_rate, step: clock, beta1_power, beta2_power }
             });
-            let refusal = refused.then_some(v1::Refusal { reason: 3, variable: 1 });
+            let rejection = rejected.then_some(v1::Rejection { reason: 3, variable: 1 });
             let updates = updates.chain([v1::ResolvedUpdate::default()]).collect();
-            let push = v1::PushRecord { session, sequence: lsn, clock, refusal, updates };
+            let push = v1::PushRecord { session, sequence: lsn, clock, rejection, updates };
             let bodies = [
                 None,
                 Some(record::Body::Push(push)),
-                Some(record::Body::Left(v1::Left { session, seat: clock })),
+                Some(record::Body::Left(v1::ParticipantLeft { session, participant_id: clock })),
                 Some(record::Body::RolledBack(v1::RolledBack {})),
             ];
             let records = bodies.map(|body| v1::Record { lsn, previous_lsn, body }).to_vec();
-            let check = refused.then_some(v1::Check { lsn, digest: clock });
+            let check = rejected.then_some(v1::Check { lsn, digest: clock });
             let shard = v1::ShardRecords { job: clock, shard: 3, epoch: lsn, commit_lsn: lsn, records, check };
             let source = Some(v1::ServerRef { node: 1, incarnation: clock });
             let shards = vec![shard, v1::ShardRecords::default()];
-            same(&v1::ReplicateRequest { source, incarnation: lsn, shards })?;
-            let ack = v1::ShardAck { job: 1, shard: 2, epoch: clock, last_lsn: lsn, not_ready: refused, differs: !refused };
-            same(&v1::ReplicateReply { shards: vec![ack; 2], room: refused.then_some(lsn) })?;
+            assert_same_encoding(&v1::ReplicateRequest { source, incarnation: lsn, shards })?;
+            let ack = v1::ShardAck { job: 1, shard: 2, epoch: clock, last_lsn: lsn, not_ready: rejected, diverged: !rejected };
+            assert_same_encoding(&v1::ReplicateResponse { shards: vec![ack; 2], headroom: rejected.then_some(lsn) })?;
         }
     }
 }

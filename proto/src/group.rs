@@ -1,4 +1,5 @@
-//! How much a caller knows of the group of coordinators (docs/protocol.md 12.7): a member that knows less refuses whatever it asks.
+//! Attaches the caller's Raft membership version to coordinator calls (docs/protocol.md 12.7). A
+//! coordinator with an older version rejects the call.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,38 +12,39 @@ use tonic::{Request, Status};
 
 use crate::Invalid;
 
-/// Metadata of a request: position in the coordinators' log of the newest change of their group that the caller heard of.
+/// Request metadata key for the Raft log index of the newest membership change that the caller has
+/// seen.
 const METADATA: &str = "downpour-coordinators";
 
-/// A connection to a coordinator, which is told with each call what its caller knows.
-pub type Connection = InterceptedService<Channel, Known>;
+/// A coordinator connection that sends the membership version with each call.
+pub type Connection = InterceptedService<Channel, MembershipVersion>;
 
-/// The newest change of the group that this process heard of. All clones are the same.
+/// The newest Raft membership version that this process has seen. Clones share the value.
 #[derive(Clone, Debug, Default)]
-pub struct Known(Arc<AtomicU64>);
+pub struct MembershipVersion(Arc<AtomicU64>);
 
-impl Known {
-    /// The group changed at this position in its log.
+impl MembershipVersion {
+    /// Records a membership change at Raft log index `version`.
     pub fn raise(&self, version: u64) {
         self.0.fetch_max(version, Ordering::Relaxed);
     }
 
-    /// The highest that was heard of; 0: of none.
+    /// Returns the highest version seen, or 0 if there is none.
     #[must_use]
-    pub fn now(&self) -> u64 {
+    pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Over this connection.
+    /// Wraps `channel` so that each call carries the version.
     #[must_use]
-    pub fn over(&self, channel: Channel) -> Connection {
+    pub fn intercept(&self, channel: Channel) -> Connection {
         InterceptedService::new(channel, self.clone())
     }
 }
 
-impl Interceptor for Known {
+impl Interceptor for MembershipVersion {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        let version = self.now();
+        let version = self.get();
         if version > 0 {
             request.metadata_mut().insert(METADATA, MetadataValue::from(version));
         }
@@ -50,14 +52,14 @@ impl Interceptor for Known {
     }
 }
 
-/// What the caller knows; 0: of no change.
+/// Returns the membership version in a request's metadata, or 0 if there is none.
 ///
 /// # Errors
-/// It is no position.
-pub fn known(metadata: &MetadataMap) -> Result<u64, Invalid> {
+/// Fails if the value is not a log index.
+pub fn membership_version(metadata: &MetadataMap) -> Result<u64, Invalid> {
     let Some(value) = metadata.get(METADATA) else { return Ok(0) };
     let position = value.to_str().ok().and_then(|text| text.parse().ok());
-    position.ok_or_else(|| Invalid::new(METADATA, format!("{value:?} is no position in the log")))
+    position.ok_or_else(|| Invalid::new(METADATA, format!("{value:?} is not a valid log index")))
 }
 
 #[cfg(test)]
@@ -65,17 +67,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_tells_the_highest_position_that_was_heard_of_and_nonsense_is_refused() {
-        let known_here = Known::default();
-        let tell = || known_here.clone().call(Request::new(())).expect("never refused");
-        assert_eq!(known(tell().metadata()), Ok(0));
-        known_here.raise(7);
-        known_here.raise(5);
-        assert_eq!(known(tell().metadata()), Ok(7));
-        let mut request = tell();
-        for nonsense in ["", "-1", "7 ", "99999999999999999999"] {
-            request.metadata_mut().insert(METADATA, nonsense.parse().expect("ASCII"));
-            assert_eq!(known(request.metadata()).unwrap_err().field, METADATA, "{nonsense}");
+    fn calls_carry_highest_version_and_bad_values_are_rejected() {
+        let local_version = MembershipVersion::default();
+        let send =
+            || local_version.clone().call(Request::new(())).expect("the interceptor never fails");
+        assert_eq!(membership_version(send().metadata()), Ok(0));
+        local_version.raise(7);
+        local_version.raise(5);
+        assert_eq!(membership_version(send().metadata()), Ok(7));
+        let mut request = send();
+        for invalid in ["", "-1", "7 ", "99999999999999999999"] {
+            request.metadata_mut().insert(METADATA, invalid.parse().expect("ASCII"));
+            assert_eq!(
+                membership_version(request.metadata()).unwrap_err().field,
+                METADATA,
+                "{invalid}"
+            );
         }
     }
 }

@@ -1,10 +1,15 @@
-//! The wire contract of Downpour.
+//! Downpour's wire protocol.
 //!
-//! [`v1`] holds the generated messages and services (read `proto/downpour/v1/*.proto`: their comments are the contract).
-//! What arrives is checked in two places and trusted behind them: [`convert`] turns messages of the control plane into the types of
-//! `downpour_core` ([`clock`]: those of modes and clocks), [`validate`] checks the bulk requests of the data plane, whose [`tensor`]s are then read in place.
-//! [`transport`] holds the settings of gRPC that both ends share, [`group`] what is told with each call of a coordinator; [`frame`], [`gather`] and [`framed`] are the data plane on plain TCP. [`net`] and [`threads`] are
-//! what a simulation replaces.
+//! [`v1`] contains the generated messages and services. The comments in `proto/downpour/v1/*.proto`
+//! are the contract.
+//!
+//! Input is validated in two places and trusted afterward. [`convert`] and [`clock`] turn control
+//! plane messages into `downpour_core` types. [`validate`] checks bulk data plane requests, whose
+//! [`tensor`]s are then read in place.
+//!
+//! [`transport`] has the gRPC settings shared by both ends, and [`group`] the metadata sent with
+//! each coordinator call. [`frame`], [`gather`] and [`framed`] implement the data plane over plain
+//! TCP. Simulation replaces [`net`] and [`threads`].
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -24,7 +29,7 @@ pub mod validate;
 
 use thiserror::Error;
 
-/// Generated from `downpour/v1/*.proto`, but for `DenseBlocks` and `PulledDense`.
+/// Code generated from `downpour/v1/*.proto`, plus the handwritten `DenseBlocks` and `PulledDense`.
 #[allow(clippy::all, missing_docs, unreachable_pub)]
 pub mod v1 {
     pub use crate::scattered::{DenseBlocks, PulledDense};
@@ -32,18 +37,18 @@ pub mod v1 {
     tonic::include_proto!("downpour.v1");
 }
 
-/// A message that is not what the contract allows.
+/// The error for a message that violates the protocol.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{field}: {problem}")]
 pub struct Invalid {
-    /// The field as the `.proto` files name it.
+    /// Name of the invalid field, as in the `.proto` files.
     pub field: &'static str,
-    /// What is wrong with it.
+    /// Description of the problem.
     pub problem: String,
 }
 
 impl Invalid {
-    /// A problem with `field`.
+    /// Creates an error for `field`.
     pub fn new(field: &'static str, problem: impl Into<String>) -> Self {
         Invalid { field, problem: problem.into() }
     }

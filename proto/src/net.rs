@@ -1,6 +1,6 @@
-//! TCP: tokio's, or in a simulation of the whole stack (`--cfg downpour_sim`, docs/simulation.md) that of a network that exists in memory.
+//! TCP from tokio, or an in-memory network under `--cfg downpour_sim` (docs/simulation.md).
 //!
-//! Everything that serves or connects goes through here, so that what is simulated is what is shipped.
+//! All listeners and connections use this module, so the simulation runs the production code.
 
 #[cfg(not(downpour_sim))]
 mod real;

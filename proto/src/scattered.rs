@@ -1,10 +1,11 @@
-//! Dense blocks whose values lie in several pieces of memory, so that neither a client nor a server need put together what it sends of a tensor.
+//! Dense block messages whose values span several buffers, so that senders need not concatenate
+//! them.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::encoding::{self, DecodeContext, WireType, encode_key, encode_varint, key_len};
 use prost::{DecodeError, Message};
 
-/// Bytes of one field, in pieces. Whatever was received is one.
+/// The bytes of one field, stored in several pieces. A decoded value is always a single piece.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Scattered {
     first: Bytes,
@@ -12,32 +13,32 @@ pub struct Scattered {
 }
 
 impl Scattered {
-    /// Of all pieces.
+    /// Returns the total length in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.pieces().map(Bytes::len).sum()
     }
 
-    /// Nothing at all.
+    /// Returns true if there are no bytes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// In their order.
+    /// Returns the pieces, in order.
     pub fn pieces(&self) -> impl Iterator<Item = &Bytes> {
         std::iter::once(&self.first).chain(&self.rest)
     }
 
-    /// All bytes as one piece: copied only if they are several.
+    /// Returns the bytes as one buffer. Copies only if there are several pieces.
     #[must_use]
-    pub fn into_whole(self) -> Bytes {
+    pub fn into_contiguous(self) -> Bytes {
         if self.rest.is_empty() {
             return self.first;
         }
-        let mut whole = BytesMut::with_capacity(self.len());
-        self.pieces().for_each(|piece| whole.put_slice(piece));
-        whole.freeze()
+        let mut joined = BytesMut::with_capacity(self.len());
+        self.pieces().for_each(|piece| joined.put_slice(piece));
+        joined.freeze()
     }
 
     fn encode(&self, out: &mut impl BufMut) {
@@ -79,27 +80,27 @@ impl FromIterator<Bytes> for Scattered {
     }
 }
 
-/// `DenseBlocks` of `shard.proto`.
+/// The `DenseBlocks` message of `shard.proto`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct DenseBlocks {
-    /// Strictly increasing, all of the shard of the part.
+    /// Block indices, strictly increasing. All must belong to the part's shard.
     pub blocks: Vec<u32>,
-    /// f32 each, the blocks one after the other.
+    /// The blocks' f32 values, concatenated.
     pub values: Scattered,
 }
 
-/// `PulledDense` of `shard.proto`.
+/// The `PulledDense` message of `shard.proto`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PulledDense {
-    /// Those that are newer than what the client has, strictly increasing.
+    /// Indices of the blocks that are newer than the client's, strictly increasing.
     pub blocks: Vec<u32>,
-    /// f32 each, the blocks one after the other.
+    /// The blocks' f32 values, concatenated.
     pub values: Scattered,
-    /// Of those that were asked for, blocks of this shard that were never initialised.
+    /// Number of requested blocks on this shard that have never been initialized.
     pub uninitialized: u32,
 }
 
-/// Numbers of the fields.
+/// Protobuf field numbers.
 pub(crate) const BLOCKS: u32 = 1;
 pub(crate) const VALUES: u32 = 2;
 pub(crate) const UNINITIALIZED: u32 = 3;
@@ -180,7 +181,7 @@ mod tests {
 
     use super::*;
 
-    /// What would be generated.
+    /// The struct that prost would generate.
     #[derive(Clone, PartialEq, Message)]
     struct Generated {
         #[prost(uint32, repeated, tag = "1")]
@@ -191,42 +192,42 @@ mod tests {
         uninitialized: u32,
     }
 
-    fn travels_as<T: Message + Default>(message: &T, generated: &Generated) {
+    fn assert_encodes_as<T: Message + Default>(message: &T, generated: &Generated) {
         let wire = generated.encode_to_vec();
         assert_eq!((&message.encode_to_vec(), message.encoded_len()), (&wire, wire.len()));
         assert_eq!(T::decode(&wire[..]).unwrap().encode_to_vec(), wire);
     }
 
     #[test]
-    fn the_fields_are_those_of_the_contract() {
+    fn fields_match_the_proto_file() {
         let fields = |message: &str| -> Vec<&str> {
             let lines = include_str!("../downpour/v1/shard.proto").lines().map(str::trim);
             let body = lines.skip_while(|line| *line != format!("message {message} {{")).skip(1);
             body.take_while(|line| *line != "}").filter(|line| !line.starts_with("//")).collect()
         };
-        let here = [
+        let expected = [
             format!("repeated uint32 blocks = {BLOCKS};"),
             format!("bytes values = {VALUES};"),
             format!("uint32 uninitialized = {UNINITIALIZED};"),
         ];
-        assert_eq!(fields("DenseBlocks"), here[..2]);
-        assert_eq!(fields("PulledDense"), here);
+        assert_eq!(fields("DenseBlocks"), expected[..2]);
+        assert_eq!(fields("PulledDense"), expected);
     }
 
     proptest! {
         #[test]
-        fn pieces_travel_as_one_field(blocks: Vec<u32>, pieces: Vec<Vec<u8>>, without: Option<u32>) {
-            let (whole, uninitialized) = (pieces.concat().into(), without.unwrap_or(0));
+        fn pieces_encode_as_one_field(blocks: Vec<u32>, pieces: Vec<Vec<u8>>, without: Option<u32>) {
+            let (joined, uninitialized) = (pieces.concat().into(), without.unwrap_or(0));
             let values: Scattered = pieces.into_iter().map(Bytes::from).collect();
-            let generated = Generated { blocks: blocks.clone(), values: whole, uninitialized: 0 };
-            prop_assert_eq!(values.clone().into_whole(), &generated.values);
-            travels_as(&DenseBlocks { blocks: blocks.clone(), values: values.clone() }, &generated);
+            let generated = Generated { blocks: blocks.clone(), values: joined, uninitialized: 0 };
+            prop_assert_eq!(values.clone().into_contiguous(), &generated.values);
+            assert_encodes_as(&DenseBlocks { blocks: blocks.clone(), values: values.clone() }, &generated);
             let generated = Generated { uninitialized, ..generated };
-            travels_as(&PulledDense { blocks, values, uninitialized }, &generated);
+            assert_encodes_as(&PulledDense { blocks, values, uninitialized }, &generated);
         }
 
         #[test]
-        fn any_bytes_are_blocks_or_an_error(bytes: Vec<u8>) {
+        fn decoding_arbitrary_bytes_never_panics(bytes: Vec<u8>) {
             _ = DenseBlocks::decode(&bytes[..]);
             _ = PulledDense::decode(&bytes[..]);
         }

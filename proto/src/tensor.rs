@@ -1,120 +1,123 @@
-//! Raw tensors on the wire: little-endian, unpadded, read where they arrived at whatever alignment.
+//! Raw tensors on the wire: little-endian, unpadded, and read in place at any alignment.
 
 use std::ops::Range;
 
 use bytes::{BufMut, BytesMut};
 use downpour_core::prefetch::Prefetcher;
 use downpour_core::row_format::{RowFormat, from_bf16, to_bf16};
-use downpour_core::tensor_bytes::{self, FLOAT_BYTES, all_rise, floats};
+use downpour_core::tensor_bytes::{self, FLOAT_BYTES, floats, strictly_ascending};
 
 use crate::Invalid;
 
-/// Bytes of one key.
+/// Size of one key, in bytes.
 pub const KEY_BYTES: usize = size_of::<u64>();
 
-/// Keys of an update or a pull: u64 each, strictly increasing.
+/// The keys of an update or a pull: strictly increasing u64 values.
 #[derive(Clone, Copy, Debug)]
 pub struct Keys<'a>(&'a [u8]);
 
 impl<'a> Keys<'a> {
-    /// Checks a raw tensor of keys.
+    /// Validates a raw key tensor.
     ///
     /// # Errors
-    /// The length is not a multiple of eight, or the keys do not strictly increase.
+    /// Fails if the length is not a multiple of 8 or the keys are not strictly increasing.
     pub fn new(field: &'static str, bytes: &'a [u8]) -> Result<Self, Invalid> {
         if !bytes.len().is_multiple_of(KEY_BYTES) {
-            return Err(Invalid::new(field, "must hold whole keys of 8 bytes"));
+            return Err(Invalid::new(field, "must have a length that is a multiple of 8 bytes"));
         }
         let keys = Keys(bytes);
-        if !all_rise(bytes) {
+        if !strictly_ascending(bytes) {
             let mut pairs = keys.iter().zip(keys.iter().skip(1));
             let (_, key) = pairs.find(|(previous, key)| previous >= key).unwrap_or_default();
-            return Err(Invalid::new(field, format!("must strictly increase, at key {key}")));
+            return Err(Invalid::new(
+                field,
+                format!("must be strictly increasing, but key {key} is out of order"),
+            ));
         }
         Ok(keys)
     }
 
-    /// Keys that were checked before (a received request after `validate`, a log record).
+    /// Wraps keys that were already validated, such as those of a log record.
     #[must_use]
     pub fn trusted(bytes: &'a [u8]) -> Self {
         Keys(bytes)
     }
 
-    /// How many.
+    /// Returns the number of keys.
     #[must_use]
     pub fn len(self) -> usize {
         self.0.len() / KEY_BYTES
     }
 
-    /// None at all.
+    /// Returns true if there are no keys.
     #[must_use]
     pub fn is_empty(self) -> bool {
         self.0.is_empty()
     }
 
-    /// In pieces of `count` keys; the last one may have fewer.
+    /// Splits the keys into chunks of `count`. The last chunk may be shorter.
     #[inline]
     pub fn chunks(self, count: usize) -> impl Iterator<Item = Keys<'a>> {
         self.0.chunks(count * KEY_BYTES).map(Keys)
     }
 
-    /// The key at a place, if there are so many.
+    /// Returns the key at `index`, or `None` if it is out of bounds.
     #[inline]
     #[must_use]
-    pub fn get(self, place: usize) -> Option<u64> {
-        self.0.as_chunks().0.get(place).copied().map(u64::from_le_bytes)
+    pub fn get(self, index: usize) -> Option<u64> {
+        self.0.as_chunks().0.get(index).copied().map(u64::from_le_bytes)
     }
 
-    /// As they travel.
+    /// Returns the wire encoding.
     #[must_use]
     pub fn as_bytes(self) -> &'a [u8] {
         self.0
     }
 
-    /// In order.
+    /// Iterates over the keys in order.
     #[inline]
     pub fn iter(self) -> impl ExactSizeIterator<Item = u64> + 'a {
         tensor_bytes::keys(self.0)
     }
 }
 
-/// Which rows of a matrix: those that belong to one shard.
+/// A selection of matrix rows, such as those that belong to one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Places<'a> {
-    /// One after the other: copied as one, which costs a fraction of the next.
+pub enum RowSelection<'a> {
+    /// Consecutive rows. They are copied in one operation, which is much cheaper than `At`.
     Range(Range<usize>),
-    /// At these positions.
+    /// The rows at the given positions.
     At(&'a [u32]),
 }
 
-impl<'a> Places<'a> {
-    /// How many.
+impl<'a> RowSelection<'a> {
+    /// Returns the number of selected rows.
     #[must_use]
     pub fn len(&self) -> usize {
         match self {
-            Places::Range(range) => range.len(),
-            Places::At(positions) => positions.len(),
+            RowSelection::Range(range) => range.len(),
+            RowSelection::At(positions) => positions.len(),
         }
     }
 
-    /// None at all.
+    /// Returns true if no rows are selected.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Some of them.
+    /// Returns a subrange of the selection.
     ///
     /// # Panics
-    /// If there are not so many.
+    /// Panics if `part` is out of bounds.
     #[must_use]
-    pub fn part(&self, part: Range<usize>) -> Places<'a> {
+    pub fn part(&self, part: Range<usize>) -> RowSelection<'a> {
         match self {
-            Places::Range(range) => {
+            RowSelection::Range(range) => {
                 assert!(part.end <= range.len(), "{part:?} of {range:?}");
-                Places::Range(range.start + part.start..range.start + part.end)
+                RowSelection::Range(range.start + part.start..range.start + part.end)
             }
-            Places::At(positions) => Places::At(&positions[part]),
+            RowSelection::At(positions) => RowSelection::At(&positions[part]),
         }
     }
 }
@@ -128,14 +131,14 @@ pub fn put_keys(out: &mut BytesMut, keys: &[u64]) {
     }
 }
 
-/// Appends the keys at some places to an outgoing buffer.
+/// Appends the selected keys to an outgoing buffer.
 ///
 /// # Panics
-/// If a place is past the last key.
-pub fn put_keys_at(out: &mut BytesMut, keys: &[u64], places: &Places<'_>) {
-    match places {
-        Places::Range(range) => put_keys(out, &keys[range.clone()]),
-        Places::At(positions) => {
+/// Panics if a position is out of bounds.
+pub fn put_keys_at(out: &mut BytesMut, keys: &[u64], selection: &RowSelection<'_>) {
+    match selection {
+        RowSelection::Range(range) => put_keys(out, &keys[range.clone()]),
+        RowSelection::At(positions) => {
             out.reserve(positions.len() * KEY_BYTES);
             positions.iter().for_each(|&at| out.put_u64_le(keys[at as usize]));
         }
@@ -152,15 +155,15 @@ pub fn put_floats(out: &mut BytesMut, values: &[f32]) {
     }
 }
 
-/// Reads floats into `out`.
+/// Decodes floats into `out`.
 ///
 /// # Errors
-/// `bytes` does not hold exactly `out.len()` floats.
+/// Fails unless `bytes` contains exactly `out.len()` floats.
 pub fn get_floats(field: &'static str, bytes: &[u8], out: &mut [f32]) -> Result<(), Invalid> {
     if bytes.len() != out.len() * FLOAT_BYTES {
         return Err(Invalid::new(
             field,
-            format!("holds {} bytes, {} expected", bytes.len(), out.len() * FLOAT_BYTES),
+            format!("has {} bytes, expected {}", bytes.len(), out.len() * FLOAT_BYTES),
         ));
     }
     if cfg!(target_endian = "little") {
@@ -182,7 +185,7 @@ fn put_row_floats(out: &mut BytesMut, format: RowFormat, values: &[f32]) {
     }
 }
 
-/// Reads floats in a table's row format; `bytes` holds as many as `out`.
+/// Decodes floats in a table's row format. `bytes` must contain `out.len()` values.
 fn get_row_floats(bytes: &[u8], format: RowFormat, out: &mut [f32]) {
     match format {
         RowFormat::F32 if cfg!(target_endian = "little") => {
@@ -197,85 +200,89 @@ fn get_row_floats(bytes: &[u8], format: RowFormat, out: &mut [f32]) {
     }
 }
 
-/// Appends raw f32 as [`RowFormat::Bf16`].
+/// Converts raw f32 values to [`RowFormat::Bf16`] and appends them.
 pub fn put_narrowed(out: &mut BytesMut, bytes: &[u8]) {
     out.reserve(bytes.len() / 2);
     floats(bytes).for_each(|value| out.put_u16_le(to_bf16(value)));
 }
 
-/// The f32 of floats in [`RowFormat::Bf16`], raw.
+/// Converts [`RowFormat::Bf16`] values to raw f32 bytes.
 #[must_use]
 pub fn widened(bytes: &[u8]) -> Vec<u8> {
     let (words, _) = bytes.as_chunks();
     words.iter().flat_map(|&word| from_bf16(u16::from_le_bytes(word)).to_le_bytes()).collect()
 }
 
-/// Appends the rows at some places of a matrix with `dim` columns to an outgoing buffer.
+/// Appends the selected rows of a matrix with `dim` columns to an outgoing buffer.
 ///
 /// # Panics
-/// If a place is past the last row.
+/// Panics if a position is out of bounds.
 pub fn put_rows(
     out: &mut BytesMut,
     format: RowFormat,
     matrix: &[f32],
     dim: usize,
-    places: &Places<'_>,
+    selection: &RowSelection<'_>,
 ) {
-    let positions = match places {
-        Places::Range(range) => {
+    let positions = match selection {
+        RowSelection::Range(range) => {
             return put_row_floats(out, format, &matrix[range.start * dim..range.end * dim]);
         }
-        Places::At(positions) => *positions,
+        RowSelection::At(positions) => *positions,
     };
     out.reserve(positions.len() * format.row_bytes(dim));
-    // Copies of a length that the compiler knows need no call, which for a short row takes longer than the copy.
+    // A copy of constant length is inlined. For a short row, a call would cost more than the copy.
     match (matrix.as_chunks::<16>(), dim, format) {
         ((rows, []), 16, RowFormat::F32) if cfg!(target_endian = "little") => {
             for (at, &position) in positions.iter().enumerate() {
-                ahead(matrix, dim, positions, at);
+                prefetch_row(matrix, dim, positions, at);
                 out.put_slice(bytemuck::bytes_of(&rows[position as usize]));
             }
         }
         _ => {
             for (at, &position) in positions.iter().enumerate() {
-                ahead(matrix, dim, positions, at);
+                prefetch_row(matrix, dim, positions, at);
                 put_row_floats(out, format, &matrix[position as usize * dim..][..dim]);
             }
         }
     }
 }
 
-/// Reads rows into places of a matrix with `dim` columns.
+/// Decodes rows into the selected rows of a matrix with `dim` columns.
 ///
 /// # Errors
-/// `bytes` does not hold exactly as many rows as there are places.
+/// Fails unless `bytes` contains exactly as many rows as are selected.
 ///
 /// # Panics
-/// If a place is past the last row.
+/// Panics if a position is out of bounds.
 pub fn get_rows(
     field: &'static str,
     bytes: &[u8],
     format: RowFormat,
     dim: usize,
-    places: &Places<'_>,
+    selection: &RowSelection<'_>,
     matrix: &mut [f32],
 ) -> Result<(), Invalid> {
     let row_bytes = format.row_bytes(dim);
-    if bytes.len() != places.len() * row_bytes {
-        let problem = format!("holds {} bytes for {} rows", bytes.len(), places.len());
+    if bytes.len() != selection.len() * row_bytes {
+        let problem = format!(
+            "has {} bytes, which is the wrong length for {} rows",
+            bytes.len(),
+            selection.len()
+        );
         return Err(Invalid::new(field, problem));
     }
-    let positions = match places {
-        Places::Range(range) => {
+    let positions = match selection {
+        RowSelection::Range(range) => {
             get_row_floats(bytes, format, &mut matrix[range.start * dim..range.end * dim]);
             return Ok(());
         }
-        Places::At(positions) => *positions,
+        RowSelection::At(positions) => *positions,
     };
     match (bytes.as_chunks::<64>(), dim, format) {
         ((from, []), 16, RowFormat::F32) if cfg!(target_endian = "little") => {
             for (at, (row, &position)) in from.iter().zip(positions).enumerate() {
-                ahead(matrix, dim, positions, at);
+                prefetch_row(matrix, dim, positions, at);
                 let (rows, _) = matrix.as_chunks_mut::<16>();
                 bytemuck::bytes_of_mut(&mut rows[position as usize]).copy_from_slice(row);
             }
@@ -283,7 +290,7 @@ pub fn get_rows(
         _ => {
             let rows = bytes.chunks_exact(row_bytes).zip(positions);
             for (at, (row, &position)) in rows.enumerate() {
-                ahead(matrix, dim, positions, at);
+                prefetch_row(matrix, dim, positions, at);
                 get_row_floats(row, format, &mut matrix[position as usize * dim..][..dim]);
             }
         }
@@ -291,13 +298,13 @@ pub fn get_rows(
     Ok(())
 }
 
-/// Bytes of rows that are asked for before they are copied. The positions of a shard jump through the matrix in a way that no processor foresees.
-const AHEAD_BYTES: usize = 2048;
+/// Prefetch distance, in bytes. A shard's rows are too scattered for the hardware prefetcher.
+const PREFETCH_BYTES: usize = 2048;
 
-/// Asks for the row that is copied some rows after the one at `at`.
+/// Prefetches the row that will be copied a few rows after index `at`.
 #[inline(always)]
-fn ahead(matrix: &[f32], dim: usize, positions: &[u32], at: usize) {
-    let rows = (AHEAD_BYTES / FLOAT_BYTES / dim.max(1)).clamp(1, 16);
+fn prefetch_row(matrix: &[f32], dim: usize, positions: &[u32], at: usize) {
+    let rows = (PREFETCH_BYTES / FLOAT_BYTES / dim.max(1)).clamp(1, 16);
     if let Some(&position) = positions.get(at + rows) {
         Prefetcher::best().range(matrix.as_ptr().wrapping_add(position as usize * dim), dim);
     }
@@ -310,7 +317,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_keys_or_an_error(bytes: Vec<u8>) {
+        fn arbitrary_bytes_yield_sorted_keys_or_an_error(bytes: Vec<u8>) {
             if let Ok(keys) = Keys::new("keys", &bytes) {
                 let list: Vec<u64> = keys.iter().collect();
                 prop_assert_eq!(list.len(), keys.len());
@@ -319,7 +326,7 @@ mod tests {
         }
 
         #[test]
-        fn keys_and_floats_survive_the_wire_at_any_alignment(
+        fn keys_and_floats_round_trip_at_any_alignment(
             keys: std::collections::BTreeSet<u64>, values: Vec<u32>, offset in 0usize..8,
         ) {
             let keys: Vec<u64> = keys.into_iter().collect();
@@ -338,8 +345,8 @@ mod tests {
     }
 
     #[test]
-    fn rows_go_out_in_the_order_of_their_positions_and_come_back_to_their_places() {
-        let at = Places::At(&[4, 0, 2]);
+    fn selected_rows_round_trip_in_position_order() {
+        let at = RowSelection::At(&[4, 0, 2]);
         for dim in [1, 3, 16, 17, 32, 64] {
             let matrix: Vec<f32> = (0..5 * dim).map(|at| (at % 200) as f32).collect();
             let mut out = BytesMut::new();
@@ -352,9 +359,9 @@ mod tests {
                 let wanted = if row % 2 == 0 { (row * dim % 200) as f32 } else { -1.0 };
                 assert_eq!(back[row * dim], wanted, "{dim}");
             }
-            let short = get_rows("rows", &out[1..], RowFormat::F32, dim, &at, &mut back);
-            assert_eq!(short.unwrap_err().field, "rows");
-            // Small whole numbers are bfloat16.
+            let truncated = get_rows("rows", &out[1..], RowFormat::F32, dim, &at, &mut back);
+            assert_eq!(truncated.unwrap_err().field, "rows");
+            // Small integers are exact in bfloat16.
             let (mut half, mut same) = (BytesMut::new(), vec![-1.0; 5 * dim]);
             put_rows(&mut half, RowFormat::Bf16, &matrix, dim, &at);
             assert_eq!(half.len() * 2, out.len());
@@ -368,29 +375,29 @@ mod tests {
     }
 
     #[test]
-    fn rows_that_follow_each_other_travel_like_the_same_ones_named_one_by_one() {
+    fn range_and_position_selections_encode_identically() {
         let (keys, matrix) = ([7, 8, 9, 10u64], (0..12).map(|at| at as f32).collect::<Vec<_>>());
-        let range = Places::Range(0..4).part(1..3);
+        let range = RowSelection::Range(0..4).part(1..3);
         assert_eq!(
-            (range.clone(), Places::At(&[0, 1, 2, 3]).part(1..3)),
-            (Places::Range(1..3), Places::At(&[1, 2]))
+            (range.clone(), RowSelection::At(&[0, 1, 2, 3]).part(1..3)),
+            (RowSelection::Range(1..3), RowSelection::At(&[1, 2]))
         );
         for format in [RowFormat::F32, RowFormat::Bf16] {
-            let sent = |places: &Places<'_>| {
+            let sent = |selection: &RowSelection<'_>| {
                 let (mut names, mut rows) = (BytesMut::new(), BytesMut::new());
-                put_keys_at(&mut names, &keys, places);
-                put_rows(&mut rows, format, &matrix, 3, places);
+                put_keys_at(&mut names, &keys, selection);
+                put_rows(&mut rows, format, &matrix, 3, selection);
                 let mut back = vec![-1.0; 12];
-                get_rows("rows", &rows, format, 3, places, &mut back).unwrap();
-                assert!(get_rows("rows", &rows[1..], format, 3, places, &mut back).is_err());
+                get_rows("rows", &rows, format, 3, selection, &mut back).unwrap();
+                assert!(get_rows("rows", &rows[1..], format, 3, selection, &mut back).is_err());
                 (names, rows, back)
             };
-            assert_eq!(sent(&range), sent(&Places::At(&[1, 2])));
+            assert_eq!(sent(&range), sent(&RowSelection::At(&[1, 2])));
         }
     }
 
     #[test]
-    fn a_length_that_does_not_fit_is_refused_by_field() {
+    fn wrong_length_error_names_the_field() {
         assert_eq!(get_floats("rows", &[0; 9], &mut [0.0; 2]).unwrap_err().field, "rows");
         assert!(Keys::new("keys", &[0; 7]).is_err());
     }

@@ -1,6 +1,6 @@
-//! Where work leaves the thread that it is on. A simulation of the whole stack (`--cfg downpour_sim`, docs/simulation.md) has one thread: there it is
-//! a task like all others.
-// tidy: not simulated: what a simulation replaces.
+//! Helpers that move work to other threads. Under `--cfg downpour_sim` (docs/simulation.md) there
+//! is only one thread, so the work runs as an ordinary task.
+// tidy: not simulated: the simulation replaces these functions.
 
 use std::io;
 
@@ -8,30 +8,30 @@ use tokio::sync::mpsc::{Receiver, Sender};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-/// Runs what computes for long or waits for a disk on a thread of its own.
+/// Runs CPU-heavy or disk-bound work on the blocking thread pool.
 pub fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     #[cfg(not(downpour_sim))]
     let handle = tokio::task::spawn_blocking(work);
     #[cfg(downpour_sim)]
     let handle = tokio::spawn(async {
-        // Long enough for something to happen meanwhile.
+        // Sleep long enough for other events to interleave.
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         work()
     });
     handle
 }
 
-/// From [`blocking`] work to whoever waits for it. False: nobody does any more.
+/// Sends a value from [`blocking`] work. Returns false if the receiver is gone.
 pub fn send<T>(queue: &Sender<T>, value: T) -> bool {
     #[cfg(not(downpour_sim))]
     let sent = queue.blocking_send(value).is_ok();
-    // What is simulated is small enough for the queue: nothing would ever make room.
+    // Simulated data always fits in the queue. Blocking on the only thread would deadlock.
     #[cfg(downpour_sim)]
     let sent = queue.try_send(value).is_ok();
     sent
 }
 
-/// The other way: the next value, or none once all senders are gone.
+/// Receives a value in [`blocking`] work. Returns `None` once all senders are gone.
 pub fn receive<T>(queue: &mut Receiver<T>) -> Option<T> {
     #[cfg(not(downpour_sim))]
     let received = queue.blocking_recv();
@@ -40,17 +40,17 @@ pub fn receive<T>(queue: &mut Receiver<T>) -> Option<T> {
     received
 }
 
-/// Runs a future that blocks on a thread of its own, to its end. Nothing arrives if it panicked.
+/// Runs a future that may block on a dedicated thread. The receiver gets no value if it panics.
 ///
 /// # Errors
-/// The system has no thread or no descriptor left.
+/// Fails if the OS is out of threads or file descriptors.
 pub fn dedicated<T: Send + 'static>(
     name: &str,
     future: impl Future<Output = T> + Send + 'static,
 ) -> io::Result<oneshot::Receiver<T>> {
     let (end, ended) = oneshot::channel();
     let run = async {
-        // Nobody waits any more where the whole process is going down.
+        // The receiver is gone if the process is shutting down.
         _ = end.send(future.await);
     };
     #[cfg(not(downpour_sim))]

@@ -1,7 +1,8 @@
-//! Settings of gRPC that both ends must agree on, in one place.
+//! Transport settings that clients and servers must agree on.
 //!
-//! The defaults throttle bulk data: 64 KiB windows, 16 KiB frames, 4 MiB messages, Nagle on accepted sockets. A partition leaves a dead
-//! connection without a word, so both sides send keepalives and connecting has a time limit.
+//! The gRPC defaults throttle bulk data: 64 KiB windows, 16 KiB frames, 4 MiB messages, and Nagle's
+//! algorithm on accepted sockets. A partition kills connections without notice, so both sides send
+//! keepalives and connecting has a timeout.
 
 use std::io;
 use std::time::Duration;
@@ -14,13 +15,13 @@ use tonic::transport::{Channel, Endpoint, Server};
 use crate::Invalid;
 use crate::net::{self, Incoming, TcpListener, TcpStream};
 
-/// Largest message that anyone sends or accepts. Set it on every generated client and server (`max_decoding_message_size`,
-/// `max_encoding_message_size`).
+/// Maximum message size, in bytes. Set it on every generated client and server
+/// (`max_decoding_message_size`, `max_encoding_message_size`).
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
-/// Size that a sender of bulk data aims at: larger unary messages are slower.
+/// Target size of bulk messages, in bytes. Larger unary messages are slower.
 pub const MESSAGE_BYTES_TARGET: usize = 1 << 20;
 
-/// Metadata of a refusal by a coordinator that does not lead: host:port of the one that does (see `coordinator.proto`).
+/// Metadata key under which a follower returns the leader's host:port (see `coordinator.proto`).
 pub const LEADER_METADATA: &str = "downpour-leader";
 
 const STREAM_WINDOW_BYTES: u32 = 16 << 20;
@@ -30,7 +31,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A gRPC server with our windows and keepalives.
+/// Returns a gRPC server builder with Downpour's window and keepalive settings.
 #[must_use]
 pub fn server_builder() -> Server {
     Server::builder()
@@ -41,11 +42,12 @@ pub fn server_builder() -> Server {
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
 }
 
-/// Settings of a socket that carries frames: no Nagle, and a peer that is cut off without a word is noticed within about [`KEEPALIVE_TIMEOUT`]
-/// and [`KEEPALIVE_INTERVAL`] together.
+/// Configures a socket for frames: disables Nagle's algorithm and enables keepalives.
+///
+/// An unreachable peer is detected after about [`KEEPALIVE_TIMEOUT`] plus [`KEEPALIVE_INTERVAL`].
 ///
 /// # Errors
-/// The system refuses.
+/// Fails if the OS rejects a socket option.
 #[cfg(not(downpour_sim))]
 pub fn tune(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
@@ -55,36 +57,40 @@ pub fn tune(stream: &TcpStream) -> io::Result<()> {
     socket.set_tcp_user_timeout(Some(KEEPALIVE_INTERVAL + KEEPALIVE_TIMEOUT))
 }
 
-/// A simulated connection is so anyway: see [`net`].
+/// Does nothing, because simulated connections need no tuning. See [`net`].
 ///
 /// # Errors
-/// None.
+/// Never fails.
 #[cfg(downpour_sim)]
 pub fn tune(_: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// A connection for frames to `address` (host:port). The magic is for the caller to send.
+/// Opens a connection for frames to `address` (host:port). The caller must send the hello.
 ///
 /// # Errors
-/// Nobody answers there in time.
+/// Fails if the connection is refused or times out.
 pub async fn connect(address: &str) -> io::Result<TcpStream> {
-    let late = |_| io::Error::new(io::ErrorKind::TimedOut, format!("{address} does not answer"));
-    let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.map_err(late)??;
+    let timed_out =
+        |_| io::Error::new(io::ErrorKind::TimedOut, format!("timed out connecting to {address}"));
+    let stream =
+        timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.map_err(timed_out)??;
     tune(&stream)?;
     Ok(stream)
 }
 
-/// Accepted connections without Nagle's delay (`serve_with_incoming` ignores the builder's own setting).
+/// Returns accepted connections with Nagle's algorithm disabled. `serve_with_incoming` ignores the
+/// builder's own setting.
 #[must_use]
 pub fn incoming(listener: TcpListener) -> Incoming {
     net::incoming(listener)
 }
 
-/// A connection to `address` (host:port), made when it is first used and made again when it breaks. Must be called inside a runtime.
+/// Returns a channel to `address` that connects lazily and reconnects on failure. Must be called
+/// inside a tokio runtime.
 ///
 /// # Errors
-/// The address is not `host:port`.
+/// Fails if the address is not `host:port`.
 pub fn channel(address: &str) -> Result<Channel, Invalid> {
     let invalid = |problem: String| Invalid::new("address", format!("{address:?} {problem}"));
     let port = address.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
@@ -92,7 +98,7 @@ pub fn channel(address: &str) -> Result<Channel, Invalid> {
         return Err(invalid("is not host:port".into()));
     }
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|error| invalid(format!("is not an address: {error}")))?;
+        .map_err(|error| invalid(format!("is not a valid address: {error}")))?;
     let endpoint = endpoint
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
@@ -114,13 +120,13 @@ mod tests {
     use crate::v1::shard_client::ShardClient;
 
     #[tokio::test]
-    async fn a_client_takes_as_large_frames_as_a_server() {
+    async fn client_advertises_the_same_max_frame_size_as_the_server() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let mut client = ShardClient::new(channel(&address).unwrap());
         let settings = async {
             let (mut stream, _) = listener.accept().await.unwrap();
-            // The preface of HTTP/2, and the header of a frame, which begins with its length.
+            // Read the HTTP/2 preface and a frame header, which starts with the length.
             let mut head = [0; 24 + 9];
             stream.read_exact(&mut head).await.unwrap();
             let mut settings = vec![0; usize::from(head[26])];
@@ -131,13 +137,13 @@ mod tests {
             settings = settings => settings,
             answer = client.pull(v1::PullRequest::default()) => panic!("{answer:?}"),
         };
-        // SETTINGS_MAX_FRAME_SIZE has number 5.
+        // The ID of SETTINGS_MAX_FRAME_SIZE is 5.
         let wanted = [&5u16.to_be_bytes()[..], &FRAME_BYTES.to_be_bytes()].concat();
         assert!(settings.chunks(wanted.len()).any(|setting| setting == wanted), "{settings:?}");
     }
 
     #[tokio::test]
-    async fn an_address_that_is_not_host_and_port_is_refused() {
+    async fn address_without_host_and_port_is_rejected() {
         assert!(channel("127.0.0.1:7070").is_ok());
         assert!(channel("[::1]:7070").is_ok());
         for address in ["", "host", "host:", "host:99999", "host:0", "ho st:1", "http://host"] {

@@ -1,4 +1,4 @@
-//! One port for both ways to reach this server: gRPC, and frames on plain TCP. A connection's first byte tells which.
+//! Accepts gRPC and framed TCP connections on one port. The first byte selects the protocol.
 
 use std::io;
 use std::sync::Arc;
@@ -16,35 +16,35 @@ use crate::frames;
 use crate::life::Process;
 use crate::membership::Current;
 
-/// A connection that says nothing for this long is closed.
-const FIRST_BYTES_PATIENCE: Duration = Duration::from_secs(10);
-/// After an accept that failed for want of descriptors, for example.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// Time after which a new connection that has sent nothing is closed.
+const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay after a failed accept, for example when file descriptors run out.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Who takes accepted connections.
+/// Routes accepted connections to their protocol handler.
 #[derive(Clone)]
-pub(crate) struct Takers {
+pub(crate) struct Dispatcher {
     pub(crate) process: Arc<Process>,
     pub(crate) current: Current,
     pub(crate) grpc: mpsc::Sender<io::Result<TcpStream>>,
 }
 
-/// Accepts until the process stops.
-pub(crate) async fn run(listener: TcpListener, takers: Takers) {
-    let token = takers.process.shutdown.token();
+/// Accepts connections until the process stops.
+pub(crate) async fn run(listener: TcpListener, dispatcher: Dispatcher) {
+    let token = dispatcher.process.shutdown.token();
     let accepting = async {
         loop {
             match listener.accept().await {
                 Ok((stream, _)) => {
-                    let takers = takers.clone();
+                    let dispatcher = dispatcher.clone();
                     let token = token.clone();
-                    takers.process.clone().shutdown.spawn("new connection", async move {
-                        token.run_until_cancelled(takers.deal(stream)).await;
+                    dispatcher.process.clone().shutdown.spawn("new connection", async move {
+                        token.run_until_cancelled(dispatcher.dispatch(stream)).await;
                     });
                 }
                 Err(error) => {
-                    warn!(%error, "a connection could not be accepted");
-                    sleep(ACCEPT_PAUSE).await;
+                    warn!(%error, "failed to accept a connection");
+                    sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
@@ -52,28 +52,28 @@ pub(crate) async fn run(listener: TcpListener, takers: Takers) {
     token.run_until_cancelled(accepting).await;
 }
 
-impl Takers {
-    async fn deal(&self, mut stream: TcpStream) {
+impl Dispatcher {
+    async fn dispatch(&self, mut stream: TcpStream) {
         let mut first = [0];
-        match timeout(FIRST_BYTES_PATIENCE, peek(&mut stream, &mut first)).await {
+        match timeout(FIRST_BYTES_TIMEOUT, peek(&mut stream, &mut first)).await {
             Ok(Ok(1)) => {}
-            // It left, or a probe that only looks whether somebody listens.
+            // The peer disconnected, or is a health probe that only checks the port.
             _ => return,
         }
         let taken = match tune(&stream) {
-            Ok(()) if first[0] == MAGIC[0] => self.take_frames(stream).await,
-            // Full or closed: gRPC is flooded, or nobody serves it any more.
+            Ok(()) if first[0] == MAGIC[0] => self.serve_frames(stream).await,
+            // The queue is full if gRPC is overloaded, and closed if it has stopped.
             Ok(()) => self.grpc.try_send(Ok(stream)).map_err(io::Error::other),
             Err(error) => Err(error),
         };
         if let Err(error) = taken {
-            debug!(%error, "connection refused");
+            debug!(%error, "connection rejected");
         }
     }
 
-    async fn take_frames(&self, mut stream: TcpStream) -> io::Result<()> {
+    async fn serve_frames(&self, mut stream: TcpStream) -> io::Result<()> {
         let mut hello = [0; HELLO_BYTES];
-        timeout(FIRST_BYTES_PATIENCE, stream.read_exact(&mut hello)).await??;
+        timeout(FIRST_BYTES_TIMEOUT, stream.read_exact(&mut hello)).await??;
         let hello = Hello::from_bytes(hello).map_err(io::Error::other)?;
         let (process, current) = (Arc::clone(&self.process), Arc::clone(&self.current));
         self.process.threads.spawn(hello, stream, |stream| frames::serve(process, current, stream))
@@ -87,37 +87,37 @@ mod tests {
     use super::*;
     use crate::hostile::serving;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
     #[tokio::test]
-    async fn the_first_bytes_tell_where_a_connection_goes() {
+    async fn first_byte_selects_the_protocol() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let address = listener.local_addr().expect("bound");
-        let (life, current) = serving();
-        let process = Arc::clone(&life.process);
+        let (server, current) = serving();
+        let process = Arc::clone(&server.process);
         let (grpc, mut accepted) = mpsc::channel(1);
-        let takers = Takers { process: Arc::clone(&process), current, grpc };
-        tokio::spawn(run(listener, takers));
+        let dispatcher = Dispatcher { process: Arc::clone(&process), current, grpc };
+        tokio::spawn(run(listener, dispatcher));
 
         let mut http = TcpStream::connect(address).await.expect("connect");
         http.write_all(b"PRI * HTTP/2.0").await.expect("send");
-        let taken = timeout(PATIENCE, accepted.recv()).await.expect("in time");
+        let taken = timeout(TEST_TIMEOUT, accepted.recv()).await.expect("timed out");
         let mut first = [0; 3];
         let mut taken = taken.expect("open").expect("a connection");
-        taken.read_exact(&mut first).await.expect("nothing of it was taken");
+        taken.read_exact(&mut first).await.expect("peeking consumes no bytes");
         assert_eq!(&first, b"PRI");
 
-        let mut stranger = TcpStream::connect(address).await.expect("connect");
-        stranger.write_all(b"DOWNPOU9 quite another").await.expect("send");
-        let end = timeout(PATIENCE, stranger.read(&mut first)).await.expect("in time");
+        let mut other_version = TcpStream::connect(address).await.expect("connect");
+        other_version.write_all(b"DOWNPOU9 quite another").await.expect("send");
+        let end = timeout(TEST_TIMEOUT, other_version.read(&mut first)).await.expect("timed out");
         assert!(matches!(end, Ok(0) | Err(_)), "{end:?}");
 
         let mut framed = TcpStream::connect(address).await.expect("connect");
         framed.write_all(&Hello { session: 7, lane: 1 }.to_bytes()).await.expect("send");
         framed.write_all(&[0xff; 16]).await.expect("send");
-        // What follows the hello is no frame, and that is what the answer is about.
+        // The bytes after the hello are not a valid frame, so the server reports a frame error.
         let mut answer = Vec::new();
-        _ = timeout(PATIENCE, framed.read_to_end(&mut answer)).await.expect("in time");
+        _ = timeout(TEST_TIMEOUT, framed.read_to_end(&mut answer)).await.expect("timed out");
         assert!(answer.windows(11).any(|bytes| bytes == b"frame.kind:"), "{answer:?}");
         process.shutdown.token().cancel();
     }

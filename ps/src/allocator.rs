@@ -1,8 +1,11 @@
-//! Where the server's memory comes from, but for the slabs of rows ([`crate::pool`]).
+//! The server's global allocator. Row slabs come from [`crate::pool`] instead.
 //!
-//! A push makes some small pieces for each of its shards, many at once, and frees them when the backups have them. The system's allocator keeps seven of a size at hand
-//! and goes a long way for the others: a fifth of the processor time of pushes that name few rows of many shards (docs/performance.md). mimalloc does not, but keeps freed
-//! buffers of megabytes for a while, and a memory limit counts those. So small pieces are mimalloc's, and large ones the system's.
+//! A push makes several small allocations per shard, many at once, and frees them when the backups
+//! have the records. The system allocator caches only seven blocks per size and takes a slow path
+//! for the rest, which costs a fifth of the CPU time of pushes that touch few rows on many shards
+//! (docs/performance.md). mimalloc avoids that, but retains freed multi-megabyte buffers for a
+//! while, and they count toward the memory limit. Small allocations therefore use mimalloc, and
+//! large ones use the system allocator.
 
 #![allow(unsafe_code)]
 
@@ -10,47 +13,51 @@ use std::alloc::{GlobalAlloc, Layout, System};
 
 use mimalloc::MiMalloc;
 
-/// Largest piece that counts as small. Buffers for the network are larger, and what is made for each shard is smaller.
+/// Largest allocation that counts as small, in bytes. Network buffers are larger, and per-shard
+/// allocations are smaller.
 const SMALL_BYTES: usize = 32 << 10;
 
-/// See the module.
+/// An allocator that uses mimalloc for small allocations and the system allocator for large ones.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Allocator;
 
-/// Whose pieces of this size are.
+/// Returns the allocator responsible for allocations of this size.
 #[inline]
-fn source(bytes: usize) -> &'static dyn GlobalAlloc {
+fn backend(bytes: usize) -> &'static dyn GlobalAlloc {
     if bytes <= SMALL_BYTES { &MiMalloc } else { &System }
 }
 
-// SAFETY: both are allocators, and a piece goes back to the one that it came from: its size says which.
+// SAFETY: both backends are valid allocators, and each block is returned to the one that allocated
+// it, which its size determines.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: as the caller promises.
-        unsafe { source(layout.size()).alloc(layout) }
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
+        unsafe { backend(layout.size()).alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: as the caller promises.
-        unsafe { source(layout.size()).alloc_zeroed(layout) }
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
+        unsafe { backend(layout.size()).alloc_zeroed(layout) }
     }
 
-    unsafe fn dealloc(&self, piece: *mut u8, layout: Layout) {
-        // SAFETY: as the caller promises.
-        unsafe { source(layout.size()).dealloc(piece, layout) }
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
+        unsafe { backend(layout.size()).dealloc(block, layout) }
     }
 
-    unsafe fn realloc(&self, piece: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
         if (layout.size() <= SMALL_BYTES) == (bytes <= SMALL_BYTES) {
-            // SAFETY: as the caller promises.
-            return unsafe { source(bytes).realloc(piece, layout, bytes) };
+            // SAFETY: the caller upholds the `GlobalAlloc` contract, and both sizes use the same
+            // backend.
+            return unsafe { backend(bytes).realloc(block, layout, bytes) };
         }
-        // SAFETY: as the caller promises, `bytes` makes a layout with this alignment; both pieces have the bytes that are copied.
+        // SAFETY: the caller guarantees that `bytes` forms a valid layout with this alignment. Both
+        // blocks are at least as large as the copied range.
         unsafe {
             let new = self.alloc(Layout::from_size_align_unchecked(bytes, layout.align()));
             if !new.is_null() {
-                new.copy_from_nonoverlapping(piece, layout.size().min(bytes));
-                self.dealloc(piece, layout);
+                new.copy_from_nonoverlapping(block, layout.size().min(bytes));
+                self.dealloc(block, layout);
             }
             new
         }
@@ -62,22 +69,22 @@ mod tests {
     use super::*;
 
     #[test]
-    #[cfg_attr(miri, ignore = "it calls C")]
-    fn a_piece_keeps_what_is_in_it_while_it_grows_and_shrinks_across_the_bound() {
+    #[cfg_attr(miri, ignore = "calls C code")]
+    fn realloc_preserves_contents_across_the_size_threshold() {
         let sizes = [1, 100, SMALL_BYTES, SMALL_BYTES + 1, 1 << 20, 3 << 20, SMALL_BYTES + 1, 7];
         for align in [1, 64, 4096] {
-            let layout = |bytes| Layout::from_size_align(bytes, align).expect("small enough");
-            // SAFETY: each piece is used with its own layout and freed once.
+            let layout = |bytes| Layout::from_size_align(bytes, align).expect("a valid layout");
+            // SAFETY: each block is used with its own layout and freed once.
             unsafe {
-                let mut piece = Allocator.alloc_zeroed(layout(sizes[0]));
+                let mut block = Allocator.alloc_zeroed(layout(sizes[0]));
                 for pair in sizes.windows(2) {
-                    assert!(!piece.is_null() && piece.addr().is_multiple_of(align));
-                    piece.write(pair[0] as u8);
-                    piece.add(pair[0].min(pair[1]) - 1).write(9);
-                    piece = Allocator.realloc(piece, layout(pair[0]), pair[1]);
-                    assert_eq!(piece.add(pair[0].min(pair[1]) - 1).read(), 9);
+                    assert!(!block.is_null() && block.addr().is_multiple_of(align));
+                    block.write(pair[0] as u8);
+                    block.add(pair[0].min(pair[1]) - 1).write(9);
+                    block = Allocator.realloc(block, layout(pair[0]), pair[1]);
+                    assert_eq!(block.add(pair[0].min(pair[1]) - 1).read(), 9);
                 }
-                Allocator.dealloc(piece, layout(sizes[sizes.len() - 1]));
+                Allocator.dealloc(block, layout(sizes[sizes.len() - 1]));
             }
         }
     }

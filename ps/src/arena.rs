@@ -1,164 +1,172 @@
-//! Rows of one width that never move.
+//! An arena of fixed-width rows with stable addresses.
 
 mod batch;
 
 use downpour_core::id::Lsn;
 use downpour_core::prefetch::{Prefetcher, prefetch, prefetch_near};
 
-pub(crate) use batch::{Batch, Borrowed};
+pub(crate) use batch::{ArenaRef, Batch};
 
 use crate::pool::{self, LARGE_BYTES, MEDIUM_BYTES, PAGE_BYTES, Slab};
 
-/// Words of a row's header: key and LSN, low word first.
+/// Number of words in a row header: the key and the LSN, each with the low word first.
 pub(crate) const HEADER_WORDS: usize = 4;
 
 const WORD_BYTES: usize = size_of::<u32>();
 
-/// Rows with a header and a fixed number of floats each, in slabs that grow with the table: growing copies nothing.
+/// Stores rows, each a header and a fixed number of floats, in slabs. Growing adds a slab and never
+/// copies rows.
 ///
-/// A row's floats follow its header, so both lie in one page of memory: on a virtual machine finding a page takes longer than reading from it. The number of a
-/// row names its slab and its place there; numbers rise with age, but not one by one.
+/// A row's floats directly follow its header so that both share a memory page, because on a virtual
+/// machine a TLB miss costs more than the read itself. A row number encodes the slab and the offset
+/// within it. Numbers increase in allocation order but are not contiguous.
 #[derive(Debug)]
 pub(crate) struct Arena {
     width: usize,
-    slabs: Vec<Rows>,
-    /// Low bits of a row's number: its place in its slab.
-    place_bits: u32,
+    slabs: Vec<RowSlab>,
+    /// Number of low bits of a row number that hold the offset within the slab.
+    offset_bits: u32,
     len: usize,
 }
 
 /// A slab of rows.
 #[derive(Debug)]
-struct Rows {
+struct RowSlab {
     slab: Slab,
     len: usize,
     capacity: usize,
 }
 
 impl Arena {
-    /// For rows of `width` floats.
+    /// Creates an arena for rows of `width` floats.
     pub(crate) fn new(width: usize) -> Self {
         let capacity = capacity(slab_bytes(usize::MAX, width), width);
-        Arena { width, slabs: Vec::new(), place_bits: capacity.next_power_of_two().ilog2(), len: 0 }
+        Arena {
+            width,
+            slabs: Vec::new(),
+            offset_bits: capacity.next_power_of_two().ilog2(),
+            len: 0,
+        }
     }
 
-    /// Floats of a row.
+    /// Returns the number of floats per row.
     pub(crate) fn width(&self) -> usize {
         self.width
     }
 
-    /// Bytes of a row with its header.
+    /// Returns the size of a row including its header, in bytes.
     pub(crate) fn row_bytes(&self) -> usize {
         self.stride() * WORD_BYTES
     }
 
-    /// Rows so far.
+    /// Returns the number of rows.
     pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    /// Bytes of the slabs so far.
+    /// Returns the total size of the slabs, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.slabs.iter().map(|rows| rows.slab.bytes()).sum()
     }
 
-    /// Adds a row and returns its number. What it holds is arbitrary.
+    /// Adds a row with arbitrary contents and returns its number.
     ///
     /// # Panics
-    /// When the numbers are used up: at about 2^32 rows.
+    /// Panics when the row numbers are exhausted, at about 2^32 rows.
     pub(crate) fn push(&mut self) -> u32 {
         if self.slabs.last().is_none_or(|rows| rows.len == rows.capacity) {
             let slab = Slab::new(slab_bytes(self.slabs.len(), self.width));
             let capacity = capacity(slab.bytes(), self.width);
-            self.slabs.push(Rows { slab, len: 0, capacity });
+            self.slabs.push(RowSlab { slab, len: 0, capacity });
         }
         let last = self.slabs.len() - 1;
         let rows = &mut self.slabs[last];
-        let row = last << self.place_bits | rows.len;
+        let row = last << self.offset_bits | rows.len;
         rows.len += 1;
         self.len += 1;
-        // The highest number is left out: an index uses it for "none".
+        // The highest number is reserved, because the index uses it for "none".
         u32::try_from(row)
             .ok()
             .filter(|&row| row < u32::MAX)
-            .expect("a shard's table has fewer rows")
+            .expect("a table has fewer than 2^32 rows per shard")
     }
 
-    /// Numbers of all rows, by age.
+    /// Iterates over all row numbers in allocation order.
     pub(crate) fn numbers(&self) -> impl Iterator<Item = u32> + '_ {
         self.numbers_from(0)
     }
 
-    /// Numbers of the rows from this one on, by age.
+    /// Iterates over the row numbers from `first` onward, in allocation order.
     pub(crate) fn numbers_from(&self, first: u32) -> impl Iterator<Item = u32> + '_ {
-        let (first_slab, first_place) = split(first, self.place_bits);
+        let (first_slab, first_offset) = split(first, self.offset_bits);
         let slabs = self.slabs.iter().enumerate().skip(first_slab);
-        let places = slabs.flat_map(move |(slab, rows)| {
-            let first = if slab == first_slab { first_place } else { 0 };
-            (first..rows.len).map(move |place| (slab, place))
+        let offsets = slabs.flat_map(move |(slab, rows)| {
+            let first = if slab == first_slab { first_offset } else { 0 };
+            (first..rows.len).map(move |offset| (slab, offset))
         });
-        places.map(|(slab, place)| (slab << self.place_bits | place) as u32)
+        offsets.map(|(slab, offset)| (slab << self.offset_bits | offset) as u32)
     }
 
-    /// A number above those of all rows, and not above that of the next one.
+    /// Returns a number greater than every existing row number and no greater than the next one.
     pub(crate) fn end(&self) -> u32 {
         let last = self.slabs.len().saturating_sub(1);
         let len = self.slabs.last().map_or(0, |rows| rows.len);
-        ((last << self.place_bits) + len) as u32
+        ((last << self.offset_bits) + len) as u32
     }
 
-    /// The key of a row.
+    /// Returns the key of a row.
     #[inline]
     pub(crate) fn key(&self, row: u32) -> u64 {
         key_of(self.header(row))
     }
 
-    /// The header of a row.
+    /// Returns the header of a row.
     #[inline]
     pub(crate) fn header(&self, row: u32) -> &[u32] {
         &self.words(row)[..HEADER_WORDS]
     }
 
-    /// The floats of a row.
+    /// Returns the floats of a row.
     #[inline]
     pub(crate) fn floats(&self, row: u32) -> &[f32] {
         bytemuck::cast_slice(&self.words(row)[HEADER_WORDS..])
     }
 
-    /// Header and floats of a row, to change them.
+    /// Returns the header and the floats of a row, mutably.
     #[inline]
     pub(crate) fn row_mut(&mut self, row: u32) -> (&mut [u32], &mut [f32]) {
-        let ((slab, place), stride) = (split(row, self.place_bits), self.stride());
-        let words = &mut self.slabs[slab].slab.words_mut()[place * stride..][..stride];
+        let ((slab, offset), stride) = (split(row, self.offset_bits), self.stride());
+        let words = &mut self.slabs[slab].slab.words_mut()[offset * stride..][..stride];
         let (header, floats) = words.split_at_mut(HEADER_WORDS);
         (header, bytemuck::cast_slice_mut(floats))
     }
 
-    /// Asks for the header of a row.
+    /// Prefetches the header of a row.
     #[inline]
     pub(crate) fn prefetch_header(&self, row: u32) {
         prefetch(self.header(row).as_ptr());
     }
 
-    /// Asks for the header and the first `floats` of a row.
+    /// Prefetches the header and the first `floats` floats of a row.
     #[inline(always)]
     pub(crate) fn prefetch_row(&self, row: u32, floats: usize) {
         Prefetcher::best().range(self.words(row).as_ptr(), HEADER_WORDS + floats);
     }
 
-    /// Asks for the memory of so many new rows, as far as there is a slab for them.
+    /// Prefetches the memory for the next `count` new rows, up to the end of the last slab.
     #[inline]
     pub(crate) fn prefetch_new(&self, count: usize) {
-        if let Some(Rows { slab, len, capacity }) = self.slabs.last().filter(|_| count > 0) {
+        if let Some(RowSlab { slab, len, capacity }) = self.slabs.last().filter(|_| count > 0) {
             let free = &slab.words()[len * self.stride()..];
             Prefetcher::best().range(free.as_ptr(), count.min(capacity - len) * self.stride());
         }
     }
 
-    /// Asks for what tells where a row is; for a number that no row has, where a new one would be.
+    /// Prefetches the slab descriptor of a row, or that of the last slab if the number is out of
+    /// range.
     #[inline(always)]
     pub(crate) fn prefetch_slab(&self, row: u32) {
-        let (slab, _) = split(row, self.place_bits);
+        let (slab, _) = split(row, self.offset_bits);
         prefetch_near(
             self.slabs.as_ptr().wrapping_add(slab.min(self.slabs.len().saturating_sub(1))),
         );
@@ -166,22 +174,22 @@ impl Arena {
 
     #[inline]
     fn words(&self, row: u32) -> &[u32] {
-        let (slab, place) = split(row, self.place_bits);
-        &self.slabs[slab].slab.words()[place * self.stride()..][..self.stride()]
+        let (slab, offset) = split(row, self.offset_bits);
+        &self.slabs[slab].slab.words()[offset * self.stride()..][..self.stride()]
     }
 
-    /// Words of a row with its header.
+    /// Returns the size of a row including its header, in words.
     #[inline]
     fn stride(&self) -> usize {
         HEADER_WORDS + self.width
     }
 }
 
-/// Slab of a row, and its place there.
+/// Splits a row number into its slab index and its offset within the slab.
 #[inline]
-fn split(row: u32, place_bits: u32) -> (usize, usize) {
+fn split(row: u32, offset_bits: u32) -> (usize, usize) {
     let row = row as usize;
-    (row >> place_bits, row & ((1 << place_bits) - 1))
+    (row >> offset_bits, row & ((1 << offset_bits) - 1))
 }
 
 #[inline]
@@ -205,8 +213,9 @@ fn put_u64(words: &mut [u32], value: u64) {
     words[..2].copy_from_slice(&[value as u32, (value >> 32) as u32]);
 }
 
-/// Bytes of slab number `at` for rows of `width` floats: eight pages, then as much again in each of some medium ones, then large ones. Rows that are
-/// large themselves come by eight or more, so that little of a slab is left over.
+/// Returns the size in bytes of slab number `at` for rows of `width` floats. The first eight slabs
+/// are single pages, the next seven are medium, and the rest are large. A slab always holds at
+/// least eight rows, so that wide rows waste little space.
 fn slab_bytes(at: usize, width: usize) -> usize {
     let row = (HEADER_WORDS + width) * WORD_BYTES;
     let bytes = match at {
@@ -217,7 +226,7 @@ fn slab_bytes(at: usize, width: usize) -> usize {
     pool::slab_bytes(bytes.max(8 * row))
 }
 
-/// Rows of `width` floats that fit into a slab.
+/// Returns how many rows of `width` floats fit into a slab of `bytes`.
 fn capacity(bytes: usize, width: usize) -> usize {
     bytes / WORD_BYTES / (HEADER_WORDS + width)
 }
@@ -227,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_keep_what_was_written_while_the_arena_grows() {
+    fn rows_keep_their_contents_as_the_arena_grows() {
         for (width, count) in [(1, 100_000), (16, 20_000), (17, 20_000), (5000, 100), (100_000, 20)]
         {
             let mut arena = Arena::new(width);
@@ -261,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_table_costs_pages_and_a_large_one_little_beside_its_rows() {
+    fn memory_overhead_is_low_for_small_and_large_tables() {
         let mut arena = Arena::new(16);
         arena.push();
         assert_eq!(arena.bytes(), PAGE_BYTES);

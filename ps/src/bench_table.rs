@@ -1,10 +1,13 @@
-//! `downpour-ps bench-table`: the table alone, without a network.
+//! `downpour-ps bench-table`: benchmarks the embedding table in isolation, without a network.
 //!
-//! Follow one run: for each variant this program starts itself once more, so that what one leaves behind is not counted for the next. The child
-//! [fills](workload::fill) a store of 64 shards and watches memory and pauses, then pulls and pushes the same batches from the store and from a
-//! [flat array](floor::Floor) in turn, and prints its numbers as JSON; the parent prints them all.
+//! The program runs each variant in a child process, so that one variant's leftover memory does not
+//! affect the next. The child [fills](workload::fill) a store of 64 shards while measuring memory
+//! and pauses. It then alternates between the store and a [flat array](floor::Baseline), pulling
+//! and pushing the same batches, and prints the results as JSON. The parent prints the combined
+//! report.
 //!
-//! Rates are per second of *CPU time of the thread*: other processes on the machine disturb them less.
+//! Rates are per second of *thread CPU time*, which is less sensitive to other processes on the
+//! machine.
 
 mod floor;
 mod report;
@@ -17,63 +20,62 @@ use anyhow::{Context as _, bail};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, ValueEnum};
 use downpour_core::optimizer::{Adagrad, OptimizerSpec, Sgd};
 
-use report::{Measured, Report};
+use report::{Measurement, Report};
 
-/// Measure the table of a parameter server alone, without a network
+/// Benchmark the parameter server's embedding table in isolation, without a network
 #[derive(Clone, Debug, Parser)]
 #[command(
     name = "downpour-ps bench-table",
     after_long_help = "\
 Examples:
-  downpour-ps bench-table                                   the table that servers use, beside the floor
-  downpour-ps bench-table --dim 64 --variant all            every store that was tried
-  downpour-ps bench-table --rows 50000000 --repeats 1       memory and pauses of a large table
+  downpour-ps bench-table                                   compare the production table with the baseline
+  downpour-ps bench-table --dim 64 --variant all            compare all store implementations
+  downpour-ps bench-table --rows 50000000 --repeats 1       measure memory and pauses of a large table
   downpour-ps bench-table -o json | jq .variants[0].lookup_share
-
-Fields of the JSON:
-  gather_rows_s, scatter_rows_s   the floor, per core: rows of a flat array, places known, prefetched, copied out; or updated in place
-  lookups_s, updates_s            the store, per core; each rate is {median, min, max} over the repeats
-  lookup_share, update_share      of the floor in the same run (medians)
-  row_overhead_bytes              resident memory of the filled store per row, without the floats of the row
-  pause_max_ms, pause_p999_ms     of pushing 256 new keys to one shard while the store grew from nothing to --rows: wall clock
-  pause_max_cpu_ms                the longest of them in CPU time: without the time that other processes had the core
-  insert_ns                       CPU time to create a row, mean"
+JSON fields:
+  gather_rows_s, scatter_rows_s   baseline throughput per core: prefetched reads and in-place updates of a flat array
+  lookups_s, updates_s            store throughput per core; each rate is {median, min, max} over the repeats
+  lookup_share, update_share      store throughput as a fraction of the baseline in the same run (medians)
+  row_overhead_bytes              resident memory per row of the filled store, excluding the row's floats
+  pause_max_ms, pause_p999_ms     wall-clock latency of pushing 256 new keys to one shard while the store grows to --rows
+  pause_max_cpu_ms                the longest such push in CPU time, which excludes time used by other processes
+  insert_ns                       mean CPU time to create a row"
 )]
 pub(crate) struct Args {
-    /// Rows in the store
+    /// Number of rows in the store
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(1000..))]
     rows: u32,
-    /// Floats of a row
+    /// Number of floats per row
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     dim: u32,
-    /// What a push applies
+    /// Optimizer that pushes apply
     #[arg(long, value_enum, default_value_t = Optimizer::Sgd)]
     optimizer: Optimizer,
-    /// Different keys of a batch, split over 64 shards
+    /// Number of distinct keys per batch, split across 64 shards
     #[arg(long, default_value_t = 10_256, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     batch: u32,
-    /// Batches of a repeat
+    /// Number of batches per repeat
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     batches: u32,
-    /// Which keys are hot
+    /// Key distribution
     #[arg(long, value_enum, default_value_t = Ids::Uniform)]
     ids: Ids,
-    /// Threads that share the store
+    /// Number of threads that share the store
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     threads: u32,
-    /// Measurements that the median is taken of
+    /// Number of measurements to take the median of
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     repeats: u32,
-    /// Of the batches
+    /// Random seed for generating batches
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Which store
+    /// Store implementation to measure
     #[arg(long, value_enum, default_value_t = Variant::Winner)]
     variant: Variant,
-    /// Format of what is printed
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Table)]
     output: Output,
-    /// Measure here and print one variant as JSON: what the program calls itself with
+    /// Measure one variant in this process and print JSON (used internally)
     #[arg(long, hide = true)]
     child: bool,
 }
@@ -86,9 +88,9 @@ enum Optimizer {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Ids {
-    /// All alike: the hardest for caches
+    /// All keys are equally likely (the worst case for caches)
     Uniform,
-    /// The id of rank r about as often as 1/r
+    /// The key of rank r has a frequency proportional to about 1/r
     Zipf,
 }
 
@@ -100,19 +102,19 @@ enum Output {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Variant {
-    /// Every one below
+    /// All of the variants below
     All,
     /// `DashMap<u64, Box<[f32]>>`
     Dashmap,
-    /// hashbrown over an arena of rows with their header inline, in slabs of the allocator
+    /// hashbrown over an arena of rows with inline headers, in slabs from the global allocator
     Hashbrown,
-    /// The same, with prefetch in batches
+    /// Like hashbrown, with batched prefetching
     HashbrownPrefetch,
-    /// hashbrown over the arena that servers use, with prefetch in batches
+    /// hashbrown over the production arena, with batched prefetching
     HashbrownPool,
-    /// The table that servers use, without huge pages
+    /// The production table, without huge pages
     WinnerSmallPages,
-    /// The table that servers use
+    /// The production table
     Winner,
 }
 
@@ -140,7 +142,7 @@ impl Args {
     }
 }
 
-/// Runs the subcommand with the arguments of the process after its name.
+/// Runs the subcommand. `arguments` are the process arguments that follow the subcommand's name.
 #[must_use]
 pub fn main(arguments: impl Iterator<Item = std::ffi::OsString>) -> ExitCode {
     let name = std::ffi::OsString::from("downpour-ps bench-table");
@@ -158,7 +160,10 @@ pub fn main(arguments: impl Iterator<Item = std::ffi::OsString>) -> ExitCode {
 
 fn run(args: &Args) -> anyhow::Result<()> {
     if args.batch > args.rows / 2 {
-        bail!("a batch of {} different keys needs twice as many rows", args.batch);
+        bail!(
+            "--batch {} needs at least twice as many rows; raise --rows or lower --batch",
+            args.batch
+        );
     }
     if args.child {
         println!("{}", serde_json::to_string(&workload::measure(args)?)?);
@@ -173,9 +178,9 @@ fn run(args: &Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn measure_in_child(args: &Args, variant: Variant) -> anyhow::Result<Measured> {
+fn measure_in_child(args: &Args, variant: Variant) -> anyhow::Result<Measurement> {
     eprintln!("bench-table: {} ...", variant.name());
-    let own = std::env::current_exe().context("find this program")?;
+    let executable = std::env::current_exe().context("cannot find the current executable")?;
     let numbers = [
         ("--rows", u64::from(args.rows)),
         ("--dim", args.dim.into()),
@@ -185,16 +190,20 @@ fn measure_in_child(args: &Args, variant: Variant) -> anyhow::Result<Measured> {
         ("--repeats", args.repeats.into()),
         ("--seed", args.seed),
     ];
-    let mut child = Command::new(own);
+    let mut child = Command::new(executable);
     child.args(["bench-table", "--child", "--variant", &variant.name()]);
     child.args(["--optimizer", if args.optimizer == Optimizer::Sgd { "sgd" } else { "adagrad" }]);
     child.args(["--ids", if args.ids == Ids::Uniform { "uniform" } else { "zipf" }]);
     for (flag, number) in numbers {
         child.arg(flag).arg(number.to_string());
     }
-    let output = child.stderr(Stdio::inherit()).output().context("start this program again")?;
+    let output = child
+        .stderr(Stdio::inherit())
+        .output()
+        .context("cannot start the benchmark child process")?;
     if !output.status.success() {
         bail!("{}: {}", variant.name(), output.status);
     }
-    serde_json::from_slice(&output.stdout).context("read what the child printed")
+    serde_json::from_slice(&output.stdout)
+        .context("cannot parse the output of the benchmark child process")
 }

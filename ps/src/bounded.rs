@@ -1,5 +1,7 @@
-//! The services `Shard` and `Replica`, with a bound on what decoding a request allocates: two bytes on the wire can become a struct of a hundred, so a
-//! request's messages are counted in its bytes before they are decoded.
+//! Limits the memory allocated when decoding `Shard` and `Replica` requests.
+//!
+//! Two bytes on the wire can decode to a struct of a hundred bytes, so nested messages are counted
+//! before a request is decoded.
 
 use std::convert::Infallible;
 
@@ -20,19 +22,20 @@ use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 use crate::replica;
 use crate::service::Service;
 
-/// Messages inside the parts of one request: decoded, they need about as much as the largest message.
+/// Maximum number of nested messages in one request. Decoded, they take about as much memory as the
+/// largest allowed message.
 const ITEMS_MAX: usize = 1 << 19;
 
-/// Where a request has lists of messages.
+/// Describes the repeated message fields of a request type.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Lists {
-    /// Number of the field of parts.
+    /// Field number of the request's parts.
     parts: u32,
-    /// In a part.
+    /// Message fields within a part.
     items: &'static [List],
 }
 
-/// A field that is a list of messages, and those inside them.
+/// A message field and the message fields nested in it.
 #[derive(Clone, Copy, Debug)]
 struct List {
     field: u32,
@@ -45,7 +48,7 @@ const fn list(field: u32, inside: &'static [List]) -> List {
 
 pub(crate) const PULL: Lists = Lists { parts: 3, items: &[list(3, &[]), list(4, &[])] };
 pub(crate) const PUSH: Lists = Lists { parts: 7, items: &[list(4, &[])] };
-/// Records; in them pushes with their updates, modes of variables, and the steps at the end of a round.
+/// Records, including push updates, per-variable modes and end-of-round steps.
 pub(crate) const REPLICATE: Lists = Lists { parts: 3, items: &[list(5, RECORD)] };
 const RECORD: &[List] = &[
     list(3, &[list(5, &[])]),
@@ -54,21 +57,22 @@ const RECORD: &[List] = &[
     list(73, &[list(2, &[])]),
 ];
 
-/// A piece of a copy: what is small (variables, epochs, and seats, modes and who left), cells with their refusals, or what a session contributed to a round.
-const COPY: Lists = Lists {
+/// A snapshot chunk: metadata (variables, epochs and the clock table), sessions with their
+/// rejections, or a session's contributions.
+const INSTALL_SNAPSHOT: Lists = Lists {
     parts: 2,
     items: &[
-        list(1, &[list(4, &[]), list(5, &[]), list(70, BOARD)]),
+        list(1, &[list(4, &[]), list(5, &[]), list(70, CLOCK_TABLE)]),
         list(2, &[list(1, &[list(4, &[])])]),
         list(70, &[list(3, &[])]),
     ],
 };
-const BOARD: &[List] = &[list(1, &[]), list(4, &[list(2, &[list(3, &[])])]), list(110, &[])];
+const CLOCK_TABLE: &[List] = &[list(1, &[]), list(4, &[list(2, &[list(3, &[])])]), list(110, &[])];
 
 /// Decodes a request that arrived as a frame.
 ///
 /// # Errors
-/// It is no such message, or has more in it than a request may.
+/// Fails if the message is malformed or exceeds the limits.
 pub(crate) fn decode<T: Message + Default>(lists: Lists, request: Bytes) -> Result<T, Status> {
     lists.check(&request)?;
     T::decode(request).map_err(|error| Status::invalid_argument(error.to_string()))
@@ -76,9 +80,9 @@ pub(crate) fn decode<T: Message + Default>(lists: Lists, request: Bytes) -> Resu
 
 impl Lists {
     /// # Errors
-    /// The request has more parts than a job can have shards, or too much in them.
+    /// Fails if the request has more parts than a job can have shards, or too many nested messages.
     fn check(self, request: &[u8]) -> Result<(), Invalid> {
-        // An element takes two bytes at least: there cannot be too many.
+        // Each element takes at least two bytes, so a short request cannot exceed the limits.
         if request.len() < 2 * SHARDS_MAX as usize {
             return Ok(());
         }
@@ -89,18 +93,19 @@ impl Lists {
                 count(part, self.items, &mut items);
             }
         });
-        let too_many = |what, max| Invalid::new("parts", format!("have more than {max} {what}"));
+        let too_many =
+            |what, max| Invalid::new("parts", format!("exceeds the limit of {max} {what}"));
         if parts > SHARDS_MAX as usize {
             return Err(too_many("elements", SHARDS_MAX as usize));
         }
         if items > ITEMS_MAX {
-            return Err(too_many("messages in all", ITEMS_MAX));
+            return Err(too_many("nested messages", ITEMS_MAX));
         }
         Ok(())
     }
 }
 
-/// Adds the messages of these lists.
+/// Adds the number of nested messages that match `lists` to `items`.
 fn count(message: &[u8], lists: &[List], items: &mut usize) {
     for_each_list(message, |field, element| {
         if let Some(list) = lists.iter().find(|list| list.field == field) {
@@ -112,10 +117,10 @@ fn count(message: &[u8], lists: &[List], items: &mut usize) {
     });
 }
 
-/// Calls `each` with the number and the bytes of every field of a message that has a length. Ends where the message is malformed: decoding
-/// gets no further and says what is wrong.
+/// Calls `each` with the number and contents of every length-delimited field. Stops at malformed
+/// data, where decoding will also stop and report the error.
 fn for_each_list(mut message: &[u8], mut each: impl FnMut(u32, &[u8])) {
-    // An error at each end would be allocated.
+    // Check for the end first, because `decode_key` would allocate an error there.
     while !message.is_empty()
         && let Ok((field, wire_type)) = decode_key(&mut message)
     {
@@ -130,14 +135,14 @@ fn for_each_list(mut message: &[u8], mut each: impl FnMut(u32, &[u8])) {
     }
 }
 
-/// Protobuf, counted before it is decoded.
+/// A protobuf codec that checks the limits before decoding.
 #[derive(Clone, Debug)]
-struct Counted<T, U> {
+struct LimitedCodec<T, U> {
     lists: Lists,
     codec: ProstCodec<T, U>,
 }
 
-impl<T, U> Codec for Counted<T, U>
+impl<T, U> Codec for LimitedCodec<T, U>
 where
     T: Message + 'static,
     U: Message + Default + 'static,
@@ -145,58 +150,58 @@ where
     type Encode = T;
     type Decode = U;
     type Encoder = ProstEncoder<T>;
-    type Decoder = CountedDecoder<U>;
+    type Decoder = LimitedDecoder<U>;
 
     fn encoder(&mut self) -> Self::Encoder {
         self.codec.encoder()
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        CountedDecoder { lists: self.lists, decoder: self.codec.decoder() }
+        LimitedDecoder { lists: self.lists, decoder: self.codec.decoder() }
     }
 }
 
 #[derive(Debug)]
-struct CountedDecoder<U> {
+struct LimitedDecoder<U> {
     lists: Lists,
     decoder: ProstDecoder<U>,
 }
 
-impl<U: Message + Default> Decoder for CountedDecoder<U> {
+impl<U: Message + Default> Decoder for LimitedDecoder<U> {
     type Item = U;
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        // The buffer is one piece.
+        // The buffer is contiguous.
         self.lists.check(buffer.chunk())?;
         self.decoder.decode(buffer)
     }
 }
 
-fn grpc<T, U>(lists: Lists) -> Grpc<Counted<T, U>>
+fn grpc<T, U>(lists: Lists) -> Grpc<LimitedCodec<T, U>>
 where
     T: Message + 'static,
     U: Message + Default + 'static,
 {
-    Grpc::new(Counted { lists, codec: ProstCodec::default() })
+    Grpc::new(LimitedCodec { lists, codec: ProstCodec::default() })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-/// Routes the methods of a service, as its generated server does, with those that have lists counted.
+/// Routes a service's methods like its generated server, but applies the decode limits.
 pub(crate) trait Methods: Clone + Send + Sync + 'static {
-    /// Of the service.
+    /// The gRPC service name.
     const NAME: &'static str;
 
-    fn answer<B>(self, request: http::Request<B>) -> Answering
+    fn route<B>(self, request: http::Request<B>) -> ResponseFuture
     where
         B: Body + Send + 'static,
         B::Error: Into<StdError> + Send + 'static;
 }
 
-type Answering = BoxFuture<http::Response<tonic::body::Body>, Infallible>;
+type ResponseFuture = BoxFuture<http::Response<tonic::body::Body>, Infallible>;
 
-/// A server of these methods.
+/// A gRPC server for a service with decode limits.
 #[derive(Clone, Debug)]
 pub(crate) struct BoundedServer<S>(pub(crate) S);
 
@@ -212,21 +217,21 @@ where
 {
     type Response = http::Response<tonic::body::Body>;
     type Error = Infallible;
-    type Future = Answering;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: http::Request<B>) -> Answering {
-        self.0.clone().answer(request)
+    fn call(&mut self, request: http::Request<B>) -> ResponseFuture {
+        self.0.clone().route(request)
     }
 }
 
 impl Methods for Service {
     const NAME: &'static str = shard_server::SERVICE_NAME;
 
-    fn answer<B>(self, request: http::Request<B>) -> Answering
+    fn route<B>(self, request: http::Request<B>) -> ResponseFuture
     where
         B: Body + Send + 'static,
         B::Error: Into<StdError> + Send + 'static,
@@ -238,7 +243,7 @@ impl Methods for Service {
             "/downpour.v1.Shard/Push" => {
                 Box::pin(async move { Ok(grpc(PUSH).streaming(self, request).await) })
             }
-            // It has no others, and says so.
+            // The generated server rejects unknown methods.
             _ => ShardServer::new(self).call(request),
         }
     }
@@ -247,16 +252,18 @@ impl Methods for Service {
 impl Methods for replica::Service {
     const NAME: &'static str = replica_server::SERVICE_NAME;
 
-    fn answer<B>(self, request: http::Request<B>) -> Answering
+    fn route<B>(self, request: http::Request<B>) -> ResponseFuture
     where
         B: Body + Send + 'static,
         B::Error: Into<StdError> + Send + 'static,
     {
         match request.uri().path() {
-            "/downpour.v1.Replica/Copy" => {
-                Box::pin(async move { Ok(grpc(COPY).client_streaming(self, request).await) })
+            "/downpour.v1.Replica/InstallSnapshot" => {
+                Box::pin(
+                    async move { Ok(grpc(INSTALL_SNAPSHOT).client_streaming(self, request).await) },
+                )
             }
-            // The requests of the others have no lists.
+            // The other methods' requests have no repeated fields.
             _ => {
                 ReplicaServer::new(self).max_encoding_message_size(MESSAGE_BYTES_MAX).call(request)
             }
@@ -264,19 +271,19 @@ impl Methods for replica::Service {
     }
 }
 
-impl ClientStreamingService<v1::CopyRequest> for replica::Service {
-    type Response = v1::CopyReply;
-    type Future = BoxFuture<Response<v1::CopyReply>, Status>;
+impl ClientStreamingService<v1::InstallSnapshotRequest> for replica::Service {
+    type Response = v1::InstallSnapshotResponse;
+    type Future = BoxFuture<Response<v1::InstallSnapshotResponse>, Status>;
 
-    fn call(&mut self, request: Request<Streaming<v1::CopyRequest>>) -> Self::Future {
+    fn call(&mut self, request: Request<Streaming<v1::InstallSnapshotRequest>>) -> Self::Future {
         let service = self.clone();
-        Box::pin(async move { service.copy(request).await })
+        Box::pin(async move { service.install_snapshot(request).await })
     }
 }
 
 impl UnaryService<v1::PullRequest> for Service {
-    type Response = v1::PullReply;
-    type Future = BoxFuture<Response<v1::PullReply>, Status>;
+    type Response = v1::PullResponse;
+    type Future = BoxFuture<Response<v1::PullResponse>, Status>;
 
     fn call(&mut self, request: Request<v1::PullRequest>) -> Self::Future {
         let service = self.clone();
@@ -285,7 +292,7 @@ impl UnaryService<v1::PullRequest> for Service {
 }
 
 impl StreamingService<v1::PushRequest> for Service {
-    type Response = v1::PushReply;
+    type Response = v1::PushResponse;
     type ResponseStream = <Service as Shard>::PushStream;
     type Future = BoxFuture<Response<Self::ResponseStream>, Status>;
 
@@ -324,23 +331,27 @@ mod tests {
         v1::ReplicateRequest { shards, ..Default::default() }.encode_to_vec()
     }
 
-    fn copied(pieces: usize, items: usize) -> Vec<u8> {
-        let variables = vec![v1::CutVariable::default(); items.saturating_sub(1)];
-        let small = v1::CutSmall { variables, ..Default::default() };
-        let piece = if items == 0 { None } else { Some(v1::cut_piece::Piece::Small(small)) };
-        let request = v1::CopyRequest { piece: Some(v1::CutPiece { piece }), ..Default::default() };
-        // The same field again: it is merged, and each time allocated.
-        request.encode_to_vec().repeat(pieces)
+    fn snapshot(chunks: usize, items: usize) -> Vec<u8> {
+        let variables = vec![v1::SnapshotVariable::default(); items.saturating_sub(1)];
+        let metadata = v1::SnapshotMetadata { variables, ..Default::default() };
+        let chunk =
+            if items == 0 { None } else { Some(v1::snapshot_chunk::Chunk::Metadata(metadata)) };
+        let request = v1::InstallSnapshotRequest {
+            chunk: Some(v1::SnapshotChunk { chunk }),
+            ..Default::default()
+        };
+        // A repeated occurrence of the field is merged, but allocates each time.
+        request.encode_to_vec().repeat(chunks)
     }
 
     #[test]
-    fn more_parts_than_shards_and_more_in_them_than_fits_are_refused_before_decoding() {
+    fn too_many_parts_or_items_are_rejected_before_decoding() {
         let (parts_max, half) = (SHARDS_MAX as usize, ITEMS_MAX / 2);
         for (lists, fits) in [
             (PULL, [pull(0, 0), pull(parts_max, 0), pull(1, half)]),
             (PUSH, [push(0, 0), push(parts_max, 0), push(2, half)]),
             (REPLICATE, [records(0, 0), records(parts_max, 0), records(2, half)]),
-            (COPY, [copied(0, 0), copied(1, 0), copied(1, 2 * half)]),
+            (INSTALL_SNAPSHOT, [snapshot(0, 0), snapshot(1, 0), snapshot(1, 2 * half)]),
         ] {
             assert!(fits.iter().all(|request| lists.check(request).is_ok()), "{lists:?}");
         }
@@ -348,11 +359,11 @@ mod tests {
             (PULL, [pull(parts_max + 1, 0), pull(1, half + 1)]),
             (PUSH, [push(parts_max + 1, 0), push(2, half + 1)]),
             (REPLICATE, [records(parts_max + 1, 0), records(2, half + 1)]),
-            (COPY, [copied(parts_max + 1, 0), copied(2, half + 1)]),
+            (INSTALL_SNAPSHOT, [snapshot(parts_max + 1, 0), snapshot(2, half + 1)]),
         ] {
             for request in many {
                 assert_eq!(lists.check(&request).map_err(|invalid| invalid.field), Err("parts"));
-                // A group in front, of a field that nobody knows, hides nothing.
+                // A leading group with an unknown field number must not hide the rest.
                 let hidden = [&[0x7b, 0x08, 0x01, 0x7c][..], &request].concat();
                 assert!(lists.check(&hidden).is_err(), "{lists:?}");
             }

@@ -1,4 +1,5 @@
-//! Checkpoints (docs/protocol.md 8): [`take`] writes the shards that this server leads, [`restore`] loads those that begin from one.
+//! Checkpoints (docs/protocol.md 8). [`take`] saves the shards for which this server is the
+//! primary, and [`restore`] loads shards from a checkpoint.
 
 pub(crate) mod restore;
 pub(crate) mod take;
@@ -8,10 +9,10 @@ use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_proto::threads;
 
-/// Opening a place looks at the disk, or reads certificates.
+/// Opens a checkpoint store on a blocking thread, because that reads the disk or certificates.
 async fn catalog(uri: &str, access: Access) -> Result<Catalog, Error> {
-    let (place, uri) = (uri.to_owned(), uri.to_owned());
-    let opened = threads::blocking(move || Store::open(&place, access)).await;
+    let (location, uri) = (uri.to_owned(), uri.to_owned());
+    let opened = threads::blocking(move || Store::open(&location, access)).await;
     let failed = |error| Error::Io { object: uri, source: std::io::Error::other(error) };
     Ok(Catalog::new(opened.map_err(failed)??))
 }

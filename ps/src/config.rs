@@ -1,36 +1,40 @@
-//! Options of `downpour-ps`.
+//! Configuration of `downpour-ps`.
 
 use clap::Args;
 use downpour_node::config::{Common, Options, Problem, check_host_port};
 use serde::{Deserialize, Serialize};
 
-/// A server without rows needs some tens of MiB.
+/// Lowest allowed memory limit. An empty server needs a few tens of MiB.
 const MEMORY_LIMIT_MIN: u64 = 128 << 20;
 
 const DATA_THREADS_MAX: usize = 1024;
 
-/// Copies beside pushes: at twice as much, the worst second of a growing cluster had 40 to 50 % of the pushes before, and at this 52 % on the same machine
+/// Default snapshot transfer rate per core. While a cluster grew, push throughput in the worst
+/// second was 52% of its earlier value at this rate, and 40 to 50% at twice the rate
 /// (docs/performance.md).
-const COPY_BYTES_PER_S_AND_CORE: u64 = 4 << 20;
+const TRANSFER_BYTES_PER_S_PER_CORE: u64 = 4 << 20;
 
-/// A parameter server: holds shards, applies pushes, answers pulls
+/// Run a parameter server, which stores shards, applies pushes and serves pulls
 #[derive(Clone, Debug, Args, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Config {
-    /// Stable name of this server, unique in the cluster (in Kubernetes: the pod's name)
+    /// Stable name of this server, unique in the cluster (on Kubernetes, the pod name)
     #[arg(long, value_name = "NAME")]
     pub name: String,
-    /// Coordinators, any of them, separated by commas
+    /// Comma-separated addresses of one or more coordinators
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,...")]
     pub coordinators: Vec<String>,
-    /// Where this server stands: backups are spread over zones
+    /// Failure domain of this server. The replicas of a shard are spread across zones
     #[arg(long, value_name = "ZONE")]
     pub zone: String,
-    /// Take copies from the start on, also where this name was cordoned or drained before: for servers that are drained whenever they stop
+    /// Accept replicas on startup even if this name was cordoned or drained. Use this for servers
+    /// that are drained whenever they stop
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = clap::ArgAction::Set, value_name = "BOOL")]
     pub uncordon: bool,
-    /// Whoever starts this server promises that no process that began under its name before still runs anywhere (as a StatefulSet does, unless a pod is deleted by force). Without it, a name whose last process
-    /// has the last copy of a shard is free only to a process that listens where that one did, on the same boot of the same system: a machine that cannot be reached may go on
+    /// Assert that no earlier process with this name is still running, as a StatefulSet guarantees
+    /// unless a pod is force-deleted. Otherwise, if the previous process has the last replica of a
+    /// shard, the name can be reused only at the same address on the same boot of the same machine,
+    /// because an unreachable machine may come back
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = clap::ArgAction::Set, value_name = "BOOL")]
     pub exclusive_name: bool,
     /// Time allowed after SIGTERM or SIGINT to checkpoint the jobs whose last replicas are on this
@@ -41,43 +45,53 @@ pub struct Config {
     /// s3://bucket/prefix). If empty, the job's shards are discarded with a warning
     #[arg(long, value_name = "URI")]
     pub save_to: String,
-    /// End, with status 0, when the job of this name was there and is gone, and nothing of another job is held here; empty: never
+    /// Exit with status 0 once the named job has been deleted and this server has no replicas of
+    /// other jobs. Empty disables this
     #[arg(long, value_name = "NAME")]
     pub for_job: String,
-    /// A job that is gone for less than this is started over
+    /// Time in milliseconds to wait for the --for-job job to be recreated before exiting
     #[arg(long, value_name = "MS")]
     pub for_job_wait_ms: u64,
-    /// A backup that acknowledges nothing for this long is removed from its in-sync set
+    /// Time in milliseconds without acknowledgments after which a backup is removed from the
+    /// in-sync set
     #[arg(long, value_name = "MS")]
     pub backup_timeout_ms: u64,
-    /// After this long the members of each shard compare a sample of their values with the primary's; 0: never
+    /// Interval in milliseconds at which backups compare a sample of their values with the
+    /// primary's. 0 disables the check
     #[arg(long, value_name = "MS")]
     pub check_interval_ms: u64,
-    /// Bytes of all records kept because a backup has not acknowledged them; beyond, pushes are asked to come later
+    /// Maximum bytes of log records retained for backups that have not acknowledged them. Above
+    /// this, pushes get a retryable error
     #[arg(long, value_name = "BYTES")]
     pub log_bytes_max: usize,
-    /// The same for one shard, and for the rows that an open cut of it has to save
+    /// Maximum bytes of unacknowledged log records per shard. Also limits the old rows that an open
+    /// snapshot preserves
     #[arg(long, value_name = "BYTES")]
     pub shard_log_bytes_max: usize,
-    /// Bytes of contributions to rounds of synchronous training that this server keeps, of all shards together; on top of --memory-limit, where rows have taken all of that. A round that needs more is refused, with advice
+    /// Maximum bytes of buffered gradients for synchronous rounds, across all shards. Comes on top
+    /// of --memory-limit if rows already use all of that. A round that needs more is rejected
     #[arg(long, value_name = "BYTES")]
     pub contribution_bytes_max: usize,
-    /// Bytes a second that this server sends in copies of shards to servers that are to hold them, for moves and for lost members all together; 0: as many as go; without it 4 MiB for each core
+    /// Rate limit in bytes per second for all outgoing snapshot transfers, for both moves and
+    /// recovery. 0 means unlimited. The default is 4 MiB per core
     #[arg(long, value_name = "BYTES")]
-    pub copy_bytes_per_s: u64,
-    /// Requests of one push stream that wait for the backups; beyond, the stream is not read
+    pub transfer_bytes_per_s: u64,
+    /// Maximum requests per push stream that may wait for backups. At the limit, the server stops
+    /// reading the stream
     #[arg(long, value_name = "COUNT")]
     pub push_requests_max: usize,
-    /// Threads that serve connections of frames (pulls and pushes of our own clients); 0: as many as there are cores
+    /// Number of threads that serve pulls and pushes on framed connections. 0 means one per core
     #[arg(long, value_name = "COUNT")]
     pub data_threads: usize,
-    /// Bytes that the process may have resident; near them keys without a row are refused, and training on the others goes on. 0: no limit
+    /// Limit on resident memory, in bytes. Near the limit, new keys are rejected and existing rows
+    /// keep training. 0 means unlimited
     #[arg(long, value_name = "BYTES")]
     pub memory_limit: u64,
-    /// Bytes of copies of shards that this server is given at most when shards move or lack a member; load is spread in proportion to it. 0: as many as nine tenths of --memory-limit leave room for
+    /// Maximum bytes of replicas assigned to this server by moves and recovery. Load is balanced in
+    /// proportion to this value. 0 derives it from 90% of --memory-limit
     #[arg(long, value_name = "BYTES")]
     pub capacity_bytes: u64,
-    /// What every server has
+    /// Options shared by all server binaries
     #[command(flatten)]
     #[serde(flatten)]
     pub common: Common,
@@ -100,7 +114,7 @@ impl Default for Config {
             log_bytes_max: 512 << 20,
             shard_log_bytes_max: 32 << 20,
             contribution_bytes_max: 1 << 30,
-            copy_bytes_per_s: COPY_BYTES_PER_S_AND_CORE * cores() as u64,
+            transfer_bytes_per_s: TRANSFER_BYTES_PER_S_PER_CORE * cores() as u64,
             push_requests_max: 64,
             data_threads: 0,
             memory_limit: 0,
@@ -111,7 +125,7 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Threads for connections of frames, resolved.
+    /// Returns the number of data threads, resolving 0 to the number of cores.
     pub(crate) fn data_threads(&self) -> usize {
         match self.data_threads {
             0 => cores(),
@@ -119,13 +133,13 @@ impl Config {
         }
     }
 
-    /// That this server can serve with.
+    /// Returns the number of cores that this server can use for serving.
     pub(crate) fn serving_cores(&self) -> usize {
         self.data_threads().min(cores())
     }
 }
 
-/// What the process may use.
+/// Returns the number of cores available to the process.
 fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }

@@ -1,9 +1,9 @@
-//! Calls to the coordinators: whoever answers says where the leader is.
+//! Coordinator client that finds the leader by following redirects.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-use downpour_proto::group::{Connection, Known};
+use downpour_proto::group::{Connection, MembershipVersion};
 use downpour_proto::transport::{LEADER_METADATA, MESSAGE_BYTES_MAX, channel};
 use downpour_proto::v1::coordinator_client::CoordinatorClient;
 use parking_lot::Mutex;
@@ -11,75 +11,84 @@ use tokio::sync::watch;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-/// A client of the coordinators as a group.
+/// A client of the coordinator group.
 #[derive(Debug)]
 pub(crate) struct Coordinators {
-    given: Vec<String>,
+    configured: Vec<String>,
     members: Mutex<Members>,
     channels: Mutex<HashMap<String, Channel>>,
-    /// Told with each call: who knows less of the group refuses it.
-    known: Known,
-    /// Who is asked first.
+    /// Sent with each call. A coordinator with an older membership rejects the call.
+    membership_version: MembershipVersion,
+    /// Address of the presumed leader, which is tried first.
     leader: watch::Sender<String>,
-    /// Who answered last, as only the leader does.
+    /// Address of the last member to serve a call, which only the leader does.
     answered: watch::Sender<String>,
 }
 
-/// Where they are.
+/// The known coordinator addresses.
 #[derive(Debug)]
 struct Members {
-    /// As the group last said, then those that were given and it did not name.
+    /// Addresses last reported by the group, followed by any other configured addresses.
     addresses: Vec<String>,
-    /// Position in the coordinators' log of what it said.
+    /// Raft log index of the reported membership.
     version: u64,
 }
 
 impl Coordinators {
     /// # Errors
-    /// No address is given, or one is not host:port.
+    /// Fails if `addresses` is empty or an address is not host:port.
     pub(crate) fn new(addresses: Vec<String>) -> anyhow::Result<Self> {
         for address in &addresses {
             channel(address)?;
         }
         let first = addresses.first().cloned();
-        let first = first.ok_or_else(|| anyhow::anyhow!("coordinators: none is given"))?;
+        let first = first.ok_or_else(|| {
+            anyhow::anyhow!("no coordinator address is configured; set --coordinators")
+        })?;
         let leader = watch::Sender::new(first);
         let members = Mutex::new(Members { addresses: addresses.clone(), version: 0 });
-        let known = Known::default();
+        let known = MembershipVersion::default();
         let (channels, answered) = (Mutex::default(), watch::Sender::default());
-        Ok(Coordinators { given: addresses, members, channels, known, leader, answered })
+        Ok(Coordinators {
+            configured: addresses,
+            members,
+            channels,
+            membership_version: known,
+            leader,
+            answered,
+        })
     }
 
-    /// The group says where its members are, as of this position in its log.
-    pub(crate) fn learn(&self, addresses: Vec<String>, version: u64) {
+    /// Updates the member addresses to those of Raft log index `version`, ignoring stale updates.
+    pub(crate) fn update_members(&self, addresses: Vec<String>, version: u64) {
         let known = addresses.into_iter().filter(|address| channel(address).is_ok());
         let mut addresses: Vec<String> = known.collect();
         let mut members = self.members.lock();
         if addresses.is_empty() || version < members.version {
             return;
         }
-        // Those that were given come last: who was replaced one by one is found there at worst.
-        let given = self.given.iter().filter(|one| !addresses.contains(one)).cloned();
-        let given: Vec<String> = given.collect();
-        addresses.extend(given);
+        // Keep the configured addresses as a fallback, in case all known members get replaced.
+        let configured = self.configured.iter().filter(|one| !addresses.contains(one)).cloned();
+        let configured: Vec<String> = configured.collect();
+        addresses.extend(configured);
         *members = Members { addresses, version };
-        self.known.raise(version);
+        self.membership_version.raise(version);
         let Members { addresses, .. } = &*members;
         let leader = self.leader.borrow().clone();
         self.channels.lock().retain(|one, _| addresses.contains(one) || *one == leader);
     }
 
-    /// The leader as far as known, and its changes.
+    /// Subscribes to the address of the presumed leader.
     pub(crate) fn leader(&self) -> watch::Receiver<String> {
         self.leader.subscribe()
     }
 
-    /// A client of one member.
+    /// Returns a client for one member.
     pub(crate) fn client(&self, address: &str) -> Result<CoordinatorClient<Connection>, Status> {
         Ok(client(self.connection(address)?))
     }
 
-    /// Clients of the members that are not asked first.
+    /// Returns clients for all members except the presumed leader.
     pub(crate) fn others(&self) -> Vec<CoordinatorClient<Connection>> {
         let leader = self.leader.borrow().clone();
         let addresses = self.members.lock().addresses.clone();
@@ -94,11 +103,11 @@ impl Coordinators {
             None => channel(address)?,
         };
         channels.insert(address.to_owned(), channel.clone());
-        Ok(self.known.over(channel))
+        Ok(self.membership_version.intercept(channel))
     }
 
-    /// Asks the next member from now on, after `failed` did not answer.
-    pub(crate) fn pass_over(&self, failed: &str) {
+    /// Switches to the next member after a call to `failed` did not succeed.
+    pub(crate) fn skip(&self, failed: &str) {
         let next = {
             let addresses = &self.members.lock().addresses;
             let index = addresses.iter().position(|address| address == failed);
@@ -107,37 +116,40 @@ impl Coordinators {
         self.follow(failed, &next);
     }
 
-    /// One call, at the leader: each member is tried about once, and passed over when it is silent for `patience`, or when another one answers some other call
-    /// meanwhile. What is retried, and for how long, is the caller's to say.
+    /// Makes one call to the leader, trying each member about once.
+    ///
+    /// A member is skipped if it does not respond within `time_limit`, or if another member serves
+    /// a different call in the meantime. Further retries are up to the caller.
     ///
     /// # Errors
-    /// The leader's refusal; [`Code::DeadlineExceeded`] where a member was silent and none that leads answered; else what the last one said.
+    /// Returns the leader's error if it rejects the call, [`Code::DeadlineExceeded`] if a member
+    /// timed out and no leader responded, and otherwise the last member's error.
     pub(crate) async fn call<T, F>(
         &self,
-        patience: Duration,
+        time_limit: Duration,
         call: impl Fn(CoordinatorClient<Connection>) -> F,
     ) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
     {
-        self.at_leader(patience, |connection| call(client(connection))).await
+        self.at_leader(time_limit, |connection| call(client(connection))).await
     }
 
-    /// As [`call`](Self::call), to another service of the same members.
+    /// Like [`call`](Self::call), but for any service of the coordinators.
     pub(crate) async fn at_leader<T, F>(
         &self,
-        patience: Duration,
+        time_limit: Duration,
         call: impl Fn(Connection) -> F,
     ) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let (mut last, mut silent) = (None, None);
+        let (mut last, mut unresponsive) = (None, None);
         let count = self.members.lock().addresses.len();
         for _ in 0..=count {
             let address = self.leader.borrow().clone();
             let called = tokio::select! {
-                called = tokio::time::timeout(patience, call(self.connection(&address)?)) => called.ok(),
+                called = tokio::time::timeout(time_limit, call(self.connection(&address)?)) => called.ok(),
                 () = self.answered_by_another(&address) => None,
             };
             let status = match called {
@@ -151,14 +163,14 @@ impl Coordinators {
                 }
                 Some(Err(status)) => status,
                 None => {
-                    self.pass_over(&address);
-                    silent = Some(address);
+                    self.skip(&address);
+                    unresponsive = Some(address);
                     continue;
                 }
             };
             match status.code() {
                 Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled => {}
-                // What tonic makes of a connection that broke in the middle.
+                // Tonic uses these codes for a connection that breaks during a call.
                 Code::Unknown | Code::Internal => {}
                 _ => return Err(status),
             }
@@ -166,19 +178,23 @@ impl Coordinators {
                 Some(leader) if leader != address && channel(leader).is_ok() => {
                     self.follow(&address, leader);
                 }
-                _ => self.pass_over(&address),
+                _ => self.skip(&address),
             }
             last = Some(status);
         }
-        let silent = silent.map(|address| format!("coordinator {address} is silent"));
-        let silent = silent.map(Status::deadline_exceeded);
-        Err(silent.or(last).unwrap_or_else(|| Status::unavailable("no coordinator was asked")))
+        let unresponsive =
+            unresponsive.map(|address| format!("coordinator {address} did not respond"));
+        let unresponsive = unresponsive.map(Status::deadline_exceeded);
+        Err(unresponsive
+            .or(last)
+            .unwrap_or_else(|| Status::unavailable("no coordinator is available")))
     }
 
-    /// Returns when another member than this one answers a call from now on: it leads, and whoever waits for this one waits in vain.
+    /// Completes when a member other than `address` serves a call. That member is the leader, so
+    /// there is no point in waiting for `address`.
     async fn answered_by_another(&self, address: &str) {
         let mut answered = self.answered.subscribe();
-        // Its sender is `self`.
+        // `self` owns the sender, so the channel never closes.
         while answered.changed().await.is_ok() {
             if *answered.borrow_and_update() != address {
                 return;
@@ -186,7 +202,7 @@ impl Coordinators {
         }
     }
 
-    /// Unless another call changed it meanwhile.
+    /// Changes the presumed leader from `from` to `to`, unless another call already changed it.
     fn follow(&self, from: &str, to: &str) {
         self.leader.send_if_modified(|leader| {
             let change = leader == from && leader != to;
@@ -209,16 +225,20 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn members_that_were_replaced_are_asked_last_and_old_news_of_them_is_no_news() {
+    async fn replaced_members_are_tried_last_and_stale_updates_ignored() {
         let coordinators = Coordinators::new(vec!["a:1".into(), "b:1".into()]).expect("addresses");
         let known = || coordinators.members.lock().addresses.clone();
-        coordinators.learn(vec!["b:1".into(), "c:1".into(), "no address".into()], 7);
+        coordinators.update_members(vec!["b:1".into(), "c:1".into(), "no address".into()], 7);
         assert_eq!(known(), ["b:1", "c:1", "a:1"]);
-        coordinators.learn(vec!["a:1".into()], 6);
-        coordinators.learn(Vec::new(), 9);
+        coordinators.update_members(vec!["a:1".into()], 6);
+        coordinators.update_members(Vec::new(), 9);
         assert_eq!(known(), ["b:1", "c:1", "a:1"]);
-        assert_eq!(coordinators.known.now(), 7, "whoever knows less is not believed");
-        coordinators.pass_over("a:1");
+        assert_eq!(
+            coordinators.membership_version.get(),
+            7,
+            "calls carry the newest membership version"
+        );
+        coordinators.skip("a:1");
         assert_eq!(*coordinators.leader().borrow(), "b:1");
     }
 }

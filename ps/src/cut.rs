@@ -1,117 +1,122 @@
-//! The exact cut: the state of a shard at one LSN, read piece by piece while writes go on (docs/protocol.md 6).
+//! Copy-on-write snapshots: the exact state of a shard at one LSN, read chunk by chunk while writes
+//! continue (docs/protocol.md 6).
 //!
-//! Small state is copied when the cut opens. A cursor walks the rows and blocks; before a write changes one that the cursor has not passed and that
-//! is as old as the cut, its old value is *saved* for the reader. Afterwards its LSN is newer than the cut, and the cursor skips it. So each is handed
-//! out once, as it was. [`Loader`] makes a state of the pieces.
+//! Metadata is copied when the snapshot opens, and a cursor then walks the rows and blocks. Before
+//! a write changes one that belongs to the snapshot and that the cursor has not passed, the old
+//! value is *saved* for the reader. After the write, its LSN is newer than the snapshot, so the
+//! cursor skips it. Each row and block is therefore returned exactly once, with its value at the
+//! snapshot's LSN. [`Loader`] rebuilds a state from the chunks.
 //!
-//! **Price.** Without an open cut, one branch for each batch of a push. With one, a comparison for each row and a copy of each row that is written
-//! before the cursor came; what is saved is bounded like the log of a shard, and beyond that pushes are asked to come later.
+//! **Cost.** Without an open snapshot, a push pays one branch per batch. With one, it pays a
+//! comparison per row and a copy of each row that is written ahead of the cursor. Saved data is
+//! bounded like the shard's log; beyond that limit, pushes get a retryable error.
 
 mod load;
 #[cfg(test)]
 mod tests;
 
 use bytes::BytesMut;
-use downpour_core::cells::{Cell, SessionCells};
-use downpour_core::clocks::Board;
+use downpour_core::cells::{DedupTable, SessionState};
+use downpour_core::clocks::ClockTable;
 use downpour_core::id::{Epoch, Lsn, SessionId, VariableId};
 use downpour_core::lineage::Lineage;
 use downpour_core::planted::{Bug, planted};
 use downpour_proto::tensor::{KEY_BYTES, put_floats};
 use downpour_proto::v1;
-use downpour_proto::v1::cut_piece::Piece;
+use downpour_proto::v1::snapshot_chunk::Chunk;
 use thiserror::Error;
 
 use crate::arena::{Arena, HEADER_WORDS};
 use crate::rounds::{self, Contributions};
 
 pub use load::Loader;
-pub(crate) use load::known;
+pub(crate) use load::check_in_history;
 
-/// Cells in one piece, with at most [`downpour_core::cells::OUTCOME_WINDOW`] refusals each.
-const CELLS_PIECE_MAX: usize = if cfg!(downpour_sim) { 2 } else { 256 };
-/// Rows that one call looks at.
-const ROWS_LOOK_MAX: usize = 1 << 14;
+/// Maximum number of session states per chunk. Each has at most
+/// [`downpour_core::cells::OUTCOME_WINDOW`] rejections.
+const SESSIONS_PER_CHUNK_MAX: usize = if cfg!(downpour_sim) { 2 } else { 256 };
+/// Maximum number of rows that one read scans.
+const ROWS_SCAN_MAX: usize = 1 << 14;
 
 const WORD_BYTES: usize = size_of::<u32>();
 
-/// Names an open cut of a shard.
+/// Identifies an open snapshot of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct CutId(u64);
+pub struct SnapshotId(u64);
 
-impl CutId {
-    /// Rises with every cut of a replica.
+impl SnapshotId {
+    /// Returns the ID as a number, which increases with each snapshot of a replica.
     #[must_use]
     pub fn number(self) -> u64 {
         self.0
     }
 }
 
-/// There is no such cut: it was closed, or its shard is no longer served here.
+/// The error returned when a snapshot was closed or its shard is no longer served here.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-#[error("the cut is no longer open")]
-pub struct CutGone;
+#[error("the snapshot is no longer open")]
+pub struct SnapshotClosed;
 
-/// Which rows and blocks belong to a cut, by their LSN.
+/// The LSN range of the rows and blocks that belong to a snapshot.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct CutRange {
-    pub(crate) id: CutId,
-    /// Where the cut is.
+pub(crate) struct SnapshotRange {
+    pub(crate) id: SnapshotId,
+    /// The LSN of the snapshot.
     pub(crate) at: Lsn,
-    /// What is not newer than this is left out.
+    /// Rows and blocks at or below this LSN are omitted.
     pub(crate) newer_than: Lsn,
 }
 
-impl CutRange {
-    pub(crate) fn has(&self, lsn: Lsn) -> bool {
+impl SnapshotRange {
+    pub(crate) fn contains(&self, lsn: Lsn) -> bool {
         lsn <= self.at && lsn > self.newer_than
     }
 }
 
-/// What the open cuts have of one table.
+/// The per-table state of all open snapshots.
 #[derive(Debug, Default)]
-pub(crate) struct RowCuts(Vec<RowCut>);
+pub(crate) struct RowSnapshots(Vec<RowSnapshot>);
 
 #[derive(Debug)]
-struct RowCut {
-    range: CutRange,
-    /// Where the cursor goes on.
+struct RowSnapshot {
+    range: SnapshotRange,
+    /// The row at which the cursor resumes.
     next: u32,
-    /// Before the first row that is newer than the cut.
+    /// Exclusive upper bound on the rows that existed when the snapshot opened.
     end: u32,
-    /// Rows with their headers, one after the other.
+    /// The saved rows with their headers, stored consecutively.
     saved: Vec<u32>,
 }
 
-impl RowCuts {
+impl RowSnapshots {
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(crate) fn open(&mut self, range: CutRange, end: u32) {
-        self.0.push(RowCut { range, next: 0, end, saved: Vec::new() });
+    pub(crate) fn open(&mut self, range: SnapshotRange, end: u32) {
+        self.0.push(RowSnapshot { range, next: 0, end, saved: Vec::new() });
     }
 
-    pub(crate) fn close(&mut self, id: CutId) {
-        self.0.retain(|cut| cut.range.id != id);
+    pub(crate) fn close(&mut self, id: SnapshotId) {
+        self.0.retain(|snapshot| snapshot.range.id != id);
     }
 
-    pub(crate) fn saved_bytes(&self, id: CutId) -> usize {
-        let saved = |cut: &RowCut| cut.saved.len() * WORD_BYTES;
-        self.0.iter().find(|cut| cut.range.id == id).map_or(0, saved)
+    pub(crate) fn saved_bytes(&self, id: SnapshotId) -> usize {
+        let saved = |snapshot: &RowSnapshot| snapshot.saved.len() * WORD_BYTES;
+        self.0.iter().find(|snapshot| snapshot.range.id == id).map_or(0, saved)
     }
 
-    /// A row is about to be written.
+    /// Saves a row that is about to be written for each snapshot that still needs it.
     #[inline]
     pub(crate) fn before_write(&mut self, arena: &Arena, row: u32) {
         let header = arena.header(row);
-        for cut in &mut self.0 {
-            if row >= cut.next && cut.range.has(row_lsn(header)) {
-                cut.saved.extend_from_slice(header);
-                cut.saved.extend_from_slice(bytemuck::cast_slice(arena.floats(row)));
-                if planted(Bug::SlotsOfAnotherMoment)
+        for snapshot in &mut self.0 {
+            if row >= snapshot.next && snapshot.range.contains(row_lsn(header)) {
+                snapshot.saved.extend_from_slice(header);
+                snapshot.saved.extend_from_slice(bytemuck::cast_slice(arena.floats(row)));
+                if planted(Bug::TornSnapshotSlots)
                     && arena.width() > 1
-                    && let Some(slot) = cut.saved.last_mut()
+                    && let Some(slot) = snapshot.saved.last_mut()
                 {
                     *slot = row;
                 }
@@ -119,19 +124,21 @@ impl RowCuts {
         }
     }
 
-    /// The next rows, saved ones first. True when these were the last.
+    /// Appends the next rows to `out`, starting with saved ones. Returns true if no rows remain.
     pub(crate) fn read(
         &mut self,
-        id: CutId,
+        id: SnapshotId,
         arena: &Arena,
         bytes_max: usize,
         out: &mut RowsOut,
     ) -> bool {
-        let Some(cut) = self.0.iter_mut().find(|cut| cut.range.id == id) else { return true };
+        let Some(snapshot) = self.0.iter_mut().find(|snapshot| snapshot.range.id == id) else {
+            return true;
+        };
         let stride = HEADER_WORDS + arena.width();
-        while out.bytes() < bytes_max && !cut.saved.is_empty() {
-            let mut row = cut.saved.split_off(cut.saved.len() - stride);
-            if planted(Bug::SlotsOfAnotherMoment)
+        while out.bytes() < bytes_max && !snapshot.saved.is_empty() {
+            let mut row = snapshot.saved.split_off(snapshot.saved.len() - stride);
+            if planted(Bug::TornSnapshotSlots)
                 && arena.width() > 1
                 && let Some(slot) = row.last_mut()
             {
@@ -139,25 +146,25 @@ impl RowCuts {
             }
             out.put(&row[..HEADER_WORDS], bytemuck::cast_slice(&row[HEADER_WORDS..]));
         }
-        if cut.saved.is_empty() {
-            // Not kept for what may never be saved again.
-            cut.saved.shrink_to(stride * ROWS_LOOK_MAX / 16);
+        if snapshot.saved.is_empty() {
+            // Release the excess capacity, which may never be needed again.
+            snapshot.saved.shrink_to(stride * ROWS_SCAN_MAX / 16);
         }
-        for (looked, row) in arena.numbers_from(cut.next).enumerate() {
-            if row >= cut.end {
+        for (scanned, row) in arena.numbers_from(snapshot.next).enumerate() {
+            if row >= snapshot.end {
                 break;
             }
-            if looked == ROWS_LOOK_MAX || out.bytes() >= bytes_max {
-                cut.next = row;
+            if scanned == ROWS_SCAN_MAX || out.bytes() >= bytes_max {
+                snapshot.next = row;
                 return false;
             }
             let header = arena.header(row);
-            if cut.range.has(row_lsn(header)) {
+            if snapshot.range.contains(row_lsn(header)) {
                 out.put(header, arena.floats(row));
             }
         }
-        cut.next = u32::MAX;
-        cut.saved.is_empty()
+        snapshot.next = u32::MAX;
+        snapshot.saved.is_empty()
     }
 }
 
@@ -165,7 +172,7 @@ pub(crate) fn row_lsn(header: &[u32]) -> Lsn {
     Lsn(u64::from(header[2]) | u64::from(header[3]) << 32)
 }
 
-/// Rows on their way out.
+/// Output buffers for the rows of one chunk.
 #[derive(Debug)]
 pub(crate) struct RowsOut {
     keys: BytesMut,
@@ -174,11 +181,11 @@ pub(crate) struct RowsOut {
 }
 
 impl RowsOut {
-    /// With room for about `bytes` of rows of so many floats.
+    /// Allocates buffers for about `bytes` bytes of rows with `width` floats.
     pub(crate) fn with_capacity(bytes: usize, width: usize) -> Self {
         let rows = bytes / (HEADER_WORDS + width) / WORD_BYTES + 1;
-        let room = |words: usize| BytesMut::with_capacity(rows * words * WORD_BYTES);
-        RowsOut { keys: room(2), lsns: room(2), floats: room(width) }
+        let buffer = |words: usize| BytesMut::with_capacity(rows * words * WORD_BYTES);
+        RowsOut { keys: buffer(2), lsns: buffer(2), floats: buffer(width) }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -198,90 +205,102 @@ impl RowsOut {
     }
 }
 
-/// The open cuts of a shard: what is not of one variable.
+/// The open snapshots of a shard, without their per-variable state.
 #[derive(Debug, Default)]
-pub(crate) struct Cuts {
+pub(crate) struct Snapshots {
     last_id: u64,
-    open: Vec<OpenCut>,
+    open: Vec<OpenSnapshot>,
 }
 
-/// One open cut.
+/// An open snapshot.
 #[derive(Debug)]
-struct OpenCut {
-    range: CutRange,
-    small: Option<v1::CutSmall>,
-    /// As they were, and the last one that was handed out.
-    cells: SessionCells,
-    cell: SessionId,
-    cells_end: bool,
-    /// As they were, and whose was handed out last. Most are empty.
+struct OpenSnapshot {
+    range: SnapshotRange,
+    metadata: Option<v1::SnapshotMetadata>,
+    /// The dedup table at the snapshot's LSN, and the last session returned from it.
+    dedup_table: DedupTable,
+    last_session: SessionId,
+    sessions_done: bool,
+    /// The contributions at the snapshot's LSN (usually none), and the last session returned from
+    /// them.
     contributions: Contributions,
-    contributed: SessionId,
-    /// Variables that were defined, and those that were handed out.
+    last_contributor: SessionId,
+    /// The number of variables in the snapshot, and how many of them have been read completely.
     variables: u32,
     read: u32,
     rows: u64,
     blocks: u64,
 }
 
-/// What a cut copies when it opens.
-pub(crate) struct SmallState<'a> {
+/// The state that a snapshot copies when it opens.
+pub(crate) struct MetadataSource<'a> {
     pub(crate) lineage: &'a Lineage,
     pub(crate) clock: u64,
-    pub(crate) numbering: Epoch,
-    pub(crate) variables: Vec<v1::CutVariable>,
-    pub(crate) cells: &'a SessionCells,
-    pub(crate) board: &'a Board,
+    pub(crate) rollback_epoch: Epoch,
+    pub(crate) variables: Vec<v1::SnapshotVariable>,
+    pub(crate) dedup_table: &'a DedupTable,
+    pub(crate) clock_table: &'a ClockTable,
     pub(crate) contributions: &'a Contributions,
 }
 
-/// The parameters of a shard, as far as a cut reads them.
+/// The interface through which a snapshot reads a shard's parameters.
 pub(crate) trait Parameters {
-    /// Bytes saved for a cut of one variable.
-    fn saved_bytes(&self, variable: VariableId, cut: CutId) -> usize;
+    /// Returns the bytes of a variable that are saved for a snapshot.
+    fn saved_bytes(&self, variable: VariableId, snapshot: SnapshotId) -> usize;
 
-    /// The next rows or blocks of a variable, and whether these were the last. Nothing if there are none left; an empty piece if none were found, but not
-    /// all was looked at.
-    fn read(&mut self, variable: VariableId, cut: CutId, bytes_max: usize)
-    -> (Option<Piece>, bool);
+    /// Returns the next rows or blocks of a variable, and whether they are the last. The chunk is
+    /// `None` if nothing is left, and empty if the scan found nothing but has not finished.
+    fn read(
+        &mut self,
+        variable: VariableId,
+        snapshot: SnapshotId,
+        bytes_max: usize,
+    ) -> (Option<Chunk>, bool);
 }
 
-impl Cuts {
+impl Snapshots {
     pub(crate) fn is_empty(&self) -> bool {
         self.open.is_empty()
     }
 
-    pub(crate) fn ids(&self) -> impl Iterator<Item = CutId> {
-        self.open.iter().map(|cut| cut.range.id)
+    pub(crate) fn ids(&self) -> impl Iterator<Item = SnapshotId> {
+        self.open.iter().map(|snapshot| snapshot.range.id)
     }
 
-    pub(crate) fn open(&mut self, newer_than: Lsn, state: SmallState<'_>) -> CutRange {
+    pub(crate) fn open(&mut self, newer_than: Lsn, state: MetadataSource<'_>) -> SnapshotRange {
         self.last_id += 1;
-        let SmallState { lineage, clock, numbering, variables, cells, board, contributions } =
-            state;
-        let range = CutRange { id: CutId(self.last_id), at: lineage.last(), newer_than };
-        let epoch = |&(epoch, previous): &(Epoch, Lsn)| v1::CutEpoch {
+        let MetadataSource {
+            lineage,
+            clock,
+            rollback_epoch,
+            variables,
+            dedup_table,
+            clock_table,
+            contributions,
+        } = state;
+        let range = SnapshotRange { id: SnapshotId(self.last_id), at: lineage.last(), newer_than };
+        let epoch = |&(epoch, previous): &(Epoch, Lsn)| v1::SnapshotEpoch {
             epoch: epoch.0,
             previous_lsn: previous.0,
         };
-        self.open.push(OpenCut {
+        self.open.push(OpenSnapshot {
             range,
             variables: variables.len() as u32,
-            small: Some(v1::CutSmall {
+            metadata: Some(v1::SnapshotMetadata {
                 lsn: range.at.0,
                 newer_than: newer_than.0,
                 clock,
                 variables,
                 epochs: lineage.starts().iter().map(epoch).collect(),
-                closed: Some(cells.closed().into()),
-                numbering: numbering.0,
-                board: Some(board.into()),
+                closed: Some(dedup_table.closed().into()),
+                rollback_epoch: rollback_epoch.0,
+                clock_table: Some(clock_table.into()),
             }),
-            cells: cells.clone(),
-            cell: SessionId(0),
-            cells_end: false,
+            dedup_table: dedup_table.clone(),
+            last_session: SessionId(0),
+            sessions_done: false,
             contributions: contributions.clone(),
-            contributed: SessionId(0),
+            last_contributor: SessionId(0),
             read: 0,
             rows: 0,
             blocks: 0,
@@ -289,87 +308,91 @@ impl Cuts {
         range
     }
 
-    pub(crate) fn close(&mut self, id: CutId) {
-        self.open.retain(|cut| cut.range.id != id);
+    pub(crate) fn close(&mut self, id: SnapshotId) {
+        self.open.retain(|snapshot| snapshot.range.id != id);
     }
 
-    /// The next piece of about `bytes_max`; at the end always [`Piece::End`].
+    /// Returns the next chunk of about `bytes_max` bytes. Once the snapshot is exhausted, always
+    /// returns [`Piece::End`].
     pub(crate) fn read(
         &mut self,
-        id: CutId,
+        id: SnapshotId,
         bytes_max: usize,
         parameters: &mut impl Parameters,
-    ) -> Result<Piece, CutGone> {
-        let cut = self.open.iter_mut().find(|cut| cut.range.id == id).ok_or(CutGone)?;
-        if let Some(small) = cut.small.take() {
-            return Ok(Piece::Small(small));
+    ) -> Result<Chunk, SnapshotClosed> {
+        let snapshot =
+            self.open.iter_mut().find(|snapshot| snapshot.range.id == id).ok_or(SnapshotClosed)?;
+        if let Some(metadata) = snapshot.metadata.take() {
+            return Ok(Chunk::Metadata(metadata));
         }
-        if !cut.cells_end {
-            return Ok(Piece::Cells(cut.read_cells()));
+        if !snapshot.sessions_done {
+            return Ok(Chunk::Sessions(snapshot.read_sessions()));
         }
-        if let Some((session, kept)) = cut.contributions.after(cut.contributed) {
-            cut.contributed = session;
-            return Ok(Piece::Contribution(rounds::wire(session, kept)));
+        if let Some((session, kept)) = snapshot.contributions.after(snapshot.last_contributor) {
+            snapshot.last_contributor = session;
+            return Ok(Chunk::Contribution(rounds::to_proto(session, kept)));
         }
-        // What writers had to save goes first once it is a piece by itself: it occupies memory.
-        let variables = (1..=cut.variables).map(VariableId);
+        // Saved rows occupy memory, so return them first once they fill a chunk.
+        let variables = (1..=snapshot.variables).map(VariableId);
         let full = variables.max_by_key(|&variable| parameters.saved_bytes(variable, id));
         if let Some(full) = full.filter(|&full| parameters.saved_bytes(full, id) >= bytes_max)
-            && let (Some(piece), _) = parameters.read(full, id, bytes_max)
+            && let (Some(chunk), _) = parameters.read(full, id, bytes_max)
         {
-            return Ok(cut.counted(piece));
+            return Ok(snapshot.counted(chunk));
         }
-        while cut.read < cut.variables {
-            let (piece, end) = parameters.read(VariableId(cut.read + 1), id, bytes_max);
-            cut.read += u32::from(end);
-            if let Some(piece) = piece {
-                return Ok(cut.counted(piece));
+        while snapshot.read < snapshot.variables {
+            let (chunk, end) = parameters.read(VariableId(snapshot.read + 1), id, bytes_max);
+            snapshot.read += u32::from(end);
+            if let Some(chunk) = chunk {
+                return Ok(snapshot.counted(chunk));
             }
         }
-        Ok(Piece::End(v1::CutEnd { rows: cut.rows, blocks: cut.blocks }))
+        Ok(Chunk::End(v1::SnapshotEnd { rows: snapshot.rows, blocks: snapshot.blocks }))
     }
 }
 
-impl OpenCut {
-    fn read_cells(&mut self) -> v1::CutCells {
-        let count = if planted(Bug::ForgetCells) { 0 } else { CELLS_PIECE_MAX };
-        let some: Vec<_> = self.cells.after(self.cell).take(count).collect();
-        let last = some.last().map(|(session, _)| *session);
-        let cells = some.into_iter().map(|(session, cell)| wire_cell(session, cell)).collect();
+impl OpenSnapshot {
+    fn read_sessions(&mut self) -> v1::SnapshotSessions {
+        let count = if planted(Bug::ForgetDedupTable) { 0 } else { SESSIONS_PER_CHUNK_MAX };
+        let entries: Vec<_> = self.dedup_table.after(self.last_session).take(count).collect();
+        let last = entries.last().map(|(session, _)| *session);
+        let dedup_table = entries
+            .into_iter()
+            .map(|(session, session_state)| session_to_proto(session, session_state))
+            .collect();
         match last {
-            Some(last) => self.cell = last,
-            None => self.cells_end = true,
+            Some(last) => self.last_session = last,
+            None => self.sessions_done = true,
         }
-        v1::CutCells { cells }
+        v1::SnapshotSessions { sessions: dedup_table }
     }
 
-    fn counted(&mut self, piece: Piece) -> Piece {
-        match &piece {
-            Piece::Rows(rows) => self.rows += (rows.keys.len() / KEY_BYTES) as u64,
-            Piece::Blocks(blocks) => self.blocks += blocks.blocks.len() as u64,
-            Piece::Small(_) | Piece::Cells(_) | Piece::Contribution(_) | Piece::End(_) => {}
+    fn counted(&mut self, chunk: Chunk) -> Chunk {
+        match &chunk {
+            Chunk::Rows(rows) => self.rows += (rows.keys.len() / KEY_BYTES) as u64,
+            Chunk::Blocks(blocks) => self.blocks += blocks.blocks.len() as u64,
+            Chunk::Metadata(_) | Chunk::Sessions(_) | Chunk::Contribution(_) | Chunk::End(_) => {}
         }
-        piece
+        chunk
     }
 }
 
-fn wire_cell(session: SessionId, cell: &Cell) -> v1::CutCell {
-    let refusals = cell.refusals.iter().map(|(sequence, refusal)| v1::CutRefusal {
-        sequence: *sequence,
-        refusal: Some((*refusal).into()),
+fn session_to_proto(session: SessionId, session_state: &SessionState) -> v1::SnapshotSession {
+    let rejections = session_state.rejections.iter().map(|(sequence, rejection)| {
+        v1::SnapshotRejection { sequence: *sequence, rejection: Some((*rejection).into()) }
     });
-    v1::CutCell {
+    v1::SnapshotSession {
         session: session.0,
-        last: cell.last,
-        lsn: cell.lsn.0,
-        refusals: refusals.collect(),
+        last: session_state.last,
+        lsn: session_state.lsn.0,
+        rejections: rejections.collect(),
     }
 }
 
-/// What was read of a table.
-pub(crate) fn rows_piece(variable: VariableId, rows: RowsOut) -> Piece {
+/// Builds a chunk from the rows read from a table.
+pub(crate) fn rows_chunk(variable: VariableId, rows: RowsOut) -> Chunk {
     let RowsOut { keys, lsns, floats } = rows;
-    Piece::Rows(v1::CutRows {
+    Chunk::Rows(v1::SnapshotRows {
         variable: variable.0,
         keys: keys.freeze(),
         lsns: lsns.freeze(),

@@ -14,38 +14,38 @@ use downpour_proto::gather::OWN_BUFFER_BYTES;
 use downpour_proto::tensor::{Keys, put_floats};
 use downpour_proto::v1;
 
-use crate::cut::{CutId, CutRange};
+use crate::cut::{SnapshotId, SnapshotRange};
 
-/// Blocks that one call of a cut looks at.
-const BLOCKS_LOOK_MAX: usize = 1 << 12;
+/// Maximum number of blocks that one snapshot read scans.
+const BLOCKS_SCAN_MAX: usize = 1 << 12;
 
-/// Blocks of one dense variable on one shard. A block exists once its first values arrived: the first win, and until then a gradient for
-/// it does not fit (there is nothing that it could be a gradient of).
+/// The blocks of one dense variable on one shard. A block exists once its initial values arrive,
+/// and later initial values are ignored. Until then, gradients for the block are rejected.
 #[derive(Debug)]
 pub(crate) struct Dense {
     spec: DenseSpec,
     optimizer: OptimizerSpec,
-    place: Place,
-    /// Blocks that belong to this shard, rising.
+    partition: Partition,
+    /// Numbers of the blocks that belong to this shard, ascending.
     owned: Vec<u32>,
     blocks: BTreeMap<u32, Block>,
-    cuts: Vec<BlockCut>,
+    snapshots: Vec<BlockSnapshot>,
 }
 
-/// What an open cut has of a variable.
+/// The per-variable state of an open snapshot.
 #[derive(Debug)]
-struct BlockCut {
-    range: CutRange,
-    /// Where the cursor goes on; none: it is at the end.
+struct BlockSnapshot {
+    range: SnapshotRange,
+    /// The block at which the cursor resumes, or `None` at the end.
     next: Option<u32>,
     saved: BTreeMap<u32, Block>,
 }
 
-/// Whatever blocks there are.
+/// A range that covers all blocks.
 #[cfg(test)]
 pub(crate) const ALL_BLOCKS: Range<u32> = 0..u32::MAX;
 
-/// Blocks on their way out of a cut.
+/// Output buffers for the blocks of one snapshot chunk.
 #[derive(Debug, Default)]
 pub(crate) struct BlocksOut {
     pub(crate) numbers: Vec<u32>,
@@ -62,21 +62,21 @@ impl BlocksOut {
     }
 }
 
-/// Which blocks of a variable a shard has.
+/// Determines which keys or blocks of a variable belong to a shard.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Place {
+pub(crate) struct Partition {
     pub(crate) shard: ShardId,
     pub(crate) shards: u32,
     /// Salt of the routing function.
     pub(crate) salt: u64,
 }
 
-impl Place {
-    pub(crate) fn has(self, number: u64) -> bool {
+impl Partition {
+    pub(crate) fn contains(self, number: u64) -> bool {
         shard_of(number, self.salt, self.shards) == self.shard
     }
 
-    pub(crate) fn has_all(self, keys: Keys<'_>) -> bool {
+    pub(crate) fn contains_all(self, keys: Keys<'_>) -> bool {
         all_on(self.shard, keys.as_bytes(), self.salt, self.shards)
     }
 }
@@ -84,9 +84,11 @@ impl Place {
 #[derive(Clone, Debug)]
 struct Block {
     lsn: Lsn,
-    /// Answers on their way and cuts share them, and a push that meets one of these changes a copy.
+    /// Shared with in-flight responses and snapshots. A push copies the weights first if they are
+    /// shared.
     weights: Weights,
-    /// Of the optimizer. Apart, so that an answer which nobody reads holds no more memory than it is long.
+    /// The optimizer slots. They are stored separately so that an unread response pins no more
+    /// memory than its own size.
     slots: Box<[f32]>,
 }
 
@@ -95,17 +97,18 @@ impl Block {
         Block { lsn, weights: Weights(Arc::new(floats(raw_weights).collect())), slots }
     }
 
-    /// Floats of weights and slots.
+    /// Returns the total number of floats in the weights and slots.
     fn len(&self) -> usize {
         self.weights.0.len() + self.slots.len()
     }
 }
 
-/// Not `Arc<[f32]>`: its counts would put a power of two into the allocator's next size.
+/// Not `Arc<[f32]>`, whose reference counts would push a power-of-two allocation into the next size
+/// class.
 #[derive(Clone, Debug)]
 struct Weights(Arc<Vec<f32>>);
 
-/// As this machine has them.
+/// Exposes the weights in native byte order.
 impl AsRef<[u8]> for Weights {
     fn as_ref(&self) -> &[u8] {
         bytemuck::cast_slice(&self.0)
@@ -113,41 +116,44 @@ impl AsRef<[u8]> for Weights {
 }
 
 impl Dense {
-    pub(crate) fn new(spec: DenseSpec, optimizer: OptimizerSpec, place: Place) -> Self {
-        let owned = (0..spec.blocks()).filter(|&block| place.has(block.into())).collect();
-        Dense { spec, optimizer, place, owned, blocks: BTreeMap::new(), cuts: Vec::new() }
+    pub(crate) fn new(spec: DenseSpec, optimizer: OptimizerSpec, partition: Partition) -> Self {
+        let owned = (0..spec.blocks()).filter(|&block| partition.contains(block.into())).collect();
+        Dense { spec, optimizer, partition, owned, blocks: BTreeMap::new(), snapshots: Vec::new() }
     }
 
-    /// Bytes that the blocks occupy.
+    /// Returns the total size of the blocks, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.blocks.values().map(|block| (block.len() * FLOAT_BYTES) as u64).sum()
     }
 
-    /// Of these, blocks of this shard that have no values yet.
-    fn uninitialized(&self, among: &Range<u32>) -> u32 {
+    /// Returns how many of this shard's blocks in `range` have no values yet.
+    fn uninitialized(&self, range: &Range<u32>) -> u32 {
         let below = |end: u32| self.owned.partition_point(|&block| block < end);
-        let owned = below(among.end) - below(among.start);
-        (owned - self.blocks.range(among.clone()).count()) as u32
+        let owned = below(range.end) - below(range.start);
+        (owned - self.blocks.range(range.clone()).count()) as u32
     }
 
-    /// Whether `values` are the values of `numbers` (rising), all of this shard.
+    /// Returns true if all of `numbers` (ascending) belong to this shard and `values` has the
+    /// matching length.
     pub(crate) fn fits(&self, numbers: &[u32], values: &[u8]) -> bool {
-        let here = |number: &u32| *number < self.spec.blocks() && self.place.has((*number).into());
+        let is_local = |number: &u32| {
+            *number < self.spec.blocks() && self.partition.contains((*number).into())
+        };
         let floats: usize = numbers.iter().map(|&number| self.spec.block_len(number)).sum();
-        numbers.iter().all(here) && floats * FLOAT_BYTES == values.len()
+        numbers.iter().all(is_local) && floats * FLOAT_BYTES == values.len()
     }
 
-    /// Bytes of a block's values.
+    /// Returns the size of a block's weights, in bytes.
     pub(crate) fn block_bytes(&self, number: u32) -> usize {
         self.spec.block_len(number) * FLOAT_BYTES
     }
 
-    /// Whether all of `numbers` have values.
+    /// Returns true if all blocks in `numbers` have values.
     pub(crate) fn initialized(&self, numbers: &[u32]) -> bool {
         numbers.iter().all(|number| self.blocks.contains_key(number))
     }
 
-    /// Gives the blocks that have none their first values.
+    /// Stores initial values for the blocks that have none.
     pub(crate) fn put(&mut self, numbers: &[u32], mut values: &[u8], lsn: Lsn) {
         for &number in numbers {
             let len = self.spec.block_len(number);
@@ -161,7 +167,7 @@ impl Dense {
         }
     }
 
-    /// Applies gradients. Returns how many elements were left as they were because they would not be finite.
+    /// Applies gradients. Returns the number of elements skipped because they would not be finite.
     pub(crate) fn push(
         &mut self,
         numbers: &[u32],
@@ -176,9 +182,11 @@ impl Dense {
             let (gradient, rest) = gradients.split_at(len * FLOAT_BYTES);
             gradients = rest;
             let Some(block) = self.blocks.get_mut(number) else { continue };
-            for cut in &mut self.cuts {
-                if cut.next.is_some_and(|next| *number >= next) && cut.range.has(block.lsn) {
-                    cut.saved.insert(*number, block.clone());
+            for snapshot in &mut self.snapshots {
+                if snapshot.next.is_some_and(|next| *number >= next)
+                    && snapshot.range.contains(block.lsn)
+                {
+                    snapshot.saved.insert(*number, block.clone());
                 }
             }
             let weights: &mut Vec<f32> = Arc::make_mut(&mut block.weights.0);
@@ -188,40 +196,42 @@ impl Dense {
         skipped
     }
 
-    /// Bytes of the weights of those blocks among some that are newer than `have`, and how many blocks they are.
-    pub(crate) fn newer_size(&self, have: Lsn, among: &Range<u32>) -> (usize, usize) {
-        self.newer(have, among).fold((0, 0), |(bytes, blocks), (number, _)| {
+    /// Returns the total weight bytes and the number of blocks in `range` that are newer than
+    /// `have`.
+    pub(crate) fn newer_size(&self, have: Lsn, range: &Range<u32>) -> (usize, usize) {
+        self.newer(have, range).fold((0, 0), |(bytes, blocks), (number, _)| {
             (bytes + self.spec.block_len(number) * FLOAT_BYTES, blocks + 1)
         })
     }
 
-    /// The weights of those blocks among some that are newer than `have`, as they are now. Large ones are not copied.
-    pub(crate) fn pull(&self, have: Lsn, among: &Range<u32>) -> v1::PulledDense {
-        let newer = || self.newer(have, among);
+    /// Returns the current weights of the blocks in `range` that are newer than `have`. Large
+    /// blocks are shared instead of copied.
+    pub(crate) fn pull(&self, have: Lsn, range: &Range<u32>) -> v1::PulledDense {
+        let newer = || self.newer(have, range);
         let values = if cfg!(target_endian = "little") && self.block_bytes(0) >= OWN_BUFFER_BYTES {
             newer().map(|(_, block)| Bytes::from_owner(block.weights.clone())).collect()
         } else {
-            let mut out = BytesMut::with_capacity(self.newer_size(have, among).0);
+            let mut out = BytesMut::with_capacity(self.newer_size(have, range).0);
             newer().for_each(|(_, block)| put_floats(&mut out, &block.weights.0));
             out.freeze().into()
         };
         let blocks = newer().map(|(number, _)| number).collect();
-        v1::PulledDense { blocks, values, uninitialized: self.uninitialized(among) }
+        v1::PulledDense { blocks, values, uninitialized: self.uninitialized(range) }
     }
 
-    fn newer(&self, have: Lsn, among: &Range<u32>) -> impl Iterator<Item = (u32, &Block)> {
-        let blocks = self.blocks.range(among.clone());
+    fn newer(&self, have: Lsn, range: &Range<u32>) -> impl Iterator<Item = (u32, &Block)> {
+        let blocks = self.blocks.range(range.clone());
         blocks.filter(move |(_, block)| block.lsn > have).map(|(n, block)| (*n, block))
     }
 
-    /// Floats of a block, its optimizer slots included.
+    /// Returns the number of floats in a block, including its optimizer slots.
     fn stored_len(&self, number: u32) -> usize {
         let len = self.spec.block_len(number);
         len + self.optimizer.state_width(len)
     }
 
-    /// Puts back a block as a cut had it, over one that is not newer than `base`. Gives the raw floats after those of the block; none if it does not
-    /// belong here, if there are too few, or if there is a newer block.
+    /// Restores a block from a snapshot and returns the rest of `raw`. Returns `None` if the block
+    /// belongs to another shard, `raw` is too short, or the existing block is newer than `base`.
     pub(crate) fn restore<'a>(
         &mut self,
         number: u32,
@@ -229,8 +239,8 @@ impl Dense {
         raw: &'a [u8],
         base: Lsn,
     ) -> Option<&'a [u8]> {
-        let here = number < self.spec.blocks() && self.place.has(number.into());
-        if !here || self.blocks.get(&number).is_some_and(|block| block.lsn > base) {
+        let is_local = number < self.spec.blocks() && self.partition.contains(number.into());
+        if !is_local || self.blocks.get(&number).is_some_and(|block| block.lsn > base) {
             return None;
         }
         let (raw, rest) = raw.split_at_checked(self.stored_len(number) * FLOAT_BYTES)?;
@@ -239,57 +249,60 @@ impl Dense {
         Some(rest)
     }
 
-    pub(crate) fn open_cut(&mut self, range: CutRange) {
-        self.cuts.push(BlockCut { range, next: Some(0), saved: BTreeMap::new() });
+    pub(crate) fn open_snapshot(&mut self, range: SnapshotRange) {
+        self.snapshots.push(BlockSnapshot { range, next: Some(0), saved: BTreeMap::new() });
     }
 
-    pub(crate) fn close_cut(&mut self, id: CutId) {
-        self.cuts.retain(|cut| cut.range.id != id);
+    pub(crate) fn close_snapshot(&mut self, id: SnapshotId) {
+        self.snapshots.retain(|snapshot| snapshot.range.id != id);
     }
 
-    pub(crate) fn saved_bytes(&self, id: CutId) -> usize {
+    pub(crate) fn saved_bytes(&self, id: SnapshotId) -> usize {
         let bytes = |block: &Block| block.len() * FLOAT_BYTES;
-        let cut = self.cuts.iter().find(|cut| cut.range.id == id);
-        cut.map_or(0, |cut| cut.saved.values().map(bytes).sum())
+        let snapshot = self.snapshots.iter().find(|snapshot| snapshot.range.id == id);
+        snapshot.map_or(0, |snapshot| snapshot.saved.values().map(bytes).sum())
     }
 
-    /// The next blocks of a cut, saved ones first, and whether these were the last.
-    pub(crate) fn read_cut(&mut self, id: CutId, bytes_max: usize) -> (BlocksOut, bool) {
+    /// Returns the next blocks of a snapshot, starting with saved ones, and whether they are the
+    /// last.
+    pub(crate) fn read_snapshot(&mut self, id: SnapshotId, bytes_max: usize) -> (BlocksOut, bool) {
         let mut out = BlocksOut::default();
-        let Some(cut) = self.cuts.iter_mut().find(|cut| cut.range.id == id) else {
+        let Some(snapshot) = self.snapshots.iter_mut().find(|snapshot| snapshot.range.id == id)
+        else {
             return (out, true);
         };
         while out.floats.len() < bytes_max
-            && let Some((number, block)) = cut.saved.pop_first()
+            && let Some((number, block)) = snapshot.saved.pop_first()
         {
             out.put(number, &block);
         }
-        let Some(next) = cut.next else { return (out, cut.saved.is_empty()) };
-        for (looked, (&number, block)) in self.blocks.range(next..).enumerate() {
-            if looked == BLOCKS_LOOK_MAX || out.floats.len() >= bytes_max {
-                cut.next = Some(number);
+        let Some(next) = snapshot.next else { return (out, snapshot.saved.is_empty()) };
+        for (scanned, (&number, block)) in self.blocks.range(next..).enumerate() {
+            if scanned == BLOCKS_SCAN_MAX || out.floats.len() >= bytes_max {
+                snapshot.next = Some(number);
                 return (out, false);
             }
-            if cut.range.has(block.lsn) {
+            if snapshot.range.contains(block.lsn) {
                 out.put(number, block);
             }
         }
-        cut.next = None;
-        (out, cut.saved.is_empty())
+        snapshot.next = None;
+        (out, snapshot.saved.is_empty())
     }
 
-    /// Blocks of the variable, on all shards.
+    /// Returns the variable's number of blocks across all shards.
     pub(crate) fn count(&self) -> u32 {
         self.spec.blocks()
     }
 
-    /// Hands the canonical encoding to `sink`: by rising number, LSN and floats of each block.
+    /// Writes the canonical encoding to `sink`: the number, LSN and floats of each block, in
+    /// ascending order.
     pub(crate) fn encode(&self, sink: &mut impl FnMut(u64)) {
         sink(self.blocks.len() as u64);
         self.sample(0, usize::MAX, sink);
     }
 
-    /// The same of some blocks: from `first` on, and from the beginning after the last, about `floats` floats.
+    /// Like `encode`, but for about `floats` floats, starting at block `first` and wrapping around.
     pub(crate) fn sample(&self, first: u32, floats: usize, sink: &mut impl FnMut(u64)) {
         let mut sampled = 0;
         for (&number, block) in self.blocks.range(first..).chain(self.blocks.range(..first)) {
@@ -315,38 +328,38 @@ mod tests {
 
     use super::*;
 
-    /// A tensor of 21 floats in blocks of 8, all on the only shard.
+    /// Returns a tensor of 21 floats in blocks of 8, on a single shard.
     fn dense() -> Dense {
         let spec = DenseSpec { shape: vec![3, 7], block_floats: 8 };
         let optimizer = OptimizerSpec::Sgd(Sgd { learning_rate: 1.0 });
-        Dense::new(spec, optimizer, Place { shard: ShardId(0), shards: 1, salt: 3 })
+        Dense::new(spec, optimizer, Partition { shard: ShardId(0), shards: 1, salt: 3 })
     }
 
     fn raw(value: f32, count: usize) -> Vec<u8> {
         (0..count).flat_map(|_| value.to_le_bytes()).collect()
     }
 
-    fn pulled(dense: &Dense, have: u64, among: Range<u32>) -> (Vec<u32>, Vec<f32>) {
-        let v1::PulledDense { blocks, values, .. } = dense.pull(Lsn(have), &among);
-        let out = values.into_whole();
-        assert_eq!((out.len(), blocks.len()), dense.newer_size(Lsn(have), &among));
+    fn pulled(dense: &Dense, have: u64, range: Range<u32>) -> (Vec<u32>, Vec<f32>) {
+        let v1::PulledDense { blocks, values, .. } = dense.pull(Lsn(have), &range);
+        let out = values.into_contiguous();
+        assert_eq!((out.len(), blocks.len()), dense.newer_size(Lsn(have), &range));
         (blocks, floats(&out).collect())
     }
 
     #[test]
-    fn the_first_values_win() {
+    fn first_initial_values_win() {
         let mut dense = dense();
         assert_eq!(dense.uninitialized(&ALL_BLOCKS), 3);
         dense.put(&[1], &raw(4.0, 8), Lsn(1));
         dense.put(&[1, 2], &raw(7.0, 13), Lsn(2));
-        let without = [ALL_BLOCKS, 0..1, 1..3].map(|among| dense.uninitialized(&among));
+        let without = [ALL_BLOCKS, 0..1, 1..3].map(|range| dense.uninitialized(&range));
         assert_eq!(without, [1, 1, 0]);
         let expected = [vec![4.0; 8], vec![7.0; 5]].concat();
         assert_eq!(pulled(&dense, 0, ALL_BLOCKS), (vec![1, 2], expected));
     }
 
     #[test]
-    fn a_pull_gets_the_blocks_newer_than_it_has() {
+    fn pull_returns_only_newer_blocks() {
         let mut dense = dense();
         dense.put(&[0, 1, 2], &raw(1.0, 21), Lsn(1));
         let scalars = StepScalars { learning_rate: 1.0, beta1_power: 0.0, beta2_power: 0.0 };
@@ -358,17 +371,17 @@ mod tests {
     }
 
     #[test]
-    fn large_blocks_leave_uncopied_without_their_slots_and_as_they_were_at_the_pull() {
+    fn large_pull_is_zero_copy_and_unaffected_by_later_pushes() {
         let spec = DenseSpec { shape: vec![1500], block_floats: 1024 };
         let adagrad = Adagrad { learning_rate: 1.0, epsilon: 1e-10, initial_accumulator: 0.0 };
         let optimizer = OptimizerSpec::Adagrad(adagrad);
-        let mut dense = Dense::new(spec, optimizer, dense().place);
+        let mut dense = Dense::new(spec, optimizer, dense().partition);
         dense.put(&[0, 1], &raw(3.0, 1500), Lsn(1));
-        let answer = dense.pull(Lsn::ZERO, &ALL_BLOCKS).values;
+        let response = dense.pull(Lsn::ZERO, &ALL_BLOCKS).values;
         let blocks = dense.blocks.values().map(|block| block.weights.as_ref().as_ptr());
-        assert!(answer.pieces().map(|piece| piece.as_ptr()).eq(blocks));
+        assert!(response.pieces().map(|chunk| chunk.as_ptr()).eq(blocks));
         dense.push(&[0, 1], &raw(1.0, 1500), &optimizer.scalars(1, 1), Lsn(2));
-        assert_eq!(answer.into_whole(), raw(3.0, 1500));
+        assert_eq!(response.into_contiguous(), raw(3.0, 1500));
         assert_eq!(pulled(&dense, 1, ALL_BLOCKS), (vec![0, 1], vec![2.0; 1500]));
     }
 
@@ -378,7 +391,8 @@ mod tests {
         assert!(dense.fits(&[0, 2], &raw(0.0, 13)));
         assert!(!dense.fits(&[0, 2], &raw(0.0, 16)));
         assert!(!dense.fits(&[3], &[]), "past the end");
-        let elsewhere = Dense { place: Place { shard: ShardId(9), ..dense.place }, ..dense };
+        let elsewhere =
+            Dense { partition: Partition { shard: ShardId(9), ..dense.partition }, ..dense };
         assert!(!elsewhere.fits(&[0], &raw(0.0, 8)));
         assert!(!elsewhere.initialized(&[0]));
     }

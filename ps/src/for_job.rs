@@ -1,4 +1,4 @@
-//! A server that was started for one job ends with it.
+//! Stops a server started with `--for-job` once its job is deleted.
 
 use std::borrow::Borrow;
 use std::sync::Arc;
@@ -12,68 +12,73 @@ use tokio::time::MissedTickBehavior;
 use tonic::Status;
 use tracing::{info, warn};
 
-use crate::life::{Life, Process};
+use crate::life::{Process, ServerState};
 use crate::membership::{self, Current};
 
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Stops the process when the job of this name was there and is gone, and nothing of another job is held. A job that is started over is gone for a moment. The server is cordoned before it
-/// goes, or the next job might just be placed here.
+/// Stops the process once the job has been deleted and this server has no other replicas.
+///
+/// A restarted job disappears briefly, so this waits for `for_job_wait_ms` first. The server
+/// cordons itself before it exits, so that no new job is placed on it in the meantime.
 pub(crate) async fn run(process: Arc<Process>, current: Current) {
     let name = &process.config.for_job;
-    let patience = Duration::from_millis(process.config.for_job_wait_ms);
+    let grace_period = Duration::from_millis(process.config.for_job_wait_ms);
     let mut job = Job::default();
-    let mut looks = tokio::time::interval(LOOK_EVERY);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticker = tokio::time::interval(POLL_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        looks.tick().await;
-        let life = current.load_full();
-        // Who has not heard of all jobs yet knows nothing of this one.
-        let Some(life) = life.filter(|life| life.heard_all.load(Ordering::Relaxed)) else {
+        ticker.tick().await;
+        let server = current.load_full();
+        // Until the watch has synced, the job's absence means nothing.
+        let Some(server) = server.filter(|server| server.watch_synced.load(Ordering::Relaxed))
+        else {
             continue;
         };
-        job.seen |= life.job_seen.load(Ordering::Relaxed);
-        let there = is_there(&life.views(), &life);
-        let stays = match job.due(there, life.all().is_empty(), Instant::now(), patience) {
-            Due::Nothing => continue,
-            Due::Open => Ok(true),
-            Due::Leave => is_free_from_now_on(&life).await.map(|free| !free),
-        };
+        job.seen |= server.job_seen.load(Ordering::Relaxed);
+        let exists = job_exists(&server.views(), &server);
+        let stays =
+            match job.next_action(exists, server.all().is_empty(), Instant::now(), grace_period) {
+                Action::Nothing => continue,
+                Action::Uncordon => Ok(true),
+                Action::Exit => cordon_and_check_free(&server).await.map(|free| !free),
+            };
         let opened = match stays {
             Ok(false) => {
-                info!(job = name, "gone, and this server with it");
+                info!(job = name, "job was deleted; shutting down");
                 return process.shutdown.token().cancel();
             }
-            Ok(true) => membership::admit(&process, life.me, v1::Admission::Open).await,
+            Ok(true) => membership::admit(&process, server.me, v1::Admission::Open).await,
             Err(status) => Err(status),
         };
         match opened {
             Ok(()) => {
                 job.cordoned = false;
-                info!(job = name, "not over: this server takes copies again");
+                info!(job = name, "server is still needed; accepting replicas again");
             }
-            Err(status) => warn!(%status, "not known whether this server may go"),
+            Err(status) => warn!(%status, "failed to determine whether this server can shut down"),
         }
     }
 }
 
-/// Whether it may go: from a moment on nothing is placed here any more, and nothing was before that.
-async fn is_free_from_now_on(life: &Life) -> Result<bool, Status> {
-    let process = &life.process;
-    membership::admit(process, life.me, v1::Admission::Cordoned).await?;
-    let asked = process.coordinators.call(membership::REGISTER_PATIENCE, |mut member| async move {
-        Ok(member.get_cluster(v1::GetClusterRequest {}).await?.into_inner())
-    });
-    Ok(is_free(&asked.await?, life.me, &process.config.for_job))
+/// Cordons this server, then returns true if the committed state no longer needs it.
+async fn cordon_and_check_free(server: &ServerState) -> Result<bool, Status> {
+    let process = &server.process;
+    membership::admit(process, server.me, v1::Admission::Cordoned).await?;
+    let response =
+        process.coordinators.call(membership::REGISTER_TIMEOUT, |mut member| async move {
+            Ok(member.get_cluster(v1::GetClusterRequest {}).await?.into_inner())
+        });
+    Ok(is_free(&response.await?, server.me, &process.config.for_job))
 }
 
-/// Whether a server holds nothing and is to hold nothing, and there is no job of this name.
-fn is_free(cluster: &v1::GetClusterReply, me: ServerRef, name: &str) -> bool {
+/// Returns true if no route refers to the server and no job is called `name`.
+fn is_free(cluster: &v1::GetClusterResponse, me: ServerRef, name: &str) -> bool {
     let me = v1::ServerRef::from(me);
     let mut views = cluster.jobs.iter().filter_map(|job| job.view.as_ref());
     let names = |route: &v1::ShardRoute| {
-        let arrives = [route.joining, route.moving.and_then(|moving| moving.to)];
-        // A later life of this one is the same process, which was given up meanwhile.
+        let arrives = [route.learner, route.moving.and_then(|moving| moving.to)];
+        // A later incarnation is this same process, registered again after being fenced.
         let is_me = |one: v1::ServerRef| one.node == me.node && one.incarnation >= me.incarnation;
         route.in_sync.iter().copied().chain(arrives.into_iter().flatten()).any(is_me)
     };
@@ -82,50 +87,56 @@ fn is_free(cluster: &v1::GetClusterReply, me: ServerRef, name: &str) -> bool {
     })
 }
 
-/// Whether the job that this server is for is among them.
-pub(crate) fn is_there(views: &[impl Borrow<JobView>], life: &Life) -> bool {
-    let name = &life.process.config.for_job;
+/// Returns true if `views` includes the job that this server was started for.
+pub(crate) fn job_exists(views: &[impl Borrow<JobView>], server: &ServerState) -> bool {
+    let name = &server.process.config.for_job;
     views.iter().any(|view| view.borrow().spec.name == *name)
 }
 
-/// What is to be done.
+/// The next action to take.
 #[derive(Debug, PartialEq, Eq)]
-enum Due {
+enum Action {
     Nothing,
-    /// The server goes, if it may.
-    Leave,
-    /// It was to go, and is needed.
-    Open,
+    /// Cordon the server and exit if it is unused.
+    Exit,
+    /// Uncordon the server, because it is needed after all.
+    Uncordon,
 }
 
 #[derive(Debug, Default)]
 struct Job {
     seen: bool,
-    gone: Option<Instant>,
-    /// The server may be cordoned: also where no answer to that came.
+    gone_since: Option<Instant>,
+    /// True if the server may be cordoned, even if the cordon request got no response.
     cordoned: bool,
 }
 
 impl Job {
-    fn due(&mut self, there: bool, empty: bool, now: Instant, patience: Duration) -> Due {
-        match self.is_over(there, empty, now, patience) {
+    fn next_action(
+        &mut self,
+        exists: bool,
+        empty: bool,
+        now: Instant,
+        grace_period: Duration,
+    ) -> Action {
+        match self.is_over(exists, empty, now, grace_period) {
             true => {
                 self.cordoned = true;
-                Due::Leave
+                Action::Exit
             }
-            false if self.cordoned => Due::Open,
-            false => Due::Nothing,
+            false if self.cordoned => Action::Uncordon,
+            false => Action::Nothing,
         }
     }
 
-    fn is_over(&mut self, there: bool, empty: bool, now: Instant, patience: Duration) -> bool {
-        self.seen |= there;
-        if there || !self.seen {
-            self.gone = None;
+    fn is_over(&mut self, exists: bool, empty: bool, now: Instant, grace_period: Duration) -> bool {
+        self.seen |= exists;
+        if exists || !self.seen {
+            self.gone_since = None;
             return false;
         }
-        let gone = *self.gone.get_or_insert(now);
-        empty && now.duration_since(gone) >= patience
+        let gone_since = *self.gone_since.get_or_insert(now);
+        empty && now.duration_since(gone_since) >= grace_period
     }
 }
 
@@ -136,63 +147,71 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_is_over_when_it_was_there_and_is_gone_for_good_and_nothing_else_is_held() {
-        let (start, patience) = (Instant::now(), Duration::from_secs(3));
+    fn job_is_over_once_deleted_long_enough_and_server_is_empty() {
+        let (start, grace_period) = (Instant::now(), Duration::from_secs(3));
         let mut job = Job::default();
-        let mut over =
-            |there, empty, s| job.is_over(there, empty, start + Duration::from_secs(s), patience);
-        assert!(!over(false, true, 0), "it was never there");
+        let mut over = |exists, empty, s| {
+            job.is_over(exists, empty, start + Duration::from_secs(s), grace_period)
+        };
+        assert!(!over(false, true, 0), "the job never existed");
         assert!(!over(true, false, 9));
         assert!(!over(false, true, 10));
-        assert!(!over(true, false, 12), "it was started over");
+        assert!(!over(true, false, 12), "the job was restarted");
         assert!(!over(false, true, 13));
         assert!(!over(false, true, 15));
-        assert!(!over(false, false, 16), "of another job there is something");
+        assert!(!over(false, false, 16), "the server has replicas of another job");
         assert!(over(false, true, 17));
     }
 
     #[test]
-    fn a_server_that_was_cordoned_and_does_not_go_is_opened_however_long_that_takes() {
-        let (start, patience) = (Instant::now(), Duration::from_secs(3));
+    fn uncordon_is_retried_until_it_succeeds() {
+        let (start, grace_period) = (Instant::now(), Duration::from_secs(3));
         let mut job = Job::default();
-        let due = |job: &mut Job, there, empty, s| {
-            job.due(there, empty, start + Duration::from_secs(s), patience)
+        let next_action = |job: &mut Job, exists, empty, s| {
+            job.next_action(exists, empty, start + Duration::from_secs(s), grace_period)
         };
-        assert_eq!(due(&mut job, true, false, 0), Due::Nothing);
-        assert_eq!(due(&mut job, false, true, 1), Due::Nothing);
-        assert_eq!(due(&mut job, false, true, 4), Due::Leave);
-        // No coordinator answered, and the job is there again.
-        assert_eq!(due(&mut job, true, true, 5), Due::Open);
-        assert_eq!(due(&mut job, true, true, 6), Due::Open, "that was not answered, either");
+        assert_eq!(next_action(&mut job, true, false, 0), Action::Nothing);
+        assert_eq!(next_action(&mut job, false, true, 1), Action::Nothing);
+        assert_eq!(next_action(&mut job, false, true, 4), Action::Exit);
+        // No coordinator responded, and the job has reappeared.
+        assert_eq!(next_action(&mut job, true, true, 5), Action::Uncordon);
+        assert_eq!(
+            next_action(&mut job, true, true, 6),
+            Action::Uncordon,
+            "the uncordon request got no response either"
+        );
         job.cordoned = false;
-        assert_eq!(due(&mut job, true, true, 7), Due::Nothing);
+        assert_eq!(next_action(&mut job, true, true, 7), Action::Nothing);
     }
 
     #[test]
-    fn a_server_is_free_when_no_committed_route_names_it_and_its_job_is_not_there_again() {
+    fn server_is_free_if_no_route_names_it_and_its_job_is_gone() {
         let server = |node| ServerRef { node: NodeId(node), incarnation: Incarnation(5) };
         let (me, other) = (server(1), server(2));
         let cluster = |name: &str, route: v1::ShardRoute| {
             let spec = Some(v1::JobSpec { name: name.into(), ..Default::default() });
             let view = Some(v1::JobView { spec, shards: vec![route], ..Default::default() });
             let jobs = vec![v1::JobStatus { view, ..Default::default() }];
-            v1::GetClusterReply { jobs, ..Default::default() }
+            v1::GetClusterResponse { jobs, ..Default::default() }
         };
-        let route = |in_sync: ServerRef, joining: ServerRef, to: ServerRef| v1::ShardRoute {
+        let route = |in_sync: ServerRef, learner: ServerRef, to: ServerRef| v1::ShardRoute {
             in_sync: vec![in_sync.into()],
-            joining: Some(joining.into()),
+            learner: Some(learner.into()),
             moving: Some(v1::ShardMove { from: None, to: Some(to.into()) }),
             ..Default::default()
         };
         let free = |name: &str, route| is_free(&cluster(name, route), me, "mine");
         assert!(free("next", route(other, other, other)));
-        assert!(!free("mine", route(other, other, other)), "it was started over");
+        assert!(!free("mine", route(other, other, other)), "the job was restarted");
         for named in [route(me, other, other), route(other, me, other), route(other, other, me)] {
             assert!(!free("next", named));
         }
         let before = ServerRef { incarnation: Incarnation(4), ..me };
-        assert!(free("next", route(before, other, other)), "an earlier life of this name");
+        assert!(free("next", route(before, other, other)), "an earlier incarnation does not count");
         let after = ServerRef { incarnation: Incarnation(6), ..me };
-        assert!(!free("next", route(after, other, other)), "it was given up, and registered anew");
+        assert!(
+            !free("next", route(after, other, other)),
+            "the server was fenced and registered again"
+        );
     }
 }

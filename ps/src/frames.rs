@@ -1,4 +1,5 @@
-//! Serves one connection of frames (`downpour_proto::frame`): the same requests as the `Shard` service, by the same code, and the logs of other servers.
+//! Serves one framed connection (`downpour_proto::frame`). It carries pulls and pushes, handled by
+//! the same code as the `Shard` service, or another server's replication stream.
 
 use std::io;
 use std::pin::Pin;
@@ -22,9 +23,9 @@ use crate::life::Process;
 use crate::membership::Current;
 use crate::{pull, push, replica};
 
-/// Why a connection ended early.
+/// The reason a connection ended early.
 #[derive(Debug, Error)]
-enum Broken {
+enum ConnectionError {
     #[error("{0}")]
     Io(#[from] io::Error),
     #[error("{0}")]
@@ -36,20 +37,21 @@ struct Connection {
     current: Current,
     stream: TcpStream,
     received: BytesMut,
-    /// Memory of pulled values.
+    /// Reusable buffer for pulled values.
     values: BytesMut,
     segments: Segments,
-    /// Pushes that wait for the backups, in their order.
+    /// Pushes waiting for their backups, in request order.
     waiting: FuturesOrdered<Pin<Box<dyn Future<Output = Reply> + Send>>>,
 }
 
-/// An answer and the number of its request.
+/// A push response and the ID of its request.
 struct Reply {
     request: u64,
-    reply: v1::PushReply,
+    reply: v1::PushResponse,
 }
 
-/// Serves a connection after its hello, until the client leaves, sends what is no request, or the process stops.
+/// Serves a connection after its hello, until the client disconnects, sends an invalid request, or
+/// the process stops.
 pub(crate) async fn serve(process: Arc<Process>, current: Current, stream: TcpStream) {
     let token = process.shutdown.token();
     let mut connection = Connection {
@@ -61,23 +63,23 @@ pub(crate) async fn serve(process: Arc<Process>, current: Current, stream: TcpSt
         segments: Segments::default(),
         waiting: FuturesOrdered::new(),
     };
-    if let Some(Err(broken)) = token.run_until_cancelled(connection.run()).await {
-        debug!(%broken, "connection ended");
+    if let Some(Err(error)) = token.run_until_cancelled(connection.run()).await {
+        debug!(%error, "connection ended");
     }
 }
 
 impl Connection {
-    async fn run(&mut self) -> Result<(), Broken> {
+    async fn run(&mut self) -> Result<(), ConnectionError> {
         loop {
-            let missing = self.requests().await?;
+            let missing = self.handle_requests().await?;
             self.flush().await?;
             let full = self.waiting.len() >= self.process.config.push_requests_max;
-            let mut room = frame::make_room(&mut self.received, missing);
+            let mut spare = frame::reserve_for_read(&mut self.received, missing);
             tokio::select! {
                 Some(Reply { request, reply }) = self.waiting.next() => {
                     self.segments.frame(Kind::Pushed, request, &reply);
                 }
-                read = self.stream.read_buf(&mut room), if !full => {
+                read = self.stream.read_buf(&mut spare), if !full => {
                     if read? == 0 {
                         return Ok(());
                     }
@@ -86,8 +88,8 @@ impl Connection {
         }
     }
 
-    /// Takes the requests that have arrived whole. Returns how many bytes the next one lacks.
-    async fn requests(&mut self) -> Result<usize, Broken> {
+    /// Handles the fully received requests. Returns the number of bytes that the next one lacks.
+    async fn handle_requests(&mut self) -> Result<usize, ConnectionError> {
         while self.waiting.len() < self.process.config.push_requests_max {
             let frame = match frame::take(&mut self.received) {
                 Ok(Ok(frame)) => frame,
@@ -100,12 +102,12 @@ impl Connection {
             let Frame { kind, request, body } = frame;
             match kind {
                 Kind::Pull => match self.pull(body).await {
-                    Ok(reply) => self.answer(Kind::Pulled, request, &reply).await?,
+                    Ok(reply) => self.respond(Kind::Pulled, request, &reply).await?,
                     Err(status) => self.fail(request, &status).await?,
                 },
                 Kind::Push => {
                     if let Err(status) = self.push(request, body).await {
-                        // What follows would be a gap.
+                        // Later pushes would have a sequence gap, so close the connection.
                         self.fail(request, &status).await?;
                         return Err(Invalid::new("push", status.message()).into());
                     }
@@ -118,7 +120,10 @@ impl Connection {
                     }
                 },
                 Kind::Pulled | Kind::Pushed | Kind::Replicated | Kind::Failed => {
-                    let invalid = Invalid::new("frame.kind", "is that of an answer");
+                    let invalid = Invalid::new(
+                        "frame.kind",
+                        "is a response kind, but a request was expected",
+                    );
                     self.fail(request, &invalid.clone().into()).await?;
                     return Err(invalid.into());
                 }
@@ -127,35 +132,36 @@ impl Connection {
         Ok(0)
     }
 
-    async fn pull(&mut self, body: Bytes) -> Result<v1::PullReply, Status> {
+    async fn pull(&mut self, body: Bytes) -> Result<v1::PullResponse, Status> {
         let _timer = self.process.metrics.pull_seconds.start_timer();
         let request = bounded::decode(PULL, body)?;
-        let life = self.current.load_full();
-        pull::answer(life.as_ref(), request, &mut self.values).await
+        let server = self.current.load_full();
+        pull::serve(server.as_ref(), request, &mut self.values).await
     }
 
-    async fn replicate(&mut self, body: Bytes) -> Result<v1::ReplicateReply, Status> {
-        replica::take(&self.current, bounded::decode(REPLICATE, body)?).await
+    async fn replicate(&mut self, body: Bytes) -> Result<v1::ReplicateResponse, Status> {
+        replica::apply_records(&self.current, bounded::decode(REPLICATE, body)?).await
     }
 
     async fn push(&mut self, request: u64, body: Bytes) -> Result<(), Status> {
         let message = bounded::decode(PUSH, body)?;
-        let taken = push::take(&self.process, &self.current, message).await?;
+        let taken = push::apply(&self.process, &self.current, message).await?;
         let process = Arc::clone(&self.process);
         let settled = async move { Reply { request, reply: taken.settle(&process).await } };
         self.waiting.push_back(Box::pin(settled));
-        // Without backups it is settled already.
+        // Without backups, the push is already committed.
         while let Some(Some(Reply { request, reply })) = self.waiting.next().now_or_never() {
             self.segments.frame(Kind::Pushed, request, &reply);
         }
         if !self.waiting.is_empty() {
-            // Its records leave now: the backups apply them while the next push is applied here.
+            // Yield so that its records are sent now, and the backups apply them while this server
+            // applies the next push.
             tokio::task::yield_now().await;
         }
         Ok(())
     }
 
-    async fn answer(&mut self, kind: Kind, request: u64, reply: &impl Gather) -> io::Result<()> {
+    async fn respond(&mut self, kind: Kind, request: u64, reply: &impl Gather) -> io::Result<()> {
         self.segments.frame(kind, request, reply);
         self.flush().await
     }
@@ -163,7 +169,7 @@ impl Connection {
     async fn fail(&mut self, request: u64, status: &Status) -> io::Result<()> {
         let code = status.code() as i32 as u32;
         let failure = v1::Failure { code, message: status.message().to_owned() };
-        self.answer(Kind::Failed, request, &failure).await
+        self.respond(Kind::Failed, request, &failure).await
     }
 
     async fn flush(&mut self) -> io::Result<()> {

@@ -1,4 +1,4 @@
-//! A shard on this server: the state machine, its lock, and who waits for it.
+//! A shard replica on this server: its state machine, lock and waiters.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock};
@@ -9,59 +9,61 @@ use downpour_core::routing::ShardRoute;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::shard::{Contact, Declined, Role, Settled, Shard, Ticket};
+use crate::shard::{CommitStatus, Contact, NotServed, Role, Shard, Ticket};
 use crate::staleness::StalenessMetrics;
 
-/// For a primary to read a removal back: until then it waits for the member.
-const STAYS: Duration = Duration::from_secs(5);
+/// How long a removed backup keeps following. The primary waits for it until it sees the removal.
+const REMOVAL_GRACE: Duration = Duration::from_secs(5);
 
-/// Names a shard in a cluster.
+/// Identifies a shard within a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ShardKey {
     pub(crate) job: JobId,
     pub(crate) shard: ShardId,
 }
 
-/// A replica of a shard on this server. The lock is held for one synchronous call and never across an await.
+/// A replica of a shard on this server. The lock is held for one synchronous call, never across an
+/// await.
 #[derive(Debug)]
 pub(crate) struct Hosted {
     pub(crate) key: ShardKey,
     pub(crate) shard: Mutex<Shard>,
-    /// Rings when pushes that wait may settle, or a promotion may go on.
+    /// Notified when pending pushes may have an outcome or a promotion may continue.
     pub(crate) changed: watch::Sender<()>,
-    /// Rings when sessions that wait for others may go on.
+    /// Notified when sessions waiting for other workers may be able to continue.
     pub(crate) clocks: watch::Sender<()>,
     /// Set, under the lock, when the server saves the shard before it stops. Defers all pushes.
     pub(crate) frozen: AtomicBool,
-    /// A task drives its promotion.
+    /// True while a task drives the shard's promotion.
     pub(crate) promoting: AtomicBool,
-    /// A task is changing its in-sync set.
+    /// True while a task removes a replica from the in-sync set.
     pub(crate) shrinking: AtomicBool,
-    /// A task copies it to who is joining.
-    pub(crate) copying: AtomicBool,
-    /// Copies to who is joining that were begun.
-    pub(crate) copies: Mutex<Attempts>,
-    /// A task has who is joining added.
+    /// True while a task transfers a snapshot to the learner.
+    pub(crate) transferring: AtomicBool,
+    /// Number of snapshot transfers started for the current learner.
+    pub(crate) transfer_attempts: Mutex<Attempts>,
+    /// True while a task proposes adding the learner to the in-sync set.
     pub(crate) proposing: AtomicBool,
-    /// Which copy this replica was made of, if it was: the tenure in which it was made, and its number there.
+    /// Primary epoch and attempt number of the snapshot that created this replica, if any.
     pub(crate) attempt: Option<(Epoch, u64)>,
-    /// Files of it that were begun here.
+    /// Number of checkpoint files started for this replica.
     pub(crate) saves: AtomicU32,
-    /// Rows that pulls named here, and bytes of values that they got.
+    /// Total rows requested by pulls, and total bytes returned.
     pub(crate) pulled_rows: AtomicU64,
     pub(crate) pulled_bytes: AtomicU64,
-    /// Of pushes to its job, once there was one.
+    /// The job's staleness metrics, set on the first push.
     pub(crate) staleness: OnceLock<StalenessMetrics>,
-    /// Since when this backup is in the set no more.
+    /// When this backup was first seen to be out of the in-sync set.
     pub(crate) removed_at: OnceLock<Instant>,
-    /// Bytes of its contributions, as its life counts them: of open sessions, and of those that have ended.
+    /// Bytes of contributions counted in the server's totals, for open and for closed sessions.
     pub(crate) contributed: AtomicUsize,
-    pub(crate) left: AtomicUsize,
-    /// And of the rows that they may become.
-    pub(crate) promised: AtomicUsize,
+    pub(crate) contributed_closed: AtomicUsize,
+    /// Bytes reserved for the new rows that those contributions may create.
+    pub(crate) reserved: AtomicUsize,
 }
 
-/// How often something was tried for an in-sync set, by epoch and version. Who joins is named by one: another who does has failed at nothing yet.
+/// Counts attempts per (epoch, set version). A new learner has a new set version, so it starts at
+/// zero.
 #[derive(Debug, Default)]
 pub(crate) struct Attempts {
     set: Option<(Epoch, u64)>,
@@ -69,8 +71,8 @@ pub(crate) struct Attempts {
 }
 
 impl Attempts {
-    /// Those for this set; none, if the last ones were for another.
-    pub(crate) fn on(&mut self, set: (Epoch, u64)) -> &mut u32 {
+    /// Returns the counter for `set`, resetting it if the set has changed.
+    pub(crate) fn for_set(&mut self, set: (Epoch, u64)) -> &mut u32 {
         if self.set != Some(set) {
             *self = Attempts { set: Some(set), count: 0 };
         }
@@ -80,14 +82,14 @@ impl Attempts {
 
 impl Hosted {
     pub(crate) fn new(key: ShardKey, shard: Shard) -> Arc<Self> {
-        Hosted::made(key, shard, None)
+        Hosted::with_attempt(key, shard, None)
     }
 
-    pub(crate) fn copied(key: ShardKey, shard: Shard, attempt: (Epoch, u64)) -> Arc<Self> {
-        Hosted::made(key, shard, Some(attempt))
+    pub(crate) fn from_snapshot(key: ShardKey, shard: Shard, attempt: (Epoch, u64)) -> Arc<Self> {
+        Hosted::with_attempt(key, shard, Some(attempt))
     }
 
-    fn made(key: ShardKey, shard: Shard, attempt: Option<(Epoch, u64)>) -> Arc<Self> {
+    fn with_attempt(key: ShardKey, shard: Shard, attempt: Option<(Epoch, u64)>) -> Arc<Self> {
         Arc::new(Hosted {
             key,
             shard: Mutex::new(shard),
@@ -96,8 +98,8 @@ impl Hosted {
             frozen: AtomicBool::new(false),
             promoting: AtomicBool::new(false),
             shrinking: AtomicBool::new(false),
-            copying: AtomicBool::new(false),
-            copies: Mutex::default(),
+            transferring: AtomicBool::new(false),
+            transfer_attempts: Mutex::default(),
             proposing: AtomicBool::new(false),
             attempt,
             saves: AtomicU32::new(0),
@@ -106,52 +108,55 @@ impl Hosted {
             staleness: OnceLock::new(),
             removed_at: OnceLock::new(),
             contributed: AtomicUsize::new(0),
-            left: AtomicUsize::new(0),
-            promised: AtomicUsize::new(0),
+            contributed_closed: AtomicUsize::new(0),
+            reserved: AtomicUsize::new(0),
         })
     }
 
-    /// Whether this backup was removed by a route that its primary may not have read back yet. It goes on following for a while, as if its own news were late: nobody
-    /// who pushes waits for the primary's then.
-    pub(crate) fn stays(&self, me: ServerRef, route: &ShardRoute) -> bool {
-        let removed = !route.in_sync.contains(&me) && route.joining != Some(me);
+    /// Returns true if this backup was removed by a route that its primary may not have seen yet.
+    ///
+    /// The backup keeps following for a grace period, as if its own view were delayed, so that
+    /// pushes do not stall until the primary's view catches up.
+    pub(crate) fn in_removal_grace(&self, me: ServerRef, route: &ShardRoute) -> bool {
+        let removed = !route.in_sync.contains(&me) && route.learner != Some(me);
         let follows = || {
             let shard = self.shard.lock();
             matches!(shard.role(), Role::Backup) && shard.epoch() == route.epoch
         };
-        removed && follows() && self.removed_at.get_or_init(Instant::now).elapsed() < STAYS
+        removed && follows() && self.removed_at.get_or_init(Instant::now).elapsed() < REMOVAL_GRACE
     }
 
-    /// Whether this is a copy that a newer one replaces.
-    pub(crate) fn gives_way_to(&self, epoch: Epoch, attempt: u64) -> bool {
+    /// Returns true if a snapshot with this epoch and attempt number may replace this replica.
+    pub(crate) fn is_superseded_by(&self, epoch: Epoch, attempt: u64) -> bool {
         let shard = self.shard.lock();
         let known = shard.epoch();
         match shard.role() {
-            Role::Joining => known <= epoch && self.attempt < Some((epoch, attempt)),
+            Role::Learner => known <= epoch && self.attempt < Some((epoch, attempt)),
             Role::Removed => known <= epoch,
             Role::Backup | Role::Promoting(_) | Role::Primary(_) => false,
         }
     }
 
-    /// Waits until a push that was logged is acknowledged by every member, or cannot be here.
+    /// Waits until every in-sync replica has acknowledged a logged push, or this server can no
+    /// longer commit it.
     pub(crate) async fn settled(
         &self,
         ticket: &Ticket,
         contact: impl Fn() -> Contact,
-    ) -> Result<(), Declined> {
-        let look = || self.shard.lock().settle(ticket, contact());
-        let mut settled = look();
-        if settled == Settled::Pending {
+    ) -> Result<(), NotServed> {
+        let check = || self.shard.lock().settle(ticket, contact());
+        let mut settled = check();
+        if settled == CommitStatus::Pending {
             let mut changed = self.changed.subscribe();
-            settled = look();
-            while settled == Settled::Pending && changed.changed().await.is_ok() {
-                settled = look();
+            settled = check();
+            while settled == CommitStatus::Pending && changed.changed().await.is_ok() {
+                settled = check();
             }
         }
         match settled {
-            Settled::Acknowledged => Ok(()),
-            Settled::Declined(declined) => Err(declined),
-            Settled::Pending => unreachable!("the sender lives as long as `self`"),
+            CommitStatus::Acknowledged => Ok(()),
+            CommitStatus::NotServed(not_served) => Err(not_served),
+            CommitStatus::Pending => unreachable!("the sender lives as long as `self`"),
         }
     }
 }

@@ -1,20 +1,25 @@
-//! Where the row of a key is: a hash table that grows page by page.
+//! The index from key hashes to row numbers: a hash table that grows one page at a time.
 //!
-//! **Layout.** A page of 4 KiB is 64 buckets of one cache line. A bucket has room for 12 rows: for each the number and ten bits of its hash, the
-//! tag. A row is in the bucket that its hash names or, when that was full, in a later one of the page (in the order of `place`).
+//! **Layout.** A 4 KiB page holds 64 buckets of one cache line each. A bucket holds up to 12
+//! entries, each a row number and a tag of ten hash bits. A row is stored in its hash's home bucket
+//! or, if that was full, in a later bucket of the same page (in the order of `position`).
 //!
-//! **Growth** is linear hashing with partial expansions (P.-Å. Larson, 1980), by pages. The hash space is cut into `groups` (a power of two)
-//! ranges of one length, and each range into as many pages of one length as its group has: `pages_each`, and one more in the groups before
-//! `frontier`. A step gives the group at the frontier one page more: it spreads some thousand rows anew and touches no other group. When every group
-//! has had its step, `pages_each` rises; groups of `2 * PAGES_MIN` pages are cut in half, for which no row has to move. So the pause of a step is as short in a
-//! table of any size, and pages are never much emptier than others: between `PAGES_MIN / (PAGES_MIN + 1)` and all of [`PAGE_ROWS`] on average.
+//! **Growth** uses linear hashing with partial expansions (P.-Å. Larson, 1980) at page granularity.
+//! The hash space is divided into `groups` (a power of two) equal ranges, and each range is divided
+//! equally among its group's pages. A group has `pages_each` pages, or one more if it is before
+//! `frontier`. An expansion step adds a page to the group at the frontier, which rehashes a few
+//! thousand rows and touches no other group. Once every group has expanded, `pages_each` increases.
+//! Groups that reach `2 * PAGES_MIN` pages are split in half, which moves no rows. The pause for a
+//! step is therefore independent of the table size, and pages are evenly loaded: on average, each
+//! holds between `PAGES_MIN / (PAGES_MIN + 1)` and all of [`PAGE_ROWS`].
 //!
 //! **Invariants.**
-//! - A row is on the page of its hash, or in `spilled` if that page was full when it came; it is never in both, and never twice.
-//! - A bucket that comes before the one that has a row, in the order of the row's hash, is full and says so (`PASSED`), so a search ends at the first that does not.
-//! - Rows leave no bucket but by a step, which writes all pages of the group anew.
+//! - Each row is stored exactly once: on its hash's page, or in `spilled` if that page was full.
+//! - Every bucket that precedes a row's bucket in its probe sequence is full and marked
+//!   `OVERFLOWED`, so a search stops at the first unmarked bucket.
+//! - Rows leave a bucket only during an expansion step, which rewrites all pages of the group.
 //!
-//! The hash must be a bijection of the key: it stands for the key in `spilled`.
+//! The hash must be a bijection of the key, because it stands in for the key in `spilled`.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -24,48 +29,52 @@ use downpour_core::prefetch::Prefetcher;
 
 use crate::pool::{Line as Bucket, PAGE_BYTES, PAGE_LINES as BUCKETS, Page};
 
-/// "No row".
+/// The sentinel row number that means "no row".
 pub(crate) const NONE: u32 = u32::MAX;
 
-/// Most hashes that are looked up at once.
+/// Maximum number of hashes per batched lookup.
 pub(crate) const BATCH: usize = 256;
 
-/// Pages of a group after it was cut in half. More would make steps rarer in a fuller table: this gives at most 7.1 bytes of index a row, and each row is
-/// spread anew about eight times while its table doubles.
+/// Number of pages in a group just after a split. A larger value would give a fuller table and
+/// rarer steps. This one costs at most 7.1 index bytes per row, and rehashes each row about eight
+/// times while the table doubles.
 const PAGES_MIN: usize = 6;
-/// Most pages of a group: room for it in the list of pages.
+/// Maximum number of pages in a group, which is also the group's stride in the page list.
 const PAGES_MAX: usize = 2 * PAGES_MIN;
-/// Rows on a page, on average over the fullest groups. A page has slots for 768; that its own rows are more happens to one page in ten thousand.
+/// Average number of rows per page in the fullest groups. A page has 768 slots, and about one page
+/// in ten thousand overflows.
 const PAGE_ROWS: usize = 676;
 
-/// Rows of a bucket.
+/// Number of rows per bucket.
 const SLOTS: usize = 12;
 const ALL_SLOTS: u32 = (1 << SLOTS) - 1;
-/// Word of the first row number. Before it are the low bytes of the tags, three words, and one with the count of rows, [`PASSED`] and the high bits of the tags.
+/// Word offset of the first row number in a bucket. It is preceded by three words with the low
+/// bytes of the tags, and a state word with the row count, [`OVERFLOWED`] and the high bits of the
+/// tags.
 const ROWS: usize = 4;
 const STATE: usize = 3;
-/// A row was put into a later bucket because this one was full.
-const PASSED: u32 = 1 << 7;
-/// Bit of the state at which the high bits of the tags begin, one for each slot and then the other: three in four of the lookups that a byte alone would lead to another row find
-/// the right one at once.
+/// State flag: a row was stored in a later bucket because this one was full.
+const OVERFLOWED: u32 = 1 << 7;
+/// Offset in the state word of the two high tag bits, stored as two runs of one bit per slot. They
+/// eliminate three in four of the false matches that an 8-bit tag alone would give.
 const HIGH_TAGS: u32 = 8;
 
-/// Stands for the page of an index that has none yet.
+/// Placeholder page for an index that has no pages yet.
 static EMPTY: [Bucket; BUCKETS] = [[0; _]; _];
 
-/// Row numbers by hash.
+/// A map from key hashes to row numbers.
 #[derive(Debug)]
 pub(crate) struct Index {
-    /// Groups, as a power of two.
+    /// Base-2 logarithm of the number of groups.
     depth: u32,
     pages_each: usize,
     frontier: usize,
-    /// `PAGES_MAX` places for each group, of which the first `pages_of` are taken.
+    /// `PAGES_MAX` entries per group, with the allocated pages first.
     pages: Vec<Option<Page>>,
     len: usize,
-    /// Rows that make the next step due.
+    /// The row count that triggers the next expansion step.
     step_at: usize,
-    /// By hash, the rows that found their page full.
+    /// Rows whose page was full, by hash.
     spilled: HashMap<u64, u32>,
 }
 
@@ -84,26 +93,34 @@ impl Default for Index {
 }
 
 impl Index {
-    /// Bytes of the pages and of their list.
+    /// Returns the memory used by the pages, the page list and the spill map, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         let pages = self.pages.iter().flatten().count() * PAGE_BYTES;
         let spilled = self.spilled.capacity() * size_of::<(u64, u32)>();
         pages + self.pages.capacity() * size_of::<Option<Page>>() + spilled
     }
 
-    /// Asks for the bucket of a hash.
+    /// Prefetches the home bucket of a hash.
     pub(crate) fn prefetch(&self, hash: u64) {
         if let Some(page) = self.page(hash) {
-            Prefetcher::best().line(&page.lines()[place(home(hash), 0)]);
+            Prefetcher::best().line(&page.lines()[position(home(hash), 0)]);
         }
     }
 
-    /// Writes to `rows` the row that most likely has each of `hashes`, or [`NONE`]: its tag is right, and the caller looks whether its key is. If not,
-    /// [`Index::find`] tells. At most [`BATCH`] hashes.
+    /// Writes to `rows` the most likely row for each of `hashes`, or [`NONE`]. Only the tag is
+    /// matched, so the caller must check the key and fall back to [`Index::find`] on a mismatch.
+    /// Accepts at most [`BATCH`] hashes.
     #[inline(always)]
-    pub(crate) fn guess(&self, hashes: impl ExactSizeIterator<Item = u64>, rows: &mut [u32]) {
+    pub(crate) fn lookup_hints(
+        &self,
+        hashes: impl ExactSizeIterator<Item = u64>,
+        rows: &mut [u32],
+    ) {
         let len = rows.len();
-        assert!(len <= BATCH && hashes.len() == len, "as many hashes as rows, and few");
+        assert!(
+            len <= BATCH && hashes.len() == len,
+            "expected one hash per row, and at most BATCH"
+        );
         let pages = &self.pages[..];
         if pages.is_empty() {
             return rows.fill(NONE);
@@ -117,33 +134,33 @@ impl Index {
         search(tags, rows, |at, probe| {
             let home = homes[at] as usize;
             let page = pages[home / BUCKETS].as_ref();
-            &page.expect("a page that a hash names exists").lines()[place(home, probe)]
+            &page.expect("every hash maps to an allocated page").lines()[position(home, probe)]
         });
     }
 
-    /// The row of a hash; `same` tells it from others with its tag.
+    /// Returns the row for a hash. `same` distinguishes it from other rows with the same tag.
     pub(crate) fn find(&self, hash: u64, same: impl Fn(u32) -> bool) -> Option<u32> {
         let buckets = self.page(hash)?.lines();
         for probe in 0..BUCKETS {
-            let bucket = &buckets[place(home(hash), probe)];
+            let bucket = &buckets[position(home(hash), probe)];
             if let Some(row) = candidates(bucket, hash).find(|&row| same(row)) {
                 return Some(row);
             }
-            if bucket[STATE] & PASSED == 0 {
+            if bucket[STATE] & OVERFLOWED == 0 {
                 break;
             }
         }
-        // Nearly always empty.
+        // The spill map is almost always empty.
         self.spilled.get(&hash).copied().filter(|&row| same(row))
     }
 
-    /// Adds a row whose hash is not here. `hash_of` gives the hashes of the rows that are, some thousand when a step is due; each is announced
-    /// to `soon` some time before.
+    /// Inserts a row whose hash is not yet present. An expansion step calls `hash_of` for a few
+    /// thousand existing rows, and passes each to `prefetch_row` shortly beforehand.
     pub(crate) fn insert(
         &mut self,
         hash: u64,
         row: u32,
-        soon: impl Fn(u32),
+        prefetch_row: impl Fn(u32),
         hash_of: impl Fn(u32) -> u64,
     ) {
         if self.pages.is_empty() {
@@ -153,12 +170,13 @@ impl Index {
         self.put(hash, row);
         self.len += 1;
         if self.len >= self.step_at {
-            self.step(soon, hash_of);
+            self.step(prefetch_row, hash_of);
         }
     }
 
-    /// Rows on the pages of the hashes whose low word is in `range`, and some of other hashes with them.
-    pub(crate) fn near(&self, range: RangeInclusive<u32>) -> impl Iterator<Item = u32> + '_ {
+    /// Iterates over the rows on all pages that cover the hashes whose low word is in `range`. The
+    /// result also includes some rows outside the range.
+    pub(crate) fn rows_near(&self, range: RangeInclusive<u32>) -> impl Iterator<Item = u32> + '_ {
         let pages = match self.pages.is_empty() {
             true => 0..0,
             false => {
@@ -167,21 +185,22 @@ impl Index {
             }
         };
         let buckets = self.pages[pages].iter().flatten().flat_map(Page::lines);
-        let here = buckets.flat_map(|bucket| bucket[ROWS..ROWS + count(bucket)].iter().copied());
-        here.chain(self.spilled.values().copied())
+        let on_pages =
+            buckets.flat_map(|bucket| bucket[ROWS..ROWS + count(bucket)].iter().copied());
+        on_pages.chain(self.spilled.values().copied())
     }
 
     fn put(&mut self, hash: u64, row: u32) {
         let at = self.page_number(hash);
-        let page = self.pages[at].as_mut().expect("a page that a hash names exists");
+        let page = self.pages[at].as_mut().expect("every hash maps to an allocated page");
         if !put(page.lines_mut(), hash, row) {
             self.spilled.insert(hash, row);
         }
     }
 
-    /// One page more for the group at the frontier.
-    fn step(&mut self, soon: impl Fn(u32), hash_of: impl Fn(u32) -> u64) {
-        const AHEAD: usize = 24;
+    /// Adds a page to the group at the frontier and rehashes the group's rows.
+    fn step(&mut self, prefetch_row: impl Fn(u32), hash_of: impl Fn(u32) -> u64) {
+        const PREFETCH_ROWS: usize = 24;
         let first = self.frontier * PAGES_MAX;
         let group = &mut self.pages[first..first + PAGES_MAX];
         let mut rows = Vec::with_capacity(self.pages_each * PAGE_ROWS);
@@ -194,35 +213,36 @@ impl Index {
         group[self.pages_each] = Some(Page::new());
         self.frontier += 1;
         for (at, &row) in rows.iter().enumerate() {
-            rows.get(at + AHEAD).into_iter().for_each(|&row| soon(row));
+            rows.get(at + PREFETCH_ROWS).into_iter().for_each(|&row| prefetch_row(row));
             self.put(hash_of(row), row);
         }
         if self.frontier == 1 << self.depth {
-            self.begin_round();
+            self.start_round();
         }
         self.step_at = self.next_step();
     }
 
-    /// Every group has `pages_each + 1` pages.
-    fn begin_round(&mut self) {
+    /// Starts the next expansion round, once every group has `pages_each + 1` pages.
+    fn start_round(&mut self) {
         (self.pages_each, self.frontier) = (self.pages_each + 1, 0);
         if self.pages_each < PAGES_MAX {
             return;
         }
         (self.pages_each, self.depth) = (PAGES_MIN, self.depth + 1);
-        let whole = std::mem::take(&mut self.pages);
-        self.pages.reserve_exact(2 * whole.len());
-        let mut whole = whole.into_iter();
-        while whole.len() > 0 {
+        let old_pages = std::mem::take(&mut self.pages);
+        self.pages.reserve_exact(2 * old_pages.len());
+        let mut old_pages = old_pages.into_iter();
+        while old_pages.len() > 0 {
             for _half in 0..2 {
-                self.pages.extend(whole.by_ref().take(PAGES_MIN));
+                self.pages.extend(old_pages.by_ref().take(PAGES_MIN));
                 self.pages.extend(std::iter::repeat_with(|| None).take(PAGES_MAX - PAGES_MIN));
             }
         }
     }
 
-    /// Rows at which the group at the frontier must have its step: so that the last one of the round has it when its pages have [`PAGE_ROWS`] rows on
-    /// average, and the steps of a round are evenly spread over the rows that come.
+    /// Returns the row count at which the group at the frontier must expand. Steps are spread
+    /// evenly over the inserts, so that the last group of a round expands when its pages average
+    /// [`PAGE_ROWS`] rows.
     fn next_step(&self) -> usize {
         let groups = 1usize << self.depth;
         let halves = if self.pages_each == PAGES_MIN && self.depth > 0 { 1 } else { 2 };
@@ -236,19 +256,23 @@ impl Index {
         self.pages.get(self.page_number(hash))?.as_ref()
     }
 
-    /// Place of the page that a hash belongs on: its low word, as a fraction of the hash space, names the group and the page in it.
+    /// Returns the position of a hash's page in the page list. The hash's low word, as a fraction
+    /// of the hash space, selects the group and the page within it.
     #[inline]
     fn page_number(&self, hash: u64) -> usize {
-        let place = (hash & 0xFFFF_FFFF) << self.depth;
-        let (group, rest) = ((place >> 32) as usize, place & 0xFFFF_FFFF);
+        let position = (hash & 0xFFFF_FFFF) << self.depth;
+        let (group, rest) = ((position >> 32) as usize, position & 0xFFFF_FFFF);
         let pages = self.pages_each + usize::from(group < self.frontier);
         group * PAGES_MAX + ((rest * u64::from(pages as u32)) >> 32) as usize
     }
 }
 
-/// [`Index::guess`] where each hash has an index of its own.
+/// Like [`Index::lookup_hints`], but each hash is looked up in its own index.
 #[inline(always)]
-pub(crate) fn guess_in_each<'a>(hashes: impl Iterator<Item = (&'a Index, u64)>, rows: &mut [u32]) {
+pub(crate) fn lookup_hints_in_each<'a>(
+    hashes: impl Iterator<Item = (&'a Index, u64)>,
+    rows: &mut [u32],
+) {
     let (mut pages, mut homes, mut tags) = ([&None; BATCH], [0u8; BATCH], [0u32; BATCH]);
     let (tags, prefetcher) = (&mut tags[..rows.len()], Prefetcher::best());
     for (at, (index, hash)) in (0..tags.len()).zip(hashes) {
@@ -257,13 +281,15 @@ pub(crate) fn guess_in_each<'a>(hashes: impl Iterator<Item = (&'a Index, u64)>, 
         (homes[at], tags[at]) = (home(hash) as u8, tag(hash));
     }
     search(tags, rows, |at, probe| {
-        &pages[at].as_ref().map_or(&EMPTY, Page::lines)[place(homes[at].into(), probe)]
+        &pages[at].as_ref().map_or(&EMPTY, Page::lines)[position(homes[at].into(), probe)]
     });
 }
 
-/// Writes for each of `tags` the first row that has it, or [`NONE`]. `bucket` gives those of a place in their order.
+/// Writes the first row that matches each of `tags`, or [`NONE`]. `bucket(at, probe)` returns the
+/// buckets of item `at` in probe order.
 ///
-/// Short passes over all of them, and no branch that depends on what a bucket holds: so the processor has many requests to memory on their way.
+/// It makes short passes over all items without branching on bucket contents, so that the CPU keeps
+/// many memory requests in flight.
 #[inline(always)]
 fn search<'a>(tags: &[u32], rows: &mut [u32], bucket: impl Fn(usize, usize) -> &'a Bucket) {
     let (len, prefetcher) = (rows.len(), Prefetcher::best());
@@ -272,18 +298,18 @@ fn search<'a>(tags: &[u32], rows: &mut [u32], bucket: impl Fn(usize, usize) -> &
         *first = bucket(at, 0);
         prefetcher.line(*first);
     }
-    // Places that have no row yet. Each is written in any case, and counted or not.
+    // Collect the unresolved positions without branching: always store, and count conditionally.
     let (mut open, mut count) = ([0u8; BATCH], 0);
     for at in 0..len {
         open[count % BATCH] = at as u8;
-        count += usize::from(!look(buckets[at], tags[at], &mut rows[at]));
+        count += usize::from(!match_tag(buckets[at], tags[at], &mut rows[at]));
     }
     let mut probe = 1;
     while count > 0 {
         for turn in 0..std::mem::take(&mut count) {
             let at = usize::from(open[turn]);
             (open[count], rows[at]) = (open[turn], NONE);
-            if buckets[at][STATE] & PASSED != 0 && probe < BUCKETS {
+            if buckets[at][STATE] & OVERFLOWED != 0 && probe < BUCKETS {
                 count += 1;
                 buckets[at] = bucket(at, probe);
                 prefetcher.line(buckets[at]);
@@ -293,25 +319,28 @@ fn search<'a>(tags: &[u32], rows: &mut [u32], bucket: impl Fn(usize, usize) -> &
         for turn in 0..std::mem::take(&mut count) {
             let at = usize::from(open[turn]);
             open[count] = open[turn];
-            count += usize::from(!look(buckets[at], tags[at], &mut rows[at]));
+            count += usize::from(!match_tag(buckets[at], tags[at], &mut rows[at]));
         }
         probe += 1;
     }
 }
 
-/// The bucket that a hash names on its page. The sixteen highest bits of a hash are the shard's (`routing::shard_of`): much the same in all keys of a table.
+/// Returns the home bucket of a hash within its page. It avoids the top sixteen bits, which select
+/// the shard (`routing::shard_of`) and are therefore similar for all keys of a table.
 #[inline]
 fn home(hash: u64) -> usize {
     (hash >> 32) as usize % BUCKETS
 }
 
-/// The buckets of a hash on its page: its home, the other one of that pair of cache lines (which processors like to fetch as one), and so on pair by pair.
+/// Returns bucket number `probe` of the probe sequence: the home bucket, the other cache line of
+/// its pair (which CPUs tend to fetch together), and then the following pairs.
 #[inline]
-fn place(home: usize, probe: usize) -> usize {
+fn position(home: usize, probe: usize) -> usize {
     ((home ^ (probe & 1)) + (probe & !1)) % BUCKETS
 }
 
-/// The tag of a hash. Its low byte is never 0, which an empty slot has; its two high bits are where the state has them, as if they were those of every slot.
+/// Returns the tag of a hash. Its low byte is never 0, which marks an empty slot. Its two high bits
+/// are repeated for every slot, at their positions in the state word.
 #[inline]
 fn tag(hash: u64) -> u32 {
     let bits = (hash >> 38) as u32;
@@ -321,10 +350,10 @@ fn tag(hash: u64) -> u32 {
 
 #[inline]
 fn count(bucket: &Bucket) -> usize {
-    (bucket[STATE] & (PASSED - 1)) as usize
+    (bucket[STATE] & (OVERFLOWED - 1)) as usize
 }
 
-/// A bit for each slot of a bucket that has this tag.
+/// Returns a mask with one bit set for each slot of the bucket that has this tag.
 #[inline]
 fn slots_with_tag(bucket: &Bucket, tag: u32) -> u32 {
     let tags = [bucket[0], bucket[1], bucket[2], bucket[STATE]];
@@ -332,15 +361,16 @@ fn slots_with_tag(bucket: &Bucket, tag: u32) -> u32 {
     find_bytes(tags, tag as u8) & same & same >> SLOTS
 }
 
-/// Writes the first row of a bucket with this tag. False if there is none: what was written means nothing then.
+/// Writes the bucket's first row with this tag to `row`. Returns false if there is none, in which
+/// case the written value is meaningless.
 #[inline(always)]
-fn look(bucket: &Bucket, tag: u32, row: &mut u32) -> bool {
+fn match_tag(bucket: &Bucket, tag: u32, row: &mut u32) -> bool {
     let slots = slots_with_tag(bucket, tag);
     *row = bucket[(ROWS + slots.trailing_zeros() as usize) % bucket.len()];
     slots != 0
 }
 
-/// The rows of a bucket that have the tag of this hash.
+/// Iterates over the bucket's rows that have the tag of this hash.
 #[inline]
 fn candidates(bucket: &Bucket, hash: u64) -> impl Iterator<Item = u32> + '_ {
     let mut slots = slots_with_tag(bucket, tag(hash));
@@ -351,10 +381,10 @@ fn candidates(bucket: &Bucket, hash: u64) -> impl Iterator<Item = u32> + '_ {
     })
 }
 
-/// False if no bucket of the page has room.
+/// Inserts a row into a page. Returns false if all buckets are full.
 fn put(buckets: &mut [Bucket; BUCKETS], hash: u64, row: u32) -> bool {
     for probe in 0..BUCKETS {
-        let bucket = &mut buckets[place(home(hash), probe)];
+        let bucket = &mut buckets[position(home(hash), probe)];
         let slot = count(bucket);
         if slot < SLOTS {
             bucket[slot / 4] |= (tag(hash) & 0xFF) << (slot % 4 * 8);
@@ -362,7 +392,7 @@ fn put(buckets: &mut [Bucket; BUCKETS], hash: u64, row: u32) -> bool {
             bucket[STATE] += 1 + (tag(hash) & (1 | 1 << SLOTS) << HIGH_TAGS << slot);
             return true;
         }
-        bucket[STATE] |= PASSED;
+        bucket[STATE] |= OVERFLOWED;
     }
     false
 }
@@ -376,7 +406,7 @@ mod tests {
 
     use super::*;
 
-    /// An index over rows whose hashes are listed.
+    /// An index together with the hash of each row.
     #[derive(Default)]
     struct Model {
         index: Index,
@@ -398,7 +428,7 @@ mod tests {
 
         fn find(&self, hash: u64) -> Option<u32> {
             let mut candidate = NONE;
-            self.index.guess([hash].into_iter(), std::slice::from_mut(&mut candidate));
+            self.index.lookup_hints([hash].into_iter(), std::slice::from_mut(&mut candidate));
             assert!(candidate == NONE || (candidate as usize) < self.hashes.len());
             self.index.find(hash, |row| self.hashes[row as usize] == hash)
         }
@@ -409,7 +439,7 @@ mod tests {
             }
             for hashes in self.hashes.chunks(BATCH) {
                 let mut rows = vec![0; hashes.len()];
-                self.index.guess(hashes.iter().copied(), &mut rows);
+                self.index.lookup_hints(hashes.iter().copied(), &mut rows);
                 for (row, &hash) in rows.into_iter().zip(hashes) {
                     if !self.index.spilled.contains_key(&hash) {
                         assert_eq!(Some(row), self.index.find(hash, |_| true), "{hash:x}");
@@ -422,10 +452,11 @@ mod tests {
 
         fn check_near(&self, range: RangeInclusive<u32>) {
             let inside = |row: &u32| range.contains(&(self.hashes[*row as usize] as u32));
-            let mut near: Vec<u32> = self.index.near(range.clone()).filter(inside).collect();
-            near.sort_unstable();
+            let mut rows_near: Vec<u32> =
+                self.index.rows_near(range.clone()).filter(inside).collect();
+            rows_near.sort_unstable();
             let wanted: Vec<u32> = (0..self.hashes.len() as u32).filter(inside).collect();
-            assert_eq!(near, wanted);
+            assert_eq!(rows_near, wanted);
         }
     }
 
@@ -444,11 +475,11 @@ mod tests {
             assert_eq!(model.find(mix64(key)), Some(key as u32));
             assert_eq!(model.find(mix64(!key)), None);
         }
-        assert!(seen.0 >= 1, "groups were cut in half: {seen:?}");
+        assert!(seen.0 >= 1, "groups were split: {seen:?}");
     }
 
     #[test]
-    fn an_index_of_any_size_has_at_most_eight_bytes_a_row_and_no_page_is_overfull() {
+    fn index_uses_under_eight_bytes_per_row_and_rarely_spills() {
         let mut model = Model::default();
         let mut worst = 0.0f64;
         for key in 0..200_000u64 {
@@ -462,9 +493,9 @@ mod tests {
     }
 
     #[test]
-    fn hashes_that_all_want_one_page_are_found_too() {
+    fn hashes_that_collide_on_one_page_are_found() {
         let mut model = Model::default();
-        // The low word names the page: all of them want the first.
+        // The low word selects the page, so all of these hashes map to the first one.
         for key in 0..3000u64 {
             model.insert(key << 32);
         }
@@ -475,10 +506,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_index_is_a_map(hashes: Vec<u64>, narrow: bool) {
+        fn index_behaves_like_a_map(hashes: Vec<u64>, narrow: bool) {
             let mut model = Model::default();
             let mut map = BTreeMap::new();
-            // Narrow: few buckets, few tags, so that all ways of probing are taken.
+            // `narrow` restricts the hashes to few buckets and tags, to exercise every probing
+            // path.
             let hashes = hashes.iter().flat_map(|&hash| (0..20).map(move |n| mix64(hash ^ n)));
             for hash in hashes.map(|hash| if narrow { hash & 0x0000_0103_8000_03FF } else { hash }) {
                 prop_assert_eq!(model.find(hash), map.get(&hash).copied());

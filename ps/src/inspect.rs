@@ -1,4 +1,4 @@
-//! What a simulation sees of the servers in its process without asking them over the network (docs/simulation.md).
+//! Lets a simulation inspect the servers in its process without RPCs (docs/simulation.md).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -7,28 +7,29 @@ use arc_swap::ArcSwapOption;
 use downpour_core::id::{Epoch, JobId, Lsn, ServerRef, ShardId};
 use parking_lot::Mutex;
 
-use crate::life::Life;
+use crate::life::ServerState;
 use crate::membership::Current;
-use crate::shard::{Role, Settled};
+use crate::shard::{CommitStatus, Role};
 
-static SERVERS: Mutex<BTreeMap<String, Weak<ArcSwapOption<Life>>>> = Mutex::new(BTreeMap::new());
+static SERVERS: Mutex<BTreeMap<String, Weak<ArcSwapOption<ServerState>>>> =
+    Mutex::new(BTreeMap::new());
 
 /// One replica of a shard.
 #[derive(Clone, Copy, Debug)]
 pub struct Replica {
-    /// Where.
+    /// The server that hosts the replica.
     pub server: ServerRef,
-    /// Of which job.
+    /// The replica's job.
     pub job: JobId,
-    /// Of which shard.
+    /// The replica's shard.
     pub shard: ShardId,
-    /// The highest it has seen.
+    /// Highest primary epoch that the replica has seen.
     pub epoch: Epoch,
-    /// It is the primary, and serves.
+    /// True if the replica is the serving primary.
     pub serves: bool,
-    /// The last record.
+    /// LSN of the last record.
     pub last: Lsn,
-    /// Of everything, in its canonical encoding.
+    /// Digest of the full state in its canonical encoding.
     pub digest: u64,
 }
 
@@ -36,70 +37,71 @@ pub(crate) fn register(name: &str, current: &Current) {
     SERVERS.lock().insert(name.to_owned(), Arc::downgrade(current));
 }
 
-/// Calls `see` with every replica of every server, in their order.
-fn each(mut see: impl FnMut(&Life, &crate::hosted::Hosted)) {
+/// Calls `visit` for every replica of every server, in a deterministic order.
+fn each(mut visit: impl FnMut(&ServerState, &crate::hosted::Hosted)) {
     for server in SERVERS.lock().values() {
-        let Some(life) = server.upgrade().and_then(|current| current.load_full()) else { continue };
-        let mut all = life.all();
+        let Some(host) = server.upgrade().and_then(|current| current.load_full()) else { continue };
+        let mut all = host.all();
         all.sort_by_key(|hosted| hosted.key);
-        all.iter().for_each(|hosted| see(&life, hosted));
+        all.iter().for_each(|hosted| visit(&host, hosted));
     }
 }
 
-/// Who serves which shard, in which epoch.
+/// Returns every serving primary, with its shard and epoch.
 #[must_use]
 pub fn serving() -> Vec<(JobId, ShardId, Epoch, ServerRef)> {
     let mut serving = Vec::new();
-    each(|life, hosted| {
+    each(|host, hosted| {
         let shard = hosted.shard.lock();
         if matches!(shard.role(), Role::Primary(_)) {
-            serving.push((hosted.key.job, hosted.key.shard, shard.epoch(), life.me));
+            serving.push((hosted.key.job, hosted.key.shard, shard.epoch(), host.me));
         }
     });
     serving
 }
 
-/// Who could acknowledge what its members have, as far as it knows itself.
+/// Returns the primaries that consider themselves able to acknowledge replicated pushes.
 #[must_use]
 pub fn acknowledging() -> Vec<(JobId, ShardId, Epoch, ServerRef)> {
     let mut found = Vec::new();
-    each(|life, hosted| {
+    each(|host, hosted| {
         let shard = hosted.shard.lock();
         let epoch = shard.epoch();
-        if shard.read(epoch, life.lease.contact()).is_ok() {
-            found.push((hosted.key.job, hosted.key.shard, epoch, life.me));
+        if shard.read(epoch, host.lease.contact()).is_ok() {
+            found.push((hosted.key.job, hosted.key.shard, epoch, host.me));
         }
     });
     found
 }
 
-/// Who acknowledges everything that it has logged, and how many members it waits for, itself included.
+/// Returns the primaries that would acknowledge their entire log, each with the number of replicas
+/// that it waits for, including itself.
 #[must_use]
-pub fn acknowledging_members() -> Vec<(ShardId, ServerRef, usize)> {
+pub fn acknowledging_replicas() -> Vec<(ShardId, ServerRef, usize)> {
     let mut found = Vec::new();
-    each(|life, hosted| {
+    each(|host, hosted| {
         let shard = hosted.shard.lock();
         let last = shard.ticket(shard.epoch());
         let settles = |repeated| {
             let mut ticket = last;
-            ticket.repeated = repeated;
-            shard.settle(&ticket, life.lease.contact()) == Settled::Acknowledged
+            ticket.duplicate = repeated;
+            shard.settle(&ticket, host.lease.contact()) == CommitStatus::Acknowledged
         };
         if settles(false) || settles(true) {
-            found.push((hosted.key.shard, life.me, shard.members().count() + 1));
+            found.push((hosted.key.shard, host.me, shard.replicas().count() + 1));
         }
     });
     found
 }
 
-/// All replicas of all servers.
+/// Returns all replicas of all servers.
 #[must_use]
 pub fn replicas() -> Vec<Replica> {
     let mut replicas = Vec::new();
-    each(|life, hosted| {
+    each(|host, hosted| {
         let shard = hosted.shard.lock();
         replicas.push(Replica {
-            server: life.me,
+            server: host.me,
             job: hosted.key.job,
             shard: hosted.key.shard,
             epoch: shard.epoch(),

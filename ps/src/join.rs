@@ -1,4 +1,5 @@
-//! Carries out what the state machine asks for when a shard is to get one more member: copies it, and has the member added.
+//! Adds a replica to a shard: transfers a snapshot to the learner, then proposes it for the in-sync
+//! set.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -6,7 +7,7 @@ use std::time::Duration;
 
 use downpour_node::failpoint;
 use downpour_proto::v1;
-use downpour_proto::v1::cut_piece::Piece;
+use downpour_proto::v1::snapshot_chunk::Chunk;
 use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -15,116 +16,127 @@ use tonic::{Code, Status};
 use tracing::{info, warn};
 
 use crate::hosted::Hosted;
-use crate::life::Life;
-use crate::shard::{Copy, Shard};
+use crate::life::ServerState;
+use crate::shard::{Shard, SnapshotTransfer};
 
-/// Bytes of a piece, about: the shard's lock is held for one.
-const PIECE_BYTES: usize = if cfg!(downpour_sim) { 512 } else { 256 << 10 };
-/// Pieces that wait for room in the connection.
-const PIECES_MAX: usize = 2;
-/// A server that takes no piece for this long, or does not answer the last one, is given up.
-const STALL_MAX: Duration = Duration::from_secs(5);
-/// Before a copy is begun again, times the attempts so far.
-const PAUSE: Duration = Duration::from_millis(250);
-const PAUSES_MAX: u32 = 20;
-/// After so many attempts another server is asked for.
+/// Approximate chunk size, in bytes. The shard is locked while one chunk is read.
+const CHUNK_BYTES: usize = if cfg!(downpour_sim) { 512 } else { 256 << 10 };
+/// Maximum number of chunks queued for the connection.
+const QUEUED_CHUNKS_MAX: usize = 2;
+/// Time to wait for the learner to accept a chunk or send its final response.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay before retrying a transfer, multiplied by the number of attempts so far.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+const BACKOFF_FACTOR_MAX: u32 = 20;
+/// Number of attempts after which the primary requests a different learner.
 const ATTEMPTS_MAX: u32 = 5;
-/// A copy hurries when kept records take one of so many parts of what they may: well before none are kept for it any more.
-const FILLING_PARTS: usize = 4;
-/// Between attempts to have a member added.
-const PROPOSE_PAUSE: Duration = Duration::from_millis(50);
+/// A transfer ignores the throttle once the retained log uses `1 / N` of its limit, well before the
+/// learner would be dropped.
+const URGENT_LOG_FRACTION: usize = 4;
+/// Delay between attempts to add the learner to the in-sync set.
+const PROPOSE_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Copies the shard to who is joining, again and again until it is wanted no more, unless a task does so already.
-pub(crate) fn copy(life: &Arc<Life>, hosted: &Arc<Hosted>) {
-    if hosted.copying.swap(true, Ordering::AcqRel) {
+/// Spawns a task that transfers snapshots to the learner until none is needed, unless one is
+/// already running.
+pub(crate) fn transfer(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
+    if hosted.transferring.swap(true, Ordering::AcqRel) {
         return;
     }
-    let (owner, hosted) = (Arc::clone(life), Arc::clone(hosted));
-    life.spawn("copy", async move {
+    let (owner, hosted) = (Arc::clone(host), Arc::clone(hosted));
+    host.spawn("send snapshot", async move {
         loop {
-            copy_while_wanted(&owner, &hosted).await;
-            hosted.copying.store(false, Ordering::Release);
-            // A wish that came while this ended found the flag up.
-            let wanted = hosted.shard.lock().wants_copy();
-            if !wanted || hosted.copying.swap(true, Ordering::AcqRel) {
+            transfer_while_needed(&owner, &hosted).await;
+            hosted.transferring.store(false, Ordering::Release);
+            // A request that arrived while this task was finishing saw the flag still set.
+            let wanted = hosted.shard.lock().needs_transfer();
+            if !wanted || hosted.transferring.swap(true, Ordering::AcqRel) {
                 return;
             }
         }
     });
 }
 
-async fn copy_while_wanted(life: &Arc<Life>, hosted: &Arc<Hosted>) {
+async fn transfer_while_needed(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
     loop {
-        // Also after a copy that succeeded and came to nothing later.
+        // Also back off after a successful transfer whose learner was dropped later.
         let set = {
             let shard = hosted.shard.lock();
             (shard.epoch(), shard.set_version())
         };
-        let attempts = *hosted.copies.lock().on(set);
-        tokio::time::sleep(PAUSE * attempts.min(PAUSES_MAX)).await;
+        let attempts = *hosted.transfer_attempts.lock().for_set(set);
+        tokio::time::sleep(RETRY_DELAY * attempts.min(BACKOFF_FACTOR_MAX)).await;
         failpoint::pass("before-cut").await;
-        let Some(copy) = life.with(hosted, Shard::begin_copy) else { return };
-        let (job, shard, server) = (hosted.key.job, hosted.key.shard, copy.server);
-        let set = (copy.epoch, copy.set_version);
-        let attempts = *hosted.copies.lock().on(set);
+        let Some(transfer) = host.with(hosted, Shard::start_transfer) else { return };
+        let (job, shard, server) = (hosted.key.job, hosted.key.shard, transfer.server);
+        let set = (transfer.epoch, transfer.set_version);
+        let attempts = *hosted.transfer_attempts.lock().for_set(set);
         if attempts >= ATTEMPTS_MAX {
-            // It takes none, or falls behind again after each.
-            life.with(hosted, |shard| shard.drop_copy(copy.cut));
-            *hosted.copies.lock().on(set) = 0;
-            life.remove_member(hosted, server);
-            tokio::time::sleep(PAUSE * ATTEMPTS_MAX).await;
+            // The learner accepts no snapshot, or falls behind after each one.
+            host.with(hosted, |shard| shard.abort_transfer(transfer.snapshot));
+            *hosted.transfer_attempts.lock().for_set(set) = 0;
+            host.remove_replica(hosted, server);
+            tokio::time::sleep(RETRY_DELAY * ATTEMPTS_MAX).await;
             continue;
         }
-        *hosted.copies.lock().on(set) = attempts + 1;
-        info!(%job, %shard, %server, epoch = %copy.epoch, "copying to a new member");
-        match send(life, hosted, &copy).await {
+        *hosted.transfer_attempts.lock().for_set(set) = attempts + 1;
+        info!(%job, %shard, %server, epoch = %transfer.epoch, "sending snapshot to learner");
+        match send(host, hosted, &transfer).await {
             Ok(()) => {
-                info!(%job, %shard, %server, "copied");
+                info!(%job, %shard, %server, "snapshot sent");
                 failpoint::pass("before-log").await;
-                let logged = life.with(hosted, |shard| shard.copied(copy.cut));
-                life.process.metrics.copied_bytes.inc_by(logged as u64);
+                let logged = host.with(hosted, |shard| shard.finish_transfer(transfer.snapshot));
+                host.process.metrics.transferred_bytes.inc_by(logged as u64);
             }
             Err(status) => {
-                warn!(%job, %shard, %server, %status, "a copy came to nothing");
-                life.with(hosted, |shard| shard.drop_copy(copy.cut));
+                warn!(%job, %shard, %server, %status, "snapshot transfer failed");
+                host.with(hosted, |shard| shard.abort_transfer(transfer.snapshot));
             }
         }
     }
 }
 
-async fn send(life: &Arc<Life>, hosted: &Hosted, copy: &Copy) -> Result<(), Status> {
-    let unknown = || Status::unavailable("it is not known");
-    let address = life.address(copy.server).ok_or_else(unknown)?;
-    let mut client = life.replica(&address)?;
-    let (pieces, receiver) = mpsc::channel(PIECES_MAX);
-    let head = v1::CopyHead {
-        source: Some(life.me.into()),
-        incarnation: copy.server.incarnation.0,
+async fn send(
+    host: &Arc<ServerState>,
+    hosted: &Hosted,
+    transfer: &SnapshotTransfer,
+) -> Result<(), Status> {
+    let unknown = || Status::unavailable("the learner's address is unknown");
+    let address = host.address(transfer.server).ok_or_else(unknown)?;
+    let mut client = host.replica(&address)?;
+    let (chunks, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
+    let header = v1::InstallSnapshotHeader {
+        source: Some(host.me.into()),
+        incarnation: transfer.server.incarnation.0,
         job: hosted.key.job.0,
         shard: hosted.key.shard.0,
-        epoch: copy.epoch.0,
-        set_version: copy.set_version,
-        attempt: copy.cut.number(),
+        epoch: transfer.epoch.0,
+        set_version: transfer.set_version,
+        attempt: transfer.snapshot.number(),
     };
-    let head = v1::CopyRequest { head: Some(head), piece: None };
-    let calling = client.copy(ReceiverStream::new(receiver));
+    let header = v1::InstallSnapshotRequest { header: Some(header), chunk: None };
+    let calling = client.install_snapshot(ReceiverStream::new(receiver));
     tokio::pin!(calling);
-    let late = |_| Status::deadline_exceeded("it takes nothing");
+    let timed_out = |_| Status::deadline_exceeded("timed out sending the snapshot to the learner");
     let sending = async {
         let closed = |_| Status::unavailable("the stream was closed");
-        timeout(STALL_MAX, pieces.send(head)).await.map_err(late)?.map_err(closed)?;
+        timeout(STALL_TIMEOUT, chunks.send(header)).await.map_err(timed_out)?.map_err(closed)?;
         loop {
-            let piece = hosted.shard.lock().read_cut(copy.cut, PIECE_BYTES);
-            let piece = piece.map_err(|gone| Status::aborted(gone.to_string()))?;
-            let end = matches!(piece, Piece::End(_));
-            let piece = Some(v1::CutPiece { piece: Some(piece) });
-            let request = v1::CopyRequest { head: None, piece };
+            let chunk = hosted.shard.lock().read_snapshot(transfer.snapshot, CHUNK_BYTES);
+            let chunk = chunk.map_err(|gone| Status::aborted(gone.to_string()))?;
+            let end = matches!(chunk, Chunk::End(_));
+            let chunk = Some(v1::SnapshotChunk { chunk: Some(chunk) });
+            let request = v1::InstallSnapshotRequest { header: None, chunk };
             let bytes = request.encoded_len();
-            life.process.metrics.copied_bytes.inc_by(bytes as u64);
-            let presses =
-                || life.log_takes_one_of(FILLING_PARTS) || hosted.shard.lock().copy_presses();
-            life.process.copies.spend(bytes, presses).await;
-            timeout(STALL_MAX, pieces.send(request)).await.map_err(late)?.map_err(closed)?;
+            host.process.metrics.transferred_bytes.inc_by(bytes as u64);
+            let is_urgent = || {
+                host.log_exceeds_fraction(URGENT_LOG_FRACTION)
+                    || hosted.shard.lock().transfer_is_urgent()
+            };
+            host.process.transfer_budget.acquire(bytes, is_urgent).await;
+            timeout(STALL_TIMEOUT, chunks.send(request))
+                .await
+                .map_err(timed_out)?
+                .map_err(closed)?;
             if end {
                 return Ok::<(), Status>(());
             }
@@ -132,29 +144,30 @@ async fn send(life: &Arc<Life>, hosted: &Hosted, copy: &Copy) -> Result<(), Stat
     };
     tokio::pin!(sending);
     tokio::select! {
-        // Whatever it answers before the end, it does not want the rest.
+        // Any response before the last chunk means that the learner does not want the rest.
         answered = &mut calling => {
-            return Err(answered.err().unwrap_or_else(|| Status::internal("an answer came too soon")));
+            return Err(answered.err().unwrap_or_else(|| Status::internal("the learner responded before the snapshot was complete")));
         }
         sent = &mut sending => if let Err(status) = sent {
             if status.code() != Code::Unavailable {
                 return Err(status);
             }
-            // Whoever closed the stream says why.
-            let answered = timeout(STALL_MAX, calling).await.ok().and_then(Result::err);
+            // The learner's response explains why it closed the stream.
+            let answered = timeout(STALL_TIMEOUT, calling).await.ok().and_then(Result::err);
             return Err(answered.unwrap_or(status));
         },
     }
-    timeout(STALL_MAX, calling).await.map_err(late)?.map(drop)
+    timeout(STALL_TIMEOUT, calling).await.map_err(timed_out)?.map(drop)
 }
 
-/// Has who is joining added to the set, if a task does not do so already. Tries until the outcome is known.
-pub(crate) fn propose(life: &Arc<Life>, hosted: &Arc<Hosted>) {
+/// Spawns a task that proposes the learner for the in-sync set, unless one is already running. The
+/// task retries until the outcome is known.
+pub(crate) fn propose(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
     if hosted.proposing.swap(true, Ordering::AcqRel) {
         return;
     }
-    let (owner, hosted) = (Arc::clone(life), Arc::clone(hosted));
-    life.spawn("add a member", async move {
+    let (owner, hosted) = (Arc::clone(host), Arc::clone(hosted));
+    host.spawn("add replica", async move {
         loop {
             propose_while_due(&owner, &hosted).await;
             hosted.proposing.store(false, Ordering::Release);
@@ -166,36 +179,37 @@ pub(crate) fn propose(life: &Arc<Life>, hosted: &Arc<Hosted>) {
     });
 }
 
-async fn propose_while_due(life: &Arc<Life>, hosted: &Arc<Hosted>) {
+async fn propose_while_due(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
     loop {
-        let Some(proposal) = life.with(hosted, Shard::proposal) else { return };
+        let Some(proposal) = host.with(hosted, Shard::proposal) else { return };
         let (job, shard, server) = (hosted.key.job, hosted.key.shard, proposal.server);
         let request = v1::ChangeInSyncRequest {
             job: job.0,
             shard: shard.0,
             epoch: proposal.epoch.0,
             set_version: proposal.set_version,
-            primary: Some(life.me.into()),
+            primary: Some(host.me.into()),
             add: vec![server.into()],
             remove: Vec::new(),
             unreachable: false,
-            differs: false,
+            diverged: false,
         };
         failpoint::pass("after-log").await;
-        match life.change_in_sync(hosted, request).await {
+        match host.change_in_sync(hosted, request).await {
             Ok(true) => {
                 info!(%job, %shard, %server, "added to the in-sync set");
                 failpoint::pass("after-add").await;
-                life.process.metrics.added_members.inc();
+                host.process.metrics.isr_expands.inc();
             }
             Ok(false) => {}
             Err(status) => {
-                warn!(%job, %shard, %server, %status, "a member was not added");
+                warn!(%job, %shard, %server, %status, "failed to add the learner to the in-sync set");
                 if status.code() == Code::FailedPrecondition {
-                    // It will not be. The set of a newer version says so.
-                    life.remove_member(hosted, server);
+                    // The rejection is permanent. Removing the learner records that in a newer set
+                    // version.
+                    host.remove_replica(hosted, server);
                 }
-                tokio::time::sleep(PROPOSE_PAUSE).await;
+                tokio::time::sleep(PROPOSE_RETRY_DELAY).await;
             }
         }
     }
@@ -212,12 +226,12 @@ mod tests {
     use crate::shard::tests::fixture::{route, server, view};
 
     #[tokio::test]
-    async fn who_joins_is_sent_a_copy_however_many_came_to_nothing_before_it() {
-        let (life, _) = serving();
-        let hosted = life.all().pop().expect("one shard");
-        *hosted.copies.lock().on((Epoch(1), 1)) = ATTEMPTS_MAX;
+    async fn new_learner_gets_a_snapshot_despite_earlier_failures() {
+        let (host, _) = serving();
+        let hosted = host.all().pop().expect("one shard");
+        *hosted.transfer_attempts.lock().for_set((Epoch(1), 1)) = ATTEMPTS_MAX;
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        life.on_node(NodeView {
+        host.on_node(NodeView {
             name: "new".into(),
             server: server(2),
             address: listener.local_addr().expect("bound").to_string(),
@@ -225,10 +239,10 @@ mod tests {
             alive: true,
             admission: Admission::Open,
         });
-        let mut joining = route(1, 2, 1, &[1]);
-        joining.joining = Some(server(2));
-        life.on_view(JobView::clone(&view(2, joining)));
+        let mut learner_route = route(1, 2, 1, &[1]);
+        learner_route.learner = Some(server(2));
+        host.on_view(JobView::clone(&view(2, learner_route)));
         let connected = tokio::time::timeout(Duration::from_secs(60), listener.accept()).await;
-        connected.expect("it is called").expect("a connection");
+        connected.expect("the primary connects to the learner").expect("a connection");
     }
 }

@@ -1,4 +1,5 @@
-//! Looks after the shards that this server leads: members that stall or whose copy has moved are removed, commit positions reach idle backups, gauges are set.
+//! Monitors the shards for which this server is the primary. Removes stalled or moved replicas,
+//! sends the commit LSN to idle backups, and updates gauges.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,106 +9,113 @@ use downpour_core::id::{Lsn, ServerRef, ShardId};
 use tracing::warn;
 
 use crate::hosted::ShardKey;
-use crate::life::Life;
+use crate::life::ServerState;
 use crate::metrics::ServerMetrics;
-use crate::shard::{Member, Role, Shard};
+use crate::shard::{ReplicaProgress, Role, Shard};
 
-const ROUND: Duration = Duration::from_millis(100);
-/// Rounds between two countings of rows and bytes.
-const GAUGE_ROUNDS: u32 = 10;
-/// When kept records take one of so many parts of what they may, none are kept any more for who joins.
-const CROWDED_PARTS: usize = 2;
+const TICK: Duration = Duration::from_millis(100);
+/// Number of ticks between gauge updates.
+const GAUGE_TICKS: u32 = 10;
+/// Learners are dropped once the retained log uses `1 / N` of its limit.
+const DROP_LEARNER_LOG_FRACTION: usize = 2;
 
-/// Since when a member is at a position although there is more.
+/// For each lagging replica, its acknowledged LSN and when it stopped advancing.
 type Stalls = HashMap<(ShardKey, ServerRef), (Lsn, Instant)>;
 
-/// Runs until the incarnation ends.
-pub(crate) async fn run(life: Arc<Life>) {
+/// Runs the monitor until the incarnation ends.
+pub(crate) async fn run(host: Arc<ServerState>) {
     let mut stalls = Stalls::new();
-    let check_interval = Duration::from_millis(life.process.config.check_interval_ms);
-    let check_rounds = check_interval.div_duration_f64(ROUND).ceil() as u32;
-    let mut rounds = tokio::time::interval(ROUND);
-    rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    for round in 0u32.. {
-        rounds.tick().await;
-        // Some shards in each round: a sample of every shard at once takes a tenth of a second.
-        let check_due = |shard: ShardId| (round + shard.0).checked_rem(check_rounds) == Some(0);
-        look(&life, &mut stalls, check_due);
-        if round.is_multiple_of(GAUGE_ROUNDS) {
-            Gauges::of(&life).set(&life.process.metrics);
+    let check_interval = Duration::from_millis(host.process.config.check_interval_ms);
+    let check_ticks = check_interval.div_duration_f64(TICK).ceil() as u32;
+    let mut ticker = tokio::time::interval(TICK);
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    for tick in 0u32.. {
+        ticker.tick().await;
+        // Spread the checks over ticks, because sampling all shards at once takes 100 ms.
+        let check_due = |shard: ShardId| (tick + shard.0).checked_rem(check_ticks) == Some(0);
+        check_replicas(&host, &mut stalls, check_due);
+        if tick.is_multiple_of(GAUGE_TICKS) {
+            Gauges::of(&host).set(&host.process.metrics);
         }
     }
 }
 
-fn look(life: &Arc<Life>, stalls: &mut Stalls, check_due: impl Fn(ShardId) -> bool) {
-    let timeout = Duration::from_millis(life.process.config.backup_timeout_ms);
+fn check_replicas(
+    host: &Arc<ServerState>,
+    stalls: &mut Stalls,
+    check_due: impl Fn(ShardId) -> bool,
+) {
+    let timeout = Duration::from_millis(host.process.config.backup_timeout_ms);
     let now = Instant::now();
     let mut seen = Stalls::new();
-    let crowded = life.log_takes_one_of(CROWDED_PARTS);
-    for hosted in life.all() {
-        life.let_go(&hosted);
+    let log_is_large = host.log_exceeds_fraction(DROP_LEARNER_LOG_FRACTION);
+    for hosted in host.all() {
+        host.expire_removal_grace(&hosted);
         let (lagging, behind, retiring) = {
             let mut shard = hosted.shard.lock();
             if check_due(hosted.key.shard) {
-                shard.check_soon();
+                shard.request_check();
             }
-            let lagging = lagging(&shard, |member| life.judged(member));
-            (lagging, members_to_tell(&shard), shard.retiring())
+            let lagging = lagging(&shard, |replica| host.marked_dead(replica));
+            (lagging, replicas_with_stale_commit(&shard), shard.retiring())
         };
-        if let Some(member) = retiring {
-            life.remove_member(&hosted, member);
+        if let Some(replica) = retiring {
+            host.remove_replica(&hosted, replica);
         }
-        if crowded {
-            // Before the members have to wait for memory.
-            life.with(&hosted, |shard| shard.drop_learner(|learner| !learner.waited_for()));
+        if log_is_large {
+            // Drop learners before their retained records block pushes.
+            host.with(&hosted, |shard| shard.drop_learner(|learner| !learner.waited_for()));
         }
-        for member in behind {
-            life.link(member).mark(hosted.key);
+        for replica in behind {
+            host.stream(replica).mark(hosted.key);
         }
-        for (member, acked, waits) in lagging {
-            let gone = life.link(member).gone();
-            let name = (hosted.key, member);
+        for (replica, acked, overdue) in lagging {
+            let gone = host.stream(replica).gone();
+            let name = (hosted.key, replica);
             let since = match stalls.get(&name) {
                 Some((position, since)) if *position == acked => *since,
                 _ => now,
             };
-            if waits {
+            if overdue {
                 seen.insert(name, (acked, since));
             }
-            if gone || (waits && now.duration_since(since) > timeout) {
-                warn!(job = %hosted.key.job, shard = %hosted.key.shard, %member, %acked, gone,
-                    "a member does not acknowledge and is to be removed");
-                // A copy that was not proposed can be dropped at once.
-                life.with(&hosted, |shard| shard.drop_learner(|one| one.server() == member));
-                life.remove_member(&hosted, member);
+            if gone || (overdue && now.duration_since(since) > timeout) {
+                warn!(job = %hosted.key.job, shard = %hosted.key.shard, %replica, %acked, gone,
+                    "removing a replica that is not acknowledging records");
+                // A learner that has not been proposed can be dropped immediately.
+                host.with(&hosted, |shard| shard.drop_learner(|one| one.server() == replica));
+                host.remove_replica(&hosted, replica);
             }
         }
     }
     *stalls = seen;
 }
 
-/// The fenced members and who has a copy, how far they are, and whether they are waited for: they lack something, or the coordinator does not hear them.
-/// Where nothing is pushed, a machine that is gone would stay a member for ever otherwise.
-fn lagging(shard: &Shard, judged: impl Fn(ServerRef) -> bool) -> Vec<(ServerRef, Lsn, bool)> {
+/// Returns each fenced backup and learner with its acknowledged LSN and whether it is overdue.
+///
+/// A replica is overdue if it lacks records or is marked dead. Without the second condition, a dead
+/// server would stay in the in-sync set of an idle shard forever.
+fn lagging(shard: &Shard, marked_dead: impl Fn(ServerRef) -> bool) -> Vec<(ServerRef, Lsn, bool)> {
     let last = shard.last();
-    let position = |(server, member): (ServerRef, &Member)| {
-        member.acked.map(|acked| (server, acked, acked < last || judged(server)))
+    let position = |(server, replica): (ServerRef, &ReplicaProgress)| {
+        replica.acked.map(|acked| (server, acked, acked < last || marked_dead(server)))
     };
     shard.peers().filter_map(position).collect()
 }
 
-/// Members that were not told the commit position, which lets them forget records.
-fn members_to_tell(shard: &Shard) -> Vec<ServerRef> {
-    let untold = shard.peers().filter(|(_, member)| member.told() < shard.commit());
-    untold.map(|(server, _)| server).collect()
+/// Returns the replicas that have not been sent the current commit LSN, which they need to truncate
+/// their logs.
+fn replicas_with_stale_commit(shard: &Shard) -> Vec<ServerRef> {
+    let stale = shard.peers().filter(|(_, replica)| replica.sent_commit() < shard.commit());
+    stale.map(|(server, _)| server).collect()
 }
 
-/// What is counted over all shards.
+/// Gauge values summed over all shards.
 #[derive(Debug, Default)]
 struct Gauges {
     primaries: i64,
     backups: i64,
-    joining: i64,
+    learners: i64,
     in_sync_min: Option<i64>,
     records: i64,
     bytes: i64,
@@ -117,35 +125,35 @@ struct Gauges {
 }
 
 impl Gauges {
-    fn of(life: &Life) -> Self {
+    fn of(host: &ServerState) -> Self {
         let mut gauges = Gauges::default();
-        for hosted in life.all() {
+        for hosted in host.all() {
             let shard = hosted.shard.lock();
             match shard.role() {
                 Role::Primary(set) => {
                     gauges.primaries += 1;
-                    let members = set.len() as i64 + 1;
-                    let smallest = gauges.in_sync_min.map_or(members, |min| min.min(members));
+                    let replicas = set.len() as i64 + 1;
+                    let smallest = gauges.in_sync_min.map_or(replicas, |min| min.min(replicas));
                     gauges.in_sync_min = Some(smallest);
                     let (records, bytes) = shard.log_size();
                     gauges.records += records as i64;
                     gauges.bytes += bytes as i64;
                 }
                 Role::Backup => gauges.backups += 1,
-                Role::Joining => gauges.joining += 1,
+                Role::Learner => gauges.learners += 1,
                 Role::Promoting(_) | Role::Removed => {}
             }
             gauges.rows += shard.state().rows() as i64;
             gauges.parameter_bytes += shard.state().bytes() as i64;
         }
-        gauges.contributed_bytes = life.contributed(None) as i64;
+        gauges.contributed_bytes = host.contributed(None) as i64;
         gauges
     }
 
     fn set(&self, metrics: &ServerMetrics) {
         metrics.primaries.set(self.primaries);
         metrics.backups.set(self.backups);
-        metrics.joining.set(self.joining);
+        metrics.learners.set(self.learners);
         metrics.in_sync_min.set(self.in_sync_min.unwrap_or(0));
         metrics.unacknowledged_records.set(self.records);
         metrics.unacknowledged_bytes.set(self.bytes);
@@ -161,21 +169,21 @@ mod tests {
     use crate::shard::tests::fixture::{cluster, counting, push, replicate, server};
 
     #[test]
-    fn a_member_that_the_coordinator_does_not_hear_is_waited_for_also_where_nothing_is_pushed() {
+    fn dead_replica_is_overdue_even_without_pushes() {
         let [mut primary, mut second, mut third] = cluster();
-        let waits = |primary: &Shard, judged: &[ServerRef]| {
-            let lagging = lagging(primary, |one| judged.contains(&one));
+        let overdue = |primary: &Shard, marked_dead: &[ServerRef]| {
+            let lagging = lagging(primary, |one| marked_dead.contains(&one));
             lagging
                 .into_iter()
-                .filter_map(|(one, _, waits)| waits.then_some(one))
+                .filter_map(|(one, _, overdue)| overdue.then_some(one))
                 .collect::<Vec<_>>()
         };
-        assert_eq!(waits(&primary, &[]), []);
-        assert_eq!(waits(&primary, &[server(3)]), [server(3)]);
+        assert_eq!(overdue(&primary, &[]), []);
+        assert_eq!(overdue(&primary, &[server(3)]), [server(3)]);
         push(&mut primary, counting(1, &[5]));
         replicate(&mut primary, &mut third);
-        assert_eq!(waits(&primary, &[]), [server(2)]);
+        assert_eq!(overdue(&primary, &[]), [server(2)]);
         replicate(&mut primary, &mut second);
-        assert_eq!(waits(&primary, &[]), []);
+        assert_eq!(overdue(&primary, &[]), []);
     }
 }

@@ -1,20 +1,25 @@
-//! The parameter server of Downpour: holds shards of models, applies pushes, answers pulls.
+//! Downpour's parameter server, which stores model shards, applies pushes and serves pulls.
 //!
-//! Follow one push: `service` (gRPC) or `frames` (plain TCP) receives it, `push` hands each part to a [`shard::Shard`], which checks it and appends a closed
-//! [`record::Record`]; [`state::ShardState`] applies it to the rows of a `table` or the blocks of a `dense` variable; `link` sends it to the
-//! backups, whose `replica` service applies the same record; their answers move the commit LSN, and the push is acknowledged.
+//! **Push.** `service` (gRPC) or `frames` (plain TCP) receives the request, and `push` hands each
+//! part to a [`shard::Shard`]. The shard validates it and appends a self-contained
+//! [`record::Record`], which [`state::ShardState`] applies to the rows of a `table` or the blocks
+//! of a `dense` variable. A replication stream sends the record to the backups, whose `replica`
+//! service applies it. Their responses advance the commit LSN, and the push is acknowledged.
 //!
-//! Follow one failover: `membership` hears of the new epoch by its watch, `life` hands the view to the shard, `promote` carries out
-//! what [`shard::Promotion`] asks for (fence, level), and the shard serves.
+//! **Failover.** `membership` sees the new primary epoch on its watch and passes the view to the
+//! shard. `promote` runs the steps that [`shard::Promotion`] requests (fence, catch up), and the
+//! shard starts serving.
 //!
-//! Follow one cut: [`shard::Shard::open_cut`] copies what is small; [`shard::Shard::read_cut`] gives the rest piece by piece while pushes go on ([`cut`]);
-//! [`cut::Loader`] makes a state of the pieces.
+//! **Snapshot.** [`shard::Shard::open_snapshot`] copies the metadata, and [`shard::Shard::read_snapshot`]
+//! returns the rest in chunks while pushes continue ([`cut`]). [`cut::Loader`] rebuilds the state
+//! from the chunks.
 //!
-//! Follow one join: the coordinator names who is joining; `join` sends it a cut, which `receive` makes a replica of; `link` brings it the log; the state
-//! machine says when to have it added ([`shard::Proposal`]).
+//! **Adding a replica.** The coordinator names a learner. The primary sends it a snapshot and then
+//! the log. The state machine decides when to propose the learner for the in-sync set
+//! ([`shard::Proposal`]).
 //!
-//! The decisions are in [`shard`] and [`state`], which know no clock, no network and no async. *Where* a shard lives is the coordinator's to say:
-//! nothing here chooses a primary.
+//! All decisions are made in [`shard`] and [`state`], which use no clock, network or async code.
+//! The coordinator decides placement; nothing in this crate chooses a primary.
 
 #![deny(unsafe_code)]
 #![warn(missing_docs)]

@@ -1,5 +1,5 @@
-//! The log on its way to one other server. The log is the queue: a link remembers which shards have something to send, and takes the
-//! records from them when the connection has room.
+//! Streams log records to one other server. The shard logs serve as the queue: the stream tracks
+//! which shards have data to send, and reads their records when the connection has capacity.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -20,165 +20,173 @@ use tonic::{Code, Status};
 use tracing::{debug, error, info, warn};
 
 use crate::hosted::{Hosted, ShardKey};
-use crate::life::Life;
-use crate::shard::{Ack, Room};
+use crate::life::ServerState;
+use crate::shard::{Ack, BatchCapacity};
 
-/// Size that messages aim at: the records of a client's message fit into one (docs/measurements.md, "What was tried").
+/// Target message size, in bytes. The records of one client message fit in it
+/// (docs/measurements.md, "What was tried").
 const MESSAGE_BYTES: usize = 512 << 10;
-/// No more is added to what waits for room in the connection beyond this.
-const WAITING_BYTES_MAX: usize = 256 << 10;
-/// Before a broken connection is made again, and before a member that was not ready is asked again.
-const PAUSE: Duration = Duration::from_millis(25);
-/// A connection that is refused for this long means that the process is gone.
-const REFUSED_MAX: Duration = Duration::from_millis(200);
+/// Amount of unsent data, in bytes, above which no more messages are queued.
+const UNSENT_BYTES_MAX: usize = 256 << 10;
+/// Delay before reconnecting, and before retrying a replica that was not ready.
+const RETRY_DELAY: Duration = Duration::from_millis(25);
+/// Duration of "connection refused" errors after which the peer's process is considered gone.
+const PEER_GONE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// What a shard costs in a message beside its records, at most.
+/// Maximum message overhead per shard, in bytes.
 const SHARD_BYTES: usize = 64;
 
-/// The way to one other server. There is one, however many threads there are: a message costs as much as the records of some shards, and to several servers several threads send.
+/// The replication stream to one peer.
+///
+/// There is one per peer regardless of the thread count, because a message costs as much as the
+/// records of several shards. Streams to different peers run on different threads.
 #[derive(Debug)]
-pub(crate) struct Link {
+pub(crate) struct ReplicationStream {
     peer: ServerRef,
-    dirty: Mutex<Dirty>,
+    dirty: Mutex<DirtyShards>,
     wake: Notify,
     gone: AtomicBool,
-    /// Bytes that the new rows of one push may take at the peer, as it last told.
-    pub(crate) room: AtomicU64,
+    /// Bytes available on the peer for the new rows of one push, as last reported.
+    pub(crate) headroom: AtomicU64,
 }
 
-/// The shards that have something to send, in turn: a busy one holds up no other.
+/// Round-robin queue of shards with data to send, so that a busy shard cannot starve the others.
 #[derive(Debug)]
-struct Dirty {
+struct DirtyShards {
     keys: BTreeSet<ShardKey>,
-    /// Where the next turn begins.
-    turn: Bound<ShardKey>,
+    /// Position at which the next scan starts.
+    cursor: Bound<ShardKey>,
 }
 
-impl Default for Dirty {
+impl Default for DirtyShards {
     fn default() -> Self {
-        Dirty { keys: BTreeSet::new(), turn: Bound::Unbounded }
+        DirtyShards { keys: BTreeSet::new(), cursor: Bound::Unbounded }
     }
 }
 
-impl Dirty {
+impl DirtyShards {
     fn next(&mut self) -> Option<ShardKey> {
-        let later = self.keys.range((self.turn, Bound::Unbounded)).next();
+        let later = self.keys.range((self.cursor, Bound::Unbounded)).next();
         let key = later.or_else(|| self.keys.first()).copied()?;
         self.keys.remove(&key);
-        self.turn = Bound::Excluded(key);
+        self.cursor = Bound::Excluded(key);
         Some(key)
     }
 
-    /// The shard has more. One that had no room begins the next message, where it has all of it.
-    fn put_back(&mut self, key: ShardKey, had_room: bool) {
+    /// Requeues a shard that has more records. If none of them fit, it goes first in the next
+    /// message, where it has the full size available.
+    fn put_back(&mut self, key: ShardKey, sent_some: bool) {
         self.keys.insert(key);
-        if !had_room {
-            self.turn = Bound::Included(key);
+        if !sent_some {
+            self.cursor = Bound::Included(key);
         }
     }
 }
 
-impl Link {
-    /// Starts the task of a link.
-    pub(crate) fn start(life: &Arc<Life>, peer: ServerRef) -> Arc<Self> {
-        let link = Arc::new(Link::new(peer));
-        let run = Arc::clone(&link).run(Arc::clone(life));
-        let _inside = life.process.threads.enter_next();
-        life.spawn("replicate", run);
-        link
+impl ReplicationStream {
+    /// Creates a stream and spawns its task.
+    pub(crate) fn start(host: &Arc<ServerState>, peer: ServerRef) -> Arc<Self> {
+        let stream = Arc::new(ReplicationStream::new(peer));
+        let run = Arc::clone(&stream).run(Arc::clone(host));
+        let _inside = host.process.threads.enter_next();
+        host.spawn("replicate", run);
+        stream
     }
 
     fn new(peer: ServerRef) -> Self {
-        let (gone, room) = (AtomicBool::new(false), AtomicU64::new(u64::MAX));
-        Link { peer, dirty: Mutex::default(), wake: Notify::new(), gone, room }
+        let (gone, headroom) = (AtomicBool::new(false), AtomicU64::new(u64::MAX));
+        ReplicationStream { peer, dirty: Mutex::default(), wake: Notify::new(), gone, headroom }
     }
 
-    /// The shard has something for the peer.
+    /// Marks a shard as having data for the peer.
     pub(crate) fn mark(&self, key: ShardKey) {
         if self.dirty.lock().keys.insert(key) {
             self.wake.notify_one();
         }
     }
 
-    /// The peer's process is known to be gone: waiting for it is useless.
+    /// Returns true if the peer's process is known to have exited.
     pub(crate) fn gone(&self) -> bool {
         self.gone.load(Ordering::Acquire)
     }
 
-    async fn run(self: Arc<Self>, life: Arc<Life>) {
+    async fn run(self: Arc<Self>, host: Arc<ServerState>) {
         let mut refused_since = None;
         loop {
-            let ended = self.connect(&life).await;
-            let refused = refused(&ended);
-            if refused {
+            let ended = self.connect(&host).await;
+            let connection_refused = connection_refused(&ended);
+            if connection_refused {
                 refused_since.get_or_insert_with(Instant::now);
             } else {
                 refused_since = None;
             }
-            let long = refused_since.is_some_and(|since: Instant| since.elapsed() >= REFUSED_MAX);
-            let replaced = life.replaced(self.peer) || ended.code() == Code::FailedPrecondition;
-            if (long || replaced) && !self.gone.swap(true, Ordering::AcqRel) {
+            let refused_too_long =
+                refused_since.is_some_and(|since: Instant| since.elapsed() >= PEER_GONE_TIMEOUT);
+            let replaced = host.replaced(self.peer) || ended.code() == Code::FailedPrecondition;
+            if (refused_too_long || replaced) && !self.gone.swap(true, Ordering::AcqRel) {
                 info!(peer = %self.peer, status = %ended.message(), "peer is gone");
             }
-            // Also one whose name nobody knows any more: it refuses nothing.
-            if (self.gone() || life.judged(self.peer)) && !self.needed(&life) {
-                return life.unlink(self.peer);
+            // Also stop for a peer that is marked dead: if its name no longer resolves, connections
+            // are never refused.
+            if (self.gone() || host.marked_dead(self.peer)) && !self.needed(&host) {
+                return host.remove_stream(self.peer);
             }
             debug!(peer = %self.peer, status = %ended, "replication ended");
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Replicates over one connection until it breaks, or answers stay away.
-    async fn connect(&self, life: &Arc<Life>) -> Status {
-        let Some(address) = life.address(self.peer) else {
-            return Status::unavailable("the peer is not known");
+    /// Replicates over one connection until it breaks or responses time out.
+    async fn connect(&self, host: &Arc<ServerState>) -> Status {
+        let Some(address) = host.address(self.peer) else {
+            return Status::unavailable("the peer's address is unknown");
         };
-        let timeout = Duration::from_millis(life.process.config.backup_timeout_ms);
-        match tokio::time::timeout(timeout, self.open(life, &address)).await {
+        let timeout = Duration::from_millis(host.process.config.backup_timeout_ms);
+        match tokio::time::timeout(timeout, self.open(host, &address)).await {
             Ok(Ok(connection)) => {
-                self.rewind(life);
-                self.pump(life, connection).await
+                self.rewind(host);
+                self.pump(host, connection).await
             }
             Ok(Err(status)) => status,
-            Err(_) => Status::deadline_exceeded("the peer does not answer"),
+            Err(_) => Status::deadline_exceeded("timed out connecting to the peer"),
         }
     }
 
-    /// A connection whose peer has answered.
-    async fn open(&self, life: &Life, address: &str) -> Result<Connection, Status> {
-        let hello = Hello { session: SERVER | u64::from(life.me.node.0), lane: 0 };
-        let mut connection = Connection::open(address, hello).await.map_err(broken)?;
-        // An empty request first: a peer of another incarnation says so at once.
-        connection.send(Kind::Replicate, 0, &self.request(life, Vec::new()));
+    /// Connects to the peer and waits for its first response.
+    async fn open(&self, host: &ServerState, address: &str) -> Result<Connection, Status> {
+        let hello = Hello { session: SERVER | u64::from(host.me.node.0), lane: 0 };
+        let mut connection = Connection::open(address, hello).await.map_err(io_status)?;
+        // Send an empty request first, so that a peer with another incarnation rejects it
+        // immediately.
+        connection.send(Kind::Replicate, 0, &self.request(host, Vec::new()));
         loop {
-            connection.turn().await.map_err(broken)?;
+            connection.drive().await.map_err(io_status)?;
             if let Some(frame) = connection.take()? {
-                self.answered(frame)?;
+                self.handle_response(frame)?;
                 return Ok(connection);
             }
         }
     }
 
-    async fn pump(&self, life: &Arc<Life>, mut connection: Connection) -> Status {
+    async fn pump(&self, host: &Arc<ServerState>, mut connection: Connection) -> Status {
         let mut not_ready = BTreeSet::new();
-        let mut again = tokio::time::interval(PAUSE);
-        again.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut retry = tokio::time::interval(RETRY_DELAY);
+        retry.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            while connection.waiting() < WAITING_BYTES_MAX {
-                let shards = self.collect(life);
+            while connection.unsent_bytes() < UNSENT_BYTES_MAX {
+                let shards = self.collect(host);
                 if shards.is_empty() {
                     break;
                 }
-                connection.send(Kind::Replicate, 0, &self.request(life, shards));
+                connection.send(Kind::Replicate, 0, &self.request(host, shards));
             }
             tokio::select! {
-                turned = connection.turn() => {
-                    let taken = turned.map_err(broken).and_then(|()| {
+                driven = connection.drive() => {
+                    let taken = driven.map_err(io_status).and_then(|()| {
                         while let Some(frame) = connection.take()? {
                             self.gone.store(false, Ordering::Release);
-                            for ack in self.answered(frame)? {
-                                self.acknowledge(life, &ack, &mut not_ready);
+                            for ack in self.handle_response(frame)? {
+                                self.acknowledge(host, &ack, &mut not_ready);
                             }
                         }
                         Ok(())
@@ -188,41 +196,46 @@ impl Link {
                     }
                 }
                 () = self.wake.notified() => {}
-                _ = again.tick(), if !not_ready.is_empty() => {
+                _ = retry.tick(), if !not_ready.is_empty() => {
                     for key in std::mem::take(&mut not_ready) {
-                        self.again(life, key);
+                        self.retry(host, key);
                     }
                 }
             }
         }
     }
 
-    /// Takes note of the room that an answer tells, and gives the rest of it.
-    fn answered(&self, frame: Frame) -> Result<Vec<v1::ShardAck>, Status> {
-        let v1::ReplicateReply { shards, room } = reply(frame)?;
-        // Before what it acknowledges: that is under way no more.
-        self.room.store(room.unwrap_or(u64::MAX), Ordering::Relaxed);
+    /// Records the headroom in a response and returns its acknowledgments.
+    fn handle_response(&self, frame: Frame) -> Result<Vec<v1::ShardAck>, Status> {
+        let v1::ReplicateResponse { shards, headroom } = reply(frame)?;
+        // Store the headroom before processing the acknowledgments, whose records it already
+        // accounts for.
+        self.headroom.store(headroom.unwrap_or(u64::MAX), Ordering::Relaxed);
         Ok(shards)
     }
 
-    fn request(&self, life: &Life, shards: Vec<v1::ShardRecords>) -> v1::ReplicateRequest {
+    fn request(&self, host: &ServerState, shards: Vec<v1::ShardRecords>) -> v1::ReplicateRequest {
         v1::ReplicateRequest {
-            source: Some(life.me.into()),
+            source: Some(host.me.into()),
             incarnation: self.peer.incarnation.0,
             shards,
         }
     }
 
-    /// What the next request carries: shards that have something, up to the size that streams best.
-    fn collect(&self, life: &Arc<Life>) -> Vec<v1::ShardRecords> {
+    /// Collects records from the marked shards for the next request, up to `MESSAGE_BYTES`.
+    fn collect(&self, host: &Arc<ServerState>) -> Vec<v1::ShardRecords> {
         let mut shards = Vec::new();
         let mut left = MESSAGE_BYTES;
         let mut full = false;
         while !full && left > 0 {
             let Some(key) = self.dirty.lock().next() else { break };
-            let Some(hosted) = life.hosted(key) else { continue };
-            let room = if shards.is_empty() { Room::Whole(left) } else { Room::Rest(left) };
-            let Some(batch) = hosted.shard.lock().batch(self.peer, room) else { continue };
+            let Some(hosted) = host.hosted(key) else { continue };
+            let headroom = if shards.is_empty() {
+                BatchCapacity::EmptyMessage(left)
+            } else {
+                BatchCapacity::Remaining(left)
+            };
+            let Some(batch) = hosted.shard.lock().batch(self.peer, headroom) else { continue };
             if batch.more {
                 self.dirty.lock().put_back(key, !batch.records.is_empty());
                 full = true;
@@ -245,12 +258,12 @@ impl Link {
 
     fn acknowledge(
         &self,
-        life: &Arc<Life>,
+        host: &Arc<ServerState>,
         ack: &v1::ShardAck,
         not_ready: &mut BTreeSet<ShardKey>,
     ) {
         let key = ShardKey { job: JobId(ack.job), shard: ShardId(ack.shard) };
-        let Some(hosted) = life.hosted(key) else { return };
+        let Some(hosted) = host.hosted(key) else { return };
         if ack.not_ready {
             not_ready.insert(key);
         }
@@ -258,59 +271,59 @@ impl Link {
             epoch: Epoch(ack.epoch),
             last: Lsn(ack.last_lsn),
             not_ready: ack.not_ready,
-            differs: ack.differs,
+            diverged: ack.diverged,
         };
-        if ack.differs && hosted.shard.lock().epoch() == ack.epoch {
+        if ack.diverged && hosted.shard.lock().epoch() == ack.epoch {
             error!(job = %key.job, shard = %key.shard, member = %self.peer, last = %ack.last,
-                "a member has other values than this primary and is to be removed");
-            life.process.metrics.differing_members.inc();
-            life.remove_member(&hosted, self.peer);
+                "removing a replica whose values diverged from the primary's");
+            host.process.metrics.diverged_replicas.inc();
+            host.remove_replica(&hosted, self.peer);
         }
-        if let Err(diverged) = life.with(&hosted, |shard| shard.acked(self.peer, ack)) {
-            warn!(job = %key.job, shard = %key.shard, %diverged, "a member has another history");
-            life.remove_member(&hosted, self.peer);
-        }
-    }
-
-    /// A new connection: everything that was not acknowledged is sent again.
-    fn rewind(&self, life: &Arc<Life>) {
-        for hosted in life.all() {
-            self.again(life, hosted.key);
+        if let Err(diverged) = host.with(&hosted, |shard| shard.acked(self.peer, ack)) {
+            warn!(job = %key.job, shard = %key.shard, %diverged, "removing a replica whose log diverged from the primary's");
+            host.remove_replica(&hosted, self.peer);
         }
     }
 
-    fn again(&self, life: &Arc<Life>, key: ShardKey) {
-        if let Some(hosted) = life.hosted(key) {
-            life.with(&hosted, |shard| shard.rewind(self.peer));
+    /// Resends all unacknowledged records after a reconnect.
+    fn rewind(&self, host: &Arc<ServerState>) {
+        for hosted in host.all() {
+            self.retry(host, hosted.key);
         }
     }
 
-    /// Whether some shard waits for the peer.
-    fn needed(&self, life: &Arc<Life>) -> bool {
+    fn retry(&self, host: &Arc<ServerState>, key: ShardKey) {
+        if let Some(hosted) = host.hosted(key) {
+            host.with(&hosted, |shard| shard.rewind(self.peer));
+        }
+    }
+
+    /// Returns true if any shard replicates to the peer.
+    fn needed(&self, host: &Arc<ServerState>) -> bool {
         let waits =
             |hosted: &Arc<Hosted>| hosted.shard.lock().peers().any(|(peer, _)| peer == self.peer);
-        life.all().iter().any(waits)
+        host.all().iter().any(waits)
     }
 }
 
-/// The answer to a request.
-fn reply(Frame { kind, body, .. }: Frame) -> Result<v1::ReplicateReply, Status> {
+/// Decodes the response to a replication request.
+fn reply(Frame { kind, body, .. }: Frame) -> Result<v1::ReplicateResponse, Status> {
     match kind {
         Kind::Replicated => {
-            v1::ReplicateReply::decode(body).map_err(|error| Status::internal(error.to_string()))
+            v1::ReplicateResponse::decode(body).map_err(|error| Status::internal(error.to_string()))
         }
         Kind::Failed => Err(failure(body)),
-        _ => Err(Status::internal("an answer that is none to records")),
+        _ => Err(Status::internal("unexpected frame kind in response to a replication request")),
     }
 }
 
-/// Keeps what the system said: see [`refused`].
-fn broken(error: io::Error) -> Status {
+/// Converts an I/O error to a status, keeping it as the source for [`connection_refused`].
+fn io_status(error: io::Error) -> Status {
     Status::from_error(error.into())
 }
 
-/// Whether nobody listens there.
-pub(crate) fn refused(status: &Status) -> bool {
+/// Returns true if the status was caused by a "connection refused" error.
+pub(crate) fn connection_refused(status: &Status) -> bool {
     let mut cause = status.source();
     while let Some(error) = cause {
         if let Some(error) = error.downcast_ref::<io::Error>() {
@@ -340,11 +353,10 @@ mod tests {
     const SHARDS: u32 = 3;
 
     #[tokio::test]
-    async fn a_connection_that_takes_records_and_answers_none_is_given_up_and_they_go_over_the_next()
-     {
+    async fn unanswered_records_are_resent_on_a_new_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let (life, _) = serving();
-        life.on_node(NodeView {
+        let (host, _) = serving();
+        host.on_node(NodeView {
             name: "backup".into(),
             server: server(2),
             address: listener.local_addr().expect("bound").to_string(),
@@ -353,14 +365,16 @@ mod tests {
             admission: Admission::Open,
         });
         let two = changed(&view(2, route(2, 1, 1, &[1, 2])), |view| view.job = JobId(2));
-        life.on_view(JobView::clone(&two));
-        let hosted = life.hosted(ShardKey { job: JobId(2), shard: ShardId(0) }).expect("here");
-        life.with(&hosted, |primary| {
+        host.on_view(JobView::clone(&two));
+        let hosted = host
+            .hosted(ShardKey { job: JobId(2), shard: ShardId(0) })
+            .expect("the shard is hosted");
+        host.with(&hosted, |primary| {
             promote(primary, &mut [replica(server(2), &two)]);
             ticket(push(primary, counting(1, &[3])));
         });
-        // Answers the empty request that a connection begins with, and none after it.
-        let forgetful = async || {
+        // Respond only to the empty request that opens each connection.
+        let unresponsive_peer = async || {
             let (mut stream, _) = listener.accept().await.expect("a connection");
             stream.read_exact(&mut [0; HELLO_BYTES]).await.expect("a hello");
             loop {
@@ -372,55 +386,55 @@ mod tests {
                     return (stream, request.shards);
                 }
                 let mut answer = Segments::default();
-                answer.frame(Kind::Replicated, 0, &v1::ReplicateReply::default());
+                answer.frame(Kind::Replicated, 0, &v1::ReplicateResponse::default());
                 stream.write_all_buf(answer.outgoing()).await.expect("sent");
             }
         };
-        let both = async { (forgetful().await, forgetful().await) };
+        let both = async { (unresponsive_peer().await, unresponsive_peer().await) };
         let both = tokio::time::timeout(Duration::from_secs(60), both).await;
-        let ((_still_open, first), (_, again)) = both.expect("it connects again");
+        let ((_still_open, first), (_, retry)) = both.expect("the stream reconnects");
         assert_eq!(first[0].records.len(), 1);
-        assert_eq!(again, first);
+        assert_eq!(retry, first);
     }
 
     #[tokio::test]
-    async fn a_record_larger_than_the_room_that_is_left_begins_the_next_message() {
-        let (life, _) = serving();
+    async fn record_that_does_not_fit_starts_the_next_message() {
+        let (host, _) = serving();
         let three = changed(&view(2, route(2, 1, 1, &[1, 2])), |view| {
             view.job = JobId(2);
             view.spec.shards = SHARDS;
             view.shards = vec![view.shards[0].clone(); SHARDS as usize];
         });
-        life.on_view(JobView::clone(&three));
+        host.on_view(JobView::clone(&three));
         let key = |shard| ShardKey { job: JobId(2), shard: ShardId(shard) };
-        let link = Link::new(server(2));
+        let stream = ReplicationStream::new(server(2));
         let salt = downpour_core::mix::salt("counts");
         let keys = |shard, count| -> Vec<u64> {
             let here = |key: &u64| shard_of(*key, salt, SHARDS) == ShardId(shard);
             (0..).filter(here).take(count).collect()
         };
         for shard in 0..SHARDS {
-            let hosted = life.hosted(key(shard)).expect("here");
+            let hosted = host.hosted(key(shard)).expect("the shard is hosted");
             let mut primary = hosted.shard.lock();
             promote(&mut primary, &mut [replica(server(2), &three)]);
             let count = if shard == 1 { MESSAGE_BYTES / 8 } else { 1 };
             push(&mut primary, counting(1, &keys(shard, count)));
-            link.mark(key(shard));
+            stream.mark(key(shard));
         }
-        let message = |link: &Link| {
-            let shards = link.collect(&life);
+        let message = |stream: &ReplicationStream| {
+            let shards = stream.collect(&host);
             let counts = shards.iter().map(|records| (records.shard, records.records.len()));
-            (counts.collect::<Vec<_>>(), link.request(&life, shards).encoded_len())
+            (counts.collect::<Vec<_>>(), stream.request(&host, shards).encoded_len())
         };
-        let (first, bytes) = message(&link);
+        let (first, bytes) = message(&stream);
         assert_eq!(first, [(0, 1), (1, 0)]);
         assert!(bytes <= MESSAGE_BYTES);
-        // Also while a shard before it always has something.
-        let hosted = life.hosted(key(0)).expect("here");
+        // This holds even if an earlier shard always has data.
+        let hosted = host.hosted(key(0)).expect("the shard is hosted");
         push(&mut hosted.shard.lock(), counting(2, &keys(0, 1)));
-        link.mark(key(0));
-        assert_eq!(message(&link).0, [(1, 1)]);
-        assert_eq!(message(&link).0, [(2, 1), (0, 1)]);
-        assert_eq!(message(&link).0, []);
+        stream.mark(key(0));
+        assert_eq!(message(&stream).0, [(1, 1)]);
+        assert_eq!(message(&stream).0, [(2, 1), (0, 1)]);
+        assert_eq!(message(&stream).0, []);
     }
 }

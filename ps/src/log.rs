@@ -1,4 +1,4 @@
-//! The records of a shard that not every member is known to have.
+//! The retained log: the records of a shard that some replica may still lack.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -7,7 +7,8 @@ use downpour_core::id::Lsn;
 
 use crate::record::Record;
 
-/// Contiguous records after [`Log::base`]. Primary and backups keep them alike: a promoted backup levels the others from its own.
+/// The contiguous records after [`Log::base`]. Backups retain them just like the primary, so that a
+/// promoted backup can catch the others up from its own log.
 #[derive(Debug, Default)]
 pub(crate) struct Log {
     base: Lsn,
@@ -16,12 +17,12 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    /// Empty, for the records after `base`.
+    /// Creates an empty log that starts after `base`.
     pub(crate) fn starting_after(base: Lsn) -> Self {
         Log { base, ..Log::default() }
     }
 
-    /// Bytes that the records occupy, about.
+    /// Returns the approximate size of the records, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -37,7 +38,7 @@ impl Log {
         self.records.push_back(record);
     }
 
-    /// Forgets the records up to `lsn`.
+    /// Drops the records up to and including `lsn`.
     pub(crate) fn trim(&mut self, lsn: Lsn) {
         let count = self.records.partition_point(|record| record.lsn <= lsn);
         for record in self.records.drain(..count) {
@@ -46,7 +47,7 @@ impl Log {
         }
     }
 
-    /// The records after `lsn`, or nothing where the log no longer reaches back that far.
+    /// Iterates over the records after `lsn`. Returns `None` if some of them were already trimmed.
     pub(crate) fn after(&self, lsn: Lsn) -> Option<impl Iterator<Item = &Arc<Record>>> {
         let start = self.records.partition_point(|record| record.lsn <= lsn);
         (lsn >= self.base).then(|| self.records.range(start..))
@@ -81,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_gets_what_follows_its_position_across_epochs() {
+    fn after_returns_following_records_across_epochs() {
         let log = log();
         assert_eq!(after(&log, Lsn::ZERO), Some(vec![at(1, 1), at(1, 2), at(3, 1)]));
         assert_eq!(after(&log, at(1, 1)), Some(vec![at(1, 2), at(3, 1)]));
@@ -89,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_trimmed_is_not_passed_over_in_silence() {
+    fn trimmed_records_are_not_silently_skipped() {
         let mut log = log();
         log.trim(at(1, 2));
         assert_eq!(after(&log, at(1, 1)), None);

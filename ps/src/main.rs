@@ -1,4 +1,4 @@
-//! `downpour-ps`: a parameter server; as `downpour-ps bench-table`, a benchmark of its tables.
+//! The `downpour-ps` parameter server. `downpour-ps bench-table` benchmarks its tables.
 
 use std::process::ExitCode;
 
@@ -16,7 +16,8 @@ fn main() -> ExitCode {
     }
     let program = Program {
         name: "downpour-ps",
-        about: "A parameter server of Downpour: holds shards, applies pushes, answers pulls (`downpour-ps bench-table --help`: measures its tables)",
+        about: "Downpour parameter server: stores shards, applies pushes and serves pulls (for the \
+             table benchmark, see `downpour-ps bench-table --help`)",
     };
     let config: Config = config::load(program);
     let common = config.common.clone();

@@ -1,4 +1,4 @@
-//! What `/metrics` shows of a parameter server.
+//! The parameter server's `/metrics`.
 
 use downpour_node::metrics::{
     Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, Metrics, Registry,
@@ -6,7 +6,7 @@ use downpour_node::metrics::{
 
 use crate::staleness;
 
-/// The metrics of one process. Names end in their units.
+/// The metrics of one process. Metric names end in their unit.
 #[derive(Clone, Debug)]
 pub(crate) struct ServerMetrics {
     pub(crate) pull_seconds: Histogram,
@@ -16,18 +16,18 @@ pub(crate) struct ServerMetrics {
     pub(crate) pushed_bytes: IntCounter,
     pub(crate) parts: IntCounterVec,
     pub(crate) not_stored_elements: IntCounter,
-    pub(crate) refused_keys: IntCounter,
+    pub(crate) rejected_keys: IntCounter,
     pub(crate) stale_clocks: HistogramVec,
     pub(crate) stale_records: HistogramVec,
     pub(crate) contributed_bytes: IntGauge,
     pub(crate) promotions: IntCounter,
-    pub(crate) removed_members: IntCounter,
-    pub(crate) added_members: IntCounter,
-    pub(crate) differing_members: IntCounter,
-    pub(crate) copied_bytes: IntCounter,
+    pub(crate) isr_shrinks: IntCounter,
+    pub(crate) isr_expands: IntCounter,
+    pub(crate) diverged_replicas: IntCounter,
+    pub(crate) transferred_bytes: IntCounter,
     pub(crate) primaries: IntGauge,
     pub(crate) backups: IntGauge,
-    pub(crate) joining: IntGauge,
+    pub(crate) learners: IntGauge,
     pub(crate) in_sync_min: IntGauge,
     pub(crate) unacknowledged_records: IntGauge,
     pub(crate) unacknowledged_bytes: IntGauge,
@@ -41,88 +41,90 @@ impl ServerMetrics {
         let (counter, gauge) =
             (|name, help| metrics.counter(name, help), |name, help| metrics.gauge(name, help));
         ServerMetrics {
-            pull_seconds: metrics.latency("downpour_ps_pull_seconds", "Time to answer a pull"),
+            pull_seconds: metrics.latency("downpour_ps_pull_seconds", "Latency of pull requests"),
             push_seconds: metrics.latency(
                 "downpour_ps_push_seconds",
-                "Time from a push request's arrival to its reply, replication included",
+                "Latency of push requests, including replication",
             ),
             apply_seconds: metrics.latency(
                 "downpour_ps_apply_seconds",
-                "Time to check, log and apply a push request, replication not included",
+                "Time to validate, log and apply a push request, excluding replication",
             ),
             pulled_bytes: counter("downpour_ps_pulled_bytes_total", "Bytes of pulled values"),
-            pushed_bytes: counter("downpour_ps_pushed_bytes_total", "Bytes of parts of pushes"),
+            pushed_bytes: counter("downpour_ps_pushed_bytes_total", "Bytes of received push parts"),
             parts: metrics.counter_by(
                 "downpour_ps_push_parts_total",
-                "Parts of pushes by outcome",
+                "Push parts by outcome",
                 &["outcome"],
             ),
             not_stored_elements: counter(
                 "downpour_ps_not_stored_elements_total",
-                "Elements left as they were because their new values would not be finite",
+                "Elements left unchanged because their new value would not be finite",
             ),
-            refused_keys: counter(
-                "downpour_ps_refused_keys_total",
-                "New keys that were refused because of the memory limit",
+            rejected_keys: counter(
+                "downpour_ps_rejected_keys_total",
+                "New keys rejected because of the memory limit",
             ),
             stale_clocks: metrics.histogram_by(
                 "downpour_ps_stale_clocks",
-                "Steps that the furthest worker went on between the pull and the push of gradients, as the shard knows them, by part of a push",
+                "Staleness of each push part, in steps of the fastest worker between pull and \
+                 push",
                 &["job"],
                 staleness::CLOCKS,
             ),
             stale_records: metrics.histogram_by(
                 "downpour_ps_stale_records",
-                "Records that a shard logged between the pull and the push of gradients, by part of a push",
+                "Staleness of each push part, in records logged by the shard between pull and \
+                 push",
                 &["job"],
                 staleness::RECORDS,
             ),
             contributed_bytes: gauge(
                 "downpour_ps_contributed_bytes",
-                "Bytes of contributions to rounds that are open, backups included",
+                "Bytes of contributions to open rounds, including backups",
             ),
             promotions: counter(
                 "downpour_ps_promotions_total",
-                "Shards that this server began to serve",
+                "Promotions of this server to primary of a shard",
             ),
-            removed_members: counter(
-                "downpour_ps_removed_members_total",
-                "Members that this server had removed from in-sync sets",
+            isr_shrinks: counter(
+                "downpour_ps_isr_shrinks_total",
+                "Replicas that this server removed from in-sync sets",
             ),
-            added_members: counter(
-                "downpour_ps_added_members_total",
-                "Members that this server had added to in-sync sets",
+            isr_expands: counter(
+                "downpour_ps_isr_expands_total",
+                "Replicas that this server added to in-sync sets",
             ),
-            differing_members: counter(
-                "downpour_ps_differing_members_total",
-                "Answers of members that had other values than this primary",
+            diverged_replicas: counter(
+                "downpour_ps_diverged_replicas_total",
+                "Responses from replicas whose values diverged from this primary's",
             ),
-            copied_bytes: counter(
-                "downpour_ps_copied_bytes_total",
-                "Bytes of shards that this server sent to new members, and of what was logged meanwhile",
+            transferred_bytes: counter(
+                "downpour_ps_transferred_bytes_total",
+                "Bytes sent to learners in snapshots, plus bytes logged during those transfers",
             ),
-            primaries: gauge("downpour_ps_primaries", "Shards that this server serves"),
-            backups: gauge("downpour_ps_backups", "Shards that this server is a backup of"),
-            joining: gauge(
-                "downpour_ps_joining",
-                "Shards that this server has a copy of and is not yet a backup of",
+            primaries: gauge(
+                "downpour_ps_primaries",
+                "Shards for which this server is the serving primary",
             ),
+            backups: gauge("downpour_ps_backups", "Shards for which this server is a backup"),
+            learners: gauge("downpour_ps_learners", "Shards for which this server is a learner"),
             in_sync_min: gauge(
-                "downpour_ps_in_sync_members_min",
-                "Members of the smallest in-sync set that this server is the primary of",
+                "downpour_ps_in_sync_replicas_min",
+                "Size of the smallest in-sync set among this server's primaries",
             ),
             unacknowledged_records: gauge(
                 "downpour_ps_unacknowledged_records",
-                "Records that not every member is known to have",
+                "Log records not yet acknowledged by every replica",
             ),
             unacknowledged_bytes: gauge(
                 "downpour_ps_unacknowledged_bytes",
-                "Bytes of these records",
+                "Bytes of log records not yet acknowledged by every replica",
             ),
-            rows: gauge("downpour_ps_rows", "Rows of embedding tables, backups included"),
+            rows: gauge("downpour_ps_rows", "Embedding table rows, including backups"),
             parameter_bytes: gauge(
                 "downpour_ps_parameter_bytes",
-                "Bytes of rows and dense blocks, backups included",
+                "Bytes of rows and dense blocks, including backups",
             ),
         }
     }
@@ -142,14 +144,14 @@ mod tests {
         let names: Vec<String> =
             registry.gather().iter().map(|family| family.name().to_owned()).collect();
         let expected = [
-            "downpour_ps_added_members_total",
             "downpour_ps_apply_seconds",
             "downpour_ps_backups",
             "downpour_ps_contributed_bytes",
-            "downpour_ps_copied_bytes_total",
-            "downpour_ps_differing_members_total",
-            "downpour_ps_in_sync_members_min",
-            "downpour_ps_joining",
+            "downpour_ps_diverged_replicas_total",
+            "downpour_ps_in_sync_replicas_min",
+            "downpour_ps_isr_expands_total",
+            "downpour_ps_isr_shrinks_total",
+            "downpour_ps_learners",
             "downpour_ps_not_stored_elements_total",
             "downpour_ps_parameter_bytes",
             "downpour_ps_primaries",
@@ -159,11 +161,11 @@ mod tests {
             "downpour_ps_push_parts_total",
             "downpour_ps_push_seconds",
             "downpour_ps_pushed_bytes_total",
-            "downpour_ps_refused_keys_total",
-            "downpour_ps_removed_members_total",
+            "downpour_ps_rejected_keys_total",
             "downpour_ps_rows",
             "downpour_ps_stale_clocks",
             "downpour_ps_stale_records",
+            "downpour_ps_transferred_bytes_total",
             "downpour_ps_unacknowledged_bytes",
             "downpour_ps_unacknowledged_records",
         ];

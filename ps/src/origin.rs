@@ -1,9 +1,11 @@
-//! What only one process at a time can say of itself (docs/protocol.md 8.7): where it listens, to the letter.
+//! Identifies the listening socket, which only one process can own at a time (docs/protocol.md
+//! 8.7).
 
 use std::net::SocketAddr;
 
-/// The boot of the system, the network that the process is in, and the address that it has bound there: whoever has it next knows that the process
-/// before has let go of it. Empty where the system does not tell.
+/// Returns the boot ID, network namespace and bound address, or an empty string if the OS does not
+/// report them. A process with the same origin as an earlier one knows that the earlier one
+/// released the socket.
 pub(crate) fn of(bound: SocketAddr) -> String {
     system().map_or_else(String::new, |system| format!("{system}/{bound}"))
 }
@@ -15,7 +17,7 @@ fn system() -> Option<String> {
     Some(format!("{}/{}", boot.trim(), network.display()))
 }
 
-/// Each host has an address of its own, and never two systems.
+/// Each simulated host has its own address, so the address alone identifies it.
 #[cfg(downpour_sim)]
 fn system() -> Option<String> {
     Some("simulated".into())
@@ -26,7 +28,7 @@ mod tests {
     use super::of;
 
     #[test]
-    fn a_process_that_listens_where_another_did_says_the_same_and_no_other_does() {
+    fn origin_is_equal_only_for_the_same_address() {
         let at = |address: &str| of(address.parse().expect("an address"));
         assert!(at("127.0.0.1:7170").ends_with("/127.0.0.1:7170"));
         assert_eq!(at("127.0.0.1:7170"), at("127.0.0.1:7170"));

@@ -1,72 +1,75 @@
-//! Work beside what is served: on its threads a millisecond at a time, on the network so many bytes a second.
+//! Throttles work so that it does not disturb serving: CPU time in 1 ms slices, and network traffic
+//! in bytes per second.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Longest turn: heartbeats and other streams wait behind it.
-const TURN_MAX: Duration = Duration::from_millis(1);
-/// Longest sleep of who rests: it may have to hurry meanwhile.
-const NAP_MAX: Duration = Duration::from_millis(10);
-/// What went in a hurry is waited for as if it were so much at most.
+/// Maximum time between yields. Heartbeats and other streams wait for at most this long.
+const TIME_SLICE: Duration = Duration::from_millis(1);
+/// Maximum length of one sleep, so that a throttled task notices when its work becomes urgent.
+const SLEEP_MAX: Duration = Duration::from_millis(10);
+/// Maximum backlog, in bytes, that urgent sends can impose on later senders.
 const DEBT_BYTES_MAX: usize = 16 << 20;
 
-/// Lets other tasks run when this one had its turn.
+/// Yields to other tasks whenever the current time slice is used up.
 #[derive(Debug)]
-pub(crate) struct Pace {
-    turn: Instant,
+pub(crate) struct Throttle {
+    slice_start: Instant,
 }
 
-impl Pace {
+impl Throttle {
     pub(crate) fn start() -> Self {
-        Pace { turn: Instant::now() }
+        Throttle { slice_start: Instant::now() }
     }
 
-    /// Call it between two pieces of work.
-    pub(crate) async fn rest(&mut self) {
-        if self.turn.elapsed() > TURN_MAX {
+    /// Yields if the time slice has expired. Call this between units of work.
+    pub(crate) async fn maybe_yield(&mut self) {
+        if self.slice_start.elapsed() > TIME_SLICE {
             tokio::task::yield_now().await;
-            self.turn = Instant::now();
+            self.slice_start = Instant::now();
         }
     }
 }
 
-/// What to sleep now for who rests until `end`. Nothing when that has come, or pushes would have to wait for the rest.
-pub(crate) fn nap(end: Instant, presses: impl Fn() -> bool) -> Option<Duration> {
+/// Returns the next sleep on the way to `end`, or `None` if `end` has passed or the work has become
+/// urgent.
+pub(crate) fn next_sleep(end: Instant, is_urgent: impl Fn() -> bool) -> Option<Duration> {
     let left = end.saturating_duration_since(Instant::now());
-    (!left.is_zero() && !presses()).then(|| left.min(NAP_MAX))
+    (!left.is_zero() && !is_urgent()).then(|| left.min(SLEEP_MAX))
 }
 
-/// Bytes that may go out in a second, for all who share it. The first comes at once and pays for it by the wait of the next.
+/// A shared rate limiter, in bytes per second. Each send delays the next one rather than itself.
 #[derive(Debug)]
-pub(crate) struct Budget {
-    /// 0: without limit.
+pub(crate) struct RateLimiter {
+    /// The rate limit. 0 means unlimited.
     bytes_per_s: u64,
-    /// When what was spent so far is paid for.
-    paid: Mutex<Instant>,
+    /// Earliest time at which the next send may start.
+    next_free: Mutex<Instant>,
 }
 
-impl Budget {
+impl RateLimiter {
     pub(crate) fn new(bytes_per_s: u64) -> Self {
-        Budget { bytes_per_s, paid: Mutex::new(Instant::now()) }
+        RateLimiter { bytes_per_s, next_free: Mutex::new(Instant::now()) }
     }
 
-    /// Takes `bytes`, and waits until they may go. Those that press go at once, also when they begin to only now: others wait for them later.
-    pub(crate) async fn spend(&self, bytes: usize, presses: impl Fn() -> bool) {
+    /// Reserves `bytes` and waits until they may be sent. Returns early as soon as `is_urgent` is
+    /// true, but the bytes still delay later senders.
+    pub(crate) async fn acquire(&self, bytes: usize, is_urgent: impl Fn() -> bool) {
         if self.bytes_per_s > 0 {
-            let at = self.book(bytes, Instant::now());
-            while let Some(nap) = nap(at, &presses) {
-                tokio::time::sleep(nap).await;
+            let at = self.reserve(bytes, Instant::now());
+            while let Some(next_sleep) = next_sleep(at, &is_urgent) {
+                tokio::time::sleep(next_sleep).await;
             }
         }
     }
 
-    /// When `bytes` may go that were asked for at `now`.
-    fn book(&self, bytes: usize, now: Instant) -> Instant {
+    /// Reserves `bytes` at `now` and returns the time at which they may be sent.
+    fn reserve(&self, bytes: usize, now: Instant) -> Instant {
         let time = |bytes: usize| Duration::from_secs_f64(bytes as f64 / self.bytes_per_s as f64);
-        let mut paid = self.paid.lock();
-        let at = now.max(*paid).min(now + time(DEBT_BYTES_MAX));
-        *paid = at + time(bytes);
+        let mut next_free = self.next_free.lock();
+        let at = now.max(*next_free).min(now + time(DEBT_BYTES_MAX));
+        *next_free = at + time(bytes);
         at
     }
 }
@@ -76,38 +79,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_shares_a_budget_gets_no_more_of_it_together_and_nothing_is_saved_up() {
-        let budget = Budget::new(1000);
-        let start = *budget.paid.lock();
+    fn rate_is_shared_and_unused_capacity_does_not_accumulate() {
+        let limiter = RateLimiter::new(1000);
+        let start = *limiter.next_free.lock();
         let at = |ms| start + Duration::from_millis(ms);
-        assert_eq!(budget.book(500, start), start);
-        assert_eq!(budget.book(100, at(200)), at(500));
-        assert_eq!(budget.book(100, at(200)), at(600));
-        assert_eq!(budget.book(100, at(5000)), at(5000));
-        assert_eq!(budget.book(100, at(5000)), at(5100));
+        assert_eq!(limiter.reserve(500, start), start);
+        assert_eq!(limiter.reserve(100, at(200)), at(500));
+        assert_eq!(limiter.reserve(100, at(200)), at(600));
+        assert_eq!(limiter.reserve(100, at(5000)), at(5000));
+        assert_eq!(limiter.reserve(100, at(5000)), at(5100));
     }
 
     #[test]
-    fn what_went_in_a_hurry_is_waited_for_only_so_long() {
-        let budget = Budget::new(DEBT_BYTES_MAX as u64);
-        let start = *budget.paid.lock();
+    fn backlog_from_urgent_sends_is_capped() {
+        let limiter = RateLimiter::new(DEBT_BYTES_MAX as u64);
+        let start = *limiter.next_free.lock();
         for _ in 0..100 {
-            budget.book(DEBT_BYTES_MAX, start);
+            limiter.reserve(DEBT_BYTES_MAX, start);
         }
-        assert_eq!(budget.book(1, start), start + Duration::from_secs(1));
+        assert_eq!(limiter.reserve(1, start), start + Duration::from_secs(1));
     }
 
     #[tokio::test]
-    async fn who_waits_goes_on_as_soon_as_it_presses() {
-        let budget = Budget::new(1);
-        budget.spend(1 << 20, || false).await;
-        let looks = std::cell::Cell::new(0);
-        let presses = || {
-            looks.set(looks.get() + 1);
-            looks.get() > 3
+    async fn waiter_proceeds_once_it_becomes_urgent() {
+        let limiter = RateLimiter::new(1);
+        limiter.acquire(1 << 20, || false).await;
+        let checks = std::cell::Cell::new(0);
+        let is_urgent = || {
+            checks.set(checks.get() + 1);
+            checks.get() > 3
         };
-        // It would be its turn in twelve days.
-        let spent = tokio::time::timeout(Duration::from_secs(60), budget.spend(1, presses));
-        spent.await.expect("it presses");
+        // Without urgency, this would wait for twelve days.
+        let spent = tokio::time::timeout(Duration::from_secs(60), limiter.acquire(1, is_urgent));
+        spent.await.expect("an urgent send does not wait");
     }
 }

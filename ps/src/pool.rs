@@ -1,9 +1,12 @@
-//! Memory for the rows and indexes of all tables of the process: slabs, cut from chunks that are one huge page each.
+//! A process-wide pool for the rows and indexes of all tables. It allocates slabs from chunks of
+//! one huge page each.
 //!
-//! A shard's table is often smaller than a huge page (2 MiB) and would get none of its own; one pool for the process gives them to all
-//! (measured in docs/performance.md, "The table"). A slab that is dropped goes back to its chunk, and a chunk without slabs to the system.
+//! A shard's table is often smaller than a huge page (2 MiB) and would not get one by itself. A
+//! shared pool gives huge pages to all tables (see docs/performance.md). A dropped slab returns to
+//! its chunk, and an empty chunk returns to the OS.
 //!
-//! What `unsafe` rests on here: a [`Slab`] is the unique owner of its words, which always hold some value.
+//! The `unsafe` code relies on a [`Slab`] being the unique owner of its words, which are always
+//! initialized.
 
 #![allow(unsafe_code)]
 
@@ -15,25 +18,26 @@ use std::ptr::NonNull;
 use parking_lot::Mutex;
 
 pub(crate) use chunk::{CHUNK_BYTES, mapped_bytes};
-use chunk::{Mapping, Pages, spare_chunk};
+use chunk::{Mapping, PageSize, spare_chunk};
 
-/// Bytes of the smallest slab; a memory page, and a page of an index.
+/// Size in bytes of the smallest slab, which is one memory page and one index page.
 pub(crate) const PAGE_BYTES: usize = 4 << 10;
-/// Bytes of a slab of a table that has outgrown pages.
+/// Slab size in bytes for tables that have outgrown single pages.
 pub(crate) const MEDIUM_BYTES: usize = 32 << 10;
-/// Bytes of a slab of a large table.
+/// Slab size in bytes for large tables.
 pub(crate) const LARGE_BYTES: usize = 256 << 10;
 
-/// Words of a cache line.
+/// Number of words in a cache line.
 pub(crate) const LINE_WORDS: usize = 16;
 
-/// Lines of the smallest slab.
+/// Number of cache lines in the smallest slab.
 pub(crate) const PAGE_LINES: usize = PAGE_BYTES / size_of::<Line>();
 
-/// 64 bytes; in a slab, one cache line.
+/// 64 bytes, which is exactly one cache line within a slab.
 pub(crate) type Line = [u32; LINE_WORDS];
 
-/// Words of `u32` that belong to their owner alone. What they hold at first is arbitrary: zeros, or what the last owner left.
+/// A uniquely owned buffer of `u32` words. Its initial contents are arbitrary: zeros, or data left
+/// by the previous owner.
 #[derive(Debug)]
 pub(crate) struct Slab {
     start: NonNull<u32>,
@@ -42,38 +46,39 @@ pub(crate) struct Slab {
 
 // SAFETY: a slab owns its words like a `Box<[u32]>`, and shares nothing with another slab.
 unsafe impl Send for Slab {}
-// SAFETY: as above; `&Slab` gives only `&[u32]`.
+// SAFETY: a slab owns its words, and `&Slab` exposes only `&[u32]`.
 unsafe impl Sync for Slab {}
 
 impl Slab {
-    /// Of [`slab_bytes`]`(bytes)`, aligned to a page.
+    /// Allocates a page-aligned slab of [`slab_bytes`]`(bytes)` bytes.
     pub(crate) fn new(bytes: usize) -> Slab {
-        let start = match Class::of(bytes) {
-            Some(class) => class.pool().lock().take(class),
-            None => Mapping::new(slab_bytes(bytes), Pages::Small).into_start(),
+        let start = match SizeClass::for_size(bytes) {
+            Some(class) => class.pool().lock().allocate(class),
+            None => Mapping::new(slab_bytes(bytes), PageSize::Small).into_start(),
         };
         Slab { start: start.cast(), bytes: slab_bytes(bytes) }
     }
 
-    /// Its bytes.
+    /// Returns the slab's size, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Its first word.
+    /// Returns a pointer to the first word.
     #[inline]
     pub(crate) fn start(&self) -> NonNull<u32> {
         self.start
     }
 
-    /// What it holds.
+    /// Returns the slab's contents.
     #[inline]
     pub(crate) fn words(&self) -> &[u32] {
-        // SAFETY: `start` points at `bytes` initialized bytes, aligned to a page, that nobody else has a reference to while `self` lives.
+        // SAFETY: `start` points to `bytes` initialized, page-aligned bytes that `self` owns
+        // exclusively.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.bytes / size_of::<u32>()) }
     }
 
-    /// What it holds, to be changed.
+    /// Returns the slab's contents, mutably.
     #[inline]
     pub(crate) fn words_mut(&mut self) -> &mut [u32] {
         // SAFETY: as in `words`, and `self` is borrowed mutably.
@@ -89,25 +94,26 @@ pub(crate) struct Page(NonNull<[Line; PAGE_LINES]>);
 
 // SAFETY: a page owns its lines like a `Box`.
 unsafe impl Send for Page {}
-// SAFETY: as above; `&Page` gives only `&[Line]`.
+// SAFETY: a page owns its lines, and `&Page` exposes only `&[Line]`.
 unsafe impl Sync for Page {}
 
 impl Page {
-    /// All zeros.
+    /// Allocates a zeroed page.
     pub(crate) fn new() -> Page {
-        let mut page = Page(Class::Page.pool().lock().take(Class::Page).cast());
+        let mut page = Page(SizeClass::Page.pool().lock().allocate(SizeClass::Page).cast());
         page.lines_mut().as_flattened_mut().fill(0);
         page
     }
 
-    /// What it holds.
+    /// Returns the page's contents.
     #[inline(always)]
     pub(crate) fn lines(&self) -> &[Line; PAGE_LINES] {
-        // SAFETY: a slab of `PAGE_BYTES` initialized bytes, aligned to as many, that nobody else has a reference to while `self` lives.
+        // SAFETY: the pointer refers to `PAGE_BYTES` initialized, page-aligned bytes that `self`
+        // owns exclusively.
         unsafe { self.0.as_ref() }
     }
 
-    /// What it holds, to be changed.
+    /// Returns the page's contents, mutably.
     #[inline(always)]
     pub(crate) fn lines_mut(&mut self) -> &mut [Line; PAGE_LINES] {
         // SAFETY: as in `lines`, and `self` is borrowed mutably.
@@ -117,27 +123,28 @@ impl Page {
 
 impl Drop for Page {
     fn drop(&mut self) {
-        Class::Page.pool().lock().give(Class::Page, self.0.cast());
+        SizeClass::Page.pool().lock().free(SizeClass::Page, self.0.cast());
     }
 }
 
 impl Drop for Slab {
     fn drop(&mut self) {
-        match Class::of(self.bytes) {
-            Some(class) => class.pool().lock().give(class, self.start.cast()),
-            // SAFETY: `new` mapped exactly this, and no reference outlives `self`.
+        match SizeClass::for_size(self.bytes) {
+            Some(class) => class.pool().lock().free(class, self.start.cast()),
+            // SAFETY: `new` mapped exactly this range, and no reference outlives `self`.
             None => drop(unsafe { Mapping::from_start(self.start.cast(), self.bytes) }),
         }
     }
 }
 
-/// Bytes of the slab that `bytes` get: the next of the three sizes, or whole chunks.
+/// Rounds `bytes` up to the next size class, or to a multiple of the chunk size if it exceeds them
+/// all.
 pub(crate) fn slab_bytes(bytes: usize) -> usize {
-    Class::of(bytes).map_or_else(|| bytes.next_multiple_of(CHUNK_BYTES), Class::bytes)
+    SizeClass::for_size(bytes).map_or_else(|| bytes.next_multiple_of(CHUNK_BYTES), SizeClass::bytes)
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Class {
+enum SizeClass {
     Page,
     Medium,
     Large,
@@ -145,17 +152,19 @@ enum Class {
 
 static POOLS: [Mutex<Pool>; 3] = [const { Mutex::new(Pool::new()) }; 3];
 
-impl Class {
-    /// The smallest that holds `bytes`.
-    fn of(bytes: usize) -> Option<Class> {
-        [Class::Page, Class::Medium, Class::Large].into_iter().find(|class| bytes <= class.bytes())
+impl SizeClass {
+    /// Returns the smallest class that holds `bytes`.
+    fn for_size(bytes: usize) -> Option<SizeClass> {
+        [SizeClass::Page, SizeClass::Medium, SizeClass::Large]
+            .into_iter()
+            .find(|class| bytes <= class.bytes())
     }
 
     fn bytes(self) -> usize {
         match self {
-            Class::Page => PAGE_BYTES,
-            Class::Medium => MEDIUM_BYTES,
-            Class::Large => LARGE_BYTES,
+            SizeClass::Page => PAGE_BYTES,
+            SizeClass::Medium => MEDIUM_BYTES,
+            SizeClass::Large => LARGE_BYTES,
         }
     }
 
@@ -164,11 +173,11 @@ impl Class {
     }
 }
 
-/// Chunks that hold slabs of one size.
+/// The chunks that hold the slabs of one size class.
 struct Pool {
-    /// By address.
+    /// All chunks, by address.
     chunks: BTreeMap<usize, Chunk>,
-    /// Those with room.
+    /// Addresses of the chunks that have a free slot.
     vacant: BTreeSet<usize>,
 }
 
@@ -183,8 +192,9 @@ impl Pool {
         Pool { chunks: BTreeMap::new(), vacant: BTreeSet::new() }
     }
 
-    /// A slab of the chunk with the lowest address that has room, so that the others may empty.
-    fn take(&mut self, class: Class) -> NonNull<u8> {
+    /// Allocates a slab from the lowest-addressed chunk with a free slot, so that the other chunks
+    /// can drain.
+    fn allocate(&mut self, class: SizeClass) -> NonNull<u8> {
         let address = self.vacant.first().copied().unwrap_or_else(|| {
             let chunk = Chunk {
                 mapping: spare_chunk(),
@@ -197,7 +207,8 @@ impl Pool {
             address
         });
         let chunk = self.chunks.get_mut(&address).expect("a vacant chunk exists");
-        let slot = chunk.taken.iter().position(|taken| !taken).expect("a vacant chunk has room");
+        let slot =
+            chunk.taken.iter().position(|taken| !taken).expect("a vacant chunk has a free slot");
         chunk.taken[slot] = true;
         chunk.count += 1;
         if chunk.count == chunk.taken.len() {
@@ -207,12 +218,12 @@ impl Pool {
         unsafe { chunk.mapping.start().add(slot * class.bytes()) }
     }
 
-    fn give(&mut self, class: Class, start: NonNull<u8>) {
+    fn free(&mut self, class: SizeClass, start: NonNull<u8>) {
         let at = start.addr().get();
         let address = at & !(CHUNK_BYTES - 1);
         let chunk = self.chunks.get_mut(&address).expect("a slab lies in a chunk of its pool");
         let was_taken = std::mem::take(&mut chunk.taken[(at - address) / class.bytes()]);
-        debug_assert!(was_taken, "a slab is given back once");
+        debug_assert!(was_taken, "a slab is freed only once");
         chunk.count -= 1;
         if chunk.count == 0 {
             self.chunks.remove(&address);
@@ -228,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slabs_do_not_overlap_and_keep_what_was_written() {
+    fn slabs_do_not_overlap_and_keep_their_contents() {
         let sizes = [1, PAGE_BYTES, PAGE_BYTES + 1, MEDIUM_BYTES + 1, LARGE_BYTES + 1];
         let mut slabs: Vec<Slab> =
             sizes.iter().cycle().take(40).map(|&bytes| Slab::new(bytes)).collect();
@@ -237,7 +248,7 @@ mod tests {
             *words.first_mut().expect("not empty") = mark as u32;
             *words.last_mut().expect("not empty") = mark as u32;
         }
-        // Every other one goes, and its place is taken anew.
+        // Free every other slab and reuse the slots.
         let mut mark = 0;
         slabs.retain(|_| {
             mark += 1;
@@ -259,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slab_has_the_next_size() {
+    fn slab_size_is_rounded_up_to_its_class() {
         for (bytes, expected) in [
             (1, PAGE_BYTES),
             (PAGE_BYTES, PAGE_BYTES),
@@ -273,13 +284,13 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_chunk_goes_back_and_a_full_one_is_followed_by_another() {
+    fn pool_adds_chunks_when_full_and_releases_empty_ones() {
         let mut pool = Pool::new();
         let slots = CHUNK_BYTES / LARGE_BYTES;
-        let taken: Vec<_> = (0..=slots).map(|_| pool.take(Class::Large)).collect();
+        let taken: Vec<_> = (0..=slots).map(|_| pool.allocate(SizeClass::Large)).collect();
         assert_eq!((pool.chunks.len(), pool.vacant.len()), (2, 1));
         for start in taken {
-            pool.give(Class::Large, start);
+            pool.free(SizeClass::Large, start);
         }
         assert_eq!((pool.chunks.len(), pool.vacant.len()), (0, 0));
     }

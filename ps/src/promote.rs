@@ -1,4 +1,5 @@
-//! Carries out a promotion (docs/protocol.md 5): asks, fetches, waits, and has silent members removed. What comes next is the state machine's to say.
+//! Drives a promotion (docs/protocol.md 5): fences the other replicas, fetches missing records, and
+//! removes unresponsive replicas. The shard's state machine decides each step.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,30 +14,30 @@ use tonic::{Code, Status};
 use tracing::{info, warn};
 
 use crate::hosted::Hosted;
-use crate::life::Life;
-use crate::link::refused;
+use crate::life::ServerState;
+use crate::link::connection_refused;
 use crate::record::Record;
-use crate::shard::{Fenced, Promotion};
+use crate::shard::{FenceResult, Promotion};
 
-/// Between attempts.
-const PAUSE: Duration = Duration::from_millis(20);
-/// Before the coordinators are asked again to let another member serve.
-const YIELD_PAUSE: Duration = Duration::from_secs(1);
-/// A member that answers but has not heard of the shard yet gets this many times as long as a silent one.
-const PATIENCE: u32 = 10;
+/// Delay between attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Delay before asking the coordinator again to promote another replica.
+const YIELD_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Multiplier on the backup timeout for a replica that responds but does not know the shard yet.
+const NOT_READY_TIMEOUT_FACTOR: u32 = 10;
 
-/// Starts a task for the promotion of a shard, unless there is one.
-pub(crate) fn start(life: &Arc<Life>, hosted: &Arc<Hosted>) {
+/// Spawns a task to drive a shard's promotion, unless one is already running.
+pub(crate) fn start(server: &Arc<ServerState>, hosted: &Arc<Hosted>) {
     if hosted.promoting.swap(true, Ordering::AcqRel) {
         return;
     }
-    let (owner, hosted) = (Arc::clone(life), Arc::clone(hosted));
-    life.spawn("promote", async move {
+    let (owner, hosted) = (Arc::clone(server), Arc::clone(hosted));
+    server.spawn("promote", async move {
         loop {
-            Driver { life: &owner, hosted: &hosted, silent: BTreeMap::new() }.run().await;
+            Driver { server: &owner, hosted: &hosted, waiting_since: BTreeMap::new() }.run().await;
             hosted.promoting.store(false, Ordering::Release);
-            // A promotion that began while this one ended found the flag up.
-            let over = hosted.shard.lock().promotion() == Promotion::Over;
+            // A promotion that started while this task was finishing saw the flag still set.
+            let over = hosted.shard.lock().promotion() == Promotion::Done;
             if over || hosted.promoting.swap(true, Ordering::AcqRel) {
                 break;
             }
@@ -45,18 +46,18 @@ pub(crate) fn start(life: &Arc<Life>, hosted: &Arc<Hosted>) {
 }
 
 struct Driver<'a> {
-    life: &'a Arc<Life>,
+    server: &'a Arc<ServerState>,
     hosted: &'a Arc<Hosted>,
-    /// Since when a member has not given the answer that is waited for.
-    silent: BTreeMap<ServerRef, Instant>,
+    /// When the wait for each replica's response started.
+    waiting_since: BTreeMap<ServerRef, Instant>,
 }
 
-/// How a member took a fence.
-enum Answer {
-    Fenced(Fenced),
-    /// It will never answer.
+/// The outcome of a fence request to one replica.
+enum FenceOutcome {
+    Fenced(FenceResult),
+    /// The replica's process has exited and will never respond.
     Gone,
-    Silent,
+    Unresponsive,
 }
 
 impl Driver<'_> {
@@ -68,20 +69,21 @@ impl Driver<'_> {
                 (shard.epoch(), shard.promotion())
             };
             let done = match step {
-                Promotion::Over => return failpoint::pass("serving").await,
+                Promotion::Done => return failpoint::pass("serving").await,
                 Promotion::Yield(others) => self.yield_to(epoch, others).await,
-                Promotion::Fence(members) => self.fence(epoch, members).await,
+                Promotion::Fence(replicas) => self.fence(epoch, replicas).await,
                 Promotion::Fetch { from, after } => self.fetch(epoch, from, after).await,
-                // The links carry it, and the keeper removes who does not acknowledge.
-                Promotion::Level(_) => false,
+                // The replication streams send the records, and the replica monitor removes
+                // replicas that stall.
+                Promotion::CatchUp(_) => false,
             };
             if !done {
-                let _ = tokio::time::timeout(PAUSE, changed.changed()).await;
+                let _ = tokio::time::timeout(RETRY_DELAY, changed.changed()).await;
             }
         }
     }
 
-    /// True if another member is the primary now.
+    /// Asks the coordinator to promote another replica instead. Returns true on success.
     async fn yield_to(&self, epoch: Epoch, others: Vec<ServerRef>) -> bool {
         let key = self.hosted.key;
         let request = v1::ChangeInSyncRequest {
@@ -89,95 +91,110 @@ impl Driver<'_> {
             shard: key.shard.0,
             epoch: epoch.0,
             set_version: self.hosted.shard.lock().set_version(),
-            primary: Some(self.life.me.into()),
+            primary: Some(self.server.me.into()),
             remove: others.into_iter().map(Into::into).collect(),
-            differs: true,
+            diverged: true,
             ..Default::default()
         };
-        let changed = self.life.change_in_sync(self.hosted, request).await;
+        let changed = self.server.change_in_sync(self.hosted, request).await;
         warn!(job = %key.job, shard = %key.shard, %epoch, ?changed,
-            "what is here differs from what the last primary had: another member is to serve");
+            "replica diverged from the previous primary; asking the coordinator to promote \
+             another");
         if !matches!(changed, Ok(true)) {
-            tokio::time::sleep(YIELD_PAUSE).await;
+            tokio::time::sleep(YIELD_RETRY_DELAY).await;
         }
         matches!(changed, Ok(true))
     }
 
-    /// True if there was progress.
-    async fn fence(&mut self, epoch: Epoch, members: Vec<ServerRef>) -> bool {
+    /// Fences the given replicas. Returns true if any new one was fenced.
+    async fn fence(&mut self, epoch: Epoch, replicas: Vec<ServerRef>) -> bool {
         failpoint::pass("before-fence").await;
-        let asked = members.iter().map(|&member| self.ask(epoch, member));
-        let answers = join_all(asked).await;
+        let requests = replicas.iter().map(|&replica| self.send_fence(epoch, replica));
+        let outcomes = join_all(requests).await;
         failpoint::pass("after-fence").await;
         let mut progress = false;
-        for (member, answer) in members.into_iter().zip(answers) {
-            let since = *self.silent.entry(member).or_insert_with(Instant::now);
-            let patience = Duration::from_millis(self.life.process.config.backup_timeout_ms);
-            let give_up = match answer {
-                Answer::Fenced(fenced) if fenced.not_ready => since.elapsed() > patience * PATIENCE,
-                Answer::Fenced(fenced) => {
-                    self.silent.remove(&member);
-                    let taken = self.life.with(self.hosted, |s| s.fenced(epoch, member, fenced));
+        for (replica, outcome) in replicas.into_iter().zip(outcomes) {
+            let since = *self.waiting_since.entry(replica).or_insert_with(Instant::now);
+            let time_limit = Duration::from_millis(self.server.process.config.backup_timeout_ms);
+            let should_remove = match outcome {
+                FenceOutcome::Fenced(fenced) if fenced.not_ready => {
+                    since.elapsed() > time_limit * NOT_READY_TIMEOUT_FACTOR
+                }
+                FenceOutcome::Fenced(fenced) => {
+                    self.waiting_since.remove(&replica);
+                    let taken = self.server.with(self.hosted, |s| s.fenced(epoch, replica, fenced));
                     progress |= taken.is_ok();
                     taken.is_err()
                 }
-                Answer::Gone => true,
-                Answer::Silent => since.elapsed() > patience,
+                FenceOutcome::Gone => true,
+                FenceOutcome::Unresponsive => since.elapsed() > time_limit,
             };
-            if give_up {
-                warn!(job = %self.hosted.key.job, shard = %self.hosted.key.shard, %epoch, %member,
-                    "a member cannot be fenced and is to be removed");
-                self.life.remove_member(self.hosted, member);
+            if should_remove {
+                warn!(job = %self.hosted.key.job, shard = %self.hosted.key.shard, %epoch, %replica,
+                    "removing a replica that cannot be fenced");
+                self.server.remove_replica(self.hosted, replica);
             }
         }
         progress
     }
 
-    async fn ask(&self, epoch: Epoch, member: ServerRef) -> Answer {
-        let Some(address) = self.life.address(member) else {
-            return if self.life.replaced(member) { Answer::Gone } else { Answer::Silent };
+    async fn send_fence(&self, epoch: Epoch, replica: ServerRef) -> FenceOutcome {
+        let Some(address) = self.server.address(replica) else {
+            return if self.server.replaced(replica) {
+                FenceOutcome::Gone
+            } else {
+                FenceOutcome::Unresponsive
+            };
         };
         let request = v1::FenceRequest {
             job: self.hosted.key.job.0,
             shard: self.hosted.key.shard.0,
             epoch: epoch.0,
-            candidate: Some(self.life.me.into()),
-            incarnation: member.incarnation.0,
+            candidate: Some(self.server.me.into()),
+            incarnation: replica.incarnation.0,
         };
-        let timeout = Duration::from_millis(self.life.process.config.backup_timeout_ms);
-        let asking = async { self.life.replica(&address)?.fence(request).await };
-        match tokio::time::timeout(timeout, asking).await {
+        let timeout = Duration::from_millis(self.server.process.config.backup_timeout_ms);
+        let request_future = async { self.server.replica(&address)?.fence(request).await };
+        match tokio::time::timeout(timeout, request_future).await {
             Ok(Ok(reply)) => {
-                let v1::FenceReply { epoch, last_lsn, not_ready } = reply.into_inner();
-                Answer::Fenced(Fenced { epoch: Epoch(epoch), last: Lsn(last_lsn), not_ready })
+                let v1::FenceResponse { epoch, last_lsn, not_ready } = reply.into_inner();
+                FenceOutcome::Fenced(FenceResult {
+                    epoch: Epoch(epoch),
+                    last: Lsn(last_lsn),
+                    not_ready,
+                })
             }
-            Ok(Err(status)) if status.code() == Code::FailedPrecondition => Answer::Gone,
-            Ok(Err(status)) if refused(&status) && self.life.link(member).gone() => Answer::Gone,
-            Ok(Err(_)) | Err(_) => Answer::Silent,
+            Ok(Err(status)) if status.code() == Code::FailedPrecondition => FenceOutcome::Gone,
+            Ok(Err(status))
+                if connection_refused(&status) && self.server.stream(replica).gone() =>
+            {
+                FenceOutcome::Gone
+            }
+            Ok(Err(_)) | Err(_) => FenceOutcome::Unresponsive,
         }
     }
 
-    /// True if there was progress.
+    /// Fetches the missing records from another replica. Returns true on success.
     async fn fetch(&mut self, epoch: Epoch, from: ServerRef, after: Lsn) -> bool {
-        let since = *self.silent.entry(from).or_insert_with(Instant::now);
-        let patience = Duration::from_millis(self.life.process.config.backup_timeout_ms);
-        let fetched = self.fetch_log(epoch, from, after, patience).await;
+        let since = *self.waiting_since.entry(from).or_insert_with(Instant::now);
+        let time_limit = Duration::from_millis(self.server.process.config.backup_timeout_ms);
+        let fetched = self.fetch_log(epoch, from, after, time_limit).await;
         let problem = match fetched {
             Ok(()) => {
-                self.silent.remove(&from);
+                self.waiting_since.remove(&from);
                 let diverged = self.hosted.shard.lock().diverged();
-                for stranger in diverged {
-                    warn!(%stranger, "a member has another history and is to be removed");
-                    self.life.remove_member(self.hosted, stranger.member);
+                for divergence in diverged {
+                    warn!(%divergence, "removing a replica whose log diverged");
+                    self.server.remove_replica(self.hosted, divergence.replica);
                 }
                 return true;
             }
             Err(problem) => problem,
         };
-        if since.elapsed() > patience {
+        if since.elapsed() > time_limit {
             warn!(job = %self.hosted.key.job, shard = %self.hosted.key.shard, %epoch, %from, %problem,
-                "a member's log cannot be fetched, and it is to be removed");
-            self.life.remove_member(self.hosted, from);
+                "removing a replica whose log cannot be fetched");
+            self.server.remove_replica(self.hosted, from);
         }
         false
     }
@@ -187,10 +204,12 @@ impl Driver<'_> {
         epoch: Epoch,
         from: ServerRef,
         after: Lsn,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<(), Status> {
-        let address =
-            self.life.address(from).ok_or_else(|| Status::unavailable("it is not known"))?;
+        let address = self
+            .server
+            .address(from)
+            .ok_or_else(|| Status::unavailable("the replica's address is unknown"))?;
         let request = v1::FetchLogRequest {
             job: self.hosted.key.job.0,
             shard: self.hosted.key.shard.0,
@@ -198,21 +217,25 @@ impl Driver<'_> {
             incarnation: from.incarnation.0,
             after_lsn: after.0,
         };
-        let late = |_| Status::deadline_exceeded("it does not answer");
-        let asking = async { self.life.replica(&address)?.fetch_log(request).await };
-        let mut replies = tokio::time::timeout(patience, asking).await.map_err(late)??.into_inner();
+        let timed_out =
+            |_| Status::deadline_exceeded("timed out fetching the log from the replica");
+        let request_future = async { self.server.replica(&address)?.fetch_log(request).await };
+        let mut replies = tokio::time::timeout(time_limit, request_future)
+            .await
+            .map_err(timed_out)??
+            .into_inner();
         let mut count = 0;
         while let Some(reply) =
-            tokio::time::timeout(patience, replies.message()).await.map_err(late)??
+            tokio::time::timeout(time_limit, replies.message()).await.map_err(timed_out)??
         {
             let records = reply.records.into_iter().map(Record::try_from);
             let records = records.collect::<Result<Vec<_>, _>>()?;
             count += records.len();
-            let fetched = self.life.with(self.hosted, |shard| shard.fetched(epoch, records));
+            let fetched = self.server.with(self.hosted, |shard| shard.fetched(epoch, records));
             fetched.map_err(|error| Status::data_loss(error.to_string()))?;
         }
         info!(job = %self.hosted.key.job, shard = %self.hosted.key.shard, %epoch, %from, count,
-            "fetched what a member had");
+            "fetched missing records from replica");
         Ok(())
     }
 }

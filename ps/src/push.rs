@@ -1,4 +1,5 @@
-//! Takes pushes: what arrives on a stream is applied in its order and answered in its order, each request when all its parts have an outcome.
+//! Serves pushes. Requests on a stream are applied and answered in order, each once all of its
+//! parts have an outcome.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,7 +8,7 @@ use std::time::Instant;
 
 use downpour_core::id::{Epoch, JobId, SessionId, ShardId};
 use downpour_proto::v1::RetryReason;
-use downpour_proto::v1::push_part_reply::Result as PushResult;
+use downpour_proto::v1::push_part_response::Result as PushResult;
 use downpour_proto::{Invalid, v1, validate};
 use futures::{Stream, StreamExt};
 use tokio::sync::mpsc;
@@ -15,34 +16,35 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use crate::hosted::{Hosted, ShardKey};
-use crate::life::{Life, Process};
+use crate::life::{Process, ServerState};
 use crate::membership::Current;
-use crate::pace::Pace;
-use crate::record::{Push, Update, fitting_bytes};
-use crate::reply::{outcome, push_declined, push_done};
-use crate::round_room::RoundRoom;
-use crate::service::meant_for;
-use crate::shard::{Basis, Declined, Pushed, Redirect, Ticket};
+use crate::pace::Throttle;
+use crate::record::{Push, Update, checked_part_bytes};
+use crate::reply::{outcome, push_done, push_not_served};
+use crate::round_room::RoundCapacity;
+use crate::service::is_addressed_to;
+use crate::shard::{NotServed, PushContext, PushOutcome, Redirect, Ticket};
 
-/// Serves one stream. Requests that wait for the backups are bounded: beyond, the stream is not read, and HTTP/2 slows the client down.
+/// Serves one push stream. When too many requests are waiting for backups, the stream is not read,
+/// and HTTP/2 flow control slows the client down.
 pub(crate) fn serve(
     process: Arc<Process>,
     current: Current,
     mut requests: Streaming<v1::PushRequest>,
-) -> impl Stream<Item = Result<v1::PushReply, Status>> {
+) -> impl Stream<Item = Result<v1::PushResponse, Status>> {
     let (sender, receiver) = mpsc::channel(process.config.push_requests_max);
     let token = process.shutdown.token();
     let stop = token.clone();
-    let shell = Arc::clone(&process);
+    let task_process = Arc::clone(&process);
     process.shutdown.spawn("push stream", async move {
         let reading = async {
             while let Some(request) = requests.message().await.transpose() {
-                let taken = match request {
-                    Ok(request) => take(&shell, &current, request).await,
+                let pending = match request {
+                    Ok(request) => apply(&task_process, &current, request).await,
                     Err(status) => Err(status),
                 };
-                let broken = taken.is_err();
-                if sender.send(taken).await.is_err() || broken {
+                let broken = pending.is_err();
+                if sender.send(pending).await.is_err() || broken {
                     return;
                 }
             }
@@ -50,23 +52,23 @@ pub(crate) fn serve(
         stop.run_until_cancelled(reading).await;
     });
     ReceiverStream::new(receiver)
-        .then(move |taken| {
+        .then(move |pending| {
             let process = Arc::clone(&process);
-            async move { Ok(taken?.settle(&process).await) }
+            async move { Ok(pending?.settle(&process).await) }
         })
         .take_until(token.cancelled_owned())
 }
 
-/// A request whose parts were all looked at.
+/// A push request whose parts have all been logged or given a result.
 #[derive(Debug)]
-pub(crate) struct Taken {
+pub(crate) struct PendingPush {
     request: u64,
     arrived: Instant,
-    parts: Vec<TakenPart>,
+    parts: Vec<PendingPart>,
 }
 
 #[derive(Debug)]
-struct TakenPart {
+struct PendingPart {
     shard: u32,
     sequence: u64,
     state: PartState,
@@ -74,72 +76,73 @@ struct TakenPart {
 
 #[derive(Debug)]
 enum PartState {
-    Over(PushResult),
-    Waits(Arc<Life>, Arc<Hosted>, Ticket),
+    Done(PushResult),
+    Waiting(Arc<ServerState>, Arc<Hosted>, Ticket),
 }
 
-/// Applies what is to be applied of one request.
+/// Validates one request and applies its parts.
 ///
 /// # Errors
-/// The request is malformed: the stream ends, for what follows would be a gap.
-pub(crate) async fn take(
+/// Fails if the request is malformed. The stream must then end, because later pushes would have a
+/// sequence gap.
+pub(crate) async fn apply(
     process: &Process,
     current: &Current,
     request: v1::PushRequest,
-) -> Result<Taken, Status> {
+) -> Result<PendingPush, Status> {
     let arrived = Instant::now();
     validate::push_request(&request)?;
-    let bytes = request.parts.iter().map(fitting_bytes).sum::<Result<usize, _>>()?;
+    let bytes = request.parts.iter().map(checked_part_bytes).sum::<Result<usize, _>>()?;
     process.metrics.pushed_bytes.inc_by(bytes as u64);
-    let life = current.load_full();
+    let server = current.load_full();
     let parts = Vec::with_capacity(request.parts.len());
-    let mut taken = Taken { request: request.request, arrived, parts };
+    let mut pending = PendingPush { request: request.request, arrived, parts };
     let header = Header {
         job: JobId(request.job),
         session: SessionId(request.session),
         clock: request.clock,
         view_version: request.view_version,
-        for_this_life: meant_for(life.as_ref(), request.incarnation),
+        for_this_incarnation: is_addressed_to(server.as_ref(), request.incarnation),
     };
-    let mut pace = Pace::start();
+    let mut throttle = Throttle::start();
     for part in request.parts {
         let (shard, sequence) = (part.shard, part.sequence);
-        let state = header.take_part(life.as_ref(), part)?;
-        taken.parts.push(TakenPart { shard, sequence, state });
-        pace.rest().await;
+        let state = header.apply_part(server.as_ref(), part)?;
+        pending.parts.push(PendingPart { shard, sequence, state });
+        throttle.maybe_yield().await;
     }
     process.metrics.apply_seconds.observe(arrived.elapsed().as_secs_f64());
-    Ok(taken)
+    Ok(pending)
 }
 
-/// What the parts of a request share.
+/// The fields shared by all parts of a request.
 struct Header {
     job: JobId,
     session: SessionId,
     clock: u64,
     view_version: u64,
-    for_this_life: bool,
+    for_this_incarnation: bool,
 }
 
 impl Header {
-    fn take_part(
+    fn apply_part(
         &self,
-        life: Option<&Arc<Life>>,
+        server: Option<&Arc<ServerState>>,
         part: v1::PushPart,
     ) -> Result<PartState, Invalid> {
         let key = ShardKey { job: self.job, shard: ShardId(part.shard) };
-        let declined = |declined| Ok(PartState::Over(push_declined(declined)));
-        let Some(life) = life else {
-            return declined(Declined::Redirect(Redirect::UNKNOWN));
+        let not_served = |not_served| Ok(PartState::Done(push_not_served(not_served)));
+        let Some(server) = server else {
+            return not_served(NotServed::Redirect(Redirect::UNKNOWN));
         };
-        if !self.for_this_life {
-            return declined(Declined::Redirect(life.another_life(key)));
+        if !self.for_this_incarnation {
+            return not_served(NotServed::Redirect(server.redirect_for_other_incarnation(key)));
         }
-        let Some(hosted) = life.hosted(key) else { return declined(life.elsewhere(key)) };
-        if life.log_is_full() {
-            return declined(Declined::Retry(RetryReason::Overloaded));
+        let Some(hosted) = server.hosted(key) else { return not_served(server.not_hosted(key)) };
+        if server.log_is_full() {
+            return not_served(NotServed::Retry(RetryReason::Overloaded));
         }
-        // Not collected: a list of results does not know its length, and would be moved as it grows.
+        // Avoid `collect`: an iterator of results has no size hint, so the vector would reallocate.
         let mut updates = Vec::with_capacity(part.updates.len());
         for update in part.updates {
             updates.push(Update::unresolved(update)?);
@@ -148,67 +151,70 @@ impl Header {
             session: self.session,
             sequence: part.sequence,
             clock: self.clock,
-            refusal: None,
+            rejection: None,
             updates,
         };
-        match life.round_room(key.job, &push) {
-            RoundRoom::Enough => {}
-            RoundRoom::Later => return declined(Declined::Retry(RetryReason::Overloaded)),
-            RoundRoom::Never(refusal) => push.refusal = Some(refusal),
+        match server.round_capacity(key.job, &push) {
+            RoundCapacity::Enough => {}
+            RoundCapacity::Later => return not_served(NotServed::Retry(RetryReason::Overloaded)),
+            RoundCapacity::Never(rejection) => push.rejection = Some(rejection),
         }
-        let basis = Basis {
+        let basis = PushContext {
             epoch: Epoch(part.epoch),
-            numbering: Epoch(part.numbering),
+            rollback_epoch: Epoch(part.rollback_epoch),
             view_version: self.view_version,
             read: part.read.map(Into::into),
         };
-        let contact = life.lease.contact();
-        let room = life.room();
-        let pushed = life.with(&hosted, |shard| {
+        let contact = server.lease.contact();
+        let headroom = server.headroom();
+        let pushed = server.with(&hosted, |shard| {
             if hosted.frozen.load(Ordering::Relaxed) {
-                return Pushed::Declined(Declined::Retry(RetryReason::NotReady));
+                return PushOutcome::NotServed(NotServed::Retry(RetryReason::NotReady));
             }
-            let room = room.min(life.members_room(shard));
-            shard.push(basis, push, contact, room)
+            let headroom = headroom.min(server.peer_headroom(shard));
+            shard.push(basis, push, contact, headroom)
         });
         Ok(match pushed {
-            Pushed::Logged(ticket) => {
+            PushOutcome::Logged(ticket) => {
                 if let Some(staleness) = ticket.staleness {
-                    life.measured(&hosted, staleness);
+                    server.observe_staleness(&hosted, staleness);
                 }
-                PartState::Waits(Arc::clone(life), hosted, ticket)
+                PartState::Waiting(Arc::clone(server), hosted, ticket)
             }
-            Pushed::Declined(declined) => PartState::Over(push_declined(declined)),
-            Pushed::Gap { expected, numbering } => {
-                PartState::Over(PushResult::Gap(v1::Gap { expected, numbering: numbering.0 }))
+            PushOutcome::NotServed(not_served) => PartState::Done(push_not_served(not_served)),
+            PushOutcome::Gap { expected, rollback_epoch } => {
+                PartState::Done(PushResult::Gap(v1::Gap {
+                    expected,
+                    rollback_epoch: rollback_epoch.0,
+                }))
             }
-            Pushed::SessionClosed => {
-                PartState::Over(PushResult::SessionClosed(v1::SessionClosed {}))
+            PushOutcome::SessionClosed => {
+                PartState::Done(PushResult::SessionClosed(v1::SessionClosed {}))
             }
         })
     }
 }
 
-impl Taken {
-    /// Waits for the members, part by part, and makes the reply.
-    pub(crate) async fn settle(self, process: &Process) -> v1::PushReply {
+impl PendingPush {
+    /// Waits for the replicas to acknowledge each part, then builds the response.
+    pub(crate) async fn settle(self, process: &Process) -> v1::PushResponse {
         let mut parts = Vec::with_capacity(self.parts.len());
         let mut outcomes = BTreeMap::<_, u64>::new();
-        for TakenPart { shard, sequence, state } in self.parts {
+        for PendingPart { shard, sequence, state } in self.parts {
             let result = match state {
-                PartState::Over(result) => result,
-                PartState::Waits(life, hosted, ticket) => {
-                    let settled = hosted.settled(&ticket, || life.lease.contact()).await;
-                    settled.map_or_else(push_declined, |()| push_done(&ticket))
+                PartState::Done(result) => result,
+                PartState::Waiting(server, hosted, ticket) => {
+                    let settled = hosted.settled(&ticket, || server.lease.contact()).await;
+                    settled.map_or_else(push_not_served, |()| push_done(&ticket))
                 }
             };
             *outcomes.entry(outcome(&result)).or_default() += 1;
-            parts.push(v1::PushPartReply { shard, sequence, result: Some(result) });
+            parts.push(v1::PushPartResponse { shard, sequence, result: Some(result) });
         }
         for (outcome, count) in outcomes {
             process.metrics.parts.with_label_values(&[outcome]).inc_by(count);
         }
         process.metrics.push_seconds.observe(self.arrived.elapsed().as_secs_f64());
-        v1::PushReply { request: self.request, parts }
+        v1::PushResponse { request: self.request, parts }
     }
 }

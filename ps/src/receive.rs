@@ -1,4 +1,4 @@
-//! The other end of a copy: a cut becomes a replica that joins.
+//! Installs a snapshot received from a primary, creating a learner replica.
 
 use std::sync::Arc;
 
@@ -11,59 +11,62 @@ use tracing::info;
 
 use crate::cut::Loader;
 use crate::hosted::{Hosted, ShardKey};
-use crate::life::Life;
+use crate::life::ServerState;
 use crate::shard::Shard;
-use crate::state::Identity;
+use crate::state::ShardIdentity;
 
-/// Takes a copy piece by piece and hosts it.
+/// Receives a snapshot chunk by chunk and hosts the resulting replica.
 ///
 /// # Errors
-/// It is not wanted here, does not fit, or is not whole.
-pub(crate) async fn copy(
-    life: &Arc<Life>,
-    head: v1::CopyHead,
-    mut pieces: impl Stream<Item = Result<v1::CopyRequest, Status>> + Unpin,
+/// Fails if the snapshot is unexpected, invalid or incomplete, or does not fit in memory.
+pub(crate) async fn install_snapshot(
+    server: &Arc<ServerState>,
+    header: v1::InstallSnapshotHeader,
+    mut chunks: impl Stream<Item = Result<v1::InstallSnapshotRequest, Status>> + Unpin,
 ) -> Result<Lsn, Status> {
-    let source = convert::server("head.source", head.source)?;
-    let key = ShardKey { job: JobId(head.job), shard: ShardId(head.shard) };
-    if head.epoch == 0 || Epoch(head.epoch) > Lsn::EPOCH_MAX || head.set_version == 0 {
-        return Err(Invalid::new("head.epoch", "or the version of the set is out of range").into());
+    let source = convert::server("header.source", header.source)?;
+    let key = ShardKey { job: JobId(header.job), shard: ShardId(header.shard) };
+    if header.epoch == 0 || Epoch(header.epoch) > Lsn::EPOCH_MAX || header.set_version == 0 {
+        return Err(Invalid::new("header.epoch", "is out of range, or set_version is 0").into());
     }
-    let epoch = Epoch(head.epoch);
-    let unknown = || Status::unavailable(format!("job {} was not heard of here", key.job));
-    let view = life.view(key.job).ok_or_else(unknown)?;
+    let epoch = Epoch(header.epoch);
+    let unknown =
+        || Status::unavailable(format!("job {} is not known on this server yet", key.job));
+    let view = server.view(key.job).ok_or_else(unknown)?;
     if view.route(key.shard).is_none() {
-        return Err(Invalid::new("head.shard", "is not of the job").into());
+        return Err(Invalid::new("header.shard", "is not a shard of the job").into());
     }
-    life.clear_for_copy(key, epoch, head.attempt)?;
-    info!(job = %key.job, shard = %key.shard, %epoch, %source, "taking a copy");
+    server.prepare_install(key, epoch, header.attempt)?;
+    info!(job = %key.job, shard = %key.shard, %epoch, %source, "receiving snapshot");
     let spec = &view.spec;
-    let identity = Identity { shard: key.shard, shards: spec.shards, seed: spec.seed };
+    let identity = ShardIdentity { shard: key.shard, shards: spec.shards, seed: spec.seed };
     let mut loader = Loader::new(identity);
     loop {
-        let Some(request) = pieces.next().await else {
-            return Err(Status::aborted("the copy ended too soon"));
+        let Some(request) = chunks.next().await else {
+            return Err(Status::aborted("the stream ended before the snapshot was complete"));
         };
-        let missing = || Invalid::new("piece", "is not given");
-        let piece = request?.piece.and_then(|piece| piece.piece).ok_or_else(missing)?;
-        if loader.take(piece)? {
+        let missing = || Invalid::new("chunk", "is required");
+        let chunk = request?.chunk.and_then(|chunk| chunk.chunk).ok_or_else(missing)?;
+        if loader.load(chunk)? {
             break;
         }
-        if life.process.memory.is_full() {
-            return Err(Status::resource_exhausted("the memory limit is reached"));
+        if server.process.memory.is_full() {
+            return Err(Status::resource_exhausted(
+                "cannot install snapshot: the server reached its --memory-limit",
+            ));
         }
     }
     let state = loader.finish()?;
     let last = state.last();
     if last.epoch() > epoch {
-        return Err(Invalid::new("small.lsn", "is of a later epoch than the copy").into());
+        return Err(Invalid::new("metadata.lsn", "is from a later epoch than header.epoch").into());
     }
-    let log_bytes_max = life.process.config.shard_log_bytes_max;
-    let tenure = (epoch, head.set_version);
-    let shard = Shard::joining(life.me, log_bytes_max, view, state, tenure);
-    let attempt = (epoch, head.attempt);
-    life.install(Hosted::copied(key, shard, attempt), attempt)?;
-    info!(job = %key.job, shard = %key.shard, %epoch, %last, "joining");
+    let log_bytes_max = server.process.config.shard_log_bytes_max;
+    let route_version = (epoch, header.set_version);
+    let shard = Shard::new_learner(server.me, log_bytes_max, view, state, route_version);
+    let attempt = (epoch, header.attempt);
+    server.install(Hosted::from_snapshot(key, shard, attempt), attempt)?;
+    info!(job = %key.job, shard = %key.shard, %epoch, %last, "snapshot installed; catching up as learner");
     failpoint::pass("after-cut").await;
     Ok(last)
 }

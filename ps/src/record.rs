@@ -1,8 +1,9 @@
-//! One entry of a shard's log. It is closed (docs/protocol.md 2.3): applying it reads the record and the rows it names, and nothing else.
+//! Log records. A record is self-contained (docs/protocol.md 2.3): applying it reads only the
+//! record and the rows that it names.
 
 use bytes::Bytes;
-use downpour_core::cells::{ClosedSessions, Refusal};
-use downpour_core::clocks::{Regime, Round, Seat};
+use downpour_core::cells::{ClosedSessions, Rejection};
+use downpour_core::clocks::{ModeChange, Participant, Round};
 use downpour_core::id::{Lsn, SessionId, VariableId};
 use downpour_core::optimizer::StepScalars;
 use downpour_core::spec::Variable;
@@ -14,157 +15,164 @@ use prost::Message;
 /// One entry of a shard's log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Record {
-    /// Its position.
+    /// The record's position in the log.
     pub lsn: Lsn,
-    /// Position of the record before it.
+    /// The LSN of the preceding record.
     pub previous: Lsn,
-    /// What it does.
+    /// The operation to apply.
     pub body: Body,
 }
 
-/// What a record does.
+/// The operation of a log record.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Body {
     /// Consumes a session's sequence number and applies its updates.
     Push(Push),
-    /// The shard learns of a variable.
+    /// Defines a variable on the shard.
     Define(Variable),
-    /// Sessions that are closed from here on.
+    /// Sets the sessions that are closed from this record onward.
     Close(ClosedSessions),
-    /// The shard was set back to a checkpoint: the numbers of its pushes count anew.
+    /// Marks a rollback to a checkpoint, which restarts the sequence numbering of pushes.
     RolledBack,
-    /// Shard 0: what is known of a session from here on.
-    Tick(SessionId, Seat),
-    /// Shard 0: a session gave back its seat of this number.
+    /// Updates a session's participant state. Shard 0 only.
+    ClockUpdate(SessionId, Participant),
+    /// Removes a session's participant with the given ID. Shard 0 only.
     Leave(SessionId, u64),
-    /// Shard 0: other modes hold from a clock on.
-    Regime(Regime),
-    /// A round is over.
+    /// Schedules a change of consistency modes. Shard 0 only.
+    ModeChange(ModeChange),
+    /// Ends a round.
     EndRound(EndRound),
 }
 
-/// The end of a round as the primary resolved it: each variable that a member contributed to takes one step.
+/// The end of a round, as resolved by the primary. Each variable that received contributions takes
+/// one optimizer step.
 #[derive(Clone, Debug, PartialEq)]
 pub struct EndRound {
-    /// As shard 0 decided it.
+    /// The round, as decided by shard 0.
     pub round: Round,
-    /// Rising by variable.
+    /// The optimizer steps, in ascending variable order.
     pub steps: Vec<RoundStep>,
 }
 
 /// One variable's step at the end of a round.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RoundStep {
-    /// Of what.
+    /// The variable to update.
     pub variable: VariableId,
-    /// Count of the variable's updates on this shard, this one included.
+    /// Number of updates to the variable on this shard, including this one.
     pub step: u64,
-    /// Learning rate and powers.
+    /// The learning rate and the powers of beta.
     pub scalars: StepScalars,
 }
 
-/// A push as the primary resolved it.
+/// A push, as resolved by the primary.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Push {
-    /// Whose.
+    /// The session that sent the push.
     pub session: SessionId,
-    /// Which of the session's pushes to this shard.
+    /// The sequence number among the session's pushes to this shard.
     pub sequence: u64,
-    /// Steps that the session had finished.
+    /// Number of steps that the session had finished.
     pub clock: u64,
-    /// Given: nothing changes but the session's cell; or, if it is partial, what was admitted is in `updates`.
-    pub refusal: Option<Refusal>,
-    /// Rising by variable.
+    /// The rejection, if any. A full rejection changes only the session state. After a partial one,
+    /// `updates` holds the admitted part.
+    pub rejection: Option<Rejection>,
+    /// The updates, in ascending variable order.
     pub updates: Vec<Update>,
 }
 
-/// What a pull had answered, as a client says of the gradients that it computed with it.
+/// The shard version that a pull returned. A client sends it with the gradients computed from that
+/// pull.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Read {
-    /// The values had every record up to here.
+pub struct ReadVersion {
+    /// The pulled values reflected every record up to this LSN.
     pub lsn: Lsn,
-    /// The shard's clock.
+    /// The shard's clock at the time of the pull.
     pub clock: u64,
 }
 
-impl From<v1::Read> for Read {
+impl From<v1::Read> for ReadVersion {
     fn from(read: v1::Read) -> Self {
-        Read { lsn: Lsn(read.lsn), clock: read.clock }
+        ReadVersion { lsn: Lsn(read.lsn), clock: read.clock }
     }
 }
 
-/// An update of one variable with every number that the primary decided.
+/// An update of one variable, including all values that the primary resolved.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Update {
-    /// Of what.
+    /// The variable to update.
     pub variable: VariableId,
-    /// To what.
+    /// The gradients or values to apply.
     pub change: Change,
-    /// Count of the variable's updates on this shard, this one included. First values do not count.
+    /// Number of updates to the variable on this shard, including this one. Setting initial values
+    /// does not count.
     pub step: u64,
-    /// Learning rate and powers.
+    /// The learning rate and the powers of beta.
     pub scalars: StepScalars,
 }
 
-/// What an update changes. The bytes are those of the request that brought them.
+/// The payload of an update. Its bytes are slices of the request that carried it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
     /// Gradients of a table's rows.
     Rows {
-        /// Raw, strictly increasing.
+        /// Raw little-endian keys, strictly increasing.
         keys: Bytes,
-        /// Raw, keys × dim.
+        /// Raw little-endian gradients of shape keys × dim.
         gradients: Bytes,
     },
     /// Gradients of dense blocks.
     Gradients(Blocks),
-    /// First values of dense blocks.
+    /// Initial values of dense blocks.
     Values(Blocks),
-    /// Gradients that are kept until their round is over.
+    /// Gradients that are buffered until their round ends.
     Contribution {
-        /// Which.
+        /// The round number.
         round: u64,
-        /// Of rows or blocks.
+        /// The gradients of rows or dense blocks.
         gradients: Box<Change>,
     },
 }
 
-/// Numbers of dense blocks with their floats.
+/// Dense block numbers with their floats.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Blocks {
-    /// Strictly increasing.
+    /// The block numbers, strictly increasing.
     pub numbers: Vec<u32>,
-    /// Raw, one block after the other.
+    /// Raw little-endian floats of the blocks, concatenated.
     pub floats: Bytes,
 }
 
-/// Bytes that the record of a push adds to the part that it came in, alone in a message to a backup: the headers of six messages, and
-/// their ten numbers of up to 11 bytes.
+/// Overhead in bytes of a push record over its push part, when sent alone to a backup: six message
+/// headers and ten numeric fields of up to 11 bytes each.
 const ENVELOPE_BYTES: usize = 160;
-/// Bytes that it adds for each update: a header of up to 6, and the numbers that the primary decides.
+/// Overhead in bytes per update: a header of up to 6 bytes, plus the values that the primary
+/// resolves.
 const RESOLVED_BYTES: usize = 6 + 5 + 11 + 2 * 9;
 
-/// Bytes of a part whose record will fit into a message to a backup.
+/// Returns the encoded size of a push part, after checking that its record fits into one message to
+/// a backup.
 ///
 /// # Errors
-/// It will not: no backup could ever have it.
-pub(crate) fn fitting_bytes(part: &v1::PushPart) -> Result<usize, Invalid> {
+/// Fails if the record would be too large to replicate.
+pub(crate) fn checked_part_bytes(part: &v1::PushPart) -> Result<usize, Invalid> {
     let part_bytes = part.encoded_len();
     let bytes = part_bytes + part.updates.len() * RESOLVED_BYTES + ENVELOPE_BYTES;
     if bytes > MESSAGE_BYTES_MAX {
         let problem = format!(
-            "are {bytes} bytes as a record, at most {MESSAGE_BYTES_MAX} fit into a message: push less at once"
+            "would make a log record of {bytes} bytes, but the message limit is \
+             {MESSAGE_BYTES_MAX}; split the push into smaller ones"
         );
         return Err(Invalid::new("parts.updates", problem));
     }
     Ok(part_bytes)
 }
 
-/// Bytes that a record occupies beside its tensors, about.
+/// Approximate size of a record without its tensors, in bytes.
 const RECORD_BYTES: usize = 128;
 
 impl Record {
-    /// Bytes that keeping this record costs, about.
+    /// Returns the approximate memory cost of retaining this record, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let body = match &self.body {
@@ -172,17 +180,19 @@ impl Record {
             Body::Define(_) => RECORD_BYTES,
             Body::RolledBack => 0,
             Body::Close(closed) => closed.open.len() * size_of::<SessionId>(),
-            Body::Tick(..) | Body::Leave(..) => 0,
-            Body::Regime(regime) => RECORD_BYTES * (1 + regime.consistency.variables.len()),
+            Body::ClockUpdate(..) | Body::Leave(..) => 0,
+            Body::ModeChange(mode_change) => {
+                RECORD_BYTES * (1 + mode_change.consistency.variables.len())
+            }
             Body::EndRound(end) => {
-                end.round.members.len() * size_of::<SessionId>()
+                end.round.contributors.len() * size_of::<SessionId>()
                     + end.steps.len() * size_of::<RoundStep>()
             }
         };
         RECORD_BYTES + body
     }
 
-    /// The same in memory of its own, to be kept for long: see [`Change::detached`].
+    /// Returns a copy that owns its memory, for long-term retention. See [`Change::detached`].
     pub(crate) fn detached(&self) -> Record {
         let mut record = self.clone();
         if let Body::Push(push) = &mut record.body {
@@ -191,7 +201,7 @@ impl Record {
         record
     }
 
-    /// Rows and blocks that it names.
+    /// Returns the number of rows and blocks that the record updates.
     #[must_use]
     pub fn rows(&self) -> u64 {
         let Body::Push(push) = &self.body else { return 0 };
@@ -200,14 +210,15 @@ impl Record {
 }
 
 impl Update {
-    /// An update as a client sent it, before the primary decided its numbers.
+    /// Converts an update as sent by a client, before the primary has resolved its step and
+    /// scalars.
     ///
     /// # Errors
-    /// It has no body.
+    /// Fails if the update has no body.
     pub fn unresolved(update: v1::Update) -> Result<Self, Invalid> {
         Ok(Update {
             variable: VariableId(update.variable),
-            change: given("updates.body", update.body)?.try_into()?,
+            change: required("updates.body", update.body)?.try_into()?,
             step: 0,
             scalars: StepScalars { learning_rate: 0.0, beta1_power: 0.0, beta2_power: 0.0 },
         })
@@ -219,7 +230,7 @@ impl Update {
 }
 
 impl Change {
-    /// Rows or blocks that it names.
+    /// Returns the number of rows or blocks in the change.
     fn items(&self) -> usize {
         match self {
             Change::Rows { keys, .. } => keys.len() / KEY_BYTES,
@@ -228,28 +239,30 @@ impl Change {
         }
     }
 
-    /// It names no row and no block.
+    /// Returns true if the change has no rows or blocks.
     pub(crate) fn is_empty(&self) -> bool {
         self.items() == 0
     }
 
-    /// The same in memory of its own: its bytes are parts of the message that brought them, and hold all of that.
+    /// Returns a copy that owns its memory. The original's bytes are slices of the request, and
+    /// keep the entire request alive.
     pub(crate) fn detached(&self) -> Change {
         let copy = |bytes: &Bytes| Bytes::copy_from_slice(bytes);
-        let blocks = |of: &Blocks| Blocks { numbers: of.numbers.clone(), floats: copy(&of.floats) };
+        let blocks =
+            |item: &Blocks| Blocks { numbers: item.numbers.clone(), floats: copy(&item.floats) };
         match self {
             Change::Rows { keys, gradients } => {
                 Change::Rows { keys: copy(keys), gradients: copy(gradients) }
             }
-            Change::Gradients(of) => Change::Gradients(blocks(of)),
-            Change::Values(of) => Change::Values(blocks(of)),
+            Change::Gradients(item) => Change::Gradients(blocks(item)),
+            Change::Values(item) => Change::Values(blocks(item)),
             Change::Contribution { round, gradients } => {
                 Change::Contribution { round: *round, gradients: Box::new(gradients.detached()) }
             }
         }
     }
 
-    /// Bytes of its tensors.
+    /// Returns the size of the tensors, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Change::Rows { keys, gradients } => keys.len() + gradients.len(),
@@ -260,7 +273,7 @@ impl Change {
         }
     }
 
-    /// Keys and gradients of rows, now or at the end of a round.
+    /// Returns the keys and gradients of a row update or row contribution.
     pub(crate) fn rows(&self) -> Option<(&Bytes, &Bytes)> {
         match self {
             Change::Rows { keys, gradients } => Some((keys, gradients)),
@@ -269,7 +282,7 @@ impl Change {
         }
     }
 
-    /// The same, to be changed.
+    /// Like `rows`, but mutable.
     pub(crate) fn rows_mut(&mut self) -> Option<(&mut Bytes, &mut Bytes)> {
         match self {
             Change::Rows { keys, gradients } => Some((keys, gradients)),
@@ -278,7 +291,7 @@ impl Change {
         }
     }
 
-    /// Hands it to `sink`, word by word.
+    /// Writes the canonical encoding to `sink`, one word at a time.
     pub(crate) fn encode(&self, sink: &mut impl FnMut(u64)) {
         let mut bytes = |bytes: &[u8]| {
             sink(bytes.len() as u64);
@@ -302,7 +315,7 @@ impl Change {
 
 impl From<v1::DenseBlocks> for Blocks {
     fn from(blocks: v1::DenseBlocks) -> Self {
-        Blocks { numbers: blocks.blocks, floats: blocks.values.into_whole() }
+        Blocks { numbers: blocks.blocks, floats: blocks.values.into_contiguous() }
     }
 }
 
@@ -322,7 +335,7 @@ impl TryFrom<v1::update::Body> for Change {
             v1::update::Body::Gradients(blocks) => Change::Gradients(blocks.into()),
             v1::update::Body::Values(blocks) => Change::Values(blocks.into()),
             v1::update::Body::Contribution(v1::Contribution { round, body }) => {
-                let gradients = match given("updates.contribution.body", body)? {
+                let gradients = match required("updates.contribution.body", body)? {
                     v1::contribution::Body::Rows(rows) => rows.into(),
                     v1::contribution::Body::Gradients(blocks) => Change::Gradients(blocks.into()),
                 };
@@ -353,7 +366,8 @@ impl From<&Change> for v1::update::Body {
                     v1::update::Body::Gradients(blocks) => {
                         Some(v1::contribution::Body::Gradients(blocks))
                     }
-                    // Nobody makes one of these: the receiver would name the field.
+                    // These are never nested in a contribution. The receiver would report the
+                    // missing field.
                     v1::update::Body::Values(_) | v1::update::Body::Contribution(_) => None,
                 };
                 v1::update::Body::Contribution(v1::Contribution { round: *round, body })
@@ -364,12 +378,12 @@ impl From<&Change> for v1::update::Body {
 
 impl From<&EndRound> for v1::EndRound {
     fn from(end: &EndRound) -> Self {
-        let step = |of: &RoundStep| v1::RoundStep {
-            variable: of.variable.0,
-            learning_rate: of.scalars.learning_rate,
-            step: of.step,
-            beta1_power: of.scalars.beta1_power,
-            beta2_power: of.scalars.beta2_power,
+        let step = |item: &RoundStep| v1::RoundStep {
+            variable: item.variable.0,
+            learning_rate: item.scalars.learning_rate,
+            step: item.step,
+            beta1_power: item.scalars.beta1_power,
+            beta2_power: item.scalars.beta2_power,
         };
         v1::EndRound {
             round: Some((&end.round).into()),
@@ -382,15 +396,18 @@ impl TryFrom<v1::EndRound> for EndRound {
     type Error = Invalid;
 
     fn try_from(end: v1::EndRound) -> Result<Self, Invalid> {
-        let step = |of: v1::RoundStep| {
-            let scalars = scalars(of.learning_rate, of.beta1_power, of.beta2_power)?;
-            Ok(RoundStep { variable: VariableId(of.variable), step: of.step, scalars })
+        let step = |item: v1::RoundStep| {
+            let scalars = scalars(item.learning_rate, item.beta1_power, item.beta2_power)?;
+            Ok(RoundStep { variable: VariableId(item.variable), step: item.step, scalars })
         };
         let steps = end.steps.into_iter().map(step).collect::<Result<Vec<_>, Invalid>>()?;
         if !steps.is_sorted_by(|one, next| one.variable < next.variable) {
-            return Err(Invalid::new("record.end_round.steps", "do not strictly increase"));
+            return Err(Invalid::new(
+                "record.end_round.steps",
+                "are not in strictly increasing variable order",
+            ));
         }
-        Ok(EndRound { round: given("record.end_round.round", end.round)?.try_into()?, steps })
+        Ok(EndRound { round: required("record.end_round.round", end.round)?.try_into()?, steps })
     }
 }
 
@@ -401,11 +418,14 @@ impl From<&Record> for v1::Record {
             Body::Define(variable) => v1::record::Body::Define(variable.into()),
             Body::Close(closed) => v1::record::Body::Close(closed.into()),
             Body::RolledBack => v1::record::Body::RolledBack(v1::RolledBack {}),
-            Body::Tick(session, seat) => v1::record::Body::Tick(clock::tick(*session, *seat)),
-            Body::Leave(session, seat) => {
-                v1::record::Body::Left(v1::Left { session: session.0, seat: *seat })
+            Body::ClockUpdate(session, participant) => {
+                v1::record::Body::ClockUpdate(clock::clock_update(*session, *participant))
             }
-            Body::Regime(regime) => v1::record::Body::Regime(regime.into()),
+            Body::Leave(session, participant) => v1::record::Body::Left(v1::ParticipantLeft {
+                session: session.0,
+                participant_id: *participant,
+            }),
+            Body::ModeChange(mode_change) => v1::record::Body::ModeChange(mode_change.into()),
             Body::EndRound(end) => v1::record::Body::EndRound(end.into()),
         };
         v1::Record { lsn: record.lsn.0, previous_lsn: record.previous.0, body: Some(body) }
@@ -418,7 +438,7 @@ impl From<&Push> for v1::PushRecord {
             session: push.session.0,
             sequence: push.sequence,
             clock: push.clock,
-            refusal: push.refusal.map(Into::into),
+            rejection: push.rejection.map(Into::into),
             updates: push.updates.iter().map(Into::into).collect(),
         }
     }
@@ -443,20 +463,20 @@ impl TryFrom<v1::Record> for Record {
     type Error = Invalid;
 
     fn try_from(record: v1::Record) -> Result<Self, Invalid> {
-        let body = match given("record.body", record.body)? {
+        let body = match required("record.body", record.body)? {
             v1::record::Body::Push(push) => Body::Push(push.try_into()?),
             v1::record::Body::Define(variable) => Body::Define(variable.try_into()?),
             v1::record::Body::Close(closed) => Body::Close(closed.try_into()?),
             v1::record::Body::RolledBack(_) => Body::RolledBack,
-            v1::record::Body::Tick(tick) => {
-                let (session, seat) = clock::seat(tick)?;
-                Body::Tick(session, seat)
+            v1::record::Body::ClockUpdate(clock_update) => {
+                let (session, participant) = clock::participant(clock_update)?;
+                Body::ClockUpdate(session, participant)
             }
             v1::record::Body::Left(left) => {
-                let (session, seat) = clock::left(left)?;
-                Body::Leave(session, seat)
+                let (session, participant) = clock::left(left)?;
+                Body::Leave(session, participant)
             }
-            v1::record::Body::Regime(regime) => Body::Regime(regime.try_into()?),
+            v1::record::Body::ModeChange(mode_change) => Body::ModeChange(mode_change.try_into()?),
             v1::record::Body::EndRound(end) => Body::EndRound(end.try_into()?),
         };
         let (lsn, previous) = (Lsn(record.lsn), Lsn(record.previous_lsn));
@@ -474,22 +494,25 @@ impl TryFrom<v1::PushRecord> for Push {
 
     fn try_from(push: v1::PushRecord) -> Result<Self, Invalid> {
         if push.session == 0 || push.sequence == 0 {
-            return Err(Invalid::new("record.push.sequence", "names no session or no number"));
+            return Err(Invalid::new("record.push.sequence", "or the session is missing"));
         }
         let updates =
             push.updates.into_iter().map(Update::try_from).collect::<Result<Vec<_>, _>>()?;
         if !updates.is_sorted_by(|a, b| a.variable < b.variable) {
-            return Err(Invalid::new("record.push.updates", "do not strictly increase"));
+            return Err(Invalid::new(
+                "record.push.updates",
+                "are not in strictly increasing variable order",
+            ));
         }
-        let refusal = push.refusal.map(Refusal::try_from).transpose()?;
-        if refusal.is_some_and(|refusal| !refusal.partial()) && !updates.is_empty() {
-            return Err(Invalid::new("record.push.updates", "are given although it was refused"));
+        let rejection = push.rejection.map(Rejection::try_from).transpose()?;
+        if rejection.is_some_and(|rejection| !rejection.is_partial()) && !updates.is_empty() {
+            return Err(Invalid::new("record.push.updates", "must be empty for a rejected push"));
         }
         Ok(Push {
             session: SessionId(push.session),
             sequence: push.sequence,
             clock: push.clock,
-            refusal,
+            rejection,
             updates,
         })
     }
@@ -499,11 +522,11 @@ impl TryFrom<v1::ResolvedUpdate> for Update {
     type Error = Invalid;
 
     fn try_from(resolved: v1::ResolvedUpdate) -> Result<Self, Invalid> {
-        let update = given("record.update", resolved.update)?;
+        let update = required("record.update", resolved.update)?;
         validate::update(&update)?;
         Ok(Update {
             variable: VariableId(update.variable),
-            change: given("record.update.body", update.body)?.try_into()?,
+            change: required("record.update.body", update.body)?.try_into()?,
             step: resolved.step,
             scalars: scalars(resolved.learning_rate, resolved.beta1_power, resolved.beta2_power)?,
         })
@@ -514,13 +537,13 @@ fn scalars(learning_rate: f32, beta1_power: f64, beta2_power: f64) -> Result<Ste
     if !learning_rate.is_finite()
         || ![beta1_power, beta2_power].iter().all(|power| power.is_finite())
     {
-        return Err(Invalid::new("record.learning_rate", "or a power is not finite"));
+        return Err(Invalid::new("record.learning_rate", "or a beta power is not finite"));
     }
     Ok(StepScalars { learning_rate, beta1_power, beta2_power })
 }
 
-fn given<T>(field: &'static str, value: Option<T>) -> Result<T, Invalid> {
-    value.ok_or_else(|| Invalid::new(field, "is not given"))
+fn required<T>(field: &'static str, value: Option<T>) -> Result<T, Invalid> {
+    value.ok_or_else(|| Invalid::new(field, "is missing"))
 }
 
 #[cfg(test)]
@@ -530,7 +553,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_survives_the_wire() {
+    fn record_round_trips_through_proto() {
         let scalars = StepScalars { learning_rate: 0.5, beta1_power: 0.9, beta2_power: 0.999 };
         let change = Change::Rows {
             keys: Bytes::copy_from_slice(&7u64.to_le_bytes()),
@@ -541,7 +564,7 @@ mod tests {
             session: SessionId(4),
             sequence: 5,
             clock: 6,
-            refusal: None,
+            rejection: None,
             updates: vec![update],
         };
         let record = Record {
@@ -549,10 +572,10 @@ mod tests {
             previous: Lsn::new(Epoch(1), 8),
             body: Body::Push(push),
         };
-        let survives = |record: Record| {
+        let round_trips = |record: Record| {
             assert_eq!(Record::try_from(v1::Record::from(&record)), Ok(record));
         };
-        survives(record.clone());
+        round_trips(record.clone());
         let rows = |round| Change::Contribution {
             round,
             gradients: Box::new(Change::Rows {
@@ -568,24 +591,27 @@ mod tests {
             session: SessionId(4),
             sequence: 6,
             clock: 2,
-            refusal: None,
+            rejection: None,
             updates: (1..).map(VariableId).zip(contributed).map(update).collect(),
         };
-        let round = Round { number: 3, members: [SessionId(4), SessionId(9)].into() };
+        let round = Round { number: 3, contributors: [SessionId(4), SessionId(9)].into() };
         let steps = vec![RoundStep { variable: VariableId(2), step: 5, scalars }];
         let consistency = downpour_core::consistency::Consistency::hybrid(1);
         let bodies = [
             Body::Push(push),
-            Body::Tick(SessionId(4), Seat { number: 2, clock: 3, contributed: 3, counted: 2 }),
+            Body::ClockUpdate(
+                SessionId(4),
+                Participant { participant_id: 2, clock: 3, contributed: 3, counted: 2 },
+            ),
             Body::Leave(SessionId(4), 2),
-            Body::Regime(Regime { since: 4, consistency }),
+            Body::ModeChange(ModeChange { since: 4, consistency }),
             Body::EndRound(EndRound { round, steps }),
         ];
-        bodies.into_iter().for_each(|body| survives(Record { body, ..record.clone() }));
+        bodies.into_iter().for_each(|body| round_trips(Record { body, ..record.clone() }));
     }
 
     #[test]
-    fn a_push_that_is_accepted_fits_into_a_message_to_a_backup() {
+    fn accepted_push_fits_into_a_replication_message() {
         let max = u64::MAX;
         let updates = |count, bytes| -> Vec<v1::Update> {
             let blocks =
@@ -596,9 +622,9 @@ mod tests {
                 .collect()
         };
         for updates in [updates(0, 0), updates(1, 0), updates(300, 4), updates(2, 1 << 22)] {
-            let (shard, epoch, sequence, numbering) = (u32::MAX, max, max, max);
+            let (shard, epoch, sequence, rollback_epoch) = (u32::MAX, max, max, max);
             let read = Some(v1::Read::default());
-            let part = v1::PushPart { shard, epoch, sequence, updates, numbering, read };
+            let part = v1::PushPart { shard, epoch, sequence, updates, rollback_epoch, read };
             let resolved = part.updates.iter().map(|update| v1::ResolvedUpdate {
                 update: Some(update.clone()),
                 learning_rate: 1.0,
@@ -610,7 +636,7 @@ mod tests {
                 session: max,
                 sequence: max,
                 clock: max,
-                refusal: None,
+                rejection: None,
                 updates: resolved.collect(),
             };
             let body = Some(v1::record::Body::Push(push));
@@ -630,16 +656,18 @@ mod tests {
             let bound = part.encoded_len() + part.updates.len() * RESOLVED_BYTES + ENVELOPE_BYTES;
             assert!(message.encoded_len() <= bound, "{} > {bound}", message.encoded_len());
         }
-        // The largest part that clients send, and one that fits into a message only without its record's numbers.
-        let of = |bytes| v1::PushPart { updates: updates(1, bytes), ..Default::default() };
-        let fits = of(MESSAGE_BYTES_MAX - (1 << 16));
-        assert_eq!(fitting_bytes(&fits), Ok(fits.encoded_len()));
-        let refused = fitting_bytes(&of(MESSAGE_BYTES_MAX - 100)).map_err(|invalid| invalid.field);
-        assert_eq!(refused, Err("parts.updates"));
+        // Test the largest part that clients send, and one that fits into a message only without
+        // the record overhead.
+        let item = |bytes| v1::PushPart { updates: updates(1, bytes), ..Default::default() };
+        let fits = item(MESSAGE_BYTES_MAX - (1 << 16));
+        assert_eq!(checked_part_bytes(&fits), Ok(fits.encoded_len()));
+        let rejected =
+            checked_part_bytes(&item(MESSAGE_BYTES_MAX - 100)).map_err(|invalid| invalid.field);
+        assert_eq!(rejected, Err("parts.updates"));
     }
 
     #[test]
-    fn a_record_that_cannot_follow_its_predecessor_is_refused() {
+    fn record_that_does_not_follow_its_predecessor_is_rejected() {
         let record = |lsn: (u64, u64), previous: (u64, u64)| {
             let lsn_of = |(epoch, count)| Lsn(epoch << 40 | count).0;
             let body = Some(v1::record::Body::Close(v1::ClosedSessions::default()));
@@ -655,8 +683,8 @@ mod tests {
             ((2, 1), (2, 0)),
             ((2, 2), (1, 1)),
         ] {
-            let refused = record(lsn, previous).map_err(|invalid| invalid.field);
-            assert_eq!(refused, Err("record.lsn"), "{lsn:?} after {previous:?}");
+            let rejected = record(lsn, previous).map_err(|invalid| invalid.field);
+            assert_eq!(rejected, Err("record.lsn"), "{lsn:?} after {previous:?}");
         }
     }
 }

@@ -18,7 +18,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};
 
-use crate::life::Life;
+use crate::life::ServerState;
 use crate::membership::request_id;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -26,11 +26,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The readiness check: fails while a shard that this server could replicate lacks a replica.
-pub(crate) fn check(server: &Life) -> Result<(), String> {
+pub(crate) fn check(server: &ServerState) -> Result<(), String> {
     // A coordinator that lags behind may send a view from before this server registered, in which
     // the previous incarnation still appears to hold its replicas.
     let admission = server.admission(server.me);
-    let admission = admission.filter(|_| server.heard_all.load(Ordering::Relaxed));
+    let admission = admission.filter(|_| server.watch_synced.load(Ordering::Relaxed));
     let admission = admission.ok_or("waiting for the cluster state")?;
     if admission != Admission::Open && !server.process.config.uncordon {
         return Ok(());
@@ -58,7 +58,7 @@ pub(crate) fn check(server: &Life) -> Result<(), String> {
 ///
 /// # Errors
 /// A checkpoint did not complete within `save_timeout_ms`.
-pub(crate) async fn save_last_replicas(server: &Arc<Life>) -> anyhow::Result<()> {
+pub(crate) async fn save_last_replicas(server: &Arc<ServerState>) -> anyhow::Result<()> {
     let deadline = Instant::now() + Duration::from_millis(server.process.config.save_timeout_ms);
     // Other servers may fail during a save, which puts further jobs at risk.
     loop {
@@ -72,7 +72,7 @@ pub(crate) async fn save_last_replicas(server: &Arc<Life>) -> anyhow::Result<()>
 }
 
 /// Stops pushes to the jobs that would lose updates if this server exited now, and returns them.
-fn freeze_jobs_at_risk(server: &Life) -> BTreeSet<JobId> {
+fn freeze_jobs_at_risk(server: &ServerState) -> BTreeSet<JobId> {
     let survives = |&other: &ServerRef| {
         other != server.me && server.admission(other).is_some_and(|it| it != Admission::Draining)
     };
@@ -94,7 +94,7 @@ fn freeze_jobs_at_risk(server: &Life) -> BTreeSet<JobId> {
 }
 
 /// Retries until the deadline: another checkpoint may be in progress, or an election.
-async fn save(server: &Life, job: JobId, deadline: Instant) -> anyhow::Result<()> {
+async fn save(server: &ServerState, job: JobId, deadline: Instant) -> anyhow::Result<()> {
     let name = server.view(job).map(|view| view.spec.name.clone()).unwrap_or_default();
     info!(job = name, "saving the last replicas of a job before stopping");
     let mut cause = anyhow!("the checkpoint is still in progress; raise --save-timeout-ms");
@@ -111,11 +111,11 @@ async fn save(server: &Life, job: JobId, deadline: Instant) -> anyhow::Result<()
     )))
 }
 
-async fn checkpoint(server: &Life, job: JobId) -> anyhow::Result<()> {
+async fn checkpoint(server: &ServerState, job: JobId) -> anyhow::Result<()> {
     let Some((name, before)) = checkpoints(server, job).await? else { return Ok(()) };
     let locations = [
         before.schedule.map(|schedule| schedule.uri),
-        before.whole.map(|complete| complete.uri),
+        before.complete.map(|complete| complete.uri),
         Some(server.process.config.save_to.clone()),
     ];
     let Some(uri) = locations.into_iter().flatten().find(|uri| !uri.is_empty()) else {
@@ -127,8 +127,13 @@ async fn checkpoint(server: &Life, job: JobId) -> anyhow::Result<()> {
         return Ok(());
     };
     let (request_id, incremental) = (request_id(), true);
-    let request =
-        v1::CreateCheckpointRequest { job: job.0, uri, incremental, request_id, hold_ms: 0 };
+    let request = v1::CreateCheckpointRequest {
+        job: job.0,
+        uri,
+        incremental,
+        request_id,
+        barrier_timeout_ms: 0,
+    };
     let created = server.process.coordinators.call(CALL_TIMEOUT, |mut client| {
         let request = request.clone();
         async move { client.create_checkpoint(request).await }
@@ -136,11 +141,11 @@ async fn checkpoint(server: &Life, job: JobId) -> anyhow::Result<()> {
     let created = created.await.map_err(|status| anyhow!("{}", status.message()));
     let checkpoint = created.context("start a checkpoint")?.into_inner().checkpoint;
     while let Some((_, now)) = checkpoints(server, job).await? {
-        if now.whole.is_some_and(|complete| complete.checkpoint == checkpoint) {
+        if now.complete.is_some_and(|complete| complete.checkpoint == checkpoint) {
             info!(job = name, checkpoint, "saved the last replicas");
             break;
         }
-        if now.open.and_then(|open| open.order).is_none_or(|open| open.checkpoint != checkpoint) {
+        if now.open.and_then(|open| open.spec).is_none_or(|open| open.checkpoint != checkpoint) {
             bail!("checkpoint {checkpoint} failed: {}", now.failed.unwrap_or_default().error);
         }
         sleep(POLL_INTERVAL).await;
@@ -150,7 +155,7 @@ async fn checkpoint(server: &Life, job: JobId) -> anyhow::Result<()> {
 
 /// Returns the job's name and committed checkpoint state, or `None` if the job was deleted.
 async fn checkpoints(
-    server: &Life,
+    server: &ServerState,
     job: JobId,
 ) -> anyhow::Result<Option<(String, v1::JobCheckpoints)>> {
     let cluster = server.process.coordinators.call(CALL_TIMEOUT, |mut client| async move {

@@ -1,4 +1,5 @@
-//! Other servers replicate to this one; over the `Replica` service they fence it, fetch from it and copy to it.
+//! Handles requests from other servers: replication over frames, and fencing, log fetches and
+//! snapshots over the `Replica` service.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,80 +14,84 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
 use crate::hosted::ShardKey;
-use crate::life::Life;
+use crate::life::ServerState;
 use crate::membership::Current;
-use crate::pace::Pace;
+use crate::pace::Throttle;
 use crate::receive;
 use crate::record::Record;
-use crate::service::meant_for;
-use crate::shard::{Ack, Check, Contact, Declined, Incoming};
+use crate::service::is_addressed_to;
+use crate::shard::{Ack, Contact, DigestCheck, IncomingBatch, NotServed};
 
-/// Answers other servers.
+/// Implements the `Replica` service.
 #[derive(Clone, Debug)]
 pub(crate) struct Service {
     pub(crate) current: Current,
 }
 
-type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 impl Service {
-    fn life(&self, incarnation: u64) -> Result<Arc<Life>, Status> {
+    fn server(&self, incarnation: u64) -> Result<Arc<ServerState>, Status> {
         addressed(&self.current, incarnation)
     }
 }
 
-/// The life that a message is meant for. Others may hear of a registration before this process does: a life that may be about to begin is not over.
-fn addressed(current: &Current, incarnation: u64) -> Result<Arc<Life>, Status> {
-    let life = current.load_full().filter(|life| life.me.incarnation.0 >= incarnation);
-    let life = life.ok_or_else(|| {
-        Status::unavailable(format!("incarnation {incarnation} does not live here yet"))
+/// Returns the server state if it has the addressed incarnation.
+///
+/// Peers may learn of a registration before this process does, so a future incarnation gets a
+/// retryable error rather than a permanent one.
+fn addressed(current: &Current, incarnation: u64) -> Result<Arc<ServerState>, Status> {
+    let server = current.load_full().filter(|server| server.me.incarnation.0 >= incarnation);
+    let server = server.ok_or_else(|| {
+        Status::unavailable(format!("incarnation {incarnation} has not started on this server yet"))
     })?;
-    if meant_for(Some(&life), incarnation) {
-        return Ok(life);
+    if is_addressed_to(Some(&server), incarnation) {
+        return Ok(server);
     }
     Err(Status::failed_precondition(format!(
-        "incarnation {incarnation} does not live here any more"
+        "incarnation {incarnation} is no longer running on this server"
     )))
 }
 
 #[tonic::async_trait]
 impl Replica for Service {
-    type FetchLogStream = Replies<v1::FetchLogReply>;
+    type FetchLogStream = ResponseStream<v1::FetchLogResponse>;
 
     async fn fence(
         &self,
         request: Request<v1::FenceRequest>,
-    ) -> Result<Response<v1::FenceReply>, Status> {
+    ) -> Result<Response<v1::FenceResponse>, Status> {
         let request = request.into_inner();
-        let life = self.life(request.incarnation)?;
+        let server = self.server(request.incarnation)?;
         let candidate = convert::server("candidate", request.candidate)?;
         let epoch = epoch(request.epoch)?;
         let key = ShardKey { job: JobId(request.job), shard: ShardId(request.shard) };
-        let Some(hosted) = life.hosted(key) else {
-            return Ok(Response::new(v1::FenceReply { not_ready: true, ..Default::default() }));
+        let Some(hosted) = server.hosted(key) else {
+            return Ok(Response::new(v1::FenceResponse { not_ready: true, ..Default::default() }));
         };
-        let fenced = life.with(&hosted, |shard| shard.fence(epoch, candidate));
+        let fenced = server.with(&hosted, |shard| shard.fence(epoch, candidate));
         info!(job = %key.job, shard = %key.shard, %epoch, %candidate, last = %fenced.last, "fenced");
         failpoint::pass("fence-taken").await;
-        Ok(Response::new(v1::FenceReply {
+        Ok(Response::new(v1::FenceResponse {
             epoch: fenced.epoch.0,
             last_lsn: fenced.last.0,
             not_ready: fenced.not_ready,
         }))
     }
 
-    async fn copy(
+    async fn install_snapshot(
         &self,
-        request: Request<Streaming<v1::CopyRequest>>,
-    ) -> Result<Response<v1::CopyReply>, Status> {
+        request: Request<Streaming<v1::InstallSnapshotRequest>>,
+    ) -> Result<Response<v1::InstallSnapshotResponse>, Status> {
         let mut requests = request.into_inner();
-        let first = requests.message().await?.and_then(|request| request.head);
-        let head = first.ok_or_else(|| Invalid::new("head", "is not given"))?;
-        let life = self.life(head.incarnation)?;
-        let over = || Status::failed_precondition("this incarnation is over");
-        let copying = life.token.run_until_cancelled(receive::copy(&life, head, requests));
-        let last = copying.await.ok_or_else(over)??;
-        Ok(Response::new(v1::CopyReply { last_lsn: last.0 }))
+        let first = requests.message().await?.and_then(|request| request.header);
+        let header = first.ok_or_else(|| Invalid::new("header", "is required"))?;
+        let server = self.server(header.incarnation)?;
+        let ended = || Status::failed_precondition("this incarnation has ended");
+        let installing =
+            server.token.run_until_cancelled(receive::install_snapshot(&server, header, requests));
+        let last = installing.await.ok_or_else(ended)??;
+        Ok(Response::new(v1::InstallSnapshotResponse { last_lsn: last.0 }))
     }
 
     async fn fetch_log(
@@ -94,11 +99,12 @@ impl Replica for Service {
         request: Request<v1::FetchLogRequest>,
     ) -> Result<Response<Self::FetchLogStream>, Status> {
         let request = request.into_inner();
-        let life = self.life(request.incarnation)?;
+        let server = self.server(request.incarnation)?;
         let epoch = epoch(request.epoch)?;
         let key = ShardKey { job: JobId(request.job), shard: ShardId(request.shard) };
-        let missing = || Status::not_found(format!("shard {} is not here", key.shard));
-        let hosted = life.hosted(key).ok_or_else(missing)?;
+        let missing =
+            || Status::not_found(format!("shard {} is not hosted on this server", key.shard));
+        let hosted = server.hosted(key).ok_or_else(missing)?;
         let after = Lsn(request.after_lsn);
         let replies = stream::try_unfold(after, move |after| {
             let fetched = hosted.shard.lock().fetch(epoch, after, MESSAGE_BYTES_TARGET);
@@ -106,7 +112,7 @@ impl Replica for Service {
                 let records = fetched.map_err(|e| Status::out_of_range(e.to_string()))?;
                 let Some(last) = records.last().map(|record| record.lsn) else { return Ok(None) };
                 let records = records.iter().map(|record| (&**record).into()).collect();
-                Ok(Some((v1::FetchLogReply { records }, last)))
+                Ok(Some((v1::FetchLogResponse { records }, last)))
             }
         });
         Ok(Response::new(Box::pin(replies)))
@@ -115,41 +121,44 @@ impl Replica for Service {
     async fn last_round(
         &self,
         request: Request<v1::LastRoundRequest>,
-    ) -> Result<Response<v1::LastRoundReply>, Status> {
+    ) -> Result<Response<v1::LastRoundResponse>, Status> {
         let request = request.into_inner();
-        let life = self.life(request.incarnation)?;
-        let deciding = life.decided_here(JobId(request.job), epoch(request.epoch)?);
-        let over = || Status::failed_precondition("this incarnation is over");
-        match life.token.run_until_cancelled(deciding).await.ok_or_else(over)? {
-            Ok(round) => Ok(Response::new(v1::LastRoundReply { round: Some((&round).into()) })),
-            Err(Declined::Redirect(_)) => Err(Status::failed_precondition("it is not here")),
-            Err(Declined::Retry(reason)) => Err(Status::unavailable(reason.as_str_name())),
+        let server = self.server(request.incarnation)?;
+        let deciding = server.decided_here(JobId(request.job), epoch(request.epoch)?);
+        let ended = || Status::failed_precondition("this incarnation has ended");
+        match server.token.run_until_cancelled(deciding).await.ok_or_else(ended)? {
+            Ok(round) => Ok(Response::new(v1::LastRoundResponse { round: Some((&round).into()) })),
+            Err(NotServed::Redirect(_)) => {
+                Err(Status::failed_precondition("this server is not the primary of shard 0"))
+            }
+            Err(NotServed::Retry(reason)) => Err(Status::unavailable(reason.as_str_name())),
         }
     }
 }
 
-/// Follows records as they came in one message. It is answered before the next is read: a connection is the order of the log.
+/// Applies the records of one message. The caller responds before it reads the next message, which
+/// keeps the log in order.
 ///
 /// # Errors
-/// Another incarnation is meant, or nobody says whose records they are.
-pub(crate) async fn take(
+/// Fails if the request is for another incarnation or has no source.
+pub(crate) async fn apply_records(
     current: &Current,
     request: v1::ReplicateRequest,
-) -> Result<v1::ReplicateReply, Status> {
-    let life = addressed(current, request.incarnation)?;
+) -> Result<v1::ReplicateResponse, Status> {
+    let server = addressed(current, request.incarnation)?;
     let source = convert::server("source", request.source)?;
     let mut shards = Vec::with_capacity(request.shards.len());
-    let mut pace = Pace::start();
+    let mut throttle = Throttle::start();
     for shard in request.shards {
-        shards.push(replicate(&life, source, life.lease.contact(), shard));
-        pace.rest().await;
+        shards.push(replicate(&server, source, server.lease.contact(), shard));
+        throttle.maybe_yield().await;
     }
-    let room = life.process.memory.is_limited().then(|| life.room());
-    Ok(v1::ReplicateReply { shards, room })
+    let headroom = server.process.memory.is_limited().then(|| server.headroom());
+    Ok(v1::ReplicateResponse { shards, headroom })
 }
 
 pub(crate) fn replicate(
-    life: &Arc<Life>,
+    server: &Arc<ServerState>,
     source: ServerRef,
     contact: Contact,
     shard: v1::ShardRecords,
@@ -161,26 +170,27 @@ pub(crate) fn replicate(
         epoch: ack.epoch.0,
         last_lsn: ack.last.0,
         not_ready: ack.not_ready,
-        differs: ack.differs,
+        diverged: ack.diverged,
     };
-    let unknown = Ack { epoch: Epoch(0), last: Lsn::ZERO, not_ready: true, differs: false };
-    let Some(hosted) = life.hosted(key) else { return ack(unknown) };
+    let unknown = Ack { epoch: Epoch(0), last: Lsn::ZERO, not_ready: true, diverged: false };
+    let Some(hosted) = server.hosted(key) else { return ack(unknown) };
     let records = shard.records.into_iter().map(Record::try_from).collect::<Result<Vec<_>, _>>();
     let incoming = records.and_then(|records| {
-        let check = shard.check.map(|check| Check { lsn: Lsn(check.lsn), digest: check.digest });
+        let check =
+            shard.check.map(|check| DigestCheck { lsn: Lsn(check.lsn), digest: check.digest });
         let (epoch, commit) = (epoch(shard.epoch)?, Lsn(shard.commit_lsn));
-        Ok(Incoming { epoch, source, commit, records, check })
+        Ok(IncomingBatch { epoch, source, commit, records, check })
     });
     let incoming = match incoming {
         Ok(incoming) => incoming,
         Err(invalid) => {
-            warn!(job = %key.job, shard = %key.shard, %source, %invalid, "records cannot be read");
+            warn!(job = %key.job, shard = %key.shard, %source, %invalid, "received invalid records");
             return ack(unknown);
         }
     };
-    let (answer, followed) = life.with(&hosted, |shard| shard.replicate(incoming, contact));
+    let (answer, followed) = server.with(&hosted, |shard| shard.replicate(incoming, contact));
     if let Err(problem) = followed {
-        warn!(job = %key.job, shard = %key.shard, %source, %problem, "records cannot be applied");
+        warn!(job = %key.job, shard = %key.shard, %source, %problem, "failed to apply records");
     }
     ack(answer)
 }

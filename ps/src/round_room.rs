@@ -1,52 +1,62 @@
-//! What this server keeps of contributions to rounds (docs/protocol.md 7.5), over all shards: one shard bounds its own.
+//! Limits the round contributions buffered across all shards (docs/protocol.md 7.5). Each shard
+//! also enforces its own limit.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use downpour_core::cells::{Refusal, RefusalReason};
+use downpour_core::cells::{Rejection, RejectionReason};
 use downpour_core::id::JobId;
 
-use crate::life::Life;
+use crate::life::ServerState;
 use crate::record::{Change, Push, Update};
 use crate::rounds::cost;
 use crate::shard::Shard;
 
-/// Whether a push finds room for what it contributes.
+/// Whether a push's contributions fit within the limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RoundRoom {
-    /// It does, or contributes nothing.
+pub(crate) enum RoundCapacity {
+    /// They fit, or the push has none.
     Enough,
-    /// When rounds of jobs with lower numbers are over.
+    /// They must wait until the rounds of jobs with lower IDs end.
     Later,
-    /// What its own job keeps here is of the round that it contributes to, and would be too much: that round does not end without it.
-    Never(Refusal),
+    /// The job's own round would exceed the limit. Waiting cannot help, because the round does not
+    /// end without this push.
+    Never(Rejection),
 }
 
-impl Life {
-    /// Looks for room: what is kept is counted, and what pushes beside this one bring is not, so a little more may be kept.
-    pub(crate) fn round_room(self: &Arc<Self>, job: JobId, push: &Push) -> RoundRoom {
+impl ServerState {
+    /// Checks whether a push's contributions fit. Concurrent pushes are not counted, so the limit
+    /// may be exceeded slightly.
+    pub(crate) fn round_capacity(self: &Arc<Self>, job: JobId, push: &Push) -> RoundCapacity {
         let contributes = |update: &&Update| matches!(update.change, Change::Contribution { .. });
         let mut contributions = push.updates.iter().filter(contributes);
-        let Some(first) = contributions.next() else { return RoundRoom::Enough };
+        let Some(first) = contributions.next() else { return RoundCapacity::Enough };
         let bytes = cost(&first.change) + contributions.map(|one| cost(&one.change)).sum::<usize>();
         let bytes_max = self.process.config.contribution_bytes_max;
-        // Workers that contribute and end, one after the other in one long round, must not fill the server. What is led elsewhere is dropped by who leads it.
-        if self.left() > 0 && self.contributed(None) + self.left() + bytes > bytes_max {
+        // Workers that contribute and then exit during one long round must not fill the server. For
+        // shards with a primary elsewhere, that primary drops their contributions.
+        if self.contributed_closed() > 0
+            && self.contributed(None) + self.contributed_closed() + bytes > bytes_max
+        {
             for hosted in self.all() {
-                if hosted.left.load(Ordering::Relaxed) > 0 {
-                    self.with(&hosted, Shard::drop_left);
+                if hosted.contributed_closed.load(Ordering::Relaxed) > 0 {
+                    self.with(&hosted, Shard::drop_closed_contributions);
                 }
             }
         }
         if self.contributed(None) + bytes <= bytes_max {
-            return RoundRoom::Enough;
+            return RoundCapacity::Enough;
         }
         if self.contributed(Some(job)) + bytes > bytes_max {
-            let reason = RefusalReason::RoundTooLarge;
-            return RoundRoom::Never(Refusal { reason, variable: first.variable });
+            let reason = RejectionReason::RoundTooLarge;
+            return RoundCapacity::Never(Rejection { reason, variable: first.variable });
         }
-        // Two jobs that each wait for the other's round would wait for ever.
-        if self.contributes_before(job) { RoundRoom::Later } else { RoundRoom::Enough }
+        // Only wait for jobs with lower IDs, or two jobs could deadlock on each other's rounds.
+        if self.earlier_job_has_contributions(job) {
+            RoundCapacity::Later
+        } else {
+            RoundCapacity::Enough
+        }
     }
 }
 
@@ -58,13 +68,13 @@ mod tests {
 
     use super::*;
     use crate::hostile::serving_with;
-    use crate::shard::tests::fixture::{COUNTS, basis, changed, push_of, rows};
-    use crate::shard::{Contact, Pushed};
+    use crate::shard::tests::fixture::{COUNTS, changed, context, push_of, rows};
+    use crate::shard::{Contact, PushOutcome};
 
     #[tokio::test]
-    async fn a_round_that_a_server_cannot_keep_is_refused_at_once_and_another_jobs_is_waited_for() {
-        let (life, _) = serving_with(|config| config.contribution_bytes_max = 700);
-        let hosted = life.all().pop().expect("one shard");
+    async fn oversized_round_is_rejected_and_other_jobs_wait() {
+        let (server, _) = serving_with(|config| config.contribution_bytes_max = 700);
+        let hosted = server.all().pop().expect("one shard");
         let contributes = |session| {
             let update = rows(COUNTS, 1, &[1, 2], 1.0);
             let change = Change::Contribution { round: 1, gradients: Box::new(update.change) };
@@ -75,38 +85,48 @@ mod tests {
         let (own, other) = (hosted.key.job, JobId(hosted.key.job.0 + 1));
         let mut taken = 0;
         for session in 1.. {
-            if life.round_room(own, &contributes(session)) != RoundRoom::Enough {
+            if server.round_capacity(own, &contributes(session)) != RoundCapacity::Enough {
                 break;
             }
             let (push, epoch) = (contributes(session), hosted.shard.lock().epoch());
-            let pushed = life.with(&hosted, |shard| {
-                shard.push(basis(epoch, 1), push, Contact::Leased, u64::MAX)
+            let pushed = server.with(&hosted, |shard| {
+                shard.push(context(epoch, 1), push, Contact::Leased, u64::MAX)
             });
-            assert!(matches!(pushed, Pushed::Logged(ticket) if ticket.refusal.is_none()));
+            assert!(matches!(pushed, PushOutcome::Logged(ticket) if ticket.rejection.is_none()));
             taken += 1;
         }
-        assert!(taken > 1, "some find room");
-        let refusal = Refusal { reason: RefusalReason::RoundTooLarge, variable: COUNTS };
-        assert_eq!(life.round_room(own, &contributes(99)), RoundRoom::Never(refusal));
-        assert_eq!(life.round_room(other, &contributes(99)), RoundRoom::Later);
+        assert!(taken > 1, "several contributions fit");
+        let rejection = Rejection { reason: RejectionReason::RoundTooLarge, variable: COUNTS };
+        assert_eq!(server.round_capacity(own, &contributes(99)), RoundCapacity::Never(rejection));
+        assert_eq!(server.round_capacity(other, &contributes(99)), RoundCapacity::Later);
         let before = JobId(own.0 - 1);
-        assert_eq!(life.round_room(before, &contributes(99)), RoundRoom::Enough, "or both wait");
-        assert_eq!(life.round_room(own, &plain), RoundRoom::Enough);
-        // Consumed, so that no push after it is a gap.
-        let push = Push { refusal: Some(refusal), ..contributes(99) };
+        assert_eq!(
+            server.round_capacity(before, &contributes(99)),
+            RoundCapacity::Enough,
+            "a job with a lower ID never waits"
+        );
+        assert_eq!(server.round_capacity(own, &plain), RoundCapacity::Enough);
+        // The rejected push consumes its sequence number, so the next one has no gap.
+        let push = Push { rejection: Some(rejection), ..contributes(99) };
         let epoch = hosted.shard.lock().epoch();
-        let pushed = life
-            .with(&hosted, |shard| shard.push(basis(epoch, 1), push, Contact::Leased, u64::MAX));
-        assert!(matches!(pushed, Pushed::Logged(ticket) if ticket.refusal == Some(refusal)));
-        let ended = changed(&life.view(own).expect("here"), |view| {
+        let pushed = server
+            .with(&hosted, |shard| shard.push(context(epoch, 1), push, Contact::Leased, u64::MAX));
+        assert!(
+            matches!(pushed, PushOutcome::Logged(ticket) if ticket.rejection == Some(rejection))
+        );
+        let ended = changed(&server.view(own).expect("the job exists"), |view| {
             view.version += 1;
             view.sessions = ClosedSessions { high_water: 1, open: [].into() };
         });
-        life.on_view(JobView::clone(&ended));
-        assert!(life.left() > 0, "the round may yet count it");
-        assert_eq!(life.round_room(own, &contributes(99)), RoundRoom::Enough, "one has ended");
-        assert_eq!(life.left(), 0, "there was no room for both");
-        life.with(&hosted, Shard::remove);
-        assert_eq!(life.contributed(None), 0, "what is dropped is not counted for ever");
+        server.on_view(JobView::clone(&ended));
+        assert!(server.contributed_closed() > 0, "the round may still include the contribution");
+        assert_eq!(
+            server.round_capacity(own, &contributes(99)),
+            RoundCapacity::Enough,
+            "one session has closed"
+        );
+        assert_eq!(server.contributed_closed(), 0, "the closed session's contribution was dropped");
+        server.with(&hosted, Shard::remove);
+        assert_eq!(server.contributed(None), 0, "a dropped replica no longer counts");
     }
 }

@@ -1,4 +1,4 @@
-//! The server as a whole.
+//! Starts and runs the server.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,64 +14,70 @@ use downpour_proto::v1::clock_server::ClockServer;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::accept::{self, Takers};
+use crate::accept::{self, Dispatcher};
 use crate::bounded::BoundedServer;
 use crate::config::Config;
 use crate::coordinators::Coordinators;
 use crate::life::Process;
-use crate::membership::{self, Current, Registering};
+use crate::membership::{self, Current, Registration};
 use crate::memory::Memory;
 use crate::metrics::ServerMetrics;
-use crate::pace::Budget;
+use crate::pace::RateLimiter;
 use crate::threads::DataThreads;
 use crate::{clock, origin, redundancy, replica, service};
 
-/// Open connections get this long to notice that the server stops.
-const DRAIN_MAX: Duration = Duration::from_secs(2);
+/// Grace period for open connections during shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Requests of one connection that are read and answered at once; the others wait in its windows. A stream counts only until it is open. A
-/// client has at most 16 pulls on their way.
+/// Maximum concurrent requests per connection. Others wait in the flow control window. A stream
+/// counts only until it is open, and a client has at most 16 pulls in flight.
 const UNARY_REQUESTS_MAX: usize = 32;
 
-/// Streams of one connection: what is answered counts until it has left, and a client that reads nothing must not have answers without end kept for it.
+/// Maximum HTTP/2 streams per connection. A response counts until it is sent, which bounds the
+/// memory used for a client that never reads.
 const STREAMS_MAX: u32 = 64;
 
-/// Largest request about clocks and rounds: the members of a round, and the shards of a job.
+/// Maximum size of a `Clock` request, which lists a round's contributors and a job's shards.
 const REQUEST_BYTES_MAX: usize = 2 << 20;
 
-/// Connections of gRPC that were accepted and are not served yet; more are refused.
+/// Maximum number of accepted gRPC connections waiting to be served. Further ones are closed.
 const ACCEPTED_MAX: usize = 1024;
 
-/// Runs a parameter server on `listener` until `node`'s token is cancelled.
+/// Runs a parameter server on `listener` until `node`'s token is canceled.
 ///
 /// # Errors
-/// The coordinators cannot be addressed, or refuse this server for good.
+/// Fails if a coordinator address is invalid or the coordinators permanently reject this server.
 pub async fn run(config: Config, listener: TcpListener, node: Node) -> anyhow::Result<()> {
     let address = match &config.common.advertise {
         Some(address) => address.clone(),
         None => {
-            let bound = listener.local_addr().context("read the address that was bound")?;
+            let bound = listener.local_addr().context("read the listen address")?;
             ensure!(
                 !bound.ip().is_unspecified(),
-                "{bound} is every address of this machine, at which nobody else finds it: say with --advertise HOST:PORT where clients and other servers do"
+                "cannot advertise the wildcard address {bound}; set --advertise HOST:PORT to an \
+                 address that clients and other servers can reach"
             );
             bound.to_string()
         }
     };
     let scratch = Scratch::default();
     scratch.check().with_context(|| {
-        let folder = scratch.folder.display();
-        format!("make a temporary file in {folder}, where shards that are saved or loaded may wait (TMPDIR names another folder)")
+        let directory = scratch.dir.display();
+        format!(
+            "create a temporary file in {directory} for checkpoint data (set TMPDIR to use \
+             another directory)"
+        )
     })?;
-    let bound = listener.local_addr().context("read the address that was bound")?;
-    let registering = Registering { address, origin: origin::of(bound) };
+    let bound = listener.local_addr().context("read the listen address")?;
+    let registration = Registration { address, origin: origin::of(bound) };
     let coordinators = Coordinators::new(config.coordinators.clone())?;
     let metrics = ServerMetrics::new(&node.registry);
     let shutdown = node.shutdown.clone();
     let memory = Memory::new(config.memory_limit, config.data_threads())?;
-    let copies = Budget::new(config.copy_bytes_per_s);
-    let threads = DataThreads::start(config.data_threads(), &shutdown, DRAIN_MAX)?;
-    let process = Process { config, coordinators, metrics, memory, copies, threads, shutdown };
+    let transfer_budget = RateLimiter::new(config.transfer_bytes_per_s);
+    let threads = DataThreads::start(config.data_threads(), &shutdown, DRAIN_TIMEOUT)?;
+    let process =
+        Process { config, coordinators, metrics, memory, transfer_budget, threads, shutdown };
     let process = Arc::new(process);
     let (watched, token) = (Arc::clone(&process), node.shutdown.token());
     node.shutdown.spawn("memory", async move {
@@ -105,8 +111,9 @@ pub async fn run(config: Config, listener: TcpListener, node: Node) -> anyhow::R
         ClockServer::new(clock::Service { current: Arc::clone(&current), stop: token.clone() })
             .max_decoding_message_size(REQUEST_BYTES_MAX);
     let (grpc, accepted) = mpsc::channel(ACCEPTED_MAX);
-    let takers = Takers { process: Arc::clone(&process), current: Arc::clone(&current), grpc };
-    node.shutdown.spawn("accept", accept::run(listener, takers));
+    let dispatcher =
+        Dispatcher { process: Arc::clone(&process), current: Arc::clone(&current), grpc };
+    node.shutdown.spawn("accept", accept::run(listener, dispatcher));
     let serving = server_builder()
         .concurrency_limit_per_connection(UNARY_REQUESTS_MAX)
         .max_concurrent_streams(STREAMS_MAX)
@@ -119,11 +126,11 @@ pub async fn run(config: Config, listener: TcpListener, node: Node) -> anyhow::R
             token.clone().cancelled_owned(),
         );
 
-    let living = membership::run(Arc::clone(&process), registering, current);
-    node.shutdown.spawn_critical("membership", living);
+    let membership_task = membership::run(Arc::clone(&process), registration, current);
+    node.shutdown.spawn_critical("membership", membership_task);
     tokio::select! {
         served = serving => served.context("serve"),
-        // Replication streams of other servers end when their owners notice; nothing of theirs is lost.
-        () = async { token.cancelled().await; tokio::time::sleep(DRAIN_MAX).await } => Ok(()),
+        // Do not wait for peers to close their replication streams. They lose no data.
+        () = async { token.cancelled().await; tokio::time::sleep(DRAIN_TIMEOUT).await } => Ok(()),
     }
 }

@@ -1,4 +1,4 @@
-//! The `Shard` service: clients pull and push.
+//! The `Shard` service, through which clients pull and push.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::life::Process;
 use crate::membership::Current;
 use crate::{pull, push};
 
-/// Answers clients.
+/// Implements the `Shard` service.
 #[derive(Clone, Debug)]
 pub(crate) struct Service {
     pub(crate) process: Arc<Process>,
@@ -23,15 +23,16 @@ pub(crate) struct Service {
 
 #[tonic::async_trait]
 impl Shard for Service {
-    type PushStream = Pin<Box<dyn Stream<Item = Result<v1::PushReply, Status>> + Send>>;
+    type PushStream = Pin<Box<dyn Stream<Item = Result<v1::PushResponse, Status>> + Send>>;
 
     async fn pull(
         &self,
         request: Request<v1::PullRequest>,
-    ) -> Result<Response<v1::PullReply>, Status> {
+    ) -> Result<Response<v1::PullResponse>, Status> {
         let _timer = self.process.metrics.pull_seconds.start_timer();
-        let life = self.current.load_full();
-        let reply = pull::answer(life.as_ref(), request.into_inner(), &mut BytesMut::new()).await?;
+        let server = self.current.load_full();
+        let reply =
+            pull::serve(server.as_ref(), request.into_inner(), &mut BytesMut::new()).await?;
         Ok(Response::new(reply))
     }
 
@@ -45,7 +46,10 @@ impl Shard for Service {
     }
 }
 
-/// Whether a request is meant for this incarnation.
-pub(crate) fn meant_for(life: Option<&Arc<crate::life::Life>>, incarnation: u64) -> bool {
-    life.is_some_and(|life| life.me.incarnation == Incarnation(incarnation))
+/// Returns true if a request is addressed to the current incarnation.
+pub(crate) fn is_addressed_to(
+    server: Option<&Arc<crate::life::ServerState>>,
+    incarnation: u64,
+) -> bool {
+    server.is_some_and(|server| server.me.incarnation == Incarnation(incarnation))
 }

@@ -1,10 +1,13 @@
-//! One replica of one shard: the protocol as a state machine (docs/protocol.md 2 to 5).
+//! One replica of one shard: the replication protocol as a state machine (docs/protocol.md 2 to 5).
 //!
-//! It decides and never waits: no clock, no I/O, no async. Every call leaves in [`Effects`] what its owner has to do next.
+//! The state machine never waits and uses no clock, I/O or async. Each call records in [`Effects`]
+//! what its owner must do next.
 //!
-//! Follow a tenure: [`Shard::on_view`] says that this replica is the primary of a new epoch; it [fences](Shard::promotion) the others and
-//! levels with them ([`Role::Promoting`]); then it serves ([`Role::Primary`]): [`Shard::push`] appends a record, the members
-//! [acknowledge](Shard::acked) it, and the push [settles](Shard::settle). A higher epoch from anywhere ends the tenure at once.
+//! A primary epoch starts when [`Shard::on_view`] names this replica as the primary. The replica
+//! [fences](Shard::promotion) the others and reconciles their logs ([`Role::Promoting`]), and then
+//! serves ([`Role::Primary`]): [`Shard::push`] appends a record, the backups
+//! [acknowledge](Shard::acked) it, and the push [settles](Shard::settle). Seeing a higher epoch
+//! from any source ends the primary epoch immediately.
 
 mod clocks;
 mod joining;
@@ -16,207 +19,213 @@ pub(crate) mod tests;
 
 use std::sync::Arc;
 
-use downpour_core::cells::{Refusal, Verdict};
+use downpour_core::cells::{DedupVerdict, Rejection};
 use downpour_core::id::{Epoch, Lsn, ServerRef, ShardId};
 use downpour_core::optimizer::Staleness;
 use downpour_core::planted::{Bug, planted};
 use downpour_core::routing::ShardRoute;
 use downpour_core::view::JobView;
 use downpour_proto::v1::RetryReason;
-use downpour_proto::v1::cut_piece::Piece;
+use downpour_proto::v1::snapshot_chunk::Chunk;
 
 pub use crate::lease::Contact;
-pub use clocks::{Advanced, CLOCK_SHARD, Standing, Told};
-pub use joining::{Copy, Learner, Proposal};
-pub use member::{Member, WaitSet};
-pub use promotion::{Diverged, Fenced, Promotion};
-pub use replication::{Ack, Batch, Check, FetchRefused, Incoming, Room};
+pub use clocks::{AdvanceOutcome, CLOCK_SHARD, ClockReport, ClockStatus};
+pub use joining::{Learner, Proposal, SnapshotTransfer};
+pub use member::{ReplicaProgress, WaitSet};
+pub use promotion::{Diverged, FenceResult, Promotion};
+pub use replication::{Ack, Batch, BatchCapacity, DigestCheck, FetchRejected, IncomingBatch};
 
-use crate::cut::{CutGone, CutId};
+use crate::cut::{SnapshotClosed, SnapshotId};
 use crate::log::Log;
-use crate::record::{Body, Push, Read, Record};
-use crate::state::{Identity, ShardState, WithoutRoom, extends};
+use crate::record::{Body, Push, ReadVersion, Record};
+use crate::state::{RejectedNewKeys, ShardIdentity, ShardState, extends};
 
-/// Of the log that a shard may keep, a part so small is a moment's, and not worth copies.
-const DETACHED_SHARE: usize = 32;
+/// Records are copied out of their requests only once the log exceeds `1 / DETACH_DIVISOR` of its
+/// limit. A smaller log is short-lived and not worth the copying.
+const DETACH_DIVISOR: usize = 32;
 
 /// One replica of one shard.
 ///
-/// It owns the replicated state and the records that not every member is known to have. It promises the numbered rules of
-/// docs/protocol.md 2 to 5. Its price: every push to the shard passes through its owner's lock, so a shard is applied by one thread at a time.
+/// It owns the replicated state and the records that some replica may still lack, and it implements
+/// the numbered rules of docs/protocol.md 2 to 5. Every push to the shard takes the owner's lock,
+/// so only one thread applies pushes to a shard at a time.
 #[derive(Debug)]
 pub struct Shard {
     me: ServerRef,
     id: ShardId,
     log_bytes_max: usize,
     view: Arc<JobView>,
-    /// Highest epoch seen; lower ones are refused for ever.
+    /// The highest epoch seen. Lower epochs are rejected permanently.
     epoch: Epoch,
-    /// Of the in-sync set, within `epoch`.
+    /// Version of the in-sync set within `epoch`.
     set_version: u64,
-    /// Primary of `epoch`, as far as known.
-    leader: Option<ServerRef>,
-    /// Who is to become a member, by the newest route.
-    joining: Option<ServerRef>,
-    /// The member that a move takes from the set now, by the newest route.
+    /// The primary of `epoch`, if known.
+    primary: Option<ServerRef>,
+    /// The server that the newest route names as the learner.
+    route_learner: Option<ServerRef>,
+    /// The replica that a move is removing from the in-sync set, according to the newest route.
     leaving: Option<ServerRef>,
     commit: Lsn,
     state: ShardState,
     log: Log,
     role: Role,
-    /// The next record is to be followed by a digest.
+    /// True if a digest should be computed after the next record.
     check_due: bool,
-    /// The last digest of a primary.
-    check: Option<Check>,
-    /// What is here differs from what a primary had.
-    differs: bool,
-    traffic: Traffic,
+    /// The last digest that a primary computed.
+    check: Option<DigestCheck>,
+    /// True if this replica's state has diverged from a primary's.
+    diverged: bool,
+    write_stats: WriteStats,
     effects: Effects,
 }
 
-/// What was logged here as the primary.
+/// Counters for the records that this replica logged as the primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Traffic {
-    /// Rows and blocks that records name.
+pub struct WriteStats {
+    /// Number of rows and blocks in the records.
     pub rows: u64,
-    /// Of records.
+    /// Total size of the records, in bytes.
     pub bytes: u64,
-    /// Pushes that said what they had read, and how stale they were in all.
+    /// Number of pushes that reported their read version. The following fields sum their staleness.
     pub measured: u64,
-    /// In steps of the furthest worker.
+    /// Total staleness, in steps of the most advanced worker.
     pub stale_clocks: u64,
-    /// In records; what is not known counts as none.
+    /// Total staleness, in records. Unknown staleness counts as 0.
     pub stale_records: u64,
 }
 
-/// What a replica is to its shard.
+/// The role of a replica in its shard.
 #[derive(Debug)]
 pub enum Role {
-    /// Follows the primary of the epoch.
+    /// Follows the primary of the current epoch.
     Backup,
-    /// Follows it too, but is in no set yet.
-    Joining,
-    /// Named primary of the epoch: fences and levels the members, and serves nobody yet.
+    /// Follows the primary, but is not in the in-sync set yet.
+    Learner,
+    /// Named as the primary of the epoch, but still fencing and catching up the replicas. Does not
+    /// serve yet.
     Promoting(WaitSet),
-    /// Serves.
+    /// Serves pulls and pushes.
     Primary(WaitSet),
-    /// No longer a member: its memory is to be freed.
+    /// No longer a replica of the shard. Its memory should be freed.
     Removed,
 }
 
-/// What the owner of a [`Shard`] must do after a call.
+/// The actions that the owner of a [`Shard`] must take after a call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Effects {
-    /// Pushes that wait may settle now.
+    /// Waiting pushes may be able to settle.
     pub settle: bool,
-    /// Members have something to be sent.
+    /// There is data to send to other replicas.
     pub send: bool,
-    /// A promotion began or can go on.
+    /// A promotion has started or can continue.
     pub promote: bool,
     /// The replica was removed.
     pub removed: bool,
-    /// The replica began to serve.
+    /// The replica started serving.
     pub serving: bool,
-    /// Elements that were left as they were because their new values would not be finite.
-    pub not_stored: u64,
-    /// New keys that were refused.
-    pub without_room: Option<WithoutRoom>,
-    /// The shard is to be copied to who is joining.
-    pub copy: bool,
-    /// Who is joining is to be added.
+    /// Number of elements skipped because their new values would not be finite.
+    pub skipped_elements: u64,
+    /// New keys that were rejected for lack of memory.
+    pub rejected_keys: Option<RejectedNewKeys>,
+    /// A snapshot should be sent to the learner.
+    pub send_snapshot: bool,
+    /// Adding the learner to the in-sync set should be proposed.
     pub propose: bool,
-    /// Sessions that wait for others may go on.
+    /// Sessions that are waiting for other workers may be able to proceed.
     pub clocks: bool,
 }
 
-/// Who a request should have gone to.
+/// The epoch and primary to which a request should be sent instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Redirect {
-    /// Highest epoch known here.
+    /// The highest epoch known to this replica.
     pub epoch: Epoch,
-    /// Its primary, if known.
+    /// The primary of that epoch, if known.
     pub primary: Option<ServerRef>,
 }
 
 impl Redirect {
-    /// Nothing is known of the shard here.
+    /// The redirect for a shard that this server knows nothing about.
     pub const UNKNOWN: Redirect = Redirect { epoch: Epoch(0), primary: None };
 }
 
-/// A request that had no effect.
+/// The reason why a request had no effect: a redirect or a retryable error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Declined {
+pub enum NotServed {
     /// This replica is not the primary of the epoch that the request names.
     Redirect(Redirect),
-    /// Later, perhaps.
+    /// The request may succeed later.
     Retry(RetryReason),
 }
 
-/// What a client knew of the shard when it sent a push.
+/// The client's knowledge of the shard at the time it sent a push.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Basis {
-    /// Whose primary it believes to speak to.
+pub struct PushContext {
+    /// The epoch whose primary the client is addressing.
     pub epoch: Epoch,
-    /// The shard's last setting back that its number counts from.
-    pub numbering: Epoch,
-    /// Version of the view that the variables are of.
+    /// The epoch of the shard's last rollback, to which the sequence number is relative.
+    pub rollback_epoch: Epoch,
+    /// Version of the job view that defines the push's variables.
     pub view_version: u64,
-    /// What its gradients were computed with, where it says so.
-    pub read: Option<Read>,
+    /// The shard version that the gradients were computed from, if reported.
+    pub read: Option<ReadVersion>,
 }
 
-/// What became of a push at once.
+/// The immediate outcome of a push.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Pushed {
-    /// It has its place in the log: [`Shard::settle`] says when it is acknowledged.
+pub enum PushOutcome {
+    /// The push is in the log. [`Shard::settle`] reports when it can be acknowledged.
     Logged(Ticket),
-    /// Not consumed.
-    Declined(Declined),
-    /// Not consumed: a push before it is missing, or its number was given before the shard was set back to a checkpoint.
+    /// The push was not served, and its sequence number was not consumed.
+    NotServed(NotServed),
+    /// The sequence number was not consumed: an earlier push is missing, or the number was assigned
+    /// before the shard was rolled back to a checkpoint.
     Gap {
-        /// The number that would be applied.
+        /// The sequence number that the shard expects next.
         expected: u64,
-        /// [`ShardState::numbering`].
-        numbering: Epoch,
+        /// The shard's [`ShardState::rollback_epoch`].
+        rollback_epoch: Epoch,
     },
-    /// Not consumed: the session has ended.
+    /// The session has ended, and the sequence number was not consumed.
     SessionClosed,
 }
 
-/// A push that waits for the members.
+/// A handle for a logged push that is waiting for replication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket {
     epoch: Epoch,
-    /// Position to be committed.
+    /// The LSN that must be committed.
     pub lsn: Lsn,
-    /// It had been applied before.
-    pub repeated: bool,
-    /// Why it changed nothing.
-    pub refusal: Option<Refusal>,
-    /// How stale its gradients were, where that is known.
+    /// True if the push is a duplicate that was applied earlier.
+    pub duplicate: bool,
+    /// The reason why the push was fully or partially rejected, if it was.
+    pub rejection: Option<Rejection>,
+    /// The staleness of the push's gradients, if known.
     pub staleness: Option<Staleness>,
 }
 
-/// Whether a push that was logged may be acknowledged.
+/// The replication status of a logged push.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Settled {
-    /// Not every member has it.
+pub enum CommitStatus {
+    /// Some in-sync replica does not have the push yet.
     Pending,
-    /// Every member has it.
+    /// Every in-sync replica has the push.
     Acknowledged,
-    /// It cannot be said here; the number may be consumed, and a repeat will tell.
-    Declined(Declined),
+    /// This replica cannot determine the outcome. The sequence number may have been consumed; a
+    /// retry will find out.
+    NotServed(NotServed),
 }
 
 impl Shard {
-    /// A replica of a shard that nothing was logged for. [`Shard::on_view`] gives it its role.
+    /// Creates a replica with an empty log. [`Shard::on_view`] assigns its role.
     #[must_use]
     pub fn new(me: ServerRef, id: ShardId, log_bytes_max: usize, view: Arc<JobView>) -> Self {
-        let identity = Identity { shard: id, shards: view.spec.shards, seed: view.spec.seed };
+        let identity = ShardIdentity { shard: id, shards: view.spec.shards, seed: view.spec.seed };
         Self::restored(me, id, log_bytes_max, view, ShardState::new(identity))
     }
 
-    /// A replica with a state that a checkpoint holds. Nobody else has it: the coordinator gave it a route of its own, in a new epoch.
+    /// Creates a replica from a state loaded from a checkpoint. It is the only replica with that
+    /// state, because the coordinator gave it its own route in a new epoch.
     #[must_use]
     pub fn restored(
         me: ServerRef,
@@ -232,8 +241,8 @@ impl Shard {
             view: Arc::clone(&view),
             epoch: Epoch(0),
             set_version: 0,
-            leader: None,
-            joining: None,
+            primary: None,
+            route_learner: None,
             leaving: None,
             commit: state.last(),
             log: Log::starting_after(state.last()),
@@ -241,97 +250,99 @@ impl Shard {
             role: Role::Backup,
             check_due: false,
             check: None,
-            differs: false,
-            traffic: Traffic::default(),
+            diverged: false,
+            write_stats: WriteStats::default(),
             effects: Effects::default(),
         };
         shard.on_view(view);
         shard
     }
 
-    /// Its number.
+    /// Returns the shard ID.
     #[must_use]
     pub fn id(&self) -> ShardId {
         self.id
     }
 
-    /// Highest epoch seen.
+    /// Returns the highest epoch seen.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// Version of the in-sync set, within the epoch.
+    /// Returns the version of the in-sync set within the current epoch.
     #[must_use]
     pub fn set_version(&self) -> u64 {
         self.set_version
     }
 
-    /// What it is.
+    /// Returns the replica's role.
     #[must_use]
     pub fn role(&self) -> &Role {
         &self.role
     }
 
-    /// Every in-sync member has everything up to here.
+    /// Returns the commit LSN, up to which every in-sync replica has all records.
     #[must_use]
     pub fn commit(&self) -> Lsn {
         self.commit
     }
 
-    /// Position of the last record.
+    /// Returns the LSN of the last record.
     #[must_use]
     pub fn last(&self) -> Lsn {
         self.state.last()
     }
 
-    /// The replicated state.
+    /// Returns the replicated state.
     #[must_use]
     pub fn state(&self) -> &ShardState {
         &self.state
     }
 
-    /// Records kept for the members, and the bytes of all that are kept.
+    /// Returns the number of records retained for in-sync replicas, and the bytes of all retained
+    /// records including the learner's.
     #[must_use]
     pub fn log_size(&self) -> (usize, usize) {
         let learner = self.learner().map_or(0, |learner| learner.log.bytes());
         (self.log.len(), self.log.bytes() + learner)
     }
 
-    /// What was logged here so far.
+    /// Returns the counters for the records logged so far.
     #[must_use]
-    pub fn traffic(&self) -> Traffic {
-        self.traffic
+    pub fn write_stats(&self) -> WriteStats {
+        self.write_stats
     }
 
-    /// The other members of the wait-set, for who promotes or serves.
+    /// Returns the wait set, if this replica is promoting or serving.
     #[must_use]
     pub fn wait_set(&self) -> Option<&WaitSet> {
         match &self.role {
             Role::Promoting(set) | Role::Primary(set) => Some(set),
-            Role::Backup | Role::Joining | Role::Removed => None,
+            Role::Backup | Role::Learner | Role::Removed => None,
         }
     }
 
-    /// The members of the wait-set and how far they are.
-    pub fn members(&self) -> impl Iterator<Item = (ServerRef, &Member)> {
-        self.wait_set().into_iter().flat_map(WaitSet::members)
+    /// Iterates over the replicas in the wait set and their progress.
+    pub fn replicas(&self) -> impl Iterator<Item = (ServerRef, &ReplicaProgress)> {
+        self.wait_set().into_iter().flat_map(WaitSet::replicas)
     }
 
-    /// The member that a committed move takes from the set now. Whoever serves has it removed: then the one that the copy moved to serves, and nobody stops waiting for
-    /// the old one before the removal was read back.
+    /// Returns the replica that a committed move is removing from the in-sync set. Only a serving
+    /// primary requests the removal. This ensures that the move's target is serving by then, and
+    /// that the old replica is waited for until its removal is read back.
     #[must_use]
     pub fn retiring(&self) -> Option<ServerRef> {
         let Role::Primary(set) = &self.role else { return None };
-        self.leaving.filter(|leaving| set.members().any(|(member, _)| member == *leaving))
+        self.leaving.filter(|leaving| set.replicas().any(|(replica, _)| replica == *leaving))
     }
 
-    /// What the calls so far ask of the owner. Forgets it.
+    /// Returns and clears the effects of the calls so far.
     pub fn take_effects(&mut self) -> Effects {
         std::mem::take(&mut self.effects)
     }
 
-    /// The coordinator's newest view of the job: routes, variables, closed sessions.
+    /// Applies the coordinator's newest view of the job: its routes, variables and closed sessions.
     pub fn on_view(&mut self, view: Arc<JobView>) {
         let route = view.route(self.id).cloned();
         self.view = view;
@@ -342,263 +353,299 @@ impl Shard {
         self.log_view();
     }
 
-    /// The shard's committed route, from the watch or read back after a change. A stale one is ignored, and so is one that would begin a tenure here before the view says with
-    /// what: the shard may have been set back to a checkpoint.
+    /// Applies the shard's committed route, received from the watch or read back after a change.
+    ///
+    /// Stale routes are ignored. So is a route that would start a primary epoch here before the
+    /// view describes that epoch, because the shard may have been rolled back to a checkpoint.
     pub fn on_route(&mut self, route: &ShardRoute) {
         let known = (self.epoch, self.set_version);
         if matches!(self.role, Role::Removed) || (route.epoch, route.set_version) < known {
             return;
         }
-        let member = route.in_sync.contains(&self.me);
-        let waits = matches!(self.role, Role::Joining) && route.joining == Some(self.me);
-        if !member && !waits {
-            // What is dropped is not to come back by a copy from an older epoch.
-            (self.epoch, self.leader) = (route.epoch, route.primary);
+        let replica = route.in_sync.contains(&self.me);
+        let is_learner = matches!(self.role, Role::Learner) && route.learner == Some(self.me);
+        if !replica && !is_learner {
+            // Record the epoch so that a snapshot from an older epoch cannot bring the dropped
+            // state back.
+            (self.epoch, self.primary) = (route.epoch, route.primary);
             return self.remove();
         }
-        // Whether an epoch begins with what is here is in the view, and a route that was read back may be newer.
+        // Only the view says whether an epoch starts from the local state, and a route that was
+        // read back may be newer than the view.
         let seen = self.view.route(self.id).is_some_and(|seen| seen.epoch >= route.epoch);
         if route.primary == Some(self.me) && route.epoch > self.epoch && !seen {
             return;
         }
-        let tenure_goes_on = route.epoch == self.epoch;
-        // What is here is not what the epoch begins with. Only a replica that was just loaded has seen no epoch yet.
-        let begins_again = self.view.orders.set_back_in(self.id) == Some(route.epoch);
-        // It may have heard of the epoch, and stepped down, before it heard with what it begins.
-        let served_on = tenure_goes_on && self.wait_set().is_some();
-        if begins_again && !served_on && self.epoch != Epoch(0) && route.primary == Some(self.me) {
-            // What is loaded then is of this epoch: only what was before is never to come back.
+        let same_epoch = route.epoch == self.epoch;
+        // After a rollback, the epoch does not start from the local state, unless that state was
+        // just loaded. Only a newly loaded replica has seen no epoch yet.
+        let starts_with_rollback = self.view.requests.rollback_epoch(self.id) == Some(route.epoch);
+        // The replica may have seen the epoch and stepped down before learning that it starts with
+        // a rollback.
+        let already_primary = same_epoch && self.wait_set().is_some();
+        if starts_with_rollback
+            && !already_primary
+            && self.epoch != Epoch(0)
+            && route.primary == Some(self.me)
+        {
+            // The state loaded next belongs to this epoch, so fence off only the earlier epochs.
             self.epoch = self.epoch.min(Epoch(route.epoch.0 - 1));
             return self.remove();
         }
         (self.epoch, self.set_version) = (route.epoch, route.set_version);
-        (self.leader, self.joining) = (route.primary, route.joining);
+        (self.primary, self.route_learner) = (route.primary, route.learner);
         self.leaving = route.leaving(self.view.spec.replicas);
-        if waits {
+        if is_learner {
             return;
         }
         let me = self.me;
         if route.primary != Some(me) {
             self.step_down();
             self.role = Role::Backup;
-        } else if tenure_goes_on && let Some(set) = self.wait_set_mut() {
+        } else if same_epoch && let Some(set) = self.wait_set_mut() {
             if let Some(learner) = set.replace(route, known.1, me) {
-                self.state.close_cut(learner.cut());
+                self.state.close_snapshot(learner.snapshot());
             }
         } else {
             self.step_down();
             self.role = Role::Promoting(WaitSet::new(route.others(me)));
         }
         self.progress();
-        self.want_copy();
+        self.request_transfer();
     }
 
-    /// The members are to compare what they have with what is here, after the next record.
-    pub fn check_soon(&mut self) {
+    /// Requests that the replicas compare their state with this one after the next record.
+    pub fn request_check(&mut self) {
         self.check_due = true;
     }
 
-    /// The shard is no longer here: its job was deleted, or this replica left the set.
+    /// Removes the replica, because its job was deleted or it left the in-sync set.
     pub fn remove(&mut self) {
         self.step_down();
         self.role = Role::Removed;
         self.effects.removed = true;
     }
 
-    /// What a removed replica held, to be freed where that disturbs nobody.
+    /// Takes the state and log of a removed replica, so that the caller can free them off the hot
+    /// path.
     pub fn take_memory(&mut self) -> impl Send + 'static + use<> {
         let empty = ShardState::new(self.state.identity());
         (std::mem::replace(&mut self.state, empty), std::mem::take(&mut self.log))
     }
 
-    /// A push, in the order of its stream. `contact`: as it is now. `room`: bytes that new rows may take.
-    pub fn push(&mut self, basis: Basis, push: Push, contact: Contact, room: u64) -> Pushed {
-        let Basis { epoch, view_version, .. } = basis;
+    /// Handles a push. Pushes must be passed in stream order. `contact` is the current state of
+    /// contact with the coordinators, and `headroom` is the number of bytes that new rows may use.
+    pub fn push(
+        &mut self,
+        context: PushContext,
+        push: Push,
+        contact: Contact,
+        headroom: u64,
+    ) -> PushOutcome {
+        let PushContext { epoch, view_version, .. } = context;
         self.state.prefetch(push.updates.iter().map(|update| update.variable));
-        if let Err(declined) = self.serving(epoch, contact) {
-            return Pushed::Declined(declined);
+        if let Err(not_served) = self.serving(epoch, contact) {
+            return PushOutcome::NotServed(not_served);
         }
         if view_version > self.view.version {
-            return Pushed::Declined(Declined::Retry(RetryReason::NotReady));
+            return PushOutcome::NotServed(NotServed::Retry(RetryReason::NotReady));
         }
-        let numbering = self.state.numbering();
-        let verdict = match self.state.cells().check(push.session, push.sequence) {
-            // A late copy of what was sent before the shard was set back may have the very number that is next.
-            Verdict::Apply | Verdict::Repeat { .. } | Verdict::Gap { .. }
-                if basis.numbering != numbering =>
+        let rollback_epoch = self.state.rollback_epoch();
+        let verdict = match self.state.dedup_table().check(push.session, push.sequence) {
+            // A delayed duplicate of a push sent before a rollback may carry exactly the next
+            // sequence number.
+            DedupVerdict::Apply | DedupVerdict::Duplicate { .. } | DedupVerdict::Gap { .. }
+                if context.rollback_epoch != rollback_epoch =>
             {
-                Verdict::Gap { expected: self.state.cells().next(push.session) }
+                DedupVerdict::Gap { expected: self.state.dedup_table().next(push.session) }
             }
             verdict => verdict,
         };
         match verdict {
-            Verdict::Apply => {}
-            Verdict::Repeat { lsn, refusal } => {
-                let (repeated, staleness) = (true, None);
-                return Pushed::Logged(Ticket { epoch, lsn, repeated, refusal, staleness });
+            DedupVerdict::Apply => {}
+            DedupVerdict::Duplicate { lsn, rejection } => {
+                let (duplicate, staleness) = (true, None);
+                return PushOutcome::Logged(Ticket { epoch, lsn, duplicate, rejection, staleness });
             }
-            Verdict::Gap { expected } => return Pushed::Gap { expected, numbering },
-            Verdict::Closed => return Pushed::SessionClosed,
+            DedupVerdict::Gap { expected } => return PushOutcome::Gap { expected, rollback_epoch },
+            DedupVerdict::Closed => return PushOutcome::SessionClosed,
         }
-        if self.too_few() {
-            return Pushed::Declined(Declined::Retry(RetryReason::TooFewInSync));
+        if self.too_few_in_sync() {
+            return PushOutcome::NotServed(NotServed::Retry(RetryReason::TooFewInSync));
         }
-        if !self.state.cells().has_room(push.session) {
-            return Pushed::Declined(Declined::Retry(RetryReason::Overloaded));
+        if !self.state.dedup_table().has_capacity(push.session) {
+            return PushOutcome::NotServed(NotServed::Retry(RetryReason::Overloaded));
         }
-        if self.state.cut_bytes() >= self.log_bytes_max {
-            return Pushed::Declined(Declined::Retry(RetryReason::Overloaded));
+        if self.state.snapshot_saved_bytes() >= self.log_bytes_max {
+            return PushOutcome::NotServed(NotServed::Retry(RetryReason::Overloaded));
         }
         if self.log.bytes() >= self.log_bytes_max {
-            return Pushed::Declined(Declined::Retry(RetryReason::Overloaded));
+            return PushOutcome::NotServed(NotServed::Retry(RetryReason::Overloaded));
         }
-        let staleness = basis.read.map(|read| self.state.staleness(read));
-        let (push, without_room) = self.state.resolve(push, staleness.unwrap_or_default(), room);
-        self.effects.without_room = without_room;
-        let refusal = push.refusal;
+        let staleness = context.read.map(|read| self.state.staleness(read));
+        let (push, rejected_keys) =
+            self.state.resolve(push, staleness.unwrap_or_default(), headroom);
+        self.effects.rejected_keys = rejected_keys;
+        let rejection = push.rejection;
         if let Some(Staleness { clocks, records }) = staleness {
-            let traffic = &mut self.traffic;
-            traffic.measured += 1;
-            traffic.stale_clocks = traffic.stale_clocks.saturating_add(clocks);
-            traffic.stale_records += records.unwrap_or_default();
+            let write_stats = &mut self.write_stats;
+            write_stats.measured += 1;
+            write_stats.stale_clocks = write_stats.stale_clocks.saturating_add(clocks);
+            write_stats.stale_records += records.unwrap_or_default();
         }
         let lsn = self.append(Body::Push(push));
-        Pushed::Logged(Ticket { epoch, lsn, repeated: false, refusal, staleness })
+        PushOutcome::Logged(Ticket { epoch, lsn, duplicate: false, rejection, staleness })
     }
 
-    /// Whether a push that was logged may be acknowledged now. `contact`: as it is now.
+    /// Checks whether a logged push can be acknowledged now. `contact` is the current state of
+    /// contact with the coordinators.
     #[must_use]
-    pub fn settle(&self, ticket: &Ticket, contact: Contact) -> Settled {
+    pub fn settle(&self, ticket: &Ticket, contact: Contact) -> CommitStatus {
         match self.serving(ticket.epoch, contact) {
-            Err(declined) => Settled::Declined(declined),
-            // Members may have left since it was logged: fewer hold it than were asked for.
-            Ok(_) if self.too_few() => {
-                Settled::Declined(Declined::Retry(RetryReason::TooFewInSync))
+            Err(not_served) => CommitStatus::NotServed(not_served),
+            // Replicas may have left since the push was logged, leaving fewer than the job
+            // requires.
+            Ok(_) if self.too_few_in_sync() => {
+                CommitStatus::NotServed(NotServed::Retry(RetryReason::TooFewInSync))
             }
-            Ok(_) if self.commit >= ticket.lsn => Settled::Acknowledged,
-            Ok(_) if planted(Bug::AckBeforeBackup) => Settled::Acknowledged,
-            Ok(_) if planted(Bug::RepeatBeforeCommit) && ticket.repeated => Settled::Acknowledged,
-            Ok(_) => Settled::Pending,
+            Ok(_) if self.commit >= ticket.lsn => CommitStatus::Acknowledged,
+            Ok(_) if planted(Bug::AckBeforeBackup) => CommitStatus::Acknowledged,
+            Ok(_) if planted(Bug::RepeatBeforeCommit) && ticket.duplicate => {
+                CommitStatus::Acknowledged
+            }
+            Ok(_) => CommitStatus::Pending,
         }
     }
 
-    /// The state, for a pull that names `epoch`.
+    /// Returns the state for a pull addressed to `epoch`.
     ///
     /// # Errors
-    /// This replica does not serve that epoch, is alone without a lease, or isolated.
-    pub fn read(&self, epoch: Epoch, contact: Contact) -> Result<&ShardState, Declined> {
+    /// Fails if this replica does not serve that epoch, is the only replica and has no lease, or is
+    /// isolated.
+    pub fn read(&self, epoch: Epoch, contact: Contact) -> Result<&ShardState, NotServed> {
         self.serving(epoch, contact).map(|_| &self.state)
     }
 
-    /// Opens an exact cut at the last record: all of the shard, or what is newer than a position. Only who serves can.
-    pub fn open_cut(&mut self, newer_than: Lsn) -> Option<CutId> {
-        // An increment on top of another history would be one on top of nothing.
+    /// Opens a snapshot at the last record, covering everything newer than `newer_than` (the entire
+    /// shard for [`Lsn::ZERO`]). Returns `None` unless this replica is serving.
+    pub fn open_snapshot(&mut self, newer_than: Lsn) -> Option<SnapshotId> {
+        // An incremental snapshot needs a base in this history. Otherwise, take a full one.
         let known = self.state.lineage().contains(newer_than);
         let newer_than = if known { newer_than } else { Lsn::ZERO };
-        matches!(self.role, Role::Primary(_)).then(|| self.state.open_cut(newer_than))
+        matches!(self.role, Role::Primary(_)).then(|| self.state.open_snapshot(newer_than))
     }
 
-    /// The next piece of a cut, of about `bytes_max`; at the end always the end.
+    /// Returns the next chunk of a snapshot, of about `bytes_max` bytes. Once the snapshot is
+    /// exhausted, always returns the end chunk.
     ///
     /// # Errors
-    /// The cut was closed, or the shard is no longer served here.
-    pub fn read_cut(&mut self, id: CutId, bytes_max: usize) -> Result<Piece, CutGone> {
-        self.state.read_cut(id, bytes_max)
+    /// Fails if the snapshot was closed or the shard is no longer served here.
+    pub fn read_snapshot(
+        &mut self,
+        id: SnapshotId,
+        bytes_max: usize,
+    ) -> Result<Chunk, SnapshotClosed> {
+        self.state.read_snapshot(id, bytes_max)
     }
 
-    /// What writers had to save for cuts takes half of what it may: pushes will have to wait unless it is read faster.
+    /// Returns true if the data saved for snapshots has reached half its limit. Pushes will stall
+    /// unless the snapshots are read faster.
     #[must_use]
-    pub fn cuts_press(&self) -> bool {
-        self.state.cut_bytes() >= self.log_bytes_max / 2
+    pub fn snapshot_backlog_high(&self) -> bool {
+        self.state.snapshot_saved_bytes() >= self.log_bytes_max / 2
     }
 
-    /// Nobody reads a cut any more.
-    pub fn close_cut(&mut self, id: CutId) {
-        self.state.close_cut(id);
+    /// Closes a snapshot that is no longer being read.
+    pub fn close_snapshot(&mut self, id: SnapshotId) {
+        self.state.close_snapshot(id);
     }
 
-    /// The members that a request of `epoch` waits for, if this replica serves it.
-    fn serving(&self, epoch: Epoch, contact: Contact) -> Result<&WaitSet, Declined> {
+    /// Returns the wait set for a request addressed to `epoch`, if this replica serves that epoch.
+    fn serving(&self, epoch: Epoch, contact: Contact) -> Result<&WaitSet, NotServed> {
         if epoch > self.epoch {
-            return Err(Declined::Retry(RetryReason::NotReady));
+            return Err(NotServed::Retry(RetryReason::NotReady));
         }
         match &self.role {
             _ if epoch < self.epoch => Err(self.redirect()),
-            Role::Backup | Role::Joining | Role::Removed => Err(self.redirect()),
-            Role::Promoting(_) => Err(Declined::Retry(RetryReason::NotReady)),
+            Role::Backup | Role::Learner | Role::Removed => Err(self.redirect()),
+            Role::Promoting(_) => Err(NotServed::Retry(RetryReason::NotReady)),
             Role::Primary(set) if !may_acknowledge(contact, set.is_empty()) => {
-                Err(Declined::Retry(RetryReason::NoLease))
+                Err(NotServed::Retry(RetryReason::NoLease))
             }
             Role::Primary(set) => Ok(set),
         }
     }
 
-    /// Fewer members than the job wants to have each push, the primary included.
-    fn too_few(&self) -> bool {
-        let members = self.wait_set().map_or(0, WaitSet::len) + 1;
-        members < self.view.spec.min_in_sync as usize && !planted(Bug::IgnoreMinInSync)
+    /// Returns true if the in-sync set, including the primary, is smaller than the job's
+    /// `min_in_sync`.
+    fn too_few_in_sync(&self) -> bool {
+        let replicas = self.wait_set().map_or(0, WaitSet::len) + 1;
+        replicas < self.view.spec.min_in_sync as usize && !planted(Bug::IgnoreMinInSync)
     }
 
-    fn redirect(&self) -> Declined {
-        Declined::Redirect(Redirect { epoch: self.epoch, primary: self.leader })
+    fn redirect(&self) -> NotServed {
+        NotServed::Redirect(Redirect { epoch: self.epoch, primary: self.primary })
     }
 
     fn wait_set_mut(&mut self) -> Option<&mut WaitSet> {
         match &mut self.role {
             Role::Promoting(set) | Role::Primary(set) => Some(set),
-            Role::Backup | Role::Joining | Role::Removed => None,
+            Role::Backup | Role::Learner | Role::Removed => None,
         }
     }
 
-    /// A higher epoch was seen: lower ones are refused from here on. One that no coordinator can have minted is nonsense, and believed by nobody.
-    fn adopt(&mut self, epoch: Epoch, leader: Option<ServerRef>) {
+    /// Adopts a higher epoch and rejects lower ones from then on. Ignores epochs that are too large
+    /// for any coordinator to have issued.
+    fn adopt(&mut self, epoch: Epoch, primary: Option<ServerRef>) {
         if epoch > self.epoch && epoch <= Lsn::EPOCH_MAX {
-            (self.epoch, self.set_version, self.leader) = (epoch, 0, leader);
+            (self.epoch, self.set_version, self.primary) = (epoch, 0, primary);
             self.step_down();
         }
     }
 
     fn step_down(&mut self) {
         if self.wait_set().is_some() {
-            self.state.close_cuts();
+            self.state.close_snapshots();
             self.role = Role::Backup;
             self.effects.settle = true;
             self.effects.clocks = true;
         }
     }
 
-    /// Appends a record as the primary, applies it, and returns its position.
+    /// Appends and applies a record as the primary, and returns its LSN.
     fn append(&mut self, body: Body) -> Lsn {
         let previous = self.last();
         let record = Arc::new(Record { lsn: previous.next_in(self.epoch), previous, body });
-        let floor = self.state.board().floor();
-        let applied = self.state.apply_own(&record).expect("a primary applies what it resolved");
-        self.effects.not_stored += applied.not_stored;
+        let min_clock = self.state.clock_table().min_clock();
+        let applied = self.state.apply_own(&record).expect("a primary can apply its own records");
+        self.effects.skipped_elements += applied.skipped_elements;
         let lsn = record.lsn;
         if std::mem::take(&mut self.check_due) && self.peers().next().is_some() {
-            self.check = Some(Check { lsn, digest: self.state.sample_digest() });
+            self.check = Some(DigestCheck { lsn, digest: self.state.sample_digest() });
         }
-        self.traffic.rows += record.rows();
-        self.traffic.bytes += record.bytes() as u64;
+        self.write_stats.rows += record.rows();
+        self.write_stats.bytes += record.bytes() as u64;
         self.effects.clocks |= match record.body {
             Body::Push(_) | Body::Define(_) => false,
-            // Nobody goes on only because another one has finished a step, unless it was the slowest.
-            Body::Tick(..) => self.state.board().floor() > floor,
+            // A clock update unblocks other workers only if it raises the minimum clock.
+            Body::ClockUpdate(..) => self.state.clock_table().min_clock() > min_clock,
             _ => true,
         };
-        // While a member lags, what is kept for it is not to hold the messages that brought it, with the parts of all other shards.
-        self.log.push(match self.log.bytes() > self.log_bytes_max / DETACHED_SHARE {
+        // While a replica lags, retained records must not pin their requests, which also hold the
+        // parts for all other shards.
+        self.log.push(match self.log.bytes() > self.log_bytes_max / DETACH_DIVISOR {
             true => Arc::new(record.detached()),
             false => Arc::clone(&record),
         });
-        // It may give a copy up, and then nothing needs the record any more.
+        // This may drop the learner, after which the record may no longer be needed.
         self.log_for_learner(&record);
         self.effects.send = true;
         self.progress();
         lsn
     }
 
-    /// Restores what follows from the members' positions: the commit LSN, the end of a promotion, the kept log.
+    /// Updates everything derived from the replicas' progress: the commit LSN, the retained log and
+    /// the completion of a promotion.
     fn progress(&mut self) {
         let last = self.last();
         let Some(set) = self.wait_set() else { return };
@@ -610,38 +657,40 @@ impl Shard {
             self.effects.settle = true;
         }
         if let Role::Promoting(set) = &mut self.role {
-            if planted(Bug::SkipFenceAndLevel) && !set.level_at(last) {
-                set.assume_level_at(last);
+            if planted(Bug::SkipFenceAndCatchUp) && !set.all_caught_up(last) {
+                set.assume_caught_up(last);
             }
-            if !set.level_at(last) {
+            if !set.all_caught_up(last) {
                 self.effects.promote = true;
                 self.effects.send = true;
                 return;
             }
             self.role = Role::Primary(std::mem::take(set));
             self.effects.serving = true;
-            self.want_copy();
+            self.request_transfer();
             self.log_view();
         }
         self.learner_progress();
     }
 
-    /// Logs what the view has and the log has not: variables, and sessions that ended. So records are closed and backups need no configuration.
+    /// Logs the variables and closed sessions that are in the view but not yet in the log. This
+    /// keeps records self-contained, so backups need no configuration.
     fn log_view(&mut self) {
         let view = Arc::clone(&self.view);
-        // Before anything else of its epoch: it is how members that follow and clients hear of it.
+        // The rollback record must be the first of its epoch, because followers and clients learn
+        // of the rollback from it.
         if let Role::Primary(_) = self.role
-            && view.orders.set_back_in(self.id) == Some(self.epoch)
-            && self.state.numbering() != self.epoch
+            && view.requests.rollback_epoch(self.id) == Some(self.epoch)
+            && self.state.rollback_epoch() != self.epoch
         {
             self.append(Body::RolledBack);
         }
         while let Role::Primary(_) = self.role
-            && let Some(variable) = view.variables.get(self.state.defined() as usize)
+            && let Some(variable) = view.variables.get(self.state.variable_count() as usize)
         {
             self.append(Body::Define(variable.clone()));
         }
-        let closed = self.state.cells().closed();
+        let closed = self.state.dedup_table().closed();
         if let Role::Primary(_) = self.role
             && view.sessions != *closed
             && extends(&view.sessions, closed)
@@ -652,7 +701,9 @@ impl Shard {
     }
 }
 
-/// Whether a member may acknowledge anything now. Without a lease only what others hold too; isolated nothing, for it may be set back elsewhere by now.
+/// Returns true if a primary may acknowledge anything now. Without a lease, it may acknowledge only
+/// what other replicas also have. When isolated, it may acknowledge nothing, because the shard may
+/// have been rolled back elsewhere.
 fn may_acknowledge(contact: Contact, alone: bool) -> bool {
     match contact {
         Contact::Leased => true,

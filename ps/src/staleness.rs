@@ -1,20 +1,20 @@
-//! How stale pushes are, as histograms by job: observed once for each part, never for rows.
+//! Per-job histograms of push staleness, observed once per part rather than per row.
 
 use downpour_core::optimizer::Staleness;
 use downpour_node::metrics::Histogram;
 
 use crate::metrics::ServerMetrics;
 
-/// Upper bounds of buckets, in steps of the furthest worker.
+/// Bucket upper bounds, in steps of the fastest worker.
 pub(crate) const CLOCKS: &[f64] =
     &[0.0, 1.0, 2.0, 3.0, 4.0, 6.0, 8.0, 12.0, 16.0, 24.0, 32.0, 64.0, 128.0, 256.0, 1024.0];
-/// The same in records.
+/// Bucket upper bounds, in log records.
 pub(crate) const RECORDS: &[f64] = &[
     0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 4096.0, 16_384.0,
     65_536.0,
 ];
 
-/// The histograms of one job.
+/// The staleness histograms of one job.
 #[derive(Debug)]
 pub(crate) struct StalenessMetrics {
     clocks: Histogram,
@@ -36,9 +36,9 @@ impl StalenessMetrics {
         }
     }
 
-    /// The job is gone.
+    /// Removes the histograms of a deleted job.
     pub(crate) fn forget(metrics: &ServerMetrics, name: &str) {
-        // Fails where nothing was observed.
+        // Removal fails if nothing was ever observed, which is fine.
         _ = metrics.stale_clocks.remove_label_values(&[name]);
         _ = metrics.stale_records.remove_label_values(&[name]);
     }

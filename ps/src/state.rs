@@ -1,6 +1,7 @@
-//! What is replicated of a shard: the same at one LSN on every member, byte for byte.
+//! The replicated state of a shard, which is byte-identical on every replica at the same LSN.
 //!
-//! A primary [resolves](ShardState::resolve) a push into a closed record; primary and backups alike [apply](ShardState::apply) it.
+//! The primary [resolves](ShardState::resolve) a push into a self-contained record, and both the
+//! primary and the backups [apply](ShardState::apply) it.
 
 mod resolve;
 mod rounds;
@@ -11,9 +12,9 @@ use std::ops::Range;
 
 use bytes::BytesMut;
 use downpour_core::cells::{
-    CannotRestore, Cell, ClosedSessions, RefusalReason, SessionCells, Verdict,
+    ClosedSessions, DedupRestoreError, DedupTable, DedupVerdict, RejectionReason, SessionState,
 };
-use downpour_core::clocks::{Board, Round};
+use downpour_core::clocks::{ClockTable, Round};
 use downpour_core::id::{Epoch, Lsn, SessionId, ShardId, VariableId};
 use downpour_core::lineage::Lineage;
 use downpour_core::mix::{mix64, salt};
@@ -22,28 +23,30 @@ use downpour_core::row_format::{RowFormat, all_finite_bf16};
 use downpour_core::spec::{Shape, Variable};
 use downpour_core::tensor_bytes::{FLOAT_BYTES, all_finite};
 use downpour_proto::tensor::{KEY_BYTES, Keys, put_narrowed, widened};
-use downpour_proto::v1::cut_piece::Piece;
+use downpour_proto::v1::snapshot_chunk::Chunk;
 use downpour_proto::{Invalid, v1};
 use thiserror::Error;
 
-use crate::cut::{self, CutGone, CutId, Cuts, SmallState, known, rows_piece};
-use crate::dense::{Dense, Place};
+use crate::cut::{
+    self, MetadataSource, SnapshotClosed, SnapshotId, Snapshots, check_in_history, rows_chunk,
+};
+use crate::dense::{Dense, Partition};
 use crate::record::{Body, Change, Push, Record, Update};
 use crate::rounds::Contributions;
 use crate::shard::CLOCK_SHARD;
-use crate::table::{self, Access, Guesses, Table, TableRules};
+use crate::table::{self, Access, RowHints, Table, TableConfig};
 
-/// Rows of all tables that a sample has, about.
+/// Approximate number of rows, across all tables, in a sampled digest.
 const SAMPLED_ROWS: u64 = 4096;
-/// Floats of a dense variable that a sample has, about.
+/// Approximate number of floats per dense variable in a sampled digest.
 const SAMPLED_FLOATS: usize = 1 << 15;
 
-/// Which shard of which job this is: what never changes and is not in the log.
+/// The immutable properties of a shard, which are not stored in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Identity {
-    /// Its number.
+pub struct ShardIdentity {
+    /// The shard ID.
     pub shard: ShardId,
-    /// Shards of the job.
+    /// Number of shards in the job.
     pub shards: u32,
     /// Seed of the job's initial values.
     pub seed: u64,
@@ -52,29 +55,30 @@ pub struct Identity {
 /// The replicated state of one shard.
 #[derive(Debug)]
 pub struct ShardState {
-    identity: Identity,
-    /// Variable `id` is at `id - 1`.
+    identity: ShardIdentity,
+    /// The variables, with variable `id` at index `id - 1`.
     variables: Vec<VariableState>,
-    cells: SessionCells,
+    dedup_table: DedupTable,
     lineage: Lineage,
-    /// The highest clock of any push that was applied: what learning rates go by.
+    /// The highest clock of any applied push, which drives learning rate schedules.
     clock: u64,
-    /// When the shard was last set back to a checkpoint: the sequence numbers that sessions gave before that are void.
-    numbering: Epoch,
-    /// Clocks, rounds and modes, on shard 0; on the others the last round.
-    board: Board,
-    /// To the round that is open.
+    /// The epoch of the shard's last rollback to a checkpoint. Sequence numbers assigned before it
+    /// are invalid.
+    rollback_epoch: Epoch,
+    /// The clocks, rounds and modes on shard 0. Other shards store only the last round.
+    clock_table: ClockTable,
+    /// The contributions to the open round.
     contributions: Contributions,
-    /// See [`ShardState::promised`].
-    promised: u64,
-    cuts: Cuts,
+    /// See [`ShardState::reserved_bytes`].
+    reserved_bytes: u64,
+    snapshots: Snapshots,
 }
 
 #[derive(Debug)]
 struct VariableState {
     variable: Variable,
-    place: Place,
-    /// Updates so far.
+    partition: Partition,
+    /// Number of updates applied so far.
     steps: u64,
     parameters: Parameters,
 }
@@ -85,118 +89,122 @@ enum Parameters {
     Dense(Dense),
 }
 
-/// What applying a record did, for the metrics.
+/// Statistics from applying a record, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Applied {
-    /// Elements left as they were because they would not be finite.
-    pub not_stored: u64,
+pub struct ApplyStats {
+    /// Number of elements skipped because they would not be finite.
+    pub skipped_elements: u64,
 }
 
-/// New keys of a push that found no room.
+/// The new keys of a push that were rejected for lack of memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WithoutRoom {
-    /// How many.
+pub struct RejectedNewKeys {
+    /// Number of rejected keys.
     pub keys: u64,
-    /// The first of them, with its table.
+    /// The table and key of the first rejected key.
     pub first: (VariableId, u64),
 }
 
-/// A record that does not belong here. Nothing was changed; a backup that meets one cannot follow its primary any more.
+/// The error returned when a record cannot be applied. The state is unchanged, and a backup that
+/// gets this error can no longer follow its primary.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-pub enum CannotApply {
-    /// It does not follow the last one.
-    #[error("record {record} follows {previous}, but the last record here is {last}")]
+pub enum ApplyError {
+    /// The record does not follow the last applied one.
+    #[error("record {record} follows {previous}, but this replica's last record is {last}")]
     OutOfOrder {
-        /// The record.
+        /// The record's LSN.
         record: Lsn,
-        /// What it follows.
+        /// The LSN that the record follows.
         previous: Lsn,
-        /// What is here.
+        /// This replica's last LSN.
         last: Lsn,
     },
-    /// The sequence number is not the session's next.
-    #[error("record {0} has a sequence number that is not its session's next")]
+    /// The record's sequence number is not the next one for its session.
+    #[error("record {0} does not have its session's next sequence number")]
     Sequence(Lsn),
-    /// It was applied, and then the values here were not those of the primary.
-    #[error("at {0} the values here differ from the primary's")]
-    Differs(Lsn),
-    /// The update does not fit its variable.
-    #[error("record {0} does not fit the variables that are defined here")]
-    Fit(Lsn),
+    /// The record was applied, but the resulting digest does not match the primary's.
+    #[error("this replica diverged from the primary at record {0}")]
+    Diverged(Lsn),
+    /// The record does not match the shard's variables or state.
+    #[error("record {0} does not match this replica's variables or state")]
+    Mismatch(Lsn),
 }
 
-/// Why a pull cannot be answered.
+/// The reason why a pull cannot be served.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-pub enum CannotPull {
-    /// The variable was not defined yet.
-    #[error("variable {0} is not defined here")]
+pub enum PullError {
+    /// The variable has not been defined yet.
+    #[error("variable {0} is not defined on this shard")]
     Unknown(VariableId),
-    /// Rows of a dense variable, blocks of a table, or a key of another shard.
-    #[error("variable {0} is of the other kind, or a key belongs to another shard")]
-    Misfit(VariableId),
+    /// The pull requests rows of a dense variable, blocks of a table, or a key of another shard.
+    #[error(
+        "variable {0} is of the wrong kind (table or dense) for this pull, or a key belongs to \
+         another shard"
+    )]
+    Mismatch(VariableId),
 }
 
 impl ShardState {
-    /// Of a shard that nothing was ever logged for.
+    /// Creates the state of a shard with an empty log.
     #[must_use]
-    pub fn new(identity: Identity) -> Self {
+    pub fn new(identity: ShardIdentity) -> Self {
         ShardState {
             identity,
             variables: Vec::new(),
-            cells: SessionCells::default(),
+            dedup_table: DedupTable::default(),
             lineage: Lineage::default(),
             clock: 0,
-            numbering: Epoch(0),
-            board: Board::default(),
+            rollback_epoch: Epoch(0),
+            clock_table: ClockTable::default(),
             contributions: Contributions::default(),
-            promised: 0,
-            cuts: Cuts::default(),
+            reserved_bytes: 0,
+            snapshots: Snapshots::default(),
         }
     }
 
-    /// Which shard this is.
+    /// Returns the shard's identity.
     #[must_use]
-    pub fn identity(&self) -> Identity {
+    pub fn identity(&self) -> ShardIdentity {
         self.identity
     }
 
-    /// LSN of the last record.
+    /// Returns the LSN of the last record.
     #[must_use]
     pub fn last(&self) -> Lsn {
         self.lineage.last()
     }
 
-    /// Which positions belong to this history.
+    /// Returns the lineage, which identifies the LSNs of this history.
     #[must_use]
     pub fn lineage(&self) -> &Lineage {
         &self.lineage
     }
 
-    /// What each session last did.
+    /// Returns the dedup table, which holds the last push of each session.
     #[must_use]
-    pub fn cells(&self) -> &SessionCells {
-        &self.cells
+    pub fn dedup_table(&self) -> &DedupTable {
+        &self.dedup_table
     }
 
-    /// Clocks, rounds and modes, on shard 0; on the others the last round.
+    /// Returns the clock table. On shards other than 0, it holds only the last round.
     #[must_use]
-    pub fn board(&self) -> &Board {
-        &self.board
+    pub fn clock_table(&self) -> &ClockTable {
+        &self.clock_table
     }
 
-    /// Variables defined so far: those up to this number.
+    /// Returns the number of defined variables, which is also the highest variable ID.
     #[must_use]
-    pub fn defined(&self) -> u32 {
+    pub fn variable_count(&self) -> u32 {
         self.variables.len() as u32
     }
 
-    /// The highest clock of any push that was applied.
+    /// Returns the highest clock of any applied push.
     #[must_use]
     pub fn clock(&self) -> u64 {
         self.clock
     }
 
-    /// Rows of all tables.
+    /// Returns the number of rows in all tables.
     #[must_use]
     pub fn rows(&self) -> u64 {
         let rows = |variable: &VariableState| match &variable.parameters {
@@ -206,7 +214,7 @@ impl ShardState {
         self.variables.iter().map(rows).sum()
     }
 
-    /// Bytes of all rows and blocks.
+    /// Returns the memory used by all rows and blocks, in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         let bytes = |variable: &VariableState| match &variable.parameters {
@@ -216,11 +224,11 @@ impl ShardState {
         self.variables.iter().map(bytes).sum()
     }
 
-    /// Bytes that a copy of all rows and blocks takes, about.
+    /// Returns the approximate size of a full snapshot, in bytes.
     #[must_use]
-    pub fn copy_bytes(&self) -> u64 {
+    pub fn snapshot_bytes(&self) -> u64 {
         let bytes = |variable: &VariableState| match &variable.parameters {
-            Parameters::Table(table) => table.copy_bytes(),
+            Parameters::Table(table) => table.snapshot_bytes(),
             Parameters::Dense(dense) => dense.bytes(),
         };
         self.variables.iter().map(bytes).sum()
@@ -229,47 +237,52 @@ impl ShardState {
     /// Applies the next record of the log.
     ///
     /// # Errors
-    /// The record does not belong here; nothing was changed.
-    pub fn apply(&mut self, record: &Record) -> Result<Applied, CannotApply> {
-        self.apply_from(Source::Elsewhere, record)
+    /// Fails without changing the state if the record is out of order or invalid.
+    pub fn apply(&mut self, record: &Record) -> Result<ApplyStats, ApplyError> {
+        self.apply_from(Source::Remote, record)
     }
 
-    /// The same where its push, if it is one, has just been [resolved](ShardState::resolve) here: that found it to fit.
-    pub(crate) fn apply_own(&mut self, record: &Record) -> Result<Applied, CannotApply> {
-        self.apply_from(Source::Here, record)
+    /// Like `apply`, but skips validating a push that this replica has just
+    /// [resolved](ShardState::resolve).
+    pub(crate) fn apply_own(&mut self, record: &Record) -> Result<ApplyStats, ApplyError> {
+        self.apply_from(Source::Local, record)
     }
 
-    fn apply_from(&mut self, source: Source, record: &Record) -> Result<Applied, CannotApply> {
+    fn apply_from(&mut self, source: Source, record: &Record) -> Result<ApplyStats, ApplyError> {
         let (lsn, previous, last) = (record.lsn, record.previous, self.last());
         if previous != last || lsn != last.next_in(lsn.epoch()) || lsn <= last {
-            return Err(CannotApply::OutOfOrder { record: lsn, previous, last });
+            return Err(ApplyError::OutOfOrder { record: lsn, previous, last });
         }
         let applied = match &record.body {
             Body::Push(push) => self.apply_push(source, push, lsn)?,
             Body::Define(variable) => self.define(variable, lsn)?,
             Body::Close(closed) => self.close(closed, lsn)?,
             Body::RolledBack => {
-                self.numbering = lsn.epoch();
-                self.board.set_back();
-                Applied::default()
+                self.rollback_epoch = lsn.epoch();
+                self.clock_table.roll_back();
+                ApplyStats::default()
             }
-            Body::Tick(session, seat) => {
-                if !self.board.has_room(*session) || self.cells.closed().contains(*session) {
-                    return Err(CannotApply::Fit(lsn));
+            Body::ClockUpdate(session, participant) => {
+                if !self.clock_table.has_capacity(*session)
+                    || self.dedup_table.closed().contains(*session)
+                {
+                    return Err(ApplyError::Mismatch(lsn));
                 }
-                self.board.tick(*session, *seat);
-                Applied::default()
+                self.clock_table.apply_update(*session, *participant);
+                ApplyStats::default()
             }
-            Body::Leave(session, seat) => {
-                if !self.board.has_room(*session) || self.cells.closed().contains(*session) {
-                    return Err(CannotApply::Fit(lsn));
+            Body::Leave(session, participant) => {
+                if !self.clock_table.has_capacity(*session)
+                    || self.dedup_table.closed().contains(*session)
+                {
+                    return Err(ApplyError::Mismatch(lsn));
                 }
-                self.board.leave(*session, *seat);
-                Applied::default()
+                self.clock_table.leave(*session, *participant);
+                ApplyStats::default()
             }
-            Body::Regime(regime) => {
-                self.board.set(regime.clone());
-                Applied::default()
+            Body::ModeChange(mode_change) => {
+                self.clock_table.set(mode_change.clone());
+                ApplyStats::default()
             }
             Body::EndRound(end) => self.end_round(end, lsn)?,
         };
@@ -277,82 +290,91 @@ impl ShardState {
         Ok(applied)
     }
 
-    /// Opens a cut at the last record, without the rows and blocks up to `newer_than`.
-    pub fn open_cut(&mut self, newer_than: Lsn) -> CutId {
-        let variable = |state: &VariableState| v1::CutVariable {
+    /// Opens a snapshot at the last record, omitting the rows and blocks last written at or before
+    /// `newer_than`.
+    pub fn open_snapshot(&mut self, newer_than: Lsn) -> SnapshotId {
+        let variable = |state: &VariableState| v1::SnapshotVariable {
             variable: Some((&state.variable).into()),
             steps: state.steps,
         };
-        let small = SmallState {
+        let metadata = MetadataSource {
             lineage: &self.lineage,
             clock: self.clock,
-            numbering: self.numbering,
+            rollback_epoch: self.rollback_epoch,
             variables: self.variables.iter().map(variable).collect(),
-            cells: &self.cells,
-            board: &self.board,
+            dedup_table: &self.dedup_table,
+            clock_table: &self.clock_table,
             contributions: &self.contributions,
         };
-        let range = self.cuts.open(newer_than, small);
+        let range = self.snapshots.open(newer_than, metadata);
         for variable in &mut self.variables {
             match &mut variable.parameters {
-                Parameters::Table(table) => table.open_cut(range),
-                Parameters::Dense(dense) => dense.open_cut(range),
+                Parameters::Table(table) => table.open_snapshot(range),
+                Parameters::Dense(dense) => dense.open_snapshot(range),
             }
         }
         range.id
     }
 
-    /// The next piece of a cut, of about `bytes_max`. After the last one it is always the end.
+    /// Returns the next chunk of a snapshot, of about `bytes_max` bytes. Once the snapshot is
+    /// exhausted, always returns the end chunk.
     ///
     /// # Errors
-    /// The cut was closed.
-    pub fn read_cut(&mut self, id: CutId, bytes_max: usize) -> Result<Piece, CutGone> {
-        self.cuts.read(id, bytes_max, &mut Readable(&mut self.variables))
+    /// Fails if the snapshot was closed.
+    pub fn read_snapshot(
+        &mut self,
+        id: SnapshotId,
+        bytes_max: usize,
+    ) -> Result<Chunk, SnapshotClosed> {
+        self.snapshots.read(id, bytes_max, &mut SnapshotParameters(&mut self.variables))
     }
 
-    /// Nobody reads a cut any more.
-    pub fn close_cut(&mut self, id: CutId) {
-        self.cuts.close(id);
+    /// Closes a snapshot and frees the data saved for it.
+    pub fn close_snapshot(&mut self, id: SnapshotId) {
+        self.snapshots.close(id);
         for variable in &mut self.variables {
             match &mut variable.parameters {
-                Parameters::Table(table) => table.close_cut(id),
-                Parameters::Dense(dense) => dense.close_cut(id),
+                Parameters::Table(table) => table.close_snapshot(id),
+                Parameters::Dense(dense) => dense.close_snapshot(id),
             }
         }
     }
 
-    /// Nobody reads any cut any more.
-    pub(crate) fn close_cuts(&mut self) {
-        let ids: Vec<CutId> = self.cuts.ids().collect();
-        ids.into_iter().for_each(|id| self.close_cut(id));
+    /// Closes all open snapshots.
+    pub(crate) fn close_snapshots(&mut self) {
+        let ids: Vec<SnapshotId> = self.snapshots.ids().collect();
+        ids.into_iter().for_each(|id| self.close_snapshot(id));
     }
 
-    /// The epoch in which the shard was last set back to a checkpoint; 0: never.
+    /// Returns the epoch in which the shard was last rolled back to a checkpoint, or 0 if it never
+    /// was.
     #[must_use]
-    pub fn numbering(&self) -> Epoch {
-        self.numbering
+    pub fn rollback_epoch(&self) -> Epoch {
+        self.rollback_epoch
     }
 
-    /// Bytes that the open cuts have saved.
+    /// Returns the bytes saved for all open snapshots.
     #[must_use]
-    pub fn cut_bytes(&self) -> usize {
-        if self.cuts.is_empty() {
+    pub fn snapshot_saved_bytes(&self) -> usize {
+        if self.snapshots.is_empty() {
             return 0;
         }
-        let of_all = |id| self.variables.iter().map(move |one| one.saved_bytes(id)).sum::<usize>();
-        self.cuts.ids().map(of_all).sum()
+        let saved_total =
+            |id| self.variables.iter().map(move |one| one.saved_bytes(id)).sum::<usize>();
+        self.snapshots.ids().map(saved_total).sum()
     }
 
-    /// Puts back what a cut begins with. False if the variables are not those that are here, and then new ones.
-    pub(crate) fn restore_small(
+    /// Restores a snapshot's metadata. Returns false unless `variables` starts with the variables
+    /// that are already defined.
+    pub(crate) fn restore_metadata(
         &mut self,
         variables: Vec<(Variable, u64)>,
-        cells: SessionCells,
+        dedup_table: DedupTable,
         lineage: Lineage,
-        (clock, numbering, board): (u64, Epoch, Board),
+        (clock, rollback_epoch, clock_table): (u64, Epoch, ClockTable),
     ) -> bool {
         let known = self.variables.iter().zip(&variables);
-        let same = known.into_iter().all(|(here, (variable, _))| here.variable == *variable);
+        let same = known.into_iter().all(|(local, (variable, _))| local.variable == *variable);
         if !same || variables.len() < self.variables.len() {
             return false;
         }
@@ -362,168 +384,177 @@ impl ShardState {
             }
             self.variables[at].steps = steps;
         }
-        (self.cells, self.lineage) = (cells, lineage);
-        (self.clock, self.numbering, self.board) = (clock, numbering, board);
-        (self.contributions, self.promised) = Default::default();
+        (self.dedup_table, self.lineage) = (dedup_table, lineage);
+        (self.clock, self.rollback_epoch, self.clock_table) = (clock, rollback_epoch, clock_table);
+        (self.contributions, self.reserved_bytes) = Default::default();
         true
     }
 
-    pub(crate) fn restore_cell(
+    pub(crate) fn restore_session(
         &mut self,
         session: SessionId,
-        cell: Cell,
-    ) -> Result<(), CannotRestore> {
-        self.cells.restore(session, cell)
+        session_state: SessionState,
+    ) -> Result<(), DedupRestoreError> {
+        self.dedup_table.restore(session, session_state)
     }
 
-    /// Puts back rows over those up to `base`, and says how many.
-    pub(crate) fn restore_rows(&mut self, rows: &v1::CutRows, base: Lsn) -> Result<u64, Invalid> {
+    /// Restores rows from a snapshot, overwriting rows last written at or before `base`. Returns
+    /// the number of rows.
+    pub(crate) fn restore_rows(
+        &mut self,
+        rows: &v1::SnapshotRows,
+        base: Lsn,
+    ) -> Result<u64, Invalid> {
         let id = VariableId(rows.variable);
         let lineage = &self.lineage;
         let variable = self.variables.get_mut((id.0 as usize).wrapping_sub(1));
-        let Some(VariableState { parameters: Parameters::Table(table), place, .. }) = variable
+        let Some(VariableState { parameters: Parameters::Table(table), partition, .. }) = variable
         else {
-            return Err(Invalid::new("rows.variable", format!("{id} is not a table")));
+            return Err(Invalid::new("rows.variable", format!("variable {id} is not a table")));
         };
         let row_bytes = table.width() * FLOAT_BYTES;
-        let whole = rows.keys.len().is_multiple_of(KEY_BYTES) && rows.keys.len() == rows.lsns.len();
-        if !whole || !table::fits(&rows.keys, &rows.floats, row_bytes) {
-            return Err(Invalid::new(
-                "rows.floats",
-                "are not as many as the keys and LSNs ask for",
-            ));
+        let aligned =
+            rows.keys.len().is_multiple_of(KEY_BYTES) && rows.keys.len() == rows.lsns.len();
+        if !aligned || !table::fits(&rows.keys, &rows.floats, row_bytes) {
+            return Err(Invalid::new("rows.floats", "do not match the number of keys and LSNs"));
         }
         let (keys, lsns) = (Keys::trusted(&rows.keys), Keys::trusted(&rows.lsns));
-        lsns.iter().try_for_each(|lsn| known(lineage, Lsn(lsn), "rows.lsns"))?;
-        if let Some(key) = keys.iter().find(|&key| !place.has(key)) {
-            return Err(Invalid::new("rows.keys", format!("{key} is of another shard")));
+        lsns.iter().try_for_each(|lsn| check_in_history(lineage, Lsn(lsn), "rows.lsns"))?;
+        if let Some(key) = keys.iter().find(|&key| !partition.contains(key)) {
+            return Err(Invalid::new("rows.keys", format!("key {key} belongs to another shard")));
         }
-        let twice = |key| Invalid::new("rows.keys", format!("{key} comes twice"));
+        let twice = |key| Invalid::new("rows.keys", format!("key {key} appears twice"));
         table.restore(keys, lsns, &rows.floats, base).map_err(twice)?;
         Ok(keys.len() as u64)
     }
 
-    /// Puts back blocks over those up to `base`.
+    /// Restores blocks from a snapshot, overwriting blocks last written at or before `base`.
     pub(crate) fn restore_blocks(
         &mut self,
-        blocks: &v1::CutBlocks,
+        blocks: &v1::SnapshotBlocks,
         base: Lsn,
     ) -> Result<(), Invalid> {
         let id = VariableId(blocks.variable);
         let lineage = &self.lineage;
         let variable = self.variables.get_mut((id.0 as usize).wrapping_sub(1));
         let Some(VariableState { parameters: Parameters::Dense(dense), .. }) = variable else {
-            return Err(Invalid::new("blocks.variable", format!("{id} is not dense")));
+            return Err(Invalid::new("blocks.variable", format!("variable {id} is not dense")));
         };
         if blocks.blocks.len() != blocks.lsns.len() {
-            return Err(Invalid::new("blocks.lsns", "are not as many as the blocks"));
+            return Err(Invalid::new("blocks.lsns", "do not match the number of blocks"));
         }
         let mut raw = &blocks.floats[..];
         for (&number, &lsn) in blocks.blocks.iter().zip(&blocks.lsns) {
-            known(lineage, Lsn(lsn), "blocks.lsns")?;
+            check_in_history(lineage, Lsn(lsn), "blocks.lsns")?;
             raw = dense.restore(number, Lsn(lsn), raw, base).ok_or_else(|| {
-                let problem = format!("{number} is not here, comes twice, or has too few floats");
+                let problem = format!(
+                    "block {number} does not belong to this shard, appears twice, or has too few \
+                     floats"
+                );
                 Invalid::new("blocks.blocks", problem)
             })?;
         }
         if !raw.is_empty() {
-            return Err(Invalid::new("blocks.floats", "are more than the blocks have"));
+            return Err(Invalid::new("blocks.floats", "exceed the total size of the blocks"));
         }
         Ok(())
     }
 
-    /// Appends the weights of some keys of each of some tables to `out`.
+    /// Appends to `out` the weights for the given keys of each table.
     ///
     /// # Errors
-    /// A variable is not defined, or is no table; a key belongs to another shard. The tables before it were appended.
+    /// Fails if a variable is undefined or not a table, or if a key belongs to another shard. The
+    /// rows of earlier tables remain in `out`.
     pub fn pull_rows(
         &self,
         wanted: &[(VariableId, Keys<'_>)],
         out: &mut BytesMut,
-    ) -> Result<(), CannotPull> {
+    ) -> Result<(), PullError> {
         let lists = wanted.iter().map_while(|&(id, keys)| Some((self.table(id)?, keys)));
-        let mut guesses = Guesses::of(lists, Access::Pull);
-        wanted.iter().try_for_each(|&(id, keys)| self.pull_table(id, keys, &mut guesses, out))
+        let mut hints = RowHints::compute(lists, Access::Pull);
+        wanted.iter().try_for_each(|&(id, keys)| self.pull_table(id, keys, &mut hints, out))
     }
 
     fn pull_table(
         &self,
         id: VariableId,
         keys: Keys<'_>,
-        guesses: &mut Guesses,
+        hints: &mut RowHints,
         out: &mut BytesMut,
-    ) -> Result<(), CannotPull> {
-        let variable = self.variable(id).ok_or(CannotPull::Unknown(id))?;
+    ) -> Result<(), PullError> {
+        let variable = self.variable(id).ok_or(PullError::Unknown(id))?;
         let Parameters::Table(table) = &variable.parameters else {
-            return Err(CannotPull::Misfit(id));
+            return Err(PullError::Mismatch(id));
         };
         let before = out.len();
         let all_have_rows = match variable.row_format() {
-            RowFormat::F32 => table.pull(keys, guesses, out),
+            RowFormat::F32 => table.pull(keys, hints, out),
             RowFormat::Bf16 => {
                 let mut wide = BytesMut::new();
-                let all = table.pull(keys, guesses, &mut wide);
+                let all = table.pull(keys, hints, &mut wide);
                 put_narrowed(out, &wide);
                 all
             }
         };
-        // Only keys of this shard ever got a row.
-        if !all_have_rows && !variable.place.has_all(keys) {
+        // Only this shard's keys ever get rows, so routing needs checking only if a row is missing.
+        if !all_have_rows && !variable.partition.contains_all(keys) {
             out.truncate(before);
-            return Err(CannotPull::Misfit(id));
+            return Err(PullError::Mismatch(id));
         }
         Ok(())
     }
 
-    /// The weights of those blocks among some that are newer than `have`. A position that is not of this history counts as none.
+    /// Returns the weights of the blocks in `range` that are newer than `have`. An LSN outside this
+    /// history is treated as [`Lsn::ZERO`].
     ///
     /// # Errors
-    /// The variable is not defined, or is a table.
+    /// Fails if the variable is undefined or is a table.
     pub fn pull_dense(
         &self,
         id: VariableId,
         have: Lsn,
-        among: &Range<u32>,
-    ) -> Result<v1::PulledDense, CannotPull> {
+        range: &Range<u32>,
+    ) -> Result<v1::PulledDense, PullError> {
         let (dense, have) = self.dense(id, have)?;
-        Ok(dense.pull(have, among))
+        Ok(dense.pull(have, range))
     }
 
-    /// Bytes that [`ShardState::pull_rows`] appends for a key.
+    /// Returns the number of bytes that [`ShardState::pull_rows`] appends per key.
     ///
     /// # Errors
-    /// The variable is not defined, or is no table.
-    pub fn row_bytes(&self, id: VariableId) -> Result<usize, CannotPull> {
-        let variable = self.variable(id).ok_or(CannotPull::Unknown(id))?;
+    /// Fails if the variable is undefined or is not a table.
+    pub fn row_bytes(&self, id: VariableId) -> Result<usize, PullError> {
+        let variable = self.variable(id).ok_or(PullError::Unknown(id))?;
         match &variable.parameters {
             Parameters::Table(table) => Ok(variable.row_format().row_bytes(table.dim())),
-            Parameters::Dense(_) => Err(CannotPull::Misfit(id)),
+            Parameters::Dense(_) => Err(PullError::Mismatch(id)),
         }
     }
 
-    /// Bytes that [`ShardState::pull_dense`] gives, and of how many blocks.
+    /// Returns the number of bytes and blocks that [`ShardState::pull_dense`] would return.
     ///
     /// # Errors
-    /// The variable is not defined, or is a table.
+    /// Fails if the variable is undefined or is a table.
     pub fn dense_size(
         &self,
         id: VariableId,
         have: Lsn,
-        among: &Range<u32>,
-    ) -> Result<(usize, usize), CannotPull> {
+        range: &Range<u32>,
+    ) -> Result<(usize, usize), PullError> {
         let (dense, have) = self.dense(id, have)?;
-        Ok(dense.newer_size(have, among))
+        Ok(dense.newer_size(have, range))
     }
 
-    /// Hands the canonical encoding to `sink`, word by word: two members at one LSN give the same words.
+    /// Writes the canonical encoding to `sink`, one word at a time. Replicas at the same LSN
+    /// produce identical words.
     pub fn encode(&self, sink: &mut impl FnMut(u64)) {
         sink(self.last().0);
         sink(self.clock);
-        sink(self.numbering.0);
-        // What sessions did and where epochs began is small; its text names every field in a fixed order.
-        let small = format!("{:?} {:?} {:?}", self.cells, self.lineage, self.board);
-        sink(small.len() as u64);
-        small.bytes().for_each(|byte| sink(byte.into()));
+        sink(self.rollback_epoch.0);
+        // The metadata is small, and its `Debug` output lists every field in a fixed order.
+        let metadata = format!("{:?} {:?} {:?}", self.dedup_table, self.lineage, self.clock_table);
+        sink(metadata.len() as u64);
+        metadata.bytes().for_each(|byte| sink(byte.into()));
         self.contributions.encode(sink);
         for VariableState { variable, steps, parameters, .. } in &self.variables {
             sink(variable.id.0.into());
@@ -535,7 +566,7 @@ impl ShardState {
         }
     }
 
-    /// A hash of the canonical encoding, which members compare at an LSN.
+    /// Returns a hash of the canonical encoding, for comparing replicas at the same LSN.
     #[must_use]
     pub fn digest(&self) -> u64 {
         let mut digest = 0u64;
@@ -543,36 +574,51 @@ impl ShardState {
         digest
     }
 
-    /// A hash of a sample of the canonical encoding, which costs little: all that is small, some thousand rows and some blocks. Which ones follows from the
-    /// position, so members at one LSN take the same, and in time everything is looked at.
+    /// Returns a cheap hash of a sample of the state: all metadata, a few thousand rows and some
+    /// blocks. The LSN determines the sample, so replicas at the same LSN choose the same one, and
+    /// over time every row and block is covered.
     #[must_use]
     pub fn sample_digest(&self) -> u64 {
         let mut digest = 0u64;
         let mut sink = |word: u64| digest = mix(digest, word);
         sink(self.last().0);
         sink(self.clock);
-        sink(self.numbering.0);
-        for (session, cell) in self.cells.after(SessionId(0)) {
-            let words = [session.0, cell.last, cell.lsn.0, cell.refusals.len() as u64];
+        sink(self.rollback_epoch.0);
+        for (session, session_state) in self.dedup_table.after(SessionId(0)) {
+            let words = [
+                session.0,
+                session_state.last,
+                session_state.lsn.0,
+                session_state.rejections.len() as u64,
+            ];
             words.into_iter().for_each(&mut sink);
         }
         for (epoch, previous) in self.lineage.starts() {
             [epoch.0, previous.0].into_iter().for_each(&mut sink);
         }
-        for (session, seat) in self.board.seats() {
-            let words = [session.0, seat.number, seat.clock, seat.contributed, seat.counted];
+        for (session, participant) in self.clock_table.participants() {
+            let words = [
+                session.0,
+                participant.participant_id,
+                participant.clock,
+                participant.contributed,
+                participant.counted,
+            ];
             words.into_iter().for_each(&mut sink);
         }
-        self.board.left().iter().for_each(|(session, seat)| sink(session.0 ^ seat << 32));
-        let Round { number, members } = self.board.last_round();
-        [self.board.floor(), *number].into_iter().for_each(&mut sink);
-        members.iter().for_each(|member| sink(member.0));
-        self.board.regimes().iter().for_each(|regime| sink(regime.since));
+        self.clock_table
+            .left()
+            .iter()
+            .for_each(|(session, participant)| sink(session.0 ^ participant << 32));
+        let Round { number, contributors } = self.clock_table.last_round();
+        [self.clock_table.min_clock(), *number].into_iter().for_each(&mut sink);
+        contributors.iter().for_each(|contributor| sink(contributor.0));
+        self.clock_table.mode_changes().iter().for_each(|mode_change| sink(mode_change.since));
         self.contributions.sample(&mut sink);
-        let chance = mix64(self.last().0);
-        // As large a part of each table.
+        let seed = mix64(self.last().0);
+        // Sample the same fraction of every table.
         let part = ((1 << 32) / self.rows().div_ceil(SAMPLED_ROWS).max(1)).max(1);
-        let first = ((chance >> 32) * ((1 << 32) - part)) >> 32;
+        let first = ((seed >> 32) * ((1 << 32) - part)) >> 32;
         let range = first as u32..=(first + part - 1) as u32;
         for VariableState { steps, parameters, .. } in &self.variables {
             sink(*steps);
@@ -582,7 +628,7 @@ impl ShardState {
                     table.sample(range.clone(), &mut sink);
                 }
                 Parameters::Dense(dense) => {
-                    let first = (chance % u64::from(dense.count().max(1))) as u32;
+                    let first = (seed % u64::from(dense.count().max(1))) as u32;
                     dense.sample(first, SAMPLED_FLOATS, &mut sink);
                 }
             }
@@ -590,7 +636,8 @@ impl ShardState {
         digest
     }
 
-    /// Asks for what is known of some variables. Rows have driven it from the cache since the last request, and its lines would be missed one after the other.
+    /// Prefetches the state of the given variables. Row accesses have evicted it from the cache
+    /// since the last request, and the cache misses would otherwise be sequential.
     pub(crate) fn prefetch(&self, variables: impl Iterator<Item = VariableId>) {
         variables
             .filter_map(|id| self.variable(id))
@@ -612,26 +659,31 @@ impl ShardState {
         self.variables.get_mut((id.0 as usize).checked_sub(1)?)
     }
 
-    fn dense(&self, id: VariableId, have: Lsn) -> Result<(&Dense, Lsn), CannotPull> {
+    fn dense(&self, id: VariableId, have: Lsn) -> Result<(&Dense, Lsn), PullError> {
         let have = if self.lineage.contains(have) { have } else { Lsn::ZERO };
-        match &self.variable(id).ok_or(CannotPull::Unknown(id))?.parameters {
+        match &self.variable(id).ok_or(PullError::Unknown(id))?.parameters {
             Parameters::Dense(dense) => Ok((dense, have)),
-            Parameters::Table(_) => Err(CannotPull::Misfit(id)),
+            Parameters::Table(_) => Err(PullError::Mismatch(id)),
         }
     }
 
-    fn check(&self, id: VariableId, change: &Change, finite: Finite) -> Result<(), RefusalReason> {
-        self.check_shape(id, change, finite, Blank::Refused)
+    fn check(
+        &self,
+        id: VariableId,
+        change: &Change,
+        finite: FiniteCheck,
+    ) -> Result<(), RejectionReason> {
+        self.check_shape(id, change, finite, UninitializedBlocks::Rejected)
     }
 
     fn check_shape(
         &self,
         id: VariableId,
         change: &Change,
-        finite: Finite,
-        blank: Blank,
-    ) -> Result<(), RefusalReason> {
-        let variable = self.variable(id).ok_or(RefusalReason::UnknownVariable)?;
+        finite: FiniteCheck,
+        uninitialized: UninitializedBlocks,
+    ) -> Result<(), RejectionReason> {
+        let variable = self.variable(id).ok_or(RejectionReason::UnknownVariable)?;
         let format = variable.row_format();
         let change = match change {
             Change::Contribution { gradients, .. } => gradients,
@@ -639,29 +691,30 @@ impl ShardState {
         };
         let (fits, floats) = match (&variable.parameters, change) {
             (Parameters::Table(table), Change::Rows { keys, gradients }) => {
-                let here = || variable.place.has_all(Keys::trusted(keys));
+                let local = || variable.partition.contains_all(Keys::trusted(keys));
                 let row_bytes = format.row_bytes(table.dim());
-                (table::fits(keys, gradients, row_bytes) && here(), gradients)
+                (table::fits(keys, gradients, row_bytes) && local(), gradients)
             }
             (Parameters::Dense(dense), Change::Gradients(blocks)) => {
                 let fits = dense.fits(&blocks.numbers, &blocks.floats);
-                let there = blank == Blank::Allowed || dense.initialized(&blocks.numbers);
-                (fits && there, &blocks.floats)
+                let initialized = uninitialized == UninitializedBlocks::Allowed
+                    || dense.initialized(&blocks.numbers);
+                (fits && initialized, &blocks.floats)
             }
             (Parameters::Dense(dense), Change::Values(blocks)) => {
                 (dense.fits(&blocks.numbers, &blocks.floats), &blocks.floats)
             }
-            _ => return Err(RefusalReason::WrongShape),
+            _ => return Err(RejectionReason::WrongShape),
         };
         if !fits {
-            return Err(RefusalReason::WrongShape);
+            return Err(RejectionReason::WrongShape);
         }
         let all_finite = match format {
             RowFormat::F32 => all_finite,
             RowFormat::Bf16 => all_finite_bf16,
         };
-        if finite == Finite::Required && !all_finite(floats) {
-            return Err(RefusalReason::NotFinite);
+        if finite == FiniteCheck::Required && !all_finite(floats) {
+            return Err(RejectionReason::NotFinite);
         }
         Ok(())
     }
@@ -671,142 +724,156 @@ impl ShardState {
         source: Source,
         push: &Push,
         lsn: Lsn,
-    ) -> Result<Applied, CannotApply> {
-        if source == Source::Elsewhere {
+    ) -> Result<ApplyStats, ApplyError> {
+        if source == Source::Remote {
             self.prefetch(push.updates.iter().map(|update| update.variable));
         }
-        if self.cells.check(push.session, push.sequence) != Verdict::Apply {
-            return Err(CannotApply::Sequence(lsn));
+        if self.dedup_table.check(push.session, push.sequence) != DedupVerdict::Apply {
+            return Err(ApplyError::Sequence(lsn));
         }
-        let fits =
-            |update: &Update| self.check(update.variable, &update.change, Finite::Known).is_ok();
-        if source == Source::Elsewhere && !push.updates.iter().all(fits) {
-            return Err(CannotApply::Fit(lsn));
+        let fits = |update: &Update| {
+            self.check(update.variable, &update.change, FiniteCheck::Skipped).is_ok()
+        };
+        if source == Source::Remote && !push.updates.iter().all(fits) {
+            return Err(ApplyError::Mismatch(lsn));
         }
         let lists = push.updates.iter().filter_map(|update| match &update.change {
             Change::Rows { keys, .. } => Some((self.table(update.variable)?, Keys::trusted(keys))),
             _ => None,
         });
-        let mut guesses = Guesses::of(lists, Access::Push);
-        let mut applied = Applied::default();
+        let mut hints = RowHints::compute(lists, Access::Push);
+        let mut applied = ApplyStats::default();
         for update in &push.updates {
             if let Change::Contribution { round, gradients } = &update.change {
                 self.contribute(push.session, *round, update.variable, gradients.detached());
                 continue;
             }
             let Some(variable) = self.variable_mut(update.variable) else { continue };
-            applied.not_stored += variable.apply(update, &mut guesses, lsn);
+            applied.skipped_elements += variable.apply(update, &mut hints, lsn);
         }
-        if push.refusal.is_none_or(|refusal| refusal.partial()) {
+        if push.rejection.is_none_or(|rejection| rejection.is_partial()) {
             self.clock = self.clock.max(push.clock);
         }
-        self.cells.record(push.session, push.sequence, lsn, push.refusal);
+        self.dedup_table.record(push.session, push.sequence, lsn, push.rejection);
         Ok(applied)
     }
 
-    fn define(&mut self, variable: &Variable, lsn: Lsn) -> Result<Applied, CannotApply> {
-        if variable.id.0 != self.defined() + 1 {
-            return Err(CannotApply::Fit(lsn));
+    fn define(&mut self, variable: &Variable, lsn: Lsn) -> Result<ApplyStats, ApplyError> {
+        if variable.id.0 != self.variable_count() + 1 {
+            return Err(ApplyError::Mismatch(lsn));
         }
         self.variables.push(VariableState::new(variable, self.identity));
-        Ok(Applied::default())
+        Ok(ApplyStats::default())
     }
 
-    fn close(&mut self, closed: &ClosedSessions, lsn: Lsn) -> Result<Applied, CannotApply> {
-        if !extends(closed, self.cells.closed()) {
-            return Err(CannotApply::Fit(lsn));
+    fn close(&mut self, closed: &ClosedSessions, lsn: Lsn) -> Result<ApplyStats, ApplyError> {
+        if !extends(closed, self.dedup_table.closed()) {
+            return Err(ApplyError::Mismatch(lsn));
         }
-        let again = closed == self.cells.closed();
-        self.cells.close(closed.clone());
-        self.board.close(closed);
-        // Rounds of a job that was restored, or whose shard 0 was set back while nobody was there, are counted from before the last one here: whoever came since, and pushed already,
-        // came late. What those who ended had contributed stays: the others may only never have pushed to this shard, and have yet to tell it of a round that counts it.
-        let nobody_knows = self.cells.after(SessionId(0)).all(|(_, cell)| cell.came_late());
-        if self.identity.shard != CLOCK_SHARD && nobody_knows {
-            self.board.forget_round();
+        let again = closed == self.dedup_table.closed();
+        self.dedup_table.close(closed.clone());
+        self.clock_table.close(closed);
+        // If the job was restored, or shard 0 was rolled back while no worker was active, round
+        // numbers restart below this shard's last round, and pushes from new sessions have been
+        // rejected as late. Forget the last round once only such sessions remain. Keep the
+        // contributions of closed sessions: the other sessions may simply never have pushed to this
+        // shard, and may still report a round that includes them.
+        let only_late_sessions = self
+            .dedup_table
+            .after(SessionId(0))
+            .all(|(_, session_state)| session_state.last_push_was_late());
+        if self.identity.shard != CLOCK_SHARD && only_late_sessions {
+            self.clock_table.forget_round();
         }
-        // Nobody ended since the last such record: it is there for what they left.
+        // No session has closed since the previous close record, so this one was logged to drop the
+        // contributions of closed sessions.
         if again {
-            self.contributions.drop_closed(self.cells.closed());
-            self.count_promised();
+            self.contributions.drop_closed(self.dedup_table.closed());
+            self.recount_reserved_bytes();
         }
-        Ok(Applied::default())
+        Ok(ApplyStats::default())
     }
 }
 
-/// Whether all sessions that are closed in `old` are closed in `new`: a closed session never opens again.
+/// Returns true if every session that is closed in `old` is also closed in `new`. A closed session
+/// never reopens.
 #[must_use]
 pub fn extends(new: &ClosedSessions, old: &ClosedSessions) -> bool {
-    let opens_again = |session| old.contains(session);
-    new.high_water >= old.high_water && !new.open.iter().any(|&session| opens_again(session))
+    let reopens = |session| old.contains(session);
+    new.high_water >= old.high_water && !new.open.iter().any(|&session| reopens(session))
 }
 
 fn mix(digest: u64, word: u64) -> u64 {
     mix64(digest.rotate_left(1) ^ word).wrapping_add(word)
 }
 
-/// The parameters, for a cut to read.
-struct Readable<'a>(&'a mut [VariableState]);
+/// Gives a snapshot access to the shard's parameters.
+struct SnapshotParameters<'a>(&'a mut [VariableState]);
 
-impl cut::Parameters for Readable<'_> {
-    fn saved_bytes(&self, variable: VariableId, cut: CutId) -> usize {
-        self.0[variable.0 as usize - 1].saved_bytes(cut)
+impl cut::Parameters for SnapshotParameters<'_> {
+    fn saved_bytes(&self, variable: VariableId, snapshot: SnapshotId) -> usize {
+        self.0[variable.0 as usize - 1].saved_bytes(snapshot)
     }
 
-    fn read(&mut self, id: VariableId, cut: CutId, bytes_max: usize) -> (Option<Piece>, bool) {
+    fn read(
+        &mut self,
+        id: VariableId,
+        snapshot: SnapshotId,
+        bytes_max: usize,
+    ) -> (Option<Chunk>, bool) {
         match &mut self.0[id.0 as usize - 1].parameters {
             Parameters::Table(table) => {
-                let (rows, end) = table.read_cut(cut, bytes_max);
-                ((!rows.is_empty() || !end).then(|| rows_piece(id, rows)), end)
+                let (rows, end) = table.read_snapshot(snapshot, bytes_max);
+                ((!rows.is_empty() || !end).then(|| rows_chunk(id, rows)), end)
             }
             Parameters::Dense(dense) => {
-                let (blocks, end) = dense.read_cut(cut, bytes_max);
-                let piece = (!blocks.numbers.is_empty() || !end).then(|| {
-                    Piece::Blocks(v1::CutBlocks {
+                let (blocks, end) = dense.read_snapshot(snapshot, bytes_max);
+                let chunk = (!blocks.numbers.is_empty() || !end).then(|| {
+                    Chunk::Blocks(v1::SnapshotBlocks {
                         variable: id.0,
                         blocks: blocks.numbers,
                         lsns: blocks.lsns,
                         floats: blocks.floats.freeze(),
                     })
                 });
-                (piece, end)
+                (chunk, end)
             }
         }
     }
 }
 
-/// Who resolved a record.
+/// The replica that resolved a record.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
-    Here,
-    Elsewhere,
+    Local,
+    Remote,
 }
 
-/// Whether a check reads every float.
+/// Whether validation scans the floats for non-finite values.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Finite {
-    /// The primary looks.
+enum FiniteCheck {
+    /// Scan the floats, as the primary does.
     Required,
-    /// The primary looked.
-    Known,
+    /// Skip the scan, because the primary has done it.
+    Skipped,
 }
 
-/// Whether gradients may be of blocks without values.
+/// Whether gradients are accepted for blocks that have no values yet.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Blank {
-    /// The values of a copy come after its contributions.
+enum UninitializedBlocks {
+    /// Used for snapshots, in which contributions precede the block values.
     Allowed,
-    /// A push comes after them.
-    Refused,
+    /// Used for pushes, which must follow the block values.
+    Rejected,
 }
 
 impl VariableState {
-    fn new(variable: &Variable, identity: Identity) -> Self {
-        let Identity { shard, shards, seed } = identity;
+    fn new(variable: &Variable, identity: ShardIdentity) -> Self {
+        let ShardIdentity { shard, shards, seed } = identity;
         let spec = &variable.spec;
-        let place = Place { shard, shards, salt: spec.routing_salt() };
+        let partition = Partition { shard, shards, salt: spec.routing_salt() };
         let parameters = match &spec.shape {
-            Shape::Table(table) => Parameters::Table(Table::new(TableRules {
+            Shape::Table(table) => Parameters::Table(Table::new(TableConfig {
                 dim: table.dim as usize,
                 init: table.init,
                 optimizer: spec.optimizer,
@@ -814,21 +881,21 @@ impl VariableState {
                 salt: salt(&spec.name),
             })),
             Shape::Dense(dense) => {
-                Parameters::Dense(Dense::new(dense.clone(), spec.optimizer, place))
+                Parameters::Dense(Dense::new(dense.clone(), spec.optimizer, partition))
             }
         };
-        VariableState { variable: variable.clone(), place, steps: 0, parameters }
+        VariableState { variable: variable.clone(), partition, steps: 0, parameters }
     }
 
-    /// Bytes that a cut has saved of it.
-    fn saved_bytes(&self, cut: CutId) -> usize {
+    /// Returns the bytes of this variable that are saved for a snapshot.
+    fn saved_bytes(&self, snapshot: SnapshotId) -> usize {
         match &self.parameters {
-            Parameters::Table(table) => table.saved_bytes(cut),
-            Parameters::Dense(dense) => dense.saved_bytes(cut),
+            Parameters::Table(table) => table.saved_bytes(snapshot),
+            Parameters::Dense(dense) => dense.saved_bytes(snapshot),
         }
     }
 
-    /// How the floats of its updates travel.
+    /// Returns the wire format of the variable's updates.
     fn row_format(&self) -> RowFormat {
         match &self.variable.spec.shape {
             Shape::Table(table) => table.row_format,
@@ -836,16 +903,16 @@ impl VariableState {
         }
     }
 
-    /// Applies an update that was checked.
-    fn apply(&mut self, update: &Update, guesses: &mut Guesses, lsn: Lsn) -> u64 {
+    /// Applies a validated update.
+    fn apply(&mut self, update: &Update, hints: &mut RowHints, lsn: Lsn) -> u64 {
         let scalars = &update.scalars;
         let format = self.row_format();
         let skipped = match (&mut self.parameters, &update.change) {
             (Parameters::Table(table), Change::Rows { keys, gradients }) => {
                 let keys = Keys::trusted(keys);
                 match format {
-                    RowFormat::F32 => table.push(keys, guesses, gradients, scalars, lsn),
-                    RowFormat::Bf16 => table.push(keys, guesses, &widened(gradients), scalars, lsn),
+                    RowFormat::F32 => table.push(keys, hints, gradients, scalars, lsn),
+                    RowFormat::Bf16 => table.push(keys, hints, &widened(gradients), scalars, lsn),
                 }
             }
             (Parameters::Dense(dense), Change::Gradients(blocks)) => {

@@ -1,6 +1,7 @@
-//! Threads that serve connections of frames, each with a runtime of its own: what arrives on a connection is read, applied and answered on one
-//! thread. Waking a thread on another core costs more than most requests (docs/performance.md).
-// tidy: not simulated: in a simulation all runs on its one thread.
+//! Threads that serve framed connections, each with its own runtime. A request is read, applied and
+//! answered on one thread, because waking another core costs more than most requests
+//! (docs/performance.md).
+// tidy: not simulated: a simulation runs everything on its single thread.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,27 +15,30 @@ use downpour_proto::net::{self, TcpStream};
 use parking_lot::Mutex;
 use tokio::runtime::{EnterGuard, Handle};
 
-/// Hands connections out. Those of one session's lane are served by one thread: a worker's push changes the rows that it has just pulled, and finds
-/// them in that core's cache. Its lanes are served by different threads, which share the work of one client.
+/// Assigns connections to data threads.
+///
+/// One thread serves all connections of a session's lane, so a push finds the rows that it just
+/// pulled in that core's cache. Different lanes use different threads, which share the work of one
+/// client.
 #[derive(Clone, Debug)]
 pub(crate) struct DataThreads {
     handles: Vec<Handle>,
-    homes: Arc<Mutex<Homes>>,
-    /// Of the next task that may run on any.
-    turn: Arc<AtomicUsize>,
+    assignments: Arc<Mutex<Assignments>>,
+    /// Round-robin counter for tasks that may run on any thread.
+    next_thread: Arc<AtomicUsize>,
     shutdown: Shutdown,
 }
 
-/// Which thread serves the first lane of which session.
+/// Tracks which thread serves each session's first lane.
 #[derive(Debug)]
-struct Homes {
-    /// Thread, and how many connections it serves for the session.
+struct Assignments {
+    /// Thread index and connection count of each session.
     sessions: HashMap<u64, (usize, usize)>,
-    /// Sessions of each thread.
+    /// Number of sessions on each thread.
     loads: Vec<usize>,
 }
 
-impl Homes {
+impl Assignments {
     fn enter(&mut self, session: u64) -> usize {
         if let Some((thread, connections)) = self.sessions.get_mut(&session) {
             *connections += 1;
@@ -61,23 +65,23 @@ impl Homes {
     }
 }
 
-/// A connection that is counted for its session.
-struct Counted {
-    homes: Arc<Mutex<Homes>>,
+/// Decrements a session's connection count on drop.
+struct ConnectionGuard {
+    assignments: Arc<Mutex<Assignments>>,
     session: u64,
 }
 
-impl Drop for Counted {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.homes.lock().leave(self.session);
+        self.assignments.lock().leave(self.session);
     }
 }
 
 impl DataThreads {
-    /// `count` threads that end some time after the process was told to stop.
+    /// Starts `count` threads, which exit `linger` after shutdown starts.
     ///
     /// # Errors
-    /// The system has no thread or no descriptor left.
+    /// Fails if the OS is out of threads or file descriptors.
     pub(crate) fn start(
         count: usize,
         shutdown: &Shutdown,
@@ -87,29 +91,31 @@ impl DataThreads {
         for number in 0..count {
             handles.push(start_one(number, shutdown, linger)?);
         }
-        let homes = Homes { sessions: HashMap::new(), loads: vec![0; count] };
-        let (homes, turn) = (Arc::new(Mutex::new(homes)), Arc::default());
-        Ok(DataThreads { handles, homes, turn, shutdown: shutdown.clone() })
+        let assignments = Assignments { sessions: HashMap::new(), loads: vec![0; count] };
+        let (assignments, next_thread) = (Arc::new(Mutex::new(assignments)), Arc::default());
+        Ok(DataThreads { handles, assignments, next_thread, shutdown: shutdown.clone() })
     }
 
-    /// Whether every thread serves the first lane of some session: none is left for a second one.
+    /// Returns true if every thread serves some session's first lane, so none is free for a second
+    /// lane.
     pub(crate) fn crowded(&self) -> bool {
-        self.homes.lock().crowded()
+        self.assignments.lock().crowded()
     }
 
-    /// Tasks that are spawned while the guard lives run on one thread, those of the next guard on the next.
+    /// Enters the next thread's runtime in round-robin order. Tasks spawned while the guard is
+    /// alive run on that thread.
     pub(crate) fn enter_next(&self) -> EnterGuard<'_> {
-        self.enter(self.turn.fetch_add(1, Ordering::Relaxed))
+        self.enter(self.next_thread.fetch_add(1, Ordering::Relaxed))
     }
 
     fn enter(&self, number: usize) -> EnterGuard<'_> {
         self.handles[number % self.handles.len()].enter()
     }
 
-    /// Runs `serve` with a connection on the thread of its session and lane.
+    /// Runs `serve` for a connection on the thread of its session and lane.
     ///
     /// # Errors
-    /// The connection cannot be taken from the thread that accepted it.
+    /// Fails if the socket cannot be moved to that thread's runtime.
     pub(crate) fn spawn<F: Future<Output = ()> + Send + 'static>(
         &self,
         hello: Hello,
@@ -118,12 +124,12 @@ impl DataThreads {
     ) -> std::io::Result<()> {
         let stream = net::detach(stream)?;
         let Hello { session, lane } = hello;
-        let home = self.homes.lock().enter(session);
-        let counted = Counted { homes: Arc::clone(&self.homes), session };
-        let _inside = self.enter(home.wrapping_add(lane as usize));
+        let first_thread = self.assignments.lock().enter(session);
+        let guard = ConnectionGuard { assignments: Arc::clone(&self.assignments), session };
+        let _inside = self.enter(first_thread.wrapping_add(lane as usize));
         let stream = net::attach(stream)?;
         self.shutdown.spawn("connection", async move {
-            let _counted = counted;
+            let _guard = guard;
             serve(stream).await;
         });
         Ok(())
@@ -133,11 +139,11 @@ impl DataThreads {
 #[cfg(not(downpour_sim))]
 fn start_one(number: usize, shutdown: &Shutdown, linger: Duration) -> anyhow::Result<Handle> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.context("make a runtime for a data thread")?;
+    let runtime = runtime.context("create the runtime of a data thread")?;
     let handle = runtime.handle().clone();
     let token = shutdown.token();
     let run = move || {
-        let_senders_go_on();
+        use_batch_scheduling();
         runtime.block_on(async {
             token.cancelled().await;
             tokio::time::sleep(linger).await;
@@ -148,24 +154,26 @@ fn start_one(number: usize, shutdown: &Shutdown, linger: Duration) -> anyhow::Re
     Ok(handle)
 }
 
-/// A request that arrives for this thread does not take the processor from who sent it. A client on the same machine sends several at once, for several threads:
-/// otherwise the first of these would serve all of its part before the next one hears of its own, on a processor beside one that has nothing to do.
+/// Switches the thread to `SCHED_BATCH`, so that it does not preempt the sender of a request.
+///
+/// A client on the same machine sends to several threads in a row. With preemption, the first
+/// thread would serve its entire part before the next got its request, while other cores sit idle.
 #[cfg(not(downpour_sim))]
 #[allow(unsafe_code)]
-fn let_senders_go_on() {
+fn use_batch_scheduling() {
     let parameters = libc::sched_param { sched_priority: 0 };
-    // SAFETY: only reads the parameters, and 0 is the calling thread.
+    // SAFETY: the call only reads `parameters`, and PID 0 is the calling thread.
     let result = unsafe { libc::sched_setscheduler(0, libc::SCHED_BATCH, &raw const parameters) };
     if result != 0 {
         let error = std::io::Error::last_os_error();
-        tracing::debug!(%error, "data threads run like all others");
+        tracing::debug!(%error, "failed to set SCHED_BATCH for a data thread; using the default policy");
     }
 }
 
-/// A simulation has one thread.
+/// Returns the current runtime, because a simulation has only one thread.
 #[cfg(downpour_sim)]
 fn start_one(_: usize, _: &Shutdown, _: Duration) -> anyhow::Result<Handle> {
-    Handle::try_current().context("inside a simulation")
+    Handle::try_current().context("get the simulation's runtime")
 }
 
 #[cfg(test)]
@@ -173,7 +181,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn data_threads_let_senders_go_on() {
+    async fn data_threads_use_batch_scheduling() {
         let threads = DataThreads::start(1, &Shutdown::new(), Duration::ZERO).expect("a thread");
         let stat = threads.handles[0].spawn(async {
             std::fs::read_to_string("/proc/thread-self/stat").expect("the thread's state")
@@ -186,16 +194,16 @@ mod tests {
     }
 
     #[test]
-    fn a_session_keeps_its_thread_and_new_ones_go_where_there_are_fewest() {
-        let mut homes = Homes { sessions: HashMap::new(), loads: vec![0; 2] };
-        assert_eq!([7, 7, 8, 8, 7].map(|session| homes.enter(session)), [0, 0, 1, 1, 0]);
-        assert_eq!(homes.loads, [1, 1]);
-        assert!(homes.crowded());
-        (0..3).for_each(|_| homes.leave(7));
-        assert!(!homes.crowded());
-        homes.leave(8);
-        assert_eq!((homes.enter(9), homes.enter(8)), (0, 1));
-        homes.leave(1);
-        assert_eq!(homes.loads, [1, 1]);
+    fn sessions_keep_their_thread_and_new_ones_get_the_least_loaded() {
+        let mut assignments = Assignments { sessions: HashMap::new(), loads: vec![0; 2] };
+        assert_eq!([7, 7, 8, 8, 7].map(|session| assignments.enter(session)), [0, 0, 1, 1, 0]);
+        assert_eq!(assignments.loads, [1, 1]);
+        assert!(assignments.crowded());
+        (0..3).for_each(|_| assignments.leave(7));
+        assert!(!assignments.crowded());
+        assignments.leave(8);
+        assert_eq!((assignments.enter(9), assignments.enter(8)), (0, 1));
+        assignments.leave(1);
+        assert_eq!(assignments.loads, [1, 1]);
     }
 }

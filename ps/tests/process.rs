@@ -1,4 +1,4 @@
-//! The binary as an operator meets it.
+//! Tests of the `downpour-ps` binary as a process.
 
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
@@ -14,12 +14,12 @@ fn server(args: &[&str]) -> Command {
 }
 
 fn finished(args: &[&str]) -> (Option<i32>, String) {
-    let Output { status, stderr, .. } = server(args).output().expect("it starts");
+    let Output { status, stderr, .. } = server(args).output().expect("the server starts");
     (status.code(), String::from_utf8_lossy(&stderr).into_owned())
 }
 
 #[test]
-fn a_port_in_use_is_named_with_the_flag_to_change() {
+fn port_in_use_error_names_the_address_and_flag() {
     let taken = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = taken.local_addr().expect("bound").to_string();
     let (status, error) =
@@ -29,7 +29,7 @@ fn a_port_in_use_is_named_with_the_flag_to_change() {
 }
 
 #[test]
-fn everything_that_is_wrong_with_the_options_is_named() {
+fn all_invalid_options_are_reported() {
     let (status, error) = finished(&["--name", "p s", "--backup-timeout-ms", "0"]);
     assert_eq!(status, Some(2));
     for field in ["name", "coordinators", "backup_timeout_ms"] {
@@ -37,7 +37,7 @@ fn everything_that_is_wrong_with_the_options_is_named() {
     }
 }
 
-/// Ends the child when a test fails.
+/// Kills the child process if a test fails.
 struct Guard(Child);
 
 impl Drop for Guard {
@@ -47,16 +47,18 @@ impl Drop for Guard {
 }
 
 #[test]
-fn sigterm_ends_a_server_cleanly_also_when_no_coordinator_answers() {
+fn sigterm_exits_cleanly_without_a_coordinator() {
     let mut child = Guard(
-        server(&["--name", "ps-0", "--coordinators", "127.0.0.1:1"]).spawn().expect("it starts"),
+        server(&["--name", "ps-0", "--coordinators", "127.0.0.1:1"])
+            .spawn()
+            .expect("the server starts"),
     );
     let log = BufReader::new(child.0.stderr.take().expect("piped"));
     let mut lines = log.lines().map_while(Result::ok);
-    let asking = |line: String| line.contains("no coordinator registers this server yet");
-    assert!(lines.any(asking), "it says what it waits for");
+    let asking = |line: String| line.contains("failed to register with a coordinator");
+    assert!(lines.any(asking), "the server logs that it is waiting to register");
     let pid = Pid::from_child(&child.0);
-    kill_process(pid, Signal::TERM).expect("it runs");
+    kill_process(pid, Signal::TERM).expect("the server is running");
     lines.for_each(drop);
-    assert_eq!(child.0.wait().expect("it ends").code(), Some(0));
+    assert_eq!(child.0.wait().expect("the server exits").code(), Some(0));
 }

@@ -1,4 +1,4 @@
-//! Servers over real gRPC, under a coordinator that does what the test says.
+//! Tests of servers over real gRPC, with a scripted coordinator.
 
 #[path = "servers/memory.rs"]
 mod memory;
@@ -14,8 +14,8 @@ use downpour_proto::frame::{Hello, Kind, SERVER};
 use downpour_proto::framed::Connection;
 use downpour_proto::transport::channel;
 use downpour_proto::v1;
-use downpour_proto::v1::pull_part_reply::Result as PullResult;
-use downpour_proto::v1::push_part_reply::Result as PushResult;
+use downpour_proto::v1::pull_part_response::Result as PullResult;
+use downpour_proto::v1::push_part_response::Result as PushResult;
 use downpour_proto::v1::replica_client::ReplicaClient;
 use prost::Message;
 use support::{Script, Server, wait_for};
@@ -23,7 +23,8 @@ use tonic::Code;
 
 const SHARDS: u32 = 2;
 
-/// A job of two shards with a table that counts pushes, all shards under the first server.
+/// Creates a two-shard job with a table that counts pushes. The first server is the primary of both
+/// shards.
 fn create_job(script: &Script, servers: &[&str]) {
     let members: Vec<_> = servers.iter().map(|name| script.server(name).expect("known")).collect();
     let spec = v1::JobSpec {
@@ -52,7 +53,7 @@ fn create_job(script: &Script, servers: &[&str]) {
         primary: Some(members[0]),
         in_sync: members.clone(),
         lost: false,
-        joining: None,
+        learner: None,
         moving: None,
     });
     script.commit(|event| {
@@ -68,15 +69,15 @@ fn create_job(script: &Script, servers: &[&str]) {
     });
 }
 
-/// A key of each shard.
+/// Returns a key that belongs to `shard`.
 fn key_of(shard: u32) -> u64 {
     let salt = downpour_core::mix::salt("counts");
     let here = |key: &u64| downpour_core::routing::shard_of(*key, salt, SHARDS).0 == shard;
-    (1..).find(here).expect("the shards are even")
+    (1..).find(here).expect("every shard has keys")
 }
 
-/// What a server's metrics say of something that it counts.
-fn counted(server: &Server, name: &str) -> u64 {
+/// Returns the value of a server's metric, or 0 if it is absent.
+fn metric(server: &Server, name: &str) -> u64 {
     let text = render(&server.node.registry);
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
     value.unwrap_or(0)
@@ -96,7 +97,7 @@ impl Client<'_> {
         self.script.now().jobs[0].shards[0].epoch
     }
 
-    /// Counts one on a key of every shard, as push `sequence` of session 1.
+    /// Adds 1 to one key of every shard, as push `sequence` of session 1.
     async fn push(&self, sequence: u64) -> Result<Vec<PushResult>, tonic::Status> {
         let part = |shard| {
             let rows = v1::RowGradients {
@@ -109,7 +110,7 @@ impl Client<'_> {
                 epoch: self.epoch(),
                 sequence,
                 updates: vec![update],
-                // What was there before the first push.
+                // The shard's position before the first push.
                 read: Some(v1::Read { lsn: 1 << 40 | 1, clock: 0 }),
                 ..Default::default()
             }
@@ -129,7 +130,8 @@ impl Client<'_> {
         Ok(reply.parts.into_iter().filter_map(|part| part.result).collect())
     }
 
-    /// Pushes until it is acknowledged, as a client would, and says whether it was a repeat.
+    /// Retries a push until it is acknowledged, as a client would. Returns true if it was a
+    /// duplicate.
     async fn acknowledged(&self, sequence: u64) -> bool {
         let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
         loop {
@@ -174,7 +176,7 @@ impl Client<'_> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_acknowledged_push_survives_its_primary_and_the_retry_is_a_repeat() {
+async fn acknowledged_push_survives_failover_and_is_deduplicated() {
     let script = Script::start().await;
     let (first, second) =
         (Server::start(&script, "ps-0").await, Server::start(&script, "ps-1").await);
@@ -185,21 +187,21 @@ async fn an_acknowledged_push_survives_its_primary_and_the_retry_is_a_repeat() {
     assert!(first.node.readiness.reasons().is_empty());
 
     first.kill().await;
-    let heir = script.server("ps-1").expect("known");
+    let successor = script.server("ps-1").expect("known");
     script.reroute(|route| {
         route.epoch += 1;
-        route.primary = Some(heir);
-        route.in_sync = vec![heir];
+        route.primary = Some(successor);
+        route.in_sync = vec![successor];
     });
     let client = Client { script: &script, server: &second };
-    assert!(client.acknowledged(1).await, "the retry is recognised");
+    assert!(client.acknowledged(1).await, "the retry is deduplicated");
     assert!(!client.acknowledged(2).await);
     assert_eq!(client.counts().await, [2.0, 2.0]);
     second.kill().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_that_is_gone_leaves_the_set_and_pushes_go_on() {
+async fn dead_backup_is_removed_and_pushes_continue() {
     let script = Script::start().await;
     let (first, second) =
         (Server::start(&script, "ps-0").await, Server::start(&script, "ps-1").await);
@@ -209,35 +211,36 @@ async fn a_backup_that_is_gone_leaves_the_set_and_pushes_go_on() {
     second.kill().await;
     client.acknowledged(2).await;
     let alone = script.now().jobs[0].shards.iter().all(|route| route.in_sync.len() == 1);
-    assert!(alone, "acknowledged only after the committed removal was read back");
+    assert!(alone, "the push is acknowledged only after the removal is committed");
     assert_eq!(client.counts().await, [2.0, 2.0]);
     first.kill().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_join_that_is_given_up_does_not_count_as_a_member_that_was_removed() {
-    const REMOVED: &str = "downpour_ps_removed_members_total";
+async fn aborted_learner_does_not_count_as_an_isr_shrink() {
+    const REMOVED: &str = "downpour_ps_isr_shrinks_total";
     let script = Script::start().await;
     let (first, second) =
         (Server::start(&script, "ps-0").await, Server::start(&script, "ps-1").await);
-    // Nobody listens there: it cannot be copied to.
-    let stranger = script.register("ps-x", "127.0.0.1:1");
+    // Nothing listens on this port, so the snapshot transfer fails.
+    let learner = script.register("ps-x", "127.0.0.1:1");
     create_job(&script, &["ps-0", "ps-1"]);
     script.reroute(|route| match route.shard {
-        0 => route.joining = Some(stranger),
+        0 => route.learner = Some(learner),
         _ => route.in_sync.truncate(1),
     });
-    let given_up = || script.now().jobs[0].shards[0].joining.is_none().then_some(());
-    wait_for("the end of the join", given_up).await;
+    let aborted = || script.now().jobs[0].shards[0].learner.is_none().then_some(());
+    wait_for("removal of the learner", aborted).await;
     second.kill().await;
     Client { script: &script, server: &first }.acknowledged(1).await;
-    wait_for("a member that is counted", || (counted(&first, REMOVED) > 0).then_some(())).await;
-    assert_eq!(counted(&first, REMOVED), 1);
+    wait_for("increase of the shrink counter", || (metric(&first, REMOVED) > 0).then_some(()))
+        .await;
+    assert_eq!(metric(&first, REMOVED), 1);
     first.kill().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn how_stale_pushes_are_is_counted_where_they_say_what_they_had_read() {
+async fn staleness_is_recorded_for_pushes_with_a_read_position() {
     let script = Script::start().await;
     let server = Server::start(&script, "ps-0").await;
     create_job(&script, &["ps-0"]);
@@ -246,14 +249,14 @@ async fn how_stale_pushes_are_is_counted_where_they_say_what_they_had_read() {
         client.acknowledged(sequence).await;
     }
     for name in ["downpour_ps_stale_clocks", "downpour_ps_stale_records"] {
-        let parts = counted(&server, &format!("{name}_count{{job=\"job\"}}"));
+        let parts = metric(&server, &format!("{name}_count{{job=\"job\"}}"));
         assert_eq!(parts, 2 * u64::from(SHARDS), "{name}");
     }
     server.kill().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_planned_change_of_primary_goes_there_and_back_and_loses_nothing() {
+async fn planned_primary_changes_lose_no_pushes() {
     let script = Script::start().await;
     let (first, second) =
         (Server::start(&script, "ps-0").await, Server::start(&script, "ps-1").await);
@@ -275,13 +278,13 @@ async fn a_planned_change_of_primary_goes_there_and_back_and_loses_nothing() {
         assert!(elsewhere.iter().all(redirected), "{elsewhere:?}");
     }
     let both = script.now().jobs[0].shards.iter().all(|route| route.in_sync.len() == 2);
-    assert!(both, "nobody had to leave");
+    assert!(both, "no replica left the in-sync set");
     first.kill().await;
     second.kill().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_was_given_up_returns_as_a_stranger_with_nothing() {
+async fn fenced_server_registers_again_with_no_state() {
     let script = Script::start().await;
     let server = Server::start(&script, "ps-0").await;
     create_job(&script, &["ps-0"]);
@@ -296,7 +299,7 @@ async fn a_server_that_was_given_up_returns_as_a_stranger_with_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_malformed_push_ends_its_stream_and_names_the_field() {
+async fn malformed_push_ends_its_stream_and_names_the_field() {
     let script = Script::start().await;
     let server = Server::start(&script, "ps-0").await;
     let request = tokio_stream::once(v1::PushRequest { job: 1, ..Default::default() });
@@ -304,13 +307,13 @@ async fn a_malformed_push_ends_its_stream_and_names_the_field() {
         let mut replies = server.client().push(request).await?.into_inner();
         replies.message().await
     };
-    let status = answered.await.expect_err("refused");
-    assert_eq!((status.code(), status.message()), (Code::InvalidArgument, "session: is not given"));
+    let status = answered.await.expect_err("the push is malformed");
+    assert_eq!((status.code(), status.message()), (Code::InvalidArgument, "session: is required"));
     server.kill().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_of_more_parts_than_a_job_has_shards_is_refused_before_it_is_decoded() {
+async fn request_with_too_many_parts_is_rejected_before_decoding() {
     let script = Script::start().await;
     let server = Server::start(&script, "a").await;
     let parts = vec![v1::PullPart::default(); 65_537];
@@ -322,72 +325,73 @@ async fn a_request_of_more_parts_than_a_job_has_shards_is_refused_before_it_is_d
         server.client().push(tokio_stream::once(push)).await.expect("opens").into_inner();
     for status in [pulled, replies.message().await.expect_err("too many")] {
         assert_eq!(status.code(), Code::InvalidArgument);
-        assert!(status.message().starts_with("parts: have more than"), "{status}");
+        assert!(status.message().starts_with("parts: exceeds the limit of"), "{status}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_one_backup_alone_had_is_fetched_by_the_one_that_is_promoted() {
+async fn new_primary_fetches_records_from_the_other_backup() {
     let script = Script::start().await;
     let (first, second) =
         (Server::start(&script, "ps-0").await, Server::start(&script, "ps-1").await);
-    // The test is the primary of epoch 1, and dies when only the second has its records.
+    // The test acts as the primary of epoch 1 and dies when only the second backup has its records.
     let me = script.register("ps-x", "127.0.0.1:1");
     create_job(&script, &["ps-x", "ps-0", "ps-1"]);
     let ahead = script.server("ps-1").expect("known");
     let acks = replicate(&script, me, ahead, None).await;
     assert!(acks.iter().all(|ack| !ack.not_ready && ack.last_lsn == (1 << 40 | 2)), "{acks:?}");
 
-    let heir = script.server("ps-0");
+    let successor = script.server("ps-0");
     script.reroute(|route| {
         route.epoch += 1;
-        route.primary = heir;
-        route.in_sync.retain(|member| *member != me);
+        route.primary = successor;
+        route.in_sync.retain(|backup| *backup != me);
     });
     let client = Client { script: &script, server: &first };
-    assert!(client.acknowledged(1).await, "the push that only the other backup had");
+    assert!(client.acknowledged(1).await, "the push was fetched from the other backup");
     assert_eq!(client.counts().await, [1.0, 1.0]);
     first.kill().await;
     second.kill().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_whose_values_are_wrong_has_another_serve_when_it_is_promoted() {
+async fn diverged_replica_yields_its_promotion_to_another() {
     let script = Script::start().await;
     let (first, second) =
         (Server::start(&script, "ps-0").await, Server::start(&script, "ps-1").await);
     let me = script.register("ps-x", "127.0.0.1:1");
     create_job(&script, &["ps-x", "ps-0", "ps-1"]);
-    let member = |name| script.server(name).expect("known");
-    let (wrong, right) = (member("ps-0"), member("ps-1"));
+    let backup = |name| script.server(name).expect("known");
+    let (wrong, right) = (backup("ps-0"), backup("ps-1"));
     let another = v1::Check { lsn: 1 << 40 | 2, digest: 1 };
     let acks = replicate(&script, me, wrong, Some(another)).await;
-    assert!(acks.iter().all(|ack| ack.differs), "{acks:?}");
+    assert!(acks.iter().all(|ack| ack.diverged), "{acks:?}");
     replicate(&script, me, right, None).await;
 
-    // The primary dies before it had that member removed.
+    // The primary dies before it removes the diverged replica.
     script.reroute(|route| {
         route.epoch += 1;
         route.primary = Some(wrong);
-        route.in_sync.retain(|member| *member != me);
+        route.in_sync.retain(|backup| *backup != me);
     });
     let serving = || script.now().jobs[0].shards.iter().all(|route| route.primary == Some(right));
-    wait_for("the other member to serve", || serving().then_some(())).await;
+    wait_for("promotion of the other replica", || serving().then_some(())).await;
     let client = Client { script: &script, server: &second };
-    assert!(client.acknowledged(1).await, "nothing is lost by it");
+    assert!(client.acknowledged(1).await, "the push is not lost");
     assert_eq!(client.counts().await, [1.0, 1.0]);
     first.kill().await;
     second.kill().await;
 }
 
-/// What a member answers to a definition and a push on each shard, from the primary of epoch 1.
+/// Sends a definition and a push for each shard as the primary of epoch 1, and returns the
+/// acknowledgments.
 async fn replicate(
     script: &Script,
     primary: v1::ServerRef,
-    member: v1::ServerRef,
+    backup: v1::ServerRef,
     check: Option<v1::Check>,
 ) -> Vec<v1::ShardAck> {
-    let address = script.address_of(member);
+    let address = script.address_of(backup);
     let mut replica = ReplicaClient::new(channel(&address).expect("an address"));
     for shard in 0..SHARDS {
         let fence = v1::FenceRequest {
@@ -395,9 +399,9 @@ async fn replicate(
             shard,
             epoch: 1,
             candidate: Some(primary),
-            incarnation: member.incarnation,
+            incarnation: backup.incarnation,
         };
-        // The member may not have heard of the shard yet.
+        // The replica may not know the shard yet.
         while replica.fence(fence).await.expect("a reply").into_inner().not_ready {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -407,21 +411,21 @@ async fn replicate(
         .map(|shard| v1::ShardRecords { check, ..records(shard, variable.clone()) })
         .collect();
     let request =
-        v1::ReplicateRequest { source: Some(primary), incarnation: member.incarnation, shards };
+        v1::ReplicateRequest { source: Some(primary), incarnation: backup.incarnation, shards };
     let hello = Hello { session: SERVER | 9, lane: 0 };
-    let mut link = Connection::open(&address, hello).await.expect("connected");
-    link.send(Kind::Replicate, 7, &request);
+    let mut connection = Connection::open(&address, hello).await.expect("connected");
+    connection.send(Kind::Replicate, 7, &request);
     let answer = loop {
-        link.turn().await.expect("an answer");
-        if let Some(frame) = link.take().expect("a server sends frames") {
+        connection.drive().await.expect("an answer");
+        if let Some(frame) = connection.take().expect("a server sends frames") {
             break frame;
         }
     };
     assert_eq!((answer.kind, answer.request), (Kind::Replicated, 7));
-    v1::ReplicateReply::decode(answer.body).expect("a reply").shards
+    v1::ReplicateResponse::decode(answer.body).expect("a reply").shards
 }
 
-/// A definition and push 1 of session 1, as the log of a shard.
+/// Returns a shard's log with a variable definition and push 1 of session 1.
 fn records(shard: u32, variable: v1::Variable) -> v1::ShardRecords {
     let rows = v1::RowGradients {
         keys: key_of(shard).to_le_bytes().to_vec().into(),
@@ -432,7 +436,7 @@ fn records(shard: u32, variable: v1::Variable) -> v1::ShardRecords {
         session: 1,
         sequence: 1,
         clock: 1,
-        refusal: None,
+        rejection: None,
         updates: vec![v1::ResolvedUpdate {
             update: Some(update),
             learning_rate: -1.0,
@@ -454,7 +458,7 @@ fn records(shard: u32, variable: v1::Variable) -> v1::ShardRecords {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pushes_that_go_on_while_the_primary_changes_are_counted_once_each() {
+async fn pushes_during_primary_changes_apply_exactly_once() {
     const PUSHES: u64 = 200;
     let script = Script::start().await;
     let servers = [Server::start(&script, "ps-0").await, Server::start(&script, "ps-1").await];
@@ -490,12 +494,12 @@ async fn pushes_that_go_on_while_the_primary_changes_are_counted_once_each() {
     };
     tokio::select! {
         () = pushing => {}
-        () = switching => unreachable!("it does not end"),
+        () = switching => unreachable!("the loop never ends"),
     }
     let client = Client { script: &script, server: &servers[primary(&script)] };
     client.acknowledged(PUSHES).await;
     assert_eq!(client.counts().await, [PUSHES as f32; 2]);
-    assert!(client.epoch() > 2, "the primary did change");
+    assert!(client.epoch() > 2, "the primary changed");
     for server in servers {
         server.kill().await;
     }

@@ -1,4 +1,4 @@
-//! The command line: what every command shares, and the tree of commands.
+//! The command tree and the arguments that commands share.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use crate::commands::{
 use crate::model::Cluster;
 use crate::output::Format;
 
-/// Operate a Downpour cluster
+/// Inspect and manage a Downpour cluster
 #[derive(Debug, Parser)]
 #[command(name = "psctl", version, max_term_width = 120, after_help = EXAMPLES)]
 pub(crate) struct Cli {
-    /// How data is written to stdout
+    /// Output format
     #[arg(
         short,
         long,
@@ -33,17 +33,18 @@ pub(crate) struct Cli {
 
 const EXAMPLES: &str = "\
 Examples:
-  psctl local -- train --model deepfm --schema s.toml --train t.parquet   train on this machine
-  psctl status --coordinators 127.0.0.1:7070,127.0.0.1:7071               a cluster at a glance
-  psctl shard list --job ctr -o json                                      every shard, for scripts
-  psctl bench sparse --local                                              how fast is this machine
+  psctl local -- train --model deepfm --schema s.toml --train t.parquet  # train on this machine
+  psctl status --coordinators 127.0.0.1:7070,127.0.0.1:7071              # show cluster status
+  psctl shard list --job ctr -o json                                     # list shards as JSON
+  psctl bench sparse --local                                             # benchmark this machine
 
-Exit status: 0 done, 1 failed, 2 wrong usage, 3 a condition that was asked for does not hold.";
+Exit status: 0 success, 1 failure, 2 usage error, 3 a requested condition was not met.";
 
-/// Which cluster, for every command that asks one. Not global: `local` counts coordinators under the same name.
+/// Connection options for commands that contact a cluster. They are not global, because
+/// `psctl local` uses `--coordinators` for a count.
 #[derive(Debug, Args)]
 pub(crate) struct Connection {
-    /// Members of the coordinator group; some are enough
+    /// Coordinator addresses; a subset of the group is enough
     #[arg(
         long,
         value_name = "HOST:PORT,...",
@@ -54,7 +55,7 @@ pub(crate) struct Connection {
         help_heading = "Connection"
     )]
     coordinators: String,
-    /// How long a call may take, retries included
+    /// Timeout for each request, including retries
     #[arg(
         long,
         value_name = "TIME",
@@ -65,33 +66,34 @@ pub(crate) struct Connection {
     pub(crate) timeout: Duration,
 }
 
-/// What `--coordinators` is given, if each of them is an address.
+/// Validates and normalizes the comma-separated value of `--coordinators`.
 pub(crate) fn addresses(text: &str) -> Result<String, String> {
-    let given = text.split(',').map(str::trim).filter(|address| !address.is_empty());
-    Ok(given.map(address).collect::<Result<Vec<_>, _>>()?.join(","))
+    let entries = text.split(',').map(str::trim).filter(|address| !address.is_empty());
+    Ok(entries.map(address).collect::<Result<Vec<_>, _>>()?.join(","))
 }
 
-/// The same text, if it is `host:port`.
+/// Returns `text` unchanged if it has the form `host:port`.
 pub(crate) fn address(text: &str) -> Result<&str, String> {
-    let known = text.rsplit_once(':').is_some_and(|(host, port)| {
+    let valid = text.rsplit_once(':').is_some_and(|(host, port)| {
         !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok_and(|port| port > 0)
     });
-    if known { Ok(text) } else { Err(format!("{text:?} is not host:port")) }
+    if valid { Ok(text) } else { Err(format!("invalid address {text:?}: expected HOST:PORT")) }
 }
 
-/// `--yes` of a command that changes something and asks nothing: a script may pass it always.
-pub(crate) fn unasked() -> Arg {
+/// Returns a no-op `--yes` flag for commands that change state without prompting, so that scripts
+/// can always pass it.
+pub(crate) fn noop_yes_flag() -> Arg {
     let yes = Arg::new("yes").long("yes").short('y').action(ArgAction::SetTrue);
-    yes.help("For scripts: this command asks nothing anyway")
+    yes.help("Accepted for use in scripts; this command never prompts")
 }
 
-/// A job or a server that is to be changed.
+/// Arguments of a command that changes one job or server.
 #[derive(Debug, Args)]
-#[command(arg = unasked())]
-pub(crate) struct Named {
-    /// Its name
+#[command(arg = noop_yes_flag())]
+pub(crate) struct TargetArgs {
+    /// Name of the job or server
     pub(crate) name: String,
-    /// Say what would be done, and change nothing
+    /// Show what would change without changing it
     #[arg(long)]
     pub(crate) dry_run: bool,
     #[command(flatten)]
@@ -100,60 +102,60 @@ pub(crate) struct Named {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a cluster on this machine, and train on it
+    /// Run a cluster on this machine and optionally train on it
     Local(local::Args),
-    /// The cluster at a glance
+    /// Show an overview of the cluster and its health
     Status(status::Args),
-    /// Members of the control plane
+    /// Manage the coordinator group
     #[command(subcommand)]
     Coordinator(coordinator::Command),
-    /// Parameter servers
+    /// Manage parameter servers
     #[command(subcommand)]
     Node(node::Command),
-    /// More or fewer servers, where `psctl local` or Kubernetes runs them
+    /// Change the number of servers in a local or Kubernetes cluster
     #[command(subcommand)]
     Scale(scale::Command),
-    /// Slices of a job's variables, and where they are
+    /// Inspect, move and rebalance shards
     #[command(subcommand)]
     Shard(shard::Command),
-    /// Models being trained
+    /// Manage training jobs
     #[command(subcommand)]
     Job(job::Command),
-    /// Members of jobs
+    /// List and evict workers
     #[command(subcommand)]
     Worker(worker::Command),
-    /// What a job learnt, saved and restored
+    /// Create, inspect and restore checkpoints
     #[command(subcommand)]
     Checkpoint(checkpoint::Command),
-    /// Load, latency, the hottest shards and the workers, again and again
+    /// Show a live view of server load, latency, hot shards and workers
     Top(top::Args),
-    /// What the coordinators decided of late, and why
+    /// Show recent coordinator decisions and their reasons
     Events(events::Args),
-    /// Write a model out of a checkpoint, for programs without a cluster
+    /// Export a model from a checkpoint for use without a cluster
     Export(export::Args),
-    /// Push for a while in a job of its own, and count what was lost or applied twice
+    /// Check that the cluster neither loses nor duplicates pushes
     Verify(verify::Args),
-    /// Measure speed, against a cluster or one that is started for it
+    /// Run benchmarks on an existing or temporary cluster
     #[command(subcommand)]
     Bench(bench::Command),
-    /// A script that completes psctl's arguments in a shell
+    /// Generate a shell completion script
     Completions(completions::Args),
 }
 
-/// An error with an exit status of its own.
+/// An error that maps to a specific exit status.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Exit {
-    /// What was asked for makes no sense.
+    /// Invalid usage (exit status 2).
     #[error("{0}")]
     Usage(String),
-    /// Everything worked, and the answer is no.
+    /// The command ran, but a requested condition was not met (exit status 3).
     #[error("{0}")]
     Condition(String),
 }
 
-/// Why a command ends that names a job or a node, whose `list` shows all of them.
-pub(crate) fn missing(noun: &str, name: &str) -> String {
-    format!("there is no {noun} {name:?}: psctl {noun} list shows them")
+/// Returns the error message for an unknown object. `psctl {noun} list` must be a valid command.
+pub(crate) fn not_found(noun: &str, name: &str) -> String {
+    format!("{noun} {name:?} not found; run `psctl {noun} list` to see what exists")
 }
 
 impl Cli {
@@ -184,7 +186,7 @@ impl Cli {
                 | Command::Completions(_)
                 | Command::Bench(_)
                 | Command::Verify(_) => {
-                    unreachable!("they need no runtime")
+                    unreachable!("these commands were dispatched before the runtime was built")
                 }
             }
         })
@@ -197,7 +199,7 @@ impl Connection {
         Ok(parsed.map_err(|error| Exit::Usage(error.to_string()))?.with_deadline(self.timeout))
     }
 
-    /// Everything that is committed, as of now.
+    /// Fetches the current committed state of the cluster.
     pub(crate) async fn cluster(&self) -> anyhow::Result<Cluster> {
         Ok(self.coordinators()?.cluster().await?.into())
     }
@@ -210,12 +212,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn every_leaf_command_has_an_example_and_those_that_change_something_take_yes() {
+    fn leaf_commands_have_examples_and_mutating_ones_take_yes() {
         fn leaves(command: &clap::Command, path: &str) {
             let path = format!("{path} {}", command.get_name());
             if command.has_subcommands() {
@@ -229,9 +231,10 @@ mod tests {
         leaves(&Cli::command(), "");
     }
 
-    /// What a change does to the help is seen in its diff. `UPDATE_GOLDEN=1 cargo test -p downpour-psctl` writes the file.
+    /// A golden test that makes help changes visible in diffs. `UPDATE_GOLDEN=1 cargo test -p
+    /// downpour-psctl` regenerates the file.
     #[test]
-    fn the_help_is_as_recorded() {
+    fn help_matches_golden_file() {
         fn render(command: &mut clap::Command, text: &mut String) {
             let help = command.render_help().to_string();
             *text += &format!("$ {} -h\n", command.get_bin_name().unwrap_or("psctl"));
@@ -250,12 +253,12 @@ mod tests {
         let recorded = std::fs::read_to_string(path).expect("the recorded help");
         assert!(
             text == recorded,
-            "the help differs from {path}: UPDATE_GOLDEN=1 records it anew\n{text}"
+            "help output differs from {path}; set UPDATE_GOLDEN=1 to regenerate it\n{text}"
         );
     }
 
     #[test]
-    fn shared_options_stand_before_or_after_the_command() {
+    fn global_options_are_accepted_in_any_position() {
         for line in
             ["psctl -o json node list", "psctl node list -o json", "psctl node -o json list"]
         {
@@ -265,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_the_dashes_is_the_workers() {
+    fn arguments_after_double_dash_go_to_the_worker() {
         let line = "psctl -o json local --workers 3 -- train -o x --workers 9";
         let cli = Cli::try_parse_from(line.split(' ')).expect("valid");
         let Command::Local(args) = cli.command else { panic!("local") };
@@ -273,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_names_its_unit() {
+    fn durations_require_a_unit() {
         assert!(Cli::try_parse_from(["psctl", "status", "--timeout", "5"]).is_err());
         assert!(Cli::try_parse_from(["psctl", "status", "--timeout", "500ms"]).is_ok());
     }

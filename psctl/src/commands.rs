@@ -1,4 +1,4 @@
-//! One module for each noun, one file for each verb.
+//! Command implementations: one module per noun and one file per verb.
 
 pub(crate) mod bench;
 pub(crate) mod checkpoint;

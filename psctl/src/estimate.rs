@@ -1,43 +1,44 @@
-//! What a copy of a shard is expected to cost.
+//! Estimates the cost of a snapshot transfer.
 
 use downpour_proto::v1;
 
-/// What a copy is taken to go at where its server has no limit of its own.
-const RATE_ASSUMED: u64 = 256 << 20;
-/// Of what is pushed before anything moves: copies take their part of the processors, and pushes slow down. Measured (docs/performance.md, "Servers come and
-/// go"): without this, plans said 7 to 10 % more than moved.
-const PUSHED_MEANWHILE: f64 = 0.85;
+/// Assumed transfer rate, in bytes per second, for a server without a rate limit.
+const DEFAULT_TRANSFER_RATE: u64 = 256 << 20;
+/// Push rate during a transfer, as a fraction of the rate before it. Transfers use CPU, which slows
+/// pushes down. Without this factor, plans overestimated the bytes moved by 7 to 10 % (see
+/// docs/performance.md).
+const PUSH_RATE_FACTOR: f64 = 0.85;
 
-/// Of one copy.
+/// The estimated cost of one snapshot transfer.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct CopyCost {
-    /// Of the shard as it is.
+pub struct TransferCost {
+    /// Size of the snapshot, in bytes.
     pub bytes: u64,
-    /// Of what is logged while it is copied, by the rate that is measured before.
+    /// Log bytes written during the transfer, estimated from the current log rate.
     pub log_bytes: u64,
-    /// Of sending it.
+    /// Duration of the transfer, in seconds.
     pub seconds: f64,
 }
 
-impl CopyCost {
-    /// Of a shard that `source` sends.
+impl TransferCost {
+    /// Estimates the cost for `source` to transfer the shard that `report` describes.
     #[must_use]
     pub fn of(
-        cluster: &v1::GetClusterReply,
+        cluster: &v1::GetClusterResponse,
         source: v1::ServerRef,
         report: &v1::ShardReport,
     ) -> Self {
-        let seconds = report.copy_bytes as f64 / rate(cluster, source) as f64;
-        let log_bytes = (PUSHED_MEANWHILE * report.log_bytes_per_s * seconds) as u64;
-        CopyCost { bytes: report.copy_bytes, log_bytes, seconds }
+        let seconds = report.replica_bytes as f64 / rate(cluster, source) as f64;
+        let log_bytes = (PUSH_RATE_FACTOR * report.log_bytes_per_s * seconds) as u64;
+        TransferCost { bytes: report.replica_bytes, log_bytes, seconds }
     }
 }
 
-/// Bytes a second that a server sends in copies.
-fn rate(cluster: &v1::GetClusterReply, server: v1::ServerRef) -> u64 {
+/// Returns a server's snapshot transfer rate, in bytes per second.
+fn rate(cluster: &v1::GetClusterResponse, server: v1::ServerRef) -> u64 {
     let status = cluster.loads.iter().find(|status| status.server == Some(server));
-    let rate = status.and_then(|status| status.load).map_or(0, |load| load.copy_bytes_per_s);
-    if rate == 0 { RATE_ASSUMED } else { rate }
+    let rate = status.and_then(|status| status.load).map_or(0, |load| load.transfer_bytes_per_s);
+    if rate == 0 { DEFAULT_TRANSFER_RATE } else { rate }
 }
 
 #[cfg(test)]
@@ -45,17 +46,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn less_is_logged_while_a_shard_is_copied_than_before() {
+    fn estimate_discounts_the_log_rate_during_a_transfer() {
         let source = v1::ServerRef { node: 1, incarnation: 7 };
-        let load = v1::NodeLoad { copy_bytes_per_s: 100, ..v1::NodeLoad::default() };
+        let load = v1::NodeLoad { transfer_bytes_per_s: 100, ..v1::NodeLoad::default() };
         let loads = vec![v1::NodeStatus { server: Some(source), load: Some(load) }];
-        let cluster = v1::GetClusterReply { loads, ..v1::GetClusterReply::default() };
+        let cluster = v1::GetClusterResponse { loads, ..v1::GetClusterResponse::default() };
         let report = v1::ShardReport {
-            copy_bytes: 1000,
+            replica_bytes: 1000,
             log_bytes_per_s: 20.0,
             ..v1::ShardReport::default()
         };
-        let expected = CopyCost { bytes: 1000, log_bytes: 170, seconds: 10.0 };
-        assert_eq!(CopyCost::of(&cluster, source, &report), expected);
+        let expected = TransferCost { bytes: 1000, log_bytes: 170, seconds: 10.0 };
+        assert_eq!(TransferCost::of(&cluster, source, &report), expected);
     }
 }

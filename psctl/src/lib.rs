@@ -1,4 +1,5 @@
-//! What `psctl` is made of that others can use: [`local`] runs a whole cluster as child processes on this machine; [`estimate`] says what copies cost.
+//! The reusable parts of `psctl`. [`local`] runs a cluster as child processes on this machine, and
+//! [`estimate`] estimates the cost of snapshot transfers.
 //!
 //! ```no_run
 //! use std::time::Duration;
@@ -14,13 +15,13 @@
 //! }
 //! ```
 //!
-//! The commands themselves are in the binary: `src/commands/<noun>/<verb>.rs`.
+//! The commands are part of the binary, in `src/commands/<noun>/<verb>.rs`.
 
 #![deny(unsafe_code, clippy::print_stderr)]
 #![warn(missing_docs)]
 
-/// Says something to whoever sits before the program, on stderr. `eprintln!` panics where nobody reads that any more: a cluster that was started over a connection that has
-/// ended would end with it.
+/// Prints a status line to stderr and ignores write errors. `eprintln!` panics if stderr is closed,
+/// which would stop a cluster that was started over a since-closed connection.
 #[macro_export]
 macro_rules! tell {
     ($($what:tt)*) => {{

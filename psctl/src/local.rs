@@ -1,10 +1,12 @@
-//! A cluster of real processes on loopback, for a demonstration, for development and for tests that kill things.
+//! A cluster of real processes on loopback, for demos, development and fault-injection tests.
 //!
-//! [`LocalCluster::start`] picks free [`ports`], starts coordinators and then servers, each a [`Process`], and waits until `/readyz` of each
-//! says so. Each process can then be killed, stopped, paused and started again under its old address.
+//! [`LocalCluster::start`] reserves free [`ports`], starts the coordinators and then the servers,
+//! each as a [`Process`], and waits for their `/readyz` endpoints. Each process can then be killed,
+//! stopped, paused and restarted at the same address.
 //!
-//! Nothing is left behind: dropping the cluster kills what still runs, and the kernel does so when this process dies without
-//! a chance to drop anything ([`spawner`]). The price is one thread that lives as long as the cluster.
+//! No process is leaked. Dropping the cluster kills the remaining processes, and the kernel kills
+//! them if this process dies without running destructors ([`spawner`]). This costs one thread for
+//! the lifetime of the cluster.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -27,26 +29,28 @@ use process::Program;
 pub use process::{Interrupt, Process};
 use spawner::Spawner;
 
-/// What to start.
+/// Configuration of a local cluster.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Members of the coordinator group.
+    /// Number of coordinators. Default: 3.
     pub coordinators: usize,
-    /// Parameter servers.
+    /// Number of parameter servers. Default: 2.
     pub servers: usize,
-    /// Where the binaries are. `None`: beside this executable.
+    /// Directory with the binaries. Default: the directory of the current executable.
     pub bin_dir: Option<PathBuf>,
-    /// Where logs and data go; must be empty or absent. `None`: a temporary directory, removed at the end unless something failed.
+    /// Directory for logs and data, which must be empty or not exist. Default: a temporary
+    /// directory that is removed at the end unless something failed.
     pub dir: Option<PathBuf>,
-    /// Further arguments of each coordinator.
+    /// Extra arguments for every coordinator.
     pub coordinator_args: Vec<String>,
-    /// Further arguments of each server.
+    /// Extra arguments for every server.
     pub server_args: Vec<String>,
-    /// Where others reach the processes, coordinators first: a proxy before each. Empty: where they listen.
+    /// Advertised address of each process, coordinators first, for use with proxies. If empty,
+    /// processes advertise their listen addresses.
     pub advertise: Vec<String>,
-    /// How long a process may take until it is ready.
-    pub ready_within: Duration,
-    /// Ends every wait early.
+    /// How long to wait for each process to become ready. Default: 30 seconds.
+    pub ready_timeout: Duration,
+    /// Aborts any wait when set.
     pub interrupt: Interrupt,
 }
 
@@ -60,49 +64,52 @@ impl Default for Options {
             coordinator_args: Vec::new(),
             server_args: Vec::new(),
             advertise: Vec::new(),
-            ready_within: Duration::from_secs(30),
+            ready_timeout: Duration::from_secs(30),
             interrupt: Interrupt::default(),
         }
     }
 }
 
-/// A running cluster. Dropped, it kills everything; [`stop`](Self::stop) ends it in order.
+/// A running cluster. Dropping it kills all processes; [`stop`](Self::stop) shuts them down
+/// gracefully.
 #[derive(Debug)]
 pub struct LocalCluster {
-    /// `coordinator-1` and so on: number `i` has id `i + 1`, until one is replaced.
+    /// The coordinators, named `coordinator-1` and so on. Index `i` has ID `i + 1` until one is
+    /// replaced.
     pub coordinators: Vec<Process>,
-    /// `ps-0` and so on.
+    /// The servers, named `ps-0` and so on.
     pub servers: Vec<Process>,
-    /// The highest number that a coordinator ever had.
+    /// The highest coordinator ID used so far.
     last_coordinator: usize,
-    /// Where each coordinator is reached, where that is not where it listens.
+    /// Advertised address of each coordinator. Empty if they advertise their listen addresses.
     advertise: Vec<String>,
     coordinator_args: Vec<String>,
     server_args: Vec<String>,
-    /// Processor time of the servers that were removed.
+    /// CPU time of the processes that were removed.
     removed_cpu: Duration,
     spawner: Spawner,
     bin_dir: PathBuf,
     interrupt: Interrupt,
-    /// Of all processes there ever were.
+    /// Port reservations of all current and former processes.
     ports: Vec<Port>,
-    // Last: the processes must be gone before their directory.
+    // Declared last, so that the processes are dropped before their directory.
     dir: Directory,
 }
 
 impl LocalCluster {
-    /// Starts everything and waits until each process is ready.
+    /// Starts all processes and waits until they are ready.
     pub fn start(options: Options) -> Result<Self, Error> {
-        let mut cluster = Self::lay_out(&options)?;
-        cluster.start_all(options.ready_within)?;
+        let mut cluster = Self::prepare(&options)?;
+        cluster.start_all(options.ready_timeout)?;
         Ok(cluster)
     }
 
-    /// Everything but the processes themselves: [`start_all`](Self::start_all) starts them.
-    pub fn lay_out(options: &Options) -> Result<Self, Error> {
+    /// Prepares the directory, ports and command lines without starting any process. Call
+    /// [`start_all`](Self::start_all) next.
+    pub fn prepare(options: &Options) -> Result<Self, Error> {
         let bin_dir = match &options.bin_dir {
             Some(dir) => dir.clone(),
-            None => beside_this_executable()?,
+            None => executable_dir()?,
         };
         let dir = Directory::new(options.dir.as_deref())?;
         let mut cluster = Self {
@@ -111,9 +118,9 @@ impl LocalCluster {
             last_coordinator: options.coordinators,
             advertise: options.advertise.iter().take(options.coordinators).cloned().collect(),
             coordinator_args: options.coordinator_args.clone(),
-            server_args: [part_of_the_cores(options.servers), options.server_args.clone()].concat(),
+            server_args: [data_thread_args(options.servers), options.server_args.clone()].concat(),
             removed_cpu: Duration::ZERO,
-            spawner: Spawner::new().map_err(Error::io("start a thread"))?,
+            spawner: Spawner::new().map_err(Error::io("cannot start the spawner thread"))?,
             bin_dir,
             interrupt: options.interrupt.clone(),
             ports: Vec::new(),
@@ -125,13 +132,13 @@ impl LocalCluster {
 
         let members: Vec<(String, String)> =
             (0..options.coordinators).map(|_| (next(), next())).collect();
-        let reached = |at: usize, address: &str| {
+        let advertised = |at: usize, address: &str| {
             options.advertise.get(at).map_or_else(|| address.to_owned(), Clone::clone)
         };
         let peers: Vec<String> = members
             .iter()
             .enumerate()
-            .map(|(i, (address, _))| format!("{}={}", i + 1, reached(i, address)))
+            .map(|(i, (address, _))| format!("{}={}", i + 1, advertised(i, address)))
             .collect();
         for (i, (address, http)) in members.iter().enumerate() {
             let id = (i + 1).to_string();
@@ -164,7 +171,7 @@ impl LocalCluster {
         Ok(cluster)
     }
 
-    /// On ports that stay this cluster's.
+    /// Returns `count` addresses whose ports stay reserved for this cluster.
     fn addresses(&mut self, count: usize) -> Result<Vec<String>, Error> {
         let ports = ports::free(count)?;
         let addresses = ports.iter().map(Port::address).collect();
@@ -172,10 +179,10 @@ impl LocalCluster {
         Ok(addresses)
     }
 
-    /// For gRPC and for HTTP.
+    /// Reserves a gRPC address and an HTTP address.
     fn two_addresses(&mut self) -> Result<(String, String), Error> {
         let mut addresses = self.addresses(2)?.into_iter();
-        let mut next = || addresses.next().expect("as many as were asked for");
+        let mut next = || addresses.next().expect("two addresses were reserved");
         Ok((next(), next()))
     }
 
@@ -199,12 +206,14 @@ impl LocalCluster {
         self.server_process(name, "downpour-ps", args, address, http)
     }
 
-    /// The number of the next coordinator that joins, of its name and its directory. No number comes again: what a removed member left is there.
+    /// Returns the number for the name and directory of the next coordinator. Numbers are not
+    /// reused, because a removed coordinator leaves its data behind.
     pub fn next_coordinator(&self) -> usize {
         self.last_coordinator + 1
     }
 
-    /// Starts one more coordinator, which joins the group once it is let in there. It is not waited for. `advertise`: where it is reached, given for all of them or for none.
+    /// Starts another coordinator without waiting for it. It joins the group once it has been added
+    /// as a member. `advertise` must be given for all coordinators or for none.
     pub fn join_coordinator(&mut self, advertise: Option<String>) -> Result<&Process, Error> {
         let number = self.next_coordinator();
         let (address, http) = self.two_addresses()?;
@@ -223,39 +232,43 @@ impl LocalCluster {
         Ok(&self.coordinators[self.coordinators.len() - 1])
     }
 
-    /// Leaves a coordinator that was removed from the group to the caller.
-    pub fn forget_coordinator(&mut self, at: usize) -> Process {
+    /// Detaches a coordinator that was removed from the group and returns its process.
+    pub fn detach_coordinator(&mut self, at: usize) -> Process {
         if !self.advertise.is_empty() {
             self.advertise.remove(at);
         }
         self.coordinators.remove(at)
     }
 
-    /// [`check`](Self::check), but coordinators that have ended because they were removed from the group are forgotten, and so are servers that were drained: says which.
-    /// `is_member` asks the other coordinators, of addresses with commas between them, for the one with an address; `held_nothing` asks them all for a server by its name.
-    /// Who ends while they are asked is looked at by the next call.
-    pub fn check_or_forget(
+    /// Like [`check`](Self::check), but first drops coordinators that exited after their removal
+    /// and servers that exited after a drain. Returns one message per dropped process.
+    ///
+    /// `is_member` receives the comma-separated addresses of the other coordinators and the address
+    /// to look up. `is_empty_server` receives the addresses of all coordinators and a server name.
+    /// A process that exits during these callbacks is handled by the next call.
+    pub fn check_and_prune(
         &mut self,
         is_member: impl Fn(&str, &str) -> bool,
-        held_nothing: impl Fn(&str, &str) -> bool,
+        is_empty_server: impl Fn(&str, &str) -> bool,
     ) -> Result<Vec<String>, Error> {
         let checked = self.check();
-        let ended_well = matches!(&checked, Err(Error::Crashed { status, .. }) if status.success());
-        if ended_well {
-            let removed = self.forget_removed(is_member)?;
-            let drained = self.forget_drained(held_nothing)?;
-            let removed = removed.iter().map(|name| format!("{name} was removed, and has ended"));
-            let drained = drained.iter().map(|name| format!("{name} was drained, and has ended"));
-            let forgotten: Vec<String> = removed.chain(drained).collect();
-            if !forgotten.is_empty() {
-                return Ok(forgotten);
+        let exited_cleanly =
+            matches!(&checked, Err(Error::Crashed { status, .. }) if status.success());
+        if exited_cleanly {
+            let removed = self.prune_removed(is_member)?;
+            let drained = self.prune_drained(is_empty_server)?;
+            let removed = removed.iter().map(|name| format!("{name} was removed and has exited"));
+            let drained = drained.iter().map(|name| format!("{name} was drained and has exited"));
+            let messages: Vec<String> = removed.chain(drained).collect();
+            if !messages.is_empty() {
+                return Ok(messages);
             }
         }
         checked.map(|()| Vec::new())
     }
 
-    /// Forgets coordinators that have ended with status 0 and are no members of the group any more: their names.
-    fn forget_removed(
+    /// Drops coordinators that exited with status 0 and are no longer members. Returns their names.
+    fn prune_removed(
         &mut self,
         is_member: impl Fn(&str, &str) -> bool,
     ) -> Result<Vec<String>, Error> {
@@ -269,24 +282,25 @@ impl LocalCluster {
             if others.is_empty() || is_member(&others.join(","), self.coordinators[at].address()) {
                 continue;
             }
-            let process = self.forget_coordinator(at);
+            let process = self.detach_coordinator(at);
             self.removed_cpu += process.cpu();
             names.push(process.name().to_owned());
         }
         Ok(names)
     }
 
-    /// Forgets servers that have ended with status 0 and held nothing: their names. The last one never.
-    fn forget_drained(
+    /// Drops servers that exited with status 0 and host no replicas, but never the last server.
+    /// Returns their names.
+    fn prune_drained(
         &mut self,
-        held_nothing: impl Fn(&str, &str) -> bool,
+        is_empty_server: impl Fn(&str, &str) -> bool,
     ) -> Result<Vec<String>, Error> {
         let mut names = Vec::new();
         for at in (0..self.servers.len()).rev() {
             let ended = self.servers[at].poll()?.is_some_and(|status| status.success());
             if ended
                 && self.servers.len() > 1
-                && held_nothing(&self.coordinator_addresses(), self.servers[at].name())
+                && is_empty_server(&self.coordinator_addresses(), self.servers[at].name())
             {
                 let server = self.servers.remove(at);
                 self.removed_cpu += server.cpu();
@@ -296,9 +310,9 @@ impl LocalCluster {
         Ok(names)
     }
 
-    /// Starts one more server with the settings of the others, under the lowest number that is free, and waits until it is ready. One that
-    /// does not get ready is gone again.
-    pub fn add_server(&mut self, ready_within: Duration) -> Result<&Process, Error> {
+    /// Starts another server with the same settings and the lowest free number, and waits until it
+    /// is ready. A server that does not become ready is killed.
+    pub fn add_server(&mut self, ready_timeout: Duration) -> Result<&Process, Error> {
         let taken = |number: &usize| {
             let name = format!("ps-{number}");
             self.servers.iter().any(|server| server.name() == name)
@@ -308,12 +322,13 @@ impl LocalCluster {
         let number = number.unwrap_or(self.servers.len());
         let mut server = self.ps(number, None, &address, &http)?;
         server.start()?;
-        server.wait_ready(ready_within)?;
+        server.wait_ready(ready_timeout)?;
         self.servers.push(server);
         Ok(&self.servers[self.servers.len() - 1])
     }
 
-    /// Ends a server as [`Process::stop`] does, and forgets it. What it holds is the caller's business.
+    /// Stops a server like [`Process::stop`] and drops it. The caller is responsible for draining
+    /// it first.
     pub fn remove_server(&mut self, name: &str, deadline: Duration) -> Result<(), Error> {
         let at = self.servers.iter().position(|server| server.name() == name);
         let mut server = self.servers.remove(at.ok_or_else(|| Error::NoServer(name.to_owned()))?);
@@ -347,32 +362,33 @@ impl LocalCluster {
         Ok(Program { name, path, args, log })
     }
 
-    /// Starts every process and waits until each is ready.
-    pub fn start_all(&mut self, ready_within: Duration) -> Result<(), Error> {
-        self.start_some(usize::MAX, ready_within)
+    /// Starts all processes and waits until they are ready.
+    pub fn start_all(&mut self, ready_timeout: Duration) -> Result<(), Error> {
+        self.start_some(usize::MAX, ready_timeout)
     }
 
-    /// Starts the coordinators and the first `servers` servers, and waits until each is ready.
-    pub fn start_some(&mut self, servers: usize, ready_within: Duration) -> Result<(), Error> {
-        let started = self.start_processes(servers, ready_within);
-        // Any other error names a log in it.
+    /// Starts the coordinators and the first `servers` servers, and waits until they are ready.
+    pub fn start_some(&mut self, servers: usize, ready_timeout: Duration) -> Result<(), Error> {
+        let started = self.start_processes(servers, ready_timeout);
+        // All other errors refer to a log file in the directory.
         if started.as_ref().is_err_and(|error| !matches!(error, Error::Interrupted)) {
             self.keep_dir();
         }
         started
     }
 
-    fn start_processes(&mut self, servers: usize, ready_within: Duration) -> Result<(), Error> {
+    fn start_processes(&mut self, servers: usize, ready_timeout: Duration) -> Result<(), Error> {
         let servers = servers.min(self.servers.len());
-        // A coordinator is ready when there is a leader, so all of them start before any is waited for.
+        // A coordinator is ready only once there is a leader, so start all of them before waiting.
         for group in [&mut self.coordinators[..], &mut self.servers[..servers]] {
             group.iter_mut().try_for_each(Process::start)?;
-            group.iter_mut().try_for_each(|process| process.wait_ready(ready_within))?;
+            group.iter_mut().try_for_each(|process| process.wait_ready(ready_timeout))?;
         }
         Ok(())
     }
 
-    /// Starts a further program of the same directory, a worker for example; its log joins the others.
+    /// Starts another binary from the same directory, such as a worker. Its log goes to the
+    /// cluster's log directory.
     pub fn run(&self, name: &str, binary: &str, args: Vec<String>) -> Result<Process, Error> {
         let program = self.program(name.to_owned(), binary, args)?;
         let mut process = Process::new(
@@ -386,7 +402,7 @@ impl LocalCluster {
         Ok(process)
     }
 
-    /// Addresses of all coordinators, as `--coordinators` takes them.
+    /// Returns the addresses of all coordinators, in the format of `--coordinators`.
     pub fn coordinator_addresses(&self) -> String {
         match self.advertise.as_slice() {
             [] => self.coordinators.iter().map(Process::address).collect::<Vec<_>>().join(","),
@@ -394,48 +410,50 @@ impl LocalCluster {
         }
     }
 
-    /// Every process of the cluster, in the order in which they were started.
+    /// Returns all coordinators and servers, in start order.
     pub fn processes(&mut self) -> impl Iterator<Item = &mut Process> {
         self.coordinators.iter_mut().chain(&mut self.servers)
     }
 
-    /// [`Error::Crashed`] if a process that was not told to end has ended.
+    /// Returns [`Error::Crashed`] if a process has exited unexpectedly.
     pub fn check(&mut self) -> Result<(), Error> {
         self.processes().try_for_each(Process::check)
     }
 
-    /// Processor time that all processes have used, ended lives and removed servers included.
+    /// Returns the total CPU time of all processes, including earlier incarnations and removed
+    /// processes.
     pub fn cpu(&self) -> Duration {
         let processes = self.coordinators.iter().chain(&self.servers);
         self.removed_cpu + processes.map(Process::cpu).sum::<Duration>()
     }
 
-    /// Ends servers and then coordinators with SIGTERM, those that take longer than `deadline` with SIGKILL. The errors say who did not
-    /// end cleanly.
+    /// Stops the servers and then the coordinators with SIGTERM, followed by SIGKILL after
+    /// `deadline`. Returns an error for each process that did not exit cleanly.
     pub fn stop(&mut self, deadline: Duration) -> Vec<Error> {
         let mut errors = stop_all(self.servers.iter_mut(), deadline);
         errors.extend(stop_all(self.coordinators.iter_mut(), deadline));
         errors
     }
 
-    /// Where everything is.
+    /// Returns the cluster directory.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Where the logs are, one for each process.
+    /// Returns the log directory, which has one file per process.
     pub fn log_dir(&self) -> PathBuf {
         self.dir().join("logs")
     }
 
-    /// A directory below [`dir`](Self::dir), made if absent.
+    /// Returns a subdirectory of [`dir`](Self::dir), creating it if needed.
     pub fn subdir(&self, name: &str) -> Result<PathBuf, Error> {
         let path = self.dir().join(name);
-        fs::create_dir_all(&path).map_err(Error::io(format!("create {}", path.display())))?;
+        fs::create_dir_all(&path)
+            .map_err(Error::io(format!("cannot create {}", path.display())))?;
         Ok(path)
     }
 
-    /// The directory stays when the cluster is gone.
+    /// Keeps the cluster directory after the cluster is dropped.
     pub fn keep_dir(&mut self) {
         self.dir.keep();
     }
@@ -443,44 +461,48 @@ impl LocalCluster {
 
 impl Drop for LocalCluster {
     fn drop(&mut self) {
-        // A failed test needs the logs.
+        // Keep the logs of a failed test.
         if std::thread::panicking() {
             self.keep_dir();
-            tell!("the logs of the cluster are in {}", self.log_dir().display());
+            tell!("cluster logs are in {}", self.log_dir().display());
         }
     }
 }
 
-/// Ends processes with SIGTERM, all at once, those that take longer than `deadline` with SIGKILL. The errors say who did not end cleanly.
+/// Sends SIGTERM to all `processes` at once, followed by SIGKILL after `deadline`. Returns an error
+/// for each process that did not exit cleanly.
 pub fn stop_all<'a>(
     processes: impl Iterator<Item = &'a mut Process>,
     deadline: Duration,
 ) -> Vec<Error> {
     let mut processes: Vec<&mut Process> =
         processes.filter(|process| process.is_running()).collect();
-    let asked: Vec<_> = processes.iter().map(|process| process.ask_to_stop()).collect();
+    let signaled: Vec<_> = processes.iter().map(|process| process.terminate()).collect();
     let end = Instant::now() + deadline;
     let left = || end.saturating_duration_since(Instant::now());
     let ended = processes.iter_mut().map(|process| process.wait_stopped(left()));
-    asked.into_iter().chain(ended).filter_map(Result::err).collect()
+    signaled.into_iter().chain(ended).filter_map(Result::err).collect()
 }
 
-/// A binary of this project: in `dir`, or beside this executable.
+/// Returns the path of a Downpour binary in `dir`, or next to the current executable.
 pub fn binary(name: &str, dir: Option<&Path>) -> Result<PathBuf, Error> {
-    let dir = dir.map_or_else(beside_this_executable, |dir| Ok(dir.to_owned()))?;
+    let dir = dir.map_or_else(executable_dir, |dir| Ok(dir.to_owned()))?;
     let path = dir.join(name);
     if path.is_file() { Ok(path) } else { Err(Error::NoBinary { binary: name.to_owned(), dir }) }
 }
 
-/// The executable's directory; for a test, which cargo puts into `deps`, the one above.
-fn beside_this_executable() -> Result<PathBuf, Error> {
-    let executable = std::env::current_exe().map_err(Error::io("find this executable"))?;
+/// Returns the directory of the current executable, or its parent for a test binary in Cargo's
+/// `deps` directory.
+fn executable_dir() -> Result<PathBuf, Error> {
+    let executable =
+        std::env::current_exe().map_err(Error::io("cannot locate the current executable"))?;
     let dir = executable.parent().unwrap_or_else(|| Path::new("."));
     Ok(if dir.ends_with("deps") { dir.join("..") } else { dir.to_owned() })
 }
 
-/// What tells each of `servers` on this machine to serve with its part of the cores: with a thread for every core each, four servers on two cores take an eighth fewer pushes.
-fn part_of_the_cores(servers: usize) -> Vec<String> {
+/// Returns arguments that give each of `servers` an equal share of this machine's cores. With one
+/// thread per core each, four servers on two cores handle an eighth fewer pushes.
+fn data_thread_args(servers: usize) -> Vec<String> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     strings(&["--data-threads", &(cores / servers.max(1)).max(1).to_string()])
 }
@@ -489,7 +511,7 @@ fn strings(args: &[&str]) -> Vec<String> {
     args.iter().map(ToString::to_string).collect()
 }
 
-/// Where a cluster lives.
+/// The cluster directory.
 #[derive(Debug)]
 enum Directory {
     Temporary(TempDir),
@@ -497,19 +519,20 @@ enum Directory {
 }
 
 impl Directory {
-    fn new(given: Option<&Path>) -> Result<Self, Error> {
-        let directory = match given {
+    fn new(requested: Option<&Path>) -> Result<Self, Error> {
+        let directory = match requested {
             None => {
                 let made = tempfile::Builder::new().prefix("downpour-").tempdir();
-                Self::Temporary(made.map_err(Error::io("create a temporary directory"))?)
+                Self::Temporary(made.map_err(Error::io("cannot create a temporary directory"))?)
             }
             Some(path) => {
                 fs::create_dir_all(path)
-                    .map_err(Error::io(format!("create {}", path.display())))?;
-                let path =
-                    path.canonicalize().map_err(Error::io(format!("open {}", path.display())))?;
-                let mut entries =
-                    fs::read_dir(&path).map_err(Error::io(format!("list {}", path.display())))?;
+                    .map_err(Error::io(format!("cannot create {}", path.display())))?;
+                let path = path
+                    .canonicalize()
+                    .map_err(Error::io(format!("cannot open {}", path.display())))?;
+                let mut entries = fs::read_dir(&path)
+                    .map_err(Error::io(format!("cannot list {}", path.display())))?;
                 if entries.next().is_some() {
                     return Err(Error::DirectoryInUse { dir: path });
                 }
@@ -517,7 +540,7 @@ impl Directory {
             }
         };
         let logs = directory.path().join("logs");
-        fs::create_dir(&logs).map_err(Error::io(format!("create {}", logs.display())))?;
+        fs::create_dir(&logs).map_err(Error::io(format!("cannot create {}", logs.display())))?;
         Ok(directory)
     }
 

@@ -1,9 +1,9 @@
-//! `psctl`: the operator's command line.
+//! `psctl`, the command-line tool for operators.
 //!
-//! Each leaf command is a file `commands/<noun>/<verb>.rs` with its arguments and a `run`. What a cluster says is turned into
-//! [`model`]s, which are the JSON that scripts see and the rows of the tables that people see ([`output`]).
-//! stdout carries data, stderr everything else. Exit status: 0 done, 1 failed, 2 wrong usage, 3 a condition that was asked for
-//! does not hold.
+//! Each leaf command is a file `commands/<noun>/<verb>.rs` with its arguments and a `run` function.
+//! Cluster responses are converted to [`model`] types, which [`output`] prints as JSON or as
+//! tables. Data goes to stdout and everything else to stderr. The exit status is 0 for success, 1
+//! for failure, 2 for a usage error and 3 if a requested condition was not met.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stderr)]
@@ -21,7 +21,8 @@ mod model;
 mod output;
 mod plan;
 
-/// A push makes some small pieces of memory for each shard, many at once: with it that costs a fraction (docs/performance.md).
+/// A push makes many small allocations per shard at once, which are much cheaper with mimalloc
+/// (docs/performance.md).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,6 +1,6 @@
-//! The cluster as scripts and people see it: what the coordinators answer, with names in place of numbers.
+//! The cluster state as psctl presents it: coordinator responses with names in place of IDs.
 //!
-//! The field names here are the JSON of `-o json`: they are a promise.
+//! The field names are the `-o json` output and must stay stable.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +12,14 @@ use downpour_proto::v1;
 use serde::Serialize;
 
 use crate::output::{Row, bytes, count, latency};
-use unsaved::unsaved;
+use unsaved::overdue_warning;
 
 mod unsaved;
 
-/// Everything.
+/// The state of the entire cluster.
 #[derive(Debug, Serialize)]
 pub(crate) struct Cluster {
-    /// Position in the coordinators' log.
+    /// Index in the coordinators' Raft log.
     pub(crate) version: u64,
     pub(crate) coordinators: Vec<Coordinator>,
     pub(crate) nodes: Vec<Node>,
@@ -37,15 +37,15 @@ pub(crate) struct Coordinator {
     pub(crate) address: String,
     pub(crate) leader: bool,
     pub(crate) term: u64,
-    /// Position in the log that the leader knows this member has.
+    /// Highest log index that the leader knows this member has.
     pub(crate) matched: u64,
-    /// It does not vote yet: it is catching up.
+    /// Whether the member is still catching up and does not vote.
     pub(crate) learner: bool,
-    /// The leader heard of it of late.
-    pub(crate) heard: bool,
+    /// Whether the leader has recently received a message from this member.
+    pub(crate) reachable: bool,
 }
 
-/// A parameter server in its newest life.
+/// The latest incarnation of a parameter server.
 #[derive(Debug, Serialize)]
 pub(crate) struct Node {
     pub(crate) name: String,
@@ -54,39 +54,40 @@ pub(crate) struct Node {
     pub(crate) address: String,
     pub(crate) zone: String,
     pub(crate) alive: bool,
-    /// `open`, `cordoned` or `draining`.
+    /// One of `open`, `cordoned` and `draining`.
     pub(crate) admission: &'static str,
-    /// Shards of which it is the primary.
+    /// Number of shards for which the server is the primary.
     pub(crate) primaries: u64,
-    /// Shards of which it is another in-sync member.
+    /// Number of shards for which the server is an in-sync backup.
     pub(crate) backups: u64,
-    /// Of the shards of which it is the primary, as it last reported.
+    /// Rows in the server's primary replicas, as last reported.
     pub(crate) rows: u64,
     pub(crate) bytes: u64,
-    /// That pushes name.
+    /// Rows pushed per second.
     pub(crate) rows_per_s: f64,
     pub(crate) pull_rows_per_s: f64,
     pub(crate) log_bytes_per_s: f64,
-    /// Of the process, as it last reported.
+    /// Process-level load, as last reported.
     #[serde(flatten)]
     pub(crate) load: Load,
 }
 
-/// What a server last said of itself.
+/// A server's latest load report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub(crate) struct Load {
     pub(crate) memory_bytes: u64,
-    /// 0: no limit.
+    /// Memory limit in bytes, or 0 for unlimited.
     pub(crate) memory_limit: u64,
-    /// Of copies that it is to hold at most; 0: as many as there is memory for.
+    /// Limit on the total size of replicas in bytes, or 0 if only memory limits it.
     pub(crate) capacity_bytes: u64,
-    /// That it serves with; 0: not reported.
+    /// Number of cores used for serving, or 0 if not reported.
     pub(crate) cores: u32,
-    /// Copies that it has, also those that it drops soon; `None`: not reported.
-    pub(crate) copies: Option<u32>,
+    /// Number of replicas, including those about to be dropped. `None` if not reported.
+    pub(crate) replicas: Option<u32>,
     pub(crate) pushed_bytes_per_s: f64,
     pub(crate) pulled_bytes_per_s: f64,
-    /// From a request's arrival to its reply; `None`: there was none of late.
+    /// Median push latency in seconds, from request arrival to response. `None` if there were no
+    /// recent requests.
     pub(crate) push_p50_s: Option<f64>,
     pub(crate) push_p99_s: Option<f64>,
     pub(crate) pull_p50_s: Option<f64>,
@@ -100,7 +101,7 @@ impl From<v1::NodeLoad> for Load {
             memory_limit: load.memory_limit,
             capacity_bytes: load.capacity_bytes,
             cores: load.cores,
-            copies: Some(load.copies),
+            replicas: Some(load.replicas),
             pushed_bytes_per_s: load.pushed_bytes_per_s,
             pulled_bytes_per_s: load.pulled_bytes_per_s,
             push_p50_s: load.push_p50_s,
@@ -118,47 +119,49 @@ pub(crate) struct Shard {
     pub(crate) shard: u32,
     pub(crate) epoch: u64,
     pub(crate) set_version: u64,
-    /// `None`: lost.
+    /// Name of the primary, or `None` if the shard is lost.
     pub(crate) primary: Option<String>,
-    /// It has said so since it became the primary; before, it fences and levels the others.
+    /// Whether the primary has reported in its current epoch. Until then, it is fencing the backups
+    /// and catching them up.
     pub(crate) serves: bool,
-    /// Names, the primary's among them.
+    /// Names of the servers with an in-sync replica, including the primary.
     pub(crate) in_sync: Vec<String>,
-    /// Who is being made a member.
-    pub(crate) joining: Option<String>,
-    /// The copy that moves.
-    pub(crate) moving: Option<Moving>,
-    /// Members that the job wants.
+    /// Name of the server whose replica is catching up, if any.
+    pub(crate) learner: Option<String>,
+    /// The replica move in progress, if any.
+    pub(crate) moving: Option<ReplicaMove>,
+    /// Configured number of replicas.
     pub(crate) replicas: u32,
     pub(crate) lost: bool,
-    /// As the primary last reported.
+    /// Number of rows, as last reported by the primary.
     pub(crate) rows: u64,
     pub(crate) bytes: u64,
     pub(crate) last_lsn: u64,
-    /// Why its primary cannot load it from a checkpoint, or save it.
+    /// The error that prevents the primary from loading or saving the shard's checkpoint file.
     pub(crate) file_failure: Option<String>,
-    /// The last time that every copy was gone.
-    pub(crate) set_back: Option<SetBack>,
-    /// That pushes name.
+    /// The last rollback to a checkpoint after all replicas were lost.
+    pub(crate) rollback: Option<Rollback>,
+    /// Rows pushed per second.
     pub(crate) rows_per_s: f64,
     pub(crate) pull_rows_per_s: f64,
     pub(crate) log_bytes_per_s: f64,
-    /// The mean of the last seconds; `None`: no push said what it was computed with.
+    /// Mean over the last few seconds. The values are `None` if no push identified the pull it was
+    /// computed from.
     #[serde(flatten)]
     pub(crate) staleness: Staleness,
 }
 
-/// How far shards go on between the pull and the push of a gradient.
+/// How far a shard advances between the pull and the push of a gradient.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub(crate) struct Staleness {
-    /// In steps of the furthest worker.
+    /// Staleness in steps of the fastest worker.
     pub(crate) stale_clocks: Option<f64>,
-    /// In records of the shard's log.
+    /// Staleness in records of the shard's log.
     pub(crate) stale_records: Option<f64>,
 }
 
 impl Staleness {
-    /// The mean over shards; those with more pushes count for more.
+    /// Returns the mean over `shards`, weighted by push rate.
     fn mean<'a>(shards: impl Iterator<Item = &'a Shard> + Clone) -> Self {
         let mean = |of: fn(&Staleness) -> Option<f64>| {
             let parts = shards
@@ -176,7 +179,7 @@ impl Staleness {
 }
 
 impl std::fmt::Display for Staleness {
-    /// `1.2 clocks, 3.4 records`.
+    /// Formats as `1.2 clocks, 3.4 records`.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match (self.stale_clocks, self.stale_records) {
             (Some(clocks), Some(records)) => write!(f, "{clocks:.1} clocks, {records:.1} records"),
@@ -185,16 +188,16 @@ impl std::fmt::Display for Staleness {
     }
 }
 
-/// A copy on its way from one server to another.
+/// A replica move in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Moving {
+pub(crate) struct ReplicaMove {
     pub(crate) from: String,
     pub(crate) to: String,
-    /// What it waits for: `queued`, `copying`, `promotion`, `removal`.
+    /// Current phase: `queued`, `copying`, `promotion` or `removal`.
     pub(crate) step: &'static str,
 }
 
-/// A job and what it holds.
+/// A job and its totals.
 #[derive(Debug, Serialize)]
 pub(crate) struct Job {
     pub(crate) name: String,
@@ -204,56 +207,60 @@ pub(crate) struct Job {
     pub(crate) min_in_sync: u32,
     pub(crate) seed: u64,
     pub(crate) version: u64,
-    /// Its workers begin no further step.
+    /// Whether workers are barred from starting new steps.
     pub(crate) paused: bool,
-    /// How far they may drift apart, as `psctl job set-consistency` takes it; and of single variables.
+    /// The consistency mode in the syntax of `psctl job set-consistency`, followed by per-variable
+    /// overrides.
     pub(crate) consistency: String,
-    /// How stale what they push is.
+    /// Mean staleness of the job's pushes.
     #[serde(flatten)]
     pub(crate) staleness: Staleness,
     pub(crate) lost_shards: u64,
-    /// Shards with fewer in-sync members than the job wants.
-    pub(crate) short_shards: u64,
+    /// Number of shards with fewer in-sync replicas than configured.
+    #[serde(rename = "short_shards")]
+    pub(crate) under_replicated_shards: u64,
     pub(crate) sessions: u64,
     pub(crate) rows: u64,
     pub(crate) bytes: u64,
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) variables: Vec<Variable>,
-    /// How far its data is trained, where workers share it.
-    pub(crate) data: Option<Data>,
-    /// What is wrong with its checkpoints.
+    /// Progress through the data, if the job uses dynamic sharding.
+    pub(crate) data: Option<DataProgress>,
+    /// A warning if scheduled checkpoints are overdue or failing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) unsaved: Option<String>,
 }
 
-/// Tasks of a job's data.
+/// Progress of a job's task queue.
 #[derive(Debug, Serialize)]
-pub(crate) struct Data {
-    /// From 1.
-    pub(crate) pass: u64,
-    pub(crate) passes: u64,
+pub(crate) struct DataProgress {
+    /// Current epoch, starting at 1.
+    #[serde(rename = "pass")]
+    pub(crate) epoch: u64,
+    #[serde(rename = "passes")]
+    pub(crate) epochs: u64,
     pub(crate) tasks: u32,
-    /// Of the pass.
+    /// Tasks completed in the current epoch.
     pub(crate) done: u32,
     pub(crate) leased: u32,
     pub(crate) pending: u32,
-    /// Rows, of all passes.
+    /// Samples trained over all epochs.
     pub(crate) samples: u64,
     pub(crate) over: bool,
 }
 
-impl Data {
-    fn new(view: &v1::LedgerView) -> Option<Self> {
+impl DataProgress {
+    fn new(view: &v1::TaskQueueView) -> Option<Self> {
         let plan = view.plan.as_ref()?;
         Some(Self {
-            pass: (view.pass + 1).min(plan.passes),
-            passes: plan.passes,
+            epoch: (view.epoch + 1).min(plan.epochs),
+            epochs: plan.epochs,
             tasks: plan.tasks,
             done: view.done,
             leased: view.leased,
             pending: view.pending,
             samples: view.samples,
-            over: view.pass >= plan.passes,
+            over: view.epoch >= plan.epochs,
         })
     }
 }
@@ -264,14 +271,14 @@ pub(crate) struct Variable {
     pub(crate) id: u32,
     pub(crate) name: String,
     pub(crate) kind: &'static str,
-    /// A table's width, a dense tensor's dimensions.
+    /// The row dimension of a table, or the shape of a dense tensor.
     pub(crate) shape: Vec<u64>,
-    /// Tables of one group place equal keys on one shard.
+    /// Colocation group. Tables in one group store equal keys on the same shard.
     pub(crate) group: Option<String>,
     pub(crate) optimizer: String,
 }
 
-/// A session: a worker, an evaluator or an operator.
+/// An open session of a worker, evaluator or operator.
 #[derive(Debug, Serialize)]
 pub(crate) struct Worker {
     pub(crate) job: String,
@@ -280,34 +287,35 @@ pub(crate) struct Worker {
     pub(crate) kind: &'static str,
     pub(crate) clock: u64,
     pub(crate) samples: u64,
-    /// 0 while the job is paused: what it reported last is of before.
+    /// Throughput. 0 while the job is paused, because the last report predates the pause.
     pub(crate) samples_per_s: f64,
-    /// Its job is.
+    /// Whether the job is paused.
     pub(crate) paused: bool,
-    /// `None`: not a number, or not reported.
+    /// Latest loss, or `None` if it is not finite or was not reported.
     pub(crate) loss: Option<f64>,
-    /// That half and that 95 of 100 of its newest steps took at most, from their rows to the acknowledgement of their push; `None`: not reported.
+    /// Median latency of recent steps in seconds, from a step's rows to the acknowledgment of its
+    /// push. `None` if not reported.
     pub(crate) step_p50_s: Option<f64>,
     pub(crate) step_p95_s: Option<f64>,
-    /// The job's ledger takes it for a straggler: others get the tasks that it has not begun.
+    /// Whether the task queue considers the worker a straggler and reassigns its unstarted tasks.
     pub(crate) slow: bool,
-    /// Acknowledged and lost: shards went on from a checkpoint.
+    /// Acknowledged pushes that were lost when shards rolled back to a checkpoint.
     pub(crate) rolled_back: Vec<RolledBack>,
-    /// Of the job's data.
-    pub(crate) tasks_held: u32,
+    /// Number of tasks currently leased to the worker.
+    pub(crate) tasks_leased: u32,
     pub(crate) tasks_done: u64,
 }
 
-/// A stretch of a session's pushes to a shard.
+/// A range of one session's pushes to one shard that a rollback discarded.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct RolledBack {
     pub(crate) shard: u32,
-    /// That the shard went on with.
+    /// The primary epoch in which the shard resumed.
     pub(crate) epoch: u64,
-    /// Numbers of the first and the last among the session's pushes to the shard.
+    /// Sequence number of the first discarded push.
     pub(crate) first: u64,
     pub(crate) last: u64,
-    /// Theirs, where they are still known.
+    /// Clock of the first discarded push, if still known.
     pub(crate) first_clock: Option<u64>,
     pub(crate) last_clock: Option<u64>,
 }
@@ -319,7 +327,7 @@ impl From<v1::RolledBackPushes> for RolledBack {
     }
 }
 
-/// Such a stretch, with whose pushes they were.
+/// A range of discarded pushes together with the session that sent them.
 #[derive(Debug, Serialize)]
 pub(crate) struct LostPushes<'a> {
     worker: &'a str,
@@ -329,7 +337,7 @@ pub(crate) struct LostPushes<'a> {
 }
 
 impl std::fmt::Display for LostPushes<'_> {
-    /// `worker-0 (session 4): pushes 5 to 6, clocks 2 to 3`.
+    /// Formats as `worker-0 (session 4): pushes 5 to 6, clocks 2 to 3`.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let LostPushes { worker, session, pushes } = self;
         write!(f, "{worker} (session {session}): pushes {} to {}", pushes.first, pushes.last)?;
@@ -340,40 +348,40 @@ impl std::fmt::Display for LostPushes<'_> {
     }
 }
 
-/// That a shard went on from a checkpoint.
+/// A rollback of a shard to a checkpoint.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct SetBack {
+pub(crate) struct Rollback {
     pub(crate) epoch: u64,
     pub(crate) checkpoint: String,
 }
 
-impl From<v1::GetClusterReply> for Cluster {
-    fn from(reply: v1::GetClusterReply) -> Self {
+impl From<v1::GetClusterResponse> for Cluster {
+    fn from(response: v1::GetClusterResponse) -> Self {
         let names: BTreeMap<u32, &str> =
-            reply.nodes.iter().map(|node| (node.node, node.name.as_str())).collect();
-        let living = |server: &v1::ServerRef| {
+            response.nodes.iter().map(|node| (node.node, node.name.as_str())).collect();
+        let is_alive = |server: &v1::ServerRef| {
             let same = |node: &&v1::NodeView| node.node == server.node;
-            let node = reply.nodes.iter().find(same);
+            let node = response.nodes.iter().find(same);
             node.is_some_and(|node| node.alive && node.incarnation == server.incarnation)
         };
-        let shards = reply.jobs.iter().flat_map(|job| shards(job, &names, living));
+        let shards = response.jobs.iter().flat_map(|job| shards(job, &names, is_alive));
         let shards: Vec<Shard> = shards.collect();
         let load = |node: &v1::NodeView| {
             let server = v1::ServerRef { node: node.node, incarnation: node.incarnation };
-            let status = reply.loads.iter().find(|one| one.server == Some(server));
+            let status = response.loads.iter().find(|one| one.server == Some(server));
             status.and_then(|status| status.load).map(Load::from).unwrap_or_default()
         };
         let mut nodes: Vec<Node> =
-            reply.nodes.iter().map(|node| Node::new(node, load(node), &shards)).collect();
+            response.nodes.iter().map(|node| Node::new(node, load(node), &shards)).collect();
         nodes.sort_by(|a, b| a.name.cmp(&b.name));
-        let jobs = reply.jobs.iter().filter_map(|job| Job::new(job, &shards)).collect();
-        let workers = reply.jobs.iter().flat_map(workers).collect();
-        let coordinators = reply.members.into_iter().map(|member| {
-            let v1::MemberView { id, address, leader, term, matched, learner, heard } = member;
-            Coordinator { id, address, leader, term, matched, learner, heard }
+        let jobs = response.jobs.iter().filter_map(|job| Job::new(job, &shards)).collect();
+        let workers = response.jobs.iter().flat_map(workers).collect();
+        let coordinators = response.members.into_iter().map(|member| {
+            let v1::MemberView { id, address, leader, term, matched, learner, reachable } = member;
+            Coordinator { id, address, leader, term, matched, learner, reachable }
         });
         Self {
-            version: reply.version,
+            version: response.version,
             coordinators: coordinators.collect(),
             nodes,
             jobs,
@@ -390,7 +398,7 @@ fn job_name(status: &v1::JobStatus) -> Option<&str> {
 fn shards(
     status: &v1::JobStatus,
     names: &BTreeMap<u32, &str>,
-    living: impl Fn(&v1::ServerRef) -> bool,
+    is_alive: impl Fn(&v1::ServerRef) -> bool,
 ) -> Vec<Shard> {
     let (Some(view), Some(job)) = (&status.view, job_name(status)) else { return Vec::new() };
     let replicas = view.spec.as_ref().map_or(0, |spec| spec.replicas);
@@ -409,20 +417,20 @@ fn shards(
             primary: route.primary.as_ref().map(name),
             serves: report.is_some_and(|report| report.epoch == route.epoch),
             in_sync: route.in_sync.iter().map(name).collect(),
-            joining: route.joining.as_ref().map(name),
+            learner: route.learner.as_ref().map(name),
             moving: moving(route, name),
             replicas,
-            // A primary that died stays it where nobody could succeed.
-            lost: !route.primary.as_ref().is_some_and(&living),
+            // A dead primary stays in the route if no replica could succeed it.
+            lost: !route.primary.as_ref().is_some_and(&is_alive),
             rows: report.map_or(0, |report| report.rows),
             bytes: report.map_or(0, |report| report.bytes),
             last_lsn: report.map_or(0, |report| report.last_lsn),
             file_failure: { status.file_failures.iter() }
                 .find(|failure| failure.shard == route.shard)
                 .map(|failure| failure.problem.clone()),
-            set_back: view.set_back.iter().find_map(|back| {
-                let own = back.shards.iter().find(|own| own.shard == route.shard)?;
-                Some(SetBack { epoch: own.epoch, checkpoint: back.checkpoint.clone() })
+            rollback: view.rollbacks.iter().find_map(|entry| {
+                let own = entry.shards.iter().find(|own| own.shard == route.shard)?;
+                Some(Rollback { epoch: own.epoch, checkpoint: entry.checkpoint.clone() })
             }),
             rows_per_s: report.map_or(0.0, |report| report.rows_per_s),
             pull_rows_per_s: report.map_or(0.0, |report| report.pull_rows_per_s),
@@ -436,7 +444,7 @@ fn shards(
     view.shards.iter().map(shard).collect()
 }
 
-fn moving(route: &v1::ShardRoute, name: impl Fn(&v1::ServerRef) -> String) -> Option<Moving> {
+fn moving(route: &v1::ShardRoute, name: impl Fn(&v1::ServerRef) -> String) -> Option<ReplicaMove> {
     let route = ShardRoute::try_from(route.clone()).ok()?;
     let step = match route.step()? {
         MoveStep::Queued => "queued",
@@ -445,10 +453,10 @@ fn moving(route: &v1::ShardRoute, name: impl Fn(&v1::ServerRef) -> String) -> Op
         MoveStep::Removal => "removal",
     };
     let Move { from, to } = route.moving?;
-    Some(Moving { from: name(&from.into()), to: name(&to.into()), step })
+    Some(ReplicaMove { from: name(&from.into()), to: name(&to.into()), step })
 }
 
-/// The sum of rates; of none it is 0, and not the -0 that `sum` gives.
+/// Sums rates. Returns 0 for an empty iterator, where `sum` would return -0.
 pub(crate) fn total(rates: impl Iterator<Item = f64>) -> f64 {
     rates.fold(0.0, |sum, rate| sum + rate)
 }
@@ -478,7 +486,7 @@ fn workers(status: &v1::JobStatus) -> Vec<Worker> {
             step_p95_s: seconds(progress.step_p95_us),
             slow: session.slow,
             rolled_back: progress.rolled_back.into_iter().map(RolledBack::from).collect(),
-            tasks_held: session.tasks_held,
+            tasks_leased: session.tasks_leased,
             tasks_done: session.tasks_done,
         }
     };
@@ -489,7 +497,7 @@ impl Node {
     fn new(view: &v1::NodeView, load: Load, shards: &[Shard]) -> Self {
         let v1::NodeView { node, name, incarnation, address, zone, alive, admission } =
             view.clone();
-        let led: Vec<&Shard> =
+        let primary_shards: Vec<&Shard> =
             shards.iter().filter(|shard| shard.primary.as_ref() == Some(&name)).collect();
         let member = shards.iter().filter(|shard| shard.in_sync.contains(&name)).count();
         Self {
@@ -504,13 +512,13 @@ impl Node {
                 Ok(v1::Admission::Draining) => "draining",
                 Err(_) => "unknown",
             },
-            primaries: led.len() as u64,
-            backups: member.saturating_sub(led.len()) as u64,
-            rows: led.iter().map(|shard| shard.rows).sum(),
-            bytes: led.iter().map(|shard| shard.bytes).sum(),
-            rows_per_s: total(led.iter().map(|shard| shard.rows_per_s)),
-            pull_rows_per_s: total(led.iter().map(|shard| shard.pull_rows_per_s)),
-            log_bytes_per_s: total(led.iter().map(|shard| shard.log_bytes_per_s)),
+            primaries: primary_shards.len() as u64,
+            backups: member.saturating_sub(primary_shards.len()) as u64,
+            rows: primary_shards.iter().map(|shard| shard.rows).sum(),
+            bytes: primary_shards.iter().map(|shard| shard.bytes).sum(),
+            rows_per_s: total(primary_shards.iter().map(|shard| shard.rows_per_s)),
+            pull_rows_per_s: total(primary_shards.iter().map(|shard| shard.pull_rows_per_s)),
+            log_bytes_per_s: total(primary_shards.iter().map(|shard| shard.log_bytes_per_s)),
             load,
             name,
         }
@@ -534,19 +542,20 @@ impl Job {
             consistency: consistency(view),
             staleness: Staleness::mean(own.iter().copied()),
             lost_shards: own.iter().filter(|shard| shard.lost).count() as u64,
-            short_shards: own.iter().filter(|shard| shard.is_short()).count() as u64,
+            under_replicated_shards: own.iter().filter(|shard| shard.is_under_replicated()).count()
+                as u64,
             sessions: status.sessions.len() as u64,
             rows: own.iter().map(|shard| shard.rows).sum(),
             bytes: own.iter().map(|shard| shard.bytes).sum(),
             labels: status.labels.clone().into_iter().collect(),
             variables: view.variables.iter().filter_map(Variable::new).collect(),
-            data: status.ledger.as_ref().and_then(Data::new),
-            unsaved: status.checkpoints.as_ref().and_then(unsaved),
+            data: status.task_queue.as_ref().and_then(DataProgress::new),
+            unsaved: status.checkpoints.as_ref().and_then(overdue_warning),
         })
     }
 }
 
-/// The modes of a job, with the names of variables in place of their numbers.
+/// Formats a job's consistency modes, with variable names in place of IDs.
 fn consistency(view: &v1::JobView) -> String {
     let modes = view.consistency.clone().unwrap_or_default();
     let Ok(modes) = Consistency::try_from(modes) else { return "unknown".to_owned() };
@@ -578,27 +587,27 @@ impl Variable {
             Kind::Ftrl(ftrl) => ("ftrl", ftrl.learning_rate),
         };
         let scaling = optimizer.staleness.and_then(|scaling| Scaling::try_from(scaling).ok());
-        let scaling = scaling.map(|scaling| format!(", by staleness {scaling}"));
+        let scaling = scaling.map(|scaling| format!(", staleness scaling {scaling}"));
         let optimizer = format!("{name}(lr {learning_rate}{})", scaling.unwrap_or_default());
         Some(Self { id: variable.id, name: spec.name.clone(), kind, shape, group, optimizer })
     }
 }
 
 impl Shard {
-    /// Alive, with fewer in-sync members than the job wants.
-    pub(crate) fn is_short(&self) -> bool {
+    /// Returns true if the shard is available but has fewer in-sync replicas than configured.
+    pub(crate) fn is_under_replicated(&self) -> bool {
         !self.lost && self.in_sync.len() < self.replicas as usize
     }
 }
 
-impl std::fmt::Display for Moving {
+impl std::fmt::Display for ReplicaMove {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}->{} ({})", self.from, self.to, self.step)
     }
 }
 
 impl Cluster {
-    /// What open sessions pushed to a shard, and its going on from a checkpoint took back.
+    /// Returns the pushes of open sessions that a rollback of `shard` discarded.
     pub(crate) fn rolled_back(&self, shard: &Shard) -> Vec<LostPushes<'_>> {
         let Shard { job, shard, .. } = shard;
         let workers = self.workers.iter().filter(|worker| worker.job == *job);
@@ -610,14 +619,15 @@ impl Cluster {
         lost.collect()
     }
 
-    /// What an operator would want to know, a sentence each.
+    /// Returns one message for each health problem.
     pub(crate) fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
         if !self.coordinators.iter().any(|member| member.leader) {
-            problems.push("no coordinator leads".to_owned());
+            problems.push("the coordinators have no leader".to_owned());
         }
-        let silent = self.coordinators.iter().filter(|member| !member.heard);
-        problems.extend(silent.map(|member| format!("coordinator {} is not heard", member.id)));
+        let unreachable = self.coordinators.iter().filter(|member| !member.reachable);
+        problems
+            .extend(unreachable.map(|member| format!("coordinator {} is unreachable", member.id)));
         let dead = self.nodes.iter().filter(|node| !node.alive);
         problems.extend(dead.map(|node| format!("node {} is dead", node.name)));
         for job in &self.jobs {
@@ -627,9 +637,12 @@ impl Cluster {
                     job.name, job.lost_shards, job.shards
                 ));
             }
-            if job.short_shards > 0 {
-                let Job { name, short_shards, shards, replicas, .. } = job;
-                problems.push(format!("job {name}: {short_shards} of {shards} shards have fewer than {replicas} in-sync members"));
+            if job.under_replicated_shards > 0 {
+                let Job { name, under_replicated_shards, shards, replicas, .. } = job;
+                problems.push(format!(
+                    "job {name}: {under_replicated_shards} of {shards} shards have fewer than \
+                     {replicas} in-sync replicas"
+                ));
             }
             let own = self.shards.iter().filter(|shard| shard.job == job.name && !shard.serves);
             if let Some((shard, failure)) =
@@ -646,20 +659,20 @@ impl Cluster {
     }
 }
 
-fn yes(condition: bool) -> String {
+fn yes_no(condition: bool) -> String {
     if condition { "yes" } else { "no" }.to_owned()
 }
 
 impl Row for Coordinator {
     const TITLES: &'static [&'static str] =
-        &["ID", "ADDRESS", "LEADER", "VOTES", "HEARD", ">TERM", ">MATCHED"];
+        &["ID", "ADDRESS", "LEADER", "VOTER", "REACHABLE", ">TERM", ">MATCHED"];
     fn cells(&self) -> Vec<String> {
         vec![
             self.id.to_string(),
             self.address.clone(),
-            yes(self.leader),
-            yes(!self.learner),
-            yes(self.heard),
+            yes_no(self.leader),
+            yes_no(!self.learner),
+            yes_no(self.reachable),
             self.term.to_string(),
             self.matched.to_string(),
         ]
@@ -686,7 +699,7 @@ impl Row for Node {
             self.incarnation.to_string(),
             self.address.clone(),
             self.zone.clone(),
-            yes(self.alive),
+            yes_no(self.alive),
             self.admission.to_owned(),
             self.primaries.to_string(),
             self.backups.to_string(),
@@ -704,7 +717,7 @@ impl Row for Shard {
         ">EPOCH",
         "PRIMARY",
         "IN SYNC",
-        "JOINING",
+        "LEARNER",
         "MOVING",
         ">ROWS",
         ">BYTES",
@@ -717,8 +730,8 @@ impl Row for Shard {
             self.epoch.to_string(),
             self.primary.clone().unwrap_or_else(|| "lost".to_owned()),
             self.in_sync.join(","),
-            self.joining.clone().unwrap_or_else(|| "-".to_owned()),
-            self.moving.as_ref().map_or_else(|| "-".to_owned(), Moving::to_string),
+            self.learner.clone().unwrap_or_else(|| "-".to_owned()),
+            self.moving.as_ref().map_or_else(|| "-".to_owned(), ReplicaMove::to_string),
             count(self.rows),
             bytes(self.bytes),
             Lsn(self.last_lsn).to_string(),
@@ -729,11 +742,11 @@ impl Row for Shard {
 impl Row for Job {
     const TITLES: &'static [&'static str] = &[
         "NAME",
-        ">JOB",
+        ">ID",
         "PAUSED",
         ">SHARDS",
         ">LOST",
-        ">SHORT",
+        ">UNDER-REPLICATED",
         ">REPLICAS",
         ">VARIABLES",
         ">SESSIONS",
@@ -744,10 +757,10 @@ impl Row for Job {
         vec![
             self.name.clone(),
             self.job.to_string(),
-            yes(self.paused),
+            yes_no(self.paused),
             self.shards.to_string(),
             self.lost_shards.to_string(),
-            self.short_shards.to_string(),
+            self.under_replicated_shards.to_string(),
             self.replicas.to_string(),
             self.variables.len().to_string(),
             self.sessions.to_string(),
@@ -786,7 +799,7 @@ impl Row for Worker {
         "SLOW",
         ">LOSS",
         ">ROLLED BACK",
-        ">TASKS HELD",
+        ">TASKS LEASED",
         ">DONE",
     ];
     fn cells(&self) -> Vec<String> {
@@ -800,10 +813,10 @@ impl Row for Worker {
             if self.paused { "paused".to_owned() } else { count(self.samples_per_s as u64) },
             latency(self.step_p50_s),
             latency(self.step_p95_s),
-            yes(self.slow),
+            yes_no(self.slow),
             self.loss.map(|loss| format!("{loss:.5}")).unwrap_or_default(),
             count(self.rolled_back.iter().map(|pushes| pushes.last + 1 - pushes.first).sum()),
-            count(self.tasks_held.into()),
+            count(self.tasks_leased.into()),
             count(self.tasks_done),
         ]
     }

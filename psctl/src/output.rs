@@ -1,27 +1,27 @@
-//! Data on stdout: a table for people or JSON for scripts.
+//! Prints data to stdout as a table or as JSON.
 
 use std::io::{self, Write as _};
 
 use comfy_table::{CellAlignment, Table, presets};
 use serde::Serialize;
 
-/// How data is written.
+/// Output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Format {
-    /// Columns for people
+    /// Human-readable table
     #[default]
     Table,
-    /// One JSON value, numbers in full
+    /// One JSON value, with unrounded numbers
     Json,
 }
 
-/// Something with one line in a table. Columns whose title begins with `>` are aligned to the right.
+/// A value that prints as one table row. Columns whose title starts with `>` are right-aligned.
 pub(crate) trait Row {
     const TITLES: &'static [&'static str];
     fn cells(&self) -> Vec<String>;
 }
 
-/// A list: one line for each, or a JSON array.
+/// Prints a list as a table or as a JSON array.
 pub(crate) fn list<R: Row + Serialize>(format: Format, rows: &[R]) -> anyhow::Result<()> {
     match format {
         Format::Json => json(&rows),
@@ -29,7 +29,7 @@ pub(crate) fn list<R: Row + Serialize>(format: Format, rows: &[R]) -> anyhow::Re
     }
 }
 
-/// One thing: a line for each property, or a JSON object.
+/// Prints one value as a line per property or as a JSON object.
 pub(crate) fn properties<T: Serialize>(
     format: Format,
     value: &T,
@@ -45,7 +45,7 @@ pub(crate) fn properties<T: Serialize>(
     }
 }
 
-/// The text of a table.
+/// Renders a table as text.
 pub(crate) fn table(titles: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
@@ -62,19 +62,20 @@ pub(crate) fn table(titles: &[&str], rows: impl Iterator<Item = Vec<String>>) ->
     table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
 }
 
-/// What a verb changed, or would change.
+/// The result of a command that changes state.
 #[derive(Debug, Serialize)]
 pub(crate) struct Change {
     pub(crate) noun: &'static str,
     pub(crate) name: String,
     pub(crate) verb: &'static str,
-    /// False: it was so before.
+    /// False if the object was already in the requested state.
     pub(crate) changed: bool,
-    /// Nothing was changed: it only would be.
+    /// True if the change was not applied.
     pub(crate) dry_run: bool,
 }
 
-/// An object for scripts; people were told on stderr.
+/// Prints `change` in JSON mode. Table mode prints nothing, because the command has already
+/// reported to stderr.
 pub(crate) fn changed(format: Format, change: &Change) -> anyhow::Result<()> {
     match format {
         Format::Json => json(change),
@@ -86,7 +87,7 @@ pub(crate) fn json<T: Serialize>(value: &T) -> anyhow::Result<()> {
     line(&serde_json::to_string_pretty(value)?)
 }
 
-/// Text and the end of its line.
+/// Prints `text` and a newline.
 pub(crate) fn line(text: &str) -> anyhow::Result<()> {
     let mut stdout = io::stdout().lock();
     writeln!(stdout, "{text}")?;
@@ -94,17 +95,17 @@ pub(crate) fn line(text: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// `psctl … | head` is no failure.
+/// Returns true if stdout was closed, as in `psctl … | head`, which is not a failure.
 pub(crate) fn is_broken_pipe(error: &anyhow::Error) -> bool {
     error.downcast_ref().is_some_and(|error: &io::Error| error.kind() == io::ErrorKind::BrokenPipe)
 }
 
-/// 12.3 MiB.
+/// Formats a size, such as `12.3 MiB`.
 pub(crate) fn bytes(bytes: u64) -> String {
     indicatif::BinaryBytes(bytes).to_string()
 }
 
-/// 1.2 ms.
+/// Formats a latency, such as `1.2 ms`.
 pub(crate) fn latency(seconds: Option<f64>) -> String {
     match seconds {
         None => "-".to_owned(),
@@ -114,7 +115,7 @@ pub(crate) fn latency(seconds: Option<f64>) -> String {
     }
 }
 
-/// 1,234,567.
+/// Formats a count, such as `1,234,567`.
 pub(crate) fn count(count: u64) -> String {
     indicatif::HumanCount(count).to_string()
 }
@@ -124,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_has_no_frame_and_numbers_end_together() {
+    fn table_is_borderless_and_right_aligns_numbers() {
         let rows = [vec!["ps-0".into(), "7".into()], vec!["ps-10".into(), "1,000".into()]];
         let text = table(&["NAME", ">ROWS"], rows.into_iter());
         assert_eq!(text, "NAME    ROWS\nps-0       7\nps-10  1,000");

@@ -1,4 +1,4 @@
-//! What would move, what that costs, and how it comes along: shared by every command that moves shards.
+//! Planning, cost estimates and progress reporting for the commands that move shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
@@ -7,7 +7,7 @@ use std::time::Duration;
 use downpour_client::{Coordinators, Error};
 use downpour_proto::v1;
 use downpour_proto::v1::shard_placement::Placing;
-use downpour_psctl::estimate::CopyCost;
+use downpour_psctl::estimate::TransferCost;
 use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -15,68 +15,71 @@ use crate::cli::Exit;
 use crate::model::{Cluster, Shard};
 use crate::output::{self, Format, Row, bytes, count, table};
 
-/// Between two looks at moves.
-const LOOK: Duration = Duration::from_millis(200);
-/// For the last look.
-const LOOK_MIN: Duration = Duration::from_secs(2);
-/// Between two lines of progress.
-const TELL: Duration = Duration::from_secs(2);
-/// Of a move besides its copy: it is begun, promoted and ended by commands that are committed one after the other.
-const STEPS_S: f64 = 0.5;
-/// That go on at once, by default.
-const AT_ONCE: f64 = 4.0;
-/// Until a server has dropped what has left it, and said so: it keeps a copy for 5 s, for whose primary may not know yet, and reports every 2 s.
+/// Interval between polls of the moves.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Minimum timeout for a poll, so that the last one before the deadline can succeed.
+const POLL_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+/// Interval between progress messages.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// Fixed overhead per move, in seconds. Its start, promotion and completion are committed in
+/// sequence.
+const MOVE_OVERHEAD_S: f64 = 0.5;
+/// Default number of concurrent moves.
+const CONCURRENT_MOVES: f64 = 4.0;
+/// Seconds until a server has dropped its departed replicas and reported it. It keeps a replica for
+/// 5 s, in case the primary has not seen the change yet, and reports every 2 s.
 const DROP_S: f64 = 6.0;
-/// Placements that one request takes.
+/// Maximum number of placements per request.
 const REQUEST_MAX: usize = 1000;
 
-/// What every command that moves shards takes.
+/// Options shared by the commands that move shards.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// Say what would move, how many bytes, how long it takes and why, and change nothing
+    /// Show the planned moves, with sizes, estimated time and reasons, without applying them
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long, short)]
     pub(crate) yes: bool,
-    /// How long to wait until it is done; it goes on by itself all the same
+    /// How long to wait for the moves; they continue in the background afterwards
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = humantime::parse_duration)]
     pub(crate) wait: Duration,
-    /// Do not wait
+    /// Return without waiting for the moves to finish
     #[arg(long, conflicts_with = "wait")]
     pub(crate) no_wait: bool,
 }
 
-/// What is to be done.
+/// A set of planned shard changes.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Plan {
     pub(crate) steps: Vec<Step>,
-    /// Of all copies, with what is logged meanwhile.
+    /// Total bytes to transfer, including the log written during the transfers.
     pub(crate) bytes: u64,
-    /// Expected.
+    /// Estimated duration, in seconds.
     pub(crate) seconds: f64,
-    /// Work by server, in parts that are in proportion to what each can do.
-    pub(crate) servers: Vec<Share>,
-    /// Copies that would have to go, and that nobody can take.
+    /// Load of each server, relative to its capacity.
+    pub(crate) servers: Vec<ServerLoad>,
+    /// Number of replicas that must move but have no eligible destination.
     pub(crate) stuck: u32,
     #[serde(skip)]
     placements: Vec<v1::ShardPlacement>,
 }
 
-/// One shard's part.
+/// The planned change for one shard.
 #[derive(Debug, Serialize)]
 pub(crate) struct Step {
     pub(crate) job: String,
     pub(crate) shard: u32,
-    /// `move`: a copy goes elsewhere. `promote`: another member becomes the primary, nothing is copied. `undo`: a move ends.
-    pub(crate) what: &'static str,
+    /// `move` transfers a replica, `promote` makes a backup the primary without a transfer, and
+    /// `undo` cancels a move.
+    pub(crate) action: &'static str,
     pub(crate) from: String,
     pub(crate) to: String,
-    /// Whether the primary goes, or a backup.
+    /// Whether the source is the primary rather than a backup.
     pub(crate) primary: bool,
-    /// Of the copy.
+    /// Size of the snapshot, in bytes.
     pub(crate) bytes: u64,
-    /// Of what is logged while it is copied, by the rate that is measured before.
+    /// Log bytes written during the transfer, estimated from the current log rate.
     pub(crate) log_bytes: u64,
     pub(crate) seconds: f64,
     pub(crate) reason: String,
@@ -88,9 +91,9 @@ impl Step {
     }
 }
 
-/// Load of a server.
+/// A server's load before and after the plan.
 #[derive(Debug, Serialize)]
-pub(crate) struct Share {
+pub(crate) struct ServerLoad {
     pub(crate) server: String,
     pub(crate) before: f64,
     pub(crate) after: f64,
@@ -98,12 +101,12 @@ pub(crate) struct Share {
 
 impl Row for Step {
     const TITLES: &'static [&'static str] =
-        &["JOB", ">SHARD", "WHAT", "FROM", "TO", "ROLE", ">BYTES", ">LOG", ">TIME", "REASON"];
+        &["JOB", ">SHARD", "ACTION", "FROM", "TO", "ROLE", ">BYTES", ">LOG", ">TIME", "REASON"];
     fn cells(&self) -> Vec<String> {
         vec![
             self.job.clone(),
             self.shard.to_string(),
-            self.what.to_owned(),
+            self.action.to_owned(),
             self.from.clone(),
             self.to.clone(),
             if self.primary { "primary" } else { "backup" }.to_owned(),
@@ -116,23 +119,25 @@ impl Row for Step {
 }
 
 impl Plan {
-    /// With what is known of the cluster, and the names of servers that are to come. What names a job or shard that is not there is left out.
+    /// Builds a plan from the coordinator's placements. `new_servers` names the servers that have
+    /// not started yet. Placements for unknown jobs or shards are omitted.
     pub(crate) fn new(
-        cluster: &v1::GetClusterReply,
-        planned: v1::PlanPlacementReply,
-        to_come: &[String],
+        cluster: &v1::GetClusterResponse,
+        planned: v1::PlanPlacementResponse,
+        new_servers: &[String],
     ) -> Self {
-        let v1::PlanPlacementReply { placements, shares, stuck } = planned;
+        let v1::PlanPlacementResponse { placements, shares, stuck } = planned;
         let known = cluster.nodes.iter().map(|node| (node.node, node.name.as_str()));
         let new = shares.iter().filter_map(|share| share.server);
         let new = new.filter(|server| server.incarnation == 0).map(|server| server.node);
-        let new = new.zip(to_come.iter().map(String::as_str));
+        let new = new.zip(new_servers.iter().map(String::as_str));
         let names: BTreeMap<u32, &str> = known.chain(new).collect();
         let name = |server: Option<v1::ServerRef>| {
             let node = server.unwrap_or_default().node;
             names.get(&node).map_or_else(|| format!("node {node}"), ToString::to_string)
         };
-        // Seconds that each server sends and receives copies: one at a time, and both at once.
+        // Seconds that each server spends sending and receiving snapshots. It handles one transfer
+        // at a time in each direction.
         let mut sending: BTreeMap<u32, f64> = BTreeMap::new();
         let mut receiving: BTreeMap<u32, f64> = BTreeMap::new();
         let steps: Vec<Step> = placements
@@ -143,7 +148,7 @@ impl Plan {
                 let route = view.shards.get(placement.shard as usize)?;
                 let report = status.reports.iter().find(|report| report.shard == placement.shard);
                 let report = report.copied().unwrap_or_default();
-                let (what, from, to) = match placement.placing.as_ref()? {
+                let (label, from, to) = match placement.placing.as_ref()? {
                     Placing::Move(moving) => ("move", moving.from, moving.to),
                     Placing::Promote(to) => ("promote", route.primary, Some(*to)),
                     Placing::Cancel(_) => {
@@ -151,32 +156,32 @@ impl Plan {
                         ("undo", moving.from, moving.to)
                     }
                 };
-                let copies = what == "move";
-                // The primary sends, whoever goes.
+                let replicas = label == "move";
+                // The primary sends the snapshot, whichever replica moves.
                 let source = route.primary.unwrap_or_default();
-                let cost = match copies {
-                    true => CopyCost::of(cluster, source, &report),
-                    false => CopyCost::default(),
+                let cost = match replicas {
+                    true => TransferCost::of(cluster, source, &report),
+                    false => TransferCost::default(),
                 };
                 *sending.entry(source.node).or_default() += cost.seconds;
                 *receiving.entry(to.unwrap_or_default().node).or_default() += cost.seconds;
                 Some(Step {
                     job: view.spec.as_ref()?.name.clone(),
                     shard: placement.shard,
-                    what,
+                    action: label,
                     primary: route.primary == from,
                     from: name(from),
                     to: name(to),
                     bytes: cost.bytes,
                     log_bytes: cost.log_bytes,
-                    seconds: STEPS_S + cost.seconds,
+                    seconds: MOVE_OVERHEAD_S + cost.seconds,
                     reason: placement.reason.clone(),
                 })
             })
             .collect();
-        let moved = steps.iter().filter(|step| step.what == "move").count() as f64;
-        let copying = sending.values().chain(receiving.values()).copied().fold(0.0, f64::max);
-        let servers = shares.iter().map(|share| Share {
+        let moved = steps.iter().filter(|step| step.action == "move").count() as f64;
+        let transfer_s = sending.values().chain(receiving.values()).copied().fold(0.0, f64::max);
+        let servers = shares.iter().map(|share| ServerLoad {
             server: name(share.server),
             before: share.before,
             after: share.after,
@@ -185,7 +190,7 @@ impl Plan {
             bytes: steps.iter().map(|step| step.bytes + step.log_bytes).sum(),
             seconds: match steps.len() {
                 0 => 0.0,
-                _ => copying + STEPS_S * (moved / AT_ONCE).ceil().max(1.0),
+                _ => transfer_s + MOVE_OVERHEAD_S * (moved / CONCURRENT_MOVES).ceil().max(1.0),
             },
             servers: servers.collect(),
             stuck,
@@ -194,7 +199,7 @@ impl Plan {
         }
     }
 
-    /// The same where servers are to hold nothing in the end.
+    /// Adds the time that drained servers need to drop their replicas.
     pub(crate) fn drained(mut self) -> Self {
         if !self.is_empty() {
             self.seconds += DROP_S;
@@ -206,7 +211,7 @@ impl Plan {
         self.steps.is_empty()
     }
 
-    /// A plan that was asked for and not carried out.
+    /// Prints the plan for a dry run.
     pub(crate) fn print(&self, format: Format) -> anyhow::Result<()> {
         match format {
             Format::Json => output::json(self),
@@ -214,64 +219,68 @@ impl Plan {
         }
     }
 
-    /// After it was carried out: people have read it before.
-    pub(crate) fn tell(&self, format: Format) -> anyhow::Result<()> {
+    /// Prints the executed plan in JSON mode. Table mode has already shown it.
+    pub(crate) fn print_result(&self, format: Format) -> anyhow::Result<()> {
         match format {
             Format::Json => output::json(self),
             Format::Table => Ok(()),
         }
     }
 
-    /// Before it is carried out.
+    /// Prints the plan to stderr before it is executed.
     pub(crate) fn announce(&self) {
         tell!("{}", self.text());
     }
 
     pub(crate) fn text(&self) -> String {
         let steps = table(Step::TITLES, self.steps.iter().map(Row::cells));
-        let moves = self.steps.iter().filter(|step| step.what == "move").count();
+        let moves = self.steps.iter().filter(|step| step.action == "move").count();
         let others = self.steps.len() - moves;
         let mut text = format!(
-            "{steps}\n\n{moves} copies move ({}, about {:.0} s), {others} primaries change or moves end",
+            "{steps}\n\n{moves} replica moves ({}, about {:.0} s), {others} promotions or \
+             cancellations",
             bytes(self.bytes),
             self.seconds.ceil(),
         );
         if !self.servers.is_empty() {
-            let share = |share: &Share| {
-                let Share { server, before, after } = share;
+            let share = |share: &ServerLoad| {
+                let ServerLoad { server, before, after } = share;
                 vec![server.clone(), format!("{before:.2}"), format!("{after:.2}")]
             };
-            let titles = ["SERVER", ">LOAD NOW", ">LOAD THEN"];
+            let titles = ["SERVER", ">LOAD BEFORE", ">LOAD AFTER"];
             text += &format!("\n\n{}", table(&titles, self.servers.iter().map(share)));
         }
         text
     }
 
-    /// Asks whether to go on, unless told not to.
+    /// Prompts for confirmation unless `--yes` was given.
     pub(crate) fn confirm(&self, options: &Options) -> anyhow::Result<()> {
-        if options.yes { Ok(()) } else { ask("Go on?") }
+        if options.yes { Ok(()) } else { confirm_prompt("Go on?") }
     }
 
-    /// Has the coordinators begin it, and waits until it is over.
-    pub(crate) async fn carry_out(
+    /// Submits the plan to the coordinators and, unless `--no-wait` was given, waits for it to
+    /// finish.
+    pub(crate) async fn execute(
         &self,
         coordinators: &Coordinators,
         options: &Options,
     ) -> anyhow::Result<()> {
         let mut problems = Vec::new();
-        for some in self.placements.chunks(REQUEST_MAX) {
-            problems.extend(coordinators.place_shards(some.to_vec()).await?);
+        for chunk in self.placements.chunks(REQUEST_MAX) {
+            problems.extend(coordinators.place_shards(chunk.to_vec()).await?);
         }
         let failed: Vec<_> = problems.iter().filter(|problem| !problem.is_empty()).collect();
-        failed.iter().for_each(|problem| tell!("passed over: {problem}"));
+        failed.iter().for_each(|problem| tell!("skipped: {problem}"));
         if !options.no_wait {
-            let begun = self.steps.iter().zip(&problems).filter(|(_, problem)| problem.is_empty());
-            wait(coordinators, begun.map(|(step, _)| step).collect(), options.wait).await?;
+            let started =
+                self.steps.iter().zip(&problems).filter(|(_, problem)| problem.is_empty());
+            wait(coordinators, started.map(|(step, _)| step).collect(), options.wait).await?;
         }
         match failed.len() {
             0 => Ok(()),
             failed => Err(Exit::Condition(format!(
-                "{failed} of {} were passed over: look again with --dry-run",
+                "{failed} of {} changes were skipped; rerun with --dry-run to see the current \
+                 plan",
                 self.steps.len()
             ))
             .into()),
@@ -279,170 +288,184 @@ impl Plan {
     }
 }
 
-/// Waits until none of these is under way and new primaries serve, and says how they ended.
+/// Waits until `steps` have finished and the new primaries are serving. Fails if any step did not
+/// take effect.
 async fn wait(
     coordinators: &Coordinators,
     steps: Vec<&Step>,
-    within: Duration,
+    wait_timeout: Duration,
 ) -> anyhow::Result<()> {
-    let under_way = |cluster: &Cluster| {
-        let under_way = |step: &&&Step| {
-            let promoted = step.what == "promote";
+    let in_flight = |cluster: &Cluster| {
+        let in_flight = |step: &&&Step| {
+            let promoted = step.action == "promote";
             let shard = step.shard_in(cluster);
             shard.is_some_and(|shard| shard.moving.is_some() || promoted && !shard.serves)
         };
-        steps.iter().filter(under_way).count()
+        steps.iter().filter(in_flight).count()
     };
-    let what = format!("of {} changes", steps.len());
-    let cluster = until_none(coordinators, within, &what, under_way).await?;
-    let undone = steps.iter().filter(|step| {
-        !step.shard_in(&cluster).is_some_and(|shard| match step.what {
+    let label = format!("of {} changes", steps.len());
+    let cluster = until_none(coordinators, wait_timeout, &label, in_flight).await?;
+    let aborted = steps.iter().filter(|step| {
+        !step.shard_in(&cluster).is_some_and(|shard| match step.action {
             "move" => shard.in_sync.contains(&step.to) && !shard.in_sync.contains(&step.from),
             "promote" => shard.primary.as_ref() == Some(&step.to),
             _ => true,
         })
     });
-    match undone.count() {
+    match aborted.count() {
         0 => {
             tell!("done");
             Ok(())
         }
-        undone => Err(Exit::Condition(format!(
-            "{undone} of {} changes came to nothing: a server did not keep up or died; psctl events says more, and they can be asked for again",
+        aborted => Err(Exit::Condition(format!(
+            "{aborted} of {} changes were aborted because a server fell behind or died; see \
+             `psctl events` for details, then retry",
             steps.len()
         ))
         .into()),
     }
 }
 
-/// Waits until no shard moves any more, whoever began it.
+/// Waits until no shard is moving, including moves that other commands started.
 pub(crate) async fn wait_settled(
     coordinators: &Coordinators,
-    within: Duration,
+    wait_timeout: Duration,
 ) -> anyhow::Result<()> {
     let moving =
         |cluster: &Cluster| cluster.shards.iter().filter(|shard| shard.moving.is_some()).count();
-    until_none(coordinators, within, "moves that were begun before", moving).await.map(drop)
+    until_none(coordinators, wait_timeout, "earlier moves", moving).await.map(drop)
 }
 
-/// The cluster as it is. Nothing where no coordinator answers, until `end`: what was begun goes on when they do.
-async fn look(coordinators: &Coordinators, end: Instant) -> anyhow::Result<Option<Cluster>> {
-    let left = end.saturating_duration_since(Instant::now()).max(LOOK_MIN);
+/// Fetches the cluster state. Returns `None` if no coordinator responds before `deadline` has
+/// passed, because moves resume once they are back.
+async fn poll_cluster(
+    coordinators: &Coordinators,
+    deadline: Instant,
+) -> anyhow::Result<Option<Cluster>> {
+    let left = deadline.saturating_duration_since(Instant::now()).max(POLL_TIMEOUT_MIN);
     match timeout(left, coordinators.cluster()).await {
         Ok(Ok(cluster)) => Ok(Some(cluster.into())),
-        Ok(Err(error @ Error::Deadline { .. })) if Instant::now() < end => {
-            tell!("{error}; asked again");
+        Ok(Err(error @ Error::Deadline { .. })) if Instant::now() < deadline => {
+            tell!("{error}; retrying");
             Ok(None)
         }
         Ok(Err(error)) => Err(error.into()),
-        Err(_) => Err(Exit::Condition("no coordinator answers".into()).into()),
+        Err(_) => {
+            Err(Exit::Condition("timed out waiting for a response from the coordinators".into())
+                .into())
+        }
     }
 }
 
-/// Waits until none of `what` is left, and returns the cluster as it is then.
+/// Polls until `count` returns 0, and returns the cluster state at that point. `label` names the
+/// counted items in messages.
 async fn until_none(
     coordinators: &Coordinators,
-    within: Duration,
-    what: &str,
+    wait_timeout: Duration,
+    label: &str,
     count: impl Fn(&Cluster) -> usize,
 ) -> anyhow::Result<Cluster> {
-    let end = Instant::now() + within;
-    let mut told = Instant::now();
+    let deadline = Instant::now() + wait_timeout;
+    let mut last_report = Instant::now();
     loop {
-        let Some(cluster) = look(coordinators, end).await? else { continue };
+        let Some(cluster) = poll_cluster(coordinators, deadline).await? else { continue };
         let left = count(&cluster);
         if left == 0 {
             return Ok(cluster);
         }
-        if told.elapsed() >= TELL {
-            told = Instant::now();
-            tell!("{left} {what} are left");
+        if last_report.elapsed() >= PROGRESS_INTERVAL {
+            last_report = Instant::now();
+            tell!("{left} {label} remaining");
         }
-        if Instant::now() >= end {
+        if Instant::now() >= deadline {
             return Err(Exit::Condition(format!(
-                "{left} {what} are not done within {}; they go on: psctl shard list shows them",
-                humantime::format_duration(within)
+                "{left} {label} did not finish within {} and continue in the background; see \
+                 `psctl shard list`",
+                humantime::format_duration(wait_timeout)
             ))
             .into());
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Waits until a server holds nothing: it is in no set, and says itself that it has dropped everything, so that no primary waits for it any more when it ends.
+/// Waits until a server is in no in-sync set and reports that it has dropped all replicas. After
+/// that, no primary waits for it when it stops.
 pub(crate) async fn wait_drained(
     coordinators: &Coordinators,
     name: &str,
-    within: Duration,
+    wait_timeout: Duration,
 ) -> anyhow::Result<()> {
-    let end = Instant::now() + within;
-    let mut told: Option<Instant> = None;
+    let deadline = Instant::now() + wait_timeout;
+    let mut last_report: Option<Instant> = None;
     let mut most = 0;
     loop {
-        let Some(cluster) = look(coordinators, end).await? else { continue };
-        let held: Vec<_> = cluster
+        let Some(cluster) = poll_cluster(coordinators, deadline).await? else { continue };
+        let hosted: Vec<_> = cluster
             .shards
             .iter()
             .filter(|shard| shard.in_sync.iter().any(|member| member == name))
             .collect();
         let node = cluster.nodes.iter().find(|node| node.name == name && node.alive);
-        let has = node.map_or(0, |node| node.load.copies.unwrap_or(1));
-        let copies = (held.len() as u64).max(has.into());
-        most = most.max(held.len() as u64);
-        if copies == 0 {
-            tell!("{name} holds nothing");
+        let reported = node.map_or(0, |node| node.load.replicas.unwrap_or(1));
+        let replicas = (hosted.len() as u64).max(reported.into());
+        most = most.max(hosted.len() as u64);
+        if replicas == 0 {
+            tell!("{name} is drained");
             return Ok(());
         }
-        let stuck = held.iter().filter(|shard| shard.moving.is_none());
+        let stuck = hosted.iter().filter(|shard| shard.moving.is_none());
         let stuck: BTreeSet<&str> = stuck.map(|shard| shard.job.as_str()).collect();
-        if told.is_none_or(|told| told.elapsed() >= TELL) {
-            told = Some(Instant::now());
-            match held.len() as u64 {
-                0 => tell!("no shard needs {name} any more: its copies are being dropped"),
-                left => tell!(
-                    "{} of {} copies have still to move away from {name}",
-                    count(left),
-                    count(most)
-                ),
+        if last_report.is_none_or(|last_report| last_report.elapsed() >= PROGRESS_INTERVAL) {
+            last_report = Some(Instant::now());
+            match hosted.len() as u64 {
+                0 => tell!("all shards have moved off {name}; waiting for it to drop its replicas"),
+                left => tell!("{} of {} replicas remaining on {name}", count(left), count(most)),
             }
-            if !stuck.is_empty() && Instant::now() + within > end + TELL {
+            if !stuck.is_empty() && Instant::now() + wait_timeout > deadline + PROGRESS_INTERVAL {
                 let jobs: Vec<_> = stuck.iter().copied().collect();
                 tell!(
-                    "shards of {} wait for a server that can take them: it must be open and hold none of their copies",
+                    "shards of {} are waiting for a destination: an open server with no replica \
+                     of the same shard",
                     jobs.join(", ")
                 );
             }
         }
-        if Instant::now() >= end {
+        if Instant::now() >= deadline {
             return Err(Exit::Condition(format!(
-                "{copies} copies are still on {name} after {}; the drain goes on: psctl node describe {name} shows it, psctl node uncordon {name} calls it off",
-                humantime::format_duration(within)
+                "{replicas} replicas are still on {name} after {}; the drain continues in the \
+                 background. Check it with `psctl node describe {name}` or cancel it with `psctl \
+                 node uncordon {name}`",
+                humantime::format_duration(wait_timeout)
             ))
             .into());
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Asks on the terminal whether to go on.
-pub(crate) fn ask(question: &str) -> anyhow::Result<()> {
-    let answer = answer(&format!("{question} [y/N]"))?;
-    anyhow::ensure!(matches!(answer.as_str(), "y" | "Y" | "yes"), "nothing was changed");
+/// Asks a yes/no question on the terminal, and fails unless the answer is yes.
+pub(crate) fn confirm_prompt(question: &str) -> anyhow::Result<()> {
+    let input = input(&format!("{question} [y/N]"))?;
+    anyhow::ensure!(matches!(input.as_str(), "y" | "Y" | "yes"), "canceled; nothing was changed");
     Ok(())
 }
 
-/// What is typed on the terminal.
-pub(crate) fn answer(question: &str) -> anyhow::Result<String> {
+/// Prompts on the terminal and returns the trimmed input.
+pub(crate) fn input(question: &str) -> anyhow::Result<String> {
     let stdin = io::stdin();
     if !stdin.is_terminal() {
-        return Err(Exit::Usage("nobody can be asked here: pass --yes to go on".into()).into());
+        return Err(Exit::Usage(
+            "cannot prompt for confirmation because stdin is not a terminal; pass --yes".into(),
+        )
+        .into());
     }
     write!(io::stderr(), "{question} ")?;
-    let mut answer = String::new();
-    stdin.lock().read_line(&mut answer)?;
-    Ok(answer.trim().to_owned())
+    let mut input = String::new();
+    stdin.lock().read_line(&mut input)?;
+    Ok(input.trim().to_owned())
 }
 
-fn job(cluster: &v1::GetClusterReply, job: u64) -> Option<&v1::JobStatus> {
+fn job(cluster: &v1::GetClusterResponse, job: u64) -> Option<&v1::JobStatus> {
     cluster.jobs.iter().find(|status| status.view.as_ref().is_some_and(|view| view.job == job))
 }

@@ -1,4 +1,4 @@
-//! `psctl bench` with the real binaries, beside psctl: `cargo build --bins` makes them.
+//! Tests `psctl bench` with the real binaries. Build them first with `cargo build --bins`.
 
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -43,7 +43,7 @@ fn number(report: &Value, field: &str) -> f64 {
 }
 
 #[test]
-fn two_workers_and_two_servers_leave_the_rows_as_they_must_be() {
+fn sparse_bench_verifies_with_two_workers_and_servers() {
     for (optimizer, transport) in [("sgd", "framed"), ("adagrad", "grpc")] {
         let report = json(&format!(
             "-o json bench sparse --local --servers 2 --workers 2 --optimizer {optimizer} \
@@ -66,35 +66,35 @@ fn two_workers_and_two_servers_leave_the_rows_as_they_must_be() {
 }
 
 #[test]
-fn a_tensor_is_what_it_must_be_and_all_of_it_travels() {
+fn dense_bench_verifies_and_reports_throughput() {
     let report = json("-o json bench dense --local --mb 1 --steps 3 --block-floats 1000");
     assert!(number(&report, "pull_gb_s") > 0.0 && number(&report, "push_gb_s") > 0.0, "{report}");
     assert!(number(&report, "check_err") < 1e-6, "{report}");
 }
 
 #[test]
-fn the_floor_serves_one_worker_without_losing_anything() {
-    let reports = json("-o json bench floor S-16 --repeats 1");
+fn baseline_is_correct_with_one_worker() {
+    let reports = json("-o json bench baseline S-16 --repeats 1");
     assert_eq!(reports[0]["workload"], "S-16");
     assert!(number(&reports[0], "check_err") < 1e-4, "{reports}");
 }
 
 #[test]
-fn ours_is_told_beside_the_floor_as_its_share() {
+fn bench_all_reports_ratio_to_baseline() {
     let all = json("-o json bench all --local --workload D --repeats 1");
-    for whose in ["floor", "ours"] {
-        assert!(number(&all[whose]["D"], "check_err") < 1e-4, "{all}");
+    for system in ["floor", "ours"] {
+        assert!(number(&all[system]["D"], "check_err") < 1e-4, "{all}");
     }
-    for way in ["pull", "push"] {
-        let [floor, ours] =
-            ["floor", "ours"].map(|whose| number(&all[whose]["D"], &format!("{way}_gb_s")));
-        let share = number(&all["share"], &format!("D-{way}"));
-        assert!(floor > 0.0 && (share - ours / floor).abs() < 1e-9, "{all}");
+    for direction in ["pull", "push"] {
+        let [baseline, ours] =
+            ["floor", "ours"].map(|system| number(&all[system]["D"], &format!("{direction}_gb_s")));
+        let share = number(&all["share"], &format!("D-{direction}"));
+        assert!(baseline > 0.0 && (share - ours / baseline).abs() < 1e-9, "{all}");
     }
 }
 
 #[test]
-fn the_table_of_a_server_is_measured_alone() {
+fn table_bench_runs_without_a_cluster() {
     let line = "-o json bench table -- --rows 2000 --batch 500 --batches 2 --repeats 1";
     let report = json(line);
     assert_eq!((&report["rows"], &report["batch"]), (&2000.into(), &500.into()));
@@ -103,7 +103,7 @@ fn the_table_of_a_server_is_measured_alone() {
     assert!(number(&variants[0], "lookup_share") > 0.0, "{report}");
 }
 
-/// The servers, and a stand-in of the worker.
+/// Returns a directory with the real server binaries and the script `worker` as a fake worker.
 fn binaries(worker: &str) -> TempDir {
     let bin = tempfile::tempdir().expect("directory");
     let psctl = Path::new(env!("CARGO_BIN_EXE_psctl"));
@@ -116,9 +116,9 @@ fn binaries(worker: &str) -> TempDir {
     bin
 }
 
-/// A stand-in of the worker speaks the lines that `downpour_bench::train` describes.
+/// The fake worker implements the interface that `downpour_bench::train` documents.
 #[test]
-fn a_training_is_timed_from_the_first_start_to_the_last_end() {
+fn training_is_timed_from_first_start_to_last_end() {
     let script = r#"#!/bin/sh
         [ "$1 $6 $7 $9" = "bench-click --data $7 $9" ] && [ "$8" = --worker ] && [ -f "$7/e_emb_init.f32" ] || exit 9
         case "$*" in *" --shards 8 --replicas 2"*) ;; *) exit 9 ;; esac
@@ -135,11 +135,11 @@ fn a_training_is_timed_from_the_first_start_to_the_last_end() {
 }
 
 #[test]
-fn data_that_was_written_in_part_is_not_taken_for_what_was_there_before() {
+fn failed_data_generation_invalidates_the_marker() {
     let (bin, data) = (binaries(""), tempfile::tempdir().expect("directory"));
     let complete = data.path().join("e_complete");
     std::fs::write(&complete, "other data").expect("write");
-    // Where a file is to be.
+    // Put a directory at a data file's path, so that writing it fails.
     std::fs::create_dir(data.path().join("e_test_y.f32")).expect("directory");
     let (bin, data) = (bin.path().display(), data.path().display());
     let line = format!("bench train --local --batches 22 --bin-dir {bin} --data {data}");
@@ -150,7 +150,7 @@ fn data_that_was_written_in_part_is_not_taken_for_what_was_there_before() {
 }
 
 #[test]
-fn your_own_ids_must_be_rows() {
+fn custom_ids_are_validated() {
     let dir = tempfile::tempdir().expect("directory");
     let path = dir.path().join("ids");
     let write = |ids: &[u32]| {
@@ -166,7 +166,7 @@ fn your_own_ids_must_be_rows() {
         number(&json(&line), "check_err").partial_cmp(&1e-6),
         Some(std::cmp::Ordering::Less)
     );
-    for (ids, problem) in [(&[9, 0, 9, 4, 10, 4][..], "id 10"), (&[1, 2], "holds 2 ids")] {
+    for (ids, problem) in [(&[9, 0, 9, 4, 10, 4][..], "id 10"), (&[1, 2], "has only 2 ids")] {
         write(ids);
         let output = run(&line);
         let error = String::from_utf8_lossy(&output.stderr);
@@ -176,7 +176,7 @@ fn your_own_ids_must_be_rows() {
 }
 
 #[test]
-fn an_option_that_makes_no_sense_is_named() {
+fn invalid_option_is_named_in_the_error() {
     for (line, option) in [
         ("bench sparse", "--local"),
         ("bench sparse --local --coordinators a:1", "--coordinators"),
@@ -189,7 +189,7 @@ fn an_option_that_makes_no_sense_is_named() {
         ("bench train --local --tables 25", "--tables"),
         ("bench train --local --bin-dir /dev", "--bin-dir"),
         ("bench table --bin-dir /dev", "--bin-dir"),
-        ("bench floor S-17", "S-17"),
+        ("bench baseline S-17", "S-17"),
         ("bench all --local --quick --repeats 2", "--repeats"),
     ] {
         let output = run(line);
@@ -201,7 +201,7 @@ fn an_option_that_makes_no_sense_is_named() {
 }
 
 #[test]
-fn a_signal_ends_everything_and_leaves_nothing() {
+fn signal_stops_all_processes_and_removes_files() {
     for signal in [Signal::INT, Signal::TERM] {
         let temporary = tempfile::tempdir().expect("directory");
         let line = format!("bench sparse --local {SMALL} --workers 2")
@@ -210,7 +210,7 @@ fn a_signal_ends_everything_and_leaves_nothing() {
         let mut progress = BufReader::new(psctl.stderr.take().expect("piped")).lines();
         let repeats =
             progress.find(|line| line.as_ref().is_ok_and(|line| line.contains("repeat 2")));
-        assert!(repeats.is_some(), "it ended before it was told to");
+        assert!(repeats.is_some(), "psctl exited before the signal");
         let children = descendants(&psctl);
         assert!(children.len() >= 4, "a coordinator, a server, two workers: {children:?}");
         kill_process(Pid::from_child(&psctl), signal).expect("signal");
@@ -222,7 +222,7 @@ fn a_signal_ends_everything_and_leaves_nothing() {
 }
 
 #[test]
-fn nothing_outlives_a_psctl_that_is_killed() {
+fn children_die_when_psctl_is_killed() {
     let temporary = tempfile::tempdir().expect("directory");
     let line = format!("bench sparse --local {SMALL}").replace("2 --shards", "1000000 --shards");
     let mut psctl = psctl(&temporary, &line).stderr(Stdio::piped()).spawn().expect("starts");
@@ -234,7 +234,7 @@ fn nothing_outlives_a_psctl_that_is_killed() {
     await_gone(&children);
 }
 
-/// Processes whose parent it is.
+/// Returns the PIDs of the direct children of `psctl`.
 fn descendants(psctl: &Child) -> Vec<String> {
     let own = psctl.id().to_string();
     let processes = Path::new("/proc").read_dir().expect("list").flatten();
@@ -246,20 +246,20 @@ fn parent(process: &str) -> Option<String> {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
     let (_, after_name) = stat.rsplit_once(") ")?;
     let mut fields = after_name.split(' ');
-    // One that has ended and waits for its parent is gone.
+    // Treat a zombie as gone.
     (fields.next() != Some("Z")).then(|| fields.next().map(str::to_owned))?
 }
 
 fn await_gone(processes: &[String]) {
     let end = Instant::now() + DEADLINE;
     while processes.iter().any(|process| parent(process).is_some()) {
-        assert!(Instant::now() < end, "some of {processes:?} are still there");
+        assert!(Instant::now() < end, "some of {processes:?} are still running");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
 #[test]
-fn a_measurement_that_breaks_off_leaves_no_job_on_a_cluster_that_goes_on() {
+fn interrupted_consistency_bench_deletes_its_job() {
     let options = Options { coordinators: 1, servers: 1, ..Options::default() };
     let cluster = LocalCluster::start(options).expect("a cluster");
     let coordinators = cluster.coordinator_addresses();
@@ -272,7 +272,7 @@ fn a_measurement_that_breaks_off_leaves_no_job_on_a_cluster_that_goes_on() {
     let mut psctl = psctl(&temporary, &line).stderr(Stdio::null()).spawn().expect("starts");
     let end = Instant::now() + DEADLINE;
     while jobs() == Some(0) {
-        assert!(Instant::now() < end, "it makes no job");
+        assert!(Instant::now() < end, "the benchmark did not create a job");
         std::thread::sleep(Duration::from_millis(10));
     }
     kill_process(Pid::from_child(&psctl), Signal::INT).expect("signal");
@@ -281,7 +281,7 @@ fn a_measurement_that_breaks_off_leaves_no_job_on_a_cluster_that_goes_on() {
 }
 
 #[test]
-fn nobody_is_further_ahead_than_the_mode_allows_and_rounds_take_everybody_along() {
+fn workers_stay_within_the_bounds_of_each_mode() {
     let reports = json(
         "-o json bench consistency --local --servers 2 --shards 4 --replicas 2 --workers 3 --stalls one \
          --modes async,ssp(1),sync,sync(1),hybrid --step 20ms --duration 1500ms",
@@ -295,12 +295,12 @@ fn nobody_is_further_ahead_than_the_mode_allows_and_rounds_take_everybody_along(
         let steps = of(at)["steps"].as_array().expect("a list");
         steps.iter().map(|steps| steps.as_u64().expect("a number")).collect()
     };
-    // Whose time is over first leaves the last round to the others.
+    // The first worker to reach its deadline misses the last round.
     for together in [steps(2), steps(4)] {
         let (most, least) = (together.iter().max(), together.iter().min());
         assert!(most <= least.map(|least| least + 1).as_ref(), "{together:?}");
     }
     let dropped = of(3)["dropped"].as_array().expect("a list");
     assert!(dropped.iter().any(|count| count.as_u64() > Some(0)), "{}", of(3));
-    assert!(steps(0)[0] > steps(2)[0], "who does not wait is faster");
+    assert!(steps(0)[0] > steps(2)[0], "async workers should be faster than sync workers");
 }

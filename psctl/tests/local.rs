@@ -1,4 +1,5 @@
-//! `psctl local` with stand-ins for the other binaries: each is this test program again, in the role of a server or a worker.
+//! Tests `psctl local` with fake binaries. Each fake is this test program, re-executed as a server
+//! or a worker.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -14,16 +15,16 @@ use tempfile::TempDir;
 
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// What a stand-in of a worker does: the environment variable `STAND_IN_WORKER`.
+/// Behaviors of a fake worker, selected by the environment variable `STAND_IN_WORKER`.
 const FINISH: &str = "finish";
 const FAIL: &str = "fail";
 const HANG: &str = "hang";
 const ONE_EVICTED: &str = "one evicted";
 const ALL_EVICTED: &str = "all evicted";
 
-/// The role, not a test: started by the scripts that [`Place::new`] writes.
+/// Not a test: the entry point of the fake binaries, run by the scripts that [`Place::new`] writes.
 #[test]
-#[ignore = "a process of the other tests"]
+#[ignore = "helper process for the other tests"]
 fn stand_in() {
     let Ok(line) = std::env::var("STAND_IN_ARGS") else { return };
     let args: Vec<&str> = line.split_whitespace().collect();
@@ -75,40 +76,41 @@ fn stand_in() {
     std::process::exit(0);
 }
 
-/// The directories of one test.
-struct Place {
+/// The temporary directories of one test.
+struct Fixture {
     bin: TempDir,
     temporary: TempDir,
     pids: TempDir,
 }
 
-impl Place {
+impl Fixture {
     fn new() -> Self {
         let new = || tempfile::tempdir().expect("directory");
-        let place = Self { bin: new(), temporary: new(), pids: new() };
+        let fixture = Self { bin: new(), temporary: new(), pids: new() };
         let this = std::env::current_exe().expect("this program");
         for name in ["downpour-coordinator", "downpour-ps", "downpour-worker"] {
             let this = this.display();
             let script = format!(
                 "#!/bin/sh\nSTAND_IN_ARGS=\"$*\" exec '{this}' --exact stand_in --ignored --nocapture\n"
             );
-            let path = place.bin.path().join(name);
+            let path = fixture.bin.path().join(name);
             fs::write(&path, script).expect("write");
             let executable = std::os::unix::fs::PermissionsExt::from_mode(0o755);
             fs::set_permissions(&path, executable).expect("executable");
         }
-        place
+        fixture
     }
 
-    /// `psctl` before the command line's `--`, one coordinator, one server, two workers.
-    fn psctl(&self, workers_do: &str, command: &str) -> Child {
+    /// Starts `psctl local` with one coordinator, one server and two workers, followed by
+    /// `command`.
+    fn psctl(&self, worker_behavior: &str, command: &str) -> Child {
         Command::new(env!("CARGO_BIN_EXE_psctl"))
             .args(["-o", "json", "local", "--coordinators", "1", "--servers", "1", "--bin-dir"])
             .arg(self.bin.path())
             .args(command.split_whitespace())
             .env("TMPDIR", self.temporary.path())
             .env("STAND_IN_PIDS", self.pids.path())
-            .env("STAND_IN_WORKER", workers_do)
+            .env("STAND_IN_WORKER", worker_behavior)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -116,7 +118,7 @@ impl Place {
             .expect("psctl starts")
     }
 
-    /// Command lines of the stand-ins by process, dead or alive.
+    /// Returns the PID and command line of every fake process started so far.
     fn started(&self) -> Vec<(i32, String)> {
         let entries = fs::read_dir(self.pids.path()).expect("list").flatten();
         let entries = entries.map(|entry| {
@@ -139,15 +141,15 @@ impl Place {
     }
 }
 
-fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
+fn wait_for(description: &str, mut condition: impl FnMut() -> bool) {
     let end = Instant::now() + DEADLINE;
     while !condition() {
-        assert!(Instant::now() < end, "{what}");
+        assert!(Instant::now() < end, "{description}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-/// Exit status, stdout, stderr.
+/// Waits for `child` and returns its exit status, stdout and stderr.
 fn output(child: Child) -> (Option<i32>, String, String) {
     let output = child.wait_with_output().expect("psctl ends");
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("UTF-8");
@@ -155,98 +157,98 @@ fn output(child: Child) -> (Option<i32>, String, String) {
 }
 
 #[test]
-fn a_training_ends_with_one_object_and_leaves_nothing_behind() {
-    let place = Place::new();
+fn training_prints_one_json_object_and_cleans_up() {
+    let fixture = Fixture::new();
     let train = "-- train --model lr --train data/census/train.csv --test test.csv";
-    let (status, stdout, stderr) = output(place.psctl(FINISH, train));
+    let (status, stdout, stderr) = output(fixture.psctl(FINISH, train));
     assert_eq!(status, Some(0), "{stderr}");
     let report: serde_json::Value = serde_json::from_str(&stdout).expect("one JSON value");
     let mut fields: Vec<&str> =
         report.as_object().expect("an object").keys().map(String::as_str).collect();
     fields.sort_unstable();
-    let promised = "cpu_s_per_msample dataset mode model samples samples_per_s servers test_auc test_logloss wall_s workers";
-    assert_eq!(fields.join(" "), promised);
+    let expected = "cpu_s_per_msample dataset mode model samples samples_per_s servers test_auc test_logloss wall_s workers";
+    assert_eq!(fields.join(" "), expected);
     assert_eq!((&report["dataset"], &report["model"]), (&"census".into(), &"lr".into()));
     assert_eq!((&report["samples"], &report["workers"]), (&3000.into(), &2.into()));
-    assert!(report["mode"].is_null(), "what no coordinator said is not made up");
+    assert!(report["mode"].is_null(), "the mode is unknown without a real coordinator");
     assert_eq!((&report["test_auc"], &report["test_logloss"]), (&0.75.into(), &0.5.into()));
-    assert_eq!(place.left_in_temporary(), 0);
-    assert_eq!(place.alive(), []);
-    assert_eq!(place.started().len(), 5, "coordinator, server, two workers, evaluation");
+    assert_eq!(fixture.left_in_temporary(), 0);
+    assert_eq!(fixture.alive(), []);
+    assert_eq!(fixture.started().len(), 5, "coordinator, server, two workers, evaluation");
 }
 
 #[test]
-fn a_worker_that_fails_is_named_with_its_status_and_log() {
-    let place = Place::new();
-    let (status, stdout, stderr) = output(place.psctl(FAIL, "-- train --model lr"));
+fn worker_failure_reports_name_status_and_log() {
+    let fixture = Fixture::new();
+    let (status, stdout, stderr) = output(fixture.psctl(FAIL, "-- train --model lr"));
     assert_eq!((status, stdout.as_str()), (Some(1), ""), "{stderr}");
     for part in
-        ["worker-1 ended (exit status: 3)", "error: no such column", "logs and metrics are in"]
+        ["worker-1 exited (exit status: 3)", "error: no such column", "logs and metrics are in"]
     {
         assert!(stderr.contains(part), "{part} in {stderr}");
     }
-    assert_eq!(place.left_in_temporary(), 1, "the logs stay");
-    assert_eq!(place.alive(), []);
+    assert_eq!(fixture.left_in_temporary(), 1, "the logs stay");
+    assert_eq!(fixture.alive(), []);
 }
 
 #[test]
-fn a_training_goes_on_without_an_evicted_worker_and_not_without_any() {
-    let place = Place::new();
-    let (status, stdout, stderr) = output(place.psctl(ONE_EVICTED, "-- train --model lr"));
+fn training_survives_eviction_unless_all_are_evicted() {
+    let fixture = Fixture::new();
+    let (status, stdout, stderr) = output(fixture.psctl(ONE_EVICTED, "-- train --model lr"));
     assert_eq!(status, Some(0), "{stderr}");
     assert_eq!(stderr.matches("worker-1 was evicted").count(), 1, "{stderr}");
     let report: serde_json::Value = serde_json::from_str(&stdout).expect("one JSON value");
     assert_eq!(report["samples"], 1500);
 
-    let (status, stdout, stderr) = output(place.psctl(ALL_EVICTED, "-- train --model lr"));
+    let (status, stdout, stderr) = output(fixture.psctl(ALL_EVICTED, "-- train --model lr"));
     assert_eq!((status, stdout.as_str()), (Some(1), ""), "{stderr}");
     assert!(stderr.contains("every worker was evicted"), "{stderr}");
-    assert_eq!(place.alive(), []);
+    assert_eq!(fixture.alive(), []);
 }
 
 #[test]
-fn an_interrupt_ends_every_process() {
-    let place = Place::new();
-    let child = place.psctl(HANG, "-- train --model lr");
-    wait_for("everything runs", || place.started().len() == 4);
+fn interrupt_stops_every_process() {
+    let fixture = Fixture::new();
+    let child = fixture.psctl(HANG, "-- train --model lr");
+    wait_for("everything runs", || fixture.started().len() == 4);
     kill_process(Pid::from_child(&child), Signal::INT).expect("signal");
     let (status, _, stderr) = output(child);
     assert_eq!(status, Some(1));
     assert!(stderr.contains("psctl: interrupted"), "{stderr}");
-    assert_eq!(place.left_in_temporary(), 0);
-    assert_eq!(place.alive(), []);
+    assert_eq!(fixture.left_in_temporary(), 0);
+    assert_eq!(fixture.alive(), []);
 }
 
 #[test]
-fn nothing_outlives_a_killed_psctl() {
-    let place = Place::new();
-    let mut child = place.psctl(HANG, "-- train --model lr");
-    wait_for("everything runs", || place.started().len() == 4);
+fn children_die_when_psctl_is_killed() {
+    let fixture = Fixture::new();
+    let mut child = fixture.psctl(HANG, "-- train --model lr");
+    wait_for("everything runs", || fixture.started().len() == 4);
     child.kill().expect("killed");
     child.wait().expect("reaped");
-    wait_for("all of them are gone", || place.alive().is_empty());
+    wait_for("all of them are gone", || fixture.alive().is_empty());
 }
 
 #[test]
-fn an_idle_cluster_says_where_it_is_and_ends_cleanly() {
-    let place = Place::new();
-    let child = place.psctl(HANG, "");
-    wait_for("everything runs", || place.started().len() == 2);
+fn idle_cluster_prints_addresses_and_exits_cleanly() {
+    let fixture = Fixture::new();
+    let child = fixture.psctl(HANG, "");
+    wait_for("everything runs", || fixture.started().len() == 2);
     kill_process(Pid::from_child(&child), Signal::TERM).expect("signal");
     let (status, stdout, stderr) = output(child);
-    // The signal may have come before the cluster was ready.
+    // The signal may have arrived before the cluster was ready.
     if status == Some(0) {
         let addresses: serde_json::Value = serde_json::from_str(&stdout).expect("one JSON value");
         assert_eq!(addresses["servers"][0]["name"], "ps-0");
-        assert_eq!(place.left_in_temporary(), 0);
+        assert_eq!(fixture.left_in_temporary(), 0);
     } else {
         assert!(stderr.contains("interrupted"), "{stderr}");
     }
-    assert_eq!(place.alive(), []);
+    assert_eq!(fixture.alive(), []);
 }
 
 #[test]
-fn exit_status_tells_wrong_usage_from_failure() {
+fn exit_status_distinguishes_usage_errors_from_failures() {
     let psctl = |args: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_psctl"));
         command.args(args.split_whitespace()).stdin(Stdio::null()).output().expect("runs")
@@ -255,7 +257,7 @@ fn exit_status_tells_wrong_usage_from_failure() {
     assert_eq!(psctl("node list --coordinators ,").status.code(), Some(2));
     assert_eq!(psctl("node list --coordinators 127.0.0.1:7070,foo").status.code(), Some(2));
     assert_eq!(psctl("nonsense").status.code(), Some(2));
-    // Nobody listens on port 1.
+    // Nothing listens on port 1.
     let failed = psctl("node list --coordinators 127.0.0.1:1 --timeout 300ms");
     assert_eq!((failed.status.code(), failed.stdout.len()), (Some(1), 0));
     assert!(String::from_utf8_lossy(&failed.stderr).contains("127.0.0.1:1"), "{failed:?}");

@@ -1,4 +1,4 @@
-//! `psctl scale ps` on real processes, beside psctl: `cargo build --bins` makes them.
+//! Tests `psctl scale ps` with the real binaries. Build them first with `cargo build --bins`.
 
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
@@ -32,14 +32,14 @@ fn json(line: &str, dir: &Path) -> Value {
     serde_json::from_slice(&output.stdout).expect("JSON on stdout and nothing else")
 }
 
-/// Exit status and what it says.
+/// Runs a command that should fail, and returns its exit status and stderr.
 fn fails(line: &str, dir: &Path) -> (Option<i32>, String) {
     let output = run(line, dir);
-    assert!(output.stdout.is_empty(), "`{line}` fails and writes data");
+    assert!(output.stdout.is_empty(), "`{line}` failed but wrote to stdout");
     (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
-/// A `psctl local` and what it printed.
+/// A running `psctl local` and the addresses that it printed.
 struct Local {
     psctl: Child,
     addresses: Value,
@@ -55,7 +55,7 @@ impl Local {
         let mut psctl = psctl(&line, dir).stdout(Stdio::piped()).spawn().expect("psctl starts");
         let stdout = psctl.stdout.take().expect("piped");
         let mut values = serde_json::Deserializer::from_reader(stdout).into_iter();
-        Self { psctl, addresses: values.next().expect("it says where it is").expect("JSON") }
+        Self { psctl, addresses: values.next().expect("psctl prints the addresses").expect("JSON") }
     }
 
     fn coordinators(&self) -> Coordinators {
@@ -63,7 +63,7 @@ impl Local {
         Coordinators::parse(address).expect("an address")
     }
 
-    /// A command that finds the coordinators by their address.
+    /// Builds a psctl command that connects with `--coordinators`.
     fn command(&self, line: &str) -> Command {
         let address = self.addresses["coordinators"][0]["address"].as_str().expect("an address");
         let mut psctl = Command::new(env!("CARGO_BIN_EXE_psctl"));
@@ -71,12 +71,12 @@ impl Local {
         psctl
     }
 
-    fn ask(&self, line: &str) -> Output {
+    fn run(&self, line: &str) -> Output {
         self.command(line).output().expect("psctl starts")
     }
 
-    /// As an operator does who knows its number.
-    fn end(&self, kind: &str, index: usize) {
+    /// Sends SIGTERM to a cluster process, as an operator would.
+    fn terminate(&self, kind: &str, index: usize) {
         let pid = self.addresses[kind][index]["pid"].as_i64().expect("it runs");
         let pid = Pid::from_raw(pid.try_into().expect("a process")).expect("a process");
         kill_process(pid, Signal::TERM).expect("signal");
@@ -101,14 +101,14 @@ fn parent(process: i32) -> Option<String> {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
     let (_, after_name) = stat.rsplit_once(") ")?;
     let mut fields = after_name.split(' ');
-    // One that has ended and waits for its parent is gone.
+    // Treat a zombie as gone.
     (fields.next() != Some("Z")).then(|| fields.next().map(str::to_owned))?
 }
 
-fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
+fn wait_for(description: &str, mut condition: impl FnMut() -> bool) {
     let end = Instant::now() + DEADLINE;
     while !condition() {
-        assert!(Instant::now() < end, "{what}");
+        assert!(Instant::now() < end, "{description}");
         thread::sleep(Duration::from_millis(10));
     }
 }
@@ -121,28 +121,28 @@ fn runtime() -> tokio::runtime::Runtime {
         .expect("runtime")
 }
 
-/// Servers that the coordinators know, and how many copies each holds.
-fn holders(coordinators: &Coordinators) -> Vec<(String, usize)> {
+/// Returns the name and replica count of each registered server.
+fn replica_counts(coordinators: &Coordinators) -> Vec<(String, usize)> {
     let cluster = runtime().block_on(coordinators.cluster()).expect("answered");
     let views: Vec<_> = cluster.jobs.iter().filter_map(|job| job.view.as_ref()).collect();
-    let copies = |node: u32| {
-        let members = views.iter().flat_map(|view| &view.shards).flat_map(|route| &route.in_sync);
-        members.filter(|member| member.node == node).count()
+    let replicas = |node: u32| {
+        let in_sync = views.iter().flat_map(|view| &view.shards).flat_map(|route| &route.in_sync);
+        in_sync.filter(|replica| replica.node == node).count()
     };
-    let mut holders: Vec<_> =
-        cluster.nodes.iter().map(|node| (node.name.clone(), copies(node.node))).collect();
-    holders.sort();
-    holders
+    let mut replica_counts: Vec<_> =
+        cluster.nodes.iter().map(|node| (node.name.clone(), replicas(node.node))).collect();
+    replica_counts.sort();
+    replica_counts
 }
 
-/// The first shard of the first job, and the epoch in which its primary last reported.
-fn first_shard(cluster: &v1::GetClusterReply) -> (v1::ShardRoute, u64) {
+/// Returns the route of the first job's first shard, and the epoch of its primary's last report.
+fn first_shard(cluster: &v1::GetClusterResponse) -> (v1::ShardRoute, u64) {
     let job = &cluster.jobs[0];
     let report = job.reports.iter().find(|report| report.shard == 0).expect("reported");
     (job.view.as_ref().expect("a view").shards[0].clone(), report.epoch)
 }
 
-/// From where to where.
+/// Returns the source and destination of each planned move.
 fn moves(planned: &Value) -> Vec<(String, String)> {
     let steps = planned["plan"]["steps"].as_array().expect("steps").iter();
     let name = |step: &Value, end: &str| step[end].as_str().expect("a name").to_owned();
@@ -150,7 +150,7 @@ fn moves(planned: &Value) -> Vec<(String, String)> {
 }
 
 #[test]
-fn servers_come_and_go_while_a_client_pushes_and_it_notices_nothing() {
+fn scaling_up_and_down_is_invisible_to_a_pushing_client() {
     let root = tempfile::tempdir().expect("directory");
     let dir = root.path().join("cluster");
     let mut local = Local::start(2, &dir);
@@ -170,7 +170,7 @@ fn servers_come_and_go_while_a_client_pushes_and_it_notices_nothing() {
                 downpour_probe::verify_all(vec![probe]).await.expect("reads back")
             })
         });
-        // Also when an assertion fails, or the scope would wait for ever.
+        // Stop the client even if an assertion fails, or the scope would never end.
         struct Stop<'a>(&'a AtomicBool);
         impl Drop for Stop<'_> {
             fn drop(&mut self) {
@@ -178,11 +178,11 @@ fn servers_come_and_go_while_a_client_pushes_and_it_notices_nothing() {
             }
         }
         let stopping = Stop(&stop);
-        let goes_on = || {
+        let wait_for_pushes = || {
             let before = pushed.load(Ordering::Relaxed);
-            wait_for("pushes go on", || pushed.load(Ordering::Relaxed) > before + 100);
+            wait_for("pushes continue", || pushed.load(Ordering::Relaxed) > before + 100);
         };
-        goes_on();
+        wait_for_pushes();
 
         // Servers report every two seconds.
         let mut planned = Value::Null;
@@ -193,57 +193,60 @@ fn servers_come_and_go_while_a_client_pushes_and_it_notices_nothing() {
         assert_eq!(planned["start"], serde_json::json!(["ps-2", "ps-3"]));
         assert!(planned["plan"]["seconds"].as_f64() > Some(0.0), "{planned}");
         let moves = self::moves(&planned);
-        let comes = |name: &str| moves.iter().any(|(_, to)| to == name);
-        assert!(comes("ps-2") && comes("ps-3"), "{moves:?}");
+        let is_destination = |name: &str| moves.iter().any(|(_, to)| to == name);
+        assert!(is_destination("ps-2") && is_destination("ps-3"), "{moves:?}");
         let (status, error) = fails("scale ps 4", &dir);
-        assert_eq!(status, Some(2), "nobody can be asked: {error}");
+        assert_eq!(status, Some(2), "cannot prompt without a terminal: {error}");
         let (status, error) = fails("scale ps 1 --yes", &dir);
         assert_eq!(status, Some(3), "{error}");
-        assert!(error.contains("8 copies could go nowhere"), "{error}");
-        let nowhere = local.ask("node drain ps-1 --dry-run");
+        assert!(error.contains("8 replicas cannot be placed"), "{error}");
+        let nowhere = local.run("node drain ps-1 --dry-run");
         let error = String::from_utf8_lossy(&nowhere.stderr);
         assert_eq!(nowhere.status.code(), Some(3), "{error}");
-        assert!(error.contains("8 copies stay"), "{error}");
-        assert_eq!(holders(&coordinators).len(), 2, "nothing has changed");
+        assert!(error.contains("8 replicas cannot be moved"), "{error}");
+        assert_eq!(replica_counts(&coordinators).len(), 2, "nothing has changed");
 
         let grown = json("-o json scale ps 4 --yes", &dir);
         assert_eq!((&grown["before"], &grown["after"]), (&2.into(), &4.into()));
         assert_eq!(grown["started"], serde_json::json!(["ps-2", "ps-3"]));
-        goes_on();
+        wait_for_pushes();
         assert_eq!(local.children().len(), 5, "a coordinator and four servers");
-        let held = holders(&coordinators);
-        assert!(held.len() == 4 && held[2].1 > 0 && held[3].1 > 0, "{held:?}");
+        let counts = replica_counts(&coordinators);
+        assert!(counts.len() == 4 && counts[2].1 > 0 && counts[3].1 > 0, "{counts:?}");
 
         let planned = json("-o json scale ps 2 --dry-run", &dir);
         assert_eq!(planned["drain"], serde_json::json!(["ps-3", "ps-2"]));
-        assert!(planned["plan"]["seconds"].as_f64() > Some(5.0), "copies stay for 5 s: {planned}");
+        assert!(
+            planned["plan"]["seconds"].as_f64() > Some(5.0),
+            "replicas are kept for 5 s: {planned}"
+        );
         let moves = self::moves(&planned);
-        assert_eq!(moves.len(), held[2].1 + held[3].1, "all that they hold");
+        assert_eq!(moves.len(), counts[2].1 + counts[3].1, "all their replicas move");
         let stay = |name: &str| ["ps-0", "ps-1"].contains(&name);
         assert!(moves.iter().all(|(from, to)| !stay(from) && stay(to)), "{moves:?}");
         let shrunk = json("-o json scale ps 2 --yes", &dir);
         assert_eq!(shrunk["stopped"], serde_json::json!(["ps-3", "ps-2"]));
-        assert_eq!(holders(&coordinators), [("ps-0".to_owned(), 8), ("ps-1".to_owned(), 8)]);
+        assert_eq!(replica_counts(&coordinators), [("ps-0".to_owned(), 8), ("ps-1".to_owned(), 8)]);
         assert_eq!(local.children().len(), 3);
-        goes_on();
+        wait_for_pushes();
 
-        // Another member becomes the primary, and serves when psctl says that it is done.
+        // After a promotion, the new primary is serving by the time psctl exits.
         let cluster = runtime().block_on(coordinators.cluster()).expect("answered");
         let (route, _) = first_shard(&cluster);
         let backup =
-            route.in_sync.iter().find(|one| Some(**one) != route.primary).expect("two copies");
+            route.in_sync.iter().find(|one| Some(**one) != route.primary).expect("two replicas");
         let name = cluster.nodes.iter().find(|one| one.node == backup.node).map(|one| &one.name);
         let promote = format!("shard move probe 0 --yes --to {}", name.expect("known"));
-        let promoted = local.ask(&promote);
+        let promoted = local.run(&promote);
         assert!(promoted.status.success(), "{}", String::from_utf8_lossy(&promoted.stderr));
         let (now, served) =
             first_shard(&runtime().block_on(coordinators.cluster()).expect("answered"));
         assert_eq!((now.primary, served), (Some(*backup), now.epoch));
 
-        // A name can be used again.
+        // A server name can be reused.
         assert_eq!(json("-o json scale ps 3 -y", &dir)["started"][0], "ps-2");
-        goes_on();
-        assert!(run("scale ps 3", &dir).status.success(), "nothing to do needs no answer");
+        wait_for_pushes();
+        assert!(run("scale ps 3", &dir).status.success(), "a no-op needs no confirmation");
         drop(stopping);
         pushing.join().expect("no panic")
     });
@@ -258,26 +261,26 @@ fn servers_come_and_go_while_a_client_pushes_and_it_notices_nothing() {
     assert!(children.iter().all(|child| parent(*child).is_none()), "no process is left");
     assert!(!dir.join("control.sock").exists(), "no socket is left");
     let (status, error) = fails("scale ps 3 --yes", &dir);
-    assert!(status == Some(1) && error.contains("no cluster runs in"), "{error}");
+    assert!(status == Some(1) && error.contains("no cluster is running in"), "{error}");
 }
 
 #[test]
-fn a_move_that_would_be_refused_is_refused_without_being_made() {
+fn move_dry_run_reports_a_rejection() {
     let root = tempfile::tempdir().expect("directory");
     let local = Local::start(2, &root.path().join("cluster"));
     let job = downpour_probe::job("moved", 1, 1);
     runtime().block_on(local.coordinators().create_job(&job)).expect("created");
     let ask = |line: &str| {
-        let output = local.ask(&format!("-o json {line}"));
+        let output = local.run(&format!("-o json {line}"));
         let error = String::from_utf8_lossy(&output.stderr).into_owned();
         (output.status.code(), serde_json::from_slice::<Value>(&output.stdout), error)
     };
-    let free = match holders(&local.coordinators())[0].1 {
+    let free = match replica_counts(&local.coordinators())[0].1 {
         0 => "ps-0",
         _ => "ps-1",
     };
-    let looks = format!("shard move moved 0 --to {free} --dry-run");
-    let (status, plan, error) = ask(&looks);
+    let dry_run = format!("shard move moved 0 --to {free} --dry-run");
+    let (status, plan, error) = ask(&dry_run);
     assert_eq!(
         (status, plan.expect("JSON")["steps"][0]["to"].as_str()),
         (Some(0), Some(free)),
@@ -288,13 +291,13 @@ fn a_move_that_would_be_refused_is_refused_without_being_made() {
         assert_eq!(status, Some(0), "{error}");
         assert_eq!(change.expect("JSON")["changed"], changed, "{error}");
     }
-    let (status, _, error) = ask(&looks);
+    let (status, _, error) = ask(&dry_run);
     assert_eq!(status, Some(1), "{error}");
     assert!(error.contains("shard 0 of job moved"), "{error}");
 }
 
 #[test]
-fn a_job_that_is_not_there_is_an_error_and_no_empty_list() {
+fn unknown_job_is_an_error_not_an_empty_list() {
     let root = tempfile::tempdir().expect("directory");
     let local = Local::start(1, &root.path().join("cluster"));
     for line in [
@@ -303,16 +306,16 @@ fn a_job_that_is_not_there_is_an_error_and_no_empty_list() {
         "top --once --job nope",
         "job set-consistency nope async --yes",
     ] {
-        let output = local.ask(line);
+        let output = local.run(line);
         let error = String::from_utf8_lossy(&output.stderr);
         assert_eq!((output.status.code(), output.stdout.len()), (Some(1), 0), "{line}: {error}");
-        let expected = "there is no job \"nope\": psctl job list shows them";
+        let expected = "job \"nope\" not found; run `psctl job list`";
         assert!(error.contains(expected), "{line}: {error}");
     }
 }
 
 #[test]
-fn a_cluster_goes_on_without_a_coordinator_that_was_removed() {
+fn cluster_survives_exit_of_a_removed_coordinator() {
     let root = tempfile::tempdir().expect("directory");
     let dir = root.path().join("cluster");
     let mut local = Local::start_with((3, 1), &dir);
@@ -320,61 +323,61 @@ fn a_cluster_goes_on_without_a_coordinator_that_was_removed() {
     assert_eq!(local.children().len(), 4);
     let request = v1::RemoveCoordinatorRequest { id: 3, dry_run: false };
     runtime().block_on(coordinators.remove_coordinator(request)).expect("removed");
-    wait_for("it ends", || local.children().len() == 3);
+    wait_for("the coordinator exits", || local.children().len() == 3);
     assert_eq!(json("-o json scale ps 2 --yes", &dir)["started"][0], "ps-1");
-    assert!(local.psctl.try_wait().expect("looked at").is_none());
+    assert!(local.psctl.try_wait().expect("poll").is_none());
     kill_process(Pid::from_child(&local.psctl), Signal::TERM).expect("signal");
     assert!(local.psctl.wait().expect("ends").success());
 }
 
 #[test]
-fn a_cluster_goes_on_without_a_server_that_was_drained_and_not_without_one_that_held_something() {
+fn cluster_survives_server_exit_only_after_a_drain() {
     let root = tempfile::tempdir().expect("directory");
     let dir = root.path().join("cluster");
     let mut local = Local::start(3, &dir);
     let job = downpour_probe::job("held", 6, 1);
     runtime().block_on(local.coordinators().create_job(&job)).expect("created");
-    // Nobody has pushed anything: what is empty moves too.
-    let output = local.ask("node drain ps-2 --yes");
+    // Nothing has been pushed, but empty shards must move too.
+    let output = local.run("node drain ps-2 --yes");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    local.end("servers", 2);
-    wait_for("it ends", || local.children().len() == 3);
-    // It waits until the cluster has noticed.
-    let removed = local.ask("node remove ps-2 --yes");
+    local.terminate("servers", 2);
+    wait_for("the server exits", || local.children().len() == 3);
+    // `node remove` waits until the cluster has detected the exit.
+    let removed = local.run("node remove ps-2 --yes");
     assert!(removed.status.success(), "{}", String::from_utf8_lossy(&removed.stderr));
-    // Its name is free again.
+    // The name can be reused.
     assert_eq!(json("-o json scale ps 3 --yes", &dir)["started"][0], "ps-2");
-    local.end("servers", 1);
-    wait_for("psctl ends", || local.psctl.try_wait().expect("looked at").is_some());
+    local.terminate("servers", 1);
+    wait_for("psctl exits", || local.psctl.try_wait().expect("poll").is_some());
     assert!(!local.psctl.wait().expect("ended").success());
 }
 
 #[test]
-fn an_interrupted_measurement_leaves_no_job_behind() {
+fn interrupted_sparse_bench_deletes_its_job() {
     let root = tempfile::tempdir().expect("directory");
     let local = Local::start(1, &root.path().join("cluster"));
     let line = "bench sparse --rows 2000 --dim 4 --steps 1000000 --shards 4";
     let bench = local.command(line).stdout(Stdio::null()).spawn();
     let mut bench = bench.expect("psctl starts");
     let jobs = || runtime().block_on(local.coordinators().cluster()).expect("answered").jobs.len();
-    wait_for("it measures", || jobs() == 1);
+    wait_for("the benchmark creates its job", || jobs() == 1);
     kill_process(Pid::from_child(&bench), Signal::INT).expect("signal");
     assert!(!bench.wait().expect("ends").success());
     assert_eq!(jobs(), 0);
 }
 
 #[test]
-fn a_cluster_does_not_go_on_without_a_coordinator_that_was_not_removed() {
+fn cluster_stops_if_a_member_coordinator_exits() {
     let root = tempfile::tempdir().expect("directory");
     let dir = root.path().join("cluster");
     let mut local = Local::start_with((3, 1), &dir);
-    local.end("coordinators", 2);
-    wait_for("psctl ends", || local.psctl.try_wait().expect("looked at").is_some());
+    local.terminate("coordinators", 2);
+    wait_for("psctl exits", || local.psctl.try_wait().expect("poll").is_some());
     assert!(!local.psctl.wait().expect("ended").success());
 }
 
 #[test]
-fn a_cluster_that_was_killed_is_told_from_none_and_a_server_that_cannot_start_harms_nobody() {
+fn failed_server_start_and_killed_cluster_are_reported() {
     let root = tempfile::tempdir().expect("directory");
     let (bin, dir) = (root.path().join("bin"), root.path().join("cluster"));
     std::fs::create_dir(&bin).expect("directory");
@@ -386,7 +389,7 @@ fn a_cluster_that_was_killed_is_told_from_none_and_a_server_that_cannot_start_ha
     let mut psctl = psctl(&line, &dir).stdout(Stdio::piped()).spawn().expect("psctl starts");
     let stdout = psctl.stdout.take().expect("piped");
     let mut values = serde_json::Deserializer::from_reader(stdout).into_iter::<Value>();
-    let addresses = values.next().expect("it says where it is").expect("JSON");
+    let addresses = values.next().expect("psctl prints the addresses").expect("JSON");
     let mut local = Local { psctl, addresses };
 
     std::fs::remove_file(bin.join("downpour-ps")).expect("there");
@@ -394,14 +397,14 @@ fn a_cluster_that_was_killed_is_told_from_none_and_a_server_that_cannot_start_ha
     assert!(status == Some(1) && error.contains("downpour-ps"), "{error}");
     std::os::unix::fs::symlink("/bin/false", bin.join("downpour-ps")).expect("link");
     let (status, error) = fails("scale ps 2 --yes", &dir);
-    assert!(status == Some(1) && error.contains("ps-1 ended"), "{error}");
-    assert_eq!(holders(&local.coordinators()).len(), 1);
+    assert!(status == Some(1) && error.contains("ps-1 exited"), "{error}");
+    assert_eq!(replica_counts(&local.coordinators()).len(), 1);
     assert_eq!(json("-o json scale ps 1 --dry-run", &dir)["servers"], 1);
 
     let children = local.children();
     local.psctl.kill().expect("killed");
     local.psctl.wait().expect("reaped");
-    wait_for("its processes end", || children.iter().all(|child| parent(*child).is_none()));
+    wait_for("the child processes exit", || children.iter().all(|child| parent(*child).is_none()));
     let (status, error) = fails("scale ps 2 --yes", &dir);
     assert!(status == Some(1) && error.contains("was killed"), "{error}");
 }

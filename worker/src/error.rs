@@ -1,48 +1,50 @@
 use crate::{NonFinite, engine};
 
-/// Why a call failed, in words that say what to do.
+/// An error from the SDK.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The SDK blocks its thread and has a runtime of its own.
+    /// The SDK was called from an async runtime. It blocks the calling thread and has its own
+    /// runtime.
     #[error("{}", engine::Error::InsideRuntime)]
     InsideRuntime,
-    /// The runtime inside did not start.
-    #[error("start the runtime inside: {0}")]
+    /// The SDK's internal runtime or reader thread failed to start.
+    #[error("cannot start the SDK runtime: {0}")]
     Runtime(std::io::Error),
-    /// The cluster did not do what was asked.
+    /// A request to the cluster failed.
     #[error(transparent)]
     Cluster(#[from] downpour_client::Error),
-    /// The data cannot be read.
+    /// The data could not be read.
     #[error(transparent)]
     Data(#[from] downpour_data::Error),
-    /// LibTorch refused an operation.
+    /// A LibTorch operation failed.
     #[error("LibTorch: {0}")]
     Torch(#[from] tch::TchError),
-    /// An argument is wrong.
+    /// An argument is invalid, or the API was used incorrectly.
     #[error("{0}")]
     Usage(String),
-    /// The loss or a gradient is not a finite number.
+    /// The loss or a gradient is NaN or infinite.
     #[error("{0}")]
     NonFinite(Box<NonFinite>),
-    /// Every shard of the job was lost and went on from a checkpoint, and with it what its workers have trained: open the job anew to go on from there. See also
-    /// [`Job::began_again`](crate::Job::began_again).
-    #[error("{}", engine::Error::SetBack)]
-    SetBack,
-    /// SIGTERM or Ctrl-C came.
+    /// All shards were lost and the job was rolled back to a checkpoint, along with its training
+    /// progress. Open the job again to resume from there. See also
+    /// [`Job::was_recreated`](crate::Job::was_recreated).
+    #[error("{}", engine::Error::JobRolledBack)]
+    JobRolledBack,
+    /// The process received SIGTERM or Ctrl-C.
     #[error("{}", engine::Error::Stopped)]
     Stopped,
-    /// A file of results could not be written.
-    #[error("write {path}: {source}")]
+    /// An output file could not be written.
+    #[error("cannot write {path}: {source}")]
     Write {
-        /// The file.
+        /// The path of the file.
         path: String,
-        /// Why.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
 }
 
-/// What every fallible function of this crate returns.
+/// The result type of this crate.
 pub type Result<T> = std::result::Result<T, Error>;
 
 // The orphan rule allows `From<TchError>`, and so `?` on `tch` calls, only for a local error type.
@@ -55,7 +57,7 @@ impl From<engine::Error> for Error {
             engine::Error::Data(source) => Self::Data(source),
             engine::Error::Usage(message) => Self::Usage(message),
             engine::Error::NonFinite(fault) => Self::NonFinite(fault),
-            engine::Error::SetBack => Self::SetBack,
+            engine::Error::JobRolledBack => Self::JobRolledBack,
             engine::Error::Stopped => Self::Stopped,
             engine::Error::Write { path, source } => Self::Write { path, source },
         }

@@ -6,7 +6,7 @@ use crate::step::Context;
 use crate::tensor::dense::floats;
 use crate::{Features, Job, Report, Result, Source, Step, engine, handle_signals};
 
-/// An evaluation before it runs.
+/// A builder for an evaluation, returned by [`Job::evaluation`].
 #[must_use = "call `run`"]
 pub struct EvaluateBuilder {
     inner: engine::EvaluateBuilder,
@@ -15,7 +15,7 @@ pub struct EvaluateBuilder {
 }
 
 impl Job {
-    /// An evaluation with features of its own, to be configured and run.
+    /// Returns a builder for an evaluation of `source` with the given features.
     pub fn evaluation(&self, source: impl Source, features: Features) -> EvaluateBuilder {
         let inner = self.inner.evaluation(source, features);
         EvaluateBuilder { inner, job: self.clone(), device: Device::Cpu }
@@ -25,17 +25,21 @@ impl Job {
 forward!(EvaluateBuilder {
     setters {
         fn objective(objective: Objective);
-        fn batch(rows: usize);
+        fn batch_size(rows: usize);
     }
 });
 
 impl EvaluateBuilder {
-    /// Where the rows are; the CPU otherwise.
+    /// Sets the device of the input tensors. Default: the CPU.
     pub fn device(self, device: Device) -> Self {
         Self { device, ..self }
     }
 
-    /// Runs it; `predict` is as in [`Job::evaluate`].
+    /// Runs the evaluation. See [`Job::evaluate`] for the contract of `predict`.
+    ///
+    /// # Errors
+    /// Fails as [`EvaluateBuilder::for_each`] does, or if `predict` returns the wrong number of
+    /// values or a non-finite value.
     pub fn run(self, mut predict: impl FnMut(&Step) -> Result<Tensor>) -> Result<Report> {
         let scorer = self.drive(|step, scorer| {
             let logits = tch::no_grad(|| predict(step))?;
@@ -44,7 +48,12 @@ impl EvaluateBuilder {
         Ok(scorer.report())
     }
 
-    /// Every step of the dataset, for metrics of your own. A step here has no gradients.
+    /// Calls `each` for every batch of the dataset, for example to compute custom metrics. The
+    /// steps do not track gradients.
+    ///
+    /// # Errors
+    /// Fails if a training step is still open, if reading or pulling fails, or with
+    /// [`Error::Stopped`] after a stop signal.
     pub fn for_each(self, mut each: impl FnMut(&Step) -> Result<()>) -> Result<()> {
         self.drive(|step, _| each(step)).map(drop)
     }

@@ -5,11 +5,12 @@ use tch::{Kind, Tensor};
 use crate::tensor::dense::floats;
 use crate::{Result, engine};
 
-/// Gradients of one step: to look at, to clip, to scale, and to push. Dropping them skips the step, if the loop goes on.
+/// The gradients of one step, which can be inspected, clipped, scaled and pushed. Dropping them
+/// skips the step if the loop continues.
 #[derive(Debug)]
 pub struct Grads {
     inner: engine::Step,
-    /// Nothing after a loss that was not finite, where such steps are skipped.
+    /// `None` if the step is skipped because its loss was not finite.
     step: Option<StepGradients>,
 }
 
@@ -20,14 +21,15 @@ struct StepGradients {
     loss: f64,
 }
 
-/// What [`Grads::inspect`] shows of one variable.
+/// The gradient of one variable, as returned by [`Grads::inspect`].
 #[derive(Debug)]
 pub struct Gradient<'a> {
-    /// Name of the variable.
+    /// The name of the variable.
     pub name: &'a str,
-    /// Of a table: the keys, each once, one for each row of the tensor.
+    /// For a table, the unique keys, one per row of `tensor`. `None` for a dense variable.
     pub keys: Option<&'a [u64]>,
-    /// The gradient; that of a table is a copy on the CPU.
+    /// The gradient. For a table it is a CPU copy of shape `[keys, dim]`. For a dense variable it
+    /// has the variable's shape.
     pub tensor: Tensor,
 }
 
@@ -45,7 +47,8 @@ impl Grads {
         Self { inner, step: None }
     }
 
-    /// The gradient of each variable that the loss depended on: tables, then dense variables.
+    /// Returns the gradient of each variable that the loss depends on: first tables, then dense
+    /// variables.
     pub fn inspect(&self) -> impl Iterator<Item = Gradient<'_>> {
         self.step.iter().flat_map(|step| {
             let tables = step.tables.iter().map(|t| Gradient {
@@ -62,7 +65,7 @@ impl Grads {
         })
     }
 
-    /// Euclidean norm over all variables.
+    /// Returns the global L2 norm of all gradients.
     #[must_use]
     pub fn norm(&self) -> f64 {
         let Some(step) = &self.step else { return 0.0 };
@@ -90,7 +93,8 @@ impl Grads {
         }
     }
 
-    /// Scales all gradients together so that [`Grads::norm`] is at most `norm_max`; returns the norm that they had.
+    /// Scales all gradients so that [`Grads::norm`] is at most `norm_max`, like PyTorch's
+    /// `clip_grad_norm_`. Returns the norm before clipping.
     pub fn clip_norm(&mut self, norm_max: f64) -> f64 {
         let norm = self.norm();
         if norm > norm_max {
@@ -99,8 +103,12 @@ impl Grads {
         norm
     }
 
-    /// Hands the gradients to the pipeline, which sends them in the background; what goes wrong there is told by
-    /// [`Steps::next`](crate::Steps::next).
+    /// Queues the gradients to be pushed in the background. Errors from the push are returned by a
+    /// later [`Steps::next`](crate::Steps::next).
+    ///
+    /// # Errors
+    /// Fails if a gradient is NaN or infinite, unless such steps are skipped (see
+    /// [`OnNonFinite`](crate::OnNonFinite)).
     pub fn push(self) -> Result<()> {
         let Some(step) = self.step else { return Ok(()) };
         let dense = step.dense.into_iter().map(|(_, id, gradient)| Ok((id, floats(&gradient)?)));

@@ -14,42 +14,54 @@ use crate::{
     Table, TableHandle, Transport, engine,
 };
 
-/// A cluster that this process can reach. Cheap to clone; the runtime that does the network's work is inside.
+/// A connection to a Downpour cluster. It is cheap to clone and owns the runtime that performs
+/// network I/O.
 ///
-/// Everything of this crate blocks its thread. Inside an async runtime it is refused with [`Error::InsideRuntime`].
+/// All calls in this crate block the calling thread. Calls from inside an async runtime fail with
+/// [`Error::InsideRuntime`].
 #[derive(Clone)]
 pub struct Cluster {
     inner: engine::Cluster,
 }
 
 impl Cluster {
-    /// `coordinators`: `host:port` of some or all, with commas between; `http://` in front is allowed.
+    /// Connects to a cluster, waiting up to 10 seconds for it to respond.
     ///
-    /// From the first training loop of the process on, or from [`handle_signals`](crate::handle_signals) on, SIGTERM and Ctrl-C end loops (`next` answers `None`) and no
-    /// longer the process; a second one ends the process.
+    /// `coordinators` is a comma-separated list of `host:port` addresses of some or all
+    /// coordinators. An `http://` prefix is allowed.
+    ///
+    /// Once the process starts a training loop or calls [`handle_signals`](crate::handle_signals),
+    /// SIGTERM and Ctrl-C end the loops (`next` returns `None`) instead of the process. A second
+    /// signal ends the process.
+    ///
+    /// # Errors
+    /// Fails if an address is invalid, if no coordinator responds in time, or if called inside an
+    /// async runtime.
     pub fn connect(coordinators: &str) -> Result<Self> {
         Ok(Self { inner: engine::Cluster::connect(coordinators, STOP.clone())? })
     }
 
-    /// As [`Cluster::connect`], where the cluster may only be about to start: waits that long for its coordinators, and when a job is made, for as many servers as it
-    /// wants copies.
-    pub fn connect_within(coordinators: &str, within: Duration) -> Result<Self> {
-        Ok(Self { inner: engine::Cluster::connect_within(coordinators, within, STOP.clone())? })
+    /// Like [`Cluster::connect`], but for a cluster that may still be starting.
+    ///
+    /// Waits up to `timeout` for the coordinators and, when a job is created, for one live server
+    /// per replica.
+    pub fn connect_within(coordinators: &str, timeout: Duration) -> Result<Self> {
+        Ok(Self { inner: engine::Cluster::connect_timeout(coordinators, timeout, STOP.clone())? })
     }
 
-    /// A job, to be created or joined.
+    /// Returns a builder that creates or joins the job named `name`.
     pub fn job(&self, name: &str) -> JobBuilder {
         JobBuilder { inner: self.inner.job(name) }
     }
 
-    /// True once SIGTERM or Ctrl-C came.
+    /// Returns true once the process has received SIGTERM or Ctrl-C.
     #[must_use]
     pub fn stopping(&self) -> bool {
         self.inner.stopping()
     }
 }
 
-/// Which job to join, and what it shall be where it does not exist.
+/// A builder that joins a job, or creates it if it does not exist. Returned by [`Cluster::job`].
 #[must_use = "call `open`"]
 pub struct JobBuilder {
     inner: engine::JobBuilder,
@@ -74,32 +86,37 @@ forward!(JobBuilder {
 });
 
 impl JobBuilder {
-    /// Creates the job, or joins it. What was said of it must agree with the job that exists.
+    /// Creates or joins the job.
+    ///
+    /// # Errors
+    /// Fails if an option that was set conflicts with the existing job, if a restore fails, or if
+    /// the cluster is unreachable.
     pub fn open(self) -> Result<Job> {
-        Ok(Job { inner: self.inner.open()?, bound: Arc::default() })
+        Ok(Job { inner: self.inner.open()?, bindings: Arc::default() })
     }
 }
 
-/// A job that this process is a member of. Cheap to clone; all clones are one session.
+/// A handle to a job that this process has joined. It is cheap to clone, and all clones share one
+/// session.
 #[derive(Clone)]
 pub struct Job {
     pub(crate) inner: engine::Job,
-    bound: Arc<Mutex<Bound>>,
+    bindings: Arc<Mutex<Bindings>>,
 }
 
-/// What this process has told the SDK of the job.
+/// The variables and features that this process has registered for the job.
 #[derive(Default)]
-struct Bound {
+struct Bindings {
     dense: Vec<DenseVariable>,
-    /// Of the last training, for [`Job::evaluate`]: its features, and where its rows were.
-    trained: Option<(Features, tch::Device)>,
+    /// The features and device of the last training loop, for [`Job::evaluate`].
+    last_training: Option<(Features, tch::Device)>,
 }
 
 forward!(Job {
     getters {
         fn rolled_back() -> Vec<RolledBack>;
         fn inherit_rolled_back(earlier: Vec<RolledBack>);
-        fn began_again() -> bool;
+        fn was_recreated() -> bool;
         fn stopping() -> bool;
     }
     fallible {
@@ -114,10 +131,17 @@ forward!(Job {
 });
 
 impl Job {
-    /// Binds every trainable tensor of a VarStore to a dense variable `prefix/name`. The first worker's values win; every other
-    /// worker's tensors are overwritten with them before this returns. Frozen tensors and buffers (running means, say) stay local.
+    /// Binds each trainable tensor of a `VarStore` to a dense variable named `prefix/name`.
     ///
-    /// Later values are pulled with each step and written in [`Steps::next`](crate::Steps::next) only.
+    /// The first worker's values initialize the variables. On all other workers, the tensors are
+    /// overwritten with the current values before this returns. Frozen tensors and buffers, such as
+    /// running means, stay local.
+    ///
+    /// New values are pulled with each step and written to the tensors only in
+    /// [`Steps::next`](crate::Steps::next).
+    ///
+    /// # Errors
+    /// Fails if a variable already exists with a different definition.
     pub fn dense(
         &self,
         prefix: &str,
@@ -125,14 +149,18 @@ impl Job {
         optimizer: impl Into<OptimizerSpec>,
     ) -> Result<()> {
         let tensors = trainable(prefix, vars)?;
-        let first: Vec<Vec<f32>> =
+        let initial_values: Vec<Vec<f32>> =
             tensors.iter().map(|(_, tensor)| floats(tensor)).collect::<Result<_>>()?;
-        let first: Vec<&[f32]> = first.iter().map(Vec::as_slice).collect();
-        let values = self.inner.dense(&shapes(&tensors), &first, optimizer)?;
+        let initial_values: Vec<&[f32]> = initial_values.iter().map(Vec::as_slice).collect();
+        let values = self.inner.dense(&shapes(&tensors), &initial_values, optimizer)?;
         self.bind(tensors, values)
     }
 
-    /// As [`Job::dense`], for variables that the job has, whatever their optimizer: for evaluation.
+    /// Like [`Job::dense`], but binds to existing variables regardless of their optimizer. Intended
+    /// for evaluation.
+    ///
+    /// # Errors
+    /// Fails if a variable does not exist or has a different shape.
     pub fn existing_dense(&self, prefix: &str, vars: &VarStore) -> Result<()> {
         let tensors = trainable(prefix, vars)?;
         let values = self.inner.existing_dense(&shapes(&tensors))?;
@@ -144,54 +172,61 @@ impl Job {
         tensors: Vec<(String, tch::Tensor)>,
         values: Vec<(VariableId, Vec<f32>)>,
     ) -> Result<()> {
-        let mut bound = self.bound.lock();
+        let mut bindings = self.bindings.lock();
         for ((name, tensor), (id, values)) in tensors.into_iter().zip(values) {
             let variable = DenseVariable { name, id, tensor };
             variable.write(&values)?;
-            bound.dense.retain(|other| other.id != id);
-            bound.dense.push(variable);
+            bindings.dense.retain(|other| other.id != id);
+            bindings.dense.push(variable);
         }
         Ok(())
     }
 
-    /// Metrics of a model on a dataset, with the features of this job's last training and on its device; creates no rows. `predict` returns logits
-    /// (or, for labels other than 0 and 1, predictions) of the shape of [`Step::labels`].
+    /// Evaluates a model on `source`, using the features and device of the last training loop.
+    /// Creates no embedding rows.
     ///
-    /// It writes the newest dense weights into the VarStore, so it is refused while a step of training is open.
+    /// `predict` must return a tensor with the shape of [`Step::labels`]: logits for labels that
+    /// are 0 or 1, and predictions otherwise.
+    ///
+    /// # Errors
+    /// Fails if this process has not started a training loop (use [`Job::evaluation`] instead).
+    /// Also fails while a training step is open, because evaluation writes the latest dense weights
+    /// into the `VarStore`.
     pub fn evaluate(
         &self,
         source: impl Source,
         predict: impl FnMut(&Step) -> Result<tch::Tensor>,
     ) -> Result<Report> {
-        let Some((features, device)) = self.bound.lock().trained.clone() else {
+        let Some((features, device)) = self.bindings.lock().last_training.clone() else {
             return Err(Error::usage(
-                "evaluate before a training of this job: name the features with `evaluation`",
+                "no training loop has defined the features yet; pass them with `Job::evaluation`",
             ));
         };
         self.evaluation(source, features).device(device).run(predict)
     }
 
-    /// Rows of a table as they are now, `[keys, dim]` in the order of the keys, without a step and without gradients.
+    /// Pulls the current embeddings of `keys` outside of a step. Returns a CPU tensor of shape
+    /// `[keys.len(), dim]` that does not track gradients.
     pub fn rows(&self, table: &TableHandle, keys: &[u64]) -> Result<tch::Tensor> {
         let (rows, gather) = self.inner.rows(table, keys)?;
         let leaf = Leaf::new(rows.keys, rows.values, table.dim(), tch::Device::Cpu, false)?;
         leaf.gather(&Gather::new(gather.bags, gather.width))
     }
 
-    /// By number, as a pull brings them.
+    /// Returns the dense variables sorted by ID, which is the order of a pull.
     pub(crate) fn dense_variables(&self) -> Vec<DenseVariable> {
         let mut dense: Vec<_> =
-            self.bound.lock().dense.iter().map(DenseVariable::shallow_clone).collect();
+            self.bindings.lock().dense.iter().map(DenseVariable::shallow_clone).collect();
         dense.sort_by_key(|variable| variable.id);
         dense
     }
 
-    pub(crate) fn remember(&self, features: Features, device: tch::Device) {
-        self.bound.lock().trained = Some((features, device));
+    pub(crate) fn set_last_training(&self, features: Features, device: tch::Device) {
+        self.bindings.lock().last_training = Some((features, device));
     }
 }
 
-/// The trainable tensors of a VarStore under their names in the job, sorted.
+/// Returns the trainable tensors of a `VarStore` with their variable names, sorted by name.
 fn trainable(prefix: &str, vars: &VarStore) -> Result<Vec<(String, tch::Tensor)>> {
     let mut tensors: Vec<(String, tch::Tensor)> = Vec::new();
     for (name, tensor) in vars.variables() {
@@ -202,9 +237,10 @@ fn trainable(prefix: &str, vars: &VarStore) -> Result<Vec<(String, tch::Tensor)>
     tensors.sort_by(|a, b| a.0.cmp(&b.0));
     match tensors.windows(2).find(|pair| pair[0].0 == pair[1].0) {
         None => Ok(tensors),
-        Some(pair) => {
-            Err(Error::usage(format!("two tensors of the VarStore are called {:?}", pair[0].0)))
-        }
+        Some(pair) => Err(Error::usage(format!(
+            "two tensors of the VarStore map to the variable name {:?}",
+            pair[0].0
+        ))),
     }
 }
 

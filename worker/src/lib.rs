@@ -1,16 +1,21 @@
-//! The worker SDK of Downpour on LibTorch: embeddings with autograd, dense weights, a training loop, metrics, models.
+//! The Downpour worker SDK for LibTorch: distributed embedding tables with autograd, dense weights,
+//! a pipelined training loop, metrics and built-in models.
 //!
-//! Follow one step: `reader` turns rows into batches with each key once (`prepare`, `keys`); `pipeline` pulls their rows
-//! and the dense weights; [`Steps::next`] writes the dense weights into the VarStore and gives out a [`Step`], whose features
-//! gather from one leaf per table (`rows`); [`Step::backward`] makes [`Grads`], and [`Grads::push`] hands them to the pipeline.
-//! `evaluate` goes the same way without gradients; `recorder` keeps count.
+//! A training step works as follows:
 //!
-//! Everything blocks: the network's runtime is inside, and forward and backward stay on the caller's thread, because autograd's
-//! state belongs to a thread. Routing and retries are `downpour-client`'s job, files and hashing `downpour-data`'s; the
-//! optimizers run on the servers.
+//! 1. A reader thread turns rows into batches and deduplicates their keys.
+//! 2. The pipeline pulls the batch's embedding rows and the dense weights.
+//! 3. [`Steps::next`] writes the dense weights into the `VarStore` and returns a [`Step`].
+//! 4. [`Step::backward`] computes [`Grads`], and [`Grads::push`] queues them for the servers.
+//!
+//! Evaluation follows the same path without gradients. The optimizers run on the servers.
+//!
+//! The API is blocking. The SDK owns the network runtime, and the forward and backward passes stay
+//! on the caller's thread because autograd state is thread-local. `downpour-client` handles routing
+//! and retries, and `downpour-data` handles files and hashing.
 //!
 //! ```no_run
-//! use downpour::{Adagrad, Adam, Cluster, Features, Parquet, Pool, Step, Table};
+//! use downpour::{Adagrad, Adam, Cluster, Features, Parquet, Pooling, Step, Table};
 //! use tch::nn::Module;
 //! use tch::{Device, Reduction, Tensor, nn};
 //!
@@ -22,19 +27,21 @@
 //! let net = nn::linear(vars.root(), 16 + 16 + 1, 1, nn::LinearConfig::default());
 //! job.dense("net", &vars, Adam::lr(1e-3))?;
 //! let predict = |step: &Step| {
-//!     let x = Tensor::cat(&[step.rows("item_id"), step.rows("last_items"), step.dense()], 1);
-//!     net.forward(&x).squeeze_dim(1)
+//!     let inputs = [step.embedding("item_id"), step.embedding("last_items"), step.dense()];
+//!     net.forward(&Tensor::cat(&inputs, 1)).squeeze_dim(1)
 //! };
 //!
 //! let features = Features::new()
 //!     .one("item_id", &items)
-//!     .bag("last_items", &items, Pool::Mean)
+//!     .bag("last_items", &items, Pooling::Mean)
 //!     .dense(["price"])
 //!     .label("click");
-//! let mut steps = job.train(Parquet::glob("train/*.parquet"), features).depth(2).start()?;
+//! let train = job.train(Parquet::glob("train/*.parquet"), features);
+//! let mut steps = train.batch_size(512).pipeline_depth(2).start()?;
 //! while let Some(step) = steps.next()? {
 //!     let (logits, labels) = (predict(&step), step.labels());
-//!     let loss = logits.binary_cross_entropy_with_logits::<Tensor>(&labels, None, None, Reduction::Mean);
+//!     let loss =
+//!         logits.binary_cross_entropy_with_logits::<Tensor>(&labels, None, None, Reduction::Mean);
 //!     step.backward(&loss)?.push()?;
 //! }
 //! let report = job.evaluate(Parquet::glob("test/*.parquet"), |step| Ok(predict(step)))?;
@@ -43,7 +50,8 @@
 //! # }
 //! ```
 //!
-//! The ready-made [`models`] are written on the public interface and are its examples; `docs/sdk.md` is the manual.
+//! The built-in [`models`] use the public API and serve as further examples. See `docs/sdk.md` for
+//! the user guide.
 
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
@@ -63,10 +71,10 @@ mod train;
 
 pub use downpour_engine::metrics::{self, Report, Scores};
 pub use downpour_engine::{
-    self as engine, Adagrad, Adam, AdamW, Checkpoints, Course, Dataset, Encoded, Every, Features,
-    FileSpec, Ftrl, Init, Momentum, NonFinite, OnNonFinite, OptimizerSpec, Parquet, Paths, Pool,
+    self as engine, Adagrad, Adam, AdamW, Checkpoints, Dataset, Encoded, Every, Features, FileSpec,
+    Ftrl, Init, LrDecay, Momentum, NonFinite, OnNonFinite, OptimizerSpec, Parquet, Paths, Pooling,
     Position, RmsProp, RolledBack, RowFormat, RowwiseAdagrad, Scaling, Schedule, Schema, Sgd,
-    Source, Staleness, Start, Table, TableHandle, Transport,
+    Source, Staleness, StartPosition, Table, TableHandle, Transport,
 };
 pub use error::{Error, Result};
 pub use evaluate::EvaluateBuilder;

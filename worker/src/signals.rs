@@ -1,5 +1,5 @@
-//! SIGTERM and Ctrl-C. They are the whole process's, and so is what is known of them: a loop that begins after another one ended, also on a new connection, hears of one that came in
-//! between.
+//! SIGTERM and Ctrl-C handling. The stop flag is process-wide, so a later loop, even on a new
+//! connection, sees a signal that arrived before it started.
 
 use std::sync::LazyLock;
 
@@ -13,18 +13,23 @@ use crate::{Error, Result};
 /// Canceled by the first SIGTERM or Ctrl-C. Every cluster connection of the process shares it.
 pub(crate) static STOP: LazyLock<CancellationToken> = LazyLock::new(CancellationToken::new);
 
-/// 128 + SIGTERM, as a shell would say.
+/// Exit status after a second signal: 128 + SIGTERM, following shell convention.
 const EXIT_KILLED: i32 = 143;
 
-/// Handles SIGTERM and Ctrl-C from now on, as the first training loop would ([`Cluster::connect`](crate::Cluster::connect)). To connect, to open a job and to define its
-/// variables then end with [`Error::Stopped`], however long they would have waited. A program that is the first process of a container is deaf to SIGTERM before.
+/// Installs the SIGTERM and Ctrl-C handlers now, instead of at the first training loop (see
+/// [`Cluster::connect`](crate::Cluster::connect)).
+///
+/// After this call, a signal interrupts connecting, opening a job and defining variables with
+/// [`Error::Stopped`]. Until the handlers are installed, a program that runs as PID 1 in a
+/// container ignores SIGTERM.
 pub fn handle_signals() -> Result<()> {
     static INSTALLED: Mutex<bool> = Mutex::new(false);
     let mut installed = INSTALLED.lock();
     if *installed {
         return Ok(());
     }
-    // A runtime of its own: those of clusters end with them, and the process would be deaf from then on.
+    // Use a dedicated runtime. A cluster's runtime ends with the cluster, and signals would then be
+    // ignored.
     let runtime = Builder::new_current_thread().enable_io().build().map_err(Error::Runtime)?;
     let entered = runtime.enter();
     let mut terminate = signal(SignalKind::terminate()).map_err(Error::Runtime)?;
@@ -39,7 +44,9 @@ pub fn handle_signals() -> Result<()> {
             if exit {
                 std::process::exit(EXIT_KILLED);
             }
-            tracing::info!("told to stop: ends what it has begun; again to stop at once");
+            tracing::info!(
+                "stop requested; finishing in-flight work (signal again to exit immediately)"
+            );
             STOP.cancel();
         }
     };

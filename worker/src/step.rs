@@ -3,9 +3,9 @@ use std::iter;
 use std::ops::Range;
 use std::rc::Rc;
 
-use downpour_data::{Encoded, Pool};
+use downpour_data::{Encoded, Pooling};
 use downpour_engine::Layout;
-use downpour_engine::batch::{Bags, TableGradient};
+use downpour_engine::batch::{JaggedIndices, TableGradient};
 use tch::{Device, Kind, Tensor};
 
 #[cfg(doc)]
@@ -13,32 +13,35 @@ use crate::OnNonFinite;
 use crate::grads::Grads;
 use crate::tensor::dense::DenseVariable;
 use crate::tensor::rows::{Gather, Leaf};
-use crate::tensor::stack::{Layer, Stack, stacked_there};
+use crate::tensor::stack::{Layer, Stack, stack_on_device};
 use crate::{Error, Job, Result, TableHandle, engine};
 
-/// A batch with its rows pulled: a value that [`Step::backward`] consumes, so that nothing of one step leaks into the next.
+/// One batch together with its embeddings. [`Step::backward`] consumes it, so no state leaks into
+/// the next step.
 ///
-/// It belongs to the thread that took it from [`Steps::next`](crate::Steps::next), where autograd records. Dropping it skips it, if the loop goes on.
+/// A step must stay on the thread that got it from [`Steps::next`](crate::Steps::next), where
+/// autograd records. Dropping a step skips it if the loop continues. Its `f32` tensors are on the
+/// loop's device.
 #[derive(Debug)]
 pub struct Step {
     inner: engine::Step,
-    /// One for each table of the layout.
+    /// One leaf per table of the layout.
     leaves: Vec<Leaf>,
-    /// One for each feature.
+    /// One gather per feature.
     gathers: Vec<Gather>,
-    /// One for each feature: each of its keys by itself, once somebody wants that.
+    /// One unpooled gather per feature, created on first use.
     by_key: Vec<OnceCell<Gather>>,
-    /// Those that somebody wanted, on the CPU.
+    /// The stacks requested so far. CPU only.
     stacks: RefCell<Vec<Stack>>,
     lookups: RefCell<Vec<(TableHandle, Leaf, Gather)>>,
     context: Context,
 }
 
-/// What every step of a loop shares.
+/// State shared by all steps of a loop.
 #[derive(Clone, Debug)]
 pub(crate) struct Context {
     device: Device,
-    /// Gradients are wanted.
+    /// True if gradients are required.
     trains: bool,
     dense: Rc<[DenseVariable]>,
 }
@@ -64,7 +67,7 @@ impl Step {
                 weights.values(variable.id).map_or(Ok(()), |values| variable.write(values))?;
             }
         }
-        let leaves = (inner.rows.drain(..))
+        let leaves = (inner.embedding.drain(..))
             .map(|rows| {
                 Leaf::new(rows.keys, rows.values, rows.table.dim(), context.device, context.trains)
             })
@@ -75,103 +78,121 @@ impl Step {
         Ok(Self { inner, leaves, gathers, by_key, stacks, lookups, context: context.clone() })
     }
 
-    /// Rows of the batch.
+    /// Returns the number of samples in the batch.
     #[must_use]
     pub fn len(&self) -> usize {
         self.batch().rows()
     }
 
-    /// No batch is empty; here for completeness.
+    /// Returns true if the batch is empty, which is never the case.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Names of the features, as [`Step::rows`] takes them.
+    /// Returns the feature names, as accepted by [`Step::embedding`].
     pub fn features(&self) -> impl Iterator<Item = &str> {
         self.inner.layout().features.iter().map(|feature| feature.name.as_str())
     }
 
-    /// The value of a feature: `[batch, dim]`, a bag pooled; or, for a padded feature, `[batch, max_len, dim]`. Zeros where there
-    /// is no key. Every call gives the same tensor, which autograd begins with: it cannot be changed in place.
+    /// Returns the embedding of a feature.
+    ///
+    /// The shape is `[batch, dim]`, with multi-valued features pooled, or `[batch, max_len, dim]`
+    /// for a padded feature. Missing keys give zeros. Repeated calls return the same tensor. It is
+    /// an autograd leaf and must not be modified in place.
     ///
     /// # Panics
     ///
-    /// When no feature has this name, or LibTorch is out of memory.
-    pub fn rows(&self, feature: &str) -> Tensor {
-        self.rows_at(self.inner.layout().feature(feature))
+    /// Panics if there is no feature with this name, or if LibTorch runs out of memory.
+    pub fn embedding(&self, feature: &str) -> Tensor {
+        self.embedding_at(self.inner.layout().feature(feature))
     }
 
-    /// [`Step::rows`] of the feature with this index, in the order of [`Step::features`].
+    /// Like [`Step::embedding`], but selects the feature by its index in [`Step::features`].
     ///
     /// # Panics
     ///
-    /// As [`Step::rows`].
-    pub fn rows_at(&self, index: usize) -> Tensor {
+    /// Panics if `index` is out of range, or if LibTorch runs out of memory.
+    pub fn embedding_at(&self, index: usize) -> Tensor {
         self.gather(index, &self.gathers[index])
     }
 
-    /// The rows of the keys of a feature, `[keys, dim]`: each by itself, neither pooled nor weighted, and none where there is no key. For a penalty on rows, say: what they
-    /// are pooled to may be small where they are not.
+    /// Returns the unpooled, unweighted embedding of every key of a feature, with shape
+    /// `[keys, dim]`. Missing values contribute no row.
+    ///
+    /// This is useful for regularization, since large embeddings can pool to a small vector.
     ///
     /// # Panics
     ///
-    /// As [`Step::rows`].
-    pub fn key_rows_at(&self, index: usize) -> Tensor {
+    /// Panics under the same conditions as [`Step::embedding_at`].
+    pub fn unpooled_embedding_at(&self, index: usize) -> Tensor {
         let pooled = &self.gathers[index];
-        if self.inner.layout().features[index].pool != Pool::Padded && pooled.index.bags.one_each()
+        if self.inner.layout().features[index].pooling != Pooling::Padded
+            && pooled.index.bags.one_each()
         {
-            return self.rows_at(index);
+            return self.embedding_at(index);
         }
-        let by_key = || Gather::new(Bags::single(pooled.index.bags.positions.clone()), None);
+        let by_key =
+            || Gather::new(JaggedIndices::single(pooled.index.bags.positions.clone()), None);
         self.gather(index, self.by_key[index].get_or_init(by_key))
     }
 
     fn gather(&self, index: usize, gather: &Gather) -> Tensor {
         let feature = &self.inner.layout().features[index];
         self.leaves[feature.table].gather(gather).unwrap_or_else(|error| {
-            panic!("gather the rows of feature {:?}: {error}", feature.name)
+            panic!("cannot gather the embeddings of feature {:?}: {error}", feature.name)
         })
     }
 
-    /// The floats of [`Step::rows_at`] cut into tensors of so many each, `[.., widths[i]]`: cheaper than cutting them afterwards, because
-    /// neither they nor their gradients are put together in between.
+    /// Returns [`Step::embedding_at`] split along its last dimension into tensors of shape
+    /// `[.., widths[i]]`.
+    ///
+    /// This is cheaper than splitting afterwards, because neither the values nor their gradients
+    /// are concatenated.
     ///
     /// # Panics
     ///
-    /// When a width is 0, the widths are not those of a row together, or LibTorch is out of memory.
-    pub fn split_rows_at(&self, index: usize, widths: &[usize]) -> Vec<Tensor> {
+    /// Panics if a width is 0, if the widths do not sum to the table's dimension, or if LibTorch
+    /// runs out of memory.
+    pub fn split_embedding_at(&self, index: usize, widths: &[usize]) -> Vec<Tensor> {
         let feature = &self.inner.layout().features[index];
         self.check_widths(index, widths);
         let part = |floats| {
             let part = self.leaves[feature.table].gather_floats(&self.gathers[index], floats);
             part.unwrap_or_else(|error| {
-                panic!("gather the rows of feature {:?}: {error}", feature.name)
+                panic!("cannot gather the embeddings of feature {:?}: {error}", feature.name)
             })
         };
         ranges(widths).map(part).collect()
     }
 
-    /// The rows of all features, in the order of [`Step::features`], with their floats cut into tensors of so many each: `[batch, features, widths[i]]`. A
-    /// padded feature is summed. With many features this is cheaper than stacking their [`Step::rows`]; like those, the tensors cannot be changed in place.
+    /// Returns the embeddings of all features, stacked in the order of [`Step::features`] and split
+    /// into tensors of shape `[batch, features, widths[i]]`.
+    ///
+    /// Padded features are summed. With many features, this is cheaper than stacking the results of
+    /// [`Step::embedding`]. The tensors must not be modified in place.
     ///
     /// # Panics
     ///
-    /// When there is no feature, a width is 0, the widths together are not those of every feature's rows, or LibTorch is out of memory.
-    pub fn stacked_rows(&self, widths: &[usize]) -> Vec<Tensor> {
-        assert!(!self.gathers.is_empty(), "there is no feature with keys: nothing to stack");
+    /// Panics if there is no feature, if a width is 0, if the widths do not sum to the dimension of
+    /// every feature, or if LibTorch runs out of memory.
+    pub fn stacked_embeddings(&self, widths: &[usize]) -> Vec<Tensor> {
+        assert!(
+            !self.gathers.is_empty(),
+            "cannot stack embeddings: there are no categorical features"
+        );
         (0..self.gathers.len()).for_each(|index| self.check_widths(index, widths));
         let layers = layers(self.inner.layout(), &self.gathers);
         let parts = match self.context.device {
             Device::Cpu => {
-                ranges(widths).map(|floats| self.stacked_here(&layers, floats)).collect()
+                ranges(widths).map(|floats| self.stack_on_cpu(&layers, floats)).collect()
             }
-            _ => stacked_there(&self.leaves, &layers, ranges(widths)),
+            _ => stack_on_device(&self.leaves, &layers, ranges(widths)),
         };
-        parts.unwrap_or_else(|error| panic!("stack the rows of all features: {error}"))
+        parts.unwrap_or_else(|error| panic!("cannot stack the embeddings of all features: {error}"))
     }
 
-    fn stacked_here(&self, layers: &[Layer<'_>], floats: Range<usize>) -> Result<Tensor> {
+    fn stack_on_cpu(&self, layers: &[Layer<'_>], floats: Range<usize>) -> Result<Tensor> {
         let mut stacks = self.stacks.borrow_mut();
         if let Some(before) = stacks.iter().find(|stack| stack.floats == floats) {
             return Ok(before.value.shallow_clone());
@@ -185,30 +206,35 @@ impl Step {
     fn check_widths(&self, index: usize, widths: &[usize]) {
         let feature = &self.inner.layout().features[index];
         let dim = self.inner.layout().tables[feature.table].dim() as usize;
-        assert!(!widths.contains(&0), "{widths:?} has a part without floats");
+        assert!(!widths.contains(&0), "widths {widths:?} must all be positive");
         let sum: usize = widths.iter().sum();
-        assert!(sum == dim, "{widths:?} are not the {dim} floats of feature {:?}", feature.name);
+        assert!(
+            sum == dim,
+            "widths {widths:?} must sum to {dim}, the dimension of feature {:?}",
+            feature.name
+        );
     }
 
-    /// `[batch, max_len]`: 1 where a padded feature has a key, 0 elsewhere.
+    /// Returns the mask of a padded feature, with shape `[batch, max_len]`: 1 for a key and 0 for
+    /// padding.
     ///
     /// # Panics
     ///
-    /// When no padded feature has this name.
+    /// Panics if there is no padded feature with this name.
     pub fn mask(&self, feature: &str) -> Tensor {
         let index = self.inner.layout().feature(feature);
         let width = self.inner.layout().features[index].max_len;
-        assert!(width > 0, "feature {feature:?} is not padded: it has no mask");
+        assert!(width > 0, "feature {feature:?} is not padded and has no mask");
         let (.., mask) = self.gathers[index].index.bags.padded(width);
         self.tensor(&mask).view([self.len() as i64, width as i64])
     }
 
-    /// `[batch, numbers]`.
+    /// Returns the dense features, with shape `[batch, numeric columns]`.
     pub fn dense(&self) -> Tensor {
         self.tensor(self.inner.dense()).view([self.len() as i64, -1])
     }
 
-    /// `[batch]`, or `[batch, labels]` where there are several.
+    /// Returns the labels, with shape `[batch]`, or `[batch, labels]` if there are several.
     pub fn labels(&self) -> Tensor {
         let labels = self.tensor(&self.batch().labels);
         match self.inner.layout().schema.labels().len() {
@@ -217,7 +243,7 @@ impl Step {
         }
     }
 
-    /// `[batch]`; ones where the features name no weight.
+    /// Returns the sample weights, with shape `[batch]`. All ones if there is no weight column.
     pub fn weights(&self) -> Tensor {
         match self.batch().weights.as_slice() {
             [] => Tensor::ones([self.len() as i64], (Kind::Float, self.context.device)),
@@ -229,8 +255,14 @@ impl Step {
         Tensor::from_slice(values).to_device(self.context.device)
     }
 
-    /// Rows of keys that only this step knows, `[keys, dim]`, in their order. Equal keys, also those of features on the same table,
-    /// are one push in the end.
+    /// Pulls the embeddings of keys that are chosen during the step, such as sampled negatives.
+    /// Blocks until they arrive.
+    ///
+    /// Returns a tensor of shape `[keys.len(), dim]` in the order of `keys`. The gradients of equal
+    /// keys, including those from features on the same table, are summed into one push.
+    ///
+    /// # Errors
+    /// Fails if the pull fails or the loop has ended.
     pub fn lookup(&self, table: &TableHandle, keys: &[u64]) -> Result<Tensor> {
         let (rows, gather) = self.inner.lookup(table, keys)?;
         let Context { device, trains, .. } = self.context;
@@ -241,13 +273,17 @@ impl Step {
         Ok(rows)
     }
 
-    /// Gradients of `loss`, a scalar, for every variable that it depends on. A variable that this step did not use has none and
-    /// will not be pushed; a row that it looked up will, also when its gradient is zero.
+    /// Computes the gradients of the scalar `loss` for every variable that it depends on.
     ///
-    /// A loss that is not finite is an error, or a skipped step: see [`OnNonFinite`].
+    /// Variables that the loss does not use are not pushed. A row that was used is pushed even if
+    /// its gradient is zero.
+    ///
+    /// # Errors
+    /// Fails if `loss` is not a scalar or depends on no variable. A non-finite loss is an error or
+    /// skips the step, depending on [`OnNonFinite`].
     pub fn backward(self, loss: &Tensor) -> Result<Grads> {
         let value = loss.f_double_value(&[]).map_err(|_| {
-            Error::usage(format!("the loss must be one number, not a tensor of {:?}", loss.size()))
+            Error::usage(format!("the loss must be a scalar, but has shape {:?}", loss.size()))
         })?;
         if !self.inner.check_loss(value)? {
             return Ok(Grads::skipped(self.inner));
@@ -259,13 +295,15 @@ impl Step {
             let mut leaves =
                 leaves.iter().chain(lookups.iter().map(|(_, leaf, _)| leaf)).peekable();
             if leaves.peek().is_some() && leaves.all(|leaf| leaf.keys.is_empty()) {
-                // Every value is missing: there are only zero vectors.
+                // All keys in this batch are missing, so there is nothing to train.
                 let (tables, dense) = (Vec::new(), Vec::new());
                 return Ok(Grads::new(tables, dense, value, inner));
             }
-            return Err(Error::usage("the loss depends on no variable: nothing to train"));
+            return Err(Error::usage(
+                "the loss depends on no variable, so there is nothing to train",
+            ));
         }
-        // Each leaf with its table and all that was gathered from it.
+        // Collect each leaf with its table and all of its gathers.
         let of_leaf = |leaf: usize| {
             let features = layout.features.iter().zip(gathers.iter().zip(&by_key));
             let own = features.filter(move |(feature, _)| feature.table == leaf);
@@ -312,7 +350,7 @@ impl Step {
     }
 }
 
-/// The floats of parts of a row that are so wide.
+/// Converts consecutive widths to column ranges.
 fn ranges(widths: &[usize]) -> impl Iterator<Item = Range<usize>> {
     widths.iter().scan(0, |end, width| {
         *end += width;

@@ -5,11 +5,11 @@ use tch::Device;
 
 use crate::step::Context;
 use crate::{
-    Every, Features, Job, OnNonFinite, Position, Result, Source, Staleness, Start, Step, engine,
-    handle_signals,
+    Every, Features, Job, OnNonFinite, Position, Result, Source, Staleness, StartPosition, Step,
+    engine, handle_signals,
 };
 
-/// A training loop before it starts.
+/// A builder for a training loop, returned by [`Job::train`].
 #[must_use = "call `start`"]
 pub struct TrainBuilder {
     inner: engine::TrainBuilder,
@@ -19,7 +19,7 @@ pub struct TrainBuilder {
 }
 
 impl Job {
-    /// A training loop over a dataset, to be configured and started.
+    /// Returns a builder for a training loop over `source`.
     pub fn train(&self, source: impl Source, features: Features) -> TrainBuilder {
         let inner = self.inner.train(source, features.clone());
         TrainBuilder { inner, job: self.clone(), features, device: Device::Cpu }
@@ -28,36 +28,43 @@ impl Job {
 
 forward!(TrainBuilder {
     setters {
-        fn batch(rows: usize);
+        fn batch_size(rows: usize);
         fn epochs(epochs: u64);
-        fn depth(depth: usize);
+        fn pipeline_depth(depth: usize);
         fn in_order(in_order: bool);
         fn seed(seed: u64);
         fn shuffle_rows(rows: usize);
         fn on_nonfinite(on_nonfinite: OnNonFinite);
-        fn out(folder: impl Into<PathBuf>);
+        fn out(dir: impl Into<PathBuf>);
         fn log_every(every: Every);
-        fn shared();
+        fn dynamic_sharding();
     }
 });
 
 impl TrainBuilder {
-    /// Where the rows, and so the gradients of tables, are; the CPU otherwise.
+    /// Sets the device of each step's tensors, including the embeddings. Default: the CPU.
     pub fn device(mut self, device: Device) -> Self {
         self.device = device;
         self
     }
 
-    /// Starts reading and pulling.
+    /// Starts the reader and the pipeline, and returns the steps.
+    ///
+    /// This installs the signal handlers described in
+    /// [`Cluster::connect`](crate::Cluster::connect).
+    ///
+    /// # Errors
+    /// Fails if the features or options are invalid, if the data cannot be opened, or if the data
+    /// differs from that of the job's other workers.
     pub fn start(self) -> Result<Steps> {
-        self.job.remember(self.features, self.device);
+        self.job.set_last_training(self.features, self.device);
         let inner = self.inner.start()?;
         handle_signals()?;
         Ok(Steps { inner, context: Context::new(&self.job, self.device, true) })
     }
 }
 
-/// The steps of a training loop.
+/// A running training loop. Call [`Steps::next`] to get each step.
 pub struct Steps {
     inner: engine::Steps,
     context: Context,
@@ -65,7 +72,7 @@ pub struct Steps {
 
 forward!(Steps {
     getters {
-        fn began() -> &Start;
+        fn start_position() -> &StartPosition;
         fn position() -> Position;
         fn finished_the_job() -> bool;
         fn waited() -> Duration;
@@ -74,15 +81,25 @@ forward!(Steps {
 });
 
 impl Steps {
-    /// The next step, when its rows are here; `None` at the end of the data, or after SIGTERM or Ctrl-C (see
-    /// [`Cluster::stopping`](crate::Cluster::stopping)). Errors of earlier pushes are told here. Writes the dense weights that
-    /// were pulled for this step into the VarStore: no other call does.
-    #[allow(clippy::should_implement_trait, reason = "a fallible iterator, as the loop wants it")]
+    /// Blocks until the next step's embeddings have arrived and returns the step.
+    ///
+    /// Returns `None` at the end of the data, or after SIGTERM or Ctrl-C (see
+    /// [`Cluster::stopping`](crate::Cluster::stopping)). This is the only call of a loop that
+    /// writes the pulled dense weights into the `VarStore`.
+    ///
+    /// # Errors
+    /// Fails if reading or pulling fails, if an earlier push failed, or if too many steps are still
+    /// open.
+    #[allow(
+        clippy::should_implement_trait,
+        reason = "a fallible iterator that returns `Result<Option<_>>` for use with `?`"
+    )]
     pub fn next(&mut self) -> Result<Option<Step>> {
         self.inner.next()?.map(|step| Step::new(step, &self.context)).transpose()
     }
 
-    /// Ends the loop, also before its data does: what was pushed is acknowledged when this returns, and tasks that are not done are for other workers.
+    /// Ends the loop, even if data remains, and returns the final position. Waits until all pushes
+    /// are acknowledged, and releases unfinished tasks to other workers.
     pub fn finish(&mut self) -> Result<Position> {
         Ok(self.inner.finish()?)
     }

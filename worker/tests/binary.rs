@@ -1,4 +1,5 @@
-//! The worker binary on a real cluster: train, evaluate, stop, and what it says when something is wrong.
+//! End-to-end tests of the worker binary on a real cluster: training, evaluation, stopping and
+//! error messages.
 
 mod support;
 
@@ -14,7 +15,8 @@ impl TestCluster {
         command.args(self.arguments(arguments)).output().expect("the binary runs")
     }
 
-    /// `@name` stands for a file of the test's folder, `@cluster` for the coordinators.
+    /// Splits a command line. `@name` expands to a file in the test directory, and `@cluster` to
+    /// the coordinator addresses.
     fn arguments(&self, arguments: &str) -> Vec<String> {
         let replace = |word: &str| match word.strip_prefix('@') {
             Some("cluster") => self.processes.coordinator_addresses(),
@@ -24,7 +26,7 @@ impl TestCluster {
         arguments.split_whitespace().map(replace).collect()
     }
 
-    /// What a model gives for each row.
+    /// Returns the model's prediction for each row.
     fn scores(&self, arguments: &str) -> Vec<f32> {
         let evaluated = self.worker(&format!("evaluate {arguments} --scores @scores"));
         assert!(evaluated.status.success(), "{}", String::from_utf8_lossy(&evaluated.stderr));
@@ -51,14 +53,14 @@ fn report(output: &Output) -> serde_json::Value {
     serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {errors}"))
 }
 
-fn complaint(output: &Output) -> String {
+fn error_line(output: &Output) -> String {
     assert_eq!(output.status.code(), Some(1));
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     text.lines().last().unwrap_or_default().to_owned()
 }
 
 #[test]
-fn every_model_trains_and_evaluates_to_the_same_report() {
+fn evaluate_matches_final_training_report_for_every_model() {
     let cluster = TestCluster::with_clicks();
     for (model, more) in [
         ("lr", "--lr-table 0.3"),
@@ -71,8 +73,9 @@ fn every_model_trains_and_evaluates_to_the_same_report() {
         let common =
             if more.contains("hidden") { common.replace("--hidden 16", "") } else { common };
         let trained = cluster.worker(&format!(
-            "train {common} {more} --train @train.csv --test @test.csv --batch 100 --epochs 3 --lr-dense 0.01 --shards 8 \
-             --out @{model} --eval-every 50steps --eval-data @test.csv"
+            "train {common} {more} --train @train.csv --test @test.csv --batch-size 100 --epochs \
+             3 --lr-dense 0.01 --shards 8 --out @{model} --eval-every 50steps --eval-data \
+             @test.csv"
         ));
         let at_the_end = report(&trained);
         assert!(at_the_end["auc"].as_f64().unwrap() > 0.8, "{model}: {at_the_end}");
@@ -83,28 +86,29 @@ fn every_model_trains_and_evaluates_to_the_same_report() {
         for metric in ["auc", "logloss", "accuracy", "samples"] {
             assert_eq!(evaluated[metric], at_the_end[metric], "{model}, {metric}");
         }
-        let beside =
+        let evaluations =
             std::fs::read_to_string(cluster.path(model).join("evaluations.jsonl")).unwrap();
-        assert_eq!(beside.lines().count(), 2, "120 steps, one for every 50: {beside}");
+        assert_eq!(evaluations.lines().count(), 2, "120 steps, one for every 50: {evaluations}");
         let written = std::fs::read_to_string(cluster.path("report.json")).unwrap();
         assert_eq!(serde_json::from_str::<serde_json::Value>(&written).unwrap(), evaluated);
     }
 }
 
 #[test]
-fn a_torchscript_module_trains() {
+fn torchscript_module_trains() {
     let cluster = TestCluster::with_clicks();
     let module = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/two_towers.pt");
     let trained = cluster.worker(&format!(
-        "train --coordinators @cluster --job script --model-file {module} --schema @schema.toml --train @train.csv \
-         --test @test.csv --batch 100 --epochs 3 --lr-dense 0.01 --lr-table 0.1 --shards 8"
+        "train --coordinators @cluster --job script --model-file {module} --schema @schema.toml \
+         --train @train.csv --test @test.csv --batch-size 100 --epochs 3 --lr-dense 0.01 \
+         --lr-table 0.1 --shards 8"
     ));
     let trained = report(&trained);
     assert!(trained["auc"].as_f64().unwrap() > 0.75, "{trained}");
 }
 
 #[test]
-fn a_penalty_is_on_rows_and_not_on_what_they_are_pooled_to() {
+fn l2_penalty_applies_to_unpooled_rows() {
     let cluster = TestCluster::start();
     let schema =
         "dim = 1\n[[key]]\ncolumn = \"pair\"\nseparator = \"|\"\n[[label]]\ncolumn = \"y\"\n";
@@ -113,16 +117,17 @@ fn a_penalty_is_on_rows_and_not_on_what_they_are_pooled_to() {
     cluster.file("apart.csv", "pair,y\na,0\nb,0\n");
     let common = "--coordinators @cluster --job ridge --model lr --schema @schema.toml";
     let trained = cluster.worker(&format!(
-        "train {common} --train @train.csv --batch 2 --shards 4 --init-std 1 --l2 1 --optimizer-table sgd --lr-table 0.1"
+        "train {common} --train @train.csv --batch-size 2 --shards 4 --init-std 1 --l2 1 \
+         --optimizer-table sgd --lr-table 0.1"
     ));
     assert!(trained.status.success(), "{}", String::from_utf8_lossy(&trained.stderr));
     let scores = cluster.scores(&format!("{common} --data @apart.csv"));
-    // The labels have the same to say of both, so all that brings them together is the penalty.
+    // Both keys get the same loss gradient, so only the penalty can bring their weights together.
     assert!((scores[0] - scores[1]).abs() < 1e-3, "{scores:?}");
 }
 
 #[test]
-fn weights_without_evidence_are_0_with_l1_and_a_job_that_began_otherwise_says_so() {
+fn ftrl_l1_keeps_weights_zero_and_init_mismatch_is_reported() {
     let cluster = TestCluster::with_clicks();
     let schema = "dim = 1\n[[key]]\ncolumn = \"user\"\n[[label]]\ncolumn = \"click\"\n";
     cluster.file("users.toml", schema);
@@ -133,13 +138,16 @@ fn weights_without_evidence_are_0_with_l1_and_a_job_that_began_otherwise_says_so
     let trained = cluster.worker(&train);
     assert!(trained.status.success(), "{}", String::from_utf8_lossy(&trained.stderr));
     let scores = cluster.scores(&format!("{common} --data @test.csv"));
-    assert!(scores.iter().all(|score| *score == scores[0]), "the bias alone: {scores:?}");
-    let differs = complaint(&cluster.worker(&format!("{train} --init-std 0.01")));
+    assert!(
+        scores.iter().all(|score| *score == scores[0]),
+        "only the bias should contribute: {scores:?}"
+    );
+    let differs = error_line(&cluster.worker(&format!("{train} --init-std 0.01")));
     assert!(differs.contains("--init-std") && differs.contains("user"), "{differs}");
 }
 
 #[test]
-fn an_evaluation_goes_by_what_the_training_minimised() {
+fn evaluation_defaults_to_training_objective() {
     let cluster = TestCluster::with_clicks();
     let common = "--coordinators @cluster --job m --model lr --schema @schema.toml";
     let train = format!("train {common} --train @train.csv --objective regression");
@@ -148,16 +156,17 @@ fn an_evaluation_goes_by_what_the_training_minimised() {
         let evaluated = format!("evaluate {common} --data @test.csv {more}");
         report(&cluster.worker(&evaluated))["auc"].as_f64()
     };
-    assert_eq!(auc(""), None, "predictions have an error and no AUC");
-    assert!(auc("--objective binary").is_some(), "a flag wins");
+    assert_eq!(auc(""), None, "regression reports no AUC");
+    assert!(auc("--objective binary").is_some(), "the flag overrides the stored objective");
 }
 
 #[test]
-fn ranking_learns_what_users_had() {
+fn mf_bpr_learns_user_preferences() {
     let cluster = TestCluster::start();
     cluster
         .file("schema.toml", "dim = 8\n[[key]]\ncolumn = \"user\"\n[[key]]\ncolumn = \"item\"\n");
-    // Users like items of their own remainder by 4; of 40 such items each has 9 in training and 1 in the test.
+    // Users like the 40 items that are congruent to their ID modulo 4. Each user has 9 of them in
+    // the training set and 1 in the test set.
     let (mut train, mut test) = ("user,item\n".to_owned(), "user,item\n".to_owned());
     for user in 0..80u64 {
         for n in 0..10 {
@@ -169,25 +178,28 @@ fn ranking_learns_what_users_had() {
     cluster.file("train.csv", &train);
     cluster.file("test.csv", &test);
     let trained = cluster.worker(
-        "train --coordinators @cluster --job rank --model mf-bpr --schema @schema.toml --train @train.csv --test @test.csv \
-         --batch 90 --epochs 25 --lr-table 0.3 --init-std 0.1 --shards 8",
+        "train --coordinators @cluster --job rank --model mf-bpr --schema @schema.toml --train \
+         @train.csv --test @test.csv --batch-size 90 --epochs 25 --lr-table 0.3 --init-std 0.1 \
+         --shards 8",
     );
     let trained = report(&trained);
     assert_eq!(trained["users"], 80);
-    // By chance 10 of 151 would be 0.07; of the 31 that are left of the right remainder, 0.32.
+    // A random ranking scores 10/151 = 0.07. Ranking the 31 remaining liked items first scores
+    // 10/31 = 0.32.
     assert!(trained["hr@10"].as_f64().unwrap() > 0.2, "{trained}");
 }
 
 #[test]
-fn a_number_that_is_not_finite_names_its_rows_and_stops_or_skips() {
+fn non_finite_value_names_its_rows_and_stops_or_skips() {
     let cluster = TestCluster::with_clicks();
     let mut lines: Vec<String> = clicks(1000).lines().map(str::to_owned).collect();
     lines[700] = "3,1,3e38,1".into();
     cluster.file("poisoned.csv", &lines.join("\n"));
-    // Two hidden layers multiply the number beyond what f32 holds.
-    let train = "train --coordinators @cluster --model wide-deep --schema @schema.toml --train @poisoned.csv --batch 100 \
-                 --shuffle-rows 0 --shards 4 --hidden 64,64 --lr-dense 0.5 --optimizer-dense sgd";
-    let stopped = complaint(&cluster.worker(&format!("{train} --job stop --out @stop")));
+    // Two hidden layers amplify the value beyond the range of `f32`.
+    let train = "train --coordinators @cluster --model wide-deep --schema @schema.toml --train \
+         @poisoned.csv --batch-size 100 --shuffle-rows 0 --shards 4 --hidden 64,64 --lr-dense 0.5 \
+         --optimizer-dense sgd";
+    let stopped = error_line(&cluster.worker(&format!("{train} --job stop --out @stop")));
     assert!(stopped.contains("poisoned.csv") && stopped.contains("rows 602 to 701"), "{stopped}");
     let saved = std::fs::read_dir(cluster.path("stop")).unwrap();
     let saved = saved.map(|entry| entry.unwrap().file_name().into_string().unwrap());
@@ -197,16 +209,17 @@ fn a_number_that_is_not_finite_names_its_rows_and_stops_or_skips() {
     let log = std::fs::read_to_string(cluster.path("skip").join("metrics.jsonl")).unwrap();
     assert!(log.contains("\"skipped_steps\":1"), "{log}");
 
-    let spoilt = "train --coordinators @cluster --job spoilt --model deepfm --hidden 16 --schema @schema.toml --train @train.csv --batch 10 \
-                  --shards 4 --optimizer-dense sgd --lr-dense 1e30 --on-nonfinite skip --out @spoilt";
+    let diverging = "train --coordinators @cluster --job spoilt --model deepfm --hidden 16 --schema \
+         @schema.toml --train @train.csv --batch-size 10 --shards 4 --optimizer-dense sgd \
+         --lr-dense 1e30 --on-nonfinite skip --out @spoilt";
     assert!(
-        complaint(&cluster.worker(spoilt)).contains("train.csv"),
-        "a run that learns nothing fails"
+        error_line(&cluster.worker(diverging)).contains("train.csv"),
+        "a diverged run must fail"
     );
     assert_eq!(
         std::fs::read_dir(cluster.path("spoilt")).unwrap().count(),
         11,
-        "ten batches, metrics"
+        "ten batch dumps and metrics.jsonl"
     );
 }
 
@@ -216,17 +229,17 @@ fn sigterm_ends_a_worker_cleanly() {
 }
 
 #[test]
-fn a_worker_that_was_stopped_has_the_status_that_it_was_told() {
+fn stopped_worker_exits_with_stopped_status() {
     let ended = stop_after_some_steps("--stopped-status 75").unwrap_err();
     assert!(ended.to_string().contains("75"), "{ended}");
 }
 
 #[test]
-fn an_evaluation_that_was_stopped_does_not_look_like_one_that_ended() {
+fn stopped_evaluation_exits_with_failure() {
     let cluster = TestCluster::with_clicks();
     let common = "--coordinators @cluster --job m --model lr --schema @schema.toml";
     assert!(cluster.worker(&format!("train {common} --train @train.csv")).status.success());
-    // Enough for many seconds.
+    // Enough data for the evaluation to take many seconds.
     let rows = clicks(4000);
     let (head, body) = rows.split_once('\n').unwrap();
     cluster.file("long.csv", &format!("{head}\n{}", body.repeat(1000)));
@@ -239,18 +252,19 @@ fn an_evaluation_that_was_stopped_does_not_look_like_one_that_ended() {
         assert!(std::time::Instant::now() < deadline, "no scores: {}", worker.tail());
         std::thread::sleep(Duration::from_millis(20));
     }
-    worker.ask_to_stop().unwrap();
+    worker.terminate().unwrap();
     let ended = worker.wait_success(Duration::from_secs(30)).unwrap_err();
     assert!(ended.to_string().contains("143"), "{ended}");
 }
 
 #[test]
-fn evaluations_stay_where_training_goes_on() {
+fn resumed_training_appends_to_evaluation_log() {
     let cluster = TestCluster::with_clicks();
     let lines = |epochs: u32| {
         let trained = cluster.worker(&format!(
-            "train --coordinators @cluster --job goes-on --model lr --schema @schema.toml --train @train.csv --batch 100 --shards 4 --out @out \
-             --epochs {epochs} --eval-every 20steps --eval-data @test.csv",
+            "train --coordinators @cluster --job goes-on --model lr --schema @schema.toml \
+             --train @train.csv --batch-size 100 --shards 4 --out @out --epochs {epochs} \
+             --eval-every 20steps --eval-data @test.csv",
         ));
         assert!(trained.status.success(), "{}", String::from_utf8_lossy(&trained.stderr));
         std::fs::read_to_string(cluster.path("out").join("evaluations.jsonl")).unwrap()
@@ -261,11 +275,12 @@ fn evaluations_stay_where_training_goes_on() {
     assert!(both.starts_with(&first) && both.lines().count() == 4, "{both}");
 }
 
-/// A worker with more to do than a test waits for, after some steps.
-fn in_the_midst(cluster: &TestCluster, more: &str) -> Process {
+/// Starts a worker whose training outlasts the test, and waits for its first steps.
+fn start_long_training(cluster: &TestCluster, more: &str) -> Process {
     let arguments = cluster.arguments(&format!(
-        "train --coordinators @cluster --job long --model lr --schema @schema.toml --train @train.csv --batch 16 \
-         --epochs 100000 --shards 4 --out @out --log-every 5steps {more}",
+        "train --coordinators @cluster --job long --model lr --schema @schema.toml --train \
+         @train.csv --batch-size 16 --epochs 100000 --shards 4 --out @out --log-every 5steps \
+         {more}",
     ));
     let worker = cluster.processes.run("worker", "downpour-worker", arguments).unwrap();
     let log = cluster.path("out").join("metrics.jsonl");
@@ -279,8 +294,8 @@ fn in_the_midst(cluster: &TestCluster, more: &str) -> Process {
 
 fn stop_after_some_steps(more: &str) -> Result<(), Error> {
     let cluster = TestCluster::with_clicks();
-    let mut worker = in_the_midst(&cluster, more);
-    worker.ask_to_stop().unwrap();
+    let mut worker = start_long_training(&cluster, more);
+    worker.terminate().unwrap();
     let ended = worker.wait_success(Duration::from_secs(30));
     let log = std::fs::read_to_string(cluster.path("out").join("metrics.jsonl")).unwrap();
     assert!(
@@ -290,29 +305,29 @@ fn stop_after_some_steps(more: &str) -> Result<(), Error> {
     ended
 }
 
-/// Starts the job of [`in_the_midst`] over.
+/// A command that resets the job of [`start_long_training`].
 const FRESH: &str = "train --coordinators @cluster --job long --model lr --schema @schema.toml --train @train.csv --shards 4 --fresh";
 
 #[test]
-fn a_job_is_not_started_over_under_a_worker_of_the_same_number() {
+fn fresh_is_rejected_while_another_chief_trains() {
     let cluster = TestCluster::with_clicks();
-    let mut worker = in_the_midst(&cluster, "");
-    let refused = complaint(&cluster.worker(FRESH));
-    assert!(refused.contains("--worker-index"), "{refused}");
+    let mut worker = start_long_training(&cluster, "");
+    let rejected = error_line(&cluster.worker(FRESH));
+    assert!(rejected.contains("--worker-index"), "{rejected}");
     assert!(worker.poll().unwrap().is_none(), "{}", worker.tail());
 }
 
 #[test]
-fn a_worker_that_was_killed_starts_its_job_over_while_its_old_session_is_open() {
+fn fresh_succeeds_despite_stale_session_of_killed_chief() {
     let cluster = TestCluster::start_with_coordinator(&["--session-timeout-ms", "600000"]);
     cluster.write_clicks();
-    in_the_midst(&cluster, "").kill().unwrap();
+    start_long_training(&cluster, "").kill().unwrap();
     let again = cluster.worker(FRESH);
     assert!(again.status.success(), "{}", String::from_utf8_lossy(&again.stderr));
 }
 
 #[test]
-fn complaints_name_the_flag_the_file_and_the_column() {
+fn errors_name_the_flag_file_and_column() {
     let cluster = TestCluster::with_clicks();
     cluster.file("nan.csv", "user,items,x,click\n1,2,0.5,1\n1,2,0.5,nan\n");
     cluster.file("wrong.toml", &SCHEMA.replace("\"user\"", "\"usr\""));
@@ -334,7 +349,8 @@ fn complaints_name_the_flag_the_file_and_the_column() {
         (usage, format!("train {base} --model script --model-file @schema.toml --schema @schema.toml --train @train.csv"), vec!["--model-file"]),
         (usage, format!("train {base} --model deepfm --model-file @schema.toml --schema @schema.toml --train @train.csv"), vec!["--model-file", "deepfm"]),
         (usage, format!("train {base} --model lr --schema @schema.toml --train @train.csv --patience 2"), vec!["--eval-every", "--patience"]),
-        // Before anything is trained, or deleted for --fresh: nobody listens there.
+        // These must fail before training or --fresh touches the cluster, whose address is
+        // unreachable.
         (failed, format!("{unreachable} --test @none.csv"), vec!["none.csv"]),
         (failed, format!("{unreachable} --eval-every 5steps --eval-data @none.csv"), vec!["none.csv"]),
         (usage, format!("{unreachable} --lr-steps 5"), vec!["--lr-steps"]),
@@ -347,20 +363,21 @@ fn complaints_name_the_flag_the_file_and_the_column() {
         let text = String::from_utf8_lossy(&text.stderr).into_owned();
         assert!(words.iter().all(|word| text.contains(word)), "{arguments}: {text}");
     }
-    let differs = "train --coordinators @cluster --job other --model lr --schema @schema.toml --train @train.csv --batch 500";
+    let differs = "train --coordinators @cluster --job other --model lr --schema @schema.toml --train \
+         @train.csv --batch-size 500";
     assert!(cluster.worker(differs).status.success());
     let reseeded = cluster.worker(&format!("{differs} --seed 2"));
     assert!(reseeded.status.success(), "{}", String::from_utf8_lossy(&reseeded.stderr));
-    // Refused before the job is deleted, which still knows its optimizer.
-    let refused = cluster.worker(&format!("{differs} --fresh --replicas 4"));
-    let text = String::from_utf8_lossy(&refused.stderr);
-    assert!(refused.status.code() == Some(usage) && text.contains("replicas"), "{text}");
-    let differs = complaint(&cluster.worker(&format!("{differs} --lr-table 0.9")));
+    // This is rejected before the job is deleted, so the job keeps its optimizer.
+    let rejected = cluster.worker(&format!("{differs} --fresh --replicas 4"));
+    let text = String::from_utf8_lossy(&rejected.stderr);
+    assert!(rejected.status.code() == Some(usage) && text.contains("replicas"), "{text}");
+    let differs = error_line(&cluster.worker(&format!("{differs} --lr-table 0.9")));
     assert!(differs.contains("optimizer") && differs.contains("0.9"), "{differs}");
 }
 
 #[test]
-fn the_example_of_a_custom_loop_learns() {
+fn custom_loop_example_learns() {
     let cluster = TestCluster::start();
     let example = std::path::Path::new(env!("CARGO_BIN_EXE_downpour-worker"))
         .with_file_name("examples")
@@ -376,11 +393,11 @@ fn the_example_of_a_custom_loop_learns() {
 }
 
 #[test]
-fn evaluations_without_gain_end_the_training() {
+fn early_stopping_ends_training() {
     let cluster = TestCluster::with_clicks();
     cluster.file(
         "run.toml",
-        "model = \"lr\"\nbatch = 100\nepochs = 100\nlr_table = 1e-20\nlr_dense = 1e-20\n",
+        "model = \"lr\"\nbatch_size = 100\nepochs = 100\nlr_table = 1e-20\nlr_dense = 1e-20\n",
     );
     let trained = cluster.worker(
         "train --config @run.toml --coordinators @cluster --job patient --schema @schema.toml --train @train.csv --shards 4 \
@@ -398,15 +415,15 @@ fn evaluations_without_gain_end_the_training() {
 }
 
 #[test]
-fn labels_that_cross_entropy_is_not_made_for_are_named() {
+fn binary_objective_rejects_out_of_range_labels() {
     let cluster = TestCluster::start();
     let schema =
         "[[label]]\ncolumn = \"label\"\n[[key]]\ncolumn = \"index\"\nraw = true\ndim = 1\n";
     cluster.file("schema.toml", schema);
     cluster.file("train.libsvm", "+1 1:1\n-1 2:1\n");
     let train = "train --coordinators @cluster --model lr --schema @schema.toml --train @train.libsvm --shards 4";
-    let refused = complaint(&cluster.worker(&format!("{train} --job binary")));
-    assert!(refused.contains("train.libsvm: row 2: the label -1 "), "{refused}");
+    let rejected = error_line(&cluster.worker(&format!("{train} --job binary")));
+    assert!(rejected.contains("train.libsvm: row 2: label -1 "), "{rejected}");
     let trained = cluster.worker(&format!("{train} --job regression --objective regression"));
     assert!(trained.status.success(), "{}", String::from_utf8_lossy(&trained.stderr));
 }

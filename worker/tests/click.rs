@@ -1,4 +1,4 @@
-//! `bench-click`, as `psctl bench train` starts it, on little data.
+//! Tests `bench-click` on a small dataset, started the way `psctl bench train` starts it.
 
 mod support;
 
@@ -13,10 +13,10 @@ use support::TestCluster;
 
 const BATCH: u64 = 1024;
 const BATCHES: u64 = 12;
-/// Shorter than a push waits for its acknowledgement.
+/// Shorter than the timeout of a push.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// Clicks follow from the first id alone.
+/// Writes data whose label depends only on the first ID.
 fn write_data(cluster: &TestCluster) {
     for (split, rows) in [("train", BATCHES * BATCH), ("test", BATCH)] {
         let random = |i: u64| (i.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 40) as u32;
@@ -37,15 +37,15 @@ fn write_data(cluster: &TestCluster) {
 }
 
 #[test]
-fn a_worker_of_the_benchmark_keeps_to_its_protocol_and_learns() {
+fn bench_worker_follows_protocol_and_learns() {
     let cluster = TestCluster::start();
     write_data(&cluster);
     for (tables, transport) in [("fused", "framed"), ("26", "grpc"), ("26-one-by-one", "framed")] {
         let mut worker = Command::new(env!("CARGO_BIN_EXE_downpour-bench-worker"));
-        worker.args(["bench-click", "--worker", "0", "--workers", "1", "--depth", "2"]);
+        worker.args(["bench-click", "--worker", "0", "--workers", "1", "--pipeline-depth", "2"]);
         worker.args(["--coordinators", &cluster.processes.coordinator_addresses()]);
         worker.args(["--job", tables, "--tables", tables, "--transport", transport]);
-        worker.arg("--data").arg(cluster.folder.path());
+        worker.arg("--data").arg(cluster.dir.path());
         worker.args(["--batches", &BATCHES.to_string(), "--shards", "8", "--replicas", "2"]);
         let mut worker = worker.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let (mut stdin, stdout) = (worker.stdin.take().unwrap(), worker.stdout.take().unwrap());
@@ -72,25 +72,25 @@ fn a_worker_of_the_benchmark_keeps_to_its_protocol_and_learns() {
 }
 
 #[test]
-fn a_worker_of_the_benchmark_ends_when_nobody_listens() {
+fn bench_worker_exits_if_stdin_is_closed() {
     let cluster = TestCluster::start();
     write_data(&cluster);
     let mut worker = Command::new(env!("CARGO_BIN_EXE_downpour-bench-worker"));
     worker.args(["bench-click", "--worker", "0", "--workers", "1", "--job", "alone"]);
     worker.args(["--coordinators", &cluster.processes.coordinator_addresses()]);
-    worker.arg("--data").arg(cluster.folder.path());
+    worker.arg("--data").arg(cluster.dir.path());
     let status = worker.stdin(Stdio::null()).stdout(Stdio::null()).status().unwrap();
     assert_eq!(status.code(), Some(1));
 }
 
 #[test]
-fn a_worker_of_the_benchmark_ends_in_the_midst_of_a_step_when_nobody_listens_any_more() {
+fn bench_worker_exits_mid_step_if_stdin_closes() {
     let cluster = TestCluster::start();
     write_data(&cluster);
     let mut worker = Command::new(env!("CARGO_BIN_EXE_downpour-bench-worker"));
-    worker.args(["bench-click", "--worker", "0", "--workers", "1", "--depth", "1"]);
+    worker.args(["bench-click", "--worker", "0", "--workers", "1", "--pipeline-depth", "1"]);
     worker.args(["--coordinators", &cluster.processes.coordinator_addresses(), "--job", "left"]);
-    worker.args(["--batches", &BATCHES.to_string()]).arg("--data").arg(cluster.folder.path());
+    worker.args(["--batches", &BATCHES.to_string()]).arg("--data").arg(cluster.dir.path());
     let mut worker = worker.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let (mut stdin, stdout) = (worker.stdin.take().unwrap(), worker.stdout.take().unwrap());
     let ready = BufReader::new(stdout).lines().next().unwrap().unwrap();
@@ -105,7 +105,7 @@ fn a_worker_of_the_benchmark_ends_in_the_midst_of_a_step_when_nobody_listens_any
         if let Some(status) = worker.try_wait().unwrap() {
             break status;
         }
-        assert!(Instant::now() < end, "it waits for an acknowledgement");
+        assert!(Instant::now() < end, "the worker is still waiting for an acknowledgment");
         std::thread::sleep(Duration::from_millis(10));
     };
     assert_eq!(status.code(), Some(1));

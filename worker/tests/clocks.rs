@@ -1,6 +1,9 @@
-//! Workers that wait for each other, as the job's mode says (docs/consistency.md): who trains in which step, and that nobody waits for ever.
+//! Tests that workers synchronize according to the job's consistency mode and never deadlock
+//! (docs/consistency.md).
 //!
-//! Workers are threads with sessions of their own. The gradient of every row and of the dense number is 1, with SGD at rate 1: a value says how often it was trained, and in means of how many.
+//! Each worker is a thread with its own session. All gradients are 1 and the optimizer is SGD with
+//! learning rate 1, so a value shows how often it was trained and over how many workers it was
+//! averaged.
 
 mod support;
 
@@ -27,9 +30,9 @@ fn wait<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
-fn until(what: &str, is: impl Fn() -> bool) {
+fn until(what: &str, condition: impl Fn() -> bool) {
     let started = Instant::now();
-    while !is() {
+    while !condition() {
         assert!(started.elapsed() < DEADLINE, "{what}");
         std::thread::sleep(Duration::from_millis(2));
     }
@@ -46,31 +49,31 @@ impl TestCluster {
     }
 
     fn tasks_done(&self) -> u64 {
-        self.status().ledger.map_or(0, |ledger| ledger.tasks_done)
+        self.status().task_queue.map_or(0, |task_queue| task_queue.tasks_done)
     }
 
     fn job_id(&self) -> JobId {
         JobId(self.status().view.unwrap().job)
     }
 
-    /// A new job with these modes, and a session of ours that trains nothing.
+    /// Creates a job with the given consistency, and opens a session that does not train.
     fn job_in(&self, consistency: &Consistency) -> (Job, TableHandle) {
         let opened = open(&self.cluster);
         wait(self.coordinators().set_consistency(self.job_id(), consistency)).unwrap();
         opened
     }
 
-    /// So many files, each a task, of so many rows; the keys are 0, 1 and so on.
+    /// Writes `files` files of `rows` rows each, with consecutive keys from 0. Each file is one
+    /// task.
     fn tasks(&self, files: u64, rows: u64) -> String {
-        let folder = self.path("samples");
-        std::fs::create_dir_all(&folder).unwrap();
+        let dir = self.path("samples");
+        std::fs::create_dir_all(&dir).unwrap();
         for file in 0..files {
             let rows: String =
                 (file * rows..(file + 1) * rows).map(|row| format!("{row},0\n")).collect();
-            std::fs::write(folder.join(format!("{file:05}.csv")), format!("row,y\n{rows}"))
-                .unwrap();
+            std::fs::write(dir.join(format!("{file:05}.csv")), format!("row,y\n{rows}")).unwrap();
         }
-        folder.display().to_string()
+        dir.display().to_string()
     }
 }
 
@@ -85,41 +88,42 @@ fn features(table: &TableHandle) -> Features {
     Features::new().one("row", table).raw().label("y")
 }
 
-/// Trains what the ledger gives, to the end.
-fn train_shared(cluster: &TestCluster, data: &str, depth: usize, passes: u64) {
+/// Trains on tasks from the task queue until none remain.
+fn train_shared(cluster: &TestCluster, data: &str, depth: usize, epochs: u64) {
     let cluster = Cluster::connect(&cluster.processes.coordinator_addresses()).unwrap();
     let (job, table) = open(&cluster);
-    let steps = job.train(Paths::new([data]), features(&table)).batch(8).depth(depth);
-    train(&mut steps.shuffle_rows(0).epochs(passes).shared().start().unwrap());
+    let steps = job.train(Paths::new([data]), features(&table)).batch_size(8).pipeline_depth(depth);
+    train(&mut steps.shuffle_rows(0).epochs(epochs).dynamic_sharding().start().unwrap());
     job.finish().unwrap();
 }
 
 fn train(steps: &mut Steps) {
     while let Some(step) = steps.next().unwrap() {
-        let loss = step.rows("row").sum(Kind::Float);
+        let loss = step.embedding("row").sum(Kind::Float);
         step.backward(&loss).unwrap().push().unwrap();
     }
 }
 
-/// What became of every row, by its key.
+/// Returns the value of every row, indexed by key.
 fn values(job: &Job, table: &TableHandle, rows: u64) -> Vec<f32> {
     floats(&job.rows(table, &(0..rows).collect::<Vec<_>>()).unwrap())
 }
 
-/// The fast one runs as far as it may before the slow one goes on: it gets there, and never further.
-fn bounded(depth: usize) {
+/// Checks that a fast worker reaches its maximum lead over a slow one and never exceeds it.
+fn check_bounded_lead(depth: usize) {
     const STEPS: u64 = 8;
-    // A step that ends before the next of the pipeline asks leaves nothing of the depth: only so far does it come for certain.
+    // The lead that is always reached. The pipeline adds nothing if a step ends before the next one
+    // requests its grant.
     const LEAST: u64 = 2;
     let cluster = TestCluster::start();
     let (job, table) = cluster.job_in(&Consistency::all(SSP));
     let data = cluster.tasks(STEPS, 1);
     let most = 1 + depth as u64;
     let (fast, slow) = (AtomicU64::new(0), AtomicU64::new(0));
-    let seated = Barrier::new(2);
+    let joined = Barrier::new(2);
     let steps = |job: &Job, table: &TableHandle| {
         let steps = job.train(Paths::new([&data]), features(table));
-        steps.batch(1).depth(depth).start().unwrap()
+        steps.batch_size(1).pipeline_depth(depth).start().unwrap()
     };
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -127,27 +131,30 @@ fn bounded(depth: usize) {
             let (job, table) = open(&own);
             let mut steps = steps(&job, &table);
             let mut step = steps.next().unwrap();
-            seated.wait();
+            joined.wait();
             while let Some(one) = step {
                 let done = slow.load(Ordering::SeqCst);
-                until("the fast worker does not come as far as it may", || {
+                until("the fast worker did not reach its allowed lead", || {
                     fast.load(Ordering::SeqCst) >= STEPS.min(done + LEAST)
                 });
                 slow.fetch_add(1, Ordering::SeqCst);
-                let loss = one.rows("row").sum(Kind::Float);
+                let loss = one.embedding("row").sum(Kind::Float);
                 one.backward(&loss).unwrap().push().unwrap();
                 step = steps.next().unwrap();
             }
             drop(steps);
             job.finish().unwrap();
         });
-        seated.wait();
+        joined.wait();
         let mut steps = steps(&job, &table);
         while let Some(step) = steps.next().unwrap() {
             let at = fast.fetch_add(1, Ordering::SeqCst) + 1;
             let done = slow.load(Ordering::SeqCst);
-            assert!(at <= done + most, "step {at} began when the other worker had done {done}");
-            let loss = step.rows("row").sum(Kind::Float);
+            assert!(
+                at <= done + most,
+                "step {at} started when the other worker had finished {done}"
+            );
+            let loss = step.embedding("row").sum(Kind::Float);
             step.backward(&loss).unwrap().push().unwrap();
         }
     });
@@ -156,20 +163,21 @@ fn bounded(depth: usize) {
 }
 
 #[test]
-fn a_bound_of_one_lets_a_worker_be_one_step_and_its_pipeline_ahead() {
-    bounded(1);
+fn ssp_bound_limits_the_lead_of_a_fast_worker() {
+    check_bounded_lead(1);
 }
 
 #[test]
-fn a_deeper_pipeline_adds_to_the_bound() {
-    bounded(2);
+fn deeper_pipeline_adds_to_the_ssp_bound() {
+    check_bounded_lead(2);
 }
 
-/// Two workers, step by step: each has a row of its own, and both one in common. Values of the first one's row, that in common, and the dense number.
-fn in_step(consistency: &Consistency, steps: u64) -> [f32; 3] {
+/// Trains two workers in lockstep, each on a private row and a shared one. Returns the values of
+/// the first worker's row, the shared row and the dense weight.
+fn train_in_lockstep(consistency: &Consistency, steps: u64) -> [f32; 3] {
     let cluster = TestCluster::start();
     let (job, table) = cluster.job_in(consistency);
-    let seated = Barrier::new(2);
+    let joined = Barrier::new(2);
     let trained = |own: u64| {
         let connection = Cluster::connect(&cluster.processes.coordinator_addresses()).unwrap();
         let (job, table) = open(&connection);
@@ -179,12 +187,12 @@ fn in_step(consistency: &Consistency, steps: u64) -> [f32; 3] {
         let rows = format!("{own},0\n9,0\n").repeat(steps as usize);
         let data = cluster.file(&format!("{own}.csv"), &format!("row,y\n{rows}"));
         let loop_ = job.train(Paths::new([data]), features(&table));
-        let mut loop_ = loop_.batch(2).shuffle_rows(0).depth(2).start().unwrap();
+        let mut loop_ = loop_.batch_size(2).shuffle_rows(0).pipeline_depth(2).start().unwrap();
         let mut step = loop_.next().unwrap();
-        // Both are there before the first round ends.
-        seated.wait();
+        // Both workers must join before the first round ends.
+        joined.wait();
         while let Some(one) = step {
-            let loss = one.rows("row").sum(Kind::Float) + number.sum(Kind::Float);
+            let loss = one.embedding("row").sum(Kind::Float) + number.sum(Kind::Float);
             one.backward(&loss).unwrap().push().unwrap();
             step = loop_.next().unwrap();
         }
@@ -205,28 +213,29 @@ fn in_step(consistency: &Consistency, steps: u64) -> [f32; 3] {
 }
 
 #[test]
-fn in_sync_two_workers_train_the_mean_of_both() {
-    assert_eq!(in_step(&Consistency::all(SYNC), 6), [-3.0, -6.0, -6.0]);
+fn sync_mode_applies_the_mean_gradient() {
+    assert_eq!(train_in_lockstep(&Consistency::all(SYNC), 6), [-3.0, -6.0, -6.0]);
 }
 
 #[test]
-fn in_hybrid_dense_values_are_trained_by_the_mean_and_rows_by_each() {
-    assert_eq!(in_step(&Consistency::hybrid(0), 6), [-6.0, -12.0, -6.0]);
+fn hybrid_mode_averages_dense_but_not_sparse_gradients() {
+    assert_eq!(train_in_lockstep(&Consistency::hybrid(0), 6), [-6.0, -12.0, -6.0]);
 }
 
-/// Three workers with tasks that do not go up evenly: at the end of a pass some have none.
-fn passes_end(consistency: &Consistency, depth: usize) {
+/// Runs three workers on a number of tasks that does not divide evenly, so some are idle at the end
+/// of an epoch.
+fn check_epochs_end(consistency: &Consistency, depth: usize) {
     let cluster = TestCluster::start();
     let (job, table) = cluster.job_in(consistency);
-    let (files, passes) = (10, 2);
+    let (files, epochs) = (10, 2);
     let data = cluster.tasks(files, 20);
     std::thread::scope(|scope| {
         for _ in 0..3 {
-            scope.spawn(|| train_shared(&cluster, &data, depth, passes));
+            scope.spawn(|| train_shared(&cluster, &data, depth, epochs));
         }
     });
-    assert_eq!(cluster.tasks_done(), files * passes);
-    // Each row once in a pass, alone or as a part of a mean.
+    assert_eq!(cluster.tasks_done(), files * epochs);
+    // Each row is trained once per epoch, either alone or as part of a mean.
     for (key, value) in values(&job, &table, files * 20).into_iter().enumerate() {
         let once = -2.001..-2.0 / 3.001;
         assert!(once.contains(&value), "row {key} is {value}");
@@ -235,18 +244,18 @@ fn passes_end(consistency: &Consistency, depth: usize) {
 }
 
 #[test]
-fn a_pass_ends_in_ssp_when_a_worker_has_no_task_left() {
-    passes_end(&Consistency::all(Mode::Ssp { bound: 0 }), 2);
+fn ssp_epoch_ends_when_a_worker_has_no_task() {
+    check_epochs_end(&Consistency::all(Mode::Ssp { bound: 0 }), 2);
 }
 
 #[test]
-fn a_pass_ends_in_sync_when_a_worker_has_no_task_left() {
-    passes_end(&Consistency::all(SYNC), 2);
+fn sync_epoch_ends_when_a_worker_has_no_task() {
+    check_epochs_end(&Consistency::all(SYNC), 2);
 }
 
 #[test]
-fn what_a_round_drops_is_trained_again_before_its_task_is_done() {
-    passes_end(&Consistency::all(Mode::Sync { backup_workers: 1 }), 1);
+fn dropped_contribution_is_retrained_before_task_is_done() {
+    check_epochs_end(&Consistency::all(Mode::Sync { backup_workers: 1 }), 1);
 }
 
 #[test]
@@ -263,7 +272,7 @@ fn modes_change_while_workers_train() {
         let changes = [SSP, SYNC, Mode::Async, SYNC, SSP, Mode::Sync { backup_workers: 1 }];
         for (change, mode) in changes.into_iter().enumerate() {
             let done = (change as u64 + 1) * 15;
-            until("tasks are not done", || {
+            until("tasks were not completed in time", || {
                 cluster.tasks_done() >= done || workers.iter().any(ScopedJoinHandle::is_finished)
             });
             let all = Consistency::all(mode);
@@ -277,22 +286,23 @@ fn modes_change_while_workers_train() {
 }
 
 #[test]
-fn a_worker_that_has_left_its_loop_is_waited_for_by_nobody_and_a_paused_job_goes_on() {
+fn abandoned_loop_does_not_block_others_and_pause_resumes() {
     let cluster = TestCluster::start();
     let (job, table) = cluster.job_in(&Consistency::all(SYNC));
     let data = cluster.tasks(40, 1);
-    // It leaves its loop in the midst, and its session stays open.
-    let steps = || job.train(Paths::new([&data]), features(&table)).batch(1).depth(2).start();
+    // This worker abandons its loop but keeps its session open.
+    let steps =
+        || job.train(Paths::new([&data]), features(&table)).batch_size(1).pipeline_depth(2).start();
     let mut left = steps().unwrap();
     let step = left.next().unwrap().expect("a step");
     std::thread::scope(|scope| {
         let other = scope.spawn(|| train_shared(&cluster, &data, 1, 1));
         drop(step);
         drop(left);
-        until("the other worker does not go on", || cluster.tasks_done() >= 2);
+        until("the other worker makes no progress", || cluster.tasks_done() >= 2);
         wait(cluster.coordinators().pause_job(cluster.job_id(), true)).unwrap();
         wait(cluster.coordinators().pause_job(cluster.job_id(), false)).unwrap();
-        until("it does not end", || other.is_finished());
+        until("the other worker did not finish", || other.is_finished());
     });
     job.finish().unwrap();
 }

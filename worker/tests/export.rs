@@ -1,7 +1,9 @@
-//! What is exported scores raw rows as the worker does, by a program of 80 lines that knows nothing of this one.
+//! Tests that a small standalone Python program scores raw rows with an exported model exactly as
+//! the worker does.
 //!
-//! The program runs on torch where `python3`, or the Python that DOWNPOUR_TEST_TORCH_PYTHON names, has it (a gigabyte and its GPU libraries), and else on the few
-//! functions of it that `testdata/numpy_torch` has; there the model that is a TorchScript is left out, and the test says so.
+//! The program uses torch if `python3`, or the Python named by `DOWNPOUR_TEST_TORCH_PYTHON`, has
+//! it. Since torch is a very large install, it otherwise falls back to the NumPy stand-in in
+//! `testdata/numpy_torch`. The test then skips the TorchScript model and prints a notice.
 
 mod support;
 
@@ -10,7 +12,8 @@ use std::process::{Command, Output};
 
 use support::TestCluster;
 
-/// Rows with every kind of value: missing ones, lists, text to be split, weights that cancel but for rounding, integers with gaps; and of the test half the keys were never trained.
+/// Generates rows with every kind of value: missing values, lists, separated text, weights that
+/// cancel up to rounding, and integers with gaps. Half of the test keys are never trained.
 const DATA: &str = r#"
 import random, sys
 import pyarrow as pa, pyarrow.parquet as pq
@@ -81,27 +84,29 @@ column = "click"
 const RANKING: &str =
     "dim = 4\n[[key]]\ncolumn = \"user\"\nraw = true\n[[key]]\ncolumn = \"item\"\n";
 
-/// A Python, and whether it has torch.
+/// A Python interpreter, and whether it has torch.
 struct Python {
     program: String,
     torch: bool,
 }
 
 impl Python {
-    /// None where neither torch nor the packages of the tests are there.
+    /// Returns `None` if neither torch nor the test packages are available.
     fn find() -> Option<Python> {
         let program = std::env::var("DOWNPOUR_TEST_TORCH_PYTHON");
         let program = program.unwrap_or_else(|_| String::from("python3"));
         let torch = run(Command::new(&program).args(["-c", "import torch"])).status.success();
         if !torch && std::env::var_os("DOWNPOUR_TEST_PYTHONPATH").is_none() {
             eprintln!(
-                "SKIPPED: {program} has no torch, and DOWNPOUR_TEST_PYTHONPATH names no folder with numpy, safetensors and pyarrow: `cargo xtask test` gets them"
+                "SKIPPED: {program} has no torch, and DOWNPOUR_TEST_PYTHONPATH is not set to a \
+                 directory with numpy, safetensors and pyarrow; `cargo xtask test` installs them"
             );
             return None;
         }
         if !torch {
             eprintln!(
-                "{program} has no torch: numpy stands in for it, and no TorchScript is scored"
+                "{program} has no torch; using the numpy stand-in and skipping the TorchScript \
+                 model"
             );
         }
         Some(Python { program, torch })
@@ -132,11 +137,11 @@ fn numbers(text: &str) -> Vec<f32> {
 }
 
 #[test]
-fn an_exported_model_scores_raw_rows_as_the_worker_does() {
+fn exported_model_scores_match_the_worker() {
     let Some(python) = Python::find() else { return };
     let cluster = TestCluster::start();
-    let folder = cluster.folder.path().display().to_string();
-    succeed(python.command().args(["-c", DATA, &folder]));
+    let dir = cluster.dir.path().display().to_string();
+    succeed(python.command().args(["-c", DATA, &dir]));
     cluster.file("schema.toml", SCHEMA);
     cluster.file("ranking.toml", RANKING);
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -159,24 +164,24 @@ fn an_exported_model_scores_raw_rows_as_the_worker_does() {
         let common = |verb: &str| {
             let mut command = Command::new(env!("CARGO_BIN_EXE_downpour-worker"));
             command.args([verb, "--coordinators", &coordinators, "--job", model, "--model", model]);
-            command.args(["--schema", &format!("{folder}/{schema}.toml"), "--init-std", "0.3"]);
-            command.args(["--train", &format!("{folder}/train.parquet"), "--seed", "11"]);
+            command.args(["--schema", &format!("{dir}/{schema}.toml"), "--init-std", "0.3"]);
+            command.args(["--train", &format!("{dir}/train.parquet"), "--seed", "11"]);
             command.args(more.split_whitespace());
             if model == "script" {
                 command.arg(&module);
             }
             command
         };
-        let to = format!("file://{folder}/checkpoints");
+        let to = format!("file://{dir}/checkpoints");
         let mut train = common("train");
-        succeed(train.args(["--shards", "5", "--batch", "100", "--checkpoint-to", &to]));
-        let scores = format!("{folder}/{model}.scores");
-        let test = format!("{folder}/test.parquet");
+        succeed(train.args(["--shards", "5", "--batch-size", "100", "--checkpoint-to", &to]));
+        let scores = format!("{dir}/{model}.scores");
+        let test = format!("{dir}/test.parquet");
         succeed(common("evaluate").args(["--data", &test, "--scores", &scores]));
-        let export = format!("{folder}/{model}");
+        let export = format!("{dir}/{model}");
         let mut exporting = Command::new(&psctl);
         exporting.args(["export", model, "--to", &export, "-o", "json"]);
-        // One from the live job, the others from what the training saved.
+        // Export one model from the live job, and the others from their final checkpoints.
         match model {
             "lr" => exporting.args(["--take", "--coordinators", &coordinators]),
             _ => exporting.args(["--from", &to]),
@@ -196,6 +201,6 @@ fn an_exported_model_scores_raw_rows_as_the_worker_does() {
         assert!(furthest <= 1e-5, "{model}: {furthest}");
         let spread = ours.iter().copied().fold(f32::MIN, f32::max)
             - ours.iter().copied().fold(f32::MAX, f32::min);
-        assert!(spread > 0.1, "{model}: all rows score alike ({spread})");
+        assert!(spread > 0.1, "{model}: all rows have nearly the same score (spread {spread})");
     }
 }

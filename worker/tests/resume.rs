@@ -1,11 +1,12 @@
-//! A training that goes on: after everything was killed, from the newest checkpoint; after its worker was killed, from the tasks that are done.
+//! Tests resuming: from the latest checkpoint after the cluster is killed, and from the completed
+//! tasks after only the worker is killed.
 
 mod support;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use downpour_checkpoint::catalog::{Catalog, links};
+use downpour_checkpoint::catalog::{Catalog, chain_files};
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Store};
@@ -21,22 +22,22 @@ use support::{SCHEMA, TestCluster, clicks, write_parts};
 const ROWS: u64 = 6_000;
 const BATCH: u64 = 20;
 const EPOCHS: u64 = 6;
-/// Rows of all passes.
+/// Number of rows across all epochs.
 const ALL: u64 = ROWS * EPOCHS;
-/// Files, each a task.
+/// Number of files. Each file is one task.
 const PARTS: u64 = 30;
 const DEADLINE: Duration = Duration::from_secs(90);
 
-/// Data and checkpoints, which outlive clusters.
-struct Place(tempfile::TempDir);
+/// A directory for data and checkpoints that outlives clusters.
+struct Workspace(tempfile::TempDir);
 
-impl Place {
+impl Workspace {
     fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("schema.toml"), SCHEMA).unwrap();
-        write_parts(&folder.path().join("train"), ROWS, PARTS);
-        std::fs::write(folder.path().join("test.csv"), clicks(1000)).unwrap();
-        Self(folder)
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("schema.toml"), SCHEMA).unwrap();
+        write_parts(&dir.path().join("train"), ROWS, PARTS);
+        std::fs::write(dir.path().join("test.csv"), clicks(1000)).unwrap();
+        Self(dir)
     }
 
     fn path(&self, name: &str) -> String {
@@ -47,17 +48,18 @@ impl Place {
         format!("file://{}", self.path("checkpoints"))
     }
 
-    /// Starts the training, always the same one, with further flags.
+    /// Starts the standard training command with extra flags.
     fn train(&self, cluster: &TestCluster, name: &str, more: &str) -> Process {
         let text = format!(
-            "train --coordinators {} --job clicks --model wide-deep --hidden 16 --schema {} --train {} --test {} --epochs {EPOCHS} \
-             --shards 4 --depth 2 --lr-table 0.1 --lr-dense 0.01 {more}",
+            "train --coordinators {} --job clicks --model wide-deep --hidden 16 --schema {} \
+             --train {} --test {} --epochs {EPOCHS} --shards 4 --pipeline-depth 2 --lr-table 0.1 \
+             --lr-dense 0.01 {more}",
             cluster.processes.coordinator_addresses(),
             self.path("schema.toml"),
             self.path("train"),
             self.path("test.csv"),
         );
-        let own = format!("--batch {BATCH} --seed 7 --shuffle-rows 500");
+        let own = format!("--batch-size {BATCH} --seed 7 --shuffle-rows 500");
         let own: Vec<&str> = own.split_whitespace().collect();
         let own = own.chunks(2).filter(|flag| !more.contains(flag[0])).flatten();
         let text = own.fold(text, |text, word| format!("{text} {word}"));
@@ -65,27 +67,28 @@ impl Place {
         cluster.processes.run(name, "downpour-worker", arguments).unwrap()
     }
 
-    /// Waits until a training is in its midst and has a checkpoint, however fast it is and however slow checkpoints are: it holds meanwhile. It is at work when this returns.
-    fn in_the_midst(&self, cluster: &TestCluster) {
-        wait_until("too little is trained", || cluster.samples() > ALL / 20);
+    /// Waits until training is partway done and has a checkpoint. Pauses the job meanwhile, so that
+    /// timing does not matter. Training is running again when this returns.
+    fn wait_until_midway(&self, cluster: &TestCluster) {
+        wait_until("training made too little progress", || cluster.samples() > ALL / 20);
         cluster.pause(true);
         self.checkpoint(|manifest| trained(manifest) > ALL / 20);
-        let held = cluster.samples();
+        let at_pause = cluster.samples();
         cluster.pause(false);
-        wait_until("it does not go on", || cluster.samples() > held);
-        assert!(cluster.samples() < ALL, "this test came too late");
+        wait_until("training did not resume", || cluster.samples() > at_pause);
+        assert!(cluster.samples() < ALL, "training finished too early for this test");
     }
 
-    /// The checkpoint that every shard of a job that lost its servers was set back to.
-    fn set_back_to(&self, cluster: &TestCluster) -> Manifest {
+    /// Returns the checkpoint that all shards were rolled back to after the job lost its servers.
+    fn rollback_checkpoint(&self, cluster: &TestCluster) -> Manifest {
         let view = cluster.job().view.unwrap();
-        let [back] = view.set_back.as_slice() else { panic!("{:?}", view.set_back) };
+        let [back] = view.rollbacks.as_slice() else { panic!("{:?}", view.rollbacks) };
         let name = CheckpointName::new(back.checkpoint.as_str()).unwrap();
         let catalog = Catalog::new(Store::open(&self.uri(), Access::Read).unwrap());
         wait(catalog.manifest("clicks", &name)).unwrap()
     }
 
-    /// The newest whole checkpoint, once `good` says so.
+    /// Waits until the latest complete checkpoint satisfies `good`, and returns it.
     fn checkpoint(&self, good: impl Fn(&Manifest) -> bool) -> Manifest {
         let catalog = Catalog::new(Store::open(&self.uri(), Access::Write).unwrap());
         let started = Instant::now();
@@ -105,7 +108,7 @@ impl Place {
         wait(catalog.latest_before("clicks", Some(&newer.checkpoint))).unwrap().manifest
     }
 
-    /// In the midst of a file that only this checkpoint has.
+    /// Flips a bit in the middle of a file that only this checkpoint uses.
     fn flip_a_bit(&self, manifest: &Manifest) {
         let file = manifest.files[0].object(ShardId(0));
         let path = format!("{}/clicks/{}/{file}", self.path("checkpoints"), manifest.checkpoint);
@@ -115,18 +118,18 @@ impl Place {
         std::fs::write(&path, bytes).unwrap();
     }
 
-    /// How often the dense weights were updated in what a checkpoint holds: by one of each push.
+    /// Returns the number of pushes in a checkpoint, counted as updates of the dense weights.
     fn pushes(&self, manifest: &Manifest) -> u64 {
         let catalog = Catalog::new(Store::open(&self.uri(), Access::Read).unwrap());
         let chain = wait(catalog.chain(manifest.clone())).unwrap();
         let shards = (0..manifest.job.shards).map(ShardId);
         let steps = shards.map(|shard| {
-            let (newest, _) = links(&chain, shard).unwrap().pop().unwrap();
+            let (newest, _) = chain_files(&chain, shard).unwrap().pop().unwrap();
             let file = wait(catalog.open_file(newest, shard, &Scratch::default())).unwrap();
-            let variables = &file.head().small.variables;
+            let variables = &file.header().metadata.variables;
             let dense = variables.iter().zip(&manifest.variables);
             let dense = dense.filter(|(_, variable)| variable.spec.name.starts_with("net/"));
-            dense.map(|(small, _)| small.steps).max().unwrap_or(0)
+            dense.map(|(metadata, _)| metadata.steps).max().unwrap_or(0)
         });
         steps.max().unwrap()
     }
@@ -137,15 +140,15 @@ impl TestCluster {
         Coordinators::parse(&self.processes.coordinator_addresses()).unwrap()
     }
 
-    /// The only one.
+    /// Returns the status of the only job.
     fn job(&self) -> v1::JobStatus {
         let cluster = wait(self.coordinators().cluster()).unwrap();
         { cluster.jobs }.into_iter().next().unwrap_or_default()
     }
 
-    /// Rows of the tasks that are done.
+    /// Returns the number of samples in completed tasks.
     fn samples(&self) -> u64 {
-        self.job().ledger.map_or(0, |ledger| ledger.samples)
+        self.job().task_queue.map_or(0, |task_queue| task_queue.samples)
     }
 
     fn pause(&self, paused: bool) {
@@ -153,7 +156,7 @@ impl TestCluster {
         wait(self.coordinators().pause_job(job, paused)).unwrap();
     }
 
-    /// They come back with nothing.
+    /// Restarts all servers, which lose their data.
     fn restart_servers(&mut self) {
         self.processes.servers.iter_mut().for_each(|server| server.kill().unwrap());
         self.processes.servers.iter_mut().for_each(|server| server.start().unwrap());
@@ -164,12 +167,12 @@ fn wait<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
-/// Rows of the tasks that are done.
+/// Returns the number of samples in the checkpoint's completed tasks.
 fn trained(manifest: &Manifest) -> u64 {
-    manifest.ledger.as_ref().map_or(0, |ledger| ledger.totals().samples)
+    manifest.task_queue.as_ref().map_or(0, |task_queue| task_queue.totals().samples)
 }
 
-/// Its log and its report.
+/// Waits for the worker to exit and returns its log and report.
 fn ended(mut worker: Process) -> (String, Value) {
     let ended = worker.wait_success(DEADLINE);
     let log = std::fs::read_to_string(worker.log()).unwrap();
@@ -186,15 +189,16 @@ fn first_line(log: &str) -> &str {
     log.lines().next().unwrap_or_default()
 }
 
-/// Where it says that it begins: in the midst, or after the others have done everything, for it may come that late.
-fn begins(log: &str) -> (&str, bool) {
-    let midst = |line: &str| match line {
+/// Returns the log line with the start position, and whether the worker resumed. A late worker may
+/// instead find that all work is done.
+fn start_line(log: &str) -> (&str, bool) {
+    let resumed_midway = |line: &str| match line {
         _ if line.contains("resuming") => Some(true),
-        _ if line.contains("were trained before") => Some(false),
+        _ if line.contains("are already trained") => Some(false),
         _ => None,
     };
-    let said = log.lines().find_map(|line| Some((line, midst(line)?)));
-    said.unwrap_or_else(|| panic!("it says nothing: {log}"))
+    let found = log.lines().find_map(|line| Some((line, resumed_midway(line)?)));
+    found.unwrap_or_else(|| panic!("no start position in the log: {log}"))
 }
 
 fn wait_until(what: &str, mut good: impl FnMut() -> bool) {
@@ -210,204 +214,217 @@ fn text(path: &Path) -> String {
 }
 
 #[test]
-fn everything_is_killed_and_the_same_command_goes_on_from_the_newest_checkpoint() {
-    let place = Place::new();
-    let saving = format!("--checkpoint-to {} --checkpoint-every 1s", place.uri());
+fn same_command_resumes_from_latest_checkpoint() {
+    let workspace = Workspace::new();
+    let saving = format!("--checkpoint-to {} --checkpoint-every 1s", workspace.uri());
     let undisturbed = {
         let cluster = TestCluster::start();
-        auc(&ended(place.train(&cluster, "worker", "")).1)
+        auc(&ended(workspace.train(&cluster, "worker", "")).1)
     };
     let saved = {
         let mut cluster = TestCluster::start();
-        let mut worker = place.train(&cluster, "worker", &saving);
-        place.in_the_midst(&cluster);
+        let mut worker = workspace.train(&cluster, "worker", &saving);
+        workspace.wait_until_midway(&cluster);
         worker.kill().unwrap();
         cluster.processes.processes().for_each(|process| process.kill().unwrap());
-        place.checkpoint(|_| true)
+        workspace.checkpoint(|_| true)
     };
     let at = trained(&saved);
-    assert!((1..ALL).contains(&at), "killed in the midst: {at}");
-    assert!(place.pushes(&saved) * BATCH >= at, "what is done is in the rows");
+    assert!((1..ALL).contains(&at), "expected a mid-training checkpoint: {at} samples");
+    assert!(
+        workspace.pushes(&saved) * BATCH >= at,
+        "completed tasks must be reflected in the rows"
+    );
 
     let cluster = TestCluster::start();
-    let (log, report) = ended(place.train(&cluster, "worker", &saving));
+    let (log, report) = ended(workspace.train(&cluster, "worker", &saving));
     let line = first_line(&log);
     let says = |word: &str| line.contains(word);
     assert!(says("resuming") && says(&saved.checkpoint.to_string()), "{line}");
-    assert!(says(&format!(" {at} samples in all")), "{line}");
-    // Steps overlap, so that toy data of this size gives 0.99 to 1.0 either way; the counts below are exact.
+    assert!(says(&format!(" {at} samples in total")), "{line}");
+    // Overlapping steps make the AUC vary between 0.99 and 1.0 on this toy data. The counts below
+    // are exact.
     assert!(auc(&report) > undisturbed - 0.02, "{report}, not {undisturbed}");
 
-    // Saved at its end: each task of each pass is done, and what was in flight is pushed again.
-    let last = place.checkpoint(|manifest| trained(manifest) == ALL);
-    assert!(last.ledger.as_ref().unwrap().is_over());
-    let again = place.pushes(&last) - place.pushes(&saved);
+    // The final checkpoint has every task of every epoch done, and in-flight work was pushed again.
+    let last = workspace.checkpoint(|manifest| trained(manifest) == ALL);
+    assert!(last.task_queue.as_ref().unwrap().is_finished());
+    let again = workspace.pushes(&last) - workspace.pushes(&saved);
     assert!(again * BATCH >= ALL - at, "{again} steps for {} rows", ALL - at);
-    // Once more, with nothing left to do.
-    let (log, again) = ended(place.train(&cluster, "again", &saving));
-    assert!(first_line(&log).contains("were trained before"), "{log}");
+    // Run again with nothing left to train.
+    let (log, again) = ended(workspace.train(&cluster, "again", &saving));
+    assert!(first_line(&log).contains("are already trained"), "{log}");
     assert_eq!(again["auc"], report["auc"]);
 }
 
 #[test]
-fn where_the_newest_checkpoint_is_damaged_training_goes_on_from_the_one_before() {
-    let place = Place::new();
-    let saving = format!("--checkpoint-to {} --checkpoint-every 1s", place.uri());
+fn corrupt_latest_checkpoint_falls_back_to_previous() {
+    let workspace = Workspace::new();
+    let saving = format!("--checkpoint-to {} --checkpoint-every 1s", workspace.uri());
     let (before, newest) = {
         let mut cluster = TestCluster::start();
-        let mut worker = place.train(&cluster, "worker", &saving);
-        place.in_the_midst(&cluster);
-        let before = place.checkpoint(|_| true);
-        place.checkpoint(|manifest| manifest.checkpoint > before.checkpoint);
+        let mut worker = workspace.train(&cluster, "worker", &saving);
+        workspace.wait_until_midway(&cluster);
+        let before = workspace.checkpoint(|_| true);
+        workspace.checkpoint(|manifest| manifest.checkpoint > before.checkpoint);
         worker.kill().unwrap();
         cluster.processes.processes().for_each(|process| process.kill().unwrap());
-        let newest = place.checkpoint(|_| true);
-        (place.checkpoint_before(&newest), newest)
+        let newest = workspace.checkpoint(|_| true);
+        (workspace.checkpoint_before(&newest), newest)
     };
-    place.flip_a_bit(&newest);
+    workspace.flip_a_bit(&newest);
 
     let cluster = TestCluster::start();
-    let (log, _) = ended(place.train(&cluster, "worker", &saving));
+    let (log, _) = ended(workspace.train(&cluster, "worker", &saving));
     assert!(log.contains("its checksum is"), "the file is named: {log}");
-    assert!(begins(&log).0.contains(&before.checkpoint.to_string()), "{log}");
-    let last = place.checkpoint(|manifest| trained(manifest) == ALL);
-    assert!(last.ledger.as_ref().unwrap().is_over());
+    assert!(start_line(&log).0.contains(&before.checkpoint.to_string()), "{log}");
+    let last = workspace.checkpoint(|manifest| trained(manifest) == ALL);
+    assert!(last.task_queue.as_ref().unwrap().is_finished());
 }
 
 #[test]
-fn two_workers_go_on_when_the_servers_came_back_empty() {
-    let place = Place::new();
+fn two_workers_resume_after_servers_restart_empty() {
+    let workspace = Workspace::new();
     let mut cluster = TestCluster::start();
     let flags = |worker: u64| {
-        format!("--worker-index {worker} --checkpoint-to {} --checkpoint-every 1s", place.uri())
+        format!("--worker-index {worker} --checkpoint-to {} --checkpoint-every 1s", workspace.uri())
     };
-    let start = |cluster: &TestCluster, life: &str| {
-        [0, 1].map(|i| place.train(cluster, &format!("{life}-{i}"), &flags(i)))
+    let start = |cluster: &TestCluster, run: &str| {
+        [0, 1].map(|i| workspace.train(cluster, &format!("{run}-{i}"), &flags(i)))
     };
     let mut workers = start(&cluster, "first");
-    place.in_the_midst(&cluster);
+    workspace.wait_until_midway(&cluster);
     workers.iter_mut().for_each(|worker| worker.kill().unwrap());
-    // The coordinators know the job, and not yet that its servers are gone.
+    // The coordinators still have the job and have not yet noticed that its servers restarted.
     cluster.restart_servers();
-    let saved = place.checkpoint(|_| true);
+    let saved = workspace.checkpoint(|_| true);
     let at = trained(&saved);
-    assert!(place.pushes(&saved) * BATCH >= at, "what is done is in the rows");
+    assert!(
+        workspace.pushes(&saved) * BATCH >= at,
+        "completed tasks must be reflected in the rows"
+    );
     let resumed = start(&cluster, "second").map(|worker| {
         let (log, report) = ended(worker);
         assert!(auc(&report) > 0.8, "{report}");
-        begins(&log).1
+        start_line(&log).1
     });
-    assert!(resumed.contains(&true), "what was trained is trained again");
-    let last = place.checkpoint(|manifest| trained(manifest) == ALL);
-    assert!(place.pushes(&last) * BATCH >= ALL);
+    assert!(resumed.contains(&true), "at least one worker must resume");
+    let last = workspace.checkpoint(|manifest| trained(manifest) == ALL);
+    assert!(workspace.pushes(&last) * BATCH >= ALL);
 }
 
 #[test]
-fn a_worker_at_work_goes_back_with_a_job_that_lost_its_servers() {
-    let place = Place::new();
+fn running_worker_resumes_after_job_is_rolled_back() {
+    let workspace = Workspace::new();
     let mut cluster = TestCluster::start();
-    let flags = format!("--checkpoint-to {} --checkpoint-every 1s", place.uri());
-    let worker = place.train(&cluster, "worker", &flags);
-    place.in_the_midst(&cluster);
+    let flags = format!("--checkpoint-to {} --checkpoint-every 1s", workspace.uri());
+    let worker = workspace.train(&cluster, "worker", &flags);
+    workspace.wait_until_midway(&cluster);
     cluster.restart_servers();
     let (log, report) = ended(worker);
-    let at = trained(&place.set_back_to(&cluster));
-    let (line, midst) = begins(&log);
-    assert!(midst && line.contains(&format!(" {at} samples in all")), "{at}: {log}");
-    assert!(log.contains("set back"), "{log}");
+    let at = trained(&workspace.rollback_checkpoint(&cluster));
+    let (line, resumed_midway) = start_line(&log);
+    assert!(resumed_midway && line.contains(&format!(" {at} samples in total")), "{at}: {log}");
+    assert!(log.contains("rolled back to a checkpoint"), "{log}");
     assert!(auc(&report) > 0.8, "{report}");
-    let told = log.lines().filter(|line| line.contains("rolled_back_pushes="));
-    assert!(told.count() == 1 && !log.contains("rolled_back_pushes=0"), "{log}");
-    let last = place.checkpoint(|manifest| trained(manifest) == ALL);
-    assert!(place.pushes(&last) * BATCH >= ALL);
+    let reports = log.lines().filter(|line| line.contains("rolled_back_pushes="));
+    assert!(reports.count() == 1 && !log.contains("rolled_back_pushes=0"), "{log}");
+    let last = workspace.checkpoint(|manifest| trained(manifest) == ALL);
+    assert!(workspace.pushes(&last) * BATCH >= ALL);
 }
 
 #[test]
-fn a_worker_at_work_goes_on_when_another_that_comes_has_the_lost_job_begin_again() {
-    let place = Place::new();
-    // So long that nothing is set back meanwhile.
+fn running_worker_resumes_when_another_restores_the_job() {
+    let workspace = Workspace::new();
+    // The lease is long enough that no shard is rolled back during the test.
     let mut cluster = TestCluster::start_with_coordinator(&["--lease-ms", "600000"]);
     let train = |cluster: &TestCluster, name: &str, worker: u64| {
-        let to = place.uri();
+        let to = workspace.uri();
         let flags = format!("--worker-index {worker} --checkpoint-to {to} --checkpoint-every 1s");
-        place.train(cluster, name, &flags)
+        workspace.train(cluster, name, &flags)
     };
-    let at_work = train(&cluster, "at-work", 0);
-    place.in_the_midst(&cluster);
+    let running = train(&cluster, "at-work", 0);
+    workspace.wait_until_midway(&cluster);
     let before = cluster.job().view.unwrap().job;
     cluster.restart_servers();
     cluster.processes.servers.iter_mut().for_each(|server| server.wait_ready(DEADLINE).unwrap());
-    let comes = train(&cluster, "comes", 1);
-    let ((was_there, _), (came, _)) = (ended(at_work), ended(comes));
-    assert!(was_there.contains("set back"), "{was_there}");
-    assert!(begins(&was_there).1 || begins(&came).1, "{was_there}{came}");
+    let newcomer = train(&cluster, "comes", 1);
+    let ((running_log, _), (newcomer_log, _)) = (ended(running), ended(newcomer));
+    assert!(running_log.contains("rolled back to a checkpoint"), "{running_log}");
+    assert!(
+        start_line(&running_log).1 || start_line(&newcomer_log).1,
+        "{running_log}{newcomer_log}"
+    );
     let after = cluster.job().view.unwrap();
-    assert!(after.job > before && after.set_back.is_empty(), "{after:?}");
-    let last = place.checkpoint(|manifest| trained(manifest) == ALL);
-    assert!(place.pushes(&last) * BATCH >= ALL);
+    assert!(after.job > before && after.rollbacks.is_empty(), "{after:?}");
+    let last = workspace.checkpoint(|manifest| trained(manifest) == ALL);
+    assert!(workspace.pushes(&last) * BATCH >= ALL);
 }
 
 #[test]
-fn a_worker_that_is_told_to_stop_while_it_goes_back_with_its_job_ends() {
-    let place = Place::new();
+fn worker_stops_on_signal_while_resuming_after_rollback() {
+    let workspace = Workspace::new();
     let cluster = TestCluster::start();
-    let flags = format!("--checkpoint-to {} --checkpoint-every 1s", place.uri());
-    let mut worker = place.train(&cluster, "worker", &flags);
-    place.in_the_midst(&cluster);
-    // It is to load some shards of the job that begins again, so the worker waits for that.
+    let flags = format!("--checkpoint-to {} --checkpoint-every 1s", workspace.uri());
+    let mut worker = workspace.train(&cluster, "worker", &flags);
+    workspace.wait_until_midway(&cluster);
+    // This server must load some shards of the restored job, so freezing it keeps the worker
+    // waiting.
     cluster.processes.servers[0].signal(Signal::STOP).unwrap();
     let request = v1::RestoreJobRequest {
-        uri: place.uri(),
+        uri: workspace.uri(),
         job: "clicks".into(),
         replace: true,
         ..v1::RestoreJobRequest::default()
     };
     wait(cluster.coordinators().restore_job(&request)).unwrap();
-    wait_until("it does not go back", || text(worker.log()).contains("goes on from there"));
-    worker.ask_to_stop().unwrap();
+    wait_until("the worker did not start resuming", || {
+        text(worker.log()).contains("restarting from there")
+    });
+    worker.terminate().unwrap();
     worker.wait_success(DEADLINE).unwrap();
     let log = text(worker.log());
-    assert!(log.contains("rolled_back_pushes="), "it tells what it lost: {log}");
+    assert!(log.contains("rolled_back_pushes="), "the worker must report its lost pushes: {log}");
 }
 
 #[test]
-fn a_worker_killed_alone_goes_on_with_what_is_not_done_and_other_rows_are_refused() {
-    let place = Place::new();
+fn restarted_worker_resumes_and_other_data_is_rejected() {
+    let workspace = Workspace::new();
     let cluster = TestCluster::start_with_coordinator(&["--session-timeout-ms", "3000"]);
-    let out = place.path("out");
+    let out = workspace.path("out");
     let logging = format!("--out {out} --log-every 20steps");
-    let mut worker = place.train(&cluster, "worker", &logging);
+    let mut worker = workspace.train(&cluster, "worker", &logging);
     wait_until("no task is done", || cluster.samples() > 0);
     worker.kill().unwrap();
-    // What it said last may still arrive.
-    wait_until("its session does not end", || {
+    // The worker's last report may still be in flight.
+    wait_until("the worker's session did not end", || {
         psctl(&cluster, "worker list -o json").as_array().is_some_and(Vec::is_empty)
     });
     let at = cluster.samples();
-    assert!(at < ALL, "this test came too late");
+    assert!(at < ALL, "training finished too early for this test");
 
-    let one_more = Path::new(&place.path("train")).join("999.csv");
+    let one_more = Path::new(&workspace.path("train")).join("999.csv");
     for (flags, more, word) in
         [("--shuffle-rows 0", false, "were shuffled"), ("", true, "other files")]
     {
         if more {
             std::fs::write(&one_more, clicks(10)).unwrap();
         }
-        let mut other = place.train(&cluster, "other", flags);
+        let mut other = workspace.train(&cluster, "other", flags);
         assert!(other.wait_success(DEADLINE).is_err());
         let log = text(other.log());
         assert!(log.contains(word) && log.contains("--fresh"), "{flags}: {log}");
     }
     std::fs::remove_file(&one_more).unwrap();
-    // Another batch size reads the same tasks.
-    let (log, _) = ended(place.train(&cluster, "again", &format!("{logging} --batch 50")));
-    assert!(first_line(&log).contains(&format!(" {at} samples in all")), "{at}: {log}");
+    // The tasks do not depend on the batch size.
+    let (log, _) = ended(workspace.train(&cluster, "again", &format!("{logging} --batch-size 50")));
+    assert!(first_line(&log).contains(&format!(" {at} samples in total")), "{at}: {log}");
     let metrics = text(&Path::new(&out).join("metrics.jsonl"));
     let last: Value = serde_json::from_str(metrics.lines().last().unwrap()).unwrap();
-    assert_eq!(last["total_samples"], ALL, "nothing twice, nothing left out");
+    assert_eq!(last["total_samples"], ALL, "every sample is counted exactly once");
     assert_eq!(last["run_samples"], ALL - at);
 
-    let (log, _) = ended(place.train(&cluster, "fresh", "--fresh"));
+    let (log, _) = ended(workspace.train(&cluster, "fresh", "--fresh"));
     assert!(!first_line(&log).contains("resuming"), "{log}");
     assert!(log.contains(&format!("samples={ALL}")), "{log}");
 }

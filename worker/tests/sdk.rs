@@ -1,12 +1,13 @@
-//! The SDK on a real cluster: what a step sees, what it pushes, and that a worker alone is repeatable.
+//! Tests the SDK on a real cluster: what a step reads and pushes, and that a single worker is
+//! deterministic.
 
 mod support;
 
 use std::path::Path;
 
-use downpour::models::{self, Catalogue, MatrixFactorisation};
+use downpour::models::{self, Catalog, MatrixFactorization};
 use downpour::{
-    Adagrad, Adam, Cluster, Error, Features, Init, Job, Paths, Pool, Schema, Sgd, Step, Table,
+    Adagrad, Adam, Cluster, Error, Features, Init, Job, Paths, Pooling, Schema, Sgd, Step, Table,
 };
 use support::{TestCluster, click_features, clicks, floats};
 use tch::nn::{self, Module, VarStore};
@@ -19,7 +20,8 @@ fn mlp(vars: &VarStore, input: i64) -> nn::Sequential {
         .add(nn::linear(vars.root() / "1", 8, 1, nn::LinearConfig::default()))
 }
 
-/// Trains with lookups in every step; returns the log without what depends on time, and all weights.
+/// Trains with a lookup in every step. Returns the metrics log without timing fields, and all
+/// weights.
 fn train_once(cluster: &TestCluster, job: &str, data: &str, depth: usize) -> (String, Vec<f32>) {
     let out = cluster.path(job);
     tch::manual_seed(3);
@@ -31,9 +33,9 @@ fn train_once(cluster: &TestCluster, job: &str, data: &str, depth: usize) -> (St
     job.dense("net", &vars, Adam::lr(1e-2)).unwrap();
     let mut steps = job
         .train(Paths::new([data]), click_features(&users, &items))
-        .batch(64)
+        .batch_size(64)
         .epochs(2)
-        .depth(depth)
+        .pipeline_depth(depth)
         .in_order(depth > 1)
         .seed(5)
         .log_every(downpour::Every::Steps(5))
@@ -41,11 +43,14 @@ fn train_once(cluster: &TestCluster, job: &str, data: &str, depth: usize) -> (St
         .start()
         .unwrap();
     while let Some(step) = steps.next().unwrap() {
-        let drawn: Vec<u64> = (0..step.len() as u64)
+        let sampled: Vec<u64> = (0..step.len() as u64)
             .map(|i| items.key((i * step.clock() % 53).to_string()))
             .collect();
-        let drawn = step.lookup(&items, &drawn).unwrap();
-        let x = Tensor::cat(&[step.rows("user"), step.rows("items"), step.dense(), drawn], 1);
+        let sampled = step.lookup(&items, &sampled).unwrap();
+        let x = Tensor::cat(
+            &[step.embedding("user"), step.embedding("items"), step.dense(), sampled],
+            1,
+        );
         let logits = net.forward(&x).squeeze_dim(1);
         let loss = logits.binary_cross_entropy_with_logits::<Tensor>(
             &step.labels(),
@@ -77,7 +82,7 @@ fn without_times(out: &Path) -> String {
 }
 
 #[test]
-fn one_worker_with_a_seed_is_byte_identical_at_any_depth_in_order() {
+fn seeded_in_order_worker_is_deterministic_at_any_depth() {
     let cluster = TestCluster::start();
     let data = cluster.file("clicks.csv", &clicks(1000));
     for depth in [1, 3] {
@@ -90,19 +95,20 @@ fn one_worker_with_a_seed_is_byte_identical_at_any_depth_in_order() {
     }
 }
 
-/// Gradient descent with rate 1 from zero: after one step a row is minus the number of its occurrences.
+/// Defines a zero-initialized table with SGD at rate 1, so a row equals minus its key's number of
+/// occurrences.
 fn counting(job: &Job, name: &str) -> downpour::TableHandle {
     job.table(name, Table::dim(2).optimizer(Sgd::lr(1.0)).init(Init::Zeros)).unwrap()
 }
 
-/// A gradient of one for every float of the rows of `a`.
+/// Pushes a gradient of 1 for every element of the embedding of `a`.
 fn push_ones(step: Step) {
-    let loss = step.rows("a").sum(Kind::Float);
+    let loss = step.embedding("a").sum(Kind::Float);
     step.backward(&loss).unwrap().push().unwrap();
 }
 
 #[test]
-fn a_step_pushes_each_key_once_and_nothing_that_it_did_not_use() {
+fn step_pushes_each_key_once_and_skips_unused_variables() {
     let cluster = TestCluster::start();
     let data = cluster.file("keys.csv", "a,b,c,y\n1,2,9,0\n1,,9,0\n3,1,9,0\n");
     let job = cluster.cluster.job("counts").shards(4).open().unwrap();
@@ -123,21 +129,23 @@ fn a_step_pushes_each_key_once_and_nothing_that_it_did_not_use() {
     let step = steps.next().unwrap().expect("a step");
     let looked_up = step.lookup(&shared, &[3, 7, 3]).unwrap();
     assert_eq!(looked_up.size(), [3, 2]);
-    assert_eq!(floats(&step.rows("b")), [0.0; 6], "a missing value is a zero vector");
+    assert_eq!(floats(&step.embedding("b")), [0.0; 6], "a missing value is a zero vector");
     let sorted = |keys: &[u64]| {
         let mut keys = keys.to_vec();
         keys.sort_unstable();
         keys
     };
     let sum = |tensor: Tensor| tensor.sum(Kind::Float);
-    let loss =
-        sum(step.rows("a")) + sum(step.rows("b")) + sum(looked_up) + sum(used.shallow_clone());
+    let loss = sum(step.embedding("a"))
+        + sum(step.embedding("b"))
+        + sum(looked_up)
+        + sum(used.shallow_clone());
     let grads = step.backward(&loss).unwrap();
     let names: Vec<_> = grads.inspect().map(|g| (g.name.to_owned(), g.keys.map(sorted))).collect();
     let wanted = [("shared".to_owned(), Some(vec![1, 2, 3, 7])), ("net/used".to_owned(), None)];
-    assert_eq!(names, wanted, "equal keys are one row, unused variables are not there");
+    assert_eq!(names, wanted, "equal keys share a row, and unused variables are omitted");
     grads.push().unwrap();
-    assert!(steps.next().unwrap().is_none(), "and the push is acknowledged");
+    assert!(steps.next().unwrap().is_none(), "the loop ends once the push is acknowledged");
     let rows = floats(&job.rows(&shared, &[1, 2, 3, 7, 8]).unwrap());
     assert_eq!(rows, [-3.0, -3.0, -1.0, -1.0, -3.0, -3.0, -1.0, -1.0, 0.0, 0.0]);
     assert_eq!(floats(&job.rows(&unused, &[9]).unwrap()), [0.0, 0.0]);
@@ -145,13 +153,13 @@ fn a_step_pushes_each_key_once_and_nothing_that_it_did_not_use() {
 }
 
 #[test]
-fn gradients_can_be_clipped_and_scaled_and_a_dropped_step_pushes_nothing() {
+fn gradients_clip_and_scale_and_dropped_step_is_skipped() {
     let cluster = TestCluster::start();
     let data = cluster.file("keys.csv", "a,y\n1,0\n2,0\n3,0\n");
     let job = cluster.cluster.job("clip").shards(4).open().unwrap();
     let table = counting(&job, "t");
     let features = || Features::new().one("a", &table).raw().label("y");
-    let train = || job.train(Paths::new([&data]), features()).batch(1).shuffle_rows(0).start();
+    let train = || job.train(Paths::new([&data]), features()).batch_size(1).shuffle_rows(0).start();
     let mut steps = train().unwrap();
     for (clock, wanted_norm) in [(0, 8f64.sqrt()), (1, 0.0), (2, 8f64.sqrt())] {
         let step = steps.next().unwrap().expect("a step");
@@ -159,7 +167,7 @@ fn gradients_can_be_clipped_and_scaled_and_a_dropped_step_pushes_nothing() {
         if clock == 1 {
             continue;
         }
-        let loss = step.rows("a").sum(Kind::Float) * 2.0;
+        let loss = step.embedding("a").sum(Kind::Float) * 2.0;
         let mut grads = step.backward(&loss).unwrap();
         assert!((grads.clip_norm(f64::from(clock as u32) + 1.0) - wanted_norm).abs() < 1e-6);
         grads.scale(0.5);
@@ -175,7 +183,7 @@ fn gradients_can_be_clipped_and_scaled_and_a_dropped_step_pushes_nothing() {
 }
 
 #[test]
-fn a_loop_goes_on_where_the_last_one_was_and_an_evaluation_sees_every_step_before_it() {
+fn loops_continue_clock_and_evaluation_sees_all_pushes() {
     let cluster = TestCluster::start();
     let data = cluster.file("clicks.csv", &clicks(64));
     let job = cluster.cluster.job("loops").shards(4).open().unwrap();
@@ -187,19 +195,20 @@ fn a_loop_goes_on_where_the_last_one_was_and_an_evaluation_sees_every_step_befor
     let mut pushed = 0;
     for _epoch in 0..2 {
         let train = job.train(Paths::new([&data]), click_features(&users, &items));
-        let train = train.batch(8).depth(2).out(&out).log_every(downpour::Every::Steps(1));
+        let train =
+            train.batch_size(8).pipeline_depth(2).out(&out).log_every(downpour::Every::Steps(1));
         let mut steps = train.start().unwrap();
         while let Some(step) = steps.next().unwrap() {
             assert_eq!(step.clock(), pushed);
-            // It rises by 1 with each step.
+            // The weight increases by 1 in each step.
             step.backward(&-weight.sum(Kind::Float)).unwrap().push().unwrap();
             pushed += 1;
             let mut seen = 0.0;
-            let look = |step: &downpour::Step| {
+            let observe = |step: &downpour::Step| {
                 seen = floats(&weight)[0];
                 Ok(Tensor::zeros([step.len() as i64], (Kind::Float, Device::Cpu)))
             };
-            job.evaluate(Paths::new([&data]), look).unwrap();
+            job.evaluate(Paths::new([&data]), observe).unwrap();
             assert_eq!(seen, pushed as f32);
         }
         steps.finish().unwrap();
@@ -212,15 +221,20 @@ fn a_loop_goes_on_where_the_last_one_was_and_an_evaluation_sees_every_step_befor
 }
 
 #[test]
-fn a_loop_of_another_process_goes_on_after_the_clock_of_its_job() {
+fn new_process_continues_from_the_job_clock() {
     let cluster = TestCluster::start();
     let data = cluster.file("keys.csv", "a,y\n1,0\n2,0\n3,0\n");
     let clocks = || {
-        // One that is opened anew knows no more than a new process does.
+        // A newly opened job handle has no more state than a new process.
         let job = cluster.cluster.job("clocks").shards(1).open().unwrap();
         let table = counting(&job, "t");
         let features = Features::new().one("a", &table).raw().label("y");
-        let mut steps = job.train(Paths::new([&data]), features).batch(1).depth(2).start().unwrap();
+        let mut steps = job
+            .train(Paths::new([&data]), features)
+            .batch_size(1)
+            .pipeline_depth(2)
+            .start()
+            .unwrap();
         let mut clocks = Vec::new();
         while let Some(step) = steps.next().unwrap() {
             clocks.push(step.clock());
@@ -235,19 +249,19 @@ fn a_loop_of_another_process_goes_on_after_the_clock_of_its_job() {
 }
 
 #[test]
-fn the_rows_of_keys_are_trained_beside_what_they_are_pooled_to() {
+fn pooled_and_unpooled_gradients_are_summed() {
     let cluster = TestCluster::start();
     let data = cluster.file("bags.csv", "l,y\n4|5,0\n,0\n4,0\n");
     let job = cluster.cluster.job("apart").shards(4).open().unwrap();
     let table = Table::dim(1).optimizer(Sgd::lr(1.0)).init(Init::Constant(1.0));
     let table = job.table("t", table).unwrap();
-    let features = Features::new().bag("l", &table, Pool::Mean).separated_by("|").label("y");
+    let features = Features::new().bag("l", &table, Pooling::Mean).separated_by("|").label("y");
     let mut steps = job.train(Paths::new([data]), features).start().unwrap();
     let step = steps.next().unwrap().expect("a step");
-    let rows = step.key_rows_at(0);
+    let rows = step.unpooled_embedding_at(0);
     assert_eq!(rows.size(), [3, 1]);
-    // A gradient of 1 for each time that a key is there, and of its share in each mean.
-    let loss = rows.square().sum(Kind::Float) * 0.5 + step.rows("l").sum(Kind::Float);
+    // Each occurrence of a key gets a gradient of 1, plus its share of the mean.
+    let loss = rows.square().sum(Kind::Float) * 0.5 + step.embedding("l").sum(Kind::Float);
     step.backward(&loss).unwrap().push().unwrap();
     assert!(steps.next().unwrap().is_none());
     let rows = floats(&job.rows(&table, &[table.key("4"), table.key("5")]).unwrap());
@@ -256,7 +270,7 @@ fn the_rows_of_keys_are_trained_beside_what_they_are_pooled_to() {
 }
 
 #[test]
-fn stacked_rows_and_their_gradients_are_those_of_the_features_one_by_one() {
+fn stacked_embeddings_match_individual_features() {
     let cluster = TestCluster::start();
     let data = cluster.file("all.csv", "a,b,none,l,p,y\n1,2,,4|5,1|7|8,0\n2,,,,7,0\n1,1,,4,,0\n");
     let run = |name: &str, stack: fn(&Step) -> Vec<Tensor>| {
@@ -264,16 +278,17 @@ fn stacked_rows_and_their_gradients_are_those_of_the_features_one_by_one() {
         let table = || Table::dim(17).init(Init::Uniform { low: -1.0, high: 1.0 });
         let [t, u, empty] = ["t", "u", "empty"].map(|name| job.table(name, table()).unwrap());
         let features = Features::new().one("a", &t).one("none", &empty);
-        let features = features.bag("l", &u, Pool::Mean).separated_by("|").one("b", &t);
-        let features = features.bag("p", &u, Pool::Padded).separated_by("|").max_len(2).label("y");
+        let features = features.bag("l", &u, Pooling::Mean).separated_by("|").one("b", &t);
+        let features =
+            features.bag("p", &u, Pooling::Padded).separated_by("|").max_len(2).label("y");
         let mut steps = job.train(Paths::new([&data]), features).shuffle_rows(0).start().unwrap();
         let step = steps.next().unwrap().expect("a step");
-        // Who only looks does not keep them from training.
+        // Reading under `no_grad` first must not prevent training.
         let mut numbers: Vec<f32> = tch::no_grad(|| stack(&step)).iter().flat_map(floats).collect();
         let parts = stack(&step);
         assert_eq!([parts[0].size(), parts[1].size()], [[3, 5, 1], [3, 5, 16]]);
         let factors = Tensor::arange(240, (Kind::Float, Device::Cpu)).view_as(&parts[1]) / 64;
-        let terms = [&parts[0], &(&parts[1] * factors), &step.rows("a").square()];
+        let terms = [&parts[0], &(&parts[1] * factors), &step.embedding("a").square()];
         let loss: Tensor = terms.map(|term| term.sum(Kind::Float)).iter().sum();
         let grads = step.backward(&loss).unwrap();
         assert_eq!(grads.inspect().map(|one| one.name).collect::<Vec<_>>(), ["t", "u"]);
@@ -283,9 +298,9 @@ fn stacked_rows_and_their_gradients_are_those_of_the_features_one_by_one() {
         job.finish().unwrap();
         Tensor::from_slice(&numbers)
     };
-    let stacked = run("stacked", |step| step.stacked_rows(&[1, 16]));
+    let stacked = run("stacked", |step| step.stacked_embeddings(&[1, 16]));
     let by_hand = run("by-hand", |step| {
-        let mut rows: Vec<Tensor> = step.features().map(|name| step.rows(name)).collect();
+        let mut rows: Vec<Tensor> = step.features().map(|name| step.embedding(name)).collect();
         rows[4] = rows[4].sum_dim_intlist(1, false, Kind::Float);
         Tensor::stack(&rows, 1).split_with_sizes([1, 16], 2)
     });
@@ -293,16 +308,16 @@ fn stacked_rows_and_their_gradients_are_those_of_the_features_one_by_one() {
 }
 
 #[test]
-fn a_sample_that_weighs_nothing_does_not_train_a_ranking() {
+fn zero_weight_sample_does_not_train_mf_bpr() {
     let cluster = TestCluster::start();
     let data = cluster.file("had.csv", "user,item,w\n1,1,1\n2,2,0\n");
     let keys = "[[key]]\ncolumn = \"user\"\nraw = true\n[[key]]\ncolumn = \"item\"\nraw = true\n";
     let schema = Schema::parse(&format!("dim = 2\nweight = \"w\"\n{keys}")).unwrap();
     let job = cluster.cluster.job("ranking").shards(1).open().unwrap();
-    let tables = models::Kind::MatrixFactorisation.tables(&job, &schema, Table::dim).unwrap();
-    let seen = Catalogue::read(Paths::new([&data]), &schema).unwrap();
+    let tables = models::Kind::MatrixFactorization.tables(&job, &schema, Table::dim).unwrap();
+    let seen = Catalog::read(Paths::new([&data]), &schema).unwrap();
     let (users, items) = (tables["user"].clone(), tables["item"].clone());
-    let model = MatrixFactorisation::new(users, items, seen, 0.0, 0).unwrap();
+    let model = MatrixFactorization::new(users, items, seen, 0.0, 0).unwrap();
     let features = Features::from_schema(&schema, tables);
     let mut steps = job.train(Paths::new([&data]), features).start().unwrap();
     let step = steps.next().unwrap().expect("a step");
@@ -315,17 +330,17 @@ fn a_sample_that_weighs_nothing_does_not_train_a_ranking() {
 }
 
 #[test]
-fn a_run_whose_gradients_are_never_finite_ends_also_where_such_steps_are_skipped() {
+fn persistent_non_finite_gradients_fail_even_with_skip() {
     let cluster = TestCluster::start();
     let data = cluster.file("clicks.csv", &clicks(400));
     let job = cluster.cluster.job("never").shards(4).open().unwrap();
     let (users, items) = (counting(&job, "user"), counting(&job, "item"));
     let train = job.train(Paths::new([&data]), click_features(&users, &items));
-    let mut steps = train.batch(2).on_nonfinite(downpour::OnNonFinite::Skip).start().unwrap();
+    let mut steps = train.batch_size(2).on_nonfinite(downpour::OnNonFinite::Skip).start().unwrap();
     let ended = loop {
-        let step = steps.next().unwrap().expect("it ends before the data does");
-        // A root has no slope at 0, where all rows begin.
-        let loss = step.rows("user").square().sum(Kind::Float).sqrt();
+        let step = steps.next().unwrap().expect("the run must fail before the data ends");
+        // The square root is not differentiable at 0, where all rows start.
+        let loss = step.embedding("user").square().sum(Kind::Float).sqrt();
         if let Err(error) = step.backward(&loss).and_then(downpour::Grads::push) {
             break error;
         }
@@ -334,7 +349,7 @@ fn a_run_whose_gradients_are_never_finite_ends_also_where_such_steps_are_skipped
 }
 
 #[test]
-fn the_first_workers_dense_values_win() {
+fn first_worker_initializes_dense_values() {
     let cluster = TestCluster::start();
     let weights = |value: f64| {
         let vars = VarStore::new(Device::Cpu);
@@ -345,7 +360,7 @@ fn the_first_workers_dense_values_win() {
         let job = cluster.cluster.job("dense").shards(4).open().unwrap();
         let (vars, tensor) = weights(value);
         job.dense("net", &vars, Adam::lr(0.1)).unwrap();
-        assert_eq!(floats(&tensor), [1.0; 6], "the worker that brought {value}");
+        assert_eq!(floats(&tensor), [1.0; 6], "the worker with initial value {value}");
         job
     });
     let (vars, _) = weights(3.0);
@@ -358,7 +373,7 @@ fn the_first_workers_dense_values_win() {
 }
 
 #[test]
-fn misuse_is_an_error_that_says_what_to_do() {
+fn misuse_returns_actionable_errors() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let inside = runtime.block_on(async { Cluster::connect("127.0.0.1:1").err() });
     assert!(matches!(inside, Some(Error::InsideRuntime)));
@@ -368,7 +383,7 @@ fn misuse_is_an_error_that_says_what_to_do() {
     let job = cluster.cluster.job("misuse").shards(4).open().unwrap();
     let table = counting(&job, "t");
     let features = || Features::new().one("a", &table).raw().label("y");
-    let mut steps = job.train(Paths::new([&data]), features()).batch(1).start().unwrap();
+    let mut steps = job.train(Paths::new([&data]), features()).batch_size(1).start().unwrap();
     let step = steps.next().unwrap().expect("a step");
     let second = steps.next().unwrap_err().to_string();
     assert!(second.contains("push or drop"), "{second}");
@@ -377,15 +392,15 @@ fn misuse_is_an_error_that_says_what_to_do() {
     let loss = step.backward(&Tensor::from(1.0f32)).unwrap_err().to_string();
     assert!(loss.contains("no variable"), "{loss}");
     let step = steps.next().unwrap().expect("a step");
-    let loss = step.rows("a");
+    let loss = step.embedding("a");
     let many = step.backward(&loss).unwrap_err().to_string();
-    assert!(many.contains("one number"), "{many}");
+    assert!(many.contains("must be a scalar"), "{many}");
 
-    let mut steps = job.train(Paths::new([&data]), features()).depth(2).start().unwrap();
+    let mut steps = job.train(Paths::new([&data]), features()).pipeline_depth(2).start().unwrap();
     let step = steps.next().unwrap().expect("a step");
     let over = steps.next().unwrap_err().to_string();
     assert!(over.contains("1 steps are open"), "there is no second batch: {over}");
-    // Who does as it says loses nothing.
+    // Following the error's advice loses nothing.
     push_ones(step);
     steps.finish().unwrap();
     assert_eq!(floats(&job.rows(&table, &[1, 2]).unwrap()), [-1.0; 4]);
@@ -413,12 +428,12 @@ fn padded_features_and_masks_line_up() {
     let init = Init::Constant(1.0);
     let table = job.table("t", Table::dim(2).init(init)).unwrap();
     let features =
-        Features::new().bag("l", &table, Pool::Padded).separated_by("|").max_len(2).label("y");
+        Features::new().bag("l", &table, Pooling::Padded).separated_by("|").max_len(2).label("y");
     let evaluation = job.evaluation(Paths::new([data]), features);
     evaluation
         .for_each(|step| {
             assert_eq!(floats(&step.mask("l")), [1.0, 1.0, 0.0, 0.0, 1.0, 1.0]);
-            let rows = step.rows("l");
+            let rows = step.embedding("l");
             assert_eq!(rows.size(), [3, 2, 2]);
             assert_eq!(
                 floats(&rows.sum_dim_intlist(2, false, Kind::Float)),
@@ -431,13 +446,14 @@ fn padded_features_and_masks_line_up() {
 }
 
 #[test]
-fn a_loop_that_is_left_early_keeps_what_it_pushed() {
+fn loop_dropped_early_keeps_its_pushes() {
     let cluster = TestCluster::start();
     let data = cluster.file("keys.csv", "a,y\n1,0\n1,0\n1,0\n1,0\n1,0\n");
     let job = cluster.cluster.job("early").shards(4).open().unwrap();
     let table = counting(&job, "t");
     let features = Features::new().one("a", &table).raw().label("y");
-    let mut steps = job.train(Paths::new([data]), features).batch(1).depth(3).start().unwrap();
+    let mut steps =
+        job.train(Paths::new([data]), features).batch_size(1).pipeline_depth(3).start().unwrap();
     for _ in 0..3 {
         let step = steps.next().unwrap().expect("a step");
         push_ones(step);
@@ -448,15 +464,16 @@ fn a_loop_that_is_left_early_keeps_what_it_pushed() {
 }
 
 #[test]
-fn who_leaves_the_job_leaves_no_push_and_no_task_behind() {
+fn finish_flushes_pushes_and_completed_tasks() {
     let cluster = TestCluster::start();
     let files = ["0", "1", "2", "3"].map(|name| cluster.file(&format!("{name}.csv"), "a,y\n1,0\n"));
     let open = || cluster.cluster.job("left").shards(4).open().unwrap();
     let train = |job: &Job| {
         let table = counting(job, "t");
         let features = Features::new().one("a", &table).raw().label("y");
-        let train = job.train(Paths::new(&files), features).batch(1).depth(3).shuffle_rows(0);
-        (table, train.shared().start().unwrap())
+        let train =
+            job.train(Paths::new(&files), features).batch_size(1).pipeline_depth(3).shuffle_rows(0);
+        (table, train.dynamic_sharding().start().unwrap())
     };
     let job = open();
     let (_, mut steps) = train(&job);
@@ -468,25 +485,27 @@ fn who_leaves_the_job_leaves_no_push_and_no_task_behind() {
     let job = open();
     let (table, others) = train(&job);
     assert_eq!(floats(&job.rows(&table, &[1]).unwrap()), [-3.0, -3.0]);
-    assert_eq!(others.began().tasks_done, 3);
+    assert_eq!(others.start_position().tasks_done, 3);
     drop((others, steps));
     job.finish().unwrap();
 }
 
 #[test]
-fn who_asks_for_more_than_the_pass_has_is_told() {
+fn next_with_open_step_at_end_of_epoch_is_an_error() {
     let cluster = TestCluster::start();
     let data = cluster.file("keys.csv", "a,y\n1,0\n");
     let job = cluster.cluster.job("ahead").shards(4).open().unwrap();
     let table = counting(&job, "t");
     let features = || Features::new().one("a", &table).raw().label("y");
-    let train = || job.train(Paths::new([&data]), features()).batch(1).depth(2);
-    for (train, why) in [(train(), "1 steps are open"), (train().shared(), "the pass ends with it")]
-    {
+    let train = || job.train(Paths::new([&data]), features()).batch_size(1).pipeline_depth(2);
+    for (train, why) in [
+        (train(), "1 steps are open"),
+        (train().dynamic_sharding(), "the epoch cannot end without it"),
+    ] {
         let mut steps = train.start().unwrap();
         let step = steps.next().unwrap().expect("a step");
-        let refused = steps.next().unwrap_err().to_string();
-        assert!(refused.contains(why), "{refused}");
+        let error = steps.next().unwrap_err().to_string();
+        assert!(error.contains(why), "{error}");
         push_ones(step);
         assert!(steps.next().unwrap().is_none());
     }
@@ -495,13 +514,13 @@ fn who_asks_for_more_than_the_pass_has_is_told() {
 }
 
 #[test]
-fn a_batch_without_any_key_trains_nothing() {
+fn batch_without_keys_trains_nothing() {
     let cluster = TestCluster::start();
     let data = cluster.file("keys.csv", "a,y\n1,0\n,1\n");
     let job = cluster.cluster.job("missing").shards(4).open().unwrap();
     let table = counting(&job, "t");
     let features = Features::new().one("a", &table).raw().label("y");
-    let train = job.train(Paths::new([data]), features).batch(1).shuffle_rows(0);
+    let train = job.train(Paths::new([data]), features).batch_size(1).shuffle_rows(0);
     let mut steps = train.start().unwrap();
     while let Some(step) = steps.next().unwrap() {
         push_ones(step);
@@ -527,11 +546,12 @@ fn only_a_push_creates_rows() {
     };
     train_on(&train);
     assert_eq!(cluster.rows("rows", 2), 2, "the missing value has no row");
-    let report = job.evaluate(Paths::new([test]), |step| Ok(step.rows("a").select(1, 0))).unwrap();
+    let report =
+        job.evaluate(Paths::new([test]), |step| Ok(step.embedding("a").select(1, 0))).unwrap();
     assert_eq!(report.samples, 3);
     let _ = job.rows(&table, &[91, 92, 93]).unwrap();
     train_on(&more);
-    assert_eq!(cluster.rows("rows", 3), 3, "neither evaluation nor looking made rows");
+    assert_eq!(cluster.rows("rows", 3), 3, "evaluation and reads must not create rows");
     job.finish().unwrap();
 }
 

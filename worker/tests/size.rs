@@ -1,4 +1,5 @@
-//! What an operator counts: the rows of all shards are the distinct keys of the data, spread evenly.
+//! Tests that the shards' row counts add up to the distinct keys of the data and are balanced
+//! across servers.
 
 mod support;
 
@@ -12,14 +13,14 @@ use support::TestCluster;
 const DEADLINE: Duration = Duration::from_secs(60);
 
 fn run(binary: &str, arguments: &[&str]) -> String {
-    let folder = Path::new(env!("CARGO_BIN_EXE_downpour-worker")).parent().unwrap();
-    let output = Command::new(folder.join(binary)).args(arguments).output().unwrap();
+    let dir = Path::new(env!("CARGO_BIN_EXE_downpour-worker")).parent().unwrap();
+    let output = Command::new(dir.join(binary)).args(arguments).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
 }
 
 #[test]
-fn the_rows_of_all_shards_are_the_distinct_keys_and_no_server_holds_most() {
+fn shard_rows_equal_distinct_keys_and_are_balanced() {
     let cluster = TestCluster::start();
     let coordinators = cluster.processes.coordinator_addresses();
     let (users, items) = (20_000, 5_000);

@@ -19,7 +19,7 @@ const DATA: &str = "downpour-data";
 const DEMO: &str = "local --coordinators 3 --servers 2 --workers 2 --replicas 2 -- \
                     train --model deepfm --schema data/datasets/census-income.toml \
                     --train data/datasets/census-income/train.parquet \
-                    --test data/datasets/census-income/test.parquet --batch 512 --epochs 3 \
+                    --test data/datasets/census-income/test.parquet --batch-size 512 --epochs 3 \
                     --hidden 64,32 --lr-table 0.02 --initial-accumulator 0.01 --lr-dense 0.002";
 
 pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {

@@ -1,4 +1,4 @@
-//! The floor's server.
+//! The baseline server.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -7,47 +7,48 @@ use std::sync::{Arc, PoisonError, RwLock};
 use anyhow::{Context as _, ensure};
 
 use super::table::{QUAD, Table};
-use super::{PULL_DENSE, PULL_ROWS, PUSH_DENSE, PUSH_ROWS, Requests};
-use crate::protocol::{Answer, FloorServer, Inbox, say};
+use super::{Connection, PULL_DENSE, PULL_ROWS, PUSH_DENSE, PUSH_ROWS};
+use crate::protocol::{BaselineConfig, Inbox, Response, respond};
 use crate::workload::LEARNING_RATE;
 
-/// Floats of a gradient that are read at once.
+/// Number of dense gradient floats read from the socket at a time.
 const CHUNK_FLOATS: usize = 65_536;
 
 struct Parameters {
     table: Table,
     dense: RwLock<Vec<f32>>,
-    /// Where pushes go on to.
+    /// Address of the backup that pushes are forwarded to.
     backup: Option<String>,
 }
 
-/// Serves until the parent wants no more.
-pub(crate) fn serve(holds: FloorServer, inbox: &mut Inbox) -> anyhow::Result<()> {
+/// Serves requests until the parent closes stdin.
+pub(crate) fn serve(config: BaselineConfig, inbox: &mut Inbox) -> anyhow::Result<()> {
     let parameters = Arc::new(Parameters {
-        table: Table::new(holds.rows, holds.dim),
-        dense: RwLock::new(vec![0.0; holds.dense_floats]),
-        backup: holds.backup,
+        table: Table::new(config.rows, config.dim),
+        dense: RwLock::new(vec![0.0; config.dense_floats]),
+        backup: config.backup,
     });
-    let listener = TcpListener::bind("127.0.0.1:0").context("listen on loopback")?;
+    let listener =
+        TcpListener::bind("127.0.0.1:0").context("cannot listen on the loopback interface")?;
     let address = listener.local_addr()?.to_string();
     std::thread::Builder::new().name("accept".into()).spawn(move || {
         for stream in listener.incoming().flatten() {
             let parameters = parameters.clone();
             std::thread::spawn(move || {
-                // A connection ends when its worker does, in the middle of a request or not.
+                // A worker may disconnect at any time, even mid-request, so errors are expected.
                 let _ = connection(stream, &parameters);
             });
         }
     })?;
-    say(&Answer::Ready { address: Some(address) })?;
-    // It is told nothing more: this is the end.
+    respond(&Response::Ready { address: Some(address) })?;
+    // The parent sends no commands, so this blocks until stdin is closed.
     inbox.wait::<()>().map(drop)
 }
 
 fn connection(mut stream: TcpStream, parameters: &Parameters) -> anyhow::Result<()> {
     stream.set_nodelay(true)?;
     let Parameters { table, dense, backup } = parameters;
-    let mut backup = backup.as_deref().map(Requests::connect).transpose()?;
+    let mut backup = backup.as_deref().map(Connection::connect).transpose()?;
     let mut ids: Vec<u64> = Vec::new();
     let mut quads: Vec<[f32; QUAD]> = Vec::new();
     let mut chunk = vec![0.0f32; CHUNK_FLOATS];
@@ -70,7 +71,7 @@ fn connection(mut stream: TcpStream, parameters: &Parameters) -> anyhow::Result<
                     }
                     table.push(&ids, &quads);
                     if let Some(backup) = &mut backup {
-                        backup.acknowledged()?;
+                        backup.wait_for_ack()?;
                     }
                     stream.write_all(&[1])?;
                 }
@@ -80,8 +81,11 @@ fn connection(mut stream: TcpStream, parameters: &Parameters) -> anyhow::Result<
                 stream.write_all(bytemuck::cast_slice(&dense))?;
             }
             _ => {
-                ensure!(operation == PUSH_DENSE, "operation {operation}");
-                ensure!(backup.is_none(), "a relay passes rows on, not tensors");
+                ensure!(operation == PUSH_DENSE, "unknown operation {operation}");
+                ensure!(
+                    backup.is_none(),
+                    "a baseline server with a backup does not support dense pushes"
+                );
                 let mut dense = dense.write().unwrap_or_else(PoisonError::into_inner);
                 for values in dense.chunks_mut(CHUNK_FLOATS) {
                     let gradients = &mut chunk[..values.len()];
@@ -100,7 +104,7 @@ fn connection(mut stream: TcpStream, parameters: &Parameters) -> anyhow::Result<
 mod tests {
     use super::*;
 
-    /// Of ten rows, for one connection.
+    /// Starts a server with ten rows that accepts one connection.
     fn start(backup: Option<String>) -> (Arc<Parameters>, String) {
         let table = Table::new(10, QUAD as u32);
         let parameters = Arc::new(Parameters { table, dense: RwLock::default(), backup });
@@ -111,12 +115,12 @@ mod tests {
     }
 
     #[test]
-    fn a_relay_acknowledges_what_it_and_its_backup_have_applied() {
+    fn relay_acks_after_it_and_its_backup_apply_a_push() {
         let (backup, address) = start(None);
         let (relay, address) = start(Some(address));
-        let mut requests = Requests::connect(&address).expect("it listens");
+        let mut requests = Connection::connect(&address).expect("connect");
         requests.send(PUSH_ROWS, &[0], &[1.0; QUAD]).expect("sent");
-        requests.acknowledged().expect("applied");
+        requests.wait_for_ack().expect("applied");
         for server in [backup, relay] {
             let mut row = [[0.0; QUAD]];
             server.table.pull(&[0], &mut row);

@@ -1,19 +1,19 @@
-//! A flat array of rows without locks.
+//! A lock-free flat array of rows.
 
 use std::sync::atomic::AtomicU64;
 
 use crate::workload::{LEARNING_RATE, Optimizer};
 
-/// How many rows ahead memory is asked for.
-const AHEAD: usize = 16;
-/// Quads of a cache line.
+/// Prefetch distance, in rows.
+const PREFETCH_DISTANCE: usize = 16;
+/// Quads per cache line.
 const LINE_QUADS: usize = 4;
 
-/// Floats of a [`Quad`]; the floor's rows are made of whole ones.
+/// Floats per [`Quad`]. The row dimension must be a multiple of this.
 pub(super) const QUAD: usize = 4;
 
-/// Four floats that several threads read and write without waiting for each other. A reader sees each half of it as somebody wrote it; a
-/// row may be half new, and of two updates at the same time one may be lost.
+/// Four floats that threads read and write without synchronization. Each 8-byte half is atomic, but
+/// a reader may see a partly updated row, and one of two concurrent updates may be lost.
 #[repr(C, align(16))]
 struct Quad([AtomicU64; 2]);
 
@@ -24,14 +24,16 @@ impl Quad {
     }
 }
 
-/// In one instruction, which the language's atomics do not offer: the halves one by one make rows of 64 floats cost 1.6 times as much.
+/// Loads and stores all 16 bytes in one instruction, which Rust's atomics do not offer. Accessing
+/// the halves separately makes 64-float rows 1.6 times as expensive.
 #[cfg(target_arch = "x86_64")]
 #[allow(unsafe_code)]
 impl Quad {
     #[inline(always)]
     fn load(&self) -> [f32; QUAD] {
         let floats: std::arch::x86_64::__m128;
-        // SAFETY: reads the 16 bytes of `self`, which are aligned; the processor reads aligned halves whole, as a relaxed load of each.
+        // SAFETY: This reads the 16 aligned bytes of `self`. The CPU reads each aligned half
+        // atomically, which is equivalent to a relaxed load of each.
         unsafe {
             std::arch::asm!("movaps {floats}, [{quad}]", quad = in(reg) self, floats = lateout(xmm_reg) floats,
                 options(nostack, readonly, preserves_flags));
@@ -42,7 +44,7 @@ impl Quad {
     #[inline(always)]
     fn store(&self, floats: [f32; QUAD]) {
         let floats: std::arch::x86_64::__m128 = bytemuck::cast(floats);
-        // SAFETY: as in `load`; `AtomicU64` may be written through a shared reference.
+        // SAFETY: Same as in `load`. An `AtomicU64` may be written through a shared reference.
         unsafe {
             std::arch::asm!("movaps [{quad}], {floats}", quad = in(reg) self, floats = in(xmm_reg) floats,
                 options(nostack, preserves_flags));
@@ -52,7 +54,7 @@ impl Quad {
     #[inline(always)]
     fn prefetch(&self) {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-        // SAFETY: a prefetch changes nothing that a program can see, whatever the address; SSE is part of x86-64.
+        // SAFETY: A prefetch has no observable effect for any address, and SSE is part of x86-64.
         unsafe { _mm_prefetch::<_MM_HINT_T0>(std::ptr::from_ref(self).cast()) };
     }
 }
@@ -75,7 +77,7 @@ impl Quad {
     fn prefetch(&self) {}
 }
 
-/// Rows of `row_quads` quads.
+/// A table whose rows have `row_quads` quads each.
 pub(super) struct Table {
     quads: Vec<Quad>,
     row_quads: usize,
@@ -86,7 +88,7 @@ impl Table {
         let row_quads = dim as usize / QUAD;
         let mut quads = Vec::with_capacity(rows as usize * row_quads);
         for id in 0..rows {
-            let value = Optimizer::Sgd.first_value(id);
+            let value = Optimizer::Sgd.initial_value(id);
             quads.extend((0..row_quads).map(|_| Quad::new([value; QUAD])));
         }
         Self { quads, row_quads }
@@ -96,7 +98,7 @@ impl Table {
         self.row_quads
     }
 
-    /// Copies rows into `out`.
+    /// Copies the rows for `ids` into `out`.
     pub(super) fn pull(&self, ids: &[u64], out: &mut [[f32; QUAD]]) {
         for (at, out) in out.chunks_exact_mut(self.row_quads.max(1)).enumerate() {
             self.prefetch(ids, at);
@@ -106,7 +108,7 @@ impl Table {
         }
     }
 
-    /// Applies gradients.
+    /// Applies an SGD update to the rows for `ids`.
     pub(super) fn push(&self, ids: &[u64], gradients: &[[f32; QUAD]]) {
         for (at, gradients) in gradients.chunks_exact(self.row_quads.max(1)).enumerate() {
             self.prefetch(ids, at);
@@ -126,7 +128,7 @@ impl Table {
 
     #[inline(always)]
     fn prefetch(&self, ids: &[u64], at: usize) {
-        if let Some(&id) = ids.get(at + AHEAD) {
+        if let Some(&id) = ids.get(at + PREFETCH_DISTANCE) {
             self.row(id).iter().step_by(LINE_QUADS).for_each(Quad::prefetch);
         }
     }
@@ -137,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_push_moves_the_rows_that_it_names() {
+    fn push_updates_only_the_given_rows() {
         let table = Table::new(3000, 8);
         let ids: Vec<u64> = (0..100).map(|at| at * 7).collect();
         table.push(&ids, &[[1.0, 2.0, 3.0, 4.0]; 200]);
@@ -145,15 +147,15 @@ mod tests {
         table.pull(&ids, &mut out);
         for (id, row) in ids.iter().zip(out.chunks(2)) {
             let first = ((id % 1000) as f64 * 0.001) as f32;
-            let wanted = [1.0, 2.0, 3.0, 4.0].map(|gradient| first - LEARNING_RATE * gradient);
-            assert_eq!(row, [wanted; 2]);
+            let expected = [1.0, 2.0, 3.0, 4.0].map(|gradient| first - LEARNING_RATE * gradient);
+            assert_eq!(row, [expected; 2]);
         }
         table.pull(&[1], &mut out[..2]);
         assert_eq!(out[1], [0.001; QUAD]);
     }
 
     #[test]
-    fn a_quad_is_written_and_read_as_a_whole() {
+    fn quad_load_returns_stored_floats() {
         let quad = Quad::new([1.0, 2.0, 3.0, 4.0]);
         assert_eq!(quad.load(), [1.0, 2.0, 3.0, 4.0]);
         quad.store([5.0, -0.0, f32::MIN_POSITIVE, 8.0]);

@@ -1,4 +1,4 @@
-//! A Downpour cluster, through its client.
+//! The benchmark client for a Downpour cluster.
 
 use anyhow::bail;
 use downpour_client::{
@@ -13,27 +13,28 @@ use downpour_core::spec::{DenseSpec, JobSpec, Shape, TableSpec, VariableSpec};
 use tokio::runtime::{Builder, Runtime};
 
 use super::{DensePeer, SparsePeer, Worker};
-use crate::dedup::Recent;
+use crate::dedup::RecentFilter;
 use crate::protocol::{Command, Inbox, Peer};
 use crate::workload::{Dense, Optimizer, Sparse};
 
-/// A session with one variable. Everything runs on the calling thread, so that no answer is handed from thread to thread.
+/// A session with one variable. Everything runs on the calling thread, which avoids handing
+/// responses between threads.
 pub(crate) struct Cluster {
     runtime: Runtime,
     coordinators: Coordinators,
     session: Session,
     variable: VariableId,
-    /// Steps pushed.
+    /// Number of steps pushed.
     clock: u64,
-    recent: Recent,
-    /// Of the table, where there is one.
+    recent: RecentFilter,
+    /// Preferred key order, if the variable is a table.
     arrangement: Option<Arrangement>,
-    /// Of a tensor.
+    /// Pull cache, if the variable is a dense tensor.
     cache: Option<DenseCache>,
 }
 
 impl Cluster {
-    /// Joins the job and defines the table of S.
+    /// Joins the job and defines the table of the sparse workload.
     pub(crate) fn table(peer: &Peer, workload: &Sparse) -> anyhow::Result<Self> {
         let table = TableSpec::new(workload.dim, Init::Zeros, "table");
         let variable = VariableSpec {
@@ -44,7 +45,7 @@ impl Cluster {
         Self::join(peer, workload.seed, &variable)
     }
 
-    /// Joins the job, defines the tensor of D and fills it with zeros.
+    /// Joins the job, defines the tensor of the dense workload and initializes it to zero.
     pub(crate) fn tensor(peer: &Peer, workload: &Dense) -> anyhow::Result<Self> {
         let dense =
             DenseSpec { shape: vec![workload.floats as u64], block_floats: workload.block_floats };
@@ -62,7 +63,7 @@ impl Cluster {
 
     fn join(peer: &Peer, seed: u64, variable: &VariableSpec) -> anyhow::Result<Self> {
         let Peer::Cluster { coordinators, job, shards, replicas, transport } = peer else {
-            bail!("not a cluster: {peer:?}");
+            bail!("this benchmark needs a cluster, but the target is {peer:?}");
         };
         let (shards, replicas) = (*shards, *replicas);
         let spec = JobSpec { name: job.clone(), shards, replicas, min_in_sync: 1, seed };
@@ -77,7 +78,7 @@ impl Cluster {
             let defined = session.define(std::slice::from_ref(variable)).await?;
             Ok::<_, Error>((session, defined[0].variable.id))
         })?;
-        let (recent, cache) = (Recent::new(), None);
+        let (recent, cache) = (RecentFilter::new(), None);
         let arrangement = session.arrangement(variable).ok();
         Ok(Self { runtime, coordinators, session, variable, clock: 0, recent, arrangement, cache })
     }
@@ -96,12 +97,12 @@ impl SparsePeer for Cluster {
         mix64(id.into())
     }
 
-    fn begins_empty(&self) -> bool {
+    fn starts_empty(&self) -> bool {
         true
     }
 
     fn unique(&mut self, ids: &[u32], keys: &mut Vec<u64>) {
-        let ids = self.recent.thinned(ids);
+        let ids = self.recent.filter(ids);
         keys.resize(ids.len(), 0);
         InstructionSet::best().run(
             #[inline(always)]
@@ -131,12 +132,13 @@ impl SparsePeer for Cluster {
 }
 
 impl DensePeer for Cluster {
-    /// Into the client's cache, where blocks that did not change would stay: every push changes all.
-    fn pull<'a>(&'a mut self, room: &'a mut [f32]) -> anyhow::Result<&'a [f32]> {
+    /// Pulls into the client's cache. Every push changes all blocks, so the cache never saves a
+    /// transfer.
+    fn pull<'a>(&'a mut self, buffer: &'a mut [f32]) -> anyhow::Result<&'a [f32]> {
         let Self { runtime, session, variable, cache, .. } = self;
-        let Some(cache) = cache.as_mut() else { return Ok(room) };
+        let Some(cache) = cache.as_mut() else { return Ok(buffer) };
         runtime.block_on(session.pull(&mut [], Some(&mut *cache)))?;
-        Ok(cache.values(*variable).unwrap_or(room))
+        Ok(cache.values(*variable).unwrap_or(buffer))
     }
 
     fn push(&mut self, gradient: &SharedFloats) -> anyhow::Result<()> {

@@ -1,4 +1,4 @@
-//! The floor, over a bare socket.
+//! The benchmark client for the baseline server.
 
 use std::io::Read as _;
 
@@ -7,35 +7,35 @@ use downpour_client::SharedFloats;
 
 use super::{DensePeer, SparsePeer, Worker};
 use crate::dedup::HashSet;
-use crate::floor::{PULL_DENSE, PULL_ROWS, PUSH_DENSE, PUSH_ROWS, Requests};
+use crate::floor::{Connection, PULL_DENSE, PULL_ROWS, PUSH_DENSE, PUSH_ROWS};
 use crate::protocol::{Command, Inbox};
 
-/// One connection.
-pub(crate) struct Floor {
-    requests: Requests,
+/// One connection to the baseline server.
+pub(crate) struct Baseline {
+    connection: Connection,
     dim: usize,
     set: HashSet,
 }
 
-impl Floor {
+impl Baseline {
     pub(crate) fn connect(address: &str, dim: usize) -> anyhow::Result<Self> {
-        Ok(Self { requests: Requests::connect(address)?, dim, set: HashSet::new() })
+        Ok(Self { connection: Connection::connect(address)?, dim, set: HashSet::new() })
     }
 
     fn read(&mut self, floats: &mut [f32]) -> anyhow::Result<()> {
-        self.requests
+        self.connection
             .stream
             .read_exact(bytemuck::cast_slice_mut(floats))
-            .context("read from the floor's server")
+            .context("cannot read from the baseline server")
     }
 }
 
-impl SparsePeer for Floor {
+impl SparsePeer for Baseline {
     fn key(&self, id: u32) -> u64 {
         id.into()
     }
 
-    fn begins_empty(&self) -> bool {
+    fn starts_empty(&self) -> bool {
         false
     }
 
@@ -44,31 +44,34 @@ impl SparsePeer for Floor {
     }
 
     fn pull(&mut self, keys: &[u64], rows: &mut [f32]) -> anyhow::Result<()> {
-        ensure!(rows.len() == keys.len() * self.dim, "rows of another size");
-        self.requests.send(PULL_ROWS, keys, &[])?;
+        ensure!(
+            rows.len() == keys.len() * self.dim,
+            "row buffer length does not match the number of keys"
+        );
+        self.connection.send(PULL_ROWS, keys, &[])?;
         self.read(rows)
     }
 
     fn push(&mut self, keys: &[u64], gradients: &SharedFloats) -> anyhow::Result<()> {
-        self.requests.send(PUSH_ROWS, keys, gradients)?;
-        self.requests.acknowledged()
+        self.connection.send(PUSH_ROWS, keys, gradients)?;
+        self.connection.wait_for_ack()
     }
 }
 
-impl DensePeer for Floor {
-    fn pull<'a>(&'a mut self, room: &'a mut [f32]) -> anyhow::Result<&'a [f32]> {
-        self.requests.send(PULL_DENSE, &[], &[])?;
-        self.read(room)?;
-        Ok(room)
+impl DensePeer for Baseline {
+    fn pull<'a>(&'a mut self, buffer: &'a mut [f32]) -> anyhow::Result<&'a [f32]> {
+        self.connection.send(PULL_DENSE, &[], &[])?;
+        self.read(buffer)?;
+        Ok(buffer)
     }
 
     fn push(&mut self, gradient: &SharedFloats) -> anyhow::Result<()> {
-        self.requests.send(PUSH_DENSE, &[], gradient)?;
-        self.requests.acknowledged()
+        self.connection.send(PUSH_DENSE, &[], gradient)?;
+        self.connection.wait_for_ack()
     }
 }
 
-impl Worker for Floor {
+impl Worker for Baseline {
     fn next_command(&mut self, inbox: &mut Inbox) -> anyhow::Result<Option<Command>> {
         inbox.wait()
     }

@@ -1,8 +1,8 @@
-//! The worker of D.
+//! The worker of the dense benchmark.
 
 use crate::clock::{now_s, own_cpu_s};
 use crate::peer::DensePeer;
-use crate::protocol::{Answer, Command, DenseSteps, Inbox, say};
+use crate::protocol::{Command, DenseSteps, Inbox, Response, respond};
 use crate::workload::{Dense, GRADIENT, difference};
 
 pub(super) fn run(
@@ -12,35 +12,35 @@ pub(super) fn run(
 ) -> anyhow::Result<()> {
     let gradient = vec![GRADIENT; workload.floats].into();
     let mut values = vec![0.0; workload.floats];
-    say(&Answer::Ready { address: None })?;
+    respond(&Response::Ready { address: None })?;
     while let Some(command) = peer.next_command(inbox)? {
-        say(&match command {
-            // A tensor of zeros was initialised when it was defined.
-            Command::Fill => Answer::Done,
+        respond(&match command {
+            // The tensor was initialized to zero when it was defined.
+            Command::Fill => Response::Done,
             Command::Steps { count } => {
-                let mut done = DenseSteps::default();
+                let mut timings = DenseSteps::default();
                 let cpu_s = own_cpu_s();
                 for _ in 0..count {
                     inbox.check()?;
-                    let begun = now_s();
+                    let started = now_s();
                     peer.pull(&mut values)?;
                     let pulled = now_s();
                     peer.push(&gradient)?;
-                    done.pull_s.push(pulled - begun);
-                    done.push_s.push(now_s() - pulled);
+                    timings.pull_s.push(pulled - started);
+                    timings.push_s.push(now_s() - pulled);
                 }
-                done.cpu_s = own_cpu_s() - cpu_s;
-                Answer::Dense(done)
+                timings.cpu_s = own_cpu_s() - cpu_s;
+                Response::Dense(timings)
             }
             Command::Check { repeats } => {
                 let values = peer.pull(&mut values)?;
-                let wanted = Dense::expected(repeats);
-                let differences = values.iter().map(|&value| difference(value, wanted));
-                Answer::Checked { error: differences.fold(0.0, f64::max) }
+                let expected = Dense::expected(repeats);
+                let differences = values.iter().map(|&value| difference(value, expected));
+                Response::Checked { error: differences.fold(0.0, f64::max) }
             }
             Command::CleanUp => {
                 peer.clean_up()?;
-                Answer::Done
+                Response::Done
             }
         })?;
     }

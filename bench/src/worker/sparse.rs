@@ -1,14 +1,14 @@
-//! One worker of S.
+//! A worker of the sparse benchmark.
 
 use downpour_client::SharedFloats;
 
 use crate::clock::{now_s, own_cpu_s};
 use crate::peer::SparsePeer;
-use crate::protocol::{Answer, Command, Inbox, SparseSteps, say};
+use crate::protocol::{Command, Inbox, Response, SparseSteps, respond};
 use crate::workload::{GRADIENT, Sparse, difference};
 
-/// Rows of one message when all rows are gone through.
-const ROWS_AT_ONCE: usize = 20_000;
+/// Rows per request when filling or verifying the table.
+const CHUNK_ROWS: usize = 20_000;
 
 pub(super) fn run(
     mut peer: impl SparsePeer,
@@ -24,20 +24,20 @@ pub(super) fn run(
         rows: vec![0.0; floats],
         gradients: vec![GRADIENT; floats].into(),
     };
-    say(&Answer::Ready { address: None })?;
+    respond(&Response::Ready { address: None })?;
     while let Some(command) = peer.next_command(inbox)? {
-        say(&match command {
+        respond(&match command {
             Command::Fill => {
                 fill(&mut peer, workload, inbox)?;
-                Answer::Done
+                Response::Done
             }
-            Command::Steps { count } => Answer::Sparse(steps.take(count, &mut peer, inbox)?),
+            Command::Steps { count } => Response::Sparse(steps.take(count, &mut peer, inbox)?),
             Command::Check { repeats } => {
-                Answer::Checked { error: check(&mut peer, workload, repeats, inbox)? }
+                Response::Checked { error: check(&mut peer, workload, repeats, inbox)? }
             }
             Command::CleanUp => {
                 peer.clean_up()?;
-                Answer::Done
+                Response::Done
             }
         })?;
     }
@@ -48,9 +48,9 @@ struct Steps<'a> {
     workload: &'a Sparse,
     ids: Vec<u32>,
     keys: Vec<u64>,
-    /// Room for the rows of a step.
+    /// Buffer for the rows of one step.
     rows: Vec<f32>,
-    /// Made beforehand: the same for all steps.
+    /// Precomputed gradients, shared by all steps.
     gradients: SharedFloats,
 }
 
@@ -63,34 +63,34 @@ impl Steps<'_> {
     ) -> anyhow::Result<SparseSteps> {
         let dim = self.workload.dim as usize;
         let times = || Vec::with_capacity(count);
-        let mut done = SparseSteps { step_s: times(), push_s: times(), ..Default::default() };
+        let mut timings = SparseSteps { step_s: times(), push_s: times(), ..Default::default() };
         let cpu_s = own_cpu_s();
-        done.start_s = now_s();
-        let mut begun = done.start_s;
+        timings.start_s = now_s();
+        let mut started = timings.start_s;
         for ids in self.ids.chunks_exact(self.workload.ids_per_step).take(count) {
             inbox.check()?;
             peer.unique(ids, &mut self.keys);
-            done.dedup_s += now_s() - begun;
+            timings.dedup_s += now_s() - started;
             let floats = self.keys.len() * dim;
             peer.pull(&self.keys, &mut self.rows[..floats])?;
             let pulled = now_s();
             peer.push(&self.keys, &self.gradients.slice(0..floats))?;
-            done.rows += self.keys.len();
+            timings.rows += self.keys.len();
             let ended = now_s();
-            done.push_s.push(ended - pulled);
-            done.step_s.push(ended - begun);
-            begun = ended;
+            timings.push_s.push(ended - pulled);
+            timings.step_s.push(ended - started);
+            started = ended;
         }
-        done.end_s = begun;
-        done.cpu_s = own_cpu_s() - cpu_s;
-        Ok(done)
+        timings.end_s = started;
+        timings.cpu_s = own_cpu_s() - cpu_s;
+        Ok(timings)
     }
 }
 
-/// All ids with their keys, in parts whose keys rise.
+/// Returns all `(key, id)` pairs in chunks, each sorted by key.
 fn parts(peer: &impl SparsePeer, workload: &Sparse) -> impl Iterator<Item = Vec<(u64, u32)>> {
-    (0..workload.rows).step_by(ROWS_AT_ONCE).map(move |first| {
-        let end = workload.rows.min(first.saturating_add(ROWS_AT_ONCE as u32));
+    (0..workload.rows).step_by(CHUNK_ROWS).map(move |first| {
+        let end = workload.rows.min(first.saturating_add(CHUNK_ROWS as u32));
         let mut part: Vec<(u64, u32)> = (first..end).map(|id| (peer.key(id), id)).collect();
         part.sort_unstable();
         part
@@ -98,7 +98,7 @@ fn parts(peer: &impl SparsePeer, workload: &Sparse) -> impl Iterator<Item = Vec<
 }
 
 fn fill(peer: &mut impl SparsePeer, workload: &Sparse, inbox: &Inbox) -> anyhow::Result<()> {
-    if !peer.begins_empty() {
+    if !peer.starts_empty() {
         return Ok(());
     }
     let dim = workload.dim as usize;
@@ -106,7 +106,7 @@ fn fill(peer: &mut impl SparsePeer, workload: &Sparse, inbox: &Inbox) -> anyhow:
     for part in parts {
         inbox.check()?;
         let keys: Vec<u64> = part.iter().map(|&(key, _)| key).collect();
-        let value = |&(_, id): &(u64, u32)| workload.optimizer.first_gradient(id);
+        let value = |&(_, id): &(u64, u32)| workload.optimizer.initial_gradient(id);
         let gradients: Vec<f32> =
             part.iter().map(value).flat_map(|value| std::iter::repeat_n(value, dim)).collect();
         peer.push(&keys, &gradients.into())?;
@@ -114,7 +114,7 @@ fn fill(peer: &mut impl SparsePeer, workload: &Sparse, inbox: &Inbox) -> anyhow:
     Ok(())
 }
 
-/// The largest difference.
+/// Returns the largest difference between any stored value and its expected value.
 fn check(
     peer: &mut impl SparsePeer,
     workload: &Sparse,
@@ -124,7 +124,7 @@ fn check(
     let dim = workload.dim as usize;
     let expected = workload.expected(repeats)?;
     let parts: Vec<_> = parts(peer, workload).collect();
-    let mut rows = vec![0.0; ROWS_AT_ONCE * dim];
+    let mut rows = vec![0.0; CHUNK_ROWS * dim];
     let mut largest = 0.0f64;
     for part in parts {
         inbox.check()?;
@@ -132,8 +132,9 @@ fn check(
         let rows = &mut rows[..keys.len() * dim];
         peer.pull(&keys, rows)?;
         for (row, &(_, id)) in rows.chunks_exact(dim).zip(&part) {
-            let wanted = expected[id as usize];
-            largest = row.iter().map(|&value| difference(value, wanted)).fold(largest, f64::max);
+            let expected_value = expected[id as usize];
+            largest =
+                row.iter().map(|&value| difference(value, expected_value)).fold(largest, f64::max);
         }
     }
     Ok(largest)
@@ -149,13 +150,13 @@ mod tests {
 
     const DIM: usize = 4;
 
-    /// A table in this process.
+    /// An in-process table.
     #[derive(Default)]
     struct Table {
         rows: BTreeMap<u64, [f32; DIM]>,
         pushes: usize,
-        /// Of this push the first row is not applied.
-        loses: Option<usize>,
+        /// Index of the push whose first row is dropped.
+        lossy_push: Option<usize>,
     }
 
     impl Worker for Table {
@@ -173,7 +174,7 @@ mod tests {
             id.into()
         }
 
-        fn begins_empty(&self) -> bool {
+        fn starts_empty(&self) -> bool {
             true
         }
 
@@ -192,7 +193,7 @@ mod tests {
         }
 
         fn push(&mut self, keys: &[u64], gradients: &SharedFloats) -> anyhow::Result<()> {
-            let lost = usize::from(self.loses == Some(self.pushes));
+            let lost = usize::from(self.lossy_push == Some(self.pushes));
             self.pushes += 1;
             for (key, gradient) in keys.iter().zip(gradients.chunks_exact(DIM)).skip(lost) {
                 let row = self.rows.entry(*key).or_default();
@@ -203,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn one_lost_update_of_one_row_is_found() {
+    fn check_detects_one_lost_row_update() {
         let workload = Sparse {
             rows: 50,
             steps: 4,
@@ -211,9 +212,9 @@ mod tests {
             ids_per_step: 30,
             ..Sparse::standard(DIM as u32, 1)
         };
-        // The first push fills, the second warms up.
-        for (loses, is_correct) in [(None, true), (Some(1), false), (Some(9), false)] {
-            let (mut table, inbox) = (Table { loses, ..Table::default() }, Inbox::silent());
+        // Push 0 fills the table and push 1 is the warm-up.
+        for (lossy_push, is_correct) in [(None, true), (Some(1), false), (Some(9), false)] {
+            let (mut table, inbox) = (Table { lossy_push, ..Table::default() }, Inbox::idle());
             let floats = workload.ids_per_step * DIM;
             let mut steps = Steps {
                 workload: &workload,
@@ -228,7 +229,7 @@ mod tests {
             }
             assert_eq!(table.pushes, 10);
             let error = check(&mut table, &workload, 2, &inbox).expect("compared");
-            assert_eq!(error < ERROR_MAX, is_correct, "{loses:?}: {error}");
+            assert_eq!(error < ERROR_MAX, is_correct, "{lossy_push:?}: {error}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Who pushes: the probe of `psctl verify`, and a trainer whose rows have optimizer slots.
+//! The simulated clients: the probe of `psctl verify`, and a trainer whose rows have optimizer
+//! slots.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -17,53 +18,55 @@ use downpour_probe::Probe;
 use tokio::time::sleep;
 
 use crate::cluster;
-use crate::draw::Draw;
+use crate::convergence;
 use crate::invariants::reads;
-use crate::learner;
-use crate::shared::{Dense, Phase, Shared, count};
+use crate::rng::Rng;
+use crate::shared::{DenseReadback, Phase, Shared, increment};
 
-/// Before another attempt to join.
-const PAUSE: Duration = Duration::from_millis(200);
-/// Most pushes that one client makes without a rest.
+/// Delay between attempts to join the job.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Maximum number of pushes in one burst.
 const BURST_MAX: u64 = 16;
-/// Rows of the trainer: few, so that pushes meet while a copy of them is made.
+/// Number of rows the trainer updates. It is small so that pushes hit rows that a snapshot is
+/// reading.
 const TRAINED_ROWS: u64 = 64;
 pub(crate) const TRAINED: &str = "sim/trained";
 const COUNTED: &str = "sim/counted";
 pub(crate) const ADAGRAD: Adagrad =
     Adagrad { learning_rate: 0.5, epsilon: 0.0, initial_accumulator: 1.0 };
 
-/// A client of the probe: pushes in bursts while things go wrong, and counts in the end.
+/// Runs a probe client, which pushes in bursts during the fault phase and verifies its rows at the
+/// end.
 pub(crate) async fn probe(shared: Rc<Shared>, index: u64) -> turmoil::Result {
     let coordinators = cluster::coordinators();
     let mut probe = loop {
         match Probe::join(&coordinators, &cluster::job(&shared), index).await {
             Ok(probe) => break probe,
             Err(error) => {
-                tracing::info!("the probe does not join yet: {error:#}");
-                sleep(PAUSE).await;
+                tracing::info!("the probe cannot join yet: {error:#}");
+                sleep(RETRY_DELAY).await;
             }
         }
     };
-    count(&shared.joined);
+    increment(&shared.joined);
     shared.wait_for(Phase::Faults).await;
-    let mut draw = Draw::new(shared.seed, 100 + index);
+    let mut rng = Rng::new(shared.seed, 100 + index);
     let acknowledged = Cell::new(0);
     while shared.phase.get() == Phase::Faults {
-        let (before, burst) = (acknowledged.get(), 1 + draw.below(BURST_MAX));
+        let (before, burst) = (acknowledged.get(), 1 + rng.below(BURST_MAX));
         let pushed = probe.push_until(|tally| {
             acknowledged.set(tally.acknowledged);
             tally.acknowledged >= before + burst
         });
         pushed.await?;
         if acknowledged.get() < before + burst {
-            shared.broken("sessions last", format!("that of client {index} has ended"));
+            shared.violated("sessions stay open", format!("the session of client {index} ended"));
         }
         shared.acknowledged.set(shared.acknowledged.get() + acknowledged.get() - before);
-        sleep(draw.millis(20, 400)).await;
+        sleep(rng.millis(20, 400)).await;
     }
-    count(&shared.quiet);
-    shared.wait_for(Phase::Judgement).await;
+    increment(&shared.quiet);
+    shared.wait_for(Phase::Verification).await;
     if index == 0 {
         *shared.counters.borrow_mut() = probe.counters().await?;
     }
@@ -80,7 +83,8 @@ fn trained_table() -> VariableSpec {
     }
 }
 
-/// Its blocks lie on several shards, and the last one is smaller.
+/// Returns the spec of the dense counter tensor. Its blocks span several shards, and the last block
+/// is smaller than the others.
 fn counted_tensor() -> VariableSpec {
     let dense = DenseSpec { shape: vec![7], block_floats: 2 };
     VariableSpec {
@@ -90,24 +94,24 @@ fn counted_tensor() -> VariableSpec {
     }
 }
 
-/// Joins with all variables, the dense one with zeros as its first values.
+/// Joins the job and defines all variables, with zeros as the initial values of the dense tensor.
 async fn join(shared: &Shared) -> Result<(Session, Vec<Defined>), Error> {
     let job = Job::Create(cluster::job(shared));
     let options = SessionOptions::worker("trainer");
     let session = Session::open(&cluster::coordinators(), &job, options).await?;
-    let variables = [trained_table(), counted_tensor(), learner::table()];
+    let variables = [trained_table(), counted_tensor(), convergence::table()];
     let defined = session.define_with_values(&variables, &[&[], &[0.0; 7], &[]]).await?;
     Ok((session, defined))
 }
 
-/// What the tensor should be and is.
+/// Reads the dense tensor and returns its values with the push counts they are checked against.
 async fn read_back(
     session: &Session,
     variable: VariableId,
     (acknowledged, unknown): (u64, u64),
-) -> Result<Dense, Error> {
+) -> Result<DenseReadback, Error> {
     let spec = counted_tensor();
-    let Shape::Dense(dense) = &spec.shape else { unreachable!("it is dense") };
+    let Shape::Dense(dense) = &spec.shape else { unreachable!("the counted tensor is dense") };
     let mut cache = session.dense_cache(&[variable])?;
     session.pull(&mut [], Some(&mut cache)).await?;
     let values = cache.values(variable).unwrap_or_default();
@@ -116,63 +120,64 @@ async fn read_back(
     let blocks = blocks.map(|(values, block)| (shard_of(block, salt, shards), values.to_vec()));
     let mut rolled_back = BTreeMap::new();
     for one in session.rolled_back() {
-        // The first values are a push too, and lost they are given again.
+        // The initial values are a push too. If they are rolled back, the client sends them again.
         *rolled_back.entry(one.shard).or_default() += one.last + 1 - one.first;
     }
-    Ok(Dense { blocks: blocks.collect(), acknowledged, unknown, rolled_back })
+    Ok(DenseReadback { blocks: blocks.collect(), acknowledged, unknown, rolled_back })
 }
 
-/// Pushes gradients of 1, so that the slot of a row tells how often it was updated and so what its weight must be; and learns.
+/// Runs the trainer. It pushes gradients of 1, so a row's Adagrad slot gives the number of updates
+/// and therefore the expected weight. It also trains the convergence problem.
 pub(crate) async fn trainer(shared: Rc<Shared>) -> turmoil::Result {
     let (session, defined) = loop {
         match join(&shared).await {
             Ok(joined) => break joined,
             Err(error) => {
-                tracing::info!("the trainer does not join yet: {error}");
-                sleep(PAUSE).await;
+                tracing::info!("the trainer cannot join yet: {error}");
+                sleep(RETRY_DELAY).await;
             }
         }
     };
     let (table, tensor) = (defined[0].variable.id, defined[1].variable.id);
-    let learnt = defined[2].variable.id;
+    let fitted = defined[2].variable.id;
     let mut cache = session.dense_cache(&[tensor])?;
-    let (mut acknowledged, mut unknown, mut learnt_in) = (0, 0, 0);
-    count(&shared.joined);
+    let (mut acknowledged, mut unknown, mut fitted_steps) = (0, 0, 0);
+    increment(&shared.joined);
     shared.wait_for(Phase::Faults).await;
-    let mut draw = Draw::new(shared.seed, 200);
+    let mut rng = Rng::new(shared.seed, 200);
     let mut clock = 0;
     while shared.phase.get() == Phase::Faults {
         clock += 1;
-        let mut keys: Vec<u64> = (0..8).map(|_| draw.below(TRAINED_ROWS)).collect();
+        let mut keys: Vec<u64> = (0..8).map(|_| rng.below(TRAINED_ROWS)).collect();
         keys.sort_unstable();
         keys.dedup();
         let gradients = vec![1.0; keys.len()];
         let mut rows =
             vec![RowGradients { variable: table, keys: &keys, gradients: (&gradients).into() }];
-        let distances = learner::distances(&session, learnt, Some(&mut cache)).await;
+        let distances = convergence::distances(&session, fitted, Some(&mut cache)).await;
         if let Ok(distances) = &distances {
             let counted = cache.values(tensor).unwrap_or_default();
             reads::check(&shared, counted, (acknowledged, unknown));
-            let (keys, gradients) = (&learner::KEYS, (&distances[..]).into());
-            rows.push(RowGradients { variable: learnt, keys, gradients });
+            let (keys, gradients) = (&convergence::KEYS, (&distances[..]).into());
+            rows.push(RowGradients { variable: fitted, keys, gradients });
         }
         let dense = vec![DenseTensor { variable: tensor, floats: (&[-1.0; 7]).into() }];
         let batch = PushBatch { clock, rows, dense, ..PushBatch::default() };
-        // Nothing was sent of what is refused at once.
+        // A push that is rejected immediately was never sent, so it is not counted.
         if let Ok(ticket) = session.push(&batch).await {
             if ticket.await.is_ok() {
                 acknowledged += 1;
-                learnt_in += u64::from(distances.is_ok());
+                fitted_steps += u64::from(distances.is_ok());
             } else {
                 unknown += 1;
             }
         }
-        sleep(draw.millis(1, 40)).await;
+        sleep(rng.millis(1, 40)).await;
     }
-    count(&shared.quiet);
-    shared.wait_for(Phase::Judgement).await;
+    increment(&shared.quiet);
+    shared.wait_for(Phase::Verification).await;
     let read = read_back(&session, tensor, (acknowledged, unknown)).await?;
-    learner::check(&shared, (&session, learnt), learnt_in, &read.rolled_back).await?;
+    convergence::check(&shared, (&session, fitted), fitted_steps, &read.rolled_back).await?;
     *shared.dense.borrow_mut() = Some(read);
     Ok(())
 }

@@ -1,21 +1,22 @@
-//! The hosts: what `downpour-coordinator` and `downpour-ps` run after they have read their options.
+//! The simulated hosts. They run the same code as `downpour-coordinator` and `downpour-ps` do after
+//! parsing their options.
 
 use std::rc::Rc;
 
 use downpour_client::Coordinators;
-use downpour_coordinator::raft::mem_disk::{MemDisk, Platters};
+use downpour_coordinator::raft::mem_disk::{MemDisk, StableStorage};
 use downpour_core::spec::JobSpec;
 use downpour_node::process::Node;
 use downpour_proto::net::TcpListener;
 use turmoil::Sim;
 
-use crate::draw::Draw;
-use crate::shared::{Setting, Shared};
+use crate::rng::Rng;
+use crate::shared::{Settings, Shared};
 use crate::system;
 
 pub(crate) const COORDINATORS: [&str; 3] = ["c1", "c2", "c3"];
 pub(crate) const SERVERS: [&str; 3] = ["s1", "s2", "s3"];
-/// Clients of the probe, beside a trainer, a zombie and the monitor.
+/// Host names of the probe clients. The other clients are the trainer, the zombie and the monitor.
 pub(crate) const PROBES: [&str; 2] = ["p0", "p1"];
 pub(crate) const OTHERS: [&str; 2] = ["trainer", "zombie"];
 pub(crate) const SHARDS: u32 = 4;
@@ -23,22 +24,25 @@ pub(crate) const CHECKPOINTS: &str = "s3://simulated/checkpoints";
 
 const COORDINATOR_PORT: u16 = 7070;
 const SERVER_PORT: u16 = 7170;
-/// Members compare what they have this often: in a minute of simulated time each shall do so several times.
+/// Interval between replica consistency checks, short enough for several checks per simulated
+/// minute.
 const CHECK_INTERVAL_MS: u64 = 700;
-/// As short as may be: shards that are set back wait for it.
+/// The shortest allowed lease, because a rollback waits for it to expire.
 const LEASE_MS: u64 = 3000;
-/// Longer than the failure timeout and a lease: who waited for these alone would set back what is still served.
+/// Longer than the failure timeout plus one lease, so that an implementation that waited only for
+/// those would roll back a shard that is still being served.
 const RESTORE_AFTER_MS: u64 = 6000;
-/// Millionths by which clocks run faster or slower: a thousand times what real ones do, and well within what a lease more on top of the leader's waiting allows (docs/protocol.md 8.5).
+/// Maximum clock drift, in parts per million. It is a thousand times that of real clocks, but well
+/// within the margin of the extra lease that the leader waits (docs/protocol.md 8.5).
 const DRIFT_MAX: u64 = 100_000;
 
 pub(crate) fn job(shared: &Shared) -> JobSpec {
-    let min_in_sync = shared.setting.min_in_sync;
+    let min_in_sync = shared.settings.min_in_sync;
     JobSpec { min_in_sync, ..downpour_probe::job("probe", SHARDS, shared.replicas) }
 }
 
 pub(crate) fn coordinators() -> Coordinators {
-    Coordinators::new(addresses()).expect("there are addresses")
+    Coordinators::new(addresses()).expect("the address list is not empty")
 }
 
 fn addresses() -> Vec<String> {
@@ -46,21 +50,21 @@ fn addresses() -> Vec<String> {
 }
 
 pub(crate) fn start(sim: &mut Sim<'_>, shared: &Rc<Shared>) {
-    let mut draw = Draw::new(shared.seed, 500);
-    let mut drift = || draw.below(2 * DRIFT_MAX + 1) as i64 - DRIFT_MAX as i64;
+    let mut rng = Rng::new(shared.seed, 500);
+    let mut drift = || rng.below(2 * DRIFT_MAX + 1) as i64 - DRIFT_MAX as i64;
     for (id, name) in (1..).zip(COORDINATORS) {
         let drift = drift();
-        let platters = Platters::default();
+        let storage = StableStorage::default();
         let shared = Rc::clone(shared);
         sim.host(name, move || {
             let down = shared.down.borrow().contains(name);
-            let platters = platters.clone();
-            let setting = shared.setting;
+            let storage = storage.clone();
+            let setting = shared.settings;
             async move {
-                system::begin(name, drift);
+                system::register_process(name, drift);
                 if !down {
-                    coordinator(id, name, platters, setting).await?;
-                    return Err(format!("{name} ended by itself").into());
+                    coordinator(id, name, storage, setting).await?;
+                    return Err(format!("{name} exited unexpectedly").into());
                 }
                 std::future::pending().await
             }
@@ -74,10 +78,10 @@ pub(crate) fn start(sim: &mut Sim<'_>, shared: &Rc<Shared>) {
             let node = Node::default();
             shared.registries.borrow_mut().insert(name.into(), node.registry.clone());
             async move {
-                system::begin(name, drift);
+                system::register_process(name, drift);
                 if !down {
                     server(name, node).await?;
-                    return Err(format!("{name} ended by itself").into());
+                    return Err(format!("{name} exited unexpectedly").into());
                 }
                 std::future::pending().await
             }
@@ -88,19 +92,19 @@ pub(crate) fn start(sim: &mut Sim<'_>, shared: &Rc<Shared>) {
 async fn coordinator(
     id: u64,
     name: &str,
-    platters: Platters,
-    setting: Setting,
+    storage: StableStorage,
+    setting: Settings,
 ) -> anyhow::Result<()> {
     let mut config = downpour_coordinator::Config { id, lease_ms: LEASE_MS, ..Default::default() };
-    if setting.sets_back {
+    if setting.rolls_back {
         config.restore_after_ms = RESTORE_AFTER_MS;
     }
     config.peers = (1..).zip(addresses()).map(|(id, address)| format!("{id}={address}")).collect();
     config.common.advertise = Some(format!("{name}:{COORDINATOR_PORT}"));
-    // Small enough that members take snapshots, and that those which were away get one.
+    // Small enough that members compact their logs and that lagging members need a snapshot.
     config.compact_entries = 64;
     let listener = TcpListener::bind(("0.0.0.0", COORDINATOR_PORT)).await?;
-    let open = move || Ok(MemDisk::new(&platters));
+    let open = move || Ok(MemDisk::new(&storage));
     downpour_coordinator::server::run_on(open, config, listener, Node::default()).await
 }
 

@@ -1,10 +1,12 @@
-//! Each party of a move dies at each point of it (docs/protocol.md 5): the table of points, and who there is to die.
+//! Crash points of a shard move, and the parties that can crash at each of them (docs/protocol.md
+//! 5).
 
 use downpour_core::id::{ServerRef, ShardId};
 use downpour_core::routing::Move;
 use downpour_proto::v1;
 
-/// With the step that it is of, in the order in which a move of a primary passes them. The names are those that shipped code gives to `downpour_node::failpoint`.
+/// The crash points with their step numbers, in the order in which the move of a primary reaches
+/// them. The names are those that production code passes to `downpour_node::failpoint`.
 const POINTS: [(u32, &str); 19] = [
     (1, "before-move"),
     (1, "after-move"),
@@ -27,27 +29,27 @@ const POINTS: [(u32, &str); 19] = [
     (8, "after-removal"),
 ];
 
-/// Who dies.
+/// The process that crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Party {
-    /// The primary that the shard moves from.
+    /// The primary that the shard moves away from.
     Old,
-    /// The server that it moves to.
+    /// The destination server.
     New,
-    /// The other member of the in-sync set.
-    Member,
-    /// The coordinator that leads.
+    /// The other in-sync replica.
+    Backup,
+    /// The coordinator leader.
     Leader,
 }
 
 const PARTIES: [(&str, Party); 4] = [
     ("old", Party::Old),
     ("new", Party::New),
-    ("member", Party::Member),
+    ("member", Party::Backup),
     ("leader", Party::Leader),
 ];
 
-/// Who dies where.
+/// A crash of one party at one point of a move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Crash {
     pub(crate) party: Party,
@@ -60,13 +62,14 @@ impl Crash {
         POINTS.into_iter().flat_map(move |(_, point)| of(point))
     }
 
-    /// As [`Crash::name`] says it.
+    /// Parses the format produced by [`Crash::name`].
     pub(crate) fn parse(name: &str) -> Result<Crash, String> {
         let known = || {
             let parties = PARTIES.map(|(name, _)| name).join(", ");
             let points = POINTS.map(|(step, point)| format!("{point} ({step})")).join(", ");
             format!(
-                "{name} is not PARTY@POINT: parties are {parties}; points, with the step of a move: {points}"
+                "invalid crash {name}: expected PARTY@POINT; parties: {parties}; points (with \
+                 the step of the move): {points}"
             )
         };
         Crash::all().find(|crash| crash.name() == name).ok_or_else(known)
@@ -77,19 +80,20 @@ impl Crash {
         format!("{}@{}", party.map_or("", |(name, _)| name), self.point)
     }
 
-    /// Whether the move must be done in the end: it was begun, and who it is between lives.
-    pub(crate) fn spares_the_move(self) -> bool {
-        self.point != POINTS[0].1 && matches!(self.party, Party::Member | Party::Leader)
+    /// Returns true if the move must complete despite the crash: it has started, and both its
+    /// source and its destination survive.
+    pub(crate) fn move_must_complete(self) -> bool {
+        self.point != POINTS[0].1 && matches!(self.party, Party::Backup | Party::Leader)
     }
 }
 
-/// The move that somebody's death is to meet.
+/// The move during which a party crashes.
 #[derive(Clone, Debug)]
-pub(crate) struct Planned {
+pub(crate) struct PlannedMove {
     pub(crate) shard: ShardId,
     pub(crate) moving: Move,
-    /// The other one of the in-sync set.
-    pub(crate) member: ServerRef,
-    /// To be asked for by the monitor, once.
+    /// The other in-sync replica.
+    pub(crate) backup: ServerRef,
+    /// The placement request, until the monitor takes it and sends it.
     pub(crate) placement: Option<v1::ShardPlacement>,
 }

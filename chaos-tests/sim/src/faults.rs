@@ -1,56 +1,61 @@
-//! What goes wrong in a run: kinds that follow from the seed.
+//! The kinds of faults, and their schedule for a given seed.
 
 use std::time::Duration;
 
-use crate::draw::Draw;
-use crate::shared::Setting;
+use crate::rng::Rng;
+use crate::shared::Settings;
 
-/// One kind of fault.
+/// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// A server's process dies and starts again some time later, empty.
+    /// A server process crashes and restarts later, empty.
     KillServer,
-    /// It starts again before anybody missed it.
+    /// A server crashes and restarts before its failure is detected.
     RestartServer,
-    /// A server's machine says nothing any more, and starts again.
+    /// A server's machine stops responding, without resetting its connections, and restarts later.
     PowerOffServer,
-    /// Nothing passes to or from a server.
+    /// All traffic to and from a server is dropped.
     PartitionServer,
-    /// A server hears everybody and nobody hears it.
+    /// A server receives traffic, but everything it sends is dropped.
     PartitionServerOneWay,
-    /// A primary's records do not leave it for a moment, clients connect anew and send again; then it dies.
-    CutAndKillPrimary,
-    /// One of two backups misses what the other gets; the primary dies, and once it is replaced its successor too.
+    /// A primary is briefly partitioned from its backups while clients reconnect and resend. Then
+    /// it crashes.
+    PartitionAndKillPrimary,
+    /// One of two backups misses records that the other receives. The primary crashes, and then so
+    /// does its successor.
     KillPrimaryAndSuccessor,
-    /// A checkpoint is begun, and a primary is cut off from all but the place where files go.
-    CutOffDuringCheckpoint,
-    /// The coordinator that leads dies and starts again with what it had on its disk.
+    /// A checkpoint starts, and a primary is partitioned from everything except the checkpoint
+    /// store.
+    PartitionDuringCheckpoint,
+    /// The coordinator leader crashes and restarts from its disk.
     KillLeader,
-    /// Any of them.
+    /// A random coordinator crashes and restarts from its disk.
     KillCoordinator,
-    /// Nothing passes to or from a coordinator.
+    /// All traffic to and from a coordinator is dropped.
     PartitionCoordinator,
-    /// What two servers say to each other is late.
+    /// Traffic between two servers is delayed.
     HoldServers,
-    /// What a client and a server say to each other is late.
+    /// Traffic between a client and a server is delayed.
     HoldClient,
-    /// A client's connections break.
+    /// A client's connections are reset.
     ResetClient,
-    /// Everything is slow.
+    /// The latency of the whole network increases.
     Slow,
-    /// What a server hears and says is late, as of a process that was stopped and goes on.
+    /// All traffic of a server is delayed, as if the process were paused and resumed.
     PauseServer,
-    /// No coordinator hears two servers, which hear each other and the clients: where both are all copies of a shard, it is set back to a checkpoint.
+    /// Two servers are partitioned from the coordinators, but not from each other or the clients. A
+    /// shard with all its replicas on them is rolled back to a checkpoint.
     IsolateServers,
-    /// The wall clocks of a host, or of all of them, are set: forward or back, by up to a day.
+    /// The wall clock of one host or of all hosts jumps forward or back by up to a day.
     SetClocks,
-    /// A shard moves, and who was chosen dies where the move has come to a certain point. Only with `--crash`.
+    /// A shard moves, and the chosen party crashes at the chosen point. Used only with `--crash`.
     CrashDuringMove,
 }
 
 impl Kind {
-    /// A server may leave its in-sync sets: must not come before all sets are full, or the last copy of a shard may go.
-    pub(crate) fn lethal(self) -> bool {
+    /// Returns true if the fault can remove a server from its in-sync sets. Such a fault must wait
+    /// until all sets are full, or a shard could lose its last replica.
+    pub(crate) fn can_lose_replica(self) -> bool {
         matches!(
             self,
             Kind::KillServer
@@ -58,60 +63,62 @@ impl Kind {
                 | Kind::PowerOffServer
                 | Kind::PartitionServer
                 | Kind::PartitionServerOneWay
-                | Kind::CutAndKillPrimary
+                | Kind::PartitionAndKillPrimary
                 | Kind::KillPrimaryAndSuccessor
-                | Kind::CutOffDuringCheckpoint
+                | Kind::PartitionDuringCheckpoint
                 | Kind::PauseServer
                 | Kind::IsolateServers
         )
     }
 
-    /// A coordinator is gone for a while: must not come before all are back, or no majority is left.
-    pub(crate) fn of_a_coordinator(self) -> bool {
+    /// Returns true if the fault takes a coordinator down. Such a fault must wait until all
+    /// coordinators are back, or the group could lose its quorum.
+    pub(crate) fn affects_coordinator(self) -> bool {
         matches!(self, Kind::KillLeader | Kind::KillCoordinator | Kind::PartitionCoordinator)
     }
 }
 
-const LETHAL: [Kind; 8] = [
+const REPLICA_LOSING: [Kind; 8] = [
     Kind::KillServer,
     Kind::RestartServer,
     Kind::PowerOffServer,
     Kind::PartitionServer,
     Kind::PartitionServerOneWay,
-    Kind::CutAndKillPrimary,
-    Kind::CutOffDuringCheckpoint,
+    Kind::PartitionAndKillPrimary,
+    Kind::PartitionDuringCheckpoint,
     Kind::PauseServer,
 ];
 const MILD: [Kind; 4] = [Kind::HoldServers, Kind::HoldClient, Kind::ResetClient, Kind::Slow];
 
-/// The faults of a run, the last one first.
-pub(crate) fn schedule(draw: &mut Draw, setting: Setting) -> Vec<Kind> {
+/// Returns the faults of a run in reverse order.
+pub(crate) fn schedule(rng: &mut Rng, setting: Settings) -> Vec<Kind> {
     let mut kinds = vec![
-        draw.one_of(&[Kind::KillServer, Kind::CutAndKillPrimary, Kind::PowerOffServer]),
-        draw.one_of(&LETHAL),
-        draw.one_of(&LETHAL),
+        rng.choose(&[Kind::KillServer, Kind::PartitionAndKillPrimary, Kind::PowerOffServer]),
+        rng.choose(&REPLICA_LOSING),
+        rng.choose(&REPLICA_LOSING),
         Kind::KillLeader,
-        draw.one_of(&[Kind::KillLeader, Kind::KillCoordinator, Kind::PartitionCoordinator]),
+        rng.choose(&[Kind::KillLeader, Kind::KillCoordinator, Kind::PartitionCoordinator]),
         Kind::SetClocks,
     ];
     if setting.replicas > 2 {
         kinds.push(Kind::KillPrimaryAndSuccessor);
     }
-    if setting.sets_back {
+    if setting.rolls_back {
         kinds.push(Kind::IsolateServers);
-        // What was set back may be set back once more.
-        if draw.below(4) == 0 {
+        // Sometimes roll back twice.
+        if rng.below(4) == 0 {
             kinds.push(Kind::IsolateServers);
         }
     }
-    for _ in 0..1 + draw.below(3) {
-        kinds.push(draw.one_of(&MILD));
+    for _ in 0..1 + rng.below(3) {
+        kinds.push(rng.choose(&MILD));
     }
-    draw.shuffle(&mut kinds);
+    rng.shuffle(&mut kinds);
     kinds
 }
 
-/// Between two faults: often so short that the second meets what the first brought about.
-pub(crate) fn pause(draw: &mut Draw) -> Duration {
-    if draw.below(2) == 0 { draw.millis(20, 800) } else { draw.millis(500, 2500) }
+/// Returns the delay between two faults. It is often short enough for the second fault to hit
+/// during recovery from the first.
+pub(crate) fn pause(rng: &mut Rng) -> Duration {
+    if rng.below(2) == 0 { rng.millis(20, 800) } else { rng.millis(500, 2500) }
 }

@@ -1,4 +1,4 @@
-//! Does to the simulated cluster what the schedule says, and undoes it.
+//! Injects the scheduled faults into the simulated cluster and reverts them.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -12,341 +12,362 @@ use downpour_proto::{net, v1};
 use turmoil::Sim;
 
 use crate::cluster::{COORDINATORS, OTHERS, PROBES, SERVERS, SHARDS};
-use crate::crash::{Crash, Party, Planned};
-use crate::draw::Draw;
+use crate::crash::{Crash, Party, PlannedMove};
 use crate::faults::{self, Kind};
 use crate::invariants::replicas;
-use crate::monitor::Seen;
+use crate::monitor::Observations;
+use crate::rng::Rng;
 use crate::run::TICK;
-use crate::shared::{Shared, count};
+use crate::shared::{Shared, increment};
 use crate::system;
 
 type Host = &'static str;
 
 const LATENCY_MAX: Duration = Duration::from_millis(10);
-/// After the last of a fault has passed, before the next server is taken: removals that were under way are seen then.
-const REST: Duration = Duration::from_millis(1300);
-/// Between looks whether a primary was replaced.
-const LOOK: Duration = Duration::from_millis(6);
-/// By so much a wall clock is set at most.
+/// Minimum time between the end of a fault and the next server fault, so that in-flight removals
+/// from in-sync sets become visible.
+const SETTLE_TIME: Duration = Duration::from_millis(1300);
+/// Interval between checks for a new primary.
+const POLL_INTERVAL: Duration = Duration::from_millis(6);
+/// Maximum size of a wall clock jump.
 const CLOCK_SET_MAX_MS: u64 = 24 * 3600 * 1000;
-/// A move that does not come to a point for so long never does.
-const MOVE_MAX: Duration = Duration::from_secs(20);
+/// Time within which a move must reach the crash point.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A single act.
+/// A single operation on the simulation.
 #[derive(Clone, Copy, Debug)]
-enum Act {
-    /// The process is gone; connections are refused unless the whole machine is.
+enum Action {
+    /// Kills the process. Connections to it are refused, or get no response if the whole `machine`
+    /// is down.
     Kill {
         host: Host,
         machine: bool,
     },
     Start(Host),
     Partition(Host, Host),
-    /// What the first says does not arrive.
+    /// Drops traffic from the first host to the second.
     PartitionOneWay(Host, Host),
     Repair(Host, Host),
     Hold(Host, Host),
     Release(Host, Host),
     Reset(Host, Host),
     Latency(Duration),
-    /// Of the wall clock, by so many milliseconds.
+    /// Shifts the host's wall clock by the given number of milliseconds.
     SetClock(Host, i64),
-    /// Kills who leads a shard in a later epoch than this, some time after there is one.
+    /// Waits until the shard has a primary in an epoch later than `after`, and kills it after a
+    /// random delay.
     KillSuccessor {
         shard: usize,
         after: Epoch,
         until: Duration,
         once: bool,
     },
-    /// Kills a party of the planned move as soon as somebody stands at the point.
+    /// Kills a party of the planned move as soon as a process reaches the crash point.
     Crash {
         crash: Crash,
         until: Duration,
     },
 }
 
-/// See the module.
-pub(crate) struct Conductor {
+/// Injects the faults of one run and reverts them.
+pub(crate) struct Injector {
     shared: Rc<Shared>,
-    draw: Draw,
-    left: Vec<Kind>,
+    rng: Rng,
+    remaining: Vec<Kind>,
     next_at: Duration,
-    /// A move was begun for the next one.
+    /// Whether a move has been requested to overlap with the next fault.
     moved: bool,
-    agenda: BTreeMap<(Duration, u64), Act>,
+    agenda: BTreeMap<(Duration, u64), Action>,
     planned: u64,
-    /// The last act that servers could notice.
-    disturbed: Duration,
+    /// Time of the last action that servers could notice.
+    last_disruption: Duration,
     pub(crate) done: Vec<String>,
 }
 
-impl Conductor {
+impl Injector {
     pub(crate) fn new(shared: &Rc<Shared>) -> Self {
-        let mut draw = Draw::new(shared.seed, 1);
+        let mut rng = Rng::new(shared.seed, 1);
         let left = match shared.crash {
             Some(_) => vec![Kind::CrashDuringMove],
-            None => faults::schedule(&mut draw, shared.setting),
+            None => faults::schedule(&mut rng, shared.settings),
         };
-        Conductor {
+        Injector {
             shared: Rc::clone(shared),
-            draw,
-            left,
+            rng,
+            remaining: left,
             next_at: Duration::ZERO,
             moved: false,
             agenda: BTreeMap::new(),
             planned: 0,
-            disturbed: Duration::ZERO,
+            last_disruption: Duration::ZERO,
             done: Vec::new(),
         }
     }
 
-    /// Faults begin.
-    pub(crate) fn begin(&mut self, now: Duration) {
-        self.next_at = now + self.draw.millis(100, 600);
+    /// Starts the fault phase.
+    pub(crate) fn start(&mut self, now: Duration) {
+        self.next_at = now + self.rng.millis(100, 600);
     }
 
-    /// Nothing is left to do or to undo. Clients push on until the move is over that somebody died in.
+    /// Returns true if no fault is left to inject or revert. With `--crash`, the interrupted move
+    /// must also have ended, so that clients keep pushing until then.
     pub(crate) fn is_over(&self) -> bool {
-        let moves = self.shared.crash.is_some() && self.shared.seen.borrow().moving();
-        self.left.is_empty() && self.agenda.is_empty() && !moves
+        let moves = self.shared.crash.is_some() && self.shared.observed.borrow().moving();
+        self.remaining.is_empty() && self.agenda.is_empty() && !moves
     }
 
-    /// Between two steps of the simulation.
-    pub(crate) fn conduct(&mut self, sim: &mut Sim<'_>, now: Duration) {
+    /// Runs the actions that are due and injects the next fault. Called between simulation steps.
+    pub(crate) fn step(&mut self, sim: &mut Sim<'_>, now: Duration) {
         while let Some(entry) = self.agenda.first_entry()
             && entry.key().0 <= now
         {
-            let act = entry.remove();
-            self.act(sim, act, now);
+            let action = entry.remove();
+            self.execute(sim, action, now);
         }
-        let Some(&kind) = self.left.last() else { return };
+        let Some(&kind) = self.remaining.last() else { return };
         if now < self.next_at {
             return;
         }
         if kind == Kind::IsolateServers && self.lacks_checkpoint() {
-            count(&self.shared.checkpoints_wanted);
-            self.next_at = now + REST;
+            increment(&self.shared.checkpoints_wanted);
+            self.next_at = now + SETTLE_TIME;
             return;
         }
-        if !self.may(kind, now) {
+        if !self.can_inject(kind, now) {
             return;
         }
         let moves = kind != Kind::CrashDuringMove;
-        if moves && !std::mem::take(&mut self.moved) && self.draw.below(2) == 0 {
-            // The fault meets a move.
-            count(&self.shared.moves_wanted);
-            (self.moved, self.next_at) = (true, now + self.draw.millis(60, 500));
+        if moves && !std::mem::take(&mut self.moved) && self.rng.below(2) == 0 {
+            // Start a move that overlaps with the fault.
+            increment(&self.shared.moves_wanted);
+            (self.moved, self.next_at) = (true, now + self.rng.millis(60, 500));
             return;
         }
-        self.left.pop();
-        if self.fault(kind, now) {
+        self.remaining.pop();
+        if self.inject(kind, now) {
             tracing::info!(?kind, ?now, "fault");
             self.done.push(format!("{kind:?}"));
         }
-        if moves && self.draw.below(3) == 0 {
-            count(&self.shared.checkpoints_wanted);
+        if moves && self.rng.below(3) == 0 {
+            increment(&self.shared.checkpoints_wanted);
         }
-        self.next_at = now + faults::pause(&mut self.draw);
+        self.next_at = now + faults::pause(&mut self.rng);
     }
 
-    /// There is nothing that shards could be set back to, and nobody makes it.
+    /// Returns true if there is no checkpoint to roll back to, and none is in progress or
+    /// requested.
     fn lacks_checkpoint(&self) -> bool {
-        let seen = self.shared.seen.borrow();
-        let asked = self.shared.checkpoints_wanted.get() > 0;
-        seen.checkpoint_whole.is_none() && !seen.checkpointing() && !asked
+        let observed = self.shared.observed.borrow();
+        let requested = self.shared.checkpoints_wanted.get() > 0;
+        observed.last_complete_checkpoint.is_none() && !observed.checkpointing() && !requested
     }
 
-    fn may(&self, kind: Kind, now: Duration) -> bool {
-        let seen = self.shared.seen.borrow();
+    fn can_inject(&self, kind: Kind, now: Duration) -> bool {
+        let observed = self.shared.observed.borrow();
         let hit = |hosts: &[Host]| {
-            self.agenda.values().any(|act| match act {
-                Act::Start(host) => hosts.contains(host),
-                Act::Repair(a, b) | Act::Release(a, b) => hosts.contains(a) || hosts.contains(b),
-                Act::KillSuccessor { .. } => hosts == SERVERS,
+            self.agenda.values().any(|action| match action {
+                Action::Start(host) => hosts.contains(host),
+                Action::Repair(a, b) | Action::Release(a, b) => {
+                    hosts.contains(a) || hosts.contains(b)
+                }
+                Action::KillSuccessor { .. } => hosts == SERVERS,
                 _ => false,
             })
         };
-        let full = seen.full(self.shared.replicas) && seen.asked > self.disturbed + REST;
+        let full = observed.fully_replicated(self.shared.replicas)
+            && observed.requested_at > self.last_disruption + SETTLE_TIME;
         match kind {
-            // A successor may be told from what is committed only while there is a leader.
+            // Finding the successor in the committed state requires a coordinator leader.
             Kind::KillPrimaryAndSuccessor | Kind::CrashDuringMove => {
-                full && seen.all_alive() && self.agenda.is_empty()
+                full && observed.all_alive() && self.agenda.is_empty()
             }
-            // What is set back needs a leader all the time, and what it is set back to.
+            // A rollback requires a checkpoint and an uninterrupted coordinator leader.
             Kind::IsolateServers => {
-                full && seen.all_alive()
+                full && observed.all_alive()
                     && self.agenda.is_empty()
-                    && seen.checkpoint_whole.is_some()
-                    && !seen.checkpointing()
+                    && observed.last_complete_checkpoint.is_some()
+                    && !observed.checkpointing()
             }
-            kind if kind.lethal() => full && !hit(&SERVERS) && now > self.disturbed + REST,
-            kind if kind.of_a_coordinator() => !hit(&COORDINATORS) && seen.leader.is_some(),
+            kind if kind.can_lose_replica() => {
+                full && !hit(&SERVERS) && now > self.last_disruption + SETTLE_TIME
+            }
+            kind if kind.affects_coordinator() => !hit(&COORDINATORS) && observed.leader.is_some(),
             Kind::HoldServers => !hit(&SERVERS),
             _ => true,
         }
     }
 
-    fn plan(&mut self, at: Duration, act: Act) {
+    fn plan(&mut self, at: Duration, action: Action) {
         self.planned += 1;
-        self.agenda.insert((at, self.planned), act);
+        self.agenda.insert((at, self.planned), action);
     }
 
-    /// Everything between a host and these is cut from now until `end`.
-    fn cut(&mut self, now: Duration, end: Duration, host: Host, others: &[Host], one_way: bool) {
+    /// Partitions `host` from `others` between `now` and `end`.
+    fn partition(
+        &mut self,
+        now: Duration,
+        end: Duration,
+        host: Host,
+        others: &[Host],
+        one_way: bool,
+    ) {
         for &other in others.iter().filter(|&&other| other != host) {
-            let act = if one_way { Act::PartitionOneWay } else { Act::Partition };
-            self.plan(now, act(host, other));
-            self.plan(end, Act::Repair(host, other));
+            let action = if one_way { Action::PartitionOneWay } else { Action::Partition };
+            self.plan(now, action(host, other));
+            self.plan(end, Action::Repair(host, other));
         }
     }
 
-    /// False: there is nobody whom it could hit.
-    fn fault(&mut self, kind: Kind, now: Duration) -> bool {
+    /// Schedules the actions of a fault. Returns false if the fault has no possible target.
+    fn inject(&mut self, kind: Kind, now: Duration) -> bool {
         let shared = Rc::clone(&self.shared);
-        let seen = shared.seen.borrow();
-        let shard = self.draw.below(SHARDS.into()) as usize;
-        let members = seen.members(shard);
-        let everybody: Vec<Host> =
+        let observed = shared.observed.borrow();
+        let shard = self.rng.below(SHARDS.into()) as usize;
+        let replica_hosts = observed.replica_hosts(shard);
+        let all_hosts: Vec<Host> =
             [&COORDINATORS[..], &SERVERS[..], &PROBES[..], &OTHERS[..]].concat();
-        let server = self.draw.one_of(&SERVERS);
-        let probe = self.draw.one_of(&PROBES);
-        let draw = &mut self.draw;
+        let server = self.rng.choose(&SERVERS);
+        let probe = self.rng.choose(&PROBES);
+        let rng = &mut self.rng;
         match kind {
             Kind::KillServer | Kind::PowerOffServer => {
                 let machine = kind == Kind::PowerOffServer;
-                let end = now + draw.millis(300, 4000);
-                self.plan(now, Act::Kill { host: server, machine });
-                self.plan(end, Act::Start(server));
+                let end = now + rng.millis(300, 4000);
+                self.plan(now, Action::Kill { host: server, machine });
+                self.plan(end, Action::Start(server));
             }
             Kind::RestartServer => {
-                let end = now + draw.millis(2, 250);
-                self.plan(now, Act::Kill { host: server, machine: false });
-                self.plan(end, Act::Start(server));
+                let end = now + rng.millis(2, 250);
+                self.plan(now, Action::Kill { host: server, machine: false });
+                self.plan(end, Action::Start(server));
             }
             Kind::PartitionServer | Kind::PartitionServerOneWay => {
-                let end = now + draw.millis(500, 6000);
+                let end = now + rng.millis(500, 6000);
                 let one_way = kind == Kind::PartitionServerOneWay;
-                self.cut(now, end, server, &everybody, one_way);
+                self.partition(now, end, server, &all_hosts, one_way);
             }
-            Kind::CutAndKillPrimary => {
-                let Some((primary, _)) = members else { return false };
-                // Time for pushes to arrive, and to be sent again; not so long that the backups leave the set.
-                let reset = now + draw.millis(30, 200);
-                let kill = reset + draw.millis(20, 500);
-                let end = kill + draw.millis(1000, 4000);
-                self.cut(now, kill + Duration::from_millis(20), primary, &SERVERS, false);
+            Kind::PartitionAndKillPrimary => {
+                let Some((primary, _)) = replica_hosts else { return false };
+                // Long enough for pushes to arrive and be resent, but not for the backups to be
+                // removed from the in-sync set.
+                let reset = now + rng.millis(30, 200);
+                let kill = reset + rng.millis(20, 500);
+                let end = kill + rng.millis(1000, 4000);
+                self.partition(now, kill + Duration::from_millis(20), primary, &SERVERS, false);
                 for host in PROBES.into_iter().chain(OTHERS) {
-                    self.plan(reset, Act::Reset(host, primary));
+                    self.plan(reset, Action::Reset(host, primary));
                 }
-                self.plan(kill, Act::Kill { host: primary, machine: false });
-                self.plan(end, Act::Start(primary));
+                self.plan(kill, Action::Kill { host: primary, machine: false });
+                self.plan(end, Action::Start(primary));
             }
             Kind::KillPrimaryAndSuccessor => {
-                let route = seen
+                let route = observed
                     .job
                     .as_ref()
                     .and_then(|job| job.route(downpour_core::id::ShardId(shard as u32)));
-                let (Some((primary, others)), Some(route)) = (members, route) else { return false };
-                let missing = others[draw.below(others.len() as u64) as usize];
-                let kill = now + draw.millis(50, 600);
+                let (Some((primary, others)), Some(route)) = (replica_hosts, route) else {
+                    return false;
+                };
+                let missing = others[rng.below(others.len() as u64) as usize];
+                let kill = now + rng.millis(50, 600);
                 let until = kill + Duration::from_secs(4);
-                let end = until + draw.millis(500, 1500);
-                self.cut(now, kill + Duration::from_millis(20), primary, &[missing], false);
-                self.plan(kill, Act::Kill { host: primary, machine: false });
+                let end = until + rng.millis(500, 1500);
+                self.partition(now, kill + Duration::from_millis(20), primary, &[missing], false);
+                self.plan(kill, Action::Kill { host: primary, machine: false });
                 self.plan(
                     kill,
-                    Act::KillSuccessor { shard, after: route.epoch, until, once: false },
+                    Action::KillSuccessor { shard, after: route.epoch, until, once: false },
                 );
-                self.plan(end, Act::Start(primary));
+                self.plan(end, Action::Start(primary));
             }
-            Kind::CutOffDuringCheckpoint => {
-                let Some((primary, _)) = members else { return false };
-                count(&shared.checkpoints_wanted);
-                let (from, lasts) = (now + draw.millis(50, 500), draw.millis(4000, 8000));
-                self.cut(from, from + lasts, primary, &everybody, false);
+            Kind::PartitionDuringCheckpoint => {
+                let Some((primary, _)) = replica_hosts else { return false };
+                increment(&shared.checkpoints_wanted);
+                let (from, lasts) = (now + rng.millis(50, 500), rng.millis(4000, 8000));
+                self.partition(from, from + lasts, primary, &all_hosts, false);
             }
             Kind::KillLeader | Kind::KillCoordinator => {
-                let leader = seen.leader.and_then(|id| COORDINATORS.get(id as usize - 1).copied());
-                let any = draw.one_of(&COORDINATORS);
+                let leader =
+                    observed.leader.and_then(|id| COORDINATORS.get(id as usize - 1).copied());
+                let any = rng.choose(&COORDINATORS);
                 let host = leader.filter(|_| kind == Kind::KillLeader).unwrap_or(any);
-                let end = now + draw.millis(100, 3000);
-                let machine = draw.below(2) == 0;
-                self.plan(now, Act::Kill { host, machine });
-                self.plan(end, Act::Start(host));
+                let end = now + rng.millis(100, 3000);
+                let machine = rng.below(2) == 0;
+                self.plan(now, Action::Kill { host, machine });
+                self.plan(end, Action::Start(host));
             }
             Kind::PartitionCoordinator => {
-                let host = draw.one_of(&COORDINATORS);
-                let end = now + draw.millis(500, 4000);
-                self.cut(now, end, host, &everybody, false);
+                let host = rng.choose(&COORDINATORS);
+                let end = now + rng.millis(500, 4000);
+                self.partition(now, end, host, &all_hosts, false);
             }
             Kind::HoldServers => {
-                let other = draw.one_of(&SERVERS);
+                let other = rng.choose(&SERVERS);
                 if other == server {
                     return false;
                 }
-                let end = now + draw.millis(50, 600);
-                self.plan(now, Act::Hold(server, other));
-                self.plan(end, Act::Release(server, other));
+                let end = now + rng.millis(50, 600);
+                self.plan(now, Action::Hold(server, other));
+                self.plan(end, Action::Release(server, other));
             }
             Kind::HoldClient => {
-                let end = now + draw.millis(50, 3000);
-                self.plan(now, Act::Hold(probe, server));
-                self.plan(end, Act::Release(probe, server));
+                let end = now + rng.millis(50, 3000);
+                self.plan(now, Action::Hold(probe, server));
+                self.plan(end, Action::Release(probe, server));
             }
             Kind::ResetClient => {
                 for server in SERVERS {
-                    self.plan(now, Act::Reset(probe, server));
+                    self.plan(now, Action::Reset(probe, server));
                 }
             }
             Kind::PauseServer => {
-                let end = now + draw.millis(300, 6000);
-                for other in everybody.into_iter().filter(|&other| other != server) {
-                    self.plan(now, Act::Hold(server, other));
-                    self.plan(end, Act::Release(server, other));
+                let end = now + rng.millis(300, 6000);
+                for other in all_hosts.into_iter().filter(|&other| other != server) {
+                    self.plan(now, Action::Hold(server, other));
+                    self.plan(end, Action::Release(server, other));
                 }
             }
             Kind::IsolateServers => {
-                let Some((primary, others)) = members else { return false };
-                let end = now + draw.millis(12_500, 16_500);
+                let Some((primary, others)) = replica_hosts else { return false };
+                let end = now + rng.millis(12_500, 16_500);
                 for host in others.into_iter().chain([primary]) {
-                    self.cut(now, end, host, &COORDINATORS, false);
+                    self.partition(now, end, host, &COORDINATORS, false);
                 }
             }
             Kind::SetClocks => {
-                let any = draw.one_of(&[COORDINATORS, SERVERS].concat());
-                let all = draw.below(2) == 0;
-                let by_ms = draw.one_of(&[1000, 60_000, CLOCK_SET_MAX_MS]);
-                let by_ms = draw.below(by_ms) as i64 * draw.one_of(&[1, -1]);
+                let any = rng.choose(&[COORDINATORS, SERVERS].concat());
+                let all = rng.below(2) == 0;
+                let by_ms = rng.choose(&[1000, 60_000, CLOCK_SET_MAX_MS]);
+                let by_ms = rng.below(by_ms) as i64 * rng.choose(&[1, -1]);
                 for host in COORDINATORS.into_iter().chain(SERVERS) {
                     if all || host == any {
-                        self.plan(now, Act::SetClock(host, by_ms));
+                        self.plan(now, Action::SetClock(host, by_ms));
                     }
                 }
             }
             Kind::CrashDuringMove => {
-                let (Some(crash), Some(planned)) = (shared.crash, planned(&seen, shard)) else {
+                let (Some(crash), Some(planned)) = (shared.crash, planned(&observed, shard)) else {
                     return false;
                 };
                 failpoint::arm(crash.point);
                 *shared.planned.borrow_mut() = Some(planned);
-                self.plan(now, Act::Crash { crash, until: now + MOVE_MAX });
+                self.plan(now, Action::Crash { crash, until: now + MOVE_TIMEOUT });
             }
             Kind::Slow => {
-                let end = now + draw.millis(300, 3000);
-                let latency = draw.millis(20, 120);
-                self.plan(now, Act::Latency(latency));
-                self.plan(end, Act::Latency(LATENCY_MAX));
+                let end = now + rng.millis(300, 3000);
+                let latency = rng.millis(20, 120);
+                self.plan(now, Action::Latency(latency));
+                self.plan(end, Action::Latency(LATENCY_MAX));
             }
         }
         true
     }
 
-    fn act(&mut self, sim: &mut Sim<'_>, act: Act, now: Duration) {
-        tracing::info!(?act, ?now, "act");
-        match act {
-            Act::Kill { host, machine } => {
-                replicas::found_none_that_differs(&self.shared, host);
+    fn execute(&mut self, sim: &mut Sim<'_>, action: Action, now: Duration) {
+        tracing::info!(?action, ?now, "action");
+        match action {
+            Action::Kill { host, machine } => {
+                replicas::check_no_divergence(&self.shared, host);
                 self.shared.registries.borrow_mut().remove(host);
                 self.shared.down.borrow_mut().insert(host.into());
                 sim.crash(host);
@@ -354,83 +375,88 @@ impl Conductor {
                     sim.bounce(host);
                 }
             }
-            Act::Start(host) => {
+            Action::Start(host) => {
                 self.shared.down.borrow_mut().remove(host);
                 sim.bounce(host);
             }
-            Act::Partition(a, b) => sim.partition(a, b),
-            Act::PartitionOneWay(a, b) => sim.partition_oneway(a, b),
-            Act::Repair(a, b) => sim.repair(a, b),
-            Act::Hold(a, b) => sim.hold(a, b),
-            Act::Release(a, b) => sim.release(a, b),
-            Act::Reset(a, b) => net::reset(sim.lookup(a), sim.lookup(b)),
-            Act::Latency(most) => sim.set_max_message_latency(most),
-            Act::SetClock(host, by_ms) => system::set_wall_clock(host, by_ms),
-            Act::KillSuccessor { shard, after, until, once } => {
-                let seen = self.shared.seen.borrow();
-                let route = seen.job.as_ref().and_then(|job| job.shards.get(shard));
-                // Somebody must be left who has everything.
+            Action::Partition(a, b) => sim.partition(a, b),
+            Action::PartitionOneWay(a, b) => sim.partition_oneway(a, b),
+            Action::Repair(a, b) => sim.repair(a, b),
+            Action::Hold(a, b) => sim.hold(a, b),
+            Action::Release(a, b) => sim.release(a, b),
+            Action::Reset(a, b) => net::reset(sim.lookup(a), sim.lookup(b)),
+            Action::Latency(max) => sim.set_max_message_latency(max),
+            Action::SetClock(host, by_ms) => system::set_wall_clock(host, by_ms),
+            Action::KillSuccessor { shard, after, until, once } => {
+                let observed = self.shared.observed.borrow();
+                let route = observed.job.as_ref().and_then(|job| job.shards.get(shard));
+                // Another in-sync replica must survive the successor.
                 let replaced = route.filter(|route| route.epoch > after && route.in_sync.len() > 1);
-                let successor =
-                    replaced.and_then(|_| seen.members(shard)).map(|(primary, _)| primary);
-                drop(seen);
+                let successor = replaced
+                    .and_then(|_| observed.replica_hosts(shard))
+                    .map(|(primary, _)| primary);
+                drop(observed);
                 if successor.is_some() && !once {
-                    // It has time to acknowledge what its predecessor could not.
-                    let act = Act::KillSuccessor { shard, after, until, once: true };
-                    let at = now + self.draw.millis(0, 600);
-                    self.plan(at, act);
+                    // Give the successor time to acknowledge the pushes that its predecessor could
+                    // not.
+                    let action = Action::KillSuccessor { shard, after, until, once: true };
+                    let at = now + self.rng.millis(0, 600);
+                    self.plan(at, action);
                 } else if let Some(host) = successor {
-                    self.plan(now, Act::Kill { host, machine: false });
-                    let end = until + self.draw.millis(500, 1500);
-                    self.plan(end, Act::Start(host));
+                    self.plan(now, Action::Kill { host, machine: false });
+                    let end = until + self.rng.millis(500, 1500);
+                    self.plan(end, Action::Start(host));
                 } else if now < until {
-                    self.plan(now + LOOK, act);
+                    self.plan(now + POLL_INTERVAL, action);
                 }
             }
-            Act::Crash { crash, until } => match self.party(crash.party) {
+            Action::Crash { crash, until } => match self.party(crash.party) {
                 Some(host) if failpoint::reached() => {
-                    let machine = self.draw.below(2) == 0;
-                    self.act(sim, Act::Kill { host, machine }, now);
+                    let machine = self.rng.below(2) == 0;
+                    self.execute(sim, Action::Kill { host, machine }, now);
                     failpoint::disarm();
-                    let end = now + self.draw.millis(2, 3000);
-                    self.plan(end, Act::Start(host));
+                    let end = now + self.rng.millis(2, 3000);
+                    self.plan(end, Action::Start(host));
                 }
-                _ if now < until => self.plan(now + TICK, act),
-                _ => self.shared.broken("a move passes each point", format!("not {crash:?}")),
+                _ if now < until => self.plan(now + TICK, action),
+                _ => self.shared.violated(
+                    "a move reaches every crash point",
+                    format!("{crash:?} was not reached"),
+                ),
             },
         }
         let seen_by_servers = !matches!(
-            act,
-            Act::Latency(_)
-                | Act::SetClock(..)
-                | Act::Reset(..)
-                | Act::KillSuccessor { .. }
-                | Act::Crash { .. }
+            action,
+            Action::Latency(_)
+                | Action::SetClock(..)
+                | Action::Reset(..)
+                | Action::KillSuccessor { .. }
+                | Action::Crash { .. }
         );
         if seen_by_servers {
-            self.disturbed = now;
+            self.last_disruption = now;
         }
     }
 
     fn party(&self, party: Party) -> Option<Host> {
-        let (seen, planned) = (self.shared.seen.borrow(), self.shared.planned.borrow());
-        let Planned { moving, member, .. } = planned.as_ref()?;
+        let (observed, planned) = (self.shared.observed.borrow(), self.shared.planned.borrow());
+        let PlannedMove { moving, backup, .. } = planned.as_ref()?;
         match party {
-            Party::Old => seen.name(moving.from),
-            Party::New => seen.name(moving.to),
-            Party::Member => seen.name(*member),
-            Party::Leader => COORDINATORS.get(seen.leader? as usize - 1).copied(),
+            Party::Old => observed.host_of(moving.from),
+            Party::New => observed.host_of(moving.to),
+            Party::Backup => observed.host_of(*backup),
+            Party::Leader => COORDINATORS.get(observed.leader? as usize - 1).copied(),
         }
     }
 }
 
-/// The primary of a shard is to go to the server that has no copy of it.
-fn planned(seen: &Seen, shard: usize) -> Option<Planned> {
-    let job = seen.job.as_ref()?;
+/// Plans a move of the shard's primary to the server that has no replica of it.
+fn planned(observed: &Observations, shard: usize) -> Option<PlannedMove> {
+    let job = observed.job.as_ref()?;
     let route = job.shards.get(shard)?;
     let from = route.primary?;
-    let member = route.others(from).next()?;
-    let (to, _) = seen.servers.values().find(|(server, _)| !route.in_sync.contains(server))?;
+    let backup = route.others(from).next()?;
+    let (to, _) = observed.servers.values().find(|(server, _)| !route.in_sync.contains(server))?;
     let moving = Move { from, to: *to };
     let placing = v1::ShardMove { from: Some(from.into()), to: Some(moving.to.into()) };
     let placement = v1::ShardPlacement {
@@ -438,8 +464,8 @@ fn planned(seen: &Seen, shard: usize) -> Option<Planned> {
         shard: shard as u32,
         epoch: route.epoch.0,
         set_version: route.set_version,
-        reason: "somebody dies meanwhile".into(),
+        reason: "crash test".into(),
         placing: Some(Placing::Move(placing)),
     };
-    Some(Planned { shard: ShardId(shard as u32), moving, member, placement: Some(placement) })
+    Some(PlannedMove { shard: ShardId(shard as u32), moving, backup, placement: Some(placement) })
 }

@@ -1,4 +1,4 @@
-//! What must hold, one file for each promise.
+//! The invariants that the simulation checks, one per file.
 
 pub(crate) mod acknowledged;
 pub(crate) mod checkpoints;

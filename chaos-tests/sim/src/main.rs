@@ -1,28 +1,29 @@
-//! A whole cluster in one thread, from one seed (docs/simulation.md): three coordinators, three servers and their clients run the code that is
-//! shipped; only the clock, the network and the disks are simulated. What happens follows from the seed alone, to the byte.
+//! Deterministic simulation of a whole cluster in one thread (docs/simulation.md). Three
+//! coordinators, three servers and their clients run the production code. Only the clock, the
+//! network and the disks are simulated, and the seed determines every byte of a run.
 //!
-//! Follow one seed (`run`): `system` takes the clock and the random numbers away from the system, `cluster` makes the hosts, `faults` says what
-//! goes wrong, `inject` does it (`crash`: or that one party of a move dies at one point of it). `clients` push what can be counted, `zombie` pushes again after its session was closed, `monitor` watches
-//! the committed state. Each file of `invariants` is one promise. `many` runs seeds side by side, a process for each.
+//! `run` simulates one seed. `system` replaces the system clock and random numbers, `cluster`
+//! creates the hosts, `faults` schedules the faults and `inject` injects them. Alternatively,
+//! `crash` crashes one party at one point of a shard move. `clients` send pushes that can be
+//! counted, `zombie` pushes on closed sessions, and `monitor` watches the committed state. Each
+//! file in `invariants` checks one invariant. `many` runs seeds in parallel, one process each.
 //!
-//! Built without `--cfg downpour_sim` it is nothing: `cargo xtask sim` builds it.
+//! The binary does nothing unless it is built with `--cfg downpour_sim`, as `cargo xtask sim` does.
 
 #[cfg(downpour_sim)]
 mod clients;
 #[cfg(downpour_sim)]
 mod cluster;
 #[cfg(downpour_sim)]
-mod crash;
+mod convergence;
 #[cfg(downpour_sim)]
-mod draw;
+mod crash;
 #[cfg(downpour_sim)]
 mod faults;
 #[cfg(downpour_sim)]
 mod inject;
 #[cfg(downpour_sim)]
 mod invariants;
-#[cfg(downpour_sim)]
-mod learner;
 #[cfg(downpour_sim)]
 mod many;
 #[cfg(downpour_sim)]
@@ -31,6 +32,8 @@ mod monitor;
 mod options;
 #[cfg(downpour_sim)]
 mod report;
+#[cfg(downpour_sim)]
+mod rng;
 #[cfg(downpour_sim)]
 mod run;
 #[cfg(downpour_sim)]
@@ -69,7 +72,8 @@ fn main() -> std::process::ExitCode {
 #[cfg(not(downpour_sim))]
 fn main() -> std::process::ExitCode {
     eprintln!(
-        "downpour-sim: built without `--cfg downpour_sim`; `cargo xtask sim` builds and runs it"
+        "downpour-sim: built without `--cfg downpour_sim`; use `cargo xtask sim` to build and \
+         run it"
     );
     std::process::ExitCode::from(2)
 }

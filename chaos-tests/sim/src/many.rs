@@ -1,4 +1,5 @@
-//! Runs side by side: a process for each, because a panic inside a simulated host may abort it.
+//! Runs seeds in parallel. Each gets its own process, because a panic in a simulated host may abort
+//! the process.
 
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::Mutex;
@@ -26,14 +27,14 @@ pub(crate) fn run(runs: &[Run], options: &Options) -> ExitCode {
                     let outcome = child(*run);
                     if let Some(failure) = &outcome.failure {
                         found.store(true, Relaxed);
-                        eprintln!("seed {}: {failure}\n  again: {run}", run.seed);
+                        eprintln!("seed {}: {failure}\n  to reproduce: {run}", run.seed);
                     }
-                    outcomes.lock().expect("nobody panics").push((index, outcome));
+                    outcomes.lock().expect("lock is not poisoned").push((index, outcome));
                 }
             });
         }
     });
-    let mut outcomes = outcomes.into_inner().expect("nobody panics");
+    let mut outcomes = outcomes.into_inner().expect("lock is not poisoned");
     outcomes.sort_by_key(|(index, _)| *index);
     let mut report = Report::default();
     outcomes.into_iter().for_each(|(index, outcome)| report.add(outcome, runs[index]));
@@ -41,33 +42,35 @@ pub(crate) fn run(runs: &[Run], options: &Options) -> ExitCode {
     report.seconds =
         (ended.tv_sec - started.tv_sec) as f64 + (ended.tv_nsec - started.tv_nsec) as f64 / 1e9;
     if options.json {
-        println!("{}", serde_json::to_string(&report).expect("numbers and text"));
+        println!("{}", serde_json::to_string(&report).expect("the report serializes to JSON"));
     } else {
         println!("{report:#?}");
     }
     if !report.failures.is_empty() {
         return ExitCode::FAILURE;
     }
-    // Who names a crash has no other faults.
-    if let Some(what) = report.too_quiet().filter(|_| runs.iter().all(|run| run.crash.is_none())) {
-        eprintln!("no promise was broken, but these seeds had too few {what} to say much");
+    // Runs with `--crash` have no other faults, so they are exempt from the coverage check.
+    if let Some(what) = report.coverage_gap().filter(|_| runs.iter().all(|run| run.crash.is_none()))
+    {
+        eprintln!("no invariant was violated, but these seeds had too few {what} to be conclusive");
         return ExitCode::FAILURE;
     }
     ExitCode::SUCCESS
 }
 
-/// Runs one in a process of its own. What is told of the process itself begins with "the process": `cargo xtask test` takes that for no bug that was found.
+/// Simulates `run` in a child process. Failures of the process itself start with "the process",
+/// which `cargo xtask test` uses to distinguish them from a detected bug.
 fn child(run: Run) -> Outcome {
     let seed = run.seed;
     let failed = |failure: String| Outcome { seed, failure: Some(failure), ..Outcome::default() };
     let mut command = match std::env::current_exe() {
         Ok(program) => Command::new(program),
-        Err(error) => return failed(format!("the process has no program: {error}")),
+        Err(error) => return failed(format!("the process cannot find its executable: {error}")),
     };
     command.args(run.args()).args(["-o", "json"]);
     match command.stdin(Stdio::null()).stderr(Stdio::null()).output() {
         Ok(output) => serde_json::from_slice(&output.stdout)
-            .unwrap_or_else(|_| failed(format!("the process ended with {}", output.status))),
-        Err(error) => failed(format!("the process did not start: {error}")),
+            .unwrap_or_else(|_| failed(format!("the process exited with {}", output.status))),
+        Err(error) => failed(format!("the process failed to start: {error}")),
     }
 }

@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line options.
 
 use std::fmt;
 use std::ops::Range;
@@ -9,15 +9,14 @@ use crate::crash::Crash;
 
 pub(crate) const USAGE: &str = "\
 Usage: cargo xtask sim [--seeds A..B | --seed N] [--crash all|PARTY@POINT] [--plant BUG] [--until-found] [-o text|json]
-
-  --seeds A..B         every seed from A up to B (without B), two processes side by side; without it 1..21, with --crash 1..2
-  --seed N             one seed; RUST_LOG=debug tells what happens on stderr
-  --crash all          nothing goes wrong but that one party of a move dies at one point of it: every party, every point
-  --crash PARTY@POINT  one of them, for example new@after-cut
-  --plant BUG          put a bug back that must be found: see docs/simulation.md
-  --bugs               say which there are, one a line
-  --until-found        stop at the first seed that fails
-  -o json              one object on stdout";
+  --seeds A..B         Run seeds A up to but excluding B, in parallel (default: 1..21, or 1..2 with --crash)
+  --seed N             Run one seed; set RUST_LOG=debug to log events to stderr
+  --crash all          Instead of random faults, crash each party of a shard move at each crash point
+  --crash PARTY@POINT  Crash one party at one point, for example new@after-cut
+  --plant BUG          Enable a planted bug that the simulation must find (see docs/simulation.md)
+  --bugs               List the planted bugs, one per line
+  --until-found        Stop at the first failing seed
+  -o json              Print the report as one JSON object";
 
 pub(crate) struct Options {
     pub(crate) work: Work,
@@ -32,12 +31,12 @@ pub(crate) enum Work {
     Many(Vec<Run>),
 }
 
-/// What one process simulates. Printed as the options that repeat it.
+/// The parameters of one simulation. `Display` prints the command that reproduces it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Run {
     pub(crate) seed: u64,
     pub(crate) bug: Option<(&'static str, Bug)>,
-    /// Instead of the faults that follow from the seed.
+    /// If set, this crash replaces the faults derived from the seed.
     pub(crate) crash: Option<Crash>,
 }
 
@@ -65,18 +64,22 @@ pub(crate) fn parse(mut args: impl Iterator<Item = String>) -> Result<Options, S
     let (mut seeds, mut one, mut bug) = (None, false, None);
     let mut crashes = vec![None];
     while let Some(arg) = args.next() {
-        let mut value = || args.next().ok_or_else(|| format!("{arg} wants a value"));
+        let mut value = || args.next().ok_or_else(|| format!("{arg} requires a value"));
         match arg.as_str() {
             "--help" | "-h" => help = true,
             "--bugs" => bugs = true,
             "--seed" => {
                 let seed = value()?;
-                let seed = seed.parse::<u64>().map_err(|_| format!("{seed} is no seed"))?;
+                let seed = seed
+                    .parse::<u64>()
+                    .map_err(|_| format!("invalid seed {seed}: expected a non-negative integer"))?;
                 (seeds, one) = (Some(seed..seed + 1), true);
             }
             "--seeds" => {
-                let given = value()?;
-                let range = range(&given).ok_or_else(|| format!("{given} is not like 1..21"))?;
+                let text = value()?;
+                let range = range(&text).ok_or_else(|| {
+                    format!("invalid seed range {text}: expected a non-empty range such as 1..21")
+                })?;
                 (seeds, one) = (Some(range), false);
             }
             "--crash" => {
@@ -89,13 +92,15 @@ pub(crate) fn parse(mut args: impl Iterator<Item = String>) -> Result<Options, S
                 let name = value()?;
                 let known = Bug::ALL.into_iter().find(|(known, _)| *known == name);
                 let names = Bug::ALL.map(|(name, _)| name).join(", ");
-                bug = Some(known.ok_or_else(|| format!("no bug {name}: there are {names}"))?);
+                bug = Some(known.ok_or_else(|| {
+                    format!("unknown planted bug {name}; expected one of: {names}")
+                })?);
             }
             "--until-found" => until_found = true,
             "-o" | "--output" => match value()?.as_str() {
                 "json" => json = true,
                 "text" => json = false,
-                form => return Err(format!("--output is text or json, not {form}")),
+                form => return Err(format!("invalid --output {form}: expected text or json")),
             },
             _ => return Err(format!("unexpected argument {arg}")),
         }
@@ -112,7 +117,7 @@ pub(crate) fn parse(mut args: impl Iterator<Item = String>) -> Result<Options, S
     Ok(Options { work, until_found, json })
 }
 
-fn range(given: &str) -> Option<Range<u64>> {
-    let (first, end) = given.split_once("..")?;
+fn range(text: &str) -> Option<Range<u64>> {
+    let (first, end) = text.split_once("..")?;
     Some(first.parse().ok()?..end.parse().ok()?).filter(|range: &Range<u64>| !range.is_empty())
 }

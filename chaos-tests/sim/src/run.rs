@@ -1,4 +1,4 @@
-//! One seed.
+//! Simulates one seed.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -14,7 +14,7 @@ use tracing_subscriber::EnvFilter;
 use turmoil::{Builder, Sim};
 
 use crate::cluster::{self, PROBES, SERVERS};
-use crate::inject::Conductor;
+use crate::inject::Injector;
 use crate::invariants::{
     acknowledged, coordinators, epochs, isolated, min_in_sync, moves, replicas,
 };
@@ -23,37 +23,39 @@ use crate::report::Outcome;
 use crate::shared::{Phase, Shared};
 use crate::{clients, monitor, system, zombie};
 
-/// Every host runs once in it: half as long, a seed takes a quarter more of real time.
+/// Simulated time per step, in which every host runs once. Halving it makes a seed take about 25%
+/// more real time.
 pub(crate) const TICK: Duration = Duration::from_millis(4);
 const LATENCY: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(10));
-/// Segments that a connection holds: no fault here is about a full one.
+/// Capacity of a connection, in segments. It is large because no fault is meant to fill a
+/// connection.
 const SEGMENTS_MAX: usize = 1 << 16;
-/// A phase that lasts longer in simulated time never ends.
-const PHASE_MAX: Duration = Duration::from_secs(240);
-/// Real seconds after which the system ends a process that does not.
+/// Simulated time after which a phase is considered stuck.
+const PHASE_TIMEOUT: Duration = Duration::from_secs(240);
+/// Real time, in seconds, after which the OS kills a stuck process.
 const REAL_SECONDS_MAX: u32 = 240;
 const ACKNOWLEDGED_MIN: u64 = 200;
-/// Everybody is quiet for so long before it is read back.
-const SILENCE: Duration = Duration::from_millis(1500);
-/// Between looks at what servers believe.
-const LOOK_TICKS: u64 = 3;
+/// How long all clients must be idle before verification starts.
+const IDLE_TIME: Duration = Duration::from_millis(1500);
+/// Number of ticks between checks of the servers' local state.
+const CHECK_TICKS: u64 = 3;
 
-/// What a panic prints, which may abort the process.
+/// The outcome that the panic hook prints, because a panic may abort the process.
 static ON_PANIC: Mutex<Option<Outcome>> = Mutex::new(None);
 
-/// Runs one in this process and prints what it showed.
+/// Simulates `run` in this process, prints the outcome and exits.
 pub(crate) fn one(run: Run, options: &Options) -> ExitCode {
     let (seed, json) = (run.seed, options.json);
     if let Some((_, bug)) = run.bug {
         planted::plant(bug);
     }
     system::seed(seed);
-    // SAFETY: a plain call of the system.
+    // SAFETY: `alarm` has no preconditions.
     unsafe { libc::alarm(REAL_SECONDS_MAX) };
     let filter = EnvFilter::from_default_env();
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     log.with_ansi(false).init();
-    *ON_PANIC.lock().expect("nobody panicked") = Some(Outcome { seed, ..Outcome::default() });
+    *ON_PANIC.lock().expect("lock is not poisoned") = Some(Outcome { seed, ..Outcome::default() });
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         hook(panic);
@@ -64,18 +66,18 @@ pub(crate) fn one(run: Run, options: &Options) -> ExitCode {
     }));
     let outcome = simulate(run);
     print(&outcome, json, run);
-    // Without the destructors of a simulated world that nobody needs any more.
+    // Exit without running the destructors of the simulation, which are not needed.
     std::process::exit(i32::from(outcome.failure.is_some()));
 }
 
 fn print(outcome: &Outcome, json: bool, run: Run) {
     if json {
-        println!("{}", serde_json::to_string(outcome).expect("numbers and text"));
+        println!("{}", serde_json::to_string(outcome).expect("the outcome serializes to JSON"));
     } else {
         println!("{outcome:#?}");
     }
     if outcome.failure.is_some() {
-        eprintln!("again: {run}");
+        eprintln!("to reproduce: {run}");
     }
     _ = std::io::stdout().flush();
 }
@@ -92,109 +94,114 @@ fn simulate(run: Run) -> Outcome {
         .min_message_latency(LATENCY.0)
         .max_message_latency(LATENCY.1)
         .tcp_capacity(SEGMENTS_MAX)
-        .simulation_duration(4 * PHASE_MAX);
+        .simulation_duration(4 * PHASE_TIMEOUT);
     let mut sim = builder.build();
     cluster::start(&mut sim, &shared);
     for (index, name) in (0..).zip(PROBES) {
         sim.client(name, clients::probe(Rc::clone(&shared), index));
     }
     sim.client("trainer", clients::trainer(Rc::clone(&shared)));
-    sim.client("zombie", zombie::haunt(Rc::clone(&shared)));
+    sim.client("zombie", zombie::run(Rc::clone(&shared)));
     sim.client("monitor", monitor::watch(Rc::clone(&shared)));
 
-    let mut conductor = Conductor::new(&shared);
-    if let Err(error) = conduct(&mut sim, &shared, &mut conductor) {
-        shared.broken("programs run on", error);
+    let mut injector = Injector::new(&shared);
+    if let Err(error) = drive(&mut sim, &shared, &mut injector) {
+        shared.violated("simulated processes do not fail", error);
     }
-    if shared.broken.borrow().is_empty() {
+    if shared.violated.borrow().is_empty() {
         acknowledged::check(&shared);
         moves::check(&shared);
     }
-    let seen = shared.seen.borrow();
-    let broken = shared.broken.borrow();
+    let observed = shared.observed.borrow();
+    let violations = shared.violated.borrow();
     Outcome {
         seed,
-        failure: broken.first().cloned(),
-        faults: conductor.done,
-        promotions: seen.promotions,
-        in_sync_changes: seen.in_sync_changes,
-        leader_changes: seen.terms.len().saturating_sub(1) as u64,
-        cuts: seen.cuts,
-        moves: seen.moves,
-        set_backs: seen.set_backs(),
+        failure: violations.first().cloned(),
+        faults: injector.done,
+        promotions: observed.promotions,
+        in_sync_changes: observed.in_sync_changes,
+        leader_changes: observed.terms.len().saturating_sub(1) as u64,
+        snapshots: observed.snapshots,
+        moves: observed.moves,
+        rollbacks: observed.rollbacks(),
         pushes_acked: shared.acknowledged.get(),
         simulated_ms: sim.elapsed().as_millis() as u64,
-        fingerprint: fingerprint(&sim, &seen),
+        fingerprint: fingerprint(&sim, &observed),
     }
 }
 
-/// What any difference between two runs would change sooner or later.
-fn fingerprint(sim: &Sim<'_>, seen: &monitor::Seen) -> String {
+/// Returns a hash of the final state, which almost any divergence between two runs changes.
+fn fingerprint(sim: &Sim<'_>, observed: &monitor::Observations) -> String {
     let mut hash = mix64(sim.elapsed().as_nanos() as u64) ^ system::random();
     for replica in inspect::replicas() {
         hash = mix64(hash ^ replica.last.0 ^ replica.digest);
     }
-    for (&(_, shard, epoch), primary) in &seen.primaries {
+    for (&(_, shard, epoch), primary) in &observed.primaries {
         hash = mix64(hash ^ shard as u64 ^ epoch.0 ^ primary.incarnation.0);
     }
     format!("{hash:016x}")
 }
 
-/// Until all clients have ended or a promise is broken.
-fn conduct(sim: &mut Sim<'_>, shared: &Shared, conductor: &mut Conductor) -> turmoil::Result {
-    let (mut phase_began, mut quiet_since, mut serving) = (Duration::ZERO, None, BTreeMap::new());
+/// Steps the simulation until all clients have finished or an invariant is violated.
+fn drive(sim: &mut Sim<'_>, shared: &Shared, injector: &mut Injector) -> turmoil::Result {
+    let (mut phase_start, mut quiet_since, mut serving) = (Duration::ZERO, None, BTreeMap::new());
     for tick in 0u64.. {
         let now = sim.elapsed();
-        system::reached(now);
+        system::set_elapsed(now);
         let phase = shared.phase.get();
-        if now - phase_began > PHASE_MAX {
-            let (seen, done) = (shared.seen.borrow(), &conductor.done);
-            let shards = seen.job.as_ref().map(|job| &job.shards);
-            shared.broken(
-                "the cluster heals",
-                format!("{phase:?} does not end: after {done:?}: {shards:?} {:?}", seen.servers),
+        if now - phase_start > PHASE_TIMEOUT {
+            let (observed, done) = (shared.observed.borrow(), &injector.done);
+            let shards = observed.job.as_ref().map(|job| &job.shards);
+            shared.violated(
+                "the cluster recovers",
+                format!(
+                    "phase {phase:?} timed out after faults {done:?}: {shards:?} {:?}",
+                    observed.servers
+                ),
             );
         }
         let full = {
-            let seen = shared.seen.borrow();
-            let settled = seen.all_alive() && !seen.checkpointing() && !seen.moving();
-            seen.full(shared.replicas) && settled && seen.asked > phase_began + SILENCE
+            let observed = shared.observed.borrow();
+            let settled = observed.all_alive() && !observed.checkpointing() && !observed.moving();
+            observed.fully_replicated(shared.replicas)
+                && settled
+                && observed.requested_at > phase_start + IDLE_TIME
         };
         let clients = PROBES.len() as u32 + 1;
         let next = match phase {
             Phase::Start if full && shared.joined.get() == clients => {
-                conductor.begin(now);
+                injector.start(now);
                 Some(Phase::Faults)
             }
             Phase::Faults => {
-                conductor.conduct(sim, now);
+                injector.step(sim, now);
                 let enough = shared.acknowledged.get() >= ACKNOWLEDGED_MIN;
-                (conductor.is_over() && enough).then_some(Phase::Calm)
+                (injector.is_over() && enough).then_some(Phase::Recovery)
             }
-            Phase::Calm => {
+            Phase::Recovery => {
                 let quiet = full && shared.quiet.get() == clients + 1;
                 let since = *quiet_since.get_or_insert(now);
                 quiet_since = quiet_since.filter(|_| quiet);
-                (quiet && now - since > SILENCE).then_some(Phase::Judgement)
+                (quiet && now - since > IDLE_TIME).then_some(Phase::Verification)
             }
-            Phase::Start | Phase::Judgement => None,
+            Phase::Start | Phase::Verification => None,
         };
         if let Some(next) = next {
             tracing::info!(?next, ?now, "phase");
-            if next == Phase::Judgement {
+            if next == Phase::Verification {
                 replicas::check(shared);
-                SERVERS.iter().for_each(|name| replicas::found_none_that_differs(shared, name));
+                SERVERS.iter().for_each(|name| replicas::check_no_divergence(shared, name));
             }
             shared.phase.set(next);
-            phase_began = now;
+            phase_start = now;
         }
-        if tick % LOOK_TICKS == 0 {
-            epochs::serving(&mut serving, shared);
+        if tick % CHECK_TICKS == 0 {
+            epochs::check_serving(&mut serving, shared);
             coordinators::check(shared);
             isolated::check(shared);
             min_in_sync::check(shared);
         }
-        if !shared.broken.borrow().is_empty() || sim.step()? {
+        if !shared.violated.borrow().is_empty() || sim.step()? {
             return Ok(());
         }
     }

@@ -1,4 +1,4 @@
-//! What the hosts of one simulation and its conductor tell each other outside of the simulated network.
+//! State shared between the simulated hosts and the fault injector, outside the simulated network.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,101 +7,102 @@ use downpour_core::id::ShardId;
 use downpour_probe::Tally;
 use prometheus::Registry;
 
-use crate::crash::{Crash, Planned};
-use crate::draw::Draw;
-use crate::monitor::Seen;
+use crate::crash::{Crash, PlannedMove};
+use crate::monitor::Observations;
 use crate::options::Run;
+use crate::rng::Rng;
 
-/// Where a run is.
+/// The phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
-    /// The job is made.
+    /// The job is being created.
     Start,
-    /// Clients push, things go wrong.
+    /// Clients push while faults are injected.
     Faults,
-    /// Everything was undone; clients finish what they had begun.
-    Calm,
-    /// All sets are full and nobody pushes: it is read back.
-    Judgement,
+    /// All faults have been reverted, and clients finish their in-flight pushes.
+    Recovery,
+    /// All in-sync sets are full and the clients are idle. The data is read back and verified.
+    Verification,
 }
 
-/// What clusters differ in from seed to seed.
+/// The cluster settings that vary with the seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Setting {
+pub(crate) struct Settings {
     pub(crate) replicas: u32,
     pub(crate) min_in_sync: u32,
-    /// Shards whose copies only the coordinators cannot reach are set back, and that happens.
-    pub(crate) sets_back: bool,
+    /// Whether rollback is enabled and exercised for shards whose replicas are unreachable only
+    /// from the coordinators.
+    pub(crate) rolls_back: bool,
 }
 
-impl Setting {
+impl Settings {
     fn of(Run { seed, crash, .. }: Run) -> Self {
         if crash.is_some() {
-            // A shard can move: one of three servers has no copy of it.
-            return Setting { replicas: 2, min_in_sync: 1, sets_back: false };
+            // With two replicas on three servers, every shard has a server to move to.
+            return Settings { replicas: 2, min_in_sync: 1, rolls_back: false };
         }
-        let replicas = 2 + (Draw::new(seed, 0).next() % 2) as u32;
-        let mut draw = Draw::new(seed, 2);
-        // With three of three servers there is nobody who never had the shard.
-        let sets_back = replicas == 2 && draw.below(2) == 0;
-        let min_in_sync = if replicas == 3 { 1 + draw.below(2) as u32 } else { 1 };
-        Setting { replicas, min_in_sync, sets_back }
+        let replicas = 2 + (Rng::new(seed, 0).next() % 2) as u32;
+        let mut rng = Rng::new(seed, 2);
+        // With three replicas on three servers, no server is left to restore the shard on.
+        let rolls_back = replicas == 2 && rng.below(2) == 0;
+        let min_in_sync = if replicas == 3 { 1 + rng.below(2) as u32 } else { 1 };
+        Settings { replicas, min_in_sync, rolls_back }
     }
 }
 
-/// A dense variable in which every push counts.
+/// The final values of the dense counter tensor, and the push counts to check them against.
 #[derive(Clone, Debug)]
-pub(crate) struct Dense {
-    /// Of each block: which shard has it, and its values.
+pub(crate) struct DenseReadback {
+    /// The shard and the values of each block.
     pub(crate) blocks: Vec<(ShardId, Vec<f32>)>,
     pub(crate) acknowledged: u64,
     pub(crate) unknown: u64,
     pub(crate) rolled_back: BTreeMap<ShardId, u64>,
 }
 
-/// See the module.
+/// The shared state of one run.
 pub(crate) struct Shared {
     pub(crate) seed: u64,
-    /// The only thing that goes wrong, if there is one.
+    /// If set, the only fault of the run.
     pub(crate) crash: Option<Crash>,
-    /// What the seed says of the cluster.
-    pub(crate) setting: Setting,
-    /// Copies of each shard.
+    /// The cluster settings derived from the seed.
+    pub(crate) settings: Settings,
+    /// Number of replicas per shard.
     pub(crate) replicas: u32,
     pub(crate) phase: Cell<Phase>,
-    pub(crate) seen: RefCell<Seen>,
-    /// Clients that take part, and those that have nothing on its way any more.
+    pub(crate) observed: RefCell<Observations>,
+    /// Number of clients that have joined the job. `quiet` counts those that have finished pushing.
     pub(crate) joined: Cell<u32>,
     pub(crate) quiet: Cell<u32>,
     pub(crate) acknowledged: Cell<u64>,
-    /// Checkpoints that are to be begun.
+    /// Number of checkpoints that the monitor has yet to start.
     pub(crate) checkpoints_wanted: Cell<u32>,
-    /// Moves that are to be begun.
+    /// Number of moves that the monitor has yet to start.
     pub(crate) moves_wanted: Cell<u32>,
-    /// The move that `crash` is to meet.
-    pub(crate) planned: RefCell<Option<Planned>>,
+    /// The move during which `crash` happens.
+    pub(crate) planned: RefCell<Option<PlannedMove>>,
     pub(crate) tallies: RefCell<Vec<Tally>>,
     pub(crate) counters: RefCell<Vec<(ShardId, f32)>>,
-    /// What the trainer's dense variable should be and is.
-    pub(crate) dense: RefCell<Option<Dense>>,
-    /// Promises that were broken, in the order in which that was found.
-    pub(crate) broken: RefCell<Vec<String>>,
-    /// Hosts that do not run their program: their ports refuse connections.
+    /// The trainer's dense tensor, as read back at the end.
+    pub(crate) dense: RefCell<Option<DenseReadback>>,
+    /// Invariant violations, in the order in which they were detected.
+    pub(crate) violated: RefCell<Vec<String>>,
+    /// Hosts whose process is not running. They refuse connections.
     pub(crate) down: RefCell<BTreeSet<String>>,
-    /// Of each server's newest process.
+    /// The metrics registry of each server's latest process.
     pub(crate) registries: RefCell<BTreeMap<String, Registry>>,
 }
 
 impl Shared {
     pub(crate) fn new(run: Run) -> Self {
-        let setting = Setting::of(run);
+        let settings = Settings::of(run);
         Shared {
             seed: run.seed,
             crash: run.crash,
-            setting,
-            replicas: setting.replicas,
+            settings,
+            replicas: settings.replicas,
             phase: Cell::new(Phase::Start),
-            seen: RefCell::default(),
+            observed: RefCell::default(),
             joined: Cell::new(0),
             quiet: Cell::new(0),
             acknowledged: Cell::new(0),
@@ -111,14 +112,14 @@ impl Shared {
             tallies: RefCell::default(),
             counters: RefCell::default(),
             dense: RefCell::default(),
-            broken: RefCell::default(),
+            violated: RefCell::default(),
             down: RefCell::default(),
             registries: RefCell::default(),
         }
     }
 
-    pub(crate) fn broken(&self, promise: &str, how: impl std::fmt::Display) {
-        self.broken.borrow_mut().push(format!("{promise}: {how}"));
+    pub(crate) fn violated(&self, invariant: &str, details: impl std::fmt::Display) {
+        self.violated.borrow_mut().push(format!("{invariant}: {details}"));
     }
 
     pub(crate) async fn wait_for(&self, phase: Phase) {
@@ -129,6 +130,6 @@ impl Shared {
 }
 
 /// One more.
-pub(crate) fn count(cell: &Cell<u32>) {
+pub(crate) fn increment(cell: &Cell<u32>) {
     cell.set(cell.get() + 1);
 }

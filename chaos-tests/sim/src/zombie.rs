@@ -1,5 +1,5 @@
-//! A client whose pushes come again after its sessions were closed: they must be refused, for ever (docs/protocol.md 1.4). No honest client does that, so
-//! this one speaks frames itself.
+//! A client that resends pushes after closing its sessions. Servers must always reject them
+//! (docs/protocol.md 1.4). The client library never does this, so this module sends raw frames.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,93 +11,94 @@ use downpour_core::id::{SessionId, ShardId};
 use downpour_core::view::{JobView, NodeView};
 use downpour_proto::frame::{self, Hello, Kind};
 use downpour_proto::gather::Segments;
-use downpour_proto::v1::push_part_reply::Result as Outcome;
+use downpour_proto::v1::push_part_response::Result as Outcome;
 use downpour_proto::{transport, v1};
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{self, SHARDS};
-use crate::draw::Draw;
-use crate::shared::{Phase, Shared, count};
+use crate::rng::Rng;
+use crate::shared::{Phase, Shared, increment};
 
-const PROMISE: &str = "a closed session's pushes are refused";
-const NUMBERED: &str = "the number of a session never comes again";
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-const PAUSE: Duration = Duration::from_millis(100);
+const INVARIANT: &str = "pushes of a closed session are rejected";
+const UNIQUE_SESSION_IDS: &str = "session ids are never reused";
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 const ATTEMPTS_MAX: u32 = 50;
-/// Open at the same time.
+/// Number of sessions open at the same time.
 const SESSIONS: usize = 2;
 
-pub(crate) async fn haunt(shared: Rc<Shared>) -> turmoil::Result {
+pub(crate) async fn run(shared: Rc<Shared>) -> turmoil::Result {
     let coordinators = cluster::coordinators();
-    let mut draw = Draw::new(shared.seed, 300);
+    let mut rng = Rng::new(shared.seed, 300);
     let mut newest = SessionId(0);
     shared.wait_for(Phase::Faults).await;
     while shared.phase.get() == Phase::Faults {
-        if let Err(error) = live_and_come_back(&shared, &coordinators, &mut draw, &mut newest).await
+        if let Err(error) =
+            push_close_and_replay(&shared, &coordinators, &mut rng, &mut newest).await
         {
-            tracing::info!("the zombie rests: {error:#}");
+            tracing::info!("the zombie client failed: {error:#}");
         }
-        sleep(draw.millis(500, 4000)).await;
+        sleep(rng.millis(500, 4000)).await;
     }
-    count(&shared.quiet);
+    increment(&shared.quiet);
     Ok(())
 }
 
-async fn live_and_come_back(
+async fn push_close_and_replay(
     shared: &Shared,
     coordinators: &Coordinators,
-    draw: &mut Draw,
+    rng: &mut Rng,
     newest: &mut SessionId,
 ) -> Result<()> {
     let job = coordinators.job("probe").await?.job;
-    let shard = ShardId(draw.below(SHARDS.into()) as u32);
+    let shard = ShardId(rng.below(SHARDS.into()) as u32);
     let mut sessions = Vec::new();
     for _ in 0..SESSIONS {
         let opened = coordinators.open_session(job, "zombie", SessionKind::Worker).await?;
         let session = SessionId(opened.session);
         if session <= *newest {
-            shared.broken(NUMBERED, format!("{session} after {newest}"));
+            shared.violated(UNIQUE_SESSION_IDS, format!("{session} after {newest}"));
         }
         *newest = session;
-        let pushed = push_until_said(coordinators, session, shard).await;
+        let pushed = push_until_final(coordinators, session, shard).await;
         sessions.push((session, pushed));
     }
-    sleep(draw.millis(0, 1500)).await;
-    // An older one may end after a younger one.
-    draw.shuffle(&mut sessions);
+    sleep(rng.millis(0, 1500)).await;
+    // Close the sessions in random order, so that an older one may outlive a newer one.
+    rng.shuffle(&mut sessions);
     for &(session, _) in &sessions {
         coordinators.close_session(job, session).await?;
     }
-    sleep(draw.millis(0, 3000)).await;
+    sleep(rng.millis(0, 3000)).await;
     for (session, pushed) in sessions {
         let pushed = pushed?;
         if !matches!(pushed, Outcome::Done(_)) {
-            bail!("its push was answered by {pushed:?}");
+            bail!("unexpected outcome of the first push: {pushed:?}");
         }
-        let again = push_until_said(coordinators, session, shard).await?;
+        let again = push_until_final(coordinators, session, shard).await?;
         if let Outcome::Done(done) = again {
-            shared.broken(PROMISE, format!("session {session}, shard {shard}: {done:?}"));
+            shared.violated(INVARIANT, format!("session {session}, shard {shard}: {done:?}"));
         }
     }
     Ok(())
 }
 
-/// Pushes number 1 until somebody says what became of it.
-async fn push_until_said(
+/// Sends the push with sequence number 1 until it gets a final outcome.
+async fn push_until_final(
     coordinators: &Coordinators,
     session: SessionId,
     shard: ShardId,
 ) -> Result<Outcome> {
     for _ in 0..ATTEMPTS_MAX {
         match push(coordinators, session, shard).await {
-            Ok(said @ (Outcome::Done(_) | Outcome::SessionClosed(_))) => return Ok(said),
-            said => tracing::debug!(?said, "the zombie asks again"),
+            Ok(outcome @ (Outcome::Done(_) | Outcome::SessionClosed(_))) => return Ok(outcome),
+            outcome => tracing::debug!(?outcome, "the zombie client retries"),
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
-    bail!("nobody answers")
+    bail!("the push got no final outcome")
 }
 
 async fn push(coordinators: &Coordinators, session: SessionId, shard: ShardId) -> Result<Outcome> {
@@ -107,7 +108,7 @@ async fn push(coordinators: &Coordinators, session: SessionId, shard: ShardId) -
     let route = view.route(shard).context("no shard")?;
     let primary = route.primary.context("no primary")?;
     let mut nodes = state.nodes.into_iter().filter_map(|node| NodeView::try_from(node).ok());
-    let node = nodes.find(|node| node.server == primary).context("an unknown primary")?;
+    let node = nodes.find(|node| node.server == primary).context("unknown primary")?;
     let part = v1::PushPart {
         shard: shard.0,
         epoch: route.epoch.0,
@@ -123,7 +124,7 @@ async fn push(coordinators: &Coordinators, session: SessionId, shard: ShardId) -
         clock: 0,
         parts: vec![part],
     };
-    timeout(ANSWER_TIMEOUT, exchange(&node.address, session, &request)).await?
+    timeout(RESPONSE_TIMEOUT, exchange(&node.address, session, &request)).await?
 }
 
 async fn exchange(address: &str, session: SessionId, request: &v1::PushRequest) -> Result<Outcome> {
@@ -137,12 +138,12 @@ async fn exchange(address: &str, session: SessionId, request: &v1::PushRequest) 
         match frame::take(&mut received)? {
             Ok(frame) => break frame,
             Err(_) if stream.read_buf(&mut received).await? > 0 => {}
-            Err(_) => bail!("closed"),
+            Err(_) => bail!("connection closed"),
         }
     };
     if frame.kind != Kind::Pushed {
         bail!("{:?}", frame.kind);
     }
-    let reply = v1::PushReply::decode(frame.body)?;
-    reply.parts.into_iter().next().and_then(|part| part.result).context("an empty answer")
+    let reply = v1::PushResponse::decode(frame.body)?;
+    reply.parts.into_iter().next().and_then(|part| part.result).context("empty response")
 }

@@ -1,4 +1,4 @@
-//! A bucket: a process of its own that speaks S3.
+//! Runs an S3-compatible server in a child process.
 
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -7,10 +7,11 @@ use tokio::net::TcpSocket;
 
 use super::python;
 
-/// Who has a bucket in its environment.
+/// The environment variable that marks the child process in which the bucket is configured.
 const CHILD: &str = "DOWNPOUR_TEST_S3_CHILD";
 
-/// Its port is held: nobody is given it before the server listens, which may share it.
+/// The server process and a socket that reserves its port. The server binds the same port with
+/// `SO_REUSEADDR`.
 struct Server(Child, TcpSocket);
 
 impl Drop for Server {
@@ -21,14 +22,14 @@ impl Drop for Server {
 }
 
 fn start(path: &str) -> Server {
-    let held = TcpSocket::new_v4().unwrap();
-    held.set_reuseaddr(true).unwrap();
-    held.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    let port = held.local_addr().unwrap().port();
+    let reserved = TcpSocket::new_v4().unwrap();
+    reserved.set_reuseaddr(true).unwrap();
+    reserved.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let port = reserved.local_addr().unwrap().port();
     let mut server = Command::new("python3");
     server.args(["-m", "moto.server", "-H", "127.0.0.1", "-p", &port.to_string()]);
     server.env("PYTHONPATH", path).stdout(Stdio::null()).stderr(Stdio::null());
-    let server = Server(server.spawn().unwrap(), held);
+    let server = Server(server.spawn().unwrap(), reserved);
     let deadline = Instant::now() + Duration::from_secs(60);
     while std::net::TcpStream::connect(("127.0.0.1", port)).is_err() {
         assert!(Instant::now() < deadline, "the S3 server did not start");
@@ -37,7 +38,8 @@ fn start(path: &str) -> Server {
     server
 }
 
-/// Calls `test` where the environment says how the bucket `models` is reached, which is empty. A test cannot set that for itself: the one of this `name`, which calls this, runs again as a child of itself.
+/// Runs `test` with the environment configured for an empty bucket named `models`. A test cannot
+/// safely change its own environment, so the calling test, `name`, is rerun in a child process.
 pub fn with_bucket(name: &str, test: impl FnOnce()) {
     if std::env::var_os(CHILD).is_some() {
         return test();

@@ -1,4 +1,4 @@
-//! A job of two shards with a table and a dense variable, as cuts of it.
+//! Snapshot fixtures for a job with two shards, two tables and a dense variable.
 
 #![allow(dead_code, unreachable_pub)]
 
@@ -9,7 +9,7 @@ use std::io::Read;
 use std::path::Path;
 
 use downpour_checkpoint::catalog::Catalog;
-use downpour_checkpoint::head::Owner;
+use downpour_checkpoint::head::ShardIdentity;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Store};
@@ -22,12 +22,12 @@ use downpour_core::optimizer::Adam;
 use downpour_core::routing::shard_of;
 use downpour_core::spec::{DenseSpec, JobSpec, Shape, TableSpec, Variable, VariableSpec};
 use downpour_proto::v1;
-use downpour_proto::v1::cut_piece::Piece;
+use downpour_proto::v1::snapshot_chunk::Chunk;
 
 pub const JOB: &str = "ctr";
 pub const SHARDS: u32 = 2;
 pub const DIM: usize = 3;
-/// Beside the weights: Adam's two.
+/// The number of optimizer slots: Adam's two moments.
 const SLOTS: usize = 2;
 
 pub fn variables() -> Vec<Variable> {
@@ -38,7 +38,7 @@ pub fn variables() -> Vec<Variable> {
         id: VariableId(id),
         spec: VariableSpec { name: name.into(), optimizer: adam.into(), shape },
     };
-    // Names that look like paths and like a tensor of another one.
+    // These names resemble paths or another variable's tensors.
     vec![
         variable(1, "data.0", table.clone()),
         variable(2, "data.0/keys", dense),
@@ -46,13 +46,14 @@ pub fn variables() -> Vec<Variable> {
     ]
 }
 
-/// The position of a shard after so many records.
+/// Returns the LSN of a shard after `count` records.
 pub fn at(count: u64) -> Lsn {
     Lsn::new(Epoch(2), count)
 }
 
-/// A cut with `rows` rows in each table and all blocks, or only what is newer than an increment's base.
-pub fn pieces(shard: ShardId, newer_than: Lsn, rows: u64) -> Vec<Piece> {
+/// Returns a snapshot with `rows` rows in each table and all dense blocks. It is incremental unless
+/// `newer_than` is zero.
+pub fn pieces(shard: ShardId, newer_than: Lsn, rows: u64) -> Vec<Chunk> {
     let lsn = if newer_than == Lsn::ZERO { at(rows) } else { Lsn(newer_than.0 + rows) };
     let keys =
         |salt| (0u64..).map(|key| key * 3).filter(move |&key| shard_of(key, salt, SHARDS) == shard);
@@ -61,29 +62,32 @@ pub fn pieces(shard: ShardId, newer_than: Lsn, rows: u64) -> Vec<Piece> {
             .flat_map(|at| ((from * 100 + at) as f32).to_le_bytes())
             .collect::<Vec<_>>()
     };
-    let small = v1::CutSmall {
+    let metadata = v1::SnapshotMetadata {
         lsn: lsn.0,
         newer_than: newer_than.0,
         clock: 12,
         variables: variables()
             .iter()
-            .map(|variable| v1::CutVariable { variable: Some(variable.into()), steps: rows })
+            .map(|variable| v1::SnapshotVariable { variable: Some(variable.into()), steps: rows })
             .collect(),
-        epochs: vec![v1::CutEpoch { epoch: 2, previous_lsn: 0 }],
+        epochs: vec![v1::SnapshotEpoch { epoch: 2, previous_lsn: 0 }],
         closed: Some(v1::ClosedSessions { high_water: 4, open: vec![3] }),
-        numbering: 0,
-        board: None,
+        rollback_epoch: 0,
+        clock_table: None,
     };
-    let cells = (5..305).map(|session| v1::CutCell {
+    let sessions = (5..305).map(|session| v1::SnapshotSession {
         session,
         last: 9,
         lsn: lsn.0,
-        refusals: vec![v1::CutRefusal {
+        rejections: vec![v1::SnapshotRejection {
             sequence: 8,
-            refusal: Some(v1::Refusal { reason: 1, variable: 1 }),
+            rejection: Some(v1::Rejection { reason: 1, variable: 1 }),
         }],
     });
-    let mut all = vec![Piece::Small(small), Piece::Cells(v1::CutCells { cells: cells.collect() })];
+    let mut all = vec![
+        Chunk::Metadata(metadata),
+        Chunk::Sessions(v1::SnapshotSessions { sessions: sessions.collect() }),
+    ];
     let (mut lines, mut blocks) = (0, 0);
     for variable in variables() {
         let id = variable.id.0;
@@ -93,7 +97,7 @@ pub fn pieces(shard: ShardId, newer_than: Lsn, rows: u64) -> Vec<Piece> {
                 let keys: Vec<u64> = keys(salt).take(rows as usize).collect();
                 for keys in keys.rchunks(700) {
                     lines += keys.len() as u64;
-                    all.push(Piece::Rows(v1::CutRows {
+                    all.push(Chunk::Rows(v1::SnapshotRows {
                         variable: id,
                         keys: keys
                             .iter()
@@ -116,12 +120,12 @@ pub fn pieces(shard: ShardId, newer_than: Lsn, rows: u64) -> Vec<Piece> {
             Shape::Dense(dense) => {
                 let mine = (0..dense.blocks())
                     .filter(|&block| shard_of(block.into(), salt, SHARDS) == shard);
-                // The last one is shorter, and first.
+                // Reverse the order so that the short last block comes first.
                 for block in mine.rev() {
                     blocks += 1;
                     let floats = floats(block.into(), dense.block_len(block) * (1 + SLOTS));
                     let (blocks, lsns) = (vec![block], vec![lsn.0]);
-                    all.push(Piece::Blocks(v1::CutBlocks {
+                    all.push(Chunk::Blocks(v1::SnapshotBlocks {
                         variable: id,
                         blocks,
                         lsns,
@@ -131,23 +135,23 @@ pub fn pieces(shard: ShardId, newer_than: Lsn, rows: u64) -> Vec<Piece> {
             }
         }
     }
-    all.push(Piece::End(v1::CutEnd { rows: lines, blocks }));
+    all.push(Chunk::End(v1::SnapshotEnd { rows: lines, blocks }));
     all
 }
 
-pub fn owner(shard: ShardId) -> Owner {
-    Owner { job: JOB.into(), shard, shards: SHARDS, seed: 7 }
+pub fn owner(shard: ShardId) -> ShardIdentity {
+    ShardIdentity { job: JOB.into(), shard, shards: SHARDS, seed: 7 }
 }
 
-pub fn write(shard: ShardId, pieces: &[Piece], scratch: Scratch) -> ShardFile {
+pub fn write(shard: ShardId, pieces: &[Chunk], scratch: Scratch) -> ShardFile {
     let mut writer = ShardWriter::new(owner(shard), scratch);
     for piece in pieces {
-        match writer.take(piece.clone()).unwrap() {
+        match writer.write_piece(piece.clone()).unwrap() {
             Progress::More(more) => writer = more,
-            Progress::Whole(file) => return file,
+            Progress::Complete(file) => return file,
         }
     }
-    panic!("there was no end");
+    panic!("the snapshot has no end piece");
 }
 
 pub fn bytes_of(mut file: ShardFile) -> Vec<u8> {
@@ -157,19 +161,20 @@ pub fn bytes_of(mut file: ShardFile) -> Vec<u8> {
     bytes
 }
 
-/// (variable, key or block) to (LSN, floats).
-pub type Lines = BTreeMap<(u32, u64), (u64, Vec<u8>)>;
+/// Maps (variable, key or block) to (LSN, floats).
+pub type Entries = BTreeMap<(u32, u64), (u64, Vec<u8>)>;
 
-/// What a cut says, however it was cut into pieces.
-pub fn sorted(pieces: &[Piece]) -> (String, Vec<v1::CutCell>, Lines, String) {
-    let (mut small, mut cells, mut lines, mut end) =
+/// Returns the contents of a snapshot in a form that is independent of how it was split into
+/// pieces.
+pub fn normalize(pieces: &[Chunk]) -> (String, Vec<v1::SnapshotSession>, Entries, String) {
+    let (mut metadata, mut sessions, mut lines, mut end) =
         (String::new(), Vec::new(), BTreeMap::new(), String::new());
     for piece in pieces {
         match piece {
-            Piece::Small(one) => small = format!("{one:?}"),
-            Piece::Cells(some) => cells.extend(some.cells.iter().cloned()),
-            Piece::Contribution(_) => panic!("no file has any"),
-            Piece::Rows(rows) => {
+            Chunk::Metadata(one) => metadata = format!("{one:?}"),
+            Chunk::Sessions(some) => sessions.extend(some.sessions.iter().cloned()),
+            Chunk::Contribution(_) => panic!("shard files contain no contributions"),
+            Chunk::Rows(rows) => {
                 let words = |bytes: &[u8]| {
                     bytes
                         .chunks_exact(8)
@@ -183,24 +188,24 @@ pub fn sorted(pieces: &[Piece]) -> (String, Vec<v1::CutCell>, Lines, String) {
                     assert!(lines.insert((rows.variable, *key), (lsn, row.to_vec())).is_none());
                 }
             }
-            Piece::Blocks(one) => {
+            Chunk::Blocks(one) => {
                 assert_eq!(one.blocks.len(), 1);
                 lines.insert(
                     (one.variable, one.blocks[0].into()),
                     (one.lsns[0], one.floats.to_vec()),
                 );
             }
-            Piece::End(one) => end = format!("{one:?}"),
+            Chunk::End(one) => end = format!("{one:?}"),
         }
     }
-    (small, cells, lines, end)
+    (metadata, sessions, lines, end)
 }
 
-pub fn store_in(folder: &Path) -> Store {
-    Store::open(&format!("file://{}", folder.display()), Access::Write).unwrap()
+pub fn store_in(dir: &Path) -> Store {
+    Store::open(&format!("file://{}", dir.display()), Access::Write).unwrap()
 }
 
-/// Number `number` of the job, full or on top of `chain`.
+/// Writes checkpoint `number` of the job: full if `chain` is empty, otherwise incremental.
 pub async fn checkpoint(
     catalog: &Catalog,
     number: u64,
@@ -225,7 +230,7 @@ pub async fn checkpoint(
         sessions: ClosedSessions { high_water: 4, open: [downpour_core::id::SessionId(3)].into() },
         chain: chain.iter().map(|base| base.checkpoint.clone()).collect(),
         files,
-        ledger: None,
+        task_queue: None,
         consistency: Consistency::hybrid(1),
     };
     catalog.create_manifest(&manifest).await.unwrap();
@@ -233,13 +238,15 @@ pub async fn checkpoint(
     manifest
 }
 
-/// Where Python finds the packages of the tests: `cargo xtask test` puts them there and says so. Without it the test is not run, and says so.
+/// Returns the path of the Python packages that `cargo xtask test` installs. If it is not set,
+/// prints a notice and returns `None`, and the test is skipped.
 pub fn python() -> Option<String> {
     let path = std::env::var("DOWNPOUR_TEST_PYTHONPATH").ok();
     if path.is_none() {
         eprintln!(
-            "NOT RUN: this test needs Python packages. `cargo xtask test --only test` installs them \
-             and runs it; or set DOWNPOUR_TEST_PYTHONPATH to a folder with safetensors, numpy and moto[s3]"
+            "NOT RUN: this test needs Python packages. `cargo xtask test --only test` installs \
+             them and runs it; or set DOWNPOUR_TEST_PYTHONPATH to a directory with safetensors, \
+             numpy and moto[s3]"
         );
     }
     path

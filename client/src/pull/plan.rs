@@ -1,4 +1,5 @@
-//! The pure half of a pull: what to ask whom in which message, and where an answer's bytes go.
+//! The pure half of a pull: groups the work into per-server messages, and copies responses to their
+//! destination.
 
 use std::collections::BTreeMap;
 
@@ -12,55 +13,56 @@ use downpour_proto::v1;
 use super::TableRows;
 use crate::Error;
 use crate::dense::DenseCache;
-use crate::encode::{Columns, check_floats, table};
+use crate::encode::{TableLayout, check_floats, table};
 use crate::partition::Partition;
 use crate::state::Route;
 
-/// One table or one dense variable on one shard.
+/// A piece of one table or dense variable to read from one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Work {
     shard: ShardId,
-    what: What,
+    target: Target,
     reply_bytes: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum What {
-    /// The shard's keys from `start` to `end` of the `table`th table of the plan.
+enum Target {
+    /// The range `start..end` of the shard's keys, for the plan's table at index `table`.
     Rows { table: usize, start: usize, end: usize },
-    /// The `at`th piece of the `tensor`th of the cache.
+    /// Piece `at` of the cached tensor at index `tensor`.
     Dense { tensor: usize, at: usize },
 }
 
 impl Work {
-    /// Whether both are of one variable on one shard.
-    fn is_of_same(&self, other: &Work) -> bool {
-        let variable = |work: &Work| match work.what {
-            What::Rows { table, .. } => (false, table),
-            What::Dense { tensor, .. } => (true, tensor),
+    /// Returns true if both items read the same variable from the same shard.
+    fn same_variable(&self, other: &Work) -> bool {
+        let variable = |work: &Work| match work.target {
+            Target::Rows { table, .. } => (false, table),
+            Target::Dense { tensor, .. } => (true, tensor),
         };
         self.shard == other.shard && variable(self) == variable(other)
     }
 }
 
-/// One request to one server, with about `message_bytes` of answer.
+/// One request to one server, whose response is about `message_bytes` long.
 #[derive(Debug)]
 pub(crate) struct Message {
     pub(crate) server: ServerRef,
-    /// Of all its shards.
+    /// The lane of all shards in this message.
     pub(crate) lane: u32,
     pub(crate) parts: Vec<Part>,
     reply_bytes: usize,
 }
 
 impl Message {
-    /// Makes a part of as much of one shard's work as fits, and returns the rest. Into an empty message something always fits.
+    /// Adds as much of one shard's work as fits, and returns the rest. An empty message always
+    /// accepts at least one item.
     fn add<'a>(&mut self, epoch: Epoch, work: &'a [Work], bytes_max: usize) -> &'a [Work] {
         let mut count = 0;
         for item in work {
             let first = count == 0 && self.parts.is_empty();
-            // A part names each variable once.
-            let again = work[..count].last().is_some_and(|last| last.is_of_same(item));
+            // A variable may appear only once in a part.
+            let again = work[..count].last().is_some_and(|last| last.same_variable(item));
             if again || !first && self.reply_bytes + item.reply_bytes > bytes_max {
                 break;
             }
@@ -75,7 +77,7 @@ impl Message {
     }
 }
 
-/// What a message asks of one shard.
+/// The work that a message requests from one shard.
 #[derive(Debug)]
 pub(crate) struct Part {
     pub(crate) shard: ShardId,
@@ -83,7 +85,7 @@ pub(crate) struct Part {
     pub(crate) work: Vec<Work>,
 }
 
-/// Keys dealt to shards, tables in order of their variables.
+/// The keys of a pull, partitioned by shard, with tables in order of variable id.
 #[derive(Debug)]
 pub(crate) struct Plan {
     tables: Vec<Table>,
@@ -91,17 +93,18 @@ pub(crate) struct Plan {
 
 #[derive(Debug)]
 struct Table {
-    /// Position among the caller's tables.
+    /// The table's index in the caller's list.
     index: usize,
     dim: usize,
     format: RowFormat,
-    /// Of one message.
+    /// Maximum number of rows per message.
     rows_max: usize,
     partition: Partition,
 }
 
 impl Plan {
-    /// The plan and all of its work. Checks the caller's tables against the job's variables.
+    /// Validates the caller's tables against the job's variables, and returns the plan with all its
+    /// work items.
     pub(crate) fn new(
         view: &JobView,
         tables: &[TableRows<'_>],
@@ -118,7 +121,7 @@ impl Plan {
         let mut plan = Plan { tables: Vec::with_capacity(order.len()) };
         for index in order {
             let TableRows { variable, keys, values } = &tables[index];
-            let Columns { dim, arrangement, format } = table(view, *variable)?;
+            let TableLayout { dim, arrangement, format } = table(view, *variable)?;
             check_floats("values", values.len(), keys.len() * dim)?;
             let partition = Partition::new(keys, arrangement)?;
             let rows_max = (message_bytes / format.row_bytes(dim)).max(1);
@@ -127,7 +130,7 @@ impl Plan {
         let shards = view.spec.shards as usize;
         let mut work =
             Vec::with_capacity(tables.iter().map(|rows| rows.keys.len().min(shards)).sum());
-        // In the order of messages, which then have little to sort.
+        // Generate the work in message order, so that sorting it later is cheap.
         for shard in (0..view.spec.shards).map(ShardId) {
             for (at, table) in plan.tables.iter().enumerate() {
                 let (mut start, count) = (0, table.partition.on(shard).len());
@@ -136,7 +139,7 @@ impl Plan {
                     let reply_bytes = (end - start) * table.format.row_bytes(table.dim);
                     work.push(Work {
                         shard,
-                        what: What::Rows { table: at, start, end },
+                        target: Target::Rows { table: at, start, end },
                         reply_bytes,
                     });
                     start = end;
@@ -147,13 +150,13 @@ impl Plan {
             for (at, piece) in cached.pieces.iter().enumerate() {
                 let (shard, blocks) = cached.blocks(piece);
                 let reply_bytes = cached.layout.floats_of(blocks) * FLOAT_BYTES;
-                work.push(Work { shard, what: What::Dense { tensor, at }, reply_bytes });
+                work.push(Work { shard, target: Target::Dense { tensor, at }, reply_bytes });
             }
         }
         Ok((plan, work))
     }
 
-    /// Puts work into messages; what has no server now stays in `work`.
+    /// Groups work into messages. Items whose shard has no primary remain in `work`.
     pub(crate) fn messages(
         work: &mut Vec<Work>,
         message_bytes: usize,
@@ -161,8 +164,8 @@ impl Plan {
         route: impl Fn(ShardId) -> Route,
     ) -> Vec<Message> {
         let mut all = std::mem::take(work);
-        // By shard, tables before dense variables, both in order of their variables: the order that the contract asks for.
-        // Only the stable sort makes use of long runs that are in order.
+        // The protocol requires this order: by shard, tables before dense variables, then by
+        // variable id. Only the stable sort exploits long sorted runs.
         all.sort();
         let mut open: BTreeMap<(ServerRef, u32), Message> = BTreeMap::new();
         let mut full = Vec::new();
@@ -186,7 +189,7 @@ impl Plan {
         full
     }
 
-    /// The wire form of a message.
+    /// Builds the wire request for a message.
     pub(crate) fn request(
         &self,
         job: JobId,
@@ -199,14 +202,14 @@ impl Plan {
                 v1::PullPart { shard: part.shard.0, epoch: part.epoch.0, ..Default::default() };
             wire.rows.reserve_exact(part.work.len().min(self.tables.len()));
             for work in &part.work {
-                match &work.what {
-                    What::Rows { table, start, end } => {
+                match &work.target {
+                    Target::Rows { table, start, end } => {
                         let table = &self.tables[*table];
                         let rows = &tables[table.index];
                         let keys = table.partition.keys(part.shard, *start..*end);
                         wire.rows.push(v1::PullRows { variable: rows.variable.0, keys });
                     }
-                    What::Dense { tensor, at } => {
+                    Target::Dense { tensor, at } => {
                         if let Some(dense) = dense {
                             let tensor = &dense.tensors[*tensor];
                             let piece = &tensor.pieces[*at];
@@ -230,39 +233,39 @@ impl Plan {
         }
     }
 
-    /// Puts the values of one part where they belong.
+    /// Copies the values of one response part into the caller's buffers and the dense cache.
     ///
     /// # Errors
-    /// What is wrong with the answer.
-    pub(crate) fn take(
+    /// Fails if the response does not match the request.
+    pub(crate) fn apply_part(
         &self,
         part: &Part,
         pulled: &v1::PulledPart,
         tables: &mut [TableRows<'_>],
         dense: Option<&mut DenseCache>,
     ) -> Result<(), String> {
-        let is_rows = |work: &&Work| matches!(work.what, What::Rows { .. });
-        let asked = part.work.iter().filter(is_rows).count();
-        if (asked, part.work.len() - asked) != (pulled.rows.len(), pulled.dense.len()) {
-            return Err("not as many tables or dense variables as were asked for".into());
+        let is_rows = |work: &&Work| matches!(work.target, Target::Rows { .. });
+        let requested = part.work.iter().filter(is_rows).count();
+        if (requested, part.work.len() - requested) != (pulled.rows.len(), pulled.dense.len()) {
+            return Err("the number of tables or dense variables does not match the request".into());
         }
         let mut no_dense = DenseCache::new(Vec::new(), 0);
         let dense = dense.unwrap_or(&mut no_dense);
         let (mut rows, mut blocks) = (pulled.rows.iter(), pulled.dense.iter());
         for work in &part.work {
-            match &work.what {
-                What::Rows { table, start, end } => {
+            match &work.target {
+                Target::Rows { table, start, end } => {
                     let table = &self.tables[*table];
-                    let places = table.partition.on(part.shard).part(*start..*end);
+                    let positions = table.partition.on(part.shard).part(*start..*end);
                     let bytes = rows.next().ok_or("rows are missing")?;
                     let values = &mut *tables[table.index].values;
-                    get_rows("rows", bytes, table.format, table.dim, &places, values)
+                    get_rows("rows", bytes, table.format, table.dim, &positions, values)
                         .map_err(|error| error.to_string())?;
                 }
-                What::Dense { tensor, at } => {
+                Target::Dense { tensor, at } => {
                     let pulled_dense = blocks.next().ok_or("dense values are missing")?;
                     let tensor = dense.tensors.get_mut(*tensor).ok_or("no cache")?;
-                    tensor.take(*at, Lsn(pulled.lsn), pulled_dense)?;
+                    tensor.update(*at, Lsn(pulled.lsn), pulled_dense)?;
                 }
             }
         }
@@ -288,7 +291,8 @@ mod tests {
     const DIM: u32 = 40_000;
     const NET: VariableId = VariableId(3);
 
-    /// Variables 1 and 2 are tables with rows of 160 kB, variable 3 is a tensor of 50 floats in blocks of 8.
+    /// Returns a job in which variables 1 and 2 are tables with 160 kB rows, and variable 3 is a
+    /// tensor of 50 floats in blocks of 8.
     fn job(shards: u32) -> JobView {
         let table = || Shape::Table(TableSpec::new(DIM, Init::Zeros, "t"));
         let dense = Shape::Dense(DenseSpec { shape: vec![50], block_floats: 8 });
@@ -313,12 +317,12 @@ mod tests {
         Route { epoch: Epoch(4), primary: (node != 0).then(|| server(node, node.into())) }
     }
 
-    /// The value that a fake server has for element 0 of a row.
+    /// Returns the value that the fake server stores in a row.
     fn value(variable: u32, key: u64) -> f32 {
         variable as f32 * 1000.0 + key as f32
     }
 
-    fn answer(part: &v1::PullPart, cache: &DenseCache) -> v1::PulledPart {
+    fn respond(part: &v1::PullPart, cache: &DenseCache) -> v1::PulledPart {
         let mut pulled = v1::PulledPart { lsn: 9, ..Default::default() };
         for rows in &part.rows {
             let mut out = BytesMut::new();
@@ -330,8 +334,9 @@ mod tests {
         for wanted in &part.dense {
             let layout = &cache.tensors[0].layout;
             let own = layout.blocks_on(ShardId(part.shard)).iter().copied();
-            let asked = own.filter(|block| (wanted.first_block..wanted.end_block).contains(block));
-            let blocks: Vec<u32> = asked.collect();
+            let requested =
+                own.filter(|block| (wanted.first_block..wanted.end_block).contains(block));
+            let blocks: Vec<u32> = requested.collect();
             let mut out = BytesMut::new();
             for &block in &blocks {
                 put_floats(&mut out, &vec![block as f32; layout.range(block).len()]);
@@ -346,14 +351,14 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
 
         #[test]
-        fn every_row_is_asked_for_once_and_lands_in_its_place(
+        fn every_row_is_requested_once_and_copied_in_key_order(
             keys: [std::collections::BTreeSet<u8>; 2],
         ) {
             let job = job(7);
             let keys = keys.map(|keys| keys.into_iter().take(24).map(u64::from).collect::<Vec<_>>());
             let mut values = [0, 1].map(|at: usize| vec![f32::NAN; keys[at].len() * DIM as usize]);
             let [first, second] = &mut values;
-            // In the wrong order, on purpose.
+            // Deliberately not in variable order.
             let mut tables = [
                 TableRows { variable: VariableId(2), keys: &keys[1], values: second },
                 TableRows { variable: VariableId(1), keys: &keys[0], values: first },
@@ -361,7 +366,7 @@ mod tests {
             let mut cache = cache(&job, MESSAGE_BYTES);
             let (plan, mut work) = Plan::new(&job, &tables, Some(&cache), MESSAGE_BYTES).unwrap();
             let mut messages = Plan::messages(&mut work, MESSAGE_BYTES, 2, route);
-            prop_assert!(work.iter().all(|work| work.shard.0.is_multiple_of(3)), "no primary: later");
+            prop_assert!(work.iter().all(|work| work.shard.0.is_multiple_of(3)), "shards without a primary are deferred");
             let anywhere = |_| Route { epoch: Epoch(5), primary: Some(server(9, 9)) };
             messages.extend(Plan::messages(&mut work, MESSAGE_BYTES, 2, anywhere));
             prop_assert!(work.is_empty());
@@ -370,8 +375,8 @@ mod tests {
                 prop_assert_eq!(validate::pull_request(&request), Ok(()));
                 prop_assert!(message.reply_bytes <= MESSAGE_BYTES);
                 for (part, wire) in message.parts.iter().zip(&request.parts) {
-                    let pulled = answer(wire, &cache);
-                    plan.take(part, &pulled, &mut tables, Some(&mut cache)).unwrap();
+                    let pulled = respond(wire, &cache);
+                    plan.apply_part(part, &pulled, &mut tables, Some(&mut cache)).unwrap();
                 }
             }
             for (at, variable) in [0, 1].into_iter().zip(1..) {
@@ -384,13 +389,14 @@ mod tests {
     }
 
     #[test]
-    fn a_tensor_larger_than_a_message_is_pulled_in_pieces_that_are_as_new_as_their_answers() {
+    fn large_tensor_is_pulled_in_pieces_with_their_own_lsns() {
         let job = job(2);
-        // Two blocks of 32 bytes have room, three have not; also where the cache is of a session with smaller messages.
+        // A message fits two 32-byte blocks but not three. Also test a cache from a session with
+        // smaller messages.
         for (piece_bytes, message_bytes) in [(95, 95), (32, 95)] {
             let mut cache = cache(&job, piece_bytes);
             let everywhere = |_| Route { epoch: Epoch(1), primary: Some(server(1, 1)) };
-            let mut asked = Vec::new();
+            let mut requested = Vec::new();
             for pull in 1u64..=2 {
                 let (plan, mut work) = Plan::new(&job, &[], Some(&cache), message_bytes).unwrap();
                 let messages = Plan::messages(&mut work, message_bytes, 1, everywhere);
@@ -398,23 +404,23 @@ mod tests {
                     let request = plan.request(JobId(1), message, &[], Some(&cache));
                     assert_eq!(validate::pull_request(&request), Ok(()));
                     assert!(message.reply_bytes <= message_bytes);
-                    asked.push(request.parts[0].dense[0].have_lsn);
+                    requested.push(request.parts[0].dense[0].have_lsn);
                     for (part, wire) in message.parts.iter().zip(&request.parts) {
-                        let pulled = v1::PulledPart { lsn, ..answer(wire, &cache) };
-                        plan.take(part, &pulled, &mut [], Some(&mut cache)).unwrap();
+                        let pulled = v1::PulledPart { lsn, ..respond(wire, &cache) };
+                        plan.apply_part(part, &pulled, &mut [], Some(&mut cache)).unwrap();
                     }
                 }
             }
-            let (first, second) = asked.split_at(asked.len() / 2);
-            assert!(first.len() > 2 && first.iter().all(|&have| have == 0), "{asked:?}");
-            assert!(second.iter().copied().eq((10..).take(second.len())), "{asked:?}");
+            let (first, second) = requested.split_at(requested.len() / 2);
+            assert!(first.len() > 2 && first.iter().all(|&have| have == 0), "{requested:?}");
+            assert!(second.iter().copied().eq((10..).take(second.len())), "{requested:?}");
             let wanted: Vec<f32> = (0..50).map(|at| (at / 8) as f32).collect();
             assert_eq!((cache.values(NET), cache.uninitialized(NET)), (Some(&wanted[..]), Some(0)));
         }
     }
 
     #[test]
-    fn an_answer_that_does_not_fit_the_question_is_refused_and_changes_nothing() {
+    fn mismatched_response_is_rejected_without_side_effects() {
         let job = job(1);
         let mut values = vec![7.0; DIM as usize];
         let mut tables = [TableRows { variable: VariableId(1), keys: &[1], values: &mut values }];
@@ -423,22 +429,22 @@ mod tests {
         let everywhere = |_| Route { epoch: Epoch(1), primary: Some(server(1, 1)) };
         let message = Plan::messages(&mut work, MESSAGE_BYTES, 2, everywhere).remove(0);
         let request = plan.request(JobId(1), &message, &tables, Some(&cache));
-        let good = answer(&request.parts[0], &cache);
-        let mut refused = |change: &dyn Fn(&mut v1::PulledPart)| {
+        let good = respond(&request.parts[0], &cache);
+        let mut rejected = |change: &dyn Fn(&mut v1::PulledPart)| {
             let mut bad = good.clone();
             change(&mut bad);
-            let taken = plan.take(&message.parts[0], &bad, &mut tables, Some(&mut cache));
-            taken.expect_err("it does not fit")
+            let taken = plan.apply_part(&message.parts[0], &bad, &mut tables, Some(&mut cache));
+            taken.expect_err("the response is invalid")
         };
-        refused(&|bad| bad.rows.clear());
-        refused(&|bad| bad.rows[0] = bad.rows[0].slice(4..));
-        refused(&|bad| bad.dense.push(v1::PulledDense::default()));
-        refused(&|bad| bad.dense[0].blocks.swap(0, 1));
-        refused(&|bad| bad.dense[0].blocks[6] = 99);
-        refused(&|bad| {
-            bad.dense[0].values = bad.dense[0].values.clone().into_whole().slice(1..).into();
+        rejected(&|bad| bad.rows.clear());
+        rejected(&|bad| bad.rows[0] = bad.rows[0].slice(4..));
+        rejected(&|bad| bad.dense.push(v1::PulledDense::default()));
+        rejected(&|bad| bad.dense[0].blocks.swap(0, 1));
+        rejected(&|bad| bad.dense[0].blocks[6] = 99);
+        rejected(&|bad| {
+            bad.dense[0].values = bad.dense[0].values.clone().into_contiguous().slice(1..).into();
         });
-        refused(&|bad| bad.dense[0].uninitialized = 8);
+        rejected(&|bad| bad.dense[0].uninitialized = 8);
         assert_eq!(cache.values(NET), Some(&[0.0; 50][..]));
     }
 }

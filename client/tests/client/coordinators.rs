@@ -1,13 +1,14 @@
-//! The coordinator handle against members that do not lead, lie, hang or are gone.
+//! Tests the coordinator client against members that are followers, give wrong hints, hang or are
+//! down.
 
 use std::time::Duration;
 
-use downpour_client::{Coordinators, Error, Job, Refused, Session, SessionOptions};
+use downpour_client::{Coordinators, Error, Job, RejectionKind, Session, SessionOptions};
 use downpour_core::init::Init;
 use downpour_core::optimizer::{OptimizerSpec, Sgd};
 use downpour_core::spec::{JobSpec, Shape, TableSpec, VariableSpec};
 
-use crate::fake::{self, Cluster, Manner, wait_for, wait_for_state};
+use crate::fake::{self, Cluster, MemberBehavior, wait_for, wait_for_state};
 
 fn coordinators(cluster: &Cluster) -> Coordinators {
     Coordinators::new(cluster.addresses()).expect("addresses")
@@ -22,7 +23,7 @@ fn item(dim: u32) -> VariableSpec {
 }
 
 #[tokio::test]
-async fn the_leader_is_found_by_its_hint_and_asked_first_from_then_on() {
+async fn leader_is_found_by_hint_and_remembered() {
     let cluster = Cluster::start(3, 1).await;
     cluster.state.lock().leader = 2;
     let coordinators = Coordinators::new([cluster.addresses().remove(0)]).unwrap();
@@ -33,25 +34,27 @@ async fn the_leader_is_found_by_its_hint_and_asked_first_from_then_on() {
 }
 
 #[tokio::test]
-async fn a_new_leader_is_found_while_there_is_none() {
+async fn call_waits_for_a_new_leader() {
     let cluster = Cluster::start(3, 1).await;
     let coordinators = coordinators(&cluster);
     coordinators.create_job(&fake::job()).await.unwrap();
-    cluster.state.lock().manners = vec![Manner::Leaderless; 3];
+    cluster.state.lock().behaviors = vec![MemberBehavior::Leaderless; 3];
     let call = tokio::spawn(async move { coordinators.create_job(&fake::job()).await });
-    wait_for("each member was asked", || cluster.state.lock().calls.iter().all(|&calls| calls > 0))
-        .await;
+    wait_for("every member was tried", || {
+        cluster.state.lock().calls.iter().all(|&calls| calls > 0)
+    })
+    .await;
     {
         let mut state = cluster.state.lock();
-        (state.leader, state.manners) = (1, vec![Manner::Usual; 3]);
+        (state.leader, state.behaviors) = (1, vec![MemberBehavior::Normal; 3]);
     }
-    assert!(!call.await.unwrap().unwrap().1, "it was created before");
+    assert!(!call.await.unwrap().unwrap().1, "the job already existed");
 }
 
 #[tokio::test]
-async fn members_that_name_each_other_end_in_a_deadline_and_not_in_a_busy_loop() {
+async fn circular_leader_hints_time_out_without_a_busy_loop() {
     let cluster = Cluster::start(2, 1).await;
-    cluster.state.lock().manners = vec![Manner::Misleads(1), Manner::Misleads(0)];
+    cluster.state.lock().behaviors = vec![MemberBehavior::Misleads(1), MemberBehavior::Misleads(0)];
     let coordinators = coordinators(&cluster).with_deadline(Duration::from_secs(1));
     let error = coordinators.create_job(&fake::job()).await.unwrap_err();
     assert!(matches!(error, Error::Deadline { what: "create job", .. }), "{error}");
@@ -60,11 +63,11 @@ async fn members_that_name_each_other_end_in_a_deadline_and_not_in_a_busy_loop()
 }
 
 #[tokio::test]
-async fn a_member_that_hangs_or_is_gone_is_left_for_another() {
+async fn call_fails_over_from_a_hung_or_dead_member() {
     let cluster = Cluster::start(2, 1).await;
     {
         let mut state = cluster.state.lock();
-        (state.leader, state.manners) = (1, vec![Manner::Hangs, Manner::Usual]);
+        (state.leader, state.behaviors) = (1, vec![MemberBehavior::Hangs, MemberBehavior::Normal]);
     }
     let gone = "127.0.0.1:1".to_owned();
     let addresses = std::iter::once(gone).chain(cluster.addresses());
@@ -73,7 +76,7 @@ async fn a_member_that_hangs_or_is_gone_is_left_for_another() {
 }
 
 #[tokio::test]
-async fn a_job_or_variable_that_differs_is_refused_by_field() {
+async fn mismatched_job_or_variable_error_names_the_field() {
     let cluster = Cluster::start(1, 1).await;
     let coordinators = coordinators(&cluster);
     coordinators.create_job(&fake::job()).await.unwrap();
@@ -91,40 +94,40 @@ async fn a_job_or_variable_that_differs_is_refused_by_field() {
 }
 
 #[tokio::test]
-async fn a_watch_goes_on_at_another_member() {
+async fn watch_fails_over_to_another_member() {
     let cluster = Cluster::start(3, 1).await;
     let job = Job::Create(fake::job());
     let options = SessionOptions::worker("test");
     let session = Session::open(&coordinators(&cluster), &job, options).await.unwrap();
-    wait_for_state(&session, "the watch has begun", |state| state.version > 0).await;
+    wait_for_state(&session, "the watch has started", |state| state.version > 0).await;
     for member in [1, 2] {
         {
             let mut state = cluster.state.lock();
             state.leader = member;
-            state.manners = vec![Manner::Leaderless; 3];
-            state.manners[member] = Manner::Usual;
+            state.behaviors = vec![MemberBehavior::Leaderless; 3];
+            state.behaviors[member] = MemberBehavior::Normal;
         }
-        // Ends the streams of the others; the change after it can only come from this member.
+        // This ends the other members' streams, so the next change can only come from this member.
         cluster.changed();
         cluster.change_view(|view| view.shards[0].set_version = 70 + member as u64);
         let changed = |state: &downpour_client::JobState| {
             state.view.shards[0].set_version == 70 + member as u64
         };
-        wait_for_state(&session, "the remaining member tells", changed).await;
+        wait_for_state(&session, "the remaining member reports the change", changed).await;
     }
 }
 
 #[tokio::test]
-async fn a_watch_that_fell_silent_is_left_when_something_newer_is_known_to_be_there() {
+async fn stalled_watch_is_replaced_when_a_newer_view_exists() {
     let cluster = Cluster::start(2, 1).await;
     let job = Job::Create(fake::job());
     let options = SessionOptions::worker("test");
     let session = Session::open(&coordinators(&cluster), &job, options).await.unwrap();
-    wait_for_state(&session, "the watch has begun", |state| state.version > 0).await;
+    wait_for_state(&session, "the watch has started", |state| state.version > 0).await;
     {
         let mut state = cluster.state.lock();
         let watched = state.watched;
-        state.manners[watched] = Manner::Mute;
+        state.behaviors[watched] = MemberBehavior::Mute;
     }
     session.define(&[item(2)]).await.unwrap();
     assert!(session.state().variable_named("item").is_some());
@@ -142,15 +145,18 @@ async fn a_dropped_session_is_closed() {
 }
 
 #[tokio::test]
-async fn a_checkpoint_waits_for_one_that_ends_while_nobody_looks() {
+async fn take_checkpoint_retries_after_a_short_lived_conflict() {
     let cluster = Cluster::start(1, 1).await;
     let coordinators = coordinators(&cluster);
     let job = coordinators.create_job(&fake::job()).await.unwrap().0.job;
-    cluster.state.lock().checkpoints_in_the_way = 3;
-    let refused = coordinators.create_checkpoint(job, "file:///there", true).await.unwrap_err();
-    assert!(matches!(refused, Error::Refused { code: Refused::Conflict, .. }), "{refused}");
-    let patience = Duration::from_secs(60);
-    let taken = coordinators.take_checkpoint(job, "file:///there", true, patience).await;
+    cluster.state.lock().checkpoint_conflicts = 3;
+    let rejected = coordinators.create_checkpoint(job, "file:///there", true).await.unwrap_err();
+    assert!(
+        matches!(rejected, Error::Rejected { code: RejectionKind::Conflict, .. }),
+        "{rejected}"
+    );
+    let timeout = Duration::from_secs(60);
+    let taken = coordinators.take_checkpoint(job, "file:///there", true, timeout).await;
     assert_eq!(taken.unwrap().checkpoint, "1");
-    assert_eq!(cluster.state.lock().checkpoints_asked, 4);
+    assert_eq!(cluster.state.lock().checkpoint_requests, 4);
 }

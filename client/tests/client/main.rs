@@ -1,11 +1,11 @@
-//! The client against a cluster in the test's process that can be made to misbehave.
+//! Tests the client against an in-process fake cluster with fault injection.
 
 #![expect(clippy::duplicate_mod, reason = "the same tests over both transports")]
 
 mod coordinators;
 mod fake;
 
-/// The same tests over both ways to a server.
+/// The session tests run once per transport.
 #[path = "."]
 mod over_frames {
     const TRANSPORT: downpour_client::Transport = downpour_client::Transport::Framed;

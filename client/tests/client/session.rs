@@ -1,4 +1,4 @@
-//! A session against a cluster that misbehaves.
+//! Tests a session against a cluster with injected faults.
 
 use std::time::Duration;
 
@@ -6,9 +6,9 @@ use downpour_client::{
     Clock, Coordinators, DenseTensor, Error, Job, JobState, PushBatch, RowGradients, Session,
     SessionOptions, TableRows,
 };
-use downpour_core::cells::RefusalReason;
-use downpour_core::checkpoint::{CheckpointOrder, Hold};
-use downpour_core::clocks::{Regime, Round};
+use downpour_core::cells::RejectionReason;
+use downpour_core::checkpoint::{BarrierState, CheckpointSpec};
+use downpour_core::clocks::{ModeChange, Round};
 use downpour_core::id::{SessionId, VariableId};
 use downpour_core::init::Init;
 use downpour_core::optimizer::{OptimizerSpec, Sgd};
@@ -16,7 +16,9 @@ use downpour_core::spec::{DenseSpec, Shape, TableSpec, VariableSpec};
 use downpour_proto::v1::RetryReason;
 
 use super::TRANSPORT;
-use crate::fake::{self, Chances, Cluster, Manner, wait_for, wait_for_state, within};
+use crate::fake::{
+    self, Cluster, FaultRates, MemberBehavior, wait_for, wait_for_state, with_timeout,
+};
 
 fn sgd() -> OptimizerSpec {
     OptimizerSpec::Sgd(Sgd { learning_rate: 1.0 })
@@ -53,7 +55,7 @@ async fn rows(session: &Session, variable: VariableId, keys: &[u64], dim: usize)
     values
 }
 
-/// The probe: each push counts in shared rows and marks a row of its own.
+/// Checks exactly-once delivery: each push increments shared rows and marks a row of its own.
 async fn every_push_counts_once(cluster: &Cluster, pushes: u64) {
     const SHARED: u64 = 1 << 40;
     let session = open(cluster).await;
@@ -78,22 +80,22 @@ async fn every_push_counts_once(cluster: &Cluster, pushes: u64) {
 }
 
 #[tokio::test]
-async fn every_push_is_applied_exactly_once_where_nothing_fails() {
+async fn pushes_are_applied_exactly_once_without_faults() {
     every_push_counts_once(&Cluster::start(1, 2).await, 200).await;
 }
 
 #[tokio::test]
-async fn every_push_is_applied_exactly_once_through_breaks_refusals_and_moves() {
+async fn pushes_are_applied_exactly_once_under_faults() {
     for seed in 1..=3 {
         let cluster = Cluster::start(1, 3).await;
-        cluster.state.lock().chances =
-            Chances { seed, retry: 20, break_before: 15, break_after: 15, move_shard: 40 };
+        cluster.state.lock().fault_rates =
+            FaultRates { seed, retry: 20, break_before: 15, break_after: 15, move_shard: 40 };
         every_push_counts_once(&cluster, 200).await;
     }
 }
 
 #[tokio::test]
-async fn a_pull_brings_tables_and_dense_together_and_only_newer_blocks() {
+async fn pull_batches_tables_and_fetches_only_changed_blocks() {
     let cluster = Cluster::start(1, 2).await;
     let session = open(&cluster).await;
     let specs = [table("b", 2), dense("net", 1000, 64), table("a", 4)];
@@ -126,14 +128,14 @@ async fn a_pull_brings_tables_and_dense_together_and_only_newer_blocks() {
     ];
     let pulled = session.pull(&mut tables, Some(&mut cache)).await.unwrap();
     assert_eq!(pulled.lsns.len(), fake::SHARDS as usize);
-    assert!(cluster.state.lock().pulls <= 2, "one message for each server");
+    assert!(cluster.state.lock().pulls <= 2, "one message per server");
     assert_eq!((of_a, of_b), (gradients.clone(), gradients[..6000].to_vec()));
     assert_eq!(cache.values(net), Some(&first[..]));
     assert_eq!(cache.uninitialized(net), Some(0));
 
     cluster.state.lock().dense_blocks_sent = 0;
     session.pull(&mut [], Some(&mut cache)).await.unwrap();
-    assert_eq!(cluster.state.lock().dense_blocks_sent, 0, "nothing is newer");
+    assert_eq!(cluster.state.lock().dense_blocks_sent, 0, "no block has changed");
     let dense = vec![DenseTensor { variable: net, floats: (&[0.5; 1000]).into() }];
     let batch = PushBatch { dense, ..Default::default() };
     session.push(&batch).await.unwrap().await.unwrap().applied().unwrap();
@@ -143,7 +145,7 @@ async fn a_pull_brings_tables_and_dense_together_and_only_newer_blocks() {
 }
 
 #[tokio::test]
-async fn a_pull_larger_than_a_message_is_split_and_whole_through_moves() {
+async fn large_pull_is_split_and_survives_shard_moves() {
     let cluster = Cluster::start(1, 3).await;
     let session = open(&cluster).await;
     let variable = define(&session, table("wide", 512)).await;
@@ -152,20 +154,20 @@ async fn a_pull_larger_than_a_message_is_split_and_whole_through_moves() {
     let rows_pushed = vec![RowGradients { variable, keys: &keys, gradients: (&gradients).into() }];
     let batch = PushBatch { rows: rows_pushed, ..Default::default() };
     session.push(&batch).await.unwrap().await.unwrap().applied().unwrap();
-    cluster.state.lock().chances =
-        Chances { seed: 5, retry: 7, move_shard: 7, ..Chances::default() };
+    cluster.state.lock().fault_rates =
+        FaultRates { seed: 5, retry: 7, move_shard: 7, ..FaultRates::default() };
     assert!(rows(&session, variable, &keys, 512).await == gradients);
     assert!(cluster.state.lock().pulls > 10);
 }
 
 #[tokio::test]
-async fn an_answer_of_an_older_epoch_is_not_believed() {
+async fn response_from_an_older_epoch_is_ignored() {
     let cluster = Cluster::start(1, 2).await;
     let options =
         SessionOptions { deadline: Duration::from_millis(300), ..SessionOptions::worker("test") };
     let session = open_with(&cluster, options).await;
     let variable = define(&session, table("t", 1)).await;
-    // The old primary goes on answering while the client has heard of a higher epoch without a primary.
+    // The old primary keeps responding, while the client knows of a higher epoch without a primary.
     cluster.state.lock().stale_pulls = true;
     cluster.change_view(|view| {
         for route in &mut view.shards {
@@ -181,7 +183,7 @@ async fn an_answer_of_an_older_epoch_is_not_believed() {
 }
 
 #[tokio::test]
-async fn a_refusal_for_good_is_in_the_outcome_and_later_pushes_go_on() {
+async fn rejection_is_reported_and_later_pushes_succeed() {
     let cluster = Cluster::start(1, 1).await;
     let session = open(&cluster).await;
     let variable = define(&session, table("t", 1)).await;
@@ -191,20 +193,20 @@ async fn a_refusal_for_good_is_in_the_outcome_and_later_pushes_go_on() {
         let batch = PushBatch { rows, ..Default::default() };
         session.push(&batch).await.unwrap().await.unwrap()
     };
-    let refused = push(f32::NAN).await;
-    assert_eq!(refused.refusals[0].1.reason, RefusalReason::NotFinite);
-    assert_eq!(refused.refusals[0].1.variable, variable);
-    assert!(matches!(refused.applied(), Err(Error::PushRefused { .. })));
+    let rejected = push(f32::NAN).await;
+    assert_eq!(rejected.rejections[0].1.reason, RejectionReason::NotFinite);
+    assert_eq!(rejected.rejections[0].1.variable, variable);
+    assert!(matches!(rejected.applied(), Err(Error::PushRejected { .. })));
     assert!(push(2.0).await.applied().is_ok());
     assert_eq!(rows(&session, variable, &[5], 1).await, [2.0]);
 }
 
 #[tokio::test]
-async fn a_closed_session_leaves_its_open_pushes_unknown() {
+async fn closed_session_makes_pending_pushes_unknown() {
     let cluster = Cluster::start(1, 1).await;
     let session = open(&cluster).await;
     let variable = define(&session, table("t", 1)).await;
-    cluster.state.lock().hold_replies = true;
+    cluster.state.lock().drop_replies = true;
     let rows = vec![RowGradients { variable, keys: &[5], gradients: (&[1.0]).into() }];
     let batch = PushBatch { rows, ..Default::default() };
     let ticket = session.push(&batch).await.unwrap();
@@ -218,13 +220,13 @@ async fn a_closed_session_leaves_its_open_pushes_unknown() {
 }
 
 #[tokio::test]
-async fn who_is_not_known_any_more_learns_from_the_view_that_it_was_evicted() {
+async fn explain_turns_not_found_into_evicted() {
     let cluster = Cluster::start(1, 1).await;
     let session = open(&cluster).await;
-    wait_for_state(&session, "the watch has begun", |state| state.version > 0).await;
-    let unknown = Error::NotFound { what: "ask for tasks", message: "no open session".into() };
+    wait_for_state(&session, "the watch has started", |state| state.version > 0).await;
+    let unknown = Error::NotFound { what: "request tasks", message: "no open session".into() };
     let id = session.id();
-    let evicted = async { cluster.change_view(|view| view.orders.evicted.push(id)) };
+    let evicted = async { cluster.change_view(|view| view.requests.evicted.push(id)) };
     let (why, ()) = tokio::join!(session.explain(unknown), evicted);
     assert!(matches!(why, Error::Evicted(session) if session == id), "{why}");
 }
@@ -234,13 +236,13 @@ async fn a_deleted_job_ends_its_sessions() {
     let cluster = Cluster::start(1, 1).await;
     let session = open(&cluster).await;
     let coordinators = Coordinators::new(cluster.addresses()).unwrap();
-    wait_for_state(&session, "the watch has begun", |state| state.version > 0).await;
+    wait_for_state(&session, "the watch has started", |state| state.version > 0).await;
     coordinators.delete_job(session.job()).await.unwrap();
     wait_for("the session ends", || matches!(session.ended(), Some(Error::JobDeleted))).await;
 }
 
 #[tokio::test]
-async fn a_push_that_nobody_takes_is_unknown_at_the_deadline_and_says_why() {
+async fn unacknowledged_push_times_out_with_the_cause() {
     let cluster = Cluster::start(1, 1).await;
     let options =
         SessionOptions { deadline: Duration::from_millis(200), ..SessionOptions::worker("test") };
@@ -254,14 +256,14 @@ async fn a_push_that_nobody_takes_is_unknown_at_the_deadline_and_says_why() {
     let mut ticket = session.push(&batch).await.unwrap();
     assert!(ticket.try_outcome().is_none());
     let mut outcome = None;
-    wait_for("it is late", || {
+    wait_for("the ticket times out", || {
         outcome = outcome.take().or_else(|| ticket.try_outcome());
         outcome.is_some()
     })
     .await;
     assert!(matches!(outcome, Some(Err(Error::Unknown { .. }))));
     cluster.state.lock().retry_all = None;
-    session.flush().await.expect("the session goes on trying");
+    session.flush().await.expect("the session keeps retrying");
     assert_eq!(rows(&session, variable, &[5], 1).await, [2.0]);
 }
 
@@ -277,7 +279,10 @@ async fn a_push_waits_while_too_many_bytes_are_in_flight() {
     let batch = PushBatch { rows: rows_pushed, ..Default::default() };
     let first = session.push(&batch).await.unwrap();
     let mut second = Box::pin(session.push(&batch));
-    assert!(futures::poll!(second.as_mut()).is_pending(), "the first holds most of the room");
+    assert!(
+        futures::poll!(second.as_mut()).is_pending(),
+        "the first push holds most of the permits"
+    );
     cluster.state.lock().retry_all = None;
     first.await.unwrap();
     second.await.unwrap().await.unwrap();
@@ -285,7 +290,7 @@ async fn a_push_waits_while_too_many_bytes_are_in_flight() {
 }
 
 #[tokio::test]
-async fn a_push_without_room_fails_at_the_deadline_and_leaves_nothing_behind() {
+async fn push_without_capacity_times_out_and_sends_nothing() {
     let cluster = Cluster::start(1, 1).await;
     let options = SessionOptions {
         deadline: Duration::from_millis(300),
@@ -300,17 +305,17 @@ async fn a_push_without_room_fails_at_the_deadline_and_leaves_nothing_behind() {
     let batch = PushBatch { rows: rows_pushed, ..Default::default() };
     let first = session.push(&batch).await.unwrap();
     assert!(matches!(first.await, Err(Error::Unknown { .. })));
-    let error = within("it gives up", session.push(&batch)).await.unwrap_err();
+    let error = with_timeout("the push times out", session.push(&batch)).await.unwrap_err();
     assert!(matches!(error, Error::Deadline { what: "wait for earlier pushes", .. }), "{error}");
     assert!(error.to_string().contains("too few replicas are in sync"), "{error}");
     cluster.state.lock().retry_all = None;
-    session.flush().await.expect("the first was kept");
+    session.flush().await.expect("the first push is still retried");
     session.push(&batch).await.unwrap().await.expect("there is no gap");
     assert_eq!(rows(&session, variable, &[5], 512).await, [2.0; 512]);
 }
 
 #[tokio::test]
-async fn a_server_that_comes_back_as_a_stranger_is_found_under_its_new_address() {
+async fn restarted_server_is_found_at_its_new_address() {
     let cluster = Cluster::start(1, 1).await;
     let session = open(&cluster).await;
     let variable = define(&session, table("t", 1)).await;
@@ -334,7 +339,7 @@ async fn a_server_that_comes_back_as_a_stranger_is_found_under_its_new_address()
 }
 
 #[tokio::test]
-async fn what_does_not_fit_is_refused_before_anything_is_sent() {
+async fn invalid_push_is_rejected_before_sending() {
     let cluster = Cluster::start(1, 1).await;
     let session = open(&cluster).await;
     let specs = [table("t", 2), dense("d", 10, 4)];
@@ -350,11 +355,8 @@ async fn what_does_not_fit_is_refused_before_anything_is_sent() {
         gradients: (&[0.0; 4]).into(),
     };
     let two = || row(t, &[1, 2]);
-    assert_eq!(
-        push(vec![row(t, &[1, 2, 3])], vec![]).await,
-        "gradients: has 4 floats, 6 are needed"
-    );
-    assert_eq!(push(vec![row(t, &[2, 2])], vec![]).await, "keys: 2 is there twice");
+    assert_eq!(push(vec![row(t, &[1, 2, 3])], vec![]).await, "gradients: has 4 floats, expected 6");
+    assert_eq!(push(vec![row(t, &[2, 2])], vec![]).await, "keys: key 2 appears twice");
     assert_eq!(push(vec![row(d, &[1, 2])], vec![]).await, "variable: \"d\" is dense, not a table");
     assert_eq!(
         push(vec![two(), two()], vec![]).await,
@@ -363,7 +365,7 @@ async fn what_does_not_fit_is_refused_before_anything_is_sent() {
     let other = VariableId(9);
     assert_eq!(push(vec![row(other, &[1])], vec![]).await, "variable: the job has no variable 9");
     let short = DenseTensor { variable: d, floats: (&[0.0; 9]).into() };
-    assert_eq!(push(vec![], vec![short]).await, "dense: has 9 floats, 10 are needed");
+    assert_eq!(push(vec![], vec![short]).await, "dense: has 9 floats, expected 10");
     let empty = session.push(&PushBatch::default()).await.unwrap().await.unwrap();
     assert!(empty.lsns.is_empty());
 }
@@ -402,7 +404,7 @@ async fn sessions_read_their_writes_and_share_initial_values() {
     assert_eq!(cache.values(net).unwrap(), [2.0, 3.0, 4.0], "the first client's values win");
 
     let infinite = apply(&session, 0, Some((items, &[3], &[f32::INFINITY, 0.0])), None).await;
-    assert!(matches!(infinite, Err(Error::PushRefused { .. })));
+    assert!(matches!(infinite, Err(Error::PushRejected { .. })));
     session.close().await.unwrap();
 }
 
@@ -419,7 +421,7 @@ async fn pushes_report_the_clock_to_servers() {
 }
 
 #[tokio::test]
-async fn a_session_holds_when_what_it_is_busy_with_has_ended_and_its_pushes_are_acknowledged() {
+async fn barrier_is_reached_after_work_and_pushes_finish() {
     let cluster = Cluster::start(1, 2).await;
     let deadline = Duration::from_millis(500);
     let options = SessionOptions { deadline, ..SessionOptions::worker("test") };
@@ -429,38 +431,42 @@ async fn a_session_holds_when_what_it_is_busy_with_has_ended_and_its_pushes_are_
         let rows = vec![RowGradients { variable, keys: &[5], gradients: (&[1.0]).into() }];
         session.push(&PushBatch { rows, ..Default::default() }).await
     };
-    let order = CheckpointOrder {
+    let spec = CheckpointSpec {
         uri: "file:///x".into(),
         checkpoint: "a".into(),
         newer_than: Vec::new(),
-        hold: Hold::Awaited,
+        barrier: BarrierState::Awaited,
     };
-    let holds = || cluster.state.lock().holds == "a";
+    let at_barrier = || cluster.state.lock().barrier == "a";
 
-    let busy = session.busy().await.expect("the session lives");
-    cluster.change_view(|view| view.orders.checkpoint = Some(order));
-    within("it is asked to", session.asked_to_hold()).await;
-    within("it goes on", push()).await.expect("accepted").await.expect("acknowledged");
+    let guard = session.start_work().await.expect("the session is open");
+    cluster.change_view(|view| view.requests.checkpoint = Some(spec));
+    with_timeout("the barrier is requested", session.wait_for_barrier_request()).await;
+    with_timeout("started work continues", push())
+        .await
+        .expect("accepted")
+        .await
+        .expect("acknowledged");
     cluster.state.lock().retry_all = Some(RetryReason::Overloaded);
     let last = push().await.expect("accepted");
-    drop(busy);
-    let mut next = Box::pin(session.busy());
-    assert!(futures::poll!(next.as_mut()).is_pending(), "nothing begins");
-    assert!(!holds(), "a push is under way");
+    drop(guard);
+    let mut next = Box::pin(session.start_work());
+    assert!(futures::poll!(next.as_mut()).is_pending(), "no new work starts");
+    assert!(!at_barrier(), "a push is in flight");
     cluster.state.lock().retry_all = None;
     last.await.expect("acknowledged");
-    wait_for("it holds", holds).await;
+    wait_for("the session reaches the barrier", at_barrier).await;
     let mut push = Box::pin(push());
     let early = tokio::time::timeout(deadline * 3 / 2, push.as_mut()).await;
-    assert!(early.is_err(), "it waits, and a hold is no delay");
+    assert!(early.is_err(), "the push waits, and the deadline does not apply at a barrier");
 
-    cluster.change_view(|view| view.orders.checkpoint = None);
-    drop(within("it goes on", next).await.expect("the session lives"));
-    within("it goes on", push).await.expect("accepted").await.expect("acknowledged");
+    cluster.change_view(|view| view.requests.checkpoint = None);
+    drop(with_timeout("work resumes", next).await.expect("the session is open"));
+    with_timeout("the push resumes", push).await.expect("accepted").await.expect("acknowledged");
     assert_eq!(rows(&session, variable, &[5], 1).await, [3.0]);
 }
 
-/// A session of a job with clocks.
+/// Opens a session in a job with the given consistency mode, which must use clocks.
 async fn in_mode(mode: &str) -> (Cluster, Session) {
     let cluster = Cluster::start(1, 2).await;
     let session = open(&cluster).await;
@@ -471,87 +477,99 @@ async fn in_mode(mode: &str) -> (Cluster, Session) {
 }
 
 #[tokio::test]
-async fn a_loop_of_a_session_finds_a_seat_also_after_another_one_gave_its_own_back() {
+async fn new_clock_can_join_after_an_earlier_one_left() {
     let (cluster, session) = in_mode("ssp(1)").await;
     for turn in 1..=3 {
         let mut clock = Clock::new(&session);
         for _ in 0..2 {
-            let begun = within("a step may begin", clock.begin()).await.expect("the session lives");
-            assert!(begun.clock.is_some(), "{turn}");
-            clock.finished(None, false);
+            let step = with_timeout("a step may start", clock.start_step())
+                .await
+                .expect("the session is open");
+            assert!(step.clock.is_some(), "{turn}");
+            clock.finish_step(None, false);
         }
-        clock.leave().await.expect("the session lives");
+        clock.leave().await.expect("the session is open");
     }
-    assert!(cluster.state.lock().board.seats().is_empty());
+    assert!(cluster.state.lock().clocks.participants().is_empty());
 }
 
 #[tokio::test]
-async fn a_contribution_that_a_shard_dropped_does_not_count_where_another_has_its_round_open() {
+async fn contribution_dropped_by_one_shard_counts_nowhere() {
     let (cluster, session) = in_mode("sync").await;
     let mut clock = Clock::new(&session);
     let mut counted = Vec::new();
     for (round, late) in [(1, false), (2, true), (3, false)] {
-        within("a step may begin", clock.begin()).await.expect("the session lives");
-        clock.finished(Some(round), late);
-        let begun = within("the round is over", clock.begin()).await.expect("the session lives");
-        counted.push(begun.counted);
-        let members = cluster.state.lock().board.last_round().members.len();
+        with_timeout("a step may start", clock.start_step()).await.expect("the session is open");
+        clock.finish_step(Some(round), late);
+        let step = with_timeout("the round is over", clock.start_step())
+            .await
+            .expect("the session is open");
+        counted.push(step.counted);
+        let members = cluster.state.lock().clocks.last_round().contributors.len();
         assert_eq!(members, usize::from(!late), "shard 0 drops its part too");
     }
     assert_eq!(counted, [Some(true), Some(false), Some(true)]);
 }
 
-/// The job is trained in rounds that wait for all workers but one, and another worker has contributed to the first of them, which is given.
+/// Switches the job to `sync(1)` and has another worker contribute to the first round. Returns that
+/// round.
 fn another_contributes(cluster: &Cluster) -> Round {
     let other = SessionId(99);
     cluster.change_view(|view| view.consistency = "sync(1)".parse().expect("a mode"));
-    let board = &mut cluster.state.lock().board;
-    let since = board.boundary();
-    board.set(Regime { since, consistency: "sync(1)".parse().expect("a mode") });
-    let seat = board.ticked(other, 1, since + 1, true).expect("it is new");
-    board.tick(other, seat);
-    Round { number: since + 1, members: [other].into() }
+    let clocks = &mut cluster.state.lock().clocks;
+    let since = clocks.mode_change_boundary();
+    clocks.set(ModeChange { since, consistency: "sync(1)".parse().expect("a mode") });
+    let participant = clocks.resolve_update(other, 1, since + 1, true).expect("it is new");
+    clocks.apply_update(other, participant);
+    Round { number: since + 1, contributors: [other].into() }
 }
 
 #[tokio::test]
-async fn steps_that_began_before_there_were_rounds_end_none() {
+async fn steps_started_before_sync_mode_do_not_end_rounds() {
     for mode in ["ssp(8)", "sync(1)"] {
         let (cluster, session) = in_mode(mode).await;
         let mut clock = Clock::new(&session);
         if mode == "sync(1)" {
-            // The job was asynchronous when the steps began, and they end before shard 0 answers.
-            assert!(futures::poll!(Box::pin(clock.begin())).is_pending());
+            // The job was asynchronous when the steps started, and they finish before shard 0
+            // responds.
+            assert!(futures::poll!(Box::pin(clock.start_step())).is_pending());
         } else {
-            within("a step may begin", clock.begin()).await.expect("the session lives");
+            with_timeout("a step may start", clock.start_step())
+                .await
+                .expect("the session is open");
         }
         let round = another_contributes(&cluster);
-        (0..3).for_each(|_| clock.finished(None, false));
-        let begun = within("a step may begin", clock.begin()).await.expect("the session lives");
-        assert_eq!(begun.clock, Some(round.number), "{mode}");
-        // The next one would be all that other shards hear of.
-        assert_eq!(*cluster.state.lock().board.last_round(), round, "{mode}");
+        (0..3).for_each(|_| clock.finish_step(None, false));
+        let step = with_timeout("a step may start", clock.start_step())
+            .await
+            .expect("the session is open");
+        assert_eq!(step.clock, Some(round.number), "{mode}");
+        // If the next round had ended too, the other shards would learn only of that one.
+        assert_eq!(*cluster.state.lock().clocks.last_round(), round, "{mode}");
     }
 }
 
 #[tokio::test]
-async fn while_pushes_get_no_answer_the_client_listens_to_another_member() {
+async fn stalled_pushes_switch_the_watch_to_another_member() {
     let cluster = Cluster::start(3, 2).await;
     let session = open(&cluster).await;
     let variable = session.define(&[table("t", 1)]).await.unwrap()[0].variable.id;
     let mute = {
         let mut state = cluster.state.lock();
         let mute = state.watched;
-        (state.hold_replies, state.manners[mute]) = (true, Manner::Mute);
+        (state.drop_replies, state.behaviors[mute]) = (true, MemberBehavior::Mute);
         mute
     };
     let rows = vec![RowGradients { variable, keys: &[1], gradients: (&[1.0]).into() }];
     let ticket = session.push(&PushBatch { rows, ..Default::default() }).await.unwrap();
-    // Long before the connection counts as broken so often that its server would.
+    // This must happen well before repeated connection failures would trigger a refresh.
     let elsewhere = async {
         while cluster.state.lock().watched == mute {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), elsewhere).await.expect("it is stuck");
+    tokio::time::timeout(Duration::from_secs(10), elsewhere)
+        .await
+        .expect("the watch switches to another member");
     drop(ticket);
 }

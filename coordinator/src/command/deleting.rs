@@ -1,4 +1,4 @@
-//! Commands about checkpoints that are to be deleted, and one that is not.
+//! Commands that mark checkpoints for deletion, pin them, or record their deletion.
 
 use downpour_checkpoint::manifest::CHAIN_MAX;
 use downpour_core::spec::{check_name, check_range};
@@ -6,25 +6,25 @@ use downpour_proto::Invalid;
 use prost::Message;
 
 use super::{check_checkpoint, check_uri};
-use crate::state::deletions::Filed;
+use crate::state::deletions::CheckpointRef;
 
-/// Most checkpoints in one command.
+/// Maximum number of checkpoints in one command.
 pub const CHECKPOINTS_MAX: usize = 256;
 
-/// Checkpoints of one job in one place.
+/// A list of checkpoints of one job in one location.
 #[derive(Clone, PartialEq, Message)]
 #[allow(missing_docs)]
 pub struct CheckpointList {
     #[prost(string, tag = "1")]
     pub uri: String,
-    /// Name of the job that they are of.
+    /// Name of the job that the checkpoints were taken from.
     #[prost(string, tag = "2")]
     pub of: String,
     #[prost(message, repeated, tag = "3")]
     pub checkpoints: Vec<CheckpointEntry>,
 }
 
-/// A checkpoint, and what it builds on where that matters.
+/// A checkpoint and, where needed, its chain of base checkpoints.
 #[derive(Clone, PartialEq, Message)]
 #[allow(missing_docs)]
 pub struct CheckpointEntry {
@@ -34,8 +34,8 @@ pub struct CheckpointEntry {
     pub chain: Vec<String>,
 }
 
-/// See [`CheckpointList`]: each with what it builds on.
-pub type Checkpoints = Vec<(Filed, Vec<Filed>)>;
+/// Validated form of [`CheckpointList`]: each checkpoint with its base checkpoints.
+pub type Checkpoints = Vec<(CheckpointRef, Vec<CheckpointRef>)>;
 
 impl TryFrom<CheckpointList> for Checkpoints {
     type Error = Invalid;
@@ -45,20 +45,23 @@ impl TryFrom<CheckpointList> for Checkpoints {
         check_uri(&uri)?;
         check_name("of", &of)?;
         check_range("checkpoints", checkpoints.len() as u64, 1, CHECKPOINTS_MAX as u64)?;
-        let filed = |name: String| {
+        let checkpoint_ref = |name: String| {
             check_checkpoint(&name)?;
-            Ok(Filed::new(&uri, &of, name))
+            Ok(CheckpointRef::new(&uri, &of, name))
         };
         let entry = |CheckpointEntry { name, chain }| {
             check_range("checkpoints.chain", chain.len() as u64, 0, CHAIN_MAX as u64)?;
-            Ok((filed(name)?, chain.into_iter().map(filed).collect::<Result<_, Invalid>>()?))
+            Ok((
+                checkpoint_ref(name)?,
+                chain.into_iter().map(checkpoint_ref).collect::<Result<_, Invalid>>()?,
+            ))
         };
         checkpoints.into_iter().map(entry).collect()
     }
 }
 
 impl CheckpointList {
-    /// Of checkpoints whose bases do not matter.
+    /// Creates a list of checkpoints without their base chains.
     pub fn of(uri: &str, of: &str, names: impl IntoIterator<Item = impl ToString>) -> Self {
         let entry =
             |name: _| CheckpointEntry { name: ToString::to_string(&name), chain: Vec::new() };

@@ -1,7 +1,7 @@
-//! That a checkpoint begins and ends.
+//! Commands that start and end a checkpoint.
 
 use downpour_checkpoint::manifest::CHAIN_MAX;
-use downpour_core::checkpoint::CheckpointOrder;
+use downpour_core::checkpoint::CheckpointSpec;
 use downpour_core::id::JobId;
 use downpour_core::spec::check_range;
 use downpour_proto::{Invalid, v1};
@@ -9,19 +9,19 @@ use prost::Message;
 
 use super::{bounded, check_checkpoint, check_uri, job};
 
-/// Longest reason why a checkpoint failed.
+/// Maximum length of a checkpoint's error message, in bytes.
 pub const ERROR_BYTES_MAX: usize = 1024;
-/// Longest time for which workers may hold: a day.
-const HOLD_MS_MAX: u64 = 24 * 60 * 60 * 1000;
+/// Maximum time that workers may wait at a checkpoint barrier: one day.
+const BARRIER_TIMEOUT_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 
-/// A checkpoint begins.
+/// Command that starts a checkpoint.
 #[derive(Clone, PartialEq, Message)]
 #[allow(missing_docs)]
 pub struct BeginCheckpoint {
     #[prost(uint64, tag = "1")]
     pub job: u64,
     #[prost(message, optional, tag = "2")]
-    pub order: Option<v1::CheckpointOrder>,
+    pub request: Option<v1::CheckpointSpec>,
     #[prost(uint64, tag = "3")]
     pub created_ms: u64,
     #[prost(string, repeated, tag = "4")]
@@ -30,10 +30,10 @@ pub struct BeginCheckpoint {
     pub clock: u64,
     /// See [`v1::CreateCheckpointRequest`].
     #[prost(uint64, tag = "6")]
-    pub hold_ms: u64,
+    pub barrier_timeout_ms: u64,
 }
 
-/// The open checkpoint of a job is whole, or will never be.
+/// Command that completes or aborts a job's open checkpoint.
 #[derive(Clone, PartialEq, Message)]
 #[allow(missing_docs)]
 pub struct EndCheckpoint {
@@ -41,26 +41,26 @@ pub struct EndCheckpoint {
     pub job: u64,
     #[prost(string, tag = "2")]
     pub checkpoint: String,
-    /// Empty: it is whole.
+    /// Why the checkpoint failed. Empty if it is complete.
     #[prost(string, tag = "3")]
     pub error: String,
     #[prost(uint64, tag = "4")]
     pub ended_ms: u64,
 }
 
-/// See [`BeginCheckpoint`].
+/// Validated form of [`BeginCheckpoint`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub struct CheckpointStart {
     pub job: JobId,
-    pub order: CheckpointOrder,
+    pub request: CheckpointSpec,
     pub created_ms: u64,
     pub chain: Vec<String>,
     pub clock: u64,
-    pub hold_ms: u64,
+    pub barrier_timeout_ms: u64,
 }
 
-/// See [`EndCheckpoint`].
+/// Validated form of [`EndCheckpoint`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub struct CheckpointEnd {
@@ -74,15 +74,16 @@ impl TryFrom<BeginCheckpoint> for CheckpointStart {
     type Error = Invalid;
 
     fn try_from(begin: BeginCheckpoint) -> Result<Self, Invalid> {
-        let BeginCheckpoint { job: id, order, created_ms, chain, clock, hold_ms } = begin;
-        let order: CheckpointOrder =
-            order.ok_or_else(|| Invalid::new("order", "is not given"))?.into();
-        check_uri(&order.uri)?;
-        check_checkpoint(&order.checkpoint)?;
+        let BeginCheckpoint { job: id, request, created_ms, chain, clock, barrier_timeout_ms } =
+            begin;
+        let request: CheckpointSpec =
+            request.ok_or_else(|| Invalid::new("order", "is required"))?.into();
+        check_uri(&request.uri)?;
+        check_checkpoint(&request.checkpoint)?;
         check_range("chain", chain.len() as u64, 0, CHAIN_MAX as u64)?;
         chain.iter().try_for_each(|name| check_checkpoint(name))?;
-        check_range("hold_ms", hold_ms, 0, HOLD_MS_MAX)?;
-        Ok(CheckpointStart { job: job(id)?, order, created_ms, chain, clock, hold_ms })
+        check_range("hold_ms", barrier_timeout_ms, 0, BARRIER_TIMEOUT_MS_MAX)?;
+        Ok(CheckpointStart { job: job(id)?, request, created_ms, chain, clock, barrier_timeout_ms })
     }
 }
 

@@ -2,7 +2,7 @@ use super::*;
 use proptest::prelude::*;
 
 #[test]
-fn a_command_out_of_bounds_is_refused_by_field_and_never_logged() {
+fn invalid_command_is_rejected_with_its_field_name() {
     let register = |name: &str, address: &str, id: &str| {
         let (name, address, request_id) = (name.into(), address.into(), id.into());
         let zone = String::new();

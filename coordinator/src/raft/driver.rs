@@ -1,8 +1,9 @@
-//! The one owner of Raft, its log and the replicated state.
+//! The task that owns the Raft node, its log and the replicated state.
 //!
-//! A loop: take every input that waits, then do what Raft says must be done now, in this order: persist, send, apply, answer. So all that
-//! arrived together shares one barrier of the disk. The price: a slow disk or a large snapshot delays ticks too, which is why
-//! the driver has a thread of its own (`run` blocks it) and elections take ten ticks.
+//! Each iteration takes all waiting inputs, then processes Raft's work in this order: persist,
+//! send, apply, respond. Inputs that arrive together therefore share one disk sync. A slow disk or
+//! a large snapshot also delays ticks, which is why the driver has its own thread (`run` blocks it)
+//! and the election timeout is ten ticks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,90 +18,92 @@ use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
 
 use super::handle::{Error, Handle, Input, Member, Status};
-use super::joining::{Joining, Standing, Told};
+use super::joining::{Joining, LocalProgress, PeerProgress};
 use super::log::{self, Disk, Log};
 use super::pending::{Proposals, Reads};
 use super::tracing_drain;
 use crate::command::Command;
 use crate::metrics::RaftMetrics;
-use crate::state::{Cluster, Refused, State};
+use crate::state::{Cluster, Rejection, State};
 
-/// Inputs that wait for the driver. When it is full, callers wait and peers' streams are not read.
+/// Capacity of the input queue. When it is full, callers wait and peer streams are not read.
 const INPUTS_MAX: usize = 4096;
-/// Most inputs that are taken before Raft's work is done.
+/// Maximum number of inputs handled before Raft's work is processed.
 const BATCH_MAX: usize = 1024;
 const MESSAGE_BYTES: u64 = 1 << 20;
 const MESSAGES_IN_FLIGHT_MAX: usize = 64;
 const UNCOMMITTED_BYTES_MAX: u64 = 32 << 20;
 const COMMITTED_BYTES_MAX: u64 = 8 << 20;
-/// A member that lost its lead waits this long for the fate of what it proposed.
+/// Number of election timeouts that a former leader waits for the outcome of its proposals.
 const ELECTIONS_UNTIL_UNKNOWN: usize = 4;
-/// A member that was away missed fewer elections than that.
+/// Largest plausible term increase in one message. No member misses this many elections.
 const TERMS_MAX: u64 = 1 << 40;
-/// Longest wait for another member to take over when this one leaves.
+/// Maximum ticks to wait for a leadership transfer during shutdown.
 const LEAVE_TICKS_MAX: u32 = 20;
 
-/// Why a member cannot go on.
+/// An error that stops the member.
 #[derive(Debug, Error)]
 pub enum Fatal {
-    /// It cannot keep its promises.
+    /// The log cannot be read or written.
     #[error(transparent)]
     Log(#[from] log::Error),
-    /// Its options or its log are not what Raft takes.
+    /// Raft rejected the options or the log.
     #[error("raft: {0}")]
     Raft(#[from] raft::Error),
-    /// A committed entry or a snapshot is not what a coordinator writes; perhaps a newer version wrote it.
-    #[error("{what} cannot be read: {problem}")]
+    /// A committed entry or a snapshot cannot be decoded. A newer version may have written it.
+    #[error("cannot decode {what}: {problem}")]
     Unreadable {
-        /// Which entry or snapshot.
+        /// The entry or snapshot.
         what: String,
-        /// Why.
+        /// The decoding error.
         problem: String,
     },
-    /// The leader knows that this member had more than it has.
+    /// The leader reports that this member acknowledged entries that are no longer in its log.
     #[error(
-        "this member once had the log up to {had} and now has it up to {has}: its data directory was lost or is an old copy, \
-         and it must not vote with what it forgot"
+        "this member acknowledged log index {acknowledged}, but its log ends at {last_index}: \
+         its data directory was lost or restored from an old backup, so it cannot vote safely"
     )]
-    Amnesia {
-        /// What it had acknowledged.
-        had: u64,
-        /// What it has.
-        has: u64,
+    LogLost {
+        /// The log index that this member had acknowledged.
+        acknowledged: u64,
+        /// The last index in its log.
+        last_index: u64,
     },
-    /// Its data directory is new, and there is no way back for it.
+    /// This member has a new data directory and may not rejoin under its old ID.
     #[error("{0}")]
-    Expelled(String),
+    RejoinRejected(String),
 }
 
-/// Settings of a member.
+/// Raft options of a member.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Its number.
+    /// The member ID.
     pub id: u64,
-    /// Raft's unit of time.
+    /// Length of a Raft tick.
     pub tick: Duration,
-    /// Ticks without a leader before an election; drawn anew from `election..2 * election`.
+    /// Minimum election timeout, in ticks. Each timeout is drawn from
+    /// `election_ticks..2 * election_ticks`.
     pub election_ticks: usize,
-    /// Ticks between the leader's heartbeats.
+    /// Interval between the leader's heartbeats, in ticks.
     pub heartbeat_ticks: usize,
-    /// Entries after which a snapshot is taken.
+    /// Number of applied entries after which a snapshot is taken.
     pub compact_entries: u64,
-    /// Bytes of entries after which a snapshot is taken.
+    /// Size of the log, in bytes, above which a snapshot is taken.
     pub compact_bytes: u64,
-    /// Entries before a snapshot that are kept for members that lag.
+    /// Number of entries before a snapshot that are kept for lagging members.
     pub keep_entries: u64,
-    /// host:port of those that founded the group: where they are until the group is changed.
+    /// `host:port` of the founding members by ID. Used until the first membership change.
     pub founders: BTreeMap<u64, String>,
 }
 
-/// Carries messages to other members.
+/// Transport for Raft messages to other members.
 pub trait Outbox: Send + 'static {
-    /// Queues a message. False: it was dropped, and Raft is to count the member as unreachable.
+    /// Queues a message. Returns false if it was dropped, in which case the driver reports the
+    /// member as unreachable.
     fn send(&mut self, message: Message) -> bool;
 }
 
-/// See the module.
+/// Runs one Raft member. See the module documentation.
 pub struct Driver<D: Disk, O> {
     pub(super) options: Options,
     pub(super) node: RawNode<Log<D>>,
@@ -112,20 +115,22 @@ pub struct Driver<D: Disk, O> {
     reads: Reads,
     leaving: Option<(oneshot::Sender<()>, u32)>,
     pub(super) joining: Option<Joining>,
-    /// Of the data directories of other members that were met.
-    pub(super) births: BTreeMap<u64, u64>,
-    /// The index at which this member counts as ready: what a leader had committed when it was asked.
+    /// Data directory IDs of the other members, learned from their handshakes.
+    pub(super) directory_ids: BTreeMap<u64, u64>,
+    /// The index that this member must apply to become ready: the leader's commit index when this
+    /// member first requested it.
     ready_at: Option<u64>,
-    ticks_without_lead: usize,
-    /// Since the start.
+    ticks_not_leader: usize,
+    /// Ticks since startup.
     pub(super) ticks: u64,
-    /// Since this member leads; 0: it does not.
+    /// Ticks since this member became the leader, or 0 if it is not the leader.
     pub(super) ticks_leading: u64,
-    /// The tick at which something was last heard of each other member.
-    pub(super) heard: BTreeMap<u64, u64>,
-    /// The group changed: a snapshot must say so, for the one before has a group without who was added.
+    /// The tick at which the last message from each other member arrived.
+    pub(super) last_contact: BTreeMap<u64, u64>,
+    /// True after a membership change. A new snapshot is needed, because the previous one does not
+    /// include added members.
     pub(super) snapshot_due: bool,
-    /// This member is none any more.
+    /// True if this member was removed from the group.
     pub(super) removed: bool,
     cluster: watch::Sender<Arc<Cluster>>,
     status: watch::Sender<Status>,
@@ -133,10 +138,10 @@ pub struct Driver<D: Disk, O> {
 }
 
 impl<D: Disk, O: Outbox> Driver<D, O> {
-    /// A member with the state of its log, and the handle that asks it once it runs.
+    /// Creates a driver from the state in `log`, and a handle that sends it requests once it runs.
     ///
     /// # Errors
-    /// The log's snapshot cannot be read, or the options are not what Raft takes.
+    /// Fails if the log's snapshot cannot be decoded or Raft rejects the options.
     pub fn new(
         options: Options,
         log: Log<D>,
@@ -166,7 +171,7 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
             ..Config::default()
         };
         #[cfg(downpour_sim)]
-        let config = pinned(config);
+        let config = with_fixed_election_timeout(config);
         let node = RawNode::new(&config, log, &tracing_drain::logger())?;
         let (input, inputs) = mpsc::channel(INPUTS_MAX);
         let (cluster, cluster_seen) = watch::channel(Arc::new(state.cluster().clone()));
@@ -183,12 +188,12 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
             reads: Reads::default(),
             leaving: None,
             joining,
-            births: BTreeMap::new(),
+            directory_ids: BTreeMap::new(),
             ready_at: None,
-            ticks_without_lead: 0,
+            ticks_not_leader: 0,
             ticks: 0,
             ticks_leading: 0,
-            heard: BTreeMap::new(),
+            last_contact: BTreeMap::new(),
             snapshot_due: false,
             removed,
             cluster,
@@ -198,13 +203,14 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         Ok((driver, handle))
     }
 
-    /// Runs until it is told to leave, is removed from the group, or every handle is gone.
+    /// Runs until the member is asked to leave, is removed from the group, or all handles are
+    /// dropped.
     ///
     /// # Errors
-    /// See [`Fatal`]. Nothing was promised that is not on the disk.
+    /// See [`Fatal`]. Even after an error, everything that this member acknowledged is on disk.
     pub async fn run(mut self) -> Result<(), Fatal> {
         let mut ticks = tokio::time::interval(self.options.tick);
-        // After a pause, catching up on ticks would only start an election that nobody needs.
+        // Catching up on missed ticks after a pause would only trigger a needless election.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut batch = Vec::with_capacity(BATCH_MAX);
         self.publish();
@@ -221,7 +227,7 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
                         return Ok(());
                     }
                     for input in batch.drain(..) {
-                        self.take(input)?;
+                        self.handle_input(input)?;
                     }
                 }
             }
@@ -234,15 +240,16 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
             self.publish();
         }
         warn!(
-            "this member was removed from the group: it stops, and its data directory is of no use any more"
+            "this member was removed from the group and is stopping; its data directory is no \
+             longer needed"
         );
         Ok(())
     }
 
-    /// False: this member has left.
+    /// Advances time by one tick. Returns false once this member has finished leaving.
     fn tick(&mut self) -> bool {
         self.ticks += 1;
-        // Time is what makes a member campaign.
+        // Ticks trigger elections, and a joining member must not campaign.
         if self.joining.is_none() {
             self.node.tick();
         }
@@ -251,15 +258,15 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         if self.ready_at.is_none() && self.leader().is_some() {
             self.node.read_index(self.readiness_context());
         }
-        self.ask_for_news();
-        self.ticks_without_lead += 1;
+        self.probe_membership();
+        self.ticks_not_leader += 1;
         self.ticks_leading += 1;
         if self.node.raft.state == StateRole::Leader {
-            self.ticks_without_lead = 0;
+            self.ticks_not_leader = 0;
         } else {
             self.ticks_leading = 0;
         }
-        if self.ticks_without_lead == ELECTIONS_UNTIL_UNKNOWN * self.options.election_ticks {
+        if self.ticks_not_leader == ELECTIONS_UNTIL_UNKNOWN * self.options.election_ticks {
             self.proposals.abandon();
         }
         let Some((reply, ticks_left)) = self.leaving.take() else { return true };
@@ -271,25 +278,31 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         true
     }
 
-    fn take(&mut self, input: Input) -> Result<(), Fatal> {
+    fn handle_input(&mut self, input: Input) -> Result<(), Fatal> {
         match input {
-            Input::Peer(message, birth) => {
-                if let Some(problem) = self.forgot(message.from) {
-                    return Err(Fatal::Expelled(problem));
+            Input::Peer(message, directory_id) => {
+                if let Some(problem) = self.lost_directory_error(message.from) {
+                    return Err(Fatal::RejoinRejected(problem));
                 }
-                if self.known_birth(message.from).is_none_or(|known| known == birth) {
-                    // Whoever is not known (yet) is listened to, and not remembered: there may be any number of such.
+                if self.known_directory_id(message.from).is_none_or(|known| known == directory_id) {
+                    // Accept messages from unknown members but do not track them, because their
+                    // number is unbounded.
                     if self.node.raft.prs().get(message.from).is_some() {
-                        self.heard.insert(message.from, self.ticks);
+                        self.last_contact.insert(message.from, self.ticks);
                     }
                     self.step(*message)?;
                 }
             }
-            Input::Meet(member, birth, reply) => self.meet(member, birth, reply),
-            Input::Met(member, told) => {
+            Input::Handshake(member, directory_id, reply) => {
+                self.handshake(member, directory_id, reply)
+            }
+            Input::HandshakeResponse(member, peer_progress) => {
                 if let Some(joining) = &mut self.joining {
-                    info!(member, told.term, told.commit, "met a member");
-                    joining.met(member, told);
+                    info!(
+                        member,
+                        peer_progress.term, peer_progress.commit, "completed handshake with member"
+                    );
+                    joining.record_handshake(member, peer_progress);
                 }
             }
             Input::Unreachable(member) => self.node.report_unreachable(member),
@@ -301,14 +314,14 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
                 Err(error) => drop(reply.send(Err(error))),
             },
             Input::Read(reply) => self.reads.add(reply),
-            Input::ChangeMembers(wish, reply) => self.change_members(wish, reply),
+            Input::ChangeMembers(request, reply) => self.change_members(request, reply),
             Input::Transfer { from, to, reply } => {
                 let _ = reply.send(self.transfer(from, to));
             }
             Input::Removed => self.removed = true,
-            Input::Expelled(problem) => {
+            Input::RejoinRejected(problem) => {
                 if self.joining.is_some() {
-                    return Err(Fatal::Expelled(problem));
+                    return Err(Fatal::RejoinRejected(problem));
                 }
             }
             Input::Leave(reply) => self.leave(reply),
@@ -316,100 +329,116 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         Ok(())
     }
 
-    /// What this member counted on the other's having may be gone with its former data directory.
-    fn meet(&mut self, member: u64, birth: u64, reply: oneshot::Sender<Result<Told, Error>>) {
-        if let Some(problem) = self.no_way_back(member, birth) {
+    /// Handles the handshake of a member with a new data directory. Resets its replication
+    /// progress, because the entries that it acknowledged may be lost.
+    fn handshake(
+        &mut self,
+        member: u64,
+        directory_id: u64,
+        reply: oneshot::Sender<Result<PeerProgress, Error>>,
+    ) {
+        if let Some(problem) = self.rejoin_error(member, directory_id) {
             let _ = reply.send(Err(problem));
             return;
         }
         if self.node.raft.prs().get(member).is_none() {
             let problem =
                 format!("member {member} is not in the group of member {}", self.options.id);
-            let _ = reply.send(Err(Error::Refused(Refused::FailedPrecondition(problem))));
+            let _ = reply.send(Err(Error::Rejected(Rejection::FailedPrecondition(problem))));
             return;
         }
-        if self.births.insert(member, birth) != Some(birth)
+        if self.directory_ids.insert(member, directory_id) != Some(directory_id)
             && let Some(progress) = self.node.raft.mut_prs().get_mut(member)
         {
             progress.matched = 0;
             progress.become_probe();
         }
         let raft = &self.node.raft;
-        let _ = reply.send(Ok(Told { term: raft.term, commit: raft.raft_log.committed }));
+        let _ = reply.send(Ok(PeerProgress { term: raft.term, commit: raft.raft_log.committed }));
     }
 
-    /// Ends the silence of a member that has all that it may have promised before.
+    /// Lets a joining member vote once it has every entry that it may have acknowledged before.
     fn admit(&mut self) -> Result<(), Fatal> {
         let Some(joining) = &self.joining else { return Ok(()) };
         let raft = &self.node.raft;
         let commit = raft.raft_log.committed;
-        let standing = Standing {
+        let current = LocalProgress {
             term: raft.term,
             follows: raft.leader_id != 0,
             commit,
             commit_term: raft.raft_log.term(commit)?,
         };
-        if !joining.is_over(standing) {
+        if !joining.is_complete(current) {
             return Ok(());
         }
         let me = self.options.id;
         let (term, founding) = (raft.term, raft.term == 0);
-        // It may have voted in this term.
+        // This member may already have voted in this term, so record the vote as cast.
         let vote = if founding { 0 } else { me };
         self.node.mut_store().admit(HardState { term, vote, commit, ..HardState::default() })?;
         self.node.raft.vote = vote;
         self.joining = None;
         if founding {
-            info!("no member has a history: founding the cluster");
+            info!("no member has a Raft log; bootstrapping a new cluster");
         } else {
-            info!(term, commit, "caught up: this member votes from now on");
+            info!(term, commit, "caught up with the leader; this member can now vote");
         }
         Ok(())
     }
 
     fn step(&mut self, mut message: Message) -> Result<(), Fatal> {
         let raft = &self.node.raft;
-        // Raft counts on from there.
+        // Raft would adopt this term and continue counting from it.
         if message.term.saturating_sub(raft.term) > TERMS_MAX {
-            warn!(source = message.from, message.term, "ignored a term that no election comes to");
+            warn!(
+                source = message.from,
+                message.term, "ignored a Raft message with an implausibly high term"
+            );
             return Ok(());
         }
-        let has = raft.raft_log.last_index();
+        let last_index = raft.raft_log.last_index();
         if let Some(joining) = &self.joining {
-            if !joining.heeds(message.term) {
+            if !joining.accepts_term(message.term) {
                 return Ok(());
             }
             match message.get_msg_type() {
                 MessageType::MsgRequestVote
                 | MessageType::MsgRequestPreVote
                 | MessageType::MsgTimeoutNow => return Ok(()),
-                // The leader does not know yet what was forgotten.
-                MessageType::MsgHeartbeat => message.commit = message.commit.min(has),
+                // The leader does not know yet that this member lost entries.
+                MessageType::MsgHeartbeat => message.commit = message.commit.min(last_index),
                 _ => {}
             }
         }
         match message.get_msg_type() {
-            // Members propose only where they lead: nobody forwards.
+            // Only the leader proposes; proposals are never forwarded.
             MessageType::MsgPropose => return Ok(()),
-            // A follower asks how far it must come to be ready; nobody passes that on.
+            // Followers send ReadIndex to learn their readiness index. Do not forward it.
             MessageType::MsgReadIndex if raft.state != StateRole::Leader => return Ok(()),
-            // Raft panics on a commit beyond the log. Only the leader that this member follows is believed that it forgot something:
-            // one stray message must not end a member.
-            MessageType::MsgHeartbeat if message.term >= raft.term && message.commit > has => {
+            // Raft panics on a commit index beyond the log. Treat that as lost entries only if the
+            // current leader reports it, so that one stray message cannot stop a member.
+            MessageType::MsgHeartbeat
+                if message.term >= raft.term && message.commit > last_index =>
+            {
                 let current = message.term == raft.term;
                 if current && message.from == raft.leader_id {
-                    return Err(Fatal::Amnesia { had: message.commit, has });
+                    return Err(Fatal::LogLost { acknowledged: message.commit, last_index });
                 }
                 if !current || self.leader().is_some() {
                     let (source, commit) = (message.from, message.commit);
-                    warn!(source, commit, has, "ignored a heartbeat that is not the leader's");
+                    warn!(
+                        source,
+                        commit,
+                        last_index,
+                        "ignored a heartbeat from a member that is not the leader"
+                    );
                     return Ok(());
                 }
-                // It may be the leader's: its next one tells.
+                // The sender may be the leader. Its next heartbeat will settle that.
                 message.commit = 0;
             }
             MessageType::MsgAppend if !is_consecutive(&message) => {
-                warn!(source = message.from, "ignored an append that no leader sends");
+                warn!(source = message.from, "ignored a malformed append message");
                 return Ok(());
             }
             _ => {}
@@ -420,12 +449,12 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         Ok(())
     }
 
-    /// Appends a command where this member leads; gives its place.
+    /// Appends a command if this member is the leader. Returns the entry's index and term.
     fn append(&mut self, command: Vec<u8>) -> Result<(u64, u64), Error> {
         if self.node.raft.state != StateRole::Leader {
             return Err(Error::NotLeader { leader: self.leader() });
         }
-        // While leadership is handed over, and where too much is uncommitted, Raft drops proposals.
+        // Raft drops proposals during a leadership transfer and when too much data is uncommitted.
         if self.proposals.full() || self.node.propose(Vec::new(), command).is_err() {
             return Err(Error::Overloaded);
         }
@@ -437,7 +466,7 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         if self.node.raft.state == StateRole::Leader
             && let Some(id) = self.successor()
         {
-            info!(member = id, "handing over leadership");
+            info!(member = id, "transferring leadership before shutdown");
             self.node.transfer_leader(id);
             self.leaving = Some((reply, LEAVE_TICKS_MAX));
             return;
@@ -445,7 +474,8 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         self.leaving = Some((reply, 0));
     }
 
-    /// Raft drops a ReadIndex without a word before the leader has committed in its own term: reads are held until then.
+    /// Starts a ReadIndex for the waiting reads. Raft drops a ReadIndex until the leader has
+    /// committed an entry in its own term, so reads wait until then.
     fn begin_reads(&mut self) {
         if self.node.raft.state != StateRole::Leader {
             self.reads.fail(self.leader());
@@ -456,14 +486,15 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         }
     }
 
-    /// Of the ReadIndex that says how far this member must come; the contexts of [`Reads`] are shorter.
+    /// Returns the context of the ReadIndex that determines readiness. It is longer than the
+    /// contexts of [`Reads`], which distinguishes it.
     fn readiness_context(&self) -> Vec<u8> {
         [b"ready".as_slice(), &self.options.id.to_be_bytes()].concat()
     }
 
     fn process_ready(&mut self) -> Result<(), Fatal> {
         let mut ready = self.node.ready();
-        // A leader's: they promise nothing of its own.
+        // These are the leader's messages, which do not depend on its own disk write.
         self.send(ready.take_messages());
         let timer = ready.must_sync().then(|| self.metrics.persist_seconds.start_timer());
         let log = self.node.mut_store();
@@ -511,25 +542,26 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
 
     fn restore(&mut self, index: u64) -> Result<(), Fatal> {
         let image = self.node.store().image();
-        let snapshot = image.snapshot.as_ref().expect("was just installed");
+        let snapshot = image.snapshot.as_ref().expect("the snapshot was just installed");
         self.state = restore(&snapshot.data)?;
         self.applied = index;
         self.proposals.skipped(index);
-        info!(index, "took the leader's snapshot");
+        info!(index, "installed the leader's snapshot");
         self.cluster.send_replace(Arc::new(self.state.cluster().clone()));
         Ok(())
     }
 
-    /// Publishes before it answers: whoever was answered finds the change in the published state.
+    /// Applies committed entries. Publishes the state before responding, so that a caller always
+    /// finds its change in the published state.
     fn apply(&mut self, entries: Vec<Entry>) -> Result<(), Fatal> {
         if entries.is_empty() {
-            self.reads.answer(self.applied);
+            self.reads.complete_applied(self.applied);
             return Ok(());
         }
         let mut outcomes = Vec::with_capacity(entries.len());
         for entry in entries {
             #[cfg(downpour_sim)]
-            crate::inspect::reached(self.options.id, self.applied, &self.state);
+            crate::inspect::record_state(self.options.id, self.applied, &self.state);
             let unreadable = |problem: String| {
                 let what = format!("entry {}", entry.index);
                 Fatal::Unreadable { what, problem }
@@ -543,11 +575,13 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
                     continue;
                 }
                 EntryType::EntryConfChangeV2 => {
-                    return Err(unreadable("it changes several members at once".into()));
+                    return Err(unreadable(
+                        "changing several members at once is not supported".into(),
+                    ));
                 }
             }
             if entry.data.is_empty() {
-                // A new leader's first entry.
+                // A new leader's first entry is empty.
                 self.state.skip(entry.index);
                 outcomes.push((entry.index, entry.term, None));
                 continue;
@@ -555,7 +589,7 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
             let (command, at_ms) =
                 Command::decode(&entry.data).map_err(|error| unreadable(error.to_string()))?;
             debug!(index = entry.index, ?command, "apply");
-            self.state.tell_time(at_ms);
+            self.state.advance_time(at_ms);
             let outcome = self.state.apply(entry.index, command);
             outcomes.push((entry.index, entry.term, Some(outcome)));
         }
@@ -563,7 +597,7 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         for (index, term, outcome) in outcomes {
             self.proposals.applied(index, term, outcome);
         }
-        self.reads.answer(self.applied);
+        self.reads.complete_applied(self.applied);
         Ok(())
     }
 
@@ -577,7 +611,7 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
             return Ok(());
         }
         self.snapshot_due = false;
-        // Entries that are kept for others must not bring the next snapshot about.
+        // Keep no entries if the log is large, or they would immediately trigger another snapshot.
         let keep = if large { 0 } else { keep_entries };
         let data = self.state.snapshot();
         info!(index, bytes = data.len(), "taking a snapshot");
@@ -593,13 +627,13 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
     fn publish(&mut self) {
         let raft = &self.node.raft;
         let (leader, commit) = (self.leader(), raft.raft_log.committed);
-        let standing = self.standing();
+        let current = self.group_health();
         let mut members: Vec<Member> = (raft.prs().iter())
             .map(|(&id, progress)| Member {
                 id,
                 matched: progress.matched,
-                learner: standing.learners.contains(&id),
-                heard: standing.heard.contains(&id),
+                learner: current.learners.contains(&id),
+                reachable: current.reachable.contains(&id),
             })
             .collect();
         members.sort_unstable_by_key(|member| member.id);
@@ -620,28 +654,30 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
                     None => warn!(term = status.term, "no leader"),
                 }
             }
-            let differs = *published != status;
+            let changed = *published != status;
             *published = status;
-            differs
+            changed
         });
         self.metrics.observe(&self.status.borrow());
     }
 }
 
-/// Raft draws from a source that a simulation does not replace: this one is, and no two members wait equally long.
+/// Fixes the election timeout for simulation, which cannot seed Raft's own random source. The
+/// offset by member ID gives members different timeouts.
 #[cfg(downpour_sim)]
-fn pinned(config: Config) -> Config {
+fn with_fixed_election_timeout(config: Config) -> Config {
     use std::hash::{BuildHasher as _, RandomState};
     let drawn = RandomState::new().hash_one(config.id) as usize % (config.election_tick / 4);
     let min_election_tick = config.election_tick + 4 * drawn + config.id as usize % 4;
     Config { min_election_tick, max_election_tick: min_election_tick + 1, ..config }
 }
 
-/// Whether entries follow each other and an entry of the log, which has a term. Raft takes that for granted, and panics where it is not so.
+/// Returns true if the entries have consecutive indices and follow an entry with a nonzero term.
+/// Raft assumes this and panics otherwise.
 fn is_consecutive(append: &Message) -> bool {
     let mut after = (1..).zip(&append.entries);
     (append.index == 0 || append.log_term > 0)
-        && after.all(|(place, entry)| append.index.checked_add(place) == Some(entry.index))
+        && after.all(|(offset, entry)| append.index.checked_add(offset) == Some(entry.index))
 }
 
 fn restore(data: &[u8]) -> Result<State, Fatal> {

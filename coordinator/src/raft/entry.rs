@@ -1,5 +1,7 @@
-//! How a member that was added while the group runs finds out who it is: it asks the group for its number, with a data directory that has a birth
-//! already, so that one number never begins with two directories.
+//! Startup of a member that is added to a running group.
+//!
+//! The member first persists a data directory ID and then requests its member ID from the group.
+//! This ensures that a member ID is never used with two data directories.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,63 +16,73 @@ use tracing::{info, warn};
 use super::log::{Admission, Change, Disk, Error, Identity, Log};
 use super::peers::Group;
 
-/// For one answer.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// Between two questions.
-const PAUSE: Duration = Duration::from_millis(250);
+/// Timeout of one join request.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay between join requests.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// A disk, and what it has of a member.
+/// The contents of a data directory at startup.
 #[derive(Debug)]
 pub(crate) enum Directory<D> {
-    /// The log of a member.
-    Of(Box<Log<D>>, Identity),
-    /// Nobody's yet; its birth is durable.
-    Nobodys(D, u64),
+    /// The directory holds a member's log.
+    Owned(Box<Log<D>>, Identity),
+    /// The directory belongs to no member yet. Its directory ID is already durable.
+    Unowned(D, u64),
 }
 
-/// Looks whose `disk` is; gives an unused one a birth, `drawn` if it has none.
+/// Loads `disk` to find its owner. An unused disk without a directory ID gets `random_id`.
 ///
 /// # Errors
-/// The disk fails, or belongs to another cluster.
-pub(crate) fn look<D: Disk>(mut disk: D, cluster: &str, drawn: u64) -> Result<Directory<D>, Error> {
+/// Fails if the disk fails or belongs to another cluster.
+pub(crate) fn inspect<D: Disk>(
+    mut disk: D,
+    cluster: &str,
+    random_id: u64,
+) -> Result<Directory<D>, Error> {
     let image = disk.load()?;
     let Some(found) = image.identity else {
-        let birth = if image.admission.birth == 0 { drawn } else { image.admission.birth };
-        let admission = Some(Admission { birth, joining: false });
+        let directory_id = if image.admission.directory_id == 0 {
+            random_id
+        } else {
+            image.admission.directory_id
+        };
+        let admission = Some(Admission { directory_id, joining: false });
         disk.write(&Change { admission, sync: true, ..Change::default() })?;
-        return Ok(Directory::Nobodys(disk, birth));
+        return Ok(Directory::Unowned(disk, directory_id));
     };
     if found.cluster != cluster {
         let expected = Identity { cluster: cluster.into(), ..found.clone() };
-        return Err(Error::Stranger { found, expected });
+        return Err(Error::IdentityMismatch { found, expected });
     }
     let log = Log::open(disk, &found, image.admission)?;
-    Ok(Directory::Of(Box::new(log), found))
+    Ok(Directory::Owned(Box::new(log), found))
 }
 
-/// Asks the members at `addresses` until one that leads says which member is at `own`.
+/// Sends join requests to `addresses` until the leader returns the ID of the member at address
+/// `own`.
 ///
 /// # Errors
-/// It may not be a member with this data directory.
-pub(crate) async fn ask(
+/// Fails if the group rejects this process or its data directory.
+pub(crate) async fn request_join(
     addresses: &[String],
     cluster: &str,
     own: &str,
-    birth: u64,
+    directory_id: u64,
 ) -> anyhow::Result<Group> {
-    let mut said = String::new();
-    let mut turn = 0;
+    let mut last_message = String::new();
+    let mut attempt = 0;
     let mut hinted: Option<String> = None;
     loop {
-        let address = hinted.take().unwrap_or_else(|| addresses[turn % addresses.len()].clone());
-        turn += 1;
-        let request = v1::JoinRequest { cluster: cluster.into(), address: own.into(), birth };
+        let address = hinted.take().unwrap_or_else(|| addresses[attempt % addresses.len()].clone());
+        attempt += 1;
+        let request =
+            v1::JoinRequest { cluster: cluster.into(), address: own.into(), directory_id };
         let status = match join(&address, request).await {
             Ok(reply) => {
-                let v1::JoinReply { member: me, founders, members } = reply;
+                let v1::JoinResponse { member: me, initial_members: founders, members } = reply;
                 let members: BTreeMap<_, _> =
                     members.into_iter().map(|one| (one.id, one.address)).collect();
-                info!(member = me, ?members, "this process is a member that was added");
+                info!(member = me, ?members, "joined the group as an added member");
                 return Ok(Group {
                     cluster: cluster.into(),
                     me,
@@ -83,7 +95,7 @@ pub(crate) async fn ask(
         };
         match status.code() {
             Code::FailedPrecondition | Code::InvalidArgument | Code::Unimplemented => {
-                bail!("{address} does not let this process join: {}", status.message())
+                bail!("{address} rejected the join request: {}", status.message())
             }
             _ => {}
         }
@@ -94,19 +106,19 @@ pub(crate) async fn ask(
             .filter(|leader| *leader != address)
             .map(str::to_owned);
         if hinted.is_none() {
-            if said != status.message() {
-                status.message().clone_into(&mut said);
-                warn!(asked = address, answer = said, "waiting to be let into the group");
+            if last_message != status.message() {
+                status.message().clone_into(&mut last_message);
+                warn!(asked = address, answer = last_message, "waiting to be added to the group");
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
 
-async fn join(address: &str, request: v1::JoinRequest) -> Result<v1::JoinReply, Status> {
+async fn join(address: &str, request: v1::JoinRequest) -> Result<v1::JoinResponse, Status> {
     let mut client = RaftClient::new(transport::channel(address)?);
-    match tokio::time::timeout(PATIENCE, client.join(request)).await {
+    match tokio::time::timeout(JOIN_TIMEOUT, client.join(request)).await {
         Ok(reply) => Ok(reply?.into_inner()),
-        Err(_) => Err(Status::deadline_exceeded("no answer")),
+        Err(_) => Err(Status::deadline_exceeded("join request timed out")),
     }
 }

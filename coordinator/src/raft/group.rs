@@ -1,8 +1,10 @@
-//! The driver's part of changing the group: which changes it lets into the log, and what it does when one is applied.
+//! Membership changes in the driver: validating, proposing and applying them.
 //!
-//! One member at a time, by Raft's single-member changes. A leader proposes one only when the one before is applied and an entry of its own
-//! term is committed (two leaders could otherwise count majorities that do not meet). A new member is a learner first: it takes the log, by a snapshot
-//! where the leader has no more of it, and counts in no majority before it has caught up.
+//! The group changes one member at a time, using Raft's single-member changes. A leader proposes a
+//! change only after the previous one is applied and an entry of its own term is committed;
+//! otherwise two leaders could count disjoint majorities. A new member starts as a learner: it
+//! receives the log, or a snapshot if the log was compacted, and counts toward no majority until it
+//! has caught up.
 
 use prost::Message as _;
 use protobuf::Message as _;
@@ -12,63 +14,83 @@ use tokio::sync::oneshot;
 use tracing::{info, warn};
 
 use super::driver::{Driver, Fatal, Outbox};
-use super::handle::{Error, Wish, WishKind, unix_ms};
+use super::handle::{Error, MembershipRequest, MembershipRequestKind, unix_ms};
 use super::log::Disk;
-use crate::state::members::{ChangeRecord, Due, MemberChange, Members, Standing};
-use crate::state::{Outcome, Refused, Reply};
+use crate::state::members::{ChangeRecord, GroupHealth, MemberChange, Members, MembershipAction};
+use crate::state::{Outcome, Rejection, Reply};
 
-/// A learner that lacks no more entries than this has caught up: the rest comes while its vote is decided.
+/// A learner at most this many entries behind counts as caught up. It receives the rest while its
+/// promotion commits.
 const LAG_MAX: u64 = 64;
 
-type Answer = oneshot::Sender<Result<Outcome, Error>>;
+type Responder = oneshot::Sender<Result<Outcome, Error>>;
 
 impl<D: Disk, O: Outbox> Driver<D, O> {
-    /// The birth of a member's data directory, where only that one is believed.
-    pub(super) fn known_birth(&self, member: u64) -> Option<u64> {
-        let met = self.births.get(&member).copied();
-        let begun = || self.state.cluster().members.list.get(&member).map(|one| one.birth);
-        met.or_else(begun).filter(|&birth| birth != 0)
+    /// Returns the member's data directory ID, if known. Messages with any other directory ID are
+    /// ignored.
+    pub(super) fn known_directory_id(&self, member: u64) -> Option<u64> {
+        let from_handshake = self.directory_ids.get(&member).copied();
+        let from_state =
+            || self.state.cluster().members.list.get(&member).map(|one| one.directory_id);
+        from_handshake.or_else(from_state).filter(|&directory_id| directory_id != 0)
     }
 
-    /// Why a member whose data directory is new may not come back under its number: with another group than that which it was founded with, it
-    /// would not meet everybody who may count on what it forgot.
-    pub(super) fn no_way_back(&self, member: u64, birth: u64) -> Option<Error> {
+    /// Returns an error if a member with a new data directory may not rejoin under its old ID.
+    ///
+    /// After a membership change, such a member would contact only the founders, and would miss
+    /// newer members that may rely on the entries it lost.
+    pub(super) fn rejoin_error(&self, member: u64, directory_id: u64) -> Option<Error> {
         let changed = self.state.cluster().members.version > 0;
-        let known = self.births.get(&member) == Some(&birth);
+        let known = self.directory_ids.get(&member) == Some(&directory_id);
         (changed && !known).then(|| {
             let problem = format!(
-                "the data directory of member {member} is new, and the group was changed since it was founded: remove member {member} and add another in its place"
+                "member {member} has a new data directory and cannot rejoin because the \
+                 membership has changed since the group was founded; remove member {member} and \
+                 add a new member"
             );
-            Error::Refused(Refused::FailedPrecondition(problem))
+            Error::Rejected(Rejection::FailedPrecondition(problem))
         })
     }
 
-    /// Why this member cannot go on, where it founded its group alone and knows of nobody that came later, and yet `other` counts it as its own: only it could have let the
-    /// other in, so its data directory is not the one with which it did.
-    pub(super) fn forgot(&self, other: u64) -> Option<String> {
+    /// Returns an error message if a message from `other` shows that this member lost its data
+    /// directory.
+    ///
+    /// That is the case if this member founded the group alone and its log has no membership
+    /// change. Only this member could have added `other`, so it must have done so with another
+    /// directory.
+    pub(super) fn lost_directory_error(&self, other: u64) -> Option<String> {
         let (me, image) = (self.options.id, self.node.store().image());
         let alone = image.identity.as_ref().is_some_and(|identity| identity.voters == [me]);
         let changed = self.state.cluster().members.version > 0;
         if !alone || changed || other == me {
             return None;
         }
-        // What was let in is in the log before it hears of that, and may not be applied (again) yet.
+        // The change that added `other` is in the log before `other` learns of it, but may not have
+        // been applied or replayed yet.
         let mut entries = image.entries.iter();
         let known = entries.any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
         (!known).then(|| {
             format!(
-                "member {other} counts member {me} as one of its group, and this data directory knows of nobody but member {me}: it is new, or another one's. \
-                 Give member {me} its own directory back, or remove member {me} and add another in its place"
+                "member {other} considers member {me} part of its group, but this data directory \
+                 lists only member {me}, so it is new or the wrong one; restore the original \
+                 directory of member {me}, or remove member {me} and add a new member"
             )
         })
     }
 
-    /// Who does not vote does not campaign either, so it would never learn that it was removed: the others send it nothing any more, and refuse what it sends. It says something that
-    /// means nothing, once in an election's time, while nobody says anything to it.
-    pub(super) fn ask_for_news(&mut self) {
+    /// Lets an isolated learner find out whether it was removed.
+    ///
+    /// A learner never campaigns and the group sends nothing to a removed member, so the learner
+    /// would never find out. While it receives no messages, it sends a no-op once per election
+    /// timeout, which the others reject if it was removed.
+    pub(super) fn probe_membership(&mut self) {
         let (me, raft) = (self.options.id, &self.node.raft);
         let due = self.ticks.is_multiple_of(self.options.election_ticks as u64);
-        if !due || raft.promotable() || self.joining.is_some() || self.standing().heard.len() > 1 {
+        if !due
+            || raft.promotable()
+            || self.joining.is_some()
+            || self.group_health().reachable.len() > 1
+        {
             return;
         }
         let term = raft.term;
@@ -79,47 +101,49 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         }
     }
 
-    /// How the group stands, as far as this member sees.
-    pub(super) fn standing(&self) -> Standing {
+    /// Returns the voters, learners and reachable members as seen by this member.
+    pub(super) fn group_health(&self) -> GroupHealth {
         let members = self.node.raft.prs().conf().to_conf_state();
         let (me, election_ticks) = (self.options.id, self.options.election_ticks as u64);
         let late = |at: u64| self.ticks - at > election_ticks;
-        let heard = self.heard.iter().filter(|&(_, &at)| !late(at)).map(|(&id, _)| id);
-        Standing {
-            heard: heard.chain([me]).collect(),
+        let reachable = self.last_contact.iter().filter(|&(_, &at)| !late(at)).map(|(&id, _)| id);
+        GroupHealth {
+            reachable: reachable.chain([me]).collect(),
             voters: members.voters.into_iter().collect(),
             learners: members.learners.into_iter().collect(),
         }
     }
 
     fn members(&self) -> Members {
-        self.state.cluster().members.or_founded(&self.options.founders)
+        self.state.cluster().members.or_founders(&self.options.founders)
     }
 
-    /// Who is furthest among the others that vote and are heard.
+    /// Returns the other reachable voter with the most up-to-date log.
     pub(super) fn successor(&self) -> Option<u64> {
-        let Standing { voters, heard, .. } = self.standing();
-        let others = voters.intersection(&heard).filter(|&&id| id != self.options.id);
+        let GroupHealth { voters, reachable, .. } = self.group_health();
+        let others = voters.intersection(&reachable).filter(|&&id| id != self.options.id);
         let matched = |id: u64| self.node.raft.prs().get(id).map(|progress| progress.matched);
         others.copied().max_by_key(|&id| (matched(id), id))
     }
 
-    /// Whether Raft would take a change now.
-    fn takes_changes(&self) -> bool {
+    /// Returns true if Raft would accept a membership change now.
+    fn accepts_changes(&self) -> bool {
         let raft = &self.node.raft;
         raft.commit_to_current_term() && !raft.has_pending_conf() && raft.lead_transferee.is_none()
     }
 
-    pub(super) fn change_members(&mut self, wish: Wish, reply: Answer) {
-        match self.wished(wish) {
-            Ok((Due::Change(change), false)) => match self.propose_change(&change) {
+    pub(super) fn change_members(&mut self, request: MembershipRequest, reply: Responder) {
+        match self.validate_request(request) {
+            Ok((MembershipAction::Change(change), false)) => match self.propose_change(&change) {
                 Ok((index, term)) => self.proposals.add(index, term, reply),
                 Err(error) => drop(reply.send(Err(error))),
             },
             Ok((due, _)) => {
                 let reply_now = match due {
-                    Due::Nothing(id) => Reply::Member { id, changed: false },
-                    Due::Change(change) => Reply::Member { id: change.member(), changed: true },
+                    MembershipAction::Unchanged(id) => Reply::Member { id, changed: false },
+                    MembershipAction::Change(change) => {
+                        Reply::Member { id: change.member(), changed: true }
+                    }
                 };
                 let _ = reply.send(Ok(Ok(reply_now)));
             }
@@ -127,20 +151,24 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         }
     }
 
-    /// What is to be done, and whether only to say so.
-    fn wished(&mut self, Wish { kind, dry_run }: Wish) -> Result<(Due, bool), Error> {
+    /// Validates a membership request. Returns the required action and whether this is a dry run.
+    fn validate_request(
+        &mut self,
+        MembershipRequest { kind, dry_run }: MembershipRequest,
+    ) -> Result<(MembershipAction, bool), Error> {
         if self.node.raft.state != StateRole::Leader {
             return Err(Error::NotLeader { leader: self.leader() });
         }
-        if !self.takes_changes() {
+        if !self.accepts_changes() {
             return Err(Error::Overloaded);
         }
         let (members, me) = (self.members(), self.options.id);
         let due = match kind {
-            WishKind::Add(id, address) => members.may_add(id, &address)?,
-            WishKind::Remove(id) => match members.may_remove(id, &self.standing()) {
-                // A leader that has just begun has not heard everybody yet.
-                Err(Refused::FailedPrecondition(_))
+            MembershipRequestKind::Add(id, address) => members.may_add(id, &address)?,
+            MembershipRequestKind::Remove(id) => match members.may_remove(id, &self.group_health())
+            {
+                // A new leader has not received messages from all members yet.
+                Err(Rejection::FailedPrecondition(_))
                     if self.ticks_leading <= self.options.election_ticks as u64 =>
                 {
                     return Err(Error::Overloaded);
@@ -148,10 +176,11 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
                 due => due?,
             },
         };
-        if due == Due::Change(MemberChange::Remove(me)) && !dry_run {
-            // Whoever leads then removes this one: the caller is told to ask there.
+        if due == MembershipAction::Change(MemberChange::Remove(me)) && !dry_run {
+            // Transfer leadership and redirect the caller, so that the next leader removes this
+            // member.
             let Some(next) = self.successor() else { return Err(Error::Overloaded) };
-            info!(member = next, "handing over leadership, for this member is to be removed");
+            info!(member = next, "transferring leadership because this member is being removed");
             self.node.transfer_leader(next);
             return Err(Error::NotLeader { leader: Some(next) });
         }
@@ -168,39 +197,41 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         let mut raft_change = ConfChange::default();
         raft_change.set_change_type(kind);
         raft_change.node_id = change.member();
-        let births = [(self.options.id, self.node.store().image().admission.birth)].into();
-        let record = ChangeRecord { address, founders, births, at_ms: unix_ms() };
+        let directory_ids =
+            [(self.options.id, self.node.store().image().admission.directory_id)].into();
+        let record = ChangeRecord { address, founders, directory_ids, at_ms: unix_ms() };
         raft_change.context = record.encode_to_vec().into();
         let full = self.proposals.full();
         if full || self.node.propose_conf_change(Vec::new(), raft_change).is_err() {
             return Err(Error::Overloaded);
         }
-        info!(?change, "proposing a change of the group");
+        info!(?change, "proposing a membership change");
         Ok((self.node.raft.raft_log.last_index(), self.node.raft.term))
     }
 
-    /// Has learners vote that have caught up.
+    /// Promotes a learner that has caught up to voter.
     pub(super) fn promote(&mut self) {
         let raft = &self.node.raft;
-        if raft.state != StateRole::Leader || !self.takes_changes() {
+        if raft.state != StateRole::Leader || !self.accepts_changes() {
             return;
         }
-        let standing = self.standing();
-        if standing.learners.is_empty() {
+        let group_health = self.group_health();
+        if group_health.learners.is_empty() {
             return;
         }
         let caught_up = |id| {
             let matched = raft.prs().get(id).map_or(0, |progress| progress.matched);
             matched + LAG_MAX >= raft.raft_log.committed && matched > 0
         };
-        if let Some(change) = self.members().promotion(&standing, caught_up)
+        if let Some(change) = self.members().promotion(&group_health, caught_up)
             && let Err(error) = self.propose_change(&change)
         {
-            warn!(?change, %error, "a member that has caught up does not vote yet");
+            warn!(?change, %error, "failed to promote a learner to voter; will retry");
         }
     }
 
-    /// Has `to` lead, or the furthest, unless another than `from` does.
+    /// Transfers leadership to `to`. If `to` is 0, picks the most up-to-date voter, but only if
+    /// `from` is still the leader.
     pub(super) fn transfer(&mut self, from: u64, to: u64) -> Result<Outcome, Error> {
         let me = self.options.id;
         if self.node.raft.state != StateRole::Leader {
@@ -209,34 +240,34 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         if to == me || (to == 0 && from != me) {
             return Ok(Ok(Reply::Member { id: me, changed: false }));
         }
-        let Standing { voters, heard, .. } = self.standing();
-        let no = |problem: String| Err(Error::Refused(Refused::FailedPrecondition(problem)));
+        let GroupHealth { voters, reachable, .. } = self.group_health();
+        let reject = |problem: String| Err(Error::Rejected(Rejection::FailedPrecondition(problem)));
         let target = match to {
             0 => self.successor(),
             to if !voters.contains(&to) => {
-                let text = format!("member {to} is not among those that vote, {voters:?}");
-                return Err(Error::Refused(Refused::NotFound(text)));
+                let text = format!("member {to} is not a voter; the voters are {voters:?}");
+                return Err(Error::Rejected(Rejection::NotFound(text)));
             }
-            to if !heard.contains(&to) => return no(format!("member {to} is not heard")),
+            to if !reachable.contains(&to) => return reject(format!("member {to} is unreachable")),
             to => Some(to),
         };
-        let Some(target) = target else { return no("no other member that votes is heard".into()) };
-        info!(member = target, "handing over leadership, as was asked");
+        let Some(target) = target else { return reject("no other voter is reachable".into()) };
+        info!(member = target, "transferring leadership on request");
         self.node.transfer_leader(target);
         Ok(Ok(Reply::Member { id: target, changed: true }))
     }
 
-    /// The group is as the entry says from now on. The inner error says why the entry cannot be read.
+    /// Applies a membership change entry. The inner error explains why the entry cannot be decoded.
     pub(super) fn apply_change(&mut self, entry: &Entry) -> Result<Result<Outcome, String>, Fatal> {
         let (raft_change, change, record) = match read(entry) {
             Ok(read) => read,
             Err(problem) => return Ok(Err(problem)),
         };
         let members = self.node.apply_conf_change(&raft_change)?;
-        info!(?change, ?members, "the group changed");
+        info!(?change, ?members, "membership changed");
         self.node.mut_store().set_members(members);
-        self.state.tell_time(record.at_ms);
-        self.state.change_members(entry.index, &change, &record.founders, &record.births);
+        self.state.advance_time(record.at_ms);
+        self.state.change_members(entry.index, &change, &record.founders, &record.directory_ids);
         self.snapshot_due = true;
         self.removed |= change == MemberChange::Remove(self.options.id);
         Ok(Ok(Ok(Reply::Member { id: change.member(), changed: true })))

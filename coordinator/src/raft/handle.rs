@@ -1,4 +1,4 @@
-//! What the rest of the process may ask of the driver.
+//! The handle through which the rest of the process sends requests to the Raft driver.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -8,127 +8,130 @@ use raft::eraftpb::Message;
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::joining::Told;
+use super::joining::PeerProgress;
 use crate::command::Body;
-use crate::state::{Cluster, Outcome, Refused, Reply};
+use crate::state::{Cluster, Outcome, Rejection, Reply};
 
-/// Longest wait for a proposal or a read. Callers have deadlines of their own; this one bounds what waits in the driver.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout of a proposal or read. Callers have their own deadlines; this one bounds how long
+/// requests stay in the driver.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why there is no answer.
+/// Why a request to the driver failed.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// Ask the leader.
-    #[error("this member does not lead")]
+    /// This member is not the leader. Retry on the leader.
+    #[error("this coordinator is not the leader")]
     NotLeader {
         /// The leader, if one is known.
         leader: Option<u64>,
     },
-    /// Another leader's entry took the place of the proposal: nothing was changed.
+    /// Another leader's entry replaced the proposal. Nothing was changed.
     #[error("the leader changed before the change was committed")]
     Overwritten,
-    /// It may have been committed or not.
-    #[error("the outcome is unknown: no answer in time")]
+    /// The proposal may or may not have been committed.
+    #[error("the request timed out and its outcome is unknown")]
     Unknown,
-    /// Too much is waiting; nothing was changed.
-    #[error("too many changes are waiting")]
+    /// Too many proposals are pending. Nothing was changed.
+    #[error("too many changes are pending; retry later")]
     Overloaded,
-    /// The member stops.
-    #[error("this member is stopping")]
+    /// This member is shutting down.
+    #[error("this coordinator is shutting down")]
     Stopped,
-    /// It was committed, and changed nothing.
+    /// The command was rejected and changed nothing.
     #[error(transparent)]
-    Refused(#[from] Refused),
-    /// It is no valid command.
+    Rejected(#[from] Rejection),
+    /// The command is invalid.
     #[error(transparent)]
     Invalid(#[from] Invalid),
 }
 
-/// Everything that reaches the driver from outside but time.
+/// An input to the driver, other than a tick.
 #[derive(Debug)]
 pub(super) enum Input {
-    /// With the birth of the sender's data directory.
+    /// A Raft message, with the sender's data directory ID.
     Peer(Box<Message>, u64),
-    /// A member with a data directory of this birth asks what this one knows.
-    Meet(u64, u64, oneshot::Sender<Result<Told, Error>>),
-    /// Another member told this one, which joins.
-    Met(u64, Told),
+    /// A handshake from a member (member ID, data directory ID), which requests this member's term
+    /// and commit index.
+    Handshake(u64, u64, oneshot::Sender<Result<PeerProgress, Error>>),
+    /// Another member's response to this joining member's handshake.
+    HandshakeResponse(u64, PeerProgress),
     Unreachable(u64),
     SnapshotSent(u64),
     Propose(Vec<u8>, oneshot::Sender<Result<Outcome, Error>>),
     Read(oneshot::Sender<Result<(), Error>>),
-    ChangeMembers(Wish, oneshot::Sender<Result<Outcome, Error>>),
+    ChangeMembers(MembershipRequest, oneshot::Sender<Result<Outcome, Error>>),
     Transfer {
         from: u64,
         to: u64,
         reply: oneshot::Sender<Result<Outcome, Error>>,
     },
-    /// This member is told that it was removed.
+    /// Another member reported that this member was removed.
     Removed,
-    /// Another member does not let this one come back.
-    Expelled(String),
+    /// Another member rejected this member's attempt to rejoin.
+    RejoinRejected(String),
     Leave(oneshot::Sender<()>),
 }
 
-/// A change of the group that an operator asks for.
+/// An operator's request to change the group's membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wish {
-    /// What.
-    pub kind: WishKind,
-    /// Only say whether it may be.
+pub struct MembershipRequest {
+    /// The requested change.
+    pub kind: MembershipRequestKind,
+    /// If true, only check whether the change is allowed.
     pub dry_run: bool,
 }
 
-/// See [`Wish`].
+/// The change that a [`MembershipRequest`] asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum WishKind {
-    /// A new member at this address; number 0: the next.
+pub enum MembershipRequestKind {
+    /// Adds a member with this ID and address. ID 0 selects the next free ID.
     Add(u64, String),
-    /// A member leaves.
+    /// Removes the member with this ID.
     Remove(u64),
 }
 
-/// How a member stands.
+/// The Raft status of this member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// Its number.
+    /// The member ID.
     pub id: u64,
-    /// Raft's term.
+    /// The current Raft term.
     pub term: u64,
-    /// Who leads in this term, as far as this member knows.
+    /// The leader of this term, if known.
     pub leader: Option<u64>,
-    /// Index up to which the log is committed.
+    /// Index of the last committed entry.
     pub commit: u64,
-    /// Index up to which it is applied.
+    /// Index of the last applied entry.
     pub applied: u64,
-    /// It has applied what was committed when it started: it has a state worth showing.
+    /// True once this member has applied everything that was committed when it started, so that its
+    /// state can be served.
     pub ready: bool,
-    /// All members; how far they are is known by the leader only.
+    /// All members. Their replication progress is known only on the leader.
     pub members: Vec<Member>,
 }
 
 impl Status {
-    /// Whether this member leads.
+    /// Returns true if this member is the leader.
     #[must_use]
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.leader == Some(self.id)
     }
 }
 
-/// A member as the leader sees it.
+/// A member's replication status, as seen by the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// Its number.
+    /// The member ID.
     pub id: u64,
-    /// Index up to which its log is known to be the leader's.
+    /// Highest log index known to match the leader's log.
     pub matched: u64,
-    /// It does not vote yet.
+    /// True if the member does not vote yet.
     pub learner: bool,
-    /// Something was heard of it within the shortest time after which a follower misses its leader.
-    pub heard: bool,
+    /// True if a message from the member arrived within the minimum election timeout.
+    pub reachable: bool,
 }
 
-/// Asks the driver. Cheap to clone.
+/// Sends requests to the driver. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Handle {
     pub(super) inputs: mpsc::Sender<Input>,
@@ -137,77 +140,80 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Commits and applies a change.
+    /// Commits and applies a command, and returns its result.
     ///
     /// # Errors
     /// See [`enum@Error`].
     pub async fn propose(&self, body: Body) -> Result<Reply, Error> {
         let bytes = body.to_log(unix_ms())?;
-        Ok(self.ask(|reply| Input::Propose(bytes, reply)).await??)
+        Ok(self.call(|reply| Input::Propose(bytes, reply)).await??)
     }
 
-    /// The state, with every change in it that was answered before this call.
+    /// Performs a linearizable read: the returned state includes every change acknowledged before
+    /// this call.
     ///
     /// # Errors
     /// See [`enum@Error`].
     pub async fn read(&self) -> Result<Arc<Cluster>, Error> {
-        self.ask(Input::Read).await?;
+        self.call(Input::Read).await?;
         Ok(self.cluster())
     }
 
-    /// Changes the group: the answer names the member, and says whether it was not so before.
+    /// Changes the group's membership. The reply has the member ID and whether anything changed.
     ///
     /// # Errors
     /// See [`enum@Error`].
-    pub async fn change_members(&self, wish: Wish) -> Result<Reply, Error> {
-        Ok(self.ask(|reply| Input::ChangeMembers(wish, reply)).await??)
+    pub async fn change_members(&self, request: MembershipRequest) -> Result<Reply, Error> {
+        Ok(self.call(|reply| Input::ChangeMembers(request, reply)).await??)
     }
 
-    /// Has `to` lead (0: whoever is furthest), unless somebody else than `from` does already. Answers before it is so.
+    /// Starts a leadership transfer to `to` and returns before it completes. If `to` is 0, picks
+    /// the most up-to-date voter, but only if `from` is still the leader.
     ///
     /// # Errors
     /// See [`enum@Error`].
     pub async fn transfer_leader(&self, from: u64, to: u64) -> Result<Reply, Error> {
-        Ok(self.ask(|reply| Input::Transfer { from, to, reply }).await??)
+        Ok(self.call(|reply| Input::Transfer { from, to, reply }).await??)
     }
 
-    async fn ask<T>(
+    async fn call<T>(
         &self,
         input: impl FnOnce(oneshot::Sender<Result<T, Error>>) -> Input,
     ) -> Result<T, Error> {
         let (reply, answer) = oneshot::channel();
-        let asked = async {
+        let call = async {
             self.inputs.send(input(reply)).await.map_err(|_| Error::Stopped)?;
-            // A driver that stops drops what waits.
+            // A driver that stops drops its pending requests.
             answer.await.map_err(|_| Error::Unknown)?
         };
-        tokio::time::timeout(ANSWER_TIMEOUT, asked).await.unwrap_or(Err(Error::Unknown))
+        tokio::time::timeout(REQUEST_TIMEOUT, call).await.unwrap_or(Err(Error::Unknown))
     }
 
-    /// Hands over a message from another member, whose data directory has this birth.
-    pub async fn deliver(&self, message: Message, birth: u64) {
-        // A driver that stopped misses nothing.
-        let _ = self.inputs.send(Input::Peer(Box::new(message), birth)).await;
+    /// Delivers a Raft message from another member, along with that member's data directory ID.
+    pub async fn deliver(&self, message: Message, directory_id: u64) {
+        // It is harmless to drop the message if the driver has stopped.
+        let _ = self.inputs.send(Input::Peer(Box::new(message), directory_id)).await;
     }
 
-    /// Another member has a data directory of this birth: from now on only that is believed. Tells what this member knows.
+    /// Handles another member's handshake and returns this member's term and commit index. From now
+    /// on, only messages with this data directory ID are accepted from that member.
     ///
     /// # Errors
     /// See [`enum@Error`].
-    pub async fn meet(&self, member: u64, birth: u64) -> Result<Told, Error> {
-        self.ask(|reply| Input::Meet(member, birth, reply)).await
+    pub async fn handshake(&self, member: u64, directory_id: u64) -> Result<PeerProgress, Error> {
+        self.call(|reply| Input::Handshake(member, directory_id, reply)).await
     }
 
-    /// What another member told this one when they met.
-    pub async fn met(&self, member: u64, told: Told) {
-        let _ = self.inputs.send(Input::Met(member, told)).await;
+    /// Passes another member's handshake response to the driver.
+    pub async fn record_handshake(&self, member: u64, peer_progress: PeerProgress) {
+        let _ = self.inputs.send(Input::HandshakeResponse(member, peer_progress)).await;
     }
 
     pub(super) async fn report(&self, input: Input) {
         let _ = self.inputs.send(input).await;
     }
 
-    /// Gives up leadership, if this member has it, and stops the driver.
+    /// Transfers leadership if this member is the leader, and stops the driver.
     pub async fn leave(&self) {
         let (reply, left) = oneshot::channel();
         if self.inputs.send(Input::Leave(reply)).await.is_ok() {
@@ -215,32 +221,32 @@ impl Handle {
         }
     }
 
-    /// The state as of now on this member: it may lag behind the leader's.
+    /// Returns this member's latest applied state, which may lag behind the leader's.
     #[must_use]
     pub fn cluster(&self) -> Arc<Cluster> {
         self.cluster.borrow().clone()
     }
 
-    /// Every state from now on; a slow watcher skips some.
+    /// Subscribes to state changes. A slow watcher skips intermediate states.
     #[must_use]
     pub fn watch_cluster(&self) -> watch::Receiver<Arc<Cluster>> {
         self.cluster.clone()
     }
 
-    /// How this member stands.
+    /// Returns this member's Raft status.
     #[must_use]
     pub fn status(&self) -> Status {
         self.status.borrow().clone()
     }
 
-    /// Every change of how this member stands.
+    /// Subscribes to changes of this member's Raft status.
     #[must_use]
     pub fn watch_status(&self) -> watch::Receiver<Status> {
         self.status.clone()
     }
 }
 
-/// Wall time, in milliseconds since 1970.
+/// Returns the wall-clock time in milliseconds since the Unix epoch.
 pub(crate) fn unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }

@@ -1,49 +1,57 @@
-//! A member whose data directory is new: it may have lost an older one, and with it votes and acknowledgements that others count on.
+//! Safe startup of a member with a new data directory.
 //!
-//! Such a member is silent in elections: it does not vote and does not campaign. Once every other member has told how far it is, it takes the log like any follower (what it
-//! acknowledges from then on it has), but of no leader in a term below any that was told: it may have helped to replace that one, who does not know it, and who would commit with its
-//! acknowledgements what others committed differently. It is admitted when both hold:
+//! Such a member may have lost an older directory, along with votes and acknowledgments that others
+//! rely on. It therefore neither votes nor campaigns. Once every other member has reported its
+//! progress, it replicates the log like any follower; its new acknowledgments are durable. It
+//! ignores leaders whose term is below a reported term: it may have helped to replace such a
+//! leader, which could otherwise use its acknowledgments to commit conflicting entries.
 //!
-//! 1. **Every** other member has told its term and commit index ([`Told`]), and believes nothing from then on that came from the older
-//!    directory.
-//! 2. Either all of them told term 0: nobody has a history, so there was nothing to forget (the first start of a cluster). Or it follows a
-//!    leader in a term at least as high as any that was told, and has the log up to a commit that is at least as high as any that was told and
-//!    is an entry of that leader's own term.
+//! The member is admitted when both conditions hold:
 //!
-//! Why that is enough. It voted for nobody in a higher term than was told: each of its candidates has kept its own term. It is admitted with its
-//! vote of the current term spent, so it does not vote twice. A leader was elected by promises that were kept, so it has whatever was
-//! committed before its term; what was committed since, with the help of a lost acknowledgement, is below the commit that its leader told.
+//! 1. **Every** other member has reported its term and commit index ([`PeerProgress`]) and now
+//!    ignores messages from the older directory.
+//! 2. Either all of them reported term 0, so there is no history to lose (the first start of a
+//!    cluster). Or this member follows a leader whose term is at least every reported term, and has
+//!    the log up to a commit index that is at least every reported commit index and is an entry of
+//!    that leader's own term.
 //!
-//! When a majority of the group has lost its directories, nobody is admitted, for what was committed may be gone.
+//! This is sufficient for the following reasons. The member cannot have voted in a term above the
+//! reported ones, because each candidate has kept its own term. It is admitted with its vote in the
+//! current term already cast, so it cannot vote twice. The leader was elected by valid votes, so it
+//! has every entry committed before its term. Any entry committed since then with a lost
+//! acknowledgment is below the commit index that its leader reported.
+//!
+//! If a majority of the group has lost its directories, no member is admitted, because committed
+//! entries may be gone.
 
 use std::collections::BTreeMap;
 
-/// What another member told.
+/// The term and commit index that another member reported in a handshake.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Told {
-    /// Its term.
+pub struct PeerProgress {
+    /// The member's term.
     pub term: u64,
-    /// Up to where it knew the log to be committed.
+    /// The member's commit index.
     pub commit: u64,
 }
 
-/// How a member stands while it joins.
+/// The progress of this member while it joins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Standing {
-    /// Its own term.
+pub(super) struct LocalProgress {
+    /// This member's term.
     pub(super) term: u64,
-    /// It follows a leader in this term.
+    /// True if this member follows a leader in this term.
     pub(super) follows: bool,
-    /// Up to where it has the log and knows it to be committed.
+    /// This member's commit index.
     pub(super) commit: u64,
-    /// Term of that entry.
+    /// Term of the entry at the commit index.
     pub(super) commit_term: u64,
 }
 
-/// Who has been met.
+/// The handshake responses that a joining member has received.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Joining {
-    others: BTreeMap<u64, Option<Told>>,
+    others: BTreeMap<u64, Option<PeerProgress>>,
 }
 
 impl Joining {
@@ -51,36 +59,39 @@ impl Joining {
         Joining { others: others.into_iter().map(|id| (id, None)).collect() }
     }
 
-    /// The first word of each counts: it was asked when this directory was new to it.
-    pub(super) fn met(&mut self, member: u64, told: Told) {
+    /// Records a member's handshake response. Only the first one counts, because it dates from when
+    /// that member learned of this directory.
+    pub(super) fn record_handshake(&mut self, member: u64, reported: PeerProgress) {
         if let Some(known) = self.others.get_mut(&member) {
-            known.get_or_insert(told);
+            known.get_or_insert(reported);
         }
     }
 
-    /// The highest term and commit that were told; nothing until all have.
-    fn told(&self) -> Option<Told> {
-        let told: Option<Vec<Told>> = self.others.values().copied().collect();
-        let told = told?;
-        Some(Told {
-            term: told.iter().map(|one| one.term).max().unwrap_or(0),
-            commit: told.iter().map(|one| one.commit).max().unwrap_or(0),
+    /// Returns the highest reported term and commit index, or `None` until all members have
+    /// responded.
+    fn reported(&self) -> Option<PeerProgress> {
+        let reported: Option<Vec<PeerProgress>> = self.others.values().copied().collect();
+        let reported = reported?;
+        Some(PeerProgress {
+            term: reported.iter().map(|one| one.term).max().unwrap_or(0),
+            commit: reported.iter().map(|one| one.commit).max().unwrap_or(0),
         })
     }
 
-    /// Whether a message of this term may be answered.
-    pub(super) fn heeds(&self, term: u64) -> bool {
-        self.told().is_some_and(|told| term >= told.term)
+    /// Returns true if this member may respond to a message of this term.
+    pub(super) fn accepts_term(&self, term: u64) -> bool {
+        self.reported().is_some_and(|reported| term >= reported.term)
     }
 
-    /// See the module.
-    pub(super) fn is_over(&self, standing: Standing) -> bool {
-        let Some(Told { term, commit }) = self.told() else { return false };
-        let no_history = term == 0 && standing.term == 0;
-        let caught_up = standing.follows
-            && standing.term >= term
-            && standing.commit >= commit
-            && standing.commit_term == standing.term;
+    /// Returns true if this member may be admitted. See the module documentation for the
+    /// conditions.
+    pub(super) fn is_complete(&self, local: LocalProgress) -> bool {
+        let Some(PeerProgress { term, commit }) = self.reported() else { return false };
+        let no_history = term == 0 && local.term == 0;
+        let caught_up = local.follows
+            && local.term >= term
+            && local.commit >= commit
+            && local.commit_term == local.term;
         no_history || caught_up
     }
 }
@@ -89,55 +100,59 @@ impl Joining {
 mod tests {
     use super::*;
 
-    const CAUGHT_UP: Standing = Standing { term: 5, follows: true, commit: 9, commit_term: 5 };
+    const CAUGHT_UP: LocalProgress =
+        LocalProgress { term: 5, follows: true, commit: 9, commit_term: 5 };
 
-    fn met(told: [(u64, u64); 2]) -> Joining {
+    fn record_handshake(reported: [(u64, u64); 2]) -> Joining {
         let mut joining = Joining::new([2, 3]);
-        for (member, (term, commit)) in (2..).zip(told) {
-            joining.met(member, Told { term, commit });
+        for (member, (term, commit)) in (2..).zip(reported) {
+            joining.record_handshake(member, PeerProgress { term, commit });
         }
         joining
     }
 
     #[test]
-    fn nothing_counts_before_every_other_member_has_been_met() {
+    fn admission_requires_a_response_from_every_member() {
         let mut joining = Joining::new([2, 3]);
-        joining.met(2, Told::default());
-        joining.met(7, Told::default());
-        assert!(!joining.is_over(Standing::default()) && !joining.is_over(CAUGHT_UP));
-        joining.met(3, Told::default());
-        assert!(joining.is_over(Standing::default()));
+        joining.record_handshake(2, PeerProgress::default());
+        joining.record_handshake(7, PeerProgress::default());
+        assert!(!joining.is_complete(LocalProgress::default()) && !joining.is_complete(CAUGHT_UP));
+        joining.record_handshake(3, PeerProgress::default());
+        assert!(joining.is_complete(LocalProgress::default()));
     }
 
     #[test]
-    fn nobody_is_followed_who_may_have_been_replaced() {
+    fn leader_that_may_have_been_replaced_is_ignored() {
         let mut joining = Joining::new([2, 3]);
-        joining.met(2, Told { term: 5, commit: 9 });
-        assert!(!joining.heeds(5) && !joining.heeds(7), "the other may know of a later one");
-        joining.met(3, Told { term: 6, commit: 7 });
-        assert!(!joining.heeds(5) && joining.heeds(6) && joining.heeds(7));
+        joining.record_handshake(2, PeerProgress { term: 5, commit: 9 });
+        assert!(
+            !joining.accepts_term(5) && !joining.accepts_term(7),
+            "member 3 may know of a later term"
+        );
+        joining.record_handshake(3, PeerProgress { term: 6, commit: 7 });
+        assert!(!joining.accepts_term(5) && joining.accepts_term(6) && joining.accepts_term(7));
     }
 
     #[test]
-    fn a_group_with_a_history_is_caught_up_with_first() {
-        let joining = met([(5, 9), (4, 7)]);
-        assert!(joining.is_over(CAUGHT_UP));
-        for short in [
-            Standing::default(),
-            Standing { follows: false, ..CAUGHT_UP },
-            Standing { term: 4, commit_term: 4, ..CAUGHT_UP },
-            Standing { commit: 8, ..CAUGHT_UP },
-            Standing { commit_term: 4, ..CAUGHT_UP },
+    fn admission_requires_catching_up_with_existing_log() {
+        let joining = record_handshake([(5, 9), (4, 7)]);
+        assert!(joining.is_complete(CAUGHT_UP));
+        for behind in [
+            LocalProgress::default(),
+            LocalProgress { follows: false, ..CAUGHT_UP },
+            LocalProgress { term: 4, commit_term: 4, ..CAUGHT_UP },
+            LocalProgress { commit: 8, ..CAUGHT_UP },
+            LocalProgress { commit_term: 4, ..CAUGHT_UP },
         ] {
-            assert!(!joining.is_over(short), "{short:?}");
+            assert!(!joining.is_complete(behind), "{behind:?}");
         }
     }
 
     #[test]
-    fn a_later_word_does_not_replace_the_first() {
-        let mut joining = met([(5, 9), (4, 7)]);
-        joining.met(2, Told::default());
-        joining.met(3, Told::default());
-        assert!(!joining.is_over(Standing::default()));
+    fn later_response_does_not_replace_the_first() {
+        let mut joining = record_handshake([(5, 9), (4, 7)]);
+        joining.record_handshake(2, PeerProgress::default());
+        joining.record_handshake(3, PeerProgress::default());
+        assert!(!joining.is_complete(LocalProgress::default()));
     }
 }

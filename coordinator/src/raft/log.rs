@@ -1,7 +1,9 @@
-//! The log of a member: an image in memory that Raft reads, and a [`Disk`] that has every change before Raft builds on it.
+//! A member's Raft log: an in-memory image that Raft reads, backed by a [`Disk`] that stores every
+//! change before Raft relies on it.
 //!
-//! The image is small because the log is compacted: `state` is megabytes at most. [`super::sled_disk`] is the disk of production,
-//! [`super::mem_disk`] that of tests and simulation; one suite holds both to the contract.
+//! The image stays small because the log is compacted and the state is at most megabytes in size.
+//! [`super::sled_disk`] is the production disk and [`super::mem_disk`] is for tests and simulation.
+//! One contract test suite covers both.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -11,61 +13,63 @@ use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use thiserror::Error;
 
-/// Why the log cannot be read or written. Fatal for the member: it must not promise what it may not have.
+/// A failure to read or write the log. It is fatal, because a member must not acknowledge data that
+/// it may not have.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// The disk failed, or another process has the directory.
+    /// An I/O operation failed, or another process has locked the directory.
     #[error("{action}: {problem}")]
     Disk {
-        /// What was tried.
+        /// The operation that failed.
         action: String,
-        /// What the system said.
+        /// The underlying error.
         problem: String,
     },
-    /// What is on the disk is not what was written.
+    /// A record on disk is corrupted.
     #[error(
-        "{record} is corrupted: {problem}; move this member's data directory away and start it again: it takes the log from the others, \
-         and does not vote before it has (where there are no others, an empty cluster begins: `psctl checkpoint restore` brings jobs back)"
+        "{record} is corrupted: {problem}; move this member's data directory away and restart \
+         it. It will fetch the log from the other members before it votes. If it is the only \
+         member, it starts an empty cluster; use `psctl checkpoint restore` to recover jobs"
     )]
     Corrupted {
-        /// Which record.
+        /// The corrupted record.
         record: String,
-        /// How that shows.
+        /// How the corruption was detected.
         problem: String,
     },
-    /// The directory is that of another member or cluster.
+    /// The data directory belongs to another member or cluster.
     #[error(
-        "the data directory belongs to {found}, but this process is {expected}; --peers says who founded the group, also where members were added \
-         and removed since"
+        "the data directory belongs to {found}, but this process is {expected}; --peers must \
+         list the founding members, even if members were added or removed since"
     )]
-    Stranger {
-        /// Whose it is.
+    IdentityMismatch {
+        /// The identity stored in the directory.
         found: Identity,
-        /// Who asks.
+        /// The identity of this process.
         expected: Identity,
     },
 }
 
 impl Error {
-    /// The disk failed at `action`.
+    /// Creates an error for an I/O failure during `action`.
     pub fn disk(action: impl Into<String>, problem: impl ToString) -> Error {
         Error::Disk { action: action.into(), problem: problem.to_string() }
     }
 
-    /// `record` is not what was written.
+    /// Creates an error for a corrupted `record`.
     pub fn corrupted(record: impl Into<String>, problem: impl ToString) -> Error {
         Error::Corrupted { record: record.into(), problem: problem.to_string() }
     }
 }
 
-/// Whose log this is. Fixed when the directory is first used.
+/// The owner of a log. Fixed when the data directory is first used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// Name of the cluster.
+    /// The cluster name.
     pub cluster: String,
-    /// Number of the member.
+    /// The member ID.
     pub member: u64,
-    /// Numbers of the members that founded the group, rising: who votes where its log begins.
+    /// IDs of the founding members in ascending order. They are the voters at the start of the log.
     pub voters: Vec<u64>,
 }
 
@@ -76,101 +80,103 @@ impl std::fmt::Display for Identity {
     }
 }
 
-/// How far a data directory is trusted: see [`super::joining`].
+/// The ID of a data directory and whether its member may vote. See [`super::joining`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Admission {
-    /// Drawn when the directory was first used. 0: it is from before there were such numbers.
-    pub birth: u64,
-    /// The member may have forgotten what it promised with an earlier directory.
+    /// Random ID chosen when the directory is first used. 0 for directories that predate these IDs.
+    pub directory_id: u64,
+    /// True while the member may be missing votes or entries that it recorded in an earlier
+    /// directory.
     pub joining: bool,
 }
 
-/// A position in the log: index and term.
+/// A position in the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Position {
-    /// From 1.
+    /// The entry's index, starting at 1.
     pub index: u64,
-    /// Of the leader that appended it.
+    /// The term of the leader that appended the entry.
     pub term: u64,
 }
 
-/// All that a disk holds.
+/// The complete contents of a disk.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Image {
-    /// None: never used.
+    /// The log's owner, or `None` if the disk is unused.
     pub identity: Option<Identity>,
-    /// How far it is trusted.
+    /// The directory's ID and admission state.
     pub admission: Admission,
-    /// Term, vote, commit.
+    /// Raft's term, vote and commit index.
     pub hard_state: HardState,
     /// The newest snapshot, with its data.
     pub snapshot: Option<Snapshot>,
-    /// The entry before the first that is kept.
+    /// Position of the entry before the first retained entry.
     pub truncated: Position,
-    /// Contiguous, from `truncated.index + 1`.
+    /// The retained entries, contiguous from `truncated.index + 1`.
     pub entries: VecDeque<Entry>,
 }
 
-/// One atomic change of a disk: removals first.
+/// An atomic change to a disk. Removals are applied first.
 #[derive(Clone, Debug, Default)]
 pub struct Change<'a> {
-    /// Given when the directory is first used.
+    /// The log's owner. Set when the directory is first used.
     pub identity: Option<&'a Identity>,
-    /// Replaces the older one.
+    /// The new admission state, if it changed.
     pub admission: Option<Admission>,
-    /// Replaces the older snapshot.
+    /// A snapshot that replaces the previous one.
     pub snapshot: Option<&'a Snapshot>,
-    /// Where the log begins from now on.
+    /// The new position of the entry before the first retained entry.
     pub truncated: Option<Position>,
-    /// Entries that go.
+    /// Indices of the entries to remove.
     pub removed: Option<RangeInclusive<u64>>,
-    /// Entries that come.
+    /// Entries to write.
     pub entries: &'a [Entry],
-    /// Replaces the older one.
+    /// The new hard state, if it changed.
     pub hard_state: Option<&'a HardState>,
-    /// Something is promised on the strength of this change: it must survive a power cut. Otherwise it may be lost, but never be
-    /// reordered with a later change.
+    /// If true, the change must survive a power loss, because a message depends on it. Otherwise it
+    /// may be lost, but is never reordered with a later change.
     pub sync: bool,
 }
 
-/// Where an [`Image`] is kept.
+/// Durable storage for an [`Image`].
 pub trait Disk: Send + 'static {
-    /// Everything that was written. Checks every record.
+    /// Loads everything that was written, verifying every record.
     ///
     /// # Errors
     /// See [`enum@Error`].
     fn load(&mut self) -> Result<Image, Error>;
 
-    /// Writes one change, whole or not at all.
+    /// Writes one change atomically.
     ///
     /// # Errors
-    /// See [`enum@Error`]; what was written is then unknown.
+    /// See [`enum@Error`]. After an error, it is unknown whether the change was written.
     fn write(&mut self, change: &Change<'_>) -> Result<(), Error>;
 }
 
-/// The log of one member.
+/// The Raft log of one member.
 #[derive(Debug)]
 pub struct Log<D> {
     image: Image,
-    /// Of the group, at the last entry that is applied.
+    /// The group's membership as of the last applied entry.
     members: ConfState,
-    /// Of the entries in the image.
+    /// Total size of the entries in `image`, in bytes.
     bytes: u64,
     disk: D,
 }
 
 impl<D: Disk> Log<D> {
-    /// Opens the log of `identity`; an unused disk becomes that member's, with `fresh` trust.
+    /// Opens the log of `identity`. An unused disk is initialized with that identity and the
+    /// admission state `fresh`.
     ///
     /// # Errors
-    /// The disk fails or is somebody else's.
+    /// Fails if the disk fails or belongs to another member.
     pub fn open(mut disk: D, identity: &Identity, fresh: Admission) -> Result<Self, Error> {
         let mut image = disk.load()?;
         match &image.identity {
             Some(found) if found == identity => {}
             Some(found) => {
                 let (found, expected) = (found.clone(), identity.clone());
-                return Err(Error::Stranger { found, expected });
+                return Err(Error::IdentityMismatch { found, expected });
             }
             None => {
                 let (identity, admission) = (Some(identity), Some(fresh));
@@ -178,7 +184,7 @@ impl<D: Disk> Log<D> {
                 (image.identity, image.admission) = (identity.cloned(), fresh);
             }
         }
-        // A commit index is written without a barrier; the snapshot proves at least its own.
+        // The commit index is written without a sync, so it may lag behind the snapshot's index.
         let snapshot_index = image.snapshot.as_ref().map_or(0, |one| one.get_metadata().index);
         image.hard_state.commit = image.hard_state.commit.max(snapshot_index);
         let bytes = image.entries.iter().map(entry_bytes).sum();
@@ -186,15 +192,16 @@ impl<D: Disk> Log<D> {
         Ok(Log { image, members, bytes, disk })
     }
 
-    /// A change of the group was applied: the next snapshot says so.
+    /// Records an applied membership change for the next snapshot.
     pub fn set_members(&mut self, members: ConfState) {
         self.members = members;
     }
 
-    /// Writes what a `Ready` asks for; durable on return if `sync`. Entries replace what is there from the first one's index on.
+    /// Writes the entries and hard state of a `Ready`, durably if `sync` is true. The entries
+    /// replace the log from the first one's index onward.
     ///
     /// # Errors
-    /// The disk fails.
+    /// Fails if the disk fails.
     pub fn persist(
         &mut self,
         entries: &[Entry],
@@ -203,14 +210,17 @@ impl<D: Disk> Log<D> {
     ) -> Result<(), Error> {
         let mut removed = None;
         if let Some(first) = entries.first() {
-            assert!(first.index > self.image.truncated.index, "raft overwrites a compacted entry");
-            assert!(first.index <= self.last() + 1, "raft leaves a gap in its log");
+            assert!(
+                first.index > self.image.truncated.index,
+                "raft must not overwrite a compacted entry"
+            );
+            assert!(first.index <= self.last() + 1, "raft must not leave a gap in its log");
             let kept = entries[entries.len() - 1].index + 1;
             removed = (kept <= self.last()).then(|| kept..=self.last());
         }
         self.disk.write(&Change { removed, entries, hard_state, sync, ..Change::default() })?;
         if let Some(first) = entries.first() {
-            self.forget_from(first.index);
+            self.truncate_from(first.index);
             self.bytes += entries.iter().map(entry_bytes).sum::<u64>();
             self.image.entries.extend(entries.iter().cloned());
         }
@@ -220,10 +230,10 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Takes the leader's snapshot in place of everything that is here.
+    /// Replaces the entire log with the leader's snapshot.
     ///
     /// # Errors
-    /// The disk fails.
+    /// Fails if the disk fails.
     pub fn install(
         &mut self,
         snapshot: &Snapshot,
@@ -251,10 +261,11 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Stores a snapshot of the state at an index that is applied, and forgets the log up to `keep` entries before it.
+    /// Stores a snapshot of the state at the applied `index` and discards older entries, except the
+    /// last `keep`.
     ///
     /// # Errors
-    /// The disk fails.
+    /// Fails if the disk fails.
     pub fn compact(&mut self, index: u64, data: Vec<u8>, keep: u64) -> Result<(), Error> {
         let term = self.term_of(index).expect("an applied entry is in the log");
         let mut snapshot = Snapshot::default();
@@ -266,7 +277,9 @@ impl<D: Disk> Log<D> {
         let until = index.saturating_sub(keep);
         let truncated = (first <= until).then(|| Position {
             index: until,
-            term: self.term_of(until).expect("between the first entry and an applied one"),
+            term: self
+                .term_of(until)
+                .expect("the index is between the first entry and an applied entry"),
         });
         self.disk.write(&Change {
             snapshot: Some(&snapshot),
@@ -276,19 +289,19 @@ impl<D: Disk> Log<D> {
             ..Change::default()
         })?;
         if let Some(position) = truncated {
-            let gone = self.image.entries.drain(..(position.index + 1 - first) as usize);
-            self.bytes -= gone.map(|entry| entry_bytes(&entry)).sum::<u64>();
+            let discarded = self.image.entries.drain(..(position.index + 1 - first) as usize);
+            self.bytes -= discarded.map(|entry| entry_bytes(&entry)).sum::<u64>();
             self.image.truncated = position;
         }
         self.image.snapshot = Some(snapshot);
         Ok(())
     }
 
-    /// From now on the member is trusted: it has all that it may have promised before, and `hard_state` keeps it from voting twice. Durable
-    /// on return.
+    /// Durably records that the member has caught up and may vote. `hard_state` prevents it from
+    /// voting twice in the current term.
     ///
     /// # Errors
-    /// The disk fails.
+    /// Fails if the disk fails.
     pub fn admit(&mut self, hard_state: HardState) -> Result<(), Error> {
         let admission = Admission { joining: false, ..self.image.admission };
         self.disk.write(&Change {
@@ -301,28 +314,29 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Takes note of a commit index that came without a `Ready`. May be lost: it is learnt again.
+    /// Records a commit index that arrived outside a `Ready`. The write is not synced, because Raft
+    /// can learn the index again.
     ///
     /// # Errors
-    /// The disk fails.
+    /// Fails if the disk fails.
     pub fn set_commit(&mut self, commit: u64) -> Result<(), Error> {
         let hard_state = HardState { commit, ..self.image.hard_state.clone() };
         self.persist(&[], Some(&hard_state), false)
     }
 
-    /// What is held.
+    /// Returns the in-memory image of the log.
     #[must_use]
     pub fn image(&self) -> &Image {
         &self.image
     }
 
-    /// Index of the newest snapshot, or 0.
+    /// Returns the index of the newest snapshot, or 0 if there is none.
     #[must_use]
     pub fn snapshot_index(&self) -> u64 {
         self.image.snapshot.as_ref().map_or(0, |snapshot| snapshot.get_metadata().index)
     }
 
-    /// Bytes of the entries that are kept.
+    /// Returns the total size of the retained entries, in bytes.
     #[must_use]
     pub fn entries_bytes(&self) -> u64 {
         self.bytes
@@ -342,14 +356,15 @@ impl<D: Disk> Log<D> {
         if index == truncated { Some(term) } else { self.entry(index).map(|entry| entry.term) }
     }
 
-    fn forget_from(&mut self, index: u64) {
+    fn truncate_from(&mut self, index: u64) {
         let kept = (index - self.image.truncated.index - 1) as usize;
-        let gone = self.image.entries.drain(kept..);
-        self.bytes -= gone.map(|entry| entry_bytes(&entry)).sum::<u64>();
+        let discarded = self.image.entries.drain(kept..);
+        self.bytes -= discarded.map(|entry| entry_bytes(&entry)).sum::<u64>();
     }
 }
 
-/// Who is in the group where what `image` has of the log begins: as the snapshot says, or as it was founded.
+/// Returns the initial membership of `image`: the snapshot's if there is one, otherwise the
+/// founders.
 fn members(image: &Image) -> ConfState {
     let snapshot = image.snapshot.as_ref().map(|snapshot| snapshot.get_metadata().get_conf_state());
     match snapshot.filter(|members| !members.voters.is_empty()) {
@@ -365,7 +380,7 @@ fn entry_bytes(entry: &Entry) -> u64 {
     u64::from(entry.compute_size())
 }
 
-/// Where a snapshot stands.
+/// Returns the index and term of a snapshot.
 #[must_use]
 pub fn position(snapshot: &Snapshot) -> Position {
     let metadata = snapshot.get_metadata();
@@ -387,7 +402,7 @@ impl<D: Disk> Storage for Log<D> {
         if low <= self.image.truncated.index {
             return Err(StorageError::Compacted.into());
         }
-        assert!(high <= self.last() + 1, "raft reads past its log");
+        assert!(high <= self.last() + 1, "raft must not read past the end of its log");
         let first = (low - self.image.truncated.index - 1) as usize;
         let wanted = self.image.entries.range(first..first + (high - low) as usize);
         let mut entries = wanted.cloned().collect();

@@ -1,4 +1,4 @@
-//! A disk in memory, for tests and simulation: what was not synced is lost when its owner dies.
+//! An in-memory disk for tests and simulation. Unsynced writes are lost when it is dropped.
 
 use std::sync::Arc;
 
@@ -6,22 +6,22 @@ use parking_lot::Mutex;
 
 use super::log::{Change, Disk, Error, Image};
 
-/// The platters: they survive the process.
+/// The synced contents of a [`MemDisk`], which survive a simulated crash.
 #[derive(Clone, Debug, Default)]
-pub struct Platters(Arc<Mutex<Image>>);
+pub struct StableStorage(Arc<Mutex<Image>>);
 
-/// A disk drive with a cache.
+/// An in-memory disk with a volatile write cache.
 #[derive(Debug)]
 pub struct MemDisk {
-    platters: Platters,
+    storage: StableStorage,
     cache: Image,
 }
 
 impl MemDisk {
-    /// A drive that finds what was synced to these platters.
+    /// Creates a disk that starts with the data synced to `storage`.
     #[must_use]
-    pub fn new(platters: &Platters) -> Self {
-        MemDisk { platters: platters.clone(), cache: platters.0.lock().clone() }
+    pub fn new(storage: &StableStorage) -> Self {
+        MemDisk { storage: storage.clone(), cache: storage.0.lock().clone() }
     }
 }
 
@@ -55,7 +55,7 @@ impl Disk for MemDisk {
             image.hard_state = hard_state.clone();
         }
         if change.sync {
-            *self.platters.0.lock() = image.clone();
+            *self.storage.0.lock() = image.clone();
         }
         Ok(())
     }

@@ -1,6 +1,8 @@
-//! Raft's messages between members: one long-lived stream to each other member; answers come on the stream of the other direction.
+//! The transport for Raft messages: one long-lived stream to each other member. Responses arrive on
+//! the stream in the opposite direction.
 //!
-//! Nothing waits for a slow or absent member: what does not fit its queue is dropped and Raft told so, and Raft sends it again.
+//! Sending never waits for a slow or absent member. A message that does not fit in the queue is
+//! dropped and reported to Raft, which resends it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,125 +25,138 @@ use tracing::{debug, warn};
 
 use super::driver::Outbox;
 use super::handle::{Error, Handle, Input};
-use super::joining::Told;
+use super::joining::PeerProgress;
 use super::log::Admission;
 use crate::command::Body;
 use crate::service::status;
 use crate::state::members::Members;
 use crate::state::{Cluster, Reply};
 
-/// Messages that wait for a member.
+/// Capacity of the outgoing message queue of each member.
 const QUEUE_MAX: usize = 256;
-/// Pause before a broken stream is opened again.
+/// Delay before a broken stream is reopened.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 
-/// For one answer of a member that is met.
-const MEET_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of one handshake request.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Links that strangers bring about at most: an envelope says where its source is, and a member that was away may not know it.
-const STRANGERS_MAX: usize = 16;
+/// Number of connections above which none is opened to an unknown sender. A member that was offline
+/// may not know a sender yet, and learns its address from the envelope.
+const CONNECTIONS_MAX: usize = 16;
 
-/// Who is in the group, as the options say or as a member that joined was told.
+/// The group's membership at startup, from the options or from the join response.
 #[derive(Clone, Debug, Default)]
 pub struct Group {
-    /// Name of the cluster.
+    /// The cluster name.
     pub cluster: String,
-    /// This member.
+    /// This member's ID.
     pub me: u64,
-    /// host:port at which the others reach it.
+    /// The `host:port` at which other members reach this one.
     pub address: String,
-    /// host:port of the members as far as known at the start; those that founded the group, where this one is of them.
+    /// `host:port` of the members known at startup. For a founding member, these are the founders.
     pub members: BTreeMap<u64, String>,
-    /// Numbers of those that founded it.
+    /// IDs of the founding members.
     pub founders: Vec<u64>,
 }
 
 impl Group {
-    /// As the committed state says; as known at the start, where the group was not changed.
+    /// Returns the committed membership, or the startup membership if it was never changed.
     #[must_use]
-    pub fn now(&self, cluster: &Cluster) -> Members {
-        cluster.members.or_founded(&self.members)
+    pub fn current_members(&self, cluster: &Cluster) -> Members {
+        cluster.members.or_founders(&self.members)
     }
 }
 
-/// The queues to the other members. All clones are the same.
+/// The outgoing message queues to the other members. All clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct Links(Arc<Mutex<BTreeMap<u64, mpsc::Sender<Message>>>>);
+pub struct PeerQueues(Arc<Mutex<BTreeMap<u64, mpsc::Sender<Message>>>>);
 
-impl Links {
-    /// Ends them: nothing is sent any more. Connections that are still open know them too.
+impl PeerQueues {
+    /// Closes all queues, so that nothing more is sent. Dropping is not enough, because open
+    /// connections hold clones.
     pub fn close(&self) {
         self.0.lock().clear();
     }
 }
 
-impl Outbox for Links {
+impl Outbox for PeerQueues {
     fn send(&mut self, message: Message) -> bool {
         self.0.lock().get(&message.to).is_some_and(|queue| queue.try_send(message).is_ok())
     }
 }
 
-/// Carries what is queued, to whoever is in the group.
+/// Maintains a connection to each member of the group and sends the queued messages.
 #[derive(Clone, Debug)]
-pub struct Carrier {
+pub struct PeerTransport {
     group: Group,
-    links: Links,
-    birth: u64,
+    queues: PeerQueues,
+    directory_id: u64,
     handle: Handle,
     shutdown: Shutdown,
 }
 
-impl Carrier {
-    /// Starts to carry to the members that are known; a member that joins also meets every other one.
+impl PeerTransport {
+    /// Connects to the known members. A joining member also starts a handshake with each of them.
     ///
     /// # Errors
-    /// A member's address is not host:port.
+    /// Fails if a member's address is not `host:port`.
     pub fn start(
         group: &Group,
-        links: &Links,
+        queues: &PeerQueues,
         admission: Admission,
         handle: &Handle,
         shutdown: &Shutdown,
-    ) -> Result<Carrier, Invalid> {
-        let carrier = Carrier {
+    ) -> Result<PeerTransport, Invalid> {
+        let peers = PeerTransport {
             group: group.clone(),
-            links: links.clone(),
-            birth: admission.birth,
+            queues: queues.clone(),
+            directory_id: admission.directory_id,
             handle: handle.clone(),
             shutdown: shutdown.clone(),
         };
-        let members = group.now(&handle.cluster()).list;
+        let members = group.current_members(&handle.cluster()).list;
         for (&id, member) in members.iter().filter(|&(&id, _)| id != group.me) {
-            let link = carrier.connect(id, &member.address)?;
-            if let Some(link) = link.filter(|_| admission.joining) {
+            let connection = peers.connect(id, &member.address)?;
+            if let Some(connection) = connection.filter(|_| admission.joining) {
                 let stop = shutdown.token();
-                let meeting = async move { stop.run_until_cancelled(link.meet()).await };
-                shutdown.spawn(format!("meeting with member {id}"), meeting);
+                let handshake =
+                    async move { stop.run_until_cancelled(connection.handshake()).await };
+                shutdown.spawn(format!("handshake with member {id}"), handshake);
             }
         }
-        shutdown.spawn("changes of the group", carrier.clone().follow());
-        Ok(carrier)
+        shutdown.spawn("membership watcher", peers.clone().watch_membership());
+        Ok(peers)
     }
 
-    /// A link to a member that has none, unless this one is stopping.
-    fn connect(&self, id: u64, address: &str) -> Result<Option<Link>, Invalid> {
-        let mut links = self.links.0.lock();
+    /// Opens a connection to a member. Returns `None` if one exists, `id` is this member, or the
+    /// process is stopping.
+    fn connect(&self, id: u64, address: &str) -> Result<Option<PeerConnection>, Invalid> {
+        let mut queues = self.queues.0.lock();
         let stopping = self.shutdown.token().is_cancelled();
-        if stopping || id == self.group.me || links.contains_key(&id) {
+        if stopping || id == self.group.me || queues.contains_key(&id) {
             return Ok(None);
         }
         let client = client(transport::channel(address)?);
         let Group { cluster, me, address, .. } = self.group.clone();
-        let (birth, handle) = (self.birth, self.handle.clone());
-        let link = Link { cluster, source: me, address, target: id, birth, client, handle };
+        let (directory_id, handle) = (self.directory_id, self.handle.clone());
+        let connection = PeerConnection {
+            cluster,
+            source: me,
+            address,
+            target: id,
+            directory_id,
+            client,
+            handle,
+        };
         let (sender, queue) = mpsc::channel(QUEUE_MAX);
-        links.insert(id, sender);
-        self.shutdown.spawn(format!("link to member {id}"), link.clone().carry(queue));
-        Ok(Some(link))
+        queues.insert(id, sender);
+        self.shutdown
+            .spawn(format!("connection to member {id}"), connection.clone().send_queued(queue));
+        Ok(Some(connection))
     }
 
-    /// Ends when the process stops.
-    async fn follow(self) {
+    /// Updates the connections after each membership change, until the process stops.
+    async fn watch_membership(self) {
         let (mut clusters, stop) = (self.handle.watch_cluster(), self.shutdown.token());
         let mut known = 0;
         loop {
@@ -149,13 +164,14 @@ impl Carrier {
             let members = &cluster.members;
             if members.version > known {
                 known = members.version;
-                // What was sent to a member that was removed may still have to reach it: its link ends when it is gone.
+                // Connect to added members, then close the queues of removed ones. Messages that
+                // are already queued can still be delivered.
                 for (&id, member) in &members.list {
                     if let Err(problem) = self.connect(id, &member.address) {
-                        warn!(member = id, %problem, "a member cannot be reached");
+                        warn!(member = id, %problem, "cannot connect to member");
                     }
                 }
-                self.links.0.lock().retain(|&id, _| !members.was_removed(id));
+                self.queues.0.lock().retain(|&id, _| !members.was_removed(id));
             }
             tokio::select! {
                 changed = clusters.changed() => if changed.is_err() { return },
@@ -164,12 +180,13 @@ impl Carrier {
         }
     }
 
-    /// Somebody this member has not heard of yet talks to it: answers need a way back.
-    fn meet_stranger(&self, source: u64, address: &str) {
-        if self.links.0.lock().len() < STRANGERS_MAX
+    /// Connects back to a sender that this member does not know yet, so that responses can reach
+    /// it.
+    fn connect_to_unknown(&self, source: u64, address: &str) {
+        if self.queues.0.lock().len() < CONNECTIONS_MAX
             && let Err(problem) = self.connect(source, address)
         {
-            debug!(source, %problem, "no way back to a stranger");
+            debug!(source, %problem, "cannot connect back to unknown member");
         }
     }
 }
@@ -181,49 +198,56 @@ fn client(channel: tonic::transport::Channel) -> RaftClient<tonic::transport::Ch
 }
 
 #[derive(Clone)]
-struct Link {
+struct PeerConnection {
     cluster: String,
     source: u64,
     address: String,
     target: u64,
-    birth: u64,
+    directory_id: u64,
     client: RaftClient<tonic::transport::Channel>,
     handle: Handle,
 }
 
-impl Link {
-    /// Ends with the other member's answer.
-    async fn meet(mut self) {
-        let request = v1::MeetRequest {
+impl PeerConnection {
+    /// Retries the handshake until the other member accepts or rejects it.
+    async fn handshake(mut self) {
+        let request = v1::HandshakeRequest {
             cluster: self.cluster,
             source: self.source,
             target: self.target,
-            birth: self.birth,
+            directory_id: self.directory_id,
         };
         let mut waiting = false;
         loop {
-            let call = self.client.meet(request.clone());
-            match tokio::time::timeout(MEET_TIMEOUT, call).await {
+            let call = self.client.handshake(request.clone());
+            match tokio::time::timeout(HANDSHAKE_TIMEOUT, call).await {
                 Ok(Ok(reply)) => {
-                    let v1::MeetReply { term, commit } = reply.into_inner();
-                    return self.handle.met(self.target, Told { term, commit }).await;
+                    let v1::HandshakeResponse { term, commit } = reply.into_inner();
+                    return self
+                        .handle
+                        .record_handshake(self.target, PeerProgress { term, commit })
+                        .await;
                 }
                 Ok(Err(status)) if status.code() == Code::FailedPrecondition => {
                     let problem = status.message().to_owned();
-                    return self.handle.report(Input::Expelled(problem)).await;
+                    return self.handle.report(Input::RejoinRejected(problem)).await;
                 }
                 failed if !std::mem::replace(&mut waiting, true) => {
                     let problem = failed.map_or_else(
-                        |_| "no answer".into(),
-                        |said| {
-                            said.err().map(|status| status.message().to_owned()).unwrap_or_default()
+                        |_| "timed out".into(),
+                        |response| {
+                            response
+                                .err()
+                                .map(|status| status.message().to_owned())
+                                .unwrap_or_default()
                         },
                     );
                     let member = self.target;
                     warn!(
                         member,
                         problem,
-                        "the data directory is new: waiting to be told by every other member what it knows"
+                        "the data directory is new: waiting for a handshake with every other \
+                         member"
                     );
                 }
                 _ => {}
@@ -232,8 +256,9 @@ impl Link {
         }
     }
 
-    /// Ends when the other end of the queue is gone, with the driver or because the member was removed.
-    async fn carry(mut self, mut queue: mpsc::Receiver<Message>) {
+    /// Sends queued messages until the queue closes, which happens when the driver stops or the
+    /// member is removed.
+    async fn send_queued(mut self, mut queue: mpsc::Receiver<Message>) {
         while let Some(first) = queue.recv().await {
             let (stream, outgoing) = mpsc::channel(QUEUE_MAX);
             let mut client = self.client.clone();
@@ -253,19 +278,21 @@ impl Link {
                 }
             };
             if let Err(status) = ended {
-                debug!(member = self.target, %status, "the stream to a member broke");
+                debug!(member = self.target, %status, "stream to member failed");
                 if status.code() == Code::FailedPrecondition {
                     self.handle.report(Input::Removed).await;
                 }
             }
             self.handle.report(Input::Unreachable(self.target)).await;
             tokio::time::sleep(RECONNECT_PAUSE).await;
-            self.drop_waiting(&mut queue).await;
+            self.drop_queued(&mut queue).await;
         }
     }
 
-    /// What waited is old by now. Raft sends what is still needed, but sends a member no entries before it has heard what became of a snapshot.
-    async fn drop_waiting(&self, queue: &mut mpsc::Receiver<Message>) {
+    /// Drops the queued messages, which are stale by now. Raft resends what is needed, but sends a
+    /// member no entries until it learns the outcome of a snapshot, so dropped snapshots are
+    /// reported.
+    async fn drop_queued(&self, queue: &mut mpsc::Receiver<Message>) {
         while let Ok(message) = queue.try_recv() {
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 self.handle.report(Input::SnapshotSent(self.target)).await;
@@ -276,7 +303,7 @@ impl Link {
     async fn forward(&mut self, stream: &mpsc::Sender<v1::RaftEnvelope>, message: Message) {
         let snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
         let Ok(bytes) = message.write_to_bytes() else {
-            warn!(member = self.target, "a raft message cannot be encoded");
+            warn!(member = self.target, "cannot encode Raft message");
             return;
         };
         let sent = stream.try_send(v1::RaftEnvelope {
@@ -284,55 +311,56 @@ impl Link {
             source: self.source,
             target: self.target,
             message: Bytes::from(bytes),
-            birth: self.birth,
+            directory_id: self.directory_id,
             address: self.address.clone(),
         });
         if sent.is_err() {
             self.handle.report(Input::Unreachable(self.target)).await;
         }
         if snapshot {
-            // Raft then probes from the snapshot's index, and finds out if it did not arrive.
+            // Raft then probes from the snapshot's index and detects if the snapshot was lost.
             self.handle.report(Input::SnapshotSent(self.target)).await;
         }
     }
 }
 
-/// Takes what other members send.
+/// The gRPC service that receives messages from other members.
 #[derive(Debug)]
 pub struct Receiver {
-    carrier: Carrier,
+    peers: PeerTransport,
     stop: CancellationToken,
 }
 
 impl Receiver {
-    /// The service of this member.
+    /// Creates the Raft gRPC service of this member.
     #[must_use]
-    pub fn service(carrier: Carrier, stop: CancellationToken) -> RaftServer<Receiver> {
-        RaftServer::new(Receiver { carrier, stop })
+    pub fn service(peers: PeerTransport, stop: CancellationToken) -> RaftServer<Receiver> {
+        RaftServer::new(Receiver { peers, stop })
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     fn check_cluster(&self, cluster: &str) -> Result<(), Invalid> {
-        let own = &self.carrier.group.cluster;
+        let own = &self.peers.group.cluster;
         if cluster != own {
             return Err(Invalid::new("cluster", format!("is {cluster:?}, not {own:?}")));
         }
         Ok(())
     }
 
-    /// A source that is not known yet is heard: it may have been added while this member was away.
+    /// Validates a message's cluster, source and target. Accepts unknown sources, which may have
+    /// been added while this member was offline.
     fn check(&self, cluster: &str, source: u64, target: u64) -> Result<(), Status> {
         self.check_cluster(cluster)?;
-        let me = self.carrier.group.me;
+        let me = self.peers.group.me;
         if target != me {
             return Err(Invalid::new("target", format!("is {target}, not {me}")).into());
         }
         if source == me || source == 0 {
-            let problem = format!("{source} is no other member of the group");
+            let problem = format!("{source} is not the ID of another member");
             return Err(Invalid::new("source", problem).into());
         }
-        if self.carrier.handle.cluster().members.was_removed(source) {
+        if self.peers.handle.cluster().members.was_removed(source) {
             return Err(Status::failed_precondition(format!("member {source} was removed")));
         }
         Ok(())
@@ -343,7 +371,9 @@ impl Receiver {
         let message = Message::parse_from_bytes(&envelope.message)
             .map_err(|error| Invalid::new("message", error.to_string()))?;
         if message.from != envelope.source || message.to != envelope.target {
-            return Err(Invalid::new("message", "is not from the source to the target").into());
+            return Err(
+                Invalid::new("message", "does not match the envelope's source and target").into()
+            );
         }
         Ok(message)
     }
@@ -354,7 +384,7 @@ impl Raft for Receiver {
     async fn deliver(
         &self,
         request: Request<Streaming<v1::RaftEnvelope>>,
-    ) -> Result<Response<v1::DeliverReply>, Status> {
+    ) -> Result<Response<v1::DeliverResponse>, Status> {
         let mut stream = request.into_inner();
         let mut known = false;
         loop {
@@ -362,49 +392,49 @@ impl Raft for Receiver {
                 envelope = stream.message() => envelope?,
                 () = self.stop.cancelled() => None,
             };
-            let Some(envelope) = envelope else { return Ok(Response::new(v1::DeliverReply {})) };
+            let Some(envelope) = envelope else { return Ok(Response::new(v1::DeliverResponse {})) };
             let message = self.open(&envelope).inspect_err(|status| {
                 let problem = status.message();
-                warn!(problem, source = envelope.source, "refused a raft message");
+                warn!(problem, source = envelope.source, "rejected a Raft message");
             })?;
             if !std::mem::replace(&mut known, true) {
-                self.carrier.meet_stranger(envelope.source, &envelope.address);
+                self.peers.connect_to_unknown(envelope.source, &envelope.address);
             }
-            self.carrier.handle.deliver(message, envelope.birth).await;
+            self.peers.handle.deliver(message, envelope.directory_id).await;
         }
     }
 
-    async fn meet(
+    async fn handshake(
         &self,
-        request: Request<v1::MeetRequest>,
-    ) -> Result<Response<v1::MeetReply>, Status> {
-        let v1::MeetRequest { cluster, source, target, birth } = request.into_inner();
+        request: Request<v1::HandshakeRequest>,
+    ) -> Result<Response<v1::HandshakeResponse>, Status> {
+        let v1::HandshakeRequest { cluster, source, target, directory_id } = request.into_inner();
         self.check(&cluster, source, target)?;
-        if birth == 0 {
-            return Err(Invalid::new("birth", "must not be 0").into());
+        if directory_id == 0 {
+            return Err(Invalid::new("directory_id", "must not be 0").into());
         }
-        let told = self.carrier.handle.meet(source, birth).await;
-        let Told { term, commit } = told.map_err(|error| match error {
-            Error::Refused(refused) => Status::failed_precondition(refused.to_string()),
+        let progress = self.peers.handle.handshake(source, directory_id).await;
+        let PeerProgress { term, commit } = progress.map_err(|error| match error {
+            Error::Rejected(rejection) => Status::failed_precondition(rejection.to_string()),
             error => Status::unavailable(error.to_string()),
         })?;
-        Ok(Response::new(v1::MeetReply { term, commit }))
+        Ok(Response::new(v1::HandshakeResponse { term, commit }))
     }
 
     async fn join(
         &self,
         request: Request<v1::JoinRequest>,
-    ) -> Result<Response<v1::JoinReply>, Status> {
+    ) -> Result<Response<v1::JoinResponse>, Status> {
         let request = request.into_inner();
         self.check_cluster(&request.cluster)?;
-        let Carrier { group, handle, .. } = &self.carrier;
-        let begun = handle.propose(Body::BeginMember(request)).await;
-        let reply = begun.map_err(|error| status::of(error, &handle.cluster(), group))?;
+        let PeerTransport { group, handle, .. } = &self.peers;
+        let started = handle.propose(Body::StartMember(request)).await;
+        let reply = started.map_err(|error| status::of(error, &handle.cluster(), group))?;
         let Reply::Member { id: member, .. } = reply else { return Err(status::mismatch(&reply)) };
-        let members = group.now(&handle.cluster()).list.into_iter();
+        let members = group.current_members(&handle.cluster()).list.into_iter();
         let members = members.map(|(id, member)| v1::GroupMember { id, address: member.address });
         let (founders, members) = (group.founders.clone(), members.collect());
-        Ok(Response::new(v1::JoinReply { member, founders, members }))
+        Ok(Response::new(v1::JoinResponse { member, initial_members: founders, members }))
     }
 }
 
@@ -416,27 +446,27 @@ mod tests {
     use crate::raft::handle::Status;
 
     #[tokio::test]
-    async fn raft_hears_of_a_snapshot_that_was_dropped_with_what_waited() {
-        let (inputs, mut heard) = mpsc::channel(4);
+    async fn dropped_snapshot_is_reported_to_raft() {
+        let (inputs, mut received) = mpsc::channel(4);
         let (_cluster, cluster) = watch::channel(Arc::new(Cluster::default()));
         let (_status, status) = watch::channel(Status::default());
-        let link = Link {
+        let connection = PeerConnection {
             cluster: "local".into(),
             source: 1,
             address: "127.0.0.1:1".into(),
             target: 2,
-            birth: 1,
-            client: client(transport::channel("127.0.0.1:2").expect("host and port")),
+            directory_id: 1,
+            client: client(transport::channel("127.0.0.1:2").expect("valid address")),
             handle: Handle { inputs, cluster, status },
         };
         let (sender, mut queue) = mpsc::channel(4);
         for kind in [MessageType::MsgHeartbeat, MessageType::MsgSnapshot, MessageType::MsgAppend] {
             let mut message = Message::default();
             message.set_msg_type(kind);
-            sender.try_send(message).expect("room");
+            sender.try_send(message).expect("queue has capacity");
         }
-        link.drop_waiting(&mut queue).await;
-        assert!(matches!(heard.try_recv(), Ok(Input::SnapshotSent(2))));
-        assert!(heard.try_recv().is_err() && queue.try_recv().is_err());
+        connection.drop_queued(&mut queue).await;
+        assert!(matches!(received.try_recv(), Ok(Input::SnapshotSent(2))));
+        assert!(received.try_recv().is_err() && queue.try_recv().is_err());
     }
 }

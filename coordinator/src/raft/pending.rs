@@ -1,5 +1,6 @@
-//! Who waits for what: proposals by their place in the log, reads by the index that they need. Plain bookkeeping without a clock: a caller
-//! that gave up has dropped its end.
+//! Pending proposals, by log index, and pending reads, by the index they need.
+//!
+//! There are no timers here: a caller that times out drops its receiver.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use tokio::sync::oneshot;
 use super::handle::Error;
 use crate::state::Outcome;
 
-/// Most proposals that wait to be committed.
+/// Maximum number of proposals waiting to be committed.
 const PROPOSALS_MAX: usize = 4096;
 
 type ProposalReply = oneshot::Sender<Result<Outcome, Error>>;
@@ -24,13 +25,14 @@ impl Proposals {
     }
 
     pub(super) fn add(&mut self, index: u64, term: u64, reply: ProposalReply) {
-        // What was appended here before was lost with its term.
+        // An earlier proposal at this index was lost along with its term.
         if let Some((_, replaced)) = self.0.insert(index, (term, reply)) {
             let _ = replaced.send(Err(Error::Overwritten));
         }
     }
 
-    /// The entry at `index` is applied: it was the proposal if the term is the same.
+    /// Resolves the proposal at `index`. The applied entry is that proposal only if the terms
+    /// match.
     pub(super) fn applied(&mut self, index: u64, term: u64, outcome: Option<Outcome>) {
         let Some((proposed, reply)) = self.0.remove(&index) else { return };
         let _ = reply.send(match outcome {
@@ -39,31 +41,33 @@ impl Proposals {
         });
     }
 
-    /// A snapshot took the place of all entries up to `index`.
+    /// Fails the proposals up to `index` with an unknown outcome, because a snapshot replaced those
+    /// entries.
     pub(super) fn skipped(&mut self, index: u64) {
         let later = self.0.split_off(&(index + 1));
         self.abandon();
         self.0 = later;
     }
 
-    /// Nobody knows what becomes of them.
+    /// Fails all proposals with an unknown outcome.
     pub(super) fn abandon(&mut self) {
         for (_, reply) in std::mem::take(&mut self.0).into_values() {
             let _ = reply.send(Err(Error::Unknown));
         }
     }
 
-    /// Forgets those whose callers gave up.
+    /// Removes proposals whose callers no longer wait.
     pub(super) fn prune(&mut self) {
         self.0.retain(|_, (_, reply)| !reply.is_closed());
     }
 }
 
-/// Reads on their way: waiting to be asked for, asked (one ReadIndex carries all that waited), known to need an index.
+/// Pending reads in three stages: waiting for a ReadIndex, in flight (one ReadIndex covers a
+/// batch), and waiting for their index to be applied.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     waiting: Vec<ReadReply>,
-    asked: Option<(u64, Vec<ReadReply>)>,
+    in_flight: Option<(u64, Vec<ReadReply>)>,
     granted: Vec<(u64, ReadReply)>,
     last_context: u64,
 }
@@ -73,38 +77,41 @@ impl Reads {
         self.waiting.push(reply);
     }
 
-    /// The context of a ReadIndex to begin now, if any: the next batch leaves when the one before is answered.
+    /// Starts a batch and returns its ReadIndex context. Returns `None` if no reads wait or the
+    /// previous batch is still in flight.
     pub(super) fn begin(&mut self) -> Option<u64> {
-        if self.asked.is_some() || self.waiting.is_empty() {
+        if self.in_flight.is_some() || self.waiting.is_empty() {
             return None;
         }
         self.last_context += 1;
-        self.asked = Some((self.last_context, std::mem::take(&mut self.waiting)));
+        self.in_flight = Some((self.last_context, std::mem::take(&mut self.waiting)));
         Some(self.last_context)
     }
 
-    /// The leadership was confirmed after the ReadIndex began: whoever has applied `index` may answer.
+    /// Records that leadership was confirmed for a batch. Its reads complete once `index` is
+    /// applied.
     pub(super) fn grant(&mut self, context: u64, index: u64) {
-        if let Some((_, replies)) = self.asked.take_if(|(asked, _)| *asked == context) {
+        if let Some((_, replies)) = self.in_flight.take_if(|(in_flight, _)| *in_flight == context) {
             self.granted.extend(replies.into_iter().map(|reply| (index, reply)));
         }
     }
 
-    pub(super) fn answer(&mut self, applied: u64) {
+    pub(super) fn complete_applied(&mut self, applied: u64) {
         for (_, reply) in self.granted.extract_if(.., |(index, _)| *index <= applied) {
             let _ = reply.send(Ok(()));
         }
     }
 
-    /// This member does not lead any more: Raft forgot what was asked.
+    /// Fails the unconfirmed reads because this member is not the leader. Raft has discarded their
+    /// ReadIndex.
     pub(super) fn fail(&mut self, leader: Option<u64>) {
-        let asked = self.asked.take().into_iter().flat_map(|(_, replies)| replies);
-        for reply in self.waiting.drain(..).chain(asked) {
+        let in_flight = self.in_flight.take().into_iter().flat_map(|(_, replies)| replies);
+        for reply in self.waiting.drain(..).chain(in_flight) {
             let _ = reply.send(Err(Error::NotLeader { leader }));
         }
     }
 
-    /// Forgets those whose callers gave up.
+    /// Removes reads whose callers no longer wait.
     pub(super) fn prune(&mut self) {
         self.waiting.retain(|reply| !reply.is_closed());
         self.granted.retain(|(_, reply)| !reply.is_closed());

@@ -1,16 +1,22 @@
-//! The disk of production: one `sled` tree, and a file for the snapshot.
+//! The production disk: one `sled` tree, plus a file for the snapshot.
 //!
-//! Three properties of sled 0.34 shape this. `flush` ends in `sync_file_range`, which is no barrier: `sync_data` on our own handle of its
-//! file is. Large pages go to blob files that are never synced: large segments and values under [`PART_BYTES`] keep them from
-//! occurring, so a longer entry is cut into parts. A batch is recovered whole or not at all: each change is one.
+//! Three properties of sled 0.34 shape the design:
 //!
-//! A record that sled finds damaged it takes for the torn end of its log, and forgets it and all that came after. So each change has a
-//! number, and a file beside sled's, the witness, holds that of the last change that was made durable: a log that ends earlier is refused. The
-//! witness is written after the barrier and has none of its own, so it never promises too much; after a power cut it may lag by what the
-//! system had not written yet.
+//! - `flush` ends in `sync_file_range`, which does not guarantee durability, so this module also
+//!   calls `sync_data` on its own handle to sled's file.
+//! - Large pages go to blob files that are never synced. Large segments and values under
+//!   [`PART_BYTES`] avoid such pages, so longer entries are split into parts.
+//! - A batch is recovered atomically, so each change is one batch.
 //!
-//! Keys: `w` number of the last change, `i` identity, `a` admission, `h` hard state, `s` snapshot, `t` truncated, `l` + index + part (big-endian) an entry. Each value begins with the CRC-32
-//! of its key and the rest, so that a record that is damaged or misplaced is named and never believed.
+//! sled treats a damaged record as the torn end of its log and discards it and everything after it.
+//! To detect this, each change has a sequence number, and a separate witness file stores the number
+//! of the last durable change. A log that ends earlier is rejected. The witness is written after
+//! the sync and is not synced itself, so it never overstates what is durable, but it may lag after
+//! a power loss.
+//!
+//! Keys: `w` last sequence number, `i` identity, `a` admission, `h` hard state, `s` snapshot, `t`
+//! truncated position, and `l` + index + part (big-endian) for entries. Each value starts with the
+//! CRC-32 of its key and payload, so a damaged or misplaced record is detected and reported.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -31,23 +37,24 @@ use super::snapshot_file::{self, SnapshotRecord};
 
 const SEGMENT_BYTES: usize = 8 << 20;
 const CACHE_BYTES: u64 = 32 << 20;
-/// Most bytes of an entry in one value.
+/// Maximum bytes of an entry stored in one value.
 const PART_BYTES: usize = 48 << 10;
 const CHECKSUM_BYTES: usize = 4;
 const WITNESS: &str = "witness";
-/// A predecessor that is ending, and sled's own threads, let go of the lock a moment late.
+/// How long to wait for the directory lock, which an exiting process or sled's own threads may
+/// release late.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
-/// A directory that belongs to this process for as long as this value lives.
+/// A data directory, locked by this process until the value is dropped.
 #[derive(Debug)]
 pub struct SledDisk {
     directory: PathBuf,
     db: Db,
-    /// Our own handle of sled's file, for the barrier.
+    /// A separate handle to sled's file, used for syncing.
     file: File,
     syncs: Arc<AtomicU64>,
-    /// Of the last change.
+    /// Sequence number of the last change.
     number: u64,
     witness: File,
 }
@@ -65,16 +72,16 @@ struct IdentityRecord {
 #[derive(Clone, PartialEq, prost::Message)]
 struct AdmissionRecord {
     #[prost(uint64, tag = "1")]
-    birth: u64,
+    directory_id: u64,
     #[prost(bool, tag = "2")]
     joining: bool,
 }
 
 impl SledDisk {
-    /// Opens or makes the directory, which no other process may use. Blocks.
+    /// Opens or creates the data directory and locks it. This call blocks.
     ///
     /// # Errors
-    /// It cannot be read and written, or another process has it.
+    /// Fails if the directory cannot be read or written, or another process has locked it.
     pub fn open(directory: &Path) -> Result<Self, Error> {
         let action = || format!("open the data directory {}", directory.display());
         std::fs::create_dir_all(directory).map_err(|error| Error::disk(action(), error))?;
@@ -107,12 +114,12 @@ impl SledDisk {
         let directory = directory.to_owned();
         let mut disk = SledDisk { directory, db, file, syncs: Arc::default(), number: 0, witness };
         if is_used {
-            disk.hear_witness()?;
+            disk.check_witness()?;
         }
         Ok(disk)
     }
 
-    /// How many times a change was made durable.
+    /// Returns a counter of the syncs performed so far.
     #[must_use]
     pub fn syncs(&self) -> Arc<AtomicU64> {
         self.syncs.clone()
@@ -124,27 +131,31 @@ impl SledDisk {
         value.map(|value| unseal(key, &value, record)).transpose()
     }
 
-    /// See the module.
-    fn hear_witness(&mut self) -> Result<(), Error> {
-        if let Some(value) = self.get(b"w", "the number of the last change")? {
-            let malformed =
-                || Error::corrupted("the number of the last change", "it has another length");
+    /// Checks that the log is not shorter than the witness file records. See the module
+    /// documentation.
+    fn check_witness(&mut self) -> Result<(), Error> {
+        if let Some(value) = self.get(b"w", "the last sequence number")? {
+            let malformed = || Error::corrupted("the last sequence number", "unexpected length");
             self.number = u64::from_be_bytes(value.as_ref().try_into().map_err(|_| malformed())?);
         }
-        let mut said = Vec::new();
+        let mut contents = Vec::new();
         let mut witness = &self.witness;
-        witness.read_to_end(&mut said).map_err(|error| Error::disk("read the witness", error))?;
-        let durable = match said.split_first_chunk() {
-            // Nothing was durable yet, or a power cut took the word away.
-            None if said.is_empty() => 0,
+        witness
+            .read_to_end(&mut contents)
+            .map_err(|error| Error::disk("read the witness file", error))?;
+        let durable = match contents.split_first_chunk() {
+            // Nothing was synced yet, or the witness was lost in a power failure.
+            None if contents.is_empty() => 0,
             Some((sum, rest)) if *sum == checksum(b"witness", rest) && rest.len() == 8 => {
                 rest.iter().fold(0, |number, &byte| number << 8 | u64::from(byte))
             }
-            _ => return Err(Error::corrupted("the witness", "its checksum differs")),
+            _ => return Err(Error::corrupted("the witness file", "checksum mismatch")),
         };
         if durable > self.number {
-            let problem =
-                format!("it ends with change {}, and change {durable} was durable", self.number);
+            let problem = format!(
+                "it ends at change {}, but change {durable} was already durable",
+                self.number
+            );
             return Err(Error::corrupted(
                 self.directory.join("log/db").display().to_string(),
                 problem,
@@ -174,7 +185,10 @@ impl SledDisk {
                 let entry = Entry::parse_from_bytes(&bytes)
                     .map_err(|error| Error::corrupted(&record, error))?;
                 if entry.index != index {
-                    return Err(Error::corrupted(record, format!("it is entry {}", entry.index)));
+                    return Err(Error::corrupted(
+                        record,
+                        format!("it contains entry {}", entry.index),
+                    ));
                 }
                 image.entries.push_back(entry);
                 bytes.clear();
@@ -184,7 +198,7 @@ impl SledDisk {
             }
         }
         if parts > 0 {
-            return Err(Error::corrupted(format!("entry {expected}"), "its end is missing"));
+            return Err(Error::corrupted(format!("entry {expected}"), "its last part is missing"));
         }
         Ok(())
     }
@@ -196,14 +210,16 @@ impl SledDisk {
         Ok(())
     }
 
-    /// The barrier: what was written before is on the disk after.
+    /// Makes all previous writes durable and updates the witness file.
     fn sync(&self) -> Result<(), Error> {
         self.db.flush().map_err(|error| Error::disk("flush the log", error))?;
         self.file.sync_data().map_err(|error| Error::disk("sync the log", error))?;
         self.syncs.fetch_add(1, Ordering::Relaxed);
         let number = self.number.to_be_bytes();
-        let word = [checksum(b"witness", &number).as_slice(), &number].concat();
-        self.witness.write_all_at(&word, 0).map_err(|error| Error::disk("write the witness", error))
+        let record = [checksum(b"witness", &number).as_slice(), &number].concat();
+        self.witness
+            .write_all_at(&record, 0)
+            .map_err(|error| Error::disk("write the witness file", error))
     }
 }
 
@@ -216,9 +232,9 @@ impl Disk for SledDisk {
             image.identity = Some(Identity { cluster, member, voters });
         }
         if let Some(value) = self.get(b"a", "the admission")? {
-            let AdmissionRecord { birth, joining } = AdmissionRecord::decode(&value[..])
+            let AdmissionRecord { directory_id, joining } = AdmissionRecord::decode(&value[..])
                 .map_err(|error| Error::corrupted("the admission", error))?;
-            image.admission = Admission { birth, joining };
+            image.admission = Admission { directory_id, joining };
         }
         if let Some(value) = self.get(b"h", "the hard state")? {
             image.hard_state = HardState::parse_from_bytes(&value)
@@ -246,8 +262,8 @@ impl Disk for SledDisk {
             let (cluster, voters) = (cluster.clone(), voters.clone());
             put(b"i", &IdentityRecord { cluster, member: *member, voters }.encode_to_vec());
         }
-        if let Some(Admission { birth, joining }) = change.admission {
-            put(b"a", &AdmissionRecord { birth, joining }.encode_to_vec());
+        if let Some(Admission { directory_id, joining }) = change.admission {
+            put(b"a", &AdmissionRecord { directory_id, joining }.encode_to_vec());
         }
         if let Some(hard_state) = change.hard_state {
             put(b"h", &encode(hard_state)?);
@@ -265,7 +281,7 @@ impl Disk for SledDisk {
             self.remove(&mut batch, removed)?;
         }
         for entry in change.entries {
-            // A longer entry may have been there.
+            // Remove any longer entry that was stored at this index.
             self.remove(&mut batch, entry.index..=entry.index)?;
             let bytes = encode(entry)?;
             let parts = bytes.chunks(PART_BYTES).count();
@@ -302,7 +318,7 @@ fn key(index: u64, part: u16) -> [u8; 11] {
 }
 
 fn parse_key(key: &[u8]) -> Result<(u64, u16), Error> {
-    let malformed = || Error::corrupted("the log", format!("{key:02x?} is no key of an entry"));
+    let malformed = || Error::corrupted("the log", format!("{key:02x?} is not a valid entry key"));
     let rest = key.strip_prefix(b"l").ok_or_else(malformed)?;
     let (index, part) = rest.split_first_chunk().ok_or_else(malformed)?;
     let part = part.try_into().map_err(|_| malformed())?;
@@ -310,7 +326,7 @@ fn parse_key(key: &[u8]) -> Result<(u64, u16), Error> {
 }
 
 fn parse_position(value: &[u8]) -> Result<Position, Error> {
-    let malformed = || Error::corrupted("the start of the log", "it has another length");
+    let malformed = || Error::corrupted("the start of the log", "unexpected length");
     let (index, term) = value.split_first_chunk().ok_or_else(malformed)?;
     let term = term.try_into().map_err(|_| malformed())?;
     Ok(Position { index: u64::from_be_bytes(*index), term: u64::from_be_bytes(term) })
@@ -332,6 +348,6 @@ fn unseal(key: &[u8], value: &IVec, record: &str) -> Result<IVec, Error> {
         Some((sum, rest)) if *sum == checksum(key, rest) => {
             Ok(value.subslice(CHECKSUM_BYTES, rest.len()))
         }
-        _ => Err(Error::corrupted(record, "its checksum differs")),
+        _ => Err(Error::corrupted(record, "checksum mismatch")),
     }
 }

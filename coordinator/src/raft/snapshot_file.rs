@@ -1,5 +1,7 @@
-//! A snapshot's bytes, in a file of their own: temporary, fsync, rename, fsync of the directory. The record in the log names it with length
-//! and checksum.
+//! Stores a snapshot's data in its own file: write a temporary file, fsync, rename, then fsync the
+//! directory.
+//!
+//! A record in the log identifies the file and holds its length and checksum.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -11,7 +13,7 @@ use super::log::Error;
 
 const PREFIX: &str = "snapshot-";
 
-/// What the log keeps of a snapshot.
+/// The snapshot metadata stored in the log.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct SnapshotRecord {
     #[prost(uint64, tag = "1")]
@@ -35,7 +37,7 @@ impl SnapshotRecord {
     }
 }
 
-/// Writes the snapshot's file; durable on return.
+/// Writes the snapshot file durably and returns its record.
 pub(super) fn write(directory: &Path, snapshot: &Snapshot) -> Result<SnapshotRecord, Error> {
     let metadata = snapshot.get_metadata();
     let record = SnapshotRecord {
@@ -58,17 +60,17 @@ pub(super) fn write(directory: &Path, snapshot: &Snapshot) -> Result<SnapshotRec
     Ok(record)
 }
 
-/// Reads the snapshot that the record names.
+/// Reads and verifies the snapshot file that `record` identifies.
 pub(super) fn read(directory: &Path, record: &SnapshotRecord) -> Result<Snapshot, Error> {
     let path = directory.join(record.file_name());
     let name = || format!("snapshot {}", path.display());
     let data = fs::read(&path).map_err(|error| Error::disk(format!("read {}", name()), error))?;
     if data.len() as u64 != record.bytes {
-        let problem = format!("it has {} bytes and not {}", data.len(), record.bytes);
+        let problem = format!("it has {} bytes, expected {}", data.len(), record.bytes);
         return Err(Error::corrupted(name(), problem));
     }
     if crc32fast::hash(&data) != record.crc32 {
-        return Err(Error::corrupted(name(), "its checksum differs"));
+        return Err(Error::corrupted(name(), "checksum mismatch"));
     }
     let mut snapshot = Snapshot::default();
     snapshot.set_data(data.into());
@@ -78,7 +80,7 @@ pub(super) fn read(directory: &Path, record: &SnapshotRecord) -> Result<Snapshot
     Ok(snapshot)
 }
 
-/// Removes all snapshots but this one, whose record is durable.
+/// Removes all snapshot files except `kept`, whose record must already be durable.
 pub(super) fn remove_others(directory: &Path, kept: &SnapshotRecord) -> Result<(), Error> {
     let kept = kept.file_name();
     let remove = || -> std::io::Result<()> {
@@ -94,7 +96,7 @@ pub(super) fn remove_others(directory: &Path, kept: &SnapshotRecord) -> Result<(
     remove().map_err(|error| Error::disk("remove old snapshots", error))
 }
 
-/// Makes the names in a directory durable.
+/// Makes a directory's entries durable.
 pub(super) fn sync_directory(directory: &Path) -> Result<(), Error> {
     let synced = File::open(directory).and_then(|directory| directory.sync_all());
     synced.map_err(|error| Error::disk(format!("sync {}", directory.display()), error))

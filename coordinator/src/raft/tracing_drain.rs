@@ -1,4 +1,4 @@
-//! What the `raft` crate logs by `slog`, as `tracing` events.
+//! Forwards the `raft` crate's `slog` output to `tracing`.
 
 use slog::{Drain, Level, Logger, OwnedKVList, Record};
 
@@ -13,7 +13,7 @@ impl Drain for TracingDrain {
         match record.level() {
             Level::Critical | Level::Error => tracing::error!(target: "raft", "{message}"),
             Level::Warning => tracing::warn!(target: "raft", "{message}"),
-            // Raft's own information is for those who look into Raft.
+            // Raft's info messages are useful only for debugging Raft itself.
             Level::Info | Level::Debug => tracing::debug!(target: "raft", "{message}"),
             Level::Trace => tracing::trace!(target: "raft", "{message}"),
         }

@@ -1,4 +1,5 @@
-//! Who knows more of the group than this member is told nothing by it (docs/protocol.md 12.7).
+//! Rejects callers that have seen a newer Raft membership than this member has applied
+//! (docs/protocol.md 12.7).
 
 use downpour_proto::group;
 use tonic::service::Interceptor;
@@ -6,18 +7,23 @@ use tonic::{Request, Status};
 
 use crate::raft::Handle;
 
-/// Refuses whoever heard of a change of the group that this member has not applied: it is behind, or has lost its disk and founded a group anew. "Fenced", or "there is no such
-/// session", would be said of what it does not know.
+/// Interceptor that rejects callers that know of a membership change that this member has not
+/// applied.
+///
+/// Such a member is lagging, or lost its disk and founded a new group. It would wrongly report
+/// servers as fenced or sessions as closed.
 #[derive(Clone, Debug)]
-pub struct Behind(pub(super) Handle);
+pub struct MembershipGuard(pub(super) Handle);
 
-impl Interceptor for Behind {
+impl Interceptor for MembershipGuard {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        let (known, own) = (group::known(request.metadata())?, self.0.cluster().members.version);
+        let (known, own) =
+            (group::membership_version(request.metadata())?, self.0.cluster().members.version);
         if own < known {
             return Err(Status::unavailable(format!(
-                "the group of coordinators changed at {known} of its log, and this member knows of no change after {own}: ask another. If there is no other and the group \
-                 was founded anew, start again whatever knew the old one"
+                "the coordinator membership changed at log index {known}, but this coordinator \
+                 knows of no change after index {own}; try another coordinator. If the group was \
+                 recreated, restart all servers and clients of the old group"
             )));
         }
         Ok(request)

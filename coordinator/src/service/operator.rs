@@ -1,4 +1,4 @@
-//! What operators ask: it is checked one by one, so that each refusal says why.
+//! The operator RPCs. Requests are checked item by item, so that each rejection has its own reason.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,27 +13,28 @@ use downpour_proto::{Invalid, threads, v1};
 use tonic::{Request, Response, Status};
 use tracing::info;
 
-use super::{Answer, Service, mismatch};
+use super::{RpcResult, Service, mismatch};
 use crate::balance;
 use crate::command::{Body, check_address, placements};
-use crate::raft::{Wish, WishKind};
-use crate::room::Rooms;
-use crate::state::moves::{Placement, Placing};
+use crate::raft::{MembershipRequest, MembershipRequestKind};
+use crate::room::ClusterHeadroom;
+use crate::state::moves::{Placement, PlacementAction};
 use crate::state::{Cluster, Reply};
 
-/// Most servers that are planned for and not there.
-const MORE_MAX: u64 = 1000;
-/// For another member to take over; it has the log already, or nearly.
-const TRANSFER_PATIENCE: Duration = Duration::from_secs(2);
+/// Maximum number of hypothetical servers in a placement plan.
+const EXTRA_SERVERS_MAX: u64 = 1000;
+/// Timeout of a leadership transfer. The target's log is already up to date, or nearly.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[tonic::async_trait]
 impl Operator for Service {
     async fn plan_placement(
         &self,
         request: Request<v1::PlanPlacementRequest>,
-    ) -> Answer<v1::PlanPlacementReply> {
-        let v1::PlanPlacementRequest { job, drain, open, more } = request.into_inner();
-        check_range("more", more.into(), 0, MORE_MAX).map_err(Invalid::from)?;
+    ) -> RpcResult<v1::PlanPlacementResponse> {
+        let v1::PlanPlacementRequest { job, drain, open, extra_servers: more } =
+            request.into_inner();
+        check_range("more", more.into(), 0, EXTRA_SERVERS_MAX).map_err(Invalid::from)?;
         let job = Some(job).filter(|job| *job != 0).map(JobId);
         let cluster = self.read().await?;
         if let Some(missing) = job.filter(|job| !cluster.jobs.contains_key(job)) {
@@ -41,13 +42,13 @@ impl Operator for Service {
         }
         let nodes = |numbers: &[u32]| numbers.iter().copied().map(NodeId).collect::<Vec<_>>();
         let cluster = cluster
-            .admitted(&nodes(&open), Admission::Open)
-            .and_then(|cluster| cluster.admitted(&nodes(&drain), Admission::Draining))
+            .with_admission(&nodes(&open), Admission::Open)
+            .and_then(|cluster| cluster.with_admission(&nodes(&drain), Admission::Draining))
             .map_err(|node| Status::not_found(format!("there is no node {node}")))?;
         let liveness = Arc::clone(&self.liveness);
         let planning = threads::blocking(move || {
             if drain.is_empty() {
-                balance::plan(&cluster, &liveness, job, more, balance::BY_HAND)
+                balance::plan(&cluster, &liveness, job, more, balance::MANUAL_OPTIONS)
             } else {
                 balance::evacuations(&cluster, &liveness, &BTreeMap::new())
             }
@@ -58,7 +59,7 @@ impl Operator for Service {
             before,
             after,
         });
-        Ok(Response::new(v1::PlanPlacementReply {
+        Ok(Response::new(v1::PlanPlacementResponse {
             shares: shares.collect(),
             stuck: planned.stuck as u32,
             placements: planned.placements.into_iter().map(Into::into).collect(),
@@ -68,147 +69,158 @@ impl Operator for Service {
     async fn place_shards(
         &self,
         request: Request<v1::PlaceShardsRequest>,
-    ) -> Answer<v1::PlaceShardsReply> {
+    ) -> RpcResult<v1::PlaceShardsResponse> {
         let request = request.into_inner();
         let placements = placements(request.placements.clone())?;
         let checked = self.checked(&placements).await?;
         let due = request.placements.into_iter().zip(&checked);
-        let due: Vec<_> =
-            due.filter(|(_, check)| matches!(check, Check::Due(_))).map(|(one, _)| one).collect();
+        let due: Vec<_> = due
+            .filter(|(_, check)| matches!(check, Check::Applicable(_)))
+            .map(|(one, _)| one)
+            .collect();
         self.placer.place(due).await.map_err(|error| self.status(error))?;
-        // Of those that were passed over, for something changed meanwhile, the state now says it.
+        // Check again to explain the placements that were skipped because the state changed
+        // meanwhile.
         let cluster = self.handle.cluster();
         let problem = |(placement, before): (&Placement, Check)| match before {
             Check::Impossible(problem) => problem,
             Check::Done => String::new(),
-            Check::Due(moving) => match check(&cluster, placement, moving) {
+            Check::Applicable(moving) => match check(&cluster, placement, moving) {
                 Check::Done => String::new(),
-                Check::Due(_) => "it was not made: ask again".into(),
+                Check::Applicable(_) => "the placement was not applied; retry the request".into(),
                 Check::Impossible(problem) => problem,
             },
         };
         let problems = placements.iter().zip(checked).map(problem).collect();
-        Ok(Response::new(v1::PlaceShardsReply { problems }))
+        Ok(Response::new(v1::PlaceShardsResponse { problems }))
     }
 
     async fn check_placements(
         &self,
         request: Request<v1::PlaceShardsRequest>,
-    ) -> Answer<v1::PlaceShardsReply> {
+    ) -> RpcResult<v1::PlaceShardsResponse> {
         let checked = self.checked(&placements(request.into_inner().placements)?).await?;
         let problem = |check| match check {
             Check::Impossible(problem) => problem,
-            Check::Done | Check::Due(_) => String::new(),
+            Check::Done | Check::Applicable(_) => String::new(),
         };
         let problems = checked.into_iter().map(problem).collect();
-        Ok(Response::new(v1::PlaceShardsReply { problems }))
+        Ok(Response::new(v1::PlaceShardsResponse { problems }))
     }
 
     async fn admit_node(
         &self,
         request: Request<v1::AdmitNodeRequest>,
-    ) -> Answer<v1::AdmitNodeReply> {
+    ) -> RpcResult<v1::AdmitNodeResponse> {
         self.propose(Body::Admit(request.into_inner())).await?;
-        Ok(Response::new(v1::AdmitNodeReply {}))
+        Ok(Response::new(v1::AdmitNodeResponse {}))
     }
 
     async fn remove_node(
         &self,
         request: Request<v1::RemoveNodeRequest>,
-    ) -> Answer<v1::RemoveNodeReply> {
+    ) -> RpcResult<v1::RemoveNodeResponse> {
         self.propose(Body::RemoveNode(request.into_inner())).await?;
-        Ok(Response::new(v1::RemoveNodeReply {}))
+        Ok(Response::new(v1::RemoveNodeResponse {}))
     }
 
     async fn get_events(
         &self,
         _request: Request<v1::GetEventsRequest>,
-    ) -> Answer<v1::GetEventsReply> {
+    ) -> RpcResult<v1::GetEventsResponse> {
         let cluster = self.read().await?;
         let events = cluster.events.iter().map(Into::into).collect();
-        Ok(Response::new(v1::GetEventsReply { events }))
+        Ok(Response::new(v1::GetEventsResponse { events }))
     }
 
     async fn set_consistency(
         &self,
         request: Request<v1::SetConsistencyRequest>,
-    ) -> Answer<v1::SetConsistencyReply> {
+    ) -> RpcResult<v1::SetConsistencyResponse> {
         let request = request.into_inner();
         let job = request.job;
         let reply = self.propose(Body::SetConsistency(request)).await?;
-        let Reply::Viewed(version) = reply else { return Err(mismatch(&reply)) };
-        info!(job, version, "consistency");
-        Ok(Response::new(v1::SetConsistencyReply { version }))
+        let Reply::ViewVersion(version) = reply else { return Err(mismatch(&reply)) };
+        info!(job, version, "consistency mode set");
+        Ok(Response::new(v1::SetConsistencyResponse { version }))
     }
 
     async fn add_coordinator(
         &self,
         request: Request<v1::AddCoordinatorRequest>,
-    ) -> Answer<v1::AddCoordinatorReply> {
+    ) -> RpcResult<v1::AddCoordinatorResponse> {
         let v1::AddCoordinatorRequest { id, address, dry_run } = request.into_inner();
         check_address("address", &address)?;
-        let (id, added) = self.change_members(WishKind::Add(id, address), dry_run).await?;
-        Ok(Response::new(v1::AddCoordinatorReply { id, added }))
+        let (id, added) =
+            self.change_members(MembershipRequestKind::Add(id, address), dry_run).await?;
+        Ok(Response::new(v1::AddCoordinatorResponse { id, added }))
     }
 
     async fn remove_coordinator(
         &self,
         request: Request<v1::RemoveCoordinatorRequest>,
-    ) -> Answer<v1::RemoveCoordinatorReply> {
+    ) -> RpcResult<v1::RemoveCoordinatorResponse> {
         let v1::RemoveCoordinatorRequest { id, dry_run } = request.into_inner();
         check_range("id", id, 1, u64::MAX).map_err(Invalid::from)?;
-        let (_, removed) = self.change_members(WishKind::Remove(id), dry_run).await?;
-        Ok(Response::new(v1::RemoveCoordinatorReply { removed }))
+        let (_, removed) = self.change_members(MembershipRequestKind::Remove(id), dry_run).await?;
+        Ok(Response::new(v1::RemoveCoordinatorResponse { removed }))
     }
 
-    async fn pause_job(&self, request: Request<v1::PauseJobRequest>) -> Answer<v1::PauseJobReply> {
+    async fn pause_job(
+        &self,
+        request: Request<v1::PauseJobRequest>,
+    ) -> RpcResult<v1::PauseJobResponse> {
         let reply = self.propose(Body::PauseJob(request.into_inner())).await?;
         let Reply::Changed(changed) = reply else { return Err(mismatch(&reply)) };
-        Ok(Response::new(v1::PauseJobReply { changed }))
+        Ok(Response::new(v1::PauseJobResponse { changed }))
     }
 
     async fn evict_session(
         &self,
         request: Request<v1::EvictSessionRequest>,
-    ) -> Answer<v1::EvictSessionReply> {
+    ) -> RpcResult<v1::EvictSessionResponse> {
         let reply = self.propose(Body::EvictSession(request.into_inner())).await?;
         let Reply::Changed(evicted) = reply else { return Err(mismatch(&reply)) };
-        Ok(Response::new(v1::EvictSessionReply { evicted }))
+        Ok(Response::new(v1::EvictSessionResponse { evicted }))
     }
 
     async fn transfer_leader(
         &self,
         request: Request<v1::TransferLeaderRequest>,
-    ) -> Answer<v1::TransferLeaderReply> {
+    ) -> RpcResult<v1::TransferLeaderResponse> {
         let v1::TransferLeaderRequest { from, to } = request.into_inner();
         check_range("from", from, 1, u64::MAX).map_err(Invalid::from)?;
-        let mut standing = self.handle.watch_status();
+        let mut raft_status = self.handle.watch_status();
         let reply = self.handle.transfer_leader(from, to).await;
         let reply = reply.map_err(|error| self.status(error))?;
         let Reply::Member { id, changed } = reply else { return Err(mismatch(&reply)) };
         if !changed {
-            return Ok(Response::new(v1::TransferLeaderReply { leader: id }));
+            return Ok(Response::new(v1::TransferLeaderResponse { leader: id }));
         }
-        let handed_over = standing.wait_for(|status| status.leader.is_some() && !status.leads());
-        let leader = match tokio::time::timeout(TRANSFER_PATIENCE, handed_over).await {
+        let transferred =
+            raft_status.wait_for(|status| status.leader.is_some() && !status.is_leader());
+        let leader = match tokio::time::timeout(TRANSFER_TIMEOUT, transferred).await {
             Ok(Ok(status)) => status.leader.unwrap_or(0),
-            Ok(Err(_)) => return Err(Status::unavailable("this member is stopping")),
+            Ok(Err(_)) => return Err(Status::unavailable("this coordinator is shutting down")),
             Err(_) => {
-                return Err(Status::unavailable(format!("member {id} did not take over in time")));
+                return Err(Status::unavailable(format!(
+                    "member {id} did not become the leader in time"
+                )));
             }
         };
-        Ok(Response::new(v1::TransferLeaderReply { leader }))
+        Ok(Response::new(v1::TransferLeaderResponse { leader }))
     }
 }
 
 impl Service {
-    /// Each by itself, and whether there is room for all of them.
+    /// Checks each placement on its own, and checks that the servers have capacity for all of them
+    /// together.
     async fn checked(&self, placements: &[Placement]) -> Result<Vec<Check>, Status> {
         let cluster = self.read().await?;
-        let mut room = Rooms::new(&cluster, &self.liveness.lock());
+        let mut headroom = ClusterHeadroom::new(&cluster, &self.liveness.lock());
         let checked = placements
             .iter()
-            .map(|one| check(&cluster, one, None).within(&mut room, &cluster, one));
+            .map(|one| check(&cluster, one, None).with_capacity(&mut headroom, &cluster, one));
         let checked: Vec<_> = checked.collect();
         match checked.as_slice() {
             [Check::Impossible(problem)] => Err(Status::failed_precondition(problem.clone())),
@@ -216,8 +228,12 @@ impl Service {
         }
     }
 
-    async fn change_members(&self, kind: WishKind, dry_run: bool) -> Result<(u64, bool), Status> {
-        let reply = self.handle.change_members(Wish { kind, dry_run }).await;
+    async fn change_members(
+        &self,
+        kind: MembershipRequestKind,
+        dry_run: bool,
+    ) -> Result<(u64, bool), Status> {
+        let reply = self.handle.change_members(MembershipRequest { kind, dry_run }).await;
         match reply.map_err(|error| self.status(error))? {
             Reply::Member { id, changed } => Ok((id, changed)),
             reply => Err(mismatch(&reply)),
@@ -225,67 +241,85 @@ impl Service {
     }
 }
 
-/// How a placement stands.
+/// The result of checking a placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Check {
-    /// With the shard's move as it is before.
-    Due(Option<Move>),
-    /// It was made: this is a repeat, or somebody else asked for the same.
+    /// The placement can be applied. Holds the shard's current move, if any.
+    Applicable(Option<Move>),
+    /// The placement has already been applied, by an earlier attempt or by another caller.
     Done,
     Impossible(String),
 }
 
 impl Check {
-    /// What is due and goes to a server without room for it is not.
-    fn within(self, room: &mut Rooms, cluster: &Cluster, placement: &Placement) -> Self {
-        let Placement { job, shard, placing: Placing::Move(moving), .. } = *placement else {
+    /// Reserves capacity for an applicable move, or makes it impossible if the destination lacks
+    /// capacity.
+    fn with_capacity(
+        self,
+        headroom: &mut ClusterHeadroom,
+        cluster: &Cluster,
+        placement: &Placement,
+    ) -> Self {
+        let Placement { job, shard, action: PlacementAction::Move(moving), .. } = *placement else {
             return self;
         };
-        if !matches!(self, Check::Due(_)) {
+        if !matches!(self, Check::Applicable(_)) {
             return self;
         }
-        match room.fits(moving.to, job, shard) {
+        match headroom.fits(moving.to, job, shard) {
             Ok(()) => {
-                room.take(moving.to, job, shard);
+                headroom.reserve(moving.to, job, shard);
                 self
             }
             Err((free, bytes)) => Check::Impossible(format!(
-                "{} has room for {free} bytes of copies, and shard {shard} takes {bytes}",
+                "{} has {free} bytes of free capacity, but shard {shard} needs {bytes}",
                 cluster.name(moving.to)
             )),
         }
     }
 }
 
-/// `before` is the shard's move as it was when the placement was due.
+/// Checks a placement against the cluster state. `before` is the shard's move at the time the
+/// placement was found applicable.
 fn check(cluster: &Cluster, placement: &Placement, before: Option<Move>) -> Check {
-    let Placement { job: id, shard, placing, .. } = placement;
+    let Placement { job: id, shard, action: placing, .. } = placement;
     let Some(job) = cluster.job(*id) else {
         return Check::Impossible(format!("there is no job {id}"));
     };
     let name = &job.view.spec.name;
-    let said = |problem: &str| Check::Impossible(format!("shard {shard} of job {name}: {problem}"));
-    let Some(route) = job.view.route(*shard) else { return said("there is no such shard") };
+    let impossible =
+        |problem: &str| Check::Impossible(format!("shard {shard} of job {name}: {problem}"));
+    let Some(route) = job.view.route(*shard) else { return impossible("there is no such shard") };
     if (route.epoch, route.set_version) == (placement.epoch, placement.set_version) {
         let replicas = job.view.spec.replicas;
-        // A move that is being undone looks the same: to undo that too would have it go on. `placed` allows it all the same: old logs have such entries,
-        // which must give what they gave.
-        if let (Placing::Cancel, Some(leaving)) = (placing, route.leaving(replicas)) {
-            return said(&format!("the copy on {} leaves already", cluster.name(leaving)));
+        // A move that is being canceled looks the same, and canceling it again would resume it.
+        // `apply_placement` still allows this, because old logs contain such entries and must
+        // replay identically.
+        if let (PlacementAction::Cancel, Some(leaving)) = (placing, route.leaving(replicas)) {
+            return impossible(&format!(
+                "the replica on {} is already being removed",
+                cluster.name(leaving)
+            ));
         }
-        let placed = cluster.placed(route, replicas, *placing);
-        return placed.map_or_else(|why| said(&why), |_| Check::Due(route.moving));
+        let placed = cluster.apply_placement(route, replicas, *placing);
+        return placed.map_or_else(|why| impossible(&why), |_| Check::Applicable(route.moving));
     }
     let has = |server| route.in_sync.contains(&server);
     let done = match *placing {
-        Placing::Move(moving) => {
+        PlacementAction::Move(moving) => {
             route.moving == Some(moving) || (has(moving.to) && !has(moving.from))
         }
-        Placing::Promote(to) => route.primary == Some(to),
-        // Where the new copy was a member, it moves back.
-        Placing::Cancel => route.moving.is_none() || before.is_some() && route.moving != before,
+        PlacementAction::Promote(to) => route.primary == Some(to),
+        // If the new replica was already in sync, canceling reverses the move.
+        PlacementAction::Cancel => {
+            route.moving.is_none() || before.is_some() && route.moving != before
+        }
     };
-    if done { Check::Done } else { said("it has changed meanwhile: look again") }
+    if done {
+        Check::Done
+    } else {
+        impossible("its placement changed concurrently; check it and retry")
+    }
 }
 
 #[cfg(test)]
@@ -296,44 +330,45 @@ mod tests {
     use crate::command::Command;
     use crate::state::tests::Machine;
 
-    fn placement(machine: &Machine, placing: Placing) -> Placement {
+    fn placement(machine: &Machine, placing: PlacementAction) -> Placement {
         Placement::of((JobId(1), ShardId(0), &machine.route()), placing, "a test")
     }
 
-    /// A member's copy is being made elsewhere. The first one leads.
-    fn copying(member: usize) -> (Machine, Move) {
-        let (mut machine, members) = Machine::with_job(3, 2);
+    /// Starts moving the replica at this index to a free server. Index 0 is the primary.
+    fn start_move(replica: usize) -> (Machine, Move) {
+        let (mut machine, replicas) = Machine::with_job(3, 2);
         let servers = machine.state.cluster().nodes.values().map(|node| node.view.server);
-        let to = servers.into_iter().find(|one| !members.contains(one)).expect("one is free");
-        let moving = Move { from: members[member], to };
-        let begun = placement(&machine, Placing::Move(moving));
+        let to =
+            servers.into_iter().find(|one| !replicas.contains(one)).expect("a free server exists");
+        let moving = Move { from: replicas[replica], to };
+        let begun = placement(&machine, PlacementAction::Move(moving));
         machine.apply(Command::Place(vec![begun])).expect("allowed");
-        machine.join(to);
+        machine.add_learner(to);
         (machine, moving)
     }
 
     #[test]
-    fn a_move_is_not_undone_once_the_old_copy_leaves() {
-        let (mut machine, Move { to, .. }) = copying(1);
+    fn move_cannot_be_canceled_once_old_replica_is_leaving() {
+        let (mut machine, Move { to, .. }) = start_move(1);
         machine.apply(Command::ChangeInSync(machine.change(&[to], &[]))).expect("allowed");
-        let cancel = placement(&machine, Placing::Cancel);
+        let cancel = placement(&machine, PlacementAction::Cancel);
         let Check::Impossible(problem) = check(machine.state.cluster(), &cancel, None) else {
-            panic!("it is undone")
+            panic!("the cancellation was accepted")
         };
-        assert!(problem.ends_with("leaves already"), "{problem}");
+        assert!(problem.ends_with("is already being removed"), "{problem}");
     }
 
     #[test]
-    fn a_move_is_undone_also_while_the_new_copy_has_yet_to_leave() {
-        let (mut machine, moving) = copying(0);
-        let cancel = placement(&machine, Placing::Cancel);
+    fn cancellation_is_done_while_new_replica_is_still_leaving() {
+        let (mut machine, moving) = start_move(0);
+        let cancel = placement(&machine, PlacementAction::Cancel);
         let check =
             |machine: &Machine, before| super::check(machine.state.cluster(), &cancel, before);
-        assert_eq!(check(&machine, None), Check::Due(Some(moving)));
-        // The copy arrives just then: the same move goes on.
+        assert_eq!(check(&machine, None), Check::Applicable(Some(moving)));
+        // The new replica becomes in sync at that moment, so the same move continues.
         machine.apply(Command::ChangeInSync(machine.change(&[moving.to], &[]))).expect("allowed");
         assert!(matches!(check(&machine, Some(moving)), Check::Impossible(_)));
-        let later = placement(&machine, Placing::Cancel);
+        let later = placement(&machine, PlacementAction::Cancel);
         machine.apply(Command::Place(vec![later])).expect("allowed");
         assert!(machine.route().moving.is_some());
         assert_eq!(check(&machine, Some(moving)), Check::Done);

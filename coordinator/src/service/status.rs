@@ -1,4 +1,4 @@
-//! The one place where errors become gRPC statuses.
+//! Converts errors to gRPC statuses.
 
 use downpour_proto::transport::LEADER_METADATA;
 use tonic::Status;
@@ -7,7 +7,7 @@ use tonic::metadata::MetadataValue;
 use super::Service;
 use crate::raft::Error;
 use crate::raft::peers::Group;
-use crate::state::{Cluster, Refused, Reply};
+use crate::state::{Cluster, Rejection, Reply};
 
 impl Service {
     pub(super) fn status(&self, error: Error) -> Status {
@@ -15,13 +15,13 @@ impl Service {
     }
 }
 
-/// The status of an error; one that sends the caller to the leader says where that is.
+/// Converts an error to a gRPC status. A not-leader error carries the leader's address as metadata.
 pub(crate) fn of(error: Error, cluster: &Cluster, group: &Group) -> Status {
     let message = error.to_string();
     match error {
         Error::NotLeader { leader } => {
             let mut status = Status::unavailable(message);
-            let members = group.now(cluster).list;
+            let members = group.current_members(cluster).list;
             let member = leader.and_then(|leader| members.get(&leader));
             let value = member.and_then(|member| MetadataValue::try_from(&member.address).ok());
             if let Some(value) = value {
@@ -33,16 +33,16 @@ pub(crate) fn of(error: Error, cluster: &Cluster, group: &Group) -> Status {
             Status::unavailable(message)
         }
         Error::Invalid(_) => Status::invalid_argument(message),
-        // A job may be asked for before its servers have started.
-        Error::Refused(Refused::Later(_)) => Status::unavailable(message),
-        Error::Refused(Refused::NotFound(_)) => Status::not_found(message),
-        Error::Refused(Refused::AlreadyExists(_)) => Status::already_exists(message),
-        Error::Refused(Refused::FailedPrecondition(_)) => Status::failed_precondition(message),
-        Error::Refused(Refused::Conflict(_)) => Status::aborted(message),
+        // For example, a client may create a job before the servers have started.
+        Error::Rejected(Rejection::RetryLater(_)) => Status::unavailable(message),
+        Error::Rejected(Rejection::NotFound(_)) => Status::not_found(message),
+        Error::Rejected(Rejection::AlreadyExists(_)) => Status::already_exists(message),
+        Error::Rejected(Rejection::FailedPrecondition(_)) => Status::failed_precondition(message),
+        Error::Rejected(Rejection::Conflict(_)) => Status::aborted(message),
     }
 }
 
-/// A reply of another kind than the command asks for: a mistake in the state machine.
+/// Returns the status for a reply of the wrong type, which indicates a bug in the state machine.
 pub(crate) fn mismatch(reply: &Reply) -> Status {
-    Status::internal(format!("the state machine answered {reply:?}"))
+    Status::internal(format!("unexpected reply from the state machine: {reply:?}"))
 }

@@ -1,5 +1,7 @@
-//! What a watcher is told: the whole, then what changed since it was last told. Between two events anything may have happened; the watcher
-//! sees the newest, and a slow one costs no memory because nothing is queued for it.
+//! Watch streams: the full state first, then the changes since the previous event.
+//!
+//! Events skip intermediate states. Nothing is queued for a watcher, so a slow one uses no extra
+//! memory.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
@@ -15,10 +17,11 @@ use tonic::Status;
 use crate::raft::peers::Group;
 use crate::state::{Cluster, Job};
 
-/// A stream of events.
+/// A stream of watch events.
 pub type Events = Pin<Box<dyn Stream<Item = Result<v1::WatchEvent, Status>> + Send>>;
 
-/// Events of one job and all nodes, or of everything. Ends when `stop` is cancelled or the member is gone.
+/// Returns a stream of events for all nodes and for `job`, or for all jobs if it is `None`. Ends
+/// when `stop` is canceled or the driver stops.
 #[must_use]
 pub fn events(
     mut clusters: Receiver<Arc<Cluster>>,
@@ -27,49 +30,57 @@ pub fn events(
     stop: CancellationToken,
 ) -> Events {
     clusters.mark_changed();
-    let watcher = (clusters, Told { job, group, version: None, jobs: BTreeSet::new() }, stop);
-    Box::pin(futures::stream::unfold(watcher, async |(mut clusters, mut told, stop)| {
+    let watcher =
+        (clusters, WatchCursor { job, group, version: None, jobs: BTreeSet::new() }, stop);
+    Box::pin(futures::stream::unfold(watcher, async |(mut clusters, mut cursor, stop)| {
         loop {
             tokio::select! {
                 changed = clusters.changed() => changed.ok()?,
                 () = stop.cancelled() => return None,
             }
             let cluster = clusters.borrow_and_update().clone();
-            if let Some(event) = told.tell(&cluster) {
-                return Some((Ok(event), (clusters, told, stop)));
+            if let Some(event) = cursor.next_event(&cluster) {
+                return Some((Ok(event), (clusters, cursor, stop)));
             }
         }
     }))
 }
 
-/// What a watcher was told.
-struct Told {
-    /// The only job that it wants.
+/// What has been sent to one watcher.
+struct WatchCursor {
+    /// The watched job, or `None` for all jobs.
     job: Option<JobId>,
     group: Group,
-    /// None: nothing.
+    /// The last version sent, or `None` before the first event.
     version: Option<u64>,
     jobs: BTreeSet<JobId>,
 }
 
-impl Told {
-    /// What the watcher lacks; None if nothing that it watches changed.
-    fn tell(&mut self, cluster: &Cluster) -> Option<v1::WatchEvent> {
-        let whole = self.version.is_none();
+impl WatchCursor {
+    /// Returns the changes since the previous event, or `None` if nothing that the watcher
+    /// subscribes to has changed.
+    fn next_event(&mut self, cluster: &Cluster) -> Option<v1::WatchEvent> {
+        let full = self.version.is_none();
         let since = self.version.unwrap_or(0);
         let wanted = |id: &JobId| self.job.is_none_or(|job| job == *id);
         let jobs = cluster.jobs.iter().filter(|(id, _)| wanted(id));
         let (ids, jobs): (BTreeSet<JobId>, Vec<&Arc<Job>>) = jobs.unzip();
-        let changed = jobs.into_iter().filter(|job| whole || job.view.version > since);
-        let nodes = cluster.nodes.values().filter(|node| whole || node.version > since);
-        let moved = cluster.members.version > since;
-        let coordinators = match whole || moved {
-            true => self.group.now(cluster).list.into_values().map(|one| one.address).collect(),
+        let changed = jobs.into_iter().filter(|job| full || job.view.version > since);
+        let nodes = cluster.nodes.values().filter(|node| full || node.version > since);
+        let membership_changed = cluster.members.version > since;
+        let coordinators = match full || membership_changed {
+            true => self
+                .group
+                .current_members(cluster)
+                .list
+                .into_values()
+                .map(|one| one.address)
+                .collect(),
             false => Vec::new(),
         };
         let event = v1::WatchEvent {
             version: cluster.version,
-            whole,
+            full,
             jobs: changed.map(|job| (&job.view).into()).collect(),
             deleted_jobs: self.jobs.difference(&ids).map(|job| job.0).collect(),
             nodes: nodes.map(|node| (&node.view).into()).collect(),
@@ -78,9 +89,9 @@ impl Told {
         };
         self.version = Some(cluster.version);
         self.jobs = ids;
-        let news = whole
-            || moved
+        let has_changes = full
+            || membership_changed
             || !(event.jobs.is_empty() && event.deleted_jobs.is_empty() && event.nodes.is_empty());
-        news.then_some(event)
+        has_changes.then_some(event)
     }
 }

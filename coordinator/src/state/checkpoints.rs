@@ -1,56 +1,61 @@
-//! Checkpoints of jobs: that one begins, which shards are stored, how it ended; and jobs that begin from one (docs/protocol.md 8).
+//! Checkpoint state: starting a checkpoint, recording saved shards, ending it, and restoring a job
+//! from one (docs/protocol.md 8).
 
 use std::sync::Arc;
 
 use downpour_checkpoint::manifest::{Manifest, ShardEntry};
 use downpour_checkpoint::name::CheckpointName;
 use downpour_core::cells::ClosedSessions;
-use downpour_core::checkpoint::{Hold, Orders};
+use downpour_core::checkpoint::{BarrierState, JobRequests};
 use downpour_core::id::{Epoch, JobId, Lsn, SessionId, ShardId, VariableId};
-use downpour_core::ledger::Ledger;
+use downpour_core::ledger::TaskQueue;
 use downpour_core::routing::ShardRoute;
 use downpour_core::spec::{Shape, Variable};
 use downpour_core::view::JobView;
 use downpour_proto::v1;
 use prost::Message as _;
 
-use super::deletions::Filed;
+use super::deletions::CheckpointRef;
 use super::jobs::check_version;
-use super::lost::Back;
-use super::size::{JOB_BYTES, SHARD_BYTES, VARIABLE_BYTES, label_bytes, ledger_bytes};
-use super::{Dense, Job, Outcome, Refused, Reply, State};
-use crate::command::Restoring;
+use super::lost::RollbackProgress;
+use super::size::{JOB_BYTES, SHARD_BYTES, VARIABLE_BYTES, label_bytes, task_queue_bytes};
+use super::{DenseInit, Job, Outcome, Rejection, Reply, State};
+use crate::command::JobRestore;
 use crate::command::saving::{CheckpointEnd, CheckpointStart};
 
-/// Upper bound of what the file of a shard takes in a snapshot.
+/// Upper bound on the size of one saved-shard record in a Raft snapshot, in bytes.
 pub(super) const SAVED_BYTES: usize = 96;
-/// Upper bound of what the number of a variable takes there.
+/// Upper bound on the size of one variable ID in a Raft snapshot, in bytes.
 const INITIALIZED_BYTES: usize = 8;
-/// And that of a session.
+/// Upper bound on the size of one session ID in a Raft snapshot, in bytes.
 const AWAITED_BYTES: usize = 11;
 
 impl State {
     pub(super) fn begin_checkpoint(&mut self, start: CheckpointStart) -> Outcome {
-        let CheckpointStart { job: id, mut order, created_ms, chain, clock, hold_ms } = start;
+        let CheckpointStart { job: id, mut request, created_ms, chain, clock, barrier_timeout_ms } =
+            start;
         let job = self.job(id)?;
         let shards = job.view.spec.shards as usize;
-        if let Some(open) = &job.view.orders.checkpoint {
-            let problem = format!("checkpoint {} of job {id} is being taken", open.checkpoint);
-            return Err(Refused::Conflict(problem));
+        if let Some(open) = &job.view.requests.checkpoint {
+            let problem =
+                format!("checkpoint {} of job {id} is already in progress", open.checkpoint);
+            return Err(Rejection::Conflict(problem));
         }
-        if !order.newer_than.is_empty() && order.newer_than.len() != shards {
-            let problem = format!("newer_than: give one for each of the {shards} shards, or none");
-            return Err(Refused::FailedPrecondition(problem));
+        if !request.newer_than.is_empty() && request.newer_than.len() != shards {
+            let problem = format!(
+                "newer_than: must be empty or have one entry for each of the {shards} shards"
+            );
+            return Err(Rejection::FailedPrecondition(problem));
         }
-        let awaited = if hold_ms > 0 { job.to_hold()? } else { Vec::new() };
+        let awaited = if barrier_timeout_ms > 0 { job.barrier_sessions()? } else { Vec::new() };
         let name = job.view.spec.name.as_str();
-        let bases = chain.iter().map(|base| Filed::new(&order.uri, name, base));
-        self.check_deletions(&order.uri, bases)?;
+        let bases = chain.iter().map(|base| CheckpointRef::new(&request.uri, name, base));
+        self.check_deletions(&request.uri, bases)?;
         let labels: usize = job.labels.iter().map(|(key, value)| label_bytes(key, value)).sum();
-        let tasks = self.captured_ledger_bytes(id);
+        let tasks = self.captured_task_queue_bytes(id);
         let modes = v1::Consistency::from(&job.view.consistency).encoded_len();
         let sessions = awaited.len() * AWAITED_BYTES;
-        self.check_room(
+        self.check_size_limit(
             shards * SAVED_BYTES
                 + job.dense.len() * INITIALIZED_BYTES
                 + labels
@@ -58,29 +63,30 @@ impl State {
                 + modes
                 + sessions,
         )?;
-        order.hold = match (hold_ms, awaited.is_empty()) {
-            (0, _) => Hold::None,
-            (_, false) => Hold::Awaited,
-            (_, true) => Hold::Complete,
+        request.barrier = match (barrier_timeout_ms, awaited.is_empty()) {
+            (0, _) => BarrierState::None,
+            (_, false) => BarrierState::Awaited,
+            (_, true) => BarrierState::Complete,
         };
         let version = self.cluster.version;
         let job = self.job_mut(id);
         job.checkpoints.open = Some(v1::OpenCheckpoint {
-            order: Some((&order).into()),
+            spec: Some((&request).into()),
             created_ms,
             chain,
             clock,
-            hold_ms,
+            barrier_timeout_ms,
             awaited,
             ..v1::OpenCheckpoint::default()
         });
-        job.view.orders.checkpoint = Some(order);
+        job.view.requests.checkpoint = Some(request);
         job.view.version = version;
         self.capture(id);
         Ok(Reply::Done)
     }
 
-    /// The first file of a shard counts; a report that comes too late, or from a primary that was replaced, changes nothing.
+    /// Records saved shards. Only the first file of each shard counts. Late reports and reports
+    /// from a replaced primary are ignored.
     pub(super) fn shards_saved(
         &mut self,
         id: JobId,
@@ -89,9 +95,10 @@ impl State {
     ) -> Outcome {
         let version = self.cluster.version;
         let job = self.job(id)?;
-        let open = job.view.orders.checkpoint.as_ref();
-        // Before everybody holds nothing is to be cut.
-        let open = open.filter(|open| open.checkpoint == checkpoint && open.hold != Hold::Awaited);
+        let open = job.view.requests.checkpoint.as_ref();
+        // No shard may be saved before all workers have reached the barrier.
+        let open = open
+            .filter(|open| open.checkpoint == checkpoint && open.barrier != BarrierState::Awaited);
         if open.is_none() {
             return Ok(Reply::Done);
         }
@@ -100,13 +107,13 @@ impl State {
         let Some(open) = &mut job.checkpoints.open else { return Ok(Reply::Done) };
         for report in reports {
             let epoch = routes.get(report.shard as usize).map(|route| route.epoch.0);
-            let place = open.saved.binary_search_by_key(&report.shard, |saved| saved.shard);
-            if let (Err(place), true) = (place, epoch == Some(report.epoch)) {
-                open.saved.insert(place, report);
+            let slot = open.saved.binary_search_by_key(&report.shard, |saved| saved.shard);
+            if let (Err(slot), true) = (slot, epoch == Some(report.epoch)) {
+                open.saved.insert(slot, report);
             }
         }
-        if open.saved.len() == routes.len() && job.hold() != Hold::None {
-            job.set_hold(Hold::None, version);
+        if open.saved.len() == routes.len() && job.barrier() != BarrierState::None {
+            job.set_barrier(BarrierState::None, version);
         }
         Ok(Reply::Done)
     }
@@ -114,7 +121,12 @@ impl State {
     pub(super) fn end_checkpoint(&mut self, end: CheckpointEnd) -> Outcome {
         let version = self.cluster.version;
         let job = self.job(end.job)?;
-        if job.view.orders.checkpoint.as_ref().is_none_or(|open| open.checkpoint != end.checkpoint)
+        if job
+            .view
+            .requests
+            .checkpoint
+            .as_ref()
+            .is_none_or(|open| open.checkpoint != end.checkpoint)
         {
             return Ok(Reply::Done);
         }
@@ -122,7 +134,7 @@ impl State {
         job.view.version = version;
         match end.error.is_empty() {
             true => _ = job.end_checkpoint(String::new(), Some(end.ended_ms)),
-            false => self.give_up_checkpoint(end.job, &end.error, Some(end.ended_ms)),
+            false => self.abort_checkpoint(end.job, &end.error, Some(end.ended_ms)),
         }
         Ok(Reply::Done)
     }
@@ -134,75 +146,80 @@ impl State {
     ) -> Outcome {
         let known = self.job(id)?.checkpoints.schedule.as_ref();
         let by_operator = |one: &v1::CheckpointSchedule| one.by_operator;
-        // Each worker says its options anew when it begins.
+        // Every worker sends its schedule at startup, which must not override an operator's.
         if known.is_some_and(by_operator) && schedule.as_ref().is_some_and(|one| !by_operator(one))
         {
             return Ok(Reply::Done);
         }
-        let says = |one: &v1::CheckpointSchedule| one.begins_any() || one.by_operator;
-        self.job_mut(id).checkpoints.schedule = schedule.filter(says);
+        let is_meaningful = |one: &v1::CheckpointSchedule| one.is_enabled() || one.by_operator;
+        self.job_mut(id).checkpoints.schedule = schedule.filter(is_meaningful);
         Ok(Reply::Done)
     }
 
-    /// A job whose primaries load their shards from files before they serve. They are alone in their sets; other members are copied from them.
-    pub(super) fn restore_job(&mut self, restoring: Restoring) -> Outcome {
-        let Restoring {
+    /// Creates a job whose primaries load their shards from a checkpoint before serving. Each
+    /// primary starts as the only in-sync replica, and backups are later created from it.
+    pub(super) fn restore_job(&mut self, job_restore: JobRestore) -> Outcome {
+        let JobRestore {
             spec,
             variables,
             initialized,
             labels,
             high_water,
-            order,
+            request,
             replace,
             if_version,
-            ledger,
+            task_queue,
             consistency,
-        } = restoring;
+        } = job_restore;
         let same = self.cluster.jobs.values().find(|job| job.view.spec.name == spec.name);
         if let Some(job) = same {
-            let (view, began) = (&job.view, &job.view.orders.restore);
-            // A client that lost the answer asks again. Once somebody has worked with the job, or a shard of it is lost, it is to be as it was in the checkpoint.
+            let (view, restored_from) = (&job.view, &job.view.requests.restore);
+            // Treat a retry after a lost response as success. If the job has since been used or has
+            // lost a shard, a replace request restores it again.
             let untouched = job.sessions.is_empty()
                 && view.sessions.high_water == high_water
                 && view.shards.iter().all(|route| route.primary.is_some());
-            if began.as_ref() == Some(&order) && view.spec == spec && (untouched || !replace) {
+            if restored_from.as_ref() == Some(&request)
+                && view.spec == spec
+                && (untouched || !replace)
+            {
                 return Ok(Reply::Created { job: view.job, created: false });
             }
             if !replace {
-                return Err(Refused::AlreadyExists(format!(
-                    "job {:?} exists: restore under another name, or ask for it to be replaced",
+                return Err(Rejection::AlreadyExists(format!(
+                    "job {:?} already exists; restore under another name or with --replace",
                     spec.name
                 )));
             }
             check_version(job, if_version)?;
         }
-        // Whoever had it saved by itself means what comes in its place too.
+        // The restored job inherits the checkpoint schedule of the job that it replaces.
         let schedule = same.and_then(|job| job.checkpoints.schedule.clone());
         let replaced = same.map(|job| job.view.job);
-        self.check_pinned(&Filed::new(&order.uri, &*order.job, &*order.checkpoint))?;
+        self.check_pinned(&CheckpointRef::new(&request.uri, &*request.job, &*request.checkpoint))?;
         let shards = spec.shards as usize;
-        let tasks = ledger.as_ref().map_or(0, |ledger| ledger_bytes(ledger.plan()));
-        self.check_room(
+        let tasks = task_queue.as_ref().map_or(0, |task_queue| task_queue_bytes(task_queue.plan()));
+        self.check_size_limit(
             JOB_BYTES + shards * SHARD_BYTES + variables.len() * VARIABLE_BYTES + tasks,
         )?;
-        let plan = self.cluster.deal(spec.shards, 1)?;
+        let plan = self.cluster.place_new_shards(spec.shards, 1)?;
         if let Some(id) = replaced {
-            self.give_up_checkpoint(id, "the job was replaced", None);
+            self.abort_checkpoint(id, "the job was replaced", None);
             self.cluster.jobs.remove(&id);
-            self.set_ledger(id, None);
+            self.set_task_queue(id, None);
         }
         self.last.job += 1;
         self.last.session = self.last.session.max(high_water);
         let id = JobId(self.last.job);
         let route = |servers: Vec<_>| ShardRoute {
-            epoch: order.epoch,
+            epoch: request.epoch,
             primary: servers.first().copied(),
             in_sync: servers,
             ..first_route()
         };
         let dense = |variable: &Variable| {
             let initialized = initialized.contains(&variable.id);
-            (variable.id, Dense { initializer: SessionId(0), initialized })
+            (variable.id, DenseInit { initializer: SessionId(0), initialized })
         };
         let is_dense = |variable: &&Variable| matches!(variable.spec.shape, Shape::Dense(_));
         let job = Job {
@@ -214,16 +231,16 @@ impl State {
                 variables,
                 shards: plan.into_iter().map(route).collect(),
                 sessions: ClosedSessions { high_water, open: [].into() },
-                orders: Orders { restore: Some(order), ..Orders::default() },
+                requests: JobRequests { restore: Some(request), ..JobRequests::default() },
                 consistency,
             },
             labels,
             sessions: [].into(),
             checkpoints: v1::JobCheckpoints { schedule, ..v1::JobCheckpoints::default() },
-            back: Back::default(),
+            rollback_progress: RollbackProgress::default(),
         };
         self.cluster.jobs.insert(id, Arc::new(job));
-        self.set_ledger(id, ledger);
+        self.set_task_queue(id, task_queue);
         Ok(Reply::Created { job: id, created: true })
     }
 }
@@ -234,49 +251,60 @@ fn first_route() -> ShardRoute {
         set_version: 1,
         primary: None,
         in_sync: Vec::new(),
-        joining: None,
+        learner: None,
         moving: None,
     }
 }
 
 impl Job {
-    /// The open checkpoint, if there is one, is whole, or has failed with `error`.
-    pub(super) fn end_checkpoint(&mut self, error: String, ended_ms: Option<u64>) -> Option<Filed> {
-        let (open, order) = self.checkpoints.open.take().zip(self.view.orders.checkpoint.take())?;
-        let filed = Filed::new(&order.uri, &*self.view.spec.name, &*order.checkpoint);
+    /// Ends the open checkpoint, if any, and returns it. It is complete if `error` is empty and
+    /// failed otherwise.
+    pub(super) fn end_checkpoint(
+        &mut self,
+        error: String,
+        ended_ms: Option<u64>,
+    ) -> Option<CheckpointRef> {
+        let (open, request) =
+            self.checkpoints.open.take().zip(self.view.requests.checkpoint.take())?;
+        let checkpoint_ref =
+            CheckpointRef::new(&request.uri, &*self.view.spec.name, &*request.checkpoint);
         let ended = v1::EndedCheckpoint {
-            uri: order.uri,
-            checkpoint: order.checkpoint,
+            uri: request.uri,
+            checkpoint: request.checkpoint,
             created_ms: open.created_ms,
             ended_ms: ended_ms.unwrap_or(open.created_ms),
             bytes: open.saved.iter().map(|saved| saved.bytes).sum(),
             error,
             chain: open.chain.len() as u32,
             clock: open.clock,
-            tasks_done: open.ledger.map_or(0, |ledger| ledger.tasks_done),
+            tasks_done: open.task_queue.map_or(0, |task_queue| task_queue.tasks_done),
         };
-        let place = match ended.error.is_empty() {
-            true => &mut self.checkpoints.whole,
+        let slot = match ended.error.is_empty() {
+            true => &mut self.checkpoints.complete,
             false => &mut self.checkpoints.failed,
         };
-        *place = Some(ended);
-        Some(filed)
+        *slot = Some(ended);
+        Some(checkpoint_ref)
     }
 
-    /// Place, job and name of the newest checkpoint of this very job, or of the one that it began from.
+    /// Returns the location, job name and checkpoint name of this job's newest checkpoint, or else
+    /// of the checkpoint that it was restored from.
     #[must_use]
     pub fn newest_checkpoint(&self) -> Option<(&str, &str, &str)> {
-        let whole = self.checkpoints.whole.as_ref().map(|whole| {
-            (whole.uri.as_str(), self.view.spec.name.as_str(), whole.checkpoint.as_str())
+        let complete = self.checkpoints.complete.as_ref().map(|complete| {
+            (complete.uri.as_str(), self.view.spec.name.as_str(), complete.checkpoint.as_str())
         });
-        let began = self.view.orders.restore.as_ref();
-        whole.or_else(|| began.map(|order| (&*order.uri, &*order.job, &*order.checkpoint)))
+        let restored_from = self.view.requests.restore.as_ref();
+        complete.or_else(|| {
+            restored_from.map(|request| (&*request.uri, &*request.job, &*request.checkpoint))
+        })
     }
 
-    /// A dense variable that has first values now and that had none when a checkpoint began: those that had are `initialized`.
+    /// Returns the name of a dense variable that is initialized now but is missing from a
+    /// checkpoint's `initialized` list.
     #[must_use]
     pub fn initialized_since(&self, initialized: &[VariableId]) -> Option<&str> {
-        let since = |(id, dense): (&VariableId, &Dense)| {
+        let since = |(id, dense): (&VariableId, &DenseInit)| {
             (dense.initialized && !initialized.contains(id)).then_some(*id)
         };
         let id = self.dense.iter().find_map(since)?;
@@ -284,18 +312,19 @@ impl Job {
         Some(&variable.spec.name)
     }
 
-    /// Who was to give dense variables their first values, and has not said that all are there, is not to say so: who defines the variable next gives them (again).
-    pub(super) fn forget_initializers(&mut self) {
+    /// Revokes the initializers of dense variables that are not fully initialized. The next session
+    /// that defines such a variable initializes it again.
+    pub(super) fn revoke_initializers(&mut self) {
         for dense in self.dense.values_mut().filter(|dense| !dense.initialized) {
             dense.initializer = SessionId(0);
         }
     }
 
-    /// What the manifest of the open checkpoint says, when every shard is stored.
+    /// Returns the manifest of the open checkpoint, or `None` until all shards are saved.
     #[must_use]
     pub fn manifest(&self) -> Option<Manifest> {
         let open = self.checkpoints.open.as_ref()?;
-        let order = self.view.orders.checkpoint.as_ref()?;
+        let request = self.view.requests.checkpoint.as_ref()?;
         if open.saved.len() != self.view.shards.len() {
             return None;
         }
@@ -312,11 +341,12 @@ impl Job {
         let open_sessions = self.sessions.keys().map(|session| session.0);
         let closed = &self.view.sessions;
         Some(Manifest {
-            checkpoint: name(&order.checkpoint)?,
+            checkpoint: name(&request.checkpoint)?,
             created_ms: open.created_ms,
             job: self.view.spec.clone(),
             variables: self.view.variables.clone(),
-            // When it began: of what got its first values since, some shards were cut before.
+            // Use the list from the start of the checkpoint: a variable initialized later may be
+            // missing from shards that were saved earlier.
             initialized: open.initialized.iter().copied().map(VariableId).collect(),
             labels: open.labels.iter().cloned().map(|label| (label.key, label.value)).collect(),
             sessions: ClosedSessions {
@@ -325,46 +355,52 @@ impl Job {
             },
             chain: open.chain.iter().map(name).collect::<Option<_>>()?,
             files: open.saved.iter().map(entry).collect(),
-            ledger: open.ledger.clone().and_then(|ledger| Ledger::try_from(ledger).ok()),
+            task_queue: open
+                .task_queue
+                .clone()
+                .and_then(|task_queue| TaskQueue::try_from(task_queue).ok()),
             consistency: open.consistency.clone().unwrap_or_default().try_into().ok()?,
         })
     }
 
-    /// The checkpoint that began with `nonce`, if it is the one that is being taken or that ended last.
+    /// Returns the name and chain length of the checkpoint started with `nonce`, if it is the open,
+    /// last complete or last failed one.
     #[must_use]
-    pub fn begun(&self, nonce: u32) -> Option<(CheckpointName, u32)> {
-        let v1::JobCheckpoints { open, whole, failed, .. } = &self.checkpoints;
-        let ended = [whole, failed].into_iter().flatten();
+    pub fn find_by_nonce(&self, nonce: u32) -> Option<(CheckpointName, u32)> {
+        let v1::JobCheckpoints { open, complete, failed, .. } = &self.checkpoints;
+        let ended = [complete, failed].into_iter().flatten();
         let ended = ended.map(|ended| (&ended.checkpoint, ended.chain));
         let open = open
             .iter()
-            .filter_map(|open| Some((&open.order.as_ref()?.checkpoint, open.chain.len() as u32)));
+            .filter_map(|open| Some((&open.spec.as_ref()?.checkpoint, open.chain.len() as u32)));
         let named =
             |(name, chain): (&String, u32)| Some((CheckpointName::new(name.as_str()).ok()?, chain));
         ended.chain(open).filter_map(named).find(|(name, _)| name.nonce() == Some(nonce))
     }
 
-    /// The last whole checkpoint that increments may build on, in this place: one of this very job, or the one that it began from.
+    /// Returns the base for an incremental checkpoint in this location: the job's last complete
+    /// checkpoint, or else the one that it was restored from.
     #[must_use]
     pub fn base(&self, uri: &str) -> Option<&str> {
-        let whole = self.checkpoints.whole.as_ref().filter(|whole| whole.uri == uri);
-        let began = || {
-            let order = self.view.orders.restore.as_ref();
-            order.filter(|order| order.uri == uri && order.job == self.view.spec.name)
+        let complete = self.checkpoints.complete.as_ref().filter(|complete| complete.uri == uri);
+        let restored_from = || {
+            let request = self.view.requests.restore.as_ref();
+            request.filter(|request| request.uri == uri && request.job == self.view.spec.name)
         };
-        (whole.map(|whole| whole.checkpoint.as_str()))
-            .or_else(|| began().map(|order| order.checkpoint.as_str()))
+        (complete.map(|complete| complete.checkpoint.as_str()))
+            .or_else(|| restored_from().map(|request| request.checkpoint.as_str()))
     }
 }
 
-/// The epoch in which a restored job begins: after all that its checkpoint has seen, so that no LSN comes twice.
+/// Returns the first primary epoch of a restored job. It exceeds all epochs in the checkpoint, so
+/// that no LSN is reused.
 #[must_use]
 pub fn epoch_after(manifest: &Manifest) -> Epoch {
     let seen = manifest.files.iter().map(|file| file.lsn.epoch().0).max();
     Epoch(seen.unwrap_or(0) + 1)
 }
 
-/// Shards that are not stored yet.
+/// Returns the shards that are not saved yet.
 #[must_use]
 pub fn missing(open: &v1::OpenCheckpoint, shards: u32) -> Vec<ShardId> {
     let saved = |shard: &u32| open.saved.binary_search_by_key(shard, |one| one.shard).is_ok();

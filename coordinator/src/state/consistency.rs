@@ -1,12 +1,13 @@
-//! How far the workers of a job may drift apart. The coordinators say it; from which clock on it holds, shard 0 of the job decides (protocol 7.6).
+//! The consistency modes of a job. The coordinators store them, and the job's shard 0 decides the
+//! clock at which they take effect (protocol 7.6).
 
 use downpour_core::id::{JobId, VariableId};
 
-use super::{Outcome, Refused, Reply, State};
+use super::{Outcome, Rejection, Reply, State};
 use crate::command::ConsistencyChange;
 
 impl State {
-    /// What is so already stays as it is.
+    /// Changes a job's consistency modes. Does nothing if they already match.
     pub(super) fn set_consistency(&mut self, id: JobId, change: ConsistencyChange) -> Outcome {
         let version = self.cluster.version;
         let view = &self.job(id)?.view;
@@ -24,15 +25,18 @@ impl State {
         };
         if let Some(unknown) = named.iter().find(|variable| !known(variable)) {
             let problem = format!("job {:?} has no variable {unknown}", view.spec.name);
-            return Err(Refused::NotFound(problem));
+            return Err(Rejection::NotFound(problem));
         }
         if view.consistency == wanted {
-            return Ok(Reply::Viewed(view.version));
+            return Ok(Reply::ViewVersion(view.version));
         }
         let (name, was) = (view.spec.name.clone(), view.consistency.to_string());
-        self.tell("consistency", format!("job {name}: {was} becomes {wanted}"));
+        self.record_event(
+            "consistency",
+            format!("job {name}: consistency changed from {was} to {wanted}"),
+        );
         let view = &mut self.job_mut(id).view;
         (view.consistency, view.version) = (wanted, version);
-        Ok(Reply::Viewed(version))
+        Ok(Reply::ViewVersion(version))
     }
 }

@@ -1,7 +1,9 @@
-//! Which checkpoints are to be deleted, and which one somebody is about to make a job of (docs/protocol.md 8.6).
+//! Checkpoints that are marked for deletion or pinned for a restore (docs/protocol.md 8.6).
 //!
-//! Whoever deletes, and whoever reads what it restores, may sleep between looking and acting. So both are decided in the log, where one comes before the other: what is *condemned* is
-//! never used again, and what is used or *pinned* is never condemned. A job is made only of what is pinned still, so a pin may end at any time.
+//! A deletion or a restore can be delayed arbitrarily between its check and its action, so the log
+//! orders the two. A checkpoint that is *marked for deletion* is never used again, and one that is
+//! in use or *pinned* is never marked. A restore succeeds only while its checkpoint is still
+//! pinned, so a pin can safely expire at any time.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -9,189 +11,209 @@ use std::sync::Arc;
 use downpour_core::id::JobId;
 use prost::Message;
 
-use super::{Cluster, Outcome, Refused, Reply, State};
+use super::{Cluster, Outcome, Rejection, Reply, State};
 use crate::command::deleting::Checkpoints;
 
-/// More of one place are not condemned for being old before these are gone: one that cannot be reached takes no room from others.
-const CONDEMNED_MAX: usize = 256;
-/// More of one place are not condemned at all: no checkpoint begins there that may have to be given up.
-const CONDEMNED_AND_GIVEN_UP_MAX: usize = 2 * CONDEMNED_MAX;
-/// Places whose condemned checkpoints there is room for.
-const FULL_PLACES_MAX: usize = 8;
-/// Most that somebody is about to make a job of.
+/// Maximum number of checkpoints per location that retention marks for deletion, so that an
+/// unreachable location cannot crowd out others.
+const PENDING_DELETIONS_MAX: usize = 256;
+/// Maximum number of pending deletions per location, including aborted checkpoints. At this limit
+/// no new checkpoint starts there, because it might be aborted too.
+const PENDING_WITH_ABORTED_MAX: usize = 2 * PENDING_DELETIONS_MAX;
+/// Number of locations that can be at their limit of pending deletions at the same time.
+const FULL_LOCATIONS_MAX: usize = 8;
+/// Maximum number of pinned checkpoints.
 const PINS_MAX: usize = 64;
-/// Nobody reads a manifest for so long.
+/// Lifetime of a pin, in milliseconds. Far longer than reading a manifest takes.
 const PIN_MS: u64 = 900_000;
-/// Upper bound of what one takes in a snapshot, besides its texts.
-const FILED_BYTES: usize = 32;
+/// Upper bound on the size of a [`CheckpointRef`] in a Raft snapshot, in bytes, excluding its
+/// strings.
+const CHECKPOINT_REF_BYTES: usize = 32;
 
-/// A checkpoint in its place.
+/// Identifies a checkpoint by location, job name and checkpoint name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Filed {
-    /// The place, as nobody else writes it otherwise.
+pub struct CheckpointRef {
+    /// The normalized location URI.
     pub uri: String,
-    /// Name of the job that it is of.
+    /// Name of the job that the checkpoint was taken from.
     pub job: String,
-    /// Its name.
+    /// The checkpoint name.
     pub checkpoint: String,
 }
 
-impl Filed {
-    /// `uri` as anybody may write it.
+impl CheckpointRef {
+    /// Creates a reference, normalizing `uri`.
     pub fn new(uri: &str, job: impl Into<String>, checkpoint: impl Into<String>) -> Self {
-        Filed { uri: plain(uri), job: job.into(), checkpoint: checkpoint.into() }
+        CheckpointRef { uri: normalize_uri(uri), job: job.into(), checkpoint: checkpoint.into() }
     }
 }
 
-/// `file:///a//b/./` is `file:///a/b`: what is used there is not to be deleted here.
-fn plain(uri: &str) -> String {
+/// Normalizes a URI, such as `file:///a//b/./` to `file:///a/b`, so that a checkpoint in use cannot
+/// be deleted through another spelling.
+fn normalize_uri(uri: &str) -> String {
     let (scheme, path) = uri.split_once("://").unwrap_or(("", uri));
     let parts = path.split('/').filter(|part| !matches!(*part, "" | "."));
     let root = if path.starts_with('/') { "/" } else { "" };
     format!("{scheme}://{root}{}", parts.collect::<Vec<_>>().join("/"))
 }
 
-/// See the module.
+/// The checkpoints that are marked for deletion or pinned.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Deletions {
-    /// To be deleted by whoever leads.
-    pub condemned: BTreeSet<Filed>,
-    /// The newest last, each with when it was pinned.
-    pins: VecDeque<(Filed, u64)>,
+    /// Checkpoints that the leader must delete.
+    pub pending_deletion: BTreeSet<CheckpointRef>,
+    /// Pinned checkpoints with the time of pinning, oldest first.
+    pins: VecDeque<(CheckpointRef, u64)>,
 }
 
 impl Deletions {
-    /// How many more may be condemned in a place that has at most `of_place`.
-    fn room(&self, uri: &str, of_place: usize) -> usize {
-        let here = self.condemned.iter().filter(|one| one.uri == uri).count();
-        let all = of_place * FULL_PLACES_MAX;
-        of_place.saturating_sub(here).min(all.saturating_sub(self.condemned.len()))
+    /// Returns how many more checkpoints can be marked in `uri`, given a limit of `per_location`.
+    fn remaining_capacity(&self, uri: &str, per_location: usize) -> usize {
+        let here = self.pending_deletion.iter().filter(|one| one.uri == uri).count();
+        let all = per_location * FULL_LOCATIONS_MAX;
+        per_location.saturating_sub(here).min(all.saturating_sub(self.pending_deletion.len()))
     }
 
-    fn is_pinned(&self, filed: &Filed) -> bool {
-        self.pins.iter().any(|(one, _)| one == filed)
+    fn is_pinned(&self, checkpoint_ref: &CheckpointRef) -> bool {
+        self.pins.iter().any(|(one, _)| one == checkpoint_ref)
     }
 
     pub(super) fn bytes_max(&self) -> usize {
-        let pinned = self.pins.iter().map(|(filed, _)| filed);
-        let texts = |one: &Filed| one.uri.len() + one.job.len() + one.checkpoint.len();
-        self.condemned.iter().chain(pinned).map(|one| texts(one) + FILED_BYTES).sum()
+        let pinned = self.pins.iter().map(|(checkpoint_ref, _)| checkpoint_ref);
+        let texts = |one: &CheckpointRef| one.uri.len() + one.job.len() + one.checkpoint.len();
+        self.pending_deletion
+            .iter()
+            .chain(pinned)
+            .map(|one| texts(one) + CHECKPOINT_REF_BYTES)
+            .sum()
     }
 }
 
 impl Cluster {
-    /// The checkpoints that shards begin from, or would if they were lost; that one which is being taken builds on; and that somebody is about to make a job of.
+    /// Returns the checkpoints that must be kept: those that shards load from or would be rolled
+    /// back to, the bases of open checkpoints, and pinned checkpoints.
     #[must_use]
-    pub fn checkpoints_in_use(&self) -> BTreeSet<Filed> {
+    pub fn checkpoints_in_use(&self) -> BTreeSet<CheckpointRef> {
         let used = self.jobs.values().flat_map(|job| {
-            let orders = &job.view.orders;
-            let began = orders.restore.iter().map(|one| (&*one.uri, &*one.job, &*one.checkpoint));
-            let back = orders.set_back.iter().map(|one| (&*one.uri, &*one.job, &*one.checkpoint));
-            let open = job.checkpoints.open.iter().zip(&orders.checkpoint);
-            let bases = open.flat_map(|(open, order)| {
+            let requests = &job.view.requests;
+            let restored_from =
+                requests.restore.iter().map(|one| (&*one.uri, &*one.job, &*one.checkpoint));
+            let rollbacks =
+                requests.rollbacks.iter().map(|one| (&*one.uri, &*one.job, &*one.checkpoint));
+            let open = job.checkpoints.open.iter().zip(&requests.checkpoint);
+            let bases = open.flat_map(|(open, spec)| {
                 let name = job.view.spec.name.as_str();
-                open.chain.iter().map(move |base| (&*order.uri, name, base.as_str()))
+                open.chain.iter().map(move |base| (&*spec.uri, name, base.as_str()))
             });
-            began.chain(back).chain(bases).chain(job.newest_checkpoint())
+            restored_from.chain(rollbacks).chain(bases).chain(job.newest_checkpoint())
         });
-        let used = used.map(|(uri, job, checkpoint)| Filed::new(uri, job, checkpoint));
-        used.chain(self.deletions.pins.iter().map(|(filed, _)| filed.clone())).collect()
+        let used = used.map(|(uri, job, checkpoint)| CheckpointRef::new(uri, job, checkpoint));
+        used.chain(self.deletions.pins.iter().map(|(checkpoint_ref, _)| checkpoint_ref.clone()))
+            .collect()
     }
 }
 
 impl State {
-    /// Those that nothing needs are to be deleted: what is used is not, nor what it builds on.
-    pub(super) fn condemn(&mut self, checkpoints: Checkpoints) -> Outcome {
+    /// Marks checkpoints for deletion, except those in use and their bases.
+    pub(super) fn mark_for_deletion(&mut self, checkpoints: Checkpoints) -> Outcome {
         let now_ms = self.now_ms;
         let deletions = Arc::make_mut(&mut self.cluster.deletions);
         deletions.pins.retain(|(_, at_ms)| now_ms.saturating_sub(*at_ms) < PIN_MS);
         let mut needed = self.cluster.checkpoints_in_use();
-        for (filed, chain) in &checkpoints {
-            if needed.contains(filed) {
+        for (checkpoint_ref, chain) in &checkpoints {
+            if needed.contains(checkpoint_ref) {
                 needed.extend(chain.iter().cloned());
             }
         }
         let deletions = Arc::make_mut(&mut self.cluster.deletions);
-        for (filed, _) in checkpoints {
-            if !needed.contains(&filed) && deletions.room(&filed.uri, CONDEMNED_MAX) > 0 {
-                deletions.condemned.insert(filed);
+        for (checkpoint_ref, _) in checkpoints {
+            if !needed.contains(&checkpoint_ref)
+                && deletions.remaining_capacity(&checkpoint_ref.uri, PENDING_DELETIONS_MAX) > 0
+            {
+                deletions.pending_deletion.insert(checkpoint_ref);
             }
         }
         Ok(Reply::Done)
     }
 
-    /// What there is of one that will never be whole. A leader may have written its manifest, and somebody be using it.
-    pub(super) fn condemn_given_up(&mut self, filed: Filed) {
-        if !self.cluster.checkpoints_in_use().contains(&filed) {
-            Arc::make_mut(&mut self.cluster.deletions).condemned.insert(filed);
+    /// Marks an aborted checkpoint for deletion unless it is in use. That can happen if a leader
+    /// had already written its manifest.
+    pub(super) fn mark_aborted_for_deletion(&mut self, checkpoint_ref: CheckpointRef) {
+        if !self.cluster.checkpoints_in_use().contains(&checkpoint_ref) {
+            Arc::make_mut(&mut self.cluster.deletions).pending_deletion.insert(checkpoint_ref);
         }
     }
 
-    /// A job is to go on without the checkpoint that is being taken of it, or to go.
-    pub(super) fn give_up_checkpoint(&mut self, id: JobId, error: &str, ended_ms: Option<u64>) {
+    /// Aborts the job's open checkpoint, if any, and marks it for deletion.
+    pub(super) fn abort_checkpoint(&mut self, id: JobId, error: &str, ended_ms: Option<u64>) {
         if self.cluster.job(id).is_some_and(|job| job.checkpoints.open.is_some())
-            && let Some(filed) = self.job_mut(id).end_checkpoint(error.into(), ended_ms)
+            && let Some(checkpoint_ref) = self.job_mut(id).end_checkpoint(error.into(), ended_ms)
         {
-            self.condemn_given_up(filed);
+            self.mark_aborted_for_deletion(checkpoint_ref);
         }
     }
 
-    /// Somebody is about to read its manifest, to make a job of it.
-    pub(super) fn pin(&mut self, filed: Filed) -> Outcome {
-        if self.cluster.deletions.condemned.contains(&filed) {
-            let problem = format!("checkpoint {} is being deleted", filed.checkpoint);
-            return Err(Refused::Later(problem));
+    /// Pins a checkpoint before its manifest is read for a restore.
+    pub(super) fn pin(&mut self, checkpoint_ref: CheckpointRef) -> Outcome {
+        if self.cluster.deletions.pending_deletion.contains(&checkpoint_ref) {
+            let problem = format!("checkpoint {} is being deleted", checkpoint_ref.checkpoint);
+            return Err(Rejection::RetryLater(problem));
         }
         let now_ms = self.now_ms;
         let pins = &mut Arc::make_mut(&mut self.cluster.deletions).pins;
-        pins.retain(|(one, _)| *one != filed);
+        pins.retain(|(one, _)| *one != checkpoint_ref);
         if pins.len() == PINS_MAX {
             pins.pop_front();
         }
-        pins.push_back((filed, now_ms));
+        pins.push_back((checkpoint_ref, now_ms));
         Ok(Reply::Done)
     }
 
-    /// They are gone.
-    pub(super) fn forget_condemned(&mut self, gone: &Checkpoints) -> Outcome {
-        let condemned = &mut Arc::make_mut(&mut self.cluster.deletions).condemned;
-        gone.iter().for_each(|(filed, _)| _ = condemned.remove(filed));
+    /// Removes deleted checkpoints from the pending deletions.
+    pub(super) fn confirm_deleted(&mut self, deleted: &Checkpoints) -> Outcome {
+        let pending_deletion = &mut Arc::make_mut(&mut self.cluster.deletions).pending_deletion;
+        deleted.iter().for_each(|(checkpoint_ref, _)| _ = pending_deletion.remove(checkpoint_ref));
         Ok(Reply::Done)
     }
 
-    /// Refuses to make a job of what may be deleted.
-    pub(super) fn check_pinned(&self, filed: &Filed) -> Result<(), Refused> {
-        if self.cluster.deletions.is_pinned(filed) {
+    /// Rejects a restore from a checkpoint that is not pinned and so may have been deleted.
+    pub(super) fn check_pinned(&self, checkpoint_ref: &CheckpointRef) -> Result<(), Rejection> {
+        if self.cluster.deletions.is_pinned(checkpoint_ref) {
             return Ok(());
         }
-        let problem = format!("checkpoint {} may have been deleted meanwhile", filed.checkpoint);
-        Err(Refused::Later(problem))
+        let problem = format!(
+            "checkpoint {} is no longer pinned and may have been deleted; retry the restore",
+            checkpoint_ref.checkpoint
+        );
+        Err(Rejection::RetryLater(problem))
     }
 
-    /// Refuses a checkpoint that builds on what is to be deleted, or in a place where too many are left to be.
+    /// Rejects a new checkpoint if a base is marked for deletion or its location has too many
+    /// pending deletions.
     pub(super) fn check_deletions(
         &self,
         uri: &str,
-        mut bases: impl Iterator<Item = Filed>,
-    ) -> Result<(), Refused> {
+        mut bases: impl Iterator<Item = CheckpointRef>,
+    ) -> Result<(), Rejection> {
         let deletions = &self.cluster.deletions;
-        if let Some(base) = bases.find(|base| deletions.condemned.contains(base)) {
-            let problem = format!("checkpoint {}, on which it builds, is deleted", base.checkpoint);
-            return Err(Refused::Later(problem));
+        if let Some(base) = bases.find(|base| deletions.pending_deletion.contains(base)) {
+            let problem = format!("base checkpoint {} is being deleted", base.checkpoint);
+            return Err(Rejection::RetryLater(problem));
         }
-        if deletions.room(&plain(uri), CONDEMNED_AND_GIVEN_UP_MAX) == 0 {
+        if deletions.remaining_capacity(&normalize_uri(uri), PENDING_WITH_ABORTED_MAX) == 0 {
             let problem = format!(
-                "older checkpoints in {uri} are to be deleted first, and cannot be: see the leader's log"
+                "too many checkpoints in {uri} are waiting to be deleted; see the leader's log \
+                 for the cause"
             );
-            return Err(Refused::Later(problem));
+            return Err(Rejection::RetryLater(problem));
         }
         Ok(())
     }
 }
 
-/// See [`Filed`]; of a pin also when.
+/// Snapshot encoding of a [`CheckpointRef`], with the time of pinning for pins.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct FiledRecord {
+pub(super) struct CheckpointRefRecord {
     #[prost(string, tag = "1")]
     uri: String,
     #[prost(string, tag = "2")]
@@ -202,34 +224,48 @@ pub(super) struct FiledRecord {
     at_ms: u64,
 }
 
-/// See [`Deletions`].
+/// Snapshot encoding of [`Deletions`].
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct DeletionsRecord {
     #[prost(message, repeated, tag = "1")]
-    condemned: Vec<FiledRecord>,
+    pending_deletion: Vec<CheckpointRefRecord>,
     #[prost(message, repeated, tag = "2")]
-    pins: Vec<FiledRecord>,
+    pins: Vec<CheckpointRefRecord>,
 }
 
 impl From<&Deletions> for DeletionsRecord {
     fn from(deletions: &Deletions) -> Self {
-        let record = |filed: &Filed, at_ms| {
-            let Filed { uri, job, checkpoint } = filed.clone();
-            FiledRecord { uri, job, checkpoint, at_ms }
+        let record = |checkpoint_ref: &CheckpointRef, at_ms| {
+            let CheckpointRef { uri, job, checkpoint } = checkpoint_ref.clone();
+            CheckpointRefRecord { uri, job, checkpoint, at_ms }
         };
         DeletionsRecord {
-            condemned: deletions.condemned.iter().map(|filed| record(filed, 0)).collect(),
-            pins: deletions.pins.iter().map(|(filed, at_ms)| record(filed, *at_ms)).collect(),
+            pending_deletion: deletions
+                .pending_deletion
+                .iter()
+                .map(|checkpoint_ref| record(checkpoint_ref, 0))
+                .collect(),
+            pins: deletions
+                .pins
+                .iter()
+                .map(|(checkpoint_ref, at_ms)| record(checkpoint_ref, *at_ms))
+                .collect(),
         }
     }
 }
 
 impl From<DeletionsRecord> for Deletions {
     fn from(record: DeletionsRecord) -> Self {
-        let filed = |one: FiledRecord| (Filed::new(&one.uri, one.job, one.checkpoint), one.at_ms);
+        let checkpoint_ref = |one: CheckpointRefRecord| {
+            (CheckpointRef::new(&one.uri, one.job, one.checkpoint), one.at_ms)
+        };
         Deletions {
-            condemned: record.condemned.into_iter().map(|one| filed(one).0).collect(),
-            pins: record.pins.into_iter().map(filed).collect(),
+            pending_deletion: record
+                .pending_deletion
+                .into_iter()
+                .map(|one| checkpoint_ref(one).0)
+                .collect(),
+            pins: record.pins.into_iter().map(checkpoint_ref).collect(),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What was decided of late, for people: part of the committed state, so that it outlives the leader that decided.
+//! The event log for operators. It is part of the replicated state, so it survives leader changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,31 +7,31 @@ use downpour_core::id::ServerRef;
 
 use super::{Cluster, State};
 
-/// How many are kept.
+/// Maximum number of events kept.
 const EVENTS_MAX: usize = 512;
-/// Longest text of one; longer ones are cut.
+/// Maximum length of an event's text, in bytes. Longer texts are truncated.
 const TEXT_BYTES_MAX: usize = 512;
-/// What one takes in a snapshot.
+/// Upper bound on the size of the event log in a Raft snapshot, in bytes.
 pub(super) const EVENTS_BYTES: usize = EVENTS_MAX * (TEXT_BYTES_MAX + 48);
 
-/// Something that was decided.
+/// An entry of the event log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// Position in the log of the command.
+    /// Log index of the command that caused the event.
     pub version: u64,
-    /// Wall time at the leader that proposed it, in milliseconds since 1970.
+    /// Wall-clock time on the proposing leader, in milliseconds since the Unix epoch.
     pub at_ms: u64,
-    /// What it is about: `node`, `failover`, `placement`, `move`, `job` and so on.
+    /// The category, such as `node`, `failover`, `placement`, `move` or `job`.
     pub kind: String,
-    /// What, and why.
+    /// A description of what happened and why.
     pub text: String,
 }
 
 impl State {
-    /// Takes note of what the command that is being applied does.
-    pub(super) fn tell(&mut self, kind: &str, mut text: String) {
-        let whole = |end: &usize| text.is_char_boundary(*end);
-        let end = (0..=text.len().min(TEXT_BYTES_MAX)).rev().find(whole);
+    /// Records an event for the command being applied.
+    pub(super) fn record_event(&mut self, kind: &str, mut text: String) {
+        let is_boundary = |end: &usize| text.is_char_boundary(*end);
+        let end = (0..=text.len().min(TEXT_BYTES_MAX)).rev().find(is_boundary);
         text.truncate(end.unwrap_or(0));
         let (version, at_ms) = (self.cluster.version, self.now_ms);
         let events = Arc::make_mut(&mut self.cluster.events);
@@ -43,7 +43,7 @@ impl State {
 }
 
 impl Cluster {
-    /// How often each is among `servers`, for an event: "ps-0 (2), ps-1 (1)".
+    /// Formats how often each server appears in `servers`, such as "ps-0 (2), ps-1 (1)".
     pub(super) fn tally(&self, servers: impl IntoIterator<Item = ServerRef>) -> String {
         let mut counts: BTreeMap<ServerRef, usize> = BTreeMap::new();
         for server in servers {

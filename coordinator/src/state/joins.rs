@@ -1,7 +1,8 @@
-//! Back to the wished number of replicas: which shards lack a member, and who is to become it (protocol 3.2).
+//! Re-replication: finds under-replicated shards and assigns them learners (protocol 3.2).
 //!
-//! A join is a wish: the primary copies the shard, and adds the server to the set by itself. Where that comes to nothing, the wish is dropped and
-//! another is made. A move whose turn has come begins with one.
+//! A learner assignment is only desired state: the primary transfers the shard and adds the learner
+//! to the in-sync set itself. If that fails, the assignment is dropped and a new one is planned. A
+//! queued move also starts with a learner.
 
 use std::collections::BTreeMap;
 
@@ -9,25 +10,25 @@ use downpour_core::id::{Epoch, JobId, ServerRef, ShardId};
 use downpour_core::placement::replacement;
 use downpour_core::routing::{MoveStep, ShardRoute};
 
-use super::{Cluster, Life, Outcome, Reply, State};
-use crate::room::Rooms;
+use super::{Cluster, Outcome, Reply, ServerStatus, State};
+use crate::room::ClusterHeadroom;
 
-/// What goes on at once.
+/// Limits on concurrent snapshot transfers and moves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Joins that one server has as the primary that copies, and as many as the one that is copied to.
-    pub joins_per_server: u32,
-    /// Moves in the cluster that are no longer queued.
+    /// Maximum concurrent snapshot transfers that one server sends, and also that it receives.
+    pub transfers_per_server: u32,
+    /// Maximum number of moves in flight in the cluster, not counting queued moves.
     pub moves: usize,
 }
 
-/// Most joins in one command; the rest follows.
+/// Maximum number of learners in one command. Later commands add the rest.
 const LIST_MAX: usize = 1000;
 
-/// Who is to become a member of which shard, based on what is committed.
+/// Assigns a learner to a shard. Valid only for the given primary epoch and set version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub struct Join {
+pub struct LearnerAssignment {
     pub job: JobId,
     pub shard: ShardId,
     pub epoch: Epoch,
@@ -35,42 +36,46 @@ pub struct Join {
     pub server: ServerRef,
 }
 
-/// The joins to be made now: first where members are missing, then for moves. `tried` is who was last to join each shard: another is better, for that one may
-/// be out of the primary's reach. Nobody gets what there is no `room` for. What is still to be read from a checkpoint cannot be copied, perhaps for ever: it waits, and keeps nobody else
-/// waiting.
+/// Returns the learners to add now: first for under-replicated shards, then for queued moves.
+///
+/// `tried` holds each shard's previous learner. Another server is preferred, because the primary
+/// may be unable to reach that one. Servers without `headroom` are skipped. Shards that are still
+/// loading from a checkpoint cannot be transferred, possibly forever, so they wait without blocking
+/// other shards.
 #[must_use]
 pub fn plan(
     cluster: &Cluster,
     tried: &BTreeMap<(JobId, ShardId), ServerRef>,
     limits: Limits,
-    room: &mut Rooms,
-) -> Vec<Join> {
-    let mut busy = Busy::up_to(limits.joins_per_server);
-    let copied = cluster.routes().filter(|&(id, shard, ..)| !room.awaits_files(id, shard));
-    copied.for_each(|(.., route)| busy.count(route));
-    let under_way = |route: &ShardRoute| route.step().is_some_and(|step| step != MoveStep::Queued);
-    let moves = cluster.routes().filter(|(_, _, _, route)| under_way(route)).count();
+    headroom: &mut ClusterHeadroom,
+) -> Vec<LearnerAssignment> {
+    let mut busy = TransferCounts::up_to(limits.transfers_per_server);
+    let transferable = cluster.routes().filter(|&(id, shard, ..)| !headroom.is_loading(id, shard));
+    transferable.for_each(|(.., route)| busy.count(route));
+    let in_flight = |route: &ShardRoute| route.step().is_some_and(|step| step != MoveStep::Queued);
+    let moves = cluster.routes().filter(|(_, _, _, route)| in_flight(route)).count();
     let mut moves_left = limits.moves.saturating_sub(moves);
     let mut candidates = cluster.candidates();
-    let mut joins = Vec::new();
-    for short_ones in [true, false] {
+    let mut learners = Vec::new();
+    for repair_phase in [true, false] {
         for (id, shard, replicas, route) in cluster.routes() {
             let Some(primary) = route.primary else { continue };
-            let short = is_short(route, replicas);
-            let free = route.joining.is_none() && cluster.life(primary) == Life::Alive;
-            let free = free && !room.awaits_files(id, shard);
-            if short != short_ones || !free || !busy.can_send(primary) {
+            let under_replicated = is_under_replicated(route, replicas);
+            let free =
+                route.learner.is_none() && cluster.server_status(primary) == ServerStatus::Alive;
+            let free = free && !headroom.is_loading(id, shard);
+            if under_replicated != repair_phase || !free || !busy.can_send(primary) {
                 continue;
             }
             let queued = route.moving.filter(|_| route.step() == Some(MoveStep::Queued));
-            let queued = queued.map(|moving| moving.to).filter(|&to| busy.can_take(to));
-            let server = if !short {
+            let queued = queued.map(|moving| moving.to).filter(|&to| busy.can_receive(to));
+            let server = if !under_replicated {
                 queued.filter(|_| moves_left > 0)
             } else if queued.is_some() {
                 queued
             } else {
                 let free = candidates.iter().filter(|one| {
-                    busy.can_take(one.server) && room.fits(one.server, id, shard).is_ok()
+                    busy.can_receive(one.server) && headroom.fits(one.server, id, shard).is_ok()
                 });
                 let free: Vec<_> = free.cloned().collect();
                 replacement(&free, &candidates, &route.in_sync, tried.get(&(id, shard)).copied())
@@ -79,82 +84,89 @@ pub fn plan(
             if queued == Some(server) {
                 moves_left = moves_left.saturating_sub(1);
             } else if let Some(taken) = candidates.iter_mut().find(|one| one.server == server) {
-                taken.copies += 1;
-                room.take(server, id, shard);
+                taken.replicas += 1;
+                headroom.reserve(server, id, shard);
             }
             let (epoch, set_version) = (route.epoch, route.set_version);
-            joins.push(Join { job: id, shard, epoch, set_version, server });
-            busy.count(&ShardRoute { joining: Some(server), ..route.clone() });
-            if joins.len() == LIST_MAX {
-                return joins;
+            learners.push(LearnerAssignment { job: id, shard, epoch, set_version, server });
+            busy.count(&ShardRoute { learner: Some(server), ..route.clone() });
+            if learners.len() == LIST_MAX {
+                return learners;
             }
         }
     }
-    joins
+    learners
 }
 
-/// Whether members are missing, also once who is about to leave has left.
-fn is_short(route: &ShardRoute, replicas: u32) -> bool {
+/// Returns true if the shard has too few replicas, not counting one that is about to leave.
+fn is_under_replicated(route: &ShardRoute, replicas: u32) -> bool {
     route.staying().count() < replicas as usize
 }
 
-/// How many joins each server has. Those that it sends and those that it takes are limited apart, for two servers that exchange shards need half the time so.
+/// Counts each server's snapshot transfers. Sending and receiving have separate limits, which
+/// halves the time for two servers to exchange shards.
 #[derive(Default)]
-struct Busy {
+struct TransferCounts {
     sending: BTreeMap<ServerRef, u32>,
-    taking: BTreeMap<ServerRef, u32>,
+    receiving: BTreeMap<ServerRef, u32>,
     limit: u32,
 }
 
-impl Busy {
+impl TransferCounts {
     fn up_to(limit: u32) -> Self {
-        Busy { limit, ..Busy::default() }
+        TransferCounts { limit, ..TransferCounts::default() }
     }
 
     fn count(&mut self, route: &ShardRoute) {
-        if let (Some(joining), Some(primary)) = (route.joining, route.primary) {
+        if let (Some(learner), Some(primary)) = (route.learner, route.primary) {
             *self.sending.entry(primary).or_default() += 1;
-            *self.taking.entry(joining).or_default() += 1;
+            *self.receiving.entry(learner).or_default() += 1;
         }
     }
 
     fn can_send(&self, primary: ServerRef) -> bool {
-        self.sending.get(&primary).is_none_or(|&joins| joins < self.limit)
+        self.sending.get(&primary).is_none_or(|&learners| learners < self.limit)
     }
 
-    fn can_take(&self, server: ServerRef) -> bool {
-        self.taking.get(&server).is_none_or(|&joins| joins < self.limit)
+    fn can_receive(&self, server: ServerRef) -> bool {
+        self.receiving.get(&server).is_none_or(|&learners| learners < self.limit)
     }
 }
 
 impl State {
-    /// A join whose shard has changed, or whose server or primary is not heard any more, is passed over.
-    pub(super) fn plan_joins(&mut self, joins: &[Join]) -> Outcome {
+    /// Applies learner assignments. Skips those whose shard has changed or whose learner or primary
+    /// is no longer alive.
+    pub(super) fn add_learners(&mut self, learners: &[LearnerAssignment]) -> Outcome {
         let mut replacing = Vec::new();
-        for join in joins {
-            let Some(job) = self.cluster.job(join.job) else { continue };
-            let Some(route) = job.view.route(join.shard) else { continue };
-            let same = (route.epoch, route.set_version) == (join.epoch, join.set_version);
-            let member = route.in_sync.iter().any(|member| member.node == join.server.node);
-            let moves = route.moving.is_some_and(|moving| moving.to == join.server);
-            let wanted = moves || is_short(route, job.view.spec.replicas);
-            let alive = |server| self.cluster.life(server) == Life::Alive;
-            let free = route.primary.is_some_and(alive) && route.joining.is_none();
-            if !(same && wanted && free && self.cluster.takes_copies(join.server)) || member {
+        for assignment in learners {
+            let Some(job) = self.cluster.job(assignment.job) else { continue };
+            let Some(route) = job.view.route(assignment.shard) else { continue };
+            let same =
+                (route.epoch, route.set_version) == (assignment.epoch, assignment.set_version);
+            let replica =
+                route.in_sync.iter().any(|replica| replica.node == assignment.server.node);
+            let moves = route.moving.is_some_and(|moving| moving.to == assignment.server);
+            let wanted = moves || is_under_replicated(route, job.view.spec.replicas);
+            let alive = |server| self.cluster.server_status(server) == ServerStatus::Alive;
+            let free = route.primary.is_some_and(alive) && route.learner.is_none();
+            if !(same && wanted && free && self.cluster.accepts_replicas(assignment.server))
+                || replica
+            {
                 continue;
             }
             let mut route = route.clone();
-            route.joining = Some(join.server);
-            self.set_route(join.job, join.shard, route);
-            // Why something moves was told when the move was planned.
-            replacing.extend(Some(join.server).filter(|_| !moves));
+            route.learner = Some(assignment.server);
+            self.set_route(assignment.job, assignment.shard, route);
+            // A move's event was already recorded when it was queued.
+            replacing.extend(Some(assignment.server).filter(|_| !moves));
         }
         if !replacing.is_empty() {
             let (count, to) = (replacing.len(), self.cluster.tally(replacing));
             let text = format!(
-                "{count} shards that are short of a copy get one, where there is room and are fewest: {to}"
+                "re-replicating {count} under-replicated shard(s) to the servers with free \
+                 capacity and the fewest replicas: {to}"
             );
-            self.tell("placement", text);
+            self.record_event("placement", text);
         }
         Ok(Reply::Done)
     }

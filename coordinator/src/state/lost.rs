@@ -1,125 +1,139 @@
-//! Shards whose last copy is gone, and that go on from a checkpoint of their job (protocol 4.4, 8.5): which, on whom, and the step that does it.
+//! Finds shards that lost their last replica, picks servers for them, and rolls them back to a
+//! checkpoint (protocol 4.4, 8.5).
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use downpour_core::checkpoint::SetBack;
+use downpour_core::checkpoint::Rollback;
 use downpour_core::id::{Epoch, JobId, ServerRef, ShardId, VariableId};
-use downpour_core::ledger::Ledger;
+use downpour_core::ledger::TaskQueue;
 use downpour_core::placement::replacement;
 use downpour_core::routing::ShardRoute;
 
-use super::{Cluster, Life, Outcome, Reply, State};
+use super::{Cluster, Outcome, Reply, ServerStatus, State};
 
-/// Most shards in one command; the rest follows.
+/// Maximum number of shards in one command. Later commands handle the rest.
 const LIST_MAX: usize = 1000;
 
-/// A shard without a copy that can be reached.
+/// A shard with no reachable replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(missing_docs)]
-pub struct Lost {
+pub struct LostShard {
     pub job: JobId,
     pub shard: ShardId,
-    /// Of the tenure in which it was lost.
+    /// The primary epoch in which the shard was lost.
     pub epoch: Epoch,
-    /// Who has the last copy, if it may only be unreachable. None: every copy is known to be gone.
-    pub last: Option<Last>,
+    /// The last replica, if it may only be unreachable. `None` if all replicas are known to be
+    /// gone.
+    pub last: Option<LastReplica>,
 }
 
-/// A member of a lost shard's set that is not heard, without which no former primary can acknowledge anything.
+/// An unreachable in-sync replica of a lost shard. No former primary can acknowledge a push without
+/// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(missing_docs)]
-pub struct Last {
+pub struct LastReplica {
     pub server: ServerRef,
-    /// Position in the log at which it was judged. One that was heard in between is waited for anew.
-    pub judged: u64,
-    /// Cut off for so long, it acknowledges nothing; 0: no bound.
+    /// Log index at which the server was marked dead. If it is revived and marked dead again, the
+    /// wait restarts.
+    pub marked_dead_at: u64,
+    /// Time without coordinator contact after which the server stops acknowledging pushes, in
+    /// milliseconds. 0 means no limit.
     pub isolation_ms: u64,
 }
 
-/// A shard that is to begin again on `server`.
+/// A lost shard to restart on `server`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub struct Again {
+pub struct ShardRecovery {
     pub shard: ShardId,
-    /// Of the tenure in which it was lost: another one, and it is not lost (so) any more.
+    /// The primary epoch in which the shard was lost. The recovery is skipped if the epoch has
+    /// changed.
     pub epoch: Epoch,
     pub server: ServerRef,
-    /// See [`Last::judged`]; 0: nobody was waited for.
-    pub judged: u64,
+    /// See [`LastReplica::marked_dead_at`]. 0 if no replica was waited for.
+    pub marked_dead_at: u64,
 }
 
-/// See [`State::set_back`].
+/// A validated rollback command. See [`State::roll_back`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SettingBack {
-    /// Whose shards.
+pub struct RollbackPlan {
+    /// The job whose shards are rolled back.
     pub job: JobId,
-    /// The checkpoint; its epochs are given where it is applied.
-    pub from: SetBack,
-    /// Epochs below this one are in the checkpoint.
+    /// The checkpoint. Its per-shard epochs are filled in when the command is applied.
+    pub from: Rollback,
+    /// Lowest allowed new primary epoch. The checkpoint contains only lower epochs.
     pub epoch_min: Epoch,
-    /// Which shards, by rising number.
-    pub shards: Vec<Again>,
-    /// What the job's labels were when the checkpoint began.
+    /// The shards to roll back, in ascending order.
+    pub shards: Vec<ShardRecovery>,
+    /// The job's labels when the checkpoint started.
     pub labels: BTreeMap<String, String>,
-    /// Dense variables that had their first values then.
+    /// The dense variables that were initialized when the checkpoint started.
     pub initialized: Vec<VariableId>,
-    /// What the job's tasks were then.
-    pub ledger: Option<Ledger>,
+    /// The job's task queue when the checkpoint started.
+    pub task_queue: Option<TaskQueue>,
 }
 
-/// Which shards of a job were set back to one checkpoint since all of them last were: a shard that is lost after that takes no tasks back that were trained meanwhile.
+/// The shards rolled back to one checkpoint since the last full rollback. The task queue is rolled
+/// back only when this covers all shards, so losing one more shard does not discard tasks trained
+/// meanwhile.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Back {
+pub(super) struct RollbackProgress {
     pub(super) checkpoint: String,
     pub(super) shards: BTreeSet<ShardId>,
 }
 
-impl Back {
-    /// Whether all `count` are at the checkpoint with these.
-    fn takes(
+impl RollbackProgress {
+    /// Records rolled-back shards. Returns true, and resets, once all `count` shards have been
+    /// rolled back to this checkpoint.
+    fn record(
         &mut self,
         checkpoint: &str,
         shards: impl Iterator<Item = ShardId>,
         count: usize,
     ) -> bool {
         if self.checkpoint != checkpoint {
-            *self = Back { checkpoint: checkpoint.into(), shards: BTreeSet::new() };
+            *self = RollbackProgress { checkpoint: checkpoint.into(), shards: BTreeSet::new() };
         }
         self.shards.extend(shards);
         let all = self.shards.len() == count;
         if all {
-            *self = Back::default();
+            *self = RollbackProgress::default();
         }
         all
     }
 }
 
-/// What is lost, in order.
+/// Returns the lost shards in sorted order.
 #[must_use]
-pub fn lost(cluster: &Cluster) -> Vec<Lost> {
+pub fn lost(cluster: &Cluster) -> Vec<LostShard> {
     let mut found = Vec::new();
     for (&job, entry) in &cluster.jobs {
         for (shard, route) in (0..).map(ShardId).zip(&entry.view.shards) {
             if is_lost(cluster, route) {
                 let last = route.primary.and_then(|server| {
                     let node = cluster.nodes.get(&server.node)?;
-                    Some(Last { server, judged: node.version, isolation_ms: node.isolation_ms })
+                    Some(LastReplica {
+                        server,
+                        marked_dead_at: node.version,
+                        isolation_ms: node.isolation_ms,
+                    })
                 });
-                found.push(Lost { job, shard, epoch: route.epoch, last });
+                found.push(LostShard { job, shard, epoch: route.epoch, last });
             }
         }
     }
     found
 }
 
-/// A primary that was judged dead and that nobody could succeed is the last copy.
+/// Returns true if the shard has no live primary. A dead primary remains the primary only if no
+/// replica could replace it.
 fn is_lost(cluster: &Cluster, route: &ShardRoute) -> bool {
-    route.primary.is_none_or(|primary| cluster.life(primary) != Life::Alive)
+    route.primary.is_none_or(|primary| cluster.server_status(primary) != ServerStatus::Alive)
 }
 
-/// Servers for lost shards of one job: none of those that held them.
+/// Picks a server for each lost shard of one job, excluding the shard's former replicas.
 #[must_use]
-pub fn place(cluster: &Cluster, lost: &[Lost]) -> Vec<Again> {
+pub fn place(cluster: &Cluster, lost: &[LostShard]) -> Vec<ShardRecovery> {
     let mut candidates = cluster.candidates();
     let mut placed = Vec::new();
     for lost in lost.iter().take(LIST_MAX) {
@@ -128,61 +142,76 @@ pub fn place(cluster: &Cluster, lost: &[Lost]) -> Vec<Again> {
         let server = replacement(&candidates, &candidates, &route.in_sync, None);
         let Some(server) = server else { continue };
         if let Some(candidate) = candidates.iter_mut().find(|one| one.server == server) {
-            candidate.copies += 1;
+            candidate.replicas += 1;
         }
-        let judged = lost.last.map_or(0, |last| last.judged);
-        placed.push(Again { shard: lost.shard, epoch: lost.epoch, server, judged });
+        let marked_dead_at = lost.last.map_or(0, |last| last.marked_dead_at);
+        placed.push(ShardRecovery { shard: lost.shard, epoch: lost.epoch, server, marked_dead_at });
     }
     placed
 }
 
 impl State {
-    /// Shards get a primary that loads them from a checkpoint, alone in its set, in an epoch above all that the shard and the checkpoint have seen. What is not lost (so)
-    /// any more is passed over, and so is what is based on a checkpoint that is not the newest any more (it may be deleted), or on a dense variable that has got its
-    /// first values meanwhile. Who was giving a variable its first values is not to say that they are there: some may be gone. A checkpoint that is being taken is given up: it may hold what is rolled back here. Where with these every shard was set back to the checkpoint, one after the other or
-    /// at once, so are the labels and the tasks: workers go on from what was done then.
-    pub(super) fn set_back(&mut self, setting: SettingBack) -> Outcome {
-        let SettingBack { job: id, from, epoch_min, shards, labels, initialized, ledger } = setting;
+    /// Rolls back lost shards to a checkpoint.
+    ///
+    /// Each shard gets a new primary as its only in-sync replica, in a primary epoch above all
+    /// those of the shard and the checkpoint. Shards whose state has changed since the proposal are
+    /// skipped. The command is ignored if the checkpoint is no longer the newest (it may be
+    /// deleted), or if a dense variable was initialized after it.
+    ///
+    /// Unfinished initializations are revoked, because some of their values may be lost. An open
+    /// checkpoint is aborted, because it may contain rolled-back pushes. Once all shards have been
+    /// rolled back to this checkpoint, in one command or several, the labels and the task queue are
+    /// rolled back too.
+    pub(super) fn roll_back(&mut self, plan: RollbackPlan) -> Outcome {
+        let RollbackPlan { job: id, from, epoch_min, shards, labels, initialized, task_queue } =
+            plan;
         let job = self.job(id)?;
         let newest = job.newest_checkpoint() == Some((&*from.uri, &*from.job, &*from.checkpoint));
         if !newest || job.initialized_since(&initialized).is_some() {
             return Ok(Reply::Done);
         }
         let mut routes = BTreeMap::new();
-        for again in shards {
-            let Some(route) = job.view.route(again.shard) else { continue };
+        for recovery in shards {
+            let Some(route) = job.view.route(recovery.shard) else { continue };
             let last = route.primary.and_then(|last| self.cluster.nodes.get(&last.node));
-            let judged = last.map_or(0, |last| last.version);
-            let same = route.epoch == again.epoch
+            let marked_dead_at = last.map_or(0, |last| last.version);
+            let same = route.epoch == recovery.epoch
                 && is_lost(&self.cluster, route)
-                && (judged == again.judged || judged == 0);
-            let held = route.in_sync.iter().any(|member| member.node == again.server.node);
-            // It may have been cordoned since, to end.
-            if !same || held || !self.cluster.takes_copies(again.server) {
+                && (marked_dead_at == recovery.marked_dead_at || marked_dead_at == 0);
+            let had_replica =
+                route.in_sync.iter().any(|replica| replica.node == recovery.server.node);
+            // The server may have been cordoned for shutdown since the proposal.
+            if !same || had_replica || !self.cluster.accepts_replicas(recovery.server) {
                 continue;
             }
             let new = ShardRoute {
                 epoch: Epoch(route.epoch.0 + 1).max(epoch_min),
                 set_version: route.set_version + 1,
-                primary: Some(again.server),
-                in_sync: vec![again.server],
-                joining: None,
+                primary: Some(recovery.server),
+                in_sync: vec![recovery.server],
+                learner: None,
                 moving: None,
             };
-            routes.insert(again.shard, new);
+            routes.insert(recovery.shard, new);
         }
         if routes.is_empty() {
             return Ok(Reply::Done);
         }
         let version = self.cluster.version;
         let (count, name) = (routes.len(), job.view.spec.name.clone());
-        let text =
-            format!("{count} lost shards of job {name} go on from checkpoint {}", from.checkpoint);
-        self.tell("failover", text);
+        let text = format!(
+            "rolled back {count} lost shard(s) of job {name} to checkpoint {}",
+            from.checkpoint
+        );
+        self.record_event("failover", text);
         let job = self.job_mut(id);
-        let all = job.back.takes(&from.checkpoint, routes.keys().copied(), job.view.shards.len());
+        let all = job.rollback_progress.record(
+            &from.checkpoint,
+            routes.keys().copied(),
+            job.view.shards.len(),
+        );
         let epochs = routes.iter().map(|(shard, route)| (*shard, route.epoch)).collect();
-        job.view.orders.set_back(SetBack { shards: epochs, ..from });
+        job.view.requests.rollbacks(Rollback { shards: epochs, ..from });
         if all {
             job.labels = labels;
         }
@@ -190,10 +219,10 @@ impl State {
             job.view.shards[shard.0 as usize] = route;
         }
         job.view.version = version;
-        job.forget_initializers();
-        self.give_up_checkpoint(id, "a shard was set back to an older one", None);
+        job.revoke_initializers();
+        self.abort_checkpoint(id, "a shard was rolled back to an older checkpoint", None);
         if all {
-            self.set_ledger(id, ledger);
+            self.set_task_queue(id, task_queue);
         }
         Ok(Reply::Done)
     }

@@ -1,8 +1,14 @@
-//! Copies that go from one server to another (protocol 5): begun, promoted, undone; and servers that are to hold nothing (more).
+//! Moving replicas between servers (protocol 5), and cordoning, draining and removing servers.
 //!
-//! Follow a move: [`Placing::Move`] is committed and queues it; [`joins`](super::joins) has the new server join when there is room for one more; the primary copies the
-//! shard there and adds it; if the copy that moves was the primary's, the leader then finds a [promotion](promotions) due; whoever serves has the old one
-//! removed (`change_in_sync`), and the route forgets the move. Each step is found in the committed state alone, so any leader goes on with any move.
+//! A move proceeds as follows:
+//!
+//! 1. Committing [`PlacementAction::Move`] queues the move.
+//! 2. [`joins`](super::joins) makes the destination a learner when the concurrency limits allow it.
+//! 3. The primary transfers the shard and adds the learner to the in-sync set.
+//! 4. If the primary itself is moving, the leader commits a [promotion](promotions).
+//! 5. The primary removes the old replica (`change_in_sync`), which ends the move.
+//!
+//! Each step follows from the committed state alone, so any leader can continue any move.
 
 use std::sync::Arc;
 
@@ -11,12 +17,12 @@ use downpour_core::placement;
 use downpour_core::routing::{Move, MoveStep, ShardRoute};
 use downpour_core::view::Admission;
 
-use super::{Cluster, Life, Node, Outcome, Refused, Reply, State};
+use super::{Cluster, Node, Outcome, Rejection, Reply, ServerStatus, State};
 
-/// Most changes in one command; the rest follows.
+/// Maximum number of placements in one command. Later commands handle the rest.
 const LIST_MAX: usize = 1000;
 
-/// A change of where a shard is, based on what is committed.
+/// A change to a shard's placement. Valid only for the given primary epoch and set version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub struct Placement {
@@ -24,47 +30,47 @@ pub struct Placement {
     pub shard: ShardId,
     pub epoch: Epoch,
     pub set_version: u64,
-    pub placing: Placing,
-    /// For people.
+    pub action: PlacementAction,
+    /// The explanation shown in the event log.
     pub reason: String,
 }
 
-/// What is to become of a shard.
+/// The change that a [`Placement`] makes to a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Placing {
-    /// A copy goes to a server that has none.
+pub enum PlacementAction {
+    /// Moves a replica to a server that has no replica of the shard.
     Move(Move),
-    /// Another member becomes the primary.
+    /// Makes another in-sync replica the primary.
     Promote(ServerRef),
-    /// Its move is undone, if it still can be.
+    /// Cancels the shard's move, if that is still possible.
     Cancel,
 }
 
 impl Placement {
     pub(crate) fn of(
         (job, shard, route): (JobId, ShardId, &ShardRoute),
-        placing: Placing,
+        action: PlacementAction,
         reason: &str,
     ) -> Self {
         let (epoch, set_version) = (route.epoch, route.set_version);
-        Placement { job, shard, epoch, set_version, placing, reason: reason.into() }
+        Placement { job, shard, epoch, set_version, action, reason: reason.into() }
     }
 }
 
-/// The changes of primary that moves wait for.
+/// Returns the promotions that moves are waiting for.
 #[must_use]
 pub fn promotions(cluster: &Cluster) -> Vec<Placement> {
     let due = cluster.routes().filter_map(|(job, shard, _, route)| {
         let moving = route.moving.filter(|_| route.step() == Some(MoveStep::Promotion))?;
-        let alive = cluster.life(moving.to) == Life::Alive;
-        let promote = Placing::Promote(moving.to);
-        alive.then(|| Placement::of((job, shard, route), promote, "the copy has arrived"))
+        let alive = cluster.server_status(moving.to) == ServerStatus::Alive;
+        let promote = PlacementAction::Promote(moving.to);
+        alive.then(|| Placement::of((job, shard, route), promote, "the new replica is in sync"))
     });
     due.take(LIST_MAX).collect()
 }
 
 impl Cluster {
-    /// All shards with their numbers, and the copies that their jobs want.
+    /// Returns the job ID, shard ID, desired replica count and route of every shard.
     pub fn routes(&self) -> impl Iterator<Item = (JobId, ShardId, u32, &ShardRoute)> {
         self.jobs.iter().flat_map(|(&id, job)| {
             let replicas = job.view.spec.replicas;
@@ -73,16 +79,20 @@ impl Cluster {
         })
     }
 
-    /// The node, if this is its newest life.
+    /// Returns the server's node if `server` is its latest incarnation.
     pub(super) fn node(&self, server: ServerRef) -> Option<&Node> {
         self.nodes.get(&server.node).map(AsRef::as_ref).filter(|node| node.view.server == server)
     }
 
-    /// As it would be if these servers were admitted so from now on. Of one that is not there, its number.
+    /// Returns a clone of the cluster in which `nodes` have the given admission state.
     ///
     /// # Errors
-    /// There is no such server.
-    pub fn admitted(&self, nodes: &[NodeId], admission: Admission) -> Result<Cluster, NodeId> {
+    /// Returns the ID of the first node that does not exist.
+    pub fn with_admission(
+        &self,
+        nodes: &[NodeId],
+        admission: Admission,
+    ) -> Result<Cluster, NodeId> {
         let mut cluster = self.clone();
         for node in nodes {
             let node = Arc::make_mut(cluster.nodes.get_mut(node).ok_or(*node)?);
@@ -91,15 +101,19 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Whether `server` may be given copies.
+    /// Returns true if `server` is alive and neither cordoned nor draining.
     #[must_use]
-    pub fn takes_copies(&self, server: ServerRef) -> bool {
-        let takes = |node: &Node| node.view.alive && node.view.admission == Admission::Open;
-        self.node(server).is_some_and(takes)
+    pub fn accepts_replicas(&self, server: ServerRef) -> bool {
+        let accepts = |node: &Node| node.view.alive && node.view.admission == Admission::Open;
+        self.node(server).is_some_and(accepts)
     }
 
-    /// Where the shards of a new job go, the primary of each first.
-    pub(super) fn deal(&self, shards: u32, replicas: u32) -> Result<Vec<Vec<ServerRef>>, Refused> {
+    /// Picks the servers for each shard of a new job, primary first.
+    pub(super) fn place_new_shards(
+        &self,
+        shards: u32,
+        replicas: u32,
+    ) -> Result<Vec<Vec<ServerRef>>, Rejection> {
         placement::place(&self.candidates(), shards, replicas).map_err(|too_few| {
             let views = self.nodes.values().map(|node| &node.view);
             let closed = views.filter(|view| view.alive && view.admission != Admission::Open);
@@ -109,11 +123,11 @@ impl Cluster {
                 let names = names.join(", ");
                 problem += &format!("; cordoned or drained: {names} (see psctl node uncordon)");
             }
-            Refused::Later(problem)
+            Rejection::RetryLater(problem)
         })
     }
 
-    /// What people call a server.
+    /// Returns the server's display name.
     #[must_use]
     pub fn name(&self, server: ServerRef) -> String {
         let node = self.nodes.get(&server.node);
@@ -122,11 +136,11 @@ impl Cluster {
 }
 
 impl State {
-    /// What is based on what is not committed any more, or cannot be, is passed over.
+    /// Applies placements, skipping those that are stale or impossible.
     pub(super) fn place(&mut self, placements: Vec<Placement>) -> Outcome {
         let mut placed = 0;
         for placement in placements {
-            let Placement { job, shard, placing, .. } = placement;
+            let Placement { job, shard, action, .. } = placement;
             let Some(view) = self.cluster.job(job).map(|job| &job.view) else { continue };
             let (route, replicas) = (view.route(shard), view.spec.replicas);
             let based_on = (placement.epoch, placement.set_version);
@@ -134,40 +148,46 @@ impl State {
             else {
                 continue;
             };
-            let Ok(next) = self.cluster.placed(route, replicas, placing) else { continue };
+            let Ok(next) = self.cluster.apply_placement(route, replicas, action) else { continue };
             placed += 1;
-            self.tell_placing((job, shard), route.clone().primary, placing, &placement.reason);
+            self.record_placement_event(
+                (job, shard),
+                route.clone().primary,
+                action,
+                &placement.reason,
+            );
             self.set_route(job, shard, next);
         }
         Ok(Reply::Placed(placed))
     }
 
-    fn tell_placing(
+    fn record_placement_event(
         &mut self,
         (job, shard): (JobId, ShardId),
         primary: Option<ServerRef>,
-        placing: Placing,
+        action: PlacementAction,
         reason: &str,
     ) {
         let cluster = &self.cluster;
-        let what = match placing {
-            Placing::Move(Move { from, to }) => {
+        let description = match action {
+            PlacementAction::Move(Move { from, to }) => {
                 let role = if primary == Some(from) { "primary" } else { "backup" };
-                format!("move its {role} from {} to {}", cluster.name(from), cluster.name(to))
+                format!("moving {role} from {} to {}", cluster.name(from), cluster.name(to))
             }
-            Placing::Promote(to) => format!("primary goes to {}", cluster.name(to)),
-            Placing::Cancel => "undo its move".to_owned(),
+            PlacementAction::Promote(to) => format!("promoting {} to primary", cluster.name(to)),
+            PlacementAction::Cancel => "canceling its move".to_owned(),
         };
         let name = cluster.job(job).map_or("", |job| job.view.spec.name.as_str());
-        let text = format!("shard {shard} of job {name}: {what}: {reason}");
-        self.tell("placement", text);
+        let text = format!("shard {shard} of job {name}: {description} ({reason})");
+        self.record_event("placement", text);
     }
 
-    /// A server is opened, cordoned or drained. What was on its way there goes elsewhere, unless it is a member already.
+    /// Uncordons, cordons or drains a server. Cordoning and draining cancel transfers to it, unless
+    /// the replica is already in sync.
     pub(super) fn admit(&mut self, node: NodeId, admission: Admission) -> Outcome {
         let version = self.cluster.version;
         let Some(entry) = self.cluster.nodes.get_mut(&node) else {
-            return Err(Refused::NotFound(format!("there is no node {node}")));
+            return Err(Rejection::NotFound(format!("there is no node {node}")));
         };
         if entry.view.admission == admission {
             return Ok(Reply::Done);
@@ -176,22 +196,22 @@ impl State {
         (node.view.admission, node.version) = (admission, version);
         let (server, name) = (node.view.server, node.view.name.clone());
         let now = match admission {
-            Admission::Open => "takes copies again",
-            Admission::Cordoned => "is cordoned: it takes no more copies",
-            Admission::Draining => "is being drained: its copies move away",
+            Admission::Open => "uncordoned: it accepts replicas again",
+            Admission::Cordoned => "cordoned: it accepts no new replicas",
+            Admission::Draining => "draining: its replicas are moving to other servers",
         };
-        self.tell("node", format!("{name} {now}"));
-        let turned_away = |route: &ShardRoute| {
+        self.record_event("node", format!("{name} {now}"));
+        let adjusted = |route: &ShardRoute| {
             let mut next = route.clone();
             let arrived = route.in_sync.contains(&server);
-            next.joining = next.joining.filter(|joining| *joining != server);
+            next.learner = next.learner.filter(|learner| *learner != server);
             next.moving = match admission {
                 Admission::Open => {
-                    // What was begun to empty it.
-                    let begun = |moving: &Move| {
+                    // Cancel the queued moves that were meant to drain it.
+                    let is_queued_drain = |moving: &Move| {
                         moving.from == server && next.step() == Some(MoveStep::Queued)
                     };
-                    next.moving.filter(|moving| !begun(moving))
+                    next.moving.filter(|moving| !is_queued_drain(moving))
                 }
                 _ => next.moving.filter(|moving| moving.to != server || arrived),
             };
@@ -199,7 +219,7 @@ impl State {
         };
         let routes = self.cluster.routes();
         let changed =
-            routes.filter_map(|(job, shard, _, route)| Some((job, shard, turned_away(route)?)));
+            routes.filter_map(|(job, shard, _, route)| Some((job, shard, adjusted(route)?)));
         let changed: Vec<_> = changed.collect();
         for (job, shard, route) in changed {
             self.set_route(job, shard, route);
@@ -207,52 +227,54 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// A server is forgotten.
+    /// Removes a dead server that has no replicas.
     pub(super) fn remove_node(&mut self, id: NodeId) -> Outcome {
         let Some(node) = self.cluster.nodes.get(&id) else {
-            return Err(Refused::NotFound(format!("there is no node {id}")));
+            return Err(Rejection::NotFound(format!("there is no node {id}")));
         };
         let (alive, name) = (node.view.alive, node.view.name.clone());
-        let refuse = |problem: String| Err(Refused::FailedPrecondition(problem));
+        let reject = |problem: String| Err(Rejection::FailedPrecondition(problem));
         let routes = self.cluster.routes();
-        let held = routes
+        let replica_count = routes
             .filter(|(_, _, _, route)| route.in_sync.iter().any(|one| one.node == id))
             .count();
-        if held > 0 {
-            return refuse(format!(
-                "{name} holds {held} shards: drain it first (psctl node drain {name})"
+        if replica_count > 0 {
+            return reject(format!(
+                "{name} still has {replica_count} replica(s); drain it first (psctl node drain \
+                 {name})"
             ));
         }
         if alive {
-            return refuse(format!(
-                "{name} is alive, and would register again: stop its process first"
+            return reject(format!(
+                "{name} is still running and would register again; stop its process first"
             ));
         }
         self.cluster.nodes.remove(&id);
-        self.tell("node", format!("{name} was removed"));
+        self.record_event("node", format!("{name} removed"));
         Ok(Reply::Done)
     }
 }
 
 impl Cluster {
-    /// What a route of a job that wants `replicas` copies becomes.
+    /// Returns the route that results from applying `action`, for a job with `replicas` replicas
+    /// per shard.
     ///
     /// # Errors
-    /// Why it cannot.
-    pub fn placed(
+    /// Returns the reason if the action is not possible.
+    pub fn apply_placement(
         &self,
         route: &ShardRoute,
         replicas: u32,
-        placing: Placing,
+        action: PlacementAction,
     ) -> Result<ShardRoute, String> {
         let mut next = route.clone();
         let name = |server| self.name(server);
-        let Some(primary) = route.primary else { return Err("it is lost".into()) };
-        match placing {
-            Placing::Move(Move { from, to }) => {
+        let Some(primary) = route.primary else { return Err("the shard is lost".into()) };
+        match action {
+            PlacementAction::Move(Move { from, to }) => {
                 if let Some(moving) = route.moving {
                     return Err(format!(
-                        "it moves from {} to {} already",
+                        "it is already moving from {} to {}",
                         name(moving.from),
                         name(moving.to)
                     ));
@@ -260,43 +282,46 @@ impl Cluster {
                 if !route.in_sync.contains(&from) {
                     return Err(format!("{} is not in its in-sync set", name(from)));
                 }
-                if route.in_sync.iter().any(|member| member.node == to.node) {
-                    return Err(format!("{} holds it already", name(to)));
+                if route.in_sync.iter().any(|replica| replica.node == to.node) {
+                    return Err(format!("{} already has a replica of it", name(to)));
                 }
-                if !self.takes_copies(to) {
+                if !self.accepts_replicas(to) {
                     return Err(format!("{} is dead, cordoned or being drained", name(to)));
                 }
                 next.moving = Some(Move { from, to });
             }
-            Placing::Promote(to) => {
+            PlacementAction::Promote(to) => {
                 if to == primary {
-                    return Err(format!("{} is its primary", name(to)));
+                    return Err(format!("{} is already its primary", name(to)));
                 }
                 if !route.in_sync.contains(&to) {
                     return Err(format!("{} is not in its in-sync set", name(to)));
                 }
-                if self.life(to) != Life::Alive {
+                if self.server_status(to) != ServerStatus::Alive {
                     return Err(format!("{} is not alive", name(to)));
                 }
                 next.epoch = Epoch(route.epoch.0 + 1);
                 next.primary = Some(to);
-                next.joining = None;
+                next.learner = None;
             }
-            Placing::Cancel => {
+            PlacementAction::Cancel => {
                 let Some(Move { from, to }) = route.moving else {
-                    return Err("it does not move".into());
+                    return Err("no move is in progress".into());
                 };
                 match route.step() {
                     _ if primary == to => {
-                        return Err(format!("{} is its primary already: move it back", name(to)));
+                        return Err(format!(
+                            "{} is already its primary; move the shard back instead",
+                            name(to)
+                        ));
                     }
                     Some(MoveStep::Queued | MoveStep::Copying) | None => {
-                        next.joining = next.joining.filter(|joining| *joining != to);
+                        next.learner = next.learner.filter(|learner| *learner != to);
                         next.moving = None;
                     }
-                    // A member was lost meanwhile: the new copy takes its place.
+                    // Another replica was lost meanwhile, so the new one replaces it.
                     Some(_) if route.in_sync.len() <= replicas as usize => next.moving = None,
-                    // The new copy is a member, and leaves as any other that moves away.
+                    // The new replica is already in sync, so remove it by reversing the move.
                     Some(MoveStep::Promotion | MoveStep::Removal) => {
                         next.moving = Some(Move { from: to, to: from });
                     }

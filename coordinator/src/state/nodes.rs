@@ -1,4 +1,4 @@
-//! Servers: registering, judging, reviving.
+//! Registering servers, marking them dead and reviving them.
 
 use std::sync::Arc;
 
@@ -6,40 +6,44 @@ use downpour_core::id::{Incarnation, NodeId, ServerRef};
 use downpour_core::planted::{Bug, planted};
 use downpour_core::view::NodeView;
 
-use super::requests::Remembered;
+use super::requests::CachedResponse;
 use super::size::NODE_BYTES;
-use super::{Cluster, Node, Outcome, Refused, Reply, State};
+use super::{Cluster, Node, Outcome, Rejection, Reply, State};
 use crate::command::Registration;
 
-/// Most servers by name that a cluster remembers.
+/// Maximum number of registered server names.
 const NODES_MAX: usize = 10_000;
 
-/// What is known of one life of a server.
+/// The status of one incarnation of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Life {
-    /// It is heard.
+pub enum ServerStatus {
+    /// The server sends heartbeats.
     Alive,
-    /// It was silent for too long. It may only be unreachable, with all it holds.
-    Judged,
-    /// Its node registered a newer life: what it held is gone.
-    Over,
+    /// The server was marked dead after missing heartbeats. It may only be unreachable and still
+    /// have its data.
+    Dead,
+    /// A newer incarnation registered on the same node, so this one's data is gone.
+    Replaced,
 }
 
 impl Cluster {
-    /// What is known of `server`.
+    /// Returns the status of this incarnation.
     #[must_use]
-    pub fn life(&self, server: ServerRef) -> Life {
+    pub fn server_status(&self, server: ServerRef) -> ServerStatus {
         match self.nodes.get(&server.node) {
-            Some(node) if node.view.server == server && node.view.alive => Life::Alive,
-            Some(node) if node.view.server == server => Life::Judged,
-            _ => Life::Over,
+            Some(node) if node.view.server == server && node.view.alive => ServerStatus::Alive,
+            Some(node) if node.view.server == server => ServerStatus::Dead,
+            _ => ServerStatus::Replaced,
         }
     }
 }
 
 impl State {
-    /// A new life replaces the old one of the same name in the same step (protocol 1.1): else a server that restarts empty under its name
-    /// could be promoted. But a name is no proof that the old process is gone: while the old life has the last copy of a shard, only who proves that replaces it (8.7).
+    /// Registers a new incarnation, atomically replacing the previous one of the same name
+    /// (protocol 1.1). Otherwise a server that restarted empty could be promoted.
+    ///
+    /// A matching name does not prove that the old process is gone. While the old incarnation has
+    /// the last replica of a shard, the registration must prove that (protocol 8.7).
     pub(super) fn register_server(&mut self, registration: Registration) -> Outcome {
         let Registration {
             name,
@@ -52,7 +56,7 @@ impl State {
             lease_ms,
         } = registration;
         let request = format!("register {name} {request_id}");
-        if let Some(&Remembered::Server(server)) = self.requests.find(&request) {
+        if let Some(&CachedResponse::Server(server)) = self.requests.find(&request) {
             return Ok(Reply::Registered(server));
         }
         let known = self.cluster.nodes.values().find(|node| node.view.name == name);
@@ -60,16 +64,19 @@ impl State {
             && !exclusive_name
             && (origin.is_empty() || origin != old.origin)
         {
-            self.check_expendable(&old.view)?;
+            self.check_replaceable(&old.view)?;
         }
         let node = match known {
             Some(node) => node.view.server.node,
             None if self.cluster.nodes.len() == NODES_MAX => {
-                let problem = format!("the cluster already knows {NODES_MAX} servers by name");
-                return Err(Refused::FailedPrecondition(problem));
+                let problem = format!(
+                    "cannot register server: the cluster already has the maximum of {NODES_MAX} \
+                     servers"
+                );
+                return Err(Rejection::FailedPrecondition(problem));
             }
             None => {
-                self.check_room(NODE_BYTES)?;
+                self.check_size_limit(NODE_BYTES)?;
                 self.last.node += 1;
                 NodeId(self.last.node)
             }
@@ -79,61 +86,69 @@ impl State {
         {
             return Ok(Reply::Registered(old.view.server));
         }
-        // A group that lost its log counts anew, and an old life must not be taken for another server's: so they begin at the wall time, which goes on meanwhile.
+        // Incarnation numbers start at the wall-clock time. A group that lost its log restarts its
+        // counters, and must not confuse an old incarnation with a new one.
         self.last.incarnation = (self.last.incarnation + 1).max(self.now_ms);
         let server = ServerRef { node, incarnation: Incarnation(self.last.incarnation) };
         let admission = self.cluster.nodes.get(&node).map(|node| node.view.admission);
         let admission = admission.unwrap_or_default();
-        self.tell("node", format!("{name} registered at {address}"));
+        self.record_event("node", format!("{name} registered at {address}"));
         let view = NodeView { name, server, address, zone, alive: true, admission };
         let version = self.cluster.version;
         self.cluster.nodes.insert(node, Arc::new(Node { view, version, origin, isolation_ms }));
         self.cluster.lease_ms = self.cluster.lease_ms.max(lease_ms);
-        self.requests.remember(request, Remembered::Server(server));
-        self.settle_routes();
+        self.requests.insert(request, CachedResponse::Server(server));
+        self.reconcile_routes();
         Ok(Reply::Registered(server))
     }
 
-    /// Whether nothing is lost with a life whose process may go on somewhere: whatever it can still acknowledge, another member of the set has.
-    fn check_expendable(&self, old: &NodeView) -> Result<(), Refused> {
+    /// Checks that an incarnation can be replaced although its process may still be running: every
+    /// push that it can still acknowledge must also reach another in-sync replica.
+    fn check_replaceable(&self, old: &NodeView) -> Result<(), Rejection> {
         let routes = self.cluster.routes();
         let last = routes.filter(|(.., route)| route.in_sync == [old.server]).count();
         if last == 0 {
             return Ok(());
         }
-        Err(Refused::Later(format!(
-            "{name} at {address} has the last copy of {last} shards, and nothing says that its process is gone: if you know, start this one with --exclusive-name",
+        Err(Rejection::RetryLater(format!(
+            "{name} at {address} has the last replica of {last} shard(s) and may still be \
+             running; if you are sure that it has stopped, start this server with \
+             --exclusive-name",
             name = old.name,
             address = old.address,
         )))
     }
 
-    pub(super) fn judge_dead(&mut self, servers: &[ServerRef]) -> Outcome {
+    pub(super) fn mark_dead(&mut self, servers: &[ServerRef]) -> Outcome {
         for &server in servers {
-            if self.cluster.life(server) == Life::Alive {
+            if self.cluster.server_status(server) == ServerStatus::Alive {
                 let routes = self.cluster.routes();
-                let led = routes.filter(|(_, _, _, route)| route.primary == Some(server)).count();
-                let text =
-                    format!("{} was judged dead: it led {led} shards", self.cluster.name(server));
-                self.tell("failover", text);
+                let primaries =
+                    routes.filter(|(_, _, _, route)| route.primary == Some(server)).count();
+                let text = format!(
+                    "{} marked dead; it was the primary of {primaries} shard(s)",
+                    self.cluster.name(server)
+                );
+                self.record_event("failover", text);
             }
-            self.set_alive(server, Life::Alive, false);
+            self.set_alive(server, ServerStatus::Alive, false);
         }
-        self.settle_routes();
+        self.reconcile_routes();
         Ok(Reply::Done)
     }
 
-    /// Only a life that still is in an in-sync set comes back: the others hold nothing that counts and register anew.
+    /// Revives an incarnation that is still in an in-sync set. Any other has no useful data and
+    /// must register again.
     pub(super) fn revive(&mut self, server: ServerRef) -> Outcome {
-        if self.cluster.holds_shards(server) {
-            self.set_alive(server, Life::Judged, true);
-            self.settle_routes();
+        if self.cluster.has_replicas(server) {
+            self.set_alive(server, ServerStatus::Dead, true);
+            self.reconcile_routes();
         }
         Ok(Reply::Done)
     }
 
-    fn set_alive(&mut self, server: ServerRef, from: Life, alive: bool) {
-        if self.cluster.life(server) == from
+    fn set_alive(&mut self, server: ServerRef, from: ServerStatus, alive: bool) {
+        if self.cluster.server_status(server) == from
             && let Some(node) = self.cluster.nodes.get_mut(&server.node)
         {
             let node = Arc::make_mut(node);

@@ -1,49 +1,49 @@
-//! Requests that are remembered, so that a repeat is the same call.
+//! A cache of recent responses that makes retried requests idempotent.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use downpour_core::id::{ServerRef, SessionId};
 
-/// How many are remembered: a repeat comes within seconds of the first.
-const REMEMBERED_MAX: usize = 4096;
+/// Number of responses kept. A retry arrives within seconds of the first attempt.
+const CACHED_MAX: usize = 4096;
 
-/// What a request was answered.
+/// The cached response to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Remembered {
-    /// RegisterServer.
+pub(super) enum CachedResponse {
+    /// The incarnation assigned by `RegisterServer`.
     Server(ServerRef),
-    /// OpenSession.
+    /// The session opened by `OpenSession`.
     Session(SessionId),
 }
 
-/// The newest requests by what they asked and their id.
+/// The most recent responses, keyed by request type, subject and ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Requests {
-    answers: BTreeMap<String, Remembered>,
+pub(super) struct ResponseCache {
+    responses: BTreeMap<String, CachedResponse>,
     order: VecDeque<String>,
 }
 
-impl Requests {
-    pub(super) fn find(&self, request: &str) -> Option<&Remembered> {
-        self.answers.get(request)
+impl ResponseCache {
+    pub(super) fn find(&self, request: &str) -> Option<&CachedResponse> {
+        self.responses.get(request)
     }
 
-    pub(super) fn remember(&mut self, request: String, answer: Remembered) {
-        if self.order.len() == REMEMBERED_MAX
+    pub(super) fn insert(&mut self, request: String, response: CachedResponse) {
+        if self.order.len() == CACHED_MAX
             && let Some(oldest) = self.order.pop_front()
         {
-            self.answers.remove(&oldest);
+            self.responses.remove(&oldest);
         }
         self.order.push_back(request.clone());
-        self.answers.insert(request, answer);
+        self.responses.insert(request, response);
     }
 
     pub(super) fn len(&self) -> usize {
         self.order.len()
     }
 
-    /// Oldest first.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&String, Remembered)> {
-        self.order.iter().map(|request| (request, self.answers[request]))
+    /// Returns the cached responses, oldest first.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&String, CachedResponse)> {
+        self.order.iter().map(|request| (request, self.responses[request]))
     }
 }

@@ -1,44 +1,45 @@
-//! Sessions: their numbers rise for ever, over all jobs (protocol 1.4).
+//! Client sessions. Session IDs increase across all jobs and are never reused (protocol 1.4).
 
-use downpour_core::checkpoint::Orders;
+use downpour_core::checkpoint::JobRequests;
 use downpour_core::id::{JobId, SessionId};
 
-use super::requests::Remembered;
+use super::requests::CachedResponse;
 use super::size::SESSION_BYTES;
-use super::{Outcome, Refused, Reply, Session, State};
-use crate::command::Opening;
+use super::{Outcome, Rejection, Reply, Session, State};
+use crate::command::NewSession;
 
-/// Most open sessions of a job.
+/// Maximum number of open sessions per job.
 const SESSIONS_MAX: usize = 16_384;
 
 impl State {
-    /// The job's view does not change: a session that no primary has heard of is above the high water and therefore not closed.
-    pub(super) fn open_session(&mut self, job: JobId, opening: Opening) -> Outcome {
-        let Opening { name, kind, request_id } = opening;
+    /// Opens a session. The job's view does not change: the new ID is above the high-water mark, so
+    /// primaries already treat it as open.
+    pub(super) fn open_session(&mut self, job: JobId, opening: NewSession) -> Outcome {
+        let NewSession { name, kind, request_id } = opening;
         let request = format!("open {job} {request_id}");
-        if let Some(&Remembered::Session(session)) = self.requests.find(&request) {
+        if let Some(&CachedResponse::Session(session)) = self.requests.find(&request) {
             return Ok(Reply::Opened(session));
         }
         if self.job(job)?.sessions.len() == SESSIONS_MAX {
             let problem = format!("job {job} already has {SESSIONS_MAX} open sessions");
-            return Err(Refused::FailedPrecondition(problem));
+            return Err(Rejection::FailedPrecondition(problem));
         }
-        self.check_room(SESSION_BYTES)?;
+        self.check_size_limit(SESSION_BYTES)?;
         self.last.session += 1;
         let session = SessionId(self.last.session);
         self.job_mut(job).sessions.insert(session, Session { name, kind });
-        self.requests.remember(request, Remembered::Session(session));
+        self.requests.insert(request, CachedResponse::Session(session));
         Ok(Reply::Opened(session))
     }
 
-    /// Closing twice is closing once.
+    /// Closes sessions, ignoring those that are already closed.
     pub(super) fn close_sessions(&mut self, sessions: &[(JobId, SessionId)]) -> Outcome {
         let version = self.cluster.version;
         for &(id, session) in sessions {
             if !self.cluster.job(id).is_some_and(|job| job.sessions.contains_key(&session)) {
                 continue;
             }
-            self.give_back(id, session);
+            self.release_tasks(id, session);
             let job = self.job_mut(id);
             job.sessions.remove(&session);
             let closed = &mut job.view.sessions;
@@ -51,22 +52,26 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Its worker is told that it was an operator. What was closed before is as closed as it can be.
+    /// Closes a session and records the eviction in the view, so that its worker learns the cause.
+    /// Succeeds if the session is already closed.
     pub(super) fn evict_session(&mut self, id: JobId, session: SessionId) -> Outcome {
         let job = self.job(id)?;
         if session.0 > self.last.session {
-            return Err(Refused::NotFound(format!("there never was a session {session}")));
+            return Err(Rejection::NotFound(format!("session {session} has never existed")));
         }
         let Some(Session { name, .. }) = job.sessions.get(&session) else {
             return Ok(Reply::Changed(false));
         };
-        let (name, of) = (name.clone(), job.view.spec.name.clone());
-        let evicted = &mut self.job_mut(id).view.orders.evicted;
-        if evicted.len() == Orders::EVICTED_MAX {
+        let (name, job_name) = (name.clone(), job.view.spec.name.clone());
+        let evicted = &mut self.job_mut(id).view.requests.evicted;
+        if evicted.len() == JobRequests::EVICTED_MAX {
             evicted.remove(0);
         }
         evicted.push(session);
-        self.tell("worker", format!("{name} (session {session} of job {of}) is evicted"));
+        self.record_event(
+            "worker",
+            format!("{name} (session {session} of job {job_name}) evicted"),
+        );
         self.close_sessions(&[(id, session)])?;
         Ok(Reply::Changed(true))
     }

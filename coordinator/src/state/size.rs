@@ -1,52 +1,53 @@
-//! How large the state may grow: a snapshot of it must fit into one message, with room to spare.
+//! Limits the size of the state, so that a snapshot always fits into one message.
 
-use downpour_core::checkpoint::SetBack;
-use downpour_core::ledger::{OUT_MAX, Plan};
+use downpour_core::checkpoint::Rollback;
+use downpour_core::ledger::{OUTSTANDING_MAX, Plan};
 use prost::Message as _;
 
 use super::checkpoints::SAVED_BYTES;
 use super::events::EVENTS_BYTES;
-use super::{Job, Refused, State};
+use super::{Job, Rejection, State};
 
-/// Above this nothing new is taken.
+/// Snapshot size, in bytes, above which commands that grow the state are rejected.
 const STATE_BYTES_MAX: usize = 48 << 20;
 
-// Upper bounds of what one of each takes in a snapshot; the names are bounded where they enter.
+// Upper bounds on the snapshot size of one item of each kind, in bytes. Name lengths are limited
+// when commands are validated.
 pub(super) const NODE_BYTES: usize = 1080;
 pub(super) const JOB_BYTES: usize = 2048;
 pub(super) const SHARD_BYTES: usize = 96;
-/// A shard that moves has one member more besides.
+/// Extra bytes of a moving shard: the move and one more replica.
 const MOVE_BYTES: usize = 72;
 pub(super) const VARIABLE_BYTES: usize = 640;
 pub(super) const SESSION_BYTES: usize = 320;
 const REQUEST_BYTES: usize = 320;
 const LABEL_BYTES: usize = 16;
-/// In its order, and as one of those that were since all were.
-const SET_BACK_SHARD_BYTES: usize = 30;
-const LEDGER_BYTES: usize = 512;
-/// A task that is out, a range of its own.
+/// Bytes of a rolled-back shard, in the rollback request and in the rollback progress.
+const ROLLBACK_SHARD_BYTES: usize = 30;
+const TASK_QUEUE_BYTES: usize = 512;
+/// Bytes of a leased task, which in the worst case is a range of its own.
 const TASK_BYTES: usize = 12;
-/// What a worker has beside its tasks.
+/// Bytes of a worker's entry in the task queue, excluding its tasks.
 const HOLDER_BYTES: usize = 48;
 
-/// What a label takes in a snapshot.
+/// Returns an upper bound on the snapshot size of a label, in bytes.
 pub(super) fn label_bytes(key: &str, value: &str) -> usize {
     key.len() + value.len() + LABEL_BYTES
 }
 
-/// A number.
+/// Bytes of an evicted session's ID.
 const EVICTED_BYTES: usize = 11;
-/// Of the group of coordinators, with its address.
+/// Bytes of a coordinator member, including its address.
 const MEMBER_BYTES: usize = 320;
-/// What the tasks of a job take at most.
-pub(super) fn ledger_bytes(plan: &Plan) -> usize {
-    LEDGER_BYTES + OUT_MAX.min(plan.tasks as usize) * TASK_BYTES
+/// Returns an upper bound on the snapshot size of a task queue, in bytes.
+pub(super) fn task_queue_bytes(plan: &Plan) -> usize {
+    TASK_QUEUE_BYTES + OUTSTANDING_MAX.min(plan.tasks as usize) * TASK_BYTES
 }
 
-fn set_back_bytes(back: &SetBack) -> usize {
-    let SetBack { uri, job, checkpoint, shards } = back;
+fn rollback_bytes(rollback: &Rollback) -> usize {
+    let Rollback { uri, job, checkpoint, shards } = rollback;
     let texts = uri.len() + job.len() + checkpoint.len();
-    texts + LABEL_BYTES + shards.len() * SET_BACK_SHARD_BYTES
+    texts + LABEL_BYTES + shards.len() * ROLLBACK_SHARD_BYTES
 }
 
 impl Job {
@@ -58,17 +59,17 @@ impl Job {
             + (self.sessions.len() + self.view.sessions.open.len()) * SESSION_BYTES
             + self.sessions.len() * HOLDER_BYTES
             + self.checkpoints.encoded_len()
-            + self.view.orders.checkpoint.as_ref().map_or(0, |open| {
+            + self.view.requests.checkpoint.as_ref().map_or(0, |open| {
                 self.view.shards.len() * SAVED_BYTES + open.newer_than.len() * size_of::<u64>()
             })
-            + self.view.orders.set_back.iter().map(set_back_bytes).sum::<usize>()
-            + self.view.orders.evicted.len() * EVICTED_BYTES
+            + self.view.requests.rollbacks.iter().map(rollback_bytes).sum::<usize>()
+            + self.view.requests.evicted.len() * EVICTED_BYTES
             + self.labels.iter().map(|(key, value)| label_bytes(key, value)).sum::<usize>()
     }
 }
 
 impl State {
-    /// An upper bound of the bytes of a snapshot.
+    /// Returns an upper bound on the snapshot size, in bytes.
     pub(super) fn bytes_max(&self) -> usize {
         NODE_BYTES
             + EVENTS_BYTES
@@ -77,18 +78,23 @@ impl State {
             + self.cluster.jobs.values().map(|job| job.bytes_max()).sum::<usize>()
             + self.requests.len() * REQUEST_BYTES
             + self.cluster.deletions.bytes_max()
-            + self.cluster.ledgers.values().map(|one| ledger_bytes(one.plan())).sum::<usize>()
+            + self
+                .cluster
+                .task_queues
+                .values()
+                .map(|one| task_queue_bytes(one.plan()))
+                .sum::<usize>()
     }
 
-    /// Refuses what would make the state too large.
-    pub(super) fn check_room(&self, more: usize) -> Result<(), Refused> {
+    /// Rejects a command if `more` additional bytes would make the state too large.
+    pub(super) fn check_size_limit(&self, more: usize) -> Result<(), Rejection> {
         let bytes = self.bytes_max() + more;
         if bytes <= STATE_BYTES_MAX {
             return Ok(());
         }
-        Err(Refused::FailedPrecondition(format!(
-            "the state of the cluster would take {bytes} bytes, and it may take {STATE_BYTES_MAX}: \
-             delete jobs that nobody needs"
+        Err(Rejection::FailedPrecondition(format!(
+            "the cluster state would grow to {bytes} bytes, but the limit is {STATE_BYTES_MAX}; \
+             delete jobs that are no longer needed"
         )))
     }
 }

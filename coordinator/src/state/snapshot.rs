@@ -1,20 +1,20 @@
-//! The encoding of the whole state.
+//! Encodes the state as a Raft snapshot and decodes it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use downpour_core::id::{JobId, ServerRef, SessionId, ShardId, VariableId};
-use downpour_core::ledger::Ledger;
+use downpour_core::ledger::TaskQueue;
 use downpour_core::planted::{Bug, planted};
 use downpour_core::view::{JobView, NodeView};
 use downpour_proto::{Invalid, v1};
 use prost::Message;
 
 use super::deletions::DeletionsRecord;
-use super::lost::Back;
+use super::lost::RollbackProgress;
 use super::members::{Members, MembersRecord};
-use super::requests::{Remembered, Requests};
-use super::{Cluster, Counters, Dense, Event, Job, Node, Session, State};
+use super::requests::{CachedResponse, ResponseCache};
+use super::{Cluster, Counters, DenseInit, Event, Job, Node, Session, State};
 
 #[derive(Clone, PartialEq, Message)]
 struct Snapshot {
@@ -41,7 +41,7 @@ struct Snapshot {
     #[prost(message, optional, tag = "80")]
     members: Option<MembersRecord>,
     #[prost(message, repeated, tag = "60")]
-    ledgers: Vec<LedgerOfJob>,
+    task_queues: Vec<JobTaskQueue>,
     #[prost(uint64, tag = "100")]
     lease_ms: u64,
     #[prost(message, optional, tag = "101")]
@@ -49,11 +49,11 @@ struct Snapshot {
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct LedgerOfJob {
+struct JobTaskQueue {
     #[prost(uint64, tag = "1")]
     job: u64,
     #[prost(message, optional, tag = "2")]
-    ledger: Option<v1::LedgerRecord>,
+    task_queue: Option<v1::TaskQueueRecord>,
 }
 
 impl From<&Event> for v1::ClusterEvent {
@@ -87,11 +87,11 @@ struct JobRecord {
     dense: Vec<DenseRecord>,
     #[prost(message, optional, tag = "5")]
     checkpoints: Option<v1::JobCheckpoints>,
-    /// See [`Back`].
+    /// See [`RollbackProgress`].
     #[prost(string, tag = "100")]
-    back_to: String,
+    rollback_checkpoint: String,
     #[prost(uint32, repeated, tag = "101")]
-    back: Vec<u32>,
+    rolled_back_shards: Vec<u32>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -108,16 +108,16 @@ struct DenseRecord {
 struct RequestRecord {
     #[prost(string, tag = "1")]
     request: String,
-    /// Given for RegisterServer.
+    /// Set for `RegisterServer`.
     #[prost(message, optional, tag = "2")]
     server: Option<v1::ServerRef>,
-    /// Given for OpenSession.
+    /// Set for `OpenSession`.
     #[prost(uint64, tag = "3")]
     session: u64,
 }
 
 impl State {
-    /// Everything, encoded.
+    /// Encodes the complete state.
     #[must_use]
     pub fn snapshot(&self) -> Vec<u8> {
         let node = |node: &Arc<Node>| NodeRecord {
@@ -126,9 +126,9 @@ impl State {
             origin: node.origin.clone(),
             isolation_ms: node.isolation_ms,
         };
-        let ledger = |(job, ledger): (&JobId, &Arc<Ledger>)| LedgerOfJob {
+        let task_queue = |(job, task_queue): (&JobId, &Arc<TaskQueue>)| JobTaskQueue {
             job: job.0,
-            ledger: Some(ledger.as_ref().into()),
+            task_queue: Some(task_queue.as_ref().into()),
         };
         let snapshot = Snapshot {
             version: self.cluster.version,
@@ -141,23 +141,23 @@ impl State {
             requests: self
                 .requests
                 .iter()
-                .map(|(request, answer)| record(request, answer))
+                .map(|(request, response)| record(request, response))
                 .collect(),
             events: self.cluster.events.iter().map(Into::into).collect(),
             now_ms: self.now_ms,
             members: (self.cluster.members.version > 0)
                 .then(|| self.cluster.members.as_ref().into()),
-            ledgers: self.cluster.ledgers.iter().map(ledger).collect(),
+            task_queues: self.cluster.task_queues.iter().map(task_queue).collect(),
             lease_ms: self.cluster.lease_ms,
             deletions: Some(self.cluster.deletions.as_ref().into()),
         };
         snapshot.encode_to_vec()
     }
 
-    /// The state that [`State::snapshot`] encoded.
+    /// Decodes a state encoded by [`State::snapshot`].
     ///
     /// # Errors
-    /// The bytes are not such a state.
+    /// Fails if the bytes are not a valid snapshot.
     pub fn restore(bytes: &[u8]) -> Result<State, Invalid> {
         let snapshot =
             Snapshot::decode(bytes).map_err(|error| Invalid::new("snapshot", error.to_string()))?;
@@ -165,7 +165,7 @@ impl State {
         let deletions = Arc::new(snapshot.deletions.unwrap_or_default().into());
         let mut cluster = Cluster { version, lease_ms, deletions, ..Cluster::default() };
         for record in snapshot.nodes {
-            let view: NodeView = given("snapshot.nodes.view", record.view)?.try_into()?;
+            let view: NodeView = required("snapshot.nodes.view", record.view)?.try_into()?;
             let NodeRecord { version, origin, isolation_ms, .. } = record;
             let node = Node { view, version, origin, isolation_ms };
             cluster.nodes.insert(node.view.server.node, Arc::new(node));
@@ -174,17 +174,18 @@ impl State {
             let job = Job::try_from(record)?;
             cluster.jobs.insert(job.view.job, Arc::new(job));
         }
-        for LedgerOfJob { job, ledger } in snapshot.ledgers {
-            let ledger = Ledger::try_from(given("snapshot.ledgers.ledger", ledger)?)?;
-            cluster.ledgers.insert(JobId(job), Arc::new(ledger));
+        for JobTaskQueue { job, task_queue } in snapshot.task_queues {
+            let task_queue =
+                TaskQueue::try_from(required("snapshot.task_queues.task_queue", task_queue)?)?;
+            cluster.task_queues.insert(JobId(job), Arc::new(task_queue));
         }
-        let mut requests = Requests::default();
+        let mut requests = ResponseCache::default();
         for record in snapshot.requests {
-            let answer = match record.server {
-                Some(server) => Remembered::Server(ServerRef::try_from(server)?),
-                None => Remembered::Session(SessionId(record.session)),
+            let response = match record.server {
+                Some(server) => CachedResponse::Server(ServerRef::try_from(server)?),
+                None => CachedResponse::Session(SessionId(record.session)),
             };
-            requests.remember(record.request, answer);
+            requests.insert(record.request, response);
         }
         let last = Counters {
             node: snapshot.last_node,
@@ -203,17 +204,19 @@ impl State {
     }
 }
 
-fn given<T>(field: &'static str, value: Option<T>) -> Result<T, Invalid> {
-    value.ok_or_else(|| Invalid::new(field, "is not given"))
+fn required<T>(field: &'static str, value: Option<T>) -> Result<T, Invalid> {
+    value.ok_or_else(|| Invalid::new(field, "is required"))
 }
 
-fn record(request: &str, answer: Remembered) -> RequestRecord {
+fn record(request: &str, response: CachedResponse) -> RequestRecord {
     let request = request.to_owned();
-    match answer {
-        Remembered::Server(server) => {
+    match response {
+        CachedResponse::Server(server) => {
             RequestRecord { request, server: Some(server.into()), session: 0 }
         }
-        Remembered::Session(session) => RequestRecord { request, server: None, session: session.0 },
+        CachedResponse::Session(session) => {
+            RequestRecord { request, server: None, session: session.0 }
+        }
     }
 }
 
@@ -225,7 +228,7 @@ impl From<&Job> for JobRecord {
             kind: session.kind.into(),
             ..v1::SessionView::default()
         };
-        let dense = |(variable, dense): (&VariableId, &Dense)| DenseRecord {
+        let dense = |(variable, dense): (&VariableId, &DenseInit)| DenseRecord {
             variable: variable.0,
             initializer: dense.initializer.0,
             initialized: dense.initialized,
@@ -236,8 +239,8 @@ impl From<&Job> for JobRecord {
             sessions: job.sessions.iter().map(session).collect(),
             dense: job.dense.iter().map(dense).collect(),
             checkpoints: Some(job.checkpoints.clone()),
-            back_to: job.back.checkpoint.clone(),
-            back: job.back.shards.iter().map(|shard| shard.0).collect(),
+            rollback_checkpoint: job.rollback_progress.checkpoint.clone(),
+            rolled_back_shards: job.rollback_progress.shards.iter().map(|shard| shard.0).collect(),
         }
     }
 }
@@ -246,14 +249,14 @@ impl TryFrom<JobRecord> for Job {
     type Error = Invalid;
 
     fn try_from(record: JobRecord) -> Result<Self, Invalid> {
-        let view: JobView = given("snapshot.jobs.view", record.view)?.try_into()?;
+        let view: JobView = required("snapshot.jobs.view", record.view)?.try_into()?;
         let session = |session: v1::SessionView| {
             let kind = session.kind();
             (SessionId(session.session), Session { name: session.name, kind })
         };
         let dense = |dense: DenseRecord| {
             let initializer = SessionId(dense.initializer);
-            (VariableId(dense.variable), Dense { initializer, initialized: dense.initialized })
+            (VariableId(dense.variable), DenseInit { initializer, initialized: dense.initialized })
         };
         Ok(Job {
             view,
@@ -261,9 +264,9 @@ impl TryFrom<JobRecord> for Job {
             sessions: record.sessions.into_iter().map(session).collect(),
             dense: record.dense.into_iter().map(dense).collect(),
             checkpoints: record.checkpoints.unwrap_or_default(),
-            back: Back {
-                checkpoint: record.back_to,
-                shards: record.back.into_iter().map(ShardId).collect(),
+            rollback_progress: RollbackProgress {
+                checkpoint: record.rollback_checkpoint,
+                shards: record.rolled_back_shards.into_iter().map(ShardId).collect(),
             },
         })
     }

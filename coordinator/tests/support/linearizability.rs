@@ -1,8 +1,10 @@
-//! Whether a recorded history of one register with compare-and-swap is linearizable: the search of Wing and Gong with the memo of Lowe.
+//! A linearizability checker for one compare-and-swap register: the search of Wing and Gong, with
+//! Lowe's memoization.
 
 use std::collections::HashSet;
 
-/// What an operation did to the register, as its answer says. Values are unique but for 0, the value at first.
+/// The effect of an operation on the register, according to its response. Written values are
+/// unique, and the initial value is 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
     Read(u64),
@@ -11,24 +13,26 @@ pub(crate) enum Effect {
         expected: u64,
         new: u64,
     },
-    /// A compare-and-swap that found another value.
+    /// A compare-and-swap that failed because it found another value.
     NoSwap {
         expected: u64,
         found: u64,
     },
 }
 
-/// An operation from its invocation to its answer, on any clock.
+/// An operation with its invocation and response times, in any unit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Operation {
     pub invoked: u64,
-    /// None: the outcome is unknown. It took effect at any time after its invocation, or never.
+    /// The response time, or `None` if the outcome is unknown. In that case the operation took
+    /// effect at any time after its invocation, or never.
     pub answered: Option<u64>,
     pub effect: Effect,
 }
 
 impl Effect {
-    /// The value of the register afterwards, if it may have been `value` before.
+    /// Returns the register's next value, or `None` if this effect is impossible when the register
+    /// contains `value`.
     fn apply(self, value: u64) -> Option<u64> {
         match self {
             Effect::Read(read) => (read == value).then_some(value),
@@ -56,10 +60,12 @@ impl Effect {
     }
 }
 
-/// Whether some order of the operations, each at one moment between invocation and answer, explains every answer.
+/// Returns true if all responses are consistent with some order in which each operation takes
+/// effect at one instant between its invocation and its response.
 pub(crate) fn linearizable(history: &[Operation]) -> bool {
     let observed: HashSet<u64> = history.iter().filter_map(|one| one.effect.observed()).collect();
-    // A write of unknown outcome that nobody saw may as well not have happened.
+    // A write with an unknown outcome whose value was never observed can be treated as not having
+    // happened.
     let seen = |one: &&Operation| {
         one.answered.is_some()
             || one.effect.written().is_some_and(|value| observed.contains(&value))
@@ -82,7 +88,7 @@ pub(crate) fn linearizable(history: &[Operation]) -> bool {
     false
 }
 
-/// Operations that took their place in the order, as bits.
+/// A bit set of the operations that have been linearized.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Done(Vec<u64>);
 

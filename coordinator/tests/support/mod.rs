@@ -1,7 +1,7 @@
-//! A coordinator group in one process: real gRPC on loopback, real logs in temporary directories, and a proxy on each link between two
-//! members that can be cut.
+//! A coordinator group in one process, with real gRPC on loopback and real logs in temporary
+//! directories. A proxy between each pair of members lets tests partition them.
 
-#![allow(dead_code, unreachable_pub, reason = "each test uses a part")]
+#![allow(dead_code, unreachable_pub, reason = "each test uses only some of the helpers")]
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use downpour_coordinator::Config;
 use downpour_node::config::Common;
 use downpour_node::process::Node;
-use downpour_proto::group::{Connection, Known};
+use downpour_proto::group::{Connection, MembershipVersion};
 use downpour_proto::transport;
 use downpour_proto::v1;
 use downpour_proto::v1::coordinator_client::CoordinatorClient;
@@ -26,10 +26,10 @@ use tonic::{Code, Status};
 
 pub type Client = CoordinatorClient<Connection>;
 
-/// Longest wait for anything. No test waits for this long where all is well.
+/// Timeout for every wait. A passing test never reaches it.
 pub const DEADLINE: Duration = Duration::from_secs(30);
 
-/// A one-way link: source connects here instead of to the target.
+/// A proxy for one direction between two members. The source connects to it instead of the target.
 struct Link {
     address: String,
     up: watch::Sender<bool>,
@@ -52,7 +52,7 @@ impl Link {
                     let _ = incoming.set_nodelay(true);
                     tokio::select! {
                         _ = tokio::io::copy_bidirectional(&mut incoming, &mut outgoing) => {}
-                        // A cut link drops its connections.
+                        // A link that goes down drops its connections.
                         _ = seen.wait_for(|up| !up) => {}
                     }
                 });
@@ -77,7 +77,7 @@ pub struct Group {
     members: BTreeMap<u64, Member>,
     links: BTreeMap<(u64, u64), Link>,
     directory: TempDir,
-    /// Where all servers that are registered listen, and say nothing.
+    /// The address of all registered servers. It accepts connections but never responds.
     servers: std::net::TcpListener,
 }
 
@@ -87,7 +87,7 @@ impl Group {
         Self::start_with(count, |_| {}).await
     }
 
-    /// Starts `count` members with other options than the tests' own.
+    /// Starts `count` members, applying `adjust` to each member's test configuration.
     pub async fn start_with(count: u64, adjust: impl Fn(&mut Config)) -> Group {
         let directory = tempfile::tempdir().unwrap();
         let mut listeners = BTreeMap::new();
@@ -143,7 +143,8 @@ impl Group {
         member.running = Some(Running { node, task });
     }
 
-    /// Starts a process that joins the group of the others, with a directory of its own; gives its address.
+    /// Starts a coordinator with a new data directory that asks to join the group, and returns its
+    /// address.
     pub async fn join(&mut self, id: u64) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -163,71 +164,75 @@ impl Group {
         self.members.keys().copied().collect()
     }
 
-    /// Ends a member as SIGTERM does.
+    /// Shuts down a member gracefully, as SIGTERM does.
     pub async fn stop(&mut self, id: u64) -> anyhow::Result<()> {
         let running = self.members.get_mut(&id).unwrap().running.take().unwrap();
         running.node.shutdown.token().cancel();
-        let result = tokio::time::timeout(DEADLINE, running.task).await.expect("stops in time");
+        let result =
+            tokio::time::timeout(DEADLINE, running.task).await.expect("the member stops in time");
         tokio::time::timeout(DEADLINE, running.node.shutdown.finish(DEADLINE)).await.unwrap()?;
         result.unwrap()
     }
 
-    /// Gives a member other options, from its next start on.
+    /// Changes a member's configuration, effective from its next start.
     pub fn adjust(&mut self, id: u64, adjust: impl FnOnce(&mut Config)) {
         adjust(&mut self.members.get_mut(&id).unwrap().config);
     }
 
-    /// How a member that cannot go on ended.
-    pub async fn ended(&mut self, id: u64) -> anyhow::Result<()> {
+    /// Waits for a member to exit on its own, and returns its result.
+    pub async fn wait_for_exit(&mut self, id: u64) -> anyhow::Result<()> {
         let running = self.members.get_mut(&id).unwrap().running.take().unwrap();
-        tokio::time::timeout(DEADLINE, running.task).await.expect("ends in time").unwrap()
+        tokio::time::timeout(DEADLINE, running.task)
+            .await
+            .expect("the member exits in time")
+            .unwrap()
     }
 
-    /// Starts a member that was stopped, where it was.
+    /// Restarts a stopped member at the same address.
     pub async fn restart(&mut self, id: u64) {
         let address = self.members[&id].address.clone();
         let listener = eventually("the port is free", || TcpListener::bind(&address)).await;
         self.run(id, listener);
     }
 
-    /// Waits until a member says that it is ready.
+    /// Waits until a member is ready.
     pub async fn ready(&self, id: u64) {
         let running = self.members[&id].running.as_ref().unwrap();
         let ready = || async {
             let reasons = running.node.readiness.reasons();
             if reasons.is_empty() { Ok(()) } else { Err(reasons) }
         };
-        eventually("it is ready", ready).await;
+        eventually("the member is ready", ready).await;
     }
 
     pub fn data_dir(&self, id: u64) -> PathBuf {
         self.members[&id].config.data_dir.clone()
     }
 
-    /// Cuts or restores both links between two members.
-    pub fn link(&self, one: u64, other: u64, up: bool) {
+    /// Takes both directions between two members up or down.
+    pub fn set_link(&self, one: u64, other: u64, up: bool) {
         for ends in [(one, other), (other, one)] {
             self.links[&ends].up.send_replace(up);
         }
     }
 
-    /// Cuts or restores all links of a member.
+    /// Partitions a member from all others, or reconnects it.
     pub fn isolate(&self, id: u64, isolated: bool) {
         for other in self.ids().into_iter().filter(|&other| other != id) {
-            self.link(id, other, !isolated);
+            self.set_link(id, other, !isolated);
         }
     }
 
     pub fn client(&self, id: u64) -> Client {
-        self.client_that_knows(id, 0)
+        self.client_at_version(id, 0)
     }
 
-    /// Of a caller that heard of a change of the group at this position.
-    pub fn client_that_knows(&self, id: u64, version: u64) -> Client {
+    /// Returns a client that has seen the membership change at log position `version`.
+    pub fn client_at_version(&self, id: u64, version: u64) -> Client {
         let channel = transport::channel(&self.members[&id].address).unwrap();
-        let known = Known::default();
+        let known = MembershipVersion::default();
         known.raise(version);
-        CoordinatorClient::new(known.over(channel))
+        CoordinatorClient::new(known.intercept(channel))
             .max_decoding_message_size(transport::MESSAGE_BYTES_MAX)
             .max_encoding_message_size(transport::MESSAGE_BYTES_MAX)
     }
@@ -236,14 +241,15 @@ impl Group {
         OperatorClient::new(transport::channel(&self.members[&id].address).unwrap())
     }
 
-    /// Asks all members in turn until one answers otherwise than UNAVAILABLE.
-    pub async fn operate<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
+    /// Sends an operator request to each running member in turn, until one returns a non-transient
+    /// result.
+    pub async fn call_operator<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
         &self,
         request: impl Fn(OperatorClient<Channel>) -> F,
     ) -> Result<T, Status> {
         let running = self.members.iter().filter(|(_, member)| member.running.is_some());
         let clients: Vec<_> = running.map(|(&id, _)| self.operator(id)).collect();
-        eventually("somebody answers", || async {
+        eventually("a member responds", || async {
             for client in &clients {
                 match request(client.clone()).await {
                     Ok(reply) => return Ok(Ok(reply.into_inner())),
@@ -251,7 +257,7 @@ impl Group {
                     Err(status) => return Ok(Err(status)),
                 }
             }
-            Err("all are unavailable")
+            Err("all members are unavailable")
         })
         .await
     }
@@ -260,16 +266,16 @@ impl Group {
         RaftClient::new(transport::channel(&self.members[&id].address).unwrap())
     }
 
-    /// Which member leads, once one among these answers a linearizable read.
+    /// Waits until one of `ids` serves a linearizable read, and returns that member.
     pub async fn leader_among(&self, ids: &[u64]) -> u64 {
         let clients: Vec<(u64, Client)> = ids.iter().map(|&id| (id, self.client(id))).collect();
-        eventually("a leader answers", || async {
+        eventually("a leader responds", || async {
             for (id, client) in &clients {
                 if get_cluster(client).await.is_ok() {
                     return Ok(*id);
                 }
             }
-            Err("nobody leads")
+            Err("there is no leader")
         })
         .await
     }
@@ -278,13 +284,13 @@ impl Group {
         self.leader_among(&self.ids()).await
     }
 
-    /// Asks all members in turn until one answers otherwise than UNAVAILABLE.
-    pub async fn ask<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
+    /// Sends a request to each member in turn, until one returns a non-transient result.
+    pub async fn call<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
         &self,
         request: impl Fn(Client) -> F,
     ) -> Result<T, Status> {
         let clients: Vec<Client> = self.ids().iter().map(|&id| self.client(id)).collect();
-        eventually("somebody answers", || async {
+        eventually("a member responds", || async {
             for client in &clients {
                 match request(client.clone()).await {
                     Ok(reply) => return Ok(Ok(reply.into_inner())),
@@ -292,7 +298,7 @@ impl Group {
                     Err(status) => return Ok(Err(status)),
                 }
             }
-            Err("all are unavailable")
+            Err("all members are unavailable")
         })
         .await
     }
@@ -306,29 +312,29 @@ impl Group {
             origin: "here".into(),
             ..Default::default()
         };
-        let reply = self.ask(async |mut client| client.register_server(request.clone()).await);
+        let reply = self.call(async |mut client| client.register_server(request.clone()).await);
         reply.await.unwrap().server.unwrap()
     }
 
-    /// From now on connections to the servers are refused.
+    /// Closes the address of the registered servers, so that the OS refuses connections to it.
     pub fn close_servers(&mut self) {
-        let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        self.servers = nobody;
+        let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        self.servers = other;
     }
 
     pub async fn create_job(&self, name: &str, shards: u32, replicas: u32) -> v1::JobView {
         let spec = v1::JobSpec { name: name.into(), shards, replicas, min_in_sync: 1, seed: 1 };
         let request = v1::CreateJobRequest { spec: Some(spec) };
-        let reply = self.ask(async |mut client| client.create_job(request.clone()).await);
+        let reply = self.call(async |mut client| client.create_job(request.clone()).await);
         reply.await.unwrap().view.unwrap()
     }
 }
 
-pub async fn get_cluster(client: &Client) -> Result<v1::GetClusterReply, Status> {
+pub async fn get_cluster(client: &Client) -> Result<v1::GetClusterResponse, Status> {
     client.clone().get_cluster(v1::GetClusterRequest {}).await.map(tonic::Response::into_inner)
 }
 
-/// Whether asking again may help.
+/// Returns true if a retry may succeed.
 pub fn transient(status: &Status) -> bool {
     matches!(
         status.code(),
@@ -336,13 +342,13 @@ pub fn transient(status: &Status) -> bool {
     )
 }
 
-/// An id that no other call in this process has.
+/// Returns a request id that is unique within this process.
 pub fn unique() -> String {
     static LAST: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
     format!("request-{}", LAST.fetch_add(1, std::sync::atomic::Ordering::Relaxed))
 }
 
-/// Tries until it succeeds.
+/// Retries `attempt` until it succeeds, and panics after [`DEADLINE`].
 pub async fn eventually<T, E: std::fmt::Debug, F: Future<Output = Result<T, E>>>(
     what: &str,
     mut attempt: impl FnMut() -> F,
@@ -353,7 +359,7 @@ pub async fn eventually<T, E: std::fmt::Debug, F: Future<Output = Result<T, E>>>
             Ok(Ok(value)) => return value,
             Ok(Err(error)) if started.elapsed() > DEADLINE => panic!("{what}: {error:?}"),
             Ok(Err(_)) => tokio::time::sleep(Duration::from_millis(5)).await,
-            Err(_) => panic!("{what}: no answer in time"),
+            Err(_) => panic!("{what}: timed out"),
         }
     }
 }

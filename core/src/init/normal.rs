@@ -1,7 +1,8 @@
-//! Normally distributed elements, several at once.
+//! Vectorized sampling from the normal distribution.
 //!
-//! Most lie within 0.425 of the median, where the quantile is a quotient of polynomials. The others, three in twenty, need a logarithm and a root: they are
-//! computed apart, again several at once, so that no branch depends on what is drawn.
+//! Most probabilities are within 0.425 of the median, where the quantile is a rational function.
+//! The other 15% need a logarithm and a square root. They are gathered and computed in a separate
+//! vectorized loop, so that no branch depends on the sampled values.
 
 use std::iter;
 use std::ops::Range;
@@ -10,41 +11,48 @@ use super::element_counter;
 use crate::instruction_set::InstructionSet;
 use crate::mix::mix64;
 
-/// No quantile is larger: that of 2^-53 is -8.21.
+/// Upper bound on the magnitude of a quantile. The quantile of 2^-53 is -8.21.
 pub(super) const QUANTILE_MAX: f64 = 8.3;
 
-/// Elements that are drawn ahead at most: they are to stay in the second cache.
+/// Maximum number of precomputed elements, chosen so that they stay in the L2 cache.
 const AHEAD_MAX: usize = 1 << 14;
-/// So many rows in a row may have been expected in vain.
+/// Maximum number of consecutive unused rows that a lookup skips.
 const SKIPPED_MAX: usize = 4;
 
-/// Bits of 1.0; those of its fraction are 0.
+/// Bit pattern of 1.0, whose mantissa bits are all 0.
 const ONE: u64 = 1023 << 52;
 const TWO_POW_MINUS_53: f64 = 1.0 / (1u64 << 53) as f64;
 
-/// Standard normal values of rows that will be wanted soon. A short row by itself waits for its divisions and its root one after the other; those of
-/// many overlap. What is here changes nothing but speed: a row is known by its stream, of which alone its values are a function.
+/// Precomputed standard normal samples for rows that are about to be initialized.
+///
+/// A short row on its own is bound by the latency of its divisions and square root, which overlap
+/// when many rows are batched. The contents affect only performance: a row is identified by its
+/// stream, which alone determines its values.
 #[derive(Debug, Default)]
-pub struct Drawn {
-    /// Stream of each row, and where its values are.
+pub struct NormalSamples {
+    /// The stream of each row and the range of its samples in `values`.
     rows: Vec<(u64, Range<usize>)>,
     values: Vec<f64>,
-    /// Rows that were taken or passed over.
+    /// Number of rows that were consumed or skipped.
     taken: usize,
 }
 
-impl Drawn {
-    /// Of rows with these streams and lengths, as far as there is room.
-    pub(super) fn ahead(rows: impl Iterator<Item = (u64, usize)>) -> Self {
+impl NormalSamples {
+    /// Precomputes samples for rows with the given streams and lengths, up to [`AHEAD_MAX`]
+    /// elements.
+    pub(super) fn precompute(rows: impl Iterator<Item = (u64, usize)>) -> Self {
         let mut count = 0;
         let rows = rows.take_while(|(_, len)| {
             count += len;
             count <= AHEAD_MAX
         });
-        Self::by(InstructionSet::best(), rows)
+        Self::compute_with(InstructionSet::best(), rows)
     }
 
-    fn by(instructions: InstructionSet, wanted: impl Iterator<Item = (u64, usize)>) -> Self {
+    fn compute_with(
+        instructions: InstructionSet,
+        wanted: impl Iterator<Item = (u64, usize)>,
+    ) -> Self {
         let mut end = 0;
         let place = |(stream, len)| {
             end += len;
@@ -59,17 +67,19 @@ impl Drawn {
                 quantiles(&mut values);
             },
         );
-        Drawn { rows, values, taken: 0 }
+        NormalSamples { rows, values, taken: 0 }
     }
 
-    /// Writes the elements of a row with this mean and spread, whether it was drawn ahead or not.
+    /// Writes a row with the given mean and standard deviation, computing its samples if they were
+    /// not precomputed.
     #[inline]
     pub(super) fn fill(&mut self, stream: u64, mean: f64, std: f64, weights: &mut [f32]) {
         let alone;
         let values = match self.take(stream, weights.len()) {
             Some(values) => values,
             None => {
-                alone = Self::by(InstructionSet::best(), iter::once((stream, weights.len())));
+                alone =
+                    Self::compute_with(InstructionSet::best(), iter::once((stream, weights.len())));
                 &alone.values
             }
         };
@@ -81,35 +91,40 @@ impl Drawn {
     #[inline]
     fn take(&mut self, stream: u64, len: usize) -> Option<&[f64]> {
         let mut next = self.rows[self.taken..].iter().take(SKIPPED_MAX + 1);
-        self.taken += 1 + next.position(|(of, values)| (*of, values.len()) == (stream, len))?;
+        self.taken += 1 + next
+            .position(|(row_stream, values)| (*row_stream, values.len()) == (stream, len))?;
         Some(&self.values[self.rows[self.taken - 1].1.clone()])
     }
 }
 
-/// Writes for each element of each row a number between 0 and 1.
+/// Writes a uniform sample in (0, 1) for each element of each row.
 #[inline(always)]
 fn probabilities(rows: &[(u64, Range<usize>)], values: &mut [f64]) {
-    // Mixed in one loop over all rows, not in a short one for each.
+    // Collect the counters first, so that hashing is one long loop instead of a short loop per row.
     let mut counters = Vec::with_capacity(values.len());
-    for (stream, own) in rows {
-        counters.extend((0..own.len()).map(|at| element_counter(*stream, at as u64 + 1)));
+    for (stream, range) in rows {
+        counters.extend((0..range.len()).map(|at| element_counter(*stream, at as u64 + 1)));
     }
     for (value, &counter) in values.iter_mut().zip(&counters) {
-        // (2 * (bits >> 12) + 1) * 2^-53, exactly, without a conversion that few processors can do to several at once.
+        // Computes (2 * (bits >> 12) + 1) * 2^-53 exactly, avoiding an integer-to-float conversion
+        // that few CPUs can vectorize.
         *value = (f64::from_bits(mix64(counter) >> 12 | ONE) - 1.0) + TWO_POW_MINUS_53;
     }
 }
 
-/// Replaces probabilities, all between 0 and 1, by the quantiles of the standard normal distribution (AS 241, PPND16), to about 16 digits.
+/// Replaces each probability in (0, 1) with its standard normal quantile (AS 241, PPND16), accurate
+/// to about 16 digits.
 #[inline(always)]
 fn quantiles(values: &mut [f64]) {
-    let (mut places, mut count) = (vec![0u32; values.len()], 0);
+    let (mut indices, mut count) = (vec![0u32; values.len()], 0);
     for (place, p) in (0..).zip(&*values) {
-        // Written in any case: what is in no tail is overwritten by the next.
-        places[count] = place;
+        // Store unconditionally to avoid a branch. The next iteration overwrites an index that is
+        // not in a tail.
+        indices[count] = place;
         count += usize::from((p - 0.5).abs() > 0.425);
     }
-    let mut tails: Vec<f64> = places[..count].iter().map(|&place| values[place as usize]).collect();
+    let mut tails: Vec<f64> =
+        indices[..count].iter().map(|&place| values[place as usize]).collect();
     let mut roots = vec![0.0; count];
     for (root, &p) in roots.iter_mut().zip(&tails) {
         *root = (-ln(if p < 0.5 { p } else { 1.0 - p })).sqrt();
@@ -118,30 +133,30 @@ fn quantiles(values: &mut [f64]) {
         *tail = quotient(&TAIL, root - 1.6).copysign(*tail - 0.5);
     }
     for value in &mut *values {
-        *value = centre(*value);
+        *value = center(*value);
     }
-    for ((&place, &near), &root) in places.iter().zip(&tails).zip(&roots) {
+    for ((&place, &near), &root) in indices.iter().zip(&tails).zip(&roots) {
         values[place as usize] = if root <= 5.0 { near } else { far_tail(root).copysign(near) };
     }
 }
 
-/// Quantile of a probability that is within 0.425 of a half.
+/// Returns the quantile of a probability within 0.425 of 0.5.
 #[inline(always)]
-fn centre(p: f64) -> f64 {
+fn center(p: f64) -> f64 {
     let q = p - 0.5;
     let r = 0.180625 - q * q;
-    polynomial(&CENTRE.0, r) * q / polynomial(&CENTRE.1, r)
+    polynomial(&CENTER.0, r) * q / polynomial(&CENTER.1, r)
 }
 
-/// Once in 10^11 elements.
+/// Returns the quantile in the far tail, which about one in 10^11 elements reaches.
 #[cold]
 fn far_tail(root: f64) -> f64 {
     quotient(&FAR_TAIL, root - 5.0)
 }
 
 #[inline(always)]
-fn quotient((above, below): &Rational, r: f64) -> f64 {
-    polynomial(above, r) / polynomial(below, r)
+fn quotient((numerator, denominator): &Rational, r: f64) -> f64 {
+    polynomial(numerator, r) / polynomial(denominator, r)
 }
 
 /// Natural logarithm of a positive normal number, to about 16 digits: with x = 2^e · m, m in (√½, √2], and s = (m−1)/(m+1),
@@ -157,7 +172,7 @@ fn ln(x: f64) -> f64 {
     f64::from(exponent) * std::f64::consts::LN_2 + 2.0 * s * polynomial(&LN_SERIES, s * s)
 }
 
-/// Horner's rule; coefficients from the highest power down.
+/// Evaluates a polynomial by Horner's rule. Coefficients start with the highest power.
 #[inline(always)]
 fn polynomial<const N: usize>(coefficients: &[f64; N], x: f64) -> f64 {
     coefficients[1..].iter().fold(coefficients[0], |sum, c| sum * x + c)
@@ -180,8 +195,8 @@ const LN_SERIES: [f64; 11] = [
 /// Numerator and denominator of a rational function.
 type Rational = ([f64; 8], [f64; 8]);
 
-/// |p − ½| ≤ 0.425, in 0.425² − (p − ½)².
-const CENTRE: Rational = (
+/// Approximation for |p − ½| ≤ 0.425, as a function of 0.425² − (p − ½)².
+const CENTER: Rational = (
     [
         2509.0809287301227,
         33430.57558358813,
@@ -203,7 +218,7 @@ const CENTRE: Rational = (
         1.0,
     ],
 );
-/// √(−ln tail) ≤ 5, in √(−ln tail) − 1.6.
+/// Approximation for √(−ln tail) ≤ 5, as a function of √(−ln tail) − 1.6.
 const TAIL: Rational = (
     [
         0.0007745450142783414,
@@ -226,7 +241,7 @@ const TAIL: Rational = (
         1.0,
     ],
 );
-/// Beyond, in √(−ln tail) − 5.
+/// Approximation for √(−ln tail) > 5, as a function of √(−ln tail) − 5.
 const FAR_TAIL: Rational = (
     [
         2.0103343992922881e-07,
@@ -255,9 +270,9 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Against `golden/init.py`, to the bit.
+    /// Compares bit for bit with `golden/init.py`.
     #[test]
-    fn quantiles_equal_the_second_implementation() {
+    fn quantiles_match_the_reference_implementation() {
         let golden: serde_json::Value =
             serde_json::from_str(include_str!("../../testdata/init.json")).unwrap();
         for pair in golden["quantiles"].as_array().unwrap() {
@@ -278,24 +293,24 @@ mod tests {
     }
 
     #[test]
-    fn rows_are_taken_in_their_order_past_a_few_that_nobody_wants_and_within_bounds() {
-        let mut drawn = Drawn::ahead((0..).map(|stream| (stream, 16)));
-        assert_eq!(drawn.values.len(), AHEAD_MAX);
+    fn samples_are_bounded_and_taken_in_order_with_few_skips() {
+        let mut samples = NormalSamples::precompute((0..).map(|stream| (stream, 16)));
+        assert_eq!(samples.values.len(), AHEAD_MAX);
         let wanted = [(0, 16), (99, 16), (1, 17), (1, 16), (6, 16), (5, 16)];
-        let found = wanted.map(|(stream, len)| drawn.take(stream, len).is_some());
+        let found = wanted.map(|(stream, len)| samples.take(stream, len).is_some());
         assert_eq!(found, [true, false, false, true, true, false]);
     }
 
     proptest! {
         #[test]
-        fn a_row_has_the_same_bits_with_every_instruction_set_at_every_length_and_among_any_others(
+        fn samples_do_not_depend_on_instruction_set_length_or_batch(
             rows in prop::collection::vec((any::<u64>(), 0usize..100), 0..30),
         ) {
             let bits = |values: &[f64]| values.iter().map(|value| value.to_bits()).collect::<Vec<_>>();
             for set in InstructionSet::all().into_iter().filter_map(|(_, set)| set) {
-                let mut together = Drawn::by(set, rows.iter().copied());
+                let mut together = NormalSamples::compute_with(set, rows.iter().copied());
                 for &(stream, len) in &rows {
-                    let alone = Drawn::ahead(iter::once((stream, 100))).values;
+                    let alone = NormalSamples::precompute(iter::once((stream, 100))).values;
                     prop_assert_eq!(together.take(stream, len).map(bits), Some(bits(&alone[..len])));
                 }
             }

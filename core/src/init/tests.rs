@@ -5,12 +5,13 @@ use proptest::prelude::*;
 fn row(init: Init, seed: u64, variable: &str, key: u64, dim: usize) -> Vec<f32> {
     let mut out = vec![f32::NAN; dim];
     let initializer = Initializer::new(init, seed, salt(variable));
-    let mut drawn = Initializer::draw([!key, key].into_iter().map(|key| (&initializer, key, dim)));
-    initializer.write(key, &mut drawn, &mut out);
+    let mut samples =
+        Initializer::presample([!key, key].into_iter().map(|key| (&initializer, key, dim)));
+    initializer.write(key, &mut samples, &mut out);
     out
 }
 
-/// Mean and standard deviation.
+/// Returns the mean and the standard deviation.
 fn moments(values: &[f32]) -> (f64, f64) {
     let count = values.len() as f64;
     let mean = values.iter().map(|&x| f64::from(x)).sum::<f64>() / count;
@@ -18,13 +19,13 @@ fn moments(values: &[f32]) -> (f64, f64) {
     (mean, variance.sqrt())
 }
 
-fn share(values: &[f32], counted: impl Fn(f32) -> bool) -> f64 {
+fn fraction(values: &[f32], counted: impl Fn(f32) -> bool) -> f64 {
     values.iter().filter(|&&x| counted(x)).count() as f64 / values.len() as f64
 }
 
-/// Against `golden/init.py`, to the bit.
+/// Compares bit for bit with `golden/init.py`.
 #[test]
-fn rows_equal_the_second_implementation() {
+fn rows_match_the_reference_implementation() {
     let golden: serde_json::Value =
         serde_json::from_str(include_str!("../../testdata/init.json")).unwrap();
     for case in golden["rows"].as_array().unwrap() {
@@ -44,7 +45,7 @@ fn rows_equal_the_second_implementation() {
 }
 
 #[test]
-fn normal_rows_have_the_asked_mean_spread_and_tails() {
+fn normal_rows_have_the_expected_mean_std_and_tails() {
     let values: Vec<f32> = (0..6_250)
         .flat_map(|key| row(Init::Normal { mean: 2.0, std: 0.5 }, 7, "item", key, 16))
         .collect();
@@ -53,10 +54,10 @@ fn normal_rows_have_the_asked_mean_spread_and_tails() {
     assert!((mean - 2.0).abs() < 0.0064, "{mean}");
     assert!((std - 0.5).abs() < 0.0045, "{std}");
     for (sigmas, expected) in [(1.0, 0.317_31), (2.0, 0.045_50), (3.0, 0.002_700)] {
-        let outside = share(&values, |x| (x - 2.0).abs() > sigmas * 0.5);
+        let outside = fraction(&values, |x| (x - 2.0).abs() > sigmas * 0.5);
         let error = 4.0 * (expected / 100_000.0_f64).sqrt();
         assert!((outside - expected).abs() < error, "{outside} beyond {sigmas} sigma");
-        let above = share(&values, |x| x - 2.0 > sigmas * 0.5);
+        let above = fraction(&values, |x| x - 2.0 > sigmas * 0.5);
         assert!((above - expected / 2.0).abs() < error, "{above} above {sigmas} sigma");
     }
 }
@@ -71,13 +72,13 @@ fn uniform_rows_fill_their_range_evenly() {
     assert!((std - 0.1 / 12.0_f64.sqrt()).abs() < 3e-4, "{std}");
     for tenth in 0..10 {
         let from = -0.05 + 0.01 * tenth as f32;
-        let inside = share(&values, |x| x >= from && x < from + 0.01);
+        let inside = fraction(&values, |x| x >= from && x < from + 0.01);
         assert!((inside - 0.1).abs() < 0.004, "{inside} in tenth {tenth}");
     }
 }
 
 #[test]
-fn neighbours_in_seed_variable_key_and_element_are_unrelated() {
+fn adjacent_seeds_variables_keys_and_elements_are_uncorrelated() {
     let uniform = Init::Uniform { low: -1.0, high: 1.0 };
     let base: Vec<f32> = (0..2_000).flat_map(|key| row(uniform, 1, "a", key, 8)).collect();
     let others = [
@@ -95,8 +96,8 @@ fn neighbours_in_seed_variable_key_and_element_are_unrelated() {
 }
 
 #[test]
-fn what_could_give_a_value_that_is_not_finite_is_refused_by_field() {
-    let refused = [
+fn validate_names_the_field_that_allows_non_finite_values() {
+    let rejected = [
         (Init::Constant(f32::NAN), "init.constant"),
         (Init::Uniform { low: f32::NEG_INFINITY, high: 0.0 }, "init.uniform.low"),
         (Init::Uniform { low: 0.0, high: f32::NAN }, "init.uniform.high"),
@@ -105,7 +106,7 @@ fn what_could_give_a_value_that_is_not_finite_is_refused_by_field() {
         (Init::Normal { mean: 0.0, std: -1.0 }, "init.normal.std"),
         (Init::Normal { mean: 0.0, std: f32::MAX / 8.0 }, "init.normal.std"),
     ];
-    for (init, field) in refused {
+    for (init, field) in rejected {
         assert_eq!(init.validate().map_err(|error| error.field), Err(field), "{init:?}");
     }
     assert_eq!(Init::Zeros.validate(), Ok(()));
@@ -113,18 +114,18 @@ fn what_could_give_a_value_that_is_not_finite_is_refused_by_field() {
 
 proptest! {
     #[test]
-    fn valid_inits_give_finite_rows_within_bounds_whatever_the_length(
+    fn valid_inits_give_finite_bounded_rows_at_any_length(
         a in any::<f32>(), b in any::<f32>(), seed: u64, key: u64, dim in 0..40usize,
     ) {
         for init in [Init::Constant(a), Init::Uniform { low: a, high: b }, Init::Normal { mean: a, std: b }] {
             if init.validate().is_ok() {
-                let whole = row(init, seed, "v", key, 40);
-                prop_assert!(whole.iter().all(|x| x.is_finite()));
+                let full = row(init, seed, "v", key, 40);
+                prop_assert!(full.iter().all(|x| x.is_finite()));
                 if let Init::Uniform { low, high } = init {
-                    prop_assert!(whole.iter().all(|&x| low <= x && x <= high));
+                    prop_assert!(full.iter().all(|&x| low <= x && x <= high));
                 }
                 let part = row(init, seed, "v", key, dim);
-                prop_assert!(part.iter().zip(&whole).all(|(x, y)| x.to_bits() == y.to_bits()));
+                prop_assert!(part.iter().zip(&full).all(|(x, y)| x.to_bits() == y.to_bits()));
             }
         }
     }

@@ -1,7 +1,7 @@
-//! Adagrad: a learning rate per parameter.
+//! Adagrad: an adaptive learning rate per parameter.
 
 use super::row::{self, Element, Gradient, Row};
-use super::{OptimizerSlot, StepScalars, require_learning_rate, require_not_negative};
+use super::{OptimizerSlot, StepScalars, require_learning_rate, require_non_negative};
 use crate::parameter::{InvalidParameter, require};
 
 /// `s ← s + g²`, `w ← w − (lr·g) / (√s + ε)`, with one sum `s` per parameter.
@@ -12,9 +12,10 @@ use crate::parameter::{InvalidParameter, require};
 pub struct Adagrad {
     /// Learning rate.
     pub learning_rate: f32,
-    /// Added to the root; 0 is allowed where `initial_accumulator` is above 0.
+    /// Term added to the denominator for numerical stability. May be 0 if `initial_accumulator` is
+    /// positive.
     pub epsilon: f32,
-    /// Sum of squares that a parameter starts with.
+    /// Initial value of each parameter's sum of squares.
     pub initial_accumulator: f32,
 }
 
@@ -23,10 +24,10 @@ impl Adagrad {
 
     pub(super) fn validate(&self) -> Result<(), InvalidParameter> {
         require_learning_rate("adagrad.learning_rate", self.learning_rate)?;
-        require_not_negative("adagrad.initial_accumulator", self.initial_accumulator)?;
-        require_not_negative("adagrad.epsilon", self.epsilon)?;
+        require_non_negative("adagrad.initial_accumulator", self.initial_accumulator)?;
+        require_non_negative("adagrad.epsilon", self.epsilon)?;
         let divides = self.epsilon > 0.0 || self.initial_accumulator > 0.0;
-        require(divides, "adagrad.epsilon", self.epsilon, "above 0 without initial_accumulator")
+        require(divides, "adagrad.epsilon", self.epsilon, "above 0 when initial_accumulator is 0")
     }
 
     pub(super) fn kernel(&self, scalars: &StepScalars) -> Kernel {
@@ -34,7 +35,7 @@ impl Adagrad {
     }
 }
 
-/// One update by [`Adagrad`].
+/// The kernel for one [`Adagrad`] update.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Kernel {
     learning_rate: f32,

@@ -1,24 +1,26 @@
 //! AdamW: Adam with decoupled weight decay.
 
 use super::{Adam, OptimizerSlot, StepScalars, adam};
-use super::{require_learning_rate, require_not_negative, require_positive, require_share};
+use super::{require_fraction, require_learning_rate, require_non_negative, require_positive};
 use crate::parameter::InvalidParameter;
 
-/// [`Adam`] on a weight that first shrinks: `w ← w·(1 − lr·λ)`, then Adam's step. The decay does not pass through the means.
+/// [`Adam`] with decoupled weight decay: `w ← w·(1 − lr·λ)`, followed by the Adam step. The decay
+/// does not enter the moving averages.
 ///
-/// Loshchilov, Hutter: "Decoupled weight decay regularization" (ICLR 2019), as in `torch.optim.AdamW`. What [`Adam`] says of step
-/// counts and of rows that a push does not name holds here too: **a row decays when it is pushed**, and not with time.
+/// Loshchilov, Hutter: "Decoupled weight decay regularization" (ICLR 2019), as in
+/// `torch.optim.AdamW`. The notes on step counts and sparse updates in [`Adam`] also apply: **a row
+/// decays only when it is pushed**.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct AdamW {
     /// Learning rate.
     pub learning_rate: f32,
-    /// Share of the old mean of gradients that is kept.
+    /// Decay rate of the moving average of the gradient.
     pub beta1: f64,
-    /// Share of the old mean of squares that is kept.
+    /// Decay rate of the moving average of the squared gradient.
     pub beta2: f64,
-    /// Added to the corrected root.
+    /// Term added to the bias-corrected denominator for numerical stability.
     pub epsilon: f32,
-    /// λ: each push of a row takes the share lr·λ of its weights.
+    /// Weight decay λ. Each push shrinks the row's weights by the fraction lr·λ.
     pub weight_decay: f32,
 }
 
@@ -27,10 +29,10 @@ impl AdamW {
 
     pub(super) fn validate(&self) -> Result<(), InvalidParameter> {
         require_learning_rate("adam_w.learning_rate", self.learning_rate)?;
-        require_share("adam_w.beta1", self.beta1)?;
-        require_share("adam_w.beta2", self.beta2)?;
+        require_fraction("adam_w.beta1", self.beta1)?;
+        require_fraction("adam_w.beta2", self.beta2)?;
         require_positive("adam_w.epsilon", self.epsilon)?;
-        require_not_negative("adam_w.weight_decay", self.weight_decay)
+        require_non_negative("adam_w.weight_decay", self.weight_decay)
     }
 
     pub(super) fn kernel(&self, scalars: &StepScalars) -> adam::Kernel {

@@ -1,35 +1,39 @@
-//! FTRL-proximal: follow the regularised leader.
+//! FTRL-Proximal (follow the regularized leader).
 
 use std::hint::select_unpredictable;
 
 use super::row::{self, Element, Gradient, Row};
-use super::{OptimizerSlot, StepScalars, require_not_negative, require_positive};
+use super::{OptimizerSlot, StepScalars, require_non_negative, require_positive};
 use crate::parameter::{InvalidParameter, require};
 
-/// `n' = n + g²`, `z' = z + g − ((√n' − √n) / α)·w`, and from them the weight: 0 where `|z'| ≤ λ₁`, else
-/// `w' = −sign(z')·(|z'| − λ₁) / ((β + √n') / α + λ₂)`.
+/// `n' = n + g²`, `z' = z + g − ((√n' − √n) / α)·w`. The new weight is 0 if `|z'| ≤ λ₁`, and
+/// otherwise `w' = −sign(z')·(|z'| − λ₁) / ((β + √n') / α + λ₂)`.
 ///
-/// McMahan et al.: "Ad click prediction: a view from the trenches" (KDD 2013, algorithm 1): a learning rate per parameter, and
-/// weights that are exactly 0 until their evidence exceeds λ₁. α is the learning rate, and what a schedule changes.
+/// McMahan et al.: "Ad click prediction: a view from the trenches" (KDD 2013, algorithm 1). Each
+/// parameter has its own learning rate, and a weight stays exactly 0 until |z| exceeds λ₁. α is the
+/// learning rate, which a schedule may change.
 ///
-/// # First values
+/// # Initial values
 ///
-/// The weight follows from z and n alone, so the paper starts at 0. Here a row may start at any `w₀`: its first update starts from
-/// the z that has `w₀` as its weight, `z₀ = −w₀·((β + √n) / α + λ₂) − sign(w₀)·λ₁`. With λ₁ > 0 most users want zeros to start.
+/// The weight is a function of z and n alone, so the paper starts at 0. Here a row may start at any
+/// `w₀`. Its first update uses the z that yields that weight: `z₀ = −w₀·((β + √n) / α + λ₂) −
+/// sign(w₀)·λ₁`. With λ₁ > 0, zero initialization is usually the right choice.
 ///
-/// # Other learning rates
+/// # Changing the learning rate
 ///
-/// z belongs to the α that it was summed up with: with another one it would give another weight without any gradient. So wherever z and n do not give the weight that is there, an
-/// update starts from the z that does.
+/// z depends on the α with which it was accumulated, so changing α would move the weight even
+/// without a gradient. Whenever z and n do not yield the stored weight, the update therefore starts
+/// from the z that does.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Ftrl {
     /// α: the learning rate.
     pub learning_rate: f32,
-    /// β: damps the first steps; the paper's 1 is a good choice. 0 is allowed where `l2` is above 0.
+    /// β: damps the first steps. The paper's value of 1 is a good choice. May be 0 if `l2` is
+    /// positive.
     pub beta: f32,
-    /// λ₁: weights are 0 until |z| exceeds it.
+    /// L1 regularization strength λ₁. A weight is 0 until |z| exceeds it.
     pub l1: f32,
-    /// λ₂: pulls weights towards 0.
+    /// L2 regularization strength λ₂, which pulls weights toward 0.
     pub l2: f32,
 }
 
@@ -39,22 +43,23 @@ impl Ftrl {
 
     pub(super) fn validate(&self) -> Result<(), InvalidParameter> {
         require_positive("ftrl.learning_rate", self.learning_rate)?;
-        require_not_negative("ftrl.beta", self.beta)?;
-        require_not_negative("ftrl.l1", self.l1)?;
-        require_not_negative("ftrl.l2", self.l2)?;
+        require_non_negative("ftrl.beta", self.beta)?;
+        require_non_negative("ftrl.l1", self.l1)?;
+        require_non_negative("ftrl.l2", self.l2)?;
         let divides = self.beta > 0.0 || self.l2 > 0.0;
-        require(divides, "ftrl.beta", self.beta, "above 0 without l2")
+        require(divides, "ftrl.beta", self.beta, "above 0 when l2 is 0")
     }
 
     pub(super) fn kernel(&self, scalars: &StepScalars) -> Kernel {
-        // A learning rate of 0 divides by 0, so that nothing is stored. An infinite one must not pass for a rate either.
+        // A learning rate of 0 causes a division by zero, so the update is skipped. Treat a
+        // non-finite rate the same way.
         let alpha = scalars.learning_rate;
         let alpha = if alpha.is_finite() { alpha } else { 0.0 };
         Kernel { alpha, beta: self.beta, l1: self.l1, l2: self.l2 }
     }
 }
 
-/// One update by [`Ftrl`].
+/// The kernel for one [`Ftrl`] update.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Kernel {
     alpha: f32,
@@ -64,13 +69,13 @@ pub(super) struct Kernel {
 }
 
 impl Kernel {
-    /// What a weight is multiplied by to get the part of z beyond λ₁.
+    /// Returns the factor that maps a weight to the part of z that exceeds λ₁.
     #[inline(always)]
     fn strength(&self, root: f32) -> f32 {
         (self.beta + root) / self.alpha + self.l2
     }
 
-    /// What z and √n give.
+    /// Returns the weight implied by z and √n.
     #[inline(always)]
     fn weight(&self, z: f32, root: f32) -> f32 {
         let beyond = z.abs() - self.l1;

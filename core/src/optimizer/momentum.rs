@@ -1,22 +1,22 @@
 //! Gradient descent with momentum.
 
 use super::row::{self, Element, Gradient, Row};
-use super::{OptimizerSlot, StepScalars, require_learning_rate, require_share};
+use super::{OptimizerSlot, StepScalars, require_fraction, require_learning_rate};
 use crate::parameter::InvalidParameter;
 
-/// `b ← µ·b + g`, then `w ← w − lr·b`, or with Nesterov's look-ahead `w ← w − lr·(g + µ·b)`.
+/// `b ← µ·b + g`, then `w ← w − lr·b`, or `w ← w − lr·(g + µ·b)` with Nesterov momentum.
 ///
-/// Heavy-ball momentum in the form of `torch.optim.SGD(momentum=µ, nesterov=…)` without dampening: the learning rate is outside the
-/// buffer, so a schedule takes effect at once.
+/// Heavy-ball momentum as in `torch.optim.SGD(momentum=µ, nesterov=…)` without dampening. The
+/// learning rate is applied outside the buffer, so a schedule takes effect immediately.
 ///
-/// A row that a push does not name keeps its buffer: it rolls on when the row is pushed, and not with time.
+/// Updates are lazy: a row's buffer and weights change only when the row is pushed.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Momentum {
     /// Learning rate.
     pub learning_rate: f32,
-    /// Share of the old buffer that is kept.
+    /// Momentum factor µ: the fraction of the buffer that is kept at each update.
     pub momentum: f32,
-    /// Looks ahead along the buffer.
+    /// Enables Nesterov momentum.
     pub nesterov: bool,
 }
 
@@ -25,7 +25,7 @@ impl Momentum {
 
     pub(super) fn validate(&self) -> Result<(), InvalidParameter> {
         require_learning_rate("momentum.learning_rate", self.learning_rate)?;
-        require_share("momentum.momentum", self.momentum.into())
+        require_fraction("momentum.momentum", self.momentum.into())
     }
 
     pub(super) fn kernel(&self, scalars: &StepScalars) -> Kernel {
@@ -37,7 +37,7 @@ impl Momentum {
     }
 }
 
-/// One update by [`Momentum`].
+/// The kernel for one [`Momentum`] update.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Kernel {
     learning_rate: f32,

@@ -1,38 +1,41 @@
-//! One row under one gradient: what all optimizers share.
+//! The per-row update loop that all optimizers share.
 //!
-//! An optimizer says what becomes of one element ([`Element`]) from its weight, its slots and its gradient. The loop here does
-//! that to groups of elements that fill a vector register, stores what is finite and counts what is not. Grouping changes no bit:
-//! elements do not see each other.
+//! An optimizer defines how one element changes ([`Element`]) given its weight, slots and gradient.
+//! The loop applies that to groups of elements that fill a vector register, stores finite results
+//! and counts the others. Elements are independent, so grouping does not change the result.
 
 use crate::prefetch::prefetch_near;
 use crate::tensor_bytes::{FLOAT_BYTES, float};
 
-/// Elements of the widest group: a cache line.
+/// Number of elements in the widest group, which fills one cache line.
 pub(super) const WIDE: usize = 16;
-/// How far ahead gradients are asked for, and the floats of a dense block. By itself a processor looks no further than the end of a page, and not at all while
-/// many other requests are on their way.
-const AHEAD_FLOATS: usize = 512;
+/// Prefetch distance, in floats, for gradients and dense blocks. The hardware prefetcher stops at
+/// page boundaries and is inactive while many other requests are in flight.
+const PREFETCH_FLOATS: usize = 512;
 
-/// An optimizer that treats every element alike, with `SLOTS` slots per parameter.
+/// An element-wise optimizer with `SLOTS` slots per parameter.
 pub(super) trait Element<const SLOTS: usize> {
-    /// The new weight and slots. `#[inline(always)]`, + − × ÷ √ only.
+    /// Returns the new weight and slots. Implementations must be `#[inline(always)]` and use only +
+    /// − × ÷ √.
     fn next(&self, weight: f32, slots: [f32; SLOTS], gradient: f32) -> (f32, [f32; SLOTS]);
 }
 
-/// An optimizer with everything that is constant over the rows of one update worked out.
+/// An optimizer kernel with all per-update constants precomputed.
 pub(super) trait Kernel {
-    /// Applies one gradient and returns how many elements were left as they were. `#[inline(always)]`.
+    /// Applies one gradient and returns the number of skipped elements. Implementations must be
+    /// `#[inline(always)]`.
     fn apply<G: Gradient>(&self, row: Row<'_>, gradient: G) -> u32;
 }
 
-/// A row and the gradient's bytes for it.
+/// A row and the raw bytes of its gradient.
 pub(super) struct Row<'a> {
     pub(super) weights: &'a mut [f32],
     pub(super) state: &'a mut [f32],
     pub(super) bytes: &'a [u8],
 }
 
-/// Rows of `dim()` weights and their slots, each with its part of `gradients`. `dim` is a function so that a constant one makes a type, and code, of its own.
+/// Pairs each row of `dim()` weights and slots with its part of `gradients`. `dim` is a closure so
+/// that a constant dimension gets its own monomorphized code.
 pub(super) fn with_gradients<'a>(
     dim: impl Fn() -> usize,
     rows: &'a mut [&mut [f32]],
@@ -49,44 +52,44 @@ pub(super) fn with_gradients<'a>(
     )
 }
 
-/// How the gradient that arrived becomes the one that the optimizer sees.
+/// A transformation of the received gradient, applied before the optimizer sees it.
 pub(super) trait Gradient: Copy {
-    /// What holds for one row; none when the row is to be left as it is.
+    /// Specializes the transformation for one row. Returns `None` if the row must be skipped.
     #[inline(always)]
-    fn of_row(self, _: &Row<'_>) -> Option<Self> {
+    fn for_row(self, _: &Row<'_>) -> Option<Self> {
         Some(self)
     }
 
     fn element(self, gradient: f32, weight: f32) -> f32;
 }
 
-/// The gradient as it arrived.
+/// The identity transformation.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct AsItCame;
+pub(super) struct Unmodified;
 
-impl Gradient for AsItCame {
+impl Gradient for Unmodified {
     #[inline(always)]
     fn element(self, gradient: f32, _: f32) -> f32 {
         gradient
     }
 }
 
-/// Clipped, then with decay: `g·scale + l2·w`.
+/// Clipping followed by L2 decay: `g·scale + l2·w`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Modified {
-    /// Longest that the gradient of a row may be.
+    /// Maximum norm of a row's gradient.
     pub(super) norm_max: Option<f32>,
     pub(super) l2: f32,
-    /// `norm_max / norm` of this row where it is too long, else 1.
+    /// `norm_max / norm` if the current row's norm exceeds the maximum, and otherwise 1.
     pub(super) scale: f32,
 }
 
 impl Gradient for Modified {
-    /// Works out the scale of a row; none when its norm is not finite.
+    /// Computes the row's clipping scale. Returns `None` if the norm is not finite.
     #[inline(always)]
-    fn of_row(self, row: &Row<'_>) -> Option<Self> {
+    fn for_row(self, row: &Row<'_>) -> Option<Self> {
         let Some(norm_max) = self.norm_max else { return Some(self) };
-        let norm = sum_of_squares(row.weights, row.bytes, AsItCame).sqrt();
+        let norm = sum_of_squares(row.weights, row.bytes, Unmodified).sqrt();
         let scale = if norm > norm_max { norm_max / norm } else { 1.0 };
         norm.is_finite().then_some(Self { scale, ..self })
     }
@@ -97,8 +100,8 @@ impl Gradient for Modified {
     }
 }
 
-/// Applies an optimizer that treats every element alike: in groups of 16 (a register of AVX-512, two of AVX2), then of 4, then one
-/// by one.
+/// Applies an element-wise optimizer in groups of 16 (one AVX-512 or two AVX2 registers), then in
+/// groups of 4, then one element at a time.
 #[inline(always)]
 pub(super) fn elementwise<const SLOTS: usize>(
     optimizer: &impl Element<SLOTS>,
@@ -107,11 +110,11 @@ pub(super) fn elementwise<const SLOTS: usize>(
 ) -> u32 {
     let Row { weights, state, bytes } = row;
     let dim = weights.len();
-    assert!(state.len() == SLOTS * dim, "floats of optimizer slots");
+    assert!(state.len() == SLOTS * dim, "state length must match the optimizer slots");
     let mut rest = state;
     let mut slots: [&mut [f32]; SLOTS] = std::array::from_fn(|_| {
-        let (slot, behind) = std::mem::take(&mut rest).split_at_mut(dim);
-        rest = behind;
+        let (slot, tail) = std::mem::take(&mut rest).split_at_mut(dim);
+        rest = tail;
         slot
     });
     let (weights, slots) = (weights, &mut slots);
@@ -124,7 +127,8 @@ pub(super) fn elementwise<const SLOTS: usize>(
     wide + narrow + single
 }
 
-/// As many groups of `LANES` elements as there are behind `start`: how far that came, and how many elements were left as they were.
+/// Updates as many full groups of `LANES` elements as fit after `start`. Returns the end position
+/// and the number of skipped elements.
 #[inline(always)]
 fn groups<const LANES: usize, const SLOTS: usize>(
     optimizer: &impl Element<SLOTS>,
@@ -140,15 +144,16 @@ fn groups<const LANES: usize, const SLOTS: usize>(
         weights[start..].as_chunks_mut::<LANES>().0.iter_mut().zip(gradients)
     {
         if LANES == WIDE {
-            prefetch_near(gradients.as_ptr().wrapping_add(AHEAD_FLOATS));
-            if at + AHEAD_FLOATS < dim {
-                prefetch_near(weights.as_ptr().wrapping_add(AHEAD_FLOATS));
+            prefetch_near(gradients.as_ptr().wrapping_add(PREFETCH_FLOATS));
+            if at + PREFETCH_FLOATS < dim {
+                prefetch_near(weights.as_ptr().wrapping_add(PREFETCH_FLOATS));
                 for slot in &*slots {
-                    prefetch_near(slot.as_ptr().wrapping_add(at + AHEAD_FLOATS));
+                    prefetch_near(slot.as_ptr().wrapping_add(at + PREFETCH_FLOATS));
                 }
             }
         }
-        // Copies: the compiler need not wonder whether weights, slots and gradient overlap.
+        // Work on copies, so that the compiler need not assume that weights, slots and gradient
+        // alias.
         let old = *weights;
         let old_slots: [[f32; LANES]; SLOTS] =
             std::array::from_fn(|slot| *chunk_mut(slots[slot], at));
@@ -184,8 +189,8 @@ fn chunk_mut<const LANES: usize>(floats: &mut [f32], at: usize) -> &mut [f32; LA
     floats[at..].first_chunk_mut().expect("slots are as long as weights")
 }
 
-/// Stores the elements whose new weight and slots are finite, and counts the others. It computes them once more, so that where all are finite they need not
-/// leave the registers.
+/// Stores the elements whose new weight and slots are finite and counts the others. It recomputes
+/// them so that the fast path can keep its values in registers.
 #[cold]
 #[inline(never)]
 fn store_finite<const SLOTS: usize>(
@@ -211,9 +216,9 @@ fn store_finite<const SLOTS: usize>(
 
 const LANES: usize = 8;
 
-/// Sum of the squares of a row's gradient as the optimizer sees it, in one order everywhere: eight lanes, square `i` added to lane
-/// `i mod 8` in rising order of `i`, each lane starting at 0; then `t[j] = lane[j] + lane[j+4]`, and the sum is
-/// `(t[0] + t[2]) + (t[1] + t[3])`.
+/// Returns the sum of squares of a row's transformed gradient, in a fixed order. Eight lanes start
+/// at 0, and square `i` is added to lane `i mod 8` in ascending order of `i`. Then
+/// `t[j] = lane[j] + lane[j+4]`, and the sum is `(t[0] + t[2]) + (t[1] + t[3])`.
 #[inline(always)]
 pub(super) fn sum_of_squares(weights: &[f32], bytes: &[u8], gradient: impl Gradient) -> f32 {
     let mut lanes = [0.0f32; LANES];
@@ -227,7 +232,7 @@ pub(super) fn sum_of_squares(weights: &[f32], bytes: &[u8], gradient: impl Gradi
         }
         at += LANES;
     }
-    // All lanes again, so that their sums stay in registers.
+    // Iterate over all lanes for the remainder too, so that the sums stay in registers.
     for (lane, sum) in lanes.iter_mut().enumerate() {
         if let Some(&weight) = weights.get(at + lane) {
             let g = float(&bytes[(at + lane) * FLOAT_BYTES..][..FLOAT_BYTES]);

@@ -1,7 +1,7 @@
-//! Row-wise Adagrad: a learning rate per row.
+//! Row-wise Adagrad: an adaptive learning rate per row.
 
 use super::row::{self, Gradient, Row, sum_of_squares};
-use super::{OptimizerSlot, StepScalars, require_learning_rate, require_not_negative, sgd};
+use super::{OptimizerSlot, StepScalars, require_learning_rate, require_non_negative, sgd};
 use crate::parameter::{InvalidParameter, require};
 
 /// `s ← s + mean(g²)`, `w ← w − (lr / (√s + ε))·g`, with one sum `s` per row: Adagrad for embedding tables at one float of
@@ -18,9 +18,10 @@ use crate::parameter::{InvalidParameter, require};
 pub struct RowwiseAdagrad {
     /// Learning rate.
     pub learning_rate: f32,
-    /// Added to the root; 0 is allowed where `initial_accumulator` is above 0.
+    /// Term added to the denominator for numerical stability. May be 0 if `initial_accumulator` is
+    /// positive.
     pub epsilon: f32,
-    /// Sum of mean squares that a row starts with.
+    /// Initial value of each row's sum of mean squares.
     pub initial_accumulator: f32,
 }
 
@@ -29,10 +30,10 @@ impl RowwiseAdagrad {
 
     pub(super) fn validate(&self) -> Result<(), InvalidParameter> {
         require_learning_rate("rowwise_adagrad.learning_rate", self.learning_rate)?;
-        require_not_negative("rowwise_adagrad.initial_accumulator", self.initial_accumulator)?;
-        require_not_negative("rowwise_adagrad.epsilon", self.epsilon)?;
+        require_non_negative("rowwise_adagrad.initial_accumulator", self.initial_accumulator)?;
+        require_non_negative("rowwise_adagrad.epsilon", self.epsilon)?;
         let divides = self.epsilon > 0.0 || self.initial_accumulator > 0.0;
-        let rule = "above 0 without initial_accumulator";
+        let rule = "above 0 when initial_accumulator is 0";
         require(divides, "rowwise_adagrad.epsilon", self.epsilon, rule)
     }
 
@@ -41,7 +42,7 @@ impl RowwiseAdagrad {
     }
 }
 
-/// One update by [`RowwiseAdagrad`].
+/// The kernel for one [`RowwiseAdagrad`] update.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Kernel {
     learning_rate: f32,

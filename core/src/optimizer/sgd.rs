@@ -17,7 +17,7 @@ impl Sgd {
     }
 }
 
-/// One update by [`Sgd`].
+/// The kernel for one [`Sgd`] update.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Kernel {
     learning_rate: f32,

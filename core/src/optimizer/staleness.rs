@@ -1,4 +1,4 @@
-//! Smaller steps by gradients that were computed with older weights.
+//! Learning rate scaling for gradients that were computed from stale weights.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,33 +6,39 @@ use std::str::FromStr;
 use super::require_positive;
 use crate::parameter::InvalidParameter;
 
-/// How far a shard had gone on between the pull that a gradient was computed with and its push.
+/// How far a shard advanced between the pull that a gradient was computed from and its push.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Staleness {
-    /// Steps of the furthest worker.
+    /// Number of steps by which the most advanced worker moved on.
     pub clocks: u64,
-    /// Records of the shard's log. None: what was read is not part of its history.
+    /// Number of records appended to the shard's log, or `None` if the pulled state is not part of
+    /// the shard's history.
     pub records: Option<u64>,
 }
 
-/// What staleness does to a variable's learning rate: it is divided by `1 + staleness / per`. After Zhang, Gupta, Lian and Liu, "Staleness-aware
-/// Async-SGD for Distributed Deep Learning" (IJCAI 2016), which divides by the number of updates in between, so with [`Scaling::Records`] and 1.
+/// Staleness-aware learning rate scaling, which divides the rate by `1 + staleness / per`.
 ///
-/// Only the primary looks at it, once per update and into the log record, as at a [`Schedule`](super::Schedule). What it does not know divides by 1, and so
-/// does the step at the end of a round.
+/// Based on Zhang, Gupta, Lian and Liu, "Staleness-aware Async-SGD for Distributed Deep Learning"
+/// (IJCAI 2016). The paper divides by the number of intervening updates, which corresponds to
+/// [`Scaling::Records`] with `per` set to 1.
+///
+/// As with a [`Schedule`](super::Schedule), only the primary evaluates it, once per update, and
+/// writes the result into the log record. Updates of unknown staleness and the update at the end of
+/// a round are not scaled.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub enum Scaling {
-    /// Nothing.
+    /// No scaling.
     #[default]
     None,
-    /// Staleness counts in steps of the furthest worker.
+    /// Staleness is measured in steps of the most advanced worker.
     Clocks {
-        /// So many halve the learning rate.
+        /// The staleness at which the learning rate is halved.
         per: f32,
     },
-    /// Staleness counts in records of the shard's log.
+    /// Staleness is measured in records of the shard's log.
     Records {
-        /// So many halve the learning rate: with n workers about n − 1 are nothing unusual.
+        /// The staleness at which the learning rate is halved. With n workers, a staleness of about
+        /// n − 1 is normal.
         per: f32,
     },
 }
@@ -46,7 +52,7 @@ impl Scaling {
         }
     }
 
-    /// The learning rate of an update that is so stale.
+    /// Returns `rate` scaled for the given staleness.
     #[must_use]
     pub fn learning_rate(self, rate: f32, staleness: Staleness) -> f32 {
         let (passed, per) = match self {
@@ -68,9 +74,12 @@ impl fmt::Display for Scaling {
     }
 }
 
-/// A text is not a scaling.
+/// The error returned when a string is not a valid staleness scaling.
 #[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
-#[error("{0:?} is none of none, clocks, clocks:PER, records, records:PER, with PER above 0")]
+#[error(
+    "invalid staleness scaling {0:?}: expected none, clocks, clocks:PER, records or records:PER, \
+     with PER above 0"
+)]
 pub struct UnknownScaling(String);
 
 impl FromStr for Scaling {
@@ -96,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scaling_reads_as_it_is_written() {
+    fn scaling_round_trips_through_its_string_form() {
         for text in ["none", "clocks:1", "records:0.5"] {
             assert_eq!(text.parse::<Scaling>().map(|scaling| scaling.to_string()), Ok(text.into()));
         }

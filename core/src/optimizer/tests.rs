@@ -17,7 +17,7 @@ fn adam(learning_rate: f32) -> OptimizerSpec {
     Adam { learning_rate, beta1: 0.9, beta2: 0.999, epsilon: 1e-8 }.into()
 }
 
-/// One of each, with this learning rate: kernels differ by more than the rule where a parameter chooses between two.
+/// Returns one spec per kernel, including the variants that a hyperparameter selects.
 fn all(learning_rate: f32) -> Vec<OptimizerSpec> {
     let (epsilon, initial_accumulator) = (1e-8, 0.1);
     let momentum = Momentum { learning_rate, momentum: 0.9, nesterov: false };
@@ -36,7 +36,7 @@ fn all(learning_rate: f32) -> Vec<OptimizerSpec> {
     ]
 }
 
-/// [`all`], also with rows clipped, with decay, and with both.
+/// Returns the specs of [`all`] unmodified, with clipping, with decay, and with both.
 fn all_modified(learning_rate: f32) -> Vec<OptimizerSpec> {
     let modify = |(norm, l2_decay): (Option<f32>, f32)| {
         let modified = move |spec| OptimizerSpec { clip_row_norm: norm, l2_decay, ..spec };
@@ -48,7 +48,7 @@ fn all_modified(learning_rate: f32) -> Vec<OptimizerSpec> {
         .collect()
 }
 
-/// A row with its state, which gradients are applied to one after the other.
+/// A row and its optimizer state, to which gradients are applied in sequence.
 struct Row {
     spec: OptimizerSpec,
     weights: Vec<f32>,
@@ -73,7 +73,7 @@ impl Row {
 }
 
 #[test]
-fn state_layout_is_what_checkpoints_expect() {
+fn state_layout_matches_the_checkpoint_format() {
     let layout = |spec: OptimizerSpec| {
         let slots = spec.slots().iter().map(|slot| (slot.name, slot.width(16)));
         (spec.state_width(16), slots.collect::<Vec<_>>())
@@ -95,7 +95,7 @@ fn state_layout_is_what_checkpoints_expect() {
 }
 
 #[test]
-fn parameters_that_cannot_work_are_refused_by_field() {
+fn validate_names_the_invalid_hyperparameter() {
     let base = Adagrad { learning_rate: 0.1, epsilon: 0.0, initial_accumulator: 0.0 };
     let good = Adam { learning_rate: 0.1, beta1: 0.9, beta2: 0.999, epsilon: 1e-8 };
     let rms_prop = RmsProp { learning_rate: 0.1, alpha: 0.9, epsilon: 1e-8, momentum: 0.0 };
@@ -107,7 +107,7 @@ fn parameters_that_cannot_work_are_refused_by_field() {
         ..Sgd { learning_rate: 0.1 }.into()
     };
     let stale = |staleness| OptimizerSpec { staleness, ..Sgd { learning_rate: 0.1 }.into() };
-    let refused = [
+    let rejected = [
         (OptimizerSpec::Sgd(Sgd { learning_rate: f32::NAN }), "sgd.learning_rate"),
         (OptimizerSpec::Adagrad(base), "adagrad.epsilon"),
         (OptimizerSpec::Adagrad(Adagrad { epsilon: -1.0, ..base }), "adagrad.epsilon"),
@@ -143,24 +143,20 @@ fn parameters_that_cannot_work_are_refused_by_field() {
         (OptimizerSpec { l2_decay: 0.1, ..ftrl.into() }, "l2_decay"),
         (stale(Scaling::Clocks { per: 0.0 }), "staleness.clocks"),
         (stale(Scaling::Records { per: f32::NAN }), "staleness.records"),
-        (scheduled(Course::Step { every: 0, factor: 0.5 }), "schedule.step.every"),
-        (scheduled(Course::Step { every: 1, factor: 1.5 }), "schedule.step.factor"),
-        (scheduled(Course::Cosine { steps: 0, floor: 0.0 }), "schedule.cosine.steps"),
-        (scheduled(Course::Cosine { steps: 1, floor: f32::NAN }), "schedule.cosine.floor"),
+        (scheduled(LrDecay::Step { every: 0, factor: 0.5 }), "schedule.step.every"),
+        (scheduled(LrDecay::Step { every: 1, factor: 1.5 }), "schedule.step.factor"),
+        (scheduled(LrDecay::Cosine { steps: 0, floor: 0.0 }), "schedule.cosine.steps"),
+        (scheduled(LrDecay::Cosine { steps: 1, floor: f32::NAN }), "schedule.cosine.floor"),
     ];
-    for (spec, field) in refused {
+    for (spec, field) in rejected {
         assert_eq!(spec.validate().map_err(|error| error.field), Err(field), "{spec:?}");
     }
     assert!(all_modified(0.5).iter().all(|spec| match spec.rule {
         Rule::AdamW(_) | Rule::Ftrl(_) => spec.validate().is_ok() == (spec.l2_decay == 0.0),
         _ => spec.validate().is_ok(),
     }));
-    let downwards = |spec: &OptimizerSpec| spec.validate().is_ok();
-    assert_eq!(
-        all(-1.0).into_iter().filter(downwards).count(),
-        all(-1.0).len() - 1,
-        "all but FTRL"
-    );
+    let is_valid = |spec: &OptimizerSpec| spec.validate().is_ok();
+    assert_eq!(all(-1.0).into_iter().filter(is_valid).count(), all(-1.0).len() - 1, "all but FTRL");
     let error = OptimizerSpec::Adam(Adam { beta1: 1.5, ..good }).validate().unwrap_err();
     assert_eq!(error.to_string(), "adam.beta1 is 1.5, but must be at least 0 and below 1");
 }
@@ -175,7 +171,7 @@ fn sgd_with_learning_rate_minus_one_counts_exactly() {
 }
 
 #[test]
-fn powers_of_beta_are_those_of_the_mathematics() {
+fn power_matches_repeated_multiplication() {
     for beta in [0.9, 0.999, 0.999_999] {
         let mut product = 1.0;
         for step in 1..=3_000 {
@@ -189,7 +185,7 @@ fn powers_of_beta_are_those_of_the_mathematics() {
 }
 
 #[test]
-fn adams_first_step_is_the_learning_rate_against_the_sign_of_the_gradient() {
+fn first_adam_step_has_the_size_of_the_learning_rate() {
     let mut row = Row::new(adam(0.01), &[1.0, 1.0, 1.0]);
     row.push(1, &[5.0, -0.003, 0.0]);
     for (weight, expected) in row.weights.iter().zip([0.99, 1.01, 1.0]) {
@@ -198,7 +194,7 @@ fn adams_first_step_is_the_learning_rate_against_the_sign_of_the_gradient() {
 }
 
 #[test]
-fn an_element_that_would_overflow_keeps_its_weight_and_state() {
+fn overflowing_element_keeps_its_weight_and_state() {
     let huge = [1.0, f32::MAX, -f32::MAX, 1.0];
     for spec in all(2.0) {
         let mut row = Row::new(spec, &[0.0, f32::MAX, f32::MIN, 0.0]);
@@ -219,19 +215,19 @@ fn an_element_that_would_overflow_keeps_its_weight_and_state() {
 }
 
 #[test]
-fn a_schedule_ends_at_its_floor_and_never_leaves_it() {
+fn schedule_stays_at_its_minimum_learning_rate() {
     let base = 0.5;
     let at =
         |warm_up_steps, then, clock| Schedule { warm_up_steps, then }.learning_rate(base, clock);
-    let cosine = Course::Cosine { steps: 100, floor: 0.01 };
+    let cosine = LrDecay::Cosine { steps: 100, floor: 0.01 };
     assert_eq!([at(10, cosine, 110), at(10, cosine, u64::MAX)], [0.01, 0.01]);
-    assert_eq!(at(0, Course::Step { every: 1, factor: 0.5 }, u64::MAX), 0.0);
-    assert_eq!(at(u64::MAX, Course::Constant, u64::MAX - 1), base);
+    assert_eq!(at(0, LrDecay::Step { every: 1, factor: 0.5 }, u64::MAX), 0.0);
+    assert_eq!(at(u64::MAX, LrDecay::Constant, u64::MAX - 1), base);
     assert_eq!([at(4, cosine, 0), at(4, cosine, 3), at(4, cosine, 4)], [base / 4.0, base, base]);
 }
 
 #[test]
-fn an_ftrl_row_starts_from_its_first_weights_and_forgets_what_l1_outweighs() {
+fn ftrl_starts_from_initial_weights_and_applies_l1_threshold() {
     let spec: OptimizerSpec = Ftrl { learning_rate: 0.1, beta: 1.0, l1: 0.5, l2: 0.25 }.into();
     let first = [0.3, -0.02, 0.0, 0.0];
     let mut row = Row::new(spec, &first);
@@ -240,13 +236,13 @@ fn an_ftrl_row_starts_from_its_first_weights_and_forgets_what_l1_outweighs() {
         assert!((weight - first).abs() < 1e-6, "{weight}, not {first}");
     }
     row.push(2, &[1e-3, -1e-3, 0.4, 0.6]);
-    assert_eq!(row.weights[2], 0.0, "less evidence than l1");
-    assert!(row.weights[3] < 0.0, "more evidence than l1");
+    assert_eq!(row.weights[2], 0.0, "|z| is below l1");
+    assert!(row.weights[3] < 0.0, "|z| is above l1");
     assert!(row.weights[0] < 0.3 && row.weights[1] > -0.02);
 }
 
 #[test]
-fn another_learning_rate_moves_no_ftrl_weight_by_itself() {
+fn changing_learning_rate_does_not_move_ftrl_weights() {
     let spec: OptimizerSpec = Ftrl { learning_rate: 0.1, beta: 1.0, l1: 0.01, l2: 0.0 }.into();
     let (mut weights, mut state) = (vec![0.0f32; 4], vec![0.0f32; 8]);
     let mut push = |learning_rate: f32, gradient: [f32; 4]| {
@@ -268,20 +264,20 @@ fn another_learning_rate_moves_no_ftrl_weight_by_itself() {
 }
 
 #[test]
-fn clipping_keeps_the_direction_and_short_gradients() {
+fn clipping_preserves_direction_and_small_gradients() {
     let sgd: OptimizerSpec = Sgd { learning_rate: 1.0 }.into();
     let spec = OptimizerSpec { clip_row_norm: Some(5.0), ..sgd };
     let mut row = Row::new(spec, &[0.0; 2]);
     assert_eq!(row.push(1, &[-6.0, -8.0]), 0);
     assert_eq!(row.weights, [3.0, 4.0]);
-    assert_eq!(row.push(2, &[3.0, 4.0]), 0, "as long as is allowed");
+    assert_eq!(row.push(2, &[3.0, 4.0]), 0, "the norm equals the limit");
     assert_eq!(row.weights, [0.0, 0.0]);
-    assert_eq!(row.push(3, &[1e30, 1.0]), 2, "its norm is not a finite number");
+    assert_eq!(row.push(3, &[1e30, 1.0]), 2, "the norm is not finite");
     assert_eq!(row.weights, [0.0, 0.0]);
 }
 
 #[test]
-fn scalars_that_are_not_finite_change_no_weight() {
+fn non_finite_scalars_change_no_weight() {
     for spec in all(0.1) {
         let mut row = Row::new(spec, &[0.5; 9]);
         for bad in [f64::NAN, f64::INFINITY] {
@@ -294,7 +290,7 @@ fn scalars_that_are_not_finite_change_no_weight() {
     }
 }
 
-/// The order of `row::sum_of_squares`'s documentation, one square at a time.
+/// Scalar reference implementation of the order documented on `row::sum_of_squares`.
 fn sum_of_squares_by_definition(gradient: &[f32]) -> f32 {
     let mut lanes = [0.0f32; 8];
     for (i, g) in gradient.iter().enumerate() {
@@ -304,7 +300,7 @@ fn sum_of_squares_by_definition(gradient: &[f32]) -> f32 {
     (t[0] + t[2]) + (t[1] + t[3])
 }
 
-/// What clipping and decay make of a gradient.
+/// Reference implementation of clipping and L2 decay.
 fn modified_by_definition(spec: &OptimizerSpec, weights: &[f32], gradient: &[f32]) -> Vec<f32> {
     if spec.clip_row_norm.is_none() && spec.l2_decay == 0.0 {
         return gradient.to_vec();
@@ -314,7 +310,7 @@ fn modified_by_definition(spec: &OptimizerSpec, weights: &[f32], gradient: &[f32
     gradient.iter().zip(weights).map(|(g, w)| g * scale + spec.l2_decay * w).collect()
 }
 
-/// Each optimizer's documentation, one element at a time.
+/// Scalar reference implementation of each optimizer's documented formula.
 fn apply_by_definition(
     spec: &OptimizerSpec,
     scalars: &StepScalars,
@@ -382,7 +378,8 @@ fn apply_by_definition(
     }
 }
 
-/// Weights and state after some pushes to one row, as computed by one instruction set.
+/// Returns the weights, the state and the skipped count after three pushes to one row under the
+/// given instruction set.
 fn bits_under(
     instructions: InstructionSet,
     spec: &OptimizerSpec,
@@ -402,11 +399,11 @@ fn bits_under(
 }
 
 #[test]
-fn this_machine_says_which_instruction_sets_were_compared() {
+fn report_which_instruction_sets_are_compared() {
     for (name, set) in InstructionSet::all() {
         eprintln!(
             "{name}: {}",
-            if set.is_some() { "compared" } else { "skipped, not of this machine" }
+            if set.is_some() { "compared" } else { "skipped, not supported by this CPU" }
         );
     }
     assert_eq!(InstructionSet::all()[0].0, "Baseline");
@@ -416,7 +413,8 @@ fn finite() -> impl Strategy<Value = f32> {
     any::<u32>().prop_map(f32::from_bits).prop_filter("finite", |x| x.is_finite())
 }
 
-/// A weight and gradients of ordinary size for each element of a row, tails of every length included.
+/// Generates a weight and three gradients of ordinary magnitude per element. Row lengths cover
+/// every remainder.
 fn ordinary_row() -> impl Strategy<Value = Vec<[f32; 4]>> {
     prop::collection::vec(prop::array::uniform4(-1e3f32..1e3), 1..70)
 }
@@ -439,7 +437,7 @@ proptest! {
         }
     }
 
-    /// Numbers of every size: also what overflows and what is subnormal.
+    /// Covers values of every magnitude, including overflows and subnormals.
     #[test]
     fn every_instruction_set_gives_the_same_bits(
         ordinary in ordinary_row(),
@@ -459,7 +457,7 @@ proptest! {
     }
 
     #[test]
-    fn rows_together_get_the_bits_of_each_alone_under_every_instruction_set(
+    fn batched_rows_match_single_rows_on_every_instruction_set(
         dim in prop_oneof![Just(16), 1usize..40],
         elements in prop::collection::vec((-1e3f32..1e3, prop_oneof![30 => -1e3f32..1e3, 1 => finite()]), 120),
     ) {
@@ -482,7 +480,7 @@ proptest! {
     }
 
     #[test]
-    fn nothing_that_is_stored_is_ever_not_finite(
+    fn stored_values_are_always_finite(
         elements in prop::collection::vec(prop::array::uniform4(finite()), 1..20),
         learning_rate in finite(),
         step: u64,
@@ -499,7 +497,7 @@ proptest! {
     }
 
     #[test]
-    fn alignment_of_the_gradient_changes_no_bit(elements in ordinary_row(), step in 1u64..1_000) {
+    fn gradient_alignment_does_not_change_the_result(elements in ordinary_row(), step in 1u64..1_000) {
         let weights: Vec<f32> = elements.iter().map(|e| e[0]).collect();
         let gradient: Vec<f32> = elements.iter().map(|e| e[1]).collect();
         for spec in all(0.05) {
@@ -517,24 +515,24 @@ proptest! {
     }
 
     #[test]
-    fn elementwise_optimizers_may_be_cut_anywhere(elements in ordinary_row(), cut: prop::sample::Index) {
+    fn elementwise_optimizers_can_split_a_row_anywhere(elements in ordinary_row(), split: prop::sample::Index) {
         let weights: Vec<f32> = elements.iter().map(|e| e[0]).collect();
         let gradient: Vec<f32> = elements.iter().map(|e| e[1]).collect();
-        let cut = cut.index(weights.len());
+        let split = split.index(weights.len());
         for spec in all(0.05) {
             if let Rule::RowwiseAdagrad(_) = spec.rule {
                 continue;
             }
-            let mut whole = Row::new(spec, &weights);
-            let mut parts = [Row::new(spec, &weights[..cut]), Row::new(spec, &weights[cut..])];
-            whole.push(7, &gradient);
-            parts[0].push(7, &gradient[..cut]);
-            parts[1].push(7, &gradient[cut..]);
-            prop_assert_eq!(bits(&whole.weights), bits(&[&*parts[0].weights, &*parts[1].weights].concat()));
+            let mut unsplit = Row::new(spec, &weights);
+            let mut parts = [Row::new(spec, &weights[..split]), Row::new(spec, &weights[split..])];
+            unsplit.push(7, &gradient);
+            parts[0].push(7, &gradient[..split]);
+            parts[1].push(7, &gradient[split..]);
+            prop_assert_eq!(bits(&unsplit.weights), bits(&[&*parts[0].weights, &*parts[1].weights].concat()));
             let slots = spec.slots().len();
             for slot in 0..slots {
                 let of = |row: &Row| row.state[slot * row.weights.len()..][..row.weights.len()].to_vec();
-                prop_assert_eq!(bits(&of(&whole)), bits(&[of(&parts[0]), of(&parts[1])].concat()));
+                prop_assert_eq!(bits(&of(&unsplit)), bits(&[of(&parts[0]), of(&parts[1])].concat()));
             }
         }
     }

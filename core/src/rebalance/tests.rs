@@ -11,18 +11,18 @@ fn server(node: u32) -> ServerRef {
 }
 
 fn open(node: u32) -> Server {
-    let (server, zone, room) = (server(node), String::new(), Room::default());
-    Server { server, zone, open: true, leaves: false, cores: 0, capacity: 0, room }
+    let (server, zone, headroom) = (server(node), String::new(), Headroom::default());
+    Server { server, zone, open: true, draining: false, cores: 0, capacity: 0, headroom }
 }
 
-/// Rows of 16 floats that are pulled and then pushed.
-fn shard(number: u32, members: &[u32], rows: f64, bytes: u64) -> Shard {
+/// Returns a shard whose traffic is rows of 16 floats that are pulled and then pushed.
+fn shard(number: u32, hosts: &[u32], rows: f64, bytes: u64) -> Shard {
     let traffic = Traffic { rows, bytes: 64.0 * rows };
     Shard {
         job: JobId(1),
         shard: ShardId(number),
-        primary: server(members[0]),
-        members: members.iter().map(|node| server(*node)).collect(),
+        primary: server(hosts[0]),
+        replicas: hosts.iter().map(|node| server(*node)).collect(),
         bytes,
         pulls: traffic,
         pushes: traffic,
@@ -30,20 +30,24 @@ fn shard(number: u32, members: &[u32], rows: f64, bytes: u64) -> Shard {
     }
 }
 
-/// What the steps make of the shards.
+/// Returns the shards after applying `steps`.
 fn applied(shards: &[Shard], steps: &[Step]) -> Vec<Shard> {
     let mut shards = shards.to_vec();
     for step in steps {
         let shard = &mut shards[step.shard];
         match step.change {
             Change::Promote(to) => {
-                assert!(shard.members.contains(&to) && shard.primary != to);
+                assert!(shard.replicas.contains(&to) && shard.primary != to);
                 shard.primary = to;
             }
             Change::Move(Move { from, to }) => {
-                assert!(shard.members.iter().all(|member| member.node != to.node));
-                let at = shard.members.iter().position(|one| *one == from).expect("a member moves");
-                shard.members[at] = to;
+                assert!(shard.replicas.iter().all(|host| host.node != to.node));
+                let at = shard
+                    .replicas
+                    .iter()
+                    .position(|one| *one == from)
+                    .expect("the source has a replica");
+                shard.replicas[at] = to;
                 if shard.primary == from {
                     shard.primary = to;
                 }
@@ -54,8 +58,8 @@ fn applied(shards: &[Shard], steps: &[Step]) -> Vec<Shard> {
 }
 
 fn objective(servers: &[Server], shards: &[Shard]) -> f64 {
-    let board = Board::new(servers, shards);
-    board.loads.iter().zip(&board.parts).map(|(load, part)| load.cost(*part)).sum()
+    let planner = Planner::new(servers, shards);
+    planner.loads.iter().zip(&planner.fair_shares).map(|(load, part)| load.cost(*part)).sum()
 }
 
 fn rows_of(servers: &[Server], shards: &[Shard]) -> f64 {
@@ -68,34 +72,35 @@ fn rows_of(servers: &[Server], shards: &[Shard]) -> f64 {
     rows.into_iter().fold(0.0, f64::max) / mean
 }
 
-/// 8 of 64 shards carry 60 % of the rows, and all 8 are on the first of 4 servers, with `beside` others; the rest is spread evenly.
-fn hot(replicas: u32, beside: u32) -> (Vec<Server>, Vec<Shard>) {
+/// Returns 4 servers and 64 shards. Eight shards carry 60% of the rows and are on the first server,
+/// along with `neighbors` others. The rest are spread evenly.
+fn hot(replicas: u32, neighbors: u32) -> (Vec<Server>, Vec<Shard>) {
     let servers: Vec<_> = (1..=4).map(open).collect();
     let shards = (0..64).map(|number| {
-        let first = if number < 8 + beside { 1 } else { number % 3 + 2 };
-        let members: Vec<u32> =
-            (0..replicas).map(|copy| (first - 1 + copy * (1 + number / 4 % 3)) % 4 + 1).collect();
+        let first = if number < 8 + neighbors { 1 } else { number % 3 + 2 };
+        let hosts: Vec<u32> = (0..replicas)
+            .map(|replica| (first - 1 + replica * (1 + number / 4 % 3)) % 4 + 1)
+            .collect();
         let rows = if number < 8 { 0.6 / 8.0 } else { 0.4 / 56.0 };
-        shard(number, &members, rows * 1e6, 1 << 25)
+        shard(number, &hosts, rows * 1e6, 1 << 25)
     });
     (servers, shards.collect())
 }
 
 #[test]
-fn eight_hot_shards_on_one_of_four_servers_are_spread_in_at_most_twelve_moves_and_then_nothing_moves()
- {
-    for (replicas, beside) in [(1, 4), (1, 8), (1, 14), (2, 8), (2, 14)] {
-        let (servers, shards) = hot(replicas, beside);
+fn hot_shards_are_spread_in_twelve_moves_and_stay() {
+    for (replicas, neighbors) in [(1, 4), (1, 8), (1, 14), (2, 8), (2, 14)] {
+        let (servers, shards) = hot(replicas, neighbors);
         assert!(rows_of(&servers, &shards) >= 1.8);
         let Plan { steps, after, .. } = plan(&servers, &shards, OPTIONS);
         let shards = applied(&shards, &steps);
-        // With backups their work counts too.
+        // The work of backups counts too.
         let work = after.iter().copied().fold(0.0, f64::max);
         let worst = if replicas == 1 { rows_of(&servers, &shards) } else { work };
-        let found = format!("{replicas}, {beside}: {} steps to {worst}: {after:?}", steps.len());
+        let found = format!("{replicas}, {neighbors}: {} steps to {worst}: {after:?}", steps.len());
         assert!(steps.len() <= 12 && worst <= 1.15, "{found}");
         assert_eq!(plan(&servers, &shards, OPTIONS).steps, [], "{found}");
-        // What is measured fluctuates.
+        // Measurement noise must not trigger more moves.
         let noisy = shards.iter().enumerate().map(|(number, shard)| {
             let noise = 0.95 + (number * 7 % 11) as f64 / 100.0;
             let Traffic { rows, bytes } = shard.pushes;
@@ -109,7 +114,7 @@ fn eight_hot_shards_on_one_of_four_servers_are_spread_in_at_most_twelve_moves_an
 }
 
 #[test]
-fn primaries_that_a_failover_left_on_one_server_are_spread_without_a_copy() {
+fn primaries_are_spread_by_promotion_after_failover() {
     let servers: Vec<_> = (1..=3).map(open).collect();
     let shards: Vec<_> =
         (0..24).map(|number| shard(number, &[1, 2 + number % 2], 1000.0, 1 << 20)).collect();
@@ -122,7 +127,7 @@ fn primaries_that_a_failover_left_on_one_server_are_spread_without_a_copy() {
 }
 
 #[test]
-fn a_new_server_gets_its_part_although_nothing_is_pushed() {
+fn new_server_gets_its_share_of_an_idle_job() {
     let servers: Vec<_> = (1..=3).map(open).collect();
     let shards: Vec<_> = (0..24)
         .map(|number| shard(number, &[1 + number % 2, 2 - number % 2], 0.0, 1 << 20))
@@ -133,26 +138,29 @@ fn a_new_server_gets_its_part_although_nothing_is_pushed() {
         after = applied(&after, &steps);
     }
     assert_eq!(plan(&servers, &after, OPTIONS).steps, []);
-    let copies = |node| after.iter().filter(|shard| shard.members.contains(&server(node))).count();
-    assert!((10..=18).contains(&copies(3)), "{}", copies(3));
+    let replica_count =
+        |node| after.iter().filter(|shard| shard.replicas.contains(&server(node))).count();
+    assert!((10..=18).contains(&replica_count(3)), "{}", replica_count(3));
 }
 
-/// Servers of a mixed cluster: zone, open, leaves, cores, capacity and room in MiB (0: none is said).
+/// A server of a heterogeneous cluster: zone, open, draining, cores, capacity and headroom (0 if
+/// not reported).
 type Mixed = (u8, bool, bool, u32, u64, u64);
 
 fn mixed() -> impl Strategy<Value = Vec<Server>> {
     let one =
         (0u8..3, prop::bool::weighted(0.8), prop::bool::weighted(0.2), 0u32..5, 0u64..3, 0u64..5);
     prop::collection::vec(one, 2..7).prop_map(|servers| {
-        let server = |(node, (zone, open, leaves, cores, capacity, room)): (u32, Mixed)| Server {
-            zone: format!("zone-{zone}"),
-            open: open && !leaves,
-            leaves,
-            cores,
-            capacity: capacity << 26,
-            room: Room((room > 0).then_some(room << 24)),
-            ..self::open(node)
-        };
+        let server =
+            |(node, (zone, open, draining, cores, capacity, headroom)): (u32, Mixed)| Server {
+                zone: format!("zone-{zone}"),
+                open: open && !draining,
+                draining,
+                cores,
+                capacity: capacity << 26,
+                headroom: Headroom((headroom > 0).then_some(headroom << 24)),
+                ..self::open(node)
+            };
         (1..).zip(servers).map(server).collect()
     })
 }
@@ -164,38 +172,38 @@ fn any_shards() -> impl Strategy<Value = Vec<(u32, usize, usize, u64, bool)>> {
 
 fn placed(servers: &[Server], shards: &[(u32, usize, usize, u64, bool)]) -> Vec<Shard> {
     let count = servers.len();
-    let shard = |(number, (rows, first, copies, bytes, settled)): (
+    let shard = |(number, (rows, first, replica_count, bytes, settled)): (
         u32,
         &(u32, usize, usize, u64, bool),
     )| {
-        let members: Vec<u32> = (0..(*copies).min(count))
-            .map(|copy| ((first % count + copy) % count) as u32 + 1)
+        let hosts: Vec<u32> = (0..(*replica_count).min(count))
+            .map(|replica| ((first % count + replica) % count) as u32 + 1)
             .collect();
-        Shard { settled: *settled, ..shard(number, &members, f64::from(*rows), *bytes) }
+        Shard { settled: *settled, ..shard(number, &hosts, f64::from(*rows), *bytes) }
     };
     (0..).zip(shards).map(shard).collect()
 }
 
-/// The servers with what is left of their room after the steps.
-fn fuller(servers: &[Server], shards: &[Shard], steps: &[Step]) -> Vec<Server> {
+/// Returns the servers with their remaining headroom after `steps`.
+fn after_steps(servers: &[Server], shards: &[Shard], steps: &[Step]) -> Vec<Server> {
     let mut servers = servers.to_vec();
     for step in steps {
         if let Change::Move(Move { to, .. }) = step.change {
             let to = servers.iter_mut().find(|one| one.server == to).expect("listed");
-            assert!(to.room.fits(shards[step.shard].bytes));
-            to.room.take(shards[step.shard].bytes);
+            assert!(to.headroom.fits(shards[step.shard].bytes));
+            to.headroom.take(shards[step.shard].bytes);
         }
     }
     servers
 }
 
-fn check_members(shards: &[Shard]) -> Result<(), TestCaseError> {
+fn check_replicas(shards: &[Shard]) -> Result<(), TestCaseError> {
     for shard in shards {
-        let mut nodes: Vec<_> = shard.members.iter().map(|member| member.node).collect();
+        let mut nodes: Vec<_> = shard.replicas.iter().map(|host| host.node).collect();
         nodes.sort_unstable();
         nodes.dedup();
-        prop_assert_eq!(nodes.len(), shard.members.len());
-        prop_assert!(shard.members.contains(&shard.primary));
+        prop_assert_eq!(nodes.len(), shard.replicas.len());
+        prop_assert!(shard.replicas.contains(&shard.primary));
     }
     Ok(())
 }
@@ -204,7 +212,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_plan_keeps_the_rules_and_makes_no_server_worse_than_the_worst_and_soon_there_is_none(
+    fn plans_keep_invariants_and_converge(
         servers in mixed(),
         shards in any_shards(),
     ) {
@@ -212,9 +220,9 @@ proptest! {
         let Plan { steps, .. } = plan(&servers, &shards, OPTIONS);
         let mut touched: Vec<_> = steps.iter().map(|step| step.shard).collect();
         touched.sort_unstable();
-        prop_assert!(touched.windows(2).all(|pair| pair[0] != pair[1]), "each is based on what is committed");
+        prop_assert!(touched.windows(2).all(|pair| pair[0] != pair[1]), "each shard is changed at most once");
         let find = |one: ServerRef| servers.iter().find(|server| server.server == one).unwrap();
-        let highest = |shards: &[Shard]| Board::new(&servers, shards).highest;
+        let highest = |shards: &[Shard]| Planner::new(&servers, shards).highest;
         let mut now = shards.clone();
         for step in &steps {
             let next = applied(&now, std::slice::from_ref(step));
@@ -224,43 +232,43 @@ proptest! {
             let to = match step.change { Change::Promote(to) | Change::Move(Move { to, .. }) => to };
             prop_assert!(find(to).open);
             if let Change::Move(moving) = step.change {
-                let others = now[step.shard].members.iter().map(|one| find(*one));
-                let others = others.filter(|one| one.server != moving.from && !one.leaves);
+                let others = now[step.shard].replicas.iter().map(|one| find(*one));
+                let others = others.filter(|one| one.server != moving.from && !one.draining);
                 let zones: Vec<_> = others.map(|one| &one.zone).collect();
-                let beside = |one: ServerRef| zones.iter().filter(|zone| **zone == &find(one).zone).count();
-                prop_assert!(beside(to) <= beside(moving.from), "copies in different zones stay so");
+                let neighbors = |one: ServerRef| zones.iter().filter(|zone| **zone == &find(one).zone).count();
+                prop_assert!(neighbors(to) <= neighbors(moving.from), "replicas stay in different zones");
             }
             now = next;
         }
-        check_members(&now)?;
-        // Each plan lowers the sum, until there is none.
-        let (mut left, mut servers) = (100, fuller(&servers, &shards, &steps));
+        check_replicas(&now)?;
+        // Each plan lowers the objective, until no step remains.
+        let (mut left, mut servers) = (100, after_steps(&servers, &shards, &steps));
         loop {
             let Plan { steps, .. } = plan(&servers, &now, OPTIONS);
             if steps.is_empty() {
                 break;
             }
             left -= 1;
-            prop_assert!(left > 0, "it does not end");
-            (servers, now) = (fuller(&servers, &now, &steps), applied(&now, &steps));
+            prop_assert!(left > 0, "planning does not converge");
+            (servers, now) = (after_steps(&servers, &now, &steps), applied(&now, &steps));
         }
     }
 
     #[test]
-    fn a_server_that_leaves_is_emptied_as_far_as_others_can_take_its_copies(
+    fn draining_server_is_emptied_as_far_as_possible(
         servers in mixed(),
         shards in any_shards(),
     ) {
         let shards = placed(&servers, &shards);
         let Plan { steps, stuck, after, .. } = evacuate(&servers, &shards, &BTreeMap::new());
-        fuller(&servers, &shards, &steps);
+        after_steps(&servers, &shards, &steps);
         let now = applied(&shards, &steps);
-        check_members(&now)?;
-        let leaving: Vec<_> = servers.iter().filter(|one| one.leaves).map(|one| one.server).collect();
-        let left = now.iter().flat_map(|shard| &shard.members).filter(|member| leaving.contains(member));
+        check_replicas(&now)?;
+        let leaving: Vec<_> = servers.iter().filter(|one| one.draining).map(|one| one.server).collect();
+        let left = now.iter().flat_map(|shard| &shard.replicas).filter(|host| leaving.contains(host));
         prop_assert_eq!(left.count(), stuck);
         for step in &steps {
-            let Change::Move(Move { from, to }) = step.change else { panic!("nothing else is due") };
+            let Change::Move(Move { from, to }) = step.change else { panic!("evacuation only moves replicas") };
             prop_assert!(leaving.contains(&from) && !leaving.contains(&to));
         }
         let negative = after.iter().any(|level| level.is_sign_negative());
@@ -269,8 +277,9 @@ proptest! {
 }
 
 #[test]
-fn any_number_that_a_server_reports_is_taken() {
-    let full = Server { capacity: u64::MAX, cores: u32::MAX, room: Room(Some(0)), ..open(3) };
+fn extreme_reported_values_are_tolerated() {
+    let full =
+        Server { capacity: u64::MAX, cores: u32::MAX, headroom: Headroom(Some(0)), ..open(3) };
     let tiny = Server { capacity: 1, cores: 1, ..open(2) };
     let mut shards: Vec<Shard> = (0..4).map(|one| shard(one, &[1], 1.0, u64::MAX)).collect();
     let any = [f64::NAN, f64::INFINITY, -1.0, f64::MAX];
@@ -288,22 +297,22 @@ fn any_number_that_a_server_reports_is_taken() {
 }
 
 #[test]
-fn a_server_is_given_no_more_than_it_has_room_for() {
+fn server_is_not_assigned_more_than_its_headroom() {
     let shards: Vec<Shard> = (0..12).map(|one| shard(one, &[1], 100.0, 1 << 20)).collect();
-    for (room, copies) in [(None, 6), (Some(1 << 22), 4), (Some((1 << 20) - 1), 0)] {
-        let servers = [open(1), Server { room: Room(room), ..open(2) }];
+    for (headroom, replica_count) in [(None, 6), (Some(1 << 22), 4), (Some((1 << 20) - 1), 0)] {
+        let servers = [open(1), Server { headroom: Headroom(headroom), ..open(2) }];
         let Plan { steps, .. } = plan(&servers, &shards, OPTIONS);
         let after = applied(&shards, &steps);
-        let there = after.iter().filter(|shard| shard.members == [server(2)]).count();
-        assert_eq!(there, copies, "with room for {room:?} bytes");
+        let there = after.iter().filter(|shard| shard.replicas == [server(2)]).count();
+        assert_eq!(there, replica_count, "with {headroom:?} bytes of headroom");
     }
 }
 
 #[test]
-fn a_server_with_twice_the_cores_and_the_memory_gets_about_twice_as_much() {
+fn server_with_twice_the_resources_gets_twice_the_load() {
     let small = Server { cores: 2, capacity: 1 << 30, ..open(1) };
     let large = Server { cores: 4, capacity: 2 << 30, ..open(2) };
-    // Who says nothing counts as the mean: three servers' parts are 2, 4 and 3 of 9.
+    // A server that reports nothing counts as the mean, so the shares are 2, 4 and 3 ninths.
     let servers = [small, large, open(3)];
     for first in [1, 2, 3] {
         let shards: Vec<Shard> = (0..90).map(|one| shard(one, &[first], 100.0, 1 << 20)).collect();
@@ -321,11 +330,11 @@ fn a_server_with_twice_the_cores_and_the_memory_gets_about_twice_as_much() {
 }
 
 #[test]
-fn bytes_count_beside_rows_and_pulls_beside_pushes() {
+fn work_counts_rows_bytes_pulls_and_pushes() {
     let few_wide = Traffic { rows: 1000.0, bytes: 1000.0 * 1920.0 };
     let many_narrow = Traffic { rows: 10_000.0, bytes: 10_000.0 * 76.8 };
     assert_eq!(few_wide.work(), many_narrow.work());
-    // One server answers the pulls of all, the other has as many shards without.
+    // One server serves all pulls; the other has as many shards, but idle ones.
     let shards = (0..16).map(|number| {
         let pulls = if number < 8 { few_wide } else { Traffic::default() };
         Shard {

@@ -1,4 +1,4 @@
-//! Writes synthetic training data. Progress goes to stderr, the summary to stdout.
+//! Generates synthetic training data. Prints progress to stderr and a summary to stdout.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -6,42 +6,42 @@ use std::process::ExitCode;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use downpour_data::generate::{Clicks, Compression, Shape, write_clicks, write_criteo};
 
-/// Synthetic training data with a known ceiling
+/// Generate synthetic training data with a known best achievable AUC
 #[derive(Parser)]
 #[command(version, after_help = EXAMPLES)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
-    /// How the summary is printed
+    /// Format of the summary
     #[arg(short, long, global = true, value_enum, default_value_t = Output::Text)]
     output: Output,
 }
 
 const EXAMPLES: &str = "\
 Examples:
-  A million clicks, and what the best model can score on 100,000 more:
+  Generate 1M training rows, and report the best achievable score on 100,000 test rows:
     downpour-gen clicks --rows 1000000 --out /tmp/clicks
-  More than 20 million different keys in 26 tables:
+  Generate more than 20 million distinct keys in 26 tables:
     downpour-gen clicks --rows 2000000 --ids-per-field 1200000 --exponent 0.6 --out /tmp/large
-  About 4 GB with one row group of about 512 MB:
+  Generate about 4 GB, including one row group of about 512 MB:
     downpour-gen clicks --rows 16000000 --file-rows 16000000 --compression none \\
       --first-row-group-rows 2000000 --out /tmp/groups
-  A small file in the format of the Criteo click logs:
+  Generate a small file in the format of the Criteo click logs:
     downpour-gen criteo --rows 1000 --out /tmp/criteo.tsv";
 
 #[derive(Subcommand)]
 enum Command {
-    /// Parquet files with power-law keys, and a schema for them
+    /// Write Parquet files with power-law keys, and a matching schema
     Clicks(ClicksArgs),
-    /// A text file in the format of the Criteo click logs
+    /// Write a text file in the format of the Criteo click logs
     Criteo {
-        /// Lines to write
+        /// Number of lines to write
         #[arg(long, default_value_t = 1000)]
         rows: u64,
-        /// What the lines follow from: the same seed writes the same file
+        /// Random seed. The same seed produces the same file
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// File to write
+        /// Output file
         #[arg(long)]
         out: PathBuf,
     },
@@ -49,43 +49,43 @@ enum Command {
 
 #[derive(Args)]
 struct ClicksArgs {
-    /// Rows to train on
+    /// Number of training rows
     #[arg(long)]
     rows: u64,
-    /// Rows to test on
+    /// Number of test rows
     #[arg(long, default_value_t = 100_000)]
     test_rows: u64,
-    /// Key columns, C1 and so on
+    /// Number of categorical columns (C1, C2, ...)
     #[arg(long, default_value_t = 26, value_parser = clap::value_parser!(u16).range(0..=10_000))]
     fields: u16,
-    /// Number columns, I1 and so on
+    /// Number of numeric columns (I1, I2, ...)
     #[arg(long, default_value_t = 13, value_parser = clap::value_parser!(u16).range(0..=10_000))]
     dense: u16,
-    /// Different ids that a field can have
+    /// Number of distinct IDs per categorical column
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=1 << 28))]
     ids_per_field: u64,
-    /// An id of rank r is drawn as often as r^-EXPONENT
+    /// Power-law exponent: the ID of rank r has a frequency proportional to r^-EXPONENT
     #[arg(long, default_value_t = 1.05)]
     exponent: f64,
-    /// What the data follows from: the same seed writes the same rows
+    /// Random seed. The same seed produces the same rows
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Rows of a file
+    /// Maximum number of rows per training file
     #[arg(long, default_value_t = 4_000_000)]
     file_rows: u64,
-    /// Rows of a row group
+    /// Number of rows per Parquet row group
     #[arg(long, default_value_t = 250_000)]
     row_group_rows: u64,
-    /// Rows of the first row group, where it is to be larger than the others
+    /// Number of rows in the first row group [default: --row-group-rows]
     #[arg(long)]
     first_row_group_rows: Option<u64>,
-    /// How pages are compressed
+    /// Parquet compression codec
     #[arg(long, value_enum, default_value_t = Codec::Zstd)]
     compression: Codec,
-    /// Also a column `row` with the number of each row, from 0 through all files
+    /// Add a `row` column that numbers the rows from 0 across all files
     #[arg(long)]
     row_numbers: bool,
-    /// Directory to write
+    /// Output directory
     #[arg(long)]
     out: PathBuf,
 }

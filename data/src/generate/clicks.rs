@@ -12,20 +12,20 @@ use serde::Serialize;
 use super::{Ceiling, Row, Sampler, Score, Shape};
 use crate::{Error, Result};
 
-/// What to write.
+/// Options for [`write_clicks`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct Clicks {
     pub shape: Shape,
-    /// Rows to train on, in `train-00000.parquet` and so on.
+    /// Number of training rows, written to `train-00000.parquet` and following files.
     pub rows: u64,
-    /// Rows in `test.parquet`.
+    /// Number of rows in `test.parquet`.
     pub test_rows: u64,
     pub file_rows: u64,
     pub row_group_rows: u64,
-    /// The size of the first row group of all, if it is to be another.
+    /// Number of rows in the first row group of the first file. Default: `row_group_rows`.
     pub first_row_group_rows: Option<u64>,
     pub compression: Compression,
-    /// A first column `row` has the number of each row, from 0 through all files.
+    /// Whether to add a leading `row` column that numbers the rows from 0 across all files.
     pub row_numbers: bool,
 }
 
@@ -37,7 +37,7 @@ pub enum Compression {
     Zstd,
 }
 
-/// What was written.
+/// A summary of the generated dataset.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Summary {
     pub files: Vec<PathBuf>,
@@ -45,16 +45,19 @@ pub struct Summary {
     pub bytes: u64,
     pub train_rows: u64,
     pub test_rows: u64,
-    /// Different (field, id) pairs of the training rows: the rows that a trained model has.
+    /// Number of distinct (field, ID) pairs in the training data, which is the number of embedding
+    /// rows after training.
     pub distinct_keys: u64,
     pub largest_row_group_bytes: u64,
-    /// What the hidden model scores on the test rows (without any: on the training rows).
+    /// The score of the ground-truth model on the test rows, or on the training rows if there are
+    /// no test rows.
     pub ceiling: Option<Ceiling>,
 }
 
 const CHUNK_ROWS: u64 = 8192;
 
-/// Writes training and test files and `schema.toml` into a directory. `progress` is told the rows so far.
+/// Writes training files, a test file and `schema.toml` to `directory`. Calls `progress` with the
+/// number of rows written so far.
 pub fn write_clicks(
     clicks: &Clicks,
     directory: &Path,
@@ -108,7 +111,7 @@ struct Writer<'a> {
     sampler: Sampler,
     arrow: SchemaRef,
     seen: Vec<Bits>,
-    /// Of the next row group, where it is not the usual number.
+    /// Overrides the size of the next row group.
     group_rows: Option<u64>,
     bytes: u64,
     largest_row_group_bytes: u64,
@@ -194,7 +197,7 @@ impl Writer<'_> {
                 Compression::Snappy => basic::Compression::SNAPPY,
                 Compression::Zstd => basic::Compression::ZSTD(ZstdLevel::default()),
             })
-            // So many different values are no gain for a dictionary.
+            // Dictionary encoding does not help with this many distinct values.
             .set_dictionary_enabled(false)
             .set_statistics_enabled(EnabledStatistics::None)
             .set_max_row_group_row_count(None)
@@ -211,7 +214,7 @@ fn arrow_schema(Clicks { shape, row_numbers, .. }: &Clicks) -> SchemaRef {
     Arc::new(ArrowSchema::new(fields))
 }
 
-/// A schema that fits the files: one table per field.
+/// Returns a schema for the generated files, with one table per field.
 fn schema_file(shape: &Shape) -> String {
     let mut text = String::from("dim = 16\n\n[[label]]\ncolumn = \"label\"\n");
     if shape.dense > 0 {
@@ -223,7 +226,7 @@ fn schema_file(shape: &Shape) -> String {
     text
 }
 
-/// A set of small integers.
+/// A fixed-size bit set.
 #[derive(Clone)]
 struct Bits(Vec<u64>);
 

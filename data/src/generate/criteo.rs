@@ -7,9 +7,11 @@ use downpour_core::mix::mix64;
 use super::{Row, Sampler, Shape, uniform};
 use crate::{Error, Result};
 
-/// Writes rows in the format of the Criteo click logs: no header; label, 13 integers and 26 categories
-/// of 8 hexadecimal digits, separated by tabs; integers and categories have gaps, and a few integers
-/// are negative.
+/// Writes rows in the format of the Criteo click logs.
+///
+/// There is no header. Each line has a label, 13 integers and 26 categories of 8 hexadecimal
+/// digits, separated by tabs. Some integers and categories are missing, and a few integers are
+/// negative.
 pub fn write_criteo(rows: u64, seed: u64, path: &Path) -> Result<()> {
     let failed = |error: std::io::Error| Error::file(path.display().to_string(), error);
     let shape = Shape { fields: 26, dense: 13, ids_per_field: 1000, exponent: 1.05, seed };
@@ -25,7 +27,7 @@ pub fn write_criteo(rows: u64, seed: u64, path: &Path) -> Result<()> {
 
 fn write_row(file: &mut impl Write, row: &Row, gaps: u64) -> std::io::Result<()> {
     write!(file, "{}", u8::from(row.label))?;
-    // Some columns are nearly always there, some are often missing, as in the original.
+    // As in the real logs, some columns are almost always present and others are often missing.
     let gap = |column: usize| {
         uniform(mix64(gaps ^ mix64(column as u64))) < [0.0, 0.03, 0.2, 0.4][column % 4]
     };

@@ -1,9 +1,12 @@
-//! Synthetic clicks with power-law keys and a known ceiling: what the hidden model itself would score.
+//! Synthetic click data with power-law keys and a known ceiling: the score of the ground-truth
+//! model.
 //!
-//! Row `i` of a seed is a pure function of both: [`Sampler::row`] draws it, [`write_clicks`] writes rows
-//! as Parquet and [`write_criteo`] as text in the format of the Criteo click logs. Label and hidden
-//! model: `label ~ Bernoulli(sigmoid(-1 + sum of w(field, id) + x . v))` with `w`, `v` about N(0, 0.3²)
-//! and `x` about N(0, 1).
+//! Each row is a pure function of the seed and the row index. [`Sampler::row`] samples it,
+//! [`write_clicks`] writes rows as Parquet, and [`write_criteo`] writes them in the format of the
+//! Criteo click logs.
+//!
+//! The ground-truth model is `label ~ Bernoulli(sigmoid(-1 + sum of w(field, id) + x .
+//! v))`, where `w` and `v` are approximately N(0, 0.3²) and `x` is approximately N(0, 1).
 
 mod clicks;
 mod criteo;
@@ -17,20 +20,21 @@ use downpour_core::mix::mix64;
 
 use crate::rng::Rng;
 
-/// The shape of the rows.
+/// The columns and distribution of the generated rows.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Shape {
-    /// Key columns.
+    /// Number of categorical columns.
     pub fields: usize,
-    /// Number columns.
+    /// Number of numeric columns.
     pub dense: usize,
     pub ids_per_field: u64,
-    /// The id of rank `r` is drawn about as often as `(r + 1)^-exponent`; 0 is uniform.
+    /// Power-law exponent: the ID of rank `r` has a frequency roughly proportional to
+    /// `(r + 1)^-exponent`. 0 is uniform.
     pub exponent: f64,
     pub seed: u64,
 }
 
-/// Draws rows.
+/// Samples rows from the ground-truth model.
 #[derive(Clone, Debug)]
 pub struct Sampler {
     shape: Shape,
@@ -40,11 +44,11 @@ pub struct Sampler {
 /// One sample.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Row {
-    /// One per field, below `ids_per_field`, the most frequent first.
+    /// One ID per field, in `0..ids_per_field`. Lower IDs are more frequent.
     pub ids: Vec<u64>,
     pub dense: Vec<f32>,
     pub label: bool,
-    /// What the hidden model says.
+    /// The logit of the ground-truth model.
     pub logit: f64,
 }
 
@@ -59,7 +63,7 @@ impl Sampler {
         Self { shape, dense_weights: (0..shape.dense).map(weight).collect() }
     }
 
-    /// Row `index`, into memory that is there.
+    /// Writes sample number `index` into `row`, reusing its buffers.
     pub fn row(&self, index: u64, row: &mut Row) {
         let mut rng = Rng::new(mix64(self.shape.seed).wrapping_add(mix64(index)));
         row.ids.clear();
@@ -79,11 +83,12 @@ impl Sampler {
     }
 
     fn weight(&self, field: usize, id: u64) -> f64 {
-        let place = mix64((field as u64 + 1) << 48 ^ id);
-        WEIGHT_STD * gauss(mix64(self.shape.seed ^ place))
+        let id_hash = mix64((field as u64 + 1) << 48 ^ id);
+        WEIGHT_STD * gauss(mix64(self.shape.seed ^ id_hash))
     }
 
-    /// The inverse of the power law's distribution function, continuous and then cut.
+    /// Maps `u` through the inverse CDF of the continuous power law and truncates the result to a
+    /// rank.
     fn rank(&self, u: f64) -> u64 {
         let (n, s) = (self.shape.ids_per_field as f64 + 1.0, self.shape.exponent);
         let x = if (s - 1.0).abs() < 1e-9 {
@@ -95,12 +100,13 @@ impl Sampler {
     }
 }
 
-/// Uniform in [0, 1).
+/// Maps random bits to a uniform value in [0, 1).
 fn uniform(bits: u64) -> f64 {
     (bits >> 11) as f64 / (1_u64 << 53) as f64
 }
 
-/// About N(0, 1): the sum of four uniform numbers of 16 bits. Exact, so every machine agrees.
+/// Approximates N(0, 1) by summing four 16-bit uniform values. The result is identical on every
+/// machine.
 fn gauss(bits: u64) -> f64 {
     let sum: u64 = (0..4).map(|i| bits >> (16 * i) & 0xffff).sum();
     (sum as f64 / 65_535.0 - 2.0) * 3.0_f64.sqrt()

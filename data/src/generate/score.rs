@@ -2,15 +2,15 @@ use serde::Serialize;
 
 use super::sigmoid;
 
-/// The scores of the hidden model, gathered row by row in bounded memory.
+/// Accumulates the AUC and log loss of the ground-truth model in bounded memory.
 #[derive(Clone, Debug)]
 pub struct Score {
-    /// Negative and positive rows by logit.
+    /// Histogram over logits of the negative and positive rows.
     bins: Vec<[u64; 2]>,
     loss: f64,
 }
 
-/// What a perfect model scores on the rows.
+/// The score of the ground-truth model, which no trained model can beat in expectation.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Ceiling {
     pub rows: u64,
@@ -19,7 +19,7 @@ pub struct Ceiling {
     pub logloss: f64,
 }
 
-/// So fine that rows which share a bin do not move the AUC by 1e-6.
+/// Number of histogram bins. Large enough that binning changes the AUC by less than 1e-6.
 const BINS: usize = 1 << 20;
 const LOGIT_MAX: f64 = 16.0;
 
@@ -37,7 +37,7 @@ impl Score {
         self.loss -= sigmoid(if label { logit } else { -logit }).ln();
     }
 
-    /// `None` without rows of both classes.
+    /// Returns the scores, or `None` unless both classes have been seen.
     #[must_use]
     pub fn ceiling(&self) -> Option<Ceiling> {
         let (mut negatives, mut positives, mut ordered) = (0, 0, 0.0);

@@ -1,4 +1,4 @@
-//! Which columns are what: the schema file ([`Spec`]) and what follows from it ([`Schema`]).
+//! Maps columns to model inputs: the schema file ([`Spec`]) and its validated form ([`Schema`]).
 
 mod spec;
 
@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 pub use spec::{
-    BucketSpec, Columns, CrossSpec, FileSpec, Format, KeySpec, LabelSpec, NumberSpec, Pool, Spec,
-    Transform,
+    BucketSpec, Columns, CrossSpec, FileSpec, Format, KeySpec, LabelSpec, NumberSpec, Pooling,
+    Spec, Transform,
 };
 
 use crate::{Error, Result, Salt};
 
-/// A schema that is checked and written out: defaults filled in, ranges expanded.
+/// A validated schema, with defaults applied and column ranges expanded.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Schema {
     spec: Spec,
@@ -22,20 +22,21 @@ pub struct Schema {
     labels: Vec<Label>,
 }
 
-/// One embedding feature of a row.
+/// A categorical feature that is looked up in an embedding table.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Feature {
     pub name: String,
-    /// The embedding table that its keys are rows of; features may share one.
+    /// The embedding table that the keys index. Several features may share a table.
     pub table: String,
     pub dim: u32,
-    pub pool: Pool,
-    /// A bag keeps its first so many keys. Always there with [`Pool::Padded`].
+    pub pooling: Pooling,
+    /// Maximum number of keys per row. Further keys are dropped. Always set with
+    /// [`Pooling::Padded`].
     pub max_len: Option<u32>,
     pub source: Source,
 }
 
-/// Where the keys of a [`Feature`] come from.
+/// The source of a [`Feature`]'s keys.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Source {
     Column {
@@ -54,21 +55,21 @@ pub enum Source {
     },
 }
 
-/// One side of a cross.
+/// One input of a feature cross.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Part {
     Column(String),
     Bucket(Bucket),
 }
 
-/// The interval of a number.
+/// Maps a numeric column to the index of the interval that contains the value.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Bucket {
     pub column: String,
     pub boundaries: Vec<f64>,
 }
 
-/// One column of the dense matrix.
+/// One column of the dense feature matrix.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Number {
     pub column: String,
@@ -86,19 +87,20 @@ pub struct Label {
     pub rule: LabelRule,
 }
 
-/// How a value becomes a label.
+/// The rule that converts a value into a label.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LabelRule {
-    /// The number as it stands.
+    /// Uses the number unchanged.
     Number,
-    /// 1 above the threshold, otherwise 0.
+    /// 1 if the value is above the threshold, otherwise 0.
     Above(f64),
-    /// 1 for a positive string; where negative ones are listed, no other is allowed.
+    /// 1 if the value is in `positive`, otherwise 0. If `negative` is not empty, a value in neither
+    /// list is an error.
     OneOf { positive: Vec<String>, negative: Vec<String> },
 }
 
 impl Bucket {
-    /// How many boundaries are at or below `x`.
+    /// Returns the bucket index of `x`: the number of boundaries that are at most `x`.
     #[must_use]
     pub fn index(&self, x: f64) -> usize {
         self.boundaries.partition_point(|boundary| *boundary <= x)
@@ -106,13 +108,13 @@ impl Bucket {
 }
 
 impl Schema {
-    /// Reads a schema file (TOML).
+    /// Reads and validates a TOML schema file.
     pub fn load(path: impl AsRef<Path>) -> Result<Self> {
         let path = path.as_ref();
         let text = std::fs::read_to_string(path)
             .map_err(|error| Error::file(path.display().to_string(), error))?;
         Self::parse(&text).map_err(|error| match error {
-            Error::Schema(what) => Error::Schema(format!("{}: {what}", path.display())),
+            Error::Schema(kind) => Error::Schema(format!("{}: {kind}", path.display())),
             other => other,
         })
     }
@@ -121,14 +123,17 @@ impl Schema {
         Self::new(toml::from_str(text).map_err(|error| Error::schema(error.to_string()))?)
     }
 
-    /// Checks and completes a schema.
+    /// Validates `spec`, applies defaults and expands column ranges.
     pub fn new(spec: Spec) -> Result<Self> {
         let text_columns = spec.file.columns.expand()?;
         unique("file column", &text_columns)?;
-        if let Some(wrong) =
+        if let Some(delimiter) =
             spec.file.delimiter.filter(|c| !c.is_ascii() || matches!(c, '\n' | '\r' | '"'))
         {
-            return Err(Error::schema(format!("[file] delimiter {wrong:?} is no ASCII delimiter")));
+            return Err(Error::schema(format!(
+                "[file] delimiter {delimiter:?} must be an ASCII character other than a quote or \
+                 line break"
+            )));
         }
         let features = features(&spec)?;
         let mut numbers = Vec::new();
@@ -137,7 +142,7 @@ impl Schema {
             let mean = number.mean.unwrap_or(0.0);
             if !(std > 0.0 && std.is_finite() && mean.is_finite() && number.default.is_finite()) {
                 return Err(Error::schema(format!(
-                    "number {:?}: mean, std and default must be finite and std above 0",
+                    "number {:?}: mean, std and default must be finite, and std must be positive",
                     number.columns.expand()?
                 )));
             }
@@ -158,7 +163,7 @@ impl Schema {
         Ok(schema)
     }
 
-    /// The embedding features: keys, then buckets, then crosses, each in the order of the file.
+    /// Returns the embedding features: keys, then buckets, then crosses, each in file order.
     #[must_use]
     pub fn features(&self) -> &[Feature] {
         &self.features
@@ -174,26 +179,26 @@ impl Schema {
         &self.labels
     }
 
-    /// What the schema was made from.
+    /// Returns the spec that this schema was built from.
     #[must_use]
     pub fn spec(&self) -> &Spec {
         &self.spec
     }
 
-    /// The columns of a text file without a header.
+    /// Returns the column names given under `[file]`, for text files without a header.
     #[must_use]
     pub fn text_columns(&self) -> &[String] {
         &self.text_columns
     }
 
-    /// The embedding tables with their widths.
+    /// Returns the dimension of each embedding table, by name.
     pub fn tables(&self) -> Result<BTreeMap<&str, u32>> {
         let mut tables = BTreeMap::new();
         for feature in &self.features {
             let dim = *tables.entry(feature.table.as_str()).or_insert(feature.dim);
             if dim != feature.dim {
                 return Err(Error::schema(format!(
-                    "table {:?} has dim {dim} and, by feature {:?}, dim {}",
+                    "table {:?} has dim {dim}, but feature {:?} uses it with dim {}",
                     feature.table, feature.name, feature.dim
                 )));
             }
@@ -201,7 +206,7 @@ impl Schema {
         Ok(tables)
     }
 
-    /// Every column that has to be read.
+    /// Returns the names of all columns that must be read.
     #[must_use]
     pub fn columns(&self) -> BTreeSet<&str> {
         let mut columns = BTreeSet::new();
@@ -222,7 +227,8 @@ impl Schema {
         columns
     }
 
-    /// With the file's columns named in the schema, a wrong name is found before any file is opened.
+    /// Checks the column names. If the schema lists the file's columns, this catches typos before
+    /// any file is opened.
     fn check_columns(&self) -> Result<()> {
         let columns = self.columns();
         if columns.contains("") {
@@ -256,12 +262,13 @@ fn features(spec: &Spec) -> Result<Vec<Feature>> {
     const DIM_MAX: u32 = 65_536;
     let dim = |name: &str, own: Option<u32>| match own.or(spec.dim) {
         Some(dim @ 1..=DIM_MAX) => Ok(dim),
-        Some(dim) => {
-            Err(Error::schema(format!("feature {name:?}: dim {dim} is not 1 to {DIM_MAX}")))
-        }
-        None => {
-            Err(Error::schema(format!("feature {name:?} has no dim, and there is no default dim")))
-        }
+        Some(dim) => Err(Error::schema(format!(
+            "feature {name:?}: dim {dim} must be between 1 and {DIM_MAX}"
+        ))),
+        None => Err(Error::schema(format!(
+            "feature {name:?} has no dim; set `dim` on the feature or at the top of the \
+                 schema"
+        ))),
     };
     let mut features = Vec::new();
     for key in &spec.keys {
@@ -275,19 +282,23 @@ fn features(spec: &Spec) -> Result<Vec<Feature>> {
             };
             let name = fill(&key.name, "{column}");
             let table = fill(&key.table, &name);
-            let pool = key.pool.unwrap_or_default();
-            if key.max_len == Some(0) || (pool == Pool::Padded && key.max_len.is_none()) {
-                return Err(Error::schema(format!("feature {name:?}: it needs a max_len above 0")));
+            let pooling = key.pool.unwrap_or_default();
+            if key.max_len == Some(0) || (pooling == Pooling::Padded && key.max_len.is_none()) {
+                return Err(Error::schema(format!(
+                    "feature {name:?}: max_len must be set to a positive value"
+                )));
             }
             if key.raw && key.salt.is_some() {
-                return Err(Error::schema(format!("feature {name:?}: raw keys have no salt")));
+                return Err(Error::schema(format!(
+                    "feature {name:?}: raw keys cannot have a salt"
+                )));
             }
             if key.separator.as_deref() == Some("") {
                 return Err(Error::schema(format!("feature {name:?}: the separator is empty")));
             }
             features.push(Feature {
                 dim: dim(&name, key.dim)?,
-                pool,
+                pooling,
                 max_len: key.max_len,
                 source: Source::Column {
                     hash: (!key.raw).then(|| Salt::new(&fill(&key.salt, &table))),
@@ -304,21 +315,24 @@ fn features(spec: &Spec) -> Result<Vec<Feature>> {
     for spec in &spec.buckets {
         let name = spec.name.clone().unwrap_or_else(|| format!("{}_bucket", spec.column));
         let bucket = Bucket { column: spec.column.clone(), boundaries: spec.boundaries.clone() };
-        let rising = spec.boundaries.windows(2).all(|pair| pair[0] < pair[1]);
-        if !rising || spec.boundaries.is_empty() || !spec.boundaries.iter().all(|b| b.is_finite()) {
+        let increasing = spec.boundaries.windows(2).all(|pair| pair[0] < pair[1]);
+        if !increasing
+            || spec.boundaries.is_empty()
+            || !spec.boundaries.iter().all(|b| b.is_finite())
+        {
             return Err(Error::schema(format!(
-                "bucket {name:?}: boundaries must be finite and rise"
+                "bucket {name:?}: boundaries must be non-empty, finite and strictly increasing"
             )));
         }
         if buckets.insert(name.clone(), bucket.clone()).is_some() {
-            return Err(Error::schema(format!("two buckets are called {name:?}")));
+            return Err(Error::schema(format!("duplicate bucket name {name:?}")));
         }
         if !spec.hidden {
             let table = spec.table.clone().unwrap_or_else(|| name.clone());
             let salt = Salt::new(spec.salt.as_ref().unwrap_or(&table));
             features.push(Feature {
                 dim: dim(&name, spec.dim)?,
-                pool: Pool::Sum,
+                pooling: Pooling::Sum,
                 max_len: None,
                 source: Source::Bucket { bucket, salt },
                 name,
@@ -329,7 +343,9 @@ fn features(spec: &Spec) -> Result<Vec<Feature>> {
     for spec in &spec.crosses {
         let name = spec.name.clone().unwrap_or_else(|| spec.columns.join("_x_"));
         if spec.columns.len() < 2 {
-            return Err(Error::schema(format!("cross {name:?}: it needs two columns or more")));
+            return Err(Error::schema(format!(
+                "cross {name:?}: at least two columns are required"
+            )));
         }
         let table = spec.table.clone().unwrap_or_else(|| name.clone());
         let parts = spec.columns.iter().map(|part| match buckets.get(part) {
@@ -338,7 +354,7 @@ fn features(spec: &Spec) -> Result<Vec<Feature>> {
         });
         features.push(Feature {
             dim: dim(&name, spec.dim)?,
-            pool: Pool::Sum,
+            pooling: Pooling::Sum,
             max_len: None,
             source: Source::Cross {
                 parts: parts.collect(),
@@ -361,17 +377,18 @@ fn label(spec: &LabelSpec) -> Result<Label> {
         (None, true) if spec.negative.is_empty() => LabelRule::Number,
         _ => {
             return Err(Error::schema(format!(
-                "label {name:?}: give a finite threshold, or positive strings (and negative ones), or nothing"
+                "label {name:?}: set either a finite `threshold`, or `positive` (and optionally \
+                 `negative`), or neither"
             )));
         }
     };
     Ok(Label { name, column: spec.column.clone(), rule })
 }
 
-fn unique<'a>(what: &str, names: impl IntoIterator<Item = &'a String>) -> Result<()> {
+fn unique<'a>(kind: &str, names: impl IntoIterator<Item = &'a String>) -> Result<()> {
     let mut seen = BTreeSet::new();
     match names.into_iter().find(|name| !seen.insert(name.as_str())) {
         None => Ok(()),
-        Some(name) => Err(Error::schema(format!("two {what}s are called {name:?}"))),
+        Some(name) => Err(Error::schema(format!("duplicate {kind} name {name:?}"))),
     }
 }

@@ -2,21 +2,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Error, Result};
 
-/// A schema file word for word; `docs/data.md` describes each key. Code that builds a schema fills one
-/// in and calls [`crate::Schema::new`].
+/// The contents of a schema file. See `docs/data.md` for each key.
+///
+/// To build a schema in code, fill in a `Spec` and call [`crate::Schema::new`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Spec {
-    /// Embedding width of features that name none.
+    /// Default embedding dimension, for features that do not set their own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dim: Option<u32>,
-    /// Strings that mean "no value", besides the empty one.
+    /// Strings to treat as missing values, in addition to the empty string.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<String>,
-    /// Column of sample weights.
+    /// The column that holds sample weights.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weight: Option<String>,
-    /// Column that says whose row it is: for per-user and ranking metrics.
+    /// The column that holds the user ID, for per-user and ranking metrics.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
     pub file: FileSpec,
@@ -32,24 +33,24 @@ pub struct Spec {
     pub labels: Vec<LabelSpec>,
 }
 
-/// How files are read; what is left out follows from the file's name.
+/// Options for reading files. Unset options are inferred from the file extension.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FileSpec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub format: Option<Format>,
-    /// Names of a text file's columns, for a file without a header line.
+    /// Column names for a text file without a header line.
     #[serde(skip_serializing_if = "Columns::is_empty")]
     pub columns: Columns,
-    /// Whether a text file's first line is a header. By default: where `columns` is not given.
+    /// Whether the first line of a text file is a header. Default: true if `columns` is not set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub header: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delimiter: Option<char>,
-    /// Whether fields of a text file may stand in `"`. By default: in CSV yes, in TSV no.
+    /// Whether fields of a text file may be enclosed in `"`. Default: true for CSV, false for TSV.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub quotes: Option<bool>,
-    /// Whether spaces around a field of a text file are dropped.
+    /// Whether to strip whitespace around the fields of a text file. Default: false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub trim: bool,
 }
@@ -60,13 +61,13 @@ pub enum Format {
     Parquet,
     Csv,
     Tsv,
-    /// `label field:index:value …`; also reads the next.
+    /// `label field:index:value …`. Also accepts the libsvm notation.
     Libfm,
     /// `label index:value …`
     Libsvm,
 }
 
-/// One name, or a list of names and ranges (`"C1..C26"`).
+/// A column name, or a list of names and ranges such as `"C1..C26"`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Columns {
@@ -74,61 +75,63 @@ pub enum Columns {
     Many(Vec<String>),
 }
 
-/// Columns that hold keys: one embedding feature each.
+/// Categorical columns. Each column becomes one embedding feature.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct KeySpec {
     #[serde(alias = "column")]
     pub columns: Columns,
-    /// Default: the column. In `name`, `table` and `salt`, `{column}` stands for the column.
+    /// The feature name. Default: the column name. In `name`, `table` and `salt`, `{column}`
+    /// expands to the column name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Default: the name.
+    /// The embedding table. Default: the feature name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub table: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dim: Option<u32>,
-    /// Integers that are keys as they stand, not hashed.
+    /// Whether to use integer values as keys without hashing them. Default: false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub raw: bool,
-    /// Default: the table.
+    /// The hash salt. Default: the table name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub salt: Option<String>,
-    /// What stands between the keys of a bag inside one string.
+    /// The separator between multiple keys in one string.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub separator: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub pool: Option<Pool>,
-    /// A bag keeps its first so many keys.
+    pub pool: Option<Pooling>,
+    /// Maximum number of keys per row. Further keys are dropped.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_len: Option<u32>,
-    /// Column with one weight per key.
+    /// The column that holds one weight per key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weights: Option<String>,
 }
 
-/// How the rows of a bag become the feature's value.
+/// How the embeddings of a multi-valued feature are combined.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Pool {
+pub enum Pooling {
     #[default]
     Sum,
     Mean,
-    /// Sum divided by the square root of the number of keys (with weights: of the sum of their squares).
+    /// The sum divided by the square root of the number of keys. With weights, the divisor is the
+    /// square root of the sum of the squared weights.
     Sqrtn,
-    /// Not pooled: `max_len` rows and a mask.
+    /// No pooling. Each sample has `max_len` embeddings and a mask.
     Padded,
 }
 
-/// A number turned into a key by the interval it lies in.
+/// A numeric column that is bucketized into a categorical feature.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct BucketSpec {
     pub column: String,
-    /// Default: `{column}_bucket`. Crosses refer to it.
+    /// The feature name, which crosses can refer to. Default: `{column}_bucket`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Bucket `i` holds `boundaries[i - 1] <= x < boundaries[i]`.
+    /// Strictly increasing boundaries. Bucket `i` holds `boundaries[i - 1] <= x < boundaries[i]`.
     pub boundaries: Vec<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub table: Option<String>,
@@ -136,17 +139,17 @@ pub struct BucketSpec {
     pub dim: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub salt: Option<String>,
-    /// No feature of its own: it exists for crosses.
+    /// If true, the bucket is only an input to crosses and is not a feature itself. Default: false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub hidden: bool,
 }
 
-/// Several columns or buckets that make one key together.
+/// A feature cross: several columns or buckets hashed into one key.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct CrossSpec {
     pub columns: Vec<String>,
-    /// Default: the columns with `_x_` between.
+    /// The feature name. Default: the column names joined with `_x_`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -157,20 +160,20 @@ pub struct CrossSpec {
     pub salt: Option<String>,
 }
 
-/// Columns that are numbers for the dense part of a model: one each.
+/// Numeric columns for the dense part of a model. Each column becomes one input.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct NumberSpec {
     #[serde(alias = "column")]
     pub columns: Columns,
     pub transform: Transform,
-    /// Subtracted after the transform.
+    /// The mean to subtract after the transform. Default: 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mean: Option<f64>,
-    /// Divided by at last.
+    /// The standard deviation to divide by after subtracting the mean. Default: 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub std: Option<f64>,
-    /// What the model sees where the value is missing: not transformed, not standardized.
+    /// The input for a missing value. It is neither transformed nor standardized. Default: 0.
     pub default: f32,
 }
 
@@ -183,21 +186,21 @@ pub enum Transform {
     Log,
 }
 
-/// What is to be predicted.
+/// A prediction target.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LabelSpec {
     pub column: String,
-    /// Default: the column.
+    /// The label name. Default: the column name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Strings that are 1; every other is 0.
+    /// Strings that map to 1. All others map to 0.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub positive: Vec<String>,
-    /// Where given, a string that is neither positive nor negative is an error.
+    /// Strings that map to 0. If set, a string that is neither positive nor negative is an error.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub negative: Vec<String>,
-    /// A number above it is 1, every other is 0.
+    /// Numbers above this threshold map to 1, and all others to 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub threshold: Option<f64>,
 }
@@ -213,7 +216,7 @@ impl Columns {
         matches!(self, Self::Many(names) if names.is_empty())
     }
 
-    /// The names, with ranges written out.
+    /// Returns the column names with ranges expanded.
     pub(crate) fn expand(&self) -> Result<Vec<String>> {
         let names = match self {
             Self::One(name) => std::slice::from_ref(name),
@@ -239,14 +242,17 @@ impl From<&str> for Columns {
     }
 }
 
-/// `C1..C26` is C1, C2, …, C26; `x01..x12` keeps its zeros; any other name is itself.
+/// Expands `C1..C26` to C1, C2, …, C26. Zero padding, as in `x01..x12`, is preserved. Other names
+/// are returned unchanged.
 fn expand_range(name: &str) -> Result<Vec<String>> {
     const NAMES_MAX: u64 = 100_000;
     let Some((first, last)) = name.split_once("..") else { return Ok(vec![name.into()]) };
-    let bad = || Error::schema(format!("column range {name:?}: wanted one like \"C1..C26\""));
-    let cut = |end: &str| end.trim_end_matches(|c: char| c.is_ascii_digit()).len();
-    let (prefix, from) = first.split_at(cut(first));
-    let (prefix_last, to) = last.split_at(cut(last));
+    let bad = || {
+        Error::schema(format!("invalid column range {name:?}; expected a range like \"C1..C26\""))
+    };
+    let prefix_len = |end: &str| end.trim_end_matches(|c: char| c.is_ascii_digit()).len();
+    let (prefix, from) = first.split_at(prefix_len(first));
+    let (prefix_last, to) = last.split_at(prefix_len(last));
     let (start, end): (u64, u64) =
         (from.parse().map_err(|_| bad())?, to.parse().map_err(|_| bad())?);
     if prefix != prefix_last || end < start || end - start >= NAMES_MAX {

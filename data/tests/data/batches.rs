@@ -1,29 +1,29 @@
-//! Cutting and shuffling a stream of tasks.
+//! Tests for batching and shuffling a stream of tasks.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use downpour_data::{BatchOptions, Batches, Dataset, Encoded, Encoder, open};
 
-use crate::{Folder, batches, options, schema};
+use crate::{TestDir, batches, options, schema};
 
 const SCHEMA: &str = "[[number]]\ncolumn = \"a\"";
 
-/// Files of 10, 0, 1, 2,500 and 489 rows, numbered through: 3,000 rows.
-fn folder() -> Folder {
-    let folder = Folder::new();
+/// Creates files of 10, 0, 1, 2,500 and 489 rows, with the 3,000 rows numbered consecutively.
+fn dir() -> TestDir {
+    let dir = TestDir::new();
     let mut next = 0;
     for (file, rows) in [10, 0, 1, 2500, 489].into_iter().enumerate() {
         let lines: String = (next..next + rows).map(|i| format!("{i}\n")).collect();
-        folder.file(&format!("{file}.csv"), format!("a\n{lines}"));
+        dir.file(&format!("{file}.csv"), format!("a\n{lines}"));
         next += rows;
     }
-    folder
+    dir
 }
 
-fn cut(folder: &Folder, options: BatchOptions) -> Vec<Encoded> {
+fn read_batches(dir: &TestDir, options: BatchOptions) -> Vec<Encoded> {
     let schema = schema(SCHEMA);
-    let files = open(&[folder.name("")], &schema).expect("files").task_size(1, 4000);
+    let files = open(&[dir.name("")], &schema).expect("files").task_size(1, 4000);
     batches(files, schema, options).expect("batches")
 }
 
@@ -32,11 +32,11 @@ fn values(batches: &[Encoded]) -> Vec<f32> {
 }
 
 #[test]
-fn batches_have_exactly_their_rows_across_tasks_and_lose_none() {
-    let folder = folder();
+fn batches_span_tasks_without_losing_rows() {
+    let dir = dir();
     let expected: Vec<f32> = (0..3000_u16).map(f32::from).collect();
     for rows in [1, 7, 500, 1000, 1024, 3000, 5000] {
-        let batches = cut(&folder, options(rows));
+        let batches = read_batches(&dir, options(rows));
         assert_eq!(values(&batches), expected);
         let (last, full) = batches.split_last().expect("batches");
         assert!(full.iter().all(|batch| batch.rows() == rows));
@@ -45,11 +45,12 @@ fn batches_have_exactly_their_rows_across_tasks_and_lose_none() {
 }
 
 #[test]
-fn each_task_is_finished_once_and_not_before_its_last_row() {
-    let folder = folder();
+fn task_is_finished_once_after_its_last_row() {
+    let dir = dir();
     for shuffle_rows in [0, 1, 100, 10_000] {
         for rows in [1, 10, 1000, 3000] {
-            let batches = cut(&folder, BatchOptions { batch: rows, shuffle_rows, seed: 3 });
+            let batches =
+                read_batches(&dir, BatchOptions { batch_size: rows, shuffle_rows, seed: 3 });
             let (mut finished, mut rows_of) = (Vec::new(), HashMap::new());
             for batch in &batches {
                 for origin in &batch.origins {
@@ -61,7 +62,7 @@ fn each_task_is_finished_once_and_not_before_its_last_row() {
                     finished.push(one.task.clone());
                 }
             }
-            let tasks = open(&[folder.name("")], &schema(SCHEMA)).expect("files");
+            let tasks = open(&[dir.name("")], &schema(SCHEMA)).expect("files");
             let tasks = tasks.task_size(1, 4000).tasks().expect("tasks");
             finished.sort();
             assert!(finished.iter().map(AsRef::as_ref).eq(&tasks), "{shuffle_rows} {rows}");
@@ -70,10 +71,11 @@ fn each_task_is_finished_once_and_not_before_its_last_row() {
 }
 
 #[test]
-fn shuffling_keeps_every_row_and_a_seed_repeats_it() {
-    let folder = folder();
-    let draw =
-        |seed, shuffle_rows| values(&cut(&folder, BatchOptions { batch: 64, shuffle_rows, seed }));
+fn shuffle_keeps_all_rows_and_is_deterministic() {
+    let dir = dir();
+    let draw = |seed, shuffle_rows| {
+        values(&read_batches(&dir, BatchOptions { batch_size: 64, shuffle_rows, seed }))
+    };
     for shuffle_rows in [1, 100, 10_000] {
         let mut rows = draw(5, shuffle_rows);
         assert_eq!(rows, draw(5, shuffle_rows));
@@ -84,21 +86,22 @@ fn shuffling_keeps_every_row_and_a_seed_repeats_it() {
 }
 
 #[test]
-fn a_row_is_drawn_at_most_a_buffer_and_a_chunk_early() {
-    let folder = folder();
-    let rows = values(&cut(&folder, BatchOptions { batch: 64, shuffle_rows: 50, seed: 5 }));
-    assert!(rows.iter().enumerate().all(|(place, row)| *row <= (place + 50 + 1024) as f32));
+fn shuffle_displacement_is_bounded_by_buffer_size() {
+    let dir = dir();
+    let rows =
+        values(&read_batches(&dir, BatchOptions { batch_size: 64, shuffle_rows: 50, seed: 5 }));
+    assert!(rows.iter().enumerate().all(|(position, row)| *row <= (position + 50 + 1024) as f32));
 }
 
 #[test]
-fn when_tasks_run_out_the_rest_is_flushed_and_later_tasks_go_on() {
-    let folder = folder();
+fn batches_resume_after_tasks_run_out() {
+    let dir = dir();
     let schema = schema(SCHEMA);
-    let files = open(&[folder.name("3.csv"), folder.name("4.csv")], &schema).expect("files");
+    let files = open(&[dir.name("3.csv"), dir.name("4.csv")], &schema).expect("files");
     let files = files.task_size(1, 1 << 20);
     let mut tasks = files.tasks().expect("tasks").into_iter();
     let mut pause = false;
-    // A lease that has nothing now: one task, nothing, the other task, nothing.
+    // Simulates leases that are temporarily unavailable: one task, none, the other task, none.
     let leases = std::iter::from_fn(move || {
         pause = !pause;
         if pause { tasks.next() } else { None }
@@ -112,10 +115,10 @@ fn when_tasks_run_out_the_rest_is_flushed_and_later_tasks_go_on() {
 }
 
 #[test]
-fn data_is_cut_into_enough_tasks_for_many_workers_and_not_into_crumbs() {
-    let folder = Folder::new();
+fn default_task_size_gives_many_but_not_tiny_tasks() {
+    let dir = TestDir::new();
     for (lines, tasks) in [(1, 1), (200_000, 7), (6_000_000, 128)] {
-        let file = folder.file("x.csv", "1\n".repeat(lines));
+        let file = dir.file("x.csv", "1\n".repeat(lines));
         let files = open(&[&file], &schema("[[number]]\ncolumn = \"1\"")).expect("files");
         let found = files.tasks().expect("tasks").len();
         assert!((tasks..=tasks + tasks / 2).contains(&found), "{lines} lines: {found} tasks");
@@ -123,11 +126,11 @@ fn data_is_cut_into_enough_tasks_for_many_workers_and_not_into_crumbs() {
 }
 
 #[test]
-fn a_batch_names_its_rows() {
-    let folder = folder();
-    let batches = cut(&folder, options(20));
+fn describe_rows_lists_source_ranges() {
+    let dir = dir();
+    let batches = read_batches(&dir, options(20));
     let text = batches[0].describe_rows();
-    let file = |name| folder.name(name);
+    let file = |name| dir.name(name);
     assert_eq!(
         text,
         format!(
@@ -140,7 +143,7 @@ fn a_batch_names_its_rows() {
 }
 
 #[test]
-fn batches_can_move_to_another_thread() {
+fn batches_is_send() {
     fn is_send<T: Send>() {}
     is_send::<Batches>();
 }

@@ -1,6 +1,6 @@
-//! What the schema makes of values.
+//! Tests how the schema converts values into model inputs.
 
-use downpour_data::{Pool, Salt, Schema, Source};
+use downpour_data::{Pooling, Salt, Schema, Source};
 
 use crate::{message, schema, text};
 
@@ -9,7 +9,7 @@ fn key(salt: &str, value: &str) -> u64 {
 }
 
 #[test]
-fn a_missing_or_empty_key_is_no_key() {
+fn missing_or_empty_value_yields_no_key() {
     let batch = text(
         "a.csv",
         "c,y\nred,1\n,0\n?,1\n",
@@ -22,7 +22,7 @@ fn a_missing_or_empty_key_is_no_key() {
 }
 
 #[test]
-fn features_of_one_table_share_keys_and_a_salt_of_its_own_parts_them() {
+fn shared_table_shares_keys_unless_salts_differ() {
     let batch = text(
         "a.csv",
         "a,b\n7,7\n",
@@ -35,7 +35,7 @@ fn features_of_one_table_share_keys_and_a_salt_of_its_own_parts_them() {
 }
 
 #[test]
-fn raw_keys_are_the_integers_themselves() {
+fn raw_keys_are_not_hashed() {
     let batch = text(
         "a.csv",
         "a\n7\n-1\n18446744073709551615\n",
@@ -45,7 +45,7 @@ fn raw_keys_are_the_integers_themselves() {
 }
 
 #[test]
-fn a_separator_makes_bags_with_weights_and_a_longest_length() {
+fn separator_splits_keys_and_weights_up_to_max_len() {
     let batch = text(
         "a.tsv",
         "bag\tw\n1|2|3\t0.5|1|2\n\t\n4||5\t1|9|-2\n",
@@ -60,7 +60,7 @@ fn a_separator_makes_bags_with_weights_and_a_longest_length() {
 }
 
 #[test]
-fn words_for_no_value_are_none_inside_a_bag_either() {
+fn missing_markers_are_skipped_inside_lists() {
     let batch = text(
         "a.csv",
         "bag\na|?|b\n?\n",
@@ -72,7 +72,7 @@ fn words_for_no_value_are_none_inside_a_bag_either() {
 }
 
 #[test]
-fn numbers_are_transformed_then_standardized_and_gaps_get_the_default() {
+fn numbers_are_transformed_standardized_and_defaulted() {
     let batch = text(
         "a.csv",
         "x,y\n-3, 10\n,nan\n0,4\n",
@@ -96,7 +96,7 @@ fn buckets_are_closed_below_and_open_above() {
 }
 
 #[test]
-fn a_cross_joins_columns_and_buckets_and_needs_them_all() {
+fn cross_requires_all_of_its_inputs() {
     let batch = text(
         "a.csv",
         "age,job\n30,cook\n30,\n,cook\n",
@@ -123,7 +123,7 @@ fn labels_come_from_numbers_thresholds_and_strings() {
 }
 
 #[test]
-fn weights_and_users_come_with_each_row() {
+fn weights_and_users_are_encoded_per_row() {
     let batch =
         text("a.csv", "w,u\n0.5,ann\n2,bob\n", "weight = \"w\"\nuser = \"u\"").expect("a batch");
     assert_eq!(batch.weights, [0.5, 2.0]);
@@ -131,14 +131,14 @@ fn weights_and_users_come_with_each_row() {
 }
 
 #[test]
-fn a_criteo_schema_is_ten_lines() {
+fn criteo_schema_expands_column_ranges() {
     let schema = schema(CRITEO);
     assert_eq!(schema.features().len(), 26);
     assert_eq!(schema.numbers().len(), 13);
     assert_eq!(schema.text_columns().len(), 40);
     assert_eq!(schema.columns().len(), 40);
     assert_eq!(schema.tables().expect("tables").get("C26"), Some(&16));
-    assert_eq!(schema.features()[25].pool, Pool::Sum);
+    assert_eq!(schema.features()[25].pooling, Pooling::Sum);
     assert!(
         matches!(&schema.features()[0].source, Source::Column { column, .. } if column == "C1")
     );
@@ -159,44 +159,53 @@ columns = "C1..C26"
 "#;
 
 #[test]
-fn the_schemas_of_the_manual_are_right() {
+fn documented_schemas_are_valid() {
     let manual = include_str!("../../../docs/data.md");
     let blocks = manual.split("```toml\n").skip(1).filter_map(|block| block.split("```").next());
     assert_eq!(blocks.map(|block| schema(block).columns().len()).collect::<Vec<_>>(), [40, 3, 2]);
 }
 
 #[test]
-fn a_schema_survives_being_written_out_and_read_again() {
+fn schema_round_trips_through_toml() {
     let schema = schema(CRITEO);
     let text = toml::to_string(schema.spec()).expect("TOML");
     assert_eq!(Schema::parse(&text).expect("the same"), schema);
 }
 
 #[test]
-fn a_schema_that_contradicts_itself_is_refused_with_the_reason() {
+fn invalid_schema_is_rejected_with_reason() {
     for (text, reason) in [
         ("dims = 4", "unknown field `dims`"),
         ("[[key]]\ncolumn = \"a\"", "feature \"a\" has no dim"),
         ("dim = 4\n[[key]]\ndim = 2", "a [[key]] names no column"),
-        ("dim = 0\n[[key]]\ncolumn = \"a\"", "dim 0 is not 1 to 65536"),
+        ("dim = 0\n[[key]]\ncolumn = \"a\"", "dim 0 must be between 1 and 65536"),
         ("dim = 4\n[[key]]\ncolumns = \"C9..C1\"", "column range \"C9..C1\""),
         ("dim = 4\n[[key]]\ncolumns = \"C1..D4\"", "column range \"C1..D4\""),
-        ("dim = 4\n[[key]]\ncolumns = [\"a\", \"a\"]", "two features are called \"a\""),
-        ("dim = 4\n[[key]]\ncolumn = \"a\"\npool = \"padded\"", "it needs a max_len above 0"),
-        ("dim = 4\n[[key]]\ncolumn = \"a\"\nraw = true\nsalt = \"s\"", "raw keys have no salt"),
+        ("dim = 4\n[[key]]\ncolumns = [\"a\", \"a\"]", "duplicate feature name \"a\""),
+        (
+            "dim = 4\n[[key]]\ncolumn = \"a\"\npool = \"padded\"",
+            "max_len must be set to a positive value",
+        ),
+        (
+            "dim = 4\n[[key]]\ncolumn = \"a\"\nraw = true\nsalt = \"s\"",
+            "raw keys cannot have a salt",
+        ),
         (
             "dim = 4\n[[key]]\ncolumn = \"a\"\ntable = \"t\"\n[[key]]\ncolumn = \"b\"\ntable = \"t\"\ndim = 8",
-            "table \"t\" has dim 4 and, by feature \"b\", dim 8",
+            "table \"t\" has dim 4, but feature \"b\" uses it with dim 8",
         ),
-        ("dim = 4\n[[bucket]]\ncolumn = \"a\"\nboundaries = [2, 1]", "must be finite and rise"),
-        ("dim = 4\n[[cross]]\ncolumns = [\"a\"]", "it needs two columns or more"),
-        ("[[number]]\ncolumn = \"a\"\nstd = 0.0", "std above 0"),
+        (
+            "dim = 4\n[[bucket]]\ncolumn = \"a\"\nboundaries = [2, 1]",
+            "finite and strictly increasing",
+        ),
+        ("dim = 4\n[[cross]]\ncolumns = [\"a\"]", "at least two columns are required"),
+        ("[[number]]\ncolumn = \"a\"\nstd = 0.0", "std must be positive"),
         (
             "[[label]]\ncolumn = \"a\"\nthreshold = 1.0\npositive = [\"x\"]",
-            "give a finite threshold",
+            "set either a finite `threshold`",
         ),
         ("[file]\ncolumns = [\"age\"]\n[[number]]\ncolumn = \"agee\"", "did you mean \"age\"?"),
-        ("[file]\ndelimiter = \"ü\"", "is no ASCII delimiter"),
+        ("[file]\ndelimiter = \"ü\"", "must be an ASCII character"),
     ] {
         let error = message(Schema::parse(text));
         assert!(error.contains(reason), "{text:?} gave {error:?}");

@@ -1,10 +1,10 @@
-//! The numbers are those that the Python in `docs/data.md` prints. They may never change.
+//! The expected keys come from the Python code in `docs/data.md` and must never change.
 
 use downpour_core::mix::mix64;
 use downpour_data::Salt;
 
 #[test]
-fn keys_are_those_of_the_documented_recipe() {
+fn keys_match_documented_algorithm() {
     for (salt, value, key) in [
         ("C1", "68fd1e64", 0xe377_cfea_d49a_864b),
         ("item", "42", 0x05b8_5a60_24cb_5ec5),
@@ -18,7 +18,7 @@ fn keys_are_those_of_the_documented_recipe() {
 }
 
 #[test]
-fn crosses_are_those_of_the_documented_recipe() {
+fn crosses_match_documented_algorithm() {
     let cross = |salt, values: [&str; 2]| Salt::new(salt).cross(values.map(str::as_bytes));
     assert_eq!(cross("edu_x_occ", ["HS-grad", "Sales"]), 0x1ae7_e416_6a6f_b2fb);
     assert_eq!(cross("edu_x_occ", ["Sales", "HS-grad"]), 0xc14b_ebb8_b4dc_c029);
@@ -27,8 +27,8 @@ fn crosses_are_those_of_the_documented_recipe() {
 }
 
 #[test]
-fn the_mixer_is_the_finaliser_of_splitmix64() {
-    // The first three outputs of splitmix64 seeded with 1234567, as published with it.
+fn mixer_is_the_splitmix64_finalizer() {
+    // The published first three outputs of SplitMix64 with seed 1234567.
     let outputs: Vec<u64> = (1..=3_u64)
         .map(|i| mix64(1_234_567_u64.wrapping_add(i.wrapping_mul(0x9e37_79b9_7f4a_7c15))))
         .collect();

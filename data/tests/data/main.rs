@@ -1,11 +1,11 @@
-//! The crate as its user sees it: files in, batches or errors out.
+//! Tests of the public API, from files to batches or errors.
 
 mod bad_input;
 mod batches;
 mod features;
 mod generate;
 mod hash;
-mod hostile;
+mod malformed_input;
 mod parquet;
 mod samples;
 mod text;
@@ -17,12 +17,12 @@ use downpour_data::{
     BatchOptions, Batches, Dataset, Encoded, Encoder, Files, Result, Schema, Task, open,
 };
 
-/// A folder with files that goes when the test ends.
-struct Folder(tempfile::TempDir);
+/// A temporary directory that is deleted on drop.
+struct TestDir(tempfile::TempDir);
 
-impl Folder {
+impl TestDir {
     fn new() -> Self {
-        Self(tempfile::tempdir().expect("a temporary folder"))
+        Self(tempfile::tempdir().expect("a temporary directory"))
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -44,7 +44,7 @@ fn schema(text: &str) -> Schema {
 }
 
 fn options(batch: usize) -> BatchOptions {
-    BatchOptions { batch, shuffle_rows: 0, seed: 1 }
+    BatchOptions { batch_size: batch, shuffle_rows: 0, seed: 1 }
 }
 
 fn batches(files: Files, schema: Schema, options: BatchOptions) -> Result<Vec<Encoded>> {
@@ -52,26 +52,26 @@ fn batches(files: Files, schema: Schema, options: BatchOptions) -> Result<Vec<En
     Batches::new(Arc::new(files), Encoder::new(schema), tasks, options).collect()
 }
 
-/// All rows of some files as one batch.
+/// Reads all rows of the files into one batch.
 fn all(paths: &[&str], schema: Schema) -> Result<Encoded> {
     let batches = batches(open(paths, &schema)?, schema, options(1 << 30))?;
     Ok(batches.into_iter().next().expect("a batch"))
 }
 
-/// A text file through a schema, as one batch.
+/// Writes a text file and reads it into one batch.
 fn text(name: &str, content: &str, schema_text: &str) -> Result<Encoded> {
-    let folder = Folder::new();
-    all(&[&folder.file(name, content)], schema(schema_text))
+    let dir = TestDir::new();
+    all(&[&dir.file(name, content)], schema(schema_text))
 }
 
-/// The message of an error, without the folder's name.
+/// Returns the error message with the temporary directory removed from paths.
 fn message<T>(result: Result<T>) -> String {
     let text = result.err().expect("an error").to_string();
     match text.find("/.tmp") {
         Some(at) => {
-            let folder_end = at + 1 + text[at + 1..].find('/').expect("a file in the folder") + 1;
+            let dir_end = at + 1 + text[at + 1..].find('/').expect("a file in the directory") + 1;
             let start = text[..at].rfind(|c: char| c.is_whitespace()).map_or(0, |space| space + 1);
-            format!("{}{}", &text[..start], &text[folder_end..])
+            format!("{}{}", &text[..start], &text[dir_end..])
         }
         None => text,
     }

@@ -1,4 +1,4 @@
-//! Parquet: types, lists, row groups, damage.
+//! Parquet tests: types, lists, row groups and corrupt files.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -14,12 +14,12 @@ use downpour_data::{Dataset, Encoder, Part, Salt, Task, open};
 use parquet::arrow::ArrowWriter;
 use parquet::file::properties::WriterProperties;
 
-use crate::{Folder, all, message, rows, schema};
+use crate::{TestDir, all, message, rows, schema};
 
-fn write(folder: &Folder, columns: Vec<(&str, ArrayRef)>, group_rows: usize) -> String {
+fn write(dir: &TestDir, columns: Vec<(&str, ArrayRef)>, group_rows: usize) -> String {
     let columns = columns.into_iter().map(|(name, column)| (name, column, true));
     let batch = RecordBatch::try_from_iter_with_nullable(columns).expect("a batch");
-    let file = File::create(folder.path("in.parquet")).expect("a file");
+    let file = File::create(dir.path("in.parquet")).expect("a file");
     let properties = WriterProperties::builder()
         .set_max_row_group_row_count(Some(group_rows))
         .set_data_page_row_count_limit(512)
@@ -29,7 +29,7 @@ fn write(folder: &Folder, columns: Vec<(&str, ArrayRef)>, group_rows: usize) -> 
         ArrowWriter::try_new(file, batch.schema(), Some(properties)).expect("a writer");
     writer.write(&batch).expect("written");
     writer.close().expect("closed");
-    folder.name("in.parquet")
+    dir.name("in.parquet")
 }
 
 fn lists(rows: &[Option<&[i64]>]) -> ListArray {
@@ -45,7 +45,7 @@ fn lists(rows: &[Option<&[i64]>]) -> ListArray {
 
 #[test]
 fn times_and_decimals_are_numbers() {
-    let folder = Folder::new();
+    let dir = TestDir::new();
     let price = Decimal128Array::from(vec![1250, -5]).with_precision_and_scale(10, 2);
     let id = Decimal128Array::from(vec![i128::from(i64::MAX), 7]).with_precision_and_scale(38, 0);
     let columns: Vec<(&str, ArrayRef)> = vec![
@@ -54,7 +54,7 @@ fn times_and_decimals_are_numbers() {
         ("at", Arc::new(Time32MillisecondArray::from(vec![1500, 0]))),
         ("on", Arc::new(Time64MicrosecondArray::from(vec![3, 4]))),
     ];
-    let file = write(&folder, columns, 100);
+    let file = write(&dir, columns, 100);
     let schema = schema(
         "dim = 4\n[[number]]\ncolumns = [\"price\", \"at\", \"on\"]\n[[key]]\ncolumn = \"id\"\nraw = true",
     );
@@ -63,10 +63,10 @@ fn times_and_decimals_are_numbers() {
     assert_eq!(batch.features[0].keys, [i64::MAX as u64, 7]);
 }
 
-/// Whoever writes a file by the day cannot know the type of what has no value on that day.
+/// A job that writes one file per day cannot infer the type of a column that is empty that day.
 #[test]
-fn a_column_without_any_value_is_missing_in_every_row() {
-    let folder = Folder::new();
+fn null_typed_column_is_all_missing() {
+    let dir = TestDir::new();
     let nothing = || Arc::new(arrow_array::NullArray::new(2)) as ArrayRef;
     let empty = ListArray::new(
         Arc::new(arrow_schema::Field::new_list_field(arrow_schema::DataType::Null, true)),
@@ -81,7 +81,7 @@ fn a_column_without_any_value_is_missing_in_every_row() {
         ("x", nothing()),
         ("y", Arc::new(Int64Array::from(vec![1, 0]))),
     ];
-    let file = write(&folder, columns, 100);
+    let file = write(&dir, columns, 100);
     let schema = schema(
         "dim = 4\n[[key]]\ncolumns = [\"key\", \"list\"]\n[[key]]\ncolumn = \"bag\"\nseparator = \"|\"\n\
          [[number]]\ncolumn = \"x\"\ndefault = 3.0\n[[label]]\ncolumn = \"y\"",
@@ -92,8 +92,8 @@ fn a_column_without_any_value_is_missing_in_every_row() {
 }
 
 #[test]
-fn types_do_not_matter_for_what_a_value_is() {
-    let folder = Folder::new();
+fn equal_values_encode_equally_across_types() {
+    let dir = TestDir::new();
     let dictionary: DictionaryArray<Int32Type> = [Some("7"), None].into_iter().collect();
     let columns: Vec<(&str, ArrayRef)> = vec![
         ("text", Arc::new(StringArray::from(vec![Some("7"), None]))),
@@ -103,7 +103,7 @@ fn types_do_not_matter_for_what_a_value_is() {
         ("dictionary", Arc::new(dictionary)),
         ("flag", Arc::new(BooleanArray::from(vec![Some(true), None]))),
     ];
-    let file = write(&folder, columns, 100);
+    let file = write(&dir, columns, 100);
     let keys = r#"columns = ["text", "large", "integer", "float", "dictionary"]"#;
     let schema = schema(&format!(
         "dim = 4\n[[key]]\n{keys}\ntable = \"t\"\n[[number]]\n{keys}\n[[number]]\ncolumn = \"flag\""
@@ -116,7 +116,7 @@ fn types_do_not_matter_for_what_a_value_is() {
 }
 
 #[test]
-fn dictionaries_in_memory_are_read_through() {
+fn dictionary_arrays_are_decoded() {
     let values: DictionaryArray<Int32Type> = [Some("7"), None, Some("x")].into_iter().collect();
     let batch = RecordBatch::try_from_iter([("k", Arc::new(values) as ArrayRef)]).expect("a batch");
     let encoder = Encoder::new(schema("dim = 1\n[[key]]\ncolumn = \"k\""));
@@ -126,13 +126,13 @@ fn dictionaries_in_memory_are_read_through() {
 }
 
 #[test]
-fn list_columns_are_bags_also_where_a_chunk_begins_inside() {
-    let folder = Folder::new();
+fn list_columns_are_read_across_chunk_boundaries() {
+    let dir = TestDir::new();
     let items: Vec<Vec<i64>> =
         (0..3000).map(|i| (0..i % 4).map(|j| i * 10 + j).collect()).collect();
     let bags: Vec<Option<&[i64]>> =
         items.iter().enumerate().map(|(i, row)| (i % 5 != 0).then_some(row.as_slice())).collect();
-    let file = write(&folder, vec![("items", Arc::new(lists(&bags)))], 5000);
+    let file = write(&dir, vec![("items", Arc::new(lists(&bags)))], 5000);
     let schema = schema("dim = 4\n[[key]]\ncolumn = \"items\"\nraw = true\npool = \"sqrtn\"");
     let files = open(&[&file], &schema).expect("files").task_size(700, 1);
     let batches = crate::batches(files, schema, crate::options(100)).expect("batches");
@@ -145,24 +145,24 @@ fn list_columns_are_bags_also_where_a_chunk_begins_inside() {
 
 #[test]
 fn per_key_weights_come_from_a_second_list_column() {
-    let folder = Folder::new();
+    let dir = TestDir::new();
     let columns: Vec<(&str, ArrayRef)> = vec![
         ("items", Arc::new(lists(&[Some(&[1, 2]), Some(&[3])]))),
         ("counts", Arc::new(lists(&[Some(&[10, 20]), Some(&[30, 40])]))),
     ];
-    let file = write(&folder, columns, 100);
+    let file = write(&dir, columns, 100);
     let schema = schema("dim = 4\n[[key]]\ncolumn = \"items\"\nweights = \"counts\"");
     assert_eq!(
         message(all(&[&file], schema)),
-        "in.parquet: row 2, column \"items\": 1 keys, but 2 weights"
+        "in.parquet: row 2, column \"items\": found 1 keys but 2 weights"
     );
 }
 
 #[test]
-fn row_groups_are_cut_into_tasks_that_add_up_and_rows_are_numbered_through() {
-    let folder = Folder::new();
+fn row_group_tasks_cover_all_rows_with_file_row_numbers() {
+    let dir = TestDir::new();
     let values = Int64Array::from_iter_values(0..5000);
-    let file = write(&folder, vec![("a", Arc::new(values))], 2000);
+    let file = write(&dir, vec![("a", Arc::new(values))], 2000);
     let schema = schema("[[number]]\ncolumn = \"a\"");
     for rows_max in [1, 100, 1999, 10_000] {
         let files = open(&[&file], &schema).expect("files").task_size(rows_max, 1);
@@ -183,15 +183,15 @@ fn row_groups_are_cut_into_tasks_that_add_up_and_rows_are_numbered_through() {
     }
 }
 
-/// What bounds memory: however large the row group, a chunk is small and has only the columns in use.
+/// Memory stays bounded because chunks are small and hold only the columns in use.
 #[test]
-fn a_row_group_of_any_size_comes_in_small_chunks_of_the_columns_in_use() {
-    let folder = Folder::new();
+fn large_row_group_is_read_in_small_projected_chunks() {
+    let dir = TestDir::new();
     let columns: Vec<(&str, ArrayRef)> = vec![
         ("a", Arc::new(Int64Array::from_iter_values(0..100_000))),
         ("unused", Arc::new(StringArray::from_iter_values((0..100_000).map(|i| i.to_string())))),
     ];
-    let file = write(&folder, columns, 100_000);
+    let file = write(&dir, columns, 100_000);
     let schema = schema("[[number]]\ncolumn = \"a\"");
     let files = open(&[&file], &schema).expect("files");
     let reader = files.open(&Task::whole(&file)).expect("a reader");
@@ -206,28 +206,28 @@ fn a_row_group_of_any_size_comes_in_small_chunks_of_the_columns_in_use() {
 }
 
 #[test]
-fn a_truncated_file_is_named_and_so_is_a_damaged_page() {
-    let folder = Folder::new();
-    let file = write(&folder, vec![("a", Arc::new(Int64Array::from_iter_values(0..5000)))], 5000);
+fn truncated_file_and_corrupt_page_are_reported() {
+    let dir = TestDir::new();
+    let file = write(&dir, vec![("a", Arc::new(Int64Array::from_iter_values(0..5000)))], 5000);
     let bytes = std::fs::read(&file).expect("bytes");
     let schema = schema("[[number]]\ncolumn = \"a\"");
-    let cut = folder.file("cut.parquet", &bytes[..bytes.len() / 2]);
-    let error = message(all(&[&cut], schema.clone()));
-    assert!(error.starts_with("cut.parquet: not a whole Parquet file"), "{error}");
+    let truncated = dir.file("truncated.parquet", &bytes[..bytes.len() / 2]);
+    let error = message(all(&[&truncated], schema.clone()));
+    assert!(error.starts_with("truncated.parquet: not a valid Parquet file"), "{error}");
     let mut damaged = bytes.clone();
     damaged[4..bytes.len() / 2].fill(0xff);
-    let damaged = folder.file("damaged.parquet", damaged);
+    let damaged = dir.file("damaged.parquet", damaged);
     let error = message(all(&[&damaged], schema));
-    assert!(error.starts_with("damaged.parquet: damaged near row 1"), "{error}");
+    assert!(error.starts_with("damaged.parquet: corrupt data near row 1"), "{error}");
 }
 
 #[test]
-fn a_missing_column_and_a_nan_label_are_named() {
-    let folder = Folder::new();
+fn missing_column_and_nan_label_are_reported() {
+    let dir = TestDir::new();
     let mut labels = vec![1.0; 3000];
     labels[2345] = f32::NAN;
     let columns: Vec<(&str, ArrayRef)> = vec![("label", Arc::new(Float32Array::from(labels)))];
-    let file = write(&folder, columns, 1000);
+    let file = write(&dir, columns, 1000);
     assert_eq!(
         message(all(&[&file], schema("[[label]]\ncolumn = \"label\""))),
         "in.parquet: row 2346, column \"label\": the label is missing or NaN"
@@ -239,13 +239,13 @@ fn a_missing_column_and_a_nan_label_are_named() {
 }
 
 #[test]
-fn a_task_of_a_file_that_has_changed_is_refused() {
-    let folder = Folder::new();
-    let file = write(&folder, vec![("a", Arc::new(Int64Array::from(vec![1, 2])))], 10);
+fn task_of_changed_file_is_rejected() {
+    let dir = TestDir::new();
+    let file = write(&dir, vec![("a", Arc::new(Int64Array::from(vec![1, 2])))], 10);
     let files = open(&[&file], &schema("[[number]]\ncolumn = \"a\"")).expect("files");
     for (group, end) in [(1, 1), (0, 3)] {
         let part = Part::Rows { group, start: 0, end };
         let error = message(files.open(&Task { file: file.clone(), part, rows: None }));
-        assert!(error.contains("has it changed?"), "{error}");
+        assert!(error.contains("the file may have changed"), "{error}");
     }
 }

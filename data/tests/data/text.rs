@@ -1,13 +1,13 @@
-//! CSV, TSV, libFM and libsvm files.
+//! Tests for CSV, TSV, libFM and libsvm files.
 
 use downpour_data::{Dataset, Part, open};
 
-use crate::{Folder, all, batches, options, schema, text};
+use crate::{TestDir, all, batches, options, schema, text};
 
 const NUMBERS: &str = "[[number]]\ncolumns = [\"a\", \"b\"]";
 
 #[test]
-fn csv_knows_quotes_line_ends_byte_order_marks_and_blank_lines() {
+fn csv_handles_quotes_crlf_bom_and_blank_lines() {
     let content = "\u{feff}b,\"a\"\r\n1,\"2\"\r\n\r\n\"3\",4\r\n\n";
     let batch = text("x.csv", content, NUMBERS).expect("a batch");
     assert_eq!(batch.numbers, [2.0, 1.0, 4.0, 3.0]);
@@ -15,7 +15,7 @@ fn csv_knows_quotes_line_ends_byte_order_marks_and_blank_lines() {
 }
 
 #[test]
-fn a_doubled_quote_is_a_quote_and_a_delimiter_inside_quotes_is_text() {
+fn quoted_field_can_contain_quotes_and_delimiters() {
     let schema = "dim = 1\n[[key]]\ncolumn = \"a\"";
     let quoted = text("x.csv", "a,b\n\"x,\"\"y\"\"\",1\n", schema).expect("a batch");
     let key = downpour_data::Salt::new("a").key(b"x,\"y\"");
@@ -34,29 +34,29 @@ fn spaces_delimiters_and_headers_follow_the_schema() {
 }
 
 #[test]
-fn byte_ranges_part_the_lines_of_a_file_without_loss_or_repeat() {
-    let folder = Folder::new();
+fn byte_ranges_cover_each_line_exactly_once() {
+    let dir = TestDir::new();
     let content: String = (0..200).map(|i| format!("{},{i}\n", "x".repeat(i % 7))).collect();
-    let file = folder.file("x.csv", format!("c,a\n{content}"));
+    let file = dir.file("x.csv", format!("c,a\n{content}"));
     let schema = schema("[[number]]\ncolumn = \"a\"");
     for bytes_max in [1, 7, 64, 1000, 1 << 20] {
         let files = open(&[&file], &schema).expect("files").task_size(1, bytes_max);
-        let whole = batches(files, schema.clone(), options(1000)).expect("batches").remove(0);
+        let batch = batches(files, schema.clone(), options(1000)).expect("batches").remove(0);
         let expected: Vec<f32> = (0..200_u16).map(f32::from).collect();
-        assert_eq!(whole.numbers, expected, "{bytes_max}");
-        let last = &whole.origins[199];
+        assert_eq!(batch.numbers, expected, "{bytes_max}");
+        let last = &batch.origins[199];
         assert_eq!(last.task.row_in_file(last.row), 201, "{bytes_max}");
     }
 }
 
 #[test]
-fn tasks_come_sorted_by_file_and_place() {
-    let folder = Folder::new();
-    let (b, a) = (folder.file("b.csv", "a\n1\n"), folder.file("a.csv", "a\n1\n2\n3\n"));
-    folder.file("_SUCCESS", "");
+fn tasks_are_sorted_by_file_and_offset() {
+    let dir = TestDir::new();
+    let (b, a) = (dir.file("b.csv", "a\n1\n"), dir.file("a.csv", "a\n1\n2\n3\n"));
+    dir.file("_SUCCESS", "");
     let schema = schema("[[number]]\ncolumn = \"a\"");
-    let directory = folder.name("");
-    let pattern = folder.name("[ab].c*");
+    let directory = dir.name("");
+    let pattern = dir.name("[ab].c*");
     for paths in [vec![&b, &a, &b], vec![&directory], vec![&pattern]] {
         let tasks = open(&paths, &schema).expect("files").task_size(1, 5).tasks().expect("tasks");
         assert_eq!(tasks.len(), 3, "{tasks:?}");
@@ -66,30 +66,29 @@ fn tasks_come_sorted_by_file_and_place() {
 }
 
 #[test]
-fn what_stands_for_a_file_is_read_and_what_lies_there_again_is_not() {
-    let folder = Folder::new();
-    folder.file("jan.csv", "a\n1\n");
-    std::fs::create_dir(folder.path("feb.csv")).expect("a directory");
-    folder.file("feb.csv/part-0.csv", "a\n2\n");
-    std::fs::create_dir(folder.path("old")).expect("a directory");
-    folder.file("old/dec.csv", "a\n9\n");
-    std::fs::create_dir(folder.path(".checkpoints")).expect("a directory");
-    folder.file(".checkpoints/jan.csv", "a\n9\n");
-    folder.file("._jan.csv", "a\n9\n");
-    std::os::unix::fs::symlink(folder.path("jan.csv"), folder.path("latest.csv")).expect("a link");
+fn dataset_dirs_are_read_and_links_and_dotfiles_skipped() {
+    let dir = TestDir::new();
+    dir.file("jan.csv", "a\n1\n");
+    std::fs::create_dir(dir.path("feb.csv")).expect("a directory");
+    dir.file("feb.csv/part-0.csv", "a\n2\n");
+    std::fs::create_dir(dir.path("old")).expect("a directory");
+    dir.file("old/dec.csv", "a\n9\n");
+    std::fs::create_dir(dir.path(".checkpoints")).expect("a directory");
+    dir.file(".checkpoints/jan.csv", "a\n9\n");
+    dir.file("._jan.csv", "a\n9\n");
+    std::os::unix::fs::symlink(dir.path("jan.csv"), dir.path("latest.csv")).expect("a link");
     for path in ["", "*.csv", "*"] {
-        let read = all(&[&folder.name(path)], schema("[[number]]\ncolumn = \"a\"")).expect("rows");
+        let read = all(&[&dir.name(path)], schema("[[number]]\ncolumn = \"a\"")).expect("rows");
         assert_eq!(read.numbers, [2.0, 1.0], "{path}");
     }
-    let read =
-        all(&[&folder.name("**/*.csv")], schema("[[number]]\ncolumn = \"a\"")).expect("rows");
-    assert_eq!(read.numbers, [2.0, 1.0, 9.0], "that of the old ones too");
-    let read = all(&[&folder.name("._*.csv")], schema("[[number]]\ncolumn = \"a\"")).expect("rows");
-    assert_eq!(read.numbers, [9.0], "the dot is written out");
+    let read = all(&[&dir.name("**/*.csv")], schema("[[number]]\ncolumn = \"a\"")).expect("rows");
+    assert_eq!(read.numbers, [2.0, 1.0, 9.0], "`**` includes subdirectories");
+    let read = all(&[&dir.name("._*.csv")], schema("[[number]]\ncolumn = \"a\"")).expect("rows");
+    assert_eq!(read.numbers, [9.0], "an explicit dot matches dotfiles");
 }
 
 #[test]
-fn a_delimiter_is_no_space_to_be_trimmed() {
+fn trim_does_not_strip_delimiter() {
     let layout = "[file]\ndelimiter = \"\\t\"\ntrim = true\n";
     let content = "a\tc\tb\n\"1\"\t\t \"2\" \n";
     let batch = text("x.csv", content, &format!("{layout}{NUMBERS}"));
@@ -110,7 +109,7 @@ fn libsvm_indices_are_keys_and_values_their_weights() {
 }
 
 #[test]
-fn a_repeated_libfm_field_is_a_bag_and_an_absent_one_is_empty() {
+fn repeated_libfm_field_is_a_list_and_absent_field_is_empty() {
     let schema =
         "dim = 1\n[[label]]\ncolumn = \"label\"\n[[key]]\ncolumns = [\"f0..f2\"]\nraw = true";
     let batch = text("x.libfm", "1 0:5:1 2:7:1 2:8:1\n0 1:6:1 9:1:1\n", schema).expect("a batch");
@@ -122,10 +121,10 @@ fn a_repeated_libfm_field_is_a_bag_and_an_absent_one_is_empty() {
 }
 
 #[test]
-fn formats_mix_and_a_value_has_one_key_in_all_of_them() {
-    let folder = Folder::new();
-    let csv = folder.file("a.csv", "label,f1\n1,42\n");
-    let libfm = folder.file("b.libfm", "1 1:42:1\n");
+fn value_has_same_key_in_all_formats() {
+    let dir = TestDir::new();
+    let csv = dir.file("a.csv", "label,f1\n1,42\n");
+    let libfm = dir.file("b.libfm", "1 1:42:1\n");
     let schema = schema("dim = 1\n[[key]]\ncolumn = \"f1\"");
     let batch = all(&[&csv, &libfm], schema).expect("a batch");
     assert_eq!(batch.features[0].keys[0], batch.features[0].keys[1]);

@@ -2,37 +2,37 @@
 
 use std::ops::Range;
 
-use super::Bags;
+use super::JaggedIndices;
 
-/// Which rows of a leaf a feature is made of.
+/// Describes how a feature is built from the rows of a leaf.
 #[derive(Debug)]
 pub struct Gather {
     /// The rows and coefficients of each sample.
-    pub bags: Bags,
-    /// Columns of a padded feature; otherwise each bag is pooled.
+    pub bags: JaggedIndices,
+    /// The sequence length of a padded feature. If `None`, each bag is pooled.
     pub width: Option<usize>,
 }
 
-/// Where in a matrix the floats of a feature are.
+/// The layout of a feature's values in an output matrix.
 #[derive(Clone, Copy, Debug)]
 pub enum Spacing {
-    /// Each place (see [`Bags::for_each`]) begins so many floats after the one before.
-    Places(usize),
-    /// Each bag does: the places of a padded one are summed.
-    Bags(usize),
+    /// The stride in floats between output indices (see [`JaggedIndices::for_each`]).
+    PerElement(usize),
+    /// The stride in floats between bags. The positions of a padded bag are summed.
+    PerBag(usize),
 }
 
 impl Gather {
-    /// Calls `each` with (first float in the matrix, position, coefficient) for every key.
+    /// Calls `each` with (offset in the matrix, position, coefficient) for every key.
     #[inline(always)]
     fn for_each(&self, spacing: Spacing, mut each: impl FnMut(usize, usize, f32)) {
         self.bags.for_each(
             self.width,
             #[inline(always)]
-            |place, position, coefficient| {
+            |index, position, coefficient| {
                 let first = match (spacing, self.width) {
-                    (Spacing::Bags(stride), Some(width)) => place / width * stride,
-                    (Spacing::Bags(stride) | Spacing::Places(stride), _) => place * stride,
+                    (Spacing::PerBag(stride), Some(width)) => index / width * stride,
+                    (Spacing::PerBag(stride) | Spacing::PerElement(stride), _) => index * stride,
                 };
                 each(first, position, coefficient);
             },
@@ -54,7 +54,7 @@ impl Gather {
         out: &mut [f32],
         spacing: Spacing,
     ) {
-        let apart = self.width.is_some() && matches!(spacing, Spacing::Places(_));
+        let apart = self.width.is_some() && matches!(spacing, Spacing::PerElement(_));
         let copied = self.bags.coefficients.is_empty() && (apart || self.bags.at_most_one());
         self.for_each(
             spacing,
@@ -71,7 +71,7 @@ impl Gather {
         );
     }
 
-    /// Adds the gradient of what was gathered to that of the rows.
+    /// Adds the gradient of a gathered tensor to the row gradients `sums`.
     pub fn scatter(
         &self,
         dim: usize,
@@ -91,7 +91,8 @@ impl Gather {
     }
 }
 
-/// Copies of a length that the compiler knows need no call, which for a short row takes longer than the copy.
+/// Copies a row. Common lengths are special-cased to avoid a `memcpy` call, which costs more than a
+/// short copy.
 #[inline(always)]
 fn copy(out: &mut [f32], row: &[f32]) {
     match row.len() {
@@ -101,7 +102,7 @@ fn copy(out: &mut [f32], row: &[f32]) {
     }
 }
 
-/// `sum` plus so many times `row`.
+/// Computes `sum += coefficient * row`.
 pub(super) fn add(sum: &mut [f32], row: &[f32], coefficient: f32) {
     for (sum, x) in sum.iter_mut().zip(row) {
         *sum += coefficient * x;

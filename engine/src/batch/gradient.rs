@@ -4,7 +4,7 @@ use super::gather::add;
 use super::{UniqueKeys, unique};
 use crate::spec::TableHandle;
 
-/// The gradient of some rows of a table, a row for each key.
+/// The sparse gradient of a table, with one row per key.
 #[derive(Debug)]
 pub struct TableGradient {
     /// The table that the rows belong to.
@@ -16,7 +16,7 @@ pub struct TableGradient {
 }
 
 impl TableGradient {
-    /// Gradients of the same table into one, with each key once.
+    /// Merges the gradients of each table, summing the rows of equal keys.
     pub fn merge(all: Vec<Self>) -> Vec<Self> {
         let mut by_table: Vec<Vec<Self>> = Vec::new();
         for one in all {

@@ -1,50 +1,52 @@
-//! Keys of a batch: each key of a table once, and where every occurrence of it went. Pure.
+//! Deduplicates the keys of a batch and maps each occurrence to its unique key. Does no I/O.
 
 use downpour_client::Arrangement;
 use downpour_core::mix::mix64;
-use downpour_data::Pool;
+use downpour_data::Pooling;
 
-/// Keys that occur in a batch, each once, in the order in which they travel best.
+/// The distinct keys of a batch, in the order that is cheapest to send.
 pub type UniqueKeys = Vec<u64>;
 
-/// The unique keys of several lists of a table, and for each list the position of every key among them.
+/// Deduplicates several key lists of one table. Returns the unique keys and, for each list, the
+/// position of every key among them.
 pub fn unique(arrangement: Arrangement, lists: &[&[u64]]) -> (UniqueKeys, Vec<Vec<u32>>) {
     let count = lists.iter().map(|list| list.len()).sum();
-    let mut seen = Seen::new(count);
+    let mut seen = KeySet::new(count);
     let mut positions: Vec<Vec<u32>> =
-        lists.iter().map(|list| list.iter().map(|&key| seen.place(key)).collect()).collect();
+        lists.iter().map(|list| list.iter().map(|&key| seen.insert(key)).collect()).collect();
     let (keys, ranks) = seen.arranged(arrangement);
-    for place in positions.iter_mut().flatten() {
-        *place = ranks[*place as usize];
+    for index in positions.iter_mut().flatten() {
+        *index = ranks[*index as usize];
     }
     (keys, positions)
 }
 
-/// Keys in the order in which they came first, and a hash table of where each is: only what is unique is put in order then.
-struct Seen {
+/// A hash set that keeps keys in insertion order. Deduplicating first means that only unique keys
+/// have to be sorted.
+struct KeySet {
     keys: Vec<u64>,
-    /// One more than an index of `keys`, or 0 where nothing is.
+    /// An index into `keys` plus one, or 0 for an empty slot.
     slots: Vec<u32>,
     shift: u32,
 }
 
-impl Seen {
-    /// For at most so many keys.
+impl KeySet {
+    /// Creates a set with capacity for `count` keys.
     fn new(count: usize) -> Self {
-        // Twice as many slots as keys keep the probes short.
+        // A load factor of at most 0.5 keeps probe sequences short.
         let bits = (count * 2).next_power_of_two().trailing_zeros().max(1);
         Self { keys: Vec::new(), slots: vec![0; 1 << bits], shift: 64 - bits }
     }
 
-    fn place(&mut self, key: u64) -> u32 {
+    fn insert(&mut self, key: u64) -> u32 {
         let mut slot = (mix64(key) >> self.shift) as usize;
         loop {
             match self.slots[slot] {
                 0 => {
-                    let place = self.keys.len() as u32;
+                    let index = self.keys.len() as u32;
                     self.keys.push(key);
-                    self.slots[slot] = place + 1;
-                    return place;
+                    self.slots[slot] = index + 1;
+                    return index;
                 }
                 known if self.keys[known as usize - 1] == key => return known - 1,
                 _ => slot = (slot + 1) & (self.slots.len() - 1),
@@ -52,37 +54,38 @@ impl Seen {
         }
     }
 
-    /// The keys in their order, and for each place the position there.
+    /// Returns the arranged keys, and a map from insertion index to arranged position.
     fn arranged(mut self, arrangement: Arrangement) -> (UniqueKeys, Vec<u32>) {
         let mut keys = self.keys.clone();
         arrangement.arrange(&mut keys);
         let mut ranks = vec![0; keys.len()];
         for (rank, &key) in (0..).zip(&keys) {
-            ranks[self.place(key) as usize] = rank;
+            ranks[self.insert(key) as usize] = rank;
         }
         (keys, ranks)
     }
 }
 
-/// How the rows of a bag become one vector: row `i` is the sum of `coefficients × rows[positions]` over `offsets[i]..offsets[i+1]`.
+/// The indices and weights of a multi-valued feature. Output row `i` is the sum of
+/// `coefficients × rows[positions]` over `offsets[i]..offsets[i+1]`.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Bags {
+pub struct JaggedIndices {
     /// For each key occurrence, its index among the unique keys of the table.
     pub positions: Vec<u32>,
-    /// One more than there are bags.
+    /// Bag boundaries. The length is the number of bags plus one.
     pub offsets: Vec<u32>,
-    /// Empty where each is 1.
+    /// One coefficient per key, or empty if all are 1.
     pub coefficients: Vec<f32>,
 }
 
-impl Bags {
-    /// `weights` is empty or has one for each key.
-    pub fn new(pool: Pool, positions: Vec<u32>, offsets: &[u32], weights: &[f32]) -> Self {
-        let coefficients = coefficients(pool, offsets, weights);
+impl JaggedIndices {
+    /// Computes the coefficients for `pooling`. `weights` is empty or has one entry per key.
+    pub fn new(pooling: Pooling, positions: Vec<u32>, offsets: &[u32], weights: &[f32]) -> Self {
+        let coefficients = coefficients(pooling, offsets, weights);
         Self { positions, offsets: offsets.to_vec(), coefficients }
     }
 
-    /// One key each.
+    /// Creates bags of one key each.
     pub fn single(positions: Vec<u32>) -> Self {
         let offsets = (0..=positions.len() as u32).collect();
         Self { positions, offsets, coefficients: Vec::new() }
@@ -94,21 +97,22 @@ impl Bags {
         self.offsets.len() - 1
     }
 
-    /// Every bag holds exactly one key, and it counts as it is.
+    /// Returns true if every bag has exactly one key with coefficient 1.
     pub fn one_each(&self) -> bool {
         self.coefficients.is_empty() && self.positions.len() == self.len() && self.at_most_one()
     }
 
-    /// No bag holds more than one key.
+    /// Returns true if no bag has more than one key.
     pub fn at_most_one(&self) -> bool {
         at_most_one(&self.offsets)
     }
 
-    /// Calls `each` with (place, position, coefficient) for every key, in order: its place is its bag, or with a `width` its cell in a matrix of
-    /// so many columns.
+    /// Calls `each` with (output index, position, coefficient) for every key, in order. The output
+    /// index is the bag, or with `width` the element of a matrix with that many columns.
     #[inline(always)]
     pub fn for_each(&self, width: Option<usize>, mut each: impl FnMut(usize, usize, f32)) {
-        // The usual feature: a loop for each bag would cost more than its one key.
+        // Fast path for single-valued features, where an inner loop per bag would dominate the
+        // cost.
         if width.is_none() && self.one_each() {
             for (bag, &position) in self.positions.iter().enumerate() {
                 each(bag, position as usize, 1.0);
@@ -118,38 +122,39 @@ impl Bags {
         for (bag, pair) in self.offsets.windows(2).enumerate() {
             let keys = pair[0] as usize..pair[1] as usize;
             for (column, i) in keys.take(width.unwrap_or(usize::MAX)).enumerate() {
-                let place = width.map_or(bag, |width| bag * width + column);
+                let index = width.map_or(bag, |width| bag * width + column);
                 let coefficient = self.coefficients.get(i).copied().unwrap_or(1.0);
-                each(place, self.positions[i] as usize, coefficient);
+                each(index, self.positions[i] as usize, coefficient);
             }
         }
     }
 
-    /// The bags as a matrix of `width` columns: (positions, coefficients, mask). A place without a key has position, coefficient
-    /// and mask 0.
+    /// Returns (positions, coefficients, mask) as matrices with `width` columns. Padding is 0 in
+    /// all three.
     pub fn padded(&self, width: usize) -> (Vec<i64>, Vec<f32>, Vec<f32>) {
-        let places = self.len() * width;
+        let elements = self.len() * width;
         let (mut positions, mut coefficients, mut mask) =
-            (vec![0; places], vec![0.0; places], vec![0.0; places]);
-        self.for_each(Some(width), |place, position, coefficient| {
-            (positions[place], coefficients[place], mask[place]) =
+            (vec![0; elements], vec![0.0; elements], vec![0.0; elements]);
+        self.for_each(Some(width), |index, position, coefficient| {
+            (positions[index], coefficients[index], mask[index]) =
                 (position as i64, coefficient, 1.0);
         });
         (positions, coefficients, mask)
     }
 }
 
-/// No bag with these offsets holds more than one key. No early exit: so several are looked at at once.
+/// Returns true if no bag has more than one key. Has no early exit, so that the loop vectorizes.
 fn at_most_one(offsets: &[u32]) -> bool {
     let ends = offsets.get(1..).unwrap_or_default();
     offsets.iter().zip(ends).fold(0, |all, (first, end)| all | (end - first)) <= 1
 }
 
-/// Weights cancel whose sum is at most so much of the sum of their sizes.
-const CANCELS: f32 = 1e-6;
+/// Weights are treated as canceling out if their sum is at most this fraction of the sum of their
+/// magnitudes.
+const CANCELLATION_TOLERANCE: f32 = 1e-6;
 
-fn coefficients(pool: Pool, offsets: &[u32], weights: &[f32]) -> Vec<f32> {
-    let plain = matches!(pool, Pool::Sum | Pool::Padded);
+fn coefficients(pooling: Pooling, offsets: &[u32], weights: &[f32]) -> Vec<f32> {
+    let plain = matches!(pooling, Pooling::Sum | Pooling::Padded);
     if plain || (weights.is_empty() && at_most_one(offsets)) {
         return weights.to_vec();
     }
@@ -157,13 +162,14 @@ fn coefficients(pool: Pool, offsets: &[u32], weights: &[f32]) -> Vec<f32> {
     let mut coefficients = if weights.is_empty() { vec![1.0; count] } else { weights.to_vec() };
     for pair in offsets.windows(2) {
         let bag = &mut coefficients[pair[0] as usize..pair[1] as usize];
-        let divisor = match pool {
-            Pool::Mean => bag.iter().sum::<f32>(),
+        let divisor = match pooling {
+            Pooling::Mean => bag.iter().sum::<f32>(),
             _ => bag.iter().map(|weight| weight * weight).sum::<f32>().sqrt(),
         };
-        // A bag whose weights cancel is a zero vector, as an empty one is. Rounding may leave a little of their sum.
+        // A bag whose weights cancel out, up to rounding error, pools to zero like an empty bag.
         let sizes: f32 = bag.iter().map(|weight| weight.abs()).sum();
-        let factor = if divisor.abs() <= CANCELS * sizes { 0.0 } else { 1.0 / divisor };
+        let factor =
+            if divisor.abs() <= CANCELLATION_TOLERANCE * sizes { 0.0 } else { 1.0 / divisor };
         bag.iter_mut().for_each(|weight| *weight *= factor);
     }
     coefficients
@@ -174,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn equal_keys_of_several_lists_share_a_position() {
+    fn equal_keys_across_lists_share_a_position() {
         let one_shard = Arrangement { salt: 0, shards: 1 };
         let (keys, positions) = unique(one_shard, &[&[9, 3, 9], &[], &[u64::MAX, 3]]);
         assert_eq!(keys, [3, 9, u64::MAX]);
@@ -183,36 +189,39 @@ mod tests {
     }
 
     #[test]
-    fn coefficients_follow_the_pool() {
-        let of = |pool, weights: &[f32]| {
-            Bags::new(pool, vec![0; 3], &[0, 2, 2, 3], weights).coefficients
+    fn coefficients_match_pooling_mode() {
+        let of = |pooling, weights: &[f32]| {
+            JaggedIndices::new(pooling, vec![0; 3], &[0, 2, 2, 3], weights).coefficients
         };
-        assert!(of(Pool::Sum, &[]).is_empty());
-        assert_eq!(of(Pool::Sum, &[2.0, 3.0, 4.0]), [2.0, 3.0, 4.0]);
-        assert_eq!(of(Pool::Mean, &[]), [0.5, 0.5, 1.0]);
-        assert_eq!(of(Pool::Mean, &[1.0, 3.0, 0.0]), [0.25, 0.75, 0.0]);
-        assert_eq!(of(Pool::Sqrtn, &[3.0, 4.0, 2.0]), [0.6, 0.8, 1.0]);
+        assert!(of(Pooling::Sum, &[]).is_empty());
+        assert_eq!(of(Pooling::Sum, &[2.0, 3.0, 4.0]), [2.0, 3.0, 4.0]);
+        assert_eq!(of(Pooling::Mean, &[]), [0.5, 0.5, 1.0]);
+        assert_eq!(of(Pooling::Mean, &[1.0, 3.0, 0.0]), [0.25, 0.75, 0.0]);
+        assert_eq!(of(Pooling::Sqrtn, &[3.0, 4.0, 2.0]), [0.6, 0.8, 1.0]);
     }
 
     #[test]
-    fn weights_that_cancel_but_for_rounding_are_no_mean() {
+    fn weights_that_cancel_up_to_rounding_pool_to_zero() {
         let weights = [0.1f32, 0.6, -0.7];
         assert_ne!(weights.iter().sum::<f32>(), 0.0);
-        let bags = Bags::new(Pool::Mean, vec![0, 1, 2], &[0, 3], &weights);
+        let bags = JaggedIndices::new(Pooling::Mean, vec![0, 1, 2], &[0, 3], &weights);
         assert_eq!(bags.coefficients, [0.0; 3]);
     }
 
     #[test]
-    fn a_bag_of_one_needs_no_coefficient() {
-        let bags = Bags::new(Pool::Mean, vec![4, 5], &[0, 1, 2], &[]);
+    fn single_key_bags_need_no_coefficients() {
+        let bags = JaggedIndices::new(Pooling::Mean, vec![4, 5], &[0, 1, 2], &[]);
         assert!(bags.one_each());
-        assert!(!Bags::new(Pool::Mean, vec![4], &[0, 0, 1], &[]).one_each(), "one is empty");
-        assert!(!Bags::new(Pool::Sum, vec![4, 5], &[0, 2, 2], &[]).one_each());
+        assert!(
+            !JaggedIndices::new(Pooling::Mean, vec![4], &[0, 0, 1], &[]).one_each(),
+            "one bag is empty"
+        );
+        assert!(!JaggedIndices::new(Pooling::Sum, vec![4, 5], &[0, 2, 2], &[]).one_each());
     }
 
     #[test]
     fn padding_has_no_weight() {
-        let bags = Bags::new(Pool::Padded, vec![7, 8, 9], &[0, 3, 3], &[1.0, 2.0, 3.0]);
+        let bags = JaggedIndices::new(Pooling::Padded, vec![7, 8, 9], &[0, 3, 3], &[1.0, 2.0, 3.0]);
         let (positions, coefficients, mask) = bags.padded(2);
         assert_eq!(positions, [7, 8, 0, 0]);
         assert_eq!(coefficients, [1.0, 2.0, 0.0, 0.0]);

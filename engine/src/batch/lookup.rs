@@ -2,7 +2,7 @@
 
 use downpour_client::{Session, TableRows};
 
-use super::{Bags, Gather, UniqueKeys, unique};
+use super::{Gather, JaggedIndices, UniqueKeys, unique};
 use crate::Result;
 use crate::spec::TableHandle;
 
@@ -27,11 +27,11 @@ impl Rows {
     ) -> Result<(Self, Gather)> {
         let (keys, mut positions) = unique(table.arrangement(), &[keys]);
         let rows = Self { table: table.clone(), values: pull(&keys)?, keys };
-        Ok((rows, Gather { bags: Bags::single(positions.remove(0)), width: None }))
+        Ok((rows, Gather { bags: JaggedIndices::single(positions.remove(0)), width: None }))
     }
 }
 
-/// Rows of one table, now.
+/// Pulls the current rows of `keys` from one table.
 pub(crate) async fn lookup(
     session: &Session,
     table: &TableHandle,

@@ -1,33 +1,34 @@
-//! From a batch of rows to what a step needs. Pure; runs on the reader's thread.
+//! Deduplicates the keys of a batch and builds its pooling indices. Does no I/O and runs on the
+//! reader thread.
 
 use std::sync::Arc;
 
 use downpour_data::Encoded;
 
-use super::{Bags, UniqueKeys, unique};
+use super::{JaggedIndices, UniqueKeys, unique};
 use crate::spec::Layout;
 
-/// A task of which a batch has the last row.
+/// A task whose last row is in a given batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LastRow {
     pub(crate) position: u32,
     pub(crate) rows: u64,
 }
 
-/// A batch whose keys are known and whose rows are not pulled yet.
+/// A batch whose keys are deduplicated but whose embeddings have not been pulled yet.
 #[derive(Clone, Debug)]
-pub(crate) struct Prepared {
+pub(crate) struct PreparedBatch {
     pub(crate) layout: Arc<Layout>,
     pub(crate) encoded: Encoded,
-    /// Tasks that have no rows after it.
+    /// The tasks that have no rows after this batch.
     pub(crate) last_rows: Vec<LastRow>,
-    /// One for each table of the layout.
+    /// The unique keys of each table in the layout.
     pub(crate) keys: Vec<UniqueKeys>,
-    /// One for each feature.
-    pub(crate) bags: Vec<Bags>,
+    /// The pooling indices of each feature.
+    pub(crate) bags: Vec<JaggedIndices>,
 }
 
-impl Prepared {
+impl PreparedBatch {
     pub(crate) fn new(layout: &Arc<Layout>, encoded: Encoded, last_rows: Vec<LastRow>) -> Self {
         let mut positions: Vec<Vec<u32>> = vec![Vec::new(); layout.features.len()];
         let mut keys = Vec::new();
@@ -43,7 +44,7 @@ impl Prepared {
         let bags = layout.features.iter().zip(&encoded.features).zip(positions);
         let bags = bags
             .map(|((feature, keys), positions)| {
-                Bags::new(feature.pool, positions, &keys.offsets, &keys.weights)
+                JaggedIndices::new(feature.pooling, positions, &keys.offsets, &keys.weights)
             })
             .collect();
         Self { layout: layout.clone(), encoded, last_rows, keys, bags }

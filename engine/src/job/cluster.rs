@@ -9,9 +9,11 @@ use tokio_util::sync::CancellationToken;
 use super::JobBuilder;
 use crate::{Error, Result};
 
-/// A cluster that this process can reach. Cheap to clone; the runtime that does the network's work is inside.
+/// A connection to a Downpour cluster. It is cheap to clone and owns the runtime that performs
+/// network I/O.
 ///
-/// Everything of this crate blocks its thread. Inside an async runtime it is refused with [`Error::InsideRuntime`].
+/// All calls in this crate block the calling thread. Calls from inside an async runtime fail with
+/// [`Error::InsideRuntime`].
 #[derive(Clone)]
 pub struct Cluster {
     inner: Arc<Inner>,
@@ -20,8 +22,8 @@ pub struct Cluster {
 struct Inner {
     runtime: Option<Runtime>,
     coordinators: Coordinators,
-    /// For a cluster that is only about to start.
-    within: Duration,
+    /// How long to wait for a cluster that is still starting.
+    timeout: Duration,
     stop: CancellationToken,
 }
 
@@ -33,14 +35,16 @@ impl Cluster {
     /// Cancel `stop` to shut down gracefully: training loops end as if the data had run out, and
     /// connecting, opening a job, defining variables and evaluating fail with [`Error::Stopped`].
     pub fn connect(coordinators: &str, stop: CancellationToken) -> Result<Self> {
-        Self::connect_within(coordinators, CONNECT_WITHIN, stop)
+        Self::connect_timeout(coordinators, CONNECT_TIMEOUT, stop)
     }
 
-    /// As [`Cluster::connect`], where the cluster may only be about to start: waits that long for its coordinators, and when a job is made, for as many servers as it
-    /// wants copies.
-    pub fn connect_within(
+    /// Like [`Cluster::connect`], but for a cluster that may still be starting.
+    ///
+    /// Waits up to `timeout` for the coordinators and, when a job is created, for one live server
+    /// per replica.
+    pub fn connect_timeout(
         coordinators: &str,
-        within: Duration,
+        timeout: Duration,
         stop: CancellationToken,
     ) -> Result<Self> {
         if tokio::runtime::Handle::try_current().is_ok() {
@@ -57,34 +61,35 @@ impl Cluster {
             .enable_all()
             .build()
             .map_err(Error::Runtime)?;
-        // An address that nobody answers at is told now and not in the first step.
-        let patient = coordinators.clone().with_deadline(within);
-        runtime.block_on(unless_told_to_stop(&stop, patient.cluster()))?;
-        Ok(Self { inner: Arc::new(Inner { runtime: Some(runtime), coordinators, within, stop }) })
+        // Report an unreachable address now rather than in the first step.
+        let with_timeout = coordinators.clone().with_deadline(timeout);
+        runtime.block_on(unless_told_to_stop(&stop, with_timeout.cluster()))?;
+        Ok(Self { inner: Arc::new(Inner { runtime: Some(runtime), coordinators, timeout, stop }) })
     }
 
-    /// A job, to be created or joined.
+    /// Returns a builder that creates or joins the job named `name`.
     pub fn job(&self, name: &str) -> JobBuilder {
         JobBuilder::new(self.clone(), name)
     }
 
-    /// Before a job with so many copies is made: returns when as many servers live, or when waiting for them is left to the coordinators.
+    /// Waits for `replicas` live servers before a job is created. Returns early enough to leave the
+    /// rest of the wait to the coordinators.
     pub(crate) async fn wait_for_servers(
         &self,
-        copies: u32,
+        replicas: u32,
     ) -> std::result::Result<(), ClientError> {
-        let end = Instant::now() + self.inner.within.saturating_sub(CONNECT_WITHIN);
-        let mut told = None;
+        let end = Instant::now() + self.inner.timeout.saturating_sub(CONNECT_TIMEOUT);
+        let mut logged = None;
         while Instant::now() < end {
             let nodes = self.coordinators().cluster().await?.nodes;
             let alive = nodes.iter().filter(|node| node.alive).count();
-            if alive >= copies as usize {
+            if alive >= replicas as usize {
                 break;
             }
-            if told.replace(alive) != Some(alive) {
-                tracing::info!("waiting for servers: {alive} of {copies} live");
+            if logged.replace(alive) != Some(alive) {
+                tracing::info!("waiting for servers: {alive} of {replicas} are alive");
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -93,7 +98,7 @@ impl Cluster {
         &self.inner.coordinators
     }
 
-    /// Runs a future to its end on this thread.
+    /// Runs a future to completion on this thread.
     pub(crate) fn block_on<T>(&self, future: impl Future<Output = T>) -> Result<T> {
         if tokio::runtime::Handle::try_current().is_ok() {
             return Err(Error::InsideRuntime);
@@ -101,19 +106,20 @@ impl Cluster {
         Ok(self.runtime().block_on(future))
     }
 
-    /// [`Cluster::block_on`] for what a process does before it trains: it ends at once when the process is told to stop.
-    pub(crate) fn join<T, E>(
+    /// Like [`Cluster::block_on`], but returns immediately on a stop signal. Used for setup before
+    /// training.
+    pub(crate) fn block_on_interruptible<T, E>(
         &self,
-        joining: impl Future<Output = std::result::Result<T, E>>,
+        future: impl Future<Output = std::result::Result<T, E>>,
     ) -> Result<T>
     where
         Error: From<E>,
     {
-        self.block_on(unless_told_to_stop(self.stop(), joining))?
+        self.block_on(unless_told_to_stop(self.stop(), future))?
     }
 
     pub(crate) fn runtime(&self) -> &Runtime {
-        self.inner.runtime.as_ref().expect("it is taken only by drop")
+        self.inner.runtime.as_ref().expect("the runtime is only taken on drop")
     }
 
     pub(crate) fn stop(&self) -> &CancellationToken {
@@ -127,32 +133,32 @@ impl Cluster {
     }
 }
 
-/// The outcome of what a process does before it trains, or [`Error::Stopped`] as soon as it is told to stop.
+/// Runs a setup future, or returns [`Error::Stopped`] as soon as a stop signal arrives.
 async fn unless_told_to_stop<T, E>(
     stop: &CancellationToken,
-    joining: impl Future<Output = std::result::Result<T, E>>,
+    future: impl Future<Output = std::result::Result<T, E>>,
 ) -> Result<T>
 where
     Error: From<E>,
 {
     tokio::select! {
-        joined = joining => Ok(joined?),
+        joined = future => Ok(joined?),
         () = stop.cancelled() => Err(Error::Stopped),
     }
 }
 
-/// For coordinators that should be there.
-const CONNECT_WITHIN: Duration = Duration::from_secs(10);
+/// Default timeout for reaching the coordinators.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Between two looks at whether enough servers live.
-const LOOK: Duration = Duration::from_millis(500);
+/// Interval between checks for enough live servers.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Two workers often share a machine with the servers; the traffic of one needs no more.
+/// One thread is enough for a worker's traffic, and workers often share a machine with the servers.
 const RUNTIME_THREADS: usize = 1;
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        // A plain drop would wait for tasks, and would panic where somebody drops it in an async context.
+        // A plain drop would wait for tasks, and would panic in an async context.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }

@@ -1,22 +1,24 @@
-//! What a model needs beside its variables to score raw rows elsewhere, as labels of the job: `psctl export` writes it out with the tables (`docs/export.md`).
+//! Stores the model name and feature definitions as job labels. `psctl export` writes them out with
+//! the tables so that raw rows can be scored elsewhere (`docs/export.md`).
 
 use downpour_client::Coordinators;
 use downpour_core::id::JobId;
 use downpour_core::init::ELEMENT_STEP;
 use downpour_core::mix;
 use downpour_data::schema::Part;
-use downpour_data::{Bucket, Feature, Pool, Salt, Schema, Source, Transform};
+use downpour_data::{Bucket, Feature, Pooling, Salt, Schema, Source, Transform};
 use serde_json::{Value, json};
 
 use super::resume;
 use crate::{Error, Result};
 
-/// Labels hold no more.
+/// Maximum number of bytes stored in one label.
 const PART_BYTES: usize = 4000;
-/// The others are for workers and people.
+/// Maximum number of labels used here. The rest are left for workers and operators.
 const PARTS_MAX: usize = 100;
 
-/// Writes the labels `features/0` and so on, one after the other the text of a JSON object, where they are not there yet.
+/// Writes a JSON description split across the labels `features/0`, `features/1`, and so on. Skips
+/// labels that are already up to date.
 pub(crate) async fn write(
     coordinators: &Coordinators,
     (name, job): (&str, JobId),
@@ -29,15 +31,16 @@ pub(crate) async fn write(
         let bytes = text.len();
         tracing::warn!(
             bytes,
-            "the features are too many to be kept with the job: it cannot be exported"
+            "the feature description is too large to store with the job; the job cannot be \
+             exported"
         );
         return Ok(());
     }
     let labels =
         resume::status(coordinators, name).await?.map_or_else(Default::default, |job| job.labels);
-    // A shorter text than before leaves no part of it behind.
-    let beyond = (parts.len()..PARTS_MAX).take_while(|n| labels.contains_key(&key(*n)));
-    let wanted = parts.iter().copied().enumerate().chain(beyond.map(|n| (n, "")));
+    // Clear the parts left over from a longer description.
+    let leftover = (parts.len()..PARTS_MAX).take_while(|n| labels.contains_key(&key(*n)));
+    let wanted = parts.iter().copied().enumerate().chain(leftover.map(|n| (n, "")));
     for (n, part) in wanted {
         let key = key(n);
         if labels.get(&key).map_or("", String::as_str) != part {
@@ -78,15 +81,15 @@ fn describe(model: &str, schema: &Schema) -> Value {
     })
 }
 
-/// What has its default is left out.
+/// Describes one feature as JSON, omitting unset options.
 fn feature(feature: &Feature) -> Value {
     let mut described = json!({"name": feature.name, "table": feature.table});
     let mut set = |name: &str, value: Value| described[name] = value;
-    let pool = match feature.pool {
-        Pool::Sum => "sum",
-        Pool::Mean => "mean",
-        Pool::Sqrtn => "sqrtn",
-        Pool::Padded => "padded",
+    let pool = match feature.pooling {
+        Pooling::Sum => "sum",
+        Pooling::Mean => "mean",
+        Pooling::Sqrtn => "sqrtn",
+        Pooling::Padded => "padded",
     };
     set("pool", pool.into());
     if let Some(len) = feature.max_len {
@@ -95,7 +98,7 @@ fn feature(feature: &Feature) -> Value {
     match &feature.source {
         Source::Column { column, hash, separator, weights } => {
             set("column", column.as_str().into());
-            // Raw keys have none.
+            // Raw keys have no salt.
             set("salt", hash.as_ref().map(Salt::text).into());
             if let Some(separator) = separator {
                 set("separator", separator.as_str().into());
@@ -127,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn features_are_described_to_the_last_salt_and_cut_into_labels_without_a_loss() {
+    fn description_is_complete_and_splits_losslessly() {
         let schema = Schema::parse(
             "dim = 4\nmissing = [\"?\"]\n[[key]]\ncolumns = [\"a\", \"b\"]\ntable = \"shared\"\n[[key]]\ncolumn = \"r\"\nraw = true\nseparator = \"|\"\n\
              pool = \"mean\"\nmax_len = 3\nweights = \"w\"\n[[bucket]]\ncolumn = \"x\"\nboundaries = [1.5, 2]\n[[cross]]\ncolumns = [\"a\", \"x_bucket\"]\n\

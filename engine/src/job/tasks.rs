@@ -1,8 +1,13 @@
-//! The tasks that this worker trains, leased from the job's ledger (docs/protocol.md 7.7).
+//! The tasks that this worker leases from the job's task queue (docs/protocol.md 7.7).
 //!
-//! Three threads meet in [`Tasks`]: the reader's takes tasks, the network's says when all pushes of one are acknowledged, and [`Tasks::keep`] tells the coordinators and asks for more.
-//! What a checkpoint holds of the ledger is captured before its shards are cut, so what it says is done is in the rows (8.1). For one at a clock the reader takes no further task, and what it
-//! has taken is trained and noted before the session holds: then nothing else is in the rows (8.8).
+//! [`Tasks`] is shared by three parties. The reader thread takes tasks, the pipeline marks a task
+//! done once all its pushes are acknowledged, and [`Tasks::run`] reports to the coordinators and
+//! requests more.
+//!
+//! A checkpoint captures the task queue before its shard snapshots, so every task recorded as done
+//! is reflected in the rows (8.1). For a checkpoint barrier, the reader stops taking tasks, and the
+//! ones it has taken are trained and recorded before the session reaches the barrier. The rows then
+//! contain nothing else (8.8).
 
 mod holding;
 
@@ -11,132 +16,138 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use downpour_client::{Coordinators, Error as ClientError, Refused, Session};
+use downpour_client::{Coordinators, Error as ClientError, RejectionKind, Session};
 use downpour_core::id::{JobId, SessionId};
-use downpour_core::ledger::{PASSES_MAX, Plan};
+use downpour_core::ledger::{EPOCHS_MAX, Plan};
 use downpour_core::mix::mix64;
 use downpour_data::Dataset;
 use downpour_proto::v1;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{explained, resume};
+use super::{resume, with_session_error};
 use crate::{Error, Result};
-use holding::{Grant, Holding};
+use holding::{Grant, TaskLeases};
 
-/// What is done is told this often, where nothing else is asked.
-const TELL_EVERY: Duration = Duration::from_millis(200);
-/// Between two requests, unless the reader waits.
-const ASK_EVERY: Duration = Duration::from_millis(50);
-/// That the ledger is another one is noticed by then, also within a long task.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How long an answer may wait that has nothing to tell.
+/// Interval for reporting completed tasks when no other request is due.
+const REPORT_INTERVAL: Duration = Duration::from_millis(200);
+/// Minimum interval between requests, unless the reader is waiting.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum interval between requests, so that a replaced task queue is noticed even during a long
+/// task.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the coordinators may delay a response that has nothing new, in milliseconds.
 const WAIT_MS: u64 = 1000;
-/// For what a worker that ends still has to tell: if it fails, its tasks go back when its session ends.
-const LEAVE_WITHIN: Duration = Duration::from_secs(3);
+/// Timeout of a leaving worker's final report. If it fails, the tasks are released when the session
+/// ends.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What one worker reads of a dataset.
+/// Options for how a worker reads a dataset.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Reading {
-    pub(crate) batch: usize,
+pub(crate) struct ReadOptions {
+    pub(crate) batch_size: usize,
     pub(crate) epochs: u64,
     pub(crate) shuffle_rows: usize,
     pub(crate) seed: u64,
 }
 
-/// Where a worker begins: what its job had trained of its data then.
+/// The job's progress through its data at the time a training loop started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Start {
-    /// The pass, from 0, and how many there are.
-    pub pass: u64,
-    /// How many there are.
-    pub passes: u64,
-    /// Of the pass.
+pub struct StartPosition {
+    /// The current epoch, counted from 0.
+    pub epoch: u64,
+    /// Total number of epochs.
+    pub epochs: u64,
+    /// Number of completed tasks in the current epoch.
     pub tasks_done: u32,
-    /// In a pass.
+    /// Number of tasks per epoch.
     pub tasks: u32,
-    /// Rows of all tasks that are done.
+    /// Number of samples in all completed tasks.
     pub samples: u64,
-    /// Clocks go on from here: one after the highest under which a task was done.
+    /// The clock to resume from: one more than the highest clock at which a task was completed.
     pub clock: u64,
-    /// The checkpoint, and where it is, that the job began from, if it did.
+    /// The name and URI of the checkpoint that the job was restored from, if any.
     pub checkpoint: Option<(String, String)>,
-    /// Every task of every pass is done: nothing is left to do. More epochs would go on.
+    /// True if all tasks of all epochs are complete. Increasing the number of epochs continues the
+    /// training.
     pub done: bool,
 }
 
-/// What the threads share.
+/// Task state shared by the reader, the pipeline and the lease loop.
 pub(crate) struct Tasks {
     plan: Plan,
     state: Mutex<State>,
-    /// For the reader.
+    /// Wakes the reader.
     granted: Condvar,
-    /// For the keeper.
-    news: Notify,
-    /// An answer came.
-    noted: Notify,
+    /// Wakes the lease loop.
+    wake_lease_loop: Notify,
+    /// Notified when a response arrives.
+    response_received: Notify,
 }
 
 struct State {
-    holding: Holding,
-    /// No more is wanted, or none can be got.
+    leases: TaskLeases,
+    /// True if no more tasks are wanted or available.
     closed: bool,
-    /// None is taken for now: a checkpoint at a clock is to have those that were whole.
-    held: bool,
-    /// What 95 of 100 of the newest steps took at most, in microseconds.
+    /// True while no new task may be taken, so that a checkpoint barrier contains only complete
+    /// tasks.
+    suspended: bool,
+    /// The 95th percentile of recent step times, in microseconds.
     step_us: u64,
-    /// Who did the last task of the last pass.
+    /// The session that completed the last task of the last epoch.
     finished_by: u64,
-    /// Rows of all tasks that are done.
+    /// Number of samples in all completed tasks.
     samples: u64,
 }
 
-/// What the reader reads next.
+/// The next task for the reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Next {
-    pub(crate) pass: u64,
+pub(crate) struct NextTask {
+    pub(crate) epoch: u64,
     pub(crate) position: u32,
 }
 
 impl Tasks {
-    /// Says what this worker is to train, and where its job is in it. `turns` counts the session's requests.
+    /// Defines or joins the job's task queue and returns the job's position in it. `request_seq`
+    /// numbers the session's requests.
     pub(crate) async fn begin(
         coordinators: &Coordinators,
         session: &Session,
-        reading: &Reading,
+        read_options: &ReadOptions,
         dataset: &dyn Dataset,
-        turns: &Arc<AtomicU64>,
-    ) -> Result<(Arc<Self>, Start)> {
+        request_seq: &Arc<AtomicU64>,
+    ) -> Result<(Arc<Self>, StartPosition)> {
         let name = session.state().view.spec.name.clone();
         let status = resume::status(coordinators, &name).await?;
-        let known = status.as_ref().and_then(|status| status.ledger.as_ref());
-        let plan = as_begun(plan(reading, dataset)?, known);
-        let defined = coordinators.define_ledger(session.job(), session.id(), &plan).await;
+        let known = status.as_ref().and_then(|status| status.task_queue.as_ref());
+        let plan = with_legacy_data_id(plan(read_options, dataset)?, known);
+        let defined = coordinators.define_task_queue(session.job(), session.id(), &plan).await;
         let defined = defined.map_err(|error| match error {
-            ClientError::Refused { code: Refused::AlreadyExists, message, .. } => Error::usage(format!(
-                "job {name:?} cannot go on: {message}. Give what it was begun with, or --fresh to start the job over"
+            ClientError::Rejected { code: RejectionKind::AlreadyExists, message, .. } => Error::usage(format!(
+                "cannot resume job {name:?}: {message}. Use the job's original data and options, \
+                 or pass --fresh to start over"
             )),
             error => error.into(),
         });
-        let view = explained(session, defined).await?;
-        let holding = Holding::new(&view, turns);
-        let start = Start {
-            pass: view.pass,
-            passes: view.plan.as_ref().map_or(0, |plan| plan.passes),
+        let view = with_session_error(session, defined).await?;
+        let leases = TaskLeases::new(&view, request_seq);
+        let start = StartPosition {
+            epoch: view.epoch,
+            epochs: view.plan.as_ref().map_or(0, |plan| plan.epochs),
             tasks_done: view.done,
             tasks: plan.tasks,
             samples: view.samples,
             clock: view.clock,
             checkpoint: status
                 .as_ref()
-                .and_then(resume::began_from)
+                .and_then(resume::restored_from)
                 .map(|(uri, name)| (name.to_owned(), uri.to_owned())),
-            done: holding.is_over(),
+            done: leases.is_over(),
         };
         let state = State {
-            holding,
+            leases,
             closed: false,
-            held: true,
+            suspended: true,
             step_us: 0,
             finished_by: view.finished_by,
             samples: view.samples,
@@ -145,8 +156,8 @@ impl Tasks {
             plan,
             state: Mutex::new(state),
             granted: Condvar::new(),
-            news: Notify::new(),
-            noted: Notify::new(),
+            wake_lease_loop: Notify::new(),
+            response_received: Notify::new(),
         };
         Ok((Arc::new(tasks), start))
     }
@@ -155,209 +166,218 @@ impl Tasks {
         &self.plan
     }
 
-    /// The next task of this pass, when it is this worker's. None: others have what is left, or the pass is over, or nothing more is wanted.
-    pub(crate) fn next_of(&self, pass: u64) -> Option<u32> {
+    /// Blocks until this worker gets its next task of `epoch`. Returns `None` if no task is
+    /// available for now, the epoch has ended, or the loop is closed.
+    pub(crate) fn next_of(&self, epoch: u64) -> Option<u32> {
         let mut state = self.state();
         loop {
-            if state.closed || state.held || state.holding.pass() != pass {
+            if state.closed || state.suspended || state.leases.epoch() != epoch {
                 return None;
             }
-            match state.holding.take() {
+            match state.leases.take() {
                 Grant::Task { position, .. } => {
-                    self.news.notify_one();
+                    self.wake_lease_loop.notify_one();
                     return Some(position);
                 }
-                Grant::NothingNow | Grant::Over => return None,
+                Grant::NoneAvailable | Grant::Over => return None,
                 Grant::Wait => {}
             }
-            self.news.notify_one();
+            self.wake_lease_loop.notify_one();
             state = self.granted.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
     }
 
-    /// The next task of any pass, however long it takes. None: all is done, or nothing more is wanted.
-    pub(crate) fn next(&self) -> Option<Next> {
+    /// Blocks until this worker gets a task of any epoch. Returns `None` if all tasks are done or
+    /// the loop is closed.
+    pub(crate) fn next(&self) -> Option<NextTask> {
         let mut state = self.state();
         loop {
             if state.closed {
                 return None;
             }
-            let granted = if state.held { Grant::Wait } else { state.holding.take() };
+            let granted = if state.suspended { Grant::Wait } else { state.leases.take() };
             match granted {
-                Grant::Task { pass, position } => {
-                    self.news.notify_one();
-                    return Some(Next { pass, position });
+                Grant::Task { epoch, position } => {
+                    self.wake_lease_loop.notify_one();
+                    return Some(NextTask { epoch, position });
                 }
                 Grant::Over => return None,
-                Grant::NothingNow | Grant::Wait => {}
+                Grant::NoneAvailable | Grant::Wait => {}
             }
-            self.news.notify_one();
+            self.wake_lease_loop.notify_one();
             state = self.granted.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
     }
 
-    /// Every push of the steps of this task is acknowledged; the step of this clock had its last row.
+    /// Marks a task as done once all its pushes are acknowledged. `clock` is the step that had its
+    /// last row.
     pub(crate) fn done(&self, position: u32, rows: u64, clock: u64) {
-        self.state().holding.done(v1::TaskDone { position, clock, rows });
-        self.news.notify_one();
+        self.state().leases.done(v1::TaskDone { position, clock, rows });
+        self.wake_lease_loop.notify_one();
     }
 
-    /// None is taken for now, because a checkpoint is to be taken.
-    pub(crate) fn is_held(&self) -> bool {
-        self.state().held
+    /// Returns true while taking tasks is suspended for a checkpoint barrier.
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.state().suspended
     }
 
-    /// What 95 of 100 of the newest steps took at most.
-    pub(crate) fn steps_take(&self, p95_us: u64) {
+    /// Records the 95th percentile of recent step times.
+    pub(crate) fn set_step_time(&self, p95_us: u64) {
         self.state().step_us = p95_us;
     }
 
-    /// Nothing more is read.
+    /// Stops handing out tasks.
     pub(crate) fn close(&self) {
         self.state().closed = true;
         self.granted.notify_all();
-        self.news.notify_one();
+        self.wake_lease_loop.notify_one();
     }
 
-    /// The session that did the last task of all.
+    /// Returns the session that completed the job's last task.
     pub(crate) fn finished_by(&self) -> SessionId {
         SessionId(self.state().finished_by)
     }
 
-    /// Rows of all tasks of the job that are done.
+    /// Returns the number of samples in all completed tasks of the job.
     pub(crate) fn samples(&self) -> u64 {
         self.state().samples
     }
 
-    /// Tells the coordinators and asks them, until [`Tasks::close`]; then what is not done goes back.
-    pub(crate) async fn keep(
+    /// Runs the lease loop, which reports completed tasks and requests new ones until
+    /// [`Tasks::close`] is called. Then releases the unfinished tasks.
+    pub(crate) async fn run(
         self: Arc<Self>,
         coordinators: Coordinators,
         session: Session,
     ) -> Result<()> {
-        let kept = tokio::select! {
-            kept = self.keep_on(&coordinators, session.job(), session.id()) => kept,
-            ended = self.hold_when_asked(&session) => ended.map_err(Into::into),
+        let result = tokio::select! {
+            result = self.lease_loop(&coordinators, session.job(), session.id()) => result,
+            ended = self.suspend_for_barriers(&session) => ended.map_err(Into::into),
         };
-        let kept = explained(&session, kept).await;
+        let result = with_session_error(&session, result).await;
         self.close();
-        kept
+        result
     }
 
-    async fn keep_on(
+    async fn lease_loop(
         &self,
         coordinators: &Coordinators,
         job: JobId,
         session: SessionId,
     ) -> Result<()> {
-        let mut asked: Option<Instant> = None;
+        let mut last_request: Option<Instant> = None;
         loop {
             let wait = match self.pause() {
                 Pause::Leave => break,
-                Pause::Until(pause) => {
-                    pause.saturating_sub(asked.map_or(Duration::MAX, |asked| asked.elapsed()))
-                }
+                Pause::Until(pause) => pause.saturating_sub(
+                    last_request.map_or(Duration::MAX, |last_request| last_request.elapsed()),
+                ),
             };
             if !wait.is_zero() {
-                _ = timeout(wait, self.news.notified()).await;
+                _ = timeout(wait, self.wake_lease_loop.notified()).await;
                 continue;
             }
-            asked = Some(Instant::now());
+            last_request = Some(Instant::now());
             let (mut request, idle) = self.request(false);
             (request.job, request.session) = (job.0, session.0);
             if idle {
                 request.wait_ms = WAIT_MS;
             }
             let reply = tokio::select! {
-                reply = coordinators.advance_ledger(&request) => reply,
+                reply = coordinators.advance_task_queue(&request) => reply,
                 () = self.interrupted(idle) => continue,
             };
             match reply {
-                Ok(reply) => self.answered(&reply)?,
+                Ok(reply) => self.apply_response(&reply)?,
                 Err(error @ ClientError::Deadline { .. }) => {
-                    tracing::warn!(%error, "goes on with the tasks that it has");
-                    sleep(TELL_EVERY).await;
+                    tracing::warn!(%error, "task request timed out; continuing with the leased tasks");
+                    sleep(REPORT_INTERVAL).await;
                 }
                 Err(error) => return Err(error.into()),
             }
         }
         let (mut request, _) = self.request(true);
         (request.job, request.session) = (job.0, session.0);
-        let coordinators = coordinators.clone().with_deadline(LEAVE_WITHIN);
-        match coordinators.advance_ledger(&request).await {
-            Ok(reply) => self.answered(&reply),
-            // What was trained last is for others, if anything is.
-            Err(ClientError::NotFound { .. }) if self.state().holding.is_over() => Ok(()),
+        let coordinators = coordinators.clone().with_deadline(LEAVE_TIMEOUT);
+        match coordinators.advance_task_queue(&request).await {
+            Ok(reply) => self.apply_response(&reply),
+            // All tasks are done, so the final report is not needed.
+            Err(ClientError::NotFound { .. }) if self.state().leases.is_over() => Ok(()),
             Err(error @ ClientError::NotFound { .. }) => Err(error.into()),
             Err(error) => {
-                tracing::warn!(%error, "what was trained last is not noted, and will be trained again");
+                tracing::warn!(%error, "could not report the last completed tasks; they will be trained again");
                 Ok(())
             }
         }
     }
 
-    /// Lets the reader take tasks, but for the time in which a checkpoint at a clock wants the session to hold. Returns only when that is over.
-    async fn hold_when_asked(&self, session: &Session) -> std::result::Result<(), ClientError> {
+    /// Lets the reader take tasks, except while a checkpoint barrier is pending. Returns only when
+    /// the session ends.
+    async fn suspend_for_barriers(
+        &self,
+        session: &Session,
+    ) -> std::result::Result<(), ClientError> {
         loop {
-            let busy = session.busy().await?;
-            self.hold(false);
-            session.asked_to_hold().await;
-            self.hold(true);
-            while !self.state().holding.rests() {
-                self.noted.notified().await;
+            let busy = session.start_work().await?;
+            self.set_suspended(false);
+            session.wait_for_barrier_request().await;
+            self.set_suspended(true);
+            while !self.state().leases.is_drained() {
+                self.response_received.notified().await;
             }
             drop(busy);
             session.resumed().await;
         }
     }
 
-    fn hold(&self, held: bool) {
-        self.state().held = held;
+    fn set_suspended(&self, suspended: bool) {
+        self.state().suspended = suspended;
         self.granted.notify_all();
     }
 
     fn pause(&self) -> Pause {
         let state = self.state();
-        let holding = &state.holding;
-        if state.closed || (holding.is_over() && !holding.has_news()) {
+        let leases = &state.leases;
+        if state.closed || (leases.is_over() && !leases.has_unreported()) {
             return Pause::Leave;
         }
         Pause::Until(match () {
-            () if holding.is_waited_for() && !state.held => Duration::ZERO,
-            // Others hold already.
-            () if holding.has_news() && state.held => Duration::ZERO,
-            () if holding.is_short() => ASK_EVERY,
-            () if holding.has_news() => TELL_EVERY,
-            () => LOOK_EVERY,
+            () if leases.is_reader_waiting() && !state.suspended => Duration::ZERO,
+            // Report immediately, because other workers are already waiting at the barrier.
+            () if leases.has_unreported() && state.suspended => Duration::ZERO,
+            () if leases.is_running_low() => REQUEST_INTERVAL,
+            () if leases.has_unreported() => REPORT_INTERVAL,
+            () => POLL_INTERVAL,
         })
     }
 
-    fn request(&self, leave: bool) -> (v1::AdvanceLedgerRequest, bool) {
+    fn request(&self, leave: bool) -> (v1::AdvanceTaskQueueRequest, bool) {
         let mut state = self.state();
-        let (idle, step_us) = (state.holding.is_idle(), state.step_us);
-        (state.holding.request(step_us, leave), idle)
+        let (idle, step_us) = (state.leases.is_idle(), state.step_us);
+        (state.leases.request(step_us, leave), idle)
     }
 
-    fn answered(&self, reply: &v1::AdvanceLedgerReply) -> Result<()> {
+    fn apply_response(&self, reply: &v1::AdvanceTaskQueueResponse) -> Result<()> {
         let mut state = self.state();
-        if let Some(view) = &reply.ledger {
+        if let Some(view) = &reply.task_queue {
             (state.finished_by, state.samples) = (view.finished_by, view.samples);
         }
-        let known = state.holding.answered(reply);
+        let known = state.leases.answered(reply);
         drop(state);
-        self.noted.notify_one();
+        self.response_received.notify_one();
         self.granted.notify_all();
-        known.map_err(|_| Error::SetBack)
+        known.map_err(|_| Error::JobRolledBack)
     }
 
-    /// Who ends waits for no answer, also where nobody leads. While it is idle, what has come meanwhile may be what everybody waits for.
+    /// Returns when the current request should be abandoned: on close, which must not wait for a
+    /// leader, or when an idle worker has completed tasks that others may be waiting for.
     async fn interrupted(&self, idle: bool) {
-        let goes_on = || {
+        let keep_waiting = || {
             let state = self.state();
-            !(state.closed || idle && state.holding.has_news())
+            !(state.closed || idle && state.leases.has_unreported())
         };
-        while goes_on() {
-            self.news.notified().await;
+        while keep_waiting() {
+            self.wake_lease_loop.notified().await;
         }
     }
 
@@ -368,19 +388,19 @@ impl Tasks {
 
 enum Pause {
     Leave,
-    /// So long after the last request.
+    /// Send the next request this long after the previous one.
     Until(Duration),
 }
 
-/// What must be the same for all workers of a job.
-fn plan(reading: &Reading, dataset: &dyn Dataset) -> Result<Plan> {
+/// Builds the training plan, which must be identical for all workers of a job.
+fn plan(read_options: &ReadOptions, dataset: &dyn Dataset) -> Result<Plan> {
     let tasks = dataset.tasks()?;
     let mut seen = HashSet::new();
     if let Some(twice) = tasks.iter().find(|task| !seen.insert(*task)) {
-        return Err(Error::usage(format!("the training data lists {twice:?} twice")));
+        return Err(Error::usage(format!("the training data lists the task {twice:?} twice")));
     }
     let sum = tasks.iter().fold(0, |sum, task| {
-        // The folder may be another one on another machine.
+        // Ignore the directory, which may differ between machines.
         let file = task.file.rsplit('/').next().unwrap_or_default();
         let text = format!("{file}\n{:?}\n{:?}", task.part, task.rows);
         text.bytes().fold(sum, |sum, byte| mix64(sum ^ u64::from(byte)))
@@ -388,66 +408,71 @@ fn plan(reading: &Reading, dataset: &dyn Dataset) -> Result<Plan> {
     let plan = Plan {
         data: format!("{sum:016x}{:016x}", dataset.fingerprint()?),
         tasks: tasks.len().try_into().unwrap_or(u32::MAX),
-        passes: reading.epochs.min(PASSES_MAX),
-        seed: reading.seed,
-        shuffled: reading.shuffle_rows > 0,
+        epochs: read_options.epochs.min(EPOCHS_MAX),
+        seed: read_options.seed,
+        shuffled: read_options.shuffle_rows > 0,
     };
-    plan.validate().map_err(|invalid| Error::usage(format!("the training data: {invalid}")))?;
+    plan.validate().map_err(|invalid| Error::usage(format!("invalid training data: {invalid}")))?;
     Ok(plan)
 }
 
-/// Earlier versions knew the data by its pieces alone, which is how `data` begins. What one of them began or finished stays known by that: else all of it would be trained again.
-fn as_begun(mut plan: Plan, known: Option<&v1::LedgerView>) -> Plan {
-    if let Some(begun) = known.and_then(|known| known.plan.as_ref())
-        && plan.data.starts_with(&begun.data)
+/// Keeps the data ID of a job that an earlier version started. Those IDs covered only the task list
+/// and are a prefix of the current ID. Without this, all data would be trained again.
+fn with_legacy_data_id(mut plan: Plan, known: Option<&v1::TaskQueueView>) -> Plan {
+    if let Some(existing) = known.and_then(|known| known.plan.as_ref())
+        && plan.data.starts_with(&existing.data)
     {
-        plan.data.clone_from(&begun.data);
+        plan.data.clone_from(&existing.data);
     }
     plan
 }
 
 #[cfg(test)]
 mod tests {
-    use downpour_core::ledger::Ledger;
+    use downpour_core::ledger::TaskQueue;
     use downpour_data::Schema;
 
     use super::*;
 
-    /// Of a folder of its own with one file.
+    /// Returns the plan for a new directory with one file.
     fn plan_of(rows: &str, epochs: u64) -> Result<Plan> {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("part-0.csv"), format!("user,click\n{rows}")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("part-0.csv"), format!("user,click\n{rows}")).unwrap();
         let schema = "[[key]]\ncolumn = \"user\"\ndim = 1\n[[label]]\ncolumn = \"click\"\n";
-        let paths = [folder.path().display().to_string()];
+        let paths = [dir.path().display().to_string()];
         let dataset = downpour_data::open(&paths, &Schema::parse(schema)?)?;
-        plan(&Reading { batch: 8, epochs, shuffle_rows: 0, seed: 0 }, &dataset)
+        plan(&ReadOptions { batch_size: 8, epochs, shuffle_rows: 0, seed: 0 }, &dataset)
     }
 
     #[test]
-    fn other_rows_in_files_of_the_same_names_and_sizes_are_other_data() {
+    fn same_size_files_with_other_rows_change_the_plan() {
         let monday = plan_of("1,0\n2,1\n", 1).unwrap();
-        assert_eq!(plan_of("1,0\n2,1\n", 1).unwrap(), monday, "the folder does not count");
+        assert_eq!(
+            plan_of("1,0\n2,1\n", 1).unwrap(),
+            monday,
+            "the directory does not affect the plan"
+        );
         let tuesday = plan_of("3,0\n4,1\n", 1).unwrap();
         assert_eq!(tuesday.tasks, monday.tasks);
         assert!(!monday.differences(&tuesday).is_empty());
     }
 
     #[test]
-    fn a_training_is_known_again_that_began_when_less_was_known_of_its_data() {
+    fn job_with_legacy_data_id_is_recognized() {
         let now = plan_of("1,0\n2,1\n", 1).unwrap();
         let before = Plan { data: now.data[..16].into(), ..now.clone() };
-        let begun = v1::LedgerView::from(&Ledger::new(before.clone(), 1));
-        assert_eq!(as_begun(now.clone(), Some(&begun)), before);
-        let over = v1::LedgerView { pass: 1, pending: 0, ..begun };
-        assert_eq!(as_begun(now.clone(), Some(&over)), before);
-        assert_eq!(as_begun(now.clone(), None), now);
+        let existing = v1::TaskQueueView::from(&TaskQueue::new(before.clone(), 1));
+        assert_eq!(with_legacy_data_id(now.clone(), Some(&existing)), before);
+        let over = v1::TaskQueueView { epoch: 1, pending: 0, ..existing };
+        assert_eq!(with_legacy_data_id(now.clone(), Some(&over)), before);
+        assert_eq!(with_legacy_data_id(now.clone(), None), now);
         let longer = plan_of("1,0\n2,1\n3,0\n", 1).unwrap();
-        assert_eq!(as_begun(longer.clone(), Some(&over)), longer, "other data");
+        assert_eq!(with_legacy_data_id(longer.clone(), Some(&over)), longer, "different data");
     }
 
     #[test]
-    fn no_passes_are_no_training() {
-        let refused = plan_of("1,0\n", 0).unwrap_err().to_string();
-        assert!(refused.contains("passes"), "{refused}");
+    fn zero_epochs_is_rejected() {
+        let error = plan_of("1,0\n", 0).unwrap_err().to_string();
+        assert!(error.contains("passes"), "{error}");
     }
 }

@@ -4,28 +4,28 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-/// Pushes of a process that were handed over here and do not count yet.
+/// Counts in-flight operations, such as queued pushes that have not taken effect yet.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Underway(Arc<watch::Sender<usize>>);
+pub(crate) struct InFlight(Arc<watch::Sender<usize>>);
 
-/// One of them, until it is dropped.
+/// Counts as one in-flight operation until it is dropped.
 #[derive(Debug)]
-pub(crate) struct OneUnderway(Underway);
+pub(crate) struct InFlightGuard(InFlight);
 
-impl Underway {
-    pub(crate) fn one(&self) -> OneUnderway {
+impl InFlight {
+    pub(crate) fn guard(&self) -> InFlightGuard {
         self.0.send_modify(|count| *count += 1);
-        OneUnderway(self.clone())
+        InFlightGuard(self.clone())
     }
 
-    /// Returns when there is none.
-    pub(crate) async fn none(&self) {
-        // Its sender is `self`.
+    /// Waits until nothing is in flight.
+    pub(crate) async fn wait_idle(&self) {
+        // This cannot fail, because `self` holds the sender.
         _ = self.0.subscribe().wait_for(|count| *count == 0).await;
     }
 }
 
-impl Drop for OneUnderway {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.0.0.send_modify(|count| *count -= 1);
     }

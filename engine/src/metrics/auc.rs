@@ -1,14 +1,16 @@
 use super::Mean;
 
-/// Area under the ROC curve: the chance that a positive sample scores above a negative one, ties counting half.
+/// Area under the ROC curve: the probability that a positive sample scores higher than a negative
+/// one, with ties counting as one half.
 ///
-/// Exact for any distribution of scores: they are kept and sorted.
+/// The result is exact for any score distribution, because all scores are stored and sorted.
 #[derive(Clone, Debug, Default)]
 pub struct Auc {
     samples: Vec<Scored>,
 }
 
-/// Mean over users of each user's own AUC, weighted by the user's samples. A user with one class only has no AUC and is left out.
+/// The mean of per-user AUCs (GAUC), weighted by each user's total sample weight. Users with only
+/// one class are excluded.
 #[derive(Clone, Debug, Default)]
 pub struct UserAuc {
     samples: Vec<(u64, Scored)>,
@@ -22,12 +24,12 @@ struct Scored {
 }
 
 impl Auc {
-    /// A label above one half is positive.
+    /// Adds a sample. A label above 0.5 is positive.
     pub fn add(&mut self, score: f32, label: f32, weight: f32) {
         self.samples.push(Scored { score, positive: label > 0.5, weight });
     }
 
-    /// `None` unless both classes have a positive weight.
+    /// Returns the AUC, or `None` unless both classes have positive weight.
     #[must_use]
     pub fn value(&self) -> Option<f64> {
         area(&mut self.samples.clone())
@@ -35,12 +37,12 @@ impl Auc {
 }
 
 impl UserAuc {
-    /// A label above one half is positive.
+    /// Adds a sample of `user`. A label above 0.5 is positive.
     pub fn add(&mut self, user: u64, score: f32, label: f32, weight: f32) {
         self.samples.push((user, Scored { score, positive: label > 0.5, weight }));
     }
 
-    /// `None` when no user has both classes.
+    /// Returns the mean AUC, or `None` if no user has both classes.
     #[must_use]
     pub fn value(&self) -> Option<f64> {
         let mut samples = self.samples.clone();
@@ -57,7 +59,7 @@ impl UserAuc {
 }
 
 impl Scored {
-    /// By score, then so that equal multisets of samples are summed in one order.
+    /// Orders by score. Ties are broken so that the sum does not depend on insertion order.
     fn order(&self, other: &Self) -> std::cmp::Ordering {
         let rest = |s: &Self| (s.positive, s.weight.to_bits());
         self.score.total_cmp(&other.score).then_with(|| rest(self).cmp(&rest(other)))
@@ -101,19 +103,19 @@ mod tests {
     }
 
     #[test]
-    fn minus_zero_ties_with_zero() {
+    fn negative_zero_ties_with_zero() {
         assert_eq!(auc(&[(0.0, 0.0, 1.0), (-0.0, 1.0, 1.0)]), Some(0.5));
     }
 
     #[test]
-    fn one_class_has_no_area() {
+    fn single_class_has_no_auc() {
         assert_eq!(auc(&[]), None);
         assert_eq!(auc(&[(0.1, 1.0, 1.0), (0.2, 1.0, 1.0)]), None);
         assert_eq!(auc(&[(0.1, 1.0, 1.0), (0.2, 0.0, 0.0)]), None);
     }
 
     #[test]
-    fn a_weight_of_two_is_the_sample_twice() {
+    fn weight_is_equivalent_to_repeating_the_sample() {
         let weighted = auc(&[(0.1, 0.0, 2.0), (0.4, 0.0, 1.0), (0.3, 1.0, 3.0), (0.4, 1.0, 1.0)]);
         let repeated = auc(&[
             (0.1, 0.0, 1.0),
@@ -128,9 +130,9 @@ mod tests {
         assert_eq!(weighted, Some(8.5 / 12.0));
     }
 
-    /// Values of `sklearn.metrics.roc_auc_score(y, s, sample_weight=w)` for the same sequence.
+    /// The expected value comes from `sklearn.metrics.roc_auc_score(y, s, sample_weight=w)`.
     #[test]
-    fn many_samples_equal_scikit_learn() {
+    fn auc_matches_scikit_learn() {
         let samples: Vec<(f32, f32, f32)> = (0..1000u32)
             .map(|i| {
                 let mixed = i.wrapping_mul(2_654_435_761) >> 16;
@@ -146,7 +148,7 @@ mod tests {
     const SKLEARN_AUC: f64 = 0.542_573_903_682_772;
 
     #[test]
-    fn per_user_area_is_the_mean_weighted_by_samples() {
+    fn user_auc_is_weighted_by_sample_count() {
         let mut auc = UserAuc::default();
         for (user, score, label) in [
             (7, 0.9, 1.0),
@@ -154,7 +156,7 @@ mod tests {
             (9, 0.2, 1.0),
             (9, 0.4, 0.0),
             (9, 0.1, 0.0),
-            (5, 0.3, 1.0), // one class: no area
+            (5, 0.3, 1.0), // only one class, so no AUC
         ] {
             auc.add(user, score, label, 1.0);
         }

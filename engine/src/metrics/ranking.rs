@@ -1,19 +1,24 @@
 use super::Mean;
 
-/// How high the items that a user wanted stand in a ranked catalogue: HR@k, NDCG@k, Recall@k.
+/// Top-k ranking metrics over a full catalog: HR@k, NDCG@k and Recall@k.
 ///
-/// Definitions, for one user with the set R of wanted items and the list of the k best:
-/// HR is 1 if the list holds any of R; Recall is |list ∩ R| / |R|; NDCG is Σ 1/log2(position + 1) over the hits, divided by the
-/// same sum for min(|R|, k) hits at the top. Each is then the weighted mean over users; users without wanted items are left out.
+/// For a user with the set R of relevant items and the list L of the k highest-ranked items:
+///
+/// - HR is 1 if L contains any item of R, and 0 otherwise.
+/// - Recall is |L ∩ R| / |R|.
+/// - NDCG is Σ 1/log2(position + 1) over the hits, divided by its value for min(|R|, k) hits on
+///   top.
+///
+/// Each metric is the weighted mean over users. Users without relevant items are excluded.
 #[derive(Clone, Debug)]
 pub struct Ranking {
     at: Vec<(usize, [Mean; 3])>,
 }
 
-/// The three means at one `k`.
+/// The ranking metrics at one cutoff `k`.
 #[derive(Clone, Copy, Debug, PartialEq, serde::Serialize)]
 pub struct RankingAt {
-    /// Length of the list.
+    /// The cutoff: the number of top-ranked items considered.
     pub k: usize,
     /// HR@k.
     pub hit_rate: f64,
@@ -24,13 +29,14 @@ pub struct RankingAt {
 }
 
 impl Ranking {
-    /// Lists of these lengths.
+    /// Creates metrics for the cutoffs `ks`.
     #[must_use]
     pub fn at(ks: &[usize]) -> Self {
         Self { at: ks.iter().map(|&k| (k, [Mean::default(); 3])).collect() }
     }
 
-    /// One user: the rank of each wanted item in the whole catalogue, the best being 0.
+    /// Adds a user. `ranks` holds the rank of each relevant item in the full catalog, where 0 is
+    /// best.
     pub fn add(&mut self, ranks: &[usize], weight: f32) {
         if ranks.is_empty() {
             return;
@@ -45,7 +51,7 @@ impl Ranking {
         }
     }
 
-    /// `None` before a user was added.
+    /// Returns the metrics for each cutoff, or `None` if no user has been added.
     #[must_use]
     pub fn value(&self) -> Option<Vec<RankingAt>> {
         self.at
@@ -62,8 +68,10 @@ fn gain(rank: usize) -> f64 {
     1.0 / (rank as f64 + 2.0).log2()
 }
 
-/// The rank of `item` among `scores`, leaving out the items of `excluded` (rising): how many others score higher, and of those
-/// that score the same, how many come before it. So the order is total, and two runs agree.
+/// Returns the zero-based rank of `item` in `scores`, ignoring the indices in `excluded`
+/// (ascending).
+///
+/// Ties are broken by index, so the rank is deterministic.
 #[must_use]
 pub fn rank_of(item: usize, scores: &[f32], excluded: &[usize]) -> usize {
     let above = |other: usize| {
@@ -79,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_equal_the_definitions() {
+    fn metrics_match_their_definitions() {
         let mut ranking = Ranking::at(&[2, 3]);
         ranking.add(&[0, 2, 7], 1.0);
         ranking.add(&[5], 1.0);
@@ -101,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn users_count_by_their_weight() {
+    fn users_are_weighted() {
         let mut ranking = Ranking::at(&[1]);
         ranking.add(&[0], 3.0);
         ranking.add(&[1], 1.0);
@@ -110,10 +118,10 @@ mod tests {
     }
 
     #[test]
-    fn a_rank_skips_what_the_user_has_already() {
+    fn rank_ignores_excluded_items() {
         let scores = [0.9, 0.5, 0.7, 0.5, 0.1];
         assert_eq!(rank_of(0, &scores, &[]), 0);
-        assert_eq!(rank_of(3, &scores, &[]), 3, "of equal scores the lower index comes first");
+        assert_eq!(rank_of(3, &scores, &[]), 3, "ties are broken by index");
         assert_eq!(rank_of(3, &scores, &[0, 1]), 1);
         assert_eq!(rank_of(1, &scores, &[3]), 2);
     }

@@ -8,18 +8,18 @@ use serde::Serialize;
 use super::{Accuracy, Auc, LogLoss, Rmse, UserAuc};
 use crate::{Error, Result};
 
-/// How far predictions are from labels.
+/// The loss function.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Objective {
-    /// Binary cross-entropy of logits. Labels are from 0 to 1.
+    /// Binary cross-entropy with logits. Labels must be in [0, 1].
     #[default]
     Binary,
-    /// Squared error of predictions.
+    /// Mean squared error.
     Regression,
 }
 
 impl Objective {
-    /// Its name.
+    /// Returns the name used by `--objective`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -28,39 +28,40 @@ impl Objective {
         }
     }
 
-    /// The objective of this name.
+    /// Looks up an objective by name.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         [Objective::Binary, Objective::Regression].into_iter().find(|known| known.name() == name)
     }
 }
 
-/// What a model is worth on a dataset. Every value is weighted by the samples' weights, where they have some.
+/// The result of an evaluation. All metrics are weighted by the sample weights, if there are any.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Report {
-    /// Rows.
+    /// Number of evaluated samples.
     pub samples: u64,
-    /// Of the first label.
+    /// The metrics of the first label.
     #[serde(flatten)]
     pub scores: Scores,
-    /// Of every label by name, where there are several.
+    /// The metrics of each label, by name. Empty if there is only one label.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, Scores>,
 }
 
-/// Values for one label; `None` where a value is not defined: for example the AUC where only one class occurs, or a log loss for
-/// labels beyond 0 and 1.
+/// The metrics of one label. A metric is `None` where it is undefined, such as the AUC if only one
+/// class occurs, or the log loss for labels outside [0, 1].
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Scores {
     /// Area under the ROC curve.
     pub auc: Option<f64>,
     /// Mean binary cross-entropy.
     pub logloss: Option<f64>,
-    /// Share on the right side of one half.
+    /// Fraction of samples classified correctly at a probability threshold of 0.5.
     pub accuracy: Option<f64>,
-    /// Mean of the users' own AUCs, where the features name a user.
+    /// Mean per-user AUC (GAUC). Requires a user column.
     pub user_auc: Option<f64>,
-    /// Root mean squared error: of the probability for binary labels, of the prediction itself for others.
+    /// Root mean squared error of the predicted probability for binary labels, or of the raw
+    /// prediction for regression.
     pub rmse: Option<f64>,
 }
 
@@ -98,7 +99,7 @@ impl Scorer {
     pub fn add(&mut self, batch: &Encoded, logits: &[f32]) -> Result<()> {
         if logits.len() != batch.rows() * self.labels.len() {
             return Err(Error::usage(format!(
-                "the model gives {} numbers for {} rows with {} labels",
+                "the model returned {} values for {} samples with {} labels",
                 logits.len(),
                 batch.rows(),
                 self.labels.len()
@@ -130,50 +131,50 @@ struct Accumulator {
     accuracy: Accuracy,
     rmse_of_probability: Rmse,
     rmse: Rmse,
-    /// Some label is between 0 and 1.
-    between: bool,
-    /// Some label is below 0 or above 1.
-    beyond: bool,
+    /// True if any label is strictly between 0 and 1.
+    has_soft_labels: bool,
+    /// True if any label is below 0 or above 1.
+    has_out_of_range_labels: bool,
 }
 
 impl Accumulator {
     fn add(&mut self, batch: &Encoded, label: usize, logits: &[f32]) -> Result<()> {
         let width = batch.labels.len() / batch.rows().max(1);
         for i in 0..batch.rows() {
-            let (logit, wanted) = (logits[i * width + label], batch.labels[i * width + label]);
+            let (logit, target) = (logits[i * width + label], batch.labels[i * width + label]);
             if !logit.is_finite() {
                 let rows = batch.describe_rows();
                 return Err(Error::usage(format!(
-                    "the model gives {logit} for a row among {rows}"
+                    "the model returned {logit} for a sample in {rows}"
                 )));
             }
             let weight = batch.weights.get(i).copied().unwrap_or(1.0);
             let probability = 1.0 / (1.0 + (-logit).exp());
-            self.between |= wanted > 0.0 && wanted < 1.0;
-            self.beyond |= !(0.0..=1.0).contains(&wanted);
-            self.auc.add(logit, wanted, weight);
-            self.log_loss.add(logit, wanted, weight);
-            self.accuracy.add(logit, wanted, weight);
-            self.rmse_of_probability.add(probability, wanted, weight);
-            self.rmse.add(logit, wanted, weight);
+            self.has_soft_labels |= target > 0.0 && target < 1.0;
+            self.has_out_of_range_labels |= !(0.0..=1.0).contains(&target);
+            self.auc.add(logit, target, weight);
+            self.log_loss.add(logit, target, weight);
+            self.accuracy.add(logit, target, weight);
+            self.rmse_of_probability.add(probability, target, weight);
+            self.rmse.add(logit, target, weight);
             if let Some(&user) = batch.users.get(i) {
-                self.user_auc.add(user, logit, wanted, weight);
+                self.user_auc.add(user, logit, target, weight);
             }
         }
         Ok(())
     }
 
     fn scores(&self, objective: Option<Objective>) -> Scores {
-        let predicts = match objective {
+        let is_regression = match objective {
             Some(Objective::Regression) => true,
-            Some(Objective::Binary) => self.beyond,
-            None => self.beyond || self.between,
+            Some(Objective::Binary) => self.has_out_of_range_labels,
+            None => self.has_out_of_range_labels || self.has_soft_labels,
         };
-        if predicts {
+        if is_regression {
             return Scores { rmse: self.rmse.value(), ..Scores::default() };
         }
-        if self.between {
-            // Rates: no row is of one class.
+        if self.has_soft_labels {
+            // Soft labels have no class, so AUC and accuracy are undefined.
             let (logloss, rmse) = (self.log_loss.value(), self.rmse_of_probability.value());
             return Scores { logloss, rmse, ..Scores::default() };
         }

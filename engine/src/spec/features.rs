@@ -1,91 +1,97 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use downpour_data::{FileSpec, KeySpec, LabelSpec, NumberSpec, Pool, Schema, Spec};
+use downpour_data::{FileSpec, KeySpec, LabelSpec, NumberSpec, Pooling, Schema, Spec};
 
 use super::TableHandle;
 use crate::{Error, Result};
 
-/// Which column feeds which table: what prefetching needs to know.
+/// Maps data columns to embedding tables, dense inputs and labels. The pipeline uses it to prefetch
+/// embeddings.
 ///
-/// Strings and integers are hashed under the table's name ([`TableHandle::key`] computes the same); columns that hold keys
-/// already are marked [`Features::raw`]. A missing value, or an empty list, is a zero vector
-/// and creates no row. For crosses, buckets and other transformations there is the schema file: [`Features::from_schema`].
+/// Strings and integers are hashed with the table name as salt, as in [`TableHandle::key`]. Use
+/// [`Features::raw`] for columns that already hold keys. A missing value or an empty list embeds to
+/// a zero vector and creates no row. For crosses, buckets and other transforms, use a schema file
+/// with [`Features::from_schema`].
 #[derive(Clone, Debug, Default)]
 pub struct Features {
     spec: Spec,
     tables: BTreeMap<String, TableHandle>,
-    /// A change of a feature came before the first one.
+    /// The name of a modifier that was called before any feature was added.
     misused: Option<&'static str>,
 }
 
 impl Features {
-    /// No features yet.
+    /// Creates an empty set of features.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// What a schema file says, with a table of the job for each table that it names. The job's table decides the width.
+    /// Creates features from a schema. `tables` must contain every table that the schema names. The
+    /// embedding dimensions come from `tables`, not from the schema.
     #[must_use]
     pub fn from_schema(schema: &Schema, tables: BTreeMap<String, TableHandle>) -> Self {
         Self { spec: schema.spec().clone(), tables, misused: None }
     }
 
-    /// A column with one value: the feature's value is its row.
+    /// Adds a single-valued categorical column. Its embedding has shape `[batch, dim]`.
     #[must_use]
     pub fn one(self, column: &str, table: &TableHandle) -> Self {
-        self.bag(column, table, Pool::Sum)
+        self.bag(column, table, Pooling::Sum)
     }
 
-    /// A column with a list of values, pooled into one vector, or with [`Pool::Padded`] kept apart (it needs
-    /// [`Features::max_len`]).
+    /// Adds a multi-valued categorical column, like PyTorch's `EmbeddingBag`.
+    ///
+    /// The pooled embedding has shape `[batch, dim]`. [`Pooling::Padded`] requires
+    /// [`Features::max_len`] and gives `[batch, max_len, dim]`.
     #[must_use]
-    pub fn bag(mut self, column: &str, table: &TableHandle, pool: Pool) -> Self {
+    pub fn bag(mut self, column: &str, table: &TableHandle, pooling: Pooling) -> Self {
         self.spec.keys.push(KeySpec {
             columns: column.into(),
             table: Some(table.name().into()),
             dim: Some(table.dim()),
-            pool: Some(pool),
+            pool: Some(pooling),
             ..KeySpec::default()
         });
         self.tables.insert(table.name().into(), table.clone());
         self
     }
 
-    /// The integers of the feature before are keys as they stand, and are not hashed.
+    /// Uses the integers of the last added feature as keys, without hashing.
     #[must_use]
     pub fn raw(self) -> Self {
         self.change("raw", |key| key.raw = true)
     }
 
-    /// The bag before is a string with this between its values.
+    /// Reads the last added feature as a string of values separated by `separator`.
     #[must_use]
     pub fn separated_by(self, separator: &str) -> Self {
         self.change("separated_by", |key| key.separator = Some(separator.into()))
     }
 
-    /// The bag before keeps its first so many values.
+    /// Truncates the last added feature to its first `len` values.
     #[must_use]
     pub fn max_len(self, len: u32) -> Self {
         self.change("max_len", |key| key.max_len = Some(len))
     }
 
-    /// The bag before has a weight for each value in this column.
+    /// Reads one weight per value of the last added feature from `column`.
     #[must_use]
     pub fn weighted_by(self, column: &str) -> Self {
         self.change("weighted_by", |key| key.weights = Some(column.into()))
     }
 
-    fn change(mut self, what: &'static str, change: impl FnOnce(&mut KeySpec)) -> Self {
+    fn change(mut self, method: &'static str, change: impl FnOnce(&mut KeySpec)) -> Self {
         match self.spec.keys.last_mut() {
             Some(key) => change(key),
-            None => self.misused = Some(what),
+            None => self.misused = Some(method),
         }
         self
     }
 
-    /// Columns of numbers: [`Step::dense`](crate::Step::dense) has one column for each, in this order.
+    /// Adds numeric columns. They become the columns of [`Step::dense`](crate::Step::dense), in
+    /// this order.
     #[must_use]
     pub fn dense<'a>(mut self, columns: impl IntoIterator<Item = &'a str>) -> Self {
         let columns = columns.into_iter().collect();
@@ -93,28 +99,28 @@ impl Features {
         self
     }
 
-    /// A column of labels; several give a label matrix.
+    /// Adds a label column. With several labels, the label tensor has shape `[batch, labels]`.
     #[must_use]
     pub fn label(mut self, column: &str) -> Self {
         self.spec.labels.push(LabelSpec { column: column.into(), ..LabelSpec::default() });
         self
     }
 
-    /// The column of sample weights.
+    /// Sets the column of sample weights. By default every sample has weight 1.
     #[must_use]
     pub fn weight(mut self, column: &str) -> Self {
         self.spec.weight = Some(column.into());
         self
     }
 
-    /// The column that says whose row it is: for per-user metrics.
+    /// Sets the column of user IDs, for per-user metrics.
     #[must_use]
     pub fn user(mut self, column: &str) -> Self {
         self.spec.user = Some(column.into());
         self
     }
 
-    /// How the files are read, where their names do not tell.
+    /// Sets the file format options. By default they are inferred from the file names.
     #[must_use]
     pub fn file(mut self, file: FileSpec) -> Self {
         self.spec.file = file;
@@ -123,9 +129,9 @@ impl Features {
 
     /// Validates the features and resolves the table of each.
     pub fn layout(self) -> Result<Layout> {
-        if let Some(what) = self.misused {
+        if let Some(method) = self.misused {
             return Err(Error::usage(format!(
-                "{what}() changes the feature before it, and there is none"
+                "{method}() modifies the last added feature, but no feature has been added"
             )));
         }
         let schema = Schema::new(self.spec)?;
@@ -134,7 +140,7 @@ impl Features {
         for feature in schema.features() {
             let Some(table) = self.tables.get(&feature.table) else {
                 return Err(Error::usage(format!(
-                    "feature {:?} reads table {:?}, and Features has no table of that name",
+                    "feature {:?} uses table {:?}, which was not passed to Features",
                     feature.name, feature.table
                 )));
             };
@@ -146,7 +152,7 @@ impl Features {
             features.push(Feature {
                 name: feature.name.clone(),
                 table: index,
-                pool: feature.pool,
+                pooling: feature.pooling,
                 max_len: feature.max_len.map_or(0, |len| len as usize),
             });
         }
@@ -154,14 +160,14 @@ impl Features {
     }
 }
 
-/// Features with their tables found.
+/// Validated features with their tables resolved.
 #[derive(Debug)]
 pub struct Layout {
     /// The schema that input rows are encoded with.
     pub schema: Arc<Schema>,
-    /// Each once.
+    /// The distinct tables.
     pub tables: Vec<TableHandle>,
-    /// As in the schema.
+    /// The features, in schema order.
     pub features: Vec<Feature>,
 }
 
@@ -170,11 +176,11 @@ pub struct Layout {
 pub struct Feature {
     /// The name of the feature.
     pub name: String,
-    /// Index in [`Layout::tables`].
+    /// An index into [`Layout::tables`].
     pub table: usize,
     /// How the rows of one sample are combined.
-    pub pool: Pool,
-    /// Columns of a padded feature.
+    pub pooling: Pooling,
+    /// The sequence length of a padded feature.
     pub max_len: usize,
 }
 
@@ -188,7 +194,7 @@ impl Layout {
     pub fn feature(&self, name: &str) -> usize {
         self.features.iter().position(|feature| feature.name == name).unwrap_or_else(|| {
             let names: Vec<&str> = self.features.iter().map(|f| f.name.as_str()).collect();
-            panic!("no feature is called {name:?}; there are: {}", names.join(", "))
+            panic!("unknown feature {name:?}; available features: {}", names.join(", "))
         })
     }
 }

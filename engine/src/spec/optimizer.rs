@@ -1,11 +1,12 @@
-//! Optimizers by name: `Adagrad::lr(0.05)`, `Adam::lr(1e-3).betas(0.9, 0.99).warm_up(1_000)`. They run on the servers.
+//! Optimizer builders, such as `Adagrad::lr(0.05)` or `Adam::lr(1e-3).betas(0.9,
+//! 0.99).warm_up(1_000)`. The optimizers run on the servers.
 
 use downpour_core::optimizer as core;
-use downpour_core::optimizer::{Course, OptimizerSpec, Rule, Scaling, Schedule};
+use downpour_core::optimizer::{LrDecay, OptimizerSpec, Rule, Scaling, Schedule};
 
-/// What any optimizer may have beside its own parameters.
+/// Options shared by all optimizers.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-struct Beside {
+struct CommonOptions {
     schedule: Schedule,
     staleness: Scaling,
     clip_row_norm: Option<f32>,
@@ -18,14 +19,15 @@ macro_rules! optimizer {
         #[derive(Clone, Copy, Debug, PartialEq)]
         pub struct $name {
             rule: core::$name,
-            beside: Beside,
+            common: CommonOptions,
         }
 
         impl $name {
-            /// With this learning rate and PyTorch's defaults for the rest.
+            /// Creates the optimizer with the given learning rate. Other parameters default to
+            /// PyTorch's values, unless documented otherwise.
             #[must_use]
             pub fn lr(learning_rate: f32) -> Self {
-                Self { rule: core::$name { learning_rate, $($rest: $default),* }, beside: Beside::default() }
+                Self { rule: core::$name { learning_rate, $($rest: $default),* }, common: CommonOptions::default() }
             }
 
             $(
@@ -37,46 +39,51 @@ macro_rules! optimizer {
                 }
             )*
 
-            /// The learning rate rises in equal parts over the job's first `steps` steps; what follows counts from there.
+            /// Raises the learning rate linearly over the job's first `steps` steps. Any decay
+            /// schedule starts afterwards. Default: 0.
             #[must_use]
             pub fn warm_up(mut self, steps: u64) -> Self {
-                self.beside.schedule.warm_up_steps = steps;
+                self.common.schedule.warm_up_steps = steps;
                 self
             }
 
-            /// The learning rate is multiplied by `factor` (0 to 1) every `every` steps.
+            /// Multiplies the learning rate by `factor` (between 0 and 1) every `every` steps, like
+            /// PyTorch's `StepLR`.
             #[must_use]
             pub fn step(mut self, every: u64, factor: f64) -> Self {
-                self.beside.schedule.then = Course::Step { every, factor };
+                self.common.schedule.then = LrDecay::Step { every, factor };
                 self
             }
 
-            /// The learning rate falls along half a cosine to `floor` over `steps` steps, and stays there.
+            /// Anneals the learning rate to `min_lr` along a half cosine over `steps` steps, then
+            /// keeps it there.
             #[must_use]
-            pub fn cosine(mut self, steps: u64, floor: f32) -> Self {
-                self.beside.schedule.then = Course::Cosine { steps, floor };
+            pub fn cosine(mut self, steps: u64, min_lr: f32) -> Self {
+                self.common.schedule.then = LrDecay::Cosine { steps, floor: min_lr };
                 self
             }
 
-            /// Takes smaller steps by gradients that were computed with older weights: each server divides the learning rate of a push by 1 + staleness
-            /// ([`Scaling`]). Steps that rounds of synchronous training end with stay as they are.
+            /// Takes smaller steps for stale gradients: the servers divide each push's learning
+            /// rate by 1 + staleness (see [`Scaling`]). Synchronous rounds are not affected.
+            /// Default: no scaling.
             #[must_use]
             pub fn by_staleness(mut self, scaling: Scaling) -> Self {
-                self.beside.staleness = scaling;
+                self.common.staleness = scaling;
                 self
             }
 
-            /// Scales the gradient of each row of a table down to this norm where it is longer. For tables only.
+            /// Clips the gradient of each embedding row to this L2 norm. For tables only. Default:
+            /// no clipping.
             #[must_use]
             pub fn clip_row_norm(mut self, norm: f32) -> Self {
-                self.beside.clip_row_norm = Some(norm);
+                self.common.clip_row_norm = Some(norm);
                 self
             }
         }
 
         impl From<$name> for OptimizerSpec {
             fn from(optimizer: $name) -> Self {
-                let Beside { schedule, staleness, clip_row_norm, l2_decay } = optimizer.beside;
+                let CommonOptions { schedule, staleness, clip_row_norm, l2_decay } = optimizer.common;
                 let rule = Rule::$name(optimizer.rule);
                 Self { rule, schedule, staleness, clip_row_norm, l2_decay }
             }
@@ -88,11 +95,11 @@ macro_rules! l2_decay {
     ($($name:ident),+) => {
         $(
             impl $name {
-                /// Adds `decay · weight` to the gradient of what a step pushes, as `weight_decay` does in PyTorch's optimizer of this
-                /// name. Rows that are not pushed do not decay.
+                /// Adds `decay · weight` to the gradient, like `weight_decay` in the PyTorch
+                /// optimizer. Only rows that are pushed decay. Default: 0.
                 #[must_use]
                 pub fn decay(mut self, decay: f32) -> Self {
-                    self.beside.l2_decay = decay;
+                    self.common.l2_decay = decay;
                     self
                 }
             }
@@ -101,110 +108,120 @@ macro_rules! l2_decay {
 }
 
 optimizer!(
-    /// Gradient descent.
+    /// Stochastic gradient descent, like `torch.optim.SGD` without momentum.
     Sgd {},
 );
 optimizer!(
-    /// Gradient descent with momentum 0.9.
+    /// Stochastic gradient descent with momentum, like `torch.optim.SGD` with `momentum=0.9`.
     Momentum { momentum: 0.9, nesterov: false },
     (
-        /// Share of the old buffer that is kept.
+        /// Sets the momentum factor. Default: 0.9.
         momentum(momentum: f32)
     ),
     (
-        /// Looks ahead along the buffer.
+        /// Enables Nesterov momentum. Default: false.
         nesterov(nesterov: bool)
     )
 );
 optimizer!(
-    /// A learning rate per parameter that falls with what it has seen. The usual choice for tables.
+    /// Adagrad (Duchi et al., 2011), which scales each parameter's step by its accumulated squared
+    /// gradients. The usual choice for embedding tables.
     Adagrad { epsilon: 1e-10, initial_accumulator: 0.0 },
     (
-        /// Added to the root of the sum.
+        /// Sets the term added to the denominator for numerical stability. Default: 1e-10.
         epsilon(epsilon: f32)
     ),
     (
-        /// The sum of squares that a parameter starts with.
+        /// Sets the initial sum of squared gradients. Default: 0.
         initial_accumulator(initial_accumulator: f32)
     )
 );
 optimizer!(
-    /// [`Adagrad`] with one sum for a whole row of a table.
+    /// [`Adagrad`] with one accumulator per embedding row instead of one per parameter, which saves
+    /// memory.
     RowwiseAdagrad { epsilon: 1e-10, initial_accumulator: 0.0 },
     (
-        /// Added to the root of the sum.
+        /// Sets the term added to the denominator for numerical stability. Default: 1e-10.
         epsilon(epsilon: f32)
     ),
     (
-        /// The sum that a row starts with.
+        /// Sets the initial value of each row's accumulator. Default: 0.
         initial_accumulator(initial_accumulator: f32)
     )
 );
 optimizer!(
-    /// A running mean of the gradient's square.
+    /// RMSprop (Tieleman and Hinton, 2012), which scales each step by a running mean of squared
+    /// gradients.
     RmsProp { alpha: 0.99, epsilon: 1e-8, momentum: 0.0 },
     (
-        /// How much of the old mean is kept.
+        /// Sets the smoothing constant of the running mean. Default: 0.99.
         alpha(alpha: f64)
     ),
     (
-        /// Added to the root of the mean.
+        /// Sets the term added to the denominator for numerical stability. Default: 1e-8.
         epsilon(epsilon: f32)
     ),
     (
-        /// Share of an old buffer that is kept; 0 is without a buffer.
+        /// Sets the momentum factor. Default: 0, which keeps no momentum buffer.
         momentum(momentum: f32)
     )
 );
 optimizer!(
-    /// Running means of the gradient and its square. The usual choice for dense variables.
+    /// Adam (Kingma and Ba, 2015, <https://arxiv.org/abs/1412.6980>). The usual choice for dense
+    /// variables.
     Adam { beta1: 0.9, beta2: 0.999, epsilon: 1e-8 },
     (
-        /// How much of the old means is kept.
+        /// Sets the decay rates of the running means of the gradient and its square. Default: (0.9,
+        /// 0.999).
         betas(beta1: f64, beta2: f64)
     ),
     (
-        /// Added to the corrected root.
+        /// Sets the term added to the denominator for numerical stability. Default: 1e-8.
         epsilon(epsilon: f32)
     )
 );
 optimizer!(
-    /// [`Adam`] with decoupled weight decay 0.01.
+    /// [`Adam`] with decoupled weight decay (Loshchilov and Hutter, 2019,
+    /// <https://arxiv.org/abs/1711.05101>).
     AdamW { beta1: 0.9, beta2: 0.999, epsilon: 1e-8, weight_decay: 0.01 },
     (
-        /// How much of the old means is kept.
+        /// Sets the decay rates of the running means of the gradient and its square. Default: (0.9,
+        /// 0.999).
         betas(beta1: f64, beta2: f64)
     ),
     (
-        /// Added to the corrected root.
+        /// Sets the term added to the denominator for numerical stability. Default: 1e-8.
         epsilon(epsilon: f32)
     ),
     (
-        /// What is pushed loses the share `learning rate · weight_decay` of its weights. Rows that are not pushed do not decay.
+        /// Sets the weight decay. Each update shrinks the weights by the fraction
+        /// `lr · weight_decay`. Only rows that are pushed decay. Default: 0.01.
         decay(weight_decay: f32)
     )
 );
 optimizer!(
-    /// FTRL-proximal: weights are exactly 0 until their evidence exceeds `l1`. For sparse linear models, from zeros; its learning rate
-    /// is the paper's α, and β is 1.
+    /// FTRL-Proximal (McMahan et al., 2013), for sparse linear models that are initialized to zero.
+    ///
+    /// A weight stays exactly 0 until its accumulated gradient exceeds `l1`. The learning rate is
+    /// the paper's α.
     Ftrl { beta: 1.0, l1: 0.0, l2: 0.0 },
     (
-        /// Damps the first steps.
+        /// Sets the paper's β, which damps the first updates. Default: 1.
         beta(beta: f32)
     ),
     (
-        /// The evidence below which a weight is 0.
+        /// Sets the L1 regularization strength λ1. Default: 0.
         l1(l1: f32)
     ),
     (
-        /// Pulls weights towards 0.
+        /// Sets the L2 regularization strength λ2. Default: 0.
         l2(l2: f32)
     )
 );
 
 l2_decay!(Sgd, Momentum, Adagrad, RowwiseAdagrad, RmsProp, Adam);
 
-/// The optimizers of what a job trains: what learning rates are reported from.
+/// The optimizers of a job's variables, used to report learning rates.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Optimizers {
     pub(crate) tables: Vec<OptimizerSpec>,
@@ -212,7 +229,7 @@ pub(crate) struct Optimizers {
 }
 
 impl Optimizers {
-    /// The highest learning rates at `clock`: of the tables, and of the dense variables.
+    /// Returns the highest learning rate at `clock` for the tables and for the dense variables.
     pub(crate) fn learning_rates(&self, clock: u64) -> [f32; 2] {
         [&self.tables, &self.dense].map(|optimizers| {
             let rates = optimizers.iter().map(|optimizer| optimizer.learning_rate(clock));
@@ -226,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_said_of_an_optimizer_is_in_its_definition() {
+    fn builder_options_reach_the_spec() {
         let spec: OptimizerSpec = Adam::lr(0.5)
             .betas(0.8, 0.9)
             .warm_up(10)
@@ -237,7 +254,7 @@ mod tests {
             .into();
         let rule = core::Adam { learning_rate: 0.5, beta1: 0.8, beta2: 0.9, epsilon: 1e-8 };
         let schedule =
-            Schedule { warm_up_steps: 10, then: Course::Cosine { steps: 90, floor: 0.25 } };
+            Schedule { warm_up_steps: 10, then: LrDecay::Cosine { steps: 90, floor: 0.25 } };
         let expected = OptimizerSpec {
             rule: Rule::Adam(rule),
             schedule,
@@ -249,11 +266,11 @@ mod tests {
         let decoupled: OptimizerSpec = AdamW::lr(0.5).decay(0.2).step(3, 0.5).into();
         assert_eq!(decoupled.l2_decay, 0.0);
         assert!(matches!(decoupled.rule, Rule::AdamW(core::AdamW { weight_decay: 0.2, .. })));
-        assert_eq!(decoupled.schedule.then, Course::Step { every: 3, factor: 0.5 });
+        assert_eq!(decoupled.schedule.then, LrDecay::Step { every: 3, factor: 0.5 });
     }
 
     #[test]
-    fn defaults_can_work() {
+    fn defaults_are_valid() {
         let all: [OptimizerSpec; 8] = [
             Sgd::lr(0.1).into(),
             Momentum::lr(0.1).into(),

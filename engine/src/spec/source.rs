@@ -4,30 +4,31 @@ use downpour_data::{Dataset, Schema};
 
 use crate::Result;
 
-/// Something that becomes a [`Dataset`] once the columns are known: [`Parquet::glob`], [`Paths`], or a dataset of your own in an
-/// `Arc`.
+/// A source of data that becomes a [`Dataset`] once the schema is known: [`Parquet::glob`],
+/// [`Paths`], or a custom dataset in an `Arc`.
 pub trait Source {
-    /// The dataset, for the columns of this schema.
+    /// Opens the dataset for the columns of `schema`.
     fn open(self, schema: &Schema) -> Result<Arc<dyn Dataset>>;
 }
 
-/// Files, directories and patterns (`train/*.parquet`); what a file holds follows from its name, or from the schema's `[file]`.
+/// A list of files, directories and glob patterns (`train/*.parquet`). A file's format is inferred
+/// from its name, unless the schema's `[file]` section sets it.
 #[derive(Clone, Debug)]
 pub struct Paths(Vec<String>);
 
-/// Parquet files.
+/// A shorthand for reading Parquet files.
 #[derive(Clone, Copy, Debug)]
 pub struct Parquet;
 
 impl Paths {
-    /// These.
+    /// Creates a source from files, directories and glob patterns.
     pub fn new<P: Into<String>>(paths: impl IntoIterator<Item = P>) -> Self {
         Self(paths.into_iter().map(Into::into).collect())
     }
 }
 
 impl Parquet {
-    /// The files that match a pattern.
+    /// Returns the files that match a glob pattern as a source.
     pub fn glob(pattern: impl Into<String>) -> Paths {
         Paths(vec![pattern.into()])
     }

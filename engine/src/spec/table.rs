@@ -10,9 +10,10 @@ use downpour_data::Salt;
 use super::Adagrad;
 use crate::Result;
 
-/// An embedding table as a user defines it: `Table::dim(16).optimizer(Adagrad::lr(0.05))`.
+/// The definition of an embedding table, such as `Table::dim(16).optimizer(Adagrad::lr(0.05))`.
 ///
-/// A key has the value that `init` gives it until it is first pushed; only then is there a row.
+/// A table maps 64-bit keys to rows and grows on demand. A key reads as its initial value until its
+/// first push, which creates the row.
 #[derive(Clone, Debug)]
 pub struct Table {
     dim: u32,
@@ -23,7 +24,7 @@ pub struct Table {
 }
 
 impl Table {
-    /// Rows of `dim` floats, normally distributed with deviation 0.01, under Adagrad with learning rate 0.05.
+    /// Defines a table with embedding dimension `dim`, using the default optimizer and initializer.
     #[must_use]
     pub fn dim(dim: u32) -> Self {
         Self {
@@ -35,36 +36,39 @@ impl Table {
         }
     }
 
-    /// What a push does to a row.
+    /// Sets the optimizer. Default: Adagrad with learning rate 0.05.
     #[must_use]
     pub fn optimizer(mut self, optimizer: impl Into<OptimizerSpec>) -> Self {
         self.optimizer = optimizer.into();
         self
     }
 
-    /// The value of a row before its first push.
+    /// Sets the initializer of new rows. Default: normal with mean 0 and standard deviation 0.01.
     #[must_use]
     pub fn init(mut self, init: Init) -> Self {
         self.init = init;
         self
     }
 
-    /// Tables of one group keep equal keys on one shard: for tables that are always read together.
+    /// Sets the co-location group. Tables in one group store equal keys on the same shard, which
+    /// helps if they are always read together. Default: the table's name.
     #[must_use]
     pub fn group(mut self, group: impl Into<String>) -> Self {
         self.group = Some(group.into());
         self
     }
 
-    /// How rows and their gradients travel: [`RowFormat::Bf16`] halves their bytes and rounds them to 8 bits of precision. Servers compute and
-    /// keep 32 bits.
+    /// Sets the wire format of rows and their gradients. Default: [`RowFormat::F32`].
+    ///
+    /// [`RowFormat::Bf16`] halves the bytes sent and rounds values to 8 bits of precision. Servers
+    /// always compute and store 32-bit floats.
     #[must_use]
     pub fn row_format(mut self, row_format: RowFormat) -> Self {
         self.row_format = row_format;
         self
     }
 
-    /// Refuses what a job would refuse of a table of this name, before there is a job.
+    /// Validates this definition for a table named `name`, without contacting a cluster.
     pub fn validate(&self, name: &str) -> Result<()> {
         Ok(self.clone().spec(name).validate().map_err(downpour_client::Error::from)?)
     }
@@ -80,7 +84,7 @@ impl Table {
     }
 }
 
-/// A table of an open job. Cheap to clone.
+/// A handle to a table of an open job. It is cheap to clone.
 #[derive(Clone, Debug)]
 pub struct TableHandle {
     inner: Arc<Inner>,
@@ -104,13 +108,13 @@ impl TableHandle {
         Self { inner: Arc::new(Inner { name: name.into(), dim, id, arrangement }) }
     }
 
-    /// Its name in the job.
+    /// Returns the table's name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.inner.name
     }
 
-    /// Floats of a row.
+    /// Returns the embedding dimension.
     #[must_use]
     pub fn dim(&self) -> u32 {
         self.inner.dim
@@ -120,13 +124,13 @@ impl TableHandle {
         self.inner.id
     }
 
-    /// The order in which its keys travel best.
+    /// Returns the key order that is cheapest to send.
     pub(crate) fn arrangement(&self) -> Arrangement {
         self.inner.arrangement
     }
 
-    /// The key that [`Features::one`](crate::Features::one) gives a value of this table: for [`Step::lookup`](crate::Step::lookup).
-    /// An integer is its decimal digits.
+    /// Hashes a value to its key in this table, as [`Features::one`](crate::Features::one) does.
+    /// Use it with [`Step::lookup`](crate::Step::lookup). Pass an integer as its decimal digits.
     #[must_use]
     pub fn key(&self, value: impl AsRef<[u8]>) -> u64 {
         Salt::new(self.name()).key(value.as_ref())

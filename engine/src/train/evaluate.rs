@@ -3,15 +3,15 @@
 use std::sync::atomic::Ordering;
 
 use super::{Step, Steps, TrainBuilder};
-use crate::job::{Job, Start};
+use crate::job::{Job, StartPosition};
 use crate::metrics::{Objective, Scorer};
 use crate::spec::{Features, Source};
 use crate::{Error, Result};
 
-/// Batches whose rows are pulled ahead.
-const DEPTH: usize = 3;
+/// Number of batches to prefetch.
+const PIPELINE_DEPTH: usize = 3;
 
-/// An evaluation before it runs.
+/// A builder for an evaluation, returned by [`Job::evaluation`].
 #[must_use = "call `start`"]
 pub struct EvaluateBuilder(TrainBuilder, Option<Objective>);
 
@@ -23,21 +23,28 @@ pub struct Evaluation {
 }
 
 impl Job {
-    /// An evaluation with features of its own, to be configured and run.
+    /// Returns a builder for an evaluation of `source` with the given features.
     pub fn evaluation(&self, source: impl Source, features: Features) -> EvaluateBuilder {
-        EvaluateBuilder(self.train(source, features).depth(DEPTH).batch(4096).shuffle_rows(0), None)
+        EvaluateBuilder(
+            self.train(source, features)
+                .pipeline_depth(PIPELINE_DEPTH)
+                .batch_size(4096)
+                .shuffle_rows(0),
+            None,
+        )
     }
 }
 
 impl EvaluateBuilder {
-    /// What the model gives; otherwise that follows from the labels: logits where all are 0 or 1, predictions where any is another.
+    /// Sets how the model's outputs are interpreted. By default they are logits if all labels are 0
+    /// or 1, and regression predictions otherwise.
     pub fn objective(self, objective: Objective) -> Self {
         Self(self.0, Some(objective))
     }
 
-    /// Rows of a step; 4096 otherwise.
-    pub fn batch(self, rows: usize) -> Self {
-        Self(self.0.batch(rows), self.1)
+    /// Sets the batch size, in samples. Default: 4096.
+    pub fn batch_size(self, rows: usize) -> Self {
+        Self(self.0.batch_size(rows), self.1)
     }
 
     /// Waits until earlier pushes are applied, then starts reading and pulling.
@@ -49,16 +56,19 @@ impl EvaluateBuilder {
         let job = &self.0.job;
         if job.open_steps().load(Ordering::Relaxed) > 0 {
             return Err(Error::usage(
-                "evaluate while a step of training is open: push or drop the step first, because the dense \
-                 weights change now",
+                "cannot evaluate while a training step is open, because evaluation overwrites \
+                 the dense weights; push or drop the step first",
             ));
         }
-        // The dense weights come with the first batch, and are to have what was pushed before.
-        job.settled()?;
+        // The dense weights are pulled with the first batch and must include all earlier pushes.
+        job.wait_for_pushes()?;
         let (layout, dataset) = self.0.opened?;
         let scorer = Scorer::new(&layout.schema, self.1);
         self.0.opened = Ok((layout, dataset));
-        Ok(Evaluation { steps: Steps::start(self.0, None, Start::default(), None)?, scorer })
+        Ok(Evaluation {
+            steps: Steps::start(self.0, None, StartPosition::default(), None)?,
+            scorer,
+        })
     }
 }
 
@@ -69,7 +79,10 @@ impl Evaluation {
     /// # Errors
     ///
     /// Returns [`Error::Stopped`] if the evaluation was canceled, because its metrics are partial.
-    #[allow(clippy::should_implement_trait, reason = "a fallible iterator, as the loop wants it")]
+    #[allow(
+        clippy::should_implement_trait,
+        reason = "a fallible iterator that returns `Result<Option<_>>` for use with `?`"
+    )]
     pub fn next(&mut self) -> Result<Option<Step>> {
         match self.steps.next()? {
             None if self.steps.job.stopping() => Err(Error::Stopped),

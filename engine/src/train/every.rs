@@ -2,22 +2,22 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// An interval: `2000steps`, or `250ms`, `60s`, `5m`, `1h`, `2d`.
+/// An interval in steps (`2000steps`) or time (`250ms`, `60s`, `5m`, `1h`, `2d`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Every {
-    /// So many steps of this worker.
+    /// A number of this worker's steps.
     Steps(u64),
-    /// So much time.
+    /// A duration.
     Time(Duration),
 }
 
 impl Every {
-    /// Whether it is over after so many steps and so much time.
+    /// Returns true if the interval has ended, given the steps and time since it started.
     #[must_use]
-    pub fn due(self, steps: u64, passed: Duration) -> bool {
+    pub fn due(self, steps: u64, elapsed: Duration) -> bool {
         match self {
             Every::Steps(every) => steps >= every,
-            Every::Time(every) => passed >= every,
+            Every::Time(every) => elapsed >= every,
         }
     }
 }
@@ -26,11 +26,14 @@ impl FromStr for Every {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong =
-            || format!("{text:?} is not an interval: write 2000steps, 250ms, 60s, 5m, 1h or 2d");
-        let text_end = text.find(|c: char| !c.is_ascii_digit()).ok_or_else(wrong)?;
+        let invalid = || {
+            format!(
+                "invalid interval {text:?}; use a value like 2000steps, 250ms, 60s, 5m, 1h or 2d"
+            )
+        };
+        let text_end = text.find(|c: char| !c.is_ascii_digit()).ok_or_else(invalid)?;
         let (count, unit) = text.split_at(text_end);
-        let count: u64 = count.parse().ok().filter(|&count| count > 0).ok_or_else(wrong)?;
+        let count: u64 = count.parse().ok().filter(|&count| count > 0).ok_or_else(invalid)?;
         let seconds = |each: u64| Every::Time(Duration::from_secs(count.saturating_mul(each)));
         match unit.trim() {
             "steps" | "step" => Ok(Every::Steps(count)),
@@ -39,7 +42,7 @@ impl FromStr for Every {
             "m" => Ok(seconds(60)),
             "h" => Ok(seconds(60 * 60)),
             "d" => Ok(seconds(24 * 60 * 60)),
-            _ => Err(wrong()),
+            _ => Err(invalid()),
         }
     }
 }
@@ -58,15 +61,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_interval_is_read_as_it_is_written() {
+    fn interval_parses_and_round_trips() {
         for every in [Every::Steps(2000), Every::Time(Duration::from_millis(250))] {
             assert_eq!(every.to_string().parse(), Ok(every));
         }
         for (text, seconds) in [("60s", 60), ("5m", 300), ("1h", 3600), ("2d", 172_800)] {
             assert_eq!(text.parse(), Ok(Every::Time(Duration::from_secs(seconds))));
         }
-        for wrong in ["", "60", "0steps", "0h", "s", "3 weeks", "-1s"] {
-            assert!(wrong.parse::<Every>().is_err(), "{wrong:?}");
+        for invalid in ["", "60", "0steps", "0h", "s", "3 weeks", "-1s"] {
+            assert!(invalid.parse::<Every>().is_err(), "{invalid:?}");
         }
     }
 }

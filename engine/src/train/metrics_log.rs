@@ -1,4 +1,4 @@
-//! What a worker says of itself: one JSON object per interval, and progress for the coordinators.
+//! Training metrics: one JSON line per interval, and progress reports for the coordinators.
 
 use std::fs::File;
 use std::io::Write;
@@ -9,12 +9,12 @@ use downpour_client::{Progress, Session};
 use serde::Serialize;
 
 use super::Every;
-use super::pipeline::Finished;
+use super::pipeline::PushStats;
 use crate::metrics::Mean;
 use crate::spec::Optimizers;
 use crate::{Error, NonFinite, Result};
 
-/// Gradients of one kind (tables or dense) as they were pushed.
+/// Statistics of the pushed gradients of either tables or dense variables.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct GradientStats {
     squares: f64,
@@ -24,12 +24,12 @@ pub struct GradientStats {
 }
 
 impl GradientStats {
-    /// Returns how many are not finite.
+    /// Accumulates `gradient` and returns its number of non-finite values.
     pub fn add(&mut self, gradient: &[f32]) -> u64 {
         let mut not_finite = 0;
-        // In the cache for both passes.
+        // Each block stays in cache for both loops.
         for block in gradient.chunks(4096) {
-            // Sums that do not wait for each other.
+            // Independent accumulators avoid a serial dependency between additions.
             let (parts, rest) = block.as_chunks::<8>();
             let mut sums = [0f64; 8];
             for part in parts {
@@ -41,7 +41,7 @@ impl GradientStats {
             let squares = sums.into_iter().chain(rest).sum::<f64>();
             self.squares += squares;
             self.zeros += u64::from(block.iter().map(|&g| u32::from(g == 0.0)).sum::<u32>());
-            // The squares of finite floats do not overflow a double.
+            // Squares of finite `f32` values cannot overflow an `f64`.
             if !squares.is_finite() {
                 not_finite += block.iter().filter(|g| !g.is_finite()).count() as u64;
             }
@@ -58,24 +58,25 @@ impl GradientStats {
     }
 }
 
-/// What a step left behind.
+/// The metrics of one step.
 #[derive(Debug)]
 pub(crate) struct StepRecord {
     pub(crate) clock: u64,
-    /// Rows; none where it is not pushed.
+    /// Number of samples, or 0 if the step is not pushed.
     pub(crate) samples: u64,
     pub(crate) loss: f64,
     pub(crate) tables: GradientStats,
     pub(crate) dense: GradientStats,
 }
 
-/// One line of `metrics.jsonl`. All but `wall_s` and `samples_per_s` are the same in every run of one worker with one seed.
+/// One line of `metrics.jsonl`. With a single worker and a fixed seed, all fields except `wall_s`
+/// and `samples_per_s` are deterministic.
 #[derive(Debug, Serialize)]
-struct Line {
+struct MetricsLine {
     clock: u64,
     samples: u64,
     total_samples: u64,
-    /// Of them in this run: others were trained before it began.
+    /// Samples trained in this run, excluding those from before it resumed.
     run_samples: u64,
     planned_samples: Option<u64>,
     loss: Option<f64>,
@@ -86,7 +87,7 @@ struct Line {
     zero_share: f64,
     not_finite_share: f64,
     skipped_steps: u64,
-    partly_refused_pushes: u64,
+    partly_rejected_pushes: u64,
     staleness: Option<f64>,
     stale_clocks: Option<f64>,
     stale_clocks_max: Option<u64>,
@@ -95,9 +96,9 @@ struct Line {
     wall_s: f64,
 }
 
-/// Collects steps and writes a line for every interval.
+/// Aggregates step metrics and writes one line per interval.
 #[derive(Debug)]
-pub(crate) struct Recorder {
+pub(crate) struct MetricsLogger {
     file: Option<(PathBuf, File)>,
     every: Every,
     optimizers: Optimizers,
@@ -105,36 +106,37 @@ pub(crate) struct Recorder {
     window: Window,
     clock: u64,
     total_samples: u64,
-    /// Trained before this run.
+    /// Samples trained before this run.
     start_samples: u64,
-    /// Of all workers, as the coordinators noted.
+    /// Samples trained by all workers, according to the coordinators.
     job_samples: u64,
     planned_samples: Option<u64>,
-    /// Batches saved because of a number that is not finite.
+    /// Number of non-finite batches dumped to disk.
     saved: u64,
-    /// Steps left out since the last good one.
+    /// Number of steps skipped since the last good one.
     skipped_in_a_row: u64,
-    /// Of all steps.
+    /// Staleness over all steps.
     staleness: StalenessMeans,
 }
 
-/// Most batches that are saved: the first ones tell what is wrong, and more would fill the disk.
-const SAVED_MAX: u64 = 10;
-/// Without a line for this long, the session is told how far the worker is after each step.
-const TOLD_AFTER: Duration = Duration::from_secs(1);
+/// Maximum number of non-finite batches to dump. The first few suffice for debugging, and more
+/// could fill the disk.
+const DUMPS_MAX: u64 = 10;
+/// If no line has been written for this long, progress is reported to the session after every step.
+const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How stale the steps of a training were: what happened between the pull and the push of each.
+/// Gradient staleness: how far the model advanced between the pull and the push of a step.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Staleness {
-    /// Records that a shard applied, the mean.
+    /// Mean number of records that a shard applied in between.
     pub records: f64,
-    /// Steps that the furthest worker went on, the mean.
+    /// Mean number of steps that the fastest worker advanced in between.
     pub clocks: f64,
-    /// The most of them.
+    /// Maximum number of steps that the fastest worker advanced in between.
     pub clocks_max: u64,
 }
 
-/// How stale steps were.
+/// Running staleness statistics.
 #[derive(Clone, Copy, Debug, Default)]
 struct StalenessMeans {
     records: Mean,
@@ -144,7 +146,7 @@ struct StalenessMeans {
 }
 
 impl StalenessMeans {
-    fn add(&mut self, step: &Finished) {
+    fn add(&mut self, step: &PushStats) {
         self.records.add(step.staleness, 1.0);
         self.ahead.add(step.ahead as f64, 1.0);
         if let Some(clocks) = step.stale_clocks {
@@ -164,7 +166,7 @@ struct Window {
     gradients: GradientStats,
     staleness: StalenessMeans,
     skipped: u64,
-    partly_refused: u64,
+    partly_rejected: u64,
 }
 
 impl Window {
@@ -178,24 +180,25 @@ impl Window {
             gradients: GradientStats::default(),
             staleness: StalenessMeans::default(),
             skipped: 0,
-            partly_refused: 0,
+            partly_rejected: 0,
         }
     }
 }
 
-impl Recorder {
-    /// Writes to `metrics.jsonl` in `folder`, or nowhere; what is there stays if this `appends`. Training goes on from this clock, after so many samples. Learning rates are those of
-    /// `optimizers`.
+impl MetricsLogger {
+    /// Creates a logger that writes to `metrics.jsonl` in `dir`, if given. The file is truncated
+    /// unless `appends` is set. Training resumes at `clock` after `samples` samples. Learning rates
+    /// are reported from `optimizers`.
     pub(crate) fn new(
-        (folder, appends): (Option<&Path>, bool),
+        (dir, appends): (Option<&Path>, bool),
         every: Every,
         optimizers: Optimizers,
         (clock, samples): (u64, u64),
         planned_samples: Option<u64>,
     ) -> Result<Self> {
-        let file = folder.map(|folder| {
-            let path = folder.join("metrics.jsonl");
-            std::fs::create_dir_all(folder)
+        let file = dir.map(|dir| {
+            let path = dir.join("metrics.jsonl");
+            std::fs::create_dir_all(dir)
                 .and_then(|()| {
                     let mut file = File::options();
                     file.create(true).append(appends).write(true).truncate(!appends).open(&path)
@@ -213,12 +216,12 @@ impl Recorder {
             total_samples: samples,
             start_samples: samples,
             job_samples: samples,
-            ..Self::silent()
+            ..Self::disabled()
         })
     }
 
-    /// Writes nothing.
-    pub(crate) fn silent() -> Self {
+    /// Creates a logger that writes nothing.
+    pub(crate) fn disabled() -> Self {
         Self {
             file: None,
             every: Every::Steps(u64::MAX),
@@ -236,17 +239,17 @@ impl Recorder {
         }
     }
 
-    /// The first step has this clock, and not the one that training was to go on from.
-    pub(crate) fn begins_at(&mut self, clock: u64) {
+    /// Corrects the starting clock if the first step's clock differs from the expected one.
+    pub(crate) fn set_start_clock(&mut self, clock: u64) {
         (self.clock, self.window.first_clock) = (clock, clock);
     }
 
-    /// So many rows all workers of the job have trained.
-    pub(crate) fn job_trained(&mut self, samples: u64) {
+    /// Sets the number of samples trained by all workers of the job.
+    pub(crate) fn set_job_samples(&mut self, samples: u64) {
         self.job_samples = samples;
     }
 
-    /// A step whose gradients are on their way.
+    /// Records a step whose gradients have been computed.
     pub(crate) fn step(&mut self, step: &StepRecord) {
         self.clock = step.clock + 1;
         if step.samples > 0 {
@@ -266,26 +269,26 @@ impl Recorder {
         }
     }
 
-    /// Rows that were trained, before this run too.
+    /// Returns the number of trained samples, including those before this run.
     pub(crate) fn total_samples(&self) -> u64 {
         self.total_samples
     }
 
-    /// Pushes that were acknowledged.
-    pub(crate) fn finished(&mut self, finished: &[Finished]) {
+    /// Records acknowledged pushes.
+    pub(crate) fn finished(&mut self, finished: &[PushStats]) {
         for push in finished {
             self.window.staleness.add(push);
             self.staleness.add(push);
-            let Some(refusal) = push.refused else { continue };
-            // Once in every line, not once in every step.
-            if self.window.partly_refused == 0 {
-                tracing::warn!(clock = self.clock, variable = %refusal.variable, "{}", refusal.reason);
+            let Some(rejection) = push.rejected else { continue };
+            // Warn once per interval rather than on every step.
+            if self.window.partly_rejected == 0 {
+                tracing::warn!(clock = self.clock, variable = %rejection.variable, "{}", rejection.reason);
             }
-            self.window.partly_refused += 1;
+            self.window.partly_rejected += 1;
         }
     }
 
-    /// Of all steps so far.
+    /// Returns the staleness over all steps so far.
     pub(crate) fn staleness(&self) -> Staleness {
         let StalenessMeans { records, clocks, clocks_max, .. } = self.staleness;
         let mean = |mean: Mean| mean.value().unwrap_or_default();
@@ -293,8 +296,8 @@ impl Recorder {
         Staleness { records: mean(records), clocks: mean(clocks), clocks_max }
     }
 
-    /// A step that was left out because of a number that is not finite.
-    /// Returns how many there were since the last good step.
+    /// Records a step skipped for a non-finite value. Returns the number of consecutive skipped
+    /// steps.
     pub(crate) fn skipped(&mut self, fault: &NonFinite) -> u64 {
         self.clock = fault.clock + 1;
         self.window.skipped += 1;
@@ -302,16 +305,17 @@ impl Recorder {
         self.skipped_in_a_row
     }
 
-    /// Between two steps: writes a line when one is due, or when `last` and anything is left. The session is told then, and also where lines are slow to come.
+    /// Writes a line if one is due, or if `last` is set and steps are pending. Also reports
+    /// progress to the session, both then and when lines are infrequent. Called between steps.
     pub(crate) fn write_due(&mut self, session: &Session, last: bool) -> Result<()> {
         let window = &self.window;
-        let passed = window.started.elapsed();
+        let elapsed = window.started.elapsed();
         let steps = self.clock - window.first_clock;
-        let due = last || self.every.due(steps, passed);
-        if steps == 0 || !(due || passed > TOLD_AFTER) {
+        let due = last || self.every.due(steps, elapsed);
+        if steps == 0 || !(due || elapsed > PROGRESS_REPORT_INTERVAL) {
             return Ok(());
         }
-        let samples_per_s = window.samples as f64 / passed.as_secs_f64().max(1e-9);
+        let samples_per_s = window.samples as f64 / elapsed.as_secs_f64().max(1e-9);
         session.set_progress(Progress {
             clock: self.clock,
             samples: self.total_samples - self.start_samples,
@@ -323,7 +327,7 @@ impl Recorder {
         }
         let share = |count: u64| count as f64 / window.gradients.count.max(1) as f64;
         let [lr_table, lr_dense] = self.optimizers.learning_rates(self.clock.saturating_sub(1));
-        let line = Line {
+        let line = MetricsLine {
             clock: self.clock,
             samples: window.samples,
             total_samples: self.total_samples.max(self.job_samples),
@@ -337,7 +341,7 @@ impl Recorder {
             zero_share: share(window.gradients.zeros),
             not_finite_share: share(window.gradients.not_finite),
             skipped_steps: window.skipped,
-            partly_refused_pushes: window.partly_refused,
+            partly_rejected_pushes: window.partly_rejected,
             staleness: window.staleness.records.value(),
             stale_clocks: window.staleness.clocks.value(),
             stale_clocks_max: window.staleness.clocks_max,
@@ -354,15 +358,16 @@ impl Recorder {
         Ok(())
     }
 
-    /// Saves the batch of a step that is not finite, if it is one of the first; returns where.
+    /// Dumps the batch of a non-finite step and returns the path. Returns `None` without an output
+    /// directory or after [`DUMPS_MAX`] dumps.
     pub(crate) fn save(&mut self, fault: &NonFinite) -> Result<Option<PathBuf>> {
-        let Some(folder) = self.file.as_ref().and_then(|(path, _)| path.parent()) else {
+        let Some(dir) = self.file.as_ref().and_then(|(path, _)| path.parent()) else {
             return Ok(None);
         };
-        if self.saved == SAVED_MAX {
+        if self.saved == DUMPS_MAX {
             return Ok(None);
         }
-        let path = folder.join(format!("nonfinite-{}.json", fault.clock));
+        let path = dir.join(format!("nonfinite-{}.json", fault.clock));
         let batch = &fault.batch;
         let features: Vec<_> = batch
             .features
@@ -372,7 +377,7 @@ impl Recorder {
             )
             .collect();
         let saved = serde_json::json!({
-            "what": fault.what, "loss": fault.loss.to_string(), "clock": fault.clock,
+            "what": fault.name, "loss": fault.loss.to_string(), "clock": fault.clock,
             "rows": batch.describe_rows(), "features": features, "numbers": batch.numbers,
             "labels": batch.labels, "weights": batch.weights,
         });

@@ -1,18 +1,26 @@
-//! What happens between the reader's thread and the caller's: pulls ahead, pushes behind.
+//! The training pipeline between the reader thread and the caller. It prefetches parameters and
+//! pushes gradients in the background.
 //!
-//! At most `depth` steps are open. The pull of a step begins when the step `depth` before it is over, its push acknowledged; pulls and pushes of
-//! different steps do not wait for each other. So step t sees **at least** this worker's pushes up to t − depth, and of the later ones what
-//! happened to be applied. With depth 1 a step reads exactly its own writes.
+//! At most `depth` steps are open. The pull of step t starts once the push of step t − depth is
+//! acknowledged, and the pulls and pushes of different steps otherwise overlap. Step t therefore
+//! sees **at least** this worker's pushes up to t − depth, and possibly later ones. With depth 1, a
+//! step sees all of this worker's earlier pushes.
 //!
-//! *In order* one thing is done after the other: `depth` pulls, then for each step its push, the wait until that is acknowledged, and the next
-//! pull. Then step t sees **exactly** the pushes up to t − depth, whatever the network does, and one worker alone ends byte-identical every
-//! time, at any depth. The price: one thing at a time is under way. (While the operator holds the job, open steps are ended before the next pull, which sees them.)
+//! In *in-order* mode, operations are serialized: `depth` pulls, then for each step its push, the
+//! acknowledgment and the next pull. Step t then sees **exactly** the pushes up to t − depth
+//! regardless of network timing, so a single worker produces byte-identical results on every run,
+//! at any depth. The cost is that only one request is in flight at a time. (While an operator
+//! pauses the job, open steps finish before the next pull, which then sees them.)
 //!
-//! Where the job has clocks (docs/consistency.md), a batch also waits for the other workers before its pull begins; meanwhile earlier steps go on.
-//! Steps that contribute to rounds are one after the other, whatever the depth; one whose contribution came too late is not over: its batch is trained again.
-//! Others wait for this worker only while it has something to train: without a task, or held by the operator, it gives its seat back.
+//! If the job uses clocks (docs/consistency.md), a batch also waits for the other workers before
+//! its pull, while earlier steps continue. Steps that contribute to synchronous rounds run one at a
+//! time at any depth, and a batch whose contribution arrives too late is trained again. Other
+//! workers wait for this one only while it has work: when it has no task or is paused, it leaves
+//! the clock table.
 //!
-//! A checkpoint at a clock has steps whole: no further one begins, and when none is open the session may hold. Where tasks are shared it has these whole, and [`crate::tasks`] sees to that.
+//! A checkpoint barrier contains only complete steps: no new step starts, and the session reaches
+//! the barrier once none is open. With dynamic sharding it contains only complete tasks, which
+//! [`crate::tasks`] ensures.
 
 mod scheduler;
 
@@ -20,10 +28,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use downpour_client::{
-    Busy, Clock, DenseCache, DenseTensor, Pulled, PushBatch, PushOutcome, PushTicket, RowGradients,
-    Session, SharedFloats, StepRound, TableRows,
+    Clock, DenseCache, DenseTensor, Pulled, PushBatch, PushOutcome, PushTicket, RowGradients,
+    Session, SharedFloats, StepRound, TableRows, WorkGuard,
 };
-use downpour_core::cells::{Refusal, RefusalReason};
+use downpour_core::cells::{Rejection, RejectionReason};
 use downpour_core::id::VariableId;
 use futures::StreamExt as _;
 use futures::stream::{FuturesOrdered, FuturesUnordered};
@@ -31,51 +39,55 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use super::progress::{Batch, Progress};
-use super::reader::Read;
+use super::reader::ReaderEvent;
 use crate::Result;
-use crate::batch::{Prepared, UniqueKeys, lookup};
-use crate::job::{OneUnderway, explained};
+use crate::batch::{PreparedBatch, UniqueKeys, lookup};
+use crate::job::{InFlightGuard, with_session_error};
 use crate::spec::TableHandle;
 use scheduler::{Conditions, Scheduler};
 
-/// For a loop that failed to tell that nobody needs to wait for it.
-const LEAVE_WITHIN: Duration = Duration::from_secs(3);
+/// Time allowed for a failed loop to leave the clock table, so that other workers stop waiting for
+/// it.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A batch with everything that a step needs.
+/// A batch with its pulled parameters, ready to become a step.
 #[derive(Debug)]
-pub(crate) struct Loaded {
-    /// Of the step.
+pub(crate) struct LoadedBatch {
+    /// The clock of the step.
     pub(crate) clock: u64,
-    pub(crate) prepared: Prepared,
-    /// For each table of the layout the rows of its keys.
+    pub(crate) prepared: PreparedBatch,
+    /// The embedding rows of the unique keys, for each table of the layout.
     pub(crate) rows: Vec<Vec<f32>>,
-    /// The dense variables; to be given back.
+    /// The dense variables. The caller returns the cache for reuse.
     pub(crate) dense: Option<DenseCache>,
-    /// What became of earlier steps since the last batch.
-    pub(crate) finished: Vec<Finished>,
+    /// The outcomes of pushes acknowledged since the previous batch.
+    pub(crate) finished: Vec<PushStats>,
 }
 
-/// A push that was acknowledged.
+/// The outcome of an acknowledged push.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Finished {
-    /// How many records were applied between its pull and itself: the mean over the shards that it touched.
+pub(crate) struct PushStats {
+    /// Number of records applied between the step's pull and its push, averaged over the shards it
+    /// touched.
     pub(crate) staleness: f64,
-    /// How many steps the furthest worker went on in that time: the most over the shards. None: no server said so.
+    /// Number of steps that the fastest worker advanced in that time, as the maximum over shards.
+    /// `None` if no server reported it.
     pub(crate) stale_clocks: Option<u64>,
-    /// How many steps this worker was ahead of the slowest when it began the step; 0 where nothing has clocks.
+    /// This worker's lead over the slowest worker when the step started, in steps. 0 without
+    /// clocks.
     pub(crate) ahead: u64,
-    /// A server had no memory for some of its new keys.
-    pub(crate) refused: Option<Refusal>,
+    /// Set if a server rejected some new keys because of its memory limit.
+    pub(crate) rejected: Option<Rejection>,
 }
 
-/// What a step asks for, in the order of the caller's calls.
+/// A request from a step to the pipeline. Commands are handled in call order.
 #[derive(Debug)]
 pub(crate) enum Command {
-    /// Rows of keys that became known in the step.
+    /// Pulls the rows of keys that were chosen during the step.
     Lookup { table: TableHandle, keys: UniqueKeys, reply: oneshot::Sender<Result<Vec<f32>>> },
-    /// The step is over.
-    Push(Push, OneUnderway),
-    /// The step of this clock is over and has nothing to push.
+    /// Ends a step and pushes its gradients.
+    Push(Push, InFlightGuard),
+    /// Ends the step with this clock without a push.
     Skip(u64),
 }
 
@@ -87,122 +99,129 @@ pub(crate) struct Push {
     pub(crate) dense: Vec<(VariableId, SharedFloats)>,
 }
 
-/// The traffic of one worker, or of one evaluation.
-pub(crate) struct Traffic {
+/// Drives the pulls and pushes of one training loop or evaluation.
+pub(crate) struct TrainPipeline {
     pub(crate) session: Session,
-    /// The dense variables.
+    /// The dense variables to pull.
     pub(crate) dense: Vec<VariableId>,
-    /// They come with the first batch only.
+    /// If true, the dense variables are pulled only with the first batch, as in an evaluation.
     pub(crate) dense_once: bool,
     pub(crate) depth: usize,
     pub(crate) in_order: bool,
-    pub(crate) prepared: mpsc::Receiver<Result<Read>>,
-    /// Gone when there is nothing more to give.
-    pub(crate) ready: Option<mpsc::Sender<Loaded>>,
+    pub(crate) prepared: mpsc::Receiver<Result<ReaderEvent>>,
+    /// Delivers loaded batches to the caller. `None` once there are no more.
+    pub(crate) ready: Option<mpsc::Sender<LoadedBatch>>,
     pub(crate) commands: mpsc::Receiver<Command>,
-    /// What the caller has copied out of.
+    /// Dense caches that the caller has finished with, for reuse.
     pub(crate) caches: mpsc::UnboundedReceiver<DenseCache>,
-    /// Clock of the first step. Where tasks are not shared, and its pull finds the job further, it goes on from there.
+    /// The clock of the next step. Without dynamic sharding, it jumps ahead if the first pull shows
+    /// that the job is further along.
     pub(crate) clock: u64,
-    /// Told of every step that is over.
+    /// Records every completed step.
     pub(crate) progress: Progress,
-    pub(crate) awaits: watch::Sender<Awaits>,
+    pub(crate) blocker: watch::Sender<Blocker>,
 }
 
-/// What has to be over before there is another step: a caller that waits for one while a step is open would wait for ever.
+/// The event that must complete before the next step is available. A caller that waits for it while
+/// holding an open step would deadlock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Awaits {
+pub(crate) enum Blocker {
     #[default]
-    Nothing,
-    /// Steps are one after the other, because they contribute to rounds.
+    None,
+    /// The current synchronous round, because steps in rounds run one at a time.
     Round,
-    /// All tasks that are left are under way, and the next pass begins when they are done.
-    Pass,
+    /// The current epoch. All remaining tasks are in progress, and the next epoch starts when they
+    /// are done.
+    Epoch,
 }
 
-/// A batch that is to be trained.
-struct Work {
-    /// Which of the loop's batches it is; one that is trained again keeps its number.
+/// A batch that is waiting to be trained.
+struct PendingBatch {
+    /// The batch's sequence number in this loop. A retried batch keeps its number.
     number: u64,
-    prepared: Prepared,
-    /// It was trained before, and some of it came too late for its round.
-    again: bool,
+    prepared: PreparedBatch,
+    /// True if this is a retry, because part of the batch's push missed its round.
+    retry: bool,
 }
 
-/// A step that the caller has.
-struct Given {
-    /// What the shards had when it was pulled.
+/// A step that has been handed to the caller.
+struct OpenStep {
+    /// The state of the shards at the time of the pull.
     pulled: Arc<Pulled>,
     number: u64,
     batch: Batch,
     since: Instant,
-    /// Of the slowest, when it began.
+    /// This worker's lead over the slowest worker when the step started, in steps.
     ahead: u64,
-    /// It contributes to a round.
-    round: Option<InRound>,
+    /// Set if the step contributes to a synchronous round.
+    round: Option<Contribution>,
 }
 
-/// What a step contributes to, and what is trained again if that came too late.
-struct InRound {
+/// The round that a step contributes to, and the batch to retry if the contribution is late.
+struct Contribution {
     round: StepRound,
-    prepared: Prepared,
-    /// What is not of the round was applied before.
-    again: bool,
+    prepared: PreparedBatch,
+    /// True on a retry. Gradients of variables outside the round were already applied.
+    retry: bool,
 }
 
-/// A step whose push is acknowledged.
-struct Pushed {
+/// A step whose push has been acknowledged.
+struct AckedStep {
     number: u64,
     batch: Batch,
-    took: Duration,
-    finished: Finished,
-    round: Option<InRound>,
-    /// Its round was over for some shard.
+    elapsed: Duration,
+    finished: PushStats,
+    round: Option<Contribution>,
+    /// True if the round had already ended on some shard.
     late: bool,
-    /// Until it counts, or is to be trained again.
-    underway: OneUnderway,
+    /// Kept until the push takes effect or the batch is queued for a retry.
+    in_flight: InFlightGuard,
 }
 
-impl Traffic {
-    /// Runs until the batches are used up or the caller has gone, and every push is acknowledged.
-    pub(crate) async fn run(self) -> Result<Vec<Finished>> {
+impl TrainPipeline {
+    /// Runs until the batches are exhausted or the caller has left, and all pushes are
+    /// acknowledged.
+    pub(crate) async fn run(self) -> Result<Vec<PushStats>> {
         let session = self.session.clone();
         let mut clocks = Clock::new(&session);
-        let ended = self.carry(&mut clocks).await;
+        let ended = self.drive(&mut clocks).await;
         if ended.is_err() {
-            // The session may stay open, and others would wait for it. The first error tells more.
-            _ = timeout(LEAVE_WITHIN, clocks.leave()).await;
+            // The session may stay open, so leave explicitly or other workers would wait. The
+            // original error is the one to report.
+            _ = timeout(LEAVE_TIMEOUT, clocks.leave()).await;
         }
-        explained(&session, ended).await
+        with_session_error(&session, ended).await
     }
 
     /// Drives the [`Scheduler`]: performs the I/O that it plans and reports each result to it.
-    async fn carry(mut self, clocks: &mut Clock) -> Result<Vec<Finished>> {
-        let by_step = !self.dense_once && !self.progress.is_shared();
-        let mut scheduler = Scheduler::new(self.depth, self.in_order, by_step, self.clock);
+    async fn drive(mut self, clocks: &mut Clock) -> Result<Vec<PushStats>> {
+        let step_barriers = !self.dense_once && !self.progress.is_shared();
+        let mut scheduler = Scheduler::new(self.depth, self.in_order, step_barriers, self.clock);
         let (mut pulls, mut pushes) = (FuturesOrdered::new(), FuturesUnordered::new());
         let mut lookups = FuturesUnordered::new();
         let mut finished = Vec::new();
-        let mut busy: Option<Busy> = None;
+        let mut busy: Option<WorkGuard> = None;
         loop {
-            // An evaluation trains nothing.
-            let free = self.dense_once || clocks.is_idle();
-            let at_clock = by_step && self.session.is_to_hold();
+            // An evaluation does not train, so it ignores clocks.
+            let ignores_clocks = self.dense_once || clocks.is_idle();
+            let at_barrier = step_barriers && self.session.barrier_requested();
             let plan = scheduler.plan(Conditions {
-                free,
-                at_clock,
+                ignores_clocks,
+                at_barrier,
                 job_paused: self.session.paused(),
-                tasks_held: self.progress.is_held(),
+                tasks_held: self.progress.is_suspended(),
                 busy: busy.is_some(),
                 lookups: lookups.len(),
             });
-            self.awaits
-                .send_if_modified(|told| std::mem::replace(told, plan.awaits) != plan.awaits);
+            self.blocker.send_if_modified(|current| {
+                std::mem::replace(current, plan.blocker) != plan.blocker
+            });
             if plan.exhausted {
                 self.ready = None;
             }
-            if plan.done || (plan.idle && !free) {
-                // Who waits for others, or for the operator, is waited for by nobody: the pass, or the job, would never end.
+            if plan.done || (plan.idle && !ignores_clocks) {
+                // Leave the clock table while waiting for other workers or the operator. If they
+                // waited for this worker in turn, the epoch or the job would never end.
                 clocks.leave().await?;
             }
             if plan.done {
@@ -211,33 +230,34 @@ impl Traffic {
             if plan.idle {
                 busy = None;
             }
-            if let Some((work, begun)) = plan.pull {
-                let round = begun.round(&self.session.state().view);
+            if let Some((work, grant)) = plan.pull {
+                let round = grant.round(&self.session.state().view);
                 let cache = self.cache()?;
-                pulls.push_back(load(self.session.clone(), work, (begun.ahead, round), cache));
+                pulls.push_back(load(self.session.clone(), work, (grant.ahead, round), cache));
                 continue;
             }
             tokio::select! {
-                answer = clocks.begin(), if plan.poll_clock => {
+                answer = clocks.start_step(), if plan.poll_clock => {
                     let accepting = self.ready.as_ref().is_some_and(|ready| !ready.is_closed());
                     let counted = scheduler.on_grant(answer?, accepting);
-                    finished.extend(counted.map(|step| self.trained(step)));
+                    finished.extend(counted.map(|step| self.complete_step(step)));
                 }
                 read = self.prepared.recv(), if plan.poll_reader => match read.transpose()? {
-                    Some(Read::Batch(prepared)) => scheduler.on_batch(prepared),
-                    Some(Read::Pause(tasks)) => self.progress.ended_before(scheduler.on_pause(), tasks),
+                    Some(ReaderEvent::Batch(prepared)) => scheduler.on_batch(prepared),
+                    Some(ReaderEvent::Pause(tasks)) => self.progress.ended_before(scheduler.on_pause(), tasks),
                     None => scheduler.on_end(),
                 },
-                () = self.session.resumed(), if plan.hold => {}
-                // Also while the next batch is waited for.
-                () = self.session.asked_to_hold(), if by_step && busy.is_some() && !at_clock => {}
-                taken = self.session.busy(), if by_step && plan.may_start && busy.is_none() => busy = Some(taken?),
+                () = self.session.resumed(), if plan.blocked => {}
+                // React to a barrier request even while waiting for the next batch.
+                () = self.session.wait_for_barrier_request(), if step_barriers && busy.is_some() && !at_barrier => {}
+                taken = self.session.start_work(), if step_barriers && plan.may_start && busy.is_none() => busy = Some(taken?),
                 () = closed(self.ready.as_ref()), if plan.wanted => scheduler.on_end(),
                 Some(loaded) = pulls.next() => {
-                    let (mut loaded, step): (Loaded, Given) = loaded?;
+                    let (mut loaded, step): (LoadedBatch, OpenStep) = loaded?;
                     loaded.clock = scheduler.on_pulled(step);
                     loaded.finished = std::mem::take(&mut finished);
-                    // It has room for all open steps; it is closed when no more are wanted.
+                    // The channel has capacity for all open steps, so this fails only if the caller
+                    // has closed it.
                     if self.ready.as_ref().is_none_or(|ready| ready.try_send(loaded).is_err()) {
                         scheduler.on_end();
                     }
@@ -245,47 +265,48 @@ impl Traffic {
                 command = self.commands.recv(), if plan.poll_commands => match command {
                     None => scheduler.on_commands_closed(),
                     Some(Command::Skip(clock)) => {
-                        if let Some(Given { number, batch, since, round, .. }) = scheduler.on_skip(clock) {
-                            clocks.finished(round.map(|one| one.round.number), true);
-                            self.progress.over(number, batch, since.elapsed());
+                        if let Some(OpenStep { number, batch, since, round, .. }) = scheduler.on_skip(clock) {
+                            clocks.finish_step(round.map(|one| one.round.number), true);
+                            self.progress.complete(number, batch, since.elapsed());
                         }
                     }
-                    Some(Command::Push(push, underway)) => {
+                    Some(Command::Push(push, in_flight)) => {
                         let Some(step) = scheduler.on_push(push.clock) else { continue };
-                        // Taken over one after the other, so that their order is that of the steps.
+                        // Submit pushes one at a time to keep them in step order.
                         let ticket = self.push(&push, step.round.as_ref(), step.pulled.clone()).await?;
-                        pushes.push(acknowledged(ticket, step, underway));
+                        pushes.push(acknowledged(ticket, step, in_flight));
                     }
                     Some(Command::Lookup { table, keys, reply }) => {
                         let session = self.session.clone();
                         lookups.push(async move {
-                            // Nobody waits for the reply any more when the step was dropped meanwhile.
+                            // The receiver is gone if the step was dropped in the meantime.
                             let rows = lookup(&session, &table, &keys).await;
-                            _ = reply.send(explained(&session, rows).await);
+                            _ = reply.send(with_session_error(&session, rows).await);
                         });
                     }
                 },
                 Some(pushed) = pushes.next() => {
-                    let step: Pushed = pushed?;
+                    let step: AckedStep = pushed?;
                     let number = step.round.as_ref().map(|contribution| contribution.round.number);
-                    clocks.finished(number, step.late);
+                    clocks.finish_step(number, step.late);
                     let counted = scheduler.on_acknowledged(step, clocks.awaits_round());
-                    finished.extend(counted.map(|step| self.trained(step)));
+                    finished.extend(counted.map(|step| self.complete_step(step)));
                 }
                 Some(()) = lookups.next() => {}
             }
         }
     }
 
-    /// A step is over, and its push counts.
-    fn trained(&mut self, step: Pushed) -> Finished {
-        self.progress.over(step.number, step.batch, step.took);
+    /// Records that a step is complete and its push has taken effect.
+    fn complete_step(&mut self, step: AckedStep) -> PushStats {
+        self.progress.complete(step.number, step.batch, step.elapsed);
         self.session.set_step_times(self.progress.step_times());
-        drop(step.underway);
+        drop(step.in_flight);
         step.finished
     }
 
-    /// One that no step uses; they are as many as there are steps between their pull and [`crate::Steps::next`].
+    /// Returns an unused dense cache. There is one for each step between its pull and
+    /// [`crate::Steps::next`].
     fn cache(&mut self) -> Result<Option<DenseCache>> {
         if self.dense.is_empty() {
             return Ok(None);
@@ -303,11 +324,11 @@ impl Traffic {
     async fn push(
         &self,
         push: &Push,
-        contribution: Option<&InRound>,
+        contribution: Option<&Contribution>,
         read: Arc<Pulled>,
     ) -> Result<PushTicket> {
         let wanted = |variable: &VariableId| {
-            contribution.is_none_or(|one| !one.again || one.round.variables.contains(variable))
+            contribution.is_none_or(|one| !one.retry || one.round.variables.contains(variable))
         };
         let rows = push.rows.iter().filter(|(variable, ..)| wanted(variable));
         let rows = rows.map(|(variable, keys, gradients)| RowGradients {
@@ -333,21 +354,21 @@ impl Traffic {
     }
 }
 
-/// Waits until the caller wants no more.
-async fn closed(ready: Option<&mpsc::Sender<Loaded>>) {
+/// Waits until the caller stops accepting batches.
+async fn closed(ready: Option<&mpsc::Sender<LoadedBatch>>) {
     if let Some(ready) = ready {
         ready.closed().await;
     }
 }
 
-/// Pulls what a batch needs.
+/// Pulls the embedding rows and dense weights for a batch.
 async fn load(
     session: Session,
-    Work { number, mut prepared, again }: Work,
+    PendingBatch { number, mut prepared, retry }: PendingBatch,
     (ahead, round): (u64, Option<StepRound>),
     mut dense: Option<DenseCache>,
-) -> Result<(Loaded, Given)> {
-    let round = round.map(|round| InRound { round, prepared: prepared.clone(), again });
+) -> Result<(LoadedBatch, OpenStep)> {
+    let round = round.map(|round| Contribution { round, prepared: prepared.clone(), retry });
     let samples = prepared.encoded.rows() as u64;
     let batch = Batch { samples, last_rows: std::mem::take(&mut prepared.last_rows) };
     let tables = prepared.layout.tables.iter().zip(&prepared.keys);
@@ -360,28 +381,32 @@ async fn load(
         .collect();
     let pulled = session.pull(&mut wanted, dense.as_mut()).await?;
     let (pulled, since) = (Arc::new(pulled), Instant::now());
-    let given = Given { pulled, number, batch, since, ahead, round };
-    Ok((Loaded { clock: 0, prepared, rows, dense, finished: Vec::new() }, given))
+    let open_steps = OpenStep { pulled, number, batch, since, ahead, round };
+    Ok((LoadedBatch { clock: 0, prepared, rows, dense, finished: Vec::new() }, open_steps))
 }
 
 /// Waits until the push of `step` is acknowledged.
-async fn acknowledged(ticket: PushTicket, step: Given, underway: OneUnderway) -> Result<Pushed> {
+async fn acknowledged(
+    ticket: PushTicket,
+    step: OpenStep,
+    in_flight: InFlightGuard,
+) -> Result<AckedStep> {
     let outcome = ticket.await?.applied_to_known_keys()?;
-    let full = |refusal: &Refusal| refusal.reason == RefusalReason::MemoryLimit;
-    let mut refusals = outcome.refusals.iter().map(|(_, refusal)| *refusal);
-    let refused = refusals.find(full);
-    let Given { pulled, number, batch, since, ahead, round } = step;
+    let full = |rejection: &Rejection| rejection.reason == RejectionReason::MemoryLimit;
+    let mut rejections = outcome.rejections.iter().map(|(_, rejection)| *rejection);
+    let rejected = rejections.find(full);
+    let OpenStep { pulled, number, batch, since, ahead, round } = step;
     let staleness = staleness(&pulled, &outcome);
     let (stale_clocks, late) = (outcome.stale_clocks, outcome.late());
-    let finished = Finished { staleness, stale_clocks, ahead, refused };
-    let took = since.elapsed();
-    Ok(Pushed { number, batch, took, finished, round, late, underway })
+    let finished = PushStats { staleness, stale_clocks, ahead, rejected };
+    let elapsed = since.elapsed();
+    Ok(AckedStep { number, batch, elapsed, finished, round, late, in_flight })
 }
 
 fn staleness(pulled: &Pulled, outcome: &PushOutcome) -> f64 {
     let overtaken = outcome.lsns.iter().filter_map(|(shard, lsn)| {
         let seen = pulled.lsns.get(shard)?;
-        // The record itself is not stale.
+        // Do not count the push's own record.
         (seen.epoch() == lsn.epoch()).then(|| (lsn.count() - seen.count()).saturating_sub(1) as f64)
     });
     let (count, sum) = overtaken.fold((0, 0.0), |(count, sum), one| (count + 1, sum + one));

@@ -1,60 +1,68 @@
-//! The thread that reads: rows in, prepared batches out, at most a few ahead.
+//! The reader thread, which turns rows into prepared batches and stays a few batches ahead.
 //!
-//! Batches have one size, whatever the size of tasks: a step may have rows of several, and a task is done when the last step with rows of it is. Only where nothing more is to be had for
-//! now, at the end of a pass or because other workers have what is left, the rows that wait are put out as they are: a shorter batch then, so that nobody waits for rows that lie in a buffer.
+//! The batch size is independent of the task size. A step may contain rows of several tasks, and a
+//! task is done when the last step with its rows is. When no task is available, at the end of an
+//! epoch or because other workers hold the rest, the buffered rows are flushed as a shorter batch
+//! so that other workers do not wait for them.
 
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use downpour_core::ledger::Order;
+use downpour_core::ledger::TaskOrder;
 use downpour_data::{BatchOptions, Batches, Dataset, Encoded, Encoder, Task};
 use tokio::sync::mpsc;
 
-use crate::batch::{LastRow, Prepared};
-use crate::job::{Next, Reading, Tasks};
+use crate::batch::{LastRow, PreparedBatch};
+use crate::job::{NextTask, ReadOptions, Tasks};
 use crate::spec::Layout;
 use crate::{Error, Result};
 
-impl Reading {
-    fn options(&self, pass: u64) -> BatchOptions {
-        let Reading { batch, shuffle_rows, seed, .. } = *self;
-        let seed = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15).wrapping_add(pass);
-        BatchOptions { batch, shuffle_rows, seed }
+impl ReadOptions {
+    fn options(&self, epoch: u64) -> BatchOptions {
+        let ReadOptions { batch_size: batch, shuffle_rows, seed, .. } = *self;
+        let seed = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15).wrapping_add(epoch);
+        BatchOptions { batch_size: batch, shuffle_rows, seed }
     }
 }
 
-/// What the thread has to say.
-#[allow(clippy::large_enum_variant, reason = "nearly all are batches, and few wait at a time")]
+/// A message from the reader thread.
+#[allow(
+    clippy::large_enum_variant,
+    reason = "nearly all messages are batches, and few are queued at a time"
+)]
 #[derive(Debug)]
-pub(crate) enum Read {
-    /// Rows.
-    Batch(Prepared),
-    /// Nothing more comes before steps are over. These tasks have no row in what comes then.
+pub(crate) enum ReaderEvent {
+    /// A batch of rows.
+    Batch(PreparedBatch),
+    /// No more batches follow until outstanding steps finish. The listed tasks have no rows in
+    /// later batches.
     Pause(Vec<LastRow>),
 }
 
-/// Starts the thread. It ends with the data, with an error, or when the receiver has gone. Without `shared` it reads every task itself.
+/// Starts the reader thread. It stops at the end of the data, on an error, or when the receiver is
+/// dropped. Without `shared`, it reads every task itself.
 pub(crate) fn start(
     dataset: Arc<dyn Dataset>,
     layout: Arc<Layout>,
-    reading: Reading,
+    read_options: ReadOptions,
     shared: Option<Arc<Tasks>>,
     ahead: usize,
-) -> Result<mpsc::Receiver<Result<Read>>> {
+) -> Result<mpsc::Receiver<Result<ReaderEvent>>> {
     let (send, receive) = mpsc::channel(ahead);
-    let reader = Reader { dataset, layout, reading, send };
+    let reader = Reader { dataset, layout, read_options, send };
     let read = move || {
         let read = || match shared {
             Some(tasks) => reader.read_shared(&tasks),
             None => reader.read_all(),
         };
-        // Datasets are others' code, and a thread that is gone would pass for one that came to the end.
+        // Datasets can be user code. Catch panics, or a dead thread would look like the end of the
+        // data.
         let ended = catch_unwind(AssertUnwindSafe(read)).unwrap_or_else(|_| {
-            Err(Ended::Failed(Error::usage("the reader of the data panicked: see its message")))
+            Err(ReaderExit::Failed(Error::usage("the data reader panicked; see the panic message")))
         });
-        if let Err(Ended::Failed(error)) = ended {
-            // A receiver that has gone wants no error either.
+        if let Err(ReaderExit::Failed(error)) = ended {
+            // Ignore the failure if the receiver has been dropped.
             _ = reader.send.blocking_send(Err(error));
         }
     };
@@ -65,57 +73,57 @@ pub(crate) fn start(
     Ok(receive)
 }
 
-enum Ended {
+enum ReaderExit {
     Failed(Error),
     ReceiverGone,
 }
 
-impl From<downpour_data::Error> for Ended {
+impl From<downpour_data::Error> for ReaderExit {
     fn from(error: downpour_data::Error) -> Self {
-        Ended::Failed(error.into())
+        ReaderExit::Failed(error.into())
     }
 }
 
 struct Reader {
     dataset: Arc<dyn Dataset>,
     layout: Arc<Layout>,
-    reading: Reading,
-    send: mpsc::Sender<Result<Read>>,
+    read_options: ReadOptions,
+    send: mpsc::Sender<Result<ReaderEvent>>,
 }
 
 impl Reader {
-    /// All passes over all tasks.
-    fn read_all(&self) -> std::result::Result<(), Ended> {
+    /// Reads every task in every epoch.
+    fn read_all(&self) -> std::result::Result<(), ReaderExit> {
         let tasks = self.dataset.tasks()?;
-        let seed = (self.reading.shuffle_rows > 0).then_some(self.reading.seed);
-        for pass in 0..self.reading.epochs {
-            let order = Order::new(tasks.len().try_into().unwrap_or(u32::MAX), seed, pass);
+        let seed = (self.read_options.shuffle_rows > 0).then_some(self.read_options.seed);
+        for epoch in 0..self.read_options.epochs {
+            let order = TaskOrder::new(tasks.len().try_into().unwrap_or(u32::MAX), seed, epoch);
             let task = |position| tasks[order.task(position) as usize].clone();
             let ordered: Vec<Task> = (0..tasks.len() as u32).map(task).collect();
-            for encoded in self.batches(pass, ordered) {
+            for encoded in self.batches(epoch, ordered) {
                 self.batch(encoded?, Vec::new())?;
             }
         }
         Ok(())
     }
 
-    /// Those that the job's ledger gives to this worker.
-    fn read_shared(&self, shared: &Arc<Tasks>) -> std::result::Result<(), Ended> {
+    /// Reads the tasks that the job's task queue assigns to this worker.
+    fn read_shared(&self, shared: &Arc<Tasks>) -> std::result::Result<(), ReaderExit> {
         let tasks: Arc<[Task]> = self.dataset.tasks()?.into();
         let mut next = shared.next();
-        while let Some(Next { pass, position }) = next {
-            let order = shared.plan().order(pass);
+        while let Some(NextTask { epoch, position }) = next {
+            let order = shared.plan().order(epoch);
             let (sender, first) = std::sync::mpsc::channel();
             _ = sender.send(position);
             let (leases, list) = (shared.clone(), tasks.clone());
             let leased = std::iter::from_fn(move || {
-                let position = first.try_recv().ok().or_else(|| leases.next_of(pass))?;
+                let position = first.try_recv().ok().or_else(|| leases.next_of(epoch))?;
                 Some(list[order.task(position) as usize].clone())
             });
             let positions: HashMap<&Task, u32> = (0..tasks.len() as u32)
                 .map(|position| (&tasks[order.task(position) as usize], position))
                 .collect();
-            let mut batches = self.batches(pass, leased);
+            let mut batches = self.batches(epoch, leased);
             loop {
                 let mut rest = Vec::new();
                 for encoded in batches.by_ref() {
@@ -132,11 +140,11 @@ impl Reader {
                         self.batch(encoded, last_rows)?;
                     }
                 }
-                self.send(Read::Pause(rest))?;
+                self.send(ReaderEvent::Pause(rest))?;
                 next = shared.next();
                 match next {
-                    // Somebody gave a task back.
-                    Some(next) if next.pass == pass => _ = sender.send(next.position),
+                    // Another worker released a task of this epoch.
+                    Some(next) if next.epoch == epoch => _ = sender.send(next.position),
                     _ => break,
                 }
             }
@@ -146,21 +154,25 @@ impl Reader {
 
     fn batches(
         &self,
-        pass: u64,
+        epoch: u64,
         tasks: impl IntoIterator<Item = Task, IntoIter: Send + 'static>,
     ) -> Batches {
         let encoder = Encoder::new(self.layout.schema.clone());
-        Batches::new(self.dataset.clone(), encoder, tasks, self.reading.options(pass))
+        Batches::new(self.dataset.clone(), encoder, tasks, self.read_options.options(epoch))
     }
 
-    fn batch(&self, encoded: Encoded, last_rows: Vec<LastRow>) -> std::result::Result<(), Ended> {
+    fn batch(
+        &self,
+        encoded: Encoded,
+        last_rows: Vec<LastRow>,
+    ) -> std::result::Result<(), ReaderExit> {
         if encoded.rows() == 0 {
             return Ok(());
         }
-        self.send(Read::Batch(Prepared::new(&self.layout, encoded, last_rows)))
+        self.send(ReaderEvent::Batch(PreparedBatch::new(&self.layout, encoded, last_rows)))
     }
 
-    fn send(&self, read: Read) -> std::result::Result<(), Ended> {
-        self.send.blocking_send(Ok(read)).map_err(|_| Ended::ReceiverGone)
+    fn send(&self, read: ReaderEvent) -> std::result::Result<(), ReaderExit> {
+        self.send.blocking_send(Ok(read)).map_err(|_| ReaderExit::ReceiverGone)
     }
 }

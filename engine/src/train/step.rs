@@ -5,15 +5,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use downpour_client::DenseCache;
 use downpour_core::id::VariableId;
-use downpour_data::{Encoded, Pool};
+use downpour_data::{Encoded, Pooling};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::OnNonFinite;
-use super::metrics_log::{GradientStats, Recorder, StepRecord};
-use super::pipeline::{Command, Loaded, Push};
-use crate::batch::{Gather, Prepared, Rows, TableGradient};
-use crate::job::{DenseVariable, Underway};
+use super::metrics_log::{GradientStats, MetricsLogger, StepRecord};
+use super::pipeline::{Command, LoadedBatch, Push};
+use crate::batch::{Gather, PreparedBatch, Rows, TableGradient};
+use crate::job::{DenseVariable, InFlight};
 use crate::spec::{Layout, TableHandle};
 use crate::{Error, NonFinite, Result};
 
@@ -23,14 +23,14 @@ use crate::{Error, NonFinite, Result};
 #[derive(Debug)]
 pub struct Step {
     /// The rows of each table, in the order of [`Layout::tables`].
-    pub rows: Vec<Rows>,
+    pub embedding: Vec<Rows>,
     /// How each feature is pooled from the rows of its table, in the order of [`Layout::features`].
     pub gathers: Vec<Gather>,
     /// The dense weights. `None` if there are none, and after the first step of an evaluation.
     pub weights: Option<DenseWeights>,
     layout: Arc<Layout>,
     batch: Encoded,
-    ticket: Ticket,
+    guard: StepGuard,
 }
 
 /// The dense weights pulled for a step. Dropping them lets a later pull reuse their buffers.
@@ -40,61 +40,63 @@ pub struct DenseWeights {
     caches: mpsc::UnboundedSender<DenseCache>,
 }
 
-/// What every step of a loop shares.
+/// State shared by all steps of a loop.
 #[derive(Debug)]
 pub(crate) struct Context {
-    /// Gradients are wanted.
+    /// True if gradients are required.
     pub(crate) trains: bool,
     pub(crate) on_nonfinite: OnNonFinite,
-    pub(crate) recorder: Mutex<Recorder>,
+    pub(crate) metrics: Mutex<MetricsLogger>,
     pub(crate) dense: Vec<DenseVariable>,
-    /// How many steps are open.
+    /// Number of open steps.
     pub(crate) open: Arc<AtomicUsize>,
-    /// Steps that were dropped. Only who goes on means it: after an error, or a panic, their rows are not trained.
+    /// Clocks of dropped steps. They count as skipped only if the loop continues, so that after an
+    /// error or panic their rows are not marked as trained.
     pub(crate) skipped: Mutex<Vec<u64>>,
-    pub(crate) underway: Underway,
+    pub(crate) in_flight: InFlight,
 }
 
-/// The obligation to tell the pipeline how a step ended, exactly once.
+/// A guard that reports the end of a step to the pipeline exactly once.
 #[derive(Debug)]
-struct Ticket {
+struct StepGuard {
     commands: mpsc::Sender<Command>,
     context: Arc<Context>,
     clock: u64,
-    over: bool,
+    pushed: bool,
 }
 
 impl Step {
     pub(crate) fn new(
-        loaded: Loaded,
+        loaded: LoadedBatch,
         caches: &mpsc::UnboundedSender<DenseCache>,
         commands: mpsc::Sender<Command>,
         context: Arc<Context>,
     ) -> Self {
         context.open.fetch_add(1, Ordering::Relaxed);
-        let ticket = Ticket { commands, context, clock: loaded.clock, over: false };
-        let Prepared { layout, encoded: batch, keys, bags, .. } = loaded.prepared;
+        let guard = StepGuard { commands, context, clock: loaded.clock, pushed: false };
+        let PreparedBatch { layout, encoded: batch, keys, bags, .. } = loaded.prepared;
         let rows = (layout.tables.iter().zip(keys).zip(loaded.rows))
             .map(|((table, keys), values)| Rows { table: table.clone(), keys, values })
             .collect();
         let gathers = (layout.features.iter().zip(bags))
             .map(|(feature, bags)| Gather {
                 bags,
-                width: (feature.pool == Pool::Padded).then_some(feature.max_len),
+                width: (feature.pooling == Pooling::Padded).then_some(feature.max_len),
             })
             .collect();
         let weights =
             loaded.dense.map(|cache| DenseWeights { cache: Some(cache), caches: caches.clone() });
-        Self { rows, gathers, weights, layout, batch, ticket }
+        Self { embedding: rows, gathers, weights, layout, batch, guard }
     }
 
-    /// Steps that this worker had finished before; where its loop came to a job that was further, they are counted from there.
+    /// Returns the number of steps that this worker finished before this one. If the loop joined a
+    /// job that was further along, counting starts at the job's clock.
     #[must_use]
     pub fn clock(&self) -> u64 {
-        self.ticket.clock
+        self.guard.clock
     }
 
-    /// The batch as it was read: keys, numbers, labels, and where its rows came from.
+    /// Returns the encoded batch: keys, numbers, labels and the origin of each row.
     #[must_use]
     pub fn batch(&self) -> &Encoded {
         &self.batch
@@ -116,12 +118,12 @@ impl Step {
     /// once, and the returned [`Gather`] arranges the rows in the order of `keys`.
     pub fn lookup(&self, table: &TableHandle, keys: &[u64]) -> Result<(Rows, Gather)> {
         Rows::fetch(table, keys, |keys| {
-            let (reply, answer) = oneshot::channel();
-            let ask = Command::Lookup { table: table.clone(), keys: keys.to_vec(), reply };
-            let gone =
-                || Error::usage("the loop that this step belongs to has ended: see its error");
-            self.ticket.commands.blocking_send(ask).map_err(|_| gone())?;
-            answer.blocking_recv().map_err(|_| gone())?
+            let (reply, response) = oneshot::channel();
+            let command = Command::Lookup { table: table.clone(), keys: keys.to_vec(), reply };
+            let loop_ended =
+                || Error::usage("the loop of this step has ended; `Steps::next` returns the cause");
+            self.guard.commands.blocking_send(command).map_err(|_| loop_ended())?;
+            response.blocking_recv().map_err(|_| loop_ended())?
         })
     }
 
@@ -138,8 +140,8 @@ impl Step {
 
     fn reject(&self, what: &str, loss: f64) -> Result<()> {
         let fault =
-            NonFinite { what: what.into(), loss, clock: self.clock(), batch: self.batch.clone() };
-        self.ticket.context.on_nonfinite.decide(fault, &self.ticket.context.recorder)
+            NonFinite { name: what.into(), loss, clock: self.clock(), batch: self.batch.clone() };
+        self.guard.context.on_nonfinite.decide(fault, &self.guard.context.metrics)
     }
 
     /// Finishes the step and pushes its gradients in the background, without copying them.
@@ -154,7 +156,7 @@ impl Step {
         table_gradients: Vec<TableGradient>,
         dense_gradients: Vec<(VariableId, Vec<f32>)>,
     ) -> Result<()> {
-        if !self.ticket.context.trains {
+        if !self.guard.context.trains {
             return Err(Error::usage("cannot push a step of an evaluation: drop it instead"));
         }
         if !self.check_loss(loss)? {
@@ -171,21 +173,21 @@ impl Step {
         }
         for (id, gradient) in dense_gradients {
             if dense.add(&gradient) > 0 {
-                let variable = self.ticket.context.dense.iter().find(|variable| variable.id == id);
+                let variable = self.guard.context.dense.iter().find(|variable| variable.id == id);
                 not_finite.get_or_insert_with(|| {
                     variable.map_or_else(|| id.to_string(), |v| v.name.clone())
                 });
             }
             push.dense.push((id, gradient.into()));
         }
-        // Rows of a step that is not pushed are not trained.
+        // The samples of a step that is not pushed do not count as trained.
         let samples = if not_finite.is_none() { self.batch.rows() as u64 } else { 0 };
         let record = StepRecord { clock: push.clock, samples, loss, tables, dense };
-        self.ticket.context.recorder.lock().step(&record);
+        self.guard.context.metrics.lock().step(&record);
         if let Some(what) = not_finite {
             return self.reject(&what, loss);
         }
-        self.ticket.push(push);
+        self.guard.push(push);
         Ok(())
     }
 }
@@ -201,26 +203,26 @@ impl DenseWeights {
 impl Drop for DenseWeights {
     fn drop(&mut self) {
         if let Some(cache) = self.cache.take() {
-            // A pipeline that has ended needs it no more.
+            // Ignore the error: a pipeline that has ended does not need the cache.
             _ = self.caches.send(cache);
         }
     }
 }
 
-impl Ticket {
-    /// Ends the step with this push.
+impl StepGuard {
+    /// Ends the step by queueing `push`.
     fn push(mut self, push: Push) {
-        self.over = true;
+        self.pushed = true;
         self.context.open.fetch_sub(1, Ordering::Relaxed);
-        // The channel holds an end for every open step, so it is never full; closed means that the pipeline has failed, and
-        // `next` says why.
-        _ = self.commands.try_send(Command::Push(push, self.context.underway.one()));
+        // The channel has capacity for every open step, so it is never full. If it is closed, the
+        // pipeline has failed and `next` reports the error.
+        _ = self.commands.try_send(Command::Push(push, self.context.in_flight.guard()));
     }
 }
 
-impl Drop for Ticket {
+impl Drop for StepGuard {
     fn drop(&mut self) {
-        if !self.over {
+        if !self.pushed {
             // Record the skip first: a thread that sees the step closed must also see the skip.
             self.context.skipped.lock().push(self.clock);
             self.context.open.fetch_sub(1, Ordering::Relaxed);

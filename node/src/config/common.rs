@@ -1,47 +1,49 @@
-//! The options that every server has.
+//! Options shared by all server binaries.
 
 use clap::ArgAction;
 use serde::{Deserialize, Serialize};
 
 use super::Problem;
 
-/// The options that every server has; a binary flattens them into its own.
+/// Options shared by all server binaries. Each binary flattens them into its own options.
 #[derive(Clone, Debug, clap::Args, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Common {
-    /// Address on which this process serves gRPC, host:port; port 0 takes a free one
+    /// Address to serve gRPC on; port 0 picks a free port
     #[arg(long, value_name = "HOST:PORT")]
     pub listen: String,
-    /// Address under which others reach this process; without it the address it listens on
+    /// Address that other processes use to reach this one (default: the listen address)
     #[arg(long, value_name = "HOST:PORT")]
     pub advertise: Option<String>,
-    /// Address of the HTTP endpoint with /metrics, /healthz and /readyz; without it there is none
+    /// Address to serve /metrics, /healthz and /readyz on (default: disabled)
     #[arg(long, value_name = "HOST:PORT")]
     pub http: Option<String>,
-    /// Listen beyond loopback although nothing is encrypted or authenticated
+    /// Allow listening on non-loopback addresses, although traffic is neither encrypted nor
+    /// authenticated
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set, value_name = "BOOL")]
     pub insecure: bool,
-    /// What is logged: a level, or directives such as `info,downpour_ps=debug`
+    /// Log level, or filter directives such as `info,downpour_ps=debug`
     #[arg(long, value_name = "FILTER")]
     pub log_level: String,
-    /// How the log on stderr is written
+    /// Format of the log on stderr
     #[arg(long, value_enum, value_name = "FORMAT")]
     pub log_format: LogFormat,
-    /// OTLP collector (gRPC without TLS) that receives traces, for example http://127.0.0.1:4317; without it none are recorded
+    /// OTLP collector to export traces to over gRPC without TLS, for example http://127.0.0.1:4317
+    /// (default: tracing disabled)
     #[arg(long, value_name = "URL")]
     pub otlp_endpoint: Option<String>,
-    /// Time that tasks have to end after SIGTERM; then the process exits without them
+    /// Grace period for tasks to finish after SIGTERM, in milliseconds
     #[arg(long, value_name = "MS")]
     pub shutdown_ms: u64,
 }
 
-/// How a log line is written.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
@@ -61,7 +63,7 @@ impl Default for Common {
 }
 
 impl Common {
-    /// Everything that is wrong with these.
+    /// Validates the options and returns all problems.
     pub fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         problems.extend(check_host_port("listen", &self.listen));
@@ -70,7 +72,7 @@ impl Common {
         );
         problems.extend(self.http.as_deref().and_then(|address| check_host_port("http", address)));
         if let Err(error) = self.log_level.parse::<tracing_subscriber::EnvFilter>() {
-            problems.push(Problem::new("log_level", format!("is no filter: {error}")));
+            problems.push(Problem::new("log_level", format!("is not a valid log filter: {error}")));
         }
         if let Some(endpoint) = &self.otlp_endpoint
             && !endpoint.starts_with("http://")
@@ -78,7 +80,8 @@ impl Common {
             problems.push(Problem::new(
                 "otlp_endpoint",
                 format!(
-                    "must begin with http://, not {endpoint:?}: traces leave without TLS, for a collector beside the process"
+                    "must start with http://, not {endpoint:?}: traces are exported without TLS, \
+                     so use a local collector"
                 ),
             ));
         }
@@ -86,7 +89,8 @@ impl Common {
     }
 }
 
-/// A problem unless `address` is `host:port`, where the host is a name, an IPv4 address or an IPv6 address in brackets.
+/// Returns a problem unless `address` is `host:port`, where the host is a name, an IPv4 address or
+/// a bracketed IPv6 address.
 pub fn check_host_port(field: &'static str, address: &str) -> Option<Problem> {
     let well_formed = address.rsplit_once(':').is_some_and(|(host, port)| {
         let bracketed = host.starts_with('[') && host.ends_with(']');

@@ -11,13 +11,13 @@ struct Example {
     /// Stable name
     #[arg(long)]
     name: String,
-    /// How often
+    /// Heartbeat interval
     #[arg(long)]
     heartbeat_ms: u64,
-    /// Members
+    /// Peer addresses
     #[arg(long, value_delimiter = ',')]
     peers: Vec<String>,
-    /// Sure
+    /// Enable strict mode
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
     strict: bool,
     #[command(flatten)]
@@ -60,7 +60,7 @@ fn outcome(args: &[&str], environment: &[(&str, &str)]) -> Result<Outcome<Exampl
 fn options(args: &[&str], environment: &[(&str, &str)]) -> Example {
     match outcome(args, environment).expect("valid") {
         Outcome::Run(options) => options,
-        Outcome::Dump(_) => panic!("nobody asked for a dump"),
+        Outcome::Dump(_) => panic!("unexpected config dump"),
     }
 }
 
@@ -69,7 +69,7 @@ fn errors(args: &[&str], environment: &[(&str, &str)]) -> String {
 }
 
 #[test]
-fn each_layer_overrides_the_one_below_it() {
+fn each_layer_overrides_the_previous_one() {
     let file = file("name = \"file\"\nheartbeat_ms = 1\nlog_level = \"warn\"\nstrict = true\n");
     let path = file.path().to_str().expect("UTF-8");
     let environment = [
@@ -77,18 +77,18 @@ fn each_layer_overrides_the_one_below_it() {
         ("DOWNPOUR_PEERS", "a,b"),
         ("DOWNPOUR_LOG_LEVEL", "debug"),
     ];
-    let given = options(&["--config", path, "--log-level", "error"], &environment);
-    assert_eq!((given.name.as_str(), given.heartbeat_ms, given.strict), ("file", 2, true));
-    assert_eq!(given.peers, ["a", "b"]);
-    assert_eq!(given.common.log_level, "error");
+    let parsed = options(&["--config", path, "--log-level", "error"], &environment);
+    assert_eq!((parsed.name.as_str(), parsed.heartbeat_ms, parsed.strict), ("file", 2, true));
+    assert_eq!(parsed.peers, ["a", "b"]);
+    assert_eq!(parsed.common.log_level, "error");
     assert_eq!(
-        given.common.listen, "127.0.0.1:7170",
-        "a default of the binary survives a file that does not name it"
+        parsed.common.listen, "127.0.0.1:7170",
+        "the binary's default applies if the file does not set the key"
     );
 }
 
 #[test]
-fn a_bool_can_be_turned_on_and_off_in_each_layer() {
+fn bool_can_be_enabled_and_disabled_in_each_layer() {
     let file = file("strict = true");
     let path = file.path().to_str().expect("UTF-8");
     assert!(options(&["--strict"], &[]).strict);
@@ -97,7 +97,7 @@ fn a_bool_can_be_turned_on_and_off_in_each_layer() {
 }
 
 #[test]
-fn every_problem_of_a_file_is_named_with_file_and_field() {
+fn file_errors_name_the_file_and_field() {
     let file = file("heartbeat_ms = \"often\"\nlisten = 7\nlisen = \"x\"\n");
     let path = file.path().to_str().expect("UTF-8");
     let text = errors(&["--config", path], &[]);
@@ -111,7 +111,7 @@ fn every_problem_of_a_file_is_named_with_file_and_field() {
 }
 
 #[test]
-fn an_error_names_the_variable_or_the_flag() {
+fn errors_name_the_variable_or_flag() {
     let text = errors(&[], &[("DOWNPOUR_HEARTBEAT_MS", "often")]);
     assert!(
         text.starts_with("environment variable DOWNPOUR_HEARTBEAT_MS: invalid value 'often'"),
@@ -138,29 +138,29 @@ fn validation_returns_every_problem_with_its_source() {
 }
 
 #[test]
-fn traces_go_where_they_can_be_sent_to() {
+fn otlp_endpoint_must_be_plain_http() {
     let text = errors(&["--otlp-endpoint", "https://collector:4317"], &[]);
-    assert!(text.contains("otlp_endpoint must begin with http://"), "{text}");
-    let given = options(&["--otlp-endpoint", "http://127.0.0.1:4317"], &[]);
-    assert_eq!(given.common.otlp_endpoint.as_deref(), Some("http://127.0.0.1:4317"));
+    assert!(text.contains("otlp_endpoint must start with http://"), "{text}");
+    let parsed = options(&["--otlp-endpoint", "http://127.0.0.1:4317"], &[]);
+    assert_eq!(parsed.common.otlp_endpoint.as_deref(), Some("http://127.0.0.1:4317"));
 }
 
 #[test]
-fn a_dump_is_a_file_that_gives_the_same_options() {
+fn dumped_config_round_trips() {
     let Outcome::Dump(text) =
         outcome(&["--dump-config", "--peers", "a,b", "--http", "127.0.0.1:1"], &[]).expect("valid")
     else {
-        panic!("a dump was asked for");
+        panic!("expected a config dump");
     };
     let file = file(&text);
-    let given = options(&["--config", file.path().to_str().expect("UTF-8")], &[]);
-    assert_eq!(toml::to_string(&table(&given)).expect("TOML"), text);
-    assert_eq!(given.peers, ["a", "b"]);
-    assert_eq!(given.common.http.as_deref(), Some("127.0.0.1:1"));
+    let parsed = options(&["--config", file.path().to_str().expect("UTF-8")], &[]);
+    assert_eq!(toml::to_string(&table(&parsed)).expect("TOML"), text);
+    assert_eq!(parsed.peers, ["a", "b"]);
+    assert_eq!(parsed.common.http.as_deref(), Some("127.0.0.1:1"));
 }
 
 #[test]
-fn help_names_variable_and_default() {
+fn help_shows_variable_and_default() {
     let help = outcome(&["--help"], &[]).expect_err("help").to_string();
     assert!(
         help.contains("[env: DOWNPOUR_HEARTBEAT_MS]") && help.contains("[default: 100]"),
@@ -169,7 +169,7 @@ fn help_names_variable_and_default() {
 }
 
 #[test]
-fn an_empty_variable_counts_as_absent() {
+fn empty_variable_is_treated_as_unset() {
     assert_eq!(options(&[], &[("DOWNPOUR_HTTP", "")]).common.http, None);
 }
 

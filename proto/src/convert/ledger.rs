@@ -2,51 +2,52 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use downpour_core::id::SessionId;
 use downpour_core::ledger::{
-    Advance, Done, HELD_MAX, Holder, Ledger, OUT_MAX, Parts, Plan, TASKS_MAX, Totals,
+    Advance, CompletedTask, LEASED_MAX, OUTSTANDING_MAX, Plan, TASKS_MAX, TaskQueue,
+    TaskQueueParts, Totals, WorkerLeases,
 };
 use downpour_core::spec::check_range;
 
-use super::given;
+use super::required;
 use crate::{Invalid, v1};
 
-/// Longest wait of an answer that has nothing to tell.
+/// Maximum long-poll time that a worker may request, in milliseconds.
 const WAIT_MS_MAX: u64 = 1000;
 
-impl From<&Plan> for v1::LedgerPlan {
+impl From<&Plan> for v1::TaskQueuePlan {
     fn from(plan: &Plan) -> Self {
-        let Plan { data, tasks, passes, seed, shuffled } = plan.clone();
-        v1::LedgerPlan { data, tasks, passes, seed, shuffled }
+        let Plan { data, tasks, epochs, seed, shuffled } = plan.clone();
+        v1::TaskQueuePlan { data, tasks, epochs, seed, shuffled }
     }
 }
 
-impl TryFrom<v1::LedgerPlan> for Plan {
+impl TryFrom<v1::TaskQueuePlan> for Plan {
     type Error = Invalid;
 
-    fn try_from(plan: v1::LedgerPlan) -> Result<Self, Invalid> {
-        let v1::LedgerPlan { data, tasks, passes, seed, shuffled } = plan;
-        let plan = Plan { data, tasks, passes, seed, shuffled };
+    fn try_from(plan: v1::TaskQueuePlan) -> Result<Self, Invalid> {
+        let v1::TaskQueuePlan { data, tasks, epochs, seed, shuffled } = plan;
+        let plan = Plan { data, tasks, epochs, seed, shuffled };
         plan.validate()?;
         Ok(plan)
     }
 }
 
-impl TryFrom<v1::AdvanceLedgerRequest> for Advance {
+impl TryFrom<v1::AdvanceTaskQueueRequest> for Advance {
     type Error = Invalid;
 
-    fn try_from(request: v1::AdvanceLedgerRequest) -> Result<Self, Invalid> {
-        check_range("turn", request.turn, 1, u64::MAX)?;
-        check_range("done", request.done.len() as u64, 0, HELD_MAX.into())?;
-        check_range("back", request.back.len() as u64, 0, HELD_MAX.into())?;
+    fn try_from(request: v1::AdvanceTaskQueueRequest) -> Result<Self, Invalid> {
+        check_range("sequence", request.sequence, 1, u64::MAX)?;
+        check_range("done", request.done.len() as u64, 0, LEASED_MAX.into())?;
+        check_range("returned", request.returned.len() as u64, 0, LEASED_MAX.into())?;
         check_range("wait_ms", request.wait_ms, 0, WAIT_MS_MAX)?;
         let done = |done: v1::TaskDone| {
             let v1::TaskDone { position, clock, rows } = done;
-            Done { position, clock, rows }
+            CompletedTask { position, clock, rows }
         };
         Ok(Advance {
-            turn: request.turn,
-            pass: request.pass,
+            turn: request.sequence,
+            epoch: request.epoch,
             done: request.done.into_iter().map(done).collect(),
-            back: request.back,
+            returned: request.returned,
             started: request.started,
             ahead: request.ahead,
             step_us: request.step_us,
@@ -55,41 +56,49 @@ impl TryFrom<v1::AdvanceLedgerRequest> for Advance {
     }
 }
 
-impl From<&Ledger> for v1::LedgerView {
-    fn from(ledger: &Ledger) -> Self {
-        let (leased, pending) = ledger.leased_and_pending();
-        let Totals { tasks, samples, clock } = ledger.totals();
-        v1::LedgerView {
-            generation: ledger.generation(),
-            plan: Some(ledger.plan().into()),
-            pass: ledger.pass(),
-            done: ledger.done(),
+impl From<&TaskQueue> for v1::TaskQueueView {
+    fn from(task_queue: &TaskQueue) -> Self {
+        let (leased, pending) = task_queue.leased_and_pending();
+        let Totals { tasks, samples, clock } = task_queue.totals();
+        v1::TaskQueueView {
+            generation: task_queue.generation(),
+            plan: Some(task_queue.plan().into()),
+            epoch: task_queue.epoch(),
+            done: task_queue.done(),
             leased,
             pending,
             tasks_done: tasks,
             samples,
             clock,
-            finished_by: ledger.finished_by().map_or(0, |session| session.0),
+            finished_by: task_queue.finished_by().map_or(0, |session| session.0),
         }
     }
 }
 
-impl From<&Ledger> for v1::LedgerRecord {
-    fn from(ledger: &Ledger) -> Self {
-        let Parts { plan, generation, pass, next, returned, holders, totals, finished_by } =
-            ledger.to_parts();
-        let holder = |(session, holder): (SessionId, Holder)| v1::LedgerHolder {
+impl From<&TaskQueue> for v1::TaskQueueRecord {
+    fn from(task_queue: &TaskQueue) -> Self {
+        let TaskQueueParts {
+            plan,
+            generation,
+            epoch,
+            next,
+            returned,
+            workers: holders,
+            totals,
+            finished_by,
+        } = task_queue.to_parts();
+        let holder = |(session, holder): (SessionId, WorkerLeases)| v1::TaskQueueHolder {
             session: session.0,
-            turn: holder.turn,
+            sequence: holder.turn,
             step_us: holder.step_us,
             started: ranges(&holder.started),
             ahead: ranges(&holder.ahead),
             done: holder.done,
         };
-        v1::LedgerRecord {
+        v1::TaskQueueRecord {
             plan: Some((&plan).into()),
             generation,
-            pass,
+            epoch,
             next,
             returned: ranges(&returned),
             holders: holders.into_iter().map(holder).collect(),
@@ -101,28 +110,29 @@ impl From<&Ledger> for v1::LedgerRecord {
     }
 }
 
-impl TryFrom<v1::LedgerRecord> for Ledger {
+impl TryFrom<v1::TaskQueueRecord> for TaskQueue {
     type Error = Invalid;
 
-    fn try_from(record: v1::LedgerRecord) -> Result<Self, Invalid> {
+    fn try_from(record: v1::TaskQueueRecord) -> Result<Self, Invalid> {
         let mut holders = BTreeMap::new();
         for holder in record.holders {
-            let v1::LedgerHolder { session, turn, step_us, started, ahead, done } = holder;
+            let v1::TaskQueueHolder { session, sequence: turn, step_us, started, ahead, done } =
+                holder;
             let (started, ahead) = (positions("started", started)?, positions("ahead", ahead)?);
-            let holder = Holder { turn, step_us, started, ahead, done };
+            let holder = WorkerLeases { turn, step_us, started, ahead, done };
             if holders.insert(SessionId(session), holder).is_some() {
-                return Err(Invalid::new("holders", format!("names session {session} twice")));
+                return Err(Invalid::new("holders", format!("lists session {session} twice")));
             }
         }
         let totals =
             Totals { tasks: record.tasks_done, samples: record.samples, clock: record.clock };
-        Ok(Ledger::from_parts(Parts {
-            plan: given("plan", record.plan)?.try_into()?,
+        Ok(TaskQueue::from_parts(TaskQueueParts {
+            plan: required("plan", record.plan)?.try_into()?,
             generation: record.generation,
-            pass: record.pass,
+            epoch: record.epoch,
             next: record.next,
             returned: positions("returned", record.returned)?,
-            holders,
+            workers: holders,
             totals,
             finished_by: Some(record.finished_by).filter(|&session| session > 0).map(SessionId),
         })?)
@@ -140,7 +150,7 @@ fn ranges(positions: &BTreeSet<u32>) -> Vec<v1::PositionRange> {
     ranges
 }
 
-/// Bounded before anything is made of them.
+/// Expands ranges into positions, checking their total size before allocating.
 fn positions(
     field: &'static str,
     ranges: Vec<v1::PositionRange>,
@@ -148,12 +158,15 @@ fn positions(
     let (mut end, mut count) = (0, 0);
     for range in &ranges {
         if range.first < end || range.last < range.first || range.last >= TASKS_MAX {
-            return Err(Invalid::new(field, "must be ranges of positions by rising position"));
+            return Err(Invalid::new(
+                field,
+                "must be valid, non-overlapping ranges in ascending order",
+            ));
         }
         end = range.last + 1;
         count += u64::from(end - range.first);
     }
-    check_range(field, count, 0, OUT_MAX as u64)?;
+    check_range(field, count, 0, OUTSTANDING_MAX as u64)?;
     Ok(ranges.into_iter().flat_map(|range| range.first..=range.last).collect())
 }
 
@@ -161,58 +174,60 @@ fn positions(
 mod tests {
     use super::*;
 
-    fn ledger() -> Ledger {
-        let plan = Plan { data: "d".into(), tasks: 99, passes: 2, seed: 3, shuffled: true };
-        let mut ledger = Ledger::new(plan, 4);
+    fn task_queue() -> TaskQueue {
+        let plan = Plan { data: "d".into(), tasks: 99, epochs: 2, seed: 3, shuffled: true };
+        let mut task_queue = TaskQueue::new(plan, 4);
         for session in [5, 6, 7] {
             let request = Advance { turn: 1, started: 3, ahead: 2, ..Advance::default() };
-            ledger.advance(SessionId(session), &request);
+            task_queue.advance(SessionId(session), &request);
         }
-        let done = vec![Done { position: 6, clock: 8, rows: 100 }];
-        ledger.advance(SessionId(6), &Advance { turn: 2, done, step_us: 9, ..Advance::default() });
-        ledger.give_back(SessionId(5));
-        ledger
+        let done = vec![CompletedTask { position: 6, clock: 8, rows: 100 }];
+        task_queue
+            .advance(SessionId(6), &Advance { turn: 2, done, step_us: 9, ..Advance::default() });
+        task_queue.release(SessionId(5));
+        task_queue
     }
 
     #[test]
-    fn a_ledger_survives_the_wire() {
-        let ledger = ledger();
-        let record = v1::LedgerRecord::from(&ledger);
-        assert_eq!(record.returned.len(), 1, "a range");
-        assert_eq!(Ledger::try_from(record), Ok(ledger.clone()));
-        let view = v1::LedgerView::from(&ledger);
+    fn task_queue_round_trips() {
+        let task_queue = task_queue();
+        let record = v1::TaskQueueRecord::from(&task_queue);
+        assert_eq!(record.returned.len(), 1, "adjacent positions form one range");
+        assert_eq!(TaskQueue::try_from(record), Ok(task_queue.clone()));
+        let view = v1::TaskQueueView::from(&task_queue);
         assert_eq!((view.done, view.leased, view.pending), (1, 9, 89));
         assert_eq!((view.tasks_done, view.samples, view.clock), (1, 100, 9));
     }
 
     #[test]
-    fn what_is_not_a_ledger_or_a_request_is_refused_by_field() {
-        let refused = |change: fn(&mut v1::LedgerRecord)| {
-            let mut record = v1::LedgerRecord::from(&ledger());
+    fn invalid_record_or_request_error_names_the_field() {
+        let rejected = |change: fn(&mut v1::TaskQueueRecord)| {
+            let mut record = v1::TaskQueueRecord::from(&task_queue());
             change(&mut record);
-            Ledger::try_from(record).unwrap_err().field
+            TaskQueue::try_from(record).unwrap_err().field
         };
-        assert_eq!(refused(|record| record.plan = None), "plan");
+        assert_eq!(rejected(|record| record.plan = None), "plan");
         let range = |first, last| vec![v1::PositionRange { first, last }];
         let huge = range(0, u32::MAX);
-        let many = range(0, OUT_MAX as u32);
-        assert_eq!(refused(|record| record.returned[0].last = u32::MAX), "returned");
+        let many = range(0, OUTSTANDING_MAX as u32);
+        assert_eq!(rejected(|record| record.returned[0].last = u32::MAX), "returned");
         assert_eq!(positions("ahead", huge).unwrap_err().field, "ahead");
         assert_eq!(positions("ahead", many).unwrap_err().field, "ahead");
         assert_eq!(positions("ahead", range(3, 2)).unwrap_err().field, "ahead");
-        let twice = |record: &mut v1::LedgerRecord| record.holders.push(record.holders[0].clone());
-        assert_eq!(refused(twice), "holders");
+        let twice =
+            |record: &mut v1::TaskQueueRecord| record.holders.push(record.holders[0].clone());
+        assert_eq!(rejected(twice), "holders");
 
-        let request = v1::AdvanceLedgerRequest { turn: 1, ..Default::default() };
+        let request = v1::AdvanceTaskQueueRequest { sequence: 1, ..Default::default() };
         assert!(Advance::try_from(request.clone()).is_ok());
-        let refused = |change: fn(&mut v1::AdvanceLedgerRequest)| {
+        let rejected = |change: fn(&mut v1::AdvanceTaskQueueRequest)| {
             let mut request = request.clone();
             change(&mut request);
             Advance::try_from(request).unwrap_err().field
         };
-        assert_eq!(refused(|request| request.turn = 0), "turn");
-        assert_eq!(refused(|request| request.wait_ms = 1001), "wait_ms");
-        assert_eq!(refused(|request| request.back = vec![0; 5000]), "back");
-        assert_eq!(refused(|request| request.done = vec![Default::default(); 5000]), "done");
+        assert_eq!(rejected(|request| request.sequence = 0), "sequence");
+        assert_eq!(rejected(|request| request.wait_ms = 1001), "wait_ms");
+        assert_eq!(rejected(|request| request.returned = vec![0; 5000]), "returned");
+        assert_eq!(rejected(|request| request.done = vec![Default::default(); 5000]), "done");
     }
 }

@@ -1,5 +1,5 @@
-//! The network of the system.
-// tidy: not simulated: what a simulation replaces.
+//! The operating system's network.
+// tidy: not simulated: the simulation replaces this module.
 
 use std::io;
 
@@ -8,31 +8,31 @@ pub use tokio::net::{TcpListener, TcpStream};
 pub use tonic::transport::server::TcpIncoming as Incoming;
 use tonic::transport::{Channel, Endpoint};
 
-/// Looks at what has arrived without taking it.
+/// Reads received bytes without consuming them.
 ///
 /// # Errors
-/// The connection broke.
+/// Fails if the connection is broken.
 pub async fn peek(stream: &mut TcpStream, bytes: &mut [u8]) -> io::Result<usize> {
     stream.peek(bytes).await
 }
 
-/// Takes a connection out of its runtime.
+/// Deregisters a connection from its runtime.
 ///
 /// # Errors
-/// The system refuses.
+/// Returns the OS error on failure.
 pub fn detach(stream: TcpStream) -> io::Result<Detached> {
     stream.into_std()
 }
 
-/// Gives a connection to the current runtime.
+/// Registers a connection with the current runtime.
 ///
 /// # Errors
-/// The system refuses.
+/// Returns the OS error on failure.
 pub fn attach(stream: Detached) -> io::Result<TcpStream> {
     TcpStream::from_std(stream)
 }
 
-/// Accepted connections without Nagle's delay.
+/// Returns the stream of accepted connections, with Nagle's algorithm disabled.
 pub(crate) fn incoming(listener: TcpListener) -> Incoming {
     Incoming::from(listener).with_nodelay(Some(true))
 }

@@ -1,5 +1,5 @@
-//! The network of a simulation: turmoil's, and above it what the kernel does for a connection whose peer is silent. A message that a partition
-//! swallows is gone, and the connection stays open without a word: keepalives find that out, as those of the kernel do.
+//! The simulated network: turmoil, plus emulated TCP keepalives. A partition drops messages and
+//! leaves the connection open, so keepalives must detect it, as the kernel's do.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -21,22 +21,22 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use turmoil::ToSocketAddrs;
 use turmoil::net;
 
-/// What [`crate::transport::tune`] asks of the kernel, and how long a peer may say nothing.
+/// Keepalive interval and timeout, mirroring what [`crate::transport::tune`] sets on real sockets.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-const SILENCE_MAX: Duration = Duration::from_millis(4500);
-/// A chunk is its length and so many bytes at most; a keepalive is one of length 0.
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_millis(4500);
+/// Maximum payload of a length-prefixed chunk, in bytes. A keepalive is an empty chunk.
 const CHUNK_BYTES_MAX: usize = 64 << 10;
 const HEADER_BYTES: usize = 4;
 
-/// Accepted connections.
+/// A stream of accepted connections.
 pub type Incoming = BoxStream<'static, io::Result<TcpStream>>;
-/// A connection on its way between runtimes: here there is one.
+/// A connection being moved between runtimes. The simulation has only one runtime.
 pub type Detached = TcpStream;
 
-/// How often the connections between two hosts were broken.
+/// Number of resets for each pair of hosts.
 static RESETS: Mutex<BTreeMap<(IpAddr, IpAddr), u64>> = Mutex::new(BTreeMap::new());
 
-/// Breaks all connections between two hosts, as a middlebox does that forgets them.
+/// Resets all connections between two hosts, like a middlebox that loses its state.
 pub fn reset(one: IpAddr, other: IpAddr) {
     let mut resets = RESETS.lock().unwrap_or_else(PoisonError::into_inner);
     *resets.entry((one.min(other), one.max(other))).or_default() += 1;
@@ -52,13 +52,13 @@ fn resets(inner: &net::TcpStream) -> io::Result<u64> {
 #[derive(Debug)]
 pub struct TcpStream {
     inner: net::TcpStream,
-    /// Of its hosts, when it was made.
+    /// Reset count of the two hosts when the connection was opened.
     resets: u64,
-    /// As it came in.
+    /// Received bytes, including chunk headers.
     raw: BytesMut,
-    /// Without headers.
+    /// Received payload, without chunk headers.
     received: BytesMut,
-    heard: Instant,
+    last_received: Instant,
     keepalive: Pin<Box<Sleep>>,
 }
 
@@ -68,7 +68,7 @@ impl TcpStream {
         let keepalive = Box::pin(sleep_until(now + KEEPALIVE_INTERVAL));
         let resets = resets(&inner).unwrap_or(0);
         let (raw, received) = (BytesMut::new(), BytesMut::new());
-        TcpStream { inner, resets, raw, received, heard: now, keepalive }
+        TcpStream { inner, resets, raw, received, last_received: now, keepalive }
     }
 
     fn check(&self) -> io::Result<()> {
@@ -76,29 +76,29 @@ impl TcpStream {
         if same { Ok(()) } else { Err(io::ErrorKind::ConnectionReset.into()) }
     }
 
-    /// Connects.
+    /// Connects to `address`.
     ///
     /// # Errors
-    /// Nobody listens there.
+    /// Fails if nothing is listening there.
     pub async fn connect<A: ToSocketAddrs>(address: A) -> io::Result<Self> {
         net::TcpStream::connect(address).await.map(Self::new)
     }
 
-    /// Both directions, to be used at once.
+    /// Splits the stream into halves that can be used concurrently.
     pub fn split(&mut self) -> (ReadHalf<&mut Self>, WriteHalf<&mut Self>) {
         split(self)
     }
 
-    /// Waits until something has arrived; false: nothing more will.
+    /// Polls for received data. Yields false at the end of the stream.
     fn poll_received(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
         self.check()?;
         while self.received.is_empty() {
             while self.keepalive.as_mut().poll(cx).is_ready() {
                 let now = Instant::now();
-                if now - self.heard > SILENCE_MAX {
+                if now - self.last_received > KEEPALIVE_TIMEOUT {
                     return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
                 }
-                // A full connection says enough.
+                // If the send buffer is full, the pending data serves as the keepalive.
                 _ = self.inner.try_write(&[0; HEADER_BYTES]);
                 self.keepalive.as_mut().reset(now + KEEPALIVE_INTERVAL);
             }
@@ -106,7 +106,7 @@ impl TcpStream {
             if ready!(pin!(self.inner.read_buf(&mut self.raw)).poll(cx))? == 0 {
                 return Poll::Ready(Ok(false));
             }
-            self.heard = Instant::now();
+            self.last_received = Instant::now();
             while let Some(body) = take_chunk(&mut self.raw) {
                 self.received.extend_from_slice(&body);
             }
@@ -152,7 +152,7 @@ impl AsyncWrite for TcpStream {
         let mut chunk = BytesMut::with_capacity(HEADER_BYTES + bytes.len());
         chunk.put_u32(bytes.len() as u32);
         chunk.put_slice(bytes);
-        // It takes all or nothing.
+        // Turmoil writes either the entire chunk or nothing.
         ready!(Pin::new(&mut self.inner).poll_write(cx, &chunk))?;
         Poll::Ready(Ok(bytes.len()))
     }
@@ -172,40 +172,40 @@ impl Connected for TcpStream {
     fn connect_info(&self) {}
 }
 
-/// A simulated port.
+/// A simulated listener.
 pub struct TcpListener(net::TcpListener);
 
 impl TcpListener {
-    /// Listens.
+    /// Listens on `address`.
     ///
     /// # Errors
-    /// Somebody else does.
+    /// Fails if the address is in use.
     pub async fn bind<A: ToSocketAddrs>(address: A) -> io::Result<Self> {
         net::TcpListener::bind(address).await.map(TcpListener)
     }
 
-    /// The next connection.
+    /// Accepts the next connection.
     ///
     /// # Errors
-    /// None.
+    /// Never fails. The signature matches tokio's.
     pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
         let (stream, from) = self.0.accept().await?;
         Ok((TcpStream::new(stream), from))
     }
 
-    /// Where it listens.
+    /// Returns the bound address.
     ///
     /// # Errors
-    /// None.
+    /// Never fails. The signature matches tokio's.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.0.local_addr()
     }
 }
 
-/// Looks at what has arrived without taking it.
+/// Reads received bytes without consuming them.
 ///
 /// # Errors
-/// The connection broke.
+/// Fails if the connection is broken.
 pub async fn peek(stream: &mut TcpStream, bytes: &mut [u8]) -> io::Result<usize> {
     poll_fn(|cx| stream.poll_received(cx)).await?;
     let count = bytes.len().min(stream.received.len());
@@ -213,23 +213,23 @@ pub async fn peek(stream: &mut TcpStream, bytes: &mut [u8]) -> io::Result<usize>
     Ok(count)
 }
 
-/// As it is.
+/// Returns the stream unchanged.
 ///
 /// # Errors
-/// None.
+/// Never fails. The signature matches the real network's.
 pub fn detach(stream: TcpStream) -> io::Result<Detached> {
     Ok(stream)
 }
 
-/// As it is.
+/// Returns the stream unchanged.
 ///
 /// # Errors
-/// None.
+/// Never fails. The signature matches the real network's.
 pub fn attach(stream: Detached) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// What the kernel does for a socket that is tuned, a simulated one does unasked.
+/// Simulated sockets always send keepalives, so they need no tuning.
 pub(crate) fn incoming(listener: TcpListener) -> Incoming {
     let accept = |listener: TcpListener| async move {
         let accepted = listener.accept().await;

@@ -1,4 +1,4 @@
-//! What is printed.
+//! The benchmark report.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Args, Ids, Optimizer};
 
-/// A whole run.
+/// The configuration and results of one run.
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     workload: &'static str,
@@ -18,12 +18,12 @@ pub(super) struct Report {
     threads: u32,
     repeats: u32,
     seed: u64,
-    variants: Vec<Measured>,
+    variants: Vec<Measurement>,
 }
 
-/// One variant; the help of the subcommand names the fields.
+/// The results of one variant. The subcommand's help describes the fields.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Measured {
+pub(super) struct Measurement {
     pub(super) variant: String,
     pub(super) lookup_share: f64,
     pub(super) update_share: f64,
@@ -38,7 +38,7 @@ pub(super) struct Measured {
     pub(super) insert_ns: f64,
 }
 
-/// Of the repeats.
+/// Throughput statistics over the repeats.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Rate {
     pub(super) median: f64,
@@ -47,7 +47,7 @@ pub(super) struct Rate {
 }
 
 impl Rate {
-    pub(super) fn of(mut samples: Vec<f64>) -> Rate {
+    pub(super) fn from_samples(mut samples: Vec<f64>) -> Rate {
         samples.sort_unstable_by(f64::total_cmp);
         let middle = samples.len() / 2;
         let median = match samples.len() {
@@ -61,7 +61,7 @@ impl Rate {
 }
 
 impl Report {
-    pub(super) fn new(args: &Args, variants: Vec<Measured>) -> Self {
+    pub(super) fn new(args: &Args, variants: Vec<Measurement>) -> Self {
         Report {
             workload: "table",
             rows: args.rows,
@@ -126,9 +126,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_is_the_median_of_its_samples() {
-        let rate = Rate::of(vec![3.0, 1.0, 7.0, 4.0]);
+    fn rate_is_the_median_of_its_samples() {
+        let rate = Rate::from_samples(vec![3.0, 1.0, 7.0, 4.0]);
         assert_eq!((rate.median, rate.min, rate.max), (3.5, 1.0, 7.0));
-        assert_eq!(Rate::of(vec![2.0]).median, 2.0);
+        assert_eq!(Rate::from_samples(vec![2.0]).median, 2.0);
     }
 }

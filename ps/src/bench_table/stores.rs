@@ -1,4 +1,4 @@
-//! The stores that are compared.
+//! The store implementations that the benchmark compares.
 
 use bytes::BytesMut;
 use dashmap::DashMap;
@@ -15,24 +15,24 @@ use parking_lot::Mutex;
 
 use super::workload::SHARDS;
 use crate::arena::{Arena, HEADER_WORDS};
-use crate::table::{Guesses, Table, TableRules};
+use crate::table::{RowHints, Table, TableConfig};
 
 /// Rows of one table on all shards of a server.
 pub(super) trait Store: Sync {
-    /// Appends the rows of keys of one shard, all of which exist.
+    /// Appends the rows for `keys` of one shard to `out`. All rows must exist.
     fn pull(&self, shard: usize, keys: Keys<'_>, out: &mut BytesMut);
-    /// Applies gradients to keys of one shard, and creates rows.
+    /// Applies gradients to `keys` of one shard, creating missing rows.
     fn push(&self, shard: usize, keys: Keys<'_>, gradients: &[u8]);
 }
 
-/// What all stores need to know.
+/// The configuration that all stores share.
 #[derive(Clone, Copy)]
-pub(super) struct Rules {
+pub(super) struct StoreConfig {
     pub(super) dim: usize,
     pub(super) optimizer: OptimizerSpec,
 }
 
-impl Rules {
+impl StoreConfig {
     fn scalars(&self) -> StepScalars {
         self.optimizer.scalars(1, 0)
     }
@@ -42,14 +42,14 @@ impl Rules {
     }
 }
 
-/// The table that servers use, one for each shard, each behind its lock.
-pub(super) struct Winner(Vec<Mutex<Table>>, Rules);
+/// The production table, with one instance and one lock per shard.
+pub(super) struct ProductionStore(Vec<Mutex<Table>>, StoreConfig);
 
-impl Winner {
-    pub(super) fn new(rules: Rules) -> Self {
-        let Rules { dim, optimizer } = rules;
+impl ProductionStore {
+    pub(super) fn new(config: StoreConfig) -> Self {
+        let StoreConfig { dim, optimizer } = config;
         let table = |_| {
-            Mutex::new(Table::new(TableRules {
+            Mutex::new(Table::new(TableConfig {
                 dim,
                 init: Init::Zeros,
                 optimizer,
@@ -57,19 +57,19 @@ impl Winner {
                 salt: 2,
             }))
         };
-        Winner((0..SHARDS).map(table).collect(), rules)
+        ProductionStore((0..SHARDS).map(table).collect(), config)
     }
 }
 
-impl Store for Winner {
+impl Store for ProductionStore {
     fn pull(&self, shard: usize, keys: Keys<'_>, out: &mut BytesMut) {
-        self.0[shard].lock().pull(keys, &mut Guesses::default(), out);
+        self.0[shard].lock().pull(keys, &mut RowHints::default(), out);
     }
 
     fn push(&self, shard: usize, keys: Keys<'_>, gradients: &[u8]) {
         self.0[shard].lock().push(
             keys,
-            &mut Guesses::default(),
+            &mut RowHints::default(),
             gradients,
             &self.1.scalars(),
             Lsn(1),
@@ -77,16 +77,16 @@ impl Store for Winner {
     }
 }
 
-/// One concurrent map of boxes for all shards.
-pub(super) struct Boxes(DashMap<u64, Box<[f32]>>, Rules);
+/// A single concurrent map of boxed rows for all shards.
+pub(super) struct DashMapStore(DashMap<u64, Box<[f32]>>, StoreConfig);
 
-impl Boxes {
-    pub(super) fn new(rules: Rules) -> Self {
-        Boxes(DashMap::new(), rules)
+impl DashMapStore {
+    pub(super) fn new(config: StoreConfig) -> Self {
+        DashMapStore(DashMap::new(), config)
     }
 }
 
-impl Store for Boxes {
+impl Store for DashMapStore {
     fn pull(&self, _shard: usize, keys: Keys<'_>, out: &mut BytesMut) {
         for key in keys.iter() {
             let row = self.0.get(&key).expect("rows that are pulled exist");
@@ -106,7 +106,7 @@ impl Store for Boxes {
     }
 }
 
-/// Rows with a header of key and LSN, which an index of hashbrown finds.
+/// Storage for rows with a key and LSN header, looked up through a hashbrown index.
 pub(super) trait Layout: Send {
     fn new(width: usize) -> Self;
     fn push(&mut self) -> u32;
@@ -116,7 +116,7 @@ pub(super) trait Layout: Send {
     fn prefetch(&self, row: u32, floats: usize);
 }
 
-/// The layout that servers use: headers inline, slabs of the pool.
+/// The production layout: inline headers, in slabs from the pool.
 impl Layout for Arena {
     fn new(width: usize) -> Self {
         Arena::new(width)
@@ -143,7 +143,7 @@ impl Layout for Arena {
     }
 }
 
-/// Header and floats of a row one after the other, in slabs of the allocator that double.
+/// Rows with inline headers, in slabs from the global allocator that double in size.
 pub(super) struct Inline {
     stride: usize,
     slabs: Vec<Box<[u32]>>,
@@ -154,12 +154,12 @@ const FIRST_ROWS: u64 = 16;
 
 impl Inline {
     fn words(&self, row: u32) -> &[u32] {
-        let (slab, at) = place(row);
+        let (slab, at) = locate(row);
         &self.slabs[slab][at * self.stride..][..self.stride]
     }
 }
 
-fn place(row: u32) -> (usize, usize) {
+fn locate(row: u32) -> (usize, usize) {
     let position = u64::from(row) + FIRST_ROWS;
     let slab = position.ilog2() - FIRST_ROWS.ilog2();
     (slab as usize, (position - (FIRST_ROWS << slab)) as usize)
@@ -172,7 +172,7 @@ impl Layout for Inline {
 
     fn push(&mut self) -> u32 {
         let row = self.len;
-        let (slab, _) = place(row);
+        let (slab, _) = locate(row);
         if slab == self.slabs.len() {
             let words = (FIRST_ROWS << slab) as usize * self.stride;
             self.slabs.push(vec![0; words].into_boxed_slice());
@@ -191,7 +191,7 @@ impl Layout for Inline {
     }
 
     fn row_mut(&mut self, row: u32) -> (&mut [u32], &mut [f32]) {
-        let (slab, at) = place(row);
+        let (slab, at) = locate(row);
         let words = &mut self.slabs[slab][at * self.stride..][..self.stride];
         let (header, floats) = words.split_at_mut(HEADER_WORDS);
         (header, bytemuck::cast_slice_mut(floats))
@@ -204,8 +204,8 @@ impl Layout for Inline {
     }
 }
 
-/// hashbrown's table of row numbers over rows, one for each shard, each behind its lock.
-pub(super) struct Indexed<L, const PREFETCH: bool>(Vec<Mutex<Shard<L>>>, Rules);
+/// A hashbrown table of row numbers over a row layout, with one instance and one lock per shard.
+pub(super) struct Indexed<L, const PREFETCH: bool>(Vec<Mutex<Shard<L>>>, StoreConfig);
 
 struct Shard<L> {
     index: HashTable<u32>,
@@ -213,13 +213,13 @@ struct Shard<L> {
 }
 
 impl<L: Layout, const PREFETCH: bool> Indexed<L, PREFETCH> {
-    pub(super) fn new(rules: Rules) -> Self {
-        let shard = |_| Mutex::new(Shard { index: HashTable::new(), rows: L::new(rules.width()) });
-        Indexed((0..SHARDS).map(shard).collect(), rules)
+    pub(super) fn new(config: StoreConfig) -> Self {
+        let shard = |_| Mutex::new(Shard { index: HashTable::new(), rows: L::new(config.width()) });
+        Indexed((0..SHARDS).map(shard).collect(), config)
     }
 }
 
-/// Keys that are looked up together; hashbrown gives no way to ask for a bucket before.
+/// Number of keys looked up together. hashbrown cannot prefetch buckets.
 const BLOCK: usize = 32;
 
 impl<L: Layout> Shard<L> {

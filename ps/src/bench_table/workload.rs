@@ -1,4 +1,4 @@
-//! Fills a store, and asks it and the floor for the same rows in turn.
+//! Fills a store, then runs the same batches against the store and the baseline in turn.
 
 use std::collections::HashSet;
 use std::sync::Barrier;
@@ -11,55 +11,62 @@ use downpour_core::routing::shard_of;
 use downpour_proto::tensor::{KEY_BYTES, Keys};
 use rustix::time::{ClockId, clock_gettime};
 
-use super::floor::Floor;
-use super::report::{Measured, Rate};
-use super::stores::{Boxes, Indexed, Inline, Rules, Store, Winner};
+use super::floor::Baseline;
+use super::report::{Measurement, Rate};
+use super::stores::{DashMapStore, Indexed, Inline, ProductionStore, Store, StoreConfig};
 use super::{Args, Ids, Variant};
 use crate::arena::Arena;
 use crate::memory::resident_bytes;
 
-/// As many as a job has where nothing else is said.
+/// The default shard count of a job.
 pub(super) const SHARDS: usize = 64;
-/// New keys of one push while the store grows.
+/// Number of new keys per push while the store grows.
 const GROWTH_KEYS: usize = 256;
 const ROUTING_SALT: u64 = 7;
 
 /// Measures one variant in this process.
-pub(super) fn measure(args: &Args) -> anyhow::Result<Measured> {
-    let rules = Rules { dim: args.dim as usize, optimizer: args.optimizer() };
+pub(super) fn measure(args: &Args) -> anyhow::Result<Measurement> {
+    let config = StoreConfig { dim: args.dim as usize, optimizer: args.optimizer() };
     if args.variant == Variant::WinnerSmallPages {
-        rustix::thread::disable_transparent_huge_pages(true).context("turn huge pages off")?;
+        rustix::thread::disable_transparent_huge_pages(true)
+            .context("cannot disable transparent huge pages")?;
     }
     match args.variant {
         Variant::All | Variant::Winner | Variant::WinnerSmallPages => {
-            measure_store(args, rules, &Winner::new(rules))
+            measure_store(args, config, &ProductionStore::new(config))
         }
-        Variant::Dashmap => measure_store(args, rules, &Boxes::new(rules)),
-        Variant::Hashbrown => measure_store(args, rules, &Indexed::<Inline, false>::new(rules)),
+        Variant::Dashmap => measure_store(args, config, &DashMapStore::new(config)),
+        Variant::Hashbrown => measure_store(args, config, &Indexed::<Inline, false>::new(config)),
         Variant::HashbrownPrefetch => {
-            measure_store(args, rules, &Indexed::<Inline, true>::new(rules))
+            measure_store(args, config, &Indexed::<Inline, true>::new(config))
         }
-        Variant::HashbrownPool => measure_store(args, rules, &Indexed::<Arena, true>::new(rules)),
+        Variant::HashbrownPool => measure_store(args, config, &Indexed::<Arena, true>::new(config)),
     }
 }
 
-fn measure_store(args: &Args, rules: Rules, store: &dyn Store) -> anyhow::Result<Measured> {
-    let floats = rules.dim + rules.optimizer.state_width(rules.dim);
+fn measure_store(
+    args: &Args,
+    config: StoreConfig,
+    store: &dyn Store,
+) -> anyhow::Result<Measurement> {
+    let floats = config.dim + config.optimizer.state_width(config.dim);
     let before = resident_bytes()?;
     let growth = fill(args, store);
     let row_bytes = (resident_bytes()? as f64 - before as f64) / f64::from(args.rows);
-    // Floor and batches come after the memory was looked at. The floor may have its huge pages in any case.
+    // The baseline and the batches are allocated after memory is measured. The baseline may always
+    // use huge pages.
     if args.variant == Variant::WinnerSmallPages {
-        rustix::thread::disable_transparent_huge_pages(false).context("turn huge pages on")?;
+        rustix::thread::disable_transparent_huge_pages(false)
+            .context("cannot enable transparent huge pages")?;
     }
     let mut samples = run_threads(args, store).into_iter();
     let mut rate = || {
         let seconds = samples.next().unwrap_or_default();
         let rows = f64::from(args.batch) * f64::from(args.batches);
-        Rate::of(seconds.into_iter().map(|seconds| rows / seconds).collect())
+        Rate::from_samples(seconds.into_iter().map(|seconds| rows / seconds).collect())
     };
     let (gather, lookups, scatter, updates) = (rate(), rate(), rate(), rate());
-    Ok(Measured {
+    Ok(Measurement {
         variant: args.variant.name(),
         lookup_share: lookups.median / gather.median,
         update_share: updates.median / scatter.median,
@@ -75,7 +82,7 @@ fn measure_store(args: &Args, rules: Rules, store: &dyn Store) -> anyhow::Result
     })
 }
 
-/// The key of a row, which scatters ids over the shards.
+/// Returns the key for a row ID. Hashing spreads the IDs across the shards.
 fn key_of(id: u64) -> u64 {
     mix64(id)
 }
@@ -84,7 +91,7 @@ fn shard_of_key(key: u64) -> usize {
     shard_of(key, ROUTING_SALT, SHARDS as u32).0 as usize
 }
 
-/// How a store behaved while it grew.
+/// Push latency and CPU time while a store grows.
 struct Growth {
     longest: Duration,
     longest_cpu: Duration,
@@ -92,7 +99,7 @@ struct Growth {
     cpu: Duration,
 }
 
-/// Creates all rows by pushes of [`GROWTH_KEYS`] to one shard each, and times every single one.
+/// Creates all rows with single-shard pushes of [`GROWTH_KEYS`] keys, timing each push.
 fn fill(args: &Args, store: &dyn Store) -> Growth {
     let gradients = gradients(GROWTH_KEYS * args.dim as usize);
     let mut waiting: Vec<Vec<u64>> = (0..SHARDS).map(|_| Vec::with_capacity(GROWTH_KEYS)).collect();
@@ -137,12 +144,12 @@ fn fill(args: &Args, store: &dyn Store) -> Growth {
     growth
 }
 
-/// Different keys by shard, rising, and the places of their rows in the floor in the same order.
+/// Distinct keys sorted by shard and key, with their baseline row indices in the same order.
 struct Batch {
     keys: Vec<u8>,
-    /// Where the keys of each shard end.
+    /// End offset of each shard's keys.
     ends: Vec<usize>,
-    places: Vec<u32>,
+    indices: Vec<u32>,
 }
 
 impl Batch {
@@ -154,7 +161,8 @@ impl Batch {
             ids.insert(match args.ids {
                 Ids::Uniform => random() % rows,
                 Ids::Zipf => {
-                    // By inverting the integral of 1/x; the hot ids are scattered over the rows.
+                    // Sample by inverting the integral of 1/x, then scatter the hot IDs across the
+                    // rows.
                     let rank = ((rows as f64).powf(unit) as u64).min(rows - 1);
                     mix64(rank) % rows
                 }
@@ -166,12 +174,13 @@ impl Batch {
         let end = |shard| keys.partition_point(|(other, ..)| *other <= shard);
         Batch {
             ends: (0..SHARDS).map(end).collect(),
-            places: keys.iter().map(|(.., id)| *id).collect(),
+            indices: keys.iter().map(|(.., id)| *id).collect(),
             keys: keys.iter().flat_map(|(_, key, _)| key.to_le_bytes()).collect(),
         }
     }
 
-    /// Shard, its first key and its keys.
+    /// Iterates over the shards, yielding each shard's number, the index of its first key, and its
+    /// keys.
     fn shards(&self) -> impl Iterator<Item = (usize, usize, Keys<'_>)> {
         let starts = std::iter::once(0).chain(self.ends.iter().copied());
         starts.zip(&self.ends).enumerate().map(|(shard, (start, &end))| {
@@ -180,20 +189,24 @@ impl Batch {
     }
 }
 
-/// Seconds of CPU time of each repeat: gather, lookups, scatter, updates; the mean over the threads.
+/// Returns the CPU seconds of each repeat for gather, lookups, scatter and updates, averaged over
+/// the threads.
 fn run_threads(args: &Args, store: &dyn Store) -> Vec<Vec<f64>> {
     let barrier = Barrier::new(args.threads as usize);
-    let of_threads: Vec<[Vec<f64>; 4]> = std::thread::scope(|scope| {
+    let per_thread: Vec<[Vec<f64>; 4]> = std::thread::scope(|scope| {
         let spawn = |thread| {
             let barrier = &barrier;
             scope.spawn(move || run_thread(args, store, thread, barrier))
         };
         let threads: Vec<_> = (0..args.threads).map(spawn).collect();
-        threads.into_iter().map(|thread| thread.join().expect("a thread that measures")).collect()
+        threads
+            .into_iter()
+            .map(|thread| thread.join().expect("a benchmark thread panicked"))
+            .collect()
     });
     let mean = |kind: usize, repeat: usize| {
-        let seconds = of_threads.iter().map(|samples| samples[kind][repeat]);
-        seconds.sum::<f64>() / of_threads.len() as f64
+        let seconds = per_thread.iter().map(|samples| samples[kind][repeat]);
+        seconds.sum::<f64>() / per_thread.len() as f64
     };
     (0..4)
         .map(|kind| (0..args.repeats as usize).map(|repeat| mean(kind, repeat)).collect())
@@ -208,7 +221,7 @@ fn run_thread(args: &Args, store: &dyn Store, thread: u32, barrier: &Barrier) ->
         mix64(state)
     };
     let batches: Vec<Batch> = (0..args.batches).map(|_| Batch::new(args, &mut random)).collect();
-    let mut floor = Floor::new(args.rows as usize, dim);
+    let mut baseline = Baseline::new(args.rows as usize, dim);
     let gradients = gradients(args.batch as usize * dim);
     let mut gathered = vec![0.0; args.batch as usize * dim];
     let mut out = BytesMut::with_capacity(gathered.len() * size_of::<f32>());
@@ -224,7 +237,7 @@ fn run_thread(args: &Args, store: &dyn Store, thread: u32, barrier: &Barrier) ->
     for repeat in 0..=args.repeats {
         let warm_up = repeat == 0;
         timed(0, warm_up, &mut |batch| {
-            floor.gather(&batch.places, &mut gathered);
+            baseline.gather(&batch.indices, &mut gathered);
             std::hint::black_box(&gathered);
         });
         timed(1, warm_up, &mut |batch| {
@@ -232,7 +245,7 @@ fn run_thread(args: &Args, store: &dyn Store, thread: u32, barrier: &Barrier) ->
             batch.shards().for_each(|(shard, _, keys)| store.pull(shard, keys, &mut out));
             std::hint::black_box(&out);
         });
-        timed(2, warm_up, &mut |batch| floor.scatter(&batch.places, &gradients, 0.1));
+        timed(2, warm_up, &mut |batch| baseline.scatter(&batch.indices, &gradients, 0.1));
         timed(3, warm_up, &mut |batch| {
             for (shard, start, keys) in batch.shards() {
                 let gradients = &gradients[start * dim * size_of::<f32>()..];
@@ -247,7 +260,7 @@ fn gradients(count: usize) -> Vec<u8> {
     (0..count).flat_map(|_| 0.01f32.to_le_bytes()).collect()
 }
 
-/// CPU time of this thread.
+/// Returns the CPU time of the current thread.
 fn cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)

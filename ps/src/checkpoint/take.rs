@@ -1,8 +1,12 @@
-//! Writes the shards that this server leads, of each job one at a time, while pushes go on; or some at a time, where all are small or workers hold.
+//! Saves the shards for which this server is the primary, while pushes continue. Each job saves one
+//! shard at a time, or several if they are small or workers are waiting at a barrier.
 //!
-//! A shard is cut exactly at its last record and read piece by piece; between two pieces the reader rests at least as long as it read (4.5 ms at most), so that those who push
-//! have the cores. While workers hold, or pushes would have to wait for it, it does not. The file is stored under a name that no other tenure, position or attempt has, and reported once the commit LSN has reached its
-//! position: what is in a checkpoint is never lost.
+//! The snapshot is taken at the shard's last record and read in chunks. To leave CPU time for
+//! pushes, the reader sleeps after each chunk for at least as long as it read, up to 4.5 ms. It
+//! does not sleep during a barrier, or when the snapshot is about to block pushes.
+//!
+//! The file name is unique to the primary epoch, LSN and attempt. The file is reported only once
+//! the commit LSN reaches its LSN, so a checkpoint never contains a write that could still be lost.
 
 use std::collections::{BTreeSet, HashSet};
 use std::pin::pin;
@@ -12,12 +16,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use downpour_checkpoint::Error;
 use downpour_checkpoint::catalog::Catalog;
-use downpour_checkpoint::head::Owner;
+use downpour_checkpoint::head::ShardIdentity;
 use downpour_checkpoint::manifest::ShardEntry;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::Access;
 use downpour_checkpoint::write::{Progress, Scratch, ShardFile, ShardWriter};
-use downpour_core::checkpoint::{CheckpointOrder, Hold};
+use downpour_core::checkpoint::{BarrierState, CheckpointSpec};
 use downpour_core::id::{Epoch, JobId, Lsn};
 use downpour_core::view::JobView;
 use downpour_proto::{threads, v1};
@@ -27,180 +31,184 @@ use tokio::sync::watch;
 use tonic::Status;
 use tracing::{info, warn};
 
-use crate::cut::CutId;
+use crate::cut::SnapshotId;
 use crate::hosted::{Hosted, ShardKey};
-use crate::life::Life;
-use crate::pace::nap;
+use crate::life::ServerState;
+use crate::pace::next_sleep;
 use crate::shard::Role;
 
-/// Between two looks for something to do.
-const ROUND: Duration = Duration::from_millis(100);
-/// After a shard could not be stored.
-const PAUSE: Duration = Duration::from_secs(1);
-/// Bytes of a piece: what pushes to the shard wait for at most.
-const PIECE_BYTES: usize = 256 << 10;
-/// A rest is at most so many times as long as the piece before it took.
-const REST: u32 = 11;
-/// What a piece and its rest may take together, so that on slow processors too 2 GiB are saved in a minute. A piece that takes more than half of it is followed
-/// by a rest as long as itself, up to this.
-const PIECE_TIME: Duration = Duration::from_micros(4500);
-/// Shards that are saved at a time where workers hold until all are.
-const HELD_AT_ONCE: usize = 4;
-/// And where those that are due have less than this together: what is trained between the first cut and the last is trained again by who goes on from the files.
+/// Interval between checks for new checkpoint requests.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Delay before retrying a failed save.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Chunk size in bytes. A push to the shard waits for at most one chunk to be read.
+const CHUNK_BYTES: usize = 256 << 10;
+/// Maximum ratio of a sleep to the read time of the preceding chunk.
+const SLEEP_RATIO_MAX: u32 = 11;
+/// Time budget for one chunk and its sleep, so that even slow CPUs save 2 GiB per minute. A chunk
+/// that takes more than half of the budget is followed by an equally long sleep, capped at this
+/// value.
+const CHUNK_TIME: Duration = Duration::from_micros(4500);
+/// Number of shards saved concurrently while workers wait at a barrier.
+const BARRIER_CONCURRENCY: usize = 4;
+/// Total size below which shards are saved `SMALL_CONCURRENCY` at a time. This shortens the time
+/// between the first and last snapshot, whose steps are trained again after a restore.
 const SMALL_BYTES: u64 = 64 << 20;
-const SMALL_AT_ONCE: usize = 32;
-/// A reader that takes nothing for so long is given up.
-const HANG_MAX: Duration = Duration::from_secs(30);
-/// A coordinator that does not commit a report for this long is passed over.
-const REPORT_PATIENCE: Duration = Duration::from_secs(2);
+const SMALL_CONCURRENCY: usize = 32;
+/// Time without progress after which reading a snapshot is aborted.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout per coordinator for reporting saved shards.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A shard's part of a checkpoint, in one tenure.
+/// Identifies one shard's part of a checkpoint in one primary epoch.
 type Part = (ShardKey, Epoch, String);
 
-/// Runs until the incarnation ends. Each job is saved by itself, and at each place: one that takes long, or a place that hangs, holds up no other.
-pub(crate) async fn run(life: Arc<Life>) {
+/// Saves checkpoints until the incarnation ends. Each (job, location) pair runs independently, so a
+/// slow job or stalled store does not delay others.
+pub(crate) async fn run(server: Arc<ServerState>) {
     let (mut saving, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
-    let mut rounds = tokio::time::interval(ROUND);
-    rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticker = tokio::time::interval(POLL_INTERVAL);
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        for view in life.views() {
-            if let Some(order) = cutting(&view)
-                && busy.insert((view.job, order.uri.clone()))
+        for view in server.views() {
+            if let Some(spec) = active_checkpoint(&view)
+                && busy.insert((view.job, spec.uri.clone()))
             {
-                saving.push(save_job(Arc::clone(&life), view.job, order.uri.clone()));
+                saving.push(save_job(Arc::clone(&server), view.job, spec.uri.clone()));
             }
         }
         tokio::select! {
             Some(saved) = saving.next() => {
                 busy.remove(&saved);
             }
-            _ = rounds.tick() => {}
+            _ = ticker.tick() => {}
         }
     }
 }
 
-/// The checkpoint for which shards of a job are to be cut.
-fn cutting(view: &JobView) -> Option<&CheckpointOrder> {
-    view.orders.checkpoint.as_ref().filter(|order| order.hold != Hold::Awaited)
+/// Returns the job's checkpoint if its snapshots may be taken now.
+fn active_checkpoint(view: &JobView) -> Option<&CheckpointSpec> {
+    view.requests.checkpoint.as_ref().filter(|spec| spec.barrier != BarrierState::Awaited)
 }
 
-/// Whether a checkpoint is whole or was given up: nobody wants what is stored for it now.
-fn is_over(life: &Life, job: JobId, checkpoint: &str) -> bool {
-    let view = life.view(job);
-    let order = view.as_ref().and_then(|view| cutting(view));
-    order.is_none_or(|order| order.checkpoint != checkpoint)
+/// Returns true if the checkpoint is complete or aborted, so no more files are needed.
+fn has_ended(server: &ServerState, job: JobId, checkpoint: &str) -> bool {
+    let view = server.view(job);
+    let spec = view.as_ref().and_then(|view| active_checkpoint(view));
+    spec.is_none_or(|spec| spec.checkpoint != checkpoint)
 }
 
-/// Saves the shards of a job that are led here, as long as it has a checkpoint at this place for which they are to be cut.
-async fn save_job(life: Arc<Life>, job: JobId, uri: String) -> (JobId, String) {
+/// Saves this server's primaries of a job for as long as it has an active checkpoint at `uri`.
+async fn save_job(server: Arc<ServerState>, job: JobId, uri: String) -> (JobId, String) {
     let mut done: HashSet<Part> = HashSet::new();
-    while let Some(view) = life.view(job)
-        && let Some(order) = cutting(&view).filter(|order| order.uri == uri)
+    while let Some(view) = server.view(job)
+        && let Some(spec) = active_checkpoint(&view).filter(|spec| spec.uri == uri)
     {
-        done.retain(|(_, _, checkpoint)| *checkpoint == order.checkpoint);
+        done.retain(|(_, _, checkpoint)| *checkpoint == spec.checkpoint);
         let part =
-            |hosted: &Hosted| (hosted.key, hosted.shard.lock().epoch(), order.checkpoint.clone());
-        let mut due = led(&life, &view);
+            |hosted: &Hosted| (hosted.key, hosted.shard.lock().epoch(), spec.checkpoint.clone());
+        let mut due = primaries(&server, &view);
         due.retain(|hosted| !done.contains(&part(hosted)));
         if !due.is_empty() {
-            // Whoever led them before this server may have stored them.
-            let stored = report(&life, job, &order.checkpoint, Vec::new()).await;
+            // A previous primary may already have stored these shards.
+            let stored = report(&server, job, &spec.checkpoint, Vec::new()).await;
             let stored = stored.unwrap_or_else(|status| {
-                warn!(%job, %status, "not known what others have stored of the job's checkpoint");
+                warn!(%job, %status, "failed to query which shards of the checkpoint are already stored");
                 Vec::new()
             });
             let is_stored = |hosted: &Arc<Hosted>| stored.contains(&hosted.key.shard.0);
             done.extend(due.iter().filter(|hosted| is_stored(hosted)).map(|hosted| part(hosted)));
             due.retain(|hosted| !is_stored(hosted));
         }
-        let bytes = due.iter().map(|hosted| hosted.shard.lock().state().copy_bytes()).sum();
-        let at_once = at_once(order, bytes);
+        let bytes = due.iter().map(|hosted| hosted.shard.lock().state().snapshot_bytes()).sum();
+        let concurrency = concurrency(spec, bytes);
         let saves = due.into_iter().map(|hosted| async {
             let hosted = hosted;
             let part = part(&hosted);
-            (save(&life, &hosted, &view, (order, at_once), part.1).await, part)
+            (save(&server, &hosted, &view, (spec, concurrency), part.1).await, part)
         });
-        let mut saves = pin!(stream::iter(saves).buffer_unordered(at_once));
-        let mut pause = ROUND;
+        let mut saves = pin!(stream::iter(saves).buffer_unordered(concurrency));
+        let mut pause = POLL_INTERVAL;
         while let Some((saved, part)) = saves.next().await {
             let Err(error) = saved else {
-                life.file_worked(part.0, &part.2);
+                server.clear_file_failure(part.0, &part.2);
                 done.insert(part);
                 continue;
             };
             let (key, epoch, checkpoint) = part;
-            if is_over(&life, job, &checkpoint) {
+            if has_ended(&server, job, &checkpoint) {
                 continue;
             }
-            life.file_failed((key, epoch), &checkpoint, &error, false);
+            server.record_file_failure((key, epoch), &checkpoint, &error, false);
             let ShardKey { job, shard } = key;
             warn!(%job, %shard, %epoch, checkpoint, error = format!("{error:#}"),
-                "a shard could not be saved; it is tried again");
-            pause = PAUSE;
+                "failed to save shard; retrying");
+            pause = RETRY_DELAY;
         }
         tokio::time::sleep(pause).await;
     }
     (job, uri)
 }
 
-/// How many shards of so many bytes together are saved at a time.
-fn at_once(order: &CheckpointOrder, bytes: u64) -> usize {
-    match order.hold {
-        _ if bytes < SMALL_BYTES => SMALL_AT_ONCE,
-        Hold::None => 1,
-        _ => HELD_AT_ONCE,
+/// Returns how many shards to save concurrently, given their total size in bytes.
+fn concurrency(spec: &CheckpointSpec, bytes: u64) -> usize {
+    match spec.barrier {
+        _ if bytes < SMALL_BYTES => SMALL_CONCURRENCY,
+        BarrierState::None => 1,
+        _ => BARRIER_CONCURRENCY,
     }
 }
 
-/// The shards of a job that this server serves and that have something to save, by rising number.
-fn led(life: &Life, view: &JobView) -> Vec<Arc<Hosted>> {
-    let mut led = life.all();
-    led.retain(|hosted| {
+/// Returns the job's non-empty shards that this server serves as primary, in shard order.
+fn primaries(server: &ServerState, view: &JobView) -> Vec<Arc<Hosted>> {
+    let mut primaries = server.all();
+    primaries.retain(|hosted| {
         let shard = hosted.shard.lock();
         let serves = matches!(shard.role(), Role::Primary(_));
         hosted.key.job == view.job && serves && shard.last() > Lsn::ZERO
     });
-    led.sort_by_key(|hosted| hosted.key);
-    led
+    primaries.sort_by_key(|hosted| hosted.key);
+    primaries
 }
 
 async fn save(
-    life: &Arc<Life>,
+    server: &Arc<ServerState>,
     hosted: &Arc<Hosted>,
     view: &JobView,
-    (order, at_once): (&CheckpointOrder, usize),
+    (spec, concurrency): (&CheckpointSpec, usize),
     epoch: Epoch,
 ) -> anyhow::Result<()> {
     let started = Instant::now();
     let shard = hosted.key.shard;
-    let newer_than = order.newer_than.get(shard.0 as usize).copied().unwrap_or(Lsn::ZERO);
-    let owner = Owner {
+    let newer_than = spec.newer_than.get(shard.0 as usize).copied().unwrap_or(Lsn::ZERO);
+    let owner = ShardIdentity {
         job: view.spec.name.clone(),
         shard,
         shards: view.spec.shards,
         seed: view.spec.seed,
     };
-    let cut = OpenCut::new(hosted, epoch, newer_than)?;
-    let (pieces, piece) = watch::channel(());
-    // All that are being saved share it.
-    let jobs = life.views().iter().filter(|view| cutting(view).is_some()).count();
-    let memory_bytes_max = life.process.memory.scratch() / (at_once * jobs.max(1));
+    let snapshot = SnapshotGuard::new(hosted, epoch, newer_than)?;
+    let (progress, chunk) = watch::channel(());
+    // All concurrent saves share the scratch memory.
+    let jobs = server.views().iter().filter(|view| active_checkpoint(view).is_some()).count();
+    let memory_bytes_max = server.process.memory.scratch() / (concurrency * jobs.max(1));
     let writer = ShardWriter::new(owner, Scratch { memory_bytes_max, ..Scratch::default() });
-    let reading = (Arc::clone(hosted), cut.1, Arc::clone(life), order.checkpoint.clone());
-    let hold = order.hold;
+    let reading = (Arc::clone(hosted), snapshot.1, Arc::clone(server), spec.checkpoint.clone());
+    let barrier = spec.barrier;
     let reading = threads::blocking(move || {
-        let (hosted, cut, life, checkpoint) = reading;
-        let stopped = || life.token.is_cancelled() || is_over(&life, hosted.key.job, &checkpoint);
-        read(&hosted, cut, writer, &pieces, |took| rest(hold, took), stopped)
+        let (hosted, snapshot, server, checkpoint) = reading;
+        let stopped =
+            || server.token.is_cancelled() || has_ended(&server, hosted.key.job, &checkpoint);
+        read(&hosted, snapshot, writer, &progress, |took| sleep_time(barrier, took), stopped)
     });
     let file = tokio::select! {
         file = reading => file.context("read the shard")??,
-        () = hang(piece) => bail!("the disk for temporary files took nothing for {HANG_MAX:?}"),
+        () = stalled(chunk) => bail!("writing the temporary file made no progress for {STALL_TIMEOUT:?}"),
     };
-    drop(cut);
+    drop(snapshot);
     let lsn = file.lsn;
-    let catalog = super::catalog(&order.uri, Access::Write).await?;
-    let name = CheckpointName::new(order.checkpoint.as_str())?;
+    let catalog = super::catalog(&spec.uri, Access::Write).await?;
+    let name = CheckpointName::new(spec.checkpoint.as_str())?;
     let entry = store(&catalog, &view.spec.name, &name, hosted, epoch, file).await?;
     committed(hosted, epoch, lsn).await?;
     let ShardEntry { lsn, newer_than, attempt, bytes, crc32, rows, blocks } = entry;
@@ -215,98 +223,103 @@ async fn save(
         rows,
         blocks,
     };
-    let reported = report(life, hosted.key.job, &order.checkpoint, vec![saved]).await;
-    reported.context("report it")?;
-    info!(job = %hosted.key.job, %shard, checkpoint = order.checkpoint, %lsn, bytes, rows,
-        seconds = started.elapsed().as_secs_f64(), "saved");
+    let reported = report(server, hosted.key.job, &spec.checkpoint, vec![saved]).await;
+    reported.context("report the saved shard to the coordinator")?;
+    info!(job = %hosted.key.job, %shard, checkpoint = spec.checkpoint, %lsn, bytes, rows,
+        seconds = started.elapsed().as_secs_f64(), "saved shard to checkpoint");
     Ok(())
 }
 
-/// Tells what was saved, and is told which shards are stored, by whomever.
+/// Reports saved shards and returns all shards that any server has stored.
 async fn report(
-    life: &Life,
+    server: &ServerState,
     job: JobId,
     checkpoint: &str,
     saved: Vec<v1::ShardSaved>,
 ) -> Result<Vec<u32>, Status> {
     let request = v1::ReportSavedRequest { job: job.0, checkpoint: checkpoint.into(), saved };
-    let report = life.process.coordinators.call(REPORT_PATIENCE, |mut client| {
+    let report = server.process.coordinators.call(REPORT_TIMEOUT, |mut client| {
         let request = request.clone();
         async move { client.report_saved(request).await }
     });
     Ok(report.await?.into_inner().stored)
 }
 
-/// Returns when no piece was taken for long: pushes must not pay for a reader that hangs, and it finds its cut closed should it go on.
-async fn hang(mut piece: watch::Receiver<()>) {
-    while let Ok(changed) = tokio::time::timeout(HANG_MAX, piece.changed()).await {
+/// Completes when the reader makes no progress for `STALL_TIMEOUT`. The caller then closes the
+/// snapshot, so that a stalled reader does not slow down pushes.
+async fn stalled(mut chunk: watch::Receiver<()>) {
+    while let Ok(changed) = tokio::time::timeout(STALL_TIMEOUT, chunk.changed()).await {
         if changed.is_err() {
-            // It ended, and its result is there.
+            // The reader finished, so let its result win the select.
             std::future::pending::<()>().await;
         }
     }
 }
 
-/// Closes a cut whatever becomes of its reader: an open one makes every write dearer.
-struct OpenCut<'a>(&'a Hosted, CutId);
+/// Closes a snapshot on drop, because an open snapshot makes every write more expensive.
+struct SnapshotGuard<'a>(&'a Hosted, SnapshotId);
 
-impl<'a> OpenCut<'a> {
+impl<'a> SnapshotGuard<'a> {
     fn new(hosted: &'a Hosted, epoch: Epoch, newer_than: Lsn) -> anyhow::Result<Self> {
         let mut shard = hosted.shard.lock();
-        let open = if shard.epoch() == epoch { shard.open_cut(newer_than) } else { None };
-        Ok(OpenCut(hosted, open.context("the shard is no longer served here")?))
+        let open = if shard.epoch() == epoch { shard.open_snapshot(newer_than) } else { None };
+        Ok(SnapshotGuard(hosted, open.context("this server is no longer the shard's primary")?))
     }
 }
 
-impl Drop for OpenCut<'_> {
+impl Drop for SnapshotGuard<'_> {
     fn drop(&mut self) {
-        self.0.shard.lock().close_cut(self.1);
+        self.0.shard.lock().close_snapshot(self.1);
     }
 }
 
-/// How long to rest after a piece that took so long.
-fn rest(hold: Hold, took: Duration) -> Duration {
-    if hold != Hold::None {
+/// Returns how long to sleep after a chunk whose read time was `took`.
+fn sleep_time(barrier: BarrierState, took: Duration) -> Duration {
+    if barrier != BarrierState::None {
         return Duration::ZERO;
     }
-    PIECE_TIME.saturating_sub(took).max(took).min(took * REST).min(PIECE_TIME)
+    CHUNK_TIME.saturating_sub(took).max(took).min(took * SLEEP_RATIO_MAX).min(CHUNK_TIME)
 }
 
-/// Reads a whole cut, and after each piece rests for what `rest` makes of the time that it took. On a thread that may block.
+/// Reads an entire snapshot into a file, sleeping for `sleep_time(elapsed)` after each chunk. Must
+/// run on a blocking thread.
 fn read(
     hosted: &Hosted,
-    cut: CutId,
+    snapshot: SnapshotId,
     mut writer: ShardWriter,
-    pieces: &watch::Sender<()>,
-    rest: impl Fn(Duration) -> Duration,
+    progress: &watch::Sender<()>,
+    sleep_time: impl Fn(Duration) -> Duration,
     stopped: impl Fn() -> bool,
 ) -> anyhow::Result<ShardFile> {
     loop {
         if stopped() {
-            bail!("the server stops, or the checkpoint is over");
+            bail!("the server is stopping or the checkpoint has ended");
         }
         let started = Instant::now();
-        let piece = hosted.shard.lock().read_cut(cut, PIECE_BYTES)?;
-        match writer.take(piece)? {
-            Progress::Whole(file) => return Ok(file),
+        let chunk = hosted.shard.lock().read_snapshot(snapshot, CHUNK_BYTES)?;
+        match writer.write_piece(chunk)? {
+            Progress::Complete(file) => return Ok(file),
             Progress::More(more) => writer = more,
         }
-        pieces.send_replace(());
-        let rested = Instant::now() + rest(started.elapsed());
-        while let Some(nap) = nap(rested, || hosted.shard.lock().cuts_press()) {
+        progress.send_replace(());
+        let wake_at = Instant::now() + sleep_time(started.elapsed());
+        while let Some(nap) = next_sleep(wake_at, || hosted.shard.lock().snapshot_backlog_high()) {
             std::thread::sleep(nap);
         }
     }
 }
 
-/// The number of an attempt. A tenure that has logged nothing is at the position where the one before it ended, whose primary may still write and not know that it
-/// was replaced: each such tenure has numbers of its own. They begin anew after 65,536 attempts, when none of those is under way any more.
-fn attempt(tenure: Epoch, lsn: Lsn, begun: u32) -> u32 {
-    let silent = tenure.0.saturating_sub(lsn.epoch().0) as u32;
-    silent << u16::BITS | u32::from(begun as u16)
+/// Returns the attempt number used in a file's name.
+///
+/// An epoch without records has the same LSN as the previous one, whose primary may still be
+/// writing, unaware that it was replaced. Each such epoch therefore gets its own range of numbers.
+/// They wrap after 65,536 attempts, when the old attempts have long finished.
+fn attempt(epoch: Epoch, lsn: Lsn, count: u32) -> u32 {
+    let empty_epochs = epoch.0.saturating_sub(lsn.epoch().0) as u32;
+    empty_epochs << u16::BITS | u32::from(count as u16)
 }
 
-/// Under a name that nobody else has.
+/// Stores a shard file under a unique name.
 async fn store(
     catalog: &Catalog,
     job: &str,
@@ -315,30 +328,32 @@ async fn store(
     epoch: Epoch,
     file: ShardFile,
 ) -> anyhow::Result<ShardEntry> {
-    // One that broke off may have left its name taken: the next one has another.
-    let begun = hosted.saves.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1;
-    let attempt = attempt(epoch, file.lsn, begun);
+    // An interrupted attempt may have left its name taken, so each attempt uses a new one.
+    let count = hosted.saves.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1;
+    let attempt = attempt(epoch, file.lsn, count);
     match catalog.create_file(job, name, hosted.key.shard, attempt, file).await {
         Ok(entry) => Ok(entry),
-        Err(error @ Error::Exists(_)) => Err(error).context("another name is tried next"),
+        Err(error @ Error::Exists(_)) => {
+            Err(error).context("the next attempt will use another file name")
+        }
         Err(error) => Err(error.into()),
     }
 }
 
-/// Waits until every member has what was cut.
+/// Waits until every in-sync replica has all records up to `lsn`.
 async fn committed(hosted: &Hosted, epoch: Epoch, lsn: Lsn) -> anyhow::Result<()> {
     let mut changed: watch::Receiver<()> = hosted.changed.subscribe();
     loop {
         {
             let shard = hosted.shard.lock();
             if shard.epoch() != epoch || !matches!(shard.role(), Role::Primary(_)) {
-                bail!("the shard is no longer served here");
+                bail!("this server is no longer the shard's primary");
             }
             if shard.commit() >= lsn {
                 return Ok(());
             }
         }
-        changed.changed().await.context("the shard is gone")?;
+        changed.changed().await.context("the shard was dropped")?;
     }
 }
 
@@ -353,131 +368,138 @@ mod tests {
     use crate::shard::tests::fixture::{counting, push, route, ticket, view};
 
     #[tokio::test]
-    async fn a_shard_is_saved_however_often_it_was_before() {
-        let (life, _) = serving();
-        let hosted = life.all().pop().expect("one shard");
+    async fn shard_is_saved_after_many_earlier_attempts() {
+        let (server, _) = serving();
+        let hosted = server.all().pop().expect("one shard");
         hosted.saves.store(5000, std::sync::atomic::Ordering::Relaxed);
-        let cut = OpenCut::new(&hosted, Epoch(1), Lsn::ZERO).expect("it serves");
-        let owner = Owner { job: "job".into(), shard: hosted.key.shard, shards: 1, seed: 11 };
+        let snapshot =
+            SnapshotGuard::new(&hosted, Epoch(1), Lsn::ZERO).expect("the shard is serving");
+        let owner =
+            ShardIdentity { job: "job".into(), shard: hosted.key.shard, shards: 1, seed: 11 };
         let writer = ShardWriter::new(owner, Scratch::default());
-        let (pieces, _) = watch::channel(());
-        let file = read(&hosted, cut.1, writer, &pieces, |_| Duration::ZERO, || false)
-            .expect("it is small");
-        let dir = tempfile::tempdir().expect("a folder");
+        let (progress, _) = watch::channel(());
+        let file = read(&hosted, snapshot.1, writer, &progress, |_| Duration::ZERO, || false)
+            .expect("read the snapshot");
+        let dir = tempfile::tempdir().expect("create a directory");
         let uri = format!("file://{}", dir.path().display());
-        let catalog = super::super::catalog(&uri, Access::Write).await.expect("a place");
+        let catalog = super::super::catalog(&uri, Access::Write).await.expect("open the store");
         let name = CheckpointName::at(1, 0);
         let stored = store(&catalog, "job", &name, &hosted, Epoch(1), file).await;
-        assert_eq!(stored.expect("a free name").attempt, 5001);
+        assert_eq!(stored.expect("the file name is unused").attempt, 5001);
     }
 
     #[test]
-    fn a_slow_reader_rests_less_for_its_time_but_not_less_than_that() {
-        let rest = |hold, took| rest(hold, Duration::from_micros(took)).as_micros();
-        let rests = [100, 1_400, 3_000, 10_000_000].map(|took| rest(Hold::None, took));
+    fn sleep_time_follows_the_chunk_budget() {
+        let sleep_time =
+            |barrier, took| sleep_time(barrier, Duration::from_micros(took)).as_micros();
+        let rests =
+            [100, 1_400, 3_000, 10_000_000].map(|took| sleep_time(BarrierState::None, took));
         assert_eq!(rests, [1_100, 3_100, 3_000, 4_500]);
-        assert_eq!(rest(Hold::Complete, 1_400), 0, "workers wait");
+        assert_eq!(sleep_time(BarrierState::Complete, 1_400), 0, "no sleep during a barrier");
     }
 
     #[tokio::test]
-    async fn a_reader_that_pushes_would_have_to_wait_for_does_not_rest() {
-        // So little may be saved for a cut that it presses all the time.
-        let (life, _) = serving_with(|config| config.shard_log_bytes_max = 1);
-        let hosted = life.all().pop().expect("one shard");
+    async fn reader_does_not_sleep_when_it_would_block_pushes() {
+        // With this limit, the snapshot is always about to block pushes.
+        let (server, _) = serving_with(|config| config.shard_log_bytes_max = 1);
+        let hosted = server.all().pop().expect("one shard");
         ticket(push(&mut hosted.shard.lock(), counting(1, &[3])));
-        let cut = hosted.shard.lock().open_cut(Lsn::ZERO).expect("it serves");
-        let owner = Owner { job: "job".into(), shard: hosted.key.shard, shards: 1, seed: 11 };
+        let snapshot = hosted.shard.lock().open_snapshot(Lsn::ZERO).expect("the shard is serving");
+        let owner =
+            ShardIdentity { job: "job".into(), shard: hosted.key.shard, shards: 1, seed: 11 };
         let writer = ShardWriter::new(owner, Scratch::default());
         let reading = threads::blocking(move || {
-            let (pieces, _) = watch::channel(());
-            read(&hosted, cut, writer, &pieces, |_| Duration::from_secs(3600), || false)
+            let (progress, _) = watch::channel(());
+            read(&hosted, snapshot, writer, &progress, |_| Duration::from_secs(3600), || false)
         });
         let read = tokio::time::timeout(Duration::from_secs(60), reading).await;
-        let read = read.expect("it does not rest");
-        read.expect("it ends").expect("it is small");
+        let read = read.expect("the reader does not sleep");
+        read.expect("the reader does not panic").expect("read the snapshot");
     }
 
     #[test]
-    fn a_tenure_that_has_logged_nothing_writes_under_other_names_than_the_one_before_it() {
+    fn epoch_without_records_uses_distinct_attempt_numbers() {
         let last = Lsn::new(Epoch(1), 157);
-        let attempts = [1, 2, 3].map(|tenure| attempt(Epoch(tenure), last, 1));
+        let attempts = [1, 2, 3].map(|epoch| attempt(Epoch(epoch), last, 1));
         assert_eq!(attempts, [1, 0x1_0001, 0x2_0001]);
         assert_eq!(attempt(Epoch(2), Lsn::new(Epoch(2), 1), 70_000), 70_000 - 65_536);
     }
 
-    /// The view of a job of one shard that is led here and is to be saved.
-    fn ordered(folder: &Path, job: u64, members: &[u32]) -> JobView {
-        let mut view = JobView::clone(&view(2, route(1, 2, 1, members)));
+    /// Returns the view of a one-shard job that has its primary here and a checkpoint in progress.
+    fn checkpoint_view(directory: &Path, job: u64, replicas: &[u32]) -> JobView {
+        let mut view = JobView::clone(&view(2, route(1, 2, 1, replicas)));
         view.job = JobId(job);
-        view.orders.checkpoint = Some(CheckpointOrder {
-            uri: format!("file://{}", folder.display()),
+        view.requests.checkpoint = Some(CheckpointSpec {
+            uri: format!("file://{}", directory.display()),
             checkpoint: format!("of-{job}"),
             newer_than: Vec::new(),
-            hold: Hold::None,
+            barrier: BarrierState::None,
         });
         view
     }
 
-    /// Waits until there is a file of what [`ordered`] orders.
-    async fn stored(folder: &Path, job: u64) {
-        let files = folder.join("job").join(format!("of-{job}"));
+    /// Waits until the checkpoint requested by [`checkpoint_view`] has a file.
+    async fn stored(directory: &Path, job: u64) {
+        let files = directory.join("job").join(format!("of-{job}"));
         let is_there = || files.read_dir().is_ok_and(|mut files| files.next().is_some());
         let waiting = async {
             while !is_there() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), waiting).await.expect("it is stored");
+        tokio::time::timeout(Duration::from_secs(60), waiting).await.expect("the file is stored");
     }
 
     #[tokio::test]
-    async fn a_checkpoint_that_does_not_go_on_holds_up_no_other_job_and_no_other_place() {
-        let (life, _) = serving();
-        let [folder, elsewhere] = [(); 2].map(|()| tempfile::tempdir().expect("a folder"));
-        // Its file is never reported, for a member lacks what is in it.
-        life.on_view(ordered(folder.path(), 1, &[1, 2]));
-        let hosted = life.all().pop().expect("one shard");
+    async fn stalled_checkpoint_does_not_block_other_jobs_or_locations() {
+        let (server, _) = serving();
+        let [directory, elsewhere] =
+            [(); 2].map(|()| tempfile::tempdir().expect("create a directory"));
+        // This file is never reported, because a backup lacks its records.
+        server.on_view(checkpoint_view(directory.path(), 1, &[1, 2]));
+        let hosted = server.all().pop().expect("one shard");
         ticket(push(&mut hosted.shard.lock(), counting(1, &[3])));
-        let saving = tokio::spawn(run(Arc::clone(&life)));
-        stored(folder.path(), 1).await;
-        life.on_view(ordered(folder.path(), 2, &[1]));
-        stored(folder.path(), 2).await;
-        // It was given up, and the next one goes to another place.
-        life.on_view(ordered(elsewhere.path(), 1, &[1, 2]));
+        let saving = tokio::spawn(run(Arc::clone(&server)));
+        stored(directory.path(), 1).await;
+        server.on_view(checkpoint_view(directory.path(), 2, &[1]));
+        stored(directory.path(), 2).await;
+        // The checkpoint is aborted, and the next one uses another location.
+        server.on_view(checkpoint_view(elsewhere.path(), 1, &[1, 2]));
         stored(elsewhere.path(), 1).await;
         saving.abort();
     }
 
     #[tokio::test]
-    async fn a_file_is_not_reported_while_a_member_lacks_what_is_in_it() {
-        let (life, _) = serving();
-        let folder = tempfile::tempdir().expect("a folder");
-        let view = ordered(folder.path(), 1, &[1, 2]);
-        life.on_view(view.clone());
-        let hosted = life.all().pop().expect("one shard");
+    async fn file_is_not_reported_until_its_lsn_is_committed() {
+        let (server, _) = serving();
+        let directory = tempfile::tempdir().expect("create a directory");
+        let view = checkpoint_view(directory.path(), 1, &[1, 2]);
+        server.on_view(view.clone());
+        let hosted = server.all().pop().expect("one shard");
         let pushed = ticket(push(&mut hosted.shard.lock(), counting(1, &[3])));
         let commit = hosted.shard.lock().commit();
         assert!(matches!(committed(&hosted, Epoch(1), commit).now_or_never(), Some(Ok(()))));
         assert!(committed(&hosted, Epoch(1), pushed.lsn).now_or_never().is_none());
-        let order = cutting(&view).expect("it is being taken");
+        let spec = active_checkpoint(&view).expect("a checkpoint is in progress");
         let replaced = async {
-            stored(folder.path(), 1).await;
-            life.with(&hosted, |shard| shard.on_route(&route(2, 1, 2, &[1, 2])));
+            stored(directory.path(), 1).await;
+            server.with(&hosted, |shard| shard.on_route(&route(2, 1, 2, &[1, 2])));
         };
-        let (saved, ()) = tokio::join!(save(&life, &hosted, &view, (order, 1), Epoch(1)), replaced);
-        let error = saved.expect_err("the push may have died with the tenure");
-        assert_eq!(error.to_string(), "the shard is no longer served here");
+        let (saved, ()) =
+            tokio::join!(save(&server, &hosted, &view, (spec, 1), Epoch(1)), replaced);
+        let error = saved.expect_err("the push may have been lost in the failover");
+        assert_eq!(error.to_string(), "this server is no longer the shard's primary");
     }
 
     #[tokio::test]
-    async fn nothing_is_stored_for_a_checkpoint_that_was_given_up() {
-        let (life, _) = serving();
-        let folder = tempfile::tempdir().expect("a folder");
-        let hosted = life.all().pop().expect("one shard");
-        let before = ordered(folder.path(), 1, &[1]);
-        let order = cutting(&before).expect("it was being taken");
-        let saved = save(&life, &hosted, &before, (order, 1), Epoch(1)).await;
-        assert!(saved.is_err_and(|error| error.to_string().contains("is over")));
-        assert_eq!(folder.path().read_dir().expect("readable").count(), 0);
+    async fn aborted_checkpoint_stores_nothing() {
+        let (server, _) = serving();
+        let directory = tempfile::tempdir().expect("create a directory");
+        let hosted = server.all().pop().expect("one shard");
+        let before = checkpoint_view(directory.path(), 1, &[1]);
+        let spec = active_checkpoint(&before).expect("a checkpoint was in progress");
+        let saved = save(&server, &hosted, &before, (spec, 1), Epoch(1)).await;
+        assert!(saved.is_err_and(|error| error.to_string().contains("has ended")));
+        assert_eq!(directory.path().read_dir().expect("readable").count(), 0);
     }
 }

@@ -1,23 +1,24 @@
-//! A state from the pieces of a cut. They come from a disk or from the network, and are believed only as far as they fit together.
+//! Rebuilds a shard state from snapshot chunks. Chunks come from disk or the network, so they are
+//! checked for consistency.
 
-use downpour_core::cells::{Cell, Refusal, SessionCells};
-use downpour_core::clocks::Board;
+use downpour_core::cells::{DedupTable, Rejection, SessionState};
+use downpour_core::clocks::ClockTable;
 use downpour_core::id::{Epoch, Lsn, SessionId, VariableId};
 use downpour_core::lineage::Lineage;
 use downpour_core::spec::Variable;
 use downpour_core::tensor_bytes::all_finite;
-use downpour_proto::v1::cut_piece::Piece;
+use downpour_proto::v1::snapshot_chunk::Chunk;
 use downpour_proto::{Invalid, v1, validate};
 
 use crate::rounds::Contribution;
-use crate::state::{Identity, ShardState};
+use crate::state::{ShardIdentity, ShardState};
 
-/// Builds a state from the pieces of a cut, and then of the increments after it.
+/// Builds a shard state from the chunks of a snapshot, followed by any incremental snapshots.
 #[derive(Debug)]
 pub struct Loader {
     state: ShardState,
     stage: Stage,
-    /// Where the cuts before this one ended.
+    /// The LSN of the previously loaded snapshot.
     base: Lsn,
     rows: u64,
     blocks: u64,
@@ -25,127 +26,135 @@ pub struct Loader {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// No cut came yet.
-    Nothing,
-    Cells,
+    /// No snapshot has started yet.
+    Empty,
+    Sessions,
     Parameters,
-    /// The last one has ended.
-    Whole,
+    /// The last snapshot is complete.
+    Complete,
 }
 
 impl Loader {
-    /// For a shard of which nothing is here.
+    /// Creates a loader that starts from an empty shard.
     #[must_use]
-    pub fn new(identity: Identity) -> Self {
+    pub fn new(identity: ShardIdentity) -> Self {
         Loader {
             state: ShardState::new(identity),
-            stage: Stage::Nothing,
+            stage: Stage::Empty,
             base: Lsn::ZERO,
             rows: 0,
             blocks: 0,
         }
     }
 
-    /// Takes the next piece. True when the cut is whole.
+    /// Loads the next chunk. Returns true once the snapshot is complete.
     ///
     /// # Errors
-    /// The piece does not fit the others. What was loaded is of no use then.
-    pub fn take(&mut self, piece: Piece) -> Result<bool, Invalid> {
-        match (piece, self.stage) {
-            (Piece::Small(small), Stage::Nothing | Stage::Whole) => self.begin(small)?,
-            (Piece::Cells(cells), Stage::Cells) => self.cells(cells)?,
-            (Piece::Contribution(one), Stage::Cells) => self.contribution(one)?,
-            (Piece::Rows(rows), Stage::Cells | Stage::Parameters) => self.rows(&rows)?,
-            (Piece::Blocks(blocks), Stage::Cells | Stage::Parameters) => self.blocks(&blocks)?,
-            (Piece::End(end), Stage::Cells | Stage::Parameters) => return self.end(end),
-            _ => return Err(Invalid::new("piece", "comes out of turn")),
+    /// Fails if the chunk is inconsistent with the earlier ones. The loaded state must then be
+    /// discarded.
+    pub fn load(&mut self, chunk: Chunk) -> Result<bool, Invalid> {
+        match (chunk, self.stage) {
+            (Chunk::Metadata(metadata), Stage::Empty | Stage::Complete) => self.start(metadata)?,
+            (Chunk::Sessions(sessions), Stage::Sessions) => self.load_sessions(sessions)?,
+            (Chunk::Contribution(one), Stage::Sessions) => self.load_contribution(one)?,
+            (Chunk::Rows(rows), Stage::Sessions | Stage::Parameters) => self.rows(&rows)?,
+            (Chunk::Blocks(blocks), Stage::Sessions | Stage::Parameters) => self.blocks(&blocks)?,
+            (Chunk::End(end), Stage::Sessions | Stage::Parameters) => return self.end(end),
+            _ => return Err(Invalid::new("chunk", "is out of order")),
         }
         Ok(false)
     }
 
-    /// The state, as it was at the last cut.
+    /// Returns the state as of the last snapshot.
     ///
     /// # Errors
-    /// There is no whole cut.
+    /// Fails if no snapshot was loaded or the last one is incomplete.
     pub fn finish(self) -> Result<ShardState, Invalid> {
-        if self.stage != Stage::Whole {
-            return Err(Invalid::new("piece.end", "is missing"));
+        if self.stage != Stage::Complete {
+            return Err(Invalid::new("chunk.end", "is missing"));
         }
         Ok(self.state)
     }
 
-    /// What was loaded so far.
+    /// Returns the state loaded so far.
     #[must_use]
     pub fn state(&self) -> &ShardState {
         &self.state
     }
 
-    /// LSN of the cut that is being loaded.
+    /// Returns the LSN of the snapshot being loaded.
     #[must_use]
     pub fn at(&self) -> Lsn {
         self.state.last()
     }
 
-    fn begin(&mut self, small: v1::CutSmall) -> Result<(), Invalid> {
-        let epoch = |epoch: &v1::CutEpoch| (Epoch(epoch.epoch), Lsn(epoch.previous_lsn));
-        let epochs = small.epochs.iter().map(epoch).collect();
-        // Also one of no record: a shard that nobody has changed yet moves like any other.
-        let lineage = Lineage::restore(epochs, Lsn(small.lsn))
-            .ok_or_else(|| Invalid::new("small.epochs", "are not a history"))?;
+    fn start(&mut self, metadata: v1::SnapshotMetadata) -> Result<(), Invalid> {
+        let epoch = |epoch: &v1::SnapshotEpoch| (Epoch(epoch.epoch), Lsn(epoch.previous_lsn));
+        let epochs = metadata.epochs.iter().map(epoch).collect();
+        // An empty history is valid: a shard that was never written is transferred like any other.
+        let lineage = Lineage::restore(epochs, Lsn(metadata.lsn))
+            .ok_or_else(|| Invalid::new("metadata.epochs", "do not form a valid history"))?;
         self.base = self.state.last();
         if lineage.last() < self.base || !lineage.contains(self.base) {
-            return Err(Invalid::new("small.epochs", "do not continue the cut before"));
+            return Err(Invalid::new("metadata.epochs", "do not continue the previous snapshot"));
         }
-        if Lsn(small.newer_than) > self.base {
-            let problem =
-                format!("is {}, but the cut before is at {}", small.newer_than, self.base);
-            return Err(Invalid::new("small.newer_than", problem));
+        if Lsn(metadata.newer_than) > self.base {
+            let problem = format!(
+                "is {}, but the previous snapshot is at {}",
+                metadata.newer_than, self.base
+            );
+            return Err(Invalid::new("metadata.newer_than", problem));
         }
-        let closed = small.closed.unwrap_or_default().try_into()?;
-        let mut variables = Vec::with_capacity(small.variables.len());
-        for (wanted, v1::CutVariable { variable, steps }) in (1..).zip(small.variables) {
-            let missing = || Invalid::new("small.variables.variable", "is not given");
+        let closed = metadata.closed.unwrap_or_default().try_into()?;
+        let mut variables = Vec::with_capacity(metadata.variables.len());
+        for (wanted, v1::SnapshotVariable { variable, steps }) in (1..).zip(metadata.variables) {
+            let missing = || Invalid::new("metadata.variables.variable", "is missing");
             let variable = Variable::try_from(variable.ok_or_else(missing)?)?;
             if variable.id != VariableId(wanted) {
-                return Err(Invalid::new("small.variables", "are not numbered in order from 1"));
+                return Err(Invalid::new("metadata.variables", "are not numbered in order from 1"));
             }
             variables.push((variable, steps));
         }
-        let cells = SessionCells::with_closed(closed);
-        if lineage.last().epoch() < Epoch(small.numbering) {
-            return Err(Invalid::new("small.numbering", "is of an epoch that is not there yet"));
+        let sessions = DedupTable::with_closed(closed);
+        if lineage.last().epoch() < Epoch(metadata.rollback_epoch) {
+            return Err(Invalid::new(
+                "metadata.rollback_epoch",
+                "is later than the last epoch of the history",
+            ));
         }
-        let board = small.board.map(Board::try_from).transpose()?.unwrap_or_default();
-        let told = (small.clock, Epoch(small.numbering), board);
-        if !self.state.restore_small(variables, cells, lineage, told) {
-            return Err(Invalid::new("small.variables", "are not those of the cut before"));
+        let clock_table =
+            metadata.clock_table.map(ClockTable::try_from).transpose()?.unwrap_or_default();
+        let clock_state = (metadata.clock, Epoch(metadata.rollback_epoch), clock_table);
+        if !self.state.restore_metadata(variables, sessions, lineage, clock_state) {
+            return Err(Invalid::new("metadata.variables", "do not match the previous snapshot"));
         }
-        (self.stage, self.rows, self.blocks) = (Stage::Cells, 0, 0);
+        (self.stage, self.rows, self.blocks) = (Stage::Sessions, 0, 0);
         Ok(())
     }
 
-    fn cells(&mut self, cells: v1::CutCells) -> Result<(), Invalid> {
-        for v1::CutCell { session, last, lsn, refusals } in cells.cells {
-            self.known(Lsn(lsn), "cells.lsn")?;
-            let refusal = |one: v1::CutRefusal| {
-                let missing = || Invalid::new("cells.refusals.refusal", "is not given");
-                let refusal = Refusal::try_from(one.refusal.ok_or_else(missing)?)?;
-                Ok((one.sequence, refusal))
+    fn load_sessions(&mut self, sessions: v1::SnapshotSessions) -> Result<(), Invalid> {
+        for v1::SnapshotSession { session, last, lsn, rejections } in sessions.sessions {
+            self.check_in_history(Lsn(lsn), "sessions.lsn")?;
+            let rejection = |one: v1::SnapshotRejection| {
+                let missing = || Invalid::new("sessions.rejections.rejection", "is missing");
+                let rejection = Rejection::try_from(one.rejection.ok_or_else(missing)?)?;
+                Ok((one.sequence, rejection))
             };
-            let refusals = refusals.into_iter().map(refusal).collect::<Result<_, Invalid>>()?;
-            let cell = Cell { last, lsn: Lsn(lsn), refusals };
-            (self.state.restore_cell(SessionId(session), cell))
-                .map_err(|error| Invalid::new("cells", error.to_string()))?;
+            let rejections =
+                rejections.into_iter().map(rejection).collect::<Result<_, Invalid>>()?;
+            let session_state = SessionState { last, lsn: Lsn(lsn), rejections };
+            (self.state.restore_session(SessionId(session), session_state))
+                .map_err(|error| Invalid::new("sessions", error.to_string()))?;
         }
         Ok(())
     }
 
-    fn contribution(&mut self, one: v1::CutContribution) -> Result<(), Invalid> {
+    fn load_contribution(&mut self, one: v1::SnapshotContribution) -> Result<(), Invalid> {
         validate::updates_in_order(&one.updates)?;
         let update = |update: v1::Update| {
             let body = update
                 .body
-                .ok_or_else(|| Invalid::new("contribution.updates.body", "is not given"))?;
+                .ok_or_else(|| Invalid::new("contribution.updates.body", "is missing"))?;
             Ok((VariableId(update.variable), body.try_into()?))
         };
         let updates = one.updates.into_iter().map(update).collect::<Result<_, Invalid>>()?;
@@ -153,48 +162,52 @@ impl Loader {
         self.state.restore_contribution(SessionId(one.session), contribution)
     }
 
-    fn rows(&mut self, rows: &v1::CutRows) -> Result<(), Invalid> {
+    fn rows(&mut self, rows: &v1::SnapshotRows) -> Result<(), Invalid> {
         self.stage = Stage::Parameters;
-        finite("rows.floats", &rows.floats)?;
+        check_finite("rows.floats", &rows.floats)?;
         let count = self.state.restore_rows(rows, self.base)?;
         self.rows += count;
         Ok(())
     }
 
-    fn blocks(&mut self, blocks: &v1::CutBlocks) -> Result<(), Invalid> {
+    fn blocks(&mut self, blocks: &v1::SnapshotBlocks) -> Result<(), Invalid> {
         self.stage = Stage::Parameters;
-        finite("blocks.floats", &blocks.floats)?;
+        check_finite("blocks.floats", &blocks.floats)?;
         self.state.restore_blocks(blocks, self.base)?;
         self.blocks += blocks.blocks.len() as u64;
         Ok(())
     }
 
-    fn end(&mut self, end: v1::CutEnd) -> Result<bool, Invalid> {
+    fn end(&mut self, end: v1::SnapshotEnd) -> Result<bool, Invalid> {
         if (end.rows, end.blocks) != (self.rows, self.blocks) {
             let problem = format!(
-                "names {} rows and {} blocks, but {} and {} came",
+                "declares {} rows and {} blocks, but {} and {} were received",
                 end.rows, end.blocks, self.rows, self.blocks
             );
             return Err(Invalid::new("end", problem));
         }
-        self.stage = Stage::Whole;
+        self.stage = Stage::Complete;
         Ok(true)
     }
 
-    fn known(&self, lsn: Lsn, field: &'static str) -> Result<(), Invalid> {
-        known(self.state.lineage(), lsn, field)
+    fn check_in_history(&self, lsn: Lsn, field: &'static str) -> Result<(), Invalid> {
+        check_in_history(self.state.lineage(), lsn, field)
     }
 }
 
-/// A position of the history, after its beginning.
-pub(crate) fn known(lineage: &Lineage, lsn: Lsn, field: &'static str) -> Result<(), Invalid> {
+/// Checks that `lsn` is nonzero and part of the history.
+pub(crate) fn check_in_history(
+    lineage: &Lineage,
+    lsn: Lsn,
+    field: &'static str,
+) -> Result<(), Invalid> {
     if lsn == Lsn::ZERO || !lineage.contains(lsn) {
-        return Err(Invalid::new(field, format!("{lsn} is not a position of the history")));
+        return Err(Invalid::new(field, format!("{lsn} is not part of the shard's history")));
     }
     Ok(())
 }
 
-fn finite(field: &'static str, floats: &[u8]) -> Result<(), Invalid> {
+fn check_finite(field: &'static str, floats: &[u8]) -> Result<(), Invalid> {
     if !all_finite(floats) {
         return Err(Invalid::new(field, "are not all finite"));
     }

@@ -5,14 +5,14 @@ use downpour_core::id::{Epoch, Lsn, SessionId};
 use downpour_core::mix::mix64;
 use downpour_proto::v1;
 use downpour_proto::v1::RetryReason;
-use downpour_proto::v1::cut_piece::Piece;
+use downpour_proto::v1::snapshot_chunk::Chunk;
 use proptest::prelude::*;
 use prost::Message;
 
-use super::{CutGone, CutId, Loader};
+use super::{Loader, SnapshotClosed, SnapshotId};
 use crate::record::Change;
 use crate::shard::tests::fixture::*;
-use crate::shard::{Declined, Pushed, Shard};
+use crate::shard::{NotServed, PushOutcome, Shard};
 use crate::state::ShardState;
 
 fn words(state: &ShardState) -> Vec<u64> {
@@ -21,18 +21,18 @@ fn words(state: &ShardState) -> Vec<u64> {
     words
 }
 
-/// A shard with a history: several sessions, refusals, a closed session, rows, blocks.
-struct Busy {
+/// A shard under random load, with several sessions, rejections, a closed session, rows and blocks.
+struct BusyShard {
     shard: Shard,
     seed: u64,
     draws: u64,
     sequences: [u64; 4],
 }
 
-impl Busy {
+impl BusyShard {
     fn new(seed: u64) -> Self {
         let [shard] = cluster();
-        Busy { shard, seed, draws: 0, sequences: [1; 4] }
+        BusyShard { shard, seed, draws: 0, sequences: [1; 4] }
     }
 
     fn draw(&mut self, below: u64) -> u64 {
@@ -56,8 +56,8 @@ impl Busy {
         let number = SessionId(session as u64 + 1);
         let pushed = push(&mut self.shard, push_of(number, self.sequences[session], updates));
         match pushed {
-            Pushed::Logged(_) => self.sequences[session] += 1,
-            Pushed::SessionClosed => {}
+            PushOutcome::Logged(_) => self.sequences[session] += 1,
+            PushOutcome::SessionClosed => {}
             other => panic!("{other:?}"),
         }
     }
@@ -70,250 +70,251 @@ impl Busy {
     }
 }
 
-/// A cut that is being read, and what it must give.
-struct Reading {
-    id: CutId,
-    at: Vec<u64>,
+/// A snapshot being read, and the state that it must produce.
+struct SnapshotReader {
+    id: SnapshotId,
+    expected: Vec<u64>,
     loader: Loader,
 }
 
-impl Reading {
-    fn begin(busy: &mut Busy, loader: Loader) -> Reading {
-        let id = busy.shard.open_cut(loader.at()).expect("it serves");
-        Reading { id, at: words(busy.shard.state()), loader }
+impl SnapshotReader {
+    fn open(busy: &mut BusyShard, loader: Loader) -> SnapshotReader {
+        let id = busy.shard.open_snapshot(loader.at()).expect("the shard is serving");
+        SnapshotReader { id, expected: words(busy.shard.state()), loader }
     }
 
-    /// True when it is whole.
-    fn step(&mut self, busy: &mut Busy) -> bool {
+    /// Loads one chunk. Returns true once the snapshot is complete.
+    fn step(&mut self, busy: &mut BusyShard) -> bool {
         let bytes = 1 + busy.draw(400) as usize;
-        let piece = busy.shard.read_cut(self.id, bytes).expect("it is open");
-        self.loader.take(piece).expect("it fits")
+        let chunk = busy.shard.read_snapshot(self.id, bytes).expect("the snapshot is open");
+        self.loader.load(chunk).expect("the chunk is valid")
     }
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
     #[test]
-    fn a_cut_read_while_writes_go_on_is_the_state_at_its_lsn_byte_for_byte(seed in 0u64..1 << 30) {
-        let mut busy = Busy::new(seed);
+    fn snapshot_is_exact_despite_concurrent_writes(seed in 0u64..1 << 30) {
+        let mut busy = BusyShard::new(seed);
         (0..40).for_each(|_| busy.push());
         let identity = busy.shard.state().identity();
-        let mut readings = Vec::new();
-        let mut whole = 0;
+        let mut readers = Vec::new();
+        let mut complete = 0;
         for step in 0..400 {
             match busy.draw(10) {
-                // Two at once, each its own.
-                0 if readings.len() < 2 => {
-                    let reading = Reading::begin(&mut busy, Loader::new(identity));
-                    readings.push(reading);
+                // Read up to two independent snapshots at once.
+                0 if readers.len() < 2 => {
+                    let reader = SnapshotReader::open(&mut busy, Loader::new(identity));
+                    readers.push(reader);
                 }
                 1..5 => busy.push(),
                 _ if step == 200 => busy.close_a_session(),
-                _ if !readings.is_empty() => {
-                    let at = busy.draw(readings.len() as u64) as usize;
-                    if !readings[at].step(&mut busy) {
+                _ if !readers.is_empty() => {
+                    let at = busy.draw(readers.len() as u64) as usize;
+                    if !readers[at].step(&mut busy) {
                         continue;
                     }
-                    let Reading { id, at, loader } = readings.swap_remove(at);
-                    busy.shard.close_cut(id);
-                    let state = loader.finish().expect("whole");
+                    let SnapshotReader { id, expected: at, loader } = readers.swap_remove(at);
+                    busy.shard.close_snapshot(id);
+                    let state = loader.finish().expect("the snapshot is complete");
                     prop_assert_eq!(words(&state), at);
-                    whole += 1;
+                    complete += 1;
                 }
                 _ => {}
             }
         }
-        prop_assert!(whole > 1);
-        for Reading { id, .. } in readings {
-            busy.shard.close_cut(id);
-            prop_assert_eq!(busy.shard.read_cut(id, 100), Err(CutGone));
+        prop_assert!(complete > 1);
+        for SnapshotReader { id, .. } in readers {
+            busy.shard.close_snapshot(id);
+            prop_assert_eq!(busy.shard.read_snapshot(id, 100), Err(SnapshotClosed));
         }
-        prop_assert_eq!(busy.shard.state().cut_bytes(), 0);
+        prop_assert_eq!(busy.shard.state().snapshot_saved_bytes(), 0);
     }
 
     #[test]
-    fn a_cut_and_the_increments_after_it_are_the_state_at_the_last(seed in 0u64..1 << 30) {
-        let mut busy = Busy::new(seed);
+    fn incremental_snapshots_reproduce_the_latest_state(seed in 0u64..1 << 30) {
+        let mut busy = BusyShard::new(seed);
         let mut loader = Loader::new(busy.shard.state().identity());
         for _ in 0..4 {
             (0..10).for_each(|_| busy.push());
-            let mut reading = Reading::begin(&mut busy, loader);
-            while !reading.step(&mut busy) {
+            let mut reader = SnapshotReader::open(&mut busy, loader);
+            while !reader.step(&mut busy) {
                 busy.push();
             }
-            busy.shard.close_cut(reading.id);
-            loader = reading.loader;
-            let mut here = Vec::new();
-            loader.state().encode(&mut |word| here.push(word));
-            prop_assert_eq!(here, reading.at);
+            busy.shard.close_snapshot(reader.id);
+            loader = reader.loader;
+            let mut actual = Vec::new();
+            loader.state().encode(&mut |word| actual.push(word));
+            prop_assert_eq!(actual, reader.expected);
         }
     }
 
     #[test]
-    fn spoilt_pieces_are_refused_by_field_or_give_a_state(
-        spoils in proptest::collection::vec((any::<prop::sample::Index>(), any::<prop::sample::Index>(), any::<u8>()), 1..4),
+    fn corrupted_chunks_never_panic_the_loader(
+        corruptions in proptest::collection::vec((any::<prop::sample::Index>(), any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
-        let mut pieces: Vec<v1::CutPiece> = pieces();
-        for (piece, at, byte) in spoils {
-            let piece = piece.get(&pieces).clone();
-            let mut bytes = piece.encode_to_vec();
+        let mut chunks: Vec<v1::SnapshotChunk> = chunks();
+        for (chunk, at, byte) in corruptions {
+            let chunk = chunk.get(&chunks).clone();
+            let mut bytes = chunk.encode_to_vec();
             if bytes.is_empty() {
                 continue;
             }
-            let place = at.index(bytes.len());
-            bytes[place] = byte;
-            let index = pieces.iter().position(|one| *one == piece).expect("it is one of them");
-            if let Ok(spoilt) = v1::CutPiece::decode(bytes.as_slice()) {
-                pieces[index] = spoilt;
+            let position = at.index(bytes.len());
+            bytes[position] = byte;
+            let index = chunks.iter().position(|one| *one == chunk).expect("the chunk is in the list");
+            if let Ok(corrupted) = v1::SnapshotChunk::decode(bytes.as_slice()) {
+                chunks[index] = corrupted;
             }
         }
-        if let Ok(state) = load(pieces) {
+        if let Ok(state) = load(chunks) {
             let _ = state.digest();
         }
     }
 }
 
 #[test]
-fn an_increment_on_another_history_is_whole() {
-    let mut busy = Busy::new(5);
+fn incremental_snapshot_on_unknown_base_is_full() {
+    let mut busy = BusyShard::new(5);
     (0..40).for_each(|_| busy.push());
-    let died_with_another_primary = Lsn::new(Epoch(1), 1 << 20);
-    let id = busy.shard.open_cut(died_with_another_primary).expect("it serves");
+    let lost_lsn = Lsn::new(Epoch(1), 1 << 20);
+    let id = busy.shard.open_snapshot(lost_lsn).expect("the shard is serving");
     let loader = Loader::new(busy.shard.state().identity());
-    let mut reading = Reading { id, at: words(busy.shard.state()), loader };
-    while !reading.step(&mut busy) {}
-    assert_eq!(words(reading.loader.state()), reading.at);
+    let mut reader = SnapshotReader { id, expected: words(busy.shard.state()), loader };
+    while !reader.step(&mut busy) {}
+    assert_eq!(words(reader.loader.state()), reader.expected);
 }
 
-/// All pieces of the cut of a busy shard.
-fn pieces() -> Vec<v1::CutPiece> {
-    let mut busy = Busy::new(3);
+/// Returns all chunks of a snapshot of a busy shard.
+fn chunks() -> Vec<v1::SnapshotChunk> {
+    let mut busy = BusyShard::new(3);
     (0..40).for_each(|_| busy.push());
     busy.close_a_session();
-    pieces_of(&mut busy.shard)
+    chunks_of(&mut busy.shard)
 }
 
-fn pieces_of(shard: &mut Shard) -> Vec<v1::CutPiece> {
-    let id = shard.open_cut(Lsn::ZERO).expect("it serves");
-    let mut pieces = Vec::new();
+fn chunks_of(shard: &mut Shard) -> Vec<v1::SnapshotChunk> {
+    let id = shard.open_snapshot(Lsn::ZERO).expect("the shard is serving");
+    let mut chunks = Vec::new();
     loop {
-        let piece = shard.read_cut(id, 300).expect("it is open");
-        let end = matches!(piece, Piece::End(_));
-        pieces.push(v1::CutPiece { piece: Some(piece) });
+        let chunk = shard.read_snapshot(id, 300).expect("the snapshot is open");
+        let end = matches!(chunk, Chunk::End(_));
+        chunks.push(v1::SnapshotChunk { chunk: Some(chunk) });
         if end {
-            return pieces;
+            return chunks;
         }
     }
 }
 
-fn load(pieces: Vec<v1::CutPiece>) -> Result<ShardState, downpour_proto::Invalid> {
+fn load(chunks: Vec<v1::SnapshotChunk>) -> Result<ShardState, downpour_proto::Invalid> {
     let mut loader = Loader::new(cluster::<1>()[0].state().identity());
-    for piece in pieces.into_iter().filter_map(|one| one.piece) {
-        loader.take(piece)?;
+    for chunk in chunks.into_iter().filter_map(|one| one.chunk) {
+        loader.load(chunk)?;
     }
     loader.finish()
 }
 
 #[test]
-fn a_shard_without_a_record_is_copied_like_any_other() {
+fn shard_without_records_can_be_snapshotted() {
     let view = changed(&view(1, route(1, 1, 1, &[1])), |view| view.variables.clear());
     let mut shard = replica(server(1), &view);
     promote(&mut shard, &mut []);
     assert_eq!(shard.last(), Lsn::ZERO);
-    let copied = load(pieces_of(&mut shard)).expect("it is whole");
-    assert_eq!(words(&copied), words(shard.state()));
-    assert_eq!(load(Vec::new()).map(|_| ()).map_err(|invalid| invalid.field), Err("piece.end"));
+    let loaded = load(chunks_of(&mut shard)).expect("the snapshot is complete");
+    assert_eq!(words(&loaded), words(shard.state()));
+    assert_eq!(load(Vec::new()).map(|_| ()).map_err(|invalid| invalid.field), Err("chunk.end"));
 }
 
 #[test]
-fn a_cut_with_something_missing_or_twice_is_refused_by_field() {
-    let whole = pieces();
-    assert!(load(whole.clone()).is_ok());
-    let kind = |wanted: fn(&Piece) -> bool| {
-        let found = whole.iter().position(|one| one.piece.as_ref().is_some_and(wanted));
-        found.expect("there is one")
+fn loader_names_the_missing_duplicate_or_invalid_field() {
+    let complete = chunks();
+    assert!(load(complete.clone()).is_ok());
+    let kind = |wanted: fn(&Chunk) -> bool| {
+        let found = complete.iter().position(|one| one.chunk.as_ref().is_some_and(wanted));
+        found.expect("the snapshot has such a chunk")
     };
-    let rows = kind(|piece| matches!(piece, Piece::Rows(rows) if !rows.keys.is_empty()));
-    let blocks = kind(|piece| matches!(piece, Piece::Blocks(_)));
-    let cells = kind(|piece| matches!(piece, Piece::Cells(cells) if !cells.cells.is_empty()));
-    let field = |change: &dyn Fn(&mut Vec<v1::CutPiece>)| {
-        let mut pieces = whole.clone();
-        change(&mut pieces);
-        load(pieces).map(|state| state.last()).map_err(|invalid| invalid.field)
+    let rows = kind(|chunk| matches!(chunk, Chunk::Rows(rows) if !rows.keys.is_empty()));
+    let blocks = kind(|chunk| matches!(chunk, Chunk::Blocks(_)));
+    let sessions =
+        kind(|chunk| matches!(chunk, Chunk::Sessions(sessions) if !sessions.sessions.is_empty()));
+    let field = |change: &dyn Fn(&mut Vec<v1::SnapshotChunk>)| {
+        let mut chunks = complete.clone();
+        change(&mut chunks);
+        load(chunks).map(|state| state.last()).map_err(|invalid| invalid.field)
     };
-    assert_eq!(field(&|pieces| drop(pieces.remove(0))), Err("piece"));
-    assert_eq!(field(&|pieces| drop(pieces.pop())), Err("piece.end"));
-    assert_eq!(field(&|pieces| drop(pieces.remove(rows))), Err("end"));
-    assert_eq!(field(&|pieces| drop(pieces.remove(blocks))), Err("end"));
-    assert_eq!(field(&|pieces| pieces.insert(rows, pieces[rows].clone())), Err("rows.keys"));
+    assert_eq!(field(&|chunks| drop(chunks.remove(0))), Err("chunk"));
+    assert_eq!(field(&|chunks| drop(chunks.pop())), Err("chunk.end"));
+    assert_eq!(field(&|chunks| drop(chunks.remove(rows))), Err("end"));
+    assert_eq!(field(&|chunks| drop(chunks.remove(blocks))), Err("end"));
+    assert_eq!(field(&|chunks| chunks.insert(rows, chunks[rows].clone())), Err("rows.keys"));
     assert_eq!(
-        field(&|pieces| pieces.insert(blocks, pieces[blocks].clone())),
+        field(&|chunks| chunks.insert(blocks, chunks[blocks].clone())),
         Err("blocks.blocks")
     );
-    assert_eq!(field(&|pieces| pieces.insert(cells, pieces[cells].clone())), Err("cells"));
-    let of_rows = |change: fn(&mut v1::CutRows)| {
-        field(&|pieces| match &mut pieces[rows].piece {
-            Some(Piece::Rows(rows)) => change(rows),
-            _ => unreachable!("it is a piece of rows"),
+    assert_eq!(field(&|chunks| chunks.insert(sessions, chunks[sessions].clone())), Err("sessions"));
+    let with_rows = |change: fn(&mut v1::SnapshotRows)| {
+        field(&|chunks| match &mut chunks[rows].chunk {
+            Some(Chunk::Rows(rows)) => change(rows),
+            _ => unreachable!("the chunk holds rows"),
         })
     };
-    assert_eq!(of_rows(|rows| rows.variable = DENSE.0), Err("rows.variable"));
-    assert_eq!(of_rows(|rows| rows.variable = 0), Err("rows.variable"));
-    assert_eq!(of_rows(|rows| rows.keys = rows.keys.slice(8..)), Err("rows.floats"));
-    assert_eq!(of_rows(|rows| rows.floats = rows.floats.slice(4..)), Err("rows.floats"));
-    let later = |rows: &mut v1::CutRows| {
+    assert_eq!(with_rows(|rows| rows.variable = DENSE.0), Err("rows.variable"));
+    assert_eq!(with_rows(|rows| rows.variable = 0), Err("rows.variable"));
+    assert_eq!(with_rows(|rows| rows.keys = rows.keys.slice(8..)), Err("rows.floats"));
+    assert_eq!(with_rows(|rows| rows.floats = rows.floats.slice(4..)), Err("rows.floats"));
+    let later = |rows: &mut v1::SnapshotRows| {
         rows.lsns = (0..rows.keys.len() / 8).flat_map(|_| (1u64 << 60).to_le_bytes()).collect();
     };
-    assert_eq!(of_rows(later), Err("rows.lsns"));
-    let nan = |rows: &mut v1::CutRows| {
+    assert_eq!(with_rows(later), Err("rows.lsns"));
+    let nan = |rows: &mut v1::SnapshotRows| {
         rows.floats = std::iter::repeat_n(0xFF, rows.floats.len()).collect();
     };
-    assert_eq!(of_rows(nan), Err("rows.floats"));
-    let of_small = |change: fn(&mut v1::CutSmall)| {
-        field(&|pieces| match &mut pieces[0].piece {
-            Some(Piece::Small(small)) => change(small),
-            _ => unreachable!("it comes first"),
+    assert_eq!(with_rows(nan), Err("rows.floats"));
+    let with_metadata = |change: fn(&mut v1::SnapshotMetadata)| {
+        field(&|chunks| match &mut chunks[0].chunk {
+            Some(Chunk::Metadata(metadata)) => change(metadata),
+            _ => unreachable!("the first chunk is the metadata"),
         })
     };
-    assert_eq!(of_small(|small| small.lsn = 0), Err("small.epochs"));
-    assert_eq!(of_small(|small| small.epochs.clear()), Err("small.epochs"));
-    assert_eq!(of_small(|small| small.newer_than = 1), Err("small.newer_than"));
-    assert_eq!(of_small(|small| small.variables.swap(0, 1)), Err("small.variables"));
+    assert_eq!(with_metadata(|metadata| metadata.lsn = 0), Err("metadata.epochs"));
+    assert_eq!(with_metadata(|metadata| metadata.epochs.clear()), Err("metadata.epochs"));
+    assert_eq!(with_metadata(|metadata| metadata.newer_than = 1), Err("metadata.newer_than"));
+    assert_eq!(with_metadata(|metadata| metadata.variables.swap(0, 1)), Err("metadata.variables"));
 }
 
 #[test]
-fn pushes_wait_while_a_cut_has_saved_all_that_it_may_and_go_on_when_it_was_read_or_closed() {
+fn pushes_are_retried_while_snapshot_buffer_is_full() {
     let [mut shard] = cluster();
     let keys: Vec<u64> = (0..LOG_BYTES_MAX as u64 / 20 + 1).collect();
     ticket(push(&mut shard, counting(1, &keys)));
-    let id = shard.open_cut(Lsn::ZERO).expect("it serves");
-    assert!(!shard.cuts_press());
+    let id = shard.open_snapshot(Lsn::ZERO).expect("the shard is serving");
+    assert!(!shard.snapshot_backlog_high());
     ticket(push(&mut shard, counting(2, &keys)));
-    assert!(shard.cuts_press(), "a copy that goes slowly on purpose holds up pushes");
-    let later = Pushed::Declined(Declined::Retry(RetryReason::Overloaded));
+    assert!(shard.snapshot_backlog_high(), "a throttled snapshot would block pushes");
+    let later = PushOutcome::NotServed(NotServed::Retry(RetryReason::Overloaded));
     assert_eq!(push(&mut shard, counting(3, &[5])), later);
-    // The small state, the end of the cells, and then what was saved.
-    while shard.state().cut_bytes() >= LOG_BYTES_MAX {
-        shard.read_cut(id, 1 << 18).expect("it is open");
+    // Read the metadata, the end of the session states, and then the saved rows.
+    while shard.state().snapshot_saved_bytes() >= LOG_BYTES_MAX {
+        shard.read_snapshot(id, 1 << 18).expect("the snapshot is open");
     }
     ticket(push(&mut shard, counting(3, &[5])));
-    shard.close_cut(id);
-    assert_eq!(shard.state().cut_bytes(), 0);
-    assert!(!shard.cuts_press());
+    shard.close_snapshot(id);
+    assert_eq!(shard.state().snapshot_saved_bytes(), 0);
+    assert!(!shard.snapshot_backlog_high());
 }
 
 #[test]
-fn a_cut_ends_with_the_tenure_that_it_was_opened_in() {
+fn snapshot_closes_when_the_primary_epoch_ends() {
     let [mut primary, mut backup] = cluster();
-    assert_eq!(backup.open_cut(Lsn::ZERO), None);
-    let id = primary.open_cut(Lsn::ZERO).expect("it serves");
-    assert!(primary.read_cut(id, 100).is_ok());
+    assert_eq!(backup.open_snapshot(Lsn::ZERO), None);
+    let id = primary.open_snapshot(Lsn::ZERO).expect("the shard is serving");
+    assert!(primary.read_snapshot(id, 100).is_ok());
     primary.fence(Epoch(2), server(2));
-    assert_eq!(primary.read_cut(id, 100), Err(CutGone));
+    assert_eq!(primary.read_snapshot(id, 100), Err(SnapshotClosed));
 }
 
 #[test]
-fn a_cut_of_a_tensor_of_which_little_changed_is_whole() {
+fn incremental_snapshot_of_barely_changed_tensor_is_complete() {
     use downpour_core::spec::{DenseSpec, Shape};
     const BLOCKS: u32 = 10_000;
     let many = changed(&view(1, route(1, 1, 1, &[1])), |view| {
@@ -326,9 +327,12 @@ fn a_cut_of_a_tensor_of_which_little_changed_is_whole() {
     ticket(push(&mut shard, push_of(SESSION, 1, vec![update(DENSE, first)])));
     let mut loader = Loader::new(shard.state().identity());
     for sequence in 2..4 {
-        let id = shard.open_cut(loader.at()).expect("it serves");
-        while !loader.take(shard.read_cut(id, 1 << 10).expect("it is open")).expect("it fits") {}
-        shard.close_cut(id);
+        let id = shard.open_snapshot(loader.at()).expect("the shard is serving");
+        while !loader
+            .load(shard.read_snapshot(id, 1 << 10).expect("the snapshot is open"))
+            .expect("the chunk is valid")
+        {}
+        shard.close_snapshot(id);
         assert_eq!(words(loader.state()), words(shard.state()));
         let last = Change::Gradients(blocks(&[BLOCKS - 1], 1, 1.0));
         ticket(push(&mut shard, push_of(SESSION, sequence, vec![update(DENSE, last)])));

@@ -1,8 +1,10 @@
-//! Memory of the system, in chunks of one huge page.
+//! Allocates memory from the OS in chunks of one huge page.
 //!
-//! The system takes milliseconds, sometimes tens of them, to find and clear a huge page. A thread waits for that ahead, so that no push does: a few chunks
-//! are always spare. When growth is faster than that thread, chunks get small pages, which come one by one; it makes huge pages of them later.
-// tidy: not simulated: the thread has memory ready that nobody can tell from other memory.
+//! The kernel takes milliseconds, sometimes tens of them, to find and zero a huge page. A
+//! background thread keeps a few spare chunks ready so that pushes do not wait for that. When
+//! growth outpaces the thread, chunks get small pages that fault in one by one, and the thread
+//! later collapses them into huge pages.
+// tidy: not simulated: the thread only preallocates memory, which has no observable effect.
 
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,28 +15,29 @@ use parking_lot::{Condvar, Mutex};
 
 use super::PAGE_BYTES;
 
-/// Bytes of a chunk, and what it is aligned to.
+/// Size and alignment of a chunk, in bytes.
 pub(crate) const CHUNK_BYTES: usize = 2 << 20;
 
-/// Chunks that are spare: one for so many that are used, within these bounds.
-const SPARE_PART: u64 = 16;
+/// One spare chunk is kept per this many mapped chunks, within the bounds below.
+const CHUNKS_PER_SPARE: u64 = 16;
 const SPARES_MIN: u64 = 4;
 const SPARES_MAX: u64 = 16;
-/// After a burst of this many, the next spare chunk is made only so much later: without that, a server that grows for long waits for memory on every core.
+/// After a burst of this many spare chunks, the thread pauses between chunks. Otherwise, a server
+/// that grows for a long time waits for memory on every core.
 const SPARE_BURST: u32 = 128;
 const SPARE_PAUSE: Duration = Duration::from_millis(5);
 
-/// Bytes that all chunks and large slabs of the process have now.
+/// Returns the bytes currently mapped for all chunks and large slabs of the process.
 pub(crate) fn mapped_bytes() -> u64 {
     MAPPED.load(Ordering::Relaxed)
 }
 
 static MAPPED: AtomicU64 = AtomicU64::new(0);
 
-/// Chunks whose memory is there already.
+/// Spare chunks whose pages are already faulted in.
 static SPARES: Spares = Spares::new();
 
-/// A chunk: a spare one, which is a huge page, if there is any.
+/// Returns a spare huge-page chunk if one is ready, and otherwise maps a chunk of small pages.
 pub(super) fn spare_chunk() -> Mapping {
     SPARES.take()
 }
@@ -46,9 +49,10 @@ struct Spares {
 
 struct SpareState {
     ready: Vec<Mapping>,
-    /// Where chunks of small pages are, or were.
+    /// Addresses of the chunks that were mapped with small pages. Some may have been unmapped
+    /// since.
     small: Vec<usize>,
-    /// The thread that fills them up exists.
+    /// True once the refill thread has been spawned.
     started: bool,
 }
 
@@ -62,11 +66,11 @@ impl Spares {
         let mut state = self.state.lock();
         if !state.started && !cfg!(miri) {
             state.started = true;
-            // Without it there are no spares, and growing pauses longer.
-            let _ = thread::Builder::new().name("spare chunks".into()).spawn(|| self.fill_up());
+            // If the thread cannot start, there are no spares and growth just pauses longer.
+            let _ = thread::Builder::new().name("spare chunks".into()).spawn(|| self.refill());
         }
         let chunk = state.ready.pop().unwrap_or_else(|| {
-            let chunk = Mapping::new(CHUNK_BYTES, Pages::Small);
+            let chunk = Mapping::new(CHUNK_BYTES, PageSize::Small);
             state.small.push(chunk.start.addr().get());
             chunk
         });
@@ -75,12 +79,12 @@ impl Spares {
         chunk
     }
 
-    fn fill_up(&self) {
+    fn refill(&self) {
         let mut burst = SPARE_BURST;
         let mut state = self.state.lock();
         loop {
             let chunks = mapped_bytes() / CHUNK_BYTES as u64;
-            let wanted = (chunks / SPARE_PART).clamp(SPARES_MIN, SPARES_MAX);
+            let wanted = (chunks / CHUNKS_PER_SPARE).clamp(SPARES_MIN, SPARES_MAX);
             if state.ready.len() as u64 >= wanted && state.small.is_empty() {
                 let since = Instant::now();
                 self.taken.wait(&mut state);
@@ -95,7 +99,7 @@ impl Spares {
                     sys::make_huge(chunk);
                     None
                 }
-                None => Mapping::try_new(CHUNK_BYTES, Pages::Huge).map(Mapping::touched),
+                None => Mapping::try_new(CHUNK_BYTES, PageSize::Huge).map(Mapping::prefaulted),
             };
             if small.is_some() || burst == 0 {
                 thread::sleep(SPARE_PAUSE);
@@ -108,14 +112,14 @@ impl Spares {
     }
 }
 
-/// What memory comes in: huge pages come slowly and are read fast.
+/// The page size of a mapping. Huge pages are slower to allocate and faster to access.
 #[derive(Clone, Copy)]
-pub(super) enum Pages {
+pub(super) enum PageSize {
     Small,
     Huge,
 }
 
-/// Memory of the system, zeroed, aligned to a chunk.
+/// A zeroed, chunk-aligned memory mapping.
 pub(super) struct Mapping {
     start: NonNull<u8>,
     bytes: usize,
@@ -125,24 +129,26 @@ pub(super) struct Mapping {
 unsafe impl Send for Mapping {}
 
 impl Mapping {
-    /// Whole chunks. Aborts like every allocation when the system has none.
-    pub(super) fn new(bytes: usize, pages: Pages) -> Mapping {
+    /// Maps `bytes`, which must be a multiple of the chunk size. Like any allocation, it aborts
+    /// when out of memory.
+    pub(super) fn new(bytes: usize, pages: PageSize) -> Mapping {
         Mapping::try_new(bytes, pages).unwrap_or_else(|| {
             let layout = std::alloc::Layout::from_size_align(bytes, CHUNK_BYTES);
             std::alloc::handle_alloc_error(layout.expect("chunks are a valid layout"))
         })
     }
 
-    fn try_new(bytes: usize, pages: Pages) -> Option<Mapping> {
+    fn try_new(bytes: usize, pages: PageSize) -> Option<Mapping> {
         let start = sys::map(bytes, pages)?;
         MAPPED.fetch_add(bytes as u64, Ordering::Relaxed);
         Some(Mapping { start, bytes })
     }
 
-    /// With all its memory there: the system gives it page by page, when it is written to.
-    fn touched(self) -> Mapping {
+    /// Faults in the entire mapping by writing to each page.
+    fn prefaulted(self) -> Mapping {
         for page in (0..self.bytes).step_by(PAGE_BYTES) {
-            // SAFETY: it lies in the mapping, which nobody else has yet. Volatile, for nobody reads this zero.
+            // SAFETY: the address is inside the mapping, which is not shared yet. The write is
+            // volatile so that it is not optimized away.
             unsafe { self.start.add(page).write_volatile(0) };
         }
         self
@@ -157,7 +163,8 @@ impl Mapping {
     }
 
     /// # Safety
-    /// `start` and `bytes` are of a mapping that was taken apart by `into_start`, and nobody uses its memory any more.
+    /// `start` and `bytes` must describe a mapping released by `into_start`, and its memory must no
+    /// longer be in use.
     pub(super) unsafe fn from_start(start: NonNull<u8>, bytes: usize) -> Mapping {
         Mapping { start, bytes }
     }
@@ -166,7 +173,7 @@ impl Mapping {
 impl Drop for Mapping {
     fn drop(&mut self) {
         MAPPED.fetch_sub(self.bytes as u64, Ordering::Relaxed);
-        // SAFETY: `new` got exactly this from `map`, and its users are gone.
+        // SAFETY: `new` got exactly this range from `map`, and it is no longer in use.
         unsafe { sys::unmap(self.start, self.bytes) };
     }
 }
@@ -178,60 +185,67 @@ mod sys {
     use parking_lot::Mutex;
     use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
 
-    use super::{CHUNK_BYTES, Pages};
+    use super::{CHUNK_BYTES, PageSize};
 
-    /// Addresses that are mapped at once; memory comes only when they are written to. A process may have 65,530 mappings (`vm.max_map_count`): with one for
-    /// each chunk a server would end at 128 GiB.
+    /// Size of the address range reserved at once; memory is committed only when written. A process
+    /// may have 65,530 mappings (`vm.max_map_count`), so one mapping per chunk would limit a server
+    /// to 128 GiB.
     pub(super) const REGION_BYTES: usize = 64 * CHUNK_BYTES;
 
-    /// What nobody has got yet of a region.
-    struct Rest {
+    /// The unallocated remainder of a region.
+    struct Remainder {
         start: NonNull<u8>,
         bytes: usize,
     }
 
-    // SAFETY: it owns its memory.
-    unsafe impl Send for Rest {}
+    // SAFETY: the remainder owns its memory.
+    unsafe impl Send for Remainder {}
 
-    /// For each kind of [`Pages`]: neighbours of two kinds would be mappings of their own.
-    static RESTS: [Mutex<Rest>; 2] =
-        [const { Mutex::new(Rest { start: NonNull::dangling(), bytes: 0 }) }; 2];
+    /// One remainder per [`PageSize`], because adjacent chunks of different kinds would be separate
+    /// mappings.
+    static REMAINDERS: [Mutex<Remainder>; 2] =
+        [const { Mutex::new(Remainder { start: NonNull::dangling(), bytes: 0 }) }; 2];
 
-    /// Whole chunks, aligned to one, that were never written to.
-    pub(super) fn map(bytes: usize, pages: Pages) -> Option<NonNull<u8>> {
-        let mut rest = RESTS[pages as usize].lock();
-        if rest.bytes < bytes {
-            // Where addresses are limited (`ulimit -v`), the last ones are taken as they are needed.
+    /// Returns `bytes` (a multiple of the chunk size) of chunk-aligned memory that was never
+    /// written.
+    pub(super) fn map(bytes: usize, pages: PageSize) -> Option<NonNull<u8>> {
+        let mut remainder = REMAINDERS[pages as usize].lock();
+        if remainder.bytes < bytes {
+            // If address space is limited (`ulimit -v`), fall back to mapping only the requested
+            // size.
             let region = [bytes.max(REGION_BYTES), bytes]
                 .into_iter()
-                .find_map(|bytes| Some(Rest { start: map_aligned(bytes, pages)?, bytes }))?;
-            let old = std::mem::replace(&mut *rest, region);
+                .find_map(|bytes| Some(Remainder { start: map_aligned(bytes, pages)?, bytes }))?;
+            let old = std::mem::replace(&mut *remainder, region);
             if old.bytes > 0 {
-                // SAFETY: nobody has got it.
+                // SAFETY: the old remainder was never handed out.
                 unsafe { unmap(old.start, old.bytes) };
             }
         }
-        let start = rest.start;
-        // SAFETY: so many bytes are left of the region.
-        *rest = Rest { start: unsafe { start.add(bytes) }, bytes: rest.bytes - bytes };
+        let start = remainder.start;
+        // SAFETY: the region has at least `bytes` bytes left.
+        *remainder =
+            Remainder { start: unsafe { start.add(bytes) }, bytes: remainder.bytes - bytes };
         Some(start)
     }
 
-    /// Maps `bytes` aligned to a chunk: maps a chunk more, and gives the ends back.
-    fn map_aligned(bytes: usize, pages: Pages) -> Option<NonNull<u8>> {
+    /// Maps `bytes` with chunk alignment, by mapping one extra chunk and unmapping the unaligned
+    /// ends.
+    fn map_aligned(bytes: usize, pages: PageSize) -> Option<NonNull<u8>> {
         let advice = match pages {
-            Pages::Small => Advice::LinuxNoHugepage,
-            Pages::Huge => Advice::LinuxHugepage,
+            PageSize::Small => Advice::LinuxNoHugepage,
+            PageSize::Huge => Advice::LinuxHugepage,
         };
         let mapped = bytes.checked_add(CHUNK_BYTES)?;
         let access = ProtFlags::READ | ProtFlags::WRITE;
-        // SAFETY: a new private mapping where the system likes touches no memory that is in use.
+        // SAFETY: a new private mapping at an address that the kernel chooses affects no memory in
+        // use.
         let start =
             unsafe { mmap_anonymous(null_mut(), mapped, access, MapFlags::PRIVATE) }.ok()?;
         let start = start.cast::<u8>();
         let head = start.align_offset(CHUNK_BYTES);
-        // SAFETY: all of it lies in what was just mapped and nobody else knows of. That the advice is not taken, or that the ends stay
-        // mapped (they are never touched), is no error.
+        // SAFETY: all ranges are inside the new mapping, which is not shared yet. Failures are
+        // harmless: the advice is optional, and the ends are never touched if they stay mapped.
         unsafe {
             let chunks = start.add(head);
             if head > 0 {
@@ -243,10 +257,12 @@ mod sys {
         }
     }
 
-    /// Makes one huge page of a chunk's small ones. It is advice: the chunk may be gone, or the system may not be able to.
+    /// Collapses a chunk's small pages into one huge page. This is best effort: the chunk may be
+    /// unmapped already, or the kernel may be unable to do it.
     pub(super) fn make_huge(chunk: usize) {
         let chunk = std::ptr::without_provenance_mut::<libc::c_void>(chunk);
-        // SAFETY: neither advice changes what any memory holds, whoever has it now.
+        // SAFETY: neither advice changes the contents of the memory, regardless of its current
+        // owner.
         unsafe {
             libc::madvise(chunk, CHUNK_BYTES, libc::MADV_HUGEPAGE);
             libc::madvise(chunk, CHUNK_BYTES, libc::MADV_COLLAPSE);
@@ -254,12 +270,14 @@ mod sys {
     }
 
     /// # Safety
-    /// `start` and `bytes` are whole chunks of a region, and nobody uses the memory any more.
+    /// `start` and `bytes` must cover whole chunks of a region, and the memory must no longer be in
+    /// use.
     pub(super) unsafe fn unmap(start: NonNull<u8>, bytes: usize) {
         let start = start.as_ptr().cast();
-        // SAFETY: by the caller.
+        // SAFETY: guaranteed by the caller.
         unsafe {
-            // A hole makes two mappings of one. Where the process may have no more, the memory goes back and its addresses stay.
+            // Unmapping a hole splits one mapping into two. If the process is at its mapping limit,
+            // release the memory but keep the addresses.
             if munmap(start, bytes).is_err() {
                 let _ = madvise(start, bytes, Advice::LinuxDontNeed);
             }
@@ -267,13 +285,13 @@ mod sys {
     }
 }
 
-/// Miri knows no `mmap` with an alignment.
+/// Miri does not support aligned `mmap`.
 #[cfg(miri)]
 mod sys {
     use std::alloc::{Layout, alloc_zeroed, dealloc};
     use std::ptr::NonNull;
 
-    use super::{CHUNK_BYTES, Pages};
+    use super::{CHUNK_BYTES, PageSize};
 
     pub(super) fn make_huge(_: usize) {}
 
@@ -281,57 +299,62 @@ mod sys {
         Layout::from_size_align(bytes, CHUNK_BYTES).expect("chunks are a valid layout")
     }
 
-    pub(super) fn map(bytes: usize, _: Pages) -> Option<NonNull<u8>> {
-        // SAFETY: the layout is not empty.
+    pub(super) fn map(bytes: usize, _: PageSize) -> Option<NonNull<u8>> {
+        // SAFETY: the layout has a nonzero size.
         NonNull::new(unsafe { alloc_zeroed(layout(bytes)) })
     }
 
     /// # Safety
-    /// `start` and `bytes` are of one `map`, and nobody uses the memory any more.
+    /// `start` and `bytes` must come from one call to `map`, and the memory must no longer be in
+    /// use.
     pub(super) unsafe fn unmap(start: NonNull<u8>, bytes: usize) {
-        // SAFETY: by the caller.
+        // SAFETY: guaranteed by the caller.
         unsafe { dealloc(start.as_ptr(), layout(bytes)) };
     }
 }
 
-/// Not by [`Mapping`], which other tests would see in [`mapped_bytes`].
+/// These tests bypass [`Mapping`] so that they do not change [`mapped_bytes`] for other tests.
 #[cfg(all(test, not(miri)))]
 mod tests {
     use super::*;
 
-    fn map(chunks: usize, pages: Pages) -> (NonNull<u8>, usize) {
-        (sys::map(chunks * CHUNK_BYTES, pages).expect("addresses"), chunks * CHUNK_BYTES)
+    fn map(chunks: usize, pages: PageSize) -> (NonNull<u8>, usize) {
+        (
+            sys::map(chunks * CHUNK_BYTES, pages).expect("address space is available"),
+            chunks * CHUNK_BYTES,
+        )
     }
 
     #[test]
-    fn many_chunks_of_both_kinds_are_few_mappings() {
-        let kinds = [Pages::Small, Pages::Huge].into_iter().cycle().take(1024);
+    fn many_chunks_of_both_page_sizes_use_few_mappings() {
+        let kinds = [PageSize::Small, PageSize::Huge].into_iter().cycle().take(1024);
         let chunks: Vec<_> = kinds.map(|pages| map(1, pages)).collect();
-        let maps = std::fs::read_to_string("/proc/self/maps").expect("Linux has it");
+        let maps =
+            std::fs::read_to_string("/proc/self/maps").expect("Linux provides /proc/self/maps");
         let address = |hex| usize::from_str_radix(hex, 16).expect("an address");
         let ranges = maps.lines().filter_map(|line| line.split_once(' ')?.0.split_once('-'));
         let ranges = ranges.map(|(start, end)| address(start)..address(end));
         let starts = || chunks.iter().map(|(start, _)| start.addr().get());
         let mappings = ranges.filter(|range| starts().any(|start| range.contains(&start))).count();
-        // 16 regions, and what other tests do to them meanwhile.
+        // Allow for 16 regions, plus fragmentation by concurrent tests.
         assert!(mappings <= 128, "{mappings}");
         for (start, bytes) in chunks {
-            // SAFETY: nobody has used it.
+            // SAFETY: the memory was never used.
             unsafe { sys::unmap(start, bytes) };
         }
     }
 
     #[test]
-    fn mappings_of_any_size_are_aligned_and_apart_and_outlive_their_neighbours() {
+    fn mappings_are_aligned_disjoint_and_outlive_their_neighbors() {
         let region = sys::REGION_BYTES / CHUNK_BYTES;
         let sizes = [1, 3, region - 1, 1, region, region + 1, 2, 1];
-        let mut all = sizes.map(|chunks| map(chunks, Pages::Small));
+        let mut all = sizes.map(|chunks| map(chunks, PageSize::Small));
         all.sort_unstable();
         let ranges = all.map(|(start, bytes)| start.addr().get()..start.addr().get() + bytes);
         assert!(ranges.iter().all(|range| range.start.is_multiple_of(CHUNK_BYTES)));
         assert!(ranges.is_sorted_by(|one, next| one.end <= next.start));
         for (start, bytes) in all {
-            // SAFETY: both ends lie in the mapping, which nobody else has.
+            // SAFETY: both ends are inside the mapping, which is not shared.
             unsafe {
                 assert_eq!([start.replace(7), start.add(bytes - 1).replace(7)], [0, 0]);
                 sys::unmap(start, bytes);

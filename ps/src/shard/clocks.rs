@@ -1,200 +1,215 @@
-//! Clocks and rounds (docs/protocol.md 7): what sessions tell shard 0, what follows from it, and the end of a round on every shard.
+//! Clocks and rounds (docs/protocol.md 7): clock reports to shard 0, the decisions that follow from
+//! them, and ending a round on every shard.
 
-use downpour_core::clocks::{Regime, Round};
+use downpour_core::clocks::{ModeChange, Round};
 use downpour_core::consistency::Consistency;
 use downpour_core::id::{Epoch, SessionId, ShardId};
 use downpour_proto::v1::RetryReason;
 
-use super::{Contact, Declined, Role, Shard, Ticket};
+use super::{Contact, NotServed, Role, Shard, Ticket};
 use crate::record::Body;
 
-/// Where a job's clocks are.
+/// The shard that keeps a job's clocks.
 pub const CLOCK_SHARD: ShardId = ShardId(0);
 
-/// What a session says of itself.
+/// A session's report of its progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Told {
-    /// Steps that it has finished.
+pub struct ClockReport {
+    /// Number of steps that the session has finished.
     pub clock: u64,
-    /// The last of them contributed to its round.
+    /// True if the last step contributed to its round.
     pub contributes: bool,
-    /// It begins none any more.
+    /// True if the session is leaving and will start no more steps.
     pub leaves: bool,
-    /// Which of its seats this is of, from 1.
-    pub seat: u64,
+    /// The participant ID that this report belongs to, starting at 1.
+    pub participant_id: u64,
 }
 
-/// What became of it at once.
+/// The immediate outcome of a clock report.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Advanced {
-    /// So it stands, once the ticket [settles](Shard::settle).
-    Seated(Ticket, Standing),
-    /// Nothing was taken note of.
-    Declined(Declined),
+pub enum AdvanceOutcome {
+    /// The session's status, which is valid once the ticket [settles](Shard::settle).
+    Granted(Ticket, ClockStatus),
+    /// The report was not recorded.
+    NotServed(NotServed),
     /// The session has ended.
     SessionClosed,
 }
 
-/// How a session stands.
+/// The status of a session in the clock table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Standing {
-    /// It may begin its next step.
-    pub may_begin: bool,
-    /// Steps that it has finished, or that were closed without it.
+pub struct ClockStatus {
+    /// True if the session may start its next step.
+    pub may_start: bool,
+    /// Number of steps that the session has finished or that were closed without it.
     pub clock: u64,
-    /// The slowest one's.
-    pub floor: u64,
-    /// The last round that its contributions were counted in.
+    /// The clock of the slowest participant.
+    pub min_clock: u64,
+    /// The last round that included the session's contributions.
     pub counted: u64,
-    /// The last round that was closed.
+    /// The last closed round.
     pub last_round: Round,
-    /// Of its next step.
+    /// The consistency modes of the session's next step.
     pub consistency: Consistency,
-    /// No step from here on has clocks.
+    /// True if no future step uses clocks, so the session may leave.
     pub may_leave: bool,
 }
 
 impl Shard {
-    /// A session tells its clock. Telling again what is known changes nothing.
+    /// Handles a session's clock report. Repeating a report changes nothing.
     pub fn advance(
         &mut self,
         (epoch, view_version): (Epoch, u64),
         session: SessionId,
-        told: Told,
+        report: ClockReport,
         contact: Contact,
-    ) -> Advanced {
-        // A mode that the client knows must hold before it takes its seat.
+    ) -> AdvanceOutcome {
+        // Any mode that the client knows of must be in effect before the client joins.
         let ready = view_version <= self.view.version && self.id == CLOCK_SHARD;
         let may_log = self
             .may_log(epoch, contact)
-            .and_then(|()| ready.then_some(()).ok_or(Declined::Retry(RetryReason::NotReady)));
-        if let Err(declined) = may_log {
-            return Advanced::Declined(declined);
+            .and_then(|()| ready.then_some(()).ok_or(NotServed::Retry(RetryReason::NotReady)));
+        if let Err(not_served) = may_log {
+            return AdvanceOutcome::NotServed(not_served);
         }
         if self.ended(session) {
-            return Advanced::SessionClosed;
+            return AdvanceOutcome::SessionClosed;
         }
-        let board = self.state.board();
-        if !board.has_room(session) {
-            return Advanced::Declined(Declined::Retry(RetryReason::Overloaded));
+        let clock_table = self.state.clock_table();
+        if !clock_table.has_capacity(session) {
+            return AdvanceOutcome::NotServed(NotServed::Retry(RetryReason::Overloaded));
         }
-        let Told { clock, contributes, leaves, seat: number } = told;
+        let ClockReport { clock, contributes, leaves, participant_id } = report;
         if leaves {
-            if board.leaves(session, number) {
-                self.append(Body::Leave(session, number));
+            if clock_table.accepts_leave(session, participant_id) {
+                self.append(Body::Leave(session, participant_id));
             }
-        } else if let Some(seat) = board.ticked(session, number, clock, contributes) {
-            self.append(Body::Tick(session, seat));
+        } else if let Some(participant) =
+            clock_table.resolve_update(session, participant_id, clock, contributes)
+        {
+            self.append(Body::ClockUpdate(session, participant));
         }
         self.decide();
-        self.seated(epoch, session)
+        self.granted(epoch, session)
     }
 
-    /// How a session stands that told its clock and waits. Nothing is told again: who has left meanwhile gets no seat by a request that nobody waits for any more.
+    /// Returns the status of a session that has reported its clock and is waiting. The report is
+    /// not applied again, so an abandoned request cannot re-add a session that has left.
     #[must_use]
-    pub fn look(&self, epoch: Epoch, session: SessionId, contact: Contact) -> Advanced {
+    pub fn poll_clock(&self, epoch: Epoch, session: SessionId, contact: Contact) -> AdvanceOutcome {
         match self.serving(epoch, contact) {
-            Err(declined) => Advanced::Declined(declined),
-            Ok(_) if self.ended(session) => Advanced::SessionClosed,
-            Ok(_) => self.seated(epoch, session),
+            Err(not_served) => AdvanceOutcome::NotServed(not_served),
+            Ok(_) if self.ended(session) => AdvanceOutcome::SessionClosed,
+            Ok(_) => self.granted(epoch, session),
         }
     }
 
-    fn seated(&self, epoch: Epoch, session: SessionId) -> Advanced {
-        Advanced::Seated(self.ticket(epoch), self.standing(session))
+    fn granted(&self, epoch: Epoch, session: SessionId) -> AdvanceOutcome {
+        AdvanceOutcome::Granted(self.ticket(epoch), self.clock_status(session))
     }
 
-    /// For what every member must have by now before anybody is told.
+    /// Returns a ticket for the last record, which every in-sync replica must have before the
+    /// response is sent.
     pub(crate) fn ticket(&self, epoch: Epoch) -> Ticket {
-        Ticket { epoch, lsn: self.last(), repeated: false, refusal: None, staleness: None }
+        Ticket { epoch, lsn: self.last(), duplicate: false, rejection: None, staleness: None }
     }
 
-    /// The last round that was decided here, where rounds are decided.
+    /// Returns the last round that shard 0 decided.
     ///
     /// # Errors
-    /// This replica does not serve shard 0 in that epoch.
-    pub fn decided(&self, epoch: Epoch, contact: Contact) -> Result<(Ticket, Round), Declined> {
+    /// Fails if this replica does not serve shard 0 in that epoch.
+    pub fn decided(&self, epoch: Epoch, contact: Contact) -> Result<(Ticket, Round), NotServed> {
         self.serving(epoch, contact)?;
         if self.id != CLOCK_SHARD {
-            return Err(Declined::Retry(RetryReason::NotReady));
+            return Err(NotServed::Retry(RetryReason::NotReady));
         }
-        Ok((self.ticket(epoch), self.state.board().last_round().clone()))
+        Ok((self.ticket(epoch), self.state.clock_table().last_round().clone()))
     }
 
     fn ended(&self, session: SessionId) -> bool {
-        self.state.cells().closed().contains(session) || self.view.sessions.contains(session)
+        self.state.dedup_table().closed().contains(session) || self.view.sessions.contains(session)
     }
 
-    /// The end of a round, as shard 0 [decided](Shard::decided) it, is brought: who calls this has it from there. Whoever brings it first has it applied here.
+    /// Ends a round that shard 0 has [decided](Shard::decided). The caller must have obtained
+    /// `round` from shard 0. Only the first call for a round applies it.
     ///
     /// # Errors
-    /// It cannot be applied here now.
+    /// Fails if the round cannot be applied here now.
     pub fn end_round(
         &mut self,
         epoch: Epoch,
         round: Round,
         contact: Contact,
-    ) -> Result<Ticket, Declined> {
+    ) -> Result<Ticket, NotServed> {
         self.may_log(epoch, contact)?;
         if let Some(end) = self.state.resolve_round(round) {
             if self.id == CLOCK_SHARD {
-                // Only here are rounds decided: what nobody decided here is known elsewhere only after this shard was set back.
-                return Err(Declined::Retry(RetryReason::NotReady));
+                // Only this shard decides rounds. A round that it has not decided can be known
+                // elsewhere only if this shard was rolled back.
+                return Err(NotServed::Retry(RetryReason::NotReady));
             }
             self.append(Body::EndRound(end));
         }
         Ok(self.ticket(epoch))
     }
 
-    /// How a session stands.
-    fn standing(&self, session: SessionId) -> Standing {
-        let board = self.state.board();
-        let seat = board.seats().get(&session).copied().unwrap_or_default();
-        let later = board.regimes().iter().filter(|regime| regime.since > seat.clock);
-        let calm = |consistency: &Consistency| !consistency.has_clocks();
-        let consistency = board.at(seat.clock);
-        Standing {
-            may_begin: board.may_begin(session),
-            clock: seat.clock,
-            floor: board.floor(),
-            counted: seat.counted,
-            last_round: board.last_round().clone(),
-            may_leave: calm(consistency) && later.map(|regime| &regime.consistency).all(calm),
+    /// Returns the status of a session.
+    fn clock_status(&self, session: SessionId) -> ClockStatus {
+        let clock_table = self.state.clock_table();
+        let participant = clock_table.participants().get(&session).copied().unwrap_or_default();
+        let later = clock_table
+            .mode_changes()
+            .iter()
+            .filter(|mode_change| mode_change.since > participant.clock);
+        let is_async = |consistency: &Consistency| !consistency.has_clocks();
+        let consistency = clock_table.modes_at(participant.clock);
+        ClockStatus {
+            may_start: clock_table.may_start(session),
+            clock: participant.clock,
+            min_clock: clock_table.min_clock(),
+            counted: participant.counted,
+            last_round: clock_table.last_round().clone(),
+            may_leave: is_async(consistency)
+                && later.map(|mode_change| &mode_change.consistency).all(is_async),
             consistency: consistency.clone(),
         }
     }
 
-    /// Whether a record that a client asks for can be logged now.
-    fn may_log(&self, epoch: Epoch, contact: Contact) -> Result<(), Declined> {
+    /// Checks that a record requested by a client can be logged now.
+    fn may_log(&self, epoch: Epoch, contact: Contact) -> Result<(), NotServed> {
         self.serving(epoch, contact)?;
-        if self.too_few() {
-            return Err(Declined::Retry(RetryReason::TooFewInSync));
+        if self.too_few_in_sync() {
+            return Err(NotServed::Retry(RetryReason::TooFewInSync));
         }
         if self.log.bytes() >= self.log_bytes_max {
-            return Err(Declined::Retry(RetryReason::Overloaded));
+            return Err(NotServed::Retry(RetryReason::Overloaded));
         }
         Ok(())
     }
 
-    /// Has all members drop what sessions contributed to the open round that have ended: the close record comes a second time.
-    pub fn drop_left(&mut self) {
+    /// Makes all replicas drop the contributions of closed sessions to the open round, by logging
+    /// the close record again.
+    pub fn drop_closed_contributions(&mut self) {
         if matches!(self.role, Role::Primary(_)) && self.state.contributed().1 > 0 {
-            self.append(Body::Close(self.state.cells().closed().clone()));
+            self.append(Body::Close(self.state.dedup_table().closed().clone()));
         }
     }
 
-    /// Logs what follows from the clocks: the modes that the view has and the log has not, and rounds that are to be closed. It goes by records alone, so a new primary
-    /// decides what the old one could not log any more.
+    /// Logs the decisions that follow from the clocks: mode changes that are in the view but not
+    /// yet in the log, and rounds that are due. They depend only on logged records, so a new
+    /// primary makes the decisions that the old one could not log.
     pub(super) fn decide(&mut self) {
         if self.id != CLOCK_SHARD || !matches!(self.role, Role::Primary(_)) {
             return;
         }
-        let board = self.state.board();
-        if self.view.consistency != *board.newest() {
-            let (since, consistency) = (board.boundary(), self.view.consistency.clone());
-            self.append(Body::Regime(Regime { since, consistency }));
+        let clock_table = self.state.clock_table();
+        if self.view.consistency != *clock_table.newest_modes() {
+            let (since, consistency) =
+                (clock_table.mode_change_boundary(), self.view.consistency.clone());
+            self.append(Body::ModeChange(ModeChange { since, consistency }));
         }
-        while let Some(end) = self.state.board().due().and_then(|due| self.state.resolve_round(due))
+        while let Some(end) =
+            self.state.clock_table().due_round().and_then(|due| self.state.resolve_round(due))
         {
             self.append(Body::EndRound(end));
         }

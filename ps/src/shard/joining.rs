@@ -1,103 +1,116 @@
-//! A shard gets one more member while pushes go on (docs/protocol.md 3.2 and 6).
+//! Adds a replica to a shard while pushes continue (docs/protocol.md 3.2 and 6).
 //!
-//! Follow a join: a committed route names who is [joining](ShardRoute); the primary [copies](Shard::begin_copy) an exact cut to it, which makes it a
-//! [`Role::Joining`] replica there; the links bring it the log after the cut; when it is nearly level the primary waits for it too, and when it has
-//! everything up to that moment its addition is [proposed](Shard::proposal). Whether that was committed is known when a newer set is read back.
+//! A committed [route](ShardRoute) names a learner. The primary [sends](Shard::start_transfer) it a
+//! snapshot, which creates a [`Role::Learner`] replica on that server, and the replication stream
+//! then sends the log after the snapshot. When the learner has nearly caught up, the primary starts
+//! waiting for it too. Once it has every record up to that point, the primary
+//! [proposes](Shard::proposal) adding it to the in-sync set, and learns the outcome by reading back
+//! a newer set.
 
 use std::sync::Arc;
 
 use downpour_core::id::{Epoch, Lsn, ServerRef, ShardId};
 use downpour_core::view::JobView;
 
-use super::member::Member;
+use super::member::ReplicaProgress;
 use super::{Effects, Role, Shard};
-use crate::cut::CutId;
+use crate::cut::SnapshotId;
 use crate::log::Log;
 use crate::record::Record;
 use crate::state::ShardState;
 
-/// A learner whose log is behind by at most this, or by this share of what members may lack, is waited for: that is soon over, and without waiting it might
-/// never be level. Records that are merely on their way count, and large tensors fill megabytes with them.
+/// The primary starts waiting for a learner once it lags by at most `LAG_BYTES`, or by
+/// `1 / LAG_DIVISOR` of the log limit if that is larger. Such a wait is short, and without it the
+/// learner might never catch up. In-flight records count as lag, and with large tensors they amount
+/// to megabytes.
 const LAG_BYTES: usize = 256 << 10;
-const LAG_SHARE: usize = 8;
-/// A learner may lack this many times what members may. Then the copy is dropped, and never a member.
-const LOG_SHARE: usize = 4;
+const LAG_DIVISOR: usize = 8;
+/// A learner may lag by this multiple of the log limit. Beyond that, the primary drops the learner,
+/// but never an in-sync replica.
+const LEARNER_LOG_FACTOR: usize = 4;
 
-/// A server that the shard is copied to. It has a log of its own, so that what it lacks holds up nobody.
+/// A server that is receiving the shard. It has its own retained log, so that its lag does not
+/// block pushes.
 #[derive(Debug)]
 pub struct Learner {
     server: ServerRef,
-    cut: CutId,
-    /// Where the cut is.
+    snapshot: SnapshotId,
+    /// The LSN of the snapshot.
     at: Lsn,
-    /// `acked` is none until it has loaded the cut.
-    pub(super) position: Member,
-    /// Records after what it has.
+    /// The learner's progress. `acked` is `None` until it has loaded the snapshot.
+    pub(super) position: ReplicaProgress,
+    /// The records that the learner has not acknowledged.
     pub(super) log: Log,
-    /// The last record when the primary began to wait for it.
+    /// The last LSN at the time the primary started waiting for the learner.
     waited_from: Option<Lsn>,
-    /// Version of the set that its addition is proposed on. Until a newer one is read back it may be a member or not.
+    /// The set version on which the learner's addition was proposed. Until a newer set is read
+    /// back, the learner may or may not be in sync.
     proposed: Option<u64>,
 }
 
-/// A copy to be made.
+/// A snapshot transfer to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Copy {
-    /// To whom.
+pub struct SnapshotTransfer {
+    /// The destination server.
     pub server: ServerRef,
-    /// The cut to be sent.
-    pub cut: CutId,
-    /// Of the primary.
+    /// The snapshot to send.
+    pub snapshot: SnapshotId,
+    /// The primary's epoch.
     pub epoch: Epoch,
-    /// Version of the set that names the server as joining.
+    /// Version of the in-sync set whose route names the server as the learner.
     pub set_version: u64,
 }
 
-/// An addition to be committed: compare-and-swap on the set version.
+/// A proposal to add a learner to the in-sync set, committed by compare-and-swap on the set
+/// version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// Of the primary.
+    /// The primary's epoch.
     pub epoch: Epoch,
-    /// Of the set that it is based on.
+    /// Version of the in-sync set that the proposal is based on.
     pub set_version: u64,
-    /// Whom to add.
+    /// The server to add.
     pub server: ServerRef,
 }
 
 impl Learner {
-    /// Who it is.
+    /// Returns the learner's server.
     #[must_use]
     pub fn server(&self) -> ServerRef {
         self.server
     }
 
-    pub(super) fn cut(&self) -> CutId {
-        self.cut
+    pub(super) fn snapshot(&self) -> SnapshotId {
+        self.snapshot
     }
 
-    /// How far it is; `acked` is none until it has loaded the cut.
+    /// Returns the learner's progress. `acked` is `None` until it has loaded the snapshot.
     #[must_use]
-    pub fn position(&self) -> &Member {
+    pub fn position(&self) -> &ReplicaProgress {
         &self.position
     }
 
-    /// Pushes wait for it: it may be a member already.
+    /// Returns true if pushes wait for the learner, which may already be in the in-sync set.
     #[must_use]
     pub fn waited_for(&self) -> bool {
         self.waited_from.is_some()
     }
 
-    /// Its addition was proposed, and the outcome is not known.
+    /// Returns true if the learner's addition was proposed and the outcome is unknown.
     #[must_use]
     pub fn proposed(&self) -> bool {
         self.proposed.is_some()
     }
 
-    /// A newer set without it was read back, after that of version `known`. True if it goes on: its addition may still be committed, or the set still
-    /// names it and so did every one before. One that was not seen here may have been without it, and then it has dropped its copy.
-    pub(super) fn goes_on(
+    /// Handles reading back a set that does not contain the learner. `known` is the previous set
+    /// version.
+    ///
+    /// Returns true if the learner remains valid: its addition may still commit, or the route still
+    /// names it and no version was skipped. A skipped version might have omitted the learner, which
+    /// would then have dropped its replica.
+    pub(super) fn remains_valid(
         &mut self,
-        joining: Option<ServerRef>,
+        route_learner: Option<ServerRef>,
         known: u64,
         set_version: u64,
     ) -> bool {
@@ -105,13 +118,15 @@ impl Learner {
             return true;
         }
         self.proposed = None;
-        joining == Some(self.server) && set_version <= known + 1
+        route_learner == Some(self.server) && set_version <= known + 1
     }
 
-    /// Takes note of how far it is. True when its addition is to be proposed.
+    /// Updates the learner's state from its progress. Returns true when its addition should be
+    /// proposed.
     fn progress(&mut self, last: Lsn, commit: Lsn, lag_max: usize) -> bool {
         let Some(acked) = self.position.acked else { return false };
-        // Members that lack something from before the cut could not get it from here.
+        // Wait until the snapshot's LSN is committed, because the learner could not supply earlier
+        // records to replicas that lack them.
         if self.waited_from.is_none() && commit >= self.at && self.log.bytes() <= lag_max {
             self.waited_from = Some(last);
         }
@@ -120,9 +135,10 @@ impl Learner {
 }
 
 impl Shard {
-    /// A replica that loaded a cut of `epoch`, for a route that names it as joining at `set_version`. It serves nobody and is in no set.
+    /// Creates a learner from a snapshot of `epoch`, for a route that names it as the learner at
+    /// `set_version`. It does not serve and is not in the in-sync set.
     #[must_use]
-    pub fn joining(
+    pub fn new_learner(
         me: ServerRef,
         log_bytes_max: usize,
         view: Arc<JobView>,
@@ -137,69 +153,73 @@ impl Shard {
             view: Arc::clone(&view),
             epoch,
             set_version,
-            leader: None,
-            joining: Some(me),
+            primary: None,
+            route_learner: Some(me),
             leaving: None,
             commit: Lsn::ZERO,
             log: Log::starting_after(state.last()),
             state,
-            role: Role::Joining,
+            role: Role::Learner,
             check_due: false,
             check: None,
-            differs: false,
-            traffic: super::Traffic::default(),
+            diverged: false,
+            write_stats: super::WriteStats::default(),
             effects: Effects::default(),
         };
         shard.on_view(view);
         shard
     }
 
-    /// Who the shard is copied to.
+    /// Returns the learner that is receiving the shard, if any.
     #[must_use]
     pub fn learner(&self) -> Option<&Learner> {
         self.wait_set().and_then(|set| set.learner.as_ref())
     }
 
-    /// The members and who has loaded a copy: everybody that records are sent to.
-    pub fn peers(&self) -> impl Iterator<Item = (ServerRef, &Member)> {
+    /// Iterates over all replicas that receive records: the in-sync backups, and the learner once
+    /// it has loaded its snapshot.
+    pub fn peers(&self) -> impl Iterator<Item = (ServerRef, &ReplicaProgress)> {
         let loaded = self.learner().filter(|learner| learner.position.acked.is_some());
-        self.members().chain(loaded.map(|learner| (learner.server, &learner.position)))
+        self.replicas().chain(loaded.map(|learner| (learner.server, &learner.position)))
     }
 
-    /// Begins the copy that the committed route asks for, if it does and there is none yet.
-    pub fn begin_copy(&mut self) -> Option<Copy> {
-        let server = self.joining?;
+    /// Starts a snapshot transfer if the committed route names a learner and no transfer has
+    /// started yet.
+    pub fn start_transfer(&mut self) -> Option<SnapshotTransfer> {
+        let server = self.route_learner?;
         let (epoch, set_version, at) = (self.epoch, self.set_version, self.last());
         let Role::Primary(set) = &mut self.role else { return None };
         if set.learner.is_some() {
             return None;
         }
-        let cut = self.state.open_cut(Lsn::ZERO);
+        let snapshot = self.state.open_snapshot(Lsn::ZERO);
         set.learner = Some(Learner {
             server,
-            cut,
+            snapshot,
             at,
-            position: Member::default(),
+            position: ReplicaProgress::default(),
             log: Log::starting_after(at),
             waited_from: None,
             proposed: None,
         });
-        Some(Copy { server, cut, epoch, set_version })
+        Some(SnapshotTransfer { server, snapshot, epoch, set_version })
     }
 
-    /// A copy is to be read faster than it need be otherwise: pushes will have to wait for it, or it will lack too much when it is there.
+    /// Returns true if the transfer should ignore its throttle, because otherwise pushes will stall
+    /// or the learner will lag too far once the snapshot is loaded.
     #[must_use]
-    pub fn copy_presses(&self) -> bool {
-        let lacks = self.learner().map_or(0, |learner| learner.log.bytes());
-        self.cuts_press() || lacks >= self.learner_log_max() / 2
+    pub fn transfer_is_urgent(&self) -> bool {
+        let lag = self.learner().map_or(0, |learner| learner.log.bytes());
+        self.snapshot_backlog_high() || lag >= self.learner_log_max() / 2
     }
 
-    /// The server has loaded the cut. Returns the bytes of what was logged meanwhile, which it gets now.
-    pub fn copied(&mut self, cut: CutId) -> usize {
-        self.state.close_cut(cut);
+    /// Records that the learner has loaded the snapshot. Returns the bytes of the records logged in
+    /// the meantime, which are sent next.
+    pub fn finish_transfer(&mut self, snapshot: SnapshotId) -> usize {
+        self.state.close_snapshot(snapshot);
         let Role::Primary(set) = &mut self.role else { return 0 };
         let mut logged = 0;
-        if let Some(learner) = set.learner.as_mut().filter(|learner| learner.cut == cut) {
+        if let Some(learner) = set.learner.as_mut().filter(|learner| learner.snapshot == snapshot) {
             learner.position.acked = Some(learner.at);
             learner.position.rewind();
             logged = learner.log.bytes();
@@ -209,22 +229,25 @@ impl Shard {
         logged
     }
 
-    /// A copy came to nothing, and is to be begun again while the route asks for it. Not one whose addition was proposed: it may be a member.
-    pub fn drop_copy(&mut self, cut: CutId) {
-        self.drop_learner(|learner| learner.cut == cut);
+    /// Aborts a failed transfer, which restarts if the route still names the learner. A learner
+    /// whose addition was proposed is kept, because it may already be in sync.
+    pub fn abort_transfer(&mut self, snapshot: SnapshotId) {
+        self.drop_learner(|learner| learner.snapshot == snapshot);
     }
 
-    /// What learners lack takes too much memory, or one makes no progress.
-    pub fn drop_learner(&mut self, which: impl FnOnce(&Learner) -> bool) {
+    /// Drops the learner if `predicate` matches and its addition was not proposed. Used when
+    /// learner logs take too much memory or a learner makes no progress.
+    pub fn drop_learner(&mut self, predicate: impl FnOnce(&Learner) -> bool) {
         let Role::Primary(set) = &mut self.role else { return };
-        if let Some(learner) = set.learner.take_if(|one| one.proposed.is_none() && which(one)) {
-            self.state.close_cut(learner.cut);
+        if let Some(learner) = set.learner.take_if(|one| one.proposed.is_none() && predicate(one)) {
+            self.state.close_snapshot(learner.snapshot);
             self.progress();
-            self.want_copy();
+            self.request_transfer();
         }
     }
 
-    /// The addition that is to be committed now. It is waited for, whatever becomes of it, until a newer set is read back.
+    /// Returns the addition to commit now, if any. From then on, pushes wait for the learner until
+    /// a newer set is read back, regardless of the outcome.
     pub fn proposal(&mut self) -> Option<Proposal> {
         let (epoch, set_version) = (self.epoch, self.set_version);
         let (last, commit, lag_max) = (self.last(), self.commit, self.lag_max());
@@ -237,19 +260,20 @@ impl Shard {
         Some(Proposal { epoch, set_version, server: learner.server })
     }
 
-    /// A record was logged.
+    /// Appends a newly logged record to the learner's log.
     pub(super) fn log_for_learner(&mut self, record: &Arc<Record>) {
-        let most = self.learner_log_max();
+        let limit = self.learner_log_max();
         let Role::Primary(set) = &mut self.role else { return };
         let Some(learner) = &mut set.learner else { return };
-        // The messages that brought the records have parts of other shards too, whose logs are let go long before the copy is over.
+        // Detach the record from its request, which also holds parts for other shards whose logs
+        // are trimmed long before the transfer ends.
         learner.log.push(Arc::new(record.detached()));
-        if learner.log.bytes() > most {
+        if learner.log.bytes() > limit {
             self.drop_learner(|learner| !learner.waited_for());
         }
     }
 
-    /// The learner may be further, or the commit LSN.
+    /// Re-evaluates the learner after its progress or the commit LSN may have advanced.
     pub(super) fn learner_progress(&mut self) {
         let (last, commit, lag_max) = (self.last(), self.commit, self.lag_max());
         if let Role::Primary(set) = &mut self.role
@@ -260,29 +284,31 @@ impl Shard {
     }
 
     fn learner_log_max(&self) -> usize {
-        self.log_bytes_max.saturating_mul(LOG_SHARE)
+        self.log_bytes_max.saturating_mul(LEARNER_LOG_FACTOR)
     }
 
     fn lag_max(&self) -> usize {
-        LAG_BYTES.max(self.log_bytes_max / LAG_SHARE)
+        LAG_BYTES.max(self.log_bytes_max / LAG_DIVISOR)
     }
 
-    /// Who is joining has no copy yet, and none is being made.
+    /// Returns true if the route names a learner and no transfer to it has started.
     #[must_use]
-    pub fn wants_copy(&self) -> bool {
-        matches!(self.role, Role::Primary(_)) && self.joining.is_some() && self.learner().is_none()
+    pub fn needs_transfer(&self) -> bool {
+        matches!(self.role, Role::Primary(_))
+            && self.route_learner.is_some()
+            && self.learner().is_none()
     }
 
-    pub(super) fn want_copy(&mut self) {
-        self.effects.copy |= self.wants_copy();
+    pub(super) fn request_transfer(&mut self) {
+        self.effects.send_snapshot |= self.needs_transfer();
     }
 
-    /// Whether `server` is a member, or on its way to become one.
+    /// Returns true if `server` is an in-sync backup or a learner of this shard.
     #[must_use]
     pub fn involves(&self, server: ServerRef) -> bool {
         let learner = self.learner().map(Learner::server);
-        self.members().any(|(member, _)| member == server)
+        self.replicas().any(|(replica, _)| replica == server)
             || learner == Some(server)
-            || self.joining == Some(server)
+            || self.route_learner == Some(server)
     }
 }

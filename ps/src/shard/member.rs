@@ -1,4 +1,4 @@
-//! The members that a tenure waits for.
+//! The replicas that a primary waits for.
 
 use std::collections::BTreeMap;
 
@@ -7,110 +7,114 @@ use downpour_core::routing::ShardRoute;
 
 use super::joining::Learner;
 
-/// The other members of the in-sync set: a push is acknowledged when all of them have it. A member leaves only by a committed route
-/// that was read back (docs/protocol.md 3.2).
+/// The in-sync replicas other than the primary. A push is acknowledged once all of them have it. A
+/// replica leaves the set only when a committed route without it is read back (docs/protocol.md
+/// 3.2).
 #[derive(Debug, Default)]
 pub struct WaitSet {
-    members: BTreeMap<ServerRef, Member>,
-    /// Who the shard is copied to: waited for from shortly before its addition is proposed, and no member before that is known to be committed.
+    replicas: BTreeMap<ServerRef, ReplicaProgress>,
+    /// The learner, if any. The primary waits for it from shortly before its addition is proposed,
+    /// but counts it as in sync only once that is known to be committed.
     pub(super) learner: Option<Learner>,
 }
 
-/// How far a member is.
+/// The replication progress of one replica.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Member {
-    /// It has everything up to here; none: it was not fenced yet.
+pub struct ReplicaProgress {
+    /// The LSN up to which the replica has all records, or `None` if it has not been fenced yet.
     pub acked: Option<Lsn>,
-    /// What was sent last, and the commit LSN that went with it.
+    /// The last LSN sent to the replica, and the commit LSN sent with it.
     pub(super) sent: Lsn,
     pub(super) sent_commit: Lsn,
 }
 
 impl WaitSet {
-    pub(super) fn new(members: impl Iterator<Item = ServerRef>) -> Self {
-        let members = members.map(|server| (server, Member::default())).collect();
-        WaitSet { members, learner: None }
+    pub(super) fn new(replicas: impl Iterator<Item = ServerRef>) -> Self {
+        let replicas = replicas.map(|server| (server, ReplicaProgress::default())).collect();
+        WaitSet { replicas, learner: None }
     }
 
-    /// Members beside the primary.
+    /// Returns the number of in-sync replicas other than the primary.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.members.len()
+        self.replicas.len()
     }
 
-    /// The primary is alone.
+    /// Returns true if the primary is the only in-sync replica.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.members.is_empty()
+        self.replicas.is_empty()
     }
 
-    /// The members and how far they are.
-    pub fn members(&self) -> impl Iterator<Item = (ServerRef, &Member)> {
-        self.members.iter().map(|(server, member)| (*server, member))
+    /// Iterates over the replicas and their progress.
+    pub fn replicas(&self) -> impl Iterator<Item = (ServerRef, &ReplicaProgress)> {
+        self.replicas.iter().map(|(server, replica)| (*server, replica))
     }
 
-    /// A committed set was read back, after that of version `known`: who stays keeps its position, who left is no longer waited for. Gives the learner if
-    /// it left.
+    /// Applies a committed set that was read back. `known` is the previous set version. Remaining
+    /// replicas keep their progress, and removed ones are no longer waited for. Returns the learner
+    /// if it was added to the set or dropped.
     pub(super) fn replace(
         &mut self,
         route: &ShardRoute,
         known: u64,
         me: ServerRef,
     ) -> Option<Learner> {
-        let mut old = std::mem::take(&mut self.members);
+        let mut old = std::mem::take(&mut self.replicas);
         if let Some(learner) = &self.learner {
             old.insert(learner.server(), learner.position);
         }
         let position = |server| old.get(&server).copied().unwrap_or_default();
-        self.members = route.others(me).map(|server| (server, position(server))).collect();
-        let members = &self.members;
+        self.replicas = route.others(me).map(|server| (server, position(server))).collect();
+        let replicas = &self.replicas;
         self.learner.take_if(|learner| {
-            members.contains_key(&learner.server())
-                || !learner.goes_on(route.joining, known, route.set_version)
+            replicas.contains_key(&learner.server())
+                || !learner.remains_valid(route.learner, known, route.set_version)
         })
     }
 
-    pub(super) fn member_mut(&mut self, server: ServerRef) -> Option<&mut Member> {
-        self.members.get_mut(&server)
+    pub(super) fn replica_mut(&mut self, server: ServerRef) -> Option<&mut ReplicaProgress> {
+        self.replicas.get_mut(&server)
     }
 
-    /// The position of a member, or of the learner.
-    pub(super) fn get_mut(&mut self, server: ServerRef) -> Option<&mut Member> {
+    /// Returns the progress of an in-sync replica or the learner.
+    pub(super) fn get_mut(&mut self, server: ServerRef) -> Option<&mut ReplicaProgress> {
         let learner = self.learner.as_mut().filter(|learner| learner.server() == server);
         match learner {
             Some(learner) => Some(&mut learner.position),
-            None => self.members.get_mut(&server),
+            None => self.replicas.get_mut(&server),
         }
     }
 
-    /// What every member has, of a log that ends at `last`; none while a member's position is unknown.
+    /// Returns the highest LSN, up to `last`, that every awaited replica has. Returns `None` while
+    /// any replica's position is unknown.
     pub(super) fn committed(&self, last: Lsn) -> Option<Lsn> {
         let learner = self.learner.iter().filter(|learner| learner.waited_for());
-        let mut positions = self.members.values().chain(learner.map(|learner| &learner.position));
-        positions.try_fold(last, |commit, member| Some(commit.min(member.acked?)))
+        let mut positions = self.replicas.values().chain(learner.map(|learner| &learner.position));
+        positions.try_fold(last, |commit, replica| Some(commit.min(replica.acked?)))
     }
 
-    /// A planted bug: what the members have is not asked.
-    pub(super) fn assume_level_at(&mut self, last: Lsn) {
-        for member in self.members.values_mut() {
-            (member.acked, member.sent) = (Some(last), last);
+    /// Planted bug: assumes that all replicas are at `last` without checking.
+    pub(super) fn assume_caught_up(&mut self, last: Lsn) {
+        for replica in self.replicas.values_mut() {
+            (replica.acked, replica.sent) = (Some(last), last);
         }
     }
 
-    /// Every member is fenced and has exactly the log that ends at `last`.
-    pub(super) fn level_at(&self, last: Lsn) -> bool {
-        self.members.values().all(|member| member.acked == Some(last))
+    /// Returns true if every replica is fenced and has exactly the log that ends at `last`.
+    pub(super) fn all_caught_up(&self, last: Lsn) -> bool {
+        self.replicas.values().all(|replica| replica.acked == Some(last))
     }
 }
 
-impl Member {
-    /// The commit LSN that it was sent.
+impl ReplicaProgress {
+    /// Returns the commit LSN last sent to the replica.
     #[must_use]
-    pub fn told(&self) -> Lsn {
+    pub fn sent_commit(&self) -> Lsn {
         self.sent_commit
     }
 
-    /// Forgets what was sent and not acknowledged, to send it again.
+    /// Resets the send position so that unacknowledged records are sent again.
     pub(super) fn rewind(&mut self) {
         self.sent = self.acked.unwrap_or_default();
         self.sent_commit = Lsn::ZERO;

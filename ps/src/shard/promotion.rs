@@ -1,113 +1,118 @@
-//! Fence, level, serve (docs/protocol.md 5).
+//! Promotion of a new primary: fence the other replicas, catch up, then serve (docs/protocol.md 5).
 
 use downpour_core::id::{Epoch, Lsn, ServerRef};
 use thiserror::Error;
 
 use super::{Role, Shard};
 use crate::record::Record;
-use crate::state::CannotApply;
+use crate::state::ApplyError;
 
-/// What a candidate does next.
+/// The next step for a replica that is being promoted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Promotion {
-    /// What is here differs from what the last primary had: have one of these members serve instead.
+    /// This replica has diverged from the previous primary. One of these replicas should serve
+    /// instead.
     Yield(Vec<ServerRef>),
-    /// Ask these members to adopt the epoch.
+    /// Request that these replicas adopt the epoch.
     Fence(Vec<ServerRef>),
-    /// Fetch what a member has after this position.
+    /// Fetch missing records from another replica.
     Fetch {
-        /// The member that is furthest.
+        /// The most up-to-date replica.
         from: ServerRef,
-        /// Last position here.
+        /// This replica's last LSN, after which records are fetched.
         after: Lsn,
     },
-    /// Wait for these members: they are being sent what they lack.
-    Level(Vec<ServerRef>),
-    /// There is nothing to do: it serves, or is a candidate no longer.
-    Over,
+    /// Wait for these replicas to receive the records that they lack.
+    CatchUp(Vec<ServerRef>),
+    /// Nothing remains to be done: the replica is serving or is no longer a candidate.
+    Done,
 }
 
-/// A member's answer to a fence.
+/// A replica's response to a fence request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Fenced {
-    /// Highest epoch it has seen; above the one that was asked for: the candidate was itself replaced.
+pub struct FenceResult {
+    /// The highest epoch that the replica has seen. If it exceeds the requested epoch, the
+    /// candidate has been superseded.
     pub epoch: Epoch,
-    /// It has everything up to here.
+    /// The LSN up to which the replica has all records.
     pub last: Lsn,
-    /// It cannot say yet.
+    /// True if the replica cannot report its position yet.
     pub not_ready: bool,
 }
 
-/// A member has records that are not of this replica's history, which the protocol makes impossible: it must leave the set.
+/// The error returned when a replica has records outside this replica's history. The protocol makes
+/// this impossible, so that replica must leave the in-sync set.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-#[error("{member} is at {last}, which is not in the history here")]
+#[error("replica {replica} is at LSN {last}, which is not in this replica's history")]
 pub struct Diverged {
-    /// Which.
-    pub member: ServerRef,
-    /// Its position.
+    /// The diverged replica.
+    pub replica: ServerRef,
+    /// The diverged replica's last LSN.
     pub last: Lsn,
 }
 
 impl Shard {
-    /// A candidate asks this member to adopt `epoch`, to refuse lower ones for ever, and to say how far it is.
-    pub fn fence(&mut self, epoch: Epoch, candidate: ServerRef) -> Fenced {
+    /// Handles a candidate's fence request: adopts `epoch`, rejects lower epochs permanently, and
+    /// reports this replica's position.
+    pub fn fence(&mut self, epoch: Epoch, candidate: ServerRef) -> FenceResult {
         self.adopt(epoch, Some(candidate));
-        // Epochs have one primary each: nobody else can be the candidate of an epoch in which this replica is.
-        let not_ready = !matches!(self.role, Role::Backup) || self.differs;
+        // Each epoch has one primary, so no other server can be the candidate of an epoch that this
+        // replica leads.
+        let not_ready = !matches!(self.role, Role::Backup) || self.diverged;
         if epoch == self.epoch && !not_ready {
-            self.leader = Some(candidate);
+            self.primary = Some(candidate);
         }
-        Fenced { epoch: self.epoch, last: self.last(), not_ready }
+        FenceResult { epoch: self.epoch, last: self.last(), not_ready }
     }
 
-    /// What to do next to serve.
+    /// Returns the next step of the promotion.
     #[must_use]
     pub fn promotion(&self) -> Promotion {
-        let Role::Promoting(set) = &self.role else { return Promotion::Over };
-        if self.differs && set.members().next().is_some() {
-            return Promotion::Yield(set.members().map(|(server, _)| server).collect());
+        let Role::Promoting(set) = &self.role else { return Promotion::Done };
+        if self.diverged && set.replicas().next().is_some() {
+            return Promotion::Yield(set.replicas().map(|(server, _)| server).collect());
         }
         let unfenced: Vec<_> =
-            set.members().filter(|(_, m)| m.acked.is_none()).map(|(server, _)| server).collect();
+            set.replicas().filter(|(_, m)| m.acked.is_none()).map(|(server, _)| server).collect();
         if !unfenced.is_empty() {
             return Promotion::Fence(unfenced);
         }
         let last = self.last();
-        let furthest = set.members().max_by_key(|(_, member)| member.acked);
+        let furthest = set.replicas().max_by_key(|(_, replica)| replica.acked);
         match furthest {
-            Some((from, member)) if member.acked > Some(last) => {
+            Some((from, replica)) if replica.acked > Some(last) => {
                 Promotion::Fetch { from, after: last }
             }
-            _ => Promotion::Level(
-                (set.members().filter(|(_, m)| m.acked != Some(last)))
+            _ => Promotion::CatchUp(
+                (set.replicas().filter(|(_, m)| m.acked != Some(last)))
                     .map(|(server, _)| server)
                     .collect(),
             ),
         }
     }
 
-    /// A member answered the fence of `epoch`.
+    /// Handles a replica's response to the fence request of `epoch`.
     ///
     /// # Errors
-    /// The member cannot be followed or levelled.
+    /// Fails if the replica has diverged, so that it can neither supply records nor be caught up.
     pub fn fenced(
         &mut self,
         epoch: Epoch,
-        member: ServerRef,
-        answer: Fenced,
+        replica: ServerRef,
+        response: FenceResult,
     ) -> Result<(), Diverged> {
-        self.adopt(answer.epoch, None);
-        if epoch != self.epoch || answer.epoch != epoch || answer.not_ready {
+        self.adopt(response.epoch, None);
+        if epoch != self.epoch || response.epoch != epoch || response.not_ready {
             return Ok(());
         }
-        let Fenced { last, .. } = answer;
+        let FenceResult { last, .. } = response;
         let known = last > self.last() || self.state.lineage().contains(last);
         if let Role::Promoting(set) = &mut self.role
-            && let Some(position) = set.get_mut(member)
+            && let Some(position) = set.get_mut(replica)
             && position.acked.is_none()
         {
             if !known {
-                return Err(Diverged { member, last });
+                return Err(Diverged { replica, last });
             }
             position.acked = Some(last);
             position.rewind();
@@ -116,11 +121,11 @@ impl Shard {
         Ok(())
     }
 
-    /// Records that a member had and this candidate lacked.
+    /// Applies the missing records that this candidate fetched from another replica.
     ///
     /// # Errors
-    /// They do not continue the history here.
-    pub fn fetched(&mut self, epoch: Epoch, records: Vec<Record>) -> Result<(), CannotApply> {
+    /// Fails if the records do not continue this replica's history.
+    pub fn fetched(&mut self, epoch: Epoch, records: Vec<Record>) -> Result<(), ApplyError> {
         if epoch == self.epoch && matches!(self.role, Role::Promoting(_)) {
             self.follow(records, None)?;
         }
@@ -128,14 +133,15 @@ impl Shard {
         Ok(())
     }
 
-    /// Members that [`Shard::fenced`] accepted before the fetch and that are not of the history that was fetched.
+    /// Returns the replicas that [`Shard::fenced`] accepted before the fetch but whose position is
+    /// not in the fetched history.
     #[must_use]
     pub fn diverged(&self) -> Vec<Diverged> {
         let Role::Promoting(set) = &self.role else { return Vec::new() };
-        let stranger = |last: &Lsn| *last <= self.last() && !self.state.lineage().contains(*last);
-        set.members()
-            .filter_map(|(member, position)| Some((member, position.acked.filter(stranger)?)))
-            .map(|(member, last)| Diverged { member, last })
+        let is_foreign = |last: &Lsn| *last <= self.last() && !self.state.lineage().contains(*last);
+        set.replicas()
+            .filter_map(|(replica, position)| Some((replica, position.acked.filter(is_foreign)?)))
+            .map(|(replica, last)| Diverged { replica, last })
             .collect()
     }
 }

@@ -1,4 +1,5 @@
-//! The log on its way to the members, and what a member does with it (docs/protocol.md 2.5 and 3).
+//! Log replication: sending records to the other replicas and applying them there (docs/protocol.md
+//! 2.5 and 3).
 
 use std::sync::Arc;
 
@@ -7,96 +8,98 @@ use thiserror::Error;
 
 use super::{Contact, Diverged, Role, Shard, may_acknowledge};
 use crate::record::Record;
-use crate::state::CannotApply;
+use crate::state::ApplyError;
 
-/// What a primary or candidate sends to one member.
+/// A batch of records that a primary or candidate sends to one replica.
 #[derive(Clone, Debug)]
 pub struct Batch {
-    /// Of the sender.
+    /// The sender's epoch.
     pub epoch: Epoch,
-    /// Every member has everything up to here.
+    /// The commit LSN, up to which every in-sync replica has all records.
     pub commit: Lsn,
-    /// Contiguous.
+    /// Contiguous log records.
     pub records: Vec<Arc<Record>>,
-    /// Of one of the records.
-    pub check: Option<Check>,
-    /// There is more to send.
+    /// A digest to verify after one of the records.
+    pub check: Option<DigestCheck>,
+    /// True if more records remain to be sent.
     pub more: bool,
 }
 
-/// What a replica must have after a record.
+/// The state digest that a replica must have after applying a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Check {
-    /// The record.
+pub struct DigestCheck {
+    /// The LSN of the record.
     pub lsn: Lsn,
     /// See [`ShardState::sample_digest`](crate::state::ShardState::sample_digest).
     pub digest: u64,
 }
 
-/// Bytes that a message has for the records of a shard, about.
+/// The approximate number of bytes that a message has available for one shard's records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Room {
-    /// Nothing else is in the message: one record goes, whatever its size, or it would never go.
-    Whole(usize),
-    /// Others are in the message: what is larger than this waits for the next one.
-    Rest(usize),
+pub enum BatchCapacity {
+    /// The message is otherwise empty. At least one record is sent regardless of its size, because
+    /// it could never be sent otherwise.
+    EmptyMessage(usize),
+    /// The message already holds other records. Records that do not fit wait for the next message.
+    Remaining(usize),
 }
 
-/// What a member gets.
+/// A batch of records as received by a replica.
 #[derive(Clone, Debug)]
-pub struct Incoming {
-    /// Of the sender.
+pub struct IncomingBatch {
+    /// The sender's epoch.
     pub epoch: Epoch,
-    /// Who sends.
+    /// The sending server.
     pub source: ServerRef,
-    /// Every member has everything up to here.
+    /// The commit LSN, up to which every in-sync replica has all records.
     pub commit: Lsn,
-    /// Contiguous.
+    /// Contiguous log records.
     pub records: Vec<Record>,
-    /// Of one of the records.
-    pub check: Option<Check>,
+    /// A digest to verify after one of the records.
+    pub check: Option<DigestCheck>,
 }
 
-/// What a member answers.
+/// A replica's response to a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ack {
-    /// Highest epoch it has seen.
+    /// The highest epoch that the replica has seen.
     pub epoch: Epoch,
-    /// It has everything up to here.
+    /// The LSN up to which the replica has all records.
     pub last: Lsn,
-    /// Nothing is acknowledged.
+    /// True if the replica acknowledges nothing.
     pub not_ready: bool,
-    /// What it has differs from what a primary had: it must leave the set.
-    pub differs: bool,
+    /// True if the replica has diverged from a primary and must leave the in-sync set.
+    pub diverged: bool,
 }
 
-/// Why the log cannot be fetched here.
+/// The reason why a replica cannot serve a log fetch.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-pub enum FetchRefused {
-    /// The candidate was replaced.
-    #[error("epoch {0} is known here")]
+pub enum FetchRejected {
+    /// The candidate has been superseded.
+    #[error("the replica is in epoch {0}")]
     Epoch(Epoch),
-    /// The position is not in the history here, or the records after it were let go.
-    #[error("the records after {0} are not here")]
+    /// The LSN is not in this replica's history, or the records after it were trimmed.
+    #[error("the replica does not have the records after LSN {0}")]
     Position(Lsn),
 }
 
 impl Shard {
-    /// The next records for `member`, as many as there is room for; nothing if it was sent everything.
-    pub fn batch(&mut self, member: ServerRef, room: Room) -> Option<Batch> {
-        let (bytes_max, whatever) = match room {
-            Room::Whole(bytes) => (bytes, true),
-            Room::Rest(bytes) => (bytes, false),
+    /// Returns the next records for `replica` that fit into `capacity`, or `None` if there is
+    /// nothing to send.
+    pub fn batch(&mut self, replica: ServerRef, capacity: BatchCapacity) -> Option<Batch> {
+        let (bytes_max, at_least_one) = match capacity {
+            BatchCapacity::EmptyMessage(bytes) => (bytes, true),
+            BatchCapacity::Remaining(bytes) => (bytes, false),
         };
         let (epoch, commit, last) = (self.epoch, self.commit, self.last());
         let set = match &mut self.role {
             Role::Promoting(set) | Role::Primary(set) => set,
-            Role::Backup | Role::Joining | Role::Removed => return None,
+            Role::Backup | Role::Learner | Role::Removed => return None,
         };
-        let learner = set.learner.as_mut().filter(|learner| learner.server() == member);
+        let learner = set.learner.as_mut().filter(|learner| learner.server() == replica);
         let (position, log) = match learner {
             Some(learner) => (&mut learner.position, &learner.log),
-            None => (set.member_mut(member)?, &self.log),
+            None => (set.replica_mut(replica)?, &self.log),
         };
         position.acked?;
         if position.sent >= last && position.sent_commit >= commit {
@@ -106,7 +109,7 @@ impl Shard {
         let mut records = Vec::new();
         for record in log.after(position.sent)? {
             bytes += record.bytes();
-            if bytes > bytes_max && !(whatever && records.is_empty()) {
+            if bytes > bytes_max && !(at_least_one && records.is_empty()) {
                 break;
             }
             records.push(Arc::clone(record));
@@ -115,43 +118,44 @@ impl Shard {
             position.sent = record.lsn;
         }
         position.sent_commit = commit;
-        let sent = |check: &Check| records.iter().any(|record| record.lsn == check.lsn);
+        let sent = |check: &DigestCheck| records.iter().any(|record| record.lsn == check.lsn);
         let check = self.check.filter(sent);
         Some(Batch { epoch, commit, check, more: position.sent < last, records })
     }
 
-    /// The connection to `member` broke, or it answered that it is not ready: what it did not acknowledge is sent again.
-    pub fn rewind(&mut self, member: ServerRef) {
-        if let Some(position) = self.wait_set_mut().and_then(|set| set.get_mut(member)) {
+    /// Resends the unacknowledged records to `replica`. Called after its connection broke or it
+    /// responded that it is not ready.
+    pub fn rewind(&mut self, replica: ServerRef) {
+        if let Some(position) = self.wait_set_mut().and_then(|set| set.get_mut(replica)) {
             position.rewind();
             self.effects.send = true;
         }
     }
 
-    /// A member answered.
+    /// Handles a replica's acknowledgment.
     ///
     /// # Errors
-    /// It claims a position that is not in the history here.
-    pub fn acked(&mut self, member: ServerRef, ack: Ack) -> Result<(), Diverged> {
+    /// Fails if the replica reports an LSN that is not in this replica's history.
+    pub fn acked(&mut self, replica: ServerRef, ack: Ack) -> Result<(), Diverged> {
         self.adopt(ack.epoch, None);
         if ack.epoch != self.epoch || ack.not_ready {
             return Ok(());
         }
         let (last, known) = (self.last(), self.state.lineage().contains(ack.last));
         let promoting = matches!(self.role, Role::Promoting(_));
-        let Some(position) = self.wait_set_mut().and_then(|set| set.get_mut(member)) else {
+        let Some(position) = self.wait_set_mut().and_then(|set| set.get_mut(replica)) else {
             return Ok(());
         };
-        // A candidate that has not fetched everything yet has members ahead of it.
+        // Replicas may be ahead of a candidate that has not finished fetching.
         let ahead = promoting && ack.last > last;
         if !known && !ahead {
-            return Err(Diverged { member, last: ack.last });
+            return Err(Diverged { replica, last: ack.last });
         }
         if let Some(acked) = &mut position.acked {
             *acked = ack.last.max(*acked);
             let acked = *acked;
             if let Role::Primary(set) = &mut self.role
-                && let Some(learner) = set.learner.as_mut().filter(|one| one.server() == member)
+                && let Some(learner) = set.learner.as_mut().filter(|one| one.server() == replica)
             {
                 learner.log.trim(acked);
             }
@@ -160,75 +164,81 @@ impl Shard {
         Ok(())
     }
 
-    /// A primary or candidate sends records. A lower epoch, a gap and a foreign history are refused by an answer that acknowledges none of it; and everything while this server
-    /// is isolated: so that no former primary acknowledges what its set holds, one member of the set is enough. `contact`: as it is now.
+    /// Applies records from a primary or candidate. `contact` is the current state of contact with
+    /// the coordinators.
+    ///
+    /// A batch with a lower epoch, a gap or a foreign history is rejected with a response that
+    /// acknowledges none of it. So is every batch while this server is isolated, which means that
+    /// one isolated replica is enough to stop a former primary from acknowledging pushes.
     pub fn replicate(
         &mut self,
-        incoming: Incoming,
+        incoming: IncomingBatch,
         contact: Contact,
-    ) -> (Ack, Result<(), CannotApply>) {
+    ) -> (Ack, Result<(), ApplyError>) {
         self.adopt(incoming.epoch, Some(incoming.source));
         let backup =
-            matches!(self.role, Role::Backup | Role::Joining) && may_acknowledge(contact, false);
+            matches!(self.role, Role::Backup | Role::Learner) && may_acknowledge(contact, false);
         let mut followed = Ok(());
-        if backup && incoming.epoch == self.epoch && !self.differs {
-            self.leader = Some(incoming.source);
+        if backup && incoming.epoch == self.epoch && !self.diverged {
+            self.primary = Some(incoming.source);
             followed = self.follow(incoming.records, incoming.check);
             if followed.is_ok() {
                 self.commit = self.commit.max(incoming.commit.min(self.last()));
                 self.log.trim(self.commit);
             }
         }
-        let differs = self.differs;
-        let not_ready = !backup || differs || followed.is_err();
-        (Ack { epoch: self.epoch, last: self.last(), not_ready, differs }, followed)
+        let diverged = self.diverged;
+        let not_ready = !backup || diverged || followed.is_err();
+        (Ack { epoch: self.epoch, last: self.last(), not_ready, diverged }, followed)
     }
 
-    /// Records after `after`, about `bytes_max` of them, for a candidate of `epoch` that fenced this member.
+    /// Returns about `bytes_max` bytes of the records after `after`, for a candidate of `epoch`
+    /// that has fenced this replica.
     ///
     /// # Errors
-    /// The candidate was replaced, or the records are not here.
+    /// Fails if the candidate has been superseded or this replica does not have the records.
     pub fn fetch(
         &self,
         epoch: Epoch,
         after: Lsn,
         bytes_max: usize,
-    ) -> Result<Vec<Arc<Record>>, FetchRefused> {
+    ) -> Result<Vec<Arc<Record>>, FetchRejected> {
         if epoch != self.epoch || !matches!(self.role, Role::Backup) {
-            return Err(FetchRefused::Epoch(self.epoch));
+            return Err(FetchRejected::Epoch(self.epoch));
         }
-        let kept = self.log.after(after).filter(|_| self.state.lineage().contains(after));
+        let retained = self.log.after(after).filter(|_| self.state.lineage().contains(after));
         let mut bytes = 0;
         let fits = |record: &&Arc<Record>| {
             let first = bytes == 0;
             bytes += record.bytes();
             first || bytes <= bytes_max
         };
-        let records = kept.ok_or(FetchRefused::Position(after))?;
+        let records = retained.ok_or(FetchRejected::Position(after))?;
         Ok(records.take_while(fits).cloned().collect())
     }
 
-    /// Applies what continues the history here and passes over what is part of it already.
+    /// Applies the records that continue this replica's history, and skips those that are already
+    /// part of it.
     pub(super) fn follow(
         &mut self,
         records: Vec<Record>,
-        check: Option<Check>,
-    ) -> Result<(), CannotApply> {
+        check: Option<DigestCheck>,
+    ) -> Result<(), ApplyError> {
         for record in records {
             if record.lsn <= self.last() && self.state.lineage().contains(record.lsn) {
                 continue;
             }
             if record.lsn.epoch() > self.epoch {
-                return Err(CannotApply::Fit(record.lsn));
+                return Err(ApplyError::Mismatch(record.lsn));
             }
-            self.effects.not_stored += self.state.apply(&record)?.not_stored;
+            self.effects.skipped_elements += self.state.apply(&record)?.skipped_elements;
             let lsn = record.lsn;
             self.log.push(Arc::new(record));
             if let Some(check) = check.filter(|check| check.lsn == lsn)
                 && check.digest != self.state.sample_digest()
             {
-                self.differs = true;
-                return Err(CannotApply::Differs(lsn));
+                self.diverged = true;
+                return Err(ApplyError::Diverged(lsn));
             }
         }
         Ok(())

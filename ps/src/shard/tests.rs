@@ -1,4 +1,4 @@
-//! Each test is named after the rule of docs/protocol.md that it defends.
+//! Each test is named after the rule in docs/protocol.md that it checks.
 
 mod clocks;
 pub(crate) mod fixture;
@@ -7,7 +7,7 @@ mod joining;
 mod set_back;
 mod simulation;
 
-use downpour_core::cells::{CELLS_MAX, ClosedSessions, Refusal, RefusalReason};
+use downpour_core::cells::{ClosedSessions, Rejection, RejectionReason, TRACKED_SESSIONS_MAX};
 use downpour_core::id::{Epoch, Lsn, SessionId, VariableId};
 use downpour_proto::v1::RetryReason;
 use fixture::*;
@@ -15,112 +15,120 @@ use fixture::*;
 use super::*;
 use crate::dense::ALL_BLOCKS;
 use crate::record::Change;
-use crate::state::CannotApply;
+use crate::state::ApplyError;
 
-fn retry(reason: RetryReason) -> Pushed {
-    Pushed::Declined(Declined::Retry(reason))
+fn retry(reason: RetryReason) -> PushOutcome {
+    PushOutcome::NotServed(NotServed::Retry(reason))
 }
 
-fn redirect(epoch: u64, primary: u32) -> Declined {
-    Declined::Redirect(Redirect { epoch: Epoch(epoch), primary: Some(server(primary)) })
+fn redirect(epoch: u64, primary: u32) -> NotServed {
+    NotServed::Redirect(Redirect { epoch: Epoch(epoch), primary: Some(server(primary)) })
 }
 
 #[test]
-fn a_push_is_acknowledged_when_every_member_has_it() {
+fn push_is_acknowledged_once_every_replica_has_it() {
     let [mut primary, mut second, mut third] = cluster();
     let pushed = ticket(push(&mut primary, counting(1, &[5])));
-    assert_eq!(primary.settle(&pushed, Contact::Leased), Settled::Pending);
+    assert_eq!(primary.settle(&pushed, Contact::Leased), CommitStatus::Pending);
     replicate(&mut primary, &mut second);
-    assert_eq!(primary.settle(&pushed, Contact::Leased), Settled::Pending);
+    assert_eq!(primary.settle(&pushed, Contact::Leased), CommitStatus::Pending);
     replicate(&mut primary, &mut third);
     assert!(acknowledged(&primary, &pushed));
     assert_eq!((count(&primary, 5), count(&third, 5)), (1.0, 1.0));
 }
 
 #[test]
-fn a_repeat_is_acknowledged_only_when_its_commit_lsn_is_reached() {
+fn duplicate_is_acknowledged_only_after_commit() {
     let [mut primary, mut backup] = cluster();
     push(&mut primary, counting(1, &[5]));
     let repeat = ticket(push(&mut primary, counting(1, &[5])));
-    assert!(repeat.repeated);
-    assert_eq!(primary.settle(&repeat, Contact::Leased), Settled::Pending);
+    assert!(repeat.duplicate);
+    assert_eq!(primary.settle(&repeat, Contact::Leased), CommitStatus::Pending);
     replicate(&mut primary, &mut backup);
     assert!(acknowledged(&primary, &repeat));
     assert_eq!(count(&primary, 5), 1.0);
 }
 
 #[test]
-fn a_gap_is_refused_and_names_the_expected_number() {
+fn gap_is_rejected_with_the_expected_sequence_number() {
     let [mut primary] = cluster();
     assert_eq!(
         push(&mut primary, counting(2, &[5])),
-        Pushed::Gap { expected: 1, numbering: Epoch(0) }
+        PushOutcome::Gap { expected: 1, rollback_epoch: Epoch(0) }
     );
     push(&mut primary, counting(1, &[5]));
     assert_eq!(
         push(&mut primary, counting(3, &[5])),
-        Pushed::Gap { expected: 2, numbering: Epoch(0) }
+        PushOutcome::Gap { expected: 2, rollback_epoch: Epoch(0) }
     );
 }
 
 #[test]
-fn without_room_new_keys_are_left_out_on_every_member_and_known_keys_are_trained() {
+fn memory_limit_rejects_only_new_keys_on_every_replica() {
     let [mut primary, mut backup] = cluster();
     push(&mut primary, counting(1, &[5, 9]));
-    let room =
-        |shard: &mut Shard, push, room| shard.push(basis(Epoch(1), 1), push, Contact::Leased, room);
-    // Room for one of the four new keys; the table before it has none of them to refuse.
+    let push_with_headroom = |shard: &mut Shard, push, push_with_headroom| {
+        shard.push(context(Epoch(1), 1), push, Contact::Leased, push_with_headroom)
+    };
+    // The headroom covers one of the four new keys, which goes to the first table.
     let embedding = rows(EMBEDDING, 3, &[5], 0.5);
     let both = vec![rows(COUNTS, 1, &[1, 5, 7, 9, 11], 1.0), embedding];
     let cost = 16 + 4 + 8;
-    let pushed = ticket(room(&mut primary, push_of(SESSION, 2, both), cost));
-    let refusal = Refusal { reason: RefusalReason::MemoryLimit, variable: COUNTS };
-    assert_eq!(pushed.refusal, Some(refusal));
-    let told = primary.take_effects().without_room;
-    assert_eq!(told, Some(WithoutRoom { keys: 3, first: (COUNTS, 7) }));
-    let none = ticket(room(&mut primary, counting(3, &[12]), 0));
-    assert_eq!(none.refusal, Some(refusal), "a push of which nothing is left is consumed too");
-    let known = ticket(room(&mut primary, counting(4, &[1, 5]), 0));
-    assert_eq!(known.refusal, None);
+    let pushed = ticket(push_with_headroom(&mut primary, push_of(SESSION, 2, both), cost));
+    let rejection = Rejection { reason: RejectionReason::MemoryLimit, variable: COUNTS };
+    assert_eq!(pushed.rejection, Some(rejection));
+    let rejected_keys = primary.take_effects().rejected_keys;
+    assert_eq!(rejected_keys, Some(RejectedNewKeys { keys: 3, first: (COUNTS, 7) }));
+    let none = ticket(push_with_headroom(&mut primary, counting(3, &[12]), 0));
+    assert_eq!(
+        none.rejection,
+        Some(rejection),
+        "a push whose keys are all rejected still consumes its sequence number"
+    );
+    let known = ticket(push_with_headroom(&mut primary, counting(4, &[1, 5]), 0));
+    assert_eq!(known.rejection, None);
     let counts = |shard: &Shard| [1, 5, 7, 9, 11, 12].map(|key| count(shard, key));
     assert_eq!(counts(&primary), [2.0, 3.0, 0.0, 2.0, 0.0, 0.0]);
     replicate(&mut primary, &mut backup);
     assert_eq!(encoded(&primary), encoded(&backup));
     let repeat = ticket(push(&mut primary, counting(2, &[7])));
-    assert_eq!((repeat.repeated, repeat.refusal), (true, Some(refusal)));
-    assert_eq!(primary.state().rows(), 3, "and nothing was made for the others");
+    assert_eq!((repeat.duplicate, repeat.rejection), (true, Some(rejection)));
+    assert_eq!(primary.state().rows(), 3, "rejected keys have no rows");
 }
 
 #[test]
-fn a_refused_push_consumes_its_number_on_every_member() {
+fn rejected_push_consumes_its_sequence_number_on_every_replica() {
     let [mut primary, mut backup] = cluster();
     let nan = push_of(SESSION, 1, vec![rows(COUNTS, 1, &[5], f32::NAN)]);
     let unknown = push_of(SESSION, 2, vec![rows(VariableId(9), 1, &[5], 1.0)]);
     let wide = push_of(SESSION, 3, vec![rows(COUNTS, 2, &[5], 1.0)]);
-    // A part is refused as a whole, the update that fits included.
+    // The entire part is rejected, including its valid update.
     let half = vec![rows(COUNTS, 1, &[5], 1.0), rows(EMBEDDING, 3, &[5], f32::INFINITY)];
     let pushes = [
-        (nan, RefusalReason::NotFinite, COUNTS),
-        (unknown, RefusalReason::UnknownVariable, VariableId(9)),
-        (wide, RefusalReason::WrongShape, COUNTS),
-        (push_of(SESSION, 4, half), RefusalReason::NotFinite, EMBEDDING),
+        (nan, RejectionReason::NotFinite, COUNTS),
+        (unknown, RejectionReason::UnknownVariable, VariableId(9)),
+        (wide, RejectionReason::WrongShape, COUNTS),
+        (push_of(SESSION, 4, half), RejectionReason::NotFinite, EMBEDDING),
     ];
-    for (refused, reason, variable) in pushes {
-        let pushed = ticket(push(&mut primary, refused));
-        assert_eq!(pushed.refusal, Some(Refusal { reason, variable }));
+    for (rejected, reason, variable) in pushes {
+        let pushed = ticket(push(&mut primary, rejected));
+        assert_eq!(pushed.rejection, Some(Rejection { reason, variable }));
         replicate(&mut primary, &mut backup);
         assert!(acknowledged(&primary, &pushed));
     }
-    assert!(matches!(push(&mut primary, counting(5, &[5])), Pushed::Logged(_)));
+    assert!(matches!(push(&mut primary, counting(5, &[5])), PushOutcome::Logged(_)));
     replicate(&mut primary, &mut backup);
     assert_eq!((count(&primary, 5), count(&backup, 5)), (1.0, 1.0));
     assert_eq!(encoded(&primary), encoded(&backup));
     let repeat = ticket(push(&mut primary, counting(1, &[5])));
-    assert_eq!(repeat.refusal.map(|refusal| refusal.reason), Some(RefusalReason::NotFinite));
+    assert_eq!(
+        repeat.rejection.map(|rejection| rejection.reason),
+        Some(RejectionReason::NotFinite)
+    );
 }
 
 #[test]
-fn a_gradient_for_a_block_without_values_is_refused_and_first_values_win() {
+fn blocks_reject_gradients_until_initialized_once() {
     let [mut primary] = cluster();
     let gradient = |sequence| {
         let change = Change::Gradients(blocks(&[1], 8, 1.0));
@@ -130,25 +138,29 @@ fn a_gradient_for_a_block_without_values_is_refused_and_first_values_win() {
         let change = Change::Values(blocks(&[0, 1, 2], 21, value));
         push_of(SESSION, sequence, vec![update(DENSE, change)])
     };
-    let refused = ticket(push(&mut primary, gradient(1)));
-    assert_eq!(refused.refusal.map(|refusal| refusal.reason), Some(RefusalReason::WrongShape));
+    let rejected = ticket(push(&mut primary, gradient(1)));
+    assert_eq!(
+        rejected.rejection.map(|rejection| rejection.reason),
+        Some(RejectionReason::WrongShape)
+    );
     push(&mut primary, values(2, 4.0));
     push(&mut primary, values(3, 5.0));
     let pulled = primary.state().pull_dense(DENSE, Lsn::ZERO, &ALL_BLOCKS).expect("defined");
     assert_eq!((pulled.blocks, pulled.uninitialized), (vec![0, 1, 2], 0));
     assert!(
-        downpour_core::tensor_bytes::floats(&pulled.values.into_whole()).all(|value| value == 4.0)
+        downpour_core::tensor_bytes::floats(&pulled.values.into_contiguous())
+            .all(|value| value == 4.0)
     );
-    assert_eq!(ticket(push(&mut primary, gradient(4))).refusal, None);
+    assert_eq!(ticket(push(&mut primary, gradient(4))).rejection, None);
 }
 
 #[test]
-fn who_has_what_died_with_an_old_primary_is_answered_in_full() {
+fn pull_from_a_lost_lsn_returns_all_blocks() {
     let [mut old, mut new] = cluster();
     let values = Change::Values(blocks(&[0, 1, 2], 21, 4.0));
     push(&mut old, push_of(SESSION, 1, vec![update(DENSE, values)]));
     replicate(&mut old, &mut new);
-    // Somebody reads it, and no backup ever gets it.
+    // A client reads this record, but it never reaches a backup.
     push(&mut old, counting(2, &[5]));
     new.on_view(view(2, route(2, 1, 2, &[2])));
     let newer_than =
@@ -158,18 +170,18 @@ fn who_has_what_died_with_an_old_primary_is_answered_in_full() {
 }
 
 #[test]
-fn a_push_below_min_in_sync_does_not_consume_its_number() {
+fn push_below_min_in_sync_keeps_its_sequence_number() {
     let needs_two = changed(&view(1, route(1, 1, 1, &[1])), |view| view.spec.min_in_sync = 2);
     let mut primary = replica(server(1), &needs_two);
     let before = encoded(&primary);
     assert_eq!(push(&mut primary, counting(1, &[5])), retry(RetryReason::TooFewInSync));
     assert_eq!(encoded(&primary), before);
     let [mut again] = cluster();
-    assert!(matches!(push(&mut again, counting(1, &[5])), Pushed::Logged(_)));
+    assert!(matches!(push(&mut again, counting(1, &[5])), PushOutcome::Logged(_)));
 }
 
 #[test]
-fn a_push_is_not_acknowledged_by_fewer_members_than_min_in_sync_nor_is_its_repeat() {
+fn push_and_duplicate_need_min_in_sync_to_be_acknowledged() {
     let two = changed(&view(1, route(1, 1, 1, &[1, 2])), |view| view.spec.min_in_sync = 2);
     let (mut primary, mut backup) = (replica(server(1), &two), replica(server(2), &two));
     promote(&mut primary, std::slice::from_mut(&mut backup));
@@ -178,35 +190,35 @@ fn a_push_is_not_acknowledged_by_fewer_members_than_min_in_sync_nor_is_its_repea
     assert!(acknowledged(&primary, &had_by_two));
     let had_by_one = ticket(push(&mut primary, counting(2, &[5])));
     primary.on_route(&route(1, 2, 1, &[1]));
-    let too_few = Settled::Declined(Declined::Retry(RetryReason::TooFewInSync));
+    let too_few = CommitStatus::NotServed(NotServed::Retry(RetryReason::TooFewInSync));
     assert_eq!(primary.settle(&had_by_one, Contact::Leased), too_few);
     let repeat = ticket(push(&mut primary, counting(2, &[5])));
-    assert!(repeat.repeated);
+    assert!(repeat.duplicate);
     assert_eq!(primary.settle(&repeat, Contact::Leased), too_few);
     assert_eq!(count(&primary, 5), 2.0);
 }
 
 #[test]
-fn a_primary_that_is_alone_neither_applies_nor_acknowledges_nor_answers_pulls_without_a_lease() {
+fn sole_primary_serves_nothing_without_a_lease() {
     let [mut primary] = cluster();
     let epoch = primary.epoch();
-    let declined = primary.push(basis(epoch, 1), counting(1, &[5]), Contact::Late, u64::MAX);
-    assert_eq!(declined, retry(RetryReason::NoLease));
+    let not_served = primary.push(context(epoch, 1), counting(1, &[5]), Contact::Late, u64::MAX);
+    assert_eq!(not_served, retry(RetryReason::NoLease));
     let pushed = ticket(push(&mut primary, counting(1, &[5])));
-    let without = Declined::Retry(RetryReason::NoLease);
-    assert_eq!(primary.settle(&pushed, Contact::Late), Settled::Declined(without));
-    assert_eq!(primary.read(epoch, Contact::Late).err(), Some(without));
+    let no_lease = NotServed::Retry(RetryReason::NoLease);
+    assert_eq!(primary.settle(&pushed, Contact::Late), CommitStatus::NotServed(no_lease));
+    assert_eq!(primary.read(epoch, Contact::Late).err(), Some(no_lease));
     assert!(acknowledged(&primary, &pushed) && primary.read(epoch, Contact::Leased).is_ok());
 }
 
 #[test]
-fn who_is_isolated_acknowledges_nothing_as_a_primary_with_members_or_as_one_of_them() {
+fn isolated_primary_or_backup_acknowledges_nothing() {
     let [mut primary, mut backup] = cluster();
     let epoch = primary.epoch();
-    let without = Declined::Retry(RetryReason::NoLease);
-    let late = ticket(primary.push(basis(epoch, 1), counting(1, &[5]), Contact::Late, u64::MAX));
-    let batch = primary.batch(server(2), Room::Whole(usize::MAX)).unwrap();
-    let incoming = |records: &[Arc<Record>]| Incoming {
+    let no_lease = NotServed::Retry(RetryReason::NoLease);
+    let late = ticket(primary.push(context(epoch, 1), counting(1, &[5]), Contact::Late, u64::MAX));
+    let batch = primary.batch(server(2), BatchCapacity::EmptyMessage(usize::MAX)).unwrap();
+    let incoming = |records: &[Arc<Record>]| IncomingBatch {
         epoch,
         source: server(1),
         commit: Lsn::ZERO,
@@ -219,52 +231,53 @@ fn who_is_isolated_acknowledges_nothing_as_a_primary_with_members_or_as_one_of_t
     let (ack, _) = backup.replicate(incoming(&batch.records), Contact::Late);
     assert!(!ack.not_ready && ack.last == late.lsn);
     primary.acked(server(2), ack).unwrap();
-    assert_eq!(primary.settle(&late, Contact::Isolated), Settled::Declined(without));
-    assert_eq!(primary.read(epoch, Contact::Isolated).err(), Some(without));
-    let declined = primary.push(basis(epoch, 1), counting(2, &[5]), Contact::Isolated, u64::MAX);
-    assert_eq!(declined, Pushed::Declined(without));
-    assert_eq!(primary.settle(&late, Contact::Late), Settled::Acknowledged);
+    assert_eq!(primary.settle(&late, Contact::Isolated), CommitStatus::NotServed(no_lease));
+    assert_eq!(primary.read(epoch, Contact::Isolated).err(), Some(no_lease));
+    let not_served =
+        primary.push(context(epoch, 1), counting(2, &[5]), Contact::Isolated, u64::MAX);
+    assert_eq!(not_served, PushOutcome::NotServed(no_lease));
+    assert_eq!(primary.settle(&late, Contact::Late), CommitStatus::Acknowledged);
 }
 
 #[test]
-fn a_primary_with_a_backup_needs_no_lease() {
+fn primary_with_a_backup_needs_no_lease() {
     let [mut primary, mut backup] = cluster();
     let pushed =
-        ticket(primary.push(basis(Epoch(1), 1), counting(1, &[5]), Contact::Late, u64::MAX));
+        ticket(primary.push(context(Epoch(1), 1), counting(1, &[5]), Contact::Late, u64::MAX));
     replicate(&mut primary, &mut backup);
-    assert_eq!(primary.settle(&pushed, Contact::Late), Settled::Acknowledged);
+    assert_eq!(primary.settle(&pushed, Contact::Late), CommitStatus::Acknowledged);
 }
 
 #[test]
-fn a_new_session_waits_while_the_cells_are_full_and_nothing_is_consumed() {
+fn new_session_is_retried_while_the_dedup_table_is_full() {
     let [mut primary] = cluster();
-    for session in 1..=CELLS_MAX as u64 {
+    for session in 1..=TRACKED_SESSIONS_MAX as u64 {
         ticket(push(&mut primary, push_of(SessionId(session), 1, Vec::new())));
     }
     let last = primary.last();
-    let stranger = || push_of(SessionId(u64::MAX), 1, Vec::new());
-    assert_eq!(push(&mut primary, stranger()), retry(RetryReason::Overloaded));
+    let new_session = || push_of(SessionId(u64::MAX), 1, Vec::new());
+    assert_eq!(push(&mut primary, new_session()), retry(RetryReason::Overloaded));
     assert_eq!(primary.last(), last);
     ticket(push(&mut primary, counting(2, &[5])));
     primary.on_view(changed(&primary.view, |view| {
         view.version = 2;
-        view.sessions = ClosedSessions { high_water: CELLS_MAX as u64, open: [].into() };
+        view.sessions = ClosedSessions { high_water: TRACKED_SESSIONS_MAX as u64, open: [].into() };
     }));
-    ticket(push(&mut primary, stranger()));
+    ticket(push(&mut primary, new_session()));
 }
 
 #[test]
-fn a_full_log_asks_to_come_later_and_drains() {
+fn full_log_causes_retries_until_it_drains() {
     let [mut primary, mut backup] = cluster();
     let keys: Vec<u64> = (0..LOG_BYTES_MAX as u64 / 12 + 1).collect();
-    assert!(matches!(push(&mut primary, counting(1, &keys)), Pushed::Logged(_)));
+    assert!(matches!(push(&mut primary, counting(1, &keys)), PushOutcome::Logged(_)));
     assert_eq!(push(&mut primary, counting(2, &[5])), retry(RetryReason::Overloaded));
     replicate(&mut primary, &mut backup);
-    assert!(matches!(push(&mut primary, counting(2, &[5])), Pushed::Logged(_)));
+    assert!(matches!(push(&mut primary, counting(2, &[5])), PushOutcome::Logged(_)));
 }
 
 #[test]
-fn nothing_is_kept_of_a_log_that_every_member_has() {
+fn committed_records_are_trimmed_from_the_log() {
     let [mut alone] = cluster();
     push(&mut alone, counting(1, &[5]));
     assert_eq!(alone.log_size(), (0, 0));
@@ -273,7 +286,7 @@ fn nothing_is_kept_of_a_log_that_every_member_has() {
     assert_eq!(primary.log_size().0, 1);
     replicate(&mut primary, &mut backup);
     assert_eq!(primary.log_size(), (0, 0));
-    // The backup hears of the commit by the next message.
+    // The backup learns of the commit from the next message.
     push(&mut primary, counting(2, &[5]));
     replicate(&mut primary, &mut backup);
     replicate(&mut primary, &mut backup);
@@ -281,7 +294,7 @@ fn nothing_is_kept_of_a_log_that_every_member_has() {
 }
 
 #[test]
-fn a_closed_session_is_refused_for_ever_also_by_the_next_primary() {
+fn closed_session_stays_rejected_after_failover() {
     let [mut primary, mut backup] = cluster();
     push(&mut primary, counting(1, &[5]));
     let closing = changed(&primary.view, |view| {
@@ -289,54 +302,59 @@ fn a_closed_session_is_refused_for_ever_also_by_the_next_primary() {
         view.sessions = ClosedSessions { high_water: SESSION.0, open: [].into() };
     });
     primary.on_view(closing.clone());
-    assert_eq!(push(&mut primary, counting(2, &[5])), Pushed::SessionClosed);
+    assert_eq!(push(&mut primary, counting(2, &[5])), PushOutcome::SessionClosed);
     replicate(&mut primary, &mut backup);
-    // A view that went back is no reason to open it again.
+    // An older view does not reopen the session.
     primary.on_view(changed(&closing, |view| view.sessions = ClosedSessions::default()));
-    assert_eq!(push(&mut primary, counting(2, &[5])), Pushed::SessionClosed);
+    assert_eq!(push(&mut primary, counting(2, &[5])), PushOutcome::SessionClosed);
     backup.on_view(changed(&closing, |view| view.shards[0] = route(2, 2, 2, &[2])));
     assert!(matches!(backup.role(), Role::Primary(_)));
-    assert_eq!(push(&mut backup, counting(2, &[5])), Pushed::SessionClosed);
-    assert_eq!(push(&mut backup, counting(1, &[5])), Pushed::SessionClosed, "not a repeat either");
+    assert_eq!(push(&mut backup, counting(2, &[5])), PushOutcome::SessionClosed);
+    assert_eq!(
+        push(&mut backup, counting(1, &[5])),
+        PushOutcome::SessionClosed,
+        "duplicates are rejected too"
+    );
 }
 
 #[test]
-fn a_request_of_a_newer_view_or_epoch_waits_until_the_server_heard_of_it() {
+fn request_with_newer_view_or_epoch_is_retried() {
     let [mut primary] = cluster();
-    let ahead = primary.push(basis(Epoch(1), 2), counting(1, &[5]), Contact::Leased, u64::MAX);
+    let ahead = primary.push(context(Epoch(1), 2), counting(1, &[5]), Contact::Leased, u64::MAX);
     assert_eq!(ahead, retry(RetryReason::NotReady));
-    let ahead = primary.push(basis(Epoch(2), 1), counting(1, &[5]), Contact::Leased, u64::MAX);
+    let ahead = primary.push(context(Epoch(2), 1), counting(1, &[5]), Contact::Leased, u64::MAX);
     assert_eq!(ahead, retry(RetryReason::NotReady));
-    assert!(matches!(push(&mut primary, counting(1, &[5])), Pushed::Logged(_)));
+    assert!(matches!(push(&mut primary, counting(1, &[5])), PushOutcome::Logged(_)));
 }
 
 #[test]
-fn a_candidate_serves_nobody_before_it_has_fenced_every_member() {
+fn candidate_does_not_serve_until_all_replicas_are_fenced() {
     let view = view(1, route(1, 1, 1, &[1, 2]));
     let (mut candidate, mut backup) = (replica(server(1), &view), replica(server(2), &view));
     assert_eq!(candidate.promotion(), Promotion::Fence(vec![server(2)]));
     assert_eq!(push(&mut candidate, counting(1, &[5])), retry(RetryReason::NotReady));
     assert!(candidate.read(Epoch(1), Contact::Leased).is_err());
     assert!(
-        candidate.batch(server(2), Room::Whole(1000)).is_none(),
+        candidate.batch(server(2), BatchCapacity::EmptyMessage(1000)).is_none(),
         "nothing is sent before the fence"
     );
-    let not_yet = Fenced { epoch: Epoch(1), last: Lsn::ZERO, not_ready: true };
-    candidate.fenced(Epoch(1), server(2), not_yet).expect("no contradiction");
+    let not_yet = FenceResult { epoch: Epoch(1), last: Lsn::ZERO, not_ready: true };
+    candidate.fenced(Epoch(1), server(2), not_yet).expect("the replica has not diverged");
     assert_eq!(candidate.promotion(), Promotion::Fence(vec![server(2)]));
     promote(&mut candidate, std::slice::from_mut(&mut backup));
-    assert_eq!(candidate.promotion(), Promotion::Over);
-    assert!(matches!(push(&mut candidate, counting(1, &[5])), Pushed::Logged(_)));
+    assert_eq!(candidate.promotion(), Promotion::Done);
+    assert!(matches!(push(&mut candidate, counting(1, &[5])), PushOutcome::Logged(_)));
 }
 
 #[test]
-fn a_fenced_backup_refuses_the_old_epoch() {
+fn fenced_backup_rejects_the_old_epoch() {
     let [mut primary, mut backup] = cluster();
     push(&mut primary, counting(1, &[5]));
-    let batch = primary.batch(server(2), Room::Whole(1000)).expect("something to send");
+    let batch =
+        primary.batch(server(2), BatchCapacity::EmptyMessage(1000)).expect("something to send");
     let before = encoded(&backup);
     assert_eq!(backup.fence(Epoch(2), server(3)).epoch, Epoch(2));
-    let incoming = Incoming {
+    let incoming = IncomingBatch {
         epoch: batch.epoch,
         source: server(1),
         commit: batch.commit,
@@ -346,68 +364,72 @@ fn a_fenced_backup_refuses_the_old_epoch() {
     let (ack, _) = backup.replicate(incoming, Contact::Leased);
     assert_eq!(ack.epoch, Epoch(2));
     assert_eq!(encoded(&backup), before);
-    assert_eq!(backup.fence(Epoch(1), server(1)).epoch, Epoch(2), "and the old candidate");
+    assert_eq!(
+        backup.fence(Epoch(1), server(1)).epoch,
+        Epoch(2),
+        "the old candidate is rejected too"
+    );
 }
 
 #[test]
-fn an_old_primary_cannot_acknowledge_after_its_backup_was_fenced() {
+fn old_primary_cannot_acknowledge_after_backup_is_fenced() {
     let [mut primary, mut backup] = cluster();
     let pushed = ticket(push(&mut primary, counting(1, &[5])));
     backup.fence(Epoch(2), server(3));
     replicate(&mut primary, &mut backup);
     assert_eq!(
         primary.settle(&pushed, Contact::Leased),
-        Settled::Declined(Declined::Redirect(Redirect { epoch: Epoch(2), primary: None }))
+        CommitStatus::NotServed(NotServed::Redirect(Redirect { epoch: Epoch(2), primary: None }))
     );
-    assert!(matches!(primary.role(), Role::Backup), "it learned of the higher epoch");
-    assert!(matches!(push(&mut primary, counting(2, &[5])), Pushed::Declined(_)));
+    assert!(matches!(primary.role(), Role::Backup), "the primary learned of the higher epoch");
+    assert!(matches!(push(&mut primary, counting(2, &[5])), PushOutcome::NotServed(_)));
 }
 
 #[test]
-fn a_fenced_primary_sends_its_clients_to_the_candidate() {
+fn fenced_primary_redirects_clients_to_the_candidate() {
     let [mut primary, _] = cluster();
     let pushed = ticket(push(&mut primary, counting(1, &[5])));
     primary.fence(Epoch(2), server(2));
-    assert_eq!(primary.settle(&pushed, Contact::Leased), Settled::Declined(redirect(2, 2)));
-    let late = primary.push(basis(Epoch(1), 1), counting(2, &[5]), Contact::Leased, u64::MAX);
-    assert_eq!(late, Pushed::Declined(redirect(2, 2)));
+    assert_eq!(primary.settle(&pushed, Contact::Leased), CommitStatus::NotServed(redirect(2, 2)));
+    let late = primary.push(context(Epoch(1), 1), counting(2, &[5]), Contact::Leased, u64::MAX);
+    assert_eq!(late, PushOutcome::NotServed(redirect(2, 2)));
 }
 
 #[test]
-fn a_promoted_replica_levels_a_member_that_was_ahead() {
+fn candidate_fetches_records_from_a_replica_that_is_ahead() {
     let [mut primary, mut second, mut third] = cluster();
     for sequence in 1..=3 {
         push(&mut primary, counting(sequence, &[5]));
     }
-    // Only the third has them when the primary dies.
+    // Only the third replica has the records when the primary dies.
     replicate(&mut primary, &mut third);
     let next = view(2, route(2, 2, 2, &[2, 3]));
     second.on_view(next.clone());
     third.on_view(next);
-    let answer = third.fence(Epoch(2), server(2));
-    second.fenced(Epoch(2), server(3), answer).expect("one history");
+    let response = third.fence(Epoch(2), server(2));
+    second.fenced(Epoch(2), server(3), response).expect("the histories agree");
     let after = second.last();
     assert_eq!(second.promotion(), Promotion::Fetch { from: server(3), after });
-    let records = third.fetch(Epoch(2), after, usize::MAX).expect("kept");
-    second.fetched(Epoch(2), owned(&records)).expect("one history");
+    let records = third.fetch(Epoch(2), after, usize::MAX).expect("the records are retained");
+    second.fetched(Epoch(2), owned(&records)).expect("the histories agree");
     assert!(matches!(second.role(), Role::Primary(_)));
     assert_eq!(count(&second, 5), 3.0);
     let repeat = ticket(push(&mut second, counting(3, &[5])));
-    assert!(repeat.repeated, "the client's retry is recognised");
+    assert!(repeat.duplicate, "the client's retry is recognized");
     replicate(&mut second, &mut third);
     assert_eq!(encoded(&second), encoded(&third));
 }
 
 #[test]
-fn a_promoted_replica_levels_a_member_that_was_behind_before_it_serves() {
+fn candidate_catches_up_a_lagging_replica_before_serving() {
     let [mut primary, mut second, mut third] = cluster();
     push(&mut primary, counting(1, &[5]));
     replicate(&mut primary, &mut second);
     let next = view(2, route(2, 2, 2, &[2, 3]));
     second.on_view(next);
-    let answer = third.fence(Epoch(2), server(2));
-    second.fenced(Epoch(2), server(3), answer).expect("one history");
-    assert_eq!(second.promotion(), Promotion::Level(vec![server(3)]));
+    let response = third.fence(Epoch(2), server(2));
+    second.fenced(Epoch(2), server(3), response).expect("the histories agree");
+    assert_eq!(second.promotion(), Promotion::CatchUp(vec![server(3)]));
     assert_eq!(push(&mut second, counting(2, &[5])), retry(RetryReason::NotReady));
     replicate(&mut second, &mut third);
     assert!(matches!(second.role(), Role::Primary(_)));
@@ -415,7 +437,7 @@ fn a_promoted_replica_levels_a_member_that_was_behind_before_it_serves() {
 }
 
 #[test]
-fn a_planned_change_of_primary_fences_the_old_one_and_loses_nothing() {
+fn planned_promotion_fences_old_primary_and_loses_nothing() {
     let [mut old, mut new] = cluster();
     push(&mut old, counting(1, &[5]));
     new.on_view(view(2, route(2, 2, 2, &[1, 2])));
@@ -430,15 +452,17 @@ fn a_planned_change_of_primary_fences_the_old_one_and_loses_nothing() {
 }
 
 #[test]
-fn a_record_out_of_order_is_refused() {
+fn out_of_order_record_is_rejected() {
     let [mut primary, mut backup] = cluster();
     push(&mut primary, counting(1, &[5]));
     push(&mut primary, counting(2, &[5]));
-    let batch = primary.batch(server(2), Room::Whole(usize::MAX)).expect("something to send");
+    let batch = primary
+        .batch(server(2), BatchCapacity::EmptyMessage(usize::MAX))
+        .expect("something to send");
     let records = owned(&batch.records);
     let send = |backup: &mut Shard, records| {
         backup.replicate(
-            Incoming {
+            IncomingBatch {
                 epoch: Epoch(1),
                 source: server(1),
                 commit: Lsn::ZERO,
@@ -449,10 +473,10 @@ fn a_record_out_of_order_is_refused() {
         )
     };
     let before = (backup.last(), encoded(&backup));
-    let (ack, refused) = send(&mut backup, vec![records[1].clone()]);
-    assert!(ack.not_ready && matches!(refused, Err(CannotApply::OutOfOrder { .. })));
+    let (ack, rejected) = send(&mut backup, vec![records[1].clone()]);
+    assert!(ack.not_ready && matches!(rejected, Err(ApplyError::OutOfOrder { .. })));
     assert_eq!((backup.last(), encoded(&backup)), before);
-    // A repeat and what follows it are taken.
+    // A batch that starts with a duplicate record is accepted.
     assert!(send(&mut backup, vec![records[0].clone()]).1.is_ok());
     let (ack, taken) = send(&mut backup, records);
     assert!(taken.is_ok() && !ack.not_ready);
@@ -460,19 +484,19 @@ fn a_record_out_of_order_is_refused() {
 }
 
 #[test]
-fn a_record_of_another_history_is_not_passed_over() {
+fn record_from_another_history_is_rejected_not_skipped() {
     let [mut primary, mut backup] = cluster();
     push(&mut primary, counting(1, &[5]));
     replicate(&mut primary, &mut backup);
     backup.on_view(view(2, route(3, 2, 2, &[2])));
     push(&mut backup, counting(2, &[5]));
-    // Epoch 2 never was; its record would lie before the last one here.
+    // Epoch 2 is not in this history, and its record sorts before the last local one.
     let previous = primary.last();
     let body = Body::Push(counting(2, &[5]));
     let record = Record { lsn: Lsn::new(Epoch(2), 1), previous, body };
     backup.on_view(view(3, route(4, 3, 1, &[1, 2])));
-    let (ack, refused) = backup.replicate(
-        Incoming {
+    let (ack, rejected) = backup.replicate(
+        IncomingBatch {
             epoch: Epoch(4),
             source: server(1),
             commit: Lsn::ZERO,
@@ -481,69 +505,71 @@ fn a_record_of_another_history_is_not_passed_over() {
         },
         Contact::Leased,
     );
-    assert!(ack.not_ready && matches!(refused, Err(CannotApply::OutOfOrder { .. })));
+    assert!(ack.not_ready && matches!(rejected, Err(ApplyError::OutOfOrder { .. })));
 }
 
 #[test]
-fn a_request_of_an_older_epoch_is_redirected_also_by_the_same_server_in_a_newer_one() {
+fn older_epoch_is_redirected_even_if_primary_is_unchanged() {
     let [mut primary] = cluster();
     let pushed = ticket(push(&mut primary, counting(1, &[5])));
     primary.on_view(view(1, route(3, 2, 1, &[1])));
-    let declined = redirect(3, 1);
-    assert_eq!(primary.settle(&pushed, Contact::Leased), Settled::Declined(declined));
-    let late = primary.push(basis(Epoch(1), 1), counting(2, &[5]), Contact::Leased, u64::MAX);
-    assert_eq!(late, Pushed::Declined(declined));
-    assert_eq!(primary.read(Epoch(1), Contact::Leased).err(), Some(declined));
+    let not_served = redirect(3, 1);
+    assert_eq!(primary.settle(&pushed, Contact::Leased), CommitStatus::NotServed(not_served));
+    let late = primary.push(context(Epoch(1), 1), counting(2, &[5]), Contact::Leased, u64::MAX);
+    assert_eq!(late, PushOutcome::NotServed(not_served));
+    assert_eq!(primary.read(Epoch(1), Contact::Leased).err(), Some(not_served));
 }
 
 #[test]
-fn a_record_that_does_not_apply_changes_nothing_and_is_not_acknowledged() {
+fn invalid_record_changes_nothing_and_is_not_acknowledged() {
     let [mut primary, mut backup] = cluster();
     push(&mut primary, counting(1, &[5]));
-    let batch = primary.batch(server(2), Room::Whole(usize::MAX)).expect("something to send");
+    let batch = primary
+        .batch(server(2), BatchCapacity::EmptyMessage(usize::MAX))
+        .expect("something to send");
     let good = Record::clone(&batch.records[0]);
     let Body::Push(push) = good.body.clone() else { panic!("a push") };
-    let spoilt = [
+    let corrupted = [
         Push { sequence: 2, ..push.clone() },
         Push { updates: vec![rows(VariableId(9), 1, &[5], 1.0)], ..push.clone() },
         Push { updates: vec![rows(COUNTS, 2, &[5], 1.0)], ..push.clone() },
         Push { updates: vec![rows(COUNTS, 1, &[6], 1.0), rows(DENSE, 1, &[5], 1.0)], ..push },
     ];
     let before = encoded(&backup);
-    for push in spoilt {
+    for push in corrupted {
         let record = Record { body: Body::Push(push), ..good.clone() };
-        let incoming = Incoming {
+        let incoming = IncomingBatch {
             epoch: Epoch(1),
             source: server(1),
             commit: Lsn::ZERO,
             records: vec![record],
             check: None,
         };
-        let (ack, refused) = backup.replicate(incoming, Contact::Leased);
-        assert!(ack.not_ready && refused.is_err());
+        let (ack, rejected) = backup.replicate(incoming, Contact::Leased);
+        assert!(ack.not_ready && rejected.is_err());
         assert_eq!(encoded(&backup), before);
     }
 }
 
 #[test]
-fn a_member_is_waited_for_until_its_removal_was_read_back() {
+fn replica_is_waited_for_until_its_removal_is_read_back() {
     let [mut primary, mut second, _] = cluster();
     let pushed = ticket(push(&mut primary, counting(1, &[5])));
     replicate(&mut primary, &mut second);
-    assert_eq!(primary.settle(&pushed, Contact::Leased), Settled::Pending);
-    // A stale route, and one of an older version, change nothing.
+    assert_eq!(primary.settle(&pushed, Contact::Leased), CommitStatus::Pending);
+    // A route with an older set version changes nothing.
     primary.on_route(&route(1, 0, 1, &[1, 2]));
-    assert_eq!(primary.settle(&pushed, Contact::Leased), Settled::Pending);
+    assert_eq!(primary.settle(&pushed, Contact::Leased), CommitStatus::Pending);
     primary.on_route(&route(1, 2, 1, &[1, 2]));
     assert!(acknowledged(&primary, &pushed));
     primary.on_route(&route(1, 1, 1, &[1, 2, 3]));
     let next = ticket(push(&mut primary, counting(2, &[5])));
     replicate(&mut primary, &mut second);
-    assert!(acknowledged(&primary, &next), "a route that went back adds nobody");
+    assert!(acknowledged(&primary, &next), "an older route adds no replica");
 }
 
 #[test]
-fn a_candidate_goes_on_when_a_silent_member_was_removed() {
+fn promotion_completes_once_unresponsive_replica_is_removed() {
     let view = view(1, route(1, 1, 1, &[1, 2]));
     let mut candidate = replica(server(1), &view);
     assert!(matches!(candidate.role(), Role::Promoting(_)));
@@ -552,7 +578,7 @@ fn a_candidate_goes_on_when_a_silent_member_was_removed() {
 }
 
 #[test]
-fn a_replica_that_the_route_does_not_list_is_dropped_and_serves_nobody() {
+fn replica_missing_from_the_route_is_removed() {
     let [mut primary, mut backup] = cluster();
     let pushed = ticket(push(&mut primary, counting(1, &[5])));
     backup.take_effects();
@@ -560,100 +586,107 @@ fn a_replica_that_the_route_does_not_list_is_dropped_and_serves_nobody() {
     assert!(matches!(backup.role(), Role::Removed) && backup.take_effects().removed);
     assert!(backup.fence(Epoch(2), server(3)).not_ready);
     primary.on_route(&route(2, 3, 2, &[2]));
-    assert!(matches!(primary.settle(&pushed, Contact::Leased), Settled::Declined(_)));
-    assert!(matches!(push(&mut primary, counting(2, &[5])), Pushed::Declined(_)));
+    assert!(matches!(primary.settle(&pushed, Contact::Leased), CommitStatus::NotServed(_)));
+    assert!(matches!(push(&mut primary, counting(2, &[5])), PushOutcome::NotServed(_)));
 }
 
 #[test]
-fn a_member_with_another_history_is_not_counted() {
+fn diverged_replica_does_not_count_toward_commit() {
     let [mut primary, _] = cluster();
     let pushed = ticket(push(&mut primary, counting(1, &[5])));
     let ahead = Lsn::new(Epoch(1), 99);
-    let ack = Ack { epoch: Epoch(1), last: ahead, not_ready: false, differs: false };
-    let diverged = Diverged { member: server(2), last: ahead };
+    let ack = Ack { epoch: Epoch(1), last: ahead, not_ready: false, diverged: false };
+    let diverged = Diverged { replica: server(2), last: ahead };
     assert_eq!(primary.acked(server(2), ack), Err(diverged));
-    assert_eq!(primary.settle(&pushed, Contact::Leased), Settled::Pending);
+    assert_eq!(primary.settle(&pushed, Contact::Leased), CommitStatus::Pending);
     let mut candidate = replica(server(1), &view(1, route(3, 1, 1, &[1, 2])));
-    let strange = Fenced { epoch: Epoch(3), last: Lsn::new(Epoch(1), 1), not_ready: false };
-    candidate.fenced(Epoch(3), server(2), strange).expect("ahead: to be fetched");
+    let ahead_result =
+        FenceResult { epoch: Epoch(3), last: Lsn::new(Epoch(1), 1), not_ready: false };
+    candidate
+        .fenced(Epoch(3), server(2), ahead_result)
+        .expect("the replica is ahead, so its records are fetched");
     assert!(matches!(candidate.promotion(), Promotion::Fetch { .. }));
 }
 
 #[test]
-fn a_candidate_takes_an_acknowledgement_from_a_member_that_is_ahead_of_it() {
+fn candidate_accepts_ack_from_a_replica_that_is_ahead() {
     let [mut primary, mut second, mut third] = cluster();
     push(&mut primary, counting(1, &[5]));
     replicate(&mut primary, &mut third);
     second.on_view(view(2, route(2, 2, 2, &[2, 3])));
-    let answer = third.fence(Epoch(2), server(2));
-    second.fenced(Epoch(2), server(3), answer).expect("one history");
-    let ack = Ack { epoch: Epoch(2), last: third.last(), not_ready: false, differs: false };
-    second.acked(server(3), ack).expect("ahead, and not of another history");
+    let response = third.fence(Epoch(2), server(2));
+    second.fenced(Epoch(2), server(3), response).expect("the histories agree");
+    let ack = Ack { epoch: Epoch(2), last: third.last(), not_ready: false, diverged: false };
+    second.acked(server(3), ack).expect("the replica is ahead, not diverged");
     assert!(matches!(second.promotion(), Promotion::Fetch { .. }));
 }
 
 #[test]
-fn a_member_that_was_removed_while_ahead_is_no_longer_listened_to() {
+fn replica_removed_while_ahead_is_ignored() {
     let [mut primary, mut second, mut third] = cluster();
     push(&mut primary, counting(1, &[5]));
     replicate(&mut primary, &mut third);
     second.on_view(view(2, route(2, 2, 2, &[2, 3])));
-    let answer = third.fence(Epoch(2), server(2));
-    // Its answer came too late: it was removed, and the candidate serves without what it had.
+    let response = third.fence(Epoch(2), server(2));
+    // The response arrives too late: the replica was removed, and the candidate serves without its
+    // records.
     second.on_route(&route(2, 3, 2, &[2]));
-    second.fenced(Epoch(2), server(3), answer).expect("not a member");
+    second.fenced(Epoch(2), server(3), response).expect("a removed replica is ignored");
     push(&mut second, counting(1, &[5]));
-    let ack = Ack { epoch: Epoch(2), last: third.last(), not_ready: false, differs: false };
-    second.acked(server(3), ack).expect("not a member");
+    let ack = Ack { epoch: Epoch(2), last: third.last(), not_ready: false, diverged: false };
+    second.acked(server(3), ack).expect("a removed replica is ignored");
     assert_eq!(count(&second, 5), 1.0);
 }
 
 #[test]
-fn an_epoch_that_nobody_can_have_minted_ends_no_tenure() {
+fn out_of_range_epoch_does_not_depose_the_primary() {
     let [mut primary, _] = cluster();
     let absurd = Epoch(u64::MAX);
-    let ack = Ack { epoch: absurd, last: Lsn::ZERO, not_ready: false, differs: false };
+    let ack = Ack { epoch: absurd, last: Lsn::ZERO, not_ready: false, diverged: false };
     primary.acked(server(2), ack).expect("ignored");
     assert_eq!(primary.fence(absurd, server(2)).epoch, Epoch(1));
-    assert!(matches!(push(&mut primary, counting(1, &[5])), Pushed::Logged(_)));
+    assert!(matches!(push(&mut primary, counting(1, &[5])), PushOutcome::Logged(_)));
 }
 
 #[test]
-fn what_is_lost_on_the_way_is_sent_again() {
+fn lost_batch_is_resent_after_rewind() {
     let [mut primary, mut backup] = cluster();
     let pushed = ticket(push(&mut primary, counting(1, &[5])));
-    primary.batch(server(2), Room::Whole(1000)).expect("sent, and lost");
+    primary
+        .batch(server(2), BatchCapacity::EmptyMessage(1000))
+        .expect("a batch is sent and then lost");
     replicate(&mut primary, &mut backup);
-    assert_eq!(primary.settle(&pushed, Contact::Leased), Settled::Pending);
+    assert_eq!(primary.settle(&pushed, Contact::Leased), CommitStatus::Pending);
     primary.rewind(server(2));
     replicate(&mut primary, &mut backup);
     assert!(acknowledged(&primary, &pushed));
 }
 
 #[test]
-fn an_acknowledgement_of_an_older_tenure_is_ignored() {
+fn ack_from_an_older_epoch_is_ignored() {
     let [mut primary, mut backup] = cluster();
     push(&mut primary, counting(1, &[5]));
     replicate(&mut primary, &mut backup);
-    let stale = Ack { epoch: Epoch(1), last: primary.last(), not_ready: false, differs: false };
+    let stale = Ack { epoch: Epoch(1), last: primary.last(), not_ready: false, diverged: false };
     primary.on_view(view(2, route(3, 2, 1, &[1, 2])));
-    primary.acked(server(2), stale).expect("no contradiction");
+    primary.acked(server(2), stale).expect("the replica has not diverged");
     assert_eq!(primary.promotion(), Promotion::Fence(vec![server(2)]));
 }
 
 #[test]
-fn a_backup_whose_values_differ_says_so_acknowledges_nothing_more_and_is_no_member_to_count_on() {
+fn diverged_backup_stops_acknowledging_and_yields_promotion() {
     let [mut primary, mut backup] = cluster();
     push(&mut primary, counting(1, &[5]));
-    let batch = primary.batch(server(2), Room::Whole(1000)).expect("something to send");
-    assert_eq!(batch.check, None, "not each time");
+    let batch =
+        primary.batch(server(2), BatchCapacity::EmptyMessage(1000)).expect("something to send");
+    assert_eq!(batch.check, None, "digests are sent only on request");
     let mut records = owned(&batch.records);
-    // As if the backup's arithmetic were another one.
+    // Simulate a backup whose arithmetic gives different results.
     if let Body::Push(push) = &mut records[0].body {
         push.updates[0].scalars.learning_rate = -2.0;
     }
     let send = |primary: &mut Shard, backup: &mut Shard, batch: Batch, records| {
-        let incoming = Incoming {
+        let incoming = IncomingBatch {
             epoch: batch.epoch,
             source: server(1),
             commit: batch.commit,
@@ -661,40 +694,46 @@ fn a_backup_whose_values_differ_says_so_acknowledges_nothing_more_and_is_no_memb
             records,
         };
         let (ack, _) = backup.replicate(incoming, Contact::Leased);
-        primary.acked(server(2), ack).expect("one history");
+        primary.acked(server(2), ack).expect("the histories agree");
         ack
     };
     let ack = send(&mut primary, &mut backup, batch, records);
-    assert!(!ack.differs && !ack.not_ready, "nobody looked");
-    primary.check_soon();
+    assert!(!ack.diverged && !ack.not_ready, "no digest was compared");
+    primary.request_check();
     let pushed = ticket(push(&mut primary, counting(2, &[6])));
-    let batch = primary.batch(server(2), Room::Whole(1000)).expect("something to send");
+    let batch =
+        primary.batch(server(2), BatchCapacity::EmptyMessage(1000)).expect("something to send");
     assert_eq!(batch.check.map(|check| check.lsn), Some(pushed.lsn));
     let records = owned(&batch.records);
     let ack = send(&mut primary, &mut backup, batch, records);
-    assert!(ack.differs && ack.not_ready);
-    assert_eq!(primary.settle(&pushed, Contact::Leased), Settled::Pending);
+    assert!(ack.diverged && ack.not_ready);
+    assert_eq!(primary.settle(&pushed, Contact::Leased), CommitStatus::Pending);
     primary.rewind(server(2));
-    let batch = primary.batch(server(2), Room::Whole(1000)).expect("sent again");
+    let batch =
+        primary.batch(server(2), BatchCapacity::EmptyMessage(1000)).expect("the batch is resent");
     let records = owned(&batch.records);
-    assert!(send(&mut primary, &mut backup, batch, records).differs, "and it stays so");
+    assert!(send(&mut primary, &mut backup, batch, records).diverged, "the backup stays diverged");
     assert!(backup.fence(Epoch(2), server(3)).not_ready);
-    // Nor is it one to lead, as long as there is another.
+    // A diverged replica does not become the primary while another replica exists.
     backup.on_view(view(2, route(3, 2, 2, &[2, 3])));
     assert_eq!(backup.promotion(), Promotion::Yield(vec![server(3)]));
     backup.on_view(view(3, route(3, 3, 2, &[2])));
-    assert_eq!(backup.promotion(), Promotion::Over, "it is the last");
+    assert_eq!(
+        backup.promotion(),
+        Promotion::Done,
+        "the last replica serves even if it has diverged"
+    );
 }
 
 #[test]
-fn members_that_are_equal_agree_on_every_sample_and_a_sample_sees_every_row_in_time() {
+fn sample_digests_match_on_replicas_and_detect_one_bad_row() {
     let [mut primary, mut backup] = cluster();
     let keys: Vec<u64> = (0..20_000).collect();
     push(&mut primary, push_of(SESSION, 1, vec![rows(COUNTS, 1, &keys, 1.0)]));
     replicate(&mut primary, &mut backup);
     let [mut other, _] = cluster();
     push(&mut other, push_of(SESSION, 1, vec![rows(COUNTS, 1, &keys, 1.0)]));
-    // One float of one row, and then the same pushes.
+    // Change one float of one row, then apply identical pushes.
     let Body::Push(mut odd) = Body::Push(counting(2, &[77])) else { return };
     odd.updates = vec![rows(COUNTS, 1, &[77], 1.5)];
     push(&mut primary, counting(2, &[77]));
@@ -709,12 +748,12 @@ fn members_that_are_equal_agree_on_every_sample_and_a_sample_sees_every_row_in_t
     }
     assert!(
         (10..150).contains(&seen),
-        "{seen} of 197 samples have the row: a fifth of the table each"
+        "{seen} of 197 samples include the row; each should cover a fifth of the table"
     );
 }
 
 #[test]
-fn what_is_kept_for_a_member_that_lags_holds_no_message_that_brought_it() {
+fn records_for_lagging_replica_do_not_pin_their_requests() {
     let [mut primary, _] = cluster();
     let keys: Vec<u64> = (0..1000).collect();
     let pins = |primary: &mut Shard, sequence| {
@@ -724,7 +763,7 @@ fn what_is_kept_for_a_member_that_lags_holds_no_message_that_brought_it() {
         ticket(push(primary, pushed));
         !message.is_unique()
     };
-    assert!(pins(&mut primary, 1), "for a moment a copy is not worth it");
-    let held = (2..100).find(|&sequence| !pins(&mut primary, sequence));
-    assert!(held.is_some_and(|sequence| sequence < 10), "{held:?}");
+    assert!(pins(&mut primary, 1), "a short log is not worth copying");
+    let first_detached = (2..100).find(|&sequence| !pins(&mut primary, sequence));
+    assert!(first_detached.is_some_and(|sequence| sequence < 10), "{first_detached:?}");
 }

@@ -1,75 +1,80 @@
-//! What a primary decides about a push, so that its record is closed (docs/protocol.md 2.3).
+//! Resolves a push on the primary into a self-contained record (docs/protocol.md 2.3).
 
 use bytes::Bytes;
-use downpour_core::cells::{Refusal, RefusalReason};
+use downpour_core::cells::{Rejection, RejectionReason};
 use downpour_core::id::VariableId;
 use downpour_core::optimizer::Staleness;
 use downpour_proto::tensor::{KEY_BYTES, Keys};
 
-use super::{Finite, ShardState, WithoutRoom};
-use crate::record::{Change, Push, Read, Update};
+use super::{FiniteCheck, RejectedNewKeys, ShardState};
+use crate::record::{Change, Push, ReadVersion, Update};
 
-/// One push takes the shard's clock at most so much further than it is. A shard of which no worker needs anything for longer catches up push by push; one that
-/// names a clock that cannot be does not end the learning rates of all.
+/// Maximum advance of the shard's clock per push. A shard that has been idle for longer catches up
+/// over several pushes, and a push with an implausible clock cannot run every learning rate
+/// schedule to its end.
 const CLOCK_JUMP_MAX: u64 = 1 << 16;
 
 impl ShardState {
-    /// How stale gradients are that were computed with what a pull had answered.
+    /// Returns the staleness of gradients that were computed from the shard version `read`.
     #[must_use]
-    pub fn staleness(&self, read: Read) -> Staleness {
+    pub fn staleness(&self, read: ReadVersion) -> Staleness {
         Staleness {
             clocks: self.clock.saturating_sub(read.clock),
             records: self.lineage.since(read.lsn),
         }
     }
 
-    /// Decides everything about a push that is so stale: refused as a whole (its server may have said so), or which learning rate, step count and powers each
-    /// update has, and which new keys fit into `room`, the bytes that new rows may take. Reads only.
+    /// Resolves a push with the given staleness, without changing the state.
+    ///
+    /// The push is either rejected entirely (the server may have marked it so already), or each
+    /// update gets its learning rate, step count and powers of beta. New keys are admitted as long
+    /// as they fit into `headroom`, the bytes that new rows may use.
     #[must_use]
     pub fn resolve(
         &self,
         mut push: Push,
         staleness: Staleness,
-        room: u64,
-    ) -> (Push, Option<WithoutRoom>) {
-        if let Some(Refusal { reason, variable }) = push.refusal {
-            return refused(push, reason, variable);
+        headroom: u64,
+    ) -> (Push, Option<RejectedNewKeys>) {
+        if let Some(Rejection { reason, variable }) = push.rejection {
+            return rejected(push, reason, variable);
         }
         push.clock = push.clock.min(self.clock.saturating_add(CLOCK_JUMP_MAX));
         let clock = self.clock.max(push.clock);
         for update in &mut push.updates {
             let variable = update.variable;
-            if let Err(reason) = self.check(variable, &update.change, Finite::Required) {
-                return refused(push, reason, variable);
+            if let Err(reason) = self.check(variable, &update.change, FiniteCheck::Required) {
+                return rejected(push, reason, variable);
             }
-            // What is contributed takes its step when the round is over.
+            // A contribution takes its optimizer step when the round ends.
             if let Some(variable) = self.variable(update.variable)
                 && !matches!(update.change, Change::Contribution { .. })
             {
                 update.step = variable.steps + 1;
                 let optimizer = &variable.variable.spec.optimizer;
-                update.scalars = optimizer.scalars_of_stale(update.step, clock, staleness);
+                update.scalars = optimizer.scalars_with_staleness(update.step, clock, staleness);
             }
         }
         let late = self.drop_late(&mut push);
-        if let Some(variable) = self.contributes_too_much(&push) {
-            return refused(push, RefusalReason::RoundTooLarge, variable);
+        if let Some(variable) = self.oversized_contribution(&push) {
+            return rejected(push, RejectionReason::RoundTooLarge, variable);
         }
-        let without_room = self.admit(&mut push, room);
-        push.refusal = late.or(push.refusal);
-        (push, without_room)
+        let rejected_keys = self.admit(&mut push, headroom);
+        push.rejection = late.or(push.rejection);
+        (push, rejected_keys)
     }
 
-    /// Takes the new keys that do not fit into `room` out of a push, and has it say so.
-    fn admit(&self, push: &mut Push, mut room: u64) -> Option<WithoutRoom> {
-        let most = |update: &Update| match (self.table(update.variable), update.change.rows()) {
+    /// Removes the new keys that do not fit into `headroom` from a push, and records the partial
+    /// rejection.
+    fn admit(&self, push: &mut Push, mut headroom: u64) -> Option<RejectedNewKeys> {
+        let max_cost = |update: &Update| match (self.table(update.variable), update.change.rows()) {
             (Some(table), Some((keys, _))) => Keys::trusted(keys).len() as u64 * table.row_cost(),
             _ => 0,
         };
-        if push.updates.iter().map(most).sum::<u64>() <= room {
+        if push.updates.iter().map(max_cost).sum::<u64>() <= headroom {
             return None;
         }
-        let mut without_room: Option<WithoutRoom> = None;
+        let mut rejected_keys: Option<RejectedNewKeys> = None;
         push.updates.retain_mut(|update| {
             let variable = update.variable;
             let (Some(table), Some((keys, gradients))) =
@@ -77,38 +82,43 @@ impl ShardState {
             else {
                 return true;
             };
-            let refused = table.without_room(Keys::trusted(keys), &mut room);
-            let Some(&first) = refused.first() else { return true };
+            let rejected = table.admit_new_keys(Keys::trusted(keys), &mut headroom);
+            let Some(&first) = rejected.first() else { return true };
             let first = Keys::trusted(keys).get(first).unwrap_or_default();
-            let sum = without_room.get_or_insert(WithoutRoom { keys: 0, first: (variable, first) });
-            sum.keys += refused.len() as u64;
-            // As many as there are keys: their bytes were checked against the table's row format.
+            let sum =
+                rejected_keys.get_or_insert(RejectedNewKeys { keys: 0, first: (variable, first) });
+            sum.keys += rejected.len() as u64;
+            // There is one gradient row per key, because the lengths were checked against the
+            // table's row format.
             let row_bytes = gradients.len() / (keys.len() / KEY_BYTES);
-            *keys = without(keys, KEY_BYTES, &refused);
-            *gradients = without(gradients, row_bytes, &refused);
+            *keys = remove_items(keys, KEY_BYTES, &rejected);
+            *gradients = remove_items(gradients, row_bytes, &rejected);
             !keys.is_empty()
         });
-        push.refusal = without_room.map(|WithoutRoom { first: (variable, _), .. }| Refusal {
-            reason: RefusalReason::MemoryLimit,
-            variable,
+        push.rejection = rejected_keys.map(|RejectedNewKeys { first: (variable, _), .. }| {
+            Rejection { reason: RejectionReason::MemoryLimit, variable }
         });
-        without_room
+        rejected_keys
     }
 }
 
-/// Consumed, and nothing of it applied.
-fn refused(push: Push, reason: RefusalReason, variable: VariableId) -> (Push, Option<WithoutRoom>) {
-    let refusal = Some(Refusal { reason, variable });
-    (Push { refusal, updates: Vec::new(), ..push }, None)
+/// Rejects a push entirely. It consumes its sequence number and applies nothing.
+fn rejected(
+    push: Push,
+    reason: RejectionReason,
+    variable: VariableId,
+) -> (Push, Option<RejectedNewKeys>) {
+    let rejection = Some(Rejection { reason, variable });
+    (Push { rejection, updates: Vec::new(), ..push }, None)
 }
 
-/// Items of `width` bytes without those at `places`, which rise.
-fn without(items: &[u8], width: usize, places: &[usize]) -> Bytes {
-    let mut rest = Vec::with_capacity(items.len() - places.len() * width);
+/// Copies items of `width` bytes, omitting those at the ascending `positions`.
+fn remove_items(items: &[u8], width: usize, positions: &[usize]) -> Bytes {
+    let mut rest = Vec::with_capacity(items.len() - positions.len() * width);
     let mut start = 0;
-    for place in places {
-        rest.extend_from_slice(&items[start..place * width]);
-        start = (place + 1) * width;
+    for position in positions {
+        rest.extend_from_slice(&items[start..position * width]);
+        start = (position + 1) * width;
     }
     rest.extend_from_slice(&items[start..]);
     rest.into()

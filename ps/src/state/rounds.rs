@@ -1,6 +1,7 @@
-//! Contributions to rounds, and the step that their mean takes at the end of one (docs/protocol.md 7).
+//! Contributions to synchronous rounds, and the optimizer step that applies their mean when a round
+//! ends (docs/protocol.md 7).
 
-use downpour_core::cells::{Refusal, RefusalReason};
+use downpour_core::cells::{Rejection, RejectionReason};
 use downpour_core::clocks::Round;
 use downpour_core::id::{Lsn, SessionId, VariableId};
 use downpour_core::optimizer::StepScalars;
@@ -10,38 +11,44 @@ use downpour_proto::tensor::{Keys, widened};
 use downpour_proto::transport::MESSAGE_BYTES_MAX;
 use downpour_proto::validate::UPDATES_MAX;
 
-use super::{Applied, Blank, CannotApply, Finite, Parameters, ShardState, VariableState};
+use super::{
+    ApplyError, ApplyStats, FiniteCheck, Parameters, ShardState, UninitializedBlocks, VariableState,
+};
 use crate::record::{Blocks, Change, EndRound, Push, RoundStep, Update};
-use crate::rounds::{Contribution, Sum, cost};
-use crate::table::Guesses;
+use crate::rounds::{Contribution, GradientSum, cost};
+use crate::table::RowHints;
 
-/// Contributions of all sessions to a round: beyond, pushes wait for its end.
+/// Maximum bytes of all sessions' contributions to a round on one shard. Pushes beyond this limit
+/// are rejected.
 const CONTRIBUTIONS_BYTES_MAX: usize = 1 << 28;
-/// Contributions of one session, which are one piece of a cut.
+/// Maximum bytes of one session's contributions, which must fit into one snapshot chunk.
 const CONTRIBUTION_BYTES_MAX: usize = MESSAGE_BYTES_MAX - (1 << 20);
 
 impl ShardState {
-    /// Bytes of the contributions to the round that is open, without those of sessions that have ended.
+    /// Returns the bytes contributed to the open round, excluding closed sessions.
     #[must_use]
     pub fn contributed_bytes(&self) -> usize {
         self.contributed().0
     }
 
-    /// Bytes of the contributions of open sessions, and of those that have ended: these go with the round, or before where there is no room for others.
+    /// Returns the bytes contributed by open sessions and by closed sessions. The latter are
+    /// dropped when the round ends, or earlier if the space is needed.
     pub(crate) fn contributed(&self) -> (usize, usize) {
-        let left = self.contributions.of_closed(self.cells.closed());
-        (self.contributions.bytes() - left, left)
+        let closed = self.contributions.closed_bytes(self.dedup_table.closed());
+        (self.contributions.bytes() - closed, closed)
     }
 
-    /// Bytes of rows that the end of the round may make, at most: keys are admitted when they are contributed, and nothing is refused afterwards.
-    pub(crate) fn promised(&self) -> u64 {
-        self.promised
+    /// Returns the maximum bytes of new rows that ending the round may create. Keys are admitted
+    /// when they are contributed and cannot be rejected later.
+    pub(crate) fn reserved_bytes(&self) -> u64 {
+        self.reserved_bytes
     }
 
-    /// After contributions were dropped.
-    pub(super) fn count_promised(&mut self) {
+    /// Recomputes the reserved bytes after contributions were dropped.
+    pub(super) fn recount_reserved_bytes(&mut self) {
         let updates = self.contributions.updates();
-        self.promised = updates.map(|(variable, change)| self.growth(*variable, change)).sum();
+        self.reserved_bytes =
+            updates.map(|(variable, change)| self.growth(*variable, change)).sum();
     }
 
     fn growth(&self, variable: VariableId, change: &Change) -> u64 {
@@ -49,26 +56,29 @@ impl ShardState {
         rows.map_or(0, |(table, (keys, _))| table.growth(Keys::trusted(keys)))
     }
 
-    /// The first variable of contributions for which there is no room, or which are so much for their round that a copy could not be sent in one piece. All that is kept is
-    /// of the round that is open, which does not end before this session has contributed: to wait would not help.
-    pub(super) fn contributes_too_much(&self, push: &Push) -> Option<VariableId> {
+    /// Returns the first contributed variable if the push would exceed the shard's contribution
+    /// limit, or make the session's contribution too large for one snapshot chunk. Waiting would
+    /// not help, because everything buffered belongs to the open round, which cannot end until this
+    /// session has contributed.
+    pub(super) fn oversized_contribution(&self, push: &Push) -> Option<VariableId> {
         let contributes = |update: &&Update| matches!(update.change, Change::Contribution { .. });
         let first = push.updates.iter().find(contributes)?.variable;
         let costs = push.updates.iter().filter(contributes).map(|update| cost(&update.change));
         let (bytes, count) =
             costs.fold((0usize, 0usize), |(sum, count), one| (sum + one, count + 1));
-        let kept = &self.contributions;
-        let (session_bytes, session_count) = kept.of_session(push.session);
+        let buffered = &self.contributions;
+        let (session_bytes, session_count) = buffered.session_usage(push.session);
         let too_much = session_bytes + bytes > CONTRIBUTION_BYTES_MAX
             || session_count + count > UPDATES_MAX
-            || (kept.bytes() + bytes > CONTRIBUTIONS_BYTES_MAX
+            || (buffered.bytes() + bytes > CONTRIBUTIONS_BYTES_MAX
                 && self.contributed_bytes() + bytes > CONTRIBUTIONS_BYTES_MAX);
         too_much.then_some(first)
     }
 
-    /// Takes contributions to rounds that are over out of a push, and has it say so.
-    pub(super) fn drop_late(&self, push: &mut Push) -> Option<Refusal> {
-        let (session, last) = (push.session, self.board.last_round().number);
+    /// Removes the contributions to rounds that have ended from a push, and returns the rejection
+    /// to record.
+    pub(super) fn drop_late(&self, push: &mut Push) -> Option<Rejection> {
+        let (session, last) = (push.session, self.clock_table.last_round().number);
         let mut late = None;
         push.updates.retain(|update| {
             let Change::Contribution { round, .. } = update.change else { return true };
@@ -78,13 +88,14 @@ impl ShardState {
             }
             !over
         });
-        late.map(|variable| Refusal { reason: RefusalReason::RoundOver, variable })
+        late.map(|variable| Rejection { reason: RejectionReason::RoundOver, variable })
     }
 
-    /// Decides everything about the end of a round. `None`: it is over here already. Reads only.
+    /// Resolves the end of a round, without changing the state. Returns `None` if the round has
+    /// already ended on this shard.
     #[must_use]
     pub fn resolve_round(&self, round: Round) -> Option<EndRound> {
-        if round.number <= self.board.last_round().number {
+        if round.number <= self.clock_table.last_round().number {
             return None;
         }
         let variables = self.contributions.variables(&round);
@@ -97,7 +108,7 @@ impl ShardState {
         Some(EndRound { steps: variables.into_iter().filter_map(step).collect(), round })
     }
 
-    /// Keeps what was contributed.
+    /// Buffers a contribution.
     pub(super) fn contribute(
         &mut self,
         session: SessionId,
@@ -107,76 +118,80 @@ impl ShardState {
     ) {
         let full = self.contributions.bytes() + cost(&gradients) > CONTRIBUTIONS_BYTES_MAX;
         if full {
-            self.contributions.drop_closed(self.cells.closed());
+            self.contributions.drop_closed(self.dedup_table.closed());
         }
-        self.promised += self.growth(variable, &gradients);
-        let dropped = self.contributions.keep(session, round, variable, gradients);
+        self.reserved_bytes += self.growth(variable, &gradients);
+        let dropped = self.contributions.insert(session, round, variable, gradients);
         if full || dropped {
-            self.count_promised();
+            self.recount_reserved_bytes();
         }
     }
 
-    /// Puts back what a session contributed to the round that is open.
+    /// Restores a session's contribution to the open round from a snapshot.
     pub(crate) fn restore_contribution(
         &mut self,
         session: SessionId,
         contribution: Contribution,
     ) -> Result<(), Invalid> {
         for (variable, change) in &contribution.updates {
-            self.check_shape(*variable, change, Finite::Required, Blank::Allowed).map_err(
-                |reason| {
-                    Invalid::new(
-                        "contribution.updates",
-                        format!("of variable {variable}: {reason}"),
-                    )
-                },
-            )?;
+            self.check_shape(
+                *variable,
+                change,
+                FiniteCheck::Required,
+                UninitializedBlocks::Allowed,
+            )
+            .map_err(|reason| {
+                Invalid::new(
+                    "contribution.updates",
+                    format!("are invalid for variable {variable}: {reason}"),
+                )
+            })?;
             if !matches!(change, Change::Rows { .. } | Change::Gradients(_)) {
                 return Err(Invalid::new("contribution.updates", "are not gradients"));
             }
         }
-        if contribution.round <= self.board.last_round().number {
-            return Err(Invalid::new("contribution.round", "is over"));
+        if contribution.round <= self.clock_table.last_round().number {
+            return Err(Invalid::new("contribution.round", "has already ended"));
         }
         for (variable, change) in &contribution.updates {
-            self.promised += self.growth(*variable, change);
+            self.reserved_bytes += self.growth(*variable, change);
         }
         self.contributions.restore(session, contribution)
     }
 
-    /// Applies the mean of the contributions to a round, and drops those that came too late.
-    pub(super) fn end_round(&mut self, end: &EndRound, lsn: Lsn) -> Result<Applied, CannotApply> {
+    /// Applies the mean of the contributions to a round, and drops those that arrived too late.
+    pub(super) fn end_round(&mut self, end: &EndRound, lsn: Lsn) -> Result<ApplyStats, ApplyError> {
         let EndRound { round, steps } = end;
-        let here = |step: &RoundStep| self.variable(step.variable).is_some();
-        if round.number <= self.board.last_round().number || !steps.iter().all(here) {
-            return Err(CannotApply::Fit(lsn));
+        let is_defined = |step: &RoundStep| self.variable(step.variable).is_some();
+        if round.number <= self.clock_table.last_round().number || !steps.iter().all(is_defined) {
+            return Err(ApplyError::Mismatch(lsn));
         }
-        let mut applied = Applied::default();
+        let mut applied = ApplyStats::default();
         let contributions = std::mem::take(&mut self.contributions);
         for RoundStep { variable: id, step, scalars } in steps {
             let gradients = contributions.gradients(round, *id);
             let Some(variable) = self.variable_mut(*id) else { continue };
-            let Some(change) = variable.mean(gradients, round.members.len()) else { continue };
-            applied.not_stored += variable.apply_mean(&change, scalars, lsn);
+            let Some(change) = variable.mean(gradients, round.contributors.len()) else { continue };
+            applied.skipped_elements += variable.apply_mean(&change, scalars, lsn);
             variable.steps = *step;
         }
         self.contributions = contributions;
-        self.contributions.end_round(round.number, self.cells.closed());
-        self.count_promised();
-        self.board.end_round(round.clone());
+        self.contributions.end_round(round.number, self.dedup_table.closed());
+        self.recount_reserved_bytes();
+        self.clock_table.end_round(round.clone());
         Ok(applied)
     }
 }
 
 impl VariableState {
-    /// The mean of gradients that were checked, over so many members.
+    /// Returns the sum of validated gradients divided by `contributors`.
     fn mean<'a>(
         &self,
         gradients: impl Iterator<Item = &'a Change>,
-        members: usize,
+        contributors: usize,
     ) -> Option<Change> {
         let format = self.row_format();
-        let mut sum = Sum::default();
+        let mut sum = GradientSum::default();
         for change in gradients {
             match (&self.parameters, change) {
                 (Parameters::Table(_), Change::Rows { keys, gradients }) => {
@@ -192,7 +207,7 @@ impl VariableState {
                 _ => return None,
             }
         }
-        let (items, floats) = sum.mean(members);
+        let (items, floats) = sum.mean(contributors);
         Some(match self.parameters {
             Parameters::Table(_) => Change::Rows {
                 keys: items.iter().flat_map(|key| key.to_le_bytes()).collect(),
@@ -205,11 +220,11 @@ impl VariableState {
         })
     }
 
-    /// Applies a mean, whose floats are `f32` in any row format.
+    /// Applies a mean gradient, which is `f32` regardless of the row format.
     fn apply_mean(&mut self, mean: &Change, scalars: &StepScalars, lsn: Lsn) -> u64 {
         match (&mut self.parameters, mean) {
             (Parameters::Table(table), Change::Rows { keys, gradients }) => {
-                table.push(Keys::trusted(keys), &mut Guesses::default(), gradients, scalars, lsn)
+                table.push(Keys::trusted(keys), &mut RowHints::default(), gradients, scalars, lsn)
             }
             (Parameters::Dense(dense), Change::Gradients(blocks)) => {
                 dense.push(&blocks.numbers, &blocks.floats, scalars, lsn)

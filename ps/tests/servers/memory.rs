@@ -1,4 +1,4 @@
-//! Servers at their memory limits, as processes of their own.
+//! Tests of servers at their memory limit, each running as its own process.
 
 use std::fs;
 use std::process::{Child, Command, Stdio};
@@ -6,22 +6,22 @@ use std::process::{Child, Command, Stdio};
 use downpour_core::tensor_bytes::floats;
 use downpour_proto::transport::{MESSAGE_BYTES_MAX, channel};
 use downpour_proto::v1;
-use downpour_proto::v1::pull_part_reply::Result as PullResult;
-use downpour_proto::v1::push_part_reply::Result as PushResult;
+use downpour_proto::v1::pull_part_response::Result as PullResult;
+use downpour_proto::v1::push_part_response::Result as PushResult;
 use downpour_proto::v1::shard_client::ShardClient;
 use tonic::transport::Channel;
 
 use crate::support::{Script, wait_for};
 
 const LIMIT: u64 = 256 << 20;
-/// The least that a server takes.
+/// The lowest memory limit that a server accepts.
 const SMALL_LIMIT: u64 = 128 << 20;
-/// Floats of a row: wide, so that few pushes fill the memory.
+/// Floats per row. Wide rows fill the memory in few pushes.
 const DIM: usize = 4096;
-/// Keys of a push: 4 MiB of gradients.
+/// Keys per push, which makes 4 MiB of gradients.
 const KEYS: u64 = 256;
 
-/// Ends the child when a test fails.
+/// Kills the child process if a test fails.
 struct Guard(Child);
 
 impl Drop for Guard {
@@ -31,7 +31,7 @@ impl Drop for Guard {
     }
 }
 
-/// Starts a server that has registered. A limit of 0 is none.
+/// Starts a server and waits for it to register. A limit of 0 means unlimited.
 async fn start(
     script: &Script,
     name: &str,
@@ -41,24 +41,24 @@ async fn start(
     let child = Command::new(env!("CARGO_BIN_EXE_downpour-ps"))
         .args(["--name", name, "--listen", "127.0.0.1:0", "--coordinators", &script.address])
         .args(["--memory-limit", &limit.to_string(), "--data-threads", "2"])
-        // However slow the machine is: a backup stays.
+        // Keep the backup in the in-sync set even on a slow machine.
         .args(["--backup-timeout-ms", "60000"])
         .env_clear()
         .stdin(Stdio::null())
         .stderr(log)
         .spawn()
-        .expect("it starts");
+        .expect("the server starts");
     let child = Guard(child);
     let server = wait_for("registration", || script.server(name)).await;
     (child, server)
 }
 
-/// A job of one shard with a wide table, on all of these servers. The first leads it.
-fn create_job(script: &Script, members: &[v1::ServerRef]) {
-    create_job_with(script, members, v1::optimizer::Kind::Sgd(v1::Sgd { learning_rate: -1.0 }));
+/// Creates a one-shard job with a wide table on these servers. The first is the primary.
+fn create_job(script: &Script, servers: &[v1::ServerRef]) {
+    create_job_with(script, servers, v1::optimizer::Kind::Sgd(v1::Sgd { learning_rate: -1.0 }));
 }
 
-fn create_job_with(script: &Script, members: &[v1::ServerRef], optimizer: v1::optimizer::Kind) {
+fn create_job_with(script: &Script, servers: &[v1::ServerRef], optimizer: v1::optimizer::Kind) {
     let table = v1::TableSpec {
         row_format: 0,
         dim: DIM as u32,
@@ -70,16 +70,16 @@ fn create_job_with(script: &Script, members: &[v1::ServerRef], optimizer: v1::op
         optimizer: Some(v1::Optimizer { kind: Some(optimizer), ..Default::default() }),
         shape: Some(v1::variable_spec::Shape::Table(table)),
     };
-    let replicas = members.len() as u32;
+    let replicas = servers.len() as u32;
     let job = v1::JobSpec { name: "job".into(), shards: 1, replicas, min_in_sync: 1, seed: 1 };
     let route = v1::ShardRoute {
         shard: 0,
         epoch: 1,
         set_version: 1,
-        primary: Some(members[0]),
-        in_sync: members.to_vec(),
+        primary: Some(servers[0]),
+        in_sync: servers.to_vec(),
         lost: false,
-        joining: None,
+        learner: None,
         moving: None,
     };
     script.commit(|event| {
@@ -100,7 +100,7 @@ struct Client {
     shard: ShardClient<Channel>,
     incarnation: u64,
     sequence: u64,
-    /// That its gradients are contributions to.
+    /// The round that the gradients contribute to, if any.
     round: Option<u64>,
 }
 
@@ -111,19 +111,20 @@ impl Client {
         Client { shard, incarnation: server.incarnation, sequence: 1, round: None }
     }
 
-    /// Pushes new keys with so many bytes of values. Gives the first key of the first push that was refused in part, and the last of the last one: the first ones of a
-    /// push may have found room.
+    /// Pushes `bytes` of values for new keys. Returns the first key of the first partly rejected
+    /// push and the last key of the last one. The leading keys of such a push may have been
+    /// accepted.
     async fn fill(&mut self, bytes: u64) -> (u64, u64) {
-        let mut refused = None;
+        let mut rejected = None;
         for first in (0..bytes / (DIM * 4) as u64).step_by(KEYS as usize) {
-            if let Some(refusal) = self.push(first..first + KEYS).await.refusal {
-                let reason = v1::RefusalReason::MemoryLimit;
-                assert_eq!((refusal.reason(), refusal.variable), (reason, 1));
-                let (from, _) = refused.unwrap_or((first, 0));
-                refused = Some((from, first + KEYS - 1));
+            if let Some(rejection) = self.push(first..first + KEYS).await.rejection {
+                let reason = v1::RejectionReason::MemoryLimit;
+                assert_eq!((rejection.reason(), rejection.variable), (reason, 1));
+                let (from, _) = rejected.unwrap_or((first, 0));
+                rejected = Some((from, first + KEYS - 1));
             }
         }
-        refused.expect("the limit is reached")
+        rejected.expect("the limit is reached")
     }
 
     async fn push(&mut self, keys: std::ops::Range<u64>) -> v1::PushOutcome {
@@ -164,7 +165,7 @@ impl Client {
                     self.sequence += 1;
                     return done;
                 }
-                // It does not serve yet.
+                // The server is not serving yet.
                 Some(PushResult::Retry(_) | PushResult::Redirect(_)) => {
                     tokio::task::yield_now().await;
                 }
@@ -173,7 +174,7 @@ impl Client {
         }
     }
 
-    /// The first float of a row.
+    /// Returns the first float of a row.
     async fn pull(&mut self, key: u64) -> f32 {
         let rows = vec![v1::PullRows { variable: 1, keys: key.to_le_bytes().to_vec().into() }];
         let part = v1::PullPart { shard: 0, epoch: 1, rows, dense: Vec::new() };
@@ -186,63 +187,66 @@ impl Client {
     }
 }
 
-/// The most that a process ever had resident.
+/// Returns the peak resident memory of a process, in bytes.
 fn peak_bytes(child: &Child) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", child.id())).expect("it runs");
+    let status = std::fs::read_to_string(format!("/proc/{}/status", child.id()))
+        .expect("the server is running");
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("a peak");
     let kib: u64 = line.trim().trim_end_matches(" kB").parse().expect("KiB");
     kib << 10
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn at_the_limit_new_keys_are_refused_and_known_keys_are_trained_and_memory_stays_below() {
+async fn memory_limit_rejects_new_keys_but_trains_existing_ones() {
     let script = Script::start().await;
     let (child, server) = start(&script, "ps-0", LIMIT, Stdio::null()).await;
     create_job(&script, &[server]);
     let mut client = Client::new(&script, server);
-    // Until long after no key finds room any more.
-    let (refused_from, refused) = client.fill(4 * LIMIT).await;
+    // Keep pushing long after the limit is reached.
+    let (first_rejected, rejected) = client.fill(4 * LIMIT).await;
     assert!(
-        refused_from * (DIM * 4) as u64 > LIMIT / 2,
-        "most of the limit is for rows: {refused_from}"
+        first_rejected * (DIM * 4) as u64 > LIMIT / 2,
+        "rows should use most of the limit, but key {first_rejected} was rejected"
     );
 
     let known = client.push(0..KEYS).await;
-    assert_eq!(known.refusal, None);
+    assert_eq!(known.rejection, None);
     assert_eq!(client.pull(0).await, 2.0);
-    assert_eq!(client.pull(refused).await, 0.0, "a refused key has its first value");
+    assert_eq!(client.pull(rejected).await, 0.0, "a rejected key keeps its initial value");
 
     let peak = peak_bytes(&child.0);
     assert!(peak <= LIMIT + LIMIT / 50, "{peak} bytes at a limit of {LIMIT}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_keys_are_refused_where_a_backup_is_at_its_limit_and_its_memory_stays_below() {
+async fn backup_memory_limit_makes_the_primary_reject_new_keys() {
     let script = Script::start().await;
     let log = tempfile::NamedTempFile::new().expect("a file");
-    let (_first, primary) = start(&script, "ps-0", 0, log.reopen().expect("it is there")).await;
+    let (_first, primary) =
+        start(&script, "ps-0", 0, log.reopen().expect("the log file exists")).await;
     let (second, backup) = start(&script, "ps-1", SMALL_LIMIT, Stdio::null()).await;
     create_job(&script, &[primary, backup]);
     let mut client = Client::new(&script, primary);
     client.fill(2 * SMALL_LIMIT).await;
-    let told = || {
-        let log = fs::read_to_string(log.path()).expect("it is there");
+    let logged = || {
+        let log = fs::read_to_string(log.path()).expect("the log file exists");
         log.contains("new keys were refused").then_some(())
     };
-    wait_for("report by the primary, which has no limit itself", told).await;
-    assert_eq!(client.push(0..1).await.refusal, None, "a known key is trained");
+    wait_for("warning from the primary, which has no limit itself", logged).await;
+    assert_eq!(client.push(0..1).await.rejection, None, "a known key is trained");
     let peak = peak_bytes(&second.0);
     assert!(peak <= SMALL_LIMIT + SMALL_LIMIT / 50, "{peak} bytes at a limit of {SMALL_LIMIT}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_round_is_not_promised_more_new_rows_than_there_is_room_for() {
+async fn round_reserves_no_more_new_rows_than_fit_in_memory() {
     let script = Script::start().await;
     let (_child, server) = start(&script, "ps-0", LIMIT, Stdio::null()).await;
     let adam = v1::Adam { learning_rate: 0.1, beta1: 0.9, beta2: 0.99, epsilon: 1e-8 };
     create_job_with(&script, &[server], v1::optimizer::Kind::Adam(adam));
     let mut client = Client { round: Some(1), ..Client::new(&script, server) };
-    // With their two slots the rows take three times what their gradients do, and both are there when the round ends.
-    let (refused, _) = client.fill(48 << 20).await;
-    assert!(refused > 0, "the first keys have room");
+    // With two optimizer slots, rows take three times the size of their gradients, and both are in
+    // memory when the round ends.
+    let (rejected, _) = client.fill(48 << 20).await;
+    assert!(rejected > 0, "the first keys fit");
 }

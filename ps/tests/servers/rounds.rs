@@ -1,16 +1,17 @@
-//! Rounds over several servers: only shard 0 says when one is over and who counts, and only who there is has a seat.
+//! Tests of rounds across servers. Only shard 0 decides when a round ends and which sessions count,
+//! and only existing sessions can participate.
 
 use std::time::Duration;
 
-use downpour_proto::v1::advance_reply::Result as AdvanceResult;
+use downpour_proto::v1::advance_response::Result as AdvanceResult;
 use downpour_proto::v1::clock_client::ClockClient;
-use downpour_proto::v1::round_part_reply::Result as RoundResult;
+use downpour_proto::v1::round_part_response::Result as RoundResult;
 use tonic::transport::Channel;
 
 use super::*;
 use crate::support::SESSIONS;
 
-/// Shard 0 on one server and shard 1 on the other.
+/// A cluster with shard 0 on one server and shard 1 on the other.
 struct Rounds {
     script: std::sync::Arc<Script>,
     servers: [Server; 2],
@@ -35,12 +36,12 @@ impl Rounds {
         Rounds { script, servers }
     }
 
-    fn life(&self, shard: usize) -> v1::ServerRef {
+    fn server_ref(&self, shard: usize) -> v1::ServerRef {
         self.script.server(&self.servers[shard].name).expect("registered")
     }
 
     fn clock(&self, shard: usize) -> ClockClient<Channel> {
-        let address = self.script.address_of(self.life(shard));
+        let address = self.script.address_of(self.server_ref(shard));
         ClockClient::new(channel(&address).expect("host and port"))
     }
 
@@ -48,7 +49,7 @@ impl Rounds {
         self.script.now().jobs[0].shards[shard].epoch
     }
 
-    /// What a session contributes to round 1, on both shards.
+    /// Pushes a session's contribution to round 1 to both shards.
     async fn contribute(&self, session: u64, gradient: f32) {
         for shard in 0..2u32 {
             let rows = v1::RowGradients {
@@ -71,16 +72,16 @@ impl Rounds {
                     request: 1,
                     job: 1,
                     session,
-                    incarnation: self.life(shard as usize).incarnation,
+                    incarnation: self.server_ref(shard as usize).incarnation,
                     parts: vec![part],
                     ..Default::default()
                 };
                 let stream = tokio_stream::once(request);
                 let mut replies =
-                    server.client().push(stream).await.expect("it is served").into_inner();
+                    server.client().push(stream).await.expect("the RPC succeeds").into_inner();
                 let reply = replies.message().await.expect("no error").expect("a reply");
                 if let Some(PushResult::Done(done)) = reply.parts[0].result {
-                    assert_eq!(done.refusal, None);
+                    assert_eq!(done.rejection, None);
                     break;
                 }
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -88,21 +89,22 @@ impl Rounds {
         }
     }
 
-    /// What shard 0 says to a session that has finished so many steps.
-    async fn tell(&self, session: u64, clock: u64) -> AdvanceResult {
+    /// Reports to shard 0 that a session has finished `clock` steps, and returns the result.
+    async fn advance(&self, session: u64, clock: u64) -> AdvanceResult {
         loop {
             let request = v1::AdvanceRequest {
                 job: 1,
-                incarnation: self.life(0).incarnation,
+                incarnation: self.server_ref(0).incarnation,
                 epoch: self.epoch(0),
                 session,
                 view_version: 1,
                 clock,
                 contributes: clock > 0,
-                seat: 1,
+                participant_id: 1,
                 ..Default::default()
             };
-            let reply = self.clock(0).advance(request).await.expect("it is served").into_inner();
+            let reply =
+                self.clock(0).advance(request).await.expect("the RPC succeeds").into_inner();
             match reply.result.expect("a result") {
                 AdvanceResult::Retry(_) => tokio::time::sleep(Duration::from_millis(5)).await,
                 result => return result,
@@ -110,15 +112,15 @@ impl Rounds {
         }
     }
 
-    /// Says to shard 1 that round 1 is over, and that only session 1 was in it.
+    /// Claims to shard 1 that round 1 has ended with session 1 as its only contributor.
     async fn end_round(&self) -> RoundResult {
         let request = v1::EndRoundRequest {
             job: 1,
-            incarnation: self.life(1).incarnation,
-            round: Some(v1::Round { number: 1, members: vec![1] }),
+            incarnation: self.server_ref(1).incarnation,
+            round: Some(v1::Round { number: 1, contributors: vec![1] }),
             parts: vec![v1::RoundPart { shard: 1, epoch: self.epoch(1) }],
         };
-        let reply = self.clock(1).end_round(request).await.expect("it is served").into_inner();
+        let reply = self.clock(1).end_round(request).await.expect("the RPC succeeds").into_inner();
         reply.parts[0].result.expect("a result")
     }
 
@@ -130,7 +132,7 @@ impl Rounds {
             rows: vec![v1::PullRows { variable: 1, keys }],
             dense: Vec::new(),
         };
-        let incarnation = self.life(1).incarnation;
+        let incarnation = self.server_ref(1).incarnation;
         let request = v1::PullRequest { job: 1, incarnation, parts: vec![part] };
         let reply = self.servers[1].client().pull(request).await.expect("served").into_inner();
         match &reply.parts[0].result {
@@ -141,28 +143,28 @@ impl Rounds {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_false_end_of_a_round_changes_nothing_and_a_true_one_counts_whom_shard_0_says() {
+async fn round_ends_only_when_and_how_shard_0_decides() {
     let test = async {
         let rounds = Rounds::start().await;
         let not_ready = RoundResult::Retry(v1::Retry { reason: v1::RetryReason::NotReady.into() });
         for (session, gradient) in [(1, 1.0), (2, 5.0)] {
             rounds.contribute(session, gradient).await;
-            assert!(matches!(rounds.tell(session, 0).await, AdvanceResult::Seated(_)));
+            assert!(matches!(rounds.advance(session, 0).await, AdvanceResult::Grant(_)));
         }
-        assert_eq!(rounds.end_round().await, not_ready, "nobody decided it");
+        assert_eq!(rounds.end_round().await, not_ready, "shard 0 has not ended the round");
         assert_eq!(rounds.value().await, 0.0);
         for session in 1..=2 {
-            rounds.tell(session, 1).await;
+            rounds.advance(session, 1).await;
         }
         while rounds.end_round().await != RoundResult::Done(true) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         assert_eq!(rounds.value().await, 3.0, "the mean of both");
-        let made_up = rounds.tell(SESSIONS + 1, 0).await;
-        assert_eq!(made_up, AdvanceResult::SessionClosed(v1::SessionClosed {}));
+        let unknown = rounds.advance(SESSIONS + 1, 0).await;
+        assert_eq!(unknown, AdvanceResult::SessionClosed(v1::SessionClosed {}));
         let Rounds { servers: [first, second], .. } = rounds;
         first.kill().await;
         second.kill().await;
     };
-    tokio::time::timeout(Duration::from_secs(60), test).await.expect("nothing hangs");
+    tokio::time::timeout(Duration::from_secs(60), test).await.expect("the test timed out");
 }

@@ -1,4 +1,4 @@
-//! A coordinator that does what the test says, and servers in this process.
+//! A scripted coordinator and in-process servers for tests.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,41 +19,41 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 const DEADLINE: Duration = Duration::from_secs(30);
-/// Sessions that were ever opened, the highest number.
+/// Highest session ID that the scripted coordinator reports as open.
 pub(crate) const SESSIONS: u64 = 9;
 
-/// Everything that is committed: told to every watcher whole, at every change.
+/// A scripted coordinator. It sends its full state to every watcher after each change.
 #[derive(Debug)]
 pub(crate) struct Script {
-    truth: watch::Sender<v1::WatchEvent>,
-    /// Incarnations that heartbeats of are answered with "fenced".
+    state: watch::Sender<v1::WatchEvent>,
+    /// The incarnation whose heartbeats get a "fenced" response.
     fenced: watch::Sender<u64>,
     pub(crate) address: String,
 }
 
 impl Script {
-    /// A coordinator that listens.
+    /// Starts a coordinator on a free port.
     pub(crate) async fn start() -> Arc<Script> {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound").to_string();
-        let truth =
-            watch::Sender::new(v1::WatchEvent { version: 1, whole: true, ..Default::default() });
-        let script = Arc::new(Script { truth, fenced: watch::Sender::new(0), address });
+        let state =
+            watch::Sender::new(v1::WatchEvent { version: 1, full: true, ..Default::default() });
+        let script = Arc::new(Script { state, fenced: watch::Sender::new(0), address });
         let service = CoordinatorServer::new(Service(Arc::clone(&script)));
         tokio::spawn(server_builder().add_service(service).serve_with_incoming(incoming(listener)));
         script
     }
 
-    /// Commits something.
+    /// Applies a change to the committed state and increments its version.
     pub(crate) fn commit<T>(&self, change: impl FnOnce(&mut v1::WatchEvent) -> T) -> T {
         let mut result = None;
-        self.truth.send_modify(|event| {
+        self.state.send_modify(|event| {
             event.version += 1;
             result = Some(change(event));
             let version = event.version;
             event.jobs.iter_mut().for_each(|job| job.version = version);
         });
-        result.expect("it ran")
+        result.expect("the closure ran")
     }
 
     /// Changes the route of every shard of the job.
@@ -66,12 +66,12 @@ impl Script {
         });
     }
 
-    /// From now on this incarnation is told that it is over.
+    /// Fences this incarnation in all later heartbeat responses.
     pub(crate) fn fence(&self, server: v1::ServerRef) {
         self.fenced.send_replace(server.incarnation);
     }
 
-    /// Gives a server a new incarnation.
+    /// Registers a new incarnation of a server.
     pub(crate) fn register(&self, name: &str, address: &str) -> v1::ServerRef {
         self.commit(|event| {
             let known = event.nodes.iter().find(|node| node.name == name).map(|node| node.node);
@@ -91,21 +91,21 @@ impl Script {
         })
     }
 
-    /// Where a server listens.
+    /// Returns a server's address.
     pub(crate) fn address_of(&self, server: v1::ServerRef) -> String {
-        let event = self.truth.borrow();
+        let event = self.state.borrow();
         let node = event.nodes.iter().find(|node| node.node == server.node);
         node.expect("registered").address.clone()
     }
 
-    /// The committed state.
+    /// Returns the committed state.
     pub(crate) fn now(&self) -> v1::WatchEvent {
-        self.truth.borrow().clone()
+        self.state.borrow().clone()
     }
 
-    /// The newest life of a server.
+    /// Returns the latest incarnation of a server.
     pub(crate) fn server(&self, name: &str) -> Option<v1::ServerRef> {
-        let event = self.truth.borrow();
+        let event = self.state.borrow();
         let node = event.nodes.iter().find(|node| node.name == name)?;
         Some(v1::ServerRef { node: node.node, incarnation: node.incarnation })
     }
@@ -118,10 +118,10 @@ impl Coordinator for Service {
     async fn register_server(
         &self,
         request: Request<v1::RegisterServerRequest>,
-    ) -> Result<Response<v1::RegisterServerReply>, Status> {
+    ) -> Result<Response<v1::RegisterServerResponse>, Status> {
         let request = request.into_inner();
         let server = self.0.register(&request.name, &request.address);
-        Ok(Response::new(v1::RegisterServerReply {
+        Ok(Response::new(v1::RegisterServerResponse {
             server: Some(server),
             heartbeat_ms: 20,
             isolation_ms: 0,
@@ -131,10 +131,10 @@ impl Coordinator for Service {
     async fn heartbeat(
         &self,
         request: Request<v1::HeartbeatRequest>,
-    ) -> Result<Response<v1::HeartbeatReply>, Status> {
+    ) -> Result<Response<v1::HeartbeatResponse>, Status> {
         let server = request.into_inner().server.unwrap_or_default();
         let fenced = *self.0.fenced.borrow() == server.incarnation;
-        Ok(Response::new(v1::HeartbeatReply { lease_ms: 10_000, fenced, version: 0 }))
+        Ok(Response::new(v1::HeartbeatResponse { lease_ms: 10_000, fenced, version: 0 }))
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<v1::WatchEvent, Status>> + Send>>;
@@ -143,14 +143,14 @@ impl Coordinator for Service {
         &self,
         _: Request<v1::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let events = WatchStream::new(self.0.truth.subscribe()).map(Ok);
+        let events = WatchStream::new(self.0.state.subscribe()).map(Ok);
         Ok(Response::new(Box::pin(events)))
     }
 
     async fn change_in_sync(
         &self,
         request: Request<v1::ChangeInSyncRequest>,
-    ) -> Result<Response<v1::ChangeInSyncReply>, Status> {
+    ) -> Result<Response<v1::ChangeInSyncResponse>, Status> {
         let request = request.into_inner();
         let (changed, route) = self.0.commit(|event| {
             let route = &mut event.jobs[0].shards[request.shard as usize];
@@ -159,126 +159,126 @@ impl Coordinator for Service {
                 && route.primary == request.primary;
             if current {
                 route.set_version += 1;
-                if request.differs {
+                if request.diverged {
                     route.epoch += 1;
-                    route.in_sync.retain(|member| request.primary != Some(*member));
+                    route.in_sync.retain(|replica| request.primary != Some(*replica));
                     route.primary = route.in_sync.first().copied();
                 } else {
-                    let stays = |member: &v1::ServerRef| !request.remove.contains(member);
+                    let stays = |replica: &v1::ServerRef| !request.remove.contains(replica);
                     route.in_sync.retain(stays);
-                    route.joining = route.joining.filter(stays);
+                    route.learner = route.learner.filter(stays);
                 }
             }
             (current, route.clone())
         });
         let reply =
-            v1::ChangeInSyncReply { changed, route: Some(route), lease_ms: 10_000, version: 0 };
+            v1::ChangeInSyncResponse { changed, route: Some(route), lease_ms: 10_000, version: 0 };
         Ok(Response::new(reply))
     }
 
     async fn create_job(
         &self,
         _: Request<v1::CreateJobRequest>,
-    ) -> Result<Response<v1::CreateJobReply>, Status> {
+    ) -> Result<Response<v1::CreateJobResponse>, Status> {
         Err(Status::unimplemented("scripted"))
     }
 
     async fn delete_job(
         &self,
         _: Request<v1::DeleteJobRequest>,
-    ) -> Result<Response<v1::DeleteJobReply>, Status> {
+    ) -> Result<Response<v1::DeleteJobResponse>, Status> {
         Err(Status::unimplemented("scripted"))
     }
 
     async fn define_variables(
         &self,
         _: Request<v1::DefineVariablesRequest>,
-    ) -> Result<Response<v1::DefineVariablesReply>, Status> {
+    ) -> Result<Response<v1::DefineVariablesResponse>, Status> {
         Err(Status::unimplemented("scripted"))
     }
 
     async fn mark_initialized(
         &self,
         _: Request<v1::MarkInitializedRequest>,
-    ) -> Result<Response<v1::MarkInitializedReply>, Status> {
+    ) -> Result<Response<v1::MarkInitializedResponse>, Status> {
         Err(Status::unimplemented("scripted"))
     }
 
     async fn label_job(
         &self,
         _: Request<v1::LabelJobRequest>,
-    ) -> Result<Response<v1::LabelJobReply>, Status> {
+    ) -> Result<Response<v1::LabelJobResponse>, Status> {
         Err(Status::unimplemented("scripted"))
     }
 
     async fn create_checkpoint(
         &self,
         _: Request<v1::CreateCheckpointRequest>,
-    ) -> Result<Response<v1::CreateCheckpointReply>, Status> {
+    ) -> Result<Response<v1::CreateCheckpointResponse>, Status> {
         Err(Status::unimplemented("scripted"))
     }
 
     async fn report_saved(
         &self,
         _: Request<v1::ReportSavedRequest>,
-    ) -> Result<Response<v1::ReportSavedReply>, Status> {
+    ) -> Result<Response<v1::ReportSavedResponse>, Status> {
         Err(Status::unimplemented("scripted"))
     }
 
     async fn schedule_checkpoints(
         &self,
         _: Request<v1::ScheduleCheckpointsRequest>,
-    ) -> Result<Response<v1::ScheduleCheckpointsReply>, Status> {
+    ) -> Result<Response<v1::ScheduleCheckpointsResponse>, Status> {
         Err(Status::unimplemented("scripted"))
     }
 
     async fn restore_job(
         &self,
         _: Request<v1::RestoreJobRequest>,
-    ) -> Result<Response<v1::RestoreJobReply>, Status> {
+    ) -> Result<Response<v1::RestoreJobResponse>, Status> {
         Err(Status::unimplemented("scripted"))
     }
 
     async fn open_session(
         &self,
         _: Request<v1::OpenSessionRequest>,
-    ) -> Result<Response<v1::OpenSessionReply>, Status> {
+    ) -> Result<Response<v1::OpenSessionResponse>, Status> {
         Err(Status::unimplemented("scripted"))
     }
 
     async fn renew_session(
         &self,
         request: Request<v1::RenewSessionRequest>,
-    ) -> Result<Response<v1::RenewSessionReply>, Status> {
+    ) -> Result<Response<v1::RenewSessionResponse>, Status> {
         let open = request.into_inner().session <= SESSIONS;
-        Ok(Response::new(v1::RenewSessionReply { open }))
+        Ok(Response::new(v1::RenewSessionResponse { open }))
     }
 
     async fn close_session(
         &self,
         _: Request<v1::CloseSessionRequest>,
-    ) -> Result<Response<v1::CloseSessionReply>, Status> {
+    ) -> Result<Response<v1::CloseSessionResponse>, Status> {
         Err(Status::unimplemented("scripted"))
     }
 
     async fn get_cluster(
         &self,
         _: Request<v1::GetClusterRequest>,
-    ) -> Result<Response<v1::GetClusterReply>, Status> {
+    ) -> Result<Response<v1::GetClusterResponse>, Status> {
         Err(Status::unimplemented("scripted"))
     }
 
-    async fn define_ledger(
+    async fn define_task_queue(
         &self,
-        _: Request<v1::DefineLedgerRequest>,
-    ) -> Result<Response<v1::DefineLedgerReply>, Status> {
+        _: Request<v1::DefineTaskQueueRequest>,
+    ) -> Result<Response<v1::DefineTaskQueueResponse>, Status> {
         Err(Status::unimplemented("scripted"))
     }
 
-    async fn advance_ledger(
+    async fn advance_task_queue(
         &self,
-        _: Request<v1::AdvanceLedgerRequest>,
-    ) -> Result<Response<v1::AdvanceLedgerReply>, Status> {
+        _: Request<v1::AdvanceTaskQueueRequest>,
+    ) -> Result<Response<v1::AdvanceTaskQueueResponse>, Status> {
         Err(Status::unimplemented("scripted"))
     }
 }
@@ -309,10 +309,10 @@ impl Server {
         Server { name: name.into(), node, running, client }
     }
 
-    /// Ends it like a process that was killed: nothing is handed over.
+    /// Stops the server as if it were killed, without handing anything over.
     pub(crate) async fn kill(self) {
         self.node.shutdown.token().cancel();
-        self.running.await.expect("no panic").expect("a clean end");
+        self.running.await.expect("no panic").expect("the server exits cleanly");
     }
 
     pub(crate) fn client(&self) -> ShardClient<Channel> {
@@ -320,15 +320,15 @@ impl Server {
     }
 }
 
-/// Waits until `look` sees something.
-pub(crate) async fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let looking = async {
+/// Polls `check` until it returns a value.
+pub(crate) async fn wait_for<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
+    let polling = async {
         loop {
-            if let Some(seen) = look() {
+            if let Some(seen) = check() {
                 return seen;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(DEADLINE, looking).await.unwrap_or_else(|_| panic!("no {what}"))
+    tokio::time::timeout(DEADLINE, polling).await.unwrap_or_else(|_| panic!("no {what}"))
 }

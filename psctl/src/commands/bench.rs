@@ -1,4 +1,5 @@
-//! `psctl bench`: how fast it is. What is measured, and how, is in `downpour_bench`; here are the clusters and the options.
+//! `psctl bench`: options and cluster setup for the benchmarks, which are implemented in
+//! `downpour_bench`.
 
 use crate::output::Format;
 
@@ -13,25 +14,25 @@ mod train;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// Rows: dedup, pull, push, wait, one step after the other
+    /// Benchmark pulls and pushes of embedding rows
     Sparse(sparse::Args),
-    /// One large tensor: pull all, push all
+    /// Benchmark pulls and pushes of one large dense tensor
     Dense(dense::Args),
-    /// The table of a server alone, without a network
+    /// Benchmark a server's embedding table in isolation, without networking
     Table(table::Args),
-    /// A training of a click model by two workers
+    /// Benchmark training of a click model with two workers
     Train(train::Args),
-    /// Workers of different speed under each consistency mode
+    /// Compare consistency modes with workers of different speeds
     Consistency(consistency::Args),
-    /// Bare sockets and a flat array: the ceiling
-    Floor(floor::Args),
-    /// The standard workloads beside the floor, in turns
+    /// Benchmark the baseline, a minimal server that gives an upper bound on throughput
+    Baseline(floor::Args),
+    /// Run the standard workloads and compare Downpour with the baseline
     All(all::Args),
-    /// What the other commands start
+    /// Run as a child process of another benchmark (internal)
     #[command(
         hide = true,
         after_help = "\
-Speaks JSON over stdin and stdout.
+Exchanges JSON lines over stdin and stdout.
 
 Examples:
   psctl bench child < role.json"
@@ -47,25 +48,30 @@ impl Command {
             Self::Table(args) => table::run(&args, format),
             Self::Train(args) => train::run(&args, format),
             Self::Consistency(args) => consistency::run(&args, format),
-            Self::Floor(args) => floor::run(&args, format),
+            Self::Baseline(args) => floor::run(&args, format),
             Self::All(args) => all::run(&args, format),
             Self::Child => match downpour_bench::child_main() {
                 Ok(()) => Ok(()),
-                // The parent has heard why.
+                // The error has already been sent to the parent.
                 Err(_) => std::process::exit(1),
             },
         }
     }
 }
 
-/// What is printed is complete, and the exit status says that it is wrong.
-fn require_correct(what: &str, check_err: f64, is_correct: bool) -> anyhow::Result<()> {
-    anyhow::ensure!(is_correct, "{what}: values differ from what they must be by {check_err}");
+/// Fails if verification found wrong values. Call this after printing the report, so that the
+/// output is still complete.
+fn require_correct(workload: &str, check_err: f64, is_correct: bool) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        is_correct,
+        "{workload}: verification failed: values differ from the expected ones by up to \
+         {check_err}"
+    );
     Ok(())
 }
 
-/// Processor time, or what follows from it: known only of processes that this command started.
-fn known(number: Option<f64>) -> String {
+/// Formats a CPU measurement, which is available only for processes that this command started.
+fn or_unknown(number: Option<f64>) -> String {
     number.map_or_else(|| "unknown".into(), |number| format!("{number:.3}"))
 }
 
@@ -75,9 +81,9 @@ mod tests {
     use crate::cli::Exit;
 
     #[test]
-    fn values_that_differ_are_a_failure_and_no_wrong_usage() {
+    fn wrong_values_are_a_failure_not_a_usage_error() {
         assert!(require_correct("S-16", 1e-7, true).is_ok());
-        let error = require_correct("S-16", 0.001, false).expect_err("they differ");
+        let error = require_correct("S-16", 0.001, false).expect_err("values differ");
         assert!(error.downcast_ref::<Exit>().is_none(), "{error}");
         assert!(error.to_string().contains("S-16") && error.to_string().contains("0.001"));
     }

@@ -21,19 +21,19 @@ mod verify;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// Save a job while it trains
+    /// Create a checkpoint of a running job
     Create(create::Args),
-    /// Save a job again and again
+    /// Configure periodic checkpoints for a job
     Schedule(schedule::Args),
-    /// The checkpoints in a folder or bucket
+    /// List the checkpoints in a directory or bucket
     List(list::Args),
-    /// One checkpoint and its files
+    /// Show a checkpoint's variables and files
     Describe(describe::Args),
-    /// Read every byte of a checkpoint and check it
+    /// Read a checkpoint in full and verify its integrity
     Verify(verify::Args),
-    /// Begin a job with what a checkpoint holds
+    /// Create a job from a checkpoint
     Restore(restore::Args),
-    /// Delete a checkpoint
+    /// Delete checkpoints
     Delete(delete::Args),
 }
 
@@ -51,26 +51,28 @@ impl Command {
     }
 }
 
-/// Which checkpoint, for the commands that read one.
+/// Arguments that select a checkpoint to read.
 #[derive(Debug, clap::Args)]
-struct Which {
-    /// Where it is: file:///folder or s3://bucket/prefix (credentials, region and endpoint: AWS_* of the environment)
+struct CheckpointSelector {
+    /// Checkpoint location: file:///directory or s3://bucket/prefix (S3 is configured by the AWS_*
+    /// environment variables)
     #[arg(value_name = "URI")]
     from: String,
-    /// Name of the job that it is of
+    /// Name of the job that the checkpoint belongs to
     job: String,
-    /// Its name; without it the newest whole one
+    /// Checkpoint name [default: the latest complete checkpoint]
     #[arg(long, value_name = "NAME")]
     checkpoint: Option<String>,
 }
 
-impl Which {
+impl CheckpointSelector {
     async fn find(&self) -> anyhow::Result<(Catalog, Latest)> {
         find(&self.from, &self.job, self.checkpoint.as_deref()).await
     }
 }
 
-/// The checkpoint of this name, or else the newest whole one. Those that are passed over for it are told.
+/// Finds the named checkpoint, or else the latest complete one. Warns about damaged checkpoints
+/// that it skips.
 pub(super) async fn find(
     uri: &str,
     job: &str,
@@ -79,13 +81,14 @@ pub(super) async fn find(
     let catalog = open(uri)?;
     let named = |manifest| Latest { manifest, damaged: Vec::new() };
     let found = match name {
-        Some(name) => catalog.manifest(job, &name_of(name)?).await.map(named),
+        Some(name) => catalog.manifest(job, &parse_name(name)?).await.map(named),
         None => catalog.latest(job).await,
     };
-    let found = found
-        .map_err(|error| anyhow!("{error}; `psctl checkpoint list {uri}` shows what is there"))?;
+    let found = found.map_err(|error| {
+        anyhow!("{error}; run `psctl checkpoint list {uri}` to see the available checkpoints")
+    })?;
     for (name, problem) in &found.damaged {
-        tell!("checkpoint {name} is damaged, and passed over: {problem}");
+        tell!("skipping damaged checkpoint {name}: {problem}");
     }
     Ok((catalog, found))
 }
@@ -98,19 +101,19 @@ fn open(uri: &str) -> anyhow::Result<Catalog> {
     })?))
 }
 
-fn name_of(name: &str) -> anyhow::Result<CheckpointName> {
+fn parse_name(name: &str) -> anyhow::Result<CheckpointName> {
     CheckpointName::new(name).map_err(|bad| Exit::Usage(bad.to_string()).into())
 }
 
-/// Says what a server tries again, unless it was `told` last.
-fn tell_problem(bar: &ProgressBar, told: &mut String, problem: &str) {
-    if told != problem {
-        bar.suspend(|| tell!("{problem}; the server tries again"));
-        problem.clone_into(told);
+/// Prints an error that a server is retrying, unless it equals `last_reported`.
+fn report_retry(bar: &ProgressBar, last_reported: &mut String, problem: &str) {
+    if last_reported != problem {
+        bar.suspend(|| tell!("{problem}; the server is retrying"));
+        problem.clone_into(last_reported);
     }
 }
 
-/// A checkpoint, as lists show it.
+/// One row of a checkpoint listing.
 #[derive(Debug, Serialize)]
 struct Summary {
     job: String,
@@ -119,9 +122,9 @@ struct Summary {
     shards: u32,
     rows: u64,
     bytes: u64,
-    /// What it builds on, the full one first.
+    /// The checkpoints that this one depends on, starting with the full checkpoint.
     chain: Vec<String>,
-    /// Why it cannot be used.
+    /// The reason the checkpoint is unusable, if any.
     problem: Option<String>,
 }
 

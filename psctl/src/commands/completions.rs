@@ -10,12 +10,12 @@ use crate::output;
 Example:
   psctl completions bash > ~/.local/share/bash-completion/completions/psctl")]
 pub(crate) struct Args {
-    /// Whose syntax
+    /// Shell to generate completions for
     shell: Shell,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
-    // Written at once: the generator panics where a reader has enough.
+    // Generate into a buffer, because the generator panics on a broken pipe.
     let mut text = Vec::new();
     clap_complete::generate(args.shell, &mut crate::cli::Cli::command(), "psctl", &mut text);
     output::line(String::from_utf8_lossy(&text).trim_end())

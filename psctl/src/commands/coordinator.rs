@@ -9,13 +9,13 @@ mod transfer_leader;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// The members of the group
+    /// List the members of the coordinator group
     List(list::Args),
-    /// Let another member in, while everything goes on
+    /// Add a coordinator without downtime
     Add(add::Args),
-    /// Have a member leave for good
+    /// Permanently remove a coordinator
     Remove(remove::Args),
-    /// Have another member lead
+    /// Transfer leadership to another coordinator
     TransferLeader(transfer_leader::Args),
 }
 

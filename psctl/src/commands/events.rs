@@ -13,9 +13,9 @@ Examples:
   psctl events
   psctl events --limit 5 -o json | jq -r '.[].text'
 
-The coordinators keep the last 512 as part of what they commit.")]
+The coordinators keep the latest 512 events in their replicated state.")]
 pub(crate) struct Args {
-    /// Only the newest
+    /// Maximum number of recent events to show
     #[arg(long, value_name = "COUNT", default_value_t = 50)]
     limit: usize,
     #[command(flatten)]
@@ -25,15 +25,15 @@ pub(crate) struct Args {
 #[derive(Serialize)]
 struct Event {
     version: u64,
-    /// Milliseconds since 1970.
+    /// Unix time, in milliseconds.
     at_ms: u64,
-    /// `node`, `failover`, `placement`, `move`.
+    /// One of `node`, `failover`, `placement` and `move`.
     kind: String,
     text: String,
 }
 
 impl Row for Event {
-    const TITLES: &'static [&'static str] = &["TIME", "KIND", "WHAT"];
+    const TITLES: &'static [&'static str] = &["TIME", "KIND", "MESSAGE"];
     fn cells(&self) -> Vec<String> {
         let at = UNIX_EPOCH + Duration::from_millis(self.at_ms);
         let at = humantime::format_rfc3339_millis(at).to_string();

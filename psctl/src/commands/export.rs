@@ -24,36 +24,35 @@ use super::job;
 use crate::cli::{Connection, Exit};
 use crate::output::{self, Format, count};
 
-/// What a table's rows are sorted in; beyond it is on the disk.
+/// Memory limit for sorting a table's rows. Larger tables spill to disk.
 const MEMORY_BYTES_MAX: usize = 256 << 20;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   psctl export ctr --from file:///var/lib/downpour/checkpoints --to models/ctr
-  psctl export ctr --take --to models/ctr          save the job as it is now, where its schedule says, and export that
+  psctl export ctr --take --to models/ctr  # create a checkpoint now and export it
   psctl export ctr --from s3://models/ctr --checkpoint 20261122T201500-123-0badcafe --to models/ctr
 
-Writes dense.safetensors, one safetensors file of each table (`keys`, rising, and `rows`), and features.json: how a raw row becomes keys and numbers, and
-what keys have that were never trained. `docs/export.md` says how to score with them.
+Writes dense.safetensors, one safetensors file per table (`keys` in ascending order, and `rows`), and features.json, which describes the feature encoding and the initial values of untrained keys. See `docs/export.md` for how to score with these files.
 
-A schedule that keeps few checkpoints may delete the one that is read: where that takes long, psctl checkpoint schedule JOB --off stops it meanwhile.")]
+The job's schedule may delete the checkpoint during a long export; run `psctl checkpoint schedule JOB --off` first to prevent this.")]
 pub(crate) struct Args {
-    /// Name of the job
+    /// Job name
     job: String,
-    /// Where its checkpoints are: file:///folder or s3://bucket/prefix
+    /// Checkpoint location: file:///directory or s3://bucket/prefix
     #[arg(long, value_name = "URI", required_unless_present = "take")]
     from: Option<String>,
-    /// Which one; without it the newest whole one
+    /// Checkpoint to export [default: the latest complete checkpoint]
     #[arg(long, value_name = "NAME", conflicts_with = "take")]
     checkpoint: Option<String>,
-    /// Take a checkpoint first; without --from where the job's schedule says
+    /// Create a checkpoint first, in --from or else in the location of the job's schedule
     #[arg(long)]
     take: bool,
-    /// How long that may take
+    /// Time limit for the checkpoint that --take creates
     #[arg(long, value_name = "TIME", default_value = "15m", value_parser = humantime::parse_duration)]
     within: Duration,
-    /// The folder to write; must be empty or absent
+    /// Output directory; must be empty or not exist
     #[arg(long, value_name = "DIR")]
     to: PathBuf,
     #[command(flatten)]
@@ -61,13 +60,13 @@ pub(crate) struct Args {
 }
 
 #[derive(Serialize)]
-struct Exported {
+struct ExportResult {
     job: String,
     checkpoint: String,
-    folder: PathBuf,
+    directory: PathBuf,
     tables: Vec<export::ExportedTable>,
     rows: u64,
-    /// Whether the job says how raw rows are read.
+    /// Whether the job describes its feature encoding.
     features: bool,
 }
 
@@ -75,50 +74,51 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let to = || format!("--to {}", args.to.display());
     fs::create_dir_all(&args.to).with_context(to)?;
     if fs::read_dir(&args.to).with_context(to)?.next().is_some() {
-        return Err(Exit::Usage(format!("{}: is not empty", to())).into());
+        return Err(Exit::Usage(format!("{}: the directory is not empty", to())).into());
     }
     let (uri, checkpoint) = match args.take {
         true => take(&args).await?,
         false => (args.from.clone().unwrap_or_default(), args.checkpoint.clone()),
     };
     let (catalog, Latest { manifest, .. }) = find(&uri, &args.job, checkpoint.as_deref()).await?;
-    // What cannot be written down is told before tables are, which takes long.
-    let described = described(&manifest.labels)?;
-    let complete = described.is_some();
+    // Validate the feature description before the slow table export.
+    let feature_description = feature_description(&manifest.labels)?;
+    let has_features = feature_description.is_some();
     let chain = catalog.chain(manifest.clone()).await?;
     let bar = ProgressBar::new(manifest.job.shards.into());
-    let scratch = Scratch { folder: args.to.clone(), memory_bytes_max: MEMORY_BYTES_MAX };
+    let scratch = Scratch { dir: args.to.clone(), memory_bytes_max: MEMORY_BYTES_MAX };
     let written = export::export(&catalog, &chain, &args.to, &scratch, |_| bar.inc(1)).await;
     bar.finish_and_clear();
     let tables = written?;
-    let features = features(described.unwrap_or_default(), &manifest, &tables);
+    let features = features(feature_description.unwrap_or_default(), &manifest, &tables);
     let text = serde_json::to_string_pretty(&features)?;
     fs::write(args.to.join("features.json"), text + "\n").with_context(to)?;
-    if !complete {
+    if !has_features {
         tell!(
-            "the job does not say how raw rows are read (`Job::describe`): features.json has the tables alone"
+            "the job has no feature description (see `Job::describe`), so features.json lists \
+             only the tables"
         );
     }
-    let exported = Exported {
+    let exported = ExportResult {
         job: args.job,
         checkpoint: manifest.checkpoint.to_string(),
-        folder: args.to,
+        directory: args.to,
         rows: tables.iter().map(|table| table.rows).sum(),
         tables,
-        features: complete,
+        features: has_features,
     };
     output::properties(format, &exported, |exported| {
         vec![
             ("Job", exported.job.clone()),
             ("Checkpoint", exported.checkpoint.clone()),
-            ("Folder", exported.folder.display().to_string()),
+            ("Directory", exported.directory.display().to_string()),
             ("Tables", exported.tables.len().to_string()),
             ("Rows", count(exported.rows)),
         ]
     })
 }
 
-/// Saves the job as it is now: where, and the name.
+/// Creates a checkpoint of the job and returns its location and name.
 async fn take(args: &Args) -> anyhow::Result<(String, Option<String>)> {
     let coordinators = args.connection.coordinators()?;
     let job = JobId(job::find(&args.connection.cluster().await?, &args.job)?.job);
@@ -126,10 +126,7 @@ async fn take(args: &Args) -> anyhow::Result<(String, Option<String>)> {
         Some(uri) => uri.clone(),
         None => match coordinators.checkpoints(job).await?.0.schedule {
             Some(schedule) if !schedule.uri.is_empty() => schedule.uri,
-            _ => bail!(
-                "job {:?} has no schedule that says where checkpoints go: give --from",
-                args.job
-            ),
+            _ => bail!("job {:?} has no scheduled checkpoint location; pass --from", args.job),
         },
     };
     let ended = coordinators.take_checkpoint(job, &uri, true, args.within).await?;
@@ -139,18 +136,20 @@ async fn take(args: &Args) -> anyhow::Result<(String, Option<String>)> {
     }
 }
 
-/// What the job says of its features, if it does.
-fn described(labels: &BTreeMap<String, String>) -> anyhow::Result<Option<Map<String, Value>>> {
+/// Parses the feature description from the job's labels, if there is one.
+fn feature_description(
+    labels: &BTreeMap<String, String>,
+) -> anyhow::Result<Option<Map<String, Value>>> {
     let parts = (0..).map_while(|n| labels.get(&format!("features/{n}")));
     let text: String = parts.map(String::as_str).collect();
     if text.is_empty() {
         return Ok(None);
     }
-    let described = serde_json::from_str(&text);
-    described.context("the job's labels features/… are no JSON object").map(Some)
+    let feature_description = serde_json::from_str(&text);
+    feature_description.context("the job's features/N labels do not form a JSON object").map(Some)
 }
 
-/// That, and what its tables are.
+/// Builds the contents of `features.json`: the feature description plus table metadata.
 fn features(
     mut features: Map<String, Value>,
     manifest: &Manifest,
@@ -172,7 +171,8 @@ fn features(
     features
 }
 
-/// `core/src/init.rs` says what a row is that was never trained.
+/// Describes an exported table, including the initializer for untrained rows (see
+/// `core/src/init.rs`).
 fn table(name: &str, table: &TableSpec, written: &export::ExportedTable) -> Value {
     let init = match table.init {
         Init::Zeros => json!({"constant": 0.0}),
@@ -191,28 +191,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_that_are_no_object_are_refused_before_anything_is_written() {
-        let described = |parts: &[&str]| {
+    fn feature_labels_must_form_a_json_object() {
+        let feature_description = |parts: &[&str]| {
             let label = |(n, text): (usize, &&str)| (format!("features/{n}"), (*text).to_owned());
-            described(&parts.iter().enumerate().map(label).collect())
+            feature_description(&parts.iter().enumerate().map(label).collect())
         };
-        assert_eq!(described(&[]).expect("nothing is said"), None);
-        let object = described(&["{\"mod", "el\":\"fm\"}"]).expect("an object");
-        assert_eq!(object.expect("it is there")["model"], "fm");
+        assert_eq!(feature_description(&[]).expect("no labels is valid"), None);
+        let object = feature_description(&["{\"mod", "el\":\"fm\"}"]).expect("an object");
+        assert_eq!(object.expect("a description")["model"], "fm");
         for other in ["[]", "7", "{"] {
-            assert!(described(&[other]).is_err(), "{other}");
+            assert!(feature_description(&[other]).is_err(), "{other}");
         }
     }
 
     #[test]
-    fn a_table_says_what_its_untrained_rows_are() {
+    fn table_metadata_includes_the_initializer() {
         let spec =
             |init| TableSpec { dim: 3, init, group: "g".into(), row_format: RowFormat::Bf16 };
         let written =
             export::ExportedTable { name: "t".into(), file: "table-1.safetensors".into(), rows: 7 };
-        let described = table("t", &spec(Init::Normal { mean: 0.0, std: 0.5 }), &written);
-        assert_eq!(described["init"], json!({"mean": 0.0, "std": 0.5}));
-        assert_eq!((&described["salt"], &described["bf16"]), (&json!(salt("t")), &json!(true)));
+        let feature_description = table("t", &spec(Init::Normal { mean: 0.0, std: 0.5 }), &written);
+        assert_eq!(feature_description["init"], json!({"mean": 0.0, "std": 0.5}));
+        assert_eq!(
+            (&feature_description["salt"], &feature_description["bf16"]),
+            (&json!(salt("t")), &json!(true))
+        );
         assert_eq!(table("t", &spec(Init::Zeros), &written)["init"], json!({"constant": 0.0}));
     }
 }

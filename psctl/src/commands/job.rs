@@ -2,7 +2,7 @@
 
 use anyhow::Context as _;
 
-use crate::cli::{Named, missing};
+use crate::cli::{TargetArgs, not_found};
 use crate::model::{Cluster, Job};
 use crate::output::Format;
 
@@ -14,19 +14,19 @@ mod set_consistency;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// All jobs
+    /// List all jobs
     List(list::Args),
-    /// One job and its variables
+    /// Show a job's settings, variables and progress
     Describe(describe::Args),
-    /// Have a job's workers hold before their next step
+    /// Pause a job's workers before their next step
     #[command(after_help = pause::PAUSE_HELP)]
-    Pause(Named),
-    /// Have them go on
+    Pause(TargetArgs),
+    /// Resume a paused job
     #[command(after_help = pause::RESUME_HELP)]
-    Resume(Named),
-    /// Delete a job and everything it has learnt
+    Resume(TargetArgs),
+    /// Delete a job and all its parameters
     Delete(delete::Args),
-    /// Say how far the workers of a job may drift apart
+    /// Change a job's consistency mode
     SetConsistency(set_consistency::Args),
 }
 
@@ -43,8 +43,8 @@ impl Command {
     }
 }
 
-/// The job of this name.
+/// Returns the job named `name`, or a not-found error.
 pub(crate) fn find<'a>(cluster: &'a Cluster, name: &str) -> anyhow::Result<&'a Job> {
     let job = cluster.jobs.iter().find(|job| job.name == name);
-    job.with_context(|| missing("job", name))
+    job.with_context(|| not_found("job", name))
 }

@@ -1,8 +1,9 @@
-//! `psctl local`: a cluster on this machine, and a training on it.
+//! `psctl local`: runs a cluster on this machine and optionally trains on it.
 //!
-//! Follow one run: [`plan`] reads what the worker is to do; [`LocalCluster::start`] brings the servers up; [`train`] starts
-//! the workers and shows their [`progress`] until all have ended; one more process evaluates; [`report`] prints.
-//! Whatever ends it early (a crash, Ctrl-C) ends everything. Meanwhile `psctl scale ps` may ask for more or fewer servers ([`Control`]).
+//! [`plan`] parses the worker arguments and [`LocalCluster::start`] starts the servers. [`train`]
+//! then starts the workers and shows their [`progress`] until all have exited. A final process
+//! evaluates the model, and [`report`] prints the results. A crash or Ctrl-C stops every process.
+//! During the run, `psctl scale ps` can change the number of servers through [`Control`].
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -24,56 +25,56 @@ use plan::Plan;
 use progress::Progress;
 use report::{Evaluation, Report};
 
-/// How often processes and their progress are looked at.
-const LOOK: Duration = Duration::from_millis(100);
-/// For the coordinators that are left to say who is of their group.
-const SAY_WITHIN: Duration = Duration::from_secs(5);
-/// How long a process may take to end after SIGTERM.
-const STOP_DEADLINE: Duration = Duration::from_secs(15);
-/// What a worker ends with when `psctl worker evict` has sent it away.
+/// Interval between checks of the processes and their progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Timeout for fetching the cluster state from the coordinators.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time a process gets to exit after SIGTERM.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+/// Exit status of a worker that `psctl worker evict` has evicted.
 const EVICTED: i32 = 76;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-What follows `--` goes to `downpour-worker`; psctl adds where the cluster is, the worker's number
-and its directory. A --test FILE among it is evaluated once, when all workers have ended.
+Arguments after `--` are passed to `downpour-worker`. psctl adds the coordinator addresses, the worker index and the output directory. If they include --test FILE, the model is evaluated once, after all workers have finished.
 
 Examples:
   psctl local -- train --model deepfm --schema s.toml --train t.parquet --test e.parquet
   psctl local --servers 4 --workers 4 --dir run1 -- train --config run.toml
-  psctl local                      keep a cluster until Ctrl-C, and print where it is
+  psctl local  # print the cluster's addresses and run until Ctrl-C
   psctl local -o json > cluster.json
 
-Another terminal changes the number of servers while it runs: psctl scale ps COUNT --dir DIR.")]
+To change the number of servers while the cluster runs, use `psctl scale ps COUNT --dir DIR` in another terminal.")]
 pub(crate) struct Args {
-    /// Members of the coordinator group
+    /// Number of coordinators
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=5))]
     pub(crate) coordinators: u16,
-    /// Parameter servers
+    /// Number of parameter servers
     #[arg(long, value_name = "COUNT", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub(crate) servers: u16,
-    /// Workers
+    /// Number of workers
     #[arg(long, value_name = "COUNT", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub(crate) workers: u16,
-    /// Copies of each shard, the primary included
+    /// Replicas per shard, including the primary
     #[arg(long, value_name = "COUNT", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=3))]
     pub(crate) replicas: u16,
-    /// Directory for logs, metrics and data, which stays; must be empty or absent. Without it a temporary one
+    /// Directory for logs, metrics and data, kept after exit; must be empty or not exist [default:
+    /// a temporary directory]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
-    /// Keep the temporary directory at the end
+    /// Keep the temporary directory after exit
     #[arg(long)]
     pub(crate) keep: bool,
-    /// Where the binaries are; without it beside psctl
+    /// Directory with the Downpour binaries [default: the directory of psctl]
     #[arg(long, value_name = "DIR")]
     pub(crate) bin_dir: Option<PathBuf>,
-    /// Name of the data set in the report; without it the folder of the training data
+    /// Dataset name for the report [default: the name of the training data's directory]
     #[arg(long, value_name = "NAME")]
     pub(crate) dataset: Option<String>,
-    /// How long a process may take to become ready
+    /// How long to wait for each process to become ready
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = humantime::parse_duration)]
-    pub(crate) ready_within: Duration,
-    /// What the workers do: `train` and its arguments
+    pub(crate) ready_timeout: Duration,
+    /// Worker command: `train` and its arguments
     #[arg(last = true, value_name = "train ARGS")]
     pub(crate) command: Vec<String>,
 }
@@ -81,44 +82,46 @@ pub(crate) struct Args {
 pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let plan = (!args.command.is_empty()).then(|| Plan::new(&args)).transpose()?;
     let started = Instant::now();
-    let interrupt = Interrupt::on_signals().context("handle signals")?;
+    let interrupt = Interrupt::on_signals().context("cannot install signal handlers")?;
     let options = Options {
         coordinators: args.coordinators.into(),
         servers: args.servers.into(),
         bin_dir: args.bin_dir.clone(),
         dir: args.dir.clone(),
-        ready_within: args.ready_within,
+        ready_timeout: args.ready_timeout,
         interrupt: interrupt.clone(),
         ..Options::default()
     };
     tell!("starting {} coordinators and {} servers", args.coordinators, args.servers);
-    if let Some(lack) = plan.as_ref().and_then(|plan| plan.lack_of_servers(args.servers)) {
-        tell!("{lack}");
+    if let Some(warning) = plan.as_ref().and_then(|plan| plan.replica_warning(args.servers)) {
+        tell!("{warning}");
     }
     let mut cluster = LocalCluster::start(options)?;
-    let mut control = Control::open(&cluster, args.ready_within)?;
-    let ended = match &plan {
-        Some(plan) => work(&mut cluster, &mut control, plan, started, &interrupt, format),
+    let mut control = Control::open(&cluster, args.ready_timeout)?;
+    let result = match &plan {
+        Some(plan) => {
+            train_and_report(&mut cluster, &mut control, plan, started, &interrupt, format)
+        }
         None => idle(&mut cluster, &mut control, &interrupt, format),
     };
-    // From now on nothing more is started.
+    // Stop accepting scale requests, so that no more processes start.
     drop(control);
-    // Who interrupts has seen enough; who meets an error needs the logs.
-    let failed = ended
+    // Keep the logs after an error, but not after an interrupt.
+    let failed = result
         .as_ref()
         .is_err_and(|error| !matches!(error.downcast_ref(), Some(Error::Interrupted)));
     if args.keep || args.dir.is_some() || failed {
         cluster.keep_dir();
         tell!("logs and metrics are in {}", cluster.dir().display());
     }
-    for error in cluster.stop(STOP_DEADLINE) {
+    for error in cluster.stop(STOP_TIMEOUT) {
         tell!("psctl: {error}");
     }
-    ended
+    result
 }
 
-/// Trains, evaluates, reports.
-fn work(
+/// Trains, evaluates and prints the report.
+fn train_and_report(
     cluster: &mut LocalCluster,
     control: &mut Control,
     plan: &Plan,
@@ -126,14 +129,14 @@ fn work(
     interrupt: &Interrupt,
     format: Format,
 ) -> anyhow::Result<()> {
-    tell!("the cluster is in {}", cluster.dir().display());
+    tell!("cluster directory: {}", cluster.dir().display());
     let trained = train(cluster, control, plan, interrupt)?;
     let evaluation = plan.evaluation.as_ref();
     let evaluation =
         evaluation.map(|args| evaluate(cluster, control, args, interrupt)).transpose()?;
     let wall = started.elapsed();
-    let seen = look(&cluster.coordinator_addresses());
-    let job = seen.and_then(|seen| seen.jobs.into_iter().find(|job| job.name == plan.job));
+    let state = poll(&cluster.coordinator_addresses());
+    let job = state.and_then(|state| state.jobs.into_iter().find(|job| job.name == plan.job));
     let mode = job.map(|job| job.consistency);
     report::print(
         format,
@@ -141,11 +144,11 @@ fn work(
     )
 }
 
-/// What a training cost.
-struct Trained {
+/// Totals of a training run.
+struct TrainingTotals {
     samples: u64,
     wall: Duration,
-    /// Of all processes.
+    /// CPU time of all processes.
     cpu: Duration,
 }
 
@@ -154,7 +157,7 @@ fn train(
     control: &mut Control,
     plan: &Plan,
     interrupt: &Interrupt,
-) -> anyhow::Result<Trained> {
+) -> anyhow::Result<TrainingTotals> {
     let started = Instant::now();
     let cpu_before = cluster.cpu();
     let mut workers = Vec::new();
@@ -169,7 +172,7 @@ fn train(
         workers.push(worker);
     }
     let mut evicted = 0;
-    let ended = watch(cluster, control, &mut workers, interrupt, |workers| {
+    let result = watch(cluster, control, &mut workers, interrupt, |workers| {
         for worker in workers {
             evicted += usize::from(check_evicted(worker)?);
         }
@@ -177,25 +180,26 @@ fn train(
         Ok(())
     });
     progress.finish();
-    if let Err(error) = ended {
-        // Workers go first: without servers they would only wait.
-        for late in stop_all(workers.iter_mut(), STOP_DEADLINE) {
-            tell!("psctl: {late}");
+    if let Err(error) = result {
+        // Stop the workers first: without servers they would block.
+        for stop_error in stop_all(workers.iter_mut(), STOP_TIMEOUT) {
+            tell!("psctl: {stop_error}");
         }
         return Err(error.into());
     }
-    // One that ended by itself has seen all tasks done.
-    anyhow::ensure!(evicted < workers.len(), "every worker was evicted: nobody is left to train");
+    // Any worker that exited normally has seen all tasks complete.
+    anyhow::ensure!(evicted < workers.len(), "training is incomplete: every worker was evicted");
     let cpu = cluster.cpu() - cpu_before + workers.iter().map(Process::cpu).sum::<Duration>();
-    Ok(Trained { samples: progress.samples(), wall: started.elapsed(), cpu })
+    Ok(TrainingTotals { samples: progress.samples(), wall: started.elapsed(), cpu })
 }
 
-/// [`Process::check`], but an evicted worker ended as it was to, and the others have its tasks. Whether it is one; told once.
+/// Like [`Process::check`], but an eviction is not a crash, because other workers take over the
+/// tasks. Returns true once per evicted worker.
 fn check_evicted(worker: &mut Process) -> Result<bool, Error> {
     match worker.check() {
         Err(Error::Crashed { status, .. }) if status.code() == Some(EVICTED) => {
-            tell!("{} was evicted, and has ended", worker.name());
-            // From now on its end is no crash.
+            tell!("{} was evicted and has exited", worker.name());
+            // Clear the exit status, so that later checks do not report a crash.
             worker.stop(Duration::ZERO).map(|()| true)
         }
         checked => checked.map(|()| false),
@@ -215,62 +219,66 @@ fn evaluate(
     watch(cluster, control, &mut process, interrupt, |process| {
         process.iter_mut().try_for_each(Process::check)
     })?;
-    let text =
-        std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
-    serde_json::from_str(&text).with_context(|| format!("read {}", path.display()))
+    let text = std::fs::read_to_string(&path)
+        .with_context(|| format!("cannot read {}", path.display()))?;
+    serde_json::from_str(&text).with_context(|| format!("cannot parse {}", path.display()))
 }
 
-/// Until every one of `processes` has ended; an error as soon as `look`, which checks them, has one, or the cluster.
+/// Waits until all `processes` have exited. Fails as soon as the callback that checks them fails or
+/// a cluster process crashes.
 fn watch(
     cluster: &mut LocalCluster,
     control: &mut Control,
     processes: &mut [Process],
     interrupt: &Interrupt,
-    mut look: impl FnMut(&mut [Process]) -> Result<(), Error>,
+    mut poll: impl FnMut(&mut [Process]) -> Result<(), Error>,
 ) -> Result<(), Error> {
     while !processes.is_empty() {
-        look_after(cluster, control)?;
-        look(processes)?;
+        supervise(cluster, control)?;
+        poll(processes)?;
         if !processes.iter().any(Process::is_running) {
             break;
         }
         if interrupt.is_set() {
             return Err(Error::Interrupted);
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
 
-/// What other psctls have asked for, of this one or of the coordinators; an error if a process has ended that nobody told to.
-fn look_after(cluster: &mut LocalCluster, control: &mut Control) -> Result<(), Error> {
-    control.serve(cluster).iter().for_each(|done| tell!("{done}"));
-    let forgotten = cluster.check_or_forget(is_member, held_nothing)?;
-    forgotten.iter().for_each(|done| tell!("{done}"));
+/// Serves pending scale requests and drops processes that were removed or drained. Fails if any
+/// other process has exited.
+fn supervise(cluster: &mut LocalCluster, control: &mut Control) -> Result<(), Error> {
+    control.serve(cluster).iter().for_each(|message| tell!("{message}"));
+    let forgotten = cluster.check_and_prune(is_member, is_empty_server)?;
+    forgotten.iter().for_each(|message| tell!("{message}"));
     Ok(())
 }
 
-/// Whether the coordinators at `others` have the one at `address` in their group. Where they do not say so, it is one that they miss.
+/// Returns true if the coordinators at `others` list `address` as a member. If they do not respond,
+/// assumes that it is one.
 fn is_member(others: &str, address: &str) -> bool {
     let is_member =
         |cluster: Cluster| cluster.coordinators.iter().any(|member| member.address == address);
-    look(others).is_none_or(is_member)
+    poll(others).is_none_or(is_member)
 }
 
-/// Whether no shard was on a server when it ended. Where the coordinators do not say so, one was.
-fn held_nothing(coordinators: &str, name: &str) -> bool {
-    let holds = |node: &Node| node.name == name && node.primaries + node.backups > 0;
-    look(coordinators).is_some_and(|cluster| !cluster.nodes.iter().any(holds))
+/// Returns true if the server `name` hosts no replicas. If the coordinators do not respond, assumes
+/// that it hosts some.
+fn is_empty_server(coordinators: &str, name: &str) -> bool {
+    let hosts_replicas = |node: &Node| node.name == name && node.primaries + node.backups > 0;
+    poll(coordinators).is_some_and(|cluster| !cluster.nodes.iter().any(hosts_replicas))
 }
 
-fn look(coordinators: &str) -> Option<Cluster> {
+fn poll(coordinators: &str) -> Option<Cluster> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-    let look =
-        async { Coordinators::parse(coordinators)?.with_deadline(SAY_WITHIN).cluster().await };
-    runtime.block_on(look).ok().map(Into::into)
+    let poll =
+        async { Coordinators::parse(coordinators)?.with_deadline(QUERY_TIMEOUT).cluster().await };
+    runtime.block_on(poll).ok().map(Into::into)
 }
 
-/// Where an idle cluster is: what `-o json` prints.
+/// The JSON output for a cluster that runs without a training command.
 #[derive(Serialize)]
 struct Addresses {
     dir: PathBuf,
@@ -299,7 +307,7 @@ impl From<&Process> for Address {
     }
 }
 
-/// Keeps the cluster until somebody interrupts.
+/// Prints the cluster's addresses and keeps it running until interrupted.
 fn idle(
     cluster: &mut LocalCluster,
     control: &mut Control,
@@ -328,10 +336,10 @@ fn idle(
             ))?;
         }
     }
-    tell!("running until Ctrl-C");
+    tell!("the cluster is running; press Ctrl-C to stop it");
     while !interrupt.is_set() {
-        look_after(cluster, control)?;
-        std::thread::sleep(LOOK);
+        supervise(cluster, control)?;
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use anyhow::Context as _;
 
-use crate::cli::{Named, missing};
+use crate::cli::{TargetArgs, not_found};
 use crate::model::{Cluster, Node};
 use crate::output::Format;
 
@@ -14,19 +14,19 @@ mod remove;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// All servers
+    /// List all servers
     List(list::Args),
-    /// One server and its shards
+    /// Show a server and its shards
     Describe(describe::Args),
-    /// Give a server no more copies
+    /// Stop placing new replicas on a server
     #[command(after_help = cordon::CORDON_HELP)]
-    Cordon(Named),
-    /// Give a server copies again
+    Cordon(TargetArgs),
+    /// Allow new replicas on a server again
     #[command(after_help = cordon::UNCORDON_HELP)]
-    Uncordon(Named),
-    /// Move everything away from a server, while training goes on
+    Uncordon(TargetArgs),
+    /// Move all replicas off a server while training continues
     Drain(drain::Args),
-    /// Forget a server that is gone and holds nothing
+    /// Remove a stopped, empty server from the cluster
     Remove(remove::Args),
 }
 
@@ -43,8 +43,8 @@ impl Command {
     }
 }
 
-/// The server of this name.
+/// Returns the server named `name`, or a not-found error.
 fn find<'a>(cluster: &'a Cluster, name: &str) -> anyhow::Result<&'a Node> {
     let node = cluster.nodes.iter().find(|node| node.name == name);
-    node.with_context(|| missing("node", name))
+    node.with_context(|| not_found("node", name))
 }

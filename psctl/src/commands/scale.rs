@@ -1,7 +1,8 @@
 //! `psctl scale`
 //!
-//! Follow one change: [`Owner`] runs the processes; [`Change`] says what is to be done. Servers that go are drained, all at once; processes end and start;
-//! then load is spread. What was left half done by one that was interrupted is taken up by the next, or, with a `psctl local`, taken back.
+//! [`Owner`] manages the server processes and [`Change`] describes the work. Departing servers are
+//! drained together, processes are stopped and started, and then shards are rebalanced. If a
+//! command is interrupted, the next one completes its work or, for `psctl local`, reverts it.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -23,62 +24,66 @@ mod change;
 mod owner;
 mod stateful_set;
 
-use change::{Change, is_left, numbers};
-use owner::Owner;
+use change::{Change, is_removable, node_ids};
+use owner::ProcessManager;
 
-/// Between two looks at servers that come or go.
-const LOOK: Duration = Duration::from_millis(200);
+/// Interval between polls while servers start or stop.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// So many parameter servers, of a `psctl local` or in a Kubernetes StatefulSet, while training goes on
+    /// Set the number of parameter servers of a `psctl local` cluster or a Kubernetes StatefulSet,
+    /// while training continues
     Ps(Args),
 }
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  psctl scale ps 3 --dir /tmp/downpour-Xy                       of the `psctl local` that printed this directory
-  psctl scale ps 3 --dir /tmp/downpour-Xy --yes -o json         in a script
-  psctl scale ps 6 --dry-run                                    from a pod
+  psctl scale ps 3 --dir /tmp/downpour-Xy                    # a cluster run by `psctl local`
+  psctl scale ps 3 --dir /tmp/downpour-Xy --yes -o json      # in a script
+  psctl scale ps 6 --dry-run                                 # from inside a pod
   psctl scale ps 6 --namespace downpour --statefulset downpour-ps --yes
-  psctl scale ps 4 --api-server http://127.0.0.1:8001 --yes     through kubectl proxy
+  psctl scale ps 4 --api-server http://127.0.0.1:8001 --yes  # through kubectl proxy
 
-A `psctl local`: more processes are started, with the settings of the others, and load is spread; or those with the highest numbers are drained,
-ended and forgotten. The same command again goes on with one that was interrupted. --coordinators is not needed.
+Scaling up starts new servers, waits for them and rebalances the shards. Scaling down drains the highest-numbered servers, stops them and removes them from the cluster. Rerun the command to resume after an interruption.
 
-Kubernetes: more: the StatefulSet is told, its new servers are waited for, and load is spread. Fewer: the last servers are drained, then the StatefulSet is
-told, and they are forgotten. Exit status: 0 done, 1 failed, 2 wrong usage, 3 not done within --wait, or copies could go nowhere.")]
+In a local cluster, new servers use the settings of the existing ones, and --coordinators is not needed. On Kubernetes, psctl starts and stops servers by resizing the StatefulSet.
+
+Exit status: 0 success, 1 failure, 2 usage error, 3 not finished within --wait, or some replicas cannot be placed.")]
 pub(crate) struct Args {
-    /// How many
+    /// Desired number of servers
     #[arg(value_parser = clap::value_parser!(u32).range(1..=1000))]
     count: u32,
-    /// Directory of a cluster that `psctl local` runs, as it prints it; without it that of the environment's DOWNPOUR_LOCAL, unless something below names a StatefulSet
+    /// Cluster directory printed by `psctl local` [default: $DOWNPOUR_LOCAL, unless a Kubernetes
+    /// option is given]
     #[arg(long, value_name = "DIR", conflicts_with_all = ["namespace", "statefulset", "api_server"])]
     dir: Option<PathBuf>,
-    /// Of the StatefulSet; without it the namespace of this pod
+    /// Namespace of the StatefulSet [default: the namespace of this pod]
     #[arg(long, value_name = "NAME")]
     namespace: Option<String>,
-    /// Its pods' names are the servers' names; without it downpour-ps
+    /// Name of the StatefulSet; its pod names must be the server names [default: downpour-ps]
     #[arg(long, value_name = "NAME")]
     statefulset: Option<String>,
-    /// Of Kubernetes; without it the one that this pod's environment names. With http, which may go to loopback only, no token is sent
+    /// Kubernetes API server; http is allowed only for loopback and sends no token [default: from
+    /// the pod's environment]
     #[arg(long, value_name = "URL")]
     api_server: Option<String>,
-    /// Folder with `token`, `ca.crt` and `namespace`
+    /// Service account directory with `token`, `ca.crt` and `namespace`
     #[arg(
         long,
         value_name = "DIRECTORY",
         default_value = "/var/run/secrets/kubernetes.io/serviceaccount"
     )]
     service_account: PathBuf,
-    /// Say what would be done, what would move, how many bytes, how long it takes and why, and change nothing
+    /// Show the planned changes and moves, with sizes, estimated time and reasons, without applying
+    /// them
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long, short)]
     yes: bool,
-    /// How long each part may take: servers that come or go, copies that move
+    /// Time limit for each phase: starting servers, stopping servers and moving replicas
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = humantime::parse_duration)]
     wait: Duration,
     #[command(flatten)]
@@ -86,12 +91,12 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// Of a `psctl local`, if it is one that is meant.
-    fn local_dir(&self, of_environment: Option<OsString>) -> Option<PathBuf> {
-        let elsewhere = [&self.namespace, &self.statefulset, &self.api_server];
-        let meant = elsewhere.iter().all(|named| named.is_none());
-        let of_environment = of_environment.filter(|dir| meant && !dir.is_empty());
-        self.dir.clone().or_else(|| of_environment.map(PathBuf::from))
+    /// Returns the directory of the `psctl local` cluster to scale, or `None` for Kubernetes.
+    fn local_dir(&self, from_env: Option<OsString>) -> Option<PathBuf> {
+        let kubernetes_options = [&self.namespace, &self.statefulset, &self.api_server];
+        let is_local = kubernetes_options.iter().all(|named| named.is_none());
+        let from_env = from_env.filter(|dir| is_local && !dir.is_empty());
+        self.dir.clone().or_else(|| from_env.map(PathBuf::from))
     }
 
     fn stateful_set(&self) -> &str {
@@ -99,51 +104,52 @@ impl Args {
     }
 }
 
-/// What was done.
+/// The result of a scaling operation.
 #[derive(Debug, Serialize)]
-struct Scaled {
+struct ScaleResult {
     before: usize,
     after: usize,
     started: Vec<String>,
     stopped: Vec<String>,
-    /// Copies and primaries that went elsewhere, as planned.
+    /// Number of planned replica moves and primary changes.
     moves: usize,
-    /// Of these copies, as planned.
+    /// Planned number of bytes to transfer.
     bytes: u64,
 }
 
 impl Command {
     pub(crate) async fn run(self, format: Format) -> anyhow::Result<()> {
         let Self::Ps(args) = self;
-        let (mut owner, wish, coordinators) = Owner::find(&args).await?;
-        let change = Change::new(&coordinators, &wish).await?;
+        let (mut owner, desired, coordinators) = ProcessManager::find(&args).await?;
+        let change = Change::new(&coordinators, &desired).await?;
         if args.dry_run {
             return change.print(format);
         }
         if change.is_empty() {
-            tell!("nothing to do: {} servers run", change.servers);
+            tell!("nothing to do: {} servers are already running", change.servers);
         } else {
             tell!("{}", change.text());
             if !args.yes {
-                plan::ask("Go on?")?;
+                plan::confirm_prompt("Go on?")?;
             }
         }
-        admit(&coordinators, &change.reopen, Admission::Open).await?;
+        set_admission(&coordinators, &change.reopen, Admission::Open).await?;
         drain(&coordinators, &change.drain, args.wait).await?;
         owner.resize(&change).await?;
-        forget(&coordinators, change.drain.iter().chain(&change.forget), args.wait).await?;
-        until_alive(&coordinators, &wish.then, args.wait, owner.evidence()).await?;
-        // One of this name may have been on its way out.
-        admit(&coordinators, &change.start, Admission::Open).await?;
-        // What an earlier command began, and did not see the end of.
+        remove_servers(&coordinators, change.drain.iter().chain(&change.forget), args.wait).await?;
+        wait_until_alive(&coordinators, &desired.target, args.wait, owner.diagnostic_hint())
+            .await?;
+        // An earlier server with the same name may have been left draining.
+        set_admission(&coordinators, &change.start, Admission::Open).await?;
+        // Wait for moves that an interrupted command started.
         plan::wait_settled(&coordinators, args.wait).await?;
         let (mut moves, mut moved) = (change.plan.steps.len(), change.plan.bytes);
         if change.drain.is_empty() && !change.is_empty() {
-            // By what is measured now: servers have come.
-            let plan = spread(&coordinators, args.wait).await?;
+            // Plan again from current measurements, now that the new servers have registered.
+            let plan = rebalance(&coordinators, args.wait).await?;
             (moves, moved) = (plan.steps.len(), plan.bytes);
         }
-        let scaled = Scaled {
+        let scaled = ScaleResult {
             before: change.servers,
             after: change.wanted,
             started: change.start,
@@ -153,7 +159,7 @@ impl Command {
         };
         output::properties(format, &scaled, |scaled| {
             vec![
-                ("Servers", format!("{} (before: {})", scaled.after, scaled.before)),
+                ("Servers", format!("{} (was {})", scaled.after, scaled.before)),
                 ("Started", scaled.started.join(", ")),
                 ("Stopped", scaled.stopped.join(", ")),
                 ("Moves", format!("{} ({})", scaled.moves, bytes(scaled.bytes))),
@@ -162,75 +168,76 @@ impl Command {
     }
 }
 
-async fn look(coordinators: &Coordinators) -> anyhow::Result<Cluster> {
-    Ok(coordinators.cluster().await.context("look at the cluster")?.into())
+async fn fetch_cluster(coordinators: &Coordinators) -> anyhow::Result<Cluster> {
+    Ok(coordinators.cluster().await.context("cannot fetch the cluster state")?.into())
 }
 
-async fn admit(
+async fn set_admission(
     coordinators: &Coordinators,
     names: &[String],
     admission: Admission,
 ) -> anyhow::Result<()> {
     if !names.is_empty() {
-        for node in numbers(&look(coordinators).await?, names) {
+        for node in node_ids(&fetch_cluster(coordinators).await?, names) {
             coordinators.admit_node(node, admission).await?;
         }
     }
     Ok(())
 }
 
-/// Empties them.
+/// Drains the named servers and waits until they are empty.
 async fn drain(
     coordinators: &Coordinators,
     names: &[String],
     wait: Duration,
 ) -> anyhow::Result<()> {
-    // All of them first, so that none is given what another one loses.
-    admit(coordinators, names, Admission::Draining).await?;
+    // Mark all of them first, so that none receives replicas from another.
+    set_admission(coordinators, names, Admission::Draining).await?;
     for name in names {
         plan::wait_drained(coordinators, name, wait).await?;
     }
     Ok(())
 }
 
-/// As soon as they are known to be gone.
-async fn forget(
+/// Removes the named servers from the cluster once they are marked dead.
+async fn remove_servers(
     coordinators: &Coordinators,
     names: impl Iterator<Item = &String>,
     wait: Duration,
 ) -> anyhow::Result<()> {
-    let end = Instant::now() + wait;
+    let deadline = Instant::now() + wait;
     for name in names {
         loop {
-            let cluster = look(coordinators).await?;
+            let cluster = fetch_cluster(coordinators).await?;
             let Some(node) = cluster.nodes.iter().find(|node| node.name == *name) else { break };
-            if is_left(node) {
+            if is_removable(node) {
                 coordinators.remove_node(NodeId(node.node)).await?;
-                tell!("{name} is forgotten");
+                tell!("removed {name} from the cluster");
                 break;
             }
-            if Instant::now() >= end {
-                let within = humantime::format_duration(wait);
+            if Instant::now() >= deadline {
+                let waited = humantime::format_duration(wait);
                 return Err(Exit::Condition(format!(
-                    "{name} is empty, and still there after {within}; once it is gone: psctl node remove {name}"
+                    "{name} is drained but still alive after {waited}; run `psctl node remove \
+                     {name}` once it has stopped"
                 ))
                 .into());
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
     Ok(())
 }
 
-async fn until_alive(
+async fn wait_until_alive(
     coordinators: &Coordinators,
     names: &[String],
     wait: Duration,
-    evidence: &str,
+    diagnostic_hint: &str,
 ) -> anyhow::Result<()> {
-    let end = Instant::now() + wait;
+    let deadline = Instant::now() + wait;
     loop {
-        let cluster = look(coordinators).await?;
+        let cluster = fetch_cluster(coordinators).await?;
         let alive =
             |name: &&String| cluster.nodes.iter().any(|one| one.alive && one.name == **name);
         let missing: Vec<&str> =
@@ -238,27 +245,27 @@ async fn until_alive(
         if missing.is_empty() {
             return Ok(());
         }
-        if Instant::now() >= end {
-            let within = humantime::format_duration(wait);
+        if Instant::now() >= deadline {
+            let waited = humantime::format_duration(wait);
             let missing = missing.join(", ");
             return Err(Exit::Condition(format!(
-                "{missing} did not register within {within}: {evidence} says why"
+                "{missing} did not register within {waited}; check {diagnostic_hint}"
             ))
             .into());
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn spread(coordinators: &Coordinators, wait: Duration) -> anyhow::Result<Plan> {
+async fn rebalance(coordinators: &Coordinators, wait: Duration) -> anyhow::Result<Plan> {
     let planned = coordinators.plan_placement(None).await?;
     let plan = Plan::new(&coordinators.cluster().await?, planned, &[]);
     if plan.is_empty() {
-        tell!("nothing moves: no server has much more than its part");
+        tell!("no moves needed: the load is already balanced");
     } else {
         plan.announce();
         let options = Options { dry_run: false, yes: true, wait, no_wait: false };
-        plan.carry_out(coordinators, &options).await?;
+        plan.execute(coordinators, &options).await?;
     }
     Ok(plan)
 }
@@ -276,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn what_names_a_stateful_set_goes_before_the_environment() {
+    fn kubernetes_options_override_downpour_local() {
         let dir = |line: &str| {
             let args = Cli::try_parse_from(line.split(' ')).expect("valid").args;
             args.local_dir(Some("environment".into()))

@@ -9,13 +9,13 @@ mod rebalance;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// All shards, or those of one job
+    /// List shards
     List(list::Args),
-    /// One shard
+    /// Show a shard's replicas, size and state
     Describe(describe::Args),
-    /// Bring a copy of a shard to another server, or make another member its primary
+    /// Move a replica to another server, or promote a backup to primary
     Move(place::Args),
-    /// Spread shards and primaries by what servers have to do
+    /// Rebalance replicas and primaries by server load
     Rebalance(rebalance::Args),
 }
 

@@ -8,9 +8,10 @@ use crate::output::{self, Format, Row, table};
 #[command(after_help = "\
 Examples:
   psctl status
-  psctl status --healthy -o json   exit status 3 unless everything is as it should be")]
+  psctl status --healthy -o json  # exit with status 3 if the cluster has any problem")]
 pub(crate) struct Args {
-    /// Exit with status 3 unless a coordinator leads, every node lives and every shard has all its replicas
+    /// Exit with status 3 if there is any problem, such as no leader, a dead node or an
+    /// under-replicated shard
     #[arg(long)]
     healthy: bool,
     #[command(flatten)]
@@ -25,7 +26,9 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     }
     let problems = cluster.problems();
     if args.healthy && !problems.is_empty() {
-        return Err(Exit::Condition(format!("not healthy: {}", problems.join("; "))).into());
+        return Err(
+            Exit::Condition(format!("the cluster is unhealthy: {}", problems.join("; "))).into()
+        );
     }
     Ok(())
 }
@@ -46,7 +49,8 @@ fn text(cluster: &Cluster) -> String {
     }
     let problems = cluster.problems();
     sections.push(match problems.is_empty() {
-        true => "Healthy: a coordinator leads, every node lives, every shard has all its replicas"
+        true => "Healthy: the coordinators have a leader, all nodes are alive and all shards are \
+             fully replicated"
             .to_owned(),
         false => format!("Problems\n  {}", problems.join("\n  ")),
     });

@@ -13,53 +13,54 @@ use crate::commands::job;
 use crate::model::{Cluster, Load, Node, Shard, Staleness, Worker, total};
 use crate::output::{self, Format, Row, bytes, count, latency, table};
 
-/// Lines of a terminal that does not say how many it has.
-const LINES: u16 = 24;
+/// Terminal height to assume if the terminal does not report one.
+const DEFAULT_LINES: u16 = 24;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   psctl top
   psctl top --every 5s --shards 20
-  psctl top --once                              one look, without clearing the screen
+  psctl top --once   # print once, without clearing the screen
   psctl top --once -o json | jq '.servers[].push_p99_s'
-  psctl top -o json                             an object a line, for as long as it is let
+  psctl top -o json  # stream one JSON object per line
 
-Servers report every 2 seconds, and rates are smoothed over some reports. Latency is of a server, from the arrival of a request to its reply. STALE says how far a shard goes on between the pull and the push of a gradient, in steps of the furthest worker and in records of its log, the mean of the last seconds. What STEP P50, P95 and SLOW say of workers: psctl worker list --help. Ctrl-C ends it.
-Exit status: 0 ended by a signal or --once, 1 failed, 2 wrong usage.")]
+Servers report every 2 seconds, and rates are smoothed over several reports. Latency is measured on the server, from request arrival to response. STALENESS is the recent mean of how far a shard advances between a gradient's pull and its push, in steps of the fastest worker (clocks) and in log records. See `psctl worker list --help` for the worker columns. Press Ctrl-C to quit.
+
+Exit status: 0 after a signal or --once, 1 failure, 2 usage error.")]
 pub(crate) struct Args {
-    /// Between two looks
+    /// Refresh interval
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = humantime::parse_duration)]
     every: Duration,
-    /// Look once
+    /// Print once and exit
     #[arg(long)]
     once: bool,
-    /// Only shards and workers of this job
+    /// Show only the shards and workers of this job
     #[arg(long, value_name = "NAME")]
     job: Option<String>,
-    /// Of the hottest shards
+    /// Number of hottest shards to show
     #[arg(long, value_name = "COUNT", default_value_t = 10)]
     shards: usize,
     #[command(flatten)]
     connection: Connection,
 }
 
-/// What is looked at.
+/// The data of one refresh.
 #[derive(Debug, Serialize)]
 struct Top {
     version: u64,
-    /// Number of the coordinator that leads.
+    /// ID of the leading coordinator.
     leader: Option<u64>,
-    /// That pushes and pulls name, over all servers.
+    /// Rows pushed per second, summed over all live servers.
     push_rows_per_s: f64,
     pull_rows_per_s: f64,
     pushed_bytes_per_s: f64,
     pulled_bytes_per_s: f64,
     samples_per_s: f64,
-    /// The busiest first.
+    /// Servers, busiest first.
     servers: Vec<Server>,
-    /// The hottest first.
-    shards: Vec<Hot>,
+    /// Shards, hottest first.
+    shards: Vec<HotShard>,
     workers: Vec<Worker>,
     problems: Vec<String>,
 }
@@ -72,7 +73,8 @@ struct Server {
     backups: u64,
     push_rows_per_s: f64,
     pull_rows_per_s: f64,
-    /// Of all rows that are pushed or pulled, times the number of servers that live: 1 is an even share.
+    /// The server's fraction of all pushed and pulled rows, times the number of live servers. 1 is
+    /// an even share.
     load: f64,
     log_bytes_per_s: f64,
     #[serde(flatten)]
@@ -80,13 +82,14 @@ struct Server {
 }
 
 #[derive(Debug, Serialize)]
-struct Hot {
+struct HotShard {
     job: String,
     shard: u32,
     primary: Option<String>,
     push_rows_per_s: f64,
     pull_rows_per_s: f64,
-    /// Of the rows of all shards that are shown or not.
+    /// The shard's fraction of all pushed and pulled rows, including those of shards that are not
+    /// shown.
     share: f64,
     log_bytes_per_s: f64,
     rows: u64,
@@ -103,7 +106,7 @@ impl Top {
         let Cluster { version, nodes, shards: all, mut workers, .. } = cluster;
         let rows = |shard: &Shard| shard.rows_per_s + shard.pull_rows_per_s;
         let every: f64 = total(all.iter().map(rows));
-        // What one said last that is gone is done by others now.
+        // Skip dead servers: their last reported load has moved to other servers.
         let sum = |of: fn(&Node) -> f64| total(nodes.iter().filter(|node| node.alive).map(of));
         let alive = nodes.iter().filter(|node| node.alive).count();
         let (push_rows_per_s, pull_rows_per_s) =
@@ -133,7 +136,7 @@ impl Top {
         });
         hot.truncate(shards);
         workers.retain(|worker| of_job(&worker.job));
-        let hot = hot.into_iter().map(|shard| Hot {
+        let hot = hot.into_iter().map(|shard| HotShard {
             share: share(rows(&shard)),
             job: shard.job,
             shard: shard.shard,
@@ -163,7 +166,7 @@ impl Top {
     fn text(&self) -> String {
         let leader = self
             .leader
-            .map_or_else(|| "nobody leads".to_owned(), |id| format!("coordinator {id} leads"));
+            .map_or_else(|| "no leader".to_owned(), |id| format!("leader: coordinator {id}"));
         let mut text = format!(
             "push {} rows/s, {}/s   pull {} rows/s, {}/s   {} samples/s   {leader}\n",
             count(self.push_rows_per_s as u64),
@@ -194,7 +197,7 @@ impl Row for Server {
     const TITLES: &'static [&'static str] = &[
         "SERVER",
         "ALIVE",
-        ">LED",
+        ">PRIMARIES",
         ">BACKUPS",
         ">LOAD",
         ">PUSH ROWS/S",
@@ -233,7 +236,7 @@ impl Row for Server {
     }
 }
 
-impl Row for Hot {
+impl Row for HotShard {
     const TITLES: &'static [&'static str] = &[
         "JOB",
         ">SHARD",
@@ -244,7 +247,7 @@ impl Row for Hot {
         ">LOG/S",
         ">ROWS",
         ">BYTES",
-        ">STALE",
+        ">STALENESS",
     ];
     fn cells(&self) -> Vec<String> {
         vec![
@@ -264,21 +267,21 @@ impl Row for Hot {
 
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     if args.every.is_zero() {
-        return Err(Exit::Usage("--every must be longer than nothing".into()).into());
+        return Err(Exit::Usage("--every must be greater than 0".into()).into());
     }
     let coordinators = args.connection.coordinators()?;
     let (mut interrupt, mut terminate) =
         (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let mut screen = None;
-    let mut looks = tokio::time::interval(args.every);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticker = tokio::time::interval(args.every);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        let look = async {
-            looks.tick().await;
+        let refresh = async {
+            ticker.tick().await;
             coordinators.cluster().await
         };
         let cluster = tokio::select! {
-            cluster = look => cluster?.into(),
+            cluster = refresh => cluster?.into(),
             _ = interrupt.recv() => return Ok(()),
             _ = terminate.recv() => return Ok(()),
         };
@@ -304,13 +307,13 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     }
 }
 
-/// The terminal's other screen: what was there before comes back when this is dropped.
+/// The terminal's alternate screen. Dropping it restores the previous contents.
 struct Screen;
 
 impl Screen {
     fn open() -> anyhow::Result<Self> {
         let screen = Screen;
-        // Without a cursor.
+        // Switch to the alternate screen and hide the cursor.
         screen.write("\x1b[?1049h\x1b[?25l")?;
         Ok(screen)
     }
@@ -318,30 +321,34 @@ impl Screen {
     fn show(&mut self, text: &str) -> anyhow::Result<()> {
         let size = rustix::termios::tcgetwinsize(io::stdout()).ok();
         let (lines, columns) = size.map_or((0, 0), |size| (size.ws_row, size.ws_col));
-        let lines = if lines == 0 { LINES } else { lines };
+        let lines = if lines == 0 { DEFAULT_LINES } else { lines };
         self.write(&frame(text, lines.into(), columns.into()))
     }
 
     fn write(&self, text: &str) -> anyhow::Result<()> {
         let mut stdout = io::stdout().lock();
-        stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).context("write to stdout")
+        stdout
+            .write_all(text.as_bytes())
+            .and_then(|()| stdout.flush())
+            .context("cannot write to stdout")
     }
 }
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        // There is nobody left to tell.
+        // The error cannot be reported if the terminal is gone.
         let _ = self.write("\x1b[?25h\x1b[?1049l");
     }
 }
 
-/// What is drawn over the frame before: no more lines and columns than there are (0: as many as it takes), each cleared to its end.
+/// Returns the output that overwrites the previous frame: `text` clipped to `lines` and `columns`
+/// (0 columns means unlimited), with the rest of each line cleared.
 fn frame(text: &str, lines: usize, columns: usize) -> String {
-    let cut = |line: &str| match columns {
+    let clip = |line: &str| match columns {
         0 => line.to_owned(),
         columns => line.chars().take(columns).collect(),
     };
-    let shown: Vec<String> = text.lines().take(lines).map(cut).collect();
+    let shown: Vec<String> = text.lines().take(lines).map(clip).collect();
     format!("\x1b[H{}\x1b[K\x1b[J", shown.join("\x1b[K\r\n"))
 }
 
@@ -382,7 +389,7 @@ mod tests {
             pushed_bytes_per_s: 1e6,
             ..v1::NodeLoad::default()
         };
-        v1::GetClusterReply {
+        v1::GetClusterResponse {
             nodes: vec![node(1, true), node(2, true), node(3, false)],
             jobs: vec![v1::JobStatus {
                 view: Some(v1::JobView {
@@ -395,13 +402,13 @@ mod tests {
                 ..v1::JobStatus::default()
             }],
             loads: vec![v1::NodeStatus { server: Some(server(2)), load: Some(load) }],
-            ..v1::GetClusterReply::default()
+            ..v1::GetClusterResponse::default()
         }
         .into()
     }
 
     #[test]
-    fn the_busiest_come_first_with_their_shares_of_all_rows() {
+    fn servers_and_shards_are_sorted_by_load() {
         let top = Top::new(cluster(), None, 2);
         assert_eq!((top.push_rows_per_s, top.pull_rows_per_s), (100.0, 200.0));
         let loads: Vec<_> = top.servers.iter().map(|one| (one.name.as_str(), one.load)).collect();
@@ -411,20 +418,23 @@ mod tests {
         let text = top.text();
         assert!(text.contains("1.2 ms") && text.contains("3.00 MiB"), "{text}");
         assert!(text.contains("1.0 clocks, 60.0 records"), "{text}");
-        assert!(text.contains("! nobody") || text.contains("! no coordinator leads"), "{text}");
+        assert!(
+            text.contains("! no leader") || text.contains("! the coordinators have no leader"),
+            "{text}"
+        );
         let none = Top::new(cluster(), Some("another"), 2);
         assert!(none.shards.is_empty() && none.servers.len() == 3);
     }
 
     #[test]
-    fn a_cluster_without_load_is_shown_with_zeros() {
-        let top = Top::new(v1::GetClusterReply::default().into(), None, 10);
+    fn idle_cluster_shows_zero_rates() {
+        let top = Top::new(v1::GetClusterResponse::default().into(), None, 10);
         assert_eq!((top.push_rows_per_s, top.servers.len()), (0.0, 0));
         assert!(top.text().starts_with("push 0 rows/s"));
     }
 
     #[test]
-    fn a_frame_is_no_larger_than_the_terminal_and_leaves_nothing_of_the_one_before() {
+    fn frame_is_clipped_and_clears_the_previous_one() {
         assert_eq!(frame("abc\nde\nf\n", 2, 2), "\x1b[Hab\x1b[K\r\nde\x1b[K\x1b[J");
         assert_eq!(frame("abc", 24, 0), "\x1b[Habc\x1b[K\x1b[J");
     }

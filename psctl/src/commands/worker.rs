@@ -7,9 +7,9 @@ mod list;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// Open sessions and how far they are
+    /// List open sessions and their progress
     List(list::Args),
-    /// Close a worker's session for good
+    /// Permanently close a worker's session
     Evict(evict::Args),
 }
 

@@ -1,7 +1,9 @@
-//! How a second psctl asks the one that owns a cluster's processes: over a unix socket in the cluster's directory, one line of JSON each way.
+//! The control socket through which another psctl scales a local cluster: a Unix socket in the
+//! cluster directory, with one JSON line per request and response.
 //!
-//! [`Control`] is the owner's side: it never waits for who asks, and it serves one at a time, for as long as that one stays connected, so
-//! that two cannot scale against each other. [`Ask`] is the other side.
+//! [`Control`] is the server side, in the process that owns the cluster. It never blocks on a
+//! client, and serves one client until it disconnects, so that two scale commands cannot interfere.
+//! [`ControlClient`] is the client side.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
@@ -20,15 +22,15 @@ use serde::{Deserialize, Serialize};
 
 use super::{Error, LocalCluster, Process};
 
-/// The socket's name in the directory.
+/// File name of the socket in the cluster directory.
 const SOCKET: &str = "control.sock";
 const REQUEST_BYTES_MAX: usize = 1 << 10;
-/// A cluster of 64 servers says who they are in a tenth of it.
-const REPLY_BYTES_MAX: u64 = 1 << 20;
-/// Connections that wait to be looked at.
+/// Limit on the response size. Describing 64 servers takes about a tenth of it.
+const RESPONSE_BYTES_MAX: u64 = 1 << 20;
+/// Length of the queue of pending connections.
 const BACKLOG: i32 = 8;
-/// How long a server may take to end after SIGTERM.
-const STOP_DEADLINE: Duration = Duration::from_secs(15);
+/// Time a server gets to exit after SIGTERM.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(tag = "do", rename_all = "kebab-case", deny_unknown_fields)]
@@ -40,28 +42,28 @@ enum Request {
 
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]
-enum Reply<T> {
+enum Response<T> {
     Done(T),
-    Refused(String),
+    Rejected(String),
 }
 
-/// A cluster, as its owner sees it.
+/// A description of a local cluster.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub struct Shown {
-    /// Addresses of all, as `--coordinators` takes them.
+pub struct ClusterInfo {
+    /// Coordinator addresses, in the format of `--coordinators`.
     pub coordinators: String,
-    /// In the order in which they were started.
+    /// The servers, in start order.
     pub servers: Vec<Server>,
 }
 
-/// A server's process.
+/// A server process.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct Server {
-    /// Its name in the cluster.
+    /// Server name.
     pub name: String,
-    /// Of its process, if that runs.
+    /// Process ID, if the server is running.
     pub pid: Option<u32>,
-    /// All its output.
+    /// Path of the log file.
     pub log: PathBuf,
 }
 
@@ -72,16 +74,16 @@ impl From<&Process> for Server {
     }
 }
 
-/// The owner's side. Dropped, the socket is gone.
+/// The server side of the control socket. Dropping it removes the socket file.
 #[derive(Debug)]
 pub struct Control {
     path: PathBuf,
     listener: UnixListener,
     client: Option<Client>,
-    ready_within: Duration,
+    ready_timeout: Duration,
 }
 
-/// Who is served, and what it has sent of its next line.
+/// The connected client and its partly received request.
 #[derive(Debug)]
 struct Client {
     stream: UnixStream,
@@ -89,25 +91,27 @@ struct Client {
 }
 
 impl Control {
-    /// Only this user can connect. A server that is started may take `ready_within` until it is ready.
+    /// Creates the socket, accessible only to the current user. New servers get `ready_timeout` to
+    /// become ready.
     ///
     /// # Errors
-    /// The socket cannot be made.
-    pub fn open(cluster: &LocalCluster, ready_within: Duration) -> Result<Self, Error> {
+    /// Fails if the socket cannot be created.
+    pub fn open(cluster: &LocalCluster, ready_timeout: Duration) -> Result<Self, Error> {
         let path = cluster.dir().join(SOCKET);
-        let listener =
-            listener(cluster.dir()).map_err(Error::io(format!("listen on {}", path.display())))?;
-        Ok(Self { path, listener, client: None, ready_within })
+        let listener = listener(cluster.dir())
+            .map_err(Error::io(format!("cannot listen on {}", path.display())))?;
+        Ok(Self { path, listener, client: None, ready_timeout })
     }
 
-    /// Does what was asked for since the last call; says what that was. Waits for processes, and not for who asks.
+    /// Executes pending requests and returns one message per change. Blocks while processes start
+    /// or stop, but never on a client.
     pub fn serve(&mut self, cluster: &mut LocalCluster) -> Vec<String> {
-        let mut done = Vec::new();
+        let mut messages = Vec::new();
         loop {
-            self.answer(cluster, &mut done);
-            let Ok((mut stream, _)) = self.listener.accept() else { return done };
+            self.handle_requests(cluster, &mut messages);
+            let Ok((mut stream, _)) = self.listener.accept() else { return messages };
             if self.client.is_some() {
-                // What it does not read it does not get.
+                // Best effort: the client may have disconnected.
                 _ = write_line(&mut stream, &busy());
             } else if stream.set_nonblocking(true).is_ok() {
                 self.client = Some(Client { stream, line: Vec::new() });
@@ -115,26 +119,27 @@ impl Control {
         }
     }
 
-    /// All whole lines that have come.
-    fn answer(&mut self, cluster: &mut LocalCluster, done: &mut Vec<String>) {
+    /// Handles all complete request lines received so far.
+    fn handle_requests(&mut self, cluster: &mut LocalCluster, messages: &mut Vec<String>) {
         let Some(mut client) = self.client.take() else { return };
         loop {
             while let Some(end) = client.line.iter().position(|&byte| byte == b'\n') {
                 let line: Vec<u8> = client.line.drain(..=end).collect();
-                let reply = match serde_json::from_slice(&line) {
-                    Ok(request) => carry_out(request, cluster, self.ready_within, done),
-                    Err(error) => refused(format!("not a request: {error}")),
+                let response = match serde_json::from_slice(&line) {
+                    Ok(request) => execute(request, cluster, self.ready_timeout, messages),
+                    Err(error) => rejected(format!("invalid request: {error}")),
                 };
-                // A reply is small, and the one before it has been read: it fits, or the other side is not psctl.
-                if write_line(&mut client.stream, &reply).is_err() {
+                // Responses are small and psctl reads each one before its next request, so the
+                // write fails only for a misbehaving client.
+                if write_line(&mut client.stream, &response).is_err() {
                     return;
                 }
             }
-            let mut some = [0; 512];
-            match client.stream.read(&mut some) {
+            let mut buffer = [0; 512];
+            match client.stream.read(&mut buffer) {
                 Ok(0) => return,
                 Ok(_) if client.line.len() > REQUEST_BYTES_MAX => return,
-                Ok(count) => client.line.extend(&some[..count]),
+                Ok(count) => client.line.extend(&buffer[..count]),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                 Err(_) => return,
@@ -146,58 +151,59 @@ impl Control {
 
 impl Drop for Control {
     fn drop(&mut self) {
-        // Only one that is gone already cannot be removed.
+        // This fails only if the file is already gone.
         _ = std::fs::remove_file(&self.path);
     }
 }
 
 type Json = serde_json::Value;
 
-fn carry_out(
+fn execute(
     request: Request,
     cluster: &mut LocalCluster,
-    ready_within: Duration,
-    done: &mut Vec<String>,
+    ready_timeout: Duration,
+    messages: &mut Vec<String>,
 ) -> Json {
     match request {
-        Request::Show {} => finished(&Shown {
+        Request::Show {} => success(&ClusterInfo {
             coordinators: cluster.coordinator_addresses(),
             servers: cluster.servers.iter().map(Server::from).collect(),
         }),
-        Request::Start {} => match cluster.add_server(ready_within) {
+        Request::Start {} => match cluster.add_server(ready_timeout) {
             Ok(server) => {
-                done.push(format!("{} started", server.name()));
-                finished(&Server::from(server))
+                messages.push(format!("{} started", server.name()));
+                success(&Server::from(server))
             }
-            Err(error) => refused(error.to_string()),
+            Err(error) => rejected(error.to_string()),
         },
-        Request::Stop { server } => match cluster.remove_server(&server, STOP_DEADLINE) {
+        Request::Stop { server } => match cluster.remove_server(&server, STOP_TIMEOUT) {
             Ok(()) => {
-                done.push(format!("{server} ended"));
-                finished(&())
+                messages.push(format!("{server} stopped"));
+                success(&())
             }
-            Err(error) => refused(error.to_string()),
+            Err(error) => rejected(error.to_string()),
         },
     }
 }
 
-fn finished(value: &impl Serialize) -> Json {
-    serde_json::to_value(Reply::Done(value)).unwrap_or_else(|error| refused(error.to_string()))
+fn success(value: &impl Serialize) -> Json {
+    serde_json::to_value(Response::Done(value)).unwrap_or_else(|error| rejected(error.to_string()))
 }
 
-fn refused(problem: String) -> Json {
-    serde_json::json!({ "refused": problem })
+fn rejected(problem: String) -> Json {
+    serde_json::json!({ "rejected": problem })
 }
 
 fn busy() -> Json {
-    refused("another psctl scales this cluster: wait until it is done, or end it".into())
+    rejected("another psctl is scaling this cluster; wait for it to finish or stop it".into())
 }
 
 fn write_line(stream: &mut UnixStream, value: &impl Serialize) -> io::Result<()> {
     stream.write_all(format!("{}\n", serde_json::to_string(value)?).as_bytes())
 }
 
-/// The socket by way of its directory: a path of any length, where a socket's address has room for about a hundred bytes.
+/// Returns a path to the socket through the directory's file descriptor. Socket addresses are
+/// limited to about 100 bytes, but the directory path can be longer.
 fn short_path(dir: &File) -> String {
     format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd())
 }
@@ -206,88 +212,92 @@ fn listener(dir: &Path) -> io::Result<UnixListener> {
     let dir = File::open(dir)?;
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
-    // Before it is bound, so that it never has other permissions.
+    // Set the permissions before binding, so that the socket is never accessible to others.
     fchmod(&socket, Mode::RUSR | Mode::WUSR)?;
     bind(&socket, &SocketAddrUnix::new(short_path(&dir))?)?;
     listen(&socket, BACKLOG)?;
     Ok(socket.into())
 }
 
-/// The other side: nobody else scales the cluster while this is there.
+/// The client side of the control socket. No other client can scale the cluster while it is
+/// connected.
 #[derive(Debug)]
-pub struct Ask {
+pub struct ControlClient {
     stream: BufReader<UnixStream>,
     dir: PathBuf,
 }
 
-impl Ask {
-    /// Connects to the owner of the cluster in `dir`, each of whose answers may take `patience`.
+impl ControlClient {
+    /// Connects to the cluster in `dir`. `timeout` applies to each response.
     ///
     /// # Errors
-    /// There is no cluster, or it was killed.
-    pub fn connect(dir: &Path, patience: Duration) -> Result<Self, Error> {
+    /// Fails if no cluster runs in `dir`, or if it was killed.
+    pub fn connect(dir: &Path, timeout: Duration) -> Result<Self, Error> {
         let no_cluster = || Error::NoCluster { dir: dir.to_owned() };
         let opened = File::open(dir).map_err(|error| match error.kind() {
             ErrorKind::NotFound => no_cluster(),
-            _ => Error::io(format!("open {}", dir.display()))(error),
+            _ => Error::io(format!("cannot open {}", dir.display()))(error),
         })?;
         let stream =
             UnixStream::connect(short_path(&opened)).map_err(|error| match error.kind() {
                 ErrorKind::NotFound | ErrorKind::NotADirectory => no_cluster(),
                 ErrorKind::ConnectionRefused => Error::ClusterKilled { dir: dir.to_owned() },
-                _ => Error::io(format!("connect to {}", dir.join(SOCKET).display()))(error),
+                _ => Error::io(format!("cannot connect to {}", dir.join(SOCKET).display()))(error),
             })?;
-        stream.set_read_timeout(Some(patience)).map_err(Error::io("set a time limit"))?;
+        stream
+            .set_read_timeout(Some(timeout))
+            .map_err(Error::io("cannot set the socket timeout"))?;
         Ok(Self { stream: BufReader::new(stream), dir: dir.to_owned() })
     }
 
-    /// What runs.
+    /// Returns the cluster's coordinators and servers.
     ///
     /// # Errors
-    /// The owner has ended, or serves another psctl.
-    pub fn show(&mut self) -> Result<Shown, Error> {
-        self.ask(&Request::Show {})
+    /// Fails if `psctl local` has exited or is serving another client.
+    pub fn show(&mut self) -> Result<ClusterInfo, Error> {
+        self.call(&Request::Show {})
     }
 
-    /// One more server, which is ready.
+    /// Starts another server and waits until it is ready.
     ///
     /// # Errors
-    /// It did not get ready, and is gone again.
+    /// Fails if the server does not become ready, in which case it is killed.
     pub fn start(&mut self) -> Result<Server, Error> {
-        self.ask(&Request::Start {})
+        self.call(&Request::Start {})
     }
 
-    /// Ends a server's process with SIGTERM.
+    /// Stops a server with SIGTERM.
     ///
     /// # Errors
-    /// There is none of this name, or it had to be killed.
+    /// Fails if there is no such server, or if it had to be killed.
     pub fn stop(&mut self, server: &str) -> Result<(), Error> {
-        self.ask(&Request::Stop { server: server.to_owned() })
+        self.call(&Request::Stop { server: server.to_owned() })
     }
 
-    fn ask<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Error> {
-        // Who is refused finds the connection closed, and why in what was sent before.
+    fn call<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Error> {
+        // A rejected client's write may fail on the closed connection, but the reason can still be
+        // read.
         let sent = write_line(self.stream.get_mut(), request);
         let mut line = String::new();
-        let read = (&mut self.stream).take(REPLY_BYTES_MAX).read_line(&mut line);
+        let read = (&mut self.stream).take(RESPONSE_BYTES_MAX).read_line(&mut line);
         match sent.and(read).map_err(|error| error.kind()) {
             _ if line.ends_with('\n') => {}
             Err(ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
-                return Err(Error::OwnerSilent { dir: self.dir.clone() });
+                return Err(Error::OwnerUnresponsive { dir: self.dir.clone() });
             }
-            _ => return Err(Error::OwnerEnded { dir: self.dir.clone() }),
+            _ => return Err(Error::OwnerExited { dir: self.dir.clone() }),
         }
         match serde_json::from_str(&line) {
-            Ok(Reply::Done(value)) => Ok(value),
-            Ok(Reply::Refused(problem)) => Err(Error::Refused(problem)),
-            Err(error) => Err(Error::io("read the answer")(error)),
+            Ok(Response::Done(value)) => Ok(value),
+            Ok(Response::Rejected(problem)) => Err(Error::Rejected(problem)),
+            Err(error) => Err(Error::io("cannot parse the control response")(error)),
         }
     }
 }
 
-impl Drop for Ask {
+impl Drop for ControlClient {
     fn drop(&mut self) {
-        // A process that is being started at this moment holds the connection too, until it is a program of its own.
+        // Shut down explicitly: a child that is between fork and exec also has the socket open.
         _ = self.stream.get_ref().shutdown(Shutdown::Both);
     }
 }
@@ -299,86 +309,93 @@ mod tests {
     use super::*;
     use crate::local::tests::empty;
 
-    /// What one asks while the other serves.
-    fn served<T: Send>(
+    /// Runs `client` on another thread while serving its requests.
+    fn serve_while<T: Send>(
         control: &mut Control,
         cluster: &mut LocalCluster,
-        ask: impl FnOnce() -> T + Send,
+        client: impl FnOnce() -> T + Send,
     ) -> T {
         std::thread::scope(|scope| {
-            let asking = scope.spawn(ask);
-            while !asking.is_finished() {
+            let client_thread = scope.spawn(client);
+            while !client_thread.is_finished() {
                 control.serve(cluster);
                 std::thread::sleep(Duration::from_millis(1));
             }
-            asking.join().expect("no panic")
+            client_thread.join().expect("no panic")
         })
     }
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     #[test]
-    fn one_is_served_at_a_time_by_an_owner_of_any_path_and_only_its_user_may() {
+    fn socket_is_private_exclusive_and_works_with_long_paths() {
         let root = tempfile::tempdir().expect("directory");
         let dir = root.path().join("x".repeat(200));
         let mut cluster = empty(&dir);
-        let mut control = Control::open(&cluster, PATIENCE).expect("listens");
+        let mut control = Control::open(&cluster, TIMEOUT).expect("listens");
         let socket = dir.join(SOCKET);
         let mode = socket.metadata().expect("there").permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
-        let mut held = None;
-        served(&mut control, &mut cluster, || {
-            let mut first = Ask::connect(&dir, PATIENCE).expect("connects");
+        let mut duplicate = None;
+        serve_while(&mut control, &mut cluster, || {
+            let mut first = ControlClient::connect(&dir, TIMEOUT).expect("connects");
             assert!(first.show().expect("answered").servers.is_empty());
-            let second = Ask::connect(&dir, PATIENCE).expect("connects").show();
+            let second = ControlClient::connect(&dir, TIMEOUT).expect("connects").show();
             assert!(second.expect_err("busy").to_string().contains("another psctl"));
             let missing = first.stop("ps-9").expect_err("no such server").to_string();
             assert!(missing.contains("ps-9"), "{missing}");
             let missing = first.start().expect_err("no binary").to_string();
             assert!(missing.contains("downpour-ps"), "{missing}");
-            held = Some(first.stream.get_ref().try_clone().expect("as a child has it"));
+            duplicate = Some(
+                first
+                    .stream
+                    .get_ref()
+                    .try_clone()
+                    .expect("duplicate the socket, as a forked child would"),
+            );
         });
-        let after = || Ask::connect(&dir, PATIENCE).expect("connects").show();
-        served(&mut control, &mut cluster, after).expect("the first has gone");
-        drop(held);
+        let after = || ControlClient::connect(&dir, TIMEOUT).expect("connects").show();
+        serve_while(&mut control, &mut cluster, after).expect("the first client has disconnected");
+        drop(duplicate);
         drop(control);
         assert!(!socket.exists());
-        assert!(matches!(Ask::connect(&dir, PATIENCE), Err(Error::NoCluster { .. })));
+        assert!(matches!(ControlClient::connect(&dir, TIMEOUT), Err(Error::NoCluster { .. })));
     }
 
     #[test]
-    fn what_is_no_request_is_refused_and_what_has_no_end_is_left() {
+    fn invalid_requests_are_rejected_and_endless_ones_dropped() {
         let root = tempfile::tempdir().expect("directory");
         let dir = root.path().join("cluster");
         let mut cluster = empty(&dir);
-        let mut control = Control::open(&cluster, PATIENCE).expect("listens");
+        let mut control = Control::open(&cluster, TIMEOUT).expect("listens");
         let raw = |bytes: &[u8]| {
             let mut stream = UnixStream::connect(dir.join(SOCKET)).expect("connects");
-            // A connection that is closed meanwhile takes no more.
+            // The write fails if the server closes the connection first.
             _ = stream.write_all(bytes);
-            let mut reply = String::new();
-            _ = BufReader::new(&stream).read_line(&mut reply);
-            // Another test may start a process now, which has the connection for a moment.
+            let mut response = String::new();
+            _ = BufReader::new(&stream).read_line(&mut response);
+            // Another test may fork now, and its child would briefly keep the socket open.
             _ = stream.shutdown(Shutdown::Both);
-            reply
+            response
         };
         for bad in ["{}", "null", "{\"do\":\"stop\"}", "{\"do\":\"show\",\"more\":1}", "\u{0}"] {
-            let reply = served(&mut control, &mut cluster, || raw(format!("{bad}\n").as_bytes()));
-            assert!(reply.starts_with("{\"refused\":\"not a request"), "{bad}: {reply}");
+            let response =
+                serve_while(&mut control, &mut cluster, || raw(format!("{bad}\n").as_bytes()));
+            assert!(response.starts_with("{\"rejected\":\"invalid request"), "{bad}: {response}");
         }
-        let endless = served(&mut control, &mut cluster, || raw(&vec![b'x'; 1 << 20]));
+        let endless = serve_while(&mut control, &mut cluster, || raw(&vec![b'x'; 1 << 20]));
         assert_eq!(endless, "");
     }
 
     #[test]
-    fn a_socket_that_a_killed_owner_left_is_told_from_none() {
+    fn stale_socket_is_distinguished_from_no_cluster() {
         let dir = tempfile::tempdir().expect("directory");
-        // Closed, not removed.
+        // Close the socket but leave its file.
         drop(listener(dir.path()).expect("listens"));
-        let error = Ask::connect(dir.path(), PATIENCE).expect_err("nobody listens");
+        let error = ControlClient::connect(dir.path(), TIMEOUT).expect_err("no listener");
         assert!(matches!(error, Error::ClusterKilled { .. }), "{error}");
         assert!(matches!(
-            Ask::connect(&dir.path().join("none"), PATIENCE),
+            ControlClient::connect(&dir.path().join("none"), TIMEOUT),
             Err(Error::NoCluster { .. })
         ));
     }

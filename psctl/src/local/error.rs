@@ -1,112 +1,113 @@
-//! What can go wrong with processes.
+//! Errors of a local cluster.
 
 use std::io;
 use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-/// Why a cluster or one of its processes is not as it should be.
+/// An error from a local cluster or one of its processes.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A process ended that was not told to, or not with status 0.
-    #[error("{name} ended ({status}); the end of {}:\n{tail}", .log.display())]
+    /// A process exited unexpectedly or with a nonzero status.
+    #[error("{name} exited ({status}); last lines of {}:\n{tail}", .log.display())]
     Crashed {
-        /// Of the process.
+        /// Process name.
         name: String,
-        /// How it ended.
+        /// Exit status.
         status: ExitStatus,
-        /// The whole log.
+        /// Path of the log file.
         log: PathBuf,
-        /// Its last lines.
+        /// Last lines of the log.
         tail: String,
     },
-    /// The system's loader did not find LibTorch for a program.
+    /// The dynamic loader could not find LibTorch.
     #[error(
-        "{name} did not find LibTorch: `cargo xtask libtorch` gets it, LD_LIBRARY_PATH names another place; the loader said:\n{tail}"
+        "{name} could not load LibTorch; install it with `cargo xtask libtorch` or add its \
+         directory to LD_LIBRARY_PATH. Loader output:\n{tail}"
     )]
     NoLibTorch {
-        /// Of the process.
+        /// Process name.
         name: String,
-        /// Last lines of its log.
+        /// Last lines of the log.
         tail: String,
     },
-    /// A process runs and does not get ready.
-    #[error("{name} is not ready after {waited:?} ({reason}); the end of {}:\n{tail}", .log.display())]
+    /// A running process did not become ready in time.
+    #[error("{name} is not ready after {waited:?} ({reason}); last lines of {}:\n{tail}", .log.display())]
     NotReady {
-        /// Of the process.
+        /// Process name.
         name: String,
-        /// How long it had.
+        /// The timeout that expired.
         waited: Duration,
-        /// What `/readyz` says, or why it says nothing.
+        /// The `/readyz` response, or the error from requesting it.
         reason: String,
-        /// The whole log.
+        /// Path of the log file.
         log: PathBuf,
-        /// Its last lines.
+        /// Last lines of the log.
         tail: String,
     },
-    /// A process did not end in time. If it had been told to stop it was killed then.
-    #[error("{name} did not end within {waited:?}; its log is {}", .log.display())]
-    Late {
-        /// Of the process.
+    /// A process did not exit in time. If it was being stopped, it has been killed.
+    #[error("{name} did not exit within {waited:?}; see {}", .log.display())]
+    ExitTimeout {
+        /// Process name.
         name: String,
-        /// How long it had.
+        /// The timeout that expired.
         waited: Duration,
-        /// The whole log.
+        /// Path of the log file.
         log: PathBuf,
     },
     /// The caller's [`Interrupt`](super::Interrupt) was set.
     #[error("interrupted")]
     Interrupted,
-    /// A binary is not built, or not where it was looked for.
-    #[error("there is no {binary} in {}: build it, or name its directory with --bin-dir", .dir.display())]
+    /// A required binary was not found.
+    #[error("{binary} not found in {}; build it or pass its directory with --bin-dir", .dir.display())]
     NoBinary {
-        /// Its file name.
+        /// File name of the binary.
         binary: String,
-        /// Where it was looked for.
+        /// The directory that was searched.
         dir: PathBuf,
     },
-    /// A cluster's directory must be new.
-    #[error("{} is not empty: a cluster needs a directory of its own", .dir.display())]
+    /// The cluster directory is not empty.
+    #[error("{} is not empty; a cluster needs an empty or new directory", .dir.display())]
     DirectoryInUse {
-        /// As given.
+        /// The cluster directory.
         dir: PathBuf,
     },
-    /// Nothing says that a cluster runs there.
-    #[error("no cluster runs in {}: `psctl local` starts one and says where it is", .dir.display())]
+    /// The directory has no control socket.
+    #[error("no cluster is running in {}; `psctl local` starts one and prints its directory", .dir.display())]
     NoCluster {
-        /// As given.
+        /// The cluster directory.
         dir: PathBuf,
     },
-    /// The socket is there, and nobody listens.
-    #[error("the cluster in {} was killed, and all its processes with it: start another with `psctl local`", .dir.display())]
+    /// The control socket exists but has no listener.
+    #[error("the cluster in {} was killed; start a new one with `psctl local`", .dir.display())]
     ClusterKilled {
-        /// As given.
+        /// The cluster directory.
         dir: PathBuf,
     },
-    /// The owner went away before it answered.
-    #[error("the `psctl local` that owns {} has ended, and all its processes with it", .dir.display())]
-    OwnerEnded {
-        /// As given.
+    /// `psctl local` exited before it responded.
+    #[error("the `psctl local` process for {} has exited, which stopped the cluster", .dir.display())]
+    OwnerExited {
+        /// The cluster directory.
         dir: PathBuf,
     },
-    /// The owner runs and says nothing.
-    #[error("the `psctl local` that owns {} does not answer: is it stopped?", .dir.display())]
-    OwnerSilent {
-        /// As given.
+    /// `psctl local` is running but did not respond in time.
+    #[error("the `psctl local` process for {} is not responding; check whether it is suspended", .dir.display())]
+    OwnerUnresponsive {
+        /// The cluster directory.
         dir: PathBuf,
     },
-    /// The owner did not do what it was asked for.
+    /// `psctl local` rejected the request or could not execute it.
     #[error("{0}")]
-    Refused(String),
-    /// No process has this name.
-    #[error("this cluster runs no server {0:?}")]
+    Rejected(String),
+    /// No server has this name.
+    #[error("server {0:?} not found in this cluster")]
     NoServer(String),
-    /// The system refused something.
+    /// An I/O operation failed.
     #[error("{action}: {source}")]
     Io {
-        /// What was tried.
+        /// Description of the failed operation.
         action: String,
-        /// What it said.
+        /// The underlying error.
         source: io::Error,
     },
 }

@@ -1,4 +1,4 @@
-//! Free ports on loopback.
+//! Reserves free ports on loopback.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -11,26 +11,27 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with};
 
 use super::Error;
 
-/// Below the range from which the system gives ports to outgoing connections: such a connection could take the port
-/// of a process that is down for a moment, and it could not come back.
+/// Lowest port to use. Ports are chosen below the ephemeral range, where an outgoing connection
+/// could take the port of a process that is briefly down and prevent its restart.
 const LOWEST: u16 = 10_000;
 
-/// A port that nobody else is given as long as this is there, also while the process that listens on it is down.
+/// A port reservation. It lasts until dropped, even while the process that uses the port is down.
 #[derive(Debug)]
 pub(super) struct Port {
     number: u16,
-    _held: OwnedFd,
+    _socket: OwnedFd,
 }
 
 impl Port {
-    /// Takes it, unless somebody has it. A socket that is bound and does not listen keeps away who asks without the right to share; programs ask with it, and may listen.
-    fn take(number: u16) -> Option<Port> {
+    /// Reserves a port if it is free. The bound, non-listening socket blocks binds without
+    /// `SO_REUSEADDR`. The servers set that option, so they can still listen.
+    fn reserve(number: u16) -> Option<Port> {
         let socket =
             socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None);
-        let held = socket.ok()?;
-        bind(&held, &SocketAddrV4::new(Ipv4Addr::LOCALHOST, number)).ok()?;
-        set_socket_reuseaddr(&held, true).ok()?;
-        Some(Port { number, _held: held })
+        let reservation = socket.ok()?;
+        bind(&reservation, &SocketAddrV4::new(Ipv4Addr::LOCALHOST, number)).ok()?;
+        set_socket_reuseaddr(&reservation, true).ok()?;
+        Some(Port { number, _socket: reservation })
     }
 
     pub(super) fn address(&self) -> String {
@@ -38,17 +39,19 @@ impl Port {
     }
 }
 
-/// `count` ports that nobody has. The search begins at a different place each time.
+/// Reserves `count` free ports. The search starts at a different port each time.
 pub(super) fn free(count: usize) -> Result<Vec<Port>, Error> {
     let highest = first_ephemeral().filter(|first| *first > LOWEST + 1_000).unwrap_or(32_768);
     let span = u32::from(highest - LOWEST);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.subsec_nanos());
     let start = (now ^ std::process::id().rotate_left(16)).wrapping_mul(0x9E37_79B1) % span;
     let numbers = (0..span).map(|offset| LOWEST + ((start + offset) % span) as u16);
-    let ports: Vec<Port> = numbers.filter_map(Port::take).take(count).collect();
+    let ports: Vec<Port> = numbers.filter_map(Port::reserve).take(count).collect();
     if ports.len() < count {
         let none = std::io::Error::from(ErrorKind::AddrInUse);
-        return Err(Error::io(format!("find {count} free ports from {LOWEST} to {highest}"))(none));
+        return Err(Error::io(format!(
+            "cannot find {count} free ports between {LOWEST} and {highest}"
+        ))(none));
     }
     Ok(ports)
 }
@@ -77,16 +80,16 @@ mod tests {
     }
 
     #[test]
-    fn a_port_is_nobody_elses_also_while_its_process_is_down() {
+    fn port_stays_reserved_while_its_process_is_down() {
         let port = free(1).expect("a free port").remove(0);
         for _ in 0..2 {
-            assert!(Port::take(port.number).is_none(), "nobody listens");
-            let listener = TcpListener::bind(port.address()).expect("its process may");
-            let stream = TcpStream::connect(port.address()).expect("it listens");
-            assert!(Port::take(port.number).is_none());
+            assert!(Port::reserve(port.number).is_none(), "reserved without a listener");
+            let listener = TcpListener::bind(port.address()).expect("the owner can bind");
+            let stream = TcpStream::connect(port.address()).expect("connect");
+            assert!(Port::reserve(port.number).is_none());
             drop((listener, stream));
-            let refused = TcpStream::connect(port.address()).expect_err("it is down");
-            assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
+            let error = TcpStream::connect(port.address()).expect_err("no listener");
+            assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
         }
     }
 }

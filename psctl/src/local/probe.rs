@@ -1,24 +1,27 @@
-//! Asks a process whether it is ready.
+//! HTTP readiness probe.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(1);
-const REPLY_BYTES_MAX: u64 = 1 << 20;
+const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 
 /// Sends a readiness probe to `path`. The error holds the reasons that the process gave.
 pub(super) fn ready(http: &str, path: &str) -> Result<(), String> {
-    let reply = get(http, path).map_err(|error| format!("{http}: {error}"))?;
-    let (head, body) = reply.split_once("\r\n\r\n").unwrap_or((&reply, ""));
+    let response = get(http, path).map_err(|error| format!("{http}: {error}"))?;
+    let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
     match head.split_whitespace().nth(1) {
         Some("200") => Ok(()),
         Some("503") => Err(body.trim().replace('\n', ", ")),
-        _ => Err(format!("{http} answers {:?}", head.lines().next().unwrap_or_default())),
+        _ => Err(format!(
+            "unexpected response from {http}: {:?}",
+            head.lines().next().unwrap_or_default()
+        )),
     }
 }
 
-/// The reply to `GET path`, head and all.
+/// Returns the raw response to `GET path`, including the headers.
 pub(super) fn get(http: &str, path: &str) -> std::io::Result<String> {
     let address: SocketAddr = http.parse().map_err(std::io::Error::other)?;
     let mut stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
@@ -27,7 +30,7 @@ pub(super) fn get(http: &str, path: &str) -> std::io::Result<String> {
     stream.write_all(
         format!("GET {path} HTTP/1.1\r\nHost: {http}\r\nConnection: close\r\n\r\n").as_bytes(),
     )?;
-    let mut reply = Vec::new();
-    stream.take(REPLY_BYTES_MAX).read_to_end(&mut reply)?;
-    Ok(String::from_utf8_lossy(&reply).into_owned())
+    let mut response = Vec::new();
+    stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response)?;
+    Ok(String::from_utf8_lossy(&response).into_owned())
 }

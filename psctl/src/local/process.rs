@@ -1,4 +1,4 @@
-//! One child process, over several lives.
+//! A child process that can be restarted.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -17,41 +17,42 @@ use super::spawner::Spawner;
 use super::{Error, probe};
 
 const POLL: Duration = Duration::from_millis(10);
-/// What a program's status is when the system's loader did not find one of its libraries.
+/// Exit status of a program whose shared libraries could not be loaded.
 const LOADER_FAILED: i32 = 127;
 const TAIL_LINES: usize = 20;
 const TAIL_BYTES: u64 = 16 << 10;
 
-/// Ends waits early; set it from a signal handler or another thread.
+/// A flag that aborts waits. Set it from a signal handler or another thread.
 #[derive(Clone, Debug, Default)]
 pub struct Interrupt(Arc<AtomicBool>);
 
 impl Interrupt {
-    /// Set by SIGINT, SIGTERM and SIGHUP; a second signal ends this process at once with status 1, and the kernel kills its children.
+    /// Returns a flag that SIGINT, SIGTERM and SIGHUP set. A second signal exits immediately with
+    /// status 1, and the kernel then kills the children.
     pub fn on_signals() -> io::Result<Self> {
         let interrupt = Self::default();
         let signals = [SIGINT, SIGTERM, SIGHUP];
-        // Whoever started this with nohup wants it to outlive the terminal.
+        // Leave SIGHUP ignored under nohup, so that the process outlives its terminal.
         for signal in signals.into_iter().filter(|&signal| signal != SIGHUP || !ignores(SIGHUP)) {
-            // In this order, so that the first signal does not count as the second.
+            // Register in this order, so that the first signal does not count as the second.
             flag::register_conditional_shutdown(signal, 1, interrupt.0.clone())?;
             flag::register(signal, interrupt.0.clone())?;
         }
         Ok(interrupt)
     }
 
-    /// From now on every wait ends with [`Error::Interrupted`].
+    /// Sets the flag. All waits then fail with [`Error::Interrupted`].
     pub fn set(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 
-    /// Whether it is set.
+    /// Returns true if the flag is set.
     pub fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// Whether this process was started with a signal ignored (proc_pid_status(5)).
+/// Returns true if this process ignores `signal`; see proc_pid_status(5).
 fn ignores(signal: i32) -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -59,8 +60,8 @@ fn ignores(signal: i32) -> bool {
     mask.unwrap_or(0) >> (signal - 1) & 1 == 1
 }
 
-/// Options of servers in the environment that name one server or group: those of this process are not meant for who it starts.
-const ONES_OWN: [&str; 9] = [
+/// Environment variables that identify one server or cluster. Children must not inherit them.
+const NON_INHERITED_ENV: [&str; 9] = [
     "DOWNPOUR_ADVERTISE",
     "DOWNPOUR_CONFIG",
     "DOWNPOUR_COORDINATORS",
@@ -72,7 +73,7 @@ const ONES_OWN: [&str; 9] = [
     "DOWNPOUR_ZONE",
 ];
 
-/// What a process runs.
+/// The command line and log file of a process.
 #[derive(Debug)]
 pub(super) struct Program {
     pub(super) name: String,
@@ -81,7 +82,7 @@ pub(super) struct Program {
     pub(super) log: PathBuf,
 }
 
-/// One program under one address, which may be killed and started again. Dropped, it is killed.
+/// A program with a fixed address that can be killed and restarted. Dropping it kills the process.
 #[derive(Debug)]
 pub struct Process {
     program: Program,
@@ -90,9 +91,9 @@ pub struct Process {
     spawner: Spawner,
     interrupt: Interrupt,
     child: Option<Child>,
-    /// How the last life ended.
+    /// Exit status of the last incarnation.
     status: Option<ExitStatus>,
-    /// Processor time of the lives that have ended.
+    /// CPU time of the incarnations that have exited.
     cpu: Duration,
 }
 
@@ -116,50 +117,52 @@ impl Process {
         }
     }
 
-    /// Unique in the cluster.
+    /// Returns the process name, which is unique in the cluster.
     pub fn name(&self) -> &str {
         &self.program.name
     }
 
-    /// Where it serves gRPC; empty for a program that does not.
+    /// Returns the gRPC address, or an empty string if the program has none.
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// Where it serves `/metrics` and `/readyz`; empty for a program that does not.
+    /// Returns the address of `/metrics` and `/readyz`, or an empty string if the program has none.
     pub fn http(&self) -> &str {
         &self.http
     }
 
-    /// All its output, of all its lives.
+    /// Returns the path of the log file, which has the output of all incarnations.
     pub fn log(&self) -> &Path {
         &self.program.log
     }
 
-    /// Of the life that runs.
+    /// Returns the process ID, if the process is running.
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
 
-    /// As far as [`poll`](Self::poll) last saw.
+    /// Returns true if the process was running at the last [`poll`](Self::poll).
     pub fn is_running(&self) -> bool {
         self.child.is_some()
     }
 
-    /// Starts it, for the first time or again. Does nothing if it runs.
+    /// Starts or restarts the process. Does nothing if it is running.
     pub fn start(&mut self) -> Result<(), Error> {
         if self.poll()?.is_none() && self.is_running() {
             return Ok(());
         }
         let Program { name, path, args, log } = &self.program;
         let open = OpenOptions::new().create(true).append(true).open(log);
-        let output = open.map_err(Error::io(format!("open {}", log.display())))?;
-        let errors = output.try_clone().map_err(Error::io(format!("open {}", log.display())))?;
+        let output = open.map_err(Error::io(format!("cannot open {}", log.display())))?;
+        let errors =
+            output.try_clone().map_err(Error::io(format!("cannot open {}", log.display())))?;
         let mut command = Command::new(path);
         command.args(args).stdin(Stdio::null()).stdout(output).stderr(errors);
-        ONES_OWN.iter().for_each(|name| _ = command.env_remove(name));
+        NON_INHERITED_ENV.iter().for_each(|name| _ = command.env_remove(name));
         let child = self.spawner.spawn(command);
-        self.child = Some(child.map_err(Error::io(format!("start {name} ({})", path.display())))?);
+        self.child =
+            Some(child.map_err(Error::io(format!("cannot start {name} ({})", path.display())))?);
         self.status = None;
         Ok(())
     }
@@ -170,8 +173,8 @@ impl Process {
     }
 
     /// Waits until the process serves requests. A server may still be receiving replicas.
-    pub fn wait_ready(&mut self, within: Duration) -> Result<(), Error> {
-        let end = Instant::now() + within;
+    pub fn wait_ready(&mut self, timeout: Duration) -> Result<(), Error> {
+        let end = Instant::now() + timeout;
         loop {
             self.check()?;
             let reason = match probe::ready(&self.http, "/readyz?exclude=replication") {
@@ -185,7 +188,7 @@ impl Process {
                 let (name, log) = (self.name().to_owned(), self.log().to_owned());
                 return Err(Error::NotReady {
                     name,
-                    waited: within,
+                    waited: timeout,
                     reason,
                     log,
                     tail: self.tail(),
@@ -195,13 +198,14 @@ impl Process {
         }
     }
 
-    /// How the last life ended; `None` while it runs and before the first.
+    /// Returns the exit status of the last incarnation, or `None` if the process is running or was
+    /// never started.
     pub fn poll(&mut self) -> Result<Option<ExitStatus>, Error> {
         if let Some(child) = &mut self.child {
             let pid = Pid::from_child(child);
-            // Not reaped yet: what it used can still be read.
+            // Do not reap the process yet, so that its CPU time can still be read.
             let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-            let action = || format!("wait for {}", self.program.name);
+            let action = || format!("cannot wait for {}", self.program.name);
             if waitid(WaitId::Pid(pid), options).map_err(Error::io(action()))?.is_some() {
                 self.cpu += cpu_of(child.id());
                 self.status = Some(child.wait().map_err(Error::io(action()))?);
@@ -211,7 +215,8 @@ impl Process {
         Ok(self.status)
     }
 
-    /// [`Error::Crashed`] unless it runs or ended with status 0.
+    /// Returns [`Error::Crashed`] if the process exited with a nonzero status, or if it is a server
+    /// and exited at all.
     pub fn check(&mut self) -> Result<(), Error> {
         match self.poll()? {
             Some(status) if self.is_crash(status) => Err(self.crashed(status)),
@@ -219,7 +224,8 @@ impl Process {
         }
     }
 
-    /// A server is not to end at all, whatever its status; [`kill`](Self::kill) and [`stop`](Self::stop) clear theirs.
+    /// Any exit of a server is a crash. [`kill`](Self::kill) and [`stop`](Self::stop) clear the
+    /// status of intentional exits.
     fn is_crash(&self, status: ExitStatus) -> bool {
         !status.success() || !self.http.is_empty()
     }
@@ -232,54 +238,56 @@ impl Process {
         Error::Crashed { name: self.name().to_owned(), status, log: self.log().to_owned(), tail }
     }
 
-    /// Waits until it ends by itself, and for status 0.
-    pub fn wait_success(&mut self, within: Duration) -> Result<(), Error> {
-        let end = Instant::now() + within;
+    /// Waits for the process to exit with status 0.
+    pub fn wait_success(&mut self, timeout: Duration) -> Result<(), Error> {
+        let end = Instant::now() + timeout;
         loop {
             match self.poll()? {
                 Some(status) if status.success() => return Ok(()),
                 Some(status) => return Err(self.crashed(status)),
                 None if self.interrupt.is_set() => return Err(Error::Interrupted),
-                None if Instant::now() >= end => return Err(self.late(within)),
+                None if Instant::now() >= end => return Err(self.exit_timeout(timeout)),
                 None => std::thread::sleep(POLL),
             }
         }
     }
 
-    /// Sends a signal: STOP and CONT pause and resume it.
+    /// Sends a signal. Use SIGSTOP and SIGCONT to pause and resume the process.
     pub fn signal(&self, signal: Signal) -> Result<(), Error> {
         let Some(child) = &self.child else { return Ok(()) };
         kill_process(Pid::from_child(child), signal)
-            .map_err(Error::io(format!("signal {}", self.name())))
+            .map_err(Error::io(format!("cannot signal {}", self.name())))
     }
 
-    /// SIGKILL, and waits until it is gone. Does nothing if it does not run.
+    /// Sends SIGKILL and waits for the process to exit. Does nothing if it is not running.
     pub fn kill(&mut self) -> Result<(), Error> {
         let Some(child) = &mut self.child else { return Ok(()) };
-        let action = format!("kill {}", self.program.name);
+        let action = format!("cannot kill {}", self.program.name);
         child.kill().map_err(Error::io(&action))?;
         waitid(WaitId::Pid(Pid::from_child(child)), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)
             .map_err(Error::io(&action))?;
         self.poll()?;
-        // Wanted, so not a crash.
+        // An intentional exit is not a crash.
         self.status = None;
         Ok(())
     }
 
     /// Sends SIGTERM.
-    pub fn ask_to_stop(&self) -> Result<(), Error> {
+    pub fn terminate(&self) -> Result<(), Error> {
         self.signal(Signal::TERM)
     }
 
-    /// SIGTERM, and SIGKILL after `deadline`. An error unless it ended with status 0 by itself. Does nothing if it does not run.
+    /// Sends SIGTERM, followed by SIGKILL after `deadline`. Fails unless the process exits in time
+    /// with status 0. Does nothing if it is not running.
     pub fn stop(&mut self, deadline: Duration) -> Result<(), Error> {
         if self.is_running() {
-            self.ask_to_stop()?;
+            self.terminate()?;
         }
         self.wait_stopped(deadline)
     }
 
-    /// The second half of [`stop`](Self::stop): a second SIGTERM would end a server at once and uncleanly.
+    /// The waiting half of [`stop`](Self::stop). It sends no SIGTERM, because a second one makes a
+    /// server exit immediately and uncleanly.
     pub fn wait_stopped(&mut self, deadline: Duration) -> Result<(), Error> {
         let end = Instant::now() + deadline;
         while self.is_running() {
@@ -289,7 +297,7 @@ impl Process {
                 None if Instant::now() < end => std::thread::sleep(POLL),
                 None => {
                     self.kill()?;
-                    return Err(self.late(deadline));
+                    return Err(self.exit_timeout(deadline));
                 }
             }
         }
@@ -297,32 +305,32 @@ impl Process {
         Ok(())
     }
 
-    fn late(&self, waited: Duration) -> Error {
-        Error::Late { name: self.name().to_owned(), waited, log: self.log().to_owned() }
+    fn exit_timeout(&self, waited: Duration) -> Error {
+        Error::ExitTimeout { name: self.name().to_owned(), waited, log: self.log().to_owned() }
     }
 
-    /// A number that it shows on `/metrics`, of a metric without labels; none while it does not answer.
+    /// Returns the value of an unlabeled metric from `/metrics`, or `None` if it is unavailable.
     #[must_use]
     pub fn metric(&self, name: &str) -> Option<f64> {
-        let shown = probe::get(&self.http, "/metrics").ok()?;
-        let mut lines = shown.lines().filter_map(|line| line.split_once(' '));
-        lines.find(|(shown, _)| *shown == name)?.1.trim().parse().ok()
+        let exposed = probe::get(&self.http, "/metrics").ok()?;
+        let mut lines = exposed.lines().filter_map(|line| line.split_once(' '));
+        lines.find(|(exposed, _)| *exposed == name)?.1.trim().parse().ok()
     }
 
-    /// Processor time that it has used, over all its lives.
+    /// Returns the CPU time of all incarnations.
     pub fn cpu(&self) -> Duration {
         self.cpu + self.child.as_ref().map(|child| cpu_of(child.id())).unwrap_or_default()
     }
 
-    /// The end of its log.
+    /// Returns the last lines of the log.
     pub fn tail(&self) -> String {
-        tail(self.log()).unwrap_or_else(|error| format!("(not readable: {error})"))
+        tail(self.log()).unwrap_or_else(|error| format!("(cannot read the log: {error})"))
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // Only a process that is gone already cannot be killed.
+        // This fails only if the process is already gone.
         let _ = self.kill();
     }
 }
@@ -338,7 +346,8 @@ fn tail(path: &Path) -> io::Result<String> {
     Ok(lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n"))
 }
 
-/// User and system time of a process, also of one that has ended and is not reaped. Zero if nobody knows.
+/// Returns the user plus system CPU time of a running or unreaped process, or zero if it is
+/// unavailable.
 fn cpu_of(pid: u32) -> Duration {
     Duration::from_secs_f64(cpu_s(pid).unwrap_or_default())
 }

@@ -1,7 +1,8 @@
-//! Starts children that cannot outlive this process, whatever kills it.
+//! Starts children that cannot outlive this process, however it dies.
 //!
-//! Linux sends a child its "parent death signal" when the *thread* that started it ends, so all children are started by one thread,
-//! which ends when the last [`Spawner`] is gone; each [`Process`](super::Process) holds one.
+//! Linux sends the parent-death signal when the *thread* that spawned the child exits. All children
+//! are therefore spawned by one thread, which runs until the last [`Spawner`] is dropped. Each
+//! [`Process`](super::Process) holds a `Spawner`.
 
 use std::io;
 use std::os::unix::process::CommandExt as _;
@@ -12,7 +13,7 @@ use rustix::process::{Signal, getpid, getppid, set_parent_process_death_signal};
 
 type Request = (Command, Sender<io::Result<Child>>);
 
-/// A cheap clone of the way to the thread.
+/// A cheaply cloneable handle to the spawner thread.
 #[derive(Clone, Debug)]
 pub(super) struct Spawner {
     requests: Sender<Request>,
@@ -23,24 +24,25 @@ impl Spawner {
         let (requests, inbox): (Sender<Request>, Receiver<Request>) = mpsc::channel();
         std::thread::Builder::new().name("spawner".into()).spawn(move || {
             for (mut command, reply) in inbox {
-                // The asker waits for the reply; if it is gone its child is not wanted.
+                // The caller blocks on the result, so the send fails only if the child is no longer
+                // needed.
                 let _ = reply.send(command.spawn());
             }
         })?;
         Ok(Self { requests })
     }
 
-    /// Starts `command` in a process group of its own (a Ctrl-C of the terminal reaches this process alone, which ends the children in
-    /// order), to be killed when this process ends.
+    /// Spawns `command` so that it is killed when this process exits. The child gets its own
+    /// process group, so Ctrl-C reaches only this process, which then stops the children in order.
     pub(super) fn spawn(&self, mut command: Command) -> io::Result<Child> {
         command.process_group(0);
         die_with_parent(&mut command);
-        let (reply, answer) = mpsc::channel();
-        let gone = |_| io::Error::other("the spawner thread is gone");
+        let (reply, result) = mpsc::channel();
+        let gone = |_| io::Error::other("the spawner thread has exited");
         self.requests
             .send((command, reply))
-            .map_err(|_| io::Error::other("the spawner thread is gone"))?;
-        answer.recv().map_err(gone)?
+            .map_err(|_| io::Error::other("the spawner thread has exited"))?;
+        result.recv().map_err(gone)?
     }
 }
 
@@ -49,14 +51,15 @@ fn die_with_parent(command: &mut Command) {
     let parent = getpid();
     let before_exec = move || {
         set_parent_process_death_signal(Some(Signal::KILL))?;
-        // It may have died between fork and here, and nobody would ever send the signal.
+        // If the parent died between the fork and this point, the signal would never be sent.
         if getppid() == Some(parent) {
             Ok(())
         } else {
             Err(io::Error::from(rustix::io::Errno::SRCH))
         }
     };
-    // SAFETY: between fork and exec the closure makes two system calls (prctl, getppid) and nothing else: it takes no lock, allocates
-    // nothing (an `io::Error` of an errno is a number) and touches no memory but its own stack and the copied `parent`.
+    // SAFETY: Between fork and exec, the closure only makes two system calls (prctl and getppid).
+    // It takes no lock, does not allocate (an `io::Error` made from an errno is just a number), and
+    // touches no memory except its stack and the copied `parent`.
     unsafe { command.pre_exec(before_exec) };
 }

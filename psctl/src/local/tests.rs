@@ -9,7 +9,7 @@ fn shell(dir: &Path, script: &str) -> Process {
     named("example", "", dir, script)
 }
 
-/// With an address for HTTP it is a server.
+/// Creates a shell process. It counts as a server if `http` is not empty.
 fn named(name: &str, http: &str, dir: &Path, script: &str) -> Process {
     let program = Program {
         name: name.into(),
@@ -21,34 +21,34 @@ fn named(name: &str, http: &str, dir: &Path, script: &str) -> Process {
     Process::new(program, String::new(), http.into(), spawner, Interrupt::default())
 }
 
-/// A cluster without any process.
+/// Creates a cluster with no processes.
 pub(super) fn empty(dir: &Path) -> LocalCluster {
-    let nobody = Options {
+    let options = Options {
         coordinators: 0,
         servers: 0,
         bin_dir: Some("/nowhere".into()),
         dir: Some(dir.to_owned()),
         ..Options::default()
     };
-    LocalCluster::start(nobody).expect("nothing to start")
+    LocalCluster::start(options).expect("nothing to start")
 }
 
-fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
+fn wait_for(description: &str, mut condition: impl FnMut() -> bool) {
     let end = Instant::now() + DEADLINE;
     while !condition() {
-        assert!(Instant::now() < end, "{what}");
+        assert!(Instant::now() < end, "{description}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
 #[test]
-fn a_crash_names_the_process_its_status_and_the_end_of_its_log() {
+fn crash_error_has_name_status_and_log_tail() {
     let dir = tempfile::tempdir().expect("directory");
     let mut process = shell(dir.path(), "for i in $(seq 1 100); do echo line $i; done; exit 7");
     process.start().expect("starts");
-    wait_for("it ends", || process.poll().expect("poll").is_some());
+    wait_for("the process exits", || process.poll().expect("poll").is_some());
     let text = process.check().expect_err("a crash").to_string();
-    assert!(text.starts_with("example ended (exit status: 7)"), "{text}");
+    assert!(text.starts_with("example exited (exit status: 7)"), "{text}");
     assert!(
         text.contains("line 100") && text.contains("line 81") && !text.contains("line 80"),
         "{text}"
@@ -56,43 +56,43 @@ fn a_crash_names_the_process_its_status_and_the_end_of_its_log() {
 }
 
 #[test]
-fn a_program_without_libtorch_says_how_to_get_it() {
+fn missing_libtorch_error_explains_the_fix() {
     let dir = tempfile::tempdir().expect("directory");
     let script = "echo 'error while loading shared libraries: libtorch_cpu.so' >&2; exit 127";
     let mut process = shell(dir.path(), script);
     process.start().expect("starts");
-    wait_for("it ends", || process.poll().expect("poll").is_some());
+    wait_for("the process exits", || process.poll().expect("poll").is_some());
     let text = process.check().expect_err("a crash").to_string();
     assert!(text.contains("cargo xtask libtorch") && text.contains("libtorch_cpu.so"), "{text}");
 }
 
 #[test]
-fn a_killed_process_is_no_crash_and_starts_again() {
+fn killed_process_is_not_a_crash_and_restarts() {
     let dir = tempfile::tempdir().expect("directory");
     let mut process = shell(dir.path(), "echo started; exec sleep 1000");
     process.start().expect("starts");
     let first = process.pid().expect("it runs");
-    wait_for("the first life logs", || process.tail() == "started");
+    wait_for("the first incarnation logs", || process.tail() == "started");
     process.kill().expect("killed");
     assert!(!process.is_running() && process.check().is_ok());
     process.start().expect("starts again");
     assert_ne!(process.pid().expect("it runs"), first);
-    wait_for("both lives log", || process.tail() == "started\nstarted");
+    wait_for("both incarnations log", || process.tail() == "started\nstarted");
 }
 
 #[test]
-fn a_process_that_ignores_sigterm_is_killed_at_the_deadline() {
+fn process_ignoring_sigterm_is_killed_at_the_deadline() {
     let dir = tempfile::tempdir().expect("directory");
     let mut process = shell(dir.path(), "trap '' TERM; echo deaf; while :; do sleep 1; done");
     process.start().expect("starts");
     wait_for("the trap is set", || process.tail() == "deaf");
-    let error = process.stop(Duration::from_millis(50)).expect_err("late");
-    assert!(matches!(error, Error::Late { .. }), "{error}");
+    let error = process.stop(Duration::from_millis(50)).expect_err("timeout");
+    assert!(matches!(error, Error::ExitTimeout { .. }), "{error}");
     assert!(!process.is_running());
 }
 
 #[test]
-fn processor_time_of_ended_lives_counts() {
+fn cpu_time_includes_exited_incarnations() {
     let dir = tempfile::tempdir().expect("directory");
     let mut process = shell(dir.path(), "i=0; while [ $i -lt 300000 ]; do i=$((i+1)); done");
     process.start().expect("starts");
@@ -101,7 +101,7 @@ fn processor_time_of_ended_lives_counts() {
 }
 
 #[test]
-fn a_clean_end_is_asked_for_once() {
+fn graceful_stop_sends_sigterm_once() {
     let dir = tempfile::tempdir().expect("directory");
     let script =
         "trap 'echo asked; sleep 0.2; exit 0' TERM; echo ready; while :; do sleep 0.01; done";
@@ -113,9 +113,9 @@ fn a_clean_end_is_asked_for_once() {
     assert_eq!(process.tail(), "ready\nasked");
 }
 
-/// Runs itself as a second process that starts a child, and kills that second process.
+/// Re-executes this test as a parent process that starts a child, then kills that parent.
 #[test]
-fn a_child_dies_with_a_parent_that_is_killed() {
+fn child_dies_when_its_parent_is_killed() {
     const ROLE: &str = "PSCTL_TEST_PARENT";
     let dir = tempfile::tempdir().expect("directory");
     if std::env::var_os(ROLE).is_some() {
@@ -126,7 +126,7 @@ fn a_child_dies_with_a_parent_that_is_killed() {
         return;
     }
     let mut parent = Command::new(std::env::current_exe().expect("this test"))
-        .args(["--exact", "local::tests::a_child_dies_with_a_parent_that_is_killed", "--nocapture"])
+        .args(["--exact", "local::tests::child_dies_when_its_parent_is_killed", "--nocapture"])
         .env(ROLE, "1")
         .stdout(Stdio::piped())
         .spawn()
@@ -136,19 +136,19 @@ fn a_child_dies_with_a_parent_that_is_killed() {
         .map_while(Result::ok)
         .find_map(|line| line.split_once("child ").map(|(_, pid)| pid.to_owned()));
     let stat = format!("/proc/{}/stat", child.expect("the child's pid"));
-    assert!(stat_says_alive(&stat));
+    assert!(is_alive(&stat));
     parent.kill().expect("killed");
     parent.wait().expect("reaped");
-    wait_for("the child is gone", || !stat_says_alive(&stat));
+    wait_for("the child is gone", || !is_alive(&stat));
 }
 
-/// A zombie that nobody reaps is gone for our purposes.
-fn stat_says_alive(path: &str) -> bool {
+/// Returns true if the process exists and is not a zombie.
+fn is_alive(path: &str) -> bool {
     std::fs::read_to_string(path).is_ok_and(|stat| !stat.contains(") Z "))
 }
 
 #[test]
-fn a_drained_server_may_end_while_the_coordinators_are_asked_about_another() {
+fn drained_server_may_exit_during_a_check_of_another() {
     let dir = tempfile::tempdir().expect("directory");
     let mut cluster = empty(&dir.path().join("cluster"));
     let asked = dir.path().join("asked");
@@ -160,27 +160,29 @@ fn a_drained_server_may_end_while_the_coordinators_are_asked_about_another() {
         cluster.servers.push(server);
     }
     let [first, second] = [0, 1].map(|at: usize| {
-        format!("/proc/{}/stat", cluster.servers[at].pid().expect("not looked at yet"))
+        format!("/proc/{}/stat", cluster.servers[at].pid().expect("not polled yet"))
     });
-    wait_for("the first ends", || !stat_says_alive(&first));
+    wait_for("the first server exits", || !is_alive(&first));
     let drained = |_: &str, _: &str| {
         std::fs::write(&asked, "").expect("write");
-        wait_for("the second ends", || !stat_says_alive(&second));
+        wait_for("the second server exits", || !is_alive(&second));
         true
     };
-    let mut look = || cluster.check_or_forget(|_, _| true, drained).expect("no crash");
-    assert_eq!(look(), ["ps-0 was drained, and has ended"]);
-    assert_eq!(look(), ["ps-1 was drained, and has ended"]);
-    assert!(look().is_empty());
-    // One that was not drained has crashed, with whatever status.
+    let mut check = || cluster.check_and_prune(|_, _| true, drained).expect("no crash");
+    assert_eq!(check(), ["ps-0 was drained and has exited"]);
+    assert_eq!(check(), ["ps-1 was drained and has exited"]);
+    assert!(check().is_empty());
+    // Any exit of a server that was not drained is a crash, whatever the status.
     let mut server = named("ps-3", "127.0.0.1:1", dir.path(), "exit 0");
     server.start().expect("starts");
     cluster.servers.push(server);
-    wait_for("it is told", || cluster.check_or_forget(|_, _| true, |_, _| false).is_err());
+    wait_for("the crash is reported", || {
+        cluster.check_and_prune(|_, _| true, |_, _| false).is_err()
+    });
 }
 
 #[test]
-fn a_directory_in_use_is_refused_and_a_missing_binary_is_named() {
+fn start_fails_on_used_directory_or_missing_binary() {
     let dir = tempfile::tempdir().expect("directory");
     let start = |dir: &Path| {
         let options = Options {
@@ -188,7 +190,7 @@ fn a_directory_in_use_is_refused_and_a_missing_binary_is_named() {
             bin_dir: Some("/nowhere".into()),
             ..Options::default()
         };
-        LocalCluster::start(options).expect_err("refused")
+        LocalCluster::start(options).expect_err("start fails")
     };
     let error = start(&dir.path().join("new"));
     assert!(matches!(error, Error::NoBinary { .. }), "{error}");

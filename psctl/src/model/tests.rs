@@ -16,7 +16,7 @@ fn route(shard: u32, primary: Option<u32>, in_sync: &[u32]) -> v1::ShardRoute {
         primary: primary.map(server),
         in_sync: in_sync.iter().map(|node| server(*node)).collect(),
         lost: primary.is_none(),
-        joining: (primary.is_some() && in_sync.len() < 2).then(|| server(1)),
+        learner: (primary.is_some() && in_sync.len() < 2).then(|| server(1)),
         moving: (primary == Some(2) && in_sync.len() < 2)
             .then(|| v1::ShardMove { from: Some(server(2)), to: Some(server(1)) }),
     }
@@ -35,8 +35,9 @@ fn node(node: u32, name: &str, alive: bool) -> v1::NodeView {
     }
 }
 
-/// One job of three shards on three servers: one whole, one short, and one whose only server is dead.
-fn reply() -> v1::GetClusterReply {
+/// Returns one job with three shards on three servers: one fully replicated, one under-replicated,
+/// and one whose only server is dead.
+fn response() -> v1::GetClusterResponse {
     let spec = v1::JobSpec { name: "ctr".into(), shards: 3, replicas: 2, min_in_sync: 1, seed: 7 };
     let shape = v1::variable_spec::Shape::Table(v1::TableSpec {
         dim: 16,
@@ -97,22 +98,22 @@ fn reply() -> v1::GetClusterReply {
         name: "worker-0".into(),
         kind: v1::SessionKind::Worker.into(),
         progress: Some(progress),
-        tasks_held: 3,
+        tasks_leased: 3,
         tasks_done: 40,
         slow: true,
         tasks_started: 3,
     };
-    let plan = v1::LedgerPlan { tasks: 64, passes: 2, ..Default::default() };
-    let ledger = v1::LedgerView {
+    let plan = v1::TaskQueuePlan { tasks: 64, epochs: 2, ..Default::default() };
+    let task_queue = v1::TaskQueueView {
         plan: Some(plan),
-        pass: 1,
+        epoch: 1,
         done: 40,
         leased: 3,
         pending: 21,
         samples: 1040,
         ..Default::default()
     };
-    v1::GetClusterReply {
+    v1::GetClusterResponse {
         version: 20,
         members: vec![v1::MemberView {
             id: 1,
@@ -121,7 +122,7 @@ fn reply() -> v1::GetClusterReply {
             term: 4,
             matched: 20,
             learner: false,
-            heard: true,
+            reachable: true,
         }],
         nodes: vec![node(2, "ps-1", true), node(3, "ps-2", false), node(1, "ps-0", true)],
         jobs: vec![v1::JobStatus {
@@ -129,15 +130,15 @@ fn reply() -> v1::GetClusterReply {
             labels: [("owner".to_owned(), "ads".to_owned())].into(),
             sessions: vec![session],
             reports: vec![report(0, 10), report(1, 20)],
-            ledger: Some(ledger),
+            task_queue: Some(task_queue),
             ..v1::JobStatus::default()
         }],
-        ..v1::GetClusterReply::default()
+        ..v1::GetClusterResponse::default()
     }
 }
 
 fn cluster() -> Cluster {
-    reply().into()
+    response().into()
 }
 
 fn json(value: impl Serialize) -> Value {
@@ -145,14 +146,14 @@ fn json(value: impl Serialize) -> Value {
 }
 
 #[test]
-fn the_json_of_a_cluster_is_a_promise() {
+fn cluster_json_is_stable() {
     let cluster = cluster();
     let node = |name: &str, number: u32, alive: bool, primaries: u64, backups: u64, rows: u64| {
         json!({
             "name": name, "node": number, "incarnation": number + 10,
             "address": format!("127.0.0.1:{number}"), "zone": "", "alive": alive, "admission": "open",
             "primaries": primaries, "backups": backups, "rows": rows, "bytes": rows * 100, "rows_per_s": rows as f64,
-            "pull_rows_per_s": 0.0, "log_bytes_per_s": 0.0, "memory_bytes": 0, "memory_limit": 0, "capacity_bytes": 0, "cores": 0, "copies": null,
+            "pull_rows_per_s": 0.0, "log_bytes_per_s": 0.0, "memory_bytes": 0, "memory_limit": 0, "capacity_bytes": 0, "cores": 0, "replicas": null,
             "pushed_bytes_per_s": 0.0, "pulled_bytes_per_s": 0.0,
             "push_p50_s": null, "push_p99_s": null, "pull_p50_s": null, "pull_p99_s": null,
         })
@@ -162,7 +163,7 @@ fn the_json_of_a_cluster_is_a_promise() {
         json!({
             "version": 20,
             "coordinators": [
-                {"id": 1, "address": "127.0.0.1:7070", "leader": true, "term": 4, "matched": 20, "learner": false, "heard": true},
+                {"id": 1, "address": "127.0.0.1:7070", "leader": true, "term": 4, "matched": 20, "learner": false, "reachable": true},
             ],
             "nodes": [node("ps-0", 1, true, 1, 0, 10), node("ps-1", 2, true, 1, 1, 20), node("ps-2", 3, false, 1, 0, 0)],
             "jobs": [{
@@ -185,8 +186,8 @@ fn the_json_of_a_cluster_is_a_promise() {
         json(&cluster.shards[1]),
         json!({
             "job": "ctr", "shard": 1, "epoch": 2, "set_version": 3, "primary": "ps-1", "serves": true,
-            "in_sync": ["ps-1"], "joining": "ps-0", "moving": {"from": "ps-1", "to": "ps-0", "step": "copying"}, "replicas": 2, "lost": false, "rows": 20, "bytes": 2000,
-            "last_lsn": 2_199_023_255_557_u64, "rows_per_s": 20.0, "pull_rows_per_s": 0.0, "log_bytes_per_s": 0.0, "file_failure": null, "set_back": null,
+            "in_sync": ["ps-1"], "learner": "ps-0", "moving": {"from": "ps-1", "to": "ps-0", "step": "copying"}, "replicas": 2, "lost": false, "rows": 20, "bytes": 2000,
+            "last_lsn": 2_199_023_255_557_u64, "rows_per_s": 20.0, "pull_rows_per_s": 0.0, "log_bytes_per_s": 0.0, "file_failure": null, "rollback": null,
             "stale_clocks": 1.5, "stale_records": 4.0,
         })
     );
@@ -198,13 +199,13 @@ fn the_json_of_a_cluster_is_a_promise() {
             "rolled_back": [{
                 "shard": 1, "epoch": 2, "first": 5, "last": 6, "first_clock": 2, "last_clock": null,
             }],
-            "tasks_held": 3, "tasks_done": 40,
+            "tasks_leased": 3, "tasks_done": 40,
         }])
     );
 }
 
 #[test]
-fn a_shard_that_was_set_back_names_the_pushes_that_it_lost() {
+fn rolled_back_shard_lists_its_lost_pushes() {
     let cluster = cluster();
     let lost = |shard: usize| cluster.rolled_back(&cluster.shards[shard]);
     assert_eq!(
@@ -219,31 +220,32 @@ fn a_shard_that_was_set_back_names_the_pushes_that_it_lost() {
 }
 
 #[test]
-fn a_worker_of_a_paused_job_trains_nothing() {
-    let mut reply = reply();
-    let view = reply.jobs[0].view.as_mut().expect("a job");
+fn paused_job_reports_zero_worker_throughput() {
+    let mut response = response();
+    let view = response.jobs[0].view.as_mut().expect("a job");
     view.paused = true;
-    let worker = &Cluster::from(reply).workers[0];
+    let worker = &Cluster::from(response).workers[0];
     assert_eq!((worker.paused, worker.samples_per_s), (true, 0.0));
     assert!(worker.cells().contains(&"paused".to_owned()));
 }
 
 #[test]
-fn every_problem_of_a_cluster_is_told() {
+fn problems_lists_dead_nodes_and_degraded_shards() {
     assert_eq!(
         cluster().problems(),
         [
             "node ps-2 is dead",
             "job ctr: 1 of 3 shards are lost",
-            "job ctr: 1 of 3 shards have fewer than 2 in-sync members",
+            "job ctr: 1 of 3 shards have fewer than 2 in-sync replicas",
         ]
     );
 }
 
 #[test]
-fn a_reply_with_nothing_in_it_is_an_empty_cluster() {
-    let empty = v1::GetClusterReply { jobs: vec![v1::JobStatus::default()], ..Default::default() };
+fn empty_response_is_an_empty_cluster() {
+    let empty =
+        v1::GetClusterResponse { jobs: vec![v1::JobStatus::default()], ..Default::default() };
     let cluster = Cluster::from(empty);
     assert!(cluster.jobs.is_empty() && cluster.shards.is_empty());
-    assert_eq!(cluster.problems(), ["no coordinator leads"]);
+    assert_eq!(cluster.problems(), ["the coordinators have no leader"]);
 }

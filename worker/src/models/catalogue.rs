@@ -4,52 +4,54 @@ use downpour_data::{BatchOptions, Batches, Encoder};
 
 use crate::{Error, Result, Schema, Source};
 
-/// Who had what: every item of a dataset, and for each user the items of his rows. Read in one pass, without the cluster.
+/// The user-item interactions of a dataset: all items, and the items of each user. Built in one
+/// scan, without the cluster.
 ///
-/// It holds every (user, item) pair in memory: 8 bytes each.
+/// Every distinct (user, item) pair is kept in memory, as an 8-byte key in a B-tree.
 #[derive(Clone, Debug, Default)]
-pub struct Catalogue {
+pub struct Catalog {
     items: BTreeSet<u64>,
     by_user: BTreeMap<u64, BTreeSet<u64>>,
 }
 
-impl Catalogue {
-    /// The keys of the schema's first feature are users, those of its second are items.
+impl Catalog {
+    /// Reads the interactions in `source`. The schema's first feature is the user, and its second
+    /// is the item.
     pub fn read(source: impl Source, schema: &Schema) -> Result<Self> {
         if schema.features().len() < 2 {
             return Err(Error::usage(
-                "ranking needs two keys in the schema: the first is the user, the second the item",
+                "ranking requires two key features in the schema: first the user, then the item",
             ));
         }
         let dataset = source.open(schema)?;
         let tasks = dataset.tasks()?;
-        let options = BatchOptions { batch: 8192, shuffle_rows: 0, seed: 0 };
-        let mut catalogue = Self::default();
+        let options = BatchOptions { batch_size: 8192, shuffle_rows: 0, seed: 0 };
+        let mut catalog = Self::default();
         for batch in Batches::new(dataset, Encoder::new(schema.clone()), tasks, options) {
             let batch = batch?;
             for row in 0..batch.rows() {
                 let (users, items) = (batch.features[0].row(row), batch.features[1].row(row));
-                catalogue.items.extend(items);
+                catalog.items.extend(items);
                 for user in users {
-                    catalogue.by_user.entry(*user).or_default().extend(items);
+                    catalog.by_user.entry(*user).or_default().extend(items);
                 }
             }
         }
-        Ok(catalogue)
+        Ok(catalog)
     }
 
-    /// Every item, rising.
+    /// Returns all item keys in ascending order.
     #[must_use]
     pub fn items(&self) -> Vec<u64> {
         self.items.iter().copied().collect()
     }
 
-    /// Users with their items, rising.
+    /// Returns each user with their items, in ascending key order.
     pub fn users(&self) -> impl Iterator<Item = (u64, &BTreeSet<u64>)> {
         self.by_user.iter().map(|(user, items)| (*user, items))
     }
 
-    /// Whether the user has the item.
+    /// Returns true if `user` has interacted with `item`.
     #[must_use]
     pub fn has(&self, user: u64, item: u64) -> bool {
         self.by_user.get(&user).is_some_and(|items| items.contains(&item))

@@ -5,19 +5,24 @@ use super::mlp::Mlp;
 use super::{Inputs, Model, Options, as_labels, common_dim};
 use crate::{Result, Step};
 
-/// DeepFM (Guo et al., 2017): a linear part, the products of all pairs of features, and a perceptron, over the same embeddings.
+/// DeepFM (Guo et al., 2017, <https://arxiv.org/abs/1703.04247>): the sum of a linear model,
+/// pairwise feature interactions and an MLP. The last two share their embeddings.
 ///
-/// A row is the linear weight of its key and then the embedding. Numbers enter the linear part and the perceptron.
+/// Each table row holds the key's linear weight followed by its embedding. Dense features feed the
+/// linear model and the MLP.
 #[derive(Debug)]
 pub struct DeepFm {
-    /// Floats of an embedding.
+    /// The embedding dimension, excluding the linear weight.
     dim: usize,
     numbers: Option<Tensor>,
     deep: Mlp,
 }
 
 impl DeepFm {
-    /// With weights in `path`.
+    /// Creates the model with its dense weights under `path`.
+    ///
+    /// # Errors
+    /// Fails if there are no categorical features or their dimensions differ.
     pub fn new(path: &Path, inputs: &Inputs, options: &Options) -> Result<Self> {
         let dim = common_dim(inputs, "deepfm")? - 1;
         let width = dim * inputs.dims.len() as i64 + inputs.numbers;
@@ -31,7 +36,7 @@ impl DeepFm {
 
 impl Model for DeepFm {
     fn forward(&self, step: &Step, train: bool) -> Result<Tensor> {
-        let parts = step.stacked_rows(&[1, self.dim]);
+        let parts = step.stacked_embeddings(&[1, self.dim]);
         let (linear, vectors) = (parts[0].f_sum_dim_intlist(1, false, Kind::Float)?, &parts[1]);
         // Σ_{i<j} ⟨v_i, v_j⟩ = ½ (‖Σ v_i‖² − Σ ‖v_i‖²)
         let square_of_sum = vectors.f_sum_dim_intlist(1, false, Kind::Float)?.f_square()?;

@@ -4,7 +4,8 @@ use tch::nn::Path;
 use super::{Inputs, Model, pooled};
 use crate::{Error, Result, Step};
 
-/// Logistic regression: a weight per key (a table of width 1), a weight per number, a bias.
+/// Logistic regression with one weight per key (tables of dimension 1), one weight per dense
+/// feature, and a bias.
 #[derive(Debug)]
 pub struct Logistic {
     numbers: Option<Tensor>,
@@ -12,10 +13,15 @@ pub struct Logistic {
 }
 
 impl Logistic {
-    /// With weights in `path`, all zero.
+    /// Creates the model with zero-initialized dense weights under `path`.
+    ///
+    /// # Errors
+    /// Fails unless there is exactly one label.
     pub fn new(path: &Path, inputs: &Inputs) -> Result<Self> {
         if inputs.labels != 1 {
-            return Err(Error::usage("lr predicts one label: leave one [[label]] in the schema"));
+            return Err(Error::usage(
+                "lr supports only one label; keep a single [[label]] in the schema",
+            ));
         }
         let numbers = (inputs.numbers > 0).then(|| path.zeros("numbers", &[inputs.numbers]));
         Ok(Self { numbers, bias: path.zeros("bias", &[]) })

@@ -3,7 +3,7 @@ use tch::nn::{self, Path};
 
 use crate::Result;
 
-/// Hidden layers with ReLU and dropout, and a linear one at the end.
+/// A multilayer perceptron: hidden layers with ReLU and dropout, followed by a linear output layer.
 #[derive(Debug)]
 pub(super) struct Mlp {
     hidden: Vec<nn::Linear>,

@@ -1,8 +1,8 @@
-//! Ready-made models, written on the public interface of this crate: read them as examples of custom loops.
+//! Built-in models. They use the public API and serve as examples for custom training loops.
 //!
-//! A model says which table it wants for each table of the schema ([`Kind::table_dim`]), keeps its dense weights in a VarStore, and
-//! turns a [`Step`] into logits. Rows of Wide & Deep and of DeepFM hold the linear weight of a key before its embedding, so that a
-//! key is one row and one lookup.
+//! A model chooses the dimension of each table in the schema ([`Kind::table_dim`]), keeps its dense
+//! weights in a `VarStore`, and maps a [`Step`] to logits. Wide & Deep and DeepFM store a key's
+//! linear weight in front of its embedding, so each key needs only one row and one lookup.
 
 mod catalogue;
 mod deepfm;
@@ -19,10 +19,10 @@ use downpour_data::Encoded;
 use tch::nn::VarStore;
 use tch::{Kind as TensorKind, Reduction, Tensor};
 
-pub use catalogue::Catalogue;
+pub use catalogue::Catalog;
 pub use deepfm::DeepFm;
 pub use downpour_engine::metrics::Objective;
-pub use factorisation::{MatrixFactorisation, RankingReport};
+pub use factorisation::{MatrixFactorization, RankingReport};
 pub use logistic::Logistic;
 pub use script::Script;
 pub use wide_deep::WideDeep;
@@ -30,75 +30,78 @@ pub use wide_deep::WideDeep;
 use crate::tensor::stack::summed;
 use crate::{Error, Job, Result, Schema, Step, Table, TableHandle};
 
-/// A model that gives one logit (or one prediction) per row and label.
+/// A model that outputs one logit or prediction per sample and label.
 pub trait Model {
-    /// `[batch]`, or `[batch, labels]` where there are several. `train` turns dropout on.
+    /// Returns a tensor of shape `[batch]`, or `[batch, labels]` if there are several labels.
+    /// `train` enables dropout.
     ///
     /// # Panics
     ///
-    /// It may, where the step's features are not the [`Inputs`] that the model was built for.
+    /// May panic if the step's features do not match the [`Inputs`] that the model was built for.
     fn forward(&self, step: &Step, train: bool) -> Result<Tensor>;
 }
 
-/// The models that the worker binary knows by name.
+/// The built-in models that `downpour-worker --model` accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// One weight per key.
+    /// Logistic regression. See [`Logistic`].
     Logistic,
-    /// A linear part beside a neural network.
+    /// A linear model plus an MLP. See [`WideDeep`].
     WideDeep,
-    /// A linear part, all pairs of features, and a neural network.
+    /// A linear model, pairwise interactions and an MLP. See [`DeepFm`].
     DeepFm,
-    /// A vector per user and per item, trained to rank (BPR).
-    MatrixFactorisation,
-    /// A TorchScript module.
+    /// User and item embeddings trained with BPR. See [`MatrixFactorization`].
+    MatrixFactorization,
+    /// A TorchScript module. See [`Script`].
     Script,
 }
 
 impl Kind {
-    /// Every model with its name and a line about it.
+    /// All models, with their names and one-line descriptions.
     pub const ALL: [(Kind, &'static str, &'static str); 5] = [
-        (Kind::Logistic, "lr", "logistic regression: one weight per key and per number"),
+        (Kind::Logistic, "lr", "logistic regression: one weight per key and per dense feature"),
         (
             Kind::WideDeep,
             "wide-deep",
-            "Wide & Deep: logistic regression beside a multilayer perceptron",
+            "Wide & Deep: logistic regression plus a multilayer perceptron",
         ),
-        (Kind::DeepFm, "deepfm", "DeepFM: factorization machine beside a multilayer perceptron"),
+        (Kind::DeepFm, "deepfm", "DeepFM: a factorization machine plus a multilayer perceptron"),
         (
-            Kind::MatrixFactorisation,
+            Kind::MatrixFactorization,
             "mf-bpr",
-            "matrix factorisation by BPR: the schema's first feature is the user, the second the item",
+            "matrix factorization with BPR: the schema's first feature is the user, the second \
+             the item",
         ),
-        (Kind::Script, "script", "the TorchScript module of --model-file"),
+        (Kind::Script, "script", "the TorchScript module in --model-file"),
     ];
 
-    /// The model of this name.
+    /// Looks up a model by name. Fails if the name is unknown.
     pub fn named(name: &str) -> Result<Self> {
         let known = Self::ALL.iter().find(|(_, known, _)| *known == name);
         known.map(|(kind, ..)| *kind).ok_or_else(|| {
             let names: Vec<&str> = Self::ALL.iter().map(|(_, name, _)| *name).collect();
-            Error::usage(format!("no model is called {name:?}; there are: {}", names.join(", ")))
+            Error::usage(format!("unknown model {name:?}; available models: {}", names.join(", ")))
         })
     }
 
-    /// Its name.
+    /// Returns the name used by `--model`.
     #[must_use]
     pub fn name(self) -> &'static str {
         Self::ALL.iter().find(|(kind, ..)| *kind == self).map_or("", |(_, name, _)| name)
     }
 
-    /// Floats of a row, for a table that has `dim` in the schema.
+    /// Returns the row width that this model needs for a table whose schema dimension is `dim`.
     #[must_use]
     pub fn table_dim(self, dim: u32) -> u32 {
         match self {
             Kind::Logistic => 1,
             Kind::WideDeep | Kind::DeepFm => dim + 1,
-            Kind::MatrixFactorisation | Kind::Script => dim,
+            Kind::MatrixFactorization | Kind::Script => dim,
         }
     }
 
-    /// Defines a table of the job for each table of the schema; `table` says what one of so many floats a row is like.
+    /// Defines one table in the job for each table in the schema. `table` builds a definition from
+    /// a row width.
     pub fn tables(
         self,
         job: &Job,
@@ -112,36 +115,38 @@ impl Kind {
     }
 }
 
-/// What a model is made of beside its features.
+/// Hyperparameters of the built-in models.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Widths of the hidden layers.
+    /// Sizes of the hidden layers.
     pub hidden: Vec<i64>,
-    /// Share of a hidden layer that is left out in training.
+    /// Dropout probability of the hidden layers.
     pub dropout: f64,
-    /// For [`Kind::Script`].
+    /// The TorchScript file for [`Kind::Script`].
     pub model_file: Option<PathBuf>,
 }
 
-/// Widest hidden layer.
+/// Maximum size of a hidden layer.
 const HIDDEN_MAX: i64 = 1 << 20;
 
-/// The shape of a schema as a model sees it.
+/// The input and output dimensions of a model.
 #[derive(Clone, Debug)]
 pub struct Inputs {
-    /// Widths of the features' rows, in order.
+    /// The row width of each categorical feature, in schema order.
     pub dims: Vec<i64>,
-    /// Columns of the dense matrix.
+    /// Number of dense features.
     pub numbers: i64,
-    /// Labels.
+    /// Number of labels.
     pub labels: i64,
 }
 
 impl Inputs {
-    /// Of a schema, for a model.
+    /// Derives the dimensions of a model from a schema. Fails if the schema has no label.
     pub fn new(kind: Kind, schema: &Schema) -> Result<Self> {
         if schema.labels().is_empty() {
-            return Err(Error::usage("the schema has no [[label]]: nothing to predict"));
+            return Err(Error::usage(
+                "the schema has no [[label]]; add one to define what the model predicts",
+            ));
         }
         let dims = schema.features().iter().map(|feature| kind.table_dim(feature.dim).into());
         Ok(Self {
@@ -152,7 +157,11 @@ impl Inputs {
     }
 }
 
-/// Builds a model that predicts labels; all but [`Kind::MatrixFactorisation`], which ranks and has a loop of its own.
+/// Builds a model that predicts labels, with its dense weights in `vars`.
+///
+/// # Errors
+/// Fails if the inputs or options do not suit the model, and for [`Kind::MatrixFactorization`],
+/// which ranks items and has its own loss.
 pub fn build(
     kind: Kind,
     vars: &VarStore,
@@ -161,7 +170,7 @@ pub fn build(
 ) -> Result<Box<dyn Model>> {
     if let Some(width) = options.hidden.iter().find(|width| !(1..=HIDDEN_MAX).contains(*width)) {
         return Err(Error::usage(format!(
-            "--hidden: a layer of {width} is not between 1 and {HIDDEN_MAX} wide"
+            "--hidden: layer size {width} must be between 1 and {HIDDEN_MAX}"
         )));
     }
     let root = vars.root();
@@ -170,15 +179,19 @@ pub fn build(
         Kind::WideDeep => Box::new(WideDeep::new(&root, inputs, options)?),
         Kind::DeepFm => Box::new(DeepFm::new(&root, inputs, options)?),
         Kind::Script => Box::new(Script::load(&root, options.model_file.as_deref())?),
-        Kind::MatrixFactorisation => {
-            return Err(Error::usage("mf-bpr ranks items and predicts no labels"));
+        Kind::MatrixFactorization => {
+            return Err(Error::usage("mf-bpr ranks items and does not predict labels"));
         }
     })
 }
 
 /// Computes the training loss of an [`Objective`] with LibTorch.
 pub trait Loss {
-    /// The mean over the batch, weighted by the samples.
+    /// Returns the scalar loss, averaged over the batch with the sample weights. `predictions` must
+    /// have the shape of [`Step::labels`].
+    ///
+    /// # Errors
+    /// With [`Objective::Binary`], fails if a label is outside [0, 1].
     fn loss(self, predictions: &Tensor, step: &Step) -> Result<Tensor>;
 }
 
@@ -205,33 +218,36 @@ impl Loss for Objective {
 }
 
 fn weighted_mean(losses: &Tensor, weights: &Tensor) -> Result<Tensor> {
-    // A batch of rows that all weigh nothing has nothing to learn from.
-    let whole = weights.f_sum(TensorKind::Float)?.f_clamp_min(f64::from(f32::MIN_POSITIVE))?;
-    Ok(losses.f_mul(weights)?.f_sum(TensorKind::Float)?.f_div(&whole)?)
+    // Avoid 0/0 if all sample weights are zero. The loss is then 0.
+    let total_weight =
+        weights.f_sum(TensorKind::Float)?.f_clamp_min(f64::from(f32::MIN_POSITIVE))?;
+    Ok(losses.f_mul(weights)?.f_sum(TensorKind::Float)?.f_div(&total_weight)?)
 }
 
-/// Beyond 0 and 1 the cross-entropy has no least value: a model would learn ever larger numbers.
+/// Rejects labels outside [0, 1], for which the cross-entropy is unbounded below and training would
+/// diverge.
 fn check_binary(batch: &Encoded) -> Result<()> {
     let labels = &batch.labels;
     let Some(at) = labels.iter().position(|label| !(0.0..=1.0).contains(label)) else {
         return Ok(());
     };
     let origin = &batch.origins[at * batch.rows() / labels.len()];
-    let what = format!(
-        "the label {} is not from 0 to 1: give the [[label]] a `threshold` or `positive` strings in the schema, or train with --objective regression",
+    let reason = format!(
+        "label {} is outside [0, 1]; set `threshold` or `positive` for the [[label]] in the \
+         schema, or train with --objective regression",
         labels[at]
     );
     let (file, row) = (origin.task.file.clone(), origin.task.row_in_file(origin.row));
-    Err(downpour_data::Error::Row { file, row, what }.into())
+    Err(downpour_data::Error::Row { file, row, reason }.into())
 }
 
-/// The rows of every feature; a padded one summed.
+/// Returns the `[batch, dim]` embedding of every feature. Padded features are summed.
 fn pooled(step: &Step) -> Vec<Tensor> {
     let count = step.features().count();
-    (0..count).map(|feature| summed(step.rows_at(feature))).collect()
+    (0..count).map(|feature| summed(step.embedding_at(feature))).collect()
 }
 
-/// `[batch, labels]` becomes `[batch]` where there is one label, as [`Step::labels`] is.
+/// Squeezes `[batch, 1]` to `[batch]`, to match [`Step::labels`].
 fn as_labels(logits: &Tensor) -> Result<Tensor> {
     Ok(if logits.size().get(1) == Some(&1) {
         logits.f_squeeze_dim(1)?
@@ -240,7 +256,8 @@ fn as_labels(logits: &Tensor) -> Result<Tensor> {
     })
 }
 
-/// The features' common width, which models that stack or multiply them need.
+/// Returns the row width shared by all features, as required by models that stack or multiply
+/// embeddings.
 fn common_dim(inputs: &Inputs, model: &str) -> Result<i64> {
     match inputs.dims.as_slice() {
         [] => Err(Error::usage(format!(
@@ -248,7 +265,7 @@ fn common_dim(inputs: &Inputs, model: &str) -> Result<i64> {
         ))),
         [first, rest @ ..] if rest.iter().all(|dim| dim == first) => Ok(*first),
         dims => Err(Error::usage(format!(
-            "{model} needs one `dim` for all tables of the schema, which has {:?}",
+            "{model} needs one `dim` for all tables, but the schema has {:?}",
             dims.iter().map(|dim| dim - 1).collect::<std::collections::BTreeSet<_>>()
         ))),
     }

@@ -7,31 +7,39 @@ use tch::{IValue, Tensor, TrainableCModule};
 use super::{Model, as_labels, pooled};
 use crate::{Error, Result, Step};
 
-/// A TorchScript module made in Python, whose parameters become dense variables.
+/// A TorchScript module exported from Python. Its parameters become dense variables.
 ///
-/// Its signature is `forward(self, features: List[Tensor], dense: Tensor) -> Tensor`: the pooled rows of each feature in the
-/// schema's order, each `[batch, dim]`; the numbers, `[batch, count]`; logits of `[batch]` or `[batch, labels]`.
+/// The module must implement `forward(self, features: List[Tensor], dense: Tensor) ->
+/// Tensor`. `features` holds one pooled `[batch, dim]` embedding per feature, in schema order, and
+/// `dense` has shape `[batch, count]`. The result must be logits of shape `[batch]` or
+/// `[batch, labels]`.
 #[derive(Debug)]
 pub struct Script {
-    /// It is told before each pass whether it trains: dropout depends on that.
+    /// Switched to training or evaluation mode before each forward pass, which controls dropout.
     module: RefCell<TrainableCModule>,
 }
 
-/// What LibTorch calls the mean that a BatchNorm keeps. Names of attributes stand in the file as they are.
-const RUNNING: &[u8] = b"running_mean";
+/// The name of BatchNorm's running mean. Attribute names appear verbatim in the module file.
+const RUNNING_MEAN: &[u8] = b"running_mean";
 
 impl Script {
-    /// Loads `torch.jit.script(module).save(file)`. Refuses a module with running statistics: they are no parameters, so other workers and evaluations elsewhere would not have them.
+    /// Loads a module saved with `torch.jit.script(module).save(file)`.
+    ///
+    /// # Errors
+    /// Fails if `file` is missing or not TorchScript, or if the module has running statistics.
+    /// These are not parameters, so they would not be shared with other workers or evaluators.
     pub fn load(path: &Path, file: Option<&FilePath>) -> Result<Self> {
-        let file = file.ok_or_else(|| Error::usage("the model `script` needs --model-file"))?;
-        let wrong = |what: String| Error::usage(format!("--model-file {}: {what}", file.display()));
+        let file = file.ok_or_else(|| Error::usage("--model script requires --model-file"))?;
+        let file_error =
+            |reason: String| Error::usage(format!("--model-file {}: {reason}", file.display()));
         let module = TrainableCModule::load(file, path.clone())
-            .map_err(|error| wrong(format!("not a TorchScript module: {error}")))?;
-        let bytes = std::fs::read(file).map_err(|error| wrong(error.to_string()))?;
-        if bytes.windows(RUNNING.len()).any(|part| part == RUNNING) {
-            let what = "it has a layer with running statistics, such as BatchNorm. They are no parameters: neither other workers nor an evaluation would have \
-                        them. Take LayerNorm instead";
-            return Err(wrong(what.into()));
+            .map_err(|error| file_error(format!("not a TorchScript module: {error}")))?;
+        let bytes = std::fs::read(file).map_err(|error| file_error(error.to_string()))?;
+        if bytes.windows(RUNNING_MEAN.len()).any(|part| part == RUNNING_MEAN) {
+            let reason = "layers with running statistics, such as BatchNorm, are not supported because \
+                 the statistics are not shared with other workers or evaluators; use LayerNorm \
+                 instead";
+            return Err(file_error(reason.into()));
         }
         Ok(Self { module: module.into() })
     }
@@ -63,14 +71,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_module_with_running_statistics_is_refused() {
+    fn module_with_running_statistics_is_rejected() {
         let load = |name: &str| {
             let file = FilePath::new(env!("CARGO_MANIFEST_DIR")).join("testdata").join(name);
             let vars = VarStore::new(Device::Cpu);
             Script::load(&vars.root(), Some(file.as_path()))
         };
         assert!(load("two_towers.pt").is_ok());
-        let refused = load("batch_norm.pt").unwrap_err().to_string();
-        assert!(refused.contains("LayerNorm"), "{refused}");
+        let error = load("batch_norm.pt").unwrap_err().to_string();
+        assert!(error.contains("LayerNorm"), "{error}");
     }
 }

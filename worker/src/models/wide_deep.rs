@@ -5,16 +5,20 @@ use super::mlp::Mlp;
 use super::{Inputs, Model, Options, as_labels, pooled};
 use crate::{Error, Result, Step};
 
-/// Wide & Deep (Cheng et al., 2016): a linear model over keys and crosses beside a perceptron over their embeddings.
+/// Wide & Deep (Cheng et al., 2016, <https://arxiv.org/abs/1606.07792>): a linear model over keys
+/// and crosses, plus an MLP over their embeddings and the dense features.
 ///
-/// A row is the linear weight of its key and then the embedding.
+/// Each table row holds the key's linear weight followed by its embedding.
 #[derive(Debug)]
 pub struct WideDeep {
     deep: Mlp,
 }
 
 impl WideDeep {
-    /// With weights in `path`.
+    /// Creates the model with its dense weights under `path`.
+    ///
+    /// # Errors
+    /// Fails if there are no categorical features.
     pub fn new(path: &Path, inputs: &Inputs, options: &Options) -> Result<Self> {
         if inputs.dims.is_empty() {
             return Err(Error::usage(

@@ -1,21 +1,22 @@
-//! Dense variables: tensors of a VarStore bound to variables of the job.
+//! Binds the tensors of a `VarStore` to the job's dense variables.
 
 use downpour_core::id::VariableId;
 use tch::{Kind, Tensor};
 
 use crate::Result;
 
-/// A trainable tensor of a VarStore and the variable of the job that it is a copy of.
+/// A trainable tensor of a `VarStore` and the dense variable that it mirrors.
 #[derive(Debug)]
 pub(crate) struct DenseVariable {
     pub(crate) name: String,
     pub(crate) id: VariableId,
-    /// Shares its memory with the VarStore.
+    /// Shares its storage with the `VarStore`.
     pub(crate) tensor: Tensor,
 }
 
 impl DenseVariable {
-    /// Overwrites the tensor in place. Never between a forward and its backward: that gives a silently wrong gradient.
+    /// Overwrites the tensor in place. Calling this between a forward pass and its backward pass
+    /// produces wrong gradients without any error.
     pub(crate) fn write(&self, values: &[f32]) -> Result<()> {
         let source = Tensor::f_from_slice(values)?.f_view(self.tensor.size().as_slice())?;
         tch::no_grad(|| self.tensor.shallow_clone().f_copy_(&source))?;
@@ -27,7 +28,7 @@ impl DenseVariable {
     }
 }
 
-/// A tensor's values in row-major order, wherever it lives.
+/// Copies a tensor on any device into a row-major vector.
 pub(crate) fn floats(tensor: &Tensor) -> Result<Vec<f32>> {
     let tensor = tensor.f_detach()?.f_to_device(tch::Device::Cpu)?.f_to_kind(Kind::Float)?;
     let tensor = tensor.f_contiguous()?;

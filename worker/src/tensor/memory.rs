@@ -1,19 +1,21 @@
-//! LibTorch's memory as slices: what is gathered goes straight into a tensor, and gradients are read where they are.
+//! Slice access to tensor memory, so that embeddings are gathered directly into tensors and
+//! gradients are read without copying.
 
 #![allow(
     unsafe_code,
-    reason = "LibTorch hands out its memory as plain pointers; this module wraps them"
+    reason = "LibTorch exposes its memory as raw pointers; this module wraps them"
 )]
 
 use tch::{Device, Kind, Tensor};
 
 use crate::Result;
 
-/// A new tensor on the CPU, zeros before `fill`.
+/// Creates a zeroed CPU tensor and calls `fill` on its data.
 pub(crate) fn filled(shape: &[i64], fill: impl FnOnce(&mut [f32])) -> Result<Tensor> {
     let tensor = Tensor::f_zeros(shape, (Kind::Float, Device::Cpu))?;
     if tensor.numel() > 0 {
-        // SAFETY: the tensor is new, contiguous and of floats; nobody else has it before this function returns.
+        // SAFETY: The tensor is newly allocated, contiguous and of type `f32`, and nothing else can
+        // access it until this function returns.
         fill(unsafe {
             std::slice::from_raw_parts_mut(tensor.data_ptr().cast::<f32>(), tensor.numel())
         });
@@ -21,11 +23,12 @@ pub(crate) fn filled(shape: &[i64], fill: impl FnOnce(&mut [f32])) -> Result<Ten
     Ok(tensor)
 }
 
-/// Reads a tensor as rows of its last dimension, each beginning so many floats after the one before.
+/// Calls `read` with the tensor's data, viewed as rows of its last dimension, and the row stride in
+/// floats.
 pub(crate) fn with_rows<T>(tensor: &Tensor, read: impl FnOnce(&[f32], usize) -> T) -> Result<T> {
     let width = tensor.size().last().copied().unwrap_or(1);
     let mut tensor = tensor.f_detach()?.f_to_device(Device::Cpu)?.f_to_kind(Kind::Float)?;
-    // The gradient of something that was concatenated is a column of the whole's.
+    // The gradient of an input to `cat` is a strided column slice of the output's gradient.
     let stride = match (tensor.size().as_slice(), tensor.stride().as_slice()) {
         ([_, _], [stride, 1]) if *stride >= width => *stride as usize,
         _ => {
@@ -38,19 +41,23 @@ pub(crate) fn with_rows<T>(tensor: &Tensor, read: impl FnOnce(&[f32], usize) -> 
         return Ok(read(&[], stride));
     }
     let floats = (rows - 1) * stride + width as usize;
-    // SAFETY: a float tensor on the CPU whose last element is `floats` after the first; it lives, and is not written to, during the call.
+    // SAFETY: This is an `f32` CPU tensor whose elements span `floats` values. It stays alive and
+    // is not modified during the call.
     Ok(read(unsafe { std::slice::from_raw_parts(tensor.data_ptr().cast::<f32>(), floats) }, stride))
 }
 
-/// Tells the C library to keep freed memory for the next step. Left alone it gives the large tensors of a step back to the system, which clears
-/// every page of them for the next one. For the beginning of a program that trains; it holds for the whole process.
+/// Configures the C allocator to keep freed memory for reuse.
+///
+/// By default, the allocator returns each step's large tensors to the OS, which then has to zero
+/// their pages again for the next step. Call this at the start of a training program. It affects
+/// the whole process.
 pub fn keep_memory() {
     unsafe extern "C" {
         safe fn mallopt(parameter: i32, value: i32) -> i32;
     }
     const M_TRIM_THRESHOLD: i32 = -1;
     const M_MMAP_THRESHOLD: i32 = -3;
-    // It answers 0 where it does not know the parameter: then nothing changes.
+    // `mallopt` returns 0 and does nothing if it does not support a parameter.
     mallopt(M_TRIM_THRESHOLD, 256 << 20);
     mallopt(M_MMAP_THRESHOLD, 32 << 20);
 }
@@ -60,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_read_whatever_lies_between_them() {
+    fn with_rows_handles_any_stride() {
         let all = Tensor::arange(12, (Kind::Float, Device::Cpu)).view([3, 4]);
         let rows = |tensor: &Tensor| {
             let width = tensor.size()[1] as usize;
@@ -79,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filled_tensor_holds_what_was_written() {
+    fn filled_tensor_holds_written_values() {
         let tensor = filled(&[2, 2], |floats| floats[3] = 5.0).unwrap();
         assert_eq!(Vec::<f32>::try_from(tensor.view(-1)).unwrap(), [0.0, 0.0, 0.0, 5.0]);
         assert_eq!(filled(&[0, 2], |_| unreachable!()).unwrap().size(), [0, 2]);

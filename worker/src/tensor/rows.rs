@@ -1,24 +1,25 @@
-//! Rows of one table, what features gather from them, and how their gradients come back.
+//! Gathers feature embeddings from a table's pulled rows, and scatters their gradients back.
 //!
-//! A leaf holds every key of a step once, so gradients of equal keys meet in it. On the CPU gathering and its gradient are done here and not by
-//! LibTorch: what was gathered is what autograd begins with, and its gradient is summed into the rows that are then pushed.
+//! A leaf holds each key of a step once, so the gradients of equal keys are summed in it. On the
+//! CPU, this module does the gather and scatter itself: the gathered tensors are the autograd
+//! leaves, and their gradients are summed into the rows that are pushed.
 
 use std::cell::RefCell;
 use std::ops::Range;
 
-use downpour_engine::batch::{self, Bags, Spacing, UniqueKeys};
+use downpour_engine::batch::{self, JaggedIndices, Spacing, UniqueKeys};
 use tch::{Device, Kind, Tensor};
 
 use super::dense::floats;
 use super::memory::{filled, with_rows};
 use crate::Result;
 
-/// The rows of `keys`, `[keys, dim]`, that a gradient flows into.
+/// The pulled rows of one table, with shape `[keys, dim]`, into which gradients are accumulated.
 #[derive(Debug)]
 pub(crate) struct Leaf {
     pub(crate) keys: UniqueKeys,
     dim: usize,
-    /// Gradients are wanted.
+    /// True if gradients are required.
     trains: bool,
     rows: Rows,
 }
@@ -26,7 +27,7 @@ pub(crate) struct Leaf {
 #[derive(Debug)]
 enum Rows {
     Host(Vec<f32>),
-    /// They were copied to another device, where LibTorch gathers and differentiates.
+    /// Rows on a non-CPU device, where LibTorch gathers and differentiates.
     Device(Tensor),
 }
 
@@ -34,25 +35,26 @@ enum Rows {
 #[derive(Debug)]
 pub(crate) struct Gather {
     pub(crate) index: batch::Gather,
-    /// The results that somebody wanted.
-    taken: RefCell<Vec<Taken>>,
+    /// The tensors gathered so far.
+    gathered: RefCell<Vec<Gathered>>,
 }
 
-/// Some floats of each row, gathered.
+/// A gathered tensor and the range of row columns that it covers.
 #[derive(Debug)]
-struct Taken {
+struct Gathered {
     floats: Range<usize>,
     value: Tensor,
 }
 
 impl Gather {
-    pub(crate) fn new(bags: Bags, width: Option<usize>) -> Self {
-        Self { index: batch::Gather { bags, width }, taken: RefCell::default() }
+    pub(crate) fn new(bags: JaggedIndices, width: Option<usize>) -> Self {
+        Self { index: batch::Gather { bags, width }, gathered: RefCell::default() }
     }
 }
 
 impl Leaf {
-    /// `values` has a row of `dim` floats for each key. Without `trains` no gradient can flow into it (evaluation).
+    /// Creates a leaf from `dim` floats per key. If `trains` is false, as in evaluation, it tracks
+    /// no gradients.
     pub(crate) fn new(
         keys: UniqueKeys,
         values: Vec<f32>,
@@ -72,27 +74,29 @@ impl Leaf {
         Ok(Self { keys, dim: dim as usize, trains, rows })
     }
 
-    /// `[bags, dim]`; of a padded feature `[bags, width, dim]`, the rows of each bag one after the other and zeros behind them.
+    /// Returns the pooled embeddings, `[bags, dim]`. A padded feature gives `[bags, width, dim]`,
+    /// with zeros after the keys of each bag.
     pub(crate) fn gather(&self, gather: &Gather) -> Result<Tensor> {
         self.gather_floats(gather, 0..self.dim)
     }
 
-    /// [`Leaf::gather`] of some floats of each row.
+    /// Like [`Leaf::gather`], but only for the columns `floats` of each row.
     pub(crate) fn gather_floats(&self, gather: &Gather, floats: Range<usize>) -> Result<Tensor> {
-        let mut taken = gather.taken.borrow_mut();
-        if let Some(before) = taken.iter().find(|taken| taken.floats == floats) {
+        let mut gathered = gather.gathered.borrow_mut();
+        if let Some(before) = gathered.iter().find(|gathered| gathered.floats == floats) {
             return Ok(before.value.shallow_clone());
         }
         let value = match &self.rows {
-            Rows::Host(_) => self.gather_here(gather, &floats)?,
+            Rows::Host(_) => self.gather_on_cpu(gather, &floats)?,
             Rows::Device(rows) => {
                 let (start, length) = (floats.start as i64, floats.len() as i64);
-                self.gather_there(rows, gather)?.f_narrow(-1, start, length)?
+                self.gather_on_device(rows, gather)?.f_narrow(-1, start, length)?
             }
         };
-        // What was gathered without a graph, in `tch::no_grad`, is not for who trains with it later.
+        // Do not cache a tensor gathered under `tch::no_grad`, because a later call may need its
+        // gradient.
         if value.requires_grad() || !self.trains {
-            taken.push(Taken { floats, value: value.shallow_clone() });
+            gathered.push(Gathered { floats, value: value.shallow_clone() });
         }
         Ok(value)
     }
@@ -102,14 +106,14 @@ impl Leaf {
         gather.index.width.map_or_else(|| vec![bags, dim], |width| vec![bags, width as i64, dim])
     }
 
-    fn gather_here(&self, gather: &Gather, floats: &Range<usize>) -> Result<Tensor> {
+    fn gather_on_cpu(&self, gather: &Gather, floats: &Range<usize>) -> Result<Tensor> {
         let value = filled(&self.shape(gather, floats.len()), |out| {
-            self.gather_into(gather, floats, out, Spacing::Places(floats.len()));
+            self.gather_into(gather, floats, out, Spacing::PerElement(floats.len()));
         })?;
-        Ok(value.f_set_requires_grad(self.trains_by(gather))?)
+        Ok(value.f_set_requires_grad(self.needs_gradient(gather))?)
     }
 
-    /// Writes some floats of a feature's rows over zeros. Of a leaf on the CPU.
+    /// Gathers the columns `floats` of a feature into the zeroed buffer `out`. For CPU leaves only.
     pub(crate) fn gather_into(
         &self,
         gather: &Gather,
@@ -123,20 +127,20 @@ impl Leaf {
         gather.index.gather_into(rows, self.dim, floats, out, spacing);
     }
 
-    /// Whether a gradient can reach it through a feature.
-    pub(crate) fn trains_by(&self, gather: &Gather) -> bool {
+    /// Returns true if a gradient can reach this leaf through `gather`.
+    pub(crate) fn needs_gradient(&self, gather: &Gather) -> bool {
         self.trains && !gather.index.bags.positions.is_empty()
     }
 
-    /// A gradient to add to.
+    /// Returns a zeroed gradient buffer.
     pub(crate) fn zeros(&self) -> Vec<f32> {
         vec![0.0; self.keys.len() * self.dim]
     }
 
-    fn gather_there(&self, rows: &Tensor, gather: &Gather) -> Result<Tensor> {
+    fn gather_on_device(&self, rows: &Tensor, gather: &Gather) -> Result<Tensor> {
         let (device, bags) = (rows.device(), &gather.index.bags);
-        let there = |values: Vec<i64>| Tensor::f_from_slice(&values)?.f_to_device(device);
-        let wide = |values: &[u32]| there(values.iter().map(|&value| value.into()).collect());
+        let on_device = |values: Vec<i64>| Tensor::f_from_slice(&values)?.f_to_device(device);
+        let wide = |values: &[u32]| on_device(values.iter().map(|&value| value.into()).collect());
         if bags.positions.is_empty() {
             return Ok(Tensor::f_zeros(
                 self.shape(gather, self.dim).as_slice(),
@@ -147,8 +151,9 @@ impl Leaf {
             let (positions, coefficients, mask) = bags.padded(width);
             let column =
                 |values: &[f32]| Tensor::f_from_slice(values)?.f_to_device(device)?.f_unsqueeze(1);
-            let rows = rows.f_index_select(0, &there(positions)?)?;
-            // Padding stands at the first row. Times zero, a gradient that is no number would still reach it.
+            let rows = rows.f_index_select(0, &on_device(positions)?)?;
+            // Padding points at row 0. Mask it, because a NaN gradient times zero would still reach
+            // that row.
             return Ok(rows
                 .f_mul(&column(&coefficients)?)?
                 .f_masked_fill(&column(&mask)?.f_eq(0.0)?, 0.0)?
@@ -176,12 +181,13 @@ impl Leaf {
         Ok(pooled)
     }
 
-    /// The tensors whose gradients [`Leaf::gradient`] wants, given everything that was gathered from it.
+    /// Returns the tensors whose gradients [`Leaf::gradient`] needs, given all gathers of this
+    /// leaf.
     pub(crate) fn inputs(&self, gathers: &[&Gather]) -> Vec<Tensor> {
         let mut inputs = Vec::new();
         match &self.rows {
-            Rows::Host(_) => self.for_each_taken(gathers, |_, taken| {
-                inputs.push(taken.value.shallow_clone());
+            Rows::Host(_) => self.for_each_gathered(gathers, |_, gathered| {
+                inputs.push(gathered.value.shallow_clone());
             }),
             Rows::Device(rows) if !self.keys.is_empty() => inputs.push(rows.shallow_clone()),
             Rows::Device(_) => {}
@@ -189,14 +195,18 @@ impl Leaf {
         inputs
     }
 
-    fn for_each_taken(&self, gathers: &[&Gather], mut each: impl FnMut(&Gather, &Taken)) {
+    fn for_each_gathered(&self, gathers: &[&Gather], mut each: impl FnMut(&Gather, &Gathered)) {
         for gather in gathers {
-            let taken = gather.taken.borrow();
-            taken.iter().filter(|taken| taken.value.requires_grad()).for_each(|t| each(gather, t));
+            let gathered = gather.gathered.borrow();
+            gathered
+                .iter()
+                .filter(|gathered| gathered.value.requires_grad())
+                .for_each(|t| each(gather, t));
         }
     }
 
-    /// The gradient of its rows from those of its inputs; `None` where the loss depends on none.
+    /// Computes the gradient of the rows from the gradients of [`Leaf::inputs`]. Returns `None` if
+    /// the loss depends on none of them.
     pub(crate) fn gradient(
         &self,
         gathers: &[&Gather],
@@ -211,15 +221,15 @@ impl Leaf {
         let mut sums = self.zeros();
         let mut gradients = gradients.iter();
         let mut result = Ok(());
-        self.for_each_taken(gathers, |gather, taken| {
+        self.for_each_gathered(gathers, |gather, gathered| {
             if let Some(gradient) = gradients.next().filter(|gradient| gradient.defined()) {
                 result = std::mem::replace(&mut result, Ok(())).and_then(|()| {
                     with_rows(gradient, |rows, stride| {
                         self.scatter(
                             gather,
-                            &taken.floats,
+                            &gathered.floats,
                             rows,
-                            Spacing::Places(stride),
+                            Spacing::PerElement(stride),
                             &mut sums,
                         );
                     })
@@ -229,7 +239,7 @@ impl Leaf {
         result.map(|()| Some(sums))
     }
 
-    /// Adds the gradient of what was gathered to that of the rows.
+    /// Adds the gradient of a gathered tensor to the row gradients `sums`.
     pub(crate) fn scatter(
         &self,
         gather: &Gather,
@@ -246,14 +256,14 @@ const EMBEDDING_BAG_SUM: i64 = 0;
 
 #[cfg(test)]
 mod tests {
-    use downpour_data::Pool;
+    use downpour_data::Pooling;
     use serde::Deserialize;
 
     use super::*;
     use downpour_client::Arrangement;
     use downpour_engine::batch::unique;
 
-    use crate::tensor::stack::{Stack, stacked_there};
+    use crate::tensor::stack::{Stack, stack_on_device};
 
     #[derive(Deserialize)]
     struct Golden {
@@ -262,7 +272,7 @@ mod tests {
 
     #[derive(Deserialize)]
     struct Case {
-        pool: Pool,
+        pool: Pooling,
         dim: u32,
         table: Vec<Vec<f32>>,
         bags: Vec<Vec<u64>>,
@@ -273,14 +283,19 @@ mod tests {
     }
 
     impl Case {
-        fn bags(&self) -> (UniqueKeys, Bags) {
+        fn bags(&self) -> (UniqueKeys, JaggedIndices) {
             let (keys, mut positions) =
                 unique(Arrangement { salt: 0, shards: 1 }, &[&self.bags.concat()]);
             let mut offsets = vec![0];
             for bag in &self.bags {
                 offsets.push(offsets[offsets.len() - 1] + bag.len() as u32);
             }
-            let bags = Bags::new(self.pool, positions.remove(0), &offsets, &self.weights.concat());
+            let bags = JaggedIndices::new(
+                self.pool,
+                positions.remove(0),
+                &offsets,
+                &self.weights.concat(),
+            );
             (keys, bags)
         }
 
@@ -292,8 +307,8 @@ mod tests {
     }
 
     impl Leaf {
-        /// As it would be on another device.
-        fn there(&self) -> Self {
+        /// Returns a copy that uses the code path of non-CPU devices.
+        fn on_device(&self) -> Self {
             let Rows::Host(rows) = &self.rows else { unreachable!() };
             let rows = Tensor::from_slice(rows).view([-1, self.dim as i64]);
             let rows = Rows::Device(rows.set_requires_grad(true));
@@ -305,50 +320,50 @@ mod tests {
         let value = leaf.gather(gather).unwrap();
         let loss = (&value * Tensor::from_slice(upstream).view_as(&value)).sum(Kind::Float);
         let gradients = Tensor::run_backward(&[loss], &leaf.inputs(&[gather]), false, false);
-        leaf.gradient(&[gather], &gradients).unwrap().expect("it is used")
+        leaf.gradient(&[gather], &gradients).unwrap().expect("the loss depends on the leaf")
     }
 
-    fn near(found: &[f32], wanted: &[f32], what: &str) {
-        assert_eq!(found.len(), wanted.len(), "{what}");
+    fn near(found: &[f32], wanted: &[f32], context: &str) {
+        assert_eq!(found.len(), wanted.len(), "{context}");
         let far = found.iter().zip(wanted).find(|(a, b)| (**a - **b).abs() > 1e-6);
-        assert_eq!(far, None, "{what}: {found:?} {wanted:?}");
+        assert_eq!(far, None, "{context}: {found:?} {wanted:?}");
     }
 
     #[test]
-    fn pooling_and_its_gradients_equal_those_of_pytorch() {
+    fn pooling_and_gradients_match_pytorch() {
         let golden: Golden =
             serde_json::from_str(include_str!("../../testdata/embedding_bag.json")).unwrap();
         assert_eq!(golden.cases.len(), 9);
         for (number, case) in golden.cases.iter().enumerate() {
-            let what = format!("case {number}, {:?}", case.pool);
+            let context = format!("case {number}, {:?}", case.pool);
             let (keys, bags) = case.bags();
             let leaf = case.leaf(keys);
             let gather = Gather::new(bags, None);
             let pooled = leaf.gather(&gather).unwrap();
-            near(&floats(&pooled).unwrap(), &case.output.concat(), &what);
-            let there = leaf.there();
-            let Rows::Device(rows) = &there.rows else { unreachable!() };
-            let pooled_there = there.gather_there(rows, &gather).unwrap();
-            near(&floats(&pooled_there).unwrap(), &case.output.concat(), &what);
+            near(&floats(&pooled).unwrap(), &case.output.concat(), &context);
+            let on_device = leaf.on_device();
+            let Rows::Device(rows) = &on_device.rows else { unreachable!() };
+            let pooled_on_device = on_device.gather_on_device(rows, &gather).unwrap();
+            near(&floats(&pooled_on_device).unwrap(), &case.output.concat(), &context);
             let gradient = gradient_of(&leaf, &gather, &case.upstream.concat());
             let fresh = Gather::new(gather.index.bags, None);
-            let gradient_there = gradient_of(&there, &fresh, &case.upstream.concat());
-            near(&gradient_there, &gradient, &what);
+            let gradient_on_device = gradient_of(&on_device, &fresh, &case.upstream.concat());
+            near(&gradient_on_device, &gradient, &context);
             let mut of_table = vec![0.0; case.gradient.concat().len()];
             let dim = case.dim as usize;
             for (i, &key) in leaf.keys.iter().enumerate() {
                 let row = &gradient[i * dim..(i + 1) * dim];
                 of_table[key as usize * dim..][..dim].copy_from_slice(row);
             }
-            near(&of_table, &case.gradient.concat(), &what);
+            near(&of_table, &case.gradient.concat(), &context);
         }
     }
 
     #[test]
-    fn a_feature_without_any_key_is_zeros_and_has_no_gradient() {
+    fn feature_without_keys_is_zero_and_has_no_gradient() {
         let host = Leaf::new(Vec::new(), Vec::new(), 4, Device::Cpu, true).unwrap();
-        for leaf in [host.there(), host] {
-            let bags = || Bags::new(Pool::Mean, Vec::new(), &[0, 0, 0], &[]);
+        for leaf in [host.on_device(), host] {
+            let bags = || JaggedIndices::new(Pooling::Mean, Vec::new(), &[0, 0, 0], &[]);
             let (pooled, padded) = (Gather::new(bags(), None), Gather::new(bags(), Some(3)));
             assert_eq!(floats(&leaf.gather(&pooled).unwrap()).unwrap(), [0.0; 8]);
             assert_eq!(leaf.gather(&padded).unwrap().size(), [2, 3, 4]);
@@ -358,11 +373,11 @@ mod tests {
     }
 
     #[test]
-    fn padded_rows_end_in_zeros_that_no_gradient_reaches() {
+    fn padding_is_zero_and_blocks_gradients() {
         let values = vec![1.0, 2.0, 3.0, 4.0];
         let host = Leaf::new(vec![5, 9], values, 2, Device::Cpu, true).unwrap();
-        for leaf in [host.there(), host] {
-            let bags = Bags::new(Pool::Padded, vec![1, 0, 1], &[0, 2, 2, 3], &[]);
+        for leaf in [host.on_device(), host] {
+            let bags = JaggedIndices::new(Pooling::Padded, vec![1, 0, 1], &[0, 2, 2, 3], &[]);
             let gather = Gather::new(bags, Some(2));
             let rows = leaf.gather(&gather).unwrap();
             assert_eq!(rows.size(), [3, 2, 2]);
@@ -374,24 +389,26 @@ mod tests {
     }
 
     #[test]
-    fn rows_are_stacked_alike_on_every_device() {
+    fn stacking_is_identical_on_cpu_and_device_paths() {
         let host = Leaf::new(vec![5, 9], vec![1.0, 2.0, 3.0, 4.0], 2, Device::Cpu, true).unwrap();
-        let one = Gather::new(Bags::single(vec![1, 0]), None);
-        let padded = Gather::new(Bags::new(Pool::Padded, vec![1, 0], &[0, 2, 2], &[]), Some(3));
+        let one = Gather::new(JaggedIndices::single(vec![1, 0]), None);
+        let padded =
+            Gather::new(JaggedIndices::new(Pooling::Padded, vec![1, 0], &[0, 2, 2], &[]), Some(3));
         let layers = [(0, &one), (0, &padded)];
-        let there =
-            stacked_there(&[host.there()], &layers, [0..1, 1..2].into_iter()).unwrap().remove(1);
-        for stacked in [there, Stack::new(&[host], &layers, 1..2).unwrap().value] {
+        let on_device = stack_on_device(&[host.on_device()], &layers, [0..1, 1..2].into_iter())
+            .unwrap()
+            .remove(1);
+        for stacked in [on_device, Stack::new(&[host], &layers, 1..2).unwrap().value] {
             assert_eq!((stacked.size(), stacked.requires_grad()), (vec![2, 2, 1], true));
             assert_eq!(floats(&stacked).unwrap(), [4.0, 6.0, 2.0, 0.0]);
         }
     }
 
     #[test]
-    fn who_looks_at_rows_without_gradients_does_not_keep_them_from_training() {
+    fn gather_under_no_grad_does_not_prevent_training() {
         let host = Leaf::new(vec![5, 9], vec![1.0, 2.0], 1, Device::Cpu, true).unwrap();
-        for leaf in [host.there(), host] {
-            let gather = Gather::new(Bags::single(vec![1, 0, 1]), None);
+        for leaf in [host.on_device(), host] {
+            let gather = Gather::new(JaggedIndices::single(vec![1, 0, 1]), None);
             let seen = tch::no_grad(|| floats(&leaf.gather(&gather).unwrap())).unwrap();
             assert_eq!(seen, [2.0, 1.0, 2.0]);
             assert_eq!(gradient_of(&leaf, &gather, &[1.0; 3]), [1.0, 2.0]);
@@ -399,10 +416,10 @@ mod tests {
     }
 
     #[test]
-    fn what_several_features_take_of_a_row_meets_in_its_gradient() {
+    fn gradients_of_features_sharing_a_row_are_summed() {
         let leaf = Leaf::new(vec![5, 9], vec![0.0; 2], 1, Device::Cpu, true).unwrap();
-        let gathers =
-            [vec![0, 1], vec![1, 1], vec![0, 0]].map(|p| Gather::new(Bags::single(p), None));
+        let gathers = [vec![0, 1], vec![1, 1], vec![0, 0]]
+            .map(|p| Gather::new(JaggedIndices::single(p), None));
         let [one, two, unused] = &gathers;
         let all = [one, unused, two];
         let loss = Tensor::cat(&[leaf.gather(one).unwrap(), leaf.gather(two).unwrap()], 1);

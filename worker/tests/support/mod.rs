@@ -1,4 +1,4 @@
-//! A cluster of the real server binaries, small data, and shorthands.
+//! Test helpers: a cluster of the real server binaries and small datasets.
 
 #![allow(dead_code, reason = "each test binary uses a part")]
 
@@ -7,15 +7,15 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use downpour::{Cluster, Pool, TableHandle};
+use downpour::{Cluster, Pooling, TableHandle};
 use downpour_psctl::local::{LocalCluster, Options};
 use tch::Tensor;
 
-/// One coordinator, two servers, and a connection.
+/// A local cluster, by default with one coordinator and two servers, and a connection to it.
 pub(crate) struct TestCluster {
     pub(crate) processes: LocalCluster,
     pub(crate) cluster: Cluster,
-    pub(crate) folder: tempfile::TempDir,
+    pub(crate) dir: tempfile::TempDir,
 }
 
 impl TestCluster {
@@ -23,13 +23,13 @@ impl TestCluster {
         Self::start_with(2, &[])
     }
 
-    /// So many servers with further arguments.
+    /// Starts a cluster with `servers` servers and extra server arguments.
     pub(crate) fn start_with(servers: usize, server_args: &[&str]) -> Self {
         let server_args = server_args.iter().map(|&argument| argument.into()).collect();
         Self::start_as(Options { servers, server_args, ..Options::default() })
     }
 
-    /// A coordinator with further arguments.
+    /// Starts a cluster with extra coordinator arguments.
     pub(crate) fn start_with_coordinator(coordinator_args: &[&str]) -> Self {
         let coordinator_args = coordinator_args.iter().map(|&argument| argument.into()).collect();
         Self::start_as(Options { coordinator_args, ..Options::default() })
@@ -41,7 +41,7 @@ impl TestCluster {
         let processes = LocalCluster::start(options)
             .expect("start a cluster (`cargo build --bins` makes the binaries it needs)");
         let cluster = Cluster::connect(&processes.coordinator_addresses()).unwrap();
-        Self { processes, cluster, folder: tempfile::tempdir().unwrap() }
+        Self { processes, cluster, dir: tempfile::tempdir().unwrap() }
     }
 
     /// Writes a file of test data.
@@ -51,7 +51,8 @@ impl TestCluster {
         path.display().to_string()
     }
 
-    /// Rows of a job, once the servers report at least `least`: what has happened before the last of them is in it.
+    /// Waits until the servers report at least `least` rows for the job, and returns the count. It
+    /// includes everything that happened before the last of these rows was created.
     pub(crate) fn rows(&self, job: &str, least: u64) -> u64 {
         let psctl = Path::new(env!("CARGO_BIN_EXE_downpour-worker")).with_file_name("psctl");
         let deadline = Instant::now() + Duration::from_secs(60);
@@ -60,7 +61,7 @@ impl TestCluster {
             let arguments =
                 ["shard", "list", "--job", job, "-o", "json", "--coordinators", &coordinators];
             let output = Command::new(&psctl).args(arguments).output().expect("psctl runs");
-            // Nothing is listed before there is such a job.
+            // The output is empty until the job exists.
             let shards: Vec<serde_json::Value> =
                 serde_json::from_slice(&output.stdout).unwrap_or_default();
             let rows = shards.iter().map(|shard| shard["rows"].as_u64().unwrap_or(0)).sum();
@@ -73,11 +74,11 @@ impl TestCluster {
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 }
 
-/// Of what [`clicks`] makes.
+/// The schema of the data from [`clicks`].
 pub(crate) const SCHEMA: &str = r#"
 dim = 4
 [[key]]
@@ -92,8 +93,8 @@ column = "x"
 column = "click"
 "#;
 
-/// `user,items,x,click`: items is a list of up to three with gaps, and whoever is odd, or has an odd first item,
-/// clicks.
+/// Generates CSV with the columns `user,items,x,click`. `items` is a list of up to three IDs and
+/// may be empty. A row is a click if the user or the first item is odd.
 pub(crate) fn clicks(rows: u64) -> String {
     let mut text = String::from("user,items,x,click\n");
     for i in 0..rows {
@@ -105,23 +106,23 @@ pub(crate) fn clicks(rows: u64) -> String {
     text
 }
 
-/// [`clicks`] in so many files of a folder, each of which is a task.
-pub(crate) fn write_parts(folder: &Path, rows: u64, parts: u64) {
-    std::fs::create_dir_all(folder).unwrap();
+/// Writes the output of [`clicks`] as `parts` files in a directory. Each file is one task.
+pub(crate) fn write_parts(dir: &Path, rows: u64, parts: u64) {
+    std::fs::create_dir_all(dir).unwrap();
     let text = clicks(rows);
     let (header, rest) = text.split_once('\n').unwrap();
     let lines: Vec<&str> = rest.lines().collect();
     for (part, lines) in lines.chunks(lines.len().div_ceil(parts as usize)).enumerate() {
         let text = format!("{header}\n{}\n", lines.join("\n"));
-        std::fs::write(folder.join(format!("{part:03}.csv")), text).unwrap();
+        std::fs::write(dir.join(format!("{part:03}.csv")), text).unwrap();
     }
 }
 
-/// The columns of [`clicks`].
+/// Returns the features for the data from [`clicks`].
 pub(crate) fn click_features(users: &TableHandle, items: &TableHandle) -> downpour::Features {
     downpour::Features::new()
         .one("user", users)
-        .bag("items", items, Pool::Mean)
+        .bag("items", items, Pooling::Mean)
         .separated_by("|")
         .dense(["x"])
         .label("click")

@@ -1,22 +1,22 @@
-//! A checkpoint that is listed is whole, and each row in it is of one moment (docs/protocol.md 6 and 8).
+//! Every listed checkpoint is complete, and no row in it is torn (docs/protocol.md 6 and 8).
 
 use anyhow::{Context, Result, ensure};
-use downpour_checkpoint::catalog::{Catalog, links};
+use downpour_checkpoint::catalog::{Catalog, chain_files};
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_checkpoint::write::Scratch;
 use downpour_core::id::ShardId;
-use downpour_proto::v1::cut_piece::Piece;
+use downpour_proto::v1::snapshot_chunk::Chunk;
 
 use crate::clients::{ADAGRAD, TRAINED};
 use crate::cluster::CHECKPOINTS;
 use crate::shared::Shared;
 
-const PROMISE: &str = "a listed checkpoint is whole and of one moment";
+const INVARIANT: &str = "listed checkpoints are complete and consistent";
 
 pub(crate) async fn check(shared: &Shared) {
     if let Err(error) = check_all().await {
-        shared.broken(PROMISE, format!("{error:#}"));
+        shared.violated(INVARIANT, format!("{error:#}"));
     }
 }
 
@@ -37,13 +37,13 @@ async fn check_rows(catalog: &Catalog, manifest: Manifest) -> Result<()> {
     let trained = newest.variables.iter().find(|variable| variable.spec.name == TRAINED);
     let shards = newest.job.shards;
     for shard in (0..shards).map(ShardId) {
-        for (manifest, _) in links(&chain, shard)? {
+        for (manifest, _) in chain_files(&chain, shard)? {
             let mut reader = catalog.open_file(manifest, shard, &Scratch::default()).await?;
             while let Some(piece) = reader.next_piece()? {
-                if let Piece::Rows(rows) = piece
+                if let Chunk::Rows(rows) = piece
                     && trained.is_some_and(|variable| variable.id.0 == rows.variable)
                 {
-                    trained_rows(&rows.floats)?;
+                    check_trained_rows(&rows.floats)?;
                 }
             }
         }
@@ -51,8 +51,8 @@ async fn check_rows(catalog: &Catalog, manifest: Manifest) -> Result<()> {
     Ok(())
 }
 
-/// The slot says how often a row was updated, and that what its weight is.
-fn trained_rows(floats: &[u8]) -> Result<()> {
+/// Checks that each row's weight matches the number of updates recorded in its Adagrad slot.
+fn check_trained_rows(floats: &[u8]) -> Result<()> {
     let floats: Vec<f32> =
         floats.as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect();
     for row in floats.chunks(2) {
@@ -61,7 +61,11 @@ fn trained_rows(floats: &[u8]) -> Result<()> {
             sum += 1.0;
             weight -= ADAGRAD.learning_rate / (sum.sqrt() + ADAGRAD.epsilon);
         }
-        ensure!((weight, sum) == (row[0], row[1]), "a row is {row:?}, not {:?}", [weight, sum]);
+        ensure!(
+            (weight, sum) == (row[0], row[1]),
+            "a row is {row:?}, expected {:?}",
+            [weight, sum]
+        );
     }
     Ok(())
 }

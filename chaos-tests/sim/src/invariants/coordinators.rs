@@ -1,14 +1,15 @@
-//! Coordinators that have applied the same entries have the same state, also by a snapshot or after a restart.
+//! Coordinators that have applied the same log entries have the same state, including after
+//! installing a snapshot or restarting.
 
 use downpour_coordinator::inspect;
 
 use crate::shared::Shared;
 
-const PROMISE: &str = "coordinators are equal after the same entries";
+const INVARIANT: &str = "coordinators with the same log have the same state";
 
-/// At any moment.
+/// Checks the invariant. May be called at any time.
 pub(crate) fn check(shared: &Shared) {
-    if let Some(how) = inspect::differing() {
-        shared.broken(PROMISE, how);
+    if let Some(details) = inspect::divergence() {
+        shared.violated(INVARIANT, details);
     }
 }

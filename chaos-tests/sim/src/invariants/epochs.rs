@@ -1,4 +1,5 @@
-//! Epochs rise, and each has one primary: in what is committed, and in what servers believe (docs/protocol.md 1.2).
+//! Primary epochs only increase, and each has one primary, both in the committed state and in the
+//! servers' local state (docs/protocol.md 1.2).
 
 use std::collections::BTreeMap;
 
@@ -8,10 +9,10 @@ use downpour_ps::inspect;
 
 use crate::shared::Shared;
 
-const PROMISE: &str = "an epoch has one primary and never comes back";
+const INVARIANT: &str = "primary epochs increase and have one primary each";
 
-/// Of every committed view that is seen.
-pub(crate) fn committed(
+/// Checks a committed view against the previous view and the primaries seen so far.
+pub(crate) fn check_committed(
     primaries: &mut BTreeMap<(JobId, usize, Epoch), ServerRef>,
     old: Option<&JobView>,
     view: &JobView,
@@ -22,30 +23,30 @@ pub(crate) fn committed(
         if let Some(before) = before
             && (before.epoch, before.set_version) > (route.epoch, route.set_version)
         {
-            shared.broken(PROMISE, format!("shard {shard}: {before:?} became {route:?}"));
+            shared.violated(INVARIANT, format!("shard {shard}: {before:?} became {route:?}"));
         }
         let Some(primary) = route.primary else {
-            shared.broken(
-                "a shard whose members do not all die is not lost",
+            shared.violated(
+                "a shard with a surviving replica is not lost",
                 format!("shard {shard}: {before:?}"),
             );
             continue;
         };
         let known = *primaries.entry((view.job, shard, route.epoch)).or_insert(primary);
         if known != primary {
-            let how = format!("shard {shard}, epoch {}: {known} and {primary}", route.epoch);
-            shared.broken(PROMISE, how);
+            let details = format!("shard {shard}, epoch {}: {known} and {primary}", route.epoch);
+            shared.violated(INVARIANT, details);
         }
     }
 }
 
-/// At any moment.
-pub(crate) fn serving(seen: &mut BTreeMap<(JobId, u32, Epoch), ServerRef>, shared: &Shared) {
+/// Checks that no two servers ever serve a shard in the same epoch. May be called at any time.
+pub(crate) fn check_serving(seen: &mut BTreeMap<(JobId, u32, Epoch), ServerRef>, shared: &Shared) {
     for (job, shard, epoch, server) in inspect::serving() {
         let known = *seen.entry((job, shard.0, epoch)).or_insert(server);
         if known != server {
-            let how = format!("shard {shard}, epoch {epoch}: {known} and {server} serve");
-            shared.broken(PROMISE, how);
+            let details = format!("shard {shard}, epoch {epoch}: both {known} and {server} serve");
+            shared.violated(INVARIANT, details);
         }
     }
 }

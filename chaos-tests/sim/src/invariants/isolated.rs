@@ -1,27 +1,34 @@
-//! Once a shard goes on from a checkpoint, nobody acknowledges in an older epoch (docs/protocol.md 8.5): there is no fork.
+//! After a shard is rolled back to a checkpoint, no server acknowledges pushes in an older epoch,
+//! so its history does not fork (docs/protocol.md 8.5).
 
 use downpour_ps::inspect;
 
 use crate::shared::Shared;
 
-const PROMISE: &str = "who was set back acknowledges nothing more";
+const INVARIANT: &str = "old primaries stop acknowledging after a rollback";
 
-/// At any moment.
+/// Checks the invariant. May be called at any time.
 pub(crate) fn check(shared: &Shared) {
-    if !shared.setting.sets_back {
+    if !shared.settings.rolls_back {
         return;
     }
-    let seen = shared.seen.borrow();
-    let Some(job) = &seen.job else { return };
+    let observed = shared.observed.borrow();
+    let Some(job) = &observed.job else { return };
     let serving = inspect::acknowledging();
-    for &(of, shard, epoch, server) in &serving {
-        let back = job.orders.set_back_in(shard).filter(|_| of == job.job);
-        let Some(back) = back.filter(|&back| epoch < back) else { continue };
+    for &(job_id, shard, epoch, server) in &serving {
+        let rollback_epoch = job.requests.rollback_epoch(shard).filter(|_| job_id == job.job);
+        let Some(rollback_epoch) = rollback_epoch.filter(|&rollback_epoch| epoch < rollback_epoch)
+        else {
+            continue;
+        };
         if let Some((.., newer)) =
-            serving.iter().find(|one| (one.0, one.1, one.2) == (of, shard, back))
+            serving.iter().find(|one| (one.0, one.1, one.2) == (job_id, shard, rollback_epoch))
         {
-            let how = format!("shard {shard}: {server} in epoch {epoch}, beside {newer} in {back}");
-            shared.broken(PROMISE, how);
+            let details = format!(
+                "shard {shard}: {server} acknowledges in epoch {epoch}, and {newer} in epoch \
+                 {rollback_epoch}"
+            );
+            shared.violated(INVARIANT, details);
         }
     }
 }

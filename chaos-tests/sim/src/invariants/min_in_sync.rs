@@ -1,22 +1,27 @@
-//! Nobody acknowledges while its in-sync set has fewer members than the job wants (docs/protocol.md 2.5). That each of them has what is acknowledged, `acknowledged.rs` finds when primaries die.
+//! No primary acknowledges pushes while its in-sync set is smaller than the job's `min_in_sync`
+//! (docs/protocol.md 2.5). `acknowledged.rs` checks, when primaries crash, that those replicas
+//! really have the acknowledged pushes.
 
 use downpour_ps::inspect;
 
 use crate::shared::Shared;
 
-const PROMISE: &str = "who acknowledges has as many members as the job wants";
+const INVARIANT: &str = "acknowledgments require min_in_sync replicas";
 
-/// At any moment.
+/// Checks the invariant. May be called at any time.
 pub(crate) fn check(shared: &Shared) {
-    let wanted = shared.setting.min_in_sync as usize;
-    // The primary always has it.
-    if wanted == 1 {
+    let required = shared.settings.min_in_sync as usize;
+    // The primary alone satisfies a minimum of 1.
+    if required == 1 {
         return;
     }
-    for (shard, server, members) in inspect::acknowledging_members() {
-        if members < wanted {
-            let how = format!("shard {shard}: {members} of {wanted} are enough for {server}");
-            shared.broken(PROMISE, how);
+    for (shard, server, replicas) in inspect::acknowledging_replicas() {
+        if replicas < required {
+            let details = format!(
+                "shard {shard}: {server} acknowledges with {replicas} of {required} required \
+                 replicas"
+            );
+            shared.violated(INVARIANT, details);
         }
     }
 }

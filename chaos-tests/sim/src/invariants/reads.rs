@@ -1,16 +1,20 @@
-//! Who pulls finds what it has pushed, through every change of primary: an answer from before that is believed by nobody (docs/protocol.md 1.2).
+//! Clients read their own writes across every change of primary, so a response from a former
+//! primary is never accepted (docs/protocol.md 1.2).
 
 use crate::shared::Shared;
 
-const PROMISE: &str = "who pulls finds what it has pushed";
+const INVARIANT: &str = "clients read their own writes";
 
-/// Values to which each push of the one client that pushes to them adds 1. Nothing of it is under way.
+/// Checks values that a single client increments by 1 with each push. No push may be in flight.
 pub(crate) fn check(shared: &Shared, values: &[f32], (acknowledged, unknown): (u64, u64)) {
-    // A client may read what a shard was set back to before it hears that it was.
-    let least = if shared.setting.sets_back { 0 } else { acknowledged };
+    // A client may read rolled-back values before it is notified of the rollback.
+    let least = if shared.settings.rolls_back { 0 } else { acknowledged };
     let possible = least..=acknowledged + unknown;
     if !values.iter().all(|&value| possible.contains(&(value as u64))) {
-        let how = format!("{values:?} after {acknowledged} pushes, and {unknown} unknown ones");
-        shared.broken(PROMISE, how);
+        let details = format!(
+            "read {values:?} after {acknowledged} acknowledged pushes and {unknown} with unknown \
+             outcome"
+        );
+        shared.violated(INVARIANT, details);
     }
 }

@@ -1,13 +1,14 @@
-//! The clocks of the fake job, whichever server is asked: nobody waits, who may not begin asks again.
+//! The fake job's clock service, available on every server. It does not long-poll: a worker that
+//! may not start yet asks again.
 
 use std::time::Duration;
 
-use downpour_core::clocks::Regime;
+use downpour_core::clocks::ModeChange;
 use downpour_core::id::SessionId;
 use downpour_proto::v1::clock_server::Clock;
 use downpour_proto::v1::{
-    AdvanceReply, AdvanceRequest, EndRoundReply, EndRoundRequest, RoundPartReply, Seated,
-    advance_reply, round_part_reply,
+    AdvanceRequest, AdvanceResponse, EndRoundRequest, EndRoundResponse, RoundPartResponse,
+    StepGrant, advance_response, round_part_response,
 };
 use tonic::{Request, Response, Status};
 
@@ -18,49 +19,53 @@ impl Clock for Server {
     async fn advance(
         &self,
         request: Request<AdvanceRequest>,
-    ) -> Result<Response<AdvanceReply>, Status> {
-        let AdvanceRequest { session, clock, contributes, leaves, seat, .. } = request.into_inner();
+    ) -> Result<Response<AdvanceResponse>, Status> {
+        let AdvanceRequest {
+            session, clock, contributes, leaves, participant_id: participant, ..
+        } = request.into_inner();
         let session = SessionId(session);
-        let seated = {
+        let grant = {
             let mut state = self.cluster.state.lock();
             let consistency = state.view.as_ref().map(|view| view.consistency.clone());
-            let board = &mut state.board;
-            if let Some(consistency) = consistency.filter(|modes| modes != board.newest()) {
-                board.set(Regime { since: board.boundary(), consistency });
+            let clocks = &mut state.clocks;
+            if let Some(consistency) = consistency.filter(|modes| modes != clocks.newest_modes()) {
+                clocks.set(ModeChange { since: clocks.mode_change_boundary(), consistency });
             }
             if leaves {
-                board.leave(session, seat);
-            } else if let Some(seat) = board.ticked(session, seat, clock, contributes) {
-                board.tick(session, seat);
+                clocks.leave(session, participant);
+            } else if let Some(participant) =
+                clocks.resolve_update(session, participant, clock, contributes)
+            {
+                clocks.apply_update(session, participant);
             }
-            while let Some(round) = board.due() {
-                board.end_round(round);
+            while let Some(round) = clocks.due_round() {
+                clocks.end_round(round);
             }
-            let seat = board.seats().get(&session).copied().unwrap_or_default();
-            Seated {
-                may_begin: board.may_begin(session),
-                clock: seat.clock,
-                floor: board.floor(),
-                counted: seat.counted,
-                last_round: Some(board.last_round().into()),
-                consistency: Some(board.at(seat.clock).into()),
+            let participant = clocks.participants().get(&session).copied().unwrap_or_default();
+            StepGrant {
+                may_start: clocks.may_start(session),
+                clock: participant.clock,
+                min_clock: clocks.min_clock(),
+                counted: participant.counted,
+                last_round: Some(clocks.last_round().into()),
+                consistency: Some(clocks.modes_at(participant.clock).into()),
                 may_leave: false,
             }
         };
-        if !seated.may_begin && !leaves {
+        if !grant.may_start && !leaves {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
-        let result = Some(advance_reply::Result::Seated(seated));
-        Ok(Response::new(AdvanceReply { result }))
+        let result = Some(advance_response::Result::Grant(grant));
+        Ok(Response::new(AdvanceResponse { result }))
     }
 
     async fn end_round(
         &self,
         request: Request<EndRoundRequest>,
-    ) -> Result<Response<EndRoundReply>, Status> {
-        let done = Some(round_part_reply::Result::Done(true));
+    ) -> Result<Response<EndRoundResponse>, Status> {
+        let done = Some(round_part_response::Result::Done(true));
         let parts = request.into_inner().parts.into_iter();
-        let parts = parts.map(|part| RoundPartReply { shard: part.shard, result: done });
-        Ok(Response::new(EndRoundReply { parts: parts.collect() }))
+        let parts = parts.map(|part| RoundPartResponse { shard: part.shard, result: done });
+        Ok(Response::new(EndRoundResponse { parts: parts.collect() }))
     }
 }

@@ -1,4 +1,4 @@
-//! A member of the coordinator group.
+//! A fake member of the coordinator group.
 
 use std::pin::Pin;
 
@@ -10,40 +10,40 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
 
-use super::{Cluster, Manner};
+use super::{Cluster, MemberBehavior};
 
 pub(crate) struct Member {
     pub(crate) member: usize,
     pub(crate) cluster: Cluster,
 }
 
-/// Every checkpoint is called so, and is whole at once.
+/// The name of every checkpoint. Checkpoints complete immediately.
 const CHECKPOINT: &str = "1";
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
-fn answer<T>(message: T) -> Answer<T> {
+fn respond<T>(message: T) -> RpcResult<T> {
     Ok(Response::new(message))
 }
 
 impl Member {
-    /// Only the leader goes on; others answer as they are told to.
-    async fn lead(&self) -> Result<(), Status> {
-        let (manner, leader, members) = {
+    /// Succeeds only on the leader. Other members respond according to their `MemberBehavior`.
+    async fn require_leader(&self) -> Result<(), Status> {
+        let (behavior, leader, members) = {
             let mut state = self.cluster.state.lock();
             state.calls[self.member] += 1;
-            (state.manners[self.member], state.leader, state.members.clone())
+            (state.behaviors[self.member], state.leader, state.members.clone())
         };
-        let hint = match manner {
-            Manner::Usual | Manner::Mute if leader == self.member => return Ok(()),
-            Manner::Usual | Manner::Mute => Some(leader),
-            Manner::Misleads(other) => Some(other),
-            Manner::Leaderless => None,
-            Manner::Hangs => std::future::pending().await,
+        let hint = match behavior {
+            MemberBehavior::Normal | MemberBehavior::Mute if leader == self.member => return Ok(()),
+            MemberBehavior::Normal | MemberBehavior::Mute => Some(leader),
+            MemberBehavior::Misleads(other) => Some(other),
+            MemberBehavior::Leaderless => None,
+            MemberBehavior::Hangs => std::future::pending().await,
         };
         let mut status = Status::unavailable("not the leader");
         if let Some(hint) = hint {
-            let address = members[hint].parse().expect("an address is metadata");
+            let address = members[hint].parse().expect("an address is valid metadata");
             status.metadata_mut().insert("downpour-leader", address);
         }
         Err(status)
@@ -53,7 +53,7 @@ impl Member {
         let state = self.cluster.state.lock();
         WatchEvent {
             version,
-            whole: true,
+            full: true,
             jobs: state.view.iter().map(Into::into).collect(),
             deleted_jobs: Vec::new(),
             nodes: state.nodes.values().map(Into::into).collect(),
@@ -66,12 +66,15 @@ impl Member {
 impl Coordinator for Member {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchEvent, Status>> + Send>>;
 
-    async fn watch(&self, _: Request<WatchRequest>) -> Answer<Self::WatchStream> {
+    async fn watch(&self, _: Request<WatchRequest>) -> RpcResult<Self::WatchStream> {
         {
             let mut state = self.cluster.state.lock();
             state.watched = self.member;
-            if !matches!(state.manners[self.member], Manner::Usual | Manner::Mute) {
-                return Err(Status::unavailable("told to"));
+            if !matches!(
+                state.behaviors[self.member],
+                MemberBehavior::Normal | MemberBehavior::Mute
+            ) {
+                return Err(Status::unavailable("injected failure"));
             }
         }
         let mut versions = self.cluster.version.subscribe();
@@ -80,10 +83,10 @@ impl Coordinator for Member {
         let member = Member { member: self.member, cluster: self.cluster.clone() };
         tokio::spawn(async move {
             while versions.changed().await.is_ok() {
-                let manner = member.cluster.state.lock().manners[member.member];
-                match manner {
-                    Manner::Usual => {}
-                    Manner::Mute => continue,
+                let behavior = member.cluster.state.lock().behaviors[member.member];
+                match behavior {
+                    MemberBehavior::Normal => {}
+                    MemberBehavior::Mute => continue,
                     _ => return,
                 }
                 let version = *versions.borrow_and_update();
@@ -92,11 +95,11 @@ impl Coordinator for Member {
                 }
             }
         });
-        answer(Box::pin(ReceiverStream::new(stream).map(|event| event)))
+        respond(Box::pin(ReceiverStream::new(stream).map(|event| event)))
     }
 
-    async fn create_job(&self, request: Request<CreateJobRequest>) -> Answer<CreateJobReply> {
-        self.lead().await?;
+    async fn create_job(&self, request: Request<CreateJobRequest>) -> RpcResult<CreateJobResponse> {
+        self.require_leader().await?;
         let spec = request.into_inner().spec.ok_or_else(|| Status::invalid_argument("spec"))?;
         let spec = JobSpec::try_from(spec)?;
         let mut state = self.cluster.state.lock();
@@ -105,14 +108,14 @@ impl Coordinator for Member {
         if view.spec != spec {
             return Err(Status::already_exists("another job of this name"));
         }
-        answer(CreateJobReply { view: Some(view.into()), created })
+        respond(CreateJobResponse { view: Some(view.into()), created })
     }
 
     async fn define_variables(
         &self,
         request: Request<DefineVariablesRequest>,
-    ) -> Answer<DefineVariablesReply> {
-        self.lead().await?;
+    ) -> RpcResult<DefineVariablesResponse> {
+        self.require_leader().await?;
         let request = request.into_inner();
         let reply = {
             let mut state = self.cluster.state.lock();
@@ -139,126 +142,138 @@ impl Coordinator for Member {
                 variables.push(DefinedVariable { variable, initializer, initialized });
             }
             view.version += 1;
-            DefineVariablesReply { variables, version: view.version }
+            DefineVariablesResponse { variables, version: view.version }
         };
         self.cluster.changed();
-        answer(reply)
+        respond(reply)
     }
 
     async fn mark_initialized(
         &self,
         request: Request<MarkInitializedRequest>,
-    ) -> Answer<MarkInitializedReply> {
-        self.lead().await?;
+    ) -> RpcResult<MarkInitializedResponse> {
+        self.require_leader().await?;
         self.cluster.state.lock().initialized.extend(request.into_inner().variables);
-        answer(MarkInitializedReply {})
+        respond(MarkInitializedResponse {})
     }
 
-    async fn open_session(&self, request: Request<OpenSessionRequest>) -> Answer<OpenSessionReply> {
-        self.lead().await?;
+    async fn open_session(
+        &self,
+        request: Request<OpenSessionRequest>,
+    ) -> RpcResult<OpenSessionResponse> {
+        self.require_leader().await?;
         let mut state = self.cluster.state.lock();
         let view = state.view.as_ref().filter(|view| view.job.0 == request.get_ref().job);
         let view = Some(view.ok_or_else(|| Status::not_found("job"))?.into());
         state.sessions += 1;
         let nodes = state.nodes.values().map(Into::into).collect();
-        answer(OpenSessionReply { session: state.sessions, timeout_ms: 400, view, nodes })
+        respond(OpenSessionResponse { session: state.sessions, timeout_ms: 400, view, nodes })
     }
 
     async fn renew_session(
         &self,
         request: Request<RenewSessionRequest>,
-    ) -> Answer<RenewSessionReply> {
-        self.lead().await?;
-        let RenewSessionRequest { session, holds, .. } = request.into_inner();
+    ) -> RpcResult<RenewSessionResponse> {
+        self.require_leader().await?;
+        let RenewSessionRequest { session, barrier_checkpoint: barrier, .. } = request.into_inner();
         let mut state = self.cluster.state.lock();
-        if !holds.is_empty() {
-            state.holds = holds;
+        if !barrier.is_empty() {
+            state.barrier = barrier;
         }
-        answer(RenewSessionReply { open: !state.closed.contains(&SessionId(session)) })
+        respond(RenewSessionResponse { open: !state.closed.contains(&SessionId(session)) })
     }
 
     async fn close_session(
         &self,
         request: Request<CloseSessionRequest>,
-    ) -> Answer<CloseSessionReply> {
-        self.lead().await?;
+    ) -> RpcResult<CloseSessionResponse> {
+        self.require_leader().await?;
         self.cluster.close_session(SessionId(request.into_inner().session));
-        answer(CloseSessionReply {})
+        respond(CloseSessionResponse {})
     }
 
-    async fn get_cluster(&self, _: Request<GetClusterRequest>) -> Answer<GetClusterReply> {
-        self.lead().await?;
+    async fn get_cluster(&self, _: Request<GetClusterRequest>) -> RpcResult<GetClusterResponse> {
+        self.require_leader().await?;
         let state = self.cluster.state.lock();
-        let whole = EndedCheckpoint { checkpoint: CHECKPOINT.into(), ..Default::default() };
-        let checkpoints = JobCheckpoints { whole: Some(whole), ..JobCheckpoints::default() };
+        let complete = EndedCheckpoint { checkpoint: CHECKPOINT.into(), ..Default::default() };
+        let checkpoints = JobCheckpoints { complete: Some(complete), ..JobCheckpoints::default() };
         let jobs = state.view.iter().map(|view| JobStatus {
             view: Some(view.into()),
             checkpoints: Some(checkpoints.clone()),
             ..JobStatus::default()
         });
-        answer(GetClusterReply { jobs: jobs.collect(), ..GetClusterReply::default() })
+        respond(GetClusterResponse { jobs: jobs.collect(), ..GetClusterResponse::default() })
     }
 
     async fn register_server(
         &self,
         _: Request<RegisterServerRequest>,
-    ) -> Answer<RegisterServerReply> {
-        Err(Status::unimplemented("not played"))
+    ) -> RpcResult<RegisterServerResponse> {
+        Err(Status::unimplemented("not implemented by the fake"))
     }
 
-    async fn heartbeat(&self, _: Request<HeartbeatRequest>) -> Answer<HeartbeatReply> {
-        Err(Status::unimplemented("not played"))
+    async fn heartbeat(&self, _: Request<HeartbeatRequest>) -> RpcResult<HeartbeatResponse> {
+        Err(Status::unimplemented("not implemented by the fake"))
     }
 
-    async fn change_in_sync(&self, _: Request<ChangeInSyncRequest>) -> Answer<ChangeInSyncReply> {
-        Err(Status::unimplemented("not played"))
+    async fn change_in_sync(
+        &self,
+        _: Request<ChangeInSyncRequest>,
+    ) -> RpcResult<ChangeInSyncResponse> {
+        Err(Status::unimplemented("not implemented by the fake"))
     }
 
-    async fn delete_job(&self, _: Request<DeleteJobRequest>) -> Answer<DeleteJobReply> {
-        self.lead().await?;
+    async fn delete_job(&self, _: Request<DeleteJobRequest>) -> RpcResult<DeleteJobResponse> {
+        self.require_leader().await?;
         self.cluster.state.lock().view = None;
         self.cluster.changed();
-        answer(DeleteJobReply {})
+        respond(DeleteJobResponse {})
     }
 
-    async fn label_job(&self, _: Request<LabelJobRequest>) -> Answer<LabelJobReply> {
-        Err(Status::unimplemented("not played"))
+    async fn label_job(&self, _: Request<LabelJobRequest>) -> RpcResult<LabelJobResponse> {
+        Err(Status::unimplemented("not implemented by the fake"))
     }
 
     async fn create_checkpoint(
         &self,
         _: Request<CreateCheckpointRequest>,
-    ) -> Answer<CreateCheckpointReply> {
-        self.lead().await?;
+    ) -> RpcResult<CreateCheckpointResponse> {
+        self.require_leader().await?;
         let mut state = self.cluster.state.lock();
-        state.checkpoints_asked += 1;
-        if state.checkpoints_in_the_way > 0 {
-            state.checkpoints_in_the_way -= 1;
-            return Err(Status::aborted("another one is being taken"));
+        state.checkpoint_requests += 1;
+        if state.checkpoint_conflicts > 0 {
+            state.checkpoint_conflicts -= 1;
+            return Err(Status::aborted("another checkpoint is in progress"));
         }
-        answer(CreateCheckpointReply { checkpoint: CHECKPOINT.into(), chain: 0 })
+        respond(CreateCheckpointResponse { checkpoint: CHECKPOINT.into(), chain: 0 })
     }
 
-    async fn report_saved(&self, _: Request<ReportSavedRequest>) -> Answer<ReportSavedReply> {
-        Err(Status::unimplemented("not played"))
+    async fn report_saved(&self, _: Request<ReportSavedRequest>) -> RpcResult<ReportSavedResponse> {
+        Err(Status::unimplemented("not implemented by the fake"))
     }
 
     async fn schedule_checkpoints(
         &self,
         _: Request<ScheduleCheckpointsRequest>,
-    ) -> Answer<ScheduleCheckpointsReply> {
-        Err(Status::unimplemented("not played"))
+    ) -> RpcResult<ScheduleCheckpointsResponse> {
+        Err(Status::unimplemented("not implemented by the fake"))
     }
 
-    async fn restore_job(&self, _: Request<RestoreJobRequest>) -> Answer<RestoreJobReply> {
-        Err(Status::unimplemented("not played"))
+    async fn restore_job(&self, _: Request<RestoreJobRequest>) -> RpcResult<RestoreJobResponse> {
+        Err(Status::unimplemented("not implemented by the fake"))
     }
 
-    async fn define_ledger(&self, _: Request<DefineLedgerRequest>) -> Answer<DefineLedgerReply> {
-        Err(Status::unimplemented("not played"))
+    async fn define_task_queue(
+        &self,
+        _: Request<DefineTaskQueueRequest>,
+    ) -> RpcResult<DefineTaskQueueResponse> {
+        Err(Status::unimplemented("not implemented by the fake"))
     }
 
-    async fn advance_ledger(&self, _: Request<AdvanceLedgerRequest>) -> Answer<AdvanceLedgerReply> {
-        Err(Status::unimplemented("not played"))
+    async fn advance_task_queue(
+        &self,
+        _: Request<AdvanceTaskQueueRequest>,
+    ) -> RpcResult<AdvanceTaskQueueResponse> {
+        Err(Status::unimplemented("not implemented by the fake"))
     }
 }

@@ -1,4 +1,4 @@
-//! The fake server on connections of frames, beside gRPC on the same port.
+//! The fake server's framed transport, which shares a port with gRPC.
 
 use std::io;
 
@@ -15,7 +15,7 @@ use tonic::{Request, Status};
 
 use super::shard::{Server, handle};
 
-/// Accepts for both: what is not a connection of frames goes to `grpc`.
+/// Accepts connections, serving framed ones and forwarding all others to `grpc`.
 pub(crate) async fn accept(
     listener: TcpListener,
     server: Server,
@@ -45,18 +45,18 @@ async fn serve(mut stream: TcpStream, server: Server) -> io::Result<()> {
             return Ok(());
         }
         if !greeted && let Some(hello) = received.first_chunk() {
-            Hello::from_bytes(*hello).expect("a client says hello");
+            Hello::from_bytes(*hello).expect("a valid hello");
             received.advance(HELLO_BYTES);
             greeted = true;
         }
         while greeted && let Ok(Frame { kind, request, body }) = take(&mut received) {
-            let answered = match kind {
+            let responded = match kind {
                 Kind::Pull => {
                     let pull = PullRequest::decode(body).expect("a pull");
                     let reply = server.pull(Request::new(pull)).await;
                     match reply {
                         Ok(reply) => {
-                            answer(&mut stream, Kind::Pulled, request, &reply.into_inner()).await
+                            respond(&mut stream, Kind::Pulled, request, &reply.into_inner()).await
                         }
                         Err(status) => fail(&mut stream, request, &status).await,
                     }
@@ -64,26 +64,26 @@ async fn serve(mut stream: TcpStream, server: Server) -> io::Result<()> {
                 Kind::Push => {
                     let push = PushRequest::decode(body).expect("a push");
                     match handle(&server.cluster, server.server, &push) {
-                        Ok(_) if server.cluster.state.lock().hold_replies => Ok(()),
-                        Ok(reply) => answer(&mut stream, Kind::Pushed, request, &reply).await,
+                        Ok(_) if server.cluster.state.lock().drop_replies => Ok(()),
+                        Ok(reply) => respond(&mut stream, Kind::Pushed, request, &reply).await,
                         Err(status) => {
                             fail(&mut stream, request, &status).await?;
                             return Ok(());
                         }
                     }
                 }
-                _ => panic!("a client sends no {kind:?}"),
+                _ => panic!("unexpected {kind:?} frame from a client"),
             };
-            answered?;
+            responded?;
         }
     }
 }
 
 fn take(received: &mut BytesMut) -> Result<Frame, usize> {
-    frame::take(received).expect("a client sends frames")
+    frame::take(received).expect("a valid frame")
 }
 
-async fn answer(
+async fn respond(
     stream: &mut TcpStream,
     kind: Kind,
     request: u64,
@@ -96,5 +96,5 @@ async fn answer(
 
 async fn fail(stream: &mut TcpStream, request: u64, status: &Status) -> io::Result<()> {
     let failure = Failure { code: status.code() as u32, message: status.message().into() };
-    answer(stream, Kind::Failed, request, &failure).await
+    respond(stream, Kind::Failed, request, &failure).await
 }

@@ -1,6 +1,8 @@
-//! A whole cluster in the process of the test: members over real gRPC, servers over gRPC and frames, one shared state behind them, faults on demand.
+//! An in-process fake cluster with fault injection. Coordinators use real gRPC, servers use gRPC
+//! and frames, and all share one state.
 //!
-//! Replication is played as perfect: the state of a shard belongs to the cluster, and only its primary may use it.
+//! Replication is modeled as perfect: a shard's state belongs to the cluster, and only its primary
+//! may access it.
 
 mod clock;
 mod coordinator;
@@ -11,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use downpour_core::cells::{ClosedSessions, SessionCells};
-use downpour_core::clocks::Board;
+use downpour_core::cells::{ClosedSessions, DedupTable};
+use downpour_core::clocks::ClockTable;
 use downpour_core::id::{Epoch, Incarnation, JobId, Lsn, NodeId, ServerRef, SessionId};
 use downpour_core::mix::mix64;
 use downpour_core::routing::ShardRoute;
@@ -27,35 +29,35 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// Shards of the fake job.
+/// The number of shards in the fake job.
 pub(crate) const SHARDS: u32 = 8;
 
-/// Faults that come by themselves, each with a chance of one in so many; 0 is never.
+/// Random fault rates. A value of `n` means a probability of `1 / n`; 0 disables the fault.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Chances {
+pub(crate) struct FaultRates {
     pub(crate) seed: u64,
-    /// A part is refused for the moment.
+    /// A part gets a retryable error.
     pub(crate) retry: u64,
-    /// The stream ends before a request is handled.
+    /// The stream breaks before a request is handled.
     pub(crate) break_before: u64,
-    /// The stream ends after a request was handled: the reply is lost.
+    /// The stream breaks after a request is handled, so the response is lost.
     pub(crate) break_after: u64,
     /// The shard moves to the next server under a new epoch.
     pub(crate) move_shard: u64,
 }
 
-/// What members do with calls.
+/// How a coordinator responds to calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Manner {
-    /// The leader answers, others name it.
-    Usual,
-    /// Refuses without a hint.
+pub(crate) enum MemberBehavior {
+    /// The leader responds, and followers redirect to it.
+    Normal,
+    /// Fails without a leader hint.
     Leaderless,
-    /// Takes the call and never answers.
+    /// Accepts the call and never responds.
     Hangs,
-    /// Leads or follows as usual, but its watches fall silent.
+    /// Handles calls normally, but its watches send no events.
     Mute,
-    /// Names another member as leader, always.
+    /// Always names the given member as the leader.
     Misleads(usize),
 }
 
@@ -63,50 +65,51 @@ pub(crate) struct State {
     pub(crate) view: Option<JobView>,
     pub(crate) nodes: BTreeMap<NodeId, NodeView>,
     pub(crate) members: Vec<String>,
-    pub(crate) manners: Vec<Manner>,
+    pub(crate) behaviors: Vec<MemberBehavior>,
     pub(crate) leader: usize,
-    /// The member that was asked for a watch last.
+    /// The member that received the latest watch request.
     pub(crate) watched: usize,
-    /// How often each member was called.
+    /// The number of calls to each member.
     pub(crate) calls: Vec<u64>,
     pub(crate) sessions: u64,
     pub(crate) closed: BTreeSet<SessionId>,
-    /// The checkpoint at a clock for which a session last said that it holds.
-    pub(crate) holds: String,
+    /// The checkpoint at whose barrier a session last reported waiting.
+    pub(crate) barrier: String,
     pub(crate) initializers: BTreeMap<u32, SessionId>,
     pub(crate) initialized: BTreeSet<u32>,
     pub(crate) shards: Vec<ShardState>,
-    pub(crate) board: Board,
-    pub(crate) chances: Chances,
+    pub(crate) clocks: ClockTable,
+    pub(crate) fault_rates: FaultRates,
     pub(crate) dice: u64,
-    /// Every push is refused with this.
+    /// If set, every push gets this retryable error.
     pub(crate) retry_all: Option<downpour_proto::v1::RetryReason>,
-    /// Pushes are taken but not answered.
-    pub(crate) hold_replies: bool,
-    /// Pulls are answered by whoever is asked, whatever epoch is named.
+    /// Pushes are applied but get no response.
+    pub(crate) drop_replies: bool,
+    /// Any server serves pulls, regardless of the requested epoch.
     pub(crate) stale_pulls: bool,
-    /// Dense blocks sent in answers.
+    /// The number of dense blocks sent in responses.
     pub(crate) dense_blocks_sent: usize,
-    /// Messages with pulls.
+    /// The number of pull requests received.
     pub(crate) pulls: usize,
-    /// Of the newest push.
+    /// The clock of the latest push.
     pub(crate) clock: u64,
-    /// So often a checkpoint is being taken when another is asked for, and has ended at the next look.
-    pub(crate) checkpoints_in_the_way: u32,
-    /// How often one was asked for.
-    pub(crate) checkpoints_asked: u32,
+    /// The number of upcoming checkpoint requests that conflict with another checkpoint, which
+    /// finishes before the next poll.
+    pub(crate) checkpoint_conflicts: u32,
+    /// The number of checkpoint requests received.
+    pub(crate) checkpoint_requests: u32,
 }
 
 #[derive(Default)]
 pub(crate) struct ShardState {
-    pub(crate) cells: SessionCells,
+    pub(crate) dedup: DedupTable,
     pub(crate) lsn: Lsn,
     pub(crate) rows: BTreeMap<(u32, u64), Vec<f32>>,
-    /// With the LSN of the last update.
+    /// Each dense block with the LSN of its last update.
     pub(crate) blocks: BTreeMap<(u32, u32), (Lsn, Vec<f32>)>,
 }
 
-/// The cluster; ends with the test's runtime.
+/// The fake cluster. It stops with the test's runtime.
 #[derive(Clone)]
 pub(crate) struct Cluster {
     pub(crate) state: Arc<Mutex<State>>,
@@ -119,27 +122,27 @@ impl Cluster {
             view: None,
             nodes: BTreeMap::new(),
             members: Vec::new(),
-            manners: vec![Manner::Usual; members],
+            behaviors: vec![MemberBehavior::Normal; members],
             leader: 0,
             watched: 0,
             calls: vec![0; members],
             sessions: 0,
             closed: BTreeSet::new(),
-            holds: String::new(),
+            barrier: String::new(),
             initializers: BTreeMap::new(),
             initialized: BTreeSet::new(),
             shards: (0..SHARDS).map(|_| ShardState::default()).collect(),
-            board: Board::default(),
-            chances: Chances::default(),
+            clocks: ClockTable::default(),
+            fault_rates: FaultRates::default(),
             dice: 0,
             retry_all: None,
-            hold_replies: false,
+            drop_replies: false,
             stale_pulls: false,
             dense_blocks_sent: 0,
             pulls: 0,
             clock: 0,
-            checkpoints_in_the_way: 0,
-            checkpoints_asked: 0,
+            checkpoint_conflicts: 0,
+            checkpoint_requests: 0,
         };
         let version = Arc::new(watch::Sender::new(1));
         let cluster = Cluster { state: Arc::new(Mutex::new(state)), version };
@@ -157,15 +160,15 @@ impl Cluster {
         cluster
     }
 
-    /// A server joins, or comes back with a new life.
+    /// Starts a server, or restarts it as a new incarnation.
     pub(crate) async fn add_server(&self, node: u32) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let address = listener.local_addr().expect("an address").to_string();
         let node = NodeId(node);
         let server = {
             let mut state = self.state.lock();
-            let life = state.nodes.get(&node).map_or(0, |known| known.server.incarnation.0);
-            let incarnation = Incarnation(life + u64::from(node.0) * 100);
+            let previous = state.nodes.get(&node).map_or(0, |known| known.server.incarnation.0);
+            let incarnation = Incarnation(previous + u64::from(node.0) * 100);
             let server = ServerRef { node, incarnation };
             let name = format!("ps-{node}");
             let view = NodeView {
@@ -191,17 +194,17 @@ impl Cluster {
         self.changed();
     }
 
-    /// The members' addresses.
+    /// Returns the coordinators' addresses.
     pub(crate) fn addresses(&self) -> Vec<String> {
         self.state.lock().members.clone()
     }
 
-    /// Tells watchers.
+    /// Notifies watchers of a change.
     pub(crate) fn changed(&self) {
         self.version.send_modify(|version| *version += 1);
     }
 
-    /// Changes the view and tells watchers.
+    /// Changes the view and notifies watchers.
     pub(crate) fn change_view(&self, change: impl FnOnce(&mut JobView)) {
         if let Some(view) = &mut self.state.lock().view {
             change(view);
@@ -210,7 +213,7 @@ impl Cluster {
         self.changed();
     }
 
-    /// Ends a session as the coordinators do when it is not renewed.
+    /// Closes a session, as the coordinators do when it expires.
     pub(crate) fn close_session(&self, session: SessionId) {
         self.state.lock().close(session);
         self.changed();
@@ -218,13 +221,13 @@ impl Cluster {
 }
 
 impl State {
-    /// True with a chance of one in `sides`.
+    /// Returns true with a probability of `1 / sides`.
     pub(crate) fn roll(&mut self, sides: u64) -> bool {
         self.dice += 1;
-        sides != 0 && mix64(self.chances.seed ^ self.dice).is_multiple_of(sides)
+        sides != 0 && mix64(self.fault_rates.seed ^ self.dice).is_multiple_of(sides)
     }
 
-    /// To the next server under a new epoch.
+    /// Moves a shard to the next server under a new epoch.
     pub(crate) fn move_shard(&mut self, shard: u32) {
         let servers: Vec<ServerRef> = self.nodes.values().map(|node| node.server).collect();
         let Some(view) = &mut self.view else { return };
@@ -236,7 +239,7 @@ impl State {
             set_version: route.set_version + 1,
             primary: Some(next),
             in_sync: vec![next],
-            joining: None,
+            learner: None,
             moving: None,
         };
         view.version += 1;
@@ -248,7 +251,7 @@ impl State {
         let open = open.filter(|session| !self.closed.contains(session)).collect();
         let closed = ClosedSessions { high_water: self.sessions, open };
         for shard in &mut self.shards {
-            shard.cells.close(closed.clone());
+            shard.dedup.close(closed.clone());
         }
         if let Some(view) = &mut self.view {
             view.sessions = closed;
@@ -256,7 +259,7 @@ impl State {
         }
     }
 
-    /// Creates the job unless it is there.
+    /// Creates the job if it does not exist.
     pub(crate) fn create(&mut self, spec: &JobSpec) -> &JobView {
         let servers: Vec<ServerRef> = self.nodes.values().map(|node| node.server).collect();
         self.view.get_or_insert_with(|| JobView {
@@ -270,12 +273,12 @@ impl State {
                     set_version: 1,
                     primary: Some(servers[shard % servers.len()]),
                     in_sync: vec![servers[shard % servers.len()]],
-                    joining: None,
+                    learner: None,
                     moving: None,
                 })
                 .collect(),
             sessions: ClosedSessions::default(),
-            orders: downpour_core::checkpoint::Orders::default(),
+            requests: downpour_core::checkpoint::JobRequests::default(),
             consistency: downpour_core::consistency::Consistency::default(),
         })
     }
@@ -286,34 +289,36 @@ impl State {
     }
 }
 
-/// The fake job.
+/// Returns the spec of the fake job.
 pub(crate) fn job() -> JobSpec {
     JobSpec { name: "job".into(), shards: SHARDS, replicas: 1, min_in_sync: 1, seed: 1 }
 }
 
-/// Waits for a condition; the test fails when it does not come true.
+/// Waits for a condition, and panics on a timeout.
 pub(crate) async fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     let wait = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    within(what, wait).await;
+    with_timeout(what, wait).await;
 }
 
-/// Waits until the state fulfils a condition; the test fails when it does not.
+/// Waits until the job's state satisfies a condition, and panics on a timeout.
 pub(crate) async fn wait_for_state(
     session: &downpour_client::Session,
     what: &str,
     condition: impl Fn(&downpour_client::JobState) -> bool,
 ) {
     let mut watch = session.watch();
-    within(what, watch.wait_for(|state| condition(state))).await.expect("the session lives");
+    with_timeout(what, watch.wait_for(|state| condition(state)))
+        .await
+        .expect("the session is open");
 }
 
-pub(crate) async fn within<T>(what: &str, wait: impl Future<Output = T>) -> T {
+pub(crate) async fn with_timeout<T>(what: &str, wait: impl Future<Output = T>) -> T {
     let limit = Duration::from_secs(20);
     tokio::time::timeout(limit, wait)
         .await
-        .unwrap_or_else(|_| panic!("not within {limit:?}: {what}"))
+        .unwrap_or_else(|_| panic!("timed out after {limit:?}: {what}"))
 }

@@ -1,8 +1,8 @@
-//! A parameter server: every optimizer is "add the gradient", rows begin at zero.
+//! A fake parameter server. Rows start at zero, and every optimizer just adds the gradient.
 
 use std::pin::Pin;
 
-use downpour_core::cells::{Refusal, RefusalReason, Verdict};
+use downpour_core::cells::{DedupVerdict, Rejection, RejectionReason};
 use downpour_core::id::{Lsn, ServerRef, SessionId, ShardId, VariableId};
 use downpour_core::spec::{Shape, dense_blocks_on};
 use downpour_core::tensor_bytes::{all_finite, floats};
@@ -24,42 +24,42 @@ pub(crate) struct Server {
 
 #[tonic::async_trait]
 impl Shard for Server {
-    type PushStream = Pin<Box<dyn Stream<Item = Result<PushReply, Status>> + Send>>;
+    type PushStream = Pin<Box<dyn Stream<Item = Result<PushResponse, Status>> + Send>>;
 
-    async fn pull(&self, request: Request<PullRequest>) -> Result<Response<PullReply>, Status> {
+    async fn pull(&self, request: Request<PullRequest>) -> Result<Response<PullResponse>, Status> {
         let request = request.into_inner();
         validate::pull_request(&request)?;
         if request.incarnation != self.server.incarnation.0 {
-            return Err(Status::failed_precondition("for another life"));
+            return Err(Status::failed_precondition("request is for another incarnation"));
         }
         let mut state = self.cluster.state.lock();
         state.pulls += 1;
         let mut moved = false;
         let parts = request.parts.iter().map(|part| {
-            let sides = state.chances.move_shard;
+            let sides = state.fault_rates.move_shard;
             if state.roll(sides) {
                 state.move_shard(part.shard);
                 moved = true;
             }
-            let sides = state.chances.retry;
+            let sides = state.fault_rates.retry;
             let result = if state.roll(sides) {
-                pull_part_reply::Result::Retry(Retry { reason: RetryReason::NotReady.into() })
+                pull_part_response::Result::Retry(Retry { reason: RetryReason::NotReady.into() })
             } else {
                 match redirect(&state, self.server, part.shard, part.epoch) {
                     Some(redirect) if !state.stale_pulls => {
-                        pull_part_reply::Result::Redirect(redirect)
+                        pull_part_response::Result::Redirect(redirect)
                     }
-                    _ => pull_part_reply::Result::Pulled(pull(&mut state, part)),
+                    _ => pull_part_response::Result::Pulled(pull(&mut state, part)),
                 }
             };
-            PullPartReply { shard: part.shard, result: Some(result) }
+            PullPartResponse { shard: part.shard, result: Some(result) }
         });
         let parts = parts.collect();
         drop(state);
         if moved {
             self.cluster.changed();
         }
-        Ok(Response::new(PullReply { parts, crowded: false }))
+        Ok(Response::new(PullResponse { parts, crowded: false }))
     }
 
     async fn push(
@@ -73,7 +73,7 @@ impl Shard for Server {
             while let Ok(Some(request)) = requests.message().await {
                 let reply = handle(&cluster, server, &request);
                 let end = reply.is_err();
-                if cluster.state.lock().hold_replies {
+                if cluster.state.lock().drop_replies {
                     continue;
                 }
                 if replies.send(reply).await.is_err() || end {
@@ -85,41 +85,41 @@ impl Shard for Server {
     }
 }
 
-/// The answer to one request, or the end of its stream.
+/// Handles one push request. An error ends the stream.
 pub(crate) fn handle(
     cluster: &Cluster,
     server: ServerRef,
     request: &PushRequest,
-) -> Result<PushReply, Status> {
+) -> Result<PushResponse, Status> {
     validate::push_request(request)?;
     if request.incarnation != server.incarnation.0 {
-        return Err(Status::failed_precondition("for another life"));
+        return Err(Status::failed_precondition("request is for another incarnation"));
     }
     let mut state = cluster.state.lock();
     state.clock = request.clock;
-    let chances = state.chances;
-    if state.roll(chances.break_before) {
-        return Err(Status::unavailable("broke before"));
+    let fault_rates = state.fault_rates;
+    if state.roll(fault_rates.break_before) {
+        return Err(Status::unavailable("stream broke before the request"));
     }
-    let moved = state.roll(chances.move_shard);
+    let moved = state.roll(fault_rates.move_shard);
     if moved {
         state.move_shard(request.parts[0].shard);
     }
-    let parts = request.parts.iter().map(|part| PushPartReply {
+    let parts = request.parts.iter().map(|part| PushPartResponse {
         shard: part.shard,
         sequence: part.sequence,
-        result: Some(take(&mut state, server, request, part)),
+        result: Some(handle_part(&mut state, server, request, part)),
     });
     let parts = parts.collect();
-    let broken = state.roll(chances.break_after);
+    let broken = state.roll(fault_rates.break_after);
     drop(state);
     if moved {
         cluster.changed();
     }
     if broken {
-        return Err(Status::unavailable("broke after"));
+        return Err(Status::unavailable("stream broke after the request"));
     }
-    Ok(PushReply { request: request.request, parts })
+    Ok(PushResponse { request: request.request, parts })
 }
 
 fn redirect(state: &State, server: ServerRef, shard: u32, epoch: u64) -> Option<Redirect> {
@@ -128,15 +128,15 @@ fn redirect(state: &State, server: ServerRef, shard: u32, epoch: u64) -> Option<
         .then(|| Redirect { epoch: route.epoch.0, primary: route.primary.map(Into::into) })
 }
 
-fn take(
+fn handle_part(
     state: &mut State,
     server: ServerRef,
     request: &PushRequest,
     part: &PushPart,
-) -> push_part_reply::Result {
-    use push_part_reply::Result;
+) -> push_part_response::Result {
+    use push_part_response::Result;
     let view = state.view.as_ref().map_or(0, |view| view.version);
-    let sides = state.chances.retry;
+    let sides = state.fault_rates.retry;
     if request.view_version > view || state.roll(sides) {
         return Result::Retry(Retry { reason: RetryReason::NotReady.into() });
     }
@@ -148,43 +148,43 @@ fn take(
     }
     let shard = &state.shards[part.shard as usize];
     let session = SessionId(request.session);
-    match shard.cells.check(session, part.sequence) {
-        Verdict::Repeat { lsn, refusal } => Result::Done(v1::PushOutcome {
+    match shard.dedup.check(session, part.sequence) {
+        DedupVerdict::Duplicate { lsn, rejection } => Result::Done(v1::PushOutcome {
             lsn: lsn.0,
             repeated: true,
-            refusal: refusal.map(Into::into),
+            rejection: rejection.map(Into::into),
             stale_clocks: None,
         }),
-        Verdict::Gap { expected } => Result::Gap(Gap { expected, numbering: 0 }),
-        Verdict::Closed => Result::SessionClosed(SessionClosed {}),
-        Verdict::Apply => {
-            let refusal = part.updates.iter().find_map(|update| refusal(state, update));
-            if refusal.is_none() {
+        DedupVerdict::Gap { expected } => Result::Gap(Gap { expected, rollback_epoch: 0 }),
+        DedupVerdict::Closed => Result::SessionClosed(SessionClosed {}),
+        DedupVerdict::Apply => {
+            let rejection = part.updates.iter().find_map(|update| rejection(state, update));
+            if rejection.is_none() {
                 part.updates.iter().for_each(|update| apply(state, part.shard, update));
             }
             let epoch = downpour_core::id::Epoch(part.epoch);
             let shard = &mut state.shards[part.shard as usize];
             shard.lsn = shard.lsn.next_in(epoch);
-            shard.cells.record(session, part.sequence, shard.lsn, refusal);
-            let (lsn, refusal) = (shard.lsn.0, refusal.map(Into::into));
-            Result::Done(v1::PushOutcome { lsn, refusal, ..Default::default() })
+            shard.dedup.record(session, part.sequence, shard.lsn, rejection);
+            let (lsn, rejection) = (shard.lsn.0, rejection.map(Into::into));
+            Result::Done(v1::PushOutcome { lsn, rejection, ..Default::default() })
         }
     }
 }
 
-fn refusal(state: &State, update: &Update) -> Option<Refusal> {
-    let refuse = |reason| Some(Refusal { reason, variable: VariableId(update.variable) });
+fn rejection(state: &State, update: &Update) -> Option<Rejection> {
+    let reject = |reason| Some(Rejection { reason, variable: VariableId(update.variable) });
     if state.spec(update.variable).is_none() {
-        return refuse(RefusalReason::UnknownVariable);
+        return reject(RejectionReason::UnknownVariable);
     }
     let tensor = match update.body.as_ref()? {
         update::Body::Rows(rows) => rows.gradients.clone(),
         update::Body::Gradients(dense) | update::Body::Values(dense) => {
-            dense.values.clone().into_whole()
+            dense.values.clone().into_contiguous()
         }
         update::Body::Contribution(_) => return None,
     };
-    if all_finite(&tensor) { None } else { refuse(RefusalReason::NotFinite) }
+    if all_finite(&tensor) { None } else { reject(RejectionReason::NotFinite) }
 }
 
 fn apply(state: &mut State, shard: u32, update: &Update) {
@@ -204,7 +204,7 @@ fn apply(state: &mut State, shard: u32, update: &Update) {
         }
         (Some(update::Body::Gradients(sent) | update::Body::Values(sent)), Shape::Dense(dense)) => {
             let first = matches!(update.body, Some(update::Body::Values(_)));
-            let values = sent.values.clone().into_whole();
+            let values = sent.values.clone().into_contiguous();
             let mut values = floats(&values);
             for &block in &sent.blocks {
                 let new: Vec<f32> = values.by_ref().take(dense.block_len(block)).collect();
@@ -242,22 +242,22 @@ fn pull(state: &mut State, part: &PullPart) -> PulledPart {
     for dense in &part.dense {
         let Some(spec) = state.spec(dense.variable) else { continue };
         let mut out = bytes::BytesMut::new();
-        let mut answer = PulledDense::default();
+        let mut response = PulledDense::default();
         let own = dense_blocks_on(&spec, ShardId(part.shard), super::SHARDS);
         let asked = dense.first_block..dense.end_block;
         for block in own.into_iter().filter(|block| asked.contains(block)) {
             match state.shards[part.shard as usize].blocks.get(&(dense.variable, block)) {
                 Some((lsn, values)) if lsn.0 > dense.have_lsn => {
-                    answer.blocks.push(block);
+                    response.blocks.push(block);
                     put_floats(&mut out, values);
                 }
                 Some(_) => {}
-                None => answer.uninitialized += 1,
+                None => response.uninitialized += 1,
             }
         }
-        state.dense_blocks_sent += answer.blocks.len();
-        answer.values = out.freeze().into();
-        pulled.dense.push(answer);
+        state.dense_blocks_sent += response.blocks.len();
+        response.values = out.freeze().into();
+        pulled.dense.push(response);
     }
     pulled.lsn = state.shards[part.shard as usize].lsn.0;
     pulled

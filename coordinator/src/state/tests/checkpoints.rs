@@ -1,6 +1,6 @@
-//! Checkpoints: who may report, what ends one, and what a job begins with that is made of one.
+//! Tests of starting, saving, ending, deleting and restoring checkpoints.
 
-use downpour_core::checkpoint::{CheckpointOrder, Hold, RestoreOrder};
+use downpour_core::checkpoint::{BarrierState, CheckpointSpec, RestoreSpec};
 use downpour_core::consistency::Consistency;
 use downpour_core::id::{Epoch, Lsn, VariableId};
 use downpour_core::spec::Variable;
@@ -8,29 +8,29 @@ use downpour_proto::v1;
 
 use super::*;
 use crate::command::saving::{CheckpointEnd, CheckpointStart};
-use crate::command::{ConsistencyChange, Restoring};
-use crate::state::deletions::Filed;
+use crate::command::{ConsistencyChange, JobRestore};
+use crate::state::deletions::CheckpointRef;
 
 const URI: &str = "file:///x";
 
 pub(super) fn start(name: &str) -> Command {
-    begun(URI, name)
+    start_in(URI, name)
 }
 
-pub(crate) fn begun(uri: &str, name: &str) -> Command {
-    let order = CheckpointOrder {
+pub(crate) fn start_in(uri: &str, name: &str) -> Command {
+    let request = CheckpointSpec {
         uri: uri.into(),
         checkpoint: name.into(),
         newer_than: Vec::new(),
-        hold: Hold::None,
+        barrier: BarrierState::None,
     };
     Command::BeginCheckpoint(CheckpointStart {
         job: JOB,
-        order,
+        request,
         created_ms: 5,
         chain: Vec::new(),
         clock: 0,
-        hold_ms: 0,
+        barrier_timeout_ms: 0,
     })
 }
 
@@ -45,26 +45,26 @@ pub(crate) fn ended(name: &str, error: &str) -> Command {
 }
 
 impl Machine {
-    pub(super) fn done(&mut self, command: Command) {
+    pub(super) fn apply_ok(&mut self, command: Command) {
         assert_eq!(self.apply(command), Ok(Reply::Done));
     }
 
-    /// A checkpoint of the job `ctr` is about to be read.
+    /// Pins a checkpoint of the job `ctr`.
     pub(super) fn pin(&mut self, name: &str) {
-        self.done(Command::Pin(filed(name)));
+        self.apply_ok(Command::Pin(checkpoint_ref(name)));
     }
 
-    /// What is old by the leader's list, the newest first, each with what it builds on.
-    fn condemn(&mut self, old: &[(&str, &[&str])]) {
+    /// Marks old checkpoints for deletion. `old` lists them newest first, each with its bases.
+    fn mark_for_deletion(&mut self, old: &[(&str, &[&str])]) {
         let entry = |&(name, chain): &(&str, &[&str])| {
-            (filed(name), chain.iter().map(|base| filed(base)).collect())
+            (checkpoint_ref(name), chain.iter().map(|base| checkpoint_ref(base)).collect())
         };
-        self.done(Command::Condemn(old.iter().map(entry).collect()));
+        self.apply_ok(Command::MarkForDeletion(old.iter().map(entry).collect()));
     }
 
-    pub(crate) fn condemned(&self) -> Vec<&str> {
-        let condemned = self.state.cluster().deletions.condemned.iter();
-        condemned.map(|one| one.checkpoint.as_str()).collect()
+    pub(crate) fn pending_deletions(&self) -> Vec<&str> {
+        let pending_deletions = self.state.cluster().deletions.pending_deletion.iter();
+        pending_deletions.map(|one| one.checkpoint.as_str()).collect()
     }
 
     fn job(&self) -> &crate::state::Job {
@@ -73,136 +73,146 @@ impl Machine {
 }
 
 #[test]
-fn one_checkpoint_at_a_time_is_whole_when_each_shard_is_stored() {
+fn one_checkpoint_runs_at_a_time_until_all_shards_are_saved() {
     let (mut machine, _) = Machine::with_job(2, 2);
-    machine.done(start("a"));
+    machine.apply_ok(start("a"));
     assert!(machine.job().manifest().is_none(), "no shard is stored");
-    assert!(matches!(machine.apply(start("b")), Err(Refused::Conflict(_))));
-    machine.done(saved("b", 1, 9));
-    assert!(machine.job().manifest().is_none(), "a report of another checkpoint");
-    machine.done(saved("a", 1, 9));
+    assert!(matches!(machine.apply(start("b")), Err(Rejection::Conflict(_))));
+    machine.apply_ok(saved("b", 1, 9));
+    assert!(machine.job().manifest().is_none(), "the report was for another checkpoint");
+    machine.apply_ok(saved("a", 1, 9));
     let manifest = machine.job().manifest().unwrap();
     assert_eq!((manifest.files[0].lsn, manifest.files[0].bytes), (Lsn(9), 7));
-    machine.done(ended("b", ""));
-    assert!(machine.job().view.orders.checkpoint.is_some(), "another one ended");
-    machine.done(ended("a", ""));
-    assert_eq!(machine.job().view.orders.checkpoint, None);
+    machine.apply_ok(ended("b", ""));
+    assert!(
+        machine.job().view.requests.checkpoint.is_some(),
+        "the command ended another checkpoint"
+    );
+    machine.apply_ok(ended("a", ""));
+    assert_eq!(machine.job().view.requests.checkpoint, None);
     assert_eq!(machine.job().base(URI), Some("a"));
-    assert_eq!(machine.job().base("file:///y"), None, "increments stay with their base");
-    machine.done(start("b"));
-    machine.done(ended("b", "no"));
-    assert_eq!(machine.job().base(URI), Some("a"), "what failed is no base");
+    assert_eq!(machine.job().base("file:///y"), None, "a base must be in the same location");
+    machine.apply_ok(start("b"));
+    machine.apply_ok(ended("b", "no"));
+    assert_eq!(machine.job().base(URI), Some("a"), "a failed checkpoint is not a base");
     assert_eq!(State::restore(&machine.state.snapshot()).unwrap(), machine.state);
 }
 
 #[test]
-fn a_primary_that_was_replaced_reports_in_vain_and_the_first_file_counts() {
-    let (mut machine, members) = Machine::with_job(2, 2);
-    machine.done(start("a"));
-    machine.judge(members[0]);
+fn only_first_report_of_current_primary_counts() {
+    let (mut machine, replicas) = Machine::with_job(2, 2);
+    machine.apply_ok(start("a"));
+    machine.mark_dead(replicas[0]);
     assert_eq!(machine.route().epoch, Epoch(2));
-    machine.done(saved("a", 1, 9));
-    assert!(machine.job().manifest().is_none(), "the old primary's file");
-    machine.done(saved("a", 2, 8));
-    machine.done(saved("a", 2, 10));
+    machine.apply_ok(saved("a", 1, 9));
+    assert!(machine.job().manifest().is_none(), "the old primary's file is ignored");
+    machine.apply_ok(saved("a", 2, 8));
+    machine.apply_ok(saved("a", 2, 10));
     assert_eq!(machine.job().manifest().unwrap().files[0].lsn, Lsn(8));
 }
 
-fn filed(name: &str) -> Filed {
-    Filed::new(URI, "ctr", name)
+fn checkpoint_ref(name: &str) -> CheckpointRef {
+    CheckpointRef::new(URI, "ctr", name)
 }
 
-pub(super) fn restoring(name: &str, replace: bool) -> Command {
+pub(super) fn restore_command(name: &str, replace: bool) -> Command {
     let spec = VariableSpec {
         name: "d".into(),
         optimizer: OptimizerSpec::Sgd(Sgd { learning_rate: 1.0 }),
         shape: Shape::Dense(DenseSpec { shape: vec![3], block_floats: 2 }),
     };
-    let order = RestoreOrder {
-        uri: URI.into(),
-        job: "ctr".into(),
-        checkpoint: "a".into(),
-        epoch: Epoch(7),
-    };
-    Command::RestoreJob(Restoring {
+    let request =
+        RestoreSpec { uri: URI.into(), job: "ctr".into(), checkpoint: "a".into(), epoch: Epoch(7) };
+    Command::RestoreJob(JobRestore {
         spec: job_spec(name, 1, 2),
         variables: vec![Variable { id: VariableId(1), spec }],
         initialized: vec![VariableId(1)],
         labels: [("k".into(), "v".into())].into(),
         high_water: 40,
-        order,
+        request,
         replace,
         if_version: None,
-        ledger: None,
+        task_queue: None,
         consistency: Consistency::hybrid(1),
     })
 }
 
 #[test]
-fn a_restored_job_begins_after_its_checkpoint_with_all_old_sessions_ended() {
+fn restored_job_starts_in_new_epoch_with_sessions_closed() {
     let (mut machine, _) = Machine::with_job(2, 2);
-    assert!(matches!(machine.apply(restoring("ctr", false)), Err(Refused::AlreadyExists(_))));
+    assert!(matches!(
+        machine.apply(restore_command("ctr", false)),
+        Err(Rejection::AlreadyExists(_))
+    ));
     machine.pin("a");
     let schedule = v1::CheckpointSchedule { every_ms: 1000, ..Default::default() };
-    machine.done(Command::ScheduleCheckpoints(JOB, Some(schedule.clone())));
-    let created = machine.apply(restoring("ctr", true));
+    machine.apply_ok(Command::ScheduleCheckpoints(JOB, Some(schedule.clone())));
+    let created = machine.apply(restore_command("ctr", true));
     let Ok(Reply::Created { job, created: true }) = created else { panic!("{created:?}") };
-    assert!(machine.state.cluster().job(JOB).is_none(), "replaced in the same step");
-    // A client that asks again after it lost the answer.
+    assert!(machine.state.cluster().job(JOB).is_none(), "the old job is replaced atomically");
+    // A client retries after losing the response.
     let same = Ok(Reply::Created { job, created: false });
-    assert_eq!(machine.apply(restoring("ctr", true)), same);
+    assert_eq!(machine.apply(restore_command("ctr", true)), same);
     let restored = machine.state.cluster().job(job).unwrap();
-    assert_eq!(restored.checkpoints.schedule, Some(schedule), "it is saved as before");
+    assert_eq!(restored.checkpoints.schedule, Some(schedule), "the schedule is inherited");
     let route = &restored.view.shards[0];
     assert_eq!(route.epoch, Epoch(7));
-    assert_eq!(route.in_sync, route.primary.into_iter().collect::<Vec<_>>(), "nobody else has it");
-    assert_eq!(restored.view.consistency, Consistency::hybrid(1), "the modes it was saved with");
+    assert_eq!(
+        route.in_sync,
+        route.primary.into_iter().collect::<Vec<_>>(),
+        "the primary is the only replica"
+    );
+    assert_eq!(
+        restored.view.consistency,
+        Consistency::hybrid(1),
+        "the consistency modes are restored"
+    );
     assert!(restored.view.sessions.contains(SessionId(40)));
     let opening =
-        Opening { name: "w".into(), kind: v1::SessionKind::Worker, request_id: "r".into() };
+        NewSession { name: "w".into(), kind: v1::SessionKind::Worker, request_id: "r".into() };
     let opened = machine.apply(Command::OpenSession(job, opening));
-    assert_eq!(opened, Ok(Reply::Opened(SessionId(41))), "no number comes twice");
+    assert_eq!(opened, Ok(Reply::Opened(SessionId(41))), "session IDs are not reused");
     let defined = machine.state.cluster().job(job).unwrap();
     assert_eq!(State::restore(&machine.state.snapshot()).unwrap(), machine.state);
     let again =
         Command::DefineVariables(job, SessionId(41), vec![defined.view.variables[0].spec.clone()]);
     let Ok(Reply::Defined { variables, .. }) = machine.apply(again) else { panic!("not defined") };
-    assert!(variables[0].initialized, "its first values are in the checkpoint");
-    // Somebody worked with it: without being told to replace it, it is what was asked for before.
-    assert_eq!(machine.apply(restoring("ctr", false)), same);
-    let replaced = machine.apply(restoring("ctr", true));
+    assert!(variables[0].initialized, "its initial values are in the checkpoint");
+    // The job has been used. Without `replace`, the request still counts as a retry.
+    assert_eq!(machine.apply(restore_command("ctr", false)), same);
+    let replaced = machine.apply(restore_command("ctr", true));
     let Ok(Reply::Created { job: newer, created: true }) = replaced else { panic!("{replaced:?}") };
     let lost = machine.state.cluster().job(newer).unwrap().view.shards[0].primary.unwrap();
     let name = machine.state.cluster().nodes[&lost.node].view.name.clone();
     machine.register(name.trim_start_matches("ps-").parse().unwrap());
     assert_eq!(machine.state.cluster().job(newer).unwrap().view.shards[0].primary, None);
-    let replaced = machine.apply(restoring("ctr", true));
+    let replaced = machine.apply(restore_command("ctr", true));
     assert!(matches!(replaced, Ok(Reply::Created { created: true, .. })), "a shard was lost");
 }
 
 #[test]
-fn what_has_yet_to_be_read_from_a_checkpoint_is_not_copied() {
+fn shard_is_not_replicated_while_loading_a_checkpoint() {
     let (mut machine, _) = Machine::with_job(3, 2);
     machine.pin("a");
-    let created = machine.apply(restoring("other", false));
+    let created = machine.apply(restore_command("other", false));
     let Ok(Reply::Created { job, .. }) = created else { panic!("{created:?}") };
     let mut liveness = Liveness::new(Instant::now());
     let joins = |liveness: &Liveness| {
         let cluster = machine.state.cluster();
-        let mut room = Rooms::new(cluster, liveness);
-        let joins = joins::plan(cluster, &BTreeMap::new(), LIMITS, &mut room);
-        (joins.iter().map(|join| join.job).collect::<Vec<_>>(), room.refused())
+        let mut headroom = ClusterHeadroom::new(cluster, liveness);
+        let joins = joins::plan(cluster, &BTreeMap::new(), LIMITS, &mut headroom);
+        (joins.iter().map(|join| join.job).collect::<Vec<_>>(), headroom.blocked())
     };
-    assert_eq!(joins(&liveness), (vec![], true), "it is looked at again");
+    assert_eq!(joins(&liveness), (vec![], true), "planning must be repeated later");
     liveness.report(v1::ShardReport { job: job.0, epoch: 7, ..Default::default() });
     assert_eq!(joins(&liveness), (vec![job], false));
 }
 
 #[test]
-fn a_checkpoint_says_of_labels_and_first_values_what_held_when_it_began() {
+fn checkpoint_captures_job_metadata_at_its_start() {
     let (mut machine, _) = Machine::with_job(2, 2);
     let opening =
-        Opening { name: "w".into(), kind: v1::SessionKind::Worker, request_id: "r".into() };
+        NewSession { name: "w".into(), kind: v1::SessionKind::Worker, request_id: "r".into() };
     let Ok(Reply::Opened(session)) = machine.apply(Command::OpenSession(JOB, opening)) else {
         panic!("not opened")
     };
@@ -213,7 +223,7 @@ fn a_checkpoint_says_of_labels_and_first_values_what_held_when_it_began() {
     };
     let both = Command::DefineVariables(JOB, session, vec![spec("a"), spec("b")]);
     assert!(matches!(machine.apply(both), Ok(Reply::Defined { .. })));
-    machine.done(Command::MarkInitialized(JOB, session, vec![VariableId(1)]));
+    machine.apply_ok(Command::MarkInitialized(JOB, session, vec![VariableId(1)]));
     let label = |value: &str| {
         let (key, value) = ("done".into(), value.into());
         Command::LabelJob(JOB, LabelChange { key, value, expected: None })
@@ -221,11 +231,11 @@ fn a_checkpoint_says_of_labels_and_first_values_what_held_when_it_began() {
     assert!(machine.apply(label("1 of 2")).is_ok());
     let mode = |consistency| Command::SetConsistency(JOB, ConsistencyChange::All(consistency));
     assert!(machine.apply(mode(Consistency::hybrid(2))).is_ok());
-    machine.done(start("a"));
+    machine.apply_ok(start("a"));
     assert!(machine.apply(mode(Consistency::default())).is_ok());
-    machine.done(Command::MarkInitialized(JOB, session, vec![VariableId(2)]));
+    machine.apply_ok(Command::MarkInitialized(JOB, session, vec![VariableId(2)]));
     assert!(machine.apply(label("2 of 2")).is_ok());
-    machine.done(saved("a", 1, 9));
+    machine.apply_ok(saved("a", 1, 9));
     let manifest = machine.job().manifest().unwrap();
     assert_eq!(manifest.initialized, [VariableId(1)]);
     assert_eq!(manifest.labels["done"], "1 of 2");
@@ -233,141 +243,161 @@ fn a_checkpoint_says_of_labels_and_first_values_what_held_when_it_began() {
 }
 
 #[test]
-fn a_client_that_lost_the_answer_finds_the_checkpoint_that_it_began() {
+fn retried_request_finds_the_checkpoint_it_started() {
     let (mut machine, _) = Machine::with_job(2, 2);
     let name = downpour_checkpoint::name::CheckpointName::at(5, 0xAB);
-    machine.done(start(name.as_str()));
-    assert_eq!(machine.job().begun(0xAB), Some((name.clone(), 0)));
-    assert_eq!(machine.job().begun(0xAC), None, "another request");
-    machine.done(ended(name.as_str(), ""));
-    assert_eq!(machine.job().begun(0xAB), Some((name, 0)), "it may have ended meanwhile");
+    machine.apply_ok(start(name.as_str()));
+    assert_eq!(machine.job().find_by_nonce(0xAB), Some((name.clone(), 0)));
+    assert_eq!(machine.job().find_by_nonce(0xAC), None, "another request");
+    machine.apply_ok(ended(name.as_str(), ""));
+    assert_eq!(machine.job().find_by_nonce(0xAB), Some((name, 0)), "it may have ended meanwhile");
 }
 
 // Protocol 8.6.
 
 #[test]
-fn what_is_condemned_is_never_used_again_and_what_is_used_or_about_to_be_is_never_condemned() {
+fn used_checkpoints_and_pending_deletions_are_disjoint() {
     let (mut machine, _) = Machine::with_job(2, 2);
-    // A leader has listed what is old, and sleeps; somebody begins to restore the second of them.
+    // A leader lists the old checkpoints and stalls. Meanwhile a restore of "b" starts.
     let old: [(&str, &[&str]); 4] = [("d", &["c"]), ("c", &[]), ("b", &["a"]), ("a", &[])];
     machine.pin("b");
-    machine.condemn(&old);
-    assert_eq!(machine.condemned(), ["c", "d"], "what it builds on stays, too");
-    assert!(matches!(machine.apply(Command::Pin(filed("c"))), Err(Refused::Later(_))));
-    let Command::RestoreJob(restore) = restoring("other", false) else { panic!() };
+    machine.mark_for_deletion(&old);
+    assert_eq!(
+        machine.pending_deletions(),
+        ["c", "d"],
+        "the base of a pinned checkpoint is kept too"
+    );
+    assert!(matches!(
+        machine.apply(Command::Pin(checkpoint_ref("c"))),
+        Err(Rejection::RetryLater(_))
+    ));
+    let Command::RestoreJob(restore) = restore_command("other", false) else { panic!() };
     let of = |name: &str| {
-        let order = RestoreOrder { checkpoint: name.into(), ..restore.order.clone() };
-        Command::RestoreJob(Restoring { order, ..restore.clone() })
+        let request = RestoreSpec { checkpoint: name.into(), ..restore.request.clone() };
+        Command::RestoreJob(JobRestore { request, ..restore.clone() })
     };
     for name in ["a", "c"] {
-        let refused = machine.apply(of(name));
-        assert!(matches!(refused, Err(Refused::Later(_))), "{name} was not pinned: {refused:?}");
+        let rejected = machine.apply(of(name));
+        assert!(
+            matches!(rejected, Err(Rejection::RetryLater(_))),
+            "{name} was not pinned: {rejected:?}"
+        );
     }
     assert!(machine.apply(of("b")).is_ok());
-    // The job uses it now; a leader that hears of that late changes nothing.
-    machine.state.tell_time(u64::MAX);
-    machine.condemn(&old);
-    assert_eq!(machine.condemned(), ["c", "d"]);
+    // The job now uses the checkpoint, so a late deletion request has no effect.
+    machine.state.advance_time(u64::MAX);
+    machine.mark_for_deletion(&old);
+    assert_eq!(machine.pending_deletions(), ["c", "d"]);
     assert_eq!(State::restore(&machine.state.snapshot()).unwrap(), machine.state);
-    machine.done(Command::Forget(vec![(filed("d"), Vec::new())]));
-    assert_eq!(machine.condemned(), ["c"]);
+    machine.apply_ok(Command::ConfirmDeleted(vec![(checkpoint_ref("d"), Vec::new())]));
+    assert_eq!(machine.pending_deletions(), ["c"]);
 }
 
 #[test]
-fn what_is_used_where_its_place_is_written_otherwise_is_not_condemned() {
+fn checkpoint_in_use_is_kept_under_any_uri_spelling() {
     let (mut machine, _) = Machine::with_job(2, 2);
     for (here, there) in [
         ("file:///x", "file:///x//"),
         ("file:///x/y", "file:////x/./y"),
         ("s3://bucket/x", "s3://bucket//x/"),
     ] {
-        let filed = |uri| Filed::new(uri, "ctr", "a");
-        machine.done(Command::Pin(filed(there)));
-        machine.done(Command::Condemn(vec![(filed(here), Vec::new())]));
-        assert!(machine.condemned().is_empty(), "{there} is {here}");
+        let checkpoint_ref = |uri| CheckpointRef::new(uri, "ctr", "a");
+        machine.apply_ok(Command::Pin(checkpoint_ref(there)));
+        machine.apply_ok(Command::MarkForDeletion(vec![(checkpoint_ref(here), Vec::new())]));
+        assert!(machine.pending_deletions().is_empty(), "{there} is {here}");
     }
-    let other = Filed::new("file:///x/y/z", "ctr", "a");
-    machine.done(Command::Condemn(vec![(other, Vec::new())]));
-    assert_eq!(machine.condemned(), ["a"]);
+    let other = CheckpointRef::new("file:///x/y/z", "ctr", "a");
+    machine.apply_ok(Command::MarkForDeletion(vec![(other, Vec::new())]));
+    assert_eq!(machine.pending_deletions(), ["a"]);
 }
 
 #[test]
-fn a_pin_that_nobody_uses_ends_and_what_was_read_under_it_counts_no_more() {
+fn unused_pin_expires_and_its_restore_is_rejected() {
     let (mut machine, _) = Machine::with_job(2, 2);
     machine.pin("a");
-    machine.state.tell_time(900_000);
-    machine.condemn(&[("a", &[])]);
-    assert_eq!(machine.condemned(), ["a"]);
-    assert!(matches!(machine.apply(restoring("other", false)), Err(Refused::Later(_))));
-    // More than there is room for.
+    machine.state.advance_time(900_000);
+    machine.mark_for_deletion(&[("a", &[])]);
+    assert_eq!(machine.pending_deletions(), ["a"]);
+    assert!(matches!(
+        machine.apply(restore_command("other", false)),
+        Err(Rejection::RetryLater(_))
+    ));
+    // Exceed the maximum number of pins.
     for name in 0..65 {
         machine.pin(&format!("p-{name}"));
     }
-    machine.condemn(&[("p-1", &[]), ("p-0", &[])]);
-    assert_eq!(machine.condemned(), ["a", "p-0"]);
+    machine.mark_for_deletion(&[("p-1", &[]), ("p-0", &[])]);
+    assert_eq!(machine.pending_deletions(), ["a", "p-0"]);
 }
 
 #[test]
-fn what_an_open_checkpoint_builds_on_stays_and_none_begins_on_what_is_condemned() {
+fn base_is_kept_while_open_and_rejected_once_marked() {
     let (mut machine, _) = Machine::with_job(2, 2);
     let on = |base: &str| {
         let Command::BeginCheckpoint(mut begin) = start("c") else { panic!() };
         begin.chain = vec![base.into()];
         Command::BeginCheckpoint(begin)
     };
-    machine.condemn(&[("a", &[])]);
-    assert!(matches!(machine.apply(on("a")), Err(Refused::Later(_))));
-    machine.done(on("b"));
-    machine.condemn(&[("b", &[])]);
-    assert_eq!(machine.condemned(), ["a"]);
-    machine.done(ended("c", "no"));
-    machine.condemn(&[("b", &[])]);
-    assert_eq!(machine.condemned(), ["a", "b", "c"], "it was given up");
+    machine.mark_for_deletion(&[("a", &[])]);
+    assert!(matches!(machine.apply(on("a")), Err(Rejection::RetryLater(_))));
+    machine.apply_ok(on("b"));
+    machine.mark_for_deletion(&[("b", &[])]);
+    assert_eq!(machine.pending_deletions(), ["a"]);
+    machine.apply_ok(ended("c", "no"));
+    machine.mark_for_deletion(&[("b", &[])]);
+    assert_eq!(machine.pending_deletions(), ["a", "b", "c"], "the open checkpoint was aborted");
 }
 
 #[test]
-fn every_checkpoint_that_is_given_up_is_condemned_and_not_only_the_last_one() {
+fn every_aborted_checkpoint_is_marked_for_deletion() {
     let (mut machine, _) = Machine::with_job(2, 1);
     for name in ["a", "b"] {
-        machine.done(start(name));
-        machine.done(ended(name, "no"));
+        machine.apply_ok(start(name));
+        machine.apply_ok(ended(name, "no"));
     }
-    assert_eq!(machine.condemned(), ["a", "b"]);
-    // A leader had written its manifest, and somebody makes a job of it.
-    machine.done(start("c"));
+    assert_eq!(machine.pending_deletions(), ["a", "b"]);
+    // A leader had already written its manifest, and a restore has pinned it.
+    machine.apply_ok(start("c"));
     machine.pin("c");
-    machine.done(ended("c", "no"));
-    assert_eq!(machine.condemned(), ["a", "b"]);
-    machine.done(start("d"));
-    machine.done(Command::DeleteJob(JOB, None));
-    assert_eq!(machine.condemned(), ["a", "b", "d"], "it went with its job");
+    machine.apply_ok(ended("c", "no"));
+    assert_eq!(machine.pending_deletions(), ["a", "b"]);
+    machine.apply_ok(start("d"));
+    machine.apply_ok(Command::DeleteJob(JOB, None));
+    assert_eq!(
+        machine.pending_deletions(),
+        ["a", "b", "d"],
+        "deleting the job aborts its open checkpoint"
+    );
 }
 
 #[test]
-fn a_place_where_nothing_can_be_deleted_takes_no_room_from_others() {
+fn stuck_deletions_do_not_block_other_locations() {
     let (mut machine, _) = Machine::with_job(2, 1);
-    let old =
-        |uri: &str, number: u32| (Filed::new(uri, "ctr", format!("old-{number}")), Vec::new());
-    machine.done(Command::Condemn((0..2_000).map(|number| old("s3://gone", number)).collect()));
-    let full = machine.condemned().len();
-    assert!(full < 2_000);
-    let mut given_up = 0;
-    let refused = loop {
-        let name = format!("new-{given_up}");
-        if let Err(refused) = machine.apply(begun("s3://gone/", &name)) {
-            break refused;
-        }
-        machine.done(ended(&name, "no"));
-        given_up += 1;
+    let old = |uri: &str, number: u32| {
+        (CheckpointRef::new(uri, "ctr", format!("old-{number}")), Vec::new())
     };
-    assert!(matches!(refused, Refused::Later(_)), "{refused:?}");
-    machine.done(Command::Condemn(vec![old(URI, 1)]));
-    assert_eq!(machine.condemned().len(), full + given_up + 1);
-    machine.done(start("a"));
+    machine.apply_ok(Command::MarkForDeletion(
+        (0..2_000).map(|number| old("s3://gone", number)).collect(),
+    ));
+    let full = machine.pending_deletions().len();
+    assert!(full < 2_000);
+    let mut aborted = 0;
+    let rejected = loop {
+        let name = format!("new-{aborted}");
+        if let Err(rejected) = machine.apply(start_in("s3://gone/", &name)) {
+            break rejected;
+        }
+        machine.apply_ok(ended(&name, "no"));
+        aborted += 1;
+    };
+    assert!(matches!(rejected, Rejection::RetryLater(_)), "{rejected:?}");
+    machine.apply_ok(Command::MarkForDeletion(vec![old(URI, 1)]));
+    assert_eq!(machine.pending_deletions().len(), full + aborted + 1);
+    machine.apply_ok(start("a"));
 }
 
 #[test]
-fn what_an_operator_schedules_holds_against_what_workers_ask_for_until_it_is_taken_back() {
+fn operator_schedule_overrides_workers_until_cleared() {
     let (mut machine, _) = Machine::with_job(1, 1);
     let schedule = |every_ms, by_operator| v1::CheckpointSchedule {
         every_ms,
@@ -375,7 +405,7 @@ fn what_an_operator_schedules_holds_against_what_workers_ask_for_until_it_is_tak
         ..Default::default()
     };
     let mut after = |asked: Option<v1::CheckpointSchedule>| {
-        machine.done(Command::ScheduleCheckpoints(JOB, asked));
+        machine.apply_ok(Command::ScheduleCheckpoints(JOB, asked));
         machine.state.cluster().job(JOB).unwrap().checkpoints.schedule.clone()
     };
     let (by_worker, other) = (schedule(1000, false), schedule(2000, false));
@@ -385,7 +415,11 @@ fn what_an_operator_schedules_holds_against_what_workers_ask_for_until_it_is_tak
     assert_eq!(after(Some(by_operator.clone())), Some(by_operator.clone()));
     assert_eq!(after(Some(by_worker.clone())), Some(by_operator));
     assert_eq!(after(Some(never.clone())), Some(never.clone()));
-    assert_eq!(after(Some(by_worker.clone())), Some(never), "also that there are none");
+    assert_eq!(
+        after(Some(by_worker.clone())),
+        Some(never),
+        "an operator's empty schedule also overrides workers"
+    );
     assert_eq!(after(None), None);
     assert_eq!(after(Some(by_worker.clone())), Some(by_worker));
 }

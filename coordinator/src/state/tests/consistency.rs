@@ -12,7 +12,7 @@ fn table(name: &str) -> VariableSpec {
 }
 
 #[test]
-fn a_change_of_mode_is_in_the_view_and_in_a_snapshot_and_what_is_so_already_changes_nothing() {
+fn mode_change_is_idempotent_and_survives_a_snapshot() {
     let (mut machine, _) = Machine::with_job(1, 1);
     let session = machine.open(JOB);
     let defined = machine.apply(Command::DefineVariables(JOB, session, vec![table("t")]));
@@ -21,34 +21,38 @@ fn a_change_of_mode_is_in_the_view_and_in_a_snapshot_and_what_is_so_already_chan
     assert_eq!(view(&machine).consistency, Consistency::default());
 
     let all = |consistency| Command::SetConsistency(JOB, ConsistencyChange::All(consistency));
-    let Ok(Reply::Viewed(version)) = machine.apply(all(Consistency::hybrid(1))) else {
-        panic!("refused");
+    let Ok(Reply::ViewVersion(version)) = machine.apply(all(Consistency::hybrid(1))) else {
+        panic!("the mode change was rejected");
     };
     assert_eq!(
         (view(&machine).version, view(&machine).consistency),
         (version, Consistency::hybrid(1))
     );
-    assert_eq!(machine.apply(all(Consistency::hybrid(1))), Ok(Reply::Viewed(version)));
+    assert_eq!(machine.apply(all(Consistency::hybrid(1))), Ok(Reply::ViewVersion(version)));
 
     let one = |variable| {
         let change = ConsistencyChange::Variable(VariableId(variable), Mode::Ssp { bound: 4 });
         Command::SetConsistency(JOB, change)
     };
-    assert!(matches!(machine.apply(one(2)), Err(Refused::NotFound(_))));
+    assert!(matches!(machine.apply(one(2)), Err(Rejection::NotFound(_))));
     assert!(machine.apply(one(1)).is_ok());
     let wanted = Consistency {
         variables: [(VariableId(1), Mode::Ssp { bound: 4 })].into(),
         ..Consistency::hybrid(1)
     };
     assert_eq!(view(&machine).consistency, wanted);
-    let restored = State::restore(&machine.state.snapshot()).expect("a snapshot");
+    let restored = State::restore(&machine.state.snapshot()).expect("valid snapshot");
     assert_eq!(restored.cluster().job(JOB).unwrap().view, view(&machine));
-    let told = machine.state.cluster().events.back().expect("an event").text.clone();
-    assert_eq!(told, "job ctr: hybrid(1) becomes hybrid(1), variable 1 ssp(4)");
+    let event_text =
+        machine.state.cluster().events.back().expect("an event was recorded").text.clone();
+    assert_eq!(
+        event_text,
+        "job ctr: consistency changed from hybrid(1) to hybrid(1), variable 1 ssp(4)"
+    );
 }
 
 #[test]
-fn a_change_of_mode_out_of_bounds_never_enters_the_log() {
+fn invalid_mode_change_never_enters_the_log() {
     let field = |change| {
         let request = v1::SetConsistencyRequest { job: 1, change };
         Body::SetConsistency(request).to_log(0).unwrap_err().field

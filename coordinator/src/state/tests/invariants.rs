@@ -1,8 +1,9 @@
-//! Random commands never break what must always hold, and a state that went through a snapshot goes on as if it had not.
+//! Property tests: random commands never break an invariant, and a state restored from a snapshot
+//! behaves like the original.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use downpour_core::checkpoint::{CheckpointOrder, Hold};
+use downpour_core::checkpoint::{BarrierState, CheckpointSpec};
 use downpour_core::id::{Epoch, JobId, ServerRef, SessionId, ShardId};
 use downpour_core::routing::{Move, ShardRoute};
 use downpour_core::view::Admission;
@@ -10,24 +11,24 @@ use downpour_proto::v1::ShardSaved;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-use super::super::joins::{self, Join};
-use super::super::moves::{self, Placement, Placing};
-use super::super::{Cluster, Job, Life, Outcome, Reply, State};
+use super::super::joins::{self, LearnerAssignment};
+use super::super::moves::{self, Placement, PlacementAction};
+use super::super::{Cluster, Job, Outcome, Reply, ServerStatus, State};
 use super::{LIMITS, Machine, evacuations, job_spec, server, table};
 use crate::command::saving::{CheckpointEnd, CheckpointStart};
-use crate::command::{Command, InSyncChange, LabelChange, Opening, Registration};
-use crate::room::Rooms;
+use crate::command::{Command, InSyncChange, LabelChange, NewSession, Registration};
+use crate::room::ClusterHeadroom;
 
-/// What is tried next. Choices are made among what exists when it is tried.
+/// The next action to try. Its indices select among the objects that exist at that point.
 #[derive(Clone, Debug)]
 enum Step {
     Register {
         name: u32,
         request: u8,
     },
-    Judge(Index),
+    MarkDead(Index),
     Revive(Index),
-    Join {
+    AddLearner {
         job: Index,
         shard: Index,
         server: Option<Index>,
@@ -39,8 +40,8 @@ enum Step {
         remove: Option<Index>,
         stale: bool,
     },
-    /// What the leader would do about moves.
-    Lead,
+    /// Commits the promotions and evacuations that the leader would plan.
+    Reconcile,
     Place {
         job: Index,
         shard: Index,
@@ -78,7 +79,7 @@ enum Step {
         session: Index,
     },
     Pause(Index, bool),
-    /// The checkpoint that there is, or a new one.
+    /// Advances the open checkpoint, or starts a new one.
     Checkpoint {
         job: Index,
         session: Index,
@@ -90,15 +91,15 @@ fn step() -> impl Strategy<Value = Step> {
     let index = any::<Index>;
     prop_oneof![
         4 => (0u32..5, 0u8..20).prop_map(|(name, request)| Step::Register { name, request }),
-        4 => index().prop_map(Step::Judge),
+        4 => index().prop_map(Step::MarkDead),
         2 => index().prop_map(Step::Revive),
         6 => (index(), index(), any::<Option<Index>>(), any::<Option<Index>>(), prop::bool::weighted(0.2))
             .prop_map(|(job, shard, add, remove, stale)| Step::Change { job, shard, add, remove, stale }),
         4 => (index(), index(), any::<Option<Index>>())
-            .prop_map(|(job, shard, server)| Step::Join { job, shard, server }),
+            .prop_map(|(job, shard, server)| Step::AddLearner { job, shard, server }),
         6 => (index(), index(), index(), 0u8..8)
             .prop_map(|(job, shard, server, kind)| Step::Place { job, shard, server, kind }),
-        4 => Just(Step::Lead),
+        4 => Just(Step::Reconcile),
         2 => (index(), 0u8..3).prop_map(|(server, admission)| Step::Admit { server, admission }),
         1 => index().prop_map(Step::RemoveNode),
         2 => (0u8..4, 1u32..6, 1u32..=3)
@@ -116,7 +117,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Lives that exist, and one that never did.
+/// Picks an existing incarnation, or one that never existed.
 fn any_server(cluster: &Cluster, index: &Index) -> ServerRef {
     let mut servers: Vec<_> = cluster.nodes.values().map(|node| node.view.server).collect();
     servers.push(server(9, 99));
@@ -143,17 +144,18 @@ fn command(cluster: &Cluster, step: Step) -> Command {
             address: "host:1".into(),
             zone: format!("zone-{}", name % 2),
             request_id: request.to_string(),
-            // Some are known to be at the place of the one before, others are not.
+            // Some registrations share their predecessor's origin and others do not.
             origin: format!("origin-{}", request % 2),
             exclusive_name: false,
             isolation_ms: 0,
             lease_ms: 0,
         }),
-        Step::Judge(index) => Command::JudgeDead(vec![any_server(cluster, &index)]),
+        Step::MarkDead(index) => Command::MarkDead(vec![any_server(cluster, &index)]),
         Step::Revive(index) => Command::Revive(any_server(cluster, &index)),
-        Step::Join { job, shard, server } => {
-            let planned = joins::plan(cluster, &BTreeMap::new(), LIMITS, &mut Rooms::default());
-            let Some(server) = server else { return Command::PlanJoins(planned) };
+        Step::AddLearner { job, shard, server } => {
+            let planned =
+                joins::plan(cluster, &BTreeMap::new(), LIMITS, &mut ClusterHeadroom::default());
+            let Some(server) = server else { return Command::AddLearners(planned) };
             let job = any_job(cluster, &job);
             let routes = cluster.job(job).map_or(Vec::new(), |job| job.view.shards.clone());
             let shard = shard.index(routes.len().max(1));
@@ -161,31 +163,31 @@ fn command(cluster: &Cluster, step: Step) -> Command {
                 routes.get(shard).map_or((Epoch(1), 1), |route| (route.epoch, route.set_version));
             let server = any_server(cluster, &server);
             let shard = ShardId(shard as u32);
-            Command::PlanJoins(vec![Join { job, shard, epoch, set_version, server }])
+            Command::AddLearners(vec![LearnerAssignment { job, shard, epoch, set_version, server }])
         }
         Step::Change { job, shard, add, remove, stale } => {
             let job = any_job(cluster, &job);
             let shards = cluster.job(job).map_or(1, |job| job.view.shards.len());
             let shard = shard.index(shards);
             let route = cluster.job(job).map(|job| job.view.shards[shard].clone());
-            let nobody = server(9, 99);
-            let route_joining = route.as_ref().and_then(|route| route.joining);
+            let unknown = server(9, 99);
+            let route_learner = route.as_ref().and_then(|route| route.learner);
             Command::ChangeInSync(InSyncChange {
                 job,
                 shard: ShardId(shard as u32),
                 epoch: route.as_ref().map_or(Epoch(1), |route| route.epoch),
                 set_version: route.as_ref().map_or(1, |one| one.set_version - u64::from(stale)),
-                primary: route.and_then(|route| route.primary).unwrap_or(nobody),
-                // Mostly who is joining.
-                add: match route_joining {
-                    Some(joining) if remove.is_none() => vec![joining],
+                primary: route.and_then(|route| route.primary).unwrap_or(unknown),
+                // Usually add the current learner.
+                add: match route_learner {
+                    Some(learner) if remove.is_none() => vec![learner],
                     _ => add.map(|index| any_server(cluster, &index)).into_iter().collect(),
                 },
                 remove: remove.map(|index| any_server(cluster, &index)).into_iter().collect(),
-                differs: false,
+                diverged: false,
             })
         }
-        Step::Lead => {
+        Step::Reconcile => {
             let mut placements = moves::promotions(cluster);
             placements.extend(evacuations(cluster, &BTreeMap::new()));
             Command::Place(placements)
@@ -201,13 +203,15 @@ fn command(cluster: &Cluster, step: Step) -> Command {
                     (route.epoch, route.set_version, from)
                 });
             let to = any_server(cluster, &to);
-            let placing = match kind {
-                0..5 => Placing::Move(Move { from: from.unwrap_or_else(|| server(9, 99)), to }),
-                5 | 6 => Placing::Promote(to),
-                _ => Placing::Cancel,
+            let action = match kind {
+                0..5 => {
+                    PlacementAction::Move(Move { from: from.unwrap_or_else(|| server(9, 99)), to })
+                }
+                5 | 6 => PlacementAction::Promote(to),
+                _ => PlacementAction::Cancel,
             };
             let (shard, reason) = (ShardId(shard as u32), String::from("it was asked for"));
-            Command::Place(vec![Placement { job, shard, epoch, set_version, placing, reason }])
+            Command::Place(vec![Placement { job, shard, epoch, set_version, action, reason }])
         }
         Step::Admit { server, admission } => {
             let admissions = [Admission::Open, Admission::Cordoned, Admission::Draining];
@@ -229,7 +233,7 @@ fn command(cluster: &Cluster, step: Step) -> Command {
             Command::LabelJob(any_job(cluster, &job), LabelChange { key, value, expected })
         }
         Step::Open { job, request } => {
-            let opening = Opening {
+            let opening = NewSession {
                 name: "worker".into(),
                 kind: downpour_proto::v1::SessionKind::Worker,
                 request_id: request.to_string(),
@@ -250,22 +254,23 @@ fn command(cluster: &Cluster, step: Step) -> Command {
 }
 
 fn checkpoint(cluster: &Cluster, job: JobId, session: SessionId, kind: u8) -> Command {
-    let open = cluster.job(job).and_then(|job| job.view.orders.checkpoint.clone());
-    let Some(order) = open else {
-        let order = CheckpointOrder {
+    let open = cluster.job(job).and_then(|job| job.view.requests.checkpoint.clone());
+    let Some(spec) = open else {
+        let spec = CheckpointSpec {
             uri: "file:///x".into(),
             checkpoint: cluster.version.to_string(),
             newer_than: Vec::new(),
-            hold: Hold::None,
+            barrier: BarrierState::None,
         };
         let (created_ms, chain, clock) = (cluster.version, Vec::new(), 0);
-        let hold_ms = u64::from(kind);
-        let start = CheckpointStart { job, order, created_ms, chain, clock, hold_ms };
+        let barrier_timeout_ms = u64::from(kind);
+        let start =
+            CheckpointStart { job, request: spec, created_ms, chain, clock, barrier_timeout_ms };
         return Command::BeginCheckpoint(start);
     };
-    let (checkpoint, error) = (order.checkpoint, String::new());
+    let (checkpoint, error) = (spec.checkpoint, String::new());
     match kind {
-        0..5 => Command::Hold(job, session, checkpoint),
+        0..5 => Command::ReachBarrier(job, session, checkpoint),
         5 | 6 => {
             let routes = cluster.job(job).map_or(&[][..], |job| &job.view.shards);
             let saved = (0..).zip(routes).map(|(shard, route)| ShardSaved {
@@ -279,74 +284,90 @@ fn checkpoint(cluster: &Cluster, job: JobId, session: SessionId, kind: u8) -> Co
     }
 }
 
-/// Workers hold for a checkpoint that is being taken, and only as long as somebody is waited for or a shard is missing.
-fn check_hold(job: &Job) {
+/// Checks that a barrier exists only for an open checkpoint that still waits for a session or a
+/// shard.
+fn check_barrier(job: &Job) {
     let open = job.checkpoints.open.as_ref();
-    assert_eq!(open.is_some(), job.view.orders.checkpoint.is_some());
+    assert_eq!(open.is_some(), job.view.requests.checkpoint.is_some());
     let Some(open) = open else { return };
     let waits = open.awaited.iter().all(|one| job.sessions.contains_key(&SessionId(*one)));
-    assert!(waits, "for who has ended: {open:?}");
-    let whole = open.saved.len() == job.view.shards.len();
-    let expected = match (open.hold_ms, open.awaited.is_empty()) {
-        (0, _) => Hold::None,
-        (_, false) => Hold::Awaited,
-        (_, true) if whole => Hold::None,
-        (_, true) => Hold::Complete,
+    assert!(waits, "the barrier waits for a closed session: {open:?}");
+    let all_saved = open.saved.len() == job.view.shards.len();
+    let expected = match (open.barrier_timeout_ms, open.awaited.is_empty()) {
+        (0, _) => BarrierState::None,
+        (_, false) => BarrierState::Awaited,
+        (_, true) if all_saved => BarrierState::None,
+        (_, true) => BarrierState::Complete,
     };
-    assert_eq!(job.hold(), expected, "{open:?}");
+    assert_eq!(job.barrier(), expected, "{open:?}");
 }
 
-/// What must hold of a route whatever happened before.
+/// Checks the invariants of a route.
 fn check_route(cluster: &Cluster, route: &ShardRoute, replicas: u32) {
-    let nodes: BTreeSet<_> = route.in_sync.iter().map(|member| member.node).collect();
-    assert_eq!(nodes.len(), route.in_sync.len(), "a node once: {route:?}");
+    let nodes: BTreeSet<_> = route.in_sync.iter().map(|replica| replica.node).collect();
+    assert_eq!(nodes.len(), route.in_sync.len(), "a node appears twice: {route:?}");
     let most = replicas as usize + usize::from(route.moving.is_some());
     assert!(route.in_sync.is_sorted() && route.in_sync.len() <= most, "{route:?}");
     if let Some(moving) = route.moving {
         assert!(route.in_sync.contains(&moving.from) && moving.from.node != moving.to.node);
         let arrived = route.in_sync.contains(&moving.to);
-        assert!(arrived || cluster.life(moving.to) == Life::Alive, "{route:?}");
+        assert!(arrived || cluster.server_status(moving.to) == ServerStatus::Alive, "{route:?}");
         assert!(route.step().is_some());
     }
     match route.primary {
         Some(primary) => assert!(route.in_sync.contains(&primary), "{route:?}"),
         None => assert!(route.in_sync.is_empty(), "lost: {route:?}"),
     }
-    if let Some(joining) = route.joining {
-        let moves = route.moving.is_some_and(|moving| moving.to == joining);
-        let short = route.staying().count() < replicas as usize;
-        assert!(!nodes.contains(&joining.node) && (short || moves), "{route:?}");
-        assert_eq!(cluster.life(joining), Life::Alive, "{route:?}");
+    if let Some(learner) = route.learner {
+        let moves = route.moving.is_some_and(|moving| moving.to == learner);
+        let under_replicated = route.staying().count() < replicas as usize;
+        assert!(!nodes.contains(&learner.node) && (under_replicated || moves), "{route:?}");
+        assert_eq!(cluster.server_status(learner), ServerStatus::Alive, "{route:?}");
     }
-    for &member in &route.in_sync {
-        assert_ne!(cluster.life(member), Life::Over, "{member} in {route:?}");
+    for &replica in &route.in_sync {
+        assert_ne!(
+            cluster.server_status(replica),
+            ServerStatus::Replaced,
+            "{replica} in {route:?}"
+        );
     }
 }
 
-/// What may become of a route in one step.
+/// Checks the invariants of a route's transition under one command.
 fn check_route_step(before: &ShardRoute, after: &ShardRoute, cluster: &Cluster, placed: bool) {
     assert!(after.epoch >= before.epoch && after.set_version >= before.set_version);
     let added = after.in_sync.iter().filter(|one| !before.in_sync.contains(one));
-    assert!(added.clone().all(|&one| before.joining == Some(one)), "{before:?} {after:?}");
+    assert!(added.clone().all(|&one| before.learner == Some(one)), "{before:?} {after:?}");
     let set =
-        |route: &ShardRoute| (route.in_sync.clone(), route.joining, route.moving, route.primary);
+        |route: &ShardRoute| (route.in_sync.clone(), route.learner, route.moving, route.primary);
     if set(before) != set(after) {
         assert_eq!(after.set_version, before.set_version + 1);
     } else {
         assert_eq!(before, after);
     }
     if before.primary == after.primary {
-        assert_eq!(before.epoch, after.epoch, "one epoch per tenure");
+        assert_eq!(before.epoch, after.epoch, "the epoch changes only with the primary");
     } else if let Some(promoted) = after.primary {
         assert_eq!(after.epoch.0, before.epoch.0 + 1);
         assert!(before.in_sync.contains(&promoted), "promoted from outside: {before:?} {after:?}");
-        let heard = after.in_sync.iter().any(|&member| cluster.life(member) == Life::Alive);
-        assert!(!heard || cluster.life(promoted) == Life::Alive, "{after:?}");
-        let lives = cluster.life(before.primary.unwrap()) == Life::Alive;
-        assert!(placed || !lives, "a live primary stays unless it is told to go");
-        assert!(!lives || before.in_sync == after.in_sync, "and remains a member");
+        let any_alive = after
+            .in_sync
+            .iter()
+            .any(|&replica| cluster.server_status(replica) == ServerStatus::Alive);
+        assert!(!any_alive || cluster.server_status(promoted) == ServerStatus::Alive, "{after:?}");
+        let was_alive = cluster.server_status(before.primary.unwrap()) == ServerStatus::Alive;
+        assert!(placed || !was_alive, "a live primary changes only through a placement");
+        assert!(
+            !was_alive || before.in_sync == after.in_sync,
+            "a live former primary stays in the set"
+        );
     } else {
-        assert!(before.in_sync.iter().all(|&member| cluster.life(member) == Life::Over));
+        assert!(
+            before
+                .in_sync
+                .iter()
+                .all(|&replica| cluster.server_status(replica) == ServerStatus::Replaced)
+        );
     }
 }
 
@@ -360,7 +381,7 @@ fn check(
     if outcome.is_err() {
         let unchanged =
             State { cluster: Cluster { version: new.version, ..old.clone() }, ..before.clone() };
-        assert_eq!(&unchanged, after, "a refused command changes nothing");
+        assert_eq!(&unchanged, after, "a rejected command changes nothing");
     }
     let counts = |state: &State| {
         let last = &state.last;
@@ -372,12 +393,15 @@ fn check(
         for route in &job.view.shards {
             check_route(new, route, job.view.spec.replicas);
         }
-        check_hold(job);
+        check_barrier(job);
         let Some(earlier) = old.job(*id) else { continue };
         if earlier.view == job.view {
             assert_eq!(earlier.view.version, job.view.version);
         } else {
-            assert_eq!(job.view.version, new.version, "a watcher must learn of it");
+            assert_eq!(
+                job.view.version, new.version,
+                "a change must update the version for watchers"
+            );
         }
         for (before, after) in earlier.view.shards.iter().zip(&job.view.shards) {
             check_route_step(before, after, new, matches!(outcome, Ok(Reply::Placed(_))));
@@ -385,16 +409,16 @@ fn check(
         let ended = earlier.sessions.keys().filter(|session| !job.sessions.contains_key(session));
         closed.extend(ended.map(|&session| (*id, session)));
         for session in job.sessions.keys() {
-            assert!(!closed.contains(&(*id, *session)), "{session} came back");
+            assert!(!closed.contains(&(*id, *session)), "{session} was reopened");
             assert!(!job.view.sessions.contains(*session), "{session} is open");
         }
         for (_, session) in closed.iter().filter(|(job, _)| job == id) {
-            assert!(job.view.sessions.contains(*session), "{session} is closed for ever");
+            assert!(job.view.sessions.contains(*session), "{session} must stay closed");
         }
     }
     for (id, node) in &new.nodes {
         if old.nodes.get(id).is_none_or(|earlier| earlier.view != node.view) {
-            assert_eq!(node.version, new.version, "a watcher must learn of it");
+            assert_eq!(node.version, new.version, "a change must update the version for watchers");
         }
     }
     if let Ok(Reply::Created { job, created: true }) = outcome {
@@ -417,7 +441,7 @@ proptest! {
         for step in steps {
             let before = machine.state.clone();
             let command = command(before.cluster(), step);
-            // A state that went through a snapshot goes on alike.
+            // A state restored from a snapshot must behave like the original.
             let snapshot = before.snapshot();
             prop_assert!(snapshot.len() <= before.bytes_max());
             let mut restored = State::restore(&snapshot).unwrap();

@@ -1,13 +1,14 @@
-//! Tasks of a job's data: who may have them, that they come back, and what a checkpoint takes of them (protocol 7.7, 8.1).
+//! Tests of task queues: assigning and releasing tasks, and capturing them in checkpoints (protocol
+//! 7.7, 8.1).
 
-use downpour_core::ledger::{Advance, Done, Ledger, Plan};
+use downpour_core::ledger::{Advance, CompletedTask, Plan, TaskQueue};
 
 use super::checkpoints::{ended, saved, start};
 use super::*;
 use crate::command::Command;
 
-pub(crate) fn plan(tasks: u32, passes: u64) -> Plan {
-    Plan { data: "d".into(), tasks, passes, seed: 1, shuffled: true }
+pub(crate) fn plan(tasks: u32, epochs: u64) -> Plan {
+    Plan { data: "d".into(), tasks, epochs, seed: 1, shuffled: true }
 }
 
 pub(crate) fn wants(started: u32, ahead: u32) -> Advance {
@@ -16,33 +17,33 @@ pub(crate) fn wants(started: u32, ahead: u32) -> Advance {
 
 impl Machine {
     pub(crate) fn define_tasks(&mut self, session: SessionId, plan: Plan) -> Outcome {
-        self.apply(Command::DefineLedger(JOB, session, plan))
+        self.apply(Command::DefineTaskQueue(JOB, session, plan))
     }
 
-    fn ledger(&self) -> &Ledger {
-        &self.state.cluster().ledgers[&JOB]
+    fn task_queue(&self) -> &TaskQueue {
+        &self.state.cluster().task_queues[&JOB]
     }
 
-    /// What the session has started then.
+    /// Advances the task queue and returns the session's started tasks.
     pub(crate) fn advance(&mut self, session: SessionId, request: Advance) -> Vec<u32> {
-        let ledger = self.ledger();
-        let turn = ledger.holder(session).map_or(0, |holder| holder.turn) + 1;
-        let (generation, pass) = (ledger.generation(), ledger.pass());
-        let request = Advance { turn, pass, ..request };
-        let command = Command::AdvanceLedger(JOB, session, generation, request);
+        let task_queue = self.task_queue();
+        let turn = task_queue.leases(session).map_or(0, |holder| holder.turn) + 1;
+        let (generation, epoch) = (task_queue.generation(), task_queue.epoch());
+        let request = Advance { turn, epoch, ..request };
+        let command = Command::AdvanceTaskQueue(JOB, session, generation, request);
         assert_eq!(self.apply(command), Ok(Reply::Done));
-        let holder = self.ledger().holder(session);
+        let holder = self.task_queue().leases(session);
         holder.map_or_else(Vec::new, |holder| holder.started.iter().copied().collect())
     }
 
     pub(crate) fn finish_task(&mut self, session: SessionId, position: u32) -> Vec<u32> {
-        let done = vec![Done { position, clock: 1, rows: 5 }];
+        let done = vec![CompletedTask { position, clock: 1, rows: 5 }];
         self.advance(session, Advance { done, ..wants(1, 1) })
     }
 }
 
 #[test]
-fn what_a_session_held_when_it_was_closed_is_for_others() {
+fn closing_a_session_releases_its_tasks() {
     let (mut machine, _) = Machine::with_job(1, 1);
     let (one, other) = (machine.open(JOB), machine.open(JOB));
     machine.define_tasks(one, plan(3, 1)).unwrap();
@@ -51,82 +52,81 @@ fn what_a_session_held_when_it_was_closed_is_for_others() {
     assert_eq!(machine.advance(other, wants(0, 0)), [] as [u32; 0]);
     machine.close(JOB, one);
     assert_eq!(machine.advance(other, wants(3, 0)), [0, 1, 2]);
-    let late = Command::AdvanceLedger(JOB, one, machine.ledger().generation(), wants(1, 0));
-    assert!(matches!(machine.apply(late), Err(Refused::NotFound(_))), "its session is closed");
+    let late = Command::AdvanceTaskQueue(JOB, one, machine.task_queue().generation(), wants(1, 0));
+    assert!(matches!(machine.apply(late), Err(Rejection::NotFound(_))), "its session is closed");
     assert_eq!(State::restore(&machine.state.snapshot()).unwrap(), machine.state);
 }
 
 #[test]
-fn only_workers_hold_tasks() {
+fn only_workers_can_take_tasks() {
     let (mut machine, _) = Machine::with_job(1, 1);
     let kind = v1::SessionKind::Evaluator;
-    let opening = Opening { name: "e".into(), kind, request_id: "r".into() };
+    let opening = NewSession { name: "e".into(), kind, request_id: "r".into() };
     let Ok(Reply::Opened(evaluator)) = machine.apply(Command::OpenSession(JOB, opening)) else {
         panic!("not opened");
     };
-    let refused = machine.define_tasks(evaluator, plan(3, 1));
-    assert!(matches!(refused, Err(Refused::FailedPrecondition(_))));
-    let refused = machine.define_tasks(SessionId(99), plan(3, 1));
-    assert!(matches!(refused, Err(Refused::NotFound(_))));
+    let rejected = machine.define_tasks(evaluator, plan(3, 1));
+    assert!(matches!(rejected, Err(Rejection::FailedPrecondition(_))));
+    let rejected = machine.define_tasks(SessionId(99), plan(3, 1));
+    assert!(matches!(rejected, Err(Rejection::NotFound(_))));
 }
 
 #[test]
-fn another_dataset_waits_for_the_end_of_the_first_and_takes_its_place() {
+fn new_dataset_is_rejected_while_another_is_in_progress() {
     let (mut machine, _) = Machine::with_job(1, 1);
     let worker = machine.open(JOB);
     let other = || Plan { data: "e".into(), ..plan(1, 1) };
     machine.define_tasks(worker, plan(2, 1)).unwrap();
     machine.define_tasks(worker, other()).unwrap();
-    assert_eq!(machine.ledger().plan().data, "e", "nothing of the first was trained");
+    assert_eq!(machine.task_queue().plan().data, "e", "the first data set was untouched");
     machine.define_tasks(worker, plan(2, 1)).unwrap();
-    let generation = machine.ledger().generation();
+    let generation = machine.task_queue().generation();
     machine.advance(worker, wants(1, 0));
-    let refused = machine.define_tasks(worker, other());
-    let Err(Refused::AlreadyExists(text)) = refused else { panic!("{refused:?}") };
-    assert!(text.contains("pass 1 of 1") && text.contains("other files"), "{text}");
+    let rejected = machine.define_tasks(worker, other());
+    let Err(Rejection::AlreadyExists(text)) = rejected else { panic!("{rejected:?}") };
+    assert!(text.contains("epoch 1 of 1") && text.contains("other files"), "{text}");
     machine.finish_task(worker, 0);
     machine.finish_task(worker, 1);
-    assert!(machine.ledger().is_over());
+    assert!(machine.task_queue().is_finished());
     machine.define_tasks(worker, plan(2, 3)).unwrap();
-    assert!(!machine.ledger().is_over(), "more passes");
-    assert_eq!(machine.ledger().generation(), generation, "it is the same ledger");
+    assert!(!machine.task_queue().is_finished(), "more epochs were added");
+    assert_eq!(machine.task_queue().generation(), generation, "it is the same task queue");
     machine.define_tasks(worker, plan(2, 1)).unwrap();
-    assert_eq!(machine.ledger().plan().passes, 3, "fewer passes are none less");
+    assert_eq!(machine.task_queue().plan().epochs, 3, "the number of epochs never decreases");
     machine.advance(worker, Advance { leave: true, ..wants(0, 0) });
-    assert!(machine.define_tasks(worker, other()).is_err(), "two passes are left");
+    assert!(machine.define_tasks(worker, other()).is_err(), "two epochs are left");
 }
 
-/// A checkpoint that begins now, with all that comes back from its manifest.
-fn captured(machine: &mut Machine, name: &str, while_open: impl FnOnce(&mut Machine)) -> Ledger {
+/// Takes a checkpoint and returns the task queue from its manifest.
+fn captured(machine: &mut Machine, name: &str, while_open: impl FnOnce(&mut Machine)) -> TaskQueue {
     machine.apply(start(name)).unwrap();
     while_open(machine);
     machine.apply(saved(name, 1, 9)).unwrap();
     let manifest = machine.state.cluster().job(JOB).unwrap().manifest().unwrap();
     machine.apply(ended(name, "")).unwrap();
-    manifest.ledger.unwrap()
+    manifest.task_queue.unwrap()
 }
 
 #[test]
-fn a_checkpoint_has_the_tasks_as_they_were_when_it_began_and_nobody_holds_them() {
+fn checkpoint_captures_tasks_at_its_start_without_leases() {
     let (mut machine, _) = Machine::with_job(1, 1);
     let worker = machine.open(JOB);
     machine.define_tasks(worker, plan(5, 2)).unwrap();
     machine.advance(worker, wants(2, 1));
     machine.finish_task(worker, 0);
-    let ledger = captured(&mut machine, "a", |machine| {
+    let task_queue = captured(&mut machine, "a", |machine| {
         machine.finish_task(worker, 1);
     });
-    assert_eq!(ledger.done(), 1, "what was done later may not be in the rows");
-    assert_eq!(ledger.leased_and_pending(), (0, 4));
-    assert_eq!(machine.ledger().done(), 2);
+    assert_eq!(task_queue.done(), 1, "a task finished later may be missing from the saved rows");
+    assert_eq!(task_queue.leased_and_pending(), (0, 4));
+    assert_eq!(machine.task_queue().done(), 2);
 }
 
 #[test]
-fn a_job_that_is_set_back_or_restored_has_the_tasks_of_the_checkpoint_and_old_requests_change_nothing()
- {
-    use downpour_core::checkpoint::SetBack;
+fn rollback_and_restore_reset_tasks_to_the_checkpoint() {
+    use downpour_core::checkpoint::Rollback;
 
-    use crate::state::lost::{SettingBack, lost, place};
+    use crate::state::lost::{RollbackPlan, lost, place};
     let name = "19700101T000000-000-00000001";
     let (mut machine, _) = Machine::with_job(2, 1);
     let worker = machine.open(JOB);
@@ -135,53 +135,56 @@ fn a_job_that_is_set_back_or_restored_has_the_tasks_of_the_checkpoint_and_old_re
     machine.finish_task(worker, 0);
     let captured = captured(&mut machine, name, |_| ());
     machine.finish_task(worker, 1);
-    let generation = machine.ledger().generation();
+    let generation = machine.task_queue().generation();
     let last = machine.route().primary.unwrap();
     machine.restart(last);
     let shards = place(machine.state.cluster(), &lost(machine.state.cluster()));
     let (uri, job, checkpoint) = ("file:///x".into(), "ctr".into(), name.into());
-    let setting = SettingBack {
+    let rollback = RollbackPlan {
         job: JOB,
-        from: SetBack { uri, job, checkpoint, shards: BTreeMap::new() },
+        from: Rollback { uri, job, checkpoint, shards: BTreeMap::new() },
         epoch_min: Epoch(5),
         shards,
         labels: BTreeMap::new(),
         initialized: Vec::new(),
-        ledger: Some(captured.clone()),
+        task_queue: Some(captured.clone()),
     };
-    machine.apply(Command::SetBack(setting)).unwrap();
-    assert_eq!(machine.ledger().done(), 1);
-    assert!(machine.ledger().generation() > generation);
-    let late =
-        Advance { turn: 9, done: vec![Done { position: 1, clock: 1, rows: 1 }], ..wants(3, 0) };
-    machine.apply(Command::AdvanceLedger(JOB, worker, generation, late)).unwrap();
-    assert_eq!(machine.ledger().done(), 1, "it was trained in rows that are gone");
-    assert_eq!(machine.advance(worker, wants(2, 0)), [1, 2], "the session goes on");
+    machine.apply(Command::Rollback(rollback)).unwrap();
+    assert_eq!(machine.task_queue().done(), 1);
+    assert!(machine.task_queue().generation() > generation);
+    let late = Advance {
+        turn: 9,
+        done: vec![CompletedTask { position: 1, clock: 1, rows: 1 }],
+        ..wants(3, 0)
+    };
+    machine.apply(Command::AdvanceTaskQueue(JOB, worker, generation, late)).unwrap();
+    assert_eq!(machine.task_queue().done(), 1, "a report from before the rollback is ignored");
+    assert_eq!(machine.advance(worker, wants(2, 0)), [1, 2], "the session stays open");
 
     machine.pin("a");
-    let mut restoring = super::checkpoints::restoring("again", false);
+    let mut restoring = super::checkpoints::restore_command("again", false);
     if let Command::RestoreJob(restoring) = &mut restoring {
-        restoring.ledger = Some(captured);
+        restoring.task_queue = Some(captured);
     }
     let Ok(Reply::Created { job, .. }) = machine.apply(restoring) else { panic!("not restored") };
-    assert_eq!(machine.state.cluster().ledgers[&job].done(), 1);
+    assert_eq!(machine.state.cluster().task_queues[&job].done(), 1);
     machine.apply(Command::DeleteJob(job, None)).unwrap();
-    assert!(!machine.state.cluster().ledgers.contains_key(&job));
+    assert!(!machine.state.cluster().task_queues.contains_key(&job));
     assert_eq!(State::restore(&machine.state.snapshot()).unwrap(), machine.state);
 }
 
 #[test]
-fn a_shard_that_is_lost_after_all_were_set_back_takes_no_tasks_with_it_until_all_were_again() {
-    use downpour_core::checkpoint::SetBack;
+fn tasks_roll_back_only_once_all_shards_have_rolled_back() {
+    use downpour_core::checkpoint::Rollback;
 
-    use crate::state::lost::{SettingBack, lost, place};
+    use crate::state::lost::{RollbackPlan, lost, place};
     let name = "19700101T000000-000-00000001";
     let mut machine = Machine::default();
     (0..4).for_each(|number| _ = machine.register(number));
     machine.apply(Command::CreateJob(job_spec("ctr", 2, 1))).unwrap();
     let worker = machine.open(JOB);
     machine.define_tasks(worker, plan(5, 1)).unwrap();
-    let captured = machine.ledger().clone();
+    let captured = machine.task_queue().clone();
     machine.apply(start(name)).unwrap();
     machine.apply(ended(name, "")).unwrap();
     let lose = |machine: &mut Machine, shards: &[usize]| {
@@ -193,22 +196,22 @@ fn a_shard_that_is_lost_after_all_were_set_back_takes_no_tasks_with_it_until_all
         let lost = lost(machine.state.cluster());
         assert_eq!(lost.len(), shards.len());
         let (uri, job, checkpoint) = ("file:///x".into(), "ctr".into(), name.into());
-        let from = SetBack { uri, job, checkpoint, shards: BTreeMap::new() };
-        let setting = SettingBack {
+        let from = Rollback { uri, job, checkpoint, shards: BTreeMap::new() };
+        let rollback = RollbackPlan {
             job: JOB,
             from,
             epoch_min: Epoch(5),
             shards: place(machine.state.cluster(), &lost),
             labels: BTreeMap::new(),
             initialized: Vec::new(),
-            ledger: Some(captured.clone()),
+            task_queue: Some(captured.clone()),
         };
-        machine.apply(Command::SetBack(setting)).unwrap();
+        machine.apply(Command::Rollback(rollback)).unwrap();
         *machine = Machine {
             state: State::restore(&machine.state.snapshot()).unwrap(),
             ..machine.clone()
         };
-        machine.ledger().done()
+        machine.task_queue().done()
     };
     let train = |machine: &mut Machine| {
         let first = machine.advance(worker, wants(1, 0))[0];
@@ -217,8 +220,8 @@ fn a_shard_that_is_lost_after_all_were_set_back_takes_no_tasks_with_it_until_all
     train(&mut machine);
     assert_eq!(lose(&mut machine, &[0, 1]), 0);
     train(&mut machine);
-    assert_eq!(lose(&mut machine, &[1]), 1, "what was trained since is in the other shard");
-    assert_eq!(lose(&mut machine, &[1]), 1, "again");
+    assert_eq!(lose(&mut machine, &[1]), 1, "the other shard still has the later training");
+    assert_eq!(lose(&mut machine, &[1]), 1, "the same shard was lost again");
     train(&mut machine);
-    assert_eq!(lose(&mut machine, &[0]), 0, "now all were set back once more");
+    assert_eq!(lose(&mut machine, &[0]), 0, "all shards have now been rolled back again");
 }

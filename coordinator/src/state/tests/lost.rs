@@ -1,20 +1,20 @@
-//! Lost shards that go on from a checkpoint.
+//! Tests of rolling back lost shards to a checkpoint.
 
-use downpour_core::checkpoint::SetBack;
+use downpour_core::checkpoint::Rollback;
 use downpour_core::id::{Epoch, VariableId};
 use downpour_core::view::Admission;
 
 use super::checkpoints::{ended, saved, start};
 use super::*;
-use crate::command::Restoring;
-use crate::state::deletions::Filed;
-use crate::state::lost::{Again, Last, Lost, SettingBack, lost, place};
+use crate::command::JobRestore;
+use crate::state::deletions::CheckpointRef;
+use crate::state::lost::{LastReplica, LostShard, RollbackPlan, ShardRecovery, lost, place};
 
 const A: &str = "19700101T000000-000-00000001";
 const B: &str = "19700101T000000-001-00000002";
 
-fn setting(epoch_min: u64, shards: Vec<Again>) -> Command {
-    let from = SetBack {
+fn rollback(epoch_min: u64, shards: Vec<ShardRecovery>) -> Command {
+    let from = Rollback {
         uri: "file:///x".into(),
         job: "ctr".into(),
         checkpoint: A.into(),
@@ -22,204 +22,238 @@ fn setting(epoch_min: u64, shards: Vec<Again>) -> Command {
     };
     let labels = [("position".to_owned(), "7".to_owned())].into();
     let (epoch_min, initialized) = (Epoch(epoch_min), Vec::new());
-    let ledger = None;
-    Command::SetBack(SettingBack { job: JOB, from, epoch_min, shards, labels, initialized, ledger })
+    let task_queue = None;
+    Command::Rollback(RollbackPlan {
+        job: JOB,
+        from,
+        epoch_min,
+        shards,
+        labels,
+        initialized,
+        task_queue,
+    })
 }
 
 impl Machine {
-    /// A checkpoint of the only shard, in epoch 1, is whole.
+    /// Completes a checkpoint of the only shard in primary epoch 1.
     fn checkpoint(&mut self, name: &str) {
         for command in [start(name), saved(name, 1, 9), ended(name, "")] {
             assert_eq!(self.apply(command), Ok(Reply::Done));
         }
     }
 
-    /// The only shard is lost, and what would set it back to [`A`].
+    /// Loses the only shard and returns the command that rolls it back to [`A`].
     fn lose(&mut self) -> Command {
         let last = self.route().primary.unwrap();
         self.restart(last);
-        let again = place(self.state.cluster(), &lost(self.state.cluster()));
-        assert_eq!(again.len(), 1);
-        setting(5, again)
+        let recoveries = place(self.state.cluster(), &lost(self.state.cluster()));
+        assert_eq!(recoveries.len(), 1);
+        rollback(5, recoveries)
     }
 
-    fn is_set_back(&self) -> bool {
-        self.state.cluster().job(JOB).unwrap().view.orders.set_back_in(ShardId(0)).is_some()
+    fn is_rolled_back(&self) -> bool {
+        self.state.cluster().job(JOB).unwrap().view.requests.rollback_epoch(ShardId(0)).is_some()
     }
 }
 
 #[test]
-fn no_shard_begins_again_on_a_server_that_was_cordoned_meanwhile() {
+fn rollback_skips_a_server_that_was_cordoned_meanwhile() {
     let (mut machine, _) = Machine::with_job(2, 1);
     machine.checkpoint(A);
-    let setting = machine.lose();
-    let Command::SetBack(SettingBack { ref shards, .. }) = setting else { panic!() };
+    let rollback = machine.lose();
+    let Command::Rollback(RollbackPlan { ref shards, .. }) = rollback else { panic!() };
     let cordoned = shards[0].server.node;
     machine.apply(Command::Admit(cordoned, Admission::Cordoned)).unwrap();
-    machine.apply(setting.clone()).unwrap();
-    assert!(!machine.is_set_back(), "it is about to end");
+    machine.apply(rollback.clone()).unwrap();
+    assert!(!machine.is_rolled_back(), "the server is about to shut down");
     machine.apply(Command::Admit(cordoned, Admission::Open)).unwrap();
-    machine.apply(setting).unwrap();
-    assert!(machine.is_set_back());
+    machine.apply(rollback).unwrap();
+    assert!(machine.is_rolled_back());
 }
 
 #[test]
-fn a_shard_whose_last_copy_is_gone_begins_again_elsewhere_in_an_epoch_above_all() {
-    let (mut machine, members) = Machine::with_job(2, 1);
+fn lost_shard_restarts_elsewhere_in_a_higher_epoch() {
+    let (mut machine, replicas) = Machine::with_job(2, 1);
     machine.checkpoint(A);
     let last = machine.route().primary.unwrap();
     assert!(lost(machine.state.cluster()).is_empty());
-    machine.judge(last);
-    let judged = machine.state.cluster().version;
-    let unreachable = Lost {
+    machine.mark_dead(last);
+    let marked_dead_at = machine.state.cluster().version;
+    let unreachable = LostShard {
         job: JOB,
         shard: ShardId(0),
         epoch: Epoch(1),
-        last: Some(Last { server: last, judged, isolation_ms: 60_000 }),
+        last: Some(LastReplica { server: last, marked_dead_at, isolation_ms: 60_000 }),
     };
     assert_eq!(lost(machine.state.cluster()), [unreachable], "it may come back");
-    let again = place(machine.state.cluster(), &[unreachable]);
-    assert_ne!(again[0].server, last);
-    let held = Again { server: last, ..again[0] };
-    machine.apply(setting(1, vec![held])).unwrap();
-    assert_eq!(machine.route().epoch, Epoch(1), "never where what was lost may still be");
+    let recoveries = place(machine.state.cluster(), &[unreachable]);
+    assert_ne!(recoveries[0].server, last);
+    let on_old_server = ShardRecovery { server: last, ..recoveries[0] };
+    machine.apply(rollback(1, vec![on_old_server])).unwrap();
+    assert_eq!(machine.route().epoch, Epoch(1), "a shard never restarts on its former replica");
 
-    let life = machine.restart(last);
-    assert_eq!(lost(machine.state.cluster()), [Lost { last: None, ..unreachable }]);
-    assert!(members.contains(&last) && life != last);
+    let restarted = machine.restart(last);
+    assert_eq!(lost(machine.state.cluster()), [LostShard { last: None, ..unreachable }]);
+    assert!(replicas.contains(&last) && restarted != last);
     machine.apply(start(B)).unwrap();
-    machine.apply(setting(5, again.clone())).unwrap();
+    machine.apply(rollback(5, recoveries.clone())).unwrap();
     let job = machine.state.cluster().job(JOB).unwrap();
     let route = &job.view.shards[0];
-    assert_eq!((route.epoch, route.primary), (Epoch(5), Some(again[0].server)));
-    assert_eq!(route.in_sync, [again[0].server], "nobody else has it");
-    assert_eq!(job.view.orders.set_back_in(ShardId(0)), Some(Epoch(5)));
-    assert_eq!(job.view.orders.restore_of(ShardId(0)).unwrap().checkpoint, A);
-    assert_eq!(job.labels["position"], "7", "all of it is at the checkpoint");
-    assert!(job.view.orders.checkpoint.is_none(), "it may hold what is rolled back");
+    assert_eq!((route.epoch, route.primary), (Epoch(5), Some(recoveries[0].server)));
+    assert_eq!(route.in_sync, [recoveries[0].server], "the primary is the only replica");
+    assert_eq!(job.view.requests.rollback_epoch(ShardId(0)), Some(Epoch(5)));
+    assert_eq!(job.view.requests.restore_of(ShardId(0)).unwrap().checkpoint, A);
+    assert_eq!(job.labels["position"], "7", "a full rollback restores the labels");
+    assert!(
+        job.view.requests.checkpoint.is_none(),
+        "the open checkpoint may contain rolled-back pushes"
+    );
     assert_eq!(State::restore(&machine.state.snapshot()).unwrap(), machine.state);
 
-    // The same wish comes late, or again.
-    machine.apply(setting(5, again)).unwrap();
+    // A late or repeated command has no effect.
+    machine.apply(rollback(5, recoveries)).unwrap();
     assert_eq!(machine.route().epoch, Epoch(5));
 }
 
 #[test]
-fn a_checkpoint_that_is_not_the_newest_any_more_sets_nothing_back_for_it_may_be_deleted() {
+fn rollback_to_superseded_checkpoint_is_ignored() {
     let (mut machine, _) = Machine::with_job(2, 1);
     machine.checkpoint(A);
     machine.apply(start(B)).unwrap();
     machine.apply(saved(B, 1, 10)).unwrap();
-    let setting = machine.lose();
-    // The leader was reading the manifest of the first when the second became whole.
+    let rollback = machine.lose();
+    // The second checkpoint completes while the leader reads the first one's manifest.
     machine.apply(ended(B, "")).unwrap();
-    machine.apply(setting).unwrap();
-    assert!(!machine.is_set_back());
-    assert_eq!(lost(machine.state.cluster()).len(), 1, "the next round takes the newest");
+    machine.apply(rollback).unwrap();
+    assert!(!machine.is_rolled_back());
+    assert_eq!(
+        lost(machine.state.cluster()).len(),
+        1,
+        "the next attempt uses the newest checkpoint"
+    );
 }
 
 #[test]
-fn what_shards_were_set_back_to_is_in_use_also_where_a_newer_one_has_a_manifest() {
+fn rollback_target_stays_in_use_despite_newer_manifest() {
     let (mut machine, _) = Machine::with_job(2, 1);
     machine.checkpoint(A);
     machine.apply(start(B)).unwrap();
     machine.apply(saved(B, 1, 10)).unwrap();
-    let setting = machine.lose();
-    machine.apply(setting).unwrap();
-    assert!(machine.is_set_back());
-    // Its manifest may be written, but it was given up.
+    let rollback = machine.lose();
+    machine.apply(rollback).unwrap();
+    assert!(machine.is_rolled_back());
+    // The manifest of B may have been written, but the checkpoint was aborted.
     machine.apply(ended(B, "")).unwrap();
     let cluster = machine.state.cluster();
-    let whole = cluster.job(JOB).unwrap().checkpoints.whole.as_ref();
-    assert_eq!(whole.map(|whole| whole.checkpoint.as_str()), Some(A));
+    let complete = cluster.job(JOB).unwrap().checkpoints.complete.as_ref();
+    assert_eq!(complete.map(|complete| complete.checkpoint.as_str()), Some(A));
     let used = cluster.checkpoints_in_use();
-    assert_eq!(used, [Filed::new("file:///x/", "ctr", A)].into());
+    assert_eq!(used, [CheckpointRef::new("file:///x/", "ctr", A)].into());
 }
 
 #[test]
-fn first_values_that_a_checkpoint_lacks_are_never_said_to_be_there_after_a_set_back() {
+fn rollback_revokes_initialization_missing_from_checkpoint() {
     let (mut machine, _) = Machine::with_job(2, 1);
     let session = machine.open(JOB);
     assert_eq!(machine.define(session, dense("net")), (session, false));
     let mark = Command::MarkInitialized(JOB, session, vec![VariableId(1)]);
     machine.checkpoint(A);
-    let setting = machine.lose();
+    let rollback = machine.lose();
 
     let mut marked = machine.clone();
     marked.apply(mark.clone()).unwrap();
-    marked.apply(setting.clone()).unwrap();
-    assert!(!marked.is_set_back(), "it would be half there");
+    marked.apply(rollback.clone()).unwrap();
+    assert!(!marked.is_rolled_back(), "the variable would be partly initialized");
 
-    machine.apply(setting).unwrap();
-    assert!(machine.is_set_back());
+    machine.apply(rollback).unwrap();
+    assert!(machine.is_rolled_back());
     assert!(
-        matches!(machine.apply(mark), Err(Refused::FailedPrecondition(_))),
-        "acknowledged before"
+        matches!(machine.apply(mark), Err(Rejection::FailedPrecondition(_))),
+        "the values were acknowledged before the rollback"
     );
-    assert_eq!(machine.define(session, dense("net")), (session, false), "they are given again");
+    assert_eq!(
+        machine.define(session, dense("net")),
+        (session, false),
+        "the variable is initialized again"
+    );
 }
 
 #[test]
-fn a_name_says_nothing_of_the_old_process_while_that_has_the_last_copy() {
-    let (mut machine, members) = Machine::with_job(3, 2);
-    let (first, second) = (members[0], members[1]);
+fn replacing_the_last_replica_requires_proof_that_it_stopped() {
+    let (mut machine, replicas) = Machine::with_job(3, 2);
+    let (first, second) = (replicas[0], replicas[1]);
     let number = |server: ServerRef| server.node.0 - 1;
-    // Another member has all that the old process can still acknowledge.
+    // Another replica has everything that the old process can still acknowledge.
     assert!(machine.register_from(number(first), "elsewhere", false).is_ok());
     assert_eq!(machine.route().in_sync, [second]);
-    let refused = |outcome: Outcome| matches!(outcome, Err(Refused::Later(_)));
-    assert!(refused(machine.register_from(number(second), "elsewhere", false)));
-    machine.judge(second);
-    assert!(refused(machine.register_from(number(second), "elsewhere", false)));
-    assert!(refused(machine.register_from(number(second), "", false)), "no proof either");
-    assert_eq!(machine.route().primary, Some(second), "it may go on somewhere");
+    let rejected = |outcome: Outcome| matches!(outcome, Err(Rejection::RetryLater(_)));
+    assert!(rejected(machine.register_from(number(second), "elsewhere", false)));
+    machine.mark_dead(second);
+    assert!(rejected(machine.register_from(number(second), "elsewhere", false)));
+    assert!(
+        rejected(machine.register_from(number(second), "", false)),
+        "an empty origin is no proof either"
+    );
+    assert_eq!(machine.route().primary, Some(second), "the old process may still be running");
     machine.apply(Command::Revive(second)).unwrap();
-    assert!(lost(machine.state.cluster()).is_empty(), "it did");
+    assert!(lost(machine.state.cluster()).is_empty(), "the old process came back");
 
     let mut proven = machine.clone();
-    assert!(proven.register_from(number(second), "here", false).is_ok(), "it listens there now");
+    assert!(
+        proven.register_from(number(second), "here", false).is_ok(),
+        "the same origin proves that the old process is gone"
+    );
     assert_eq!(lost(proven.state.cluster())[0].last, None);
-    assert!(machine.register_from(number(second), "elsewhere", true).is_ok(), "the operator knows");
+    assert!(
+        machine.register_from(number(second), "elsewhere", true).is_ok(),
+        "--exclusive-name overrides the check"
+    );
     assert_eq!(lost(machine.state.cluster())[0].last, None);
 }
 
 #[test]
-fn a_last_copy_that_was_heard_in_between_is_waited_for_anew() {
+fn revival_of_last_replica_restarts_the_recovery_wait() {
     let (mut machine, _) = Machine::with_job(2, 1);
     machine.checkpoint(A);
     let last = machine.route().primary.unwrap();
-    machine.judge(last);
+    machine.mark_dead(last);
     let before = lost(machine.state.cluster());
-    let late = setting(5, place(machine.state.cluster(), &before));
+    let late = rollback(5, place(machine.state.cluster(), &before));
     machine.apply(Command::Revive(last)).unwrap();
-    machine.judge(last);
+    machine.mark_dead(last);
     assert_ne!(lost(machine.state.cluster()), before);
     machine.apply(late).unwrap();
-    assert!(!machine.is_set_back(), "it may have acknowledged since");
-    let again = place(machine.state.cluster(), &lost(machine.state.cluster()));
-    machine.apply(setting(5, again)).unwrap();
-    assert!(machine.is_set_back());
+    assert!(!machine.is_rolled_back(), "it may have acknowledged pushes since");
+    let recoveries = place(machine.state.cluster(), &lost(machine.state.cluster()));
+    machine.apply(rollback(5, recoveries)).unwrap();
+    assert!(machine.is_rolled_back());
 }
 
 #[test]
-fn whoever_saw_a_job_lost_neither_deletes_nor_replaces_what_was_set_back_since() {
+fn stale_delete_or_replace_is_rejected_after_rollback() {
     let (mut machine, _) = Machine::with_job(2, 1);
     machine.checkpoint(A);
     machine.pin("a");
-    let setting = machine.lose();
+    let rollback = machine.lose();
     let seen = machine.state.cluster().job(JOB).unwrap().view.version;
     let delete = Command::DeleteJob(JOB, Some(seen));
-    let Command::RestoreJob(restore) = super::checkpoints::restoring("ctr", true) else { panic!() };
-    let restore = |if_version| Command::RestoreJob(Restoring { if_version, ..restore.clone() });
+    let Command::RestoreJob(restore) = super::checkpoints::restore_command("ctr", true) else {
+        panic!()
+    };
+    let restore = |if_version| Command::RestoreJob(JobRestore { if_version, ..restore.clone() });
 
-    assert_eq!(machine.clone().apply(delete.clone()), Ok(Reply::Done), "nothing happened since");
+    assert_eq!(
+        machine.clone().apply(delete.clone()),
+        Ok(Reply::Done),
+        "the job has not changed yet"
+    );
     let replaced = machine.clone().apply(restore(Some(seen)));
     assert!(matches!(replaced, Ok(Reply::Created { created: true, .. })), "{replaced:?}");
 
-    machine.apply(setting).unwrap();
-    let refused = |outcome: Outcome| matches!(outcome, Err(Refused::Conflict(_)));
-    assert!(refused(machine.apply(delete)) && refused(machine.apply(restore(Some(seen)))));
-    assert!(machine.is_set_back(), "it is as it was");
+    machine.apply(rollback).unwrap();
+    let rejected = |outcome: Outcome| matches!(outcome, Err(Rejection::Conflict(_)));
+    assert!(rejected(machine.apply(delete)) && rejected(machine.apply(restore(Some(seen)))));
+    assert!(machine.is_rolled_back(), "the job is unchanged");
     let replaced = machine.apply(restore(None));
     assert!(matches!(replaced, Ok(Reply::Created { created: true, .. })), "{replaced:?}");
 }

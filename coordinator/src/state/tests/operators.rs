@@ -1,41 +1,41 @@
-//! What operators do to jobs and workers.
+//! Tests of operator commands on jobs and workers.
 
 use super::*;
 
 #[test]
-fn a_job_is_paused_once_and_its_view_and_snapshot_say_so() {
+fn pause_is_idempotent_and_survives_a_snapshot() {
     let (mut machine, _) = Machine::with_job(1, 1);
     let view = |machine: &Machine| machine.state.cluster().job(JOB).unwrap().view.clone();
     assert_eq!(machine.apply(Command::PauseJob(JOB, true)), Ok(Reply::Changed(true)));
     let paused = view(&machine);
-    assert!(paused.orders.paused && paused.version == machine.index);
+    assert!(paused.requests.paused && paused.version == machine.index);
     assert_eq!(machine.apply(Command::PauseJob(JOB, true)), Ok(Reply::Changed(false)));
-    assert_eq!(view(&machine).version, paused.version, "nobody needs to hear of it again");
+    assert_eq!(view(&machine).version, paused.version, "a repeated pause does not notify watchers");
     assert_eq!(State::restore(&machine.state.snapshot()).unwrap(), machine.state);
     assert_eq!(machine.apply(Command::PauseJob(JOB, false)), Ok(Reply::Changed(true)));
-    assert!(!view(&machine).orders.paused);
+    assert!(!view(&machine).requests.paused);
     let unknown = machine.apply(Command::PauseJob(JobId(9), true));
-    assert!(matches!(unknown, Err(Refused::NotFound(_))));
+    assert!(matches!(unknown, Err(Rejection::NotFound(_))));
 }
 
 #[test]
-fn an_evicted_session_is_closed_and_its_worker_can_tell_why() {
+fn eviction_closes_the_session_and_is_recorded_in_the_view() {
     let (mut machine, _) = Machine::with_job(1, 1);
     let (stays, goes) = (machine.open(JOB), machine.open(JOB));
     assert_eq!(machine.apply(Command::EvictSession(JOB, goes)), Ok(Reply::Changed(true)));
     let view = machine.state.cluster().job(JOB).unwrap().view.clone();
     assert!(view.sessions.contains(goes) && !view.sessions.contains(stays));
-    assert_eq!((view.orders.evicted, view.version), (vec![goes], machine.index));
+    assert_eq!((view.requests.evicted, view.version), (vec![goes], machine.index));
     assert_eq!(machine.apply(Command::EvictSession(JOB, goes)), Ok(Reply::Changed(false)));
     let never = machine.apply(Command::EvictSession(JOB, SessionId(99)));
-    assert!(matches!(never, Err(Refused::NotFound(_))));
+    assert!(matches!(never, Err(Rejection::NotFound(_))));
     assert_eq!(State::restore(&machine.state.snapshot()).unwrap(), machine.state);
 
-    // Only so many are remembered.
+    // Only the most recent evictions are kept.
     for _ in 0..100 {
         let session = machine.open(JOB);
         machine.apply(Command::EvictSession(JOB, session)).unwrap();
     }
-    let evicted = &machine.state.cluster().job(JOB).unwrap().view.orders.evicted;
+    let evicted = &machine.state.cluster().job(JOB).unwrap().view.requests.evicted;
     assert_eq!((evicted.len(), evicted.contains(&goes)), (64, false));
 }

@@ -1,4 +1,5 @@
-//! What PyTorch makes of the same gradients: `core/golden/optimizers.py` wrote it.
+//! Compares the optimizers with PyTorch on the same gradients. `core/golden/optimizers.py`
+//! generates the expected values.
 
 use serde_json::Value;
 
@@ -12,16 +13,17 @@ fn rows(value: &Value) -> Vec<Vec<f32>> {
     value.as_array().unwrap().iter().map(numbers).collect()
 }
 
-fn close(actual: &[f32], expected: &[f32], what: &str) {
-    assert_eq!(actual.len(), expected.len(), "{what}");
-    // Sums of 20 steps cancel: small results are compared on the scale of their row.
-    let scale = expected.iter().fold(0.0f32, |most, x| most.max(x.abs()));
+fn assert_close(actual: &[f32], expected: &[f32], label: &str) {
+    assert_eq!(actual.len(), expected.len(), "{label}");
+    // Sums over 20 steps suffer cancellation, so small results are compared on the scale of their
+    // row.
+    let scale = expected.iter().fold(0.0f32, |max, x| max.max(x.abs()));
     for (a, e) in actual.iter().zip(expected) {
-        assert!((a - e).abs() <= 2e-6 * e.abs().max(0.1 * scale), "{what}: {a}, not {e}");
+        assert!((a - e).abs() <= 2e-6 * e.abs().max(0.1 * scale), "{label}: {a}, not {e}");
     }
 }
 
-/// Compares each case with the reference and returns a hash of our own bits over all of them.
+/// Compares each case with the reference and returns a hash of the exact bits of all results.
 fn compare(text: &str, spec: impl Fn(&Value) -> OptimizerSpec) -> u64 {
     let golden: Value = serde_json::from_str(text).unwrap();
     let mut hash = 0;
@@ -40,9 +42,13 @@ fn compare(text: &str, spec: impl Fn(&Value) -> OptimizerSpec) -> u64 {
         let name = case["name"].as_str().unwrap();
         let expected = rows(&case["expected_weights"]);
         for (index, (row, state)) in table.iter().zip(rows(&case["expected_state"])).enumerate() {
-            close(&row.weights, &expected[index], &format!("{name}: weights of row {index}"));
+            assert_close(
+                &row.weights,
+                &expected[index],
+                &format!("{name}: weights of row {index}"),
+            );
             for (slot, expected) in row.state.chunks(11).zip(state.chunks(11)) {
-                close(slot, expected, &format!("{name}: state of row {index}"));
+                assert_close(slot, expected, &format!("{name}: state of row {index}"));
             }
             for bits in bits(&row.weights).into_iter().chain(bits(&row.state)) {
                 hash = mix64(hash ^ u64::from(bits));
@@ -60,8 +66,8 @@ fn float(case: &Value, field: &str) -> f32 {
     number(case, field) as f32
 }
 
-// The numbers below pin our own bits. They change only with the arithmetic, and then no replica, log or checkpoint digest of
-// an older version agrees with the new one.
+// The hashes below pin our exact results. They change only if the arithmetic changes, in which case
+// replicas, logs and checkpoint digests from older versions no longer match.
 
 #[test]
 fn sgd_equals_torch() {
@@ -180,9 +186,9 @@ fn schedules_equal_those_of_torch() {
     for case in golden["cases"].as_array().unwrap() {
         let count = |field: &str| case[field].as_u64().unwrap();
         let then = match case["then"].as_str().unwrap() {
-            "step" => Course::Step { every: count("every"), factor: number(case, "factor") },
-            "cosine" => Course::Cosine { steps: count("steps"), floor: float(case, "floor") },
-            _ => Course::Constant,
+            "step" => LrDecay::Step { every: count("every"), factor: number(case, "factor") },
+            "cosine" => LrDecay::Cosine { steps: count("steps"), floor: float(case, "floor") },
+            _ => LrDecay::Constant,
         };
         let schedule = Schedule { warm_up_steps: count("warm_up_steps"), then };
         for (clock, expected) in (0..).zip(case["expected"].as_array().unwrap()) {
@@ -193,13 +199,13 @@ fn schedules_equal_those_of_torch() {
     }
 }
 
-/// Exact numbers: what a log has of an older version must be applied alike for ever.
+/// Pins exact values, because a log written by an older version must always be applied identically.
 #[test]
-fn stale_gradients_take_the_steps_that_they_always_took() {
+fn staleness_scaling_gives_pinned_learning_rates() {
     let sgd: OptimizerSpec = Sgd { learning_rate: 0.1 }.into();
     let rate = |staleness, clocks, records| {
         let spec = OptimizerSpec { staleness, ..sgd };
-        spec.scalars_of_stale(1, 0, Staleness { clocks, records }).learning_rate.to_bits()
+        spec.scalars_with_staleness(1, 0, Staleness { clocks, records }).learning_rate.to_bits()
     };
     let bits = |rate: f32| rate.to_bits();
     assert_eq!(rate(Scaling::None, 9, Some(9)), bits(0.1));
@@ -209,9 +215,12 @@ fn stale_gradients_take_the_steps_that_they_always_took() {
     let slow = Scaling::Records { per: 4.0 };
     let rates = [None, Some(0), Some(1), Some(4), Some(12)].map(|records| rate(slow, 99, records));
     assert_eq!(rates, [0.1, 0.1, 0.08, 0.05, 0.025].map(bits));
-    assert!(f32::from_bits(rate(halved, u64::MAX, None)) > 0.0, "and never none at all");
-    let falling = Schedule { warm_up_steps: 0, then: Course::Step { every: 10, factor: 0.5 } };
+    assert!(
+        f32::from_bits(rate(halved, u64::MAX, None)) > 0.0,
+        "the learning rate never reaches 0"
+    );
+    let falling = Schedule { warm_up_steps: 0, then: LrDecay::Step { every: 10, factor: 0.5 } };
     let both = OptimizerSpec { schedule: falling, staleness: halved, ..sgd };
     let staleness = Staleness { clocks: 1, records: None };
-    assert_eq!(both.scalars_of_stale(1, 10, staleness).learning_rate.to_bits(), bits(0.025));
+    assert_eq!(both.scalars_with_staleness(1, 10, staleness).learning_rate.to_bits(), bits(0.025));
 }

@@ -1,198 +1,212 @@
-//! What this worker knows of the tasks that it holds: what to ask for next, and what its reader may read.
+//! This worker's view of its leased tasks: what to request next, and what the reader may read.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use downpour_core::ledger::HELD_MAX;
+use downpour_core::ledger::LEASED_MAX;
 use downpour_proto::v1;
 
-/// Tasks that are started beyond the one that is read: the worker goes on with them while no coordinator leads (docs/protocol.md 9).
+/// Number of tasks started ahead of the one being read, so that training continues while there is
+/// no coordinator leader (docs/protocol.md 9).
 const STARTED_AHEAD: u32 = 2;
-/// Tasks that are leased beyond these, so that it gets what follows in the order of the data, unless somebody who has nothing takes them.
+/// Number of tasks leased beyond the started ones, so that this worker gets consecutive data unless
+/// an idle worker takes them.
 const LEASED_AHEAD: u32 = 2;
 
-/// The state of one worker.
+/// The lease state of one worker.
 #[derive(Debug)]
-pub(super) struct Holding {
+pub(super) struct TaskLeases {
     generation: u64,
-    pass: u64,
-    passes: u64,
-    /// Of the newest request of the session, in whatever loop.
-    turns: Arc<AtomicU64>,
-    /// Of the newest request, and of the newest one that was answered.
+    epoch: u64,
+    epochs: u64,
+    /// The sequence number of the session's latest request, across all loops.
+    request_seq: Arc<AtomicU64>,
+    /// The sequence number of this loop's latest request. `answered` is that of the latest answered
+    /// one.
     turn: u64,
     answered: u64,
-    /// Started, and not taken by the reader.
+    /// Started tasks that the reader has not taken yet.
     queue: BTreeSet<u32>,
-    /// Goes back to the ledger, and is not yet known to be noted: whatever becomes of the requests that say so, the reader does not get it.
-    back: BTreeSet<u32>,
-    /// Taken by the reader, and not all rows trained.
+    /// Tasks being released, until the coordinators confirm it. The reader never gets them, even if
+    /// the requests are lost.
+    releasing: BTreeSet<u32>,
+    /// Tasks that the reader has taken and that are not fully trained.
     open: BTreeSet<u32>,
-    /// Trained, and not yet known to be noted.
+    /// Completed tasks, until the coordinators confirm them.
     done: Vec<v1::TaskDone>,
-    /// How many of these the newest request has told.
-    told: usize,
+    /// Number of entries of `done` that the latest request reported.
+    reported: usize,
     leased: bool,
     slow: bool,
-    /// Since which turn the reader waits.
-    hungry_since: Option<u64>,
-    /// The newest answer brought nothing to read.
-    nothing: bool,
+    /// The latest sequence number at the time the reader started waiting.
+    waiting_since: Option<u64>,
+    /// True if the latest response had no task to read.
+    none_available: bool,
 }
 
-/// What the reader gets.
+/// The result of the reader's request for a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Grant {
-    /// This task, of this pass.
-    Task { pass: u64, position: u32 },
-    /// Others have what is left of the pass, or this worker does.
-    NothingNow,
-    /// It is to ask again later.
+    /// The task to read.
+    Task { epoch: u64, position: u32 },
+    /// All remaining tasks of the epoch are in progress, here or on other workers.
+    NoneAvailable,
+    /// The reader must wait for a response and try again.
     Wait,
-    /// All passes are over.
+    /// All epochs are complete.
     Over,
 }
 
-/// An answer was not what a worker can go on with.
+/// The response is from a different task queue, so the worker cannot continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct AnotherLedger;
+pub(super) struct TaskQueueChanged;
 
-impl Holding {
-    /// The coordinators heed no request of a session with a number that is not above those before: `turns` goes on from loop to loop.
-    pub(super) fn new(view: &v1::LedgerView, turns: &Arc<AtomicU64>) -> Self {
-        let turn = turns.load(Ordering::Relaxed);
+impl TaskLeases {
+    /// Creates the state. The coordinators ignore requests whose sequence number does not increase,
+    /// so all loops of a session share `request_seq`.
+    pub(super) fn new(view: &v1::TaskQueueView, request_seq: &Arc<AtomicU64>) -> Self {
+        let turn = request_seq.load(Ordering::Relaxed);
         Self {
-            turns: turns.clone(),
+            request_seq: request_seq.clone(),
             generation: view.generation,
-            pass: view.pass,
-            passes: view.plan.as_ref().map_or(0, |plan| plan.passes),
+            epoch: view.epoch,
+            epochs: view.plan.as_ref().map_or(0, |plan| plan.epochs),
             turn,
             answered: turn,
             queue: BTreeSet::new(),
-            back: BTreeSet::new(),
+            releasing: BTreeSet::new(),
             open: BTreeSet::new(),
             done: Vec::new(),
-            told: 0,
+            reported: 0,
             leased: false,
             slow: false,
-            hungry_since: None,
-            nothing: false,
+            waiting_since: None,
+            none_available: false,
         }
     }
 
     pub(super) fn is_over(&self) -> bool {
-        self.pass >= self.passes
+        self.epoch >= self.epochs
     }
 
-    /// The next task for the reader. Where it waits, the next request asks for it.
+    /// Returns the next task for the reader. If there is none, the next request asks for one.
     pub(super) fn take(&mut self) -> Grant {
         if self.is_over() {
             return Grant::Over;
         }
         if let Some(position) = self.queue.pop_first() {
-            self.hungry_since = None;
+            self.waiting_since = None;
             self.open.insert(position);
-            return Grant::Task { pass: self.pass, position };
+            return Grant::Task { epoch: self.epoch, position };
         }
-        let since = *self.hungry_since.get_or_insert(self.turn);
-        // Asked after it began to wait.
-        if self.nothing && self.answered > since { Grant::NothingNow } else { Grant::Wait }
+        let since = *self.waiting_since.get_or_insert(self.turn);
+        // Trust only a response to a request sent after the reader started waiting.
+        if self.none_available && self.answered > since {
+            Grant::NoneAvailable
+        } else {
+            Grant::Wait
+        }
     }
 
-    /// Every push of the steps of a task is acknowledged.
+    /// Marks a task as done once all its pushes are acknowledged.
     pub(super) fn done(&mut self, task: v1::TaskDone) {
         if self.open.remove(&task.position) {
             self.done.push(task);
         }
     }
 
-    /// All that was taken is trained, and noted.
-    pub(super) fn rests(&self) -> bool {
+    /// Returns true if all taken tasks are trained and confirmed by the coordinators.
+    pub(super) fn is_drained(&self) -> bool {
         self.open.is_empty() && self.done.is_empty()
     }
 
-    /// Something is to be told.
-    pub(super) fn has_news(&self) -> bool {
+    /// Returns true if there are completed tasks to report.
+    pub(super) fn has_unreported(&self) -> bool {
         !self.done.is_empty()
     }
 
-    /// The reader waits, and may get something.
-    pub(super) fn is_waited_for(&self) -> bool {
-        self.hungry_since.is_some()
+    /// Returns true if the reader is waiting for a task.
+    pub(super) fn is_reader_waiting(&self) -> bool {
+        self.waiting_since.is_some()
     }
 
-    /// That tasks are taken from.
-    pub(super) fn pass(&self) -> u64 {
-        self.pass
+    /// Returns the current epoch.
+    pub(super) fn epoch(&self) -> u64 {
+        self.epoch
     }
 
-    /// Soon there is nothing to read.
-    pub(super) fn is_short(&self) -> bool {
+    /// Returns true if the reader will soon run out of tasks and more may be available.
+    pub(super) fn is_running_low(&self) -> bool {
         !self.is_over()
             && !self.slow
             && (self.queue.len() as u32) < STARTED_AHEAD
-            && (self.leased || !self.nothing)
+            && (self.leased || !self.none_available)
     }
 
-    /// Nothing can be done but wait: for others, or for steps that are under way.
+    /// Returns true if the worker can only wait, for other workers or for its in-flight steps.
     pub(super) fn is_idle(&self) -> bool {
-        let knows = self.hungry_since.is_some_and(|since| self.answered > since);
-        knows && self.nothing && self.done.is_empty()
+        let knows = self.waiting_since.is_some_and(|since| self.answered > since);
+        knows && self.none_available && self.done.is_empty()
     }
 
-    /// What it did, and what it wants.
-    pub(super) fn request(&mut self, step_us: u64, leave: bool) -> v1::AdvanceLedgerRequest {
-        self.turn = self.turns.fetch_add(1, Ordering::Relaxed) + 1;
-        self.told = self.done.len().min(HELD_MAX as usize);
-        // As long as a straggler has something to read, what it has not begun is for others.
-        if self.slow && self.hungry_since.is_none() && !self.open.is_empty() {
-            self.back.append(&mut self.queue);
+    /// Builds the next request, which reports completed tasks and asks for new ones.
+    pub(super) fn request(&mut self, step_us: u64, leave: bool) -> v1::AdvanceTaskQueueRequest {
+        self.turn = self.request_seq.fetch_add(1, Ordering::Relaxed) + 1;
+        self.reported = self.done.len().min(LEASED_MAX as usize);
+        // While a straggler has something to read, it releases the tasks that it has not begun.
+        if self.slow && self.waiting_since.is_none() && !self.open.is_empty() {
+            self.releasing.append(&mut self.queue);
         }
-        let beyond = match (self.slow, self.hungry_since) {
+        let beyond = match (self.slow, self.waiting_since) {
             (false, _) => STARTED_AHEAD,
-            // Not with what goes back: that might come again at once, and a request that was lost, and is heard late, would take it away while it is read.
-            (true, Some(_)) if self.back.is_empty() => 1,
+            // Request a task only if nothing is being released. A released task could be granted
+            // again at once, and a delayed duplicate request would then revoke it while it is being
+            // read.
+            (true, Some(_)) if self.releasing.is_empty() => 1,
             (true, _) => 0,
         };
-        v1::AdvanceLedgerRequest {
+        v1::AdvanceTaskQueueRequest {
             generation: self.generation,
-            turn: self.turn,
-            pass: self.pass,
-            done: self.done[..self.told].to_vec(),
-            back: self.back.iter().copied().collect(),
+            sequence: self.turn,
+            epoch: self.epoch,
+            done: self.done[..self.reported].to_vec(),
+            returned: self.releasing.iter().copied().collect(),
             started: self.open.len() as u32 + beyond,
             ahead: if self.slow { 0 } else { LEASED_AHEAD },
             step_us,
             leave,
-            ..v1::AdvanceLedgerRequest::default()
+            ..v1::AdvanceTaskQueueRequest::default()
         }
     }
 
-    /// The answer to the newest request.
-    pub(super) fn answered(&mut self, reply: &v1::AdvanceLedgerReply) -> Result<(), AnotherLedger> {
-        let view = reply.ledger.as_ref().filter(|view| view.generation == self.generation);
-        let view = view.ok_or(AnotherLedger)?;
-        self.done.drain(..self.told);
-        (self.told, self.answered) = (0, self.turn);
-        if view.pass != self.pass {
-            // It ended, so everything of it was done.
+    /// Applies the response to the latest request.
+    pub(super) fn answered(
+        &mut self,
+        reply: &v1::AdvanceTaskQueueResponse,
+    ) -> Result<(), TaskQueueChanged> {
+        let view = reply.task_queue.as_ref().filter(|view| view.generation == self.generation);
+        let view = view.ok_or(TaskQueueChanged)?;
+        self.done.drain(..self.reported);
+        (self.reported, self.answered) = (0, self.turn);
+        if view.epoch != self.epoch {
+            // The epoch has ended, so all its tasks are done.
             self.open.clear();
             self.done.clear();
         }
-        self.pass = view.pass;
-        self.passes = view.plan.as_ref().map_or(0, |plan| plan.passes);
+        self.epoch = view.epoch;
+        self.epochs = view.plan.as_ref().map_or(0, |plan| plan.epochs);
         let untrained = |position: &u32| {
             !self.open.contains(position) && self.done.iter().all(|done| done.position != *position)
         };
         self.queue = reply.started.iter().copied().filter(untrained).collect();
         self.leased = !reply.ahead.is_empty();
         self.slow = reply.slow;
-        // What is leased to who has as many as one may have does not start before some of those are trained.
-        let full = self.open.len() >= HELD_MAX as usize;
-        // Who gives something back has not asked for any.
-        let asked = std::mem::take(&mut self.back).is_empty();
-        self.nothing = asked && self.queue.is_empty() && (!self.leased || full);
+        // A worker at the limit of started tasks cannot start a leased one until it completes some.
+        let full = self.open.len() >= LEASED_MAX as usize;
+        // A request that releases tasks does not ask for any.
+        let asked = std::mem::take(&mut self.releasing).is_empty();
+        self.none_available = asked && self.queue.is_empty() && (!self.leased || full);
         Ok(())
     }
 }
@@ -200,19 +214,29 @@ impl Holding {
 #[cfg(test)]
 mod tests {
     use downpour_core::id::SessionId;
-    use downpour_core::ledger::{Advance, Ledger, Plan};
+    use downpour_core::ledger::{Advance, Plan, TaskQueue};
     use downpour_core::mix::mix64;
 
     use super::*;
 
-    fn view(pass: u64, pending: u32) -> v1::LedgerView {
-        let plan = v1::LedgerPlan { tasks: 9, passes: 2, ..Default::default() };
-        v1::LedgerView { generation: 7, plan: Some(plan), pass, pending, ..Default::default() }
+    fn view(epoch: u64, pending: u32) -> v1::TaskQueueView {
+        let plan = v1::TaskQueuePlan { tasks: 9, epochs: 2, ..Default::default() };
+        v1::TaskQueueView { generation: 7, plan: Some(plan), epoch, pending, ..Default::default() }
     }
 
-    fn reply(pass: u64, pending: u32, started: &[u32], ahead: &[u32]) -> v1::AdvanceLedgerReply {
+    fn reply(
+        epoch: u64,
+        pending: u32,
+        started: &[u32],
+        ahead: &[u32],
+    ) -> v1::AdvanceTaskQueueResponse {
         let (started, ahead) = (started.to_vec(), ahead.to_vec());
-        v1::AdvanceLedgerReply { ledger: Some(view(pass, pending)), started, ahead, slow: false }
+        v1::AdvanceTaskQueueResponse {
+            task_queue: Some(view(epoch, pending)),
+            started,
+            ahead,
+            slow: false,
+        }
     }
 
     fn done(position: u32) -> v1::TaskDone {
@@ -220,216 +244,222 @@ mod tests {
     }
 
     fn task(position: u32) -> Grant {
-        Grant::Task { pass: 0, position }
+        Grant::Task { epoch: 0, position }
     }
 
     #[test]
-    fn only_what_an_answer_says_is_started_is_read_and_once() {
-        let mut holding = Holding::new(&view(0, 9), &Arc::default());
-        assert_eq!(holding.take(), Grant::Wait);
-        let request = holding.request(0, false);
-        assert_eq!((request.turn, request.started, request.ahead), (1, 2, 2));
-        holding.answered(&reply(0, 5, &[0, 1], &[2, 3])).unwrap();
-        assert_eq!(
-            (holding.take(), holding.take(), holding.take()),
-            (task(0), task(1), Grant::Wait)
-        );
-        assert_eq!(holding.request(0, false).started, 4, "two are open");
-        holding.answered(&reply(0, 5, &[0, 1, 2, 3], &[])).unwrap();
-        holding.done(done(0));
-        assert_eq!(holding.take(), task(2));
-        // The answer to a request that was asked before the task was done still has it.
-        let request = holding.request(0, false);
+    fn only_started_tasks_are_read_and_only_once() {
+        let mut leases = TaskLeases::new(&view(0, 9), &Arc::default());
+        assert_eq!(leases.take(), Grant::Wait);
+        let request = leases.request(0, false);
+        assert_eq!((request.sequence, request.started, request.ahead), (1, 2, 2));
+        leases.answered(&reply(0, 5, &[0, 1], &[2, 3])).unwrap();
+        assert_eq!((leases.take(), leases.take(), leases.take()), (task(0), task(1), Grant::Wait));
+        assert_eq!(leases.request(0, false).started, 4, "two are open");
+        leases.answered(&reply(0, 5, &[0, 1, 2, 3], &[])).unwrap();
+        leases.done(done(0));
+        assert_eq!(leases.take(), task(2));
+        // The response to a request sent before the task was done still lists it.
+        let request = leases.request(0, false);
         assert_eq!((request.done.len(), request.started), (1, 4));
-        holding.done(done(1));
-        holding.answered(&reply(0, 5, &[1, 2, 3], &[])).unwrap();
-        assert_eq!((holding.take(), holding.take()), (task(3), Grant::Wait));
-        assert_eq!(holding.request(0, false).done, [done(1)]);
+        leases.done(done(1));
+        leases.answered(&reply(0, 5, &[1, 2, 3], &[])).unwrap();
+        assert_eq!((leases.take(), leases.take()), (task(3), Grant::Wait));
+        assert_eq!(leases.request(0, false).done, [done(1)]);
     }
 
     #[test]
-    fn who_waits_is_told_that_there_is_nothing_by_an_answer_that_was_asked_for_later() {
-        let mut holding = Holding::new(&view(0, 9), &Arc::default());
-        holding.request(0, false);
-        holding.answered(&reply(0, 0, &[], &[])).unwrap();
-        assert_eq!(holding.take(), Grant::Wait, "that was before");
-        assert!(holding.is_waited_for() && !holding.is_idle(), "it is to be told at once");
-        holding.request(0, false);
-        holding.answered(&reply(0, 0, &[], &[])).unwrap();
-        assert!(holding.is_idle());
-        assert_eq!((holding.take(), holding.take()), (Grant::NothingNow, Grant::NothingNow));
-        holding.request(0, false);
-        holding.answered(&reply(1, 7, &[0, 1], &[])).unwrap();
-        assert_eq!(holding.take(), Grant::Task { pass: 1, position: 0 });
-        holding.answered(&reply(2, 0, &[], &[])).unwrap();
-        assert_eq!(holding.take(), Grant::Over);
+    fn only_a_fresh_response_reports_no_tasks() {
+        let mut leases = TaskLeases::new(&view(0, 9), &Arc::default());
+        leases.request(0, false);
+        leases.answered(&reply(0, 0, &[], &[])).unwrap();
+        assert_eq!(leases.take(), Grant::Wait, "the response predates the wait");
+        assert!(
+            leases.is_reader_waiting() && !leases.is_idle(),
+            "the next request must not be delayed"
+        );
+        leases.request(0, false);
+        leases.answered(&reply(0, 0, &[], &[])).unwrap();
+        assert!(leases.is_idle());
+        assert_eq!((leases.take(), leases.take()), (Grant::NoneAvailable, Grant::NoneAvailable));
+        leases.request(0, false);
+        leases.answered(&reply(1, 7, &[0, 1], &[])).unwrap();
+        assert_eq!(leases.take(), Grant::Task { epoch: 1, position: 0 });
+        leases.answered(&reply(2, 0, &[], &[])).unwrap();
+        assert_eq!(leases.take(), Grant::Over);
     }
 
     #[test]
-    fn a_lost_answer_loses_no_task_and_tells_nothing_twice_as_new() {
-        let mut holding = Holding::new(&view(0, 9), &Arc::default());
-        holding.request(0, false);
-        holding.answered(&reply(0, 5, &[0, 1], &[])).unwrap();
-        holding.take();
-        holding.done(done(0));
-        assert_eq!(holding.request(0, false).done.len(), 1);
-        // No answer came.
-        let again = holding.request(0, false);
-        assert_eq!((again.done, again.turn), (vec![done(0)], 3));
-        holding.answered(&reply(0, 5, &[1], &[])).unwrap();
-        assert!(!holding.has_news());
-        holding.done(done(0));
-        assert!(!holding.has_news(), "it is no more open");
+    fn lost_response_neither_loses_nor_repeats_a_task() {
+        let mut leases = TaskLeases::new(&view(0, 9), &Arc::default());
+        leases.request(0, false);
+        leases.answered(&reply(0, 5, &[0, 1], &[])).unwrap();
+        leases.take();
+        leases.done(done(0));
+        assert_eq!(leases.request(0, false).done.len(), 1);
+        // The response is lost.
+        let again = leases.request(0, false);
+        assert_eq!((again.done, again.sequence), (vec![done(0)], 3));
+        leases.answered(&reply(0, 5, &[1], &[])).unwrap();
+        assert!(!leases.has_unreported());
+        leases.done(done(0));
+        assert!(!leases.has_unreported(), "the task is no longer open");
     }
 
     #[test]
-    fn a_straggler_starts_a_task_when_it_has_none() {
-        let mut holding = Holding::new(&view(0, 9), &Arc::default());
-        holding.request(0, false);
-        let slow = v1::AdvanceLedgerReply { slow: true, ..reply(0, 5, &[0], &[]) };
-        holding.answered(&slow).unwrap();
-        holding.take();
-        assert!(!holding.is_short());
-        let request = holding.request(0, false);
+    fn straggler_starts_a_task_only_when_it_has_none() {
+        let mut leases = TaskLeases::new(&view(0, 9), &Arc::default());
+        leases.request(0, false);
+        let slow = v1::AdvanceTaskQueueResponse { slow: true, ..reply(0, 5, &[0], &[]) };
+        leases.answered(&slow).unwrap();
+        leases.take();
+        assert!(!leases.is_running_low());
+        let request = leases.request(0, false);
         assert_eq!((request.started, request.ahead), (1, 0));
-        holding.answered(&slow).unwrap();
-        holding.take();
-        assert_eq!(holding.request(0, false).started, 2);
+        leases.answered(&slow).unwrap();
+        leases.take();
+        assert_eq!(leases.request(0, false).started, 2);
     }
 
     #[test]
-    fn a_straggler_gives_back_what_it_has_not_begun_and_reads_it_only_when_it_gets_it_again() {
-        let mut holding = Holding::new(&view(0, 9), &Arc::default());
-        let slow =
-            |started: &[u32]| v1::AdvanceLedgerReply { slow: true, ..reply(0, 5, started, &[]) };
-        holding.request(0, false);
-        holding.answered(&slow(&[0, 1, 2])).unwrap();
-        assert!(holding.request(0, false).back.is_empty(), "it has nothing to read");
-        holding.answered(&slow(&[0, 1, 2])).unwrap();
-        assert_eq!(holding.take(), task(0));
-        let request = holding.request(0, false);
-        assert_eq!((request.back, request.started), (vec![1, 2], 1));
-        // No answer came, and the request may have been heard.
-        assert_eq!(holding.take(), Grant::Wait);
-        let again = holding.request(0, false);
-        assert_eq!((again.back, again.started), (vec![1, 2], 1));
-        holding.answered(&slow(&[0])).unwrap();
-        assert_eq!(holding.take(), Grant::Wait, "it has not asked for any");
-        let request = holding.request(0, false);
-        assert_eq!((request.back, request.started), (vec![], 2));
-        holding.answered(&slow(&[0, 1])).unwrap();
-        assert_eq!(holding.take(), task(1));
+    fn straggler_releases_unread_tasks_until_regranted() {
+        let mut leases = TaskLeases::new(&view(0, 9), &Arc::default());
+        let slow = |started: &[u32]| v1::AdvanceTaskQueueResponse {
+            slow: true,
+            ..reply(0, 5, started, &[])
+        };
+        leases.request(0, false);
+        leases.answered(&slow(&[0, 1, 2])).unwrap();
+        assert!(leases.request(0, false).returned.is_empty(), "the reader has no open task");
+        leases.answered(&slow(&[0, 1, 2])).unwrap();
+        assert_eq!(leases.take(), task(0));
+        let request = leases.request(0, false);
+        assert_eq!((request.returned, request.started), (vec![1, 2], 1));
+        // The response is lost, but the request may have been applied.
+        assert_eq!(leases.take(), Grant::Wait);
+        let again = leases.request(0, false);
+        assert_eq!((again.returned, again.started), (vec![1, 2], 1));
+        leases.answered(&slow(&[0])).unwrap();
+        assert_eq!(leases.take(), Grant::Wait, "no task was requested");
+        let request = leases.request(0, false);
+        assert_eq!((request.returned, request.started), (vec![], 2));
+        leases.answered(&slow(&[0, 1])).unwrap();
+        assert_eq!(leases.take(), task(1));
     }
 
-    /// What the coordinators do with a request: what would change nothing is not noted.
-    fn hear(ledger: &mut Ledger, session: SessionId, request: &v1::AdvanceLedgerRequest) {
+    /// Applies a request as the coordinators do, skipping it if it would change nothing.
+    fn apply_request(
+        task_queue: &mut TaskQueue,
+        session: SessionId,
+        request: &v1::AdvanceTaskQueueRequest,
+    ) {
         let request = Advance::try_from(request.clone()).unwrap();
-        if ledger.would_change(session, &request) {
-            ledger.advance(session, &request);
+        if task_queue.would_change(session, &request) {
+            task_queue.advance(session, &request);
         }
     }
 
-    fn answer(ledger: &Ledger, session: SessionId) -> v1::AdvanceLedgerReply {
-        let held = ledger.holder(session).cloned().unwrap_or_default();
-        v1::AdvanceLedgerReply {
-            started: held.started.into_iter().collect(),
-            ahead: held.ahead.into_iter().collect(),
-            slow: ledger.is_slow(session),
-            ledger: Some(ledger.into()),
+    fn response_for(task_queue: &TaskQueue, session: SessionId) -> v1::AdvanceTaskQueueResponse {
+        let leased_tasks = task_queue.leases(session).cloned().unwrap_or_default();
+        v1::AdvanceTaskQueueResponse {
+            started: leased_tasks.started.into_iter().collect(),
+            ahead: leased_tasks.ahead.into_iter().collect(),
+            slow: task_queue.is_straggler(session),
+            task_queue: Some(task_queue.into()),
         }
     }
 
-    /// Two workers, now the one is slow and now the other. Requests are lost, or heard late, and answers are lost.
+    /// Two workers alternate at being slow. Requests are lost or delayed, and responses are lost.
     #[test]
-    fn what_goes_back_is_trained_once_whatever_is_lost_or_late() {
-        let (mut given_back, tasks) = (0, 20);
+    fn released_tasks_are_trained_once_despite_lost_messages() {
+        let (mut released, tasks) = (0, 20);
         for seed in 0..300_u64 {
-            let plan = Plan { data: "d".into(), tasks, passes: 1, seed: 0, shuffled: false };
-            let mut ledger = Ledger::new(plan, 7);
-            let view = v1::LedgerView::from(&ledger);
+            let plan = Plan { data: "d".into(), tasks, epochs: 1, seed: 0, shuffled: false };
+            let mut task_queue = TaskQueue::new(plan, 7);
+            let view = v1::TaskQueueView::from(&task_queue);
             let mut workers =
-                [1, 2].map(|id| (SessionId(id), Holding::new(&view, &Arc::default())));
+                [1, 2].map(|id| (SessionId(id), TaskLeases::new(&view, &Arc::default())));
             let mut trained = vec![0; tasks as usize];
-            let mut late: Vec<(SessionId, v1::AdvanceLedgerRequest)> = Vec::new();
+            let mut late: Vec<(SessionId, v1::AdvanceTaskQueueRequest)> = Vec::new();
             for step in 0.. {
-                assert!(step < 100_000, "seed {seed} does not end: {ledger:?}");
-                if ledger.is_over() {
+                assert!(step < 100_000, "seed {seed} does not terminate: {task_queue:?}");
+                if task_queue.is_finished() {
                     break;
                 }
                 let draw = mix64(seed << 32 | step);
-                let (session, holding) = &mut workers[(draw % 2) as usize];
-                let (what, which) = (draw >> 8 & 7, (draw >> 16) as usize);
-                match what {
+                let (session, leases) = &mut workers[(draw % 2) as usize];
+                let (action, choice) = (draw >> 8 & 7, (draw >> 16) as usize);
+                match action {
                     0 | 1 => {
-                        if let Grant::Task { position, .. } = holding.take() {
+                        if let Grant::Task { position, .. } = leases.take() {
                             trained[position as usize] += 1;
                         }
                     }
                     2 => {
-                        if let Some(&position) = holding.open.first() {
-                            holding.done(done(position));
+                        if let Some(&position) = leases.open.first() {
+                            leases.done(done(position));
                         }
                     }
                     3 if !late.is_empty() => {
-                        let (session, request) = late.swap_remove(which % late.len());
-                        hear(&mut ledger, session, &request);
+                        let (session, request) = late.swap_remove(choice % late.len());
+                        apply_request(&mut task_queue, session, &request);
                     }
                     _ => {
-                        let request = holding.request([100, 900][which % 2], false);
-                        given_back += request.back.len();
-                        if what == 4 {
+                        let request = leases.request([100, 900][choice % 2], false);
+                        released += request.returned.len();
+                        if action == 4 {
                             late.push((*session, request));
                             continue;
                         }
-                        hear(&mut ledger, *session, &request);
-                        if what != 5 {
-                            holding.answered(&answer(&ledger, *session)).unwrap();
+                        apply_request(&mut task_queue, *session, &request);
+                        if action != 5 {
+                            leases.answered(&response_for(&task_queue, *session)).unwrap();
                         }
                     }
                 }
             }
             assert!(trained.iter().all(|&times| times == 1), "seed {seed}: {trained:?}");
         }
-        assert!(given_back > 0);
+        assert!(released > 0);
     }
 
     #[test]
-    fn who_holds_as_many_as_one_may_trains_them_and_does_not_wait_for_more() {
-        let mut holding = Holding::new(&view(0, 9), &Arc::default());
-        let started: Vec<u32> = (0..HELD_MAX).collect();
-        let full = reply(0, 5, &started, &[HELD_MAX, HELD_MAX + 1]);
-        holding.request(0, false);
-        holding.answered(&full).unwrap();
-        started.iter().for_each(|&position| assert_eq!(holding.take(), task(position)));
-        assert_eq!(holding.take(), Grant::Wait);
-        holding.request(0, false);
-        holding.answered(&full).unwrap();
-        assert_eq!(holding.take(), Grant::NothingNow);
-        holding.done(done(0));
-        holding.request(0, false);
-        holding.answered(&reply(0, 5, &[&started[1..], &[HELD_MAX]].concat(), &[])).unwrap();
-        assert_eq!(holding.take(), task(HELD_MAX));
+    fn worker_at_task_limit_does_not_wait_for_more() {
+        let mut leases = TaskLeases::new(&view(0, 9), &Arc::default());
+        let started: Vec<u32> = (0..LEASED_MAX).collect();
+        let full = reply(0, 5, &started, &[LEASED_MAX, LEASED_MAX + 1]);
+        leases.request(0, false);
+        leases.answered(&full).unwrap();
+        started.iter().for_each(|&position| assert_eq!(leases.take(), task(position)));
+        assert_eq!(leases.take(), Grant::Wait);
+        leases.request(0, false);
+        leases.answered(&full).unwrap();
+        assert_eq!(leases.take(), Grant::NoneAvailable);
+        leases.done(done(0));
+        leases.request(0, false);
+        leases.answered(&reply(0, 5, &[&started[1..], &[LEASED_MAX]].concat(), &[])).unwrap();
+        assert_eq!(leases.take(), task(LEASED_MAX));
     }
 
     #[test]
-    fn a_second_loop_of_a_session_asks_with_numbers_above_the_first_ones() {
-        let turns = Arc::default();
-        let mut first = Holding::new(&view(0, 9), &turns);
-        assert_eq!((first.request(0, false).turn, first.request(0, true).turn), (1, 2));
-        let mut second = Holding::new(&view(0, 9), &turns);
+    fn second_loop_continues_request_sequence_numbers() {
+        let request_seq = Arc::default();
+        let mut first = TaskLeases::new(&view(0, 9), &request_seq);
+        assert_eq!((first.request(0, false).sequence, first.request(0, true).sequence), (1, 2));
+        let mut second = TaskLeases::new(&view(0, 9), &request_seq);
         assert_eq!(second.take(), Grant::Wait);
-        assert_eq!(second.request(0, false).turn, 3);
+        assert_eq!(second.request(0, false).sequence, 3);
         second.answered(&reply(0, 0, &[], &[])).unwrap();
-        assert_eq!(second.take(), Grant::NothingNow);
+        assert_eq!(second.take(), Grant::NoneAvailable);
     }
 
     #[test]
-    fn another_ledger_ends_it() {
-        let mut holding = Holding::new(&view(0, 9), &Arc::default());
-        holding.request(0, false);
+    fn response_from_another_task_queue_is_an_error() {
+        let mut leases = TaskLeases::new(&view(0, 9), &Arc::default());
+        leases.request(0, false);
         let mut other = reply(0, 9, &[0], &[]);
-        other.ledger.as_mut().unwrap().generation = 8;
-        assert_eq!(holding.answered(&other), Err(AnotherLedger));
-        assert_eq!(holding.answered(&Default::default()), Err(AnotherLedger));
+        other.task_queue.as_mut().unwrap().generation = 8;
+        assert_eq!(leases.answered(&other), Err(TaskQueueChanged));
+        assert_eq!(leases.answered(&Default::default()), Err(TaskQueueChanged));
     }
 }

@@ -5,18 +5,18 @@
 
 use std::collections::BTreeMap;
 
-use downpour_client::{Begun, Pulled};
+use downpour_client::{Pulled, StepInfo};
 
-use super::{Awaits, Given, InRound, Pushed, Work};
-use crate::batch::Prepared;
+use super::{AckedStep, Blocker, Contribution, OpenStep, PendingBatch};
+use crate::batch::PreparedBatch;
 
 /// External state that the driver samples before each plan.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Conditions {
     /// Steps can start without waiting for other workers.
-    pub(super) free: bool,
+    pub(super) ignores_clocks: bool,
     /// A checkpoint barrier is pending.
-    pub(super) at_clock: bool,
+    pub(super) at_barrier: bool,
     /// An operator has paused the job.
     pub(super) job_paused: bool,
     /// Task leasing is suspended for a checkpoint barrier.
@@ -30,7 +30,7 @@ pub(super) struct Conditions {
 /// The driver's next actions, and the events that it may wait for.
 pub(super) struct Plan {
     /// The event that must happen before there can be another step.
-    pub(super) awaits: Awaits,
+    pub(super) blocker: Blocker,
     /// The caller has received its last step.
     pub(super) exhausted: bool,
     /// All work is finished.
@@ -38,11 +38,11 @@ pub(super) struct Plan {
     /// No step is open and none can start, so other workers must not wait for this one.
     pub(super) idle: bool,
     /// A batch to pull now, with the grant for its step.
-    pub(super) pull: Option<(Work, Begun)>,
+    pub(super) pull: Option<(PendingBatch, StepInfo)>,
     /// More batches may follow.
     pub(super) wanted: bool,
     /// The pipeline has capacity for a step, but a pause or a checkpoint barrier blocks it.
-    pub(super) hold: bool,
+    pub(super) blocked: bool,
     /// The pipeline has capacity for a step, and no pause or checkpoint barrier blocks it.
     pub(super) may_start: bool,
     pub(super) poll_clock: bool,
@@ -56,94 +56,108 @@ pub(super) struct Scheduler {
     depth: usize,
     in_order: bool,
     /// Checkpoint barriers fall between steps rather than between tasks.
-    by_step: bool,
+    step_barriers: bool,
     /// The clock of the next step.
     clock: u64,
     /// The number of the next batch.
     number: u64,
     /// The number of pulls in flight.
     pulls: usize,
-    // By clock.
-    given: BTreeMap<u64, Given>,
+    // Keyed by clock.
+    open_steps: BTreeMap<u64, OpenStep>,
     /// The number of pushes in flight.
     pushes: usize,
     /// The reader has finished, or the caller accepts no more steps.
     ended: bool,
     commands_closed: bool,
     /// The previous value of [`Plan::hold`], used to log changes.
-    held: bool,
-    // Nothing comes before steps are over, its own or other workers'.
+    was_blocked: bool,
+    // True while the reader has no batches until steps of this or other workers finish.
     paused: bool,
-    // The next batch, until it may begin: new, or dropped by its round.
-    waiting: Option<Work>,
-    // What the clock granted to it; nothing if the clock is to be asked.
-    begun: Option<Begun>,
+    // The next batch, either new or dropped from its round, until it may start.
+    waiting: Option<PendingBatch>,
+    // The clock table's grant for that batch. `None` if it must still be requested.
+    grant: Option<StepInfo>,
     /// Steps contribute to synchronous rounds.
     rounds: bool,
-    // The last step, until its round is over.
-    in_round: Option<Pushed>,
-    // Learning rates go by the highest clock of any push: they would stand still until this worker has overtaken it.
-    joins: bool,
+    // The last pushed step, until its round ends.
+    in_round: Option<AckedStep>,
+    // Learning rate schedules follow the highest clock of any push, so adopt the job's clock.
+    // Otherwise the schedule would stall until this worker catches up.
+    adopt_job_clock: bool,
 }
 
 impl Scheduler {
-    pub(super) fn new(depth: usize, in_order: bool, by_step: bool, clock: u64) -> Self {
-        Self { depth, in_order, by_step, clock, number: clock, joins: by_step, ..Self::default() }
+    pub(super) fn new(depth: usize, in_order: bool, step_barriers: bool, clock: u64) -> Self {
+        Self {
+            depth,
+            in_order,
+            step_barriers,
+            clock,
+            number: clock,
+            adopt_job_clock: step_barriers,
+            ..Self::default()
+        }
     }
 
     /// Returns the number of steps between the start of their pull and the end of their push.
     fn open(&self) -> usize {
-        self.pulls + self.given.len() + self.pushes
+        self.pulls + self.open_steps.len() + self.pushes
     }
 
     /// Decides what the driver does next. The driver must start [`Plan::pull`] if there is one.
     pub(super) fn plan(&mut self, now: Conditions) -> Plan {
-        self.rounds &= !now.free;
+        self.rounds &= !now.ignores_clocks;
         let starved = self.paused && self.waiting.is_none();
-        let awaits = match () {
-            () if self.rounds => Awaits::Round,
-            () if starved && self.pulls == 0 && !now.tasks_held => Awaits::Pass,
-            () => Awaits::Nothing,
+        let blocker = match () {
+            () if self.rounds => Blocker::Round,
+            () if starved && self.pulls == 0 && !now.tasks_held => Blocker::Epoch,
+            () => Blocker::None,
         };
         let wanted = !self.ended || self.waiting.is_some();
         let in_round = self.in_round.is_some();
         let drained = self.open() == 0 && !in_round;
-        // In rounds, the last step's batch may have to be given once more.
-        let all_given = if self.rounds { drained } else { self.pulls == 0 };
-        let calm = self.pulls + self.pushes + now.lookups == 0;
+        // In rounds, the last step's batch may need to be retried.
+        let all_delivered = if self.rounds { drained } else { self.pulls == 0 };
+        let quiescent = self.pulls + self.pushes + now.lookups == 0;
         let depth = if self.rounds { 1 } else { self.depth };
-        let next = wanted && self.open() < depth && (calm || !self.in_order);
-        let hold = next && (now.job_paused || now.at_clock);
-        if std::mem::replace(&mut self.held, hold) != hold {
+        let next = wanted && self.open() < depth && (quiescent || !self.in_order);
+        let blocked = next && (now.job_paused || now.at_barrier);
+        if std::mem::replace(&mut self.was_blocked, blocked) != blocked {
             let clock = self.clock;
-            if hold {
-                let why = if now.at_clock { "a checkpoint is taken" } else { "the job is paused" };
-                tracing::info!(clock, "{why}: holding before the next step");
+            if blocked {
+                let reason = if now.at_barrier {
+                    "a checkpoint is in progress"
+                } else {
+                    "the job is paused"
+                };
+                tracing::info!(clock, "{reason}; waiting before the next step");
             } else if wanted {
-                tracing::info!(clock, "goes on with the next step");
+                tracing::info!(clock, "continuing with the next step");
             }
         }
-        let pull = next && !hold && (now.busy || !self.by_step);
-        // Where nothing more is pulled for now, what was begun is ended, also in order.
-        let in_turn = !self.in_order || (calm && (!pull || self.paused));
-        let poll_commands = !self.commands_closed && !self.given.is_empty() && in_turn;
-        let idle = (hold || starved) && drained;
-        if hold || (idle && !now.free) {
-            // What the clock granted before may not hold any more when the job goes on.
-            self.begun = None;
+        let pull = next && !blocked && (now.busy || !self.step_barriers);
+        // While no more batches are pulled, open steps must still finish, also in in-order mode.
+        let in_turn = !self.in_order || (quiescent && (!pull || self.paused));
+        let poll_commands = !self.commands_closed && !self.open_steps.is_empty() && in_turn;
+        let idle = (blocked || starved) && drained;
+        if blocked || (idle && !now.ignores_clocks) {
+            // An earlier grant may be invalid by the time the job resumes.
+            self.grant = None;
         }
-        let work =
-            self.waiting.take_if(|_| pull && !in_round && (now.free || self.begun.is_some()));
+        let work = self
+            .waiting
+            .take_if(|_| pull && !in_round && (now.ignores_clocks || self.grant.is_some()));
         self.pulls += usize::from(work.is_some());
         Plan {
-            awaits,
-            exhausted: !wanted && all_given,
-            done: calm && !next && !poll_commands && !in_round,
+            blocker,
+            exhausted: !wanted && all_delivered,
+            done: quiescent && !next && !poll_commands && !in_round,
             idle,
-            pull: work.map(|work| (work, self.begun.take().unwrap_or_default())),
+            pull: work.map(|work| (work, self.grant.take().unwrap_or_default())),
             wanted,
-            hold,
-            may_start: next && !hold,
+            blocked,
+            may_start: next && !blocked,
             poll_clock: in_round || (pull && self.waiting.is_some()),
             poll_reader: pull && self.waiting.is_none() && !in_round,
             poll_commands,
@@ -152,15 +166,16 @@ impl Scheduler {
 
     /// Records permission to start a step. Returns the previous step if its round counted it.
     /// Otherwise its batch is trained again, provided that the caller is still `accepting` steps.
-    pub(super) fn on_grant(&mut self, answer: Begun, accepting: bool) -> Option<Pushed> {
+    pub(super) fn on_grant(&mut self, answer: StepInfo, accepting: bool) -> Option<AckedStep> {
         self.rounds = answer.consistency.backup_workers().is_some();
         let dropped = answer.counted == Some(false);
-        // Steps that began before there were rounds end first: then the clock is asked again.
-        self.begun = (!self.rounds || self.open() == 0).then_some(answer);
+        // Steps that started before the switch to rounds must finish first. The grant is then
+        // requested again.
+        self.grant = (!self.rounds || self.open() == 0).then_some(answer);
         match self.in_round.take()? {
-            Pushed { number, round: Some(InRound { prepared, .. }), .. } if dropped => {
-                // Whoever wants no more leaves it to others.
-                self.waiting = accepting.then_some(Work { number, prepared, again: true });
+            AckedStep { number, round: Some(Contribution { prepared, .. }), .. } if dropped => {
+                // If the caller has stopped, leave the batch to other workers.
+                self.waiting = accepting.then_some(PendingBatch { number, prepared, retry: true });
                 None
             }
             step => Some(step),
@@ -168,9 +183,9 @@ impl Scheduler {
     }
 
     /// Queues a batch from the reader.
-    pub(super) fn on_batch(&mut self, prepared: Prepared) {
+    pub(super) fn on_batch(&mut self, prepared: PreparedBatch) {
         self.paused = false;
-        self.waiting = Some(Work { number: self.number, prepared, again: false });
+        self.waiting = Some(PendingBatch { number: self.number, prepared, retry: false });
         self.number += 1;
     }
 
@@ -186,12 +201,12 @@ impl Scheduler {
     }
 
     /// Records a completed pull. Returns the clock of its step.
-    pub(super) fn on_pulled(&mut self, step: Given) -> u64 {
-        if std::mem::take(&mut self.joins) {
+    pub(super) fn on_pulled(&mut self, step: OpenStep) -> u64 {
+        if std::mem::take(&mut self.adopt_job_clock) {
             self.clock = self.clock.max(clock_after(&step.pulled));
         }
         self.pulls -= 1;
-        self.given.insert(self.clock, step);
+        self.open_steps.insert(self.clock, step);
         self.clock += 1;
         self.clock - 1
     }
@@ -202,17 +217,21 @@ impl Scheduler {
     }
 
     /// Closes and returns the step with this clock.
-    pub(super) fn on_skip(&mut self, clock: u64) -> Option<Given> {
-        self.given.remove(&clock)
+    pub(super) fn on_skip(&mut self, clock: u64) -> Option<OpenStep> {
+        self.open_steps.remove(&clock)
     }
 
     /// Returns the step with this clock, and counts its push as in flight.
-    pub(super) fn on_push(&mut self, clock: u64) -> Option<Given> {
-        self.given.remove(&clock).inspect(|_| self.pushes += 1)
+    pub(super) fn on_push(&mut self, clock: u64) -> Option<OpenStep> {
+        self.open_steps.remove(&clock).inspect(|_| self.pushes += 1)
     }
 
     /// Records an acknowledged push. Returns the step, unless it has to wait for its round.
-    pub(super) fn on_acknowledged(&mut self, step: Pushed, awaits_round: bool) -> Option<Pushed> {
+    pub(super) fn on_acknowledged(
+        &mut self,
+        step: AckedStep,
+        awaits_round: bool,
+    ) -> Option<AckedStep> {
         self.pushes -= 1;
         if !awaits_round {
             return Some(step);
@@ -222,10 +241,10 @@ impl Scheduler {
     }
 }
 
-/// The clock that follows the highest of any push, as far as these shards know.
+/// Returns the clock after the highest one pushed to the pulled shards.
 fn clock_after(pulled: &Pulled) -> u64 {
     match pulled.clocks.values().max() {
-        // Also where there was no push.
+        // A clock of 0 also means that nothing has been pushed.
         None | Some(0) => 0,
         Some(clock) => clock + 1,
     }

@@ -1,4 +1,4 @@
-//! A job small enough to read, and hands to drive its replicas.
+//! A small test job and helpers to drive its replicas.
 
 use std::sync::Arc;
 
@@ -8,19 +8,23 @@ use downpour_core::id::{
     Epoch, Incarnation, JobId, NodeId, ServerRef, SessionId, ShardId, VariableId,
 };
 use downpour_core::init::Init;
-use downpour_core::optimizer::{Adam, Course, OptimizerSpec, Schedule, Sgd, StepScalars};
+use downpour_core::optimizer::{Adam, LrDecay, OptimizerSpec, Schedule, Sgd, StepScalars};
 use downpour_core::routing::ShardRoute;
 use downpour_core::spec::{DenseSpec, JobSpec, Shape, TableSpec, Variable, VariableSpec};
 use downpour_core::view::JobView;
 
 use crate::record::{Blocks, Change, Push, Record, Update};
-use crate::shard::{Basis, Contact, Incoming, Pushed, Role, Room, Settled, Shard, Ticket};
+use crate::shard::{
+    BatchCapacity, CommitStatus, Contact, IncomingBatch, PushContext, PushOutcome, Role, Shard,
+    Ticket,
+};
 
-/// Counts pushes: zero init, SGD at −1, gradients of 1 (docs/protocol.md 10).
+/// A table that counts pushes: zero init, SGD with a learning rate of −1, and gradients of 1
+/// (docs/protocol.md 10).
 pub(crate) const COUNTS: VariableId = VariableId(1);
-/// A dense tensor of 21 floats in 3 blocks, Adam.
+/// A dense tensor of 21 floats in 3 blocks, trained with Adam.
 pub(crate) const DENSE: VariableId = VariableId(2);
-/// A table of width 3 with normal init, Adam under all that an optimizer can have beside it.
+/// A table of dimension 3 with normal init, trained with Adam plus a schedule, clipping and decay.
 pub(crate) const EMBEDDING: VariableId = VariableId(3);
 
 pub(crate) const SESSION: SessionId = SessionId(7);
@@ -35,7 +39,7 @@ pub(crate) fn route(epoch: u64, set_version: u64, primary: u32, in_sync: &[u32])
         set_version,
         primary: Some(server(primary)),
         in_sync: in_sync.iter().map(|&node| server(node)).collect(),
-        joining: None,
+        learner: None,
         moving: None,
     }
 }
@@ -43,7 +47,7 @@ pub(crate) fn route(epoch: u64, set_version: u64, primary: u32, in_sync: &[u32])
 fn variables() -> Vec<Variable> {
     let adam =
         OptimizerSpec::Adam(Adam { learning_rate: 0.01, beta1: 0.9, beta2: 0.999, epsilon: 1e-8 });
-    let schedule = Schedule { warm_up_steps: 2, then: Course::Cosine { steps: 5, floor: 0.001 } };
+    let schedule = Schedule { warm_up_steps: 2, then: LrDecay::Cosine { steps: 5, floor: 0.001 } };
     let modified = OptimizerSpec { schedule, clip_row_norm: Some(0.5), l2_decay: 0.1, ..adam };
     let table = |name: &str, dim, init, optimizer| VariableSpec {
         name: name.into(),
@@ -64,7 +68,7 @@ fn variables() -> Vec<Variable> {
     (1..).map(VariableId).zip(specs).map(|(id, spec)| Variable { id, spec }).collect()
 }
 
-/// A job of one shard with its three variables.
+/// Returns the view of a job with one shard and the three variables above.
 pub(crate) fn view(version: u64, route: ShardRoute) -> Arc<JobView> {
     let spec = JobSpec { name: "job".into(), shards: 1, replicas: 3, min_in_sync: 1, seed: 11 };
     Arc::new(JobView {
@@ -74,12 +78,12 @@ pub(crate) fn view(version: u64, route: ShardRoute) -> Arc<JobView> {
         variables: variables(),
         shards: vec![route],
         sessions: ClosedSessions::default(),
-        orders: downpour_core::checkpoint::Orders::default(),
+        requests: downpour_core::checkpoint::JobRequests::default(),
         consistency: downpour_core::consistency::Consistency::default(),
     })
 }
 
-/// The same view with something else about it.
+/// Returns a copy of the view with `change` applied.
 pub(crate) fn changed(view: &Arc<JobView>, change: impl FnOnce(&mut JobView)) -> Arc<JobView> {
     let mut view = JobView::clone(view);
     change(&mut view);
@@ -92,10 +96,10 @@ pub(crate) fn replica(me: ServerRef, view: &Arc<JobView>) -> Shard {
     Shard::new(me, ShardId(0), LOG_BYTES_MAX, Arc::clone(view))
 }
 
-/// Replicas of servers 1, 2, … that are all in sync under primary 1, which serves.
+/// Returns in-sync replicas on servers 1 to `N`, with server 1 serving.
 pub(crate) fn cluster<const N: usize>() -> [Shard; N] {
-    let members: Vec<u32> = (1..=N as u32).collect();
-    let view = view(1, route(1, 1, 1, &members));
+    let nodes: Vec<u32> = (1..=N as u32).collect();
+    let view = view(1, route(1, 1, 1, &nodes));
     let mut shards: [Shard; N] = std::array::from_fn(|i| replica(server(i as u32 + 1), &view));
     let (primary, backups) = shards.split_first_mut().expect("at least one");
     promote(primary, backups);
@@ -103,17 +107,18 @@ pub(crate) fn cluster<const N: usize>() -> [Shard; N] {
     shards
 }
 
-/// Fences and levels everybody in `others`.
+/// Fences all of `others` and reconciles their logs with the candidate's.
 pub(crate) fn promote(candidate: &mut Shard, others: &mut [Shard]) {
     let epoch = candidate.epoch();
     for other in others.iter_mut() {
-        let answer = other.fence(epoch, candidate.me);
-        candidate.fenced(epoch, other.me, answer).expect("one history");
+        let response = other.fence(epoch, candidate.me);
+        candidate.fenced(epoch, other.me, response).expect("the histories agree");
     }
     for other in others.iter() {
         if other.last() > candidate.last() {
-            let records = other.fetch(epoch, candidate.last(), usize::MAX).expect("kept");
-            candidate.fetched(epoch, owned(&records)).expect("one history");
+            let records =
+                other.fetch(epoch, candidate.last(), usize::MAX).expect("the records are retained");
+            candidate.fetched(epoch, owned(&records)).expect("the histories agree");
         }
     }
     others.iter_mut().for_each(|other| replicate(candidate, other));
@@ -123,10 +128,10 @@ pub(crate) fn owned(records: &[Arc<Record>]) -> Vec<Record> {
     records.iter().map(|record| Record::clone(record)).collect()
 }
 
-/// Sends everything that there is to send to one member, and takes its answers.
+/// Sends all pending records to one replica and processes its acknowledgments.
 pub(crate) fn replicate(primary: &mut Shard, backup: &mut Shard) {
-    while let Some(batch) = primary.batch(backup.me, Room::Whole(300)) {
-        let incoming = Incoming {
+    while let Some(batch) = primary.batch(backup.me, BatchCapacity::EmptyMessage(300)) {
+        let incoming = IncomingBatch {
             epoch: batch.epoch,
             source: primary.me,
             commit: batch.commit,
@@ -134,8 +139,8 @@ pub(crate) fn replicate(primary: &mut Shard, backup: &mut Shard) {
             check: batch.check,
         };
         let (ack, followed) = backup.replicate(incoming, Contact::Leased);
-        followed.expect("a backup can follow");
-        primary.acked(backup.me, ack).expect("one history");
+        followed.expect("the backup can apply the records");
+        primary.acked(backup.me, ack).expect("the histories agree");
     }
 }
 
@@ -152,7 +157,7 @@ pub(crate) fn update(variable: VariableId, change: Change) -> Update {
     Update { variable, change, step: 0, scalars }
 }
 
-/// One update of a table with the same gradient everywhere.
+/// Returns a table update in which every gradient element has the same value.
 pub(crate) fn rows(variable: VariableId, dim: usize, keys: &[u64], gradient: f32) -> Update {
     let gradients = raw_floats(std::iter::repeat_n(gradient, keys.len() * dim));
     update(variable, Change::Rows { keys: raw_keys(keys), gradients })
@@ -163,36 +168,36 @@ pub(crate) fn blocks(numbers: &[u32], len: usize, value: f32) -> Blocks {
     Blocks { numbers: numbers.to_vec(), floats }
 }
 
-pub(crate) fn basis(epoch: Epoch, view_version: u64) -> Basis {
-    Basis { epoch, view_version, numbering: Epoch(0), read: None }
+pub(crate) fn context(epoch: Epoch, view_version: u64) -> PushContext {
+    PushContext { epoch, view_version, rollback_epoch: Epoch(0), read: None }
 }
 
 pub(crate) fn push_of(session: SessionId, sequence: u64, updates: Vec<Update>) -> Push {
-    Push { session, sequence, clock: sequence, refusal: None, updates }
+    Push { session, sequence, clock: sequence, rejection: None, updates }
 }
 
-/// Counts one on each of `keys`, as push `sequence` of [`SESSION`].
+/// Returns push `sequence` of [`SESSION`], which increments the count of each of `keys`.
 pub(crate) fn counting(sequence: u64, keys: &[u64]) -> Push {
     push_of(SESSION, sequence, vec![rows(COUNTS, 1, keys, 1.0)])
 }
 
-/// A push that names the epoch the replica is in, under a lease.
-pub(crate) fn push(shard: &mut Shard, push: Push) -> Pushed {
-    shard.push(basis(shard.epoch(), 1), push, Contact::Leased, u64::MAX)
+/// Pushes in the replica's current epoch, with a valid lease.
+pub(crate) fn push(shard: &mut Shard, push: Push) -> PushOutcome {
+    shard.push(context(shard.epoch(), 1), push, Contact::Leased, u64::MAX)
 }
 
-pub(crate) fn ticket(pushed: Pushed) -> Ticket {
+pub(crate) fn ticket(pushed: PushOutcome) -> Ticket {
     match pushed {
-        Pushed::Logged(ticket) => ticket,
+        PushOutcome::Logged(ticket) => ticket,
         other => panic!("not logged: {other:?}"),
     }
 }
 
 pub(crate) fn acknowledged(shard: &Shard, ticket: &Ticket) -> bool {
-    shard.settle(ticket, Contact::Leased) == Settled::Acknowledged
+    shard.settle(ticket, Contact::Leased) == CommitStatus::Acknowledged
 }
 
-/// How often `key` was counted.
+/// Returns the count of `key`.
 pub(crate) fn count(shard: &Shard, key: u64) -> f32 {
     let mut out = bytes::BytesMut::new();
     let keys = raw_keys(&[key]);
@@ -201,7 +206,7 @@ pub(crate) fn count(shard: &Shard, key: u64) -> f32 {
     downpour_core::tensor_bytes::floats(&out).next().expect("one float")
 }
 
-/// The canonical encoding.
+/// Returns the canonical encoding of the replica's state.
 pub(crate) fn encoded(shard: &Shard) -> Vec<u64> {
     let mut words = Vec::new();
     shard.state().encode(&mut |word| words.push(word));

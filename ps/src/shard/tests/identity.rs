@@ -1,4 +1,4 @@
-//! A replica at an LSN equals its primary at that LSN, byte for byte (invariant 3 of the design).
+//! A replica is byte-identical to its primary at the same LSN (invariant 3 of the design).
 
 use downpour_core::cells::ClosedSessions;
 use downpour_core::id::{SessionId, VariableId};
@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::fixture;
 use super::fixture::*;
 use crate::record::{Change, Push, Record, Update};
-use crate::shard::{Pushed, Role, Room, Shard};
+use crate::shard::{BatchCapacity, PushOutcome, Role, Shard};
 use downpour_proto::v1;
 
 #[derive(Clone, Debug)]
@@ -16,11 +16,11 @@ enum Step {
         session: u64,
         updates: Vec<Update>,
     },
-    /// The backup gets what there is.
+    /// Replicates all pending records to the backup.
     Replicate,
-    /// The backup takes over, and the old primary follows.
+    /// Promotes the backup, and the old primary becomes its follower.
     SwitchPrimary,
-    /// All sessions up to this one end, but for the odd ones.
+    /// Closes all even-numbered sessions up to this one.
     Close(u64),
 }
 
@@ -67,10 +67,10 @@ fn a_step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The next number of a session, as a well-behaved client would send it.
+/// Gives the push its session's next sequence number, as a correct client would.
 fn next(shard: &mut Shard, push: Push) -> Push {
     match fixture::push(shard, Push { sequence: u64::MAX, ..push.clone() }) {
-        Pushed::Gap { expected, .. } => Push { sequence: expected, ..push },
+        PushOutcome::Gap { expected, .. } => Push { sequence: expected, ..push },
         _ => push,
     }
 }
@@ -79,7 +79,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_backup_at_an_lsn_equals_its_primary_byte_for_byte(
+    fn backup_is_byte_identical_to_primary_at_the_same_lsn(
         steps in proptest::collection::vec(a_step(), 1..40)
     ) {
         let [mut primary, mut backup] = cluster();
@@ -122,13 +122,13 @@ proptest! {
     }
 
     #[test]
-    fn what_the_log_says_survives_the_wire(updates in proptest::collection::vec(an_update(), 1..4)) {
+    fn logged_records_round_trip_through_proto(updates in proptest::collection::vec(an_update(), 1..4)) {
         let [mut primary, _] = cluster();
         let mut updates = updates;
         updates.sort_by_key(|update| update.variable);
         updates.dedup_by_key(|update| update.variable);
         fixture::push(&mut primary, push_of(SESSION, 1, updates));
-        let batch = primary.batch(server(2), Room::Whole(usize::MAX)).expect("something to send");
+        let batch = primary.batch(server(2), BatchCapacity::EmptyMessage(usize::MAX)).expect("something to send");
         for record in batch.records {
             let wire = v1::Record::from(&*record);
             prop_assert_eq!(Record::try_from(wire), Ok(Record::clone(&record)));

@@ -1,90 +1,92 @@
-//! A shard that goes on from a checkpoint while its sessions do (docs/protocol.md 8.5).
+//! Rolling a shard back to a checkpoint while its sessions stay open (docs/protocol.md 8.5).
 
-use downpour_core::checkpoint::SetBack;
+use downpour_core::checkpoint::Rollback;
 use downpour_core::id::Epoch;
-use downpour_proto::v1::cut_piece::Piece;
+use downpour_proto::v1::snapshot_chunk::Chunk;
 
 use super::fixture::*;
 use super::*;
 use crate::cut::Loader;
-use crate::shard::Basis;
+use crate::shard::PushContext;
 
-/// What a cut of `shard` holds now.
-pub(super) fn saved(shard: &mut Shard) -> ShardState {
-    let cut = shard.open_cut(Lsn::ZERO).expect("it serves");
+/// Takes a snapshot of `shard` and loads it into a new state.
+pub(super) fn snapshot_state(shard: &mut Shard) -> ShardState {
+    let snapshot = shard.open_snapshot(Lsn::ZERO).expect("the shard is serving");
     let mut loader = Loader::new(shard.state().identity());
     loop {
-        let piece = shard.read_cut(cut, 1 << 20).expect("open");
-        let end = matches!(piece, Piece::End(_));
-        loader.take(piece).expect("in turn");
+        let chunk = shard.read_snapshot(snapshot, 1 << 20).expect("the snapshot is open");
+        let end = matches!(chunk, Chunk::End(_));
+        loader.load(chunk).expect("the chunk is valid");
         if end {
-            shard.close_cut(cut);
-            return loader.finish().expect("whole");
+            shard.close_snapshot(snapshot);
+            return loader.finish().expect("the snapshot is complete");
         }
     }
 }
 
-/// Shard 0 was set back to a checkpoint, and begins at this node in epoch 3.
-fn set_back_to(node: u32) -> Arc<JobView> {
+/// Returns a view in which shard 0 is rolled back to a checkpoint and starts on `node` in epoch 3.
+fn rolled_back_to(node: u32) -> Arc<JobView> {
     changed(&view(2, route(3, 2, node, &[node])), |view| {
         let (uri, job, checkpoint) = ("file:///x".into(), "job".into(), "a".into());
         let shards = [(ShardId(0), Epoch(3))].into();
-        view.orders.set_back(SetBack { uri, job, checkpoint, shards });
+        view.requests.rollbacks(Rollback { uri, job, checkpoint, shards });
     })
 }
 
 #[test]
-fn who_heard_of_the_epoch_before_it_heard_of_the_checkpoint_begins_with_nothing_older() {
+fn old_state_is_dropped_if_epoch_is_seen_before_rollback() {
     let [mut old] = cluster::<1>();
     ticket(push(&mut old, counting(1, &[5])));
-    let ack = Ack { epoch: Epoch(3), last: Lsn::ZERO, not_ready: true, differs: false };
-    old.acked(server(2), ack).expect("it claims nothing");
+    let ack = Ack { epoch: Epoch(3), last: Lsn::ZERO, not_ready: true, diverged: false };
+    old.acked(server(2), ack).expect("the ack reports no position");
     assert_eq!(old.epoch(), Epoch(3));
-    old.on_view(set_back_to(1));
+    old.on_view(rolled_back_to(1));
     assert!(matches!(old.role(), Role::Removed));
-    assert!(old.epoch() < Epoch(3), "or what is loaded for that epoch would be refused");
+    assert!(old.epoch() < Epoch(3), "otherwise the state loaded for that epoch would be rejected");
 }
 
 #[test]
-fn numbers_given_before_a_shard_was_set_back_are_void_also_where_they_fit() {
+fn sequence_numbers_from_before_a_rollback_are_invalid() {
     let [mut old] = cluster::<1>();
     for sequence in 1..=2 {
         ticket(push(&mut old, counting(sequence, &[5])));
     }
-    let checkpoint = saved(&mut old);
+    let checkpoint = snapshot_state(&mut old);
     for sequence in 3..=4 {
         ticket(push(&mut old, counting(sequence, &[5])));
     }
-    let view = set_back_to(2);
+    let view = rolled_back_to(2);
     let mut shard =
         Shard::restored(server(2), ShardId(0), LOG_BYTES_MAX, Arc::clone(&view), checkpoint);
     assert!(matches!(shard.role(), Role::Primary(_)));
-    assert_eq!(shard.state().numbering(), Epoch(3));
-    assert_eq!(shard.last(), Lsn::new(Epoch(3), 1), "the first record says so");
+    assert_eq!(shard.state().rollback_epoch(), Epoch(3));
+    assert_eq!(shard.last(), Lsn::new(Epoch(3), 1), "the epoch's first record marks the rollback");
 
-    let (epoch, numbering) = (Epoch(3), Epoch(3));
-    let void = Basis { epoch, view_version: 1, numbering: Epoch(0), read: None };
+    let (epoch, rollback_epoch) = (Epoch(3), Epoch(3));
+    let stale = PushContext { epoch, view_version: 1, rollback_epoch: Epoch(0), read: None };
     for sequence in [1, 3, 5] {
-        let answer = shard.push(void, counting(sequence, &[5]), Contact::Leased, u64::MAX);
-        assert_eq!(answer, Pushed::Gap { expected: 3, numbering }, "{sequence}");
+        let outcome = shard.push(stale, counting(sequence, &[5]), Contact::Leased, u64::MAX);
+        assert_eq!(outcome, PushOutcome::Gap { expected: 3, rollback_epoch }, "{sequence}");
     }
-    let now = Basis { numbering, ..void };
+    let now = PushContext { rollback_epoch, ..stale };
     ticket(shard.push(now, counting(3, &[5]), Contact::Leased, u64::MAX));
-    assert!(ticket(shard.push(now, counting(2, &[5]), Contact::Leased, u64::MAX)).repeated);
+    assert!(ticket(shard.push(now, counting(2, &[5]), Contact::Leased, u64::MAX)).duplicate);
 
-    let copy = saved(&mut shard);
-    assert_eq!(copy.numbering(), numbering, "who is copied from here knows it");
-    assert_eq!(copy.digest(), shard.state().digest());
+    let restored = snapshot_state(&mut shard);
+    assert_eq!(restored.rollback_epoch(), rollback_epoch, "snapshots carry the rollback epoch");
+    assert_eq!(restored.digest(), shard.state().digest());
 
-    // The same view where something older is still in memory: it is not what the epoch begins with.
+    // Apply the same view to a replica that still has older state in memory. The epoch must not
+    // start from that state.
     let named_again = changed(&view, |view| {
         view.shards[0].primary = Some(server(1));
         view.shards[0].in_sync = vec![server(1)];
     });
-    // It had asked for a change when it was cut off, and reads the route before the view.
+    // The replica had requested a change when it was partitioned, and reads the route back before
+    // it gets the view.
     let read_back = named_again.shards[0].clone();
     old.on_route(&read_back);
-    assert_eq!(old.epoch(), Epoch(1), "it serves the new epoch with nothing but the checkpoint");
+    assert_eq!(old.epoch(), Epoch(1), "the new epoch may be served only from the checkpoint");
     old.on_view(named_again);
     assert!(matches!(old.role(), Role::Removed));
 }

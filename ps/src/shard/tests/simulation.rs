@@ -1,9 +1,15 @@
-//! Replicas of one shard, a scripted coordinator and two clients, over a network that loses, repeats and reorders; servers crash and return empty, and
-//! become members again by a cut and the log after it. Copies move from server to server meanwhile; in one test each party of a move dies at each of its steps.
+//! A deterministic simulation of one shard's replicas, a scripted coordinator and two clients,
+//! driven by a single seed.
 //!
-//! Checked at every step: whoever acknowledges in an epoch has everything that any epoch acknowledged, also what an older one acknowledges later
-//! because an answer was long on its way (invariant 2 of the design), and replicas at one LSN are equal (3). At the end, with faults over, the shard serves again and the probe of docs/protocol.md 10 holds (1): every push was
-//! counted once. One seed decides everything.
+//! The network drops, duplicates and reorders messages. Servers crash, restart empty and rejoin
+//! through a snapshot and the log after it. Meanwhile, replicas move between servers; one test
+//! kills each party of a move at each of its steps.
+//!
+//! Two invariants of the design are checked at every step. A primary that acknowledges has
+//! everything that any epoch acknowledged, including what an older epoch acknowledges later because
+//! of a delayed response (invariant 2). Replicas at the same LSN are equal (invariant 3). Once the
+//! faults stop, the shard must serve again and the probe of docs/protocol.md 10 must show that
+//! every push was counted exactly once (invariant 1).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,12 +23,12 @@ use super::fixture::*;
 use crate::cut::Loader;
 use crate::record::Record;
 use crate::shard::{
-    Ack, Contact, Copy, Fenced, Incoming, Promotion, Proposal, Pushed, Redirect, Role, Room,
-    Settled, Shard, Ticket,
+    Ack, BatchCapacity, CommitStatus, Contact, FenceResult, IncomingBatch, Promotion, Proposal,
+    PushOutcome, Redirect, Role, Shard, SnapshotTransfer, Ticket,
 };
 
 const SERVERS: u32 = 5;
-/// As in the job of the fixture. The other servers are there to move to.
+/// Matches the fixture job. The remaining servers are targets for moves.
 const REPLICAS: usize = 3;
 const CLIENTS: u64 = 2;
 const PUSHES: u64 = 60;
@@ -39,7 +45,7 @@ enum Message {
         sequence: u64,
         epoch: Epoch,
     },
-    Replicate(Incoming),
+    Replicate(IncomingBatch),
     Ack {
         from: ServerRef,
         ack: Ack,
@@ -51,7 +57,7 @@ enum Message {
     Fenced {
         epoch: Epoch,
         from: ServerRef,
-        answer: Fenced,
+        response: FenceResult,
     },
     Fetch {
         epoch: Epoch,
@@ -62,37 +68,37 @@ enum Message {
         epoch: Epoch,
         records: Vec<Record>,
     },
-    /// The primary asks for the addition of who is joining.
+    /// The primary requests that the learner be added to the in-sync set.
     Add {
         proposal: Proposal,
         primary: ServerRef,
     },
-    /// The primary asks for the removal of a member.
+    /// The primary requests that a replica be removed.
     Remove {
         epoch: Epoch,
         set_version: u64,
         primary: ServerRef,
-        member: ServerRef,
+        backup: ServerRef,
     },
 }
 
-/// One life of a server.
+/// One incarnation of a server.
 struct Server {
     me: ServerRef,
     shard: Option<Shard>,
     waiting: Vec<(u64, u64, Ticket)>,
 }
 
-/// A copy on its way: a stream, in order, which may break.
-struct Copying {
+/// A snapshot transfer in flight. Its stream is ordered but may break.
+struct InFlightTransfer {
     from: ServerRef,
-    copy: Copy,
+    transfer: SnapshotTransfer,
     loader: Loader,
 }
 
 struct Client {
     session: SessionId,
-    /// Where it believes the primary is.
+    /// The epoch and primary that the client believes are current.
     route: (Epoch, Option<ServerRef>),
     acknowledged: BTreeSet<u64>,
 }
@@ -106,24 +112,24 @@ struct Simulation {
     servers: Vec<Server>,
     clients: Vec<Client>,
     network: Vec<(Option<ServerRef>, Message)>,
-    /// The newest tenure that acknowledged anything.
+    /// The newest epoch that acknowledged a push, and its primary.
     acknowledging: (Epoch, ServerRef),
     acknowledged: BTreeSet<Lsn>,
     digests: BTreeMap<Lsn, u64>,
-    copies: Vec<Copying>,
-    seen: Seen,
-    /// No more faults, and nothing new is begun.
-    calm: bool,
-    /// So many steps without a leader of the coordinators.
+    transfers: Vec<InFlightTransfer>,
+    coverage: Coverage,
+    /// True once faults have stopped and no new moves start.
+    faults_stopped: bool,
+    /// Number of remaining steps without a coordinator leader.
     leaderless: u32,
 }
 
-/// What happened, to know that the schedules are worth something.
+/// Event counters, used to check that the schedules exercise enough behavior.
 #[derive(Clone, Copy, Debug, Default)]
-struct Seen {
+struct Coverage {
     served: u32,
-    moves: u32,
-    copies: u32,
+    state_changes: u32,
+    transfers: u32,
     added: u32,
     promoted: u32,
     checks: u32,
@@ -133,8 +139,8 @@ struct Seen {
 
 impl Simulation {
     fn new(seed: u64) -> Self {
-        let members: Vec<u32> = (1..=SERVERS).collect();
-        let view = view(1, route(1, 1, 1, &members[..REPLICAS]));
+        let backups: Vec<u32> = (1..=SERVERS).collect();
+        let view = view(1, route(1, 1, 1, &backups[..REPLICAS]));
         let idle = |node| Server { me: server(node), shard: None, waiting: Vec::new() };
         let client = |session| Client {
             session: SessionId(session),
@@ -147,15 +153,15 @@ impl Simulation {
             view,
             lost: false,
             incarnations: 1000,
-            servers: members.into_iter().map(idle).collect(),
+            servers: backups.into_iter().map(idle).collect(),
             clients: (1..=CLIENTS).map(client).collect(),
             network: Vec::new(),
             acknowledging: (Epoch(0), server(1)),
             acknowledged: BTreeSet::new(),
             digests: BTreeMap::new(),
-            copies: Vec::new(),
-            seen: Seen::default(),
-            calm: false,
+            transfers: Vec::new(),
+            coverage: Coverage::default(),
+            faults_stopped: false,
             leaderless: 0,
         }
     }
@@ -173,16 +179,16 @@ impl Simulation {
         self.network.push((Some(to), message));
     }
 
-    fn run(mut self) -> Seen {
+    fn run(mut self) -> Coverage {
         for _ in 0..FAULTY_STEPS {
             match self.draw(1000) {
                 _ if self.network.len() > IN_FLIGHT_MAX => self.drop_one(),
                 0..2 => self.crash(),
                 2..10 => self.change_primary(),
-                10..14 => self.ask_for_removal(),
-                14 => self.break_copies(),
+                10..14 => self.request_removal(),
+                14 => self.break_transfers(),
                 15..20 => self.drop_learners(),
-                20..30 => self.check_soon(),
+                20..30 => self.request_check(),
                 30..40 => self.rewind(),
                 40..150 => self.send_pushes(),
                 150..250 => self.publish(),
@@ -192,16 +198,16 @@ impl Simulation {
                 _ => self.deliver(),
             }
             if self.lost {
-                return self.seen;
+                return self.coverage;
             }
         }
-        self.calm = true;
+        self.faults_stopped = true;
         for _ in 0..CALM_STEPS {
             self.calm_step();
             if self.finished() {
                 self.probe();
-                self.seen.served = 1;
-                return self.seen;
+                self.coverage.served = 1;
+                return self.coverage;
             }
         }
         panic!("seed {}: the shard does not serve after the faults ended", self.seed);
@@ -218,7 +224,8 @@ impl Simulation {
         }
     }
 
-    /// A process dies and its successor registers: the committed command removes the old incarnation from the set.
+    /// Restarts a random server. The new incarnation's registration removes the old one from the
+    /// in-sync set.
     fn crash(&mut self) {
         let index = self.draw(SERVERS as usize);
         self.crash_server(index);
@@ -231,7 +238,7 @@ impl Simulation {
         self.servers[index] = Server { me, shard: None, waiting: Vec::new() };
         if !self.route().in_sync.contains(&old) {
             let moves = self.route().moving.is_some_and(|moving| moving.to == old);
-            if self.route().joining == Some(old) || moves {
+            if self.route().learner == Some(old) || moves {
                 self.commit(None, Some(old));
             }
             return;
@@ -240,21 +247,21 @@ impl Simulation {
             self.lost = true;
             return;
         }
-        let next = if self.route().primary == Some(old) { self.other_member() } else { None };
+        let next = if self.route().primary == Some(old) { self.other_replica() } else { None };
         self.commit(next, Some(old));
     }
 
-    /// The coordinator judges the primary dead, rightly or not, or moves the shard on purpose.
+    /// The coordinator marks the primary dead, correctly or not, or makes a planned promotion.
     fn change_primary(&mut self) {
-        let next = self.other_member();
+        let next = self.other_replica();
         if next.is_some() {
-            self.seen.promoted += 1;
+            self.coverage.promoted += 1;
             let dead = if self.draw(3) == 0 { self.route().primary } else { None };
             self.commit(next, dead);
         }
     }
 
-    fn other_member(&mut self) -> Option<ServerRef> {
+    fn other_replica(&mut self) -> Option<ServerRef> {
         let primary = self.route().primary?;
         let others: Vec<_> = self.route().others(primary).collect();
         let index = self.draw(others.len());
@@ -269,58 +276,59 @@ impl Simulation {
             if primary.is_some() {
                 route.epoch.0 += 1;
                 route.primary = primary;
-                route.joining = None;
+                route.learner = None;
             }
-            route.joining = route.joining.filter(|server| Some(*server) != removed);
-            route.in_sync.retain(|member| Some(*member) != removed);
+            route.learner = route.learner.filter(|server| Some(*server) != removed);
+            route.in_sync.retain(|backup| Some(*backup) != removed);
         });
         if removed.is_some() && self.route().moving.map(|moving| moving.to) == removed {
-            self.seen.moves_undone += 1;
+            self.coverage.moves_undone += 1;
             self.view = changed(&self.view, |view| view.shards[0].moving = None);
         }
         self.end_move();
     }
 
-    /// The route forgets a move that is over.
+    /// Clears a finished move from the route.
     fn end_move(&mut self) {
         let Some(Move { from, to }) = self.route().moving else { return };
-        let (in_sync, lives) =
+        let (in_sync, alive) =
             (&self.route().in_sync, |server| self.servers.iter().any(|one| one.me == server));
         let done = !in_sync.contains(&from);
-        if done || (!in_sync.contains(&to) && !lives(to)) {
+        if done || (!in_sync.contains(&to) && !alive(to)) {
             if done && in_sync.contains(&to) {
-                self.seen.moved += 1;
+                self.coverage.moved += 1;
             } else {
-                self.seen.moves_undone += 1;
+                self.coverage.moves_undone += 1;
             }
             self.view = changed(&self.view, |view| view.shards[0].moving = None);
         }
     }
 
-    /// What the coordinator's leader does about a move: begins one, has the new member join, has it promoted, or gives it up.
+    /// Acts as the coordinator leader for moves: starts one, names its learner, promotes its
+    /// target, or aborts it.
     fn plan_move(&mut self) {
         let route = self.route().clone();
         match (route.moving, route.step()) {
-            (None, _) if route.joining.is_none() && !self.calm => {
+            (None, _) if route.learner.is_none() && !self.faults_stopped => {
                 let from = route.in_sync[self.draw(route.in_sync.len())];
-                let lives = self.servers.iter().map(|one| one.me);
-                let free: Vec<_> = lives.filter(|one| !route.in_sync.contains(one)).collect();
+                let alive = self.servers.iter().map(|one| one.me);
+                let free: Vec<_> = alive.filter(|one| !route.in_sync.contains(one)).collect();
                 if let Some(&to) = free.get(self.draw(free.len())) {
                     self.change(|route| route.moving = Some(Move { from, to }));
                 }
             }
-            (Some(Move { to, .. }), Some(MoveStep::Queued)) if route.joining.is_none() => {
-                self.change(|route| route.joining = Some(to));
+            (Some(Move { to, .. }), Some(MoveStep::Queued)) if route.learner.is_none() => {
+                self.change(|route| route.learner = Some(to));
             }
             (Some(Move { to, .. }), Some(MoveStep::Promotion)) => self.commit(Some(to), None),
             (Some(Move { from, to }), _)
-                if !self.calm && self.draw(40) == 0 && route.primary != Some(to) =>
+                if !self.faults_stopped && self.draw(40) == 0 && route.primary != Some(to) =>
             {
-                self.seen.moves_undone += 1;
+                self.coverage.moves_undone += 1;
                 if route.in_sync.contains(&to) {
                     self.change(|route| route.moving = Some(Move { from: to, to: from }));
                 } else {
-                    self.change(|route| (route.moving, route.joining) = (None, None));
+                    self.change(|route| (route.moving, route.learner) = (None, None));
                 }
             }
             _ => {}
@@ -335,12 +343,12 @@ impl Simulation {
         });
     }
 
-    /// The coordinator has a server join where a member is missing.
-    fn plan_join(&mut self) {
-        if let Some(joining) = self.route().joining {
-            // It is not heard; soon it may be again.
-            if !self.calm && self.draw(16) == 0 {
-                self.commit(None, Some(joining));
+    /// The coordinator names a learner if the shard is under-replicated.
+    fn plan_learner(&mut self) {
+        if let Some(learner) = self.route().learner {
+            // The learner becomes unreachable, possibly only briefly.
+            if !self.faults_stopped && self.draw(16) == 0 {
+                self.commit(None, Some(learner));
             }
             return;
         }
@@ -354,25 +362,25 @@ impl Simulation {
             .map(|one| one.me)
             .filter(|me| !route.in_sync.contains(me))
             .collect();
-        let Some(&joining) = free.get(self.draw(free.len())) else { return };
+        let Some(&learner) = free.get(self.draw(free.len())) else { return };
         self.view = changed(&self.view, |view| {
             view.version += 1;
             let route = &mut view.shards[0];
             route.set_version += 1;
-            route.joining = Some(joining);
+            route.learner = Some(learner);
         });
     }
 
-    fn break_copies(&mut self) {
-        for Copying { from, copy, .. } in std::mem::take(&mut self.copies) {
+    fn break_transfers(&mut self) {
+        for InFlightTransfer { from, transfer, .. } in std::mem::take(&mut self.transfers) {
             if let Some(shard) = self.shard_of(from) {
-                shard.drop_copy(copy.cut);
+                shard.abort_transfer(transfer.snapshot);
             }
         }
         (0..SERVERS as usize).for_each(|index| self.settle(index));
     }
 
-    /// A copy that makes no progress is given up.
+    /// Aborts a random server's transfer, as if it made no progress.
     fn drop_learners(&mut self) {
         let index = self.draw(SERVERS as usize);
         if let Some(shard) = self.servers[index].shard.as_mut() {
@@ -381,10 +389,10 @@ impl Simulation {
         self.settle(index);
     }
 
-    fn check_soon(&mut self) {
+    fn request_check(&mut self) {
         let index = self.draw(SERVERS as usize);
         if let Some(shard) = self.servers[index].shard.as_mut() {
-            shard.check_soon();
+            shard.request_check();
         }
     }
 
@@ -392,43 +400,44 @@ impl Simulation {
         self.servers.iter_mut().find(|one| one.me == server)?.shard.as_mut()
     }
 
-    /// One piece of each copy arrives.
-    fn copy(&mut self) {
-        for mut one in std::mem::take(&mut self.copies) {
+    /// Delivers one chunk of each transfer.
+    fn advance_transfers(&mut self) {
+        for mut one in std::mem::take(&mut self.transfers) {
             let bytes = 100 + self.draw(400);
-            let (from, copy) = (one.from, one.copy);
+            let (from, transfer) = (one.from, one.transfer);
             let Some(shard) = self.shard_of(from) else { continue };
-            let Ok(piece) = shard.read_cut(copy.cut, bytes) else { continue };
-            if !one.loader.take(piece).expect("a cut fits together") {
-                self.copies.push(one);
+            let Ok(chunk) = shard.read_snapshot(transfer.snapshot, bytes) else { continue };
+            if !one.loader.load(chunk).expect("the snapshot is consistent") {
+                self.transfers.push(one);
                 continue;
             }
-            self.seen.copies += 1;
-            let state = one.loader.finish().expect("it is whole");
+            self.coverage.transfers += 1;
+            let state = one.loader.finish().expect("the snapshot is complete");
             let view = Arc::clone(&self.view);
-            let Some(target) = self.servers.iter_mut().find(|server| server.me == copy.server)
+            let Some(target) = self.servers.iter_mut().find(|server| server.me == transfer.server)
             else {
                 continue;
             };
-            let gives_way = |shard: &Shard| match shard.role() {
-                Role::Joining | Role::Removed => shard.epoch() <= copy.epoch,
+            let replaceable = |shard: &Shard| match shard.role() {
+                Role::Learner | Role::Removed => shard.epoch() <= transfer.epoch,
                 _ => false,
             };
-            if target.shard.as_ref().is_none_or(gives_way) {
-                let tenure = (copy.epoch, copy.set_version);
-                target.shard = Some(Shard::joining(target.me, LOG_BYTES_MAX, view, state, tenure));
+            if target.shard.as_ref().is_none_or(replaceable) {
+                let version = (transfer.epoch, transfer.set_version);
+                target.shard =
+                    Some(Shard::new_learner(target.me, LOG_BYTES_MAX, view, state, version));
                 if let Some(shard) = self.shard_of(from) {
-                    shard.copied(copy.cut);
+                    shard.finish_transfer(transfer.snapshot);
                 }
             } else if let Some(shard) = self.shard_of(from) {
-                shard.drop_copy(copy.cut);
+                shard.abort_transfer(transfer.snapshot);
             }
         }
     }
 
     fn publish(&mut self) {
         if self.draw(4) == 0 && self.leaderless == 0 {
-            self.plan_join();
+            self.plan_learner();
         }
         if self.draw(2) == 0 && self.leaderless == 0 {
             self.plan_move();
@@ -446,16 +455,16 @@ impl Simulation {
         self.servers[index].shard.as_ref().filter(|shard| shard.wait_set().is_some())
     }
 
-    /// A primary that got no answer for some time reports a member.
-    fn ask_for_removal(&mut self) {
+    /// A primary requests the removal of a replica that has not responded for some time.
+    fn request_removal(&mut self) {
         let index = self.draw(SERVERS as usize);
         let Some(shard) = self.leading(index) else { return };
         let learner = shard.learner().map(crate::shard::Learner::server);
-        let members: Vec<_> = shard.members().map(|(member, _)| member).chain(learner).collect();
+        let backups: Vec<_> = shard.replicas().map(|(backup, _)| backup).chain(learner).collect();
         let (epoch, set_version, primary) = (shard.epoch(), shard.set_version(), shard.me);
-        let member = self.draw(members.len());
-        let Some(&member) = members.get(member) else { return };
-        let message = Message::Remove { epoch, set_version, primary, member };
+        let backup = self.draw(backups.len());
+        let Some(&backup) = backups.get(backup) else { return };
+        let message = Message::Remove { epoch, set_version, primary, backup };
         self.network.push((None, message));
     }
 
@@ -470,7 +479,7 @@ impl Simulation {
         let index = self.draw(CLIENTS as usize);
         let client = &self.clients[index];
         let (epoch, Some(primary)) = client.route else { return };
-        // Everything that is not acknowledged, in order, a few at a time.
+        // Send the oldest few unacknowledged pushes, in order.
         let pending = (1..=PUSHES).filter(|sequence| !client.acknowledged.contains(sequence));
         let pending: Vec<_> = pending.take(3).collect();
         for sequence in pending {
@@ -478,7 +487,7 @@ impl Simulation {
         }
     }
 
-    /// A server does what its state machine asks for.
+    /// A random server performs the actions that its state machine requests.
     fn tick(&mut self) {
         let index = self.draw(SERVERS as usize);
         let me = self.servers[index].me;
@@ -487,43 +496,43 @@ impl Simulation {
         let epoch = shard.epoch();
         let mut out = Vec::new();
         match shard.promotion() {
-            Promotion::Fence(members) => {
+            Promotion::Fence(backups) => {
                 let fence = Message::Fence { epoch, candidate: me };
-                out.extend(members.into_iter().map(|member| (member, fence.clone())));
+                out.extend(backups.into_iter().map(|backup| (backup, fence.clone())));
             }
             Promotion::Fetch { from, after } => {
                 out.push((from, Message::Fetch { epoch, candidate: me, after }));
             }
-            Promotion::Yield(_) | Promotion::Level(_) | Promotion::Over => {}
+            Promotion::Yield(_) | Promotion::CatchUp(_) | Promotion::Done => {}
         }
         assert_eq!(shard.diverged(), [], "seed {}", self.seed);
-        if let Some(copy) = shard.begin_copy() {
+        if let Some(transfer) = shard.start_transfer() {
             let loader = Loader::new(shard.state().identity());
-            self.copies.push(Copying { from: me, copy, loader });
+            self.transfers.push(InFlightTransfer { from: me, transfer, loader });
         }
-        if let Some(member) = shard.retiring() {
+        if let Some(backup) = shard.retiring() {
             let (set_version, primary) = (shard.set_version(), me);
-            self.network.push((None, Message::Remove { epoch, set_version, primary, member }));
+            self.network.push((None, Message::Remove { epoch, set_version, primary, backup }));
         }
         if let Some(proposal) = shard.proposal() {
             self.network.push((None, Message::Add { proposal, primary: me }));
         }
-        let members: Vec<_> = shard.peers().map(|(peer, _)| peer).collect();
-        for member in members {
-            if let Some(batch) = shard.batch(member, Room::Whole(bytes)) {
-                let incoming = Incoming {
+        let backups: Vec<_> = shard.peers().map(|(peer, _)| peer).collect();
+        for backup in backups {
+            if let Some(batch) = shard.batch(backup, BatchCapacity::EmptyMessage(bytes)) {
+                let incoming = IncomingBatch {
                     epoch: batch.epoch,
                     source: me,
                     commit: batch.commit,
                     records: owned(&batch.records),
                     check: batch.check,
                 };
-                out.push((member, Message::Replicate(incoming)));
+                out.push((backup, Message::Replicate(incoming)));
             }
         }
         out.into_iter().for_each(|(to, message)| self.send(to, message));
         self.settle(index);
-        self.copy();
+        self.advance_transfers();
         (0..SERVERS as usize).for_each(|index| self.settle(index));
     }
 
@@ -533,13 +542,13 @@ impl Simulation {
         let Some(shard) = self.servers[index].shard.as_ref() else { return };
         let (me, epoch) = (shard.me, shard.epoch());
         waiting.retain(|(client, sequence, ticket)| match shard.settle(ticket, Contact::Leased) {
-            Settled::Pending => true,
-            Settled::Declined(_) => false,
-            Settled::Acknowledged => {
+            CommitStatus::Pending => true,
+            CommitStatus::NotServed(_) => false,
+            CommitStatus::Acknowledged => {
                 acknowledged.push(ticket.lsn);
-                // The reply may be lost on its way like anything else; a repeat brings it again.
+                // The response may be lost like any other message. A retry delivers it again.
                 let lost = mix64(self.seed ^ ticket.lsn.0).is_multiple_of(4);
-                if !lost || ticket.repeated {
+                if !lost || ticket.duplicate {
                     self.clients[*client as usize].acknowledged.insert(*sequence);
                 }
                 false
@@ -552,7 +561,8 @@ impl Simulation {
         self.acknowledged.extend(acknowledged);
         let before = self.acknowledging;
         self.acknowledging = before.max((epoch, me));
-        // All that was ever acknowledged, once for each epoch; then what is new.
+        // Check everything that was ever acknowledged once per epoch, and afterwards only what is
+        // new.
         let (seed, (_, newest)) = (self.seed, self.acknowledging);
         if before.0 != epoch
             && let Some(shard) = self.servers.iter().find(|server| server.me == newest)
@@ -601,37 +611,37 @@ impl Simulation {
             Message::Push { client, sequence, epoch } => {
                 let session = self.clients[client as usize].session;
                 let push = counting_of(session, sequence);
-                match shard.push(basis(epoch, 0), push, Contact::Leased, u64::MAX) {
-                    Pushed::Logged(ticket) => {
+                match shard.push(context(epoch, 0), push, Contact::Leased, u64::MAX) {
+                    PushOutcome::Logged(ticket) => {
                         self.servers[index].waiting.push((client, sequence, ticket));
                     }
-                    Pushed::Declined(crate::shard::Declined::Redirect(Redirect {
+                    PushOutcome::NotServed(crate::shard::NotServed::Redirect(Redirect {
                         epoch,
                         primary,
                     })) => {
                         let client = &mut self.clients[client as usize];
                         client.route = client.route.max((epoch, primary));
                     }
-                    Pushed::SessionClosed => panic!("no session ends"),
-                    Pushed::Declined(_) | Pushed::Gap { .. } => {}
+                    PushOutcome::SessionClosed => panic!("no session ends"),
+                    PushOutcome::NotServed(_) | PushOutcome::Gap { .. } => {}
                 }
             }
             Message::Replicate(incoming) => {
                 let source = incoming.source;
-                self.seen.checks += u32::from(incoming.check.is_some());
+                self.coverage.checks += u32::from(incoming.check.is_some());
                 let (ack, _) = shard.replicate(incoming, Contact::Leased);
-                assert!(!ack.differs, "seed {}: {to} differs from {source}", self.seed);
+                assert!(!ack.diverged, "seed {}: {to} diverged from {source}", self.seed);
                 out.push((source, Message::Ack { from: to, ack }));
             }
             Message::Ack { from, ack } => {
                 shard.acked(from, ack).unwrap_or_else(|e| panic!("seed {}: {e}", self.seed));
             }
             Message::Fence { epoch, candidate } => {
-                let answer = shard.fence(epoch, candidate);
-                out.push((candidate, Message::Fenced { epoch, from: to, answer }));
+                let response = shard.fence(epoch, candidate);
+                out.push((candidate, Message::Fenced { epoch, from: to, response }));
             }
-            Message::Fenced { epoch, from, answer } => {
-                let fenced = shard.fenced(epoch, from, answer);
+            Message::Fenced { epoch, from, response } => {
+                let fenced = shard.fenced(epoch, from, response);
                 fenced.unwrap_or_else(|e| panic!("seed {}: {e}", self.seed));
             }
             Message::Fetch { epoch, candidate, after } => {
@@ -641,10 +651,12 @@ impl Simulation {
                 }
             }
             Message::Fetched { epoch, records } => {
-                // Reordered answers do not continue the history; the candidate asks again.
+                // Reordered responses do not continue the history, so the candidate fetches again.
                 let _ = shard.fetched(epoch, records);
             }
-            Message::Remove { .. } | Message::Add { .. } => unreachable!("goes to the coordinator"),
+            Message::Remove { .. } | Message::Add { .. } => {
+                unreachable!("this message goes to the coordinator")
+            }
         }
         out.into_iter().for_each(|(to, message)| self.send(to, message));
         self.compare(index, before);
@@ -663,16 +675,16 @@ impl Simulation {
         let route = self.route();
         if (route.epoch, route.set_version, route.primary) == (epoch, set_version, Some(primary)) {
             match message {
-                Message::Remove { member, .. } if member != primary => {
-                    self.commit(None, Some(member));
+                Message::Remove { backup, .. } if backup != primary => {
+                    self.commit(None, Some(backup));
                 }
-                Message::Add { proposal, .. } if route.joining == Some(proposal.server) => {
-                    self.seen.added += 1;
+                Message::Add { proposal, .. } if route.learner == Some(proposal.server) => {
+                    self.coverage.added += 1;
                     self.view = changed(&self.view, |view| {
                         view.version += 1;
                         let route = &mut view.shards[0];
                         route.set_version += 1;
-                        route.joining = None;
+                        route.learner = None;
                         route.in_sync.push(proposal.server);
                         route.in_sync.sort_unstable();
                     });
@@ -684,14 +696,15 @@ impl Simulation {
         self.send(primary, Message::Route(route));
     }
 
-    /// Replicas at one LSN are equal.
+    /// Checks that replicas at the same LSN are equal.
     fn compare(&mut self, index: usize, before: Lsn) {
         let Some(shard) = self.servers[index].shard.as_ref() else { return };
         if shard.last() == before || matches!(shard.role(), Role::Removed) {
             return;
         }
-        self.seen.moves += 1;
-        // Positions are never used twice, so one digest each; one in eight is enough and spares most of the time.
+        self.coverage.state_changes += 1;
+        // LSNs are never reused, so each has one digest. Checking one in eight is enough and much
+        // faster.
         if !mix64(shard.last().0).is_multiple_of(8) {
             return;
         }
@@ -699,7 +712,7 @@ impl Simulation {
         assert_eq!(digest, shard.state().digest(), "seed {}: at {}", self.seed, shard.last());
     }
 
-    /// Every push was acknowledged, and no move is left half done.
+    /// Returns true once every push is acknowledged and no move is in progress.
     fn finished(&self) -> bool {
         let primary = self.servers.iter().find(|server| Some(server.me) == self.route().primary);
         let role = primary.and_then(|server| server.shard.as_ref()).map(Shard::role);
@@ -708,11 +721,13 @@ impl Simulation {
             && matches!(role, Some(Role::Primary(_)))
     }
 
-    /// Each push has a row of its own, and one row counts them all.
+    /// Checks that each push was counted once, both in its own row and in the row that counts all
+    /// pushes.
     fn probe(&self) {
-        let primary = self.route().primary.expect("not lost");
+        let primary = self.route().primary.expect("the shard has a primary");
         let serving = self.servers.iter().find(|server| server.me == primary);
-        let shard = serving.and_then(|server| server.shard.as_ref()).expect("it acknowledged");
+        let shard =
+            serving.and_then(|server| server.shard.as_ref()).expect("the primary hosts the shard");
         assert!(matches!(shard.role(), Role::Primary(_)), "seed {}", self.seed);
         for session in self.clients.iter().map(|client| client.session) {
             for sequence in 1..=PUSHES {
@@ -732,21 +747,24 @@ fn counting_of(session: SessionId, sequence: u64) -> crate::record::Push {
     push_of(session, sequence, vec![rows(COUNTS, 1, &[0, serial(session, sequence)], 1.0)])
 }
 
-/// The steps of a move (docs/protocol.md 5), each reached when the one before is over and this one is not.
+/// The steps of a move (docs/protocol.md 5). A step is reached when the previous one has finished
+/// and it has not.
 const STEPS: std::ops::RangeInclusive<u32> = 1..=8;
 
-/// Who dies.
+/// The party that dies during a move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Party {
     Old,
     New,
     Other,
-    /// What it was told and did not commit is lost, and there is no other one for a while.
+    /// The coordinator leader. Its uncommitted requests are lost, and there is no leader for a
+    /// while.
     Leader,
 }
 
 impl Simulation {
-    /// Whether a move from server 1 (the primary) or 2 to server 4 has come to this step.
+    /// Returns true if a move from server 1 (the primary) or server 2 to server 4 has reached
+    /// `step`.
     fn reached(&self, step: u32) -> bool {
         let to = server(4);
         let role = self.servers.iter().find(|one| one.me == to).and_then(|one| one.shard.as_ref());
@@ -754,8 +772,8 @@ impl Simulation {
         let arrived = self.route().in_sync.contains(&to);
         match step {
             1 => self.route().moving.is_some(),
-            2 => !self.copies.is_empty(),
-            3 => matches!(role, Some(Role::Joining)),
+            2 => !self.transfers.is_empty(),
+            3 => matches!(role, Some(Role::Learner)),
             4 => self.network.iter().any(|(_, message)| matches!(message, Message::Add { .. })),
             5 => arrived,
             6 => matches!(role, Some(Role::Promoting(_))),
@@ -780,9 +798,9 @@ impl Simulation {
         }
     }
 
-    /// Moves a copy while clients push; `party` dies when the move has come to `step`.
-    fn run_move(mut self, from: ServerRef, step: u32, party: Party) -> Seen {
-        self.calm = true;
+    /// Moves a replica while clients push, and kills `party` when the move reaches `step`.
+    fn run_move(mut self, from: ServerRef, step: u32, party: Party) -> Coverage {
+        self.faults_stopped = true;
         while !self.servers[0]
             .shard
             .as_ref()
@@ -805,13 +823,13 @@ impl Simulation {
                 && self.route().in_sync.len() >= REPLICAS
             {
                 self.probe();
-                self.seen.served = 1;
+                self.coverage.served = 1;
                 let primaries = self.servers.iter().filter_map(|one| one.shard.as_ref());
                 let primaries = primaries.filter(|shard| {
                     matches!(shard.role(), Role::Primary(_)) && shard.epoch() == self.route().epoch
                 });
                 assert_eq!(primaries.count(), 1);
-                return self.seen;
+                return self.coverage;
             }
         }
         panic!("seed {}: {party:?} died at step {step}: {:?}", self.seed, self.route());
@@ -819,36 +837,36 @@ impl Simulation {
 }
 
 #[test]
-fn a_move_ends_done_or_undone_whoever_dies_at_whichever_step() {
+fn move_completes_or_aborts_if_any_party_dies_at_any_step() {
     for from in [server(1), server(2)] {
-        // Where a backup moves nobody is promoted.
+        // Moving a backup involves no promotion.
         for step in STEPS.filter(|step| from == server(1) || !(6..8).contains(step)) {
             for party in [Party::Old, Party::New, Party::Other, Party::Leader] {
                 let (mut moved, mut undone) = (0, 0);
                 for seed in 1..=4 {
-                    let seen = Simulation::new(seed).run_move(from, step, party);
-                    (moved, undone) = (moved + seen.moved, undone + seen.moves_undone);
+                    let coverage = Simulation::new(seed).run_move(from, step, party);
+                    (moved, undone) = (moved + coverage.moved, undone + coverage.moves_undone);
                 }
-                let told = format!(
+                let message = format!(
                     "{party:?} of the move from {from} died at step {step}: {moved} done, {undone} undone"
                 );
-                assert_eq!(moved + undone, 4, "{told}");
-                let lives_on = matches!(party, Party::Other | Party::Leader) || step == 8;
-                assert!(!lives_on || moved == 4, "{told}");
+                assert_eq!(moved + undone, 4, "{message}");
+                let must_complete = matches!(party, Party::Other | Party::Leader) || step == 8;
+                assert!(!must_complete || moved == 4, "{message}");
             }
         }
     }
 }
 
 #[test]
-fn acknowledged_pushes_survive_crashes_moves_and_a_bad_network_exactly_once() {
-    let mut all = Seen::default();
+fn pushes_apply_exactly_once_under_crashes_and_network_faults() {
+    let mut all = Coverage::default();
     for seed in 1..=200 {
         let one = Simulation::new(seed).run();
-        all = Seen {
+        all = Coverage {
             served: all.served + one.served,
-            moves: all.moves + one.moves,
-            copies: all.copies + one.copies,
+            state_changes: all.state_changes + one.state_changes,
+            transfers: all.transfers + one.transfers,
             added: all.added + one.added,
             promoted: all.promoted + one.promoted,
             checks: all.checks + one.checks,
@@ -856,10 +874,19 @@ fn acknowledged_pushes_survive_crashes_moves_and_a_bad_network_exactly_once() {
             moves_undone: all.moves_undone + one.moves_undone,
         };
     }
-    // The schedules must be rough, and not so rough that nothing is left to check.
-    let Seen { served, moves, copies, added, checks, moved, moves_undone, .. } = all;
+    // The schedules must be harsh, but not so harsh that nothing is left to check.
+    let Coverage {
+        served,
+        state_changes: moves,
+        transfers,
+        added,
+        checks,
+        moved,
+        moves_undone,
+        ..
+    } = all;
     assert!(
-        served > 100 && moves > 20_000 && copies > 500 && added > 300 && checks > 100,
+        served > 100 && moves > 20_000 && transfers > 500 && added > 300 && checks > 100,
         "{all:?}"
     );
     assert!(moved > 50 && moves_undone > 100, "{all:?}");

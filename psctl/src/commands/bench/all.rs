@@ -8,104 +8,112 @@ use downpour_bench::{System, dense, sparse};
 use downpour_psctl::local::Interrupt;
 use serde::Serialize;
 
-use super::floor::{self, DENSE_STEPS, Report, Standard, Workload};
-use super::place::Place;
+use super::floor::{self, DENSE_STEPS, Report, StandardWorkload, Workload};
+use super::place::Target;
 use super::{require_correct, train};
 use crate::cli::Exit;
 use crate::output::{self, Format};
 
-/// Measure the standard workloads beside the floor.
+/// Run the standard workloads and compare Downpour with the baseline.
 ///
-/// Floor and cluster take their repeats in turns, so that whatever else the machine does meets both.
+/// Repetitions alternate between the baseline and the cluster, so that background load on the
+/// machine affects both equally.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Exit status 1 if a value of ours is not what it must be.
-
 Examples:
   psctl bench all --local
   psctl bench all --local --quick -o json
   psctl bench all --local --workload S-16 D --repeats 9
-  psctl bench all --local --workload S-16 S2-16 --replicas 2      beside a raw relay")]
+  psctl bench all --local --workload S-16 S2-16 --replicas 2  # compare with a plain relay
+
+Exits with status 1 if Downpour returns a wrong value.")]
 pub(crate) struct Args {
-    /// Start a cluster on this machine for each workload: one coordinator, 64 shards, a server for each copy
+    /// Start a local cluster for each workload, with one coordinator, 64 shards and one server per
+    /// replica
     #[arg(long, required = true)]
     local: bool,
-    /// Where the binaries are; without it beside psctl
+    /// Directory with the Downpour binaries [default: the directory of psctl]
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
-    /// Which workloads
+    /// Workloads to run
     #[arg(long, value_enum, value_name = "NAME", num_args = 1.., default_values_t = Workload::ALL)]
     workload: Vec<Workload>,
-    /// Train too: workload E, which needs downpour-worker and has no floor
+    /// Also run the training benchmark (workload E), which needs downpour-worker and has no
+    /// baseline
     #[arg(long)]
     train: bool,
-    /// Copies of each shard, each on a server of its own; beside two or three of them the floor is a raw relay, which passes every push on to as many
+    /// Replicas per shard, each on its own server; the baseline relays every push to the same
+    /// number of servers
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=3))]
     replicas: u16,
-    /// How pulls and pushes of ours travel
+    /// Transport for Downpour's pulls and pushes
     #[arg(long, value_name = "NAME", default_value = "framed", value_parser = ["framed", "grpc"])]
     transport: String,
-    /// How often all steps are taken; the medians are reported
+    /// Number of repetitions; medians are reported
     #[arg(long, value_name = "COUNT", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     repeats: u32,
-    /// Three repeats instead, and one training, for a first impression
+    /// Run only three repetitions and one training run
     #[arg(long, conflicts_with = "repeats")]
     quick: bool,
 }
 
 const QUICK_REPEATS: u32 = 3;
-/// Of trainings.
-const PASSES: u32 = 3;
+/// Number of repetitions of the training benchmark.
+const TRAIN_REPEATS: u32 = 3;
 
-/// By workload.
+/// Baseline and Downpour reports, keyed by workload name.
 #[derive(Default, Serialize)]
 struct Comparison {
-    floor: BTreeMap<String, Report>,
+    #[serde(rename = "floor")]
+    baseline: BTreeMap<String, Report>,
     ours: BTreeMap<String, Report>,
-    /// Ours over the floor's: rows per second, bytes per second.
+    /// Downpour's throughput as a fraction of the baseline's.
     share: BTreeMap<String, f64>,
-    /// The floor passes pushes on: what they alone reach is told too.
+    /// Whether the baseline relays pushes to backups. If so, push throughput is also compared
+    /// separately.
     #[serde(skip)]
     relay: bool,
 }
 
 impl Comparison {
-    fn add(&mut self, floor: Report, ours: Report) {
-        let name = match (&floor, &ours) {
-            (Report::Sparse(floor), Report::Sparse(ours)) => {
-                self.share.insert(ours.workload.clone(), ours.rows_s / floor.rows_s);
+    fn add(&mut self, baseline: Report, ours: Report) {
+        let name = match (&baseline, &ours) {
+            (Report::Sparse(baseline), Report::Sparse(ours)) => {
+                self.share.insert(ours.workload.clone(), ours.rows_s / baseline.rows_s);
                 if self.relay {
-                    let share = ours.push_rows_s / floor.push_rows_s;
+                    let share = ours.push_rows_s / baseline.push_rows_s;
                     self.share.insert(format!("{}-push", ours.workload), share);
                 }
                 &ours.workload
             }
-            (Report::Dense(floor), Report::Dense(ours)) => {
-                self.share.insert("D-pull".into(), ours.pull_gb_s / floor.pull_gb_s);
-                self.share.insert("D-push".into(), ours.push_gb_s / floor.push_gb_s);
+            (Report::Dense(baseline), Report::Dense(ours)) => {
+                self.share.insert("D-pull".into(), ours.pull_gb_s / baseline.pull_gb_s);
+                self.share.insert("D-push".into(), ours.push_gb_s / baseline.push_gb_s);
                 &ours.workload
             }
             _ => return,
         };
         let name = name.clone();
-        self.floor.insert(name.clone(), floor);
+        self.baseline.insert(name.clone(), baseline);
         self.ours.insert(name, ours);
     }
 
     fn table(&self) -> String {
-        let pairs =
-            self.floor.iter().filter_map(|(name, floor)| Some((name, floor, self.ours.get(name)?)));
-        let rows = pairs.flat_map(|(name, floor, ours)| {
-            let row = |name: String, floor: f64, ours: f64, unit: &str| {
-                let rates = [floor, ours].map(|rate| format!("{rate:.3} {unit}"));
+        let pairs = self
+            .baseline
+            .iter()
+            .filter_map(|(name, baseline)| Some((name, baseline, self.ours.get(name)?)));
+        let rows = pairs.flat_map(|(name, baseline, ours)| {
+            let row = |name: String, baseline: f64, ours: f64, unit: &str| {
+                let rates = [baseline, ours].map(|rate| format!("{rate:.3} {unit}"));
                 let share = self.share.get(&name).map(|share| format!("{:.1} %", share * 1e2));
-                let [floor, ours] = rates;
-                vec![name, floor, ours, share.unwrap_or_default()]
+                let [baseline, ours] = rates;
+                vec![name, baseline, ours, share.unwrap_or_default()]
             };
-            match (floor, ours) {
-                (Report::Sparse(floor), Report::Sparse(ours)) => {
+            match (baseline, ours) {
+                (Report::Sparse(baseline), Report::Sparse(ours)) => {
                     let rate = |name: String, rate: fn(&sparse::Report) -> f64| {
-                        row(name, rate(floor) / 1e6, rate(ours) / 1e6, "M rows/s")
+                        row(name, rate(baseline) / 1e6, rate(ours) / 1e6, "M rows/s")
                     };
                     let mut rows = vec![rate(name.clone(), |report| report.rows_s)];
                     if self.relay {
@@ -113,37 +121,39 @@ impl Comparison {
                     }
                     rows
                 }
-                (Report::Dense(floor), Report::Dense(ours)) => vec![
-                    row(format!("{name}-pull"), floor.pull_gb_s, ours.pull_gb_s, "GB/s"),
-                    row(format!("{name}-push"), floor.push_gb_s, ours.push_gb_s, "GB/s"),
+                (Report::Dense(baseline), Report::Dense(ours)) => vec![
+                    row(format!("{name}-pull"), baseline.pull_gb_s, ours.pull_gb_s, "GB/s"),
+                    row(format!("{name}-push"), baseline.push_gb_s, ours.push_gb_s, "GB/s"),
                 ],
                 _ => Vec::new(),
             }
         });
-        output::table(&["WORKLOAD", ">FLOOR", ">OURS", ">SHARE"], rows)
+        output::table(&["WORKLOAD", ">BASELINE", ">DOWNPOUR", ">RATIO"], rows)
     }
 }
 
 pub(super) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
-    let interrupt = Interrupt::on_signals().context("handle signals")?;
+    let interrupt = Interrupt::on_signals().context("cannot install signal handlers")?;
     let repeats = if args.quick { QUICK_REPEATS } else { args.repeats };
     if args.replicas > 1 && args.workload.contains(&Workload::D) {
-        let problem = "--replicas: the relay passes on rows only; name the workloads that are wanted, without D";
+        let problem = "workload D does not support --replicas above 1; use --workload to select only \
+             sparse workloads";
         return Err(Exit::Usage(problem.into()).into());
     }
-    let place = Place::local(args.bin_dir.clone(), args.transport.clone(), args.replicas);
+    let target = Target::local(args.bin_dir.clone(), args.transport.clone(), args.replicas);
     let mut comparison = Comparison { relay: args.replicas > 1, ..Comparison::default() };
     for workload in &args.workload {
-        let (floor, ours) = place.with(&interrupt, |cluster| {
+        let (baseline, ours) = target.with_cluster(&interrupt, |cluster| {
             let workload = workload.standard();
-            let mut floor = floor::start(&workload, usize::from(args.replicas) - 1, &interrupt)?;
-            compare(&workload, repeats, &mut floor, cluster)
+            let mut baseline = floor::start(&workload, usize::from(args.replicas) - 1, &interrupt)?;
+            compare(&workload, repeats, &mut baseline, cluster)
         })?;
-        comparison.add(floor, ours);
+        comparison.add(baseline, ours);
     }
     if args.train {
-        let passes = if args.quick { 1 } else { PASSES };
-        let report = train::measure(&place, &train::Model::default(), None, passes, &interrupt)?;
+        let train_repeats = if args.quick { 1 } else { TRAIN_REPEATS };
+        let report =
+            train::measure(&target, &train::Model::default(), None, train_repeats, &interrupt)?;
         comparison.ours.insert(report.workload.clone(), Report::Train(report));
     }
     match format {
@@ -163,33 +173,33 @@ pub(super) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
     })
 }
 
-/// In turns. Floor first.
+/// Runs a workload on both systems, alternating repetitions and starting with the baseline.
 fn compare(
-    workload: &Standard,
+    workload: &StandardWorkload,
     repeats: u32,
-    floor: &mut dyn System,
+    baseline: &mut dyn System,
     cluster: &mut dyn System,
 ) -> anyhow::Result<(Report, Report)> {
     match workload {
-        Standard::Sparse(workload) => {
-            let mut floor_run = sparse::Run::start("floor", workload.clone(), floor)?;
-            let mut our_run = sparse::Run::start("ours", workload.clone(), cluster)?;
+        StandardWorkload::Sparse(workload) => {
+            let mut baseline_run = sparse::Run::start("baseline", workload.clone(), baseline)?;
+            let mut downpour_run = sparse::Run::start("downpour", workload.clone(), cluster)?;
             for _ in 0..repeats {
-                floor_run.repeat(floor)?;
-                our_run.repeat(cluster)?;
+                baseline_run.repeat(baseline)?;
+                downpour_run.repeat(cluster)?;
             }
-            let floor_report = floor_run.finish(floor)?;
-            Ok((Report::Sparse(floor_report), Report::Sparse(our_run.finish(cluster)?)))
+            let baseline_report = baseline_run.finish(baseline)?;
+            Ok((Report::Sparse(baseline_report), Report::Sparse(downpour_run.finish(cluster)?)))
         }
-        Standard::Dense(workload) => {
-            let mut floor_run = dense::Run::start("floor", *workload, floor)?;
-            let mut our_run = dense::Run::start("ours", *workload, cluster)?;
+        StandardWorkload::Dense(workload) => {
+            let mut baseline_run = dense::Run::start("baseline", *workload, baseline)?;
+            let mut downpour_run = dense::Run::start("downpour", *workload, cluster)?;
             for _ in 0..repeats {
-                floor_run.repeat(DENSE_STEPS, floor)?;
-                our_run.repeat(DENSE_STEPS, cluster)?;
+                baseline_run.repeat(DENSE_STEPS, baseline)?;
+                downpour_run.repeat(DENSE_STEPS, cluster)?;
             }
-            let floor_report = floor_run.finish(floor)?;
-            Ok((Report::Dense(floor_report), Report::Dense(our_run.finish(cluster)?)))
+            let baseline_report = baseline_run.finish(baseline)?;
+            Ok((Report::Dense(baseline_report), Report::Dense(downpour_run.finish(cluster)?)))
         }
     }
 }

@@ -6,32 +6,32 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use downpour_bench::System as _;
-use downpour_bench::consistency::{self, Problem, Report, Setting, Stalls};
+use downpour_bench::consistency::{self, Problem, Report, RunConfig, Stalls};
 use downpour_bench::plot::{Line, Plot};
 use downpour_core::consistency::Consistency;
 use downpour_core::optimizer::Scaling;
 use downpour_psctl::local::Interrupt;
 use serde::Serialize;
 
-use super::place::{Place, not_interrupted};
+use super::place::{Target, not_interrupted};
 use crate::cli::Exit;
 use crate::output::{self, Format, Row};
 
-/// Train with workers of different speed under each consistency mode.
+/// Compare consistency modes with workers of different speeds.
 ///
-/// A step of a worker takes a fixed time, or some times more while it is slow: what is measured is who waits for whom. Each training has a job of its own.
+/// Each step takes a fixed time, multiplied by a factor while the worker is a straggler, so the
+/// benchmark measures how long workers wait for each other. Each mode trains in its own job.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  psctl bench consistency --local                                     the modes, undisturbed
-  psctl bench consistency --local --stalls rotating --duration 16s    each worker slow in its turn
-  psctl bench consistency --local --stalls rotating --step 200ms --duration 24s \
-      --modes 'async,ssp(0),ssp(1),ssp(2),ssp(4),ssp(8),ssp(16),sync' --idle-svg docs/consistency/idle.svg
+  psctl bench consistency --local                                   # no stragglers
+  psctl bench consistency --local --stalls rotating --duration 16s  # workers stall in turn
+  psctl bench consistency --local --stalls rotating --step 200ms --duration 24s --modes 'async,ssp(0),ssp(1),ssp(2),ssp(4),ssp(8),ssp(16),sync' --idle-svg docs/consistency/idle.svg
   psctl bench consistency --local --problem clicks --svg docs/consistency")]
 pub(crate) struct Args {
     #[command(flatten)]
-    place: Place,
-    /// Trained with, one after the other
+    target: Target,
+    /// Consistency modes to run, in order
     #[arg(
         long,
         value_name = "MODE,...",
@@ -39,43 +39,45 @@ pub(crate) struct Args {
         default_value = "async,ssp(4),sync,sync(1),hybrid"
     )]
     modes: Vec<String>,
-    /// What is learnt
+    /// Learning problem: least squares or click prediction
     #[arg(long, value_enum, value_name = "NAME", default_value = "squares")]
     problem: ProblemName,
-    /// Who is slow: nobody, each in its turn, or one all the time
-    #[arg(long, value_enum, value_name = "WHO", default_value = "none")]
-    stalls: Who,
-    /// How many times longer a step of a slow worker takes
-    #[arg(long, value_name = "TIMES", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    /// Straggler pattern: no worker is slow, each is slow in turn, or one is always slow
+    #[arg(long, value_enum, value_name = "PATTERN", default_value = "none")]
+    stalls: StallPattern,
+    /// Slowdown factor for a straggler's steps
+    #[arg(long, value_name = "FACTOR", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     factor: u32,
-    /// How long a worker is slow in its turn
+    /// Duration of each stall, with --stalls rotating
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = humantime::parse_duration)]
     stall: Duration,
-    /// From one worker's turn to the next one's
+    /// Time between the starts of consecutive stalls, with --stalls rotating
     #[arg(long, value_name = "TIME", default_value = "4s", value_parser = humantime::parse_duration)]
     every: Duration,
-    /// Workers that train together
+    /// Number of workers
     #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=256))]
     workers: u16,
-    /// Samples of a step
+    /// Batch size, in samples
     #[arg(long, value_name = "COUNT", default_value_t = 32, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     batch: u32,
-    /// How long a step computes
+    /// Simulated compute time per step
     #[arg(long, value_name = "TIME", default_value = "50ms", value_parser = humantime::parse_duration)]
     step: Duration,
-    /// How long each training takes
+    /// Training time per mode
     #[arg(long, value_name = "TIME", default_value = "8s", value_parser = humantime::parse_duration)]
     duration: Duration,
-    /// Times the problem's own learning rate
-    #[arg(long, value_name = "TIMES", default_value_t = 1.0)]
-    lr_times: f32,
-    /// Divide the learning rate of each push by 1 + its staleness / PER, in clocks or records of the log
+    /// Multiplier for the problem's default learning rate
+    #[arg(long, value_name = "FACTOR", default_value_t = 1.0)]
+    lr_multiplier: f32,
+    /// Divide each push's learning rate by 1 + staleness / PER, with staleness in clocks or log
+    /// records
     #[arg(long, value_name = "UNIT[:PER]", default_value = "none")]
     lr_staleness: Scaling,
-    /// Draw the losses into this folder
+    /// Write loss curves as SVG files to this directory
     #[arg(long, value_name = "DIR")]
     svg: Option<PathBuf>,
-    /// Draw the share of the time that workers wait over the bound s, of the modes ssp(s), into this file; the other modes are lines across
+    /// Write an SVG chart of idle time against the bound s of the ssp(s) modes; other modes appear
+    /// as horizontal lines
     #[arg(long, value_name = "FILE")]
     idle_svg: Option<PathBuf>,
 }
@@ -87,7 +89,7 @@ enum ProblemName {
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum Who {
+enum StallPattern {
     None,
     Rotating,
     One,
@@ -97,12 +99,21 @@ enum Who {
 struct Mode(Report);
 
 impl Row for Mode {
-    const TITLES: &'static [&'static str] =
-        &["MODE", "STEPS/S", "OF SPEEDS", "IDLE", "AHEAD", "STALE", "DROPPED", "LOSS", "OPTIMUM"];
+    const TITLES: &'static [&'static str] = &[
+        "MODE",
+        "STEPS/S",
+        "EFFICIENCY",
+        "IDLE",
+        "AHEAD",
+        "STALENESS",
+        "DROPPED",
+        "LOSS",
+        "OPTIMUM",
+    ];
 
     fn cells(&self) -> Vec<String> {
         let report = &self.0;
-        let loss = report.looks.last().map_or(f64::NAN, |look| look.loss);
+        let loss = report.evaluations.last().map_or(f64::NAN, |evaluation| evaluation.loss);
         vec![
             report.mode.clone(),
             format!("{:.1}", report.steps_s),
@@ -121,21 +132,22 @@ pub(super) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
     for mode in &args.modes {
         mode.parse::<Consistency>().map_err(|error| Exit::Usage(error.to_string()))?;
     }
-    let interrupt = Interrupt::on_signals().context("handle signals")?;
+    let interrupt = Interrupt::on_signals().context("cannot install signal handlers")?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let reports = args.place.with(&interrupt, |cluster| {
+    let reports = args.target.with_cluster(&interrupt, |cluster| {
         let mut reports = Vec::new();
         for mode in &args.modes {
             cluster.check()?;
             tell!("{mode}: {:?}", args.duration);
             let training = runtime.block_on(async {
-                let (peer, setting) = (cluster.peer(), args.setting(mode));
+                let (peer, config) = (cluster.peer(), args.run_config(mode));
                 tokio::select! {
-                    report = consistency::train(&peer, &setting) => report,
+                    report = consistency::train(&peer, &config) => report,
                     error = interrupted(&interrupt) => Err(error),
                 }
             });
-            reports.push(Mode(training.with_context(|| format!("train with {mode}"))?));
+            reports
+                .push(Mode(training.with_context(|| format!("training in mode {mode} failed"))?));
         }
         Ok(reports)
     })?;
@@ -143,8 +155,8 @@ pub(super) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
         draw(dir, args, &reports)?;
     }
     if let Some(path) = &args.idle_svg {
-        let who = format!("{:?}", args.stalls).to_lowercase();
-        save(path, &idle(&who, &reports))?;
+        let pattern = format!("{:?}", args.stalls).to_lowercase();
+        save(path, &idle(&pattern, &reports))?;
     }
     output::list(format, &reports)
 }
@@ -159,68 +171,73 @@ async fn interrupted(interrupt: &Interrupt) -> anyhow::Error {
 }
 
 impl Args {
-    fn setting(&self, mode: &str) -> Setting {
-        Setting {
+    fn run_config(&self, mode: &str) -> RunConfig {
+        RunConfig {
             problem: match self.problem {
                 ProblemName::Squares => Problem::Squares,
                 ProblemName::Clicks => Problem::Clicks,
             },
             mode: mode.to_owned(),
             stalls: match self.stalls {
-                Who::None => Stalls::None,
-                Who::Rotating => Stalls::Rotating {
+                StallPattern::None => Stalls::None,
+                StallPattern::Rotating => Stalls::Rotating {
                     stall_ms: self.stall.as_millis() as u64,
                     every_ms: self.every.as_millis() as u64,
                     factor: self.factor,
                 },
-                Who::One => Stalls::One { factor: self.factor },
+                StallPattern::One => Stalls::One { factor: self.factor },
             },
             workers: self.workers.into(),
             batch: self.batch as usize,
             step: self.step,
             duration: self.duration,
-            lr_times: self.lr_times,
+            lr_multiplier: self.lr_multiplier,
             scaling: self.lr_staleness,
         }
     }
 }
 
-/// The loss over time and over samples.
+/// Writes charts of the loss against time and against samples.
 fn draw(dir: &Path, args: &Args, modes: &[Mode]) -> anyhow::Result<()> {
-    fs::create_dir_all(dir).with_context(|| format!("make {}", dir.display()))?;
-    let who = format!("{:?}", args.stalls).to_lowercase();
-    let what = format!("{:?}", args.problem).to_lowercase();
-    let lines = |x: fn(&consistency::Look) -> f64| {
+    fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    let pattern = format!("{:?}", args.stalls).to_lowercase();
+    let problem = format!("{:?}", args.problem).to_lowercase();
+    let lines = |x: fn(&consistency::Evaluation) -> f64| {
         let line = |mode: &Mode| Line {
             name: mode.0.mode.clone(),
-            points: mode.0.looks.iter().map(|look| (x(look), look.loss)).collect(),
+            points: mode
+                .0
+                .evaluations
+                .iter()
+                .map(|evaluation| (x(evaluation), evaluation.loss))
+                .collect(),
         };
         modes.iter().map(line).collect()
     };
     let plot = |x: &str, lines| Plot {
-        title: format!("{what}, stalls: {who}"),
+        title: format!("{problem}, stalls: {pattern}"),
         x: x.into(),
         y: "loss".into(),
         lines,
     };
     let plots = [
-        ("time", plot("seconds", lines(|look| look.seconds))),
-        ("samples", plot("samples", lines(|look| look.samples as f64))),
+        ("time", plot("seconds", lines(|evaluation| evaluation.seconds))),
+        ("samples", plot("samples", lines(|evaluation| evaluation.samples as f64))),
     ];
-    for (over, plot) in plots {
-        save(&dir.join(format!("{what}-{who}-{over}.svg")), &plot)?;
+    for (axis, plot) in plots {
+        save(&dir.join(format!("{problem}-{pattern}-{axis}.svg")), &plot)?;
     }
     Ok(())
 }
 
 fn save(path: &Path, plot: &Plot) -> anyhow::Result<()> {
-    fs::write(path, plot.svg()).with_context(|| format!("write {}", path.display()))?;
+    fs::write(path, plot.svg()).with_context(|| format!("cannot write {}", path.display()))?;
     tell!("wrote {}", path.display());
     Ok(())
 }
 
-/// The share of idle time over the bound.
-fn idle(who: &str, modes: &[Mode]) -> Plot {
+/// Returns a chart of idle time against the staleness bound.
+fn idle(pattern: &str, modes: &[Mode]) -> Plot {
     let bound = |mode: &Mode| {
         let consistency: Consistency = mode.0.mode.parse().ok()?;
         Some((f64::from(consistency.bound()?), 100.0 * mode.0.idle))
@@ -234,8 +251,8 @@ fn idle(who: &str, modes: &[Mode]) -> Plot {
     });
     let lines = std::iter::once(Line { name: "ssp(s)".into(), points: bounded.clone() });
     Plot {
-        title: format!("time that workers wait for others, stalls: {who}"),
-        x: "s, in steps".into(),
+        title: format!("worker idle time, stalls: {pattern}"),
+        x: "staleness bound s (steps)".into(),
         y: "percent".into(),
         lines: lines.chain(others).collect(),
     }
@@ -246,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn idle_time_is_drawn_over_the_bound_and_modes_without_one_across() {
+    fn idle_chart_plots_ssp_by_bound_and_other_modes_flat() {
         let mode = |mode: &str, idle| {
             Mode(Report {
                 problem: Problem::Squares,
@@ -261,7 +278,7 @@ mod tests {
                 ahead_max: 0,
                 stale_clocks: 0.0,
                 optimum: 0.0,
-                looks: Vec::new(),
+                evaluations: Vec::new(),
             })
         };
         let modes = [mode("ssp(16)", 0.25), mode("async", 0.0), mode("ssp(0)", 0.5)];

@@ -1,7 +1,7 @@
-//! `psctl bench floor`.
+//! `psctl bench baseline`.
 
 use anyhow::Context as _;
-use downpour_bench::protocol::FloorServer;
+use downpour_bench::protocol::BaselineConfig;
 use downpour_bench::workload::{Dense, Sparse};
 use downpour_bench::{dense, floor, sparse, train};
 use downpour_core::spec::BLOCK_FLOATS_DEFAULT;
@@ -11,25 +11,26 @@ use serde::Serialize;
 use super::place::not_interrupted;
 use crate::output::{self, Format};
 
-/// Megabytes of D's tensor.
+/// Tensor size of the standard dense workload, in megabytes.
 const DENSE_MB: u32 = 100;
-/// Steps of D for each repeat of S.
+/// Number of dense steps that count as one repetition.
 pub(super) const DENSE_STEPS: usize = 5;
 
-/// Measure the floor: the least that can be called a parameter server.
+/// Benchmark the baseline, a minimal server that gives an upper bound on throughput.
 ///
-/// One server process with a thread for each connection, blocking sockets, a flat array. It checks, numbers and logs nothing,
-/// and two workers may lose an update. What a server with all of that reaches is a share of this.
+/// The baseline is one process with blocking sockets, a thread per connection and a flat array. It
+/// does no validation, sequencing or logging, and concurrent workers may lose updates. Downpour's
+/// throughput is reported as a fraction of it.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  psctl bench floor
-  psctl bench floor S-16 D --repeats 3 -o json")]
+  psctl bench baseline
+  psctl bench baseline S-16 D --repeats 3 -o json")]
 pub(crate) struct Args {
-    /// Which workloads; all without it
+    /// Workloads to run
     #[arg(value_enum, value_name = "WORKLOAD", default_values_t = Workload::ALL)]
     workloads: Vec<Workload>,
-    /// How often all steps are taken; the median is reported
+    /// Number of repetitions; medians are reported
     #[arg(long, value_name = "COUNT", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     repeats: u32,
 }
@@ -37,25 +38,25 @@ pub(crate) struct Args {
 /// The standard workloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Workload {
-    /// Rows of 16 floats, one worker
+    /// Sparse, 16 floats per row, one worker
     #[value(name = "S-16")]
     S16,
-    /// Rows of 64 floats, one worker
+    /// Sparse, 64 floats per row, one worker
     #[value(name = "S-64")]
     S64,
-    /// Rows of 16 floats, two workers
+    /// Sparse, 16 floats per row, two workers
     #[value(name = "S2-16")]
     S2x16,
-    /// Rows of 64 floats, two workers
+    /// Sparse, 64 floats per row, two workers
     #[value(name = "S2-64")]
     S2x64,
-    /// A tensor of 100 MB
+    /// Dense, one 100 MB tensor
     #[value(name = "D")]
     D,
 }
 
-/// A workload with its parameters.
-pub(super) enum Standard {
+/// A standard workload with its parameters.
+pub(super) enum StandardWorkload {
     Sparse(Sparse),
     Dense(Dense),
 }
@@ -63,34 +64,36 @@ pub(super) enum Standard {
 impl Workload {
     pub(super) const ALL: [Self; 5] = [Self::S16, Self::S64, Self::S2x16, Self::S2x64, Self::D];
 
-    pub(super) fn standard(self) -> Standard {
+    pub(super) fn standard(self) -> StandardWorkload {
         match self {
-            Self::S16 => Standard::Sparse(Sparse::standard(16, 1)),
-            Self::S64 => Standard::Sparse(Sparse::standard(64, 1)),
-            Self::S2x16 => Standard::Sparse(Sparse::standard(16, 2)),
-            Self::S2x64 => Standard::Sparse(Sparse::standard(64, 2)),
-            Self::D => Standard::Dense(Dense::megabytes(DENSE_MB, BLOCK_FLOATS_DEFAULT)),
+            Self::S16 => StandardWorkload::Sparse(Sparse::standard(16, 1)),
+            Self::S64 => StandardWorkload::Sparse(Sparse::standard(64, 1)),
+            Self::S2x16 => StandardWorkload::Sparse(Sparse::standard(16, 2)),
+            Self::S2x64 => StandardWorkload::Sparse(Sparse::standard(64, 2)),
+            Self::D => StandardWorkload::Dense(Dense::megabytes(DENSE_MB, BLOCK_FLOATS_DEFAULT)),
         }
     }
 }
 
-/// Starts a floor that holds what the workload needs.
+/// Starts a baseline server sized for `workload`.
 pub(super) fn start(
-    workload: &Standard,
+    workload: &StandardWorkload,
     backups: usize,
     interrupt: &Interrupt,
 ) -> anyhow::Result<floor::Server> {
-    let holds = match workload {
-        Standard::Sparse(Sparse { rows, dim, .. }) => {
-            FloorServer { rows: *rows, dim: *dim, ..Default::default() }
+    let config = match workload {
+        StandardWorkload::Sparse(Sparse { rows, dim, .. }) => {
+            BaselineConfig { rows: *rows, dim: *dim, ..Default::default() }
         }
-        Standard::Dense(dense) => FloorServer { dense_floats: dense.floats, ..Default::default() },
+        StandardWorkload::Dense(dense) => {
+            BaselineConfig { dense_floats: dense.floats, ..Default::default() }
+        }
     };
     let interrupt = interrupt.clone();
-    floor::Server::start(holds, backups, move || not_interrupted(&interrupt))
+    floor::Server::start(config, backups, move || not_interrupted(&interrupt))
 }
 
-/// What the kinds of workload report.
+/// The report of any benchmark.
 #[derive(Clone, Debug, Serialize)]
 #[serde(untagged)]
 pub(super) enum Report {
@@ -100,20 +103,20 @@ pub(super) enum Report {
 }
 
 pub(super) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
-    let interrupt = Interrupt::on_signals().context("handle signals")?;
+    let interrupt = Interrupt::on_signals().context("cannot install signal handlers")?;
     let mut reports = Vec::new();
     for workload in &args.workloads {
         let workload = workload.standard();
         let mut server = start(&workload, 0, &interrupt)?;
         let server = &mut server;
         reports.push(match workload {
-            Standard::Sparse(workload) => {
-                let mut run = sparse::Run::start("floor", workload, server)?;
+            StandardWorkload::Sparse(workload) => {
+                let mut run = sparse::Run::start("baseline", workload, server)?;
                 (0..args.repeats).try_for_each(|_| run.repeat(server))?;
                 Report::Sparse(run.finish(server)?)
             }
-            Standard::Dense(workload) => {
-                let mut run = dense::Run::start("floor", workload, server)?;
+            StandardWorkload::Dense(workload) => {
+                let mut run = dense::Run::start("baseline", workload, server)?;
                 (0..args.repeats).try_for_each(|_| run.repeat(DENSE_STEPS, server))?;
                 Report::Dense(run.finish(server)?)
             }

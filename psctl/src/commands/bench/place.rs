@@ -1,4 +1,4 @@
-//! Which cluster is measured.
+//! Selects the cluster to benchmark, and starts one if needed.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -11,63 +11,64 @@ use downpour_psctl::local::{Error, Interrupt, LocalCluster, Options, Process};
 use crate::cli::addresses;
 use crate::commands::job::delete;
 
-/// How long a process may take to end after SIGTERM.
-const STOP_DEADLINE: Duration = Duration::from_secs(15);
+/// Time a process gets to exit after SIGTERM.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, clap::Args)]
-pub(super) struct Place {
+pub(super) struct Target {
     #[command(flatten)]
-    which: Which,
-    /// Servers of a cluster that is started; without it as many as copies
+    source: ClusterSource,
+    /// Number of servers, with --local [default: the value of --replicas]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64), conflicts_with = "coordinators")]
     servers: Option<u16>,
-    /// Where the binaries of a cluster that is started are; without it beside psctl
+    /// Directory with the Downpour binaries, with --local [default: the directory of psctl]
     #[arg(long, value_name = "DIR", conflicts_with = "coordinators")]
     bin_dir: Option<PathBuf>,
-    /// Slices of the table or tensor
+    /// Number of shards
     #[arg(long, value_name = "COUNT", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     shards: u32,
-    /// Copies of each shard, the primary included
+    /// Replicas per shard, including the primary
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=3))]
     replicas: u32,
-    /// How pulls and pushes travel
+    /// Transport for pulls and pushes
     #[arg(long, value_name = "NAME", default_value = "framed", value_parser = ["framed", "grpc"])]
     transport: String,
 }
 
 #[derive(Clone, Debug, clap::Args)]
 #[group(required = true, multiple = false)]
-struct Which {
-    /// Start a cluster on this machine, with one coordinator, and stop it at the end
+struct ClusterSource {
+    /// Start a temporary cluster with one coordinator on this machine
     #[arg(long)]
     local: bool,
-    /// A cluster that runs; the job is removed at the end
+    /// Use a running cluster; the benchmark job is deleted afterwards
     #[arg(long, value_name = "HOST:PORT,...", value_parser = addresses)]
     coordinators: Option<String>,
 }
 
-impl Place {
-    /// A cluster that is started; binaries beside psctl or in `bin_dir`.
+impl Target {
+    /// Returns a target that starts a local cluster, with binaries from `bin_dir` or the directory
+    /// of psctl.
     pub(super) fn local(bin_dir: Option<PathBuf>, transport: String, replicas: u16) -> Self {
-        let which = Which { local: true, coordinators: None };
-        Self { which, servers: None, bin_dir, shards: 64, replicas: replicas.into(), transport }
+        let source = ClusterSource { local: true, coordinators: None };
+        Self { source, servers: None, bin_dir, shards: 64, replicas: replicas.into(), transport }
     }
 
-    /// Gives a cluster to `measure`, and stops it afterwards if it was started for that.
-    pub(super) fn with<T>(
+    /// Runs `measure` on the cluster. A cluster that was started for the run is stopped afterwards.
+    pub(super) fn with_cluster<T>(
         &self,
         interrupt: &Interrupt,
-        measure: impl FnOnce(&mut Measured) -> anyhow::Result<T>,
+        measure: impl FnOnce(&mut ClusterUnderTest) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
         let started =
-            self.which.coordinators.is_none().then(|| self.start(interrupt)).transpose()?;
-        let coordinators = self.which.coordinators.clone();
+            self.source.coordinators.is_none().then(|| self.start(interrupt)).transpose()?;
+        let coordinators = self.source.coordinators.clone();
         let coordinators = coordinators
             .or_else(|| started.as_ref().map(LocalCluster::coordinator_addresses))
             .unwrap_or_default();
-        let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let job = format!("bench-{}-{}", since_1970.as_millis(), std::process::id());
-        let mut measured = Measured {
+        let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let job = format!("bench-{}-{}", unix_time.as_millis(), std::process::id());
+        let mut under_test = ClusterUnderTest {
             peer: Peer::Cluster {
                 coordinators,
                 job,
@@ -78,25 +79,25 @@ impl Place {
             started,
             interrupt: interrupt.clone(),
         };
-        let result = measure(&mut measured);
-        if measured.started.is_none() {
-            // Whoever measures deletes it, if nothing comes in between.
-            return delete::after(result, remove(&measured.peer));
+        let result = measure(&mut under_test);
+        if under_test.started.is_none() {
+            // The benchmark deletes its own job, unless it failed or was interrupted.
+            return delete::with_cleanup(result, remove(&under_test.peer));
         }
-        if let Some(mut cluster) = measured.started {
+        if let Some(mut cluster) = under_test.started {
             let failed = result
                 .as_ref()
                 .is_err_and(|error| !matches!(error.downcast_ref(), Some(Error::Interrupted)));
             if failed {
                 cluster.keep_dir();
-                tell!("the logs of the servers are in {}", cluster.log_dir().display());
+                tell!("server logs are in {}", cluster.log_dir().display());
             }
-            cluster.stop(STOP_DEADLINE).iter().for_each(|error| tell!("psctl: {error}"));
+            cluster.stop(STOP_TIMEOUT).iter().for_each(|error| tell!("psctl: {error}"));
         }
         result
     }
 
-    /// Where binaries are, if not beside psctl.
+    /// Returns the directory given by `--bin-dir`.
     pub(super) fn bin_dir(&self) -> Option<&Path> {
         self.bin_dir.as_deref()
     }
@@ -114,28 +115,28 @@ impl Place {
     }
 }
 
-/// Removes the job from a cluster that goes on.
+/// Deletes the benchmark job from a cluster that keeps running.
 fn remove(peer: &Peer) -> anyhow::Result<()> {
     let Peer::Cluster { coordinators, job, .. } = peer else { return Ok(()) };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(async { delete::if_there(&Coordinators::parse(coordinators)?, job).await })
+    runtime.block_on(async { delete::if_exists(&Coordinators::parse(coordinators)?, job).await })
 }
 
-/// A cluster while it is measured.
-pub(super) struct Measured {
+/// The cluster under test.
+pub(super) struct ClusterUnderTest {
     peer: Peer,
     started: Option<LocalCluster>,
     interrupt: Interrupt,
 }
 
-impl Measured {
-    /// Of a cluster that was started for this.
+impl ClusterUnderTest {
+    /// Returns the number of servers, if this command started the cluster.
     pub(super) fn servers(&self) -> Option<usize> {
         self.started.as_ref().map(|cluster| cluster.servers.len())
     }
 }
 
-impl System for Measured {
+impl System for ClusterUnderTest {
     fn peer(&self) -> Peer {
         self.peer.clone()
     }

@@ -8,55 +8,57 @@ use downpour_bench::workload::{Optimizer, Sparse};
 use downpour_psctl::local::Interrupt;
 use serde::Serialize;
 
-use super::place::Place;
-use super::{known, require_correct};
+use super::place::Target;
+use super::{or_unknown, require_correct};
 use crate::cli::Exit;
 use crate::output::{self, Format};
 
-/// Measure pulls and pushes of rows.
+/// Benchmark pulls and pushes of embedding rows.
 ///
-/// A step of a worker: make the step's ids unique, pull their rows, push a gradient for each, wait until all are applied.
-/// Each worker is a process of its own; all rows are compared with what they must be at the end.
+/// In each step, a worker deduplicates its IDs, pulls their rows, pushes a gradient for each row
+/// and waits for the acknowledgment. Each worker is a separate process. All rows are verified at
+/// the end.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Exit status 1 if a value is not what it must be.
-
 Examples:
-  psctl bench sparse --local                                             S-16: 1 worker, 1 server
-  psctl bench sparse --local --dim 64 --workers 2 -o json                S2-64
+  psctl bench sparse --local                                     # S-16: 1 worker, 1 server
+  psctl bench sparse --local --dim 64 --workers 2 -o json        # S2-64
   psctl bench sparse --local --servers 2 --optimizer adagrad --repeats 3
-  psctl bench sparse --coordinators 10.0.0.1:7070 --ids ids.u32          your own ids")]
+  psctl bench sparse --coordinators 10.0.0.1:7070 --ids ids.u32  # use your own IDs
+
+Exits with status 1 if verification finds a wrong value.")]
 pub(crate) struct Args {
     #[command(flatten)]
-    place: Place,
-    /// Rows of the table; all are created before the first step
+    target: Target,
+    /// Number of table rows; all are created before the first step
     #[arg(long, value_name = "COUNT", default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(1..))]
     rows: u32,
-    /// Floats of a row
+    /// Floats per row
     #[arg(long, value_name = "COUNT", default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=4096))]
     dim: u32,
-    /// Steps of a repeat
+    /// Steps per repetition
     #[arg(long, value_name = "COUNT", default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..))]
     steps: u32,
-    /// Ids of a step, before they are made unique
+    /// IDs per step, before deduplication
     #[arg(long, value_name = "COUNT", default_value_t = 26_624, value_parser = clap::value_parser!(u32).range(1..))]
     ids_per_step: u32,
-    /// Worker processes, which take their steps at the same time
+    /// Number of concurrent worker processes
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
     workers: u16,
-    /// Of the table
+    /// Optimizer for the table
     #[arg(long, value_enum, value_name = "NAME", default_value = "sgd")]
     optimizer: OptimizerName,
-    /// Ids as little-endian u32 below --rows, one file for each worker; without it they are drawn
+    /// Files of little-endian u32 IDs below --rows, one per worker [default: generate
+    /// Zipf-distributed IDs]
     #[arg(long, value_name = "FILE", num_args = 1..)]
     ids: Vec<PathBuf>,
-    /// How often all steps are taken; the median is reported
+    /// Number of repetitions; medians are reported
     #[arg(long, value_name = "COUNT", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     repeats: u32,
-    /// Steps before the first repeat; without it 20, or --steps if that is less
+    /// Number of warm-up steps [default: the smaller of 20 and --steps]
     #[arg(long, value_name = "COUNT")]
     warm_up: Option<u32>,
-    /// Of the ids; the standard workload has 1000
+    /// Seed for generated IDs; the standard workloads use 1000
     #[arg(long, value_name = "NUMBER", default_value_t = 1000)]
     seed: u64,
 }
@@ -88,9 +90,9 @@ impl Args {
     }
 }
 
-/// With what only the cluster's owner knows.
+/// The report plus the server count, which is known only if this command started the cluster.
 #[derive(Serialize)]
-struct WithServers {
+struct ReportWithServers {
     #[serde(flatten)]
     report: Report,
     servers: Option<usize>,
@@ -98,21 +100,21 @@ struct WithServers {
 
 pub(super) fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let workload = args.workload()?;
-    let interrupt = Interrupt::on_signals().context("handle signals")?;
-    args.place.with(&interrupt, |cluster| {
-        let mut run = Run::start("ours", workload, cluster)?;
+    let interrupt = Interrupt::on_signals().context("cannot install signal handlers")?;
+    args.target.with_cluster(&interrupt, |cluster| {
+        let mut run = Run::start("downpour", workload, cluster)?;
         for _ in 0..args.repeats {
             run.repeat(cluster)?;
         }
         let report = run.finish(cluster)?;
-        let (what, error, correct) =
+        let (name, error, correct) =
             (report.workload.clone(), report.check_err, report.is_correct());
-        print(format, &WithServers { report, servers: cluster.servers() })?;
-        require_correct(&what, error, correct)
+        print(format, &ReportWithServers { report, servers: cluster.servers() })?;
+        require_correct(&name, error, correct)
     })
 }
 
-fn print(format: Format, with: &WithServers) -> anyhow::Result<()> {
+fn print(format: Format, with: &ReportWithServers) -> anyhow::Result<()> {
     output::properties(format, with, |with| properties(&with.report))
 }
 
@@ -139,28 +141,28 @@ pub(super) fn properties(report: &Report) -> Vec<(&str, String)> {
         (
             "Pushes",
             format!(
-                "{:.3} M rows/s of the time in pushes, p99 {:.2} ms",
+                "{:.3} M rows/s while pushing, p99 {:.2} ms",
                 report.push_rows_s / 1e6,
                 report.push_p99_ms
             ),
         ),
         ("Payload", format!("{:.0} MB/s", report.payload_mb_s)),
         (
-            "Step",
+            "Step latency",
             format!(
-                "p50 {:.2} ms, p99 {:.2} ms, p99.9 {:.2} ms; unique keys {:.2} ms of it",
+                "p50 {:.2} ms, p99 {:.2} ms, p99.9 {:.2} ms; includes {:.2} ms of deduplication",
                 report.p50_ms, report.p99_ms, report.p999_ms, report.dedup_ms
             ),
         ),
         (
-            "Processor",
+            "CPU time",
             format!(
-                "servers {}, workers {:.3} s for a million rows",
-                known(report.cpu_server_s_per_mrow),
+                "servers {}, workers {:.3} s per million rows",
+                or_unknown(report.cpu_server_s_per_mrow),
                 report.cpu_worker_s_per_mrow
             ),
         ),
-        ("Busy cores", known(report.cores_busy)),
-        ("Largest error", format!("{:e}", report.check_err)),
+        ("Busy cores", or_unknown(report.cores_busy)),
+        ("Max error", format!("{:e}", report.check_err)),
     ]
 }

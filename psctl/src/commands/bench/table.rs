@@ -10,20 +10,20 @@ use downpour_psctl::local::binary;
 
 use crate::output::Format;
 
-/// Measure the table of a server alone, without a network: lookups and updates for each core.
+/// Benchmark a server's embedding table without networking: lookups and updates per core.
 ///
-/// Becomes `downpour-ps bench-table`, so the options after `--` are those of that command.
+/// This command executes `downpour-ps bench-table` and passes it the options after `--`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   psctl bench table
   psctl bench table -o json -- --rows 50000000 --dim 16
-  psctl bench table -- --help                              its options")]
+  psctl bench table -- --help  # list the benchmark's options")]
 pub(crate) struct Args {
-    /// Where the server's binary is; without it beside psctl
+    /// Directory with the downpour-ps binary [default: the directory of psctl]
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
-    /// What `downpour-ps bench-table` takes
+    /// Options for `downpour-ps bench-table`
     #[arg(last = true, value_name = "OPTIONS")]
     options: Vec<OsString>,
 }
@@ -35,6 +35,6 @@ pub(super) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
     if format == Format::Json {
         command.args(["-o", "json"]);
     }
-    // Signals and the exit status are then its own.
-    Err(command.exec()).with_context(|| format!("start {}", program.display()))
+    // Replace this process, so that signals and the exit status belong to the benchmark.
+    Err(command.exec()).with_context(|| format!("cannot start {}", program.display()))
 }

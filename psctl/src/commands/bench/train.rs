@@ -3,87 +3,93 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use downpour_bench::click::Click;
+use downpour_bench::click::ClickDataset;
 use downpour_bench::train::{Report, Training};
 use downpour_psctl::local::{Interrupt, binary};
 
-use super::known;
-use super::place::Place;
+use super::or_unknown;
+use super::place::Target;
 use crate::output::{self, Format};
 
-/// Measure training: a factorization machine with a perceptron, on made clicks, by two asynchronous workers.
+/// Benchmark training of a DeepFM model on synthetic click data with two asynchronous workers.
 ///
-/// Starts `downpour-worker` twice, one arithmetic thread each. The data is made first, the same on every machine.
+/// Starts two `downpour-worker` processes with one compute thread each. The data is generated first
+/// and is identical on every machine.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   psctl bench train --local
   psctl bench train --local --tables 26 --depth 8 -o json
-  psctl bench train --local --data e --repeats 1           keep the data in the folder e, or use what is there")]
+  psctl bench train --local --data clicks --repeats 1  # keep or reuse the data in ./clicks")]
 pub(crate) struct Args {
     #[command(flatten)]
-    place: Place,
+    target: Target,
     #[command(flatten)]
     pub(super) model: Model,
-    /// Folder of the data, made if absent; without it a temporary one
+    /// Directory for the generated data, created if missing [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Passes over the data, each with a new model; the median is reported
+    /// Number of repetitions, each training a new model for one epoch; medians are reported
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     repeats: u32,
 }
 
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct Model {
-    /// One table in which an id is the same key in every field, one in which each field has keys of its own (and the rows of 26 tables), or 26 tables; one by one, the model takes tensors of each and stacks them itself
+    /// Table layout: one table with keys shared by all fields (fused), one table with separate keys
+    /// per field (fused-apart), 26 tables (26), or 26 tables that the model stacks itself
+    /// (26-one-by-one)
     #[arg(long, value_name = "TABLES", default_value = "fused", value_parser = ["fused", "fused-apart", "26", "26-one-by-one"])]
     tables: String,
-    /// Steps that a worker has under way
+    /// Pipeline depth: steps in flight per worker
     #[arg(long, value_name = "STEPS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     depth: u32,
-    /// Batches of 1024 samples in a pass, of both workers together
-    #[arg(long, value_name = "COUNT", default_value_t = Click::STANDARD.train_batches as u32, value_parser = clap::value_parser!(u32).range(22..))]
+    /// Batches of 1024 samples per epoch, across both workers
+    #[arg(long, value_name = "COUNT", default_value_t = ClickDataset::STANDARD.train_batches as u32, value_parser = clap::value_parser!(u32).range(22..))]
     batches: u32,
 }
 
 impl Default for Model {
     fn default() -> Self {
-        let batches = Click::STANDARD.train_batches as u32;
+        let batches = ClickDataset::STANDARD.train_batches as u32;
         Self { tables: "fused".into(), depth: 1, batches }
     }
 }
 
-/// Says what the folder holds. Written last, so that all of it is there.
-const COMPLETE: &str = "e_complete";
+/// Marker file that describes the dataset. It is written last, so a matching marker means that the
+/// data is complete.
+const MARKER_FILE: &str = "e_complete";
 
 pub(super) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
-    let interrupt = Interrupt::on_signals().context("handle signals")?;
-    let report = measure(&args.place, &args.model, args.data.as_deref(), args.repeats, &interrupt)?;
+    let interrupt = Interrupt::on_signals().context("cannot install signal handlers")?;
+    let report =
+        measure(&args.target, &args.model, args.data.as_deref(), args.repeats, &interrupt)?;
     output::properties(format, &report, properties)
 }
 
-/// `repeats` passes, each in a cluster of its own where one is started.
+/// Runs `repeats` one-epoch training runs. With `--local`, each run gets a new cluster.
 pub(super) fn measure(
-    place: &Place,
+    target: &Target,
     model: &Model,
     data: Option<&Path>,
     repeats: u32,
     interrupt: &Interrupt,
 ) -> anyhow::Result<Report> {
-    let program = binary("downpour-bench-worker", place.bin_dir())?;
+    let program = binary("downpour-bench-worker", target.bin_dir())?;
     let temporary = tempfile::Builder::new().prefix("downpour-bench-").tempdir();
-    let temporary = temporary.context("create a temporary folder")?;
+    let temporary = temporary.context("cannot create a temporary directory")?;
     let data = data.unwrap_or_else(|| temporary.path());
-    let click = Click { train_batches: model.batches as usize, ..Click::STANDARD };
+    let click = ClickDataset { train_batches: model.batches as usize, ..ClickDataset::STANDARD };
     let shape = format!("{click:?}");
-    let complete = data.join(COMPLETE);
-    if !std::fs::read_to_string(&complete).is_ok_and(|found| found == shape) {
-        tell!("E: making {} batches to train on", click.train_batches);
-        std::fs::create_dir_all(data).with_context(|| format!("create {}", data.display()))?;
-        // What was there is complete no more, also if this breaks off.
-        std::fs::write(&complete, "").context("write the data")?;
+    let marker = data.join(MARKER_FILE);
+    if !std::fs::read_to_string(&marker).is_ok_and(|found| found == shape) {
+        tell!("E: generating {} training batches", click.train_batches);
+        std::fs::create_dir_all(data)
+            .with_context(|| format!("cannot create {}", data.display()))?;
+        // Invalidate the marker first, in case writing the data is interrupted.
+        std::fs::write(&marker, "").context("cannot write the dataset marker file")?;
         click.write(data)?;
-        std::fs::write(&complete, shape).context("write the data")?;
+        std::fs::write(&marker, shape).context("cannot write the dataset marker file")?;
     }
     let training = Training {
         program,
@@ -92,9 +98,10 @@ pub(super) fn measure(
         tables: model.tables.clone(),
         depth: model.depth,
     };
-    let passes = (0..repeats).map(|_| place.with(interrupt, |cluster| training.pass(cluster)));
-    let passes = passes.collect::<anyhow::Result<Vec<_>>>()?;
-    Report::new(&training, &passes).context("no pass")
+    let epochs =
+        (0..repeats).map(|_| target.with_cluster(interrupt, |cluster| training.run_epoch(cluster)));
+    let epochs = epochs.collect::<anyhow::Result<Vec<_>>>()?;
+    Report::new(&training, &epochs).context("no training run completed")
 }
 
 pub(super) fn properties(report: &Report) -> Vec<(&str, String)> {
@@ -112,13 +119,13 @@ pub(super) fn properties(report: &Report) -> Vec<(&str, String)> {
         ),
         ("AUC", format!("{:.4}", report.auc)),
         ("Log loss", format!("{:.4}", report.logloss)),
-        ("Waiting", format!("{:.1} % of the workers' time", report.wait_share * 1e2)),
+        ("Idle", format!("{:.1} % of worker time", report.wait_share * 1e2)),
         (
-            "Processor",
+            "CPU time",
             format!(
-                "servers {}, workers {} s for a million samples",
-                known(report.cpu_server_s_per_msample),
-                known(report.cpu_worker_s_per_msample)
+                "servers {}, workers {} s per million samples",
+                or_unknown(report.cpu_server_s_per_msample),
+                or_unknown(report.cpu_worker_s_per_msample)
             ),
         ),
     ]

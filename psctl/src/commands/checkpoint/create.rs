@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use downpour_client::Saving;
+use downpour_client::CheckpointProgress;
 use downpour_core::id::JobId;
 use indicatif::ProgressBar;
 use serde::Serialize;
@@ -12,41 +12,42 @@ use crate::cli::{self, Connection, Exit};
 use crate::commands::job;
 use crate::output::{self, Format, bytes};
 
-/// For one to be whole.
-const PATIENCE: Duration = Duration::from_secs(15 * 60);
-/// For which workers hold, unless it is said.
-const HOLD: Duration = Duration::from_secs(2 * 60);
+/// Default timeout for a checkpoint to complete.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// Default limit on how long workers wait at a checkpoint barrier.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 
 #[derive(Debug, clap::Args)]
-#[command(arg = cli::unasked(), after_help = "\
+#[command(arg = cli::noop_yes_flag(), after_help = "\
 Examples:
   psctl checkpoint create ctr --to file:///var/lib/downpour/checkpoints
   psctl checkpoint create ctr --to s3://models/ctr --incremental
-  psctl checkpoint create ctr --at-clock --within 30s
+  psctl checkpoint create ctr --barrier --within 30s
   psctl checkpoint create ctr --to s3://models/ctr --no-wait -o json
 
-Servers write the shards, a coordinator the manifest: a folder must be the same one on all of them.
-Where the job's schedule keeps few checkpoints, this one counts with them in the same place, and is deleted when it is old: --to another place keeps it.
+Servers write the shard files and a coordinator writes the manifest, so a file:// directory must be shared by all of them.
 
-With --at-clock workers end the tasks that they have begun (those that share no tasks: their step), hold until every shard is stored, and go on. \
-So no push is half inside, and after a restore nothing is trained again but what a worker that was stopped or died had begun. \
-Where somebody does not end in time, it is given up and says who it was.")]
+A checkpoint in the location of the job's schedule counts toward its retention limit and is eventually deleted. Use --to with another location to keep it.
+
+With --barrier, workers finish their started tasks (or their current step, without dynamic sharding) and wait until every shard is stored. The checkpoint then contains no partial push, and a restore repeats only the work of workers that had stopped or died. If a worker does not reach the barrier in time, the checkpoint is aborted and the error names that worker.")]
 pub(crate) struct Args {
-    /// Name of the job
+    /// Job name
     job: String,
-    /// file:///folder or s3://bucket/prefix; without it the place of the job's schedule
+    /// Destination: file:///directory or s3://bucket/prefix [default: the location of the job's
+    /// schedule]
     #[arg(long, value_name = "URI", default_value = "", hide_default_value = true)]
     to: String,
-    /// Only what changed since the job's last checkpoint there
+    /// Store only the changes since the job's last checkpoint in that location
     #[arg(long)]
     incremental: bool,
-    /// Between two steps of all workers, which hold meanwhile
+    /// Pause all workers between steps while the checkpoint is written
     #[arg(long)]
-    at_clock: bool,
-    /// Do not wait until it is whole
+    barrier: bool,
+    /// Return without waiting for the checkpoint to complete
     #[arg(long)]
     no_wait: bool,
-    /// How long it may take; with --at-clock workers go on then, whatever there is of it [default: 15m, with --at-clock 2m]
+    /// Time limit; with --barrier, workers resume after it even if the checkpoint is incomplete
+    /// [default: 15m, or 2m with --barrier]
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     within: Option<Duration>,
     #[command(flatten)]
@@ -54,54 +55,56 @@ pub(crate) struct Args {
 }
 
 #[derive(Serialize)]
-struct Created {
+struct CreateResult {
     job: String,
     uri: String,
     checkpoint: String,
-    /// Checkpoints that it builds on.
+    /// Number of earlier checkpoints that this one depends on.
     builds_on: u32,
-    /// Not known before it is whole.
+    /// Size in bytes. Unknown until the checkpoint is complete.
     bytes: Option<u64>,
     seconds: Option<f64>,
 }
 
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
-    // For the coordinators 0 means that nobody holds.
-    if args.at_clock && args.within.is_some_and(|within| within.as_millis() == 0) {
+    // The coordinators interpret a timeout of 0 as "no barrier".
+    if args.barrier && args.within.is_some_and(|within| within.as_millis() == 0) {
         return Err(Exit::Usage("--within must be at least 1ms".into()).into());
     }
     let coordinators = args.connection.coordinators()?;
     let cluster = coordinators.cluster().await?.into();
     let job = job::find(&cluster, &args.job)?;
     let id = JobId(job.job);
-    let within = args.within.unwrap_or(if args.at_clock { HOLD } else { PATIENCE });
-    let reply = if args.at_clock {
-        coordinators.create_checkpoint_at_clock(id, &args.to, args.incremental, within).await
+    let within =
+        args.within.unwrap_or(if args.barrier { BARRIER_TIMEOUT } else { CHECKPOINT_TIMEOUT });
+    let response = if args.barrier {
+        coordinators.create_checkpoint_with_barrier(id, &args.to, args.incremental, within).await
     } else {
         coordinators.create_checkpoint(id, &args.to, args.incremental).await
     };
-    let reply = reply?;
-    let mut created = Created {
+    let response = response?;
+    let mut created = CreateResult {
         job: args.job,
         uri: args.to,
-        checkpoint: reply.checkpoint,
-        builds_on: reply.chain,
+        checkpoint: response.checkpoint,
+        builds_on: response.chain,
         bytes: None,
         seconds: None,
     };
     if !args.no_wait {
         let bar = ProgressBar::new(job.shards.into()).with_message("shards");
-        let mut told = String::new();
-        let progress = |saving: &Saving| {
+        let mut last_reported = String::new();
+        let progress = |saving: &CheckpointProgress| {
             bar.set_position(saving.shards.into());
             if let Some(problem) = &saving.problem {
-                super::tell_problem(&bar, &mut told, problem);
+                super::report_retry(&bar, &mut last_reported, problem);
             }
         };
         let name = created.checkpoint.clone();
-        // Who gives it up says why.
-        let patience = if args.at_clock { within + PATIENCE } else { within };
-        let ended = coordinators.checkpoint_ended(id, &name, patience, progress).await;
+        // Wait past the barrier timeout, so that the coordinator aborts first and reports the
+        // cause.
+        let wait_timeout = if args.barrier { within + CHECKPOINT_TIMEOUT } else { within };
+        let ended = coordinators.wait_for_checkpoint(id, &name, wait_timeout, progress).await;
         bar.finish_and_clear();
         let ended = ended?;
         ensure!(ended.error.is_empty(), "checkpoint {name} failed: {}", ended.error);
@@ -114,11 +117,11 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     output::properties(format, &created, |created| {
         let mut lines = vec![("Checkpoint", created.checkpoint.clone())];
         if created.builds_on > 0 {
-            lines.push(("Builds on", format!("{} checkpoints", created.builds_on)));
+            lines.push(("Depends on", format!("{} checkpoints", created.builds_on)));
         }
         if let (Some(size), Some(seconds)) = (created.bytes, created.seconds) {
             lines.push(("Size", bytes(size)));
-            lines.push(("Took", format!("{seconds:.1} s")));
+            lines.push(("Duration", format!("{seconds:.1} s")));
         }
         lines
     })

@@ -4,8 +4,8 @@ use anyhow::bail;
 use downpour_checkpoint::Error;
 use downpour_checkpoint::name::CheckpointName;
 
-use super::{name_of, open};
-use crate::cli::{Exit, missing};
+use super::{open, parse_name};
+use crate::cli::{Exit, not_found};
 use crate::output::{self, Format};
 
 #[derive(Debug, clap::Args)]
@@ -14,20 +14,22 @@ Examples:
   psctl checkpoint delete s3://models/ctr ctr --checkpoint 20261122T201500-123-0badcafe --yes
   psctl checkpoint delete s3://models/ctr ctr --keep 3 --yes
 
-One that another builds on stays until that is deleted.")]
+A checkpoint cannot be deleted while an incremental checkpoint depends on it.")]
 pub(crate) struct Args {
-    /// file:///folder or s3://bucket/prefix (credentials, region and endpoint: AWS_* of the environment)
+    /// Checkpoint location: file:///directory or s3://bucket/prefix (S3 is configured by the AWS_*
+    /// environment variables)
     #[arg(value_name = "URI")]
     from: String,
-    /// Name of the job that it is of
+    /// Name of the job that the checkpoints belong to
     job: String,
-    /// The one to be deleted, whole or broken off
+    /// Checkpoint to delete, complete or not
     #[arg(long, value_name = "NAME", required_unless_present = "keep")]
     checkpoint: Option<String>,
-    /// Delete all but so many of the newest (at least 1) and what they build on; the last goes by --checkpoint
+    /// Delete all but the latest COUNT checkpoints (at least 1) and those they depend on; use
+    /// --checkpoint to delete the last one
     #[arg(long, value_name = "COUNT", conflicts_with = "checkpoint", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
-    /// Really
+    /// Confirm the deletion (required)
     #[arg(long, short)]
     yes: bool,
 }
@@ -35,20 +37,23 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let catalog = open(&args.from)?;
     if !args.yes {
-        return Err(Exit::Usage("this cannot be undone: pass --yes to delete".into()).into());
+        return Err(Exit::Usage(
+            "deleting checkpoints cannot be undone; pass --yes to confirm".into(),
+        )
+        .into());
     }
     let deleted = match (&args.checkpoint, args.keep) {
         (Some(name), _) => {
-            let name = name_of(name)?;
+            let name = parse_name(name)?;
             match catalog.delete(&args.job, &name).await {
-                Err(Error::Missing(_)) => bail!(missing("checkpoint", name.as_str())),
+                Err(Error::Missing(_)) => bail!(not_found("checkpoint", name.as_str())),
                 deleted => deleted?,
             }
             vec![name]
         }
         (None, keep) => {
             let keep = keep.map_or(usize::MAX, |keep| keep as usize);
-            catalog.keep(&args.job, keep, &[]).await?.deleted
+            catalog.prune(&args.job, keep, &[]).await?.deleted
         }
     };
     deleted.iter().for_each(|name| tell!("deleted {name}"));

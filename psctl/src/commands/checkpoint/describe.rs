@@ -4,7 +4,7 @@ use downpour_core::id::ShardId;
 use downpour_core::spec::Shape;
 use serde::Serialize;
 
-use super::{Summary, Which};
+use super::{CheckpointSelector, Summary};
 use crate::output::{self, Format, Row, bytes, count, table};
 
 #[derive(Debug, clap::Args)]
@@ -14,7 +14,7 @@ Examples:
   psctl checkpoint describe s3://models/ctr ctr --checkpoint 20261122T201500-123-0badcafe -o json")]
 pub(crate) struct Args {
     #[command(flatten)]
-    which: Which,
+    selector: CheckpointSelector,
 }
 
 #[derive(Serialize)]
@@ -45,7 +45,8 @@ struct File {
 }
 
 impl Row for File {
-    const TITLES: &'static [&'static str] = &[">SHARD", "FILE", "LSN", "AFTER", ">ROWS", ">SIZE"];
+    const TITLES: &'static [&'static str] =
+        &[">SHARD", "FILE", "LSN", "BASE LSN", ">ROWS", ">SIZE"];
 
     fn cells(&self) -> Vec<String> {
         let after = self.newer_than.clone().unwrap_or_else(|| "-".into());
@@ -63,11 +64,11 @@ impl Row for Variable {
 }
 
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
-    let manifest = args.which.find().await?.1.manifest;
+    let manifest = args.selector.find().await?.1.manifest;
     let variables = manifest.variables.iter().map(|variable| Variable {
         name: variable.spec.name.clone(),
         shape: match &variable.spec.shape {
-            Shape::Table(table) => format!("table of {}", table.dim),
+            Shape::Table(table) => format!("table, dim {}", table.dim),
             Shape::Dense(dense) => format!("dense {:?}", dense.shape),
         },
         optimizer_slots: variable.spec.optimizer.slots().iter().map(|slot| slot.name).collect(),

@@ -11,12 +11,13 @@ Examples:
   psctl checkpoint list file:///var/lib/downpour/checkpoints
   psctl checkpoint list s3://models/ctr --job ctr -o json | jq '.[-1].checkpoint'
 
-Only manifests are read: psctl checkpoint verify finds files that are missing or damaged.")]
+This command reads only manifests. Use `psctl checkpoint verify` to find missing or damaged files.")]
 pub(crate) struct Args {
-    /// file:///folder or s3://bucket/prefix (credentials, region and endpoint: AWS_* of the environment)
+    /// Checkpoint location: file:///directory or s3://bucket/prefix (S3 is configured by the AWS_*
+    /// environment variables)
     #[arg(value_name = "URI")]
     from: String,
-    /// Only of this job
+    /// List only the checkpoints of this job
     #[arg(long)]
     job: Option<String>,
 }
@@ -49,7 +50,10 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         && let Some(job) = &args.job
     {
         let from = args.from;
-        bail!("there is no checkpoint of job {job:?}: psctl checkpoint list {from} shows all");
+        bail!(
+            "no checkpoints found for job {job:?}; run `psctl checkpoint list {from}` to see all \
+             jobs"
+        );
     }
     output::list(format, &rows)
 }

@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use downpour_checkpoint::catalog::Latest;
-use downpour_client::{Coordinators, Error, Refused};
+use downpour_client::{Coordinators, Error, RejectionKind};
 use downpour_core::view::JobView;
 use downpour_proto::v1;
 use indicatif::ProgressBar;
 use serde::Serialize;
 
-use super::Which;
+use super::CheckpointSelector;
 use crate::cli::Connection;
 use crate::commands::job::delete;
 use crate::output::{self, Format, count};
@@ -19,38 +19,38 @@ use crate::output::{self, Format, count};
 #[command(after_help = "\
 Examples:
   psctl checkpoint restore file:///var/lib/downpour/checkpoints ctr
-  psctl checkpoint restore s3://models/ctr ctr --as ctr-yesterday --checkpoint 20261121T201500-123-0badcafe
+  psctl checkpoint restore s3://models/ctr ctr --as ctr-old --checkpoint 20261121T201500-123-0badcafe
   psctl checkpoint restore s3://models/ctr ctr --replace
 
-The cluster may have another number of servers than the one that saved the job. Every server reads its own shards: a folder must be the
-same one on all of them. Clients of the old job must open it anew. A job that is replaced is saved on as before; while what comes in its place is read, which takes
-time, its schedule may delete that: psctl checkpoint schedule JOB --off keeps everything.")]
+The number of servers may differ from when the checkpoint was written. Each server reads its own shards, so a file:// directory must be shared by all servers.
+
+With --replace, clients must reopen the job, and the job keeps its checkpoint schedule. That schedule may delete the checkpoint while it is being read; run `psctl checkpoint schedule JOB --off` first to prevent this.")]
 pub(crate) struct Args {
     #[command(flatten)]
-    which: Which,
-    /// Name of the new job; without it the same
+    selector: CheckpointSelector,
+    /// Name for the restored job [default: the original name]
     #[arg(long = "as", value_name = "NAME")]
     name: Option<String>,
-    /// Delete a job of that name that exists
+    /// Replace an existing job with the same name
     #[arg(long)]
     replace: bool,
-    /// Do not ask before a job is replaced
+    /// Do not prompt before replacing a job
     #[arg(long, short)]
     yes: bool,
-    /// Copies of each shard; without it as many as before
+    /// Replicas per shard [default: the value in the checkpoint]
     #[arg(long, value_name = "COUNT")]
     replicas: Option<u32>,
-    /// How long it may take
+    /// Time limit for the restore
     #[arg(long, value_name = "TIME", default_value = "15m", value_parser = humantime::parse_duration)]
     within: Duration,
     #[command(flatten)]
     connection: Connection,
 }
 
-/// For a job that changes all the time to be still for a moment.
-const CHANGES_WITHIN: Duration = Duration::from_secs(60);
+/// How long to retry version conflicts with a job that keeps changing.
+const CONFLICT_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The job of this name, if there is one.
+/// Returns the job named `name`, or `None` if it does not exist.
 async fn view_of(coordinators: &Coordinators, name: &str) -> Result<Option<JobView>, Error> {
     match coordinators.job(name).await {
         Ok(view) => Ok(Some(view)),
@@ -59,21 +59,21 @@ async fn view_of(coordinators: &Coordinators, name: &str) -> Result<Option<JobVi
     }
 }
 
-/// What is known of a job.
+/// Returns the status of the job with this ID.
 async fn status_of(coordinators: &Coordinators, id: u64) -> anyhow::Result<v1::JobStatus> {
-    let is_it = |job: &v1::JobStatus| job.view.as_ref().is_some_and(|view| view.job == id);
+    let has_id = |job: &v1::JobStatus| job.view.as_ref().is_some_and(|view| view.job == id);
     let jobs = coordinators.cluster().await?.jobs;
-    jobs.into_iter().find(is_it).context("the job was deleted meanwhile")
+    jobs.into_iter().find(has_id).context("the job was deleted during the restore")
 }
 
-/// How many of its shards are served, of how many.
+/// Returns the number of loaded shards and the total number of shards.
 fn loaded(job: &v1::JobStatus) -> (usize, usize) {
     let shards = job.view.as_ref().map_or(0, |view| view.shards.len());
     (job.reports.iter().filter(|report| report.last_lsn > 0).count(), shards)
 }
 
 #[derive(Serialize)]
-struct Restored {
+struct RestoreResult {
     job: String,
     checkpoint: String,
     shards: u32,
@@ -84,33 +84,39 @@ struct Restored {
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let started = Instant::now();
     let coordinators = args.connection.coordinators()?;
-    // Looked at from here too: what is wrong is told before anything is replaced.
-    let (catalog, Latest { manifest, .. }) = args.which.find().await?;
+    // Read the checkpoint here too, to report problems before anything is replaced.
+    let (catalog, Latest { manifest, .. }) = args.selector.find().await?;
     let checkpoint = manifest.checkpoint.to_string();
-    let named = args.name.as_ref().unwrap_or(&args.which.job);
-    let there = view_of(&coordinators, named).await?;
-    if let Some(there) = there.as_ref().filter(|_| !args.replace) {
-        // Whoever asks again while it is being restored waits on.
-        let (loaded, shards) = loaded(&status_of(&coordinators, there.job.0).await?);
+    let job_name = args.name.as_ref().unwrap_or(&args.selector.job);
+    let existing = view_of(&coordinators, job_name).await?;
+    if let Some(existing) = existing.as_ref().filter(|_| !args.replace) {
+        // If the job is still being restored, repeating the command resumes waiting.
+        let (loaded, shards) = loaded(&status_of(&coordinators, existing.job.0).await?);
         ensure!(
             loaded < shards,
-            "job {named:?} exists, and stays as it is: restore under another name (--as), or --replace it"
+            "job {job_name:?} already exists; use --as to restore under another name, or \
+             --replace to overwrite it"
         );
     }
-    let replaced = there.filter(|_| args.replace);
-    // What is replaced is gone, so every byte of what comes instead is read before.
+    let replaced = existing.filter(|_| args.replace);
+    // Replacing a job is irreversible, so verify the entire checkpoint first.
     if replaced.is_some() {
         if !args.yes {
-            tell!("Job {named:?} exists, and what was trained since {checkpoint} would be gone.");
-            delete::confirm(named)?;
+            tell!(
+                "Job {job_name:?} already exists. Replacing it discards all training since \
+                 checkpoint {checkpoint}."
+            );
+            delete::confirm(job_name)?;
         }
-        super::verify::prove(&catalog, manifest).await.context("nothing was replaced")?;
+        super::verify::verify_chain(&catalog, manifest)
+            .await
+            .context("checkpoint verification failed, so the job was not replaced")?;
     } else {
-        catalog.look(&manifest).await?;
+        catalog.check_files(&manifest).await?;
     }
     let mut request = v1::RestoreJobRequest {
-        uri: args.which.from.clone(),
-        job: args.which.job.clone(),
+        uri: args.selector.from.clone(),
+        job: args.selector.job.clone(),
         checkpoint,
         older_than: String::new(),
         name: args.name.clone().unwrap_or_default(),
@@ -118,25 +124,30 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         replicas: args.replicas.unwrap_or(0),
         if_version: 0,
     };
-    let end = Instant::now() + CHANGES_WITHIN;
-    let reply = loop {
+    let retry_deadline = Instant::now() + CONFLICT_RETRY_TIMEOUT;
+    let response = loop {
         if let Some(replaced) = &replaced {
-            // What is replaced is the job that was there when this began. That it was saved or moved since is no other job.
-            let now = view_of(&coordinators, named).await?.filter(|now| now.job == replaced.job);
-            request.if_version =
-                now.context("the job has gone meanwhile, or was replaced: psctl job describe tells what is there now")?.version;
+            // Replace only the job that existed when this command started. Checkpoints and shard
+            // moves change its version but not its ID.
+            let now = view_of(&coordinators, job_name).await?.filter(|now| now.job == replaced.job);
+            request.if_version = now
+                .context(
+                    "the job was deleted or replaced in the meantime; run `psctl job describe` \
+                     to see its current state",
+                )?
+                .version;
         }
         match coordinators.restore_job(&request).await {
-            Err(Error::Refused { code: Refused::Conflict, .. })
-                if replaced.is_some() && Instant::now() < end => {}
-            reply => break reply?,
+            Err(Error::Rejected { code: RejectionKind::Conflict, .. })
+                if replaced.is_some() && Instant::now() < retry_deadline => {}
+            response => break response?,
         }
     };
     let deadline = started + args.within;
     let mut bar: Option<ProgressBar> = None;
-    let mut told = String::new();
+    let mut last_reported = String::new();
     let job = loop {
-        let job = status_of(&coordinators, reply.job).await?;
+        let job = status_of(&coordinators, response.job).await?;
         let (loaded, shards) = loaded(&job);
         let bar = bar.get_or_insert_with(|| ProgressBar::new(shards as u64));
         bar.set_position(loaded as u64);
@@ -144,28 +155,31 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
             bar.finish_and_clear();
             break job;
         }
-        // The servers try again and again: a bucket that does not answer may do so soon, a damaged file is damaged for good.
+        // Servers retry indefinitely. An unreachable store may recover, but a damaged file will
+        // not.
         if let Some(failure) = job.file_failures.iter().max_by_key(|failure| failure.damaged) {
             let problem = format!("shard {}: {}", failure.shard, failure.problem);
             if failure.damaged {
                 bail!(
-                    "{problem}; job {named:?} stays without that shard: psctl checkpoint restore --replace --checkpoint NAME takes an older one, psctl job delete removes it"
+                    "{problem}; job {job_name:?} is missing that shard. Restore an older \
+                     checkpoint with `psctl checkpoint restore --replace --checkpoint NAME`, or \
+                     remove the job with `psctl job delete`"
                 );
             }
-            super::tell_problem(bar, &mut told, &problem);
+            super::report_retry(bar, &mut last_reported, &problem);
         }
         if Instant::now() > deadline {
-            bail!("{loaded} of {shards} shards are loaded after {:?}", args.within);
+            bail!("timed out with {loaded} of {shards} shards loaded after {:?}", args.within);
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     };
     let schedule = job.checkpoints.as_ref().and_then(|checkpoints| checkpoints.schedule.as_ref());
-    if schedule.is_none_or(|schedule| !schedule.begins_any()) {
-        tell!("nothing saves it by itself: see psctl checkpoint schedule --help");
+    if schedule.is_none_or(|schedule| !schedule.is_enabled()) {
+        tell!("the job has no checkpoint schedule; see `psctl checkpoint schedule --help`");
     }
-    let restored = Restored {
-        job: args.name.unwrap_or(args.which.job),
-        checkpoint: reply.checkpoint,
+    let restored = RestoreResult {
+        job: args.name.unwrap_or(args.selector.job),
+        checkpoint: response.checkpoint,
         shards: job.reports.len() as u32,
         rows: job.reports.iter().map(|report| report.rows).sum(),
         seconds: started.elapsed().as_secs_f64(),
@@ -175,7 +189,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
             ("Job", restored.job.clone()),
             ("Checkpoint", restored.checkpoint.clone()),
             ("Rows", count(restored.rows)),
-            ("Took", format!("{:.1} s", restored.seconds)),
+            ("Duration", format!("{:.1} s", restored.seconds)),
         ]
     })
 }

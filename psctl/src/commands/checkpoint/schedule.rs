@@ -10,37 +10,38 @@ use crate::commands::job;
 use crate::output::{self, Change, Format};
 
 #[derive(Debug, clap::Args)]
-#[command(arg = cli::unasked(), after_help = "\
+#[command(arg = cli::noop_yes_flag(), after_help = "\
 Examples:
   psctl checkpoint schedule ctr --to s3://models/ctr --every 10m --keep 3
   psctl checkpoint schedule ctr --to s3://models/ctr --every 1m --keep 3 --full-every 60
   psctl checkpoint schedule ctr --to s3://models/ctr --every-steps 10000
   psctl checkpoint schedule ctr --off
-  psctl checkpoint schedule ctr --by-workers      as their --checkpoint-to and --checkpoint-every say
+  psctl checkpoint schedule ctr --by-workers
 
-With --every and --every-steps one begins when either has passed. What is said here holds against the options of workers, until --by-workers.")]
+With both --every and --every-steps, a checkpoint starts when either interval has elapsed. A schedule set here overrides the workers' --checkpoint-to and --checkpoint-every until you pass --by-workers.")]
 pub(crate) struct Args {
-    /// Name of the job
+    /// Job name
     job: String,
-    /// file:///folder or s3://bucket/prefix
+    /// Destination: file:///directory or s3://bucket/prefix
     #[arg(long, value_name = "URI", required_unless_present_any = ["off", "by_workers"])]
     to: Option<String>,
-    /// From the beginning of one to the beginning of the next
+    /// Time between the starts of consecutive checkpoints
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, required_unless_present_any = ["off", "by_workers", "every_steps"])]
     every: Option<Duration>,
-    /// Steps from the beginning of one to the beginning of the next, as the furthest worker counts them; servers tell every two seconds
+    /// Steps of the fastest worker between the starts of consecutive checkpoints; servers report
+    /// progress every 2 seconds
     #[arg(long, value_name = "STEPS", value_parser = clap::value_parser!(u64).range(1..))]
     every_steps: Option<u64>,
-    /// Delete all but so many of the newest and what they build on; 0 keeps all
+    /// Keep the latest COUNT checkpoints and those they depend on; 0 keeps all
     #[arg(long, value_name = "COUNT", default_value_t = 3)]
     keep: u32,
-    /// Each so-manieth is full, the others hold what changed since the one before
+    /// Write a full checkpoint every COUNT checkpoints; the others are incremental
     #[arg(long, value_name = "COUNT", default_value_t = 1)]
     full_every: u32,
-    /// None begins by itself, and none is deleted
+    /// Disable automatic checkpoints and automatic deletion
     #[arg(long, conflicts_with_all = ["to", "every", "every_steps"])]
     off: bool,
-    /// As workers ask for when they begin
+    /// Use the schedule that workers request when they start
     #[arg(long, conflicts_with_all = ["to", "every", "every_steps", "off"])]
     by_workers: bool,
     #[command(flatten)]
@@ -63,17 +64,17 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         by_operator: true,
     };
     coordinators.schedule_checkpoints(id, Some(schedule).filter(|_| !args.by_workers)).await?;
-    let what = if args.off {
-        "is no longer saved by itself".into()
+    let outcome = if args.off {
+        "is no longer checkpointed automatically".into()
     } else if args.by_workers {
-        "is saved as its workers ask for, from when the next one begins".into()
+        "will use its workers' checkpoint schedule once the next worker starts".into()
     } else {
         let time = args.every.map(|every| format!("{every:?}"));
         let steps = args.every_steps.map(|steps| format!("{steps} steps"));
         let every: Vec<String> = time.into_iter().chain(steps).collect();
-        format!("is saved every {}", every.join(" or "))
+        format!("is checkpointed every {}", every.join(" or "))
     };
-    tell!("job {} {what}", args.job);
+    tell!("job {} {outcome}", args.job);
     let change = Change {
         noun: "job",
         name: args.job,

@@ -6,7 +6,7 @@ use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::write::Scratch;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::{Summary, Which};
+use super::{CheckpointSelector, Summary};
 use crate::output::{self, Format, Row, table};
 
 #[derive(Debug, clap::Args)]
@@ -15,36 +15,35 @@ Examples:
   psctl checkpoint verify file:///var/lib/downpour/checkpoints ctr
   psctl checkpoint verify s3://models/ctr ctr --checkpoint 20261122T201500-123-0badcafe
 
-Reads it with all that it builds on: sizes, checksums, and every tensor, key, LSN and number in the files.
-Without --checkpoint it also fails where a newer one is damaged than the one that it could read.
+Reads the checkpoint and all those it depends on, and checks sizes, checksums and every tensor, key, LSN and value. Without --checkpoint, the command also fails if a newer checkpoint is damaged.
 
-A schedule that keeps few checkpoints may delete the one that is read: where that takes long, psctl checkpoint schedule JOB --off stops it meanwhile.")]
+The job's schedule may delete the checkpoint during a long read; run `psctl checkpoint schedule JOB --off` first to prevent this.")]
 pub(crate) struct Args {
     #[command(flatten)]
-    which: Which,
+    selector: CheckpointSelector,
 }
 
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
-    let (catalog, Latest { manifest, damaged }) = args.which.find().await?;
+    let (catalog, Latest { manifest, damaged }) = args.selector.find().await?;
     let summary = Summary::of(&manifest);
-    prove(&catalog, manifest).await?;
+    verify_chain(&catalog, manifest).await?;
     if let Some((newest, _)) = damaged.first() {
         bail!(
-            "the newest checkpoint, {newest}, is damaged; {} is whole, and would be restored",
+            "the latest checkpoint, {newest}, is damaged; a restore would use {}, which is intact",
             summary.checkpoint
         );
     }
     match format {
         Format::Json => output::json(&summary),
         Format::Table => {
-            tell!("every byte is as it was written");
+            tell!("the checkpoint is intact");
             output::line(&table(Summary::TITLES, std::iter::once(summary.cells())))
         }
     }
 }
 
-/// Reads every byte of a checkpoint and of what it builds on.
-pub(super) async fn prove(catalog: &Catalog, manifest: Manifest) -> anyhow::Result<()> {
+/// Verifies every byte of a checkpoint and of those it depends on, with a progress bar.
+pub(super) async fn verify_chain(catalog: &Catalog, manifest: Manifest) -> anyhow::Result<()> {
     let bytes: u64 = catalog.chain(manifest.clone()).await?.iter().map(Manifest::bytes).sum();
     let style = ProgressStyle::with_template("{bar:40} {bytes} of {total_bytes}, {eta} left");
     let bar = ProgressBar::new(bytes);

@@ -10,31 +10,34 @@ use crate::cli::{self, Connection, Exit};
 use crate::model::Cluster;
 use crate::output::{self, Change, Format};
 
-/// Between two looks.
-const LOOK: Duration = Duration::from_millis(200);
+/// Interval between status polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, clap::Args)]
-#[command(arg = cli::unasked(), after_help = "\
+#[command(arg = cli::noop_yes_flag(), after_help = "\
 Examples:
-  psctl coordinator add 4=host-d:7070             and on host-d: downpour-coordinator --join host-a:7070 --listen host-d:7070 ...
-  psctl coordinator add host-d:7070               the next number
-  psctl coordinator add 4=host-d:7070 --dry-run   whether it could be
-  psctl coordinator add 4=host-d:7070 --no-wait   it votes by itself when it has caught up
+  psctl coordinator add 4=host-d:7070
+  psctl coordinator add host-d:7070              # use the next free ID
+  psctl coordinator add 4=host-d:7070 --dry-run  # only check that it can be added
+  psctl coordinator add 4=host-d:7070 --no-wait  # do not wait for it to become a voter
 
-A new member takes the log first, and votes when it has caught up: until then it counts in no majority. One is added at a time. Numbers never
-come back: a member that lost its data directory is removed, and another is added under a new number.
-Exit status: 0 it votes (or, with --no-wait, is let in), 1 refused or failed, 2 wrong usage, 3 it does not vote within --wait.")]
+Start the new process on its host with:
+  downpour-coordinator --join host-a:7070 --listen host-d:7070 ...
+
+A new coordinator starts as a learner, which does not count toward the quorum, and becomes a voter once it has caught up. Add one coordinator at a time. IDs are never reused: if a coordinator loses its data directory, remove it and add it again under a new ID.
+
+Exit status: 0 it is a voter (with --no-wait: it was added), 1 rejected or failed, 2 usage error, 3 not a voter within --wait.")]
 pub(crate) struct Args {
-    /// Where the others reach it, and its number, one that no member ever had
-    #[arg(value_name = "[NUMBER=]HOST:PORT", value_parser = parse)]
+    /// Address at which the other coordinators reach it, optionally with a never-used ID
+    #[arg(value_name = "[ID=]HOST:PORT", value_parser = parse)]
     member: (u64, String),
-    /// Say whether it could be added, and change nothing
+    /// Check whether the coordinator can be added without adding it
     #[arg(long)]
     dry_run: bool,
-    /// How long to wait until it votes
+    /// How long to wait for the coordinator to become a voter
     #[arg(long, value_name = "TIME", default_value = "1m", value_parser = humantime::parse_duration)]
     wait: Duration,
-    /// Do not wait
+    /// Do not wait for the coordinator to become a voter
     #[arg(long, conflicts_with = "wait")]
     no_wait: bool,
     #[command(flatten)]
@@ -46,7 +49,7 @@ fn parse(text: &str) -> Result<(u64, String), String> {
         None => (0, text),
         Some((id, address)) => {
             let id = id.parse().ok().filter(|&id| id > 0);
-            (id.ok_or("a number is at least 1")?, address)
+            (id.ok_or("the coordinator ID must be a positive integer")?, address)
         }
     };
     Ok((id, cli::address(address)?.to_owned()))
@@ -56,19 +59,21 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let coordinators = args.connection.coordinators()?;
     let (id, address) = args.member;
     let request = v1::AddCoordinatorRequest { id, address: address.clone(), dry_run: args.dry_run };
-    let v1::AddCoordinatorReply { id, added } = coordinators.add_coordinator(request).await?;
+    let v1::AddCoordinatorResponse { id, added } = coordinators.add_coordinator(request).await?;
     let text = match (added, args.dry_run) {
-        (false, _) => format!("member {id} is at {address} already"),
-        (true, true) => format!("{address} would be let in as member {id}"),
+        (false, _) => format!("coordinator {id} is already a member at {address}"),
+        (true, true) => format!("{address} would be added as coordinator {id}"),
         (true, false) => format!(
-            "member {id} is let in; start it, if it does not run: downpour-coordinator --join {} --listen {address} --advertise {address} --data-dir DIRECTORY --cluster NAME",
+            "added coordinator {id}; if it is not running yet, start it with: \
+             downpour-coordinator --join {} --listen {address} --advertise {address} --data-dir \
+             DIRECTORY --cluster NAME",
             coordinators.addresses().join(",")
         ),
     };
     tell!("{text}");
     if !args.dry_run && !args.no_wait {
         wait(&coordinators, id, args.wait).await?;
-        tell!("member {id} votes");
+        tell!("coordinator {id} is now a voter");
     }
     let name = id.to_string();
     output::changed(
@@ -77,25 +82,32 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     )
 }
 
-async fn wait(coordinators: &Coordinators, id: u64, within: Duration) -> anyhow::Result<()> {
-    let end = Instant::now() + within;
+async fn wait(coordinators: &Coordinators, id: u64, timeout: Duration) -> anyhow::Result<()> {
+    let deadline = Instant::now() + timeout;
     loop {
         let cluster: Cluster = coordinators.cluster().await?.into();
         let member = cluster.coordinators.iter().find(|member| member.id == id);
         let problem = match member {
             Some(member) if !member.learner => return Ok(()),
-            Some(member) if member.heard => "it is catching up",
-            Some(_) => "it is not heard: does it run, with --join?",
-            None => return Err(Exit::Condition(format!("member {id} was removed")).into()),
+            Some(member) if member.reachable => "it is still catching up",
+            Some(_) => "it is unreachable (check that it was started with --join)",
+            None => {
+                return Err(Exit::Condition(format!(
+                    "coordinator {id} was removed before it became a voter"
+                ))
+                .into());
+            }
         };
-        if Instant::now() >= end {
+        if Instant::now() >= deadline {
             return Err(Exit::Condition(format!(
-                "member {id} does not vote after {}: {problem}. It stays in the group and votes when it has caught up; psctl coordinator remove {id} calls it off",
-                humantime::format_duration(within)
+                "coordinator {id} is not a voter after {}: {problem}. It remains a learner and \
+                 becomes a voter once it catches up; run `psctl coordinator remove {id}` to \
+                 cancel",
+                humantime::format_duration(timeout)
             ))
             .into());
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -104,11 +116,12 @@ mod tests {
     use super::parse;
 
     #[test]
-    fn a_member_is_an_address_with_or_without_a_number() {
+    fn member_parses_with_or_without_an_id() {
         assert_eq!(parse("4=host:7070"), Ok((4, "host:7070".into())));
         assert_eq!(parse("host:7070"), Ok((0, "host:7070".into())));
-        for wrong in ["0=host:7070", "x=host:7070", "host", "4=host", "host:0", "host:70700", ""] {
-            assert!(parse(wrong).is_err(), "{wrong}");
+        for invalid in ["0=host:7070", "x=host:7070", "host", "4=host", "host:0", "host:70700", ""]
+        {
+            assert!(parse(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -9,7 +9,7 @@ Examples:
   psctl coordinator list
   psctl coordinator list -o json | jq '.[] | select(.leader).id'
 
-MATCHED is how far in the log the leader knows a member to be; who does not vote yet is catching up.")]
+MATCHED is the highest Raft log index that the leader knows the member has. A member that is not a voter yet is catching up.")]
 pub(crate) struct Args {
     #[command(flatten)]
     connection: Connection,

@@ -9,20 +9,20 @@ use crate::plan;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  psctl coordinator remove 1 --dry-run   whether it could be
-  psctl coordinator remove 1 --yes       in a script
+  psctl coordinator remove 1 --dry-run  # only check that it can be removed
+  psctl coordinator remove 1 --yes      # do not prompt
 
-The member is told and ends with status 0. One that leads hands over first. Refused where the members that are left and heard would be no
-majority. Its number never comes back.
-Exit status: 0 done, also where it was no member any more; 1 refused or failed; 2 wrong usage.")]
+The removed coordinator exits with status 0. If it is the leader, it transfers leadership first. The request is rejected if the remaining reachable members would not form a majority. The ID cannot be reused.
+
+Exit status: 0 removed or already removed, 1 rejected or failed, 2 usage error.")]
 pub(crate) struct Args {
-    /// Number of the member
-    #[arg(value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
+    /// Coordinator ID
+    #[arg(value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     id: u64,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long, short)]
     yes: bool,
-    /// Say whether it could be removed, and change nothing
+    /// Check whether the coordinator can be removed without removing it
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -33,16 +33,16 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let coordinators = args.connection.coordinators()?;
     let Args { id, dry_run, yes, .. } = args;
     if !dry_run && !yes {
-        plan::ask(&format!("Remove member {id} for good?"))?;
+        plan::confirm_prompt(&format!("Permanently remove coordinator {id}?"))?;
     }
     let request = v1::RemoveCoordinatorRequest { id, dry_run };
     let changed = coordinators.remove_coordinator(request).await?;
     tell!(
-        "member {id} {}",
+        "coordinator {id} {}",
         match (changed, dry_run) {
-            (false, _) => "is no member any more",
+            (false, _) => "was already removed",
             (true, true) => "would be removed",
-            (true, false) => "is removed",
+            (true, false) => "was removed",
         }
     );
     let name = id.to_string();

@@ -7,18 +7,18 @@ use crate::model::Cluster;
 use crate::output::{self, Change, Format};
 
 #[derive(Debug, clap::Args)]
-#[command(arg = cli::unasked(), after_help = "\
+#[command(arg = cli::noop_yes_flag(), after_help = "\
 Examples:
-  psctl coordinator transfer-leader             to whoever is furthest
+  psctl coordinator transfer-leader  # choose the most up-to-date voter
   psctl coordinator transfer-leader 2
   psctl coordinator transfer-leader 2 --dry-run
 
-Exit status: 0 another member leads (or the one that was named does already), 1 refused or failed, 2 wrong usage, 3 somebody else leads.")]
+Exit status: 0 transferred or already the leader, 1 rejected or failed, 2 usage error, 3 a different coordinator became the leader.")]
 pub(crate) struct Args {
-    /// Number of the member that is to lead
-    #[arg(value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
+    /// ID of the new leader [default: the most up-to-date voter]
+    #[arg(value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
-    /// Say who would lead, and change nothing
+    /// Show which coordinator would become the leader without transferring
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -29,41 +29,42 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let coordinators = args.connection.coordinators()?;
     let cluster: Cluster = coordinators.cluster().await?.into();
     let leader = cluster.coordinators.iter().find(|member| member.leader);
-    let from = leader.context("nobody leads")?.id;
+    let from = leader.context("the coordinators have no leader")?.id;
     let Args { to, dry_run, .. } = args;
-    let may = |id: &u64| {
+    let is_eligible = |id: &u64| {
         let mut members = cluster.coordinators.iter();
-        members.any(|member| member.id == *id && !member.learner && member.heard)
+        members.any(|member| member.id == *id && !member.learner && member.reachable)
     };
-    if let Some(to) = to.filter(|to| !may(to)) {
-        anyhow::bail!(
-            "member {to} is none that votes and is heard: psctl coordinator list shows them"
-        );
+    if let Some(to) = to.filter(|to| !is_eligible(to)) {
+        anyhow::bail!("coordinator {to} is not a reachable voter; see `psctl coordinator list`");
     }
-    let done = |name: u64, changed| {
+    let print_change = |name: u64, changed| {
         let name = name.to_string();
         let change =
             Change { noun: "coordinator", name, verb: "transfer-leader", changed, dry_run };
         output::changed(format, &change)
     };
     if to == Some(from) {
-        tell!("member {from} leads already");
-        return done(from, false);
+        tell!("coordinator {from} is already the leader");
+        return print_change(from, false);
     }
     if dry_run {
-        let others = cluster.coordinators.iter().filter(|one| one.id != from && may(&one.id));
+        let others =
+            cluster.coordinators.iter().filter(|one| one.id != from && is_eligible(&one.id));
         let next = others.max_by_key(|one| (one.matched, one.id)).map(|one| one.id);
-        let next = to.or(next).context("no other member that votes is heard")?;
-        tell!("member {next} would lead instead of member {from}");
-        return done(next, true);
+        let next =
+            to.or(next).context("cannot transfer leadership: no other voter is reachable")?;
+        tell!("coordinator {next} would replace coordinator {from} as the leader");
+        return print_change(next, true);
     }
-    let leads = coordinators.transfer_leader(from, to.unwrap_or(0)).await?;
-    tell!("member {leads} leads");
-    done(leads, true)?;
-    match to.filter(|&to| to != leads) {
+    let new_leader = coordinators.transfer_leader(from, to.unwrap_or(0)).await?;
+    tell!("coordinator {new_leader} is now the leader");
+    print_change(new_leader, true)?;
+    match to.filter(|&to| to != new_leader) {
         None => Ok(()),
-        Some(to) => {
-            Err(Exit::Condition(format!("member {to} was to lead, and member {leads} does")).into())
-        }
+        Some(to) => Err(Exit::Condition(format!(
+            "coordinator {new_leader} became the leader instead of coordinator {to}"
+        ))
+        .into()),
     }
 }

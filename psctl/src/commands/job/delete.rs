@@ -13,17 +13,17 @@ use crate::plan;
 #[command(after_help = "\
 Examples:
   psctl job delete ctr
-  psctl job delete ctr --yes       in a script
-  psctl job delete ctr --dry-run   what would go
+  psctl job delete ctr --yes      # do not prompt
+  psctl job delete ctr --dry-run  # show what would be deleted
 
-Exit status: 0 done, 1 failed, 2 wrong usage.")]
+Exit status: 0 success, 1 failure, 2 usage error.")]
 pub(crate) struct Args {
-    /// Name of the job
+    /// Job name
     name: String,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long, short)]
     yes: bool,
-    /// Say what would be deleted, and delete nothing
+    /// Show what would be deleted without deleting it
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -48,24 +48,27 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     output::changed(format, &change)
 }
 
-/// Deletes the job of this name, if there is one.
-pub(crate) async fn if_there(coordinators: &Coordinators, name: &str) -> anyhow::Result<()> {
+/// Deletes the job named `name` if it exists.
+pub(crate) async fn if_exists(coordinators: &Coordinators, name: &str) -> anyhow::Result<()> {
     let deleted = match coordinators.job(name).await {
         Ok(view) => coordinators.delete_job(view.job).await,
         Err(Error::NotFound { .. }) => Ok(()),
         Err(error) => Err(error),
     };
-    deleted.with_context(|| format!("delete the job {name}; `psctl job delete` does it later"))
+    deleted.with_context(|| {
+        format!("cannot delete job {name} (remove it later with `psctl job delete`)")
+    })
 }
 
-/// What came of something that was done in a job of its own, whose deletion is the last part of it.
-pub(crate) fn after<T>(
+/// Combines the result of work done in a temporary job with the result of deleting that job.
+pub(crate) fn with_cleanup<T>(
     result: anyhow::Result<T>,
     deleted: anyhow::Result<()>,
 ) -> anyhow::Result<T> {
-    if let (Err(_), Err(left)) = (&result, &deleted) {
-        // The other error is returned, and says nothing of what is left to do.
-        tell!("psctl: {left:#}");
+    if let (Err(_), Err(cleanup_error)) = (&result, &deleted) {
+        // Only the first error is returned, so print this one: the user still has to delete the
+        // job.
+        tell!("psctl: {cleanup_error:#}");
     }
     result.and_then(|result| deleted.map(|()| result))
 }
@@ -79,9 +82,9 @@ fn describe(job: &Job) -> String {
     )
 }
 
-/// Has the user type the name.
+/// Asks the user to confirm by typing the job name.
 pub(crate) fn confirm(name: &str) -> anyhow::Result<()> {
-    let answer = plan::answer("Delete it for ever? Type its name:")?;
-    anyhow::ensure!(answer == name, "nothing was deleted");
+    let answer = plan::input("This permanently deletes the job. Type its name to confirm:")?;
+    anyhow::ensure!(answer == name, "the name does not match; nothing was deleted");
     Ok(())
 }

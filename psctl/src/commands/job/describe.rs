@@ -1,7 +1,7 @@
 //! `psctl job describe`
 
 use crate::cli::Connection;
-use crate::model::{Data, Job, Variable};
+use crate::model::{DataProgress, Job, Variable};
 use crate::output::{self, Format, Row, table};
 
 #[derive(Debug, clap::Args)]
@@ -9,7 +9,7 @@ use crate::output::{self, Format, Row, table};
 Example:
   psctl job describe ctr -o json")]
 pub(crate) struct Args {
-    /// Name of the job
+    /// Job name
     name: String,
     #[command(flatten)]
     connection: Connection,
@@ -26,8 +26,11 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
             let labels: Vec<String> =
                 job.labels.iter().map(|(key, value)| format!("\n{key}={value}")).collect();
             let data = job.data.as_ref().map_or_else(String::new, |data| {
-                let Data { pass, passes, tasks, done, leased, samples, .. } = data;
-                format!("\n\ndata: pass {pass} of {passes}, {done} of {tasks} tasks done, {leased} with workers; {samples} samples trained")
+                let DataProgress { epoch, epochs, tasks, done, leased, samples, .. } = data;
+                format!(
+                    "\n\ndata: epoch {epoch} of {epochs}, {done} of {tasks} tasks done, {leased} \
+                     leased; {samples} samples trained"
+                )
             });
             let Job { consistency, staleness, .. } = job;
             output::line(&format!(

@@ -2,7 +2,7 @@
 
 use downpour_core::id::JobId;
 
-use crate::cli::Named;
+use crate::cli::TargetArgs;
 use crate::output::{self, Change, Format};
 
 pub(crate) const PAUSE_HELP: &str = "\
@@ -10,19 +10,19 @@ Examples:
   psctl job pause ctr
   psctl job pause ctr --dry-run
 
-Workers end the steps that they have begun, say that they hold, and begin no further one; their sessions stay open. Servers go on, and so do
-checkpoints, moves and evaluations. psctl job resume ends it.
-Exit status: 0 done, also where it was so before; 1 failed; 2 wrong usage.";
+Workers finish their in-flight steps and then wait, with their sessions open. Servers, checkpoints, shard moves and evaluations keep running. Use `psctl job resume` to continue.
+
+Exit status: 0 success or already paused, 1 failure, 2 usage error.";
 
 pub(crate) const RESUME_HELP: &str = "\
 Examples:
   psctl job resume ctr
   psctl job resume ctr --dry-run
 
-Exit status: 0 done, also where it was so before; 1 failed; 2 wrong usage.";
+Exit status: 0 success or not paused, 1 failure, 2 usage error.";
 
-pub(crate) async fn run(args: Named, paused: bool, format: Format) -> anyhow::Result<()> {
-    let Named { name, dry_run, connection } = args;
+pub(crate) async fn run(args: TargetArgs, paused: bool, format: Format) -> anyhow::Result<()> {
+    let TargetArgs { name, dry_run, connection } = args;
     let coordinators = connection.coordinators()?;
     let cluster = coordinators.cluster().await?.into();
     let job = super::find(&cluster, &name)?;
@@ -35,16 +35,16 @@ pub(crate) async fn run(args: Named, paused: bool, format: Format) -> anyhow::Re
     tell!(
         "job {name} {}",
         match (changed, dry_run, paused) {
-            (false, _, true) => "is paused already".to_owned(),
+            (false, _, true) => "is already paused".to_owned(),
             (false, _, false) => "is not paused".to_owned(),
-            (true, true, true) => format!("would be paused: {workers} workers would hold"),
-            (true, true, false) => format!("would be resumed: {workers} workers would go on"),
+            (true, true, true) => format!("would be paused ({workers} workers)"),
+            (true, true, false) => format!("would be resumed ({workers} workers)"),
             (true, false, true) => {
                 format!(
-                    "is paused: {workers} workers hold when they have ended the steps that they have begun"
+                    "is paused; {workers} workers will wait after finishing their in-flight steps"
                 )
             }
-            (true, false, false) => format!("is resumed: {workers} workers go on"),
+            (true, false, false) => format!("was resumed ({workers} workers)"),
         }
     );
     let verb = if paused { "pause" } else { "resume" };

@@ -9,23 +9,24 @@ use crate::cli::{self, Connection, Exit};
 use crate::output::{self, Format};
 
 #[derive(Debug, clap::Args)]
-#[command(arg = cli::unasked(), after_help = "\
+#[command(arg = cli::noop_yes_flag(), after_help = "\
 Examples:
-  psctl job set-consistency ctr 'ssp(4)'                  nobody more than 4 steps ahead of the slowest
-  psctl job set-consistency ctr 'sync(1)'                 rounds that do not wait for the slowest worker
-  psctl job set-consistency ctr hybrid                    dense variables in rounds, tables asynchronous
-  psctl job set-consistency ctr async --variable item     one variable, the others stay as they are
+  psctl job set-consistency ctr 'ssp(4)'               # at most 4 steps ahead of the slowest worker
+  psctl job set-consistency ctr 'sync(1)'              # synchronous, with one backup worker
+  psctl job set-consistency ctr hybrid                 # sync dense variables, async tables
+  psctl job set-consistency ctr async --variable item  # change only one variable
 
-Exit status: 0 done, also where it was so before; 1 failed; 2 wrong usage.")]
+Exit status: 0 success or no change, 1 failure, 2 usage error.")]
 pub(crate) struct Args {
-    /// Name of the job
+    /// Job name
     name: String,
-    /// async, ssp(STEPS), sync, sync(BACKUP_WORKERS), hybrid or hybrid(BACKUP_WORKERS)
+    /// Consistency mode: async, ssp(STEPS), sync, sync(BACKUP_WORKERS), hybrid or
+    /// hybrid(BACKUP_WORKERS)
     mode: String,
-    /// Only this variable
+    /// Change the mode of this variable only
     #[arg(long, value_name = "NAME")]
     variable: Option<String>,
-    /// Say what would change, and change nothing
+    /// Show what would change without changing it
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -37,32 +38,35 @@ struct Change {
     job: String,
     was: String,
     becomes: String,
-    /// Or, by a dry run, would be.
+    /// Whether the mode changed or, in a dry run, would change.
     changed: bool,
     dry_run: bool,
 }
 
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
-    let wrong = |error: downpour_core::consistency::UnknownMode| Exit::Usage(error.to_string());
+    let usage_error =
+        |error: downpour_core::consistency::UnknownMode| Exit::Usage(error.to_string());
     let coordinators = args.connection.coordinators()?;
     super::find(&args.connection.cluster().await?, &args.name)?;
     let view = coordinators.job(&args.name).await?;
-    let wanted = match &args.variable {
-        None => args.mode.parse::<Consistency>().map_err(wrong)?,
+    let desired = match &args.variable {
+        None => args.mode.parse::<Consistency>().map_err(usage_error)?,
         Some(name) => {
-            let of_one = |_| {
+            let invalid_variable_mode = |_| {
                 let mode = &args.mode;
                 let problem = format!(
-                    "{mode:?}: a variable takes async, ssp(STEPS), sync or sync(BACKUP_WORKERS)"
+                    "invalid mode {mode:?} for a variable: expected async, ssp(STEPS), sync or \
+                     sync(BACKUP_WORKERS)"
                 );
                 Exit::Usage(problem)
             };
-            let mode: Mode = args.mode.parse().map_err(of_one)?;
-            let of = view.variables.iter().find(|variable| variable.spec.name == *name);
-            let of = of.with_context(|| format!("job {:?} has no variable {name:?}", args.name))?;
-            let mut wanted = view.consistency.clone();
-            wanted.variables.insert(of.id, mode);
-            wanted
+            let mode: Mode = args.mode.parse().map_err(invalid_variable_mode)?;
+            let target = view.variables.iter().find(|variable| variable.spec.name == *name);
+            let target =
+                target.with_context(|| format!("job {:?} has no variable {name:?}", args.name))?;
+            let mut desired = view.consistency.clone();
+            desired.variables.insert(target.id, mode);
+            desired
         }
     };
     let name = |id| {
@@ -72,34 +76,39 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let change = Change {
         job: args.name,
         was: view.consistency.with_names(name),
-        becomes: wanted.with_names(name),
-        changed: wanted != view.consistency,
+        becomes: desired.with_names(name),
+        changed: desired != view.consistency,
         dry_run: args.dry_run,
     };
     if change.changed && !change.dry_run {
-        apply(&coordinators, view.job, &wanted, args.variable.is_some(), &view.consistency).await?;
+        apply(&coordinators, view.job, &desired, args.variable.is_some(), &view.consistency)
+            .await?;
     }
     output::properties(format, &change, |change| {
         vec![
             ("Job", change.job.clone()),
-            ("Was", change.was.clone()),
-            (if change.dry_run { "Would become" } else { "Becomes" }, change.becomes.clone()),
+            ("Old mode", change.was.clone()),
+            (
+                if change.dry_run { "New mode (dry run)" } else { "New mode" },
+                change.becomes.clone(),
+            ),
         ]
     })
 }
 
-/// One variable is changed by itself, so that a change of another one at the same time stays.
+/// Applies the new modes. A single variable is updated on its own, so that concurrent changes to
+/// other variables are preserved.
 async fn apply(
     coordinators: &downpour_client::Coordinators,
     job: JobId,
-    wanted: &Consistency,
-    one: bool,
+    desired: &Consistency,
+    single_variable: bool,
     was: &Consistency,
 ) -> anyhow::Result<()> {
     let changed = |(id, mode): &(&VariableId, &Mode)| was.variables.get(id) != Some(mode);
-    match wanted.variables.iter().find(changed).filter(|_| one) {
+    match desired.variables.iter().find(changed).filter(|_| single_variable) {
         Some((variable, mode)) => coordinators.set_mode(job, *variable, *mode).await?,
-        None => coordinators.set_consistency(job, wanted).await?,
+        None => coordinators.set_consistency(job, desired).await?,
     };
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What the workers are to do: the arguments that the user gave them, and those that psctl adds.
+//! Builds the worker command lines from the user's arguments and those that psctl adds.
 
 use std::fs;
 use std::path::Path;
@@ -9,23 +9,24 @@ use toml::{Table, Value};
 use super::Args;
 use crate::cli::Exit;
 
-/// What trains and evaluates.
+/// The binary that trains and evaluates.
 pub(super) const BINARY: &str = "downpour-worker";
-/// The file that [`Plan::write_config`] writes.
+/// Name of the file that [`Plan::write_config`] writes.
 const CONFIG: &str = "config.toml";
 
-/// One training.
+/// The parameters of one training run.
 #[derive(Debug, PartialEq)]
 pub(super) struct Plan {
     pub(super) workers: usize,
     pub(super) job: String,
     pub(super) dataset: String,
     pub(super) model: String,
-    /// Of `evaluate`, where there is something to evaluate on.
+    /// Arguments for `evaluate`, if there is test data.
     pub(super) evaluation: Option<Vec<String>>,
-    /// Of `train`.
+    /// Arguments for `train`.
     train: Vec<String>,
-    /// What the file of `--config` says, without the test data that is in it: each worker would evaluate on them. Paths in it are those of the working directory.
+    /// The `--config` file without its `test` key, which would make every worker evaluate. `None`
+    /// if the file has no such key. Paths are relative to the working directory.
     config: Option<Table>,
 }
 
@@ -33,17 +34,17 @@ impl Plan {
     pub(super) fn new(args: &Args) -> Result<Self, Exit> {
         let Some((_, train)) = args.command.split_first().filter(|(verb, _)| *verb == "train")
         else {
-            return Err(Exit::Usage("after `--` comes `train` and its arguments".into()));
+            return Err(Exit::Usage("the arguments after `--` must start with `train`".into()));
         };
-        let mut train = Given(train.to_vec());
-        for own in ["--coordinators", "--worker-index", "--out"] {
-            if train.value(own)?.is_some() {
+        let mut train = ArgList(train.to_vec());
+        for reserved in ["--coordinators", "--worker-index", "--out"] {
+            if train.value(reserved)?.is_some() {
                 return Err(Exit::Usage(format!(
-                    "{own} is set by psctl: it cannot stand after `--`"
+                    "{reserved} is set by psctl; remove it from the arguments after `--`"
                 )));
             }
         }
-        // Flags go over what is in the file, so none is added for what it says.
+        // Flags override the config file, so add a default only if the file does not set the key.
         let mut file = train.file()?;
         if train.value("--job")?.is_none() && !file.contains_key("job") {
             train.push("--job", "local");
@@ -60,7 +61,7 @@ impl Plan {
         let dataset = args.dataset.clone().or_else(|| dataset_of(&data?));
         let model = train.value("--model-file")?.or(train.value("--model")?);
         let model = model.or_else(|| text("model_file")).or_else(|| text("model"));
-        // `evaluate` takes all that `train` does, and measures on what `--test` names.
+        // `evaluate` accepts all arguments of `train` and evaluates on the `--test` files.
         let evaluation = train.clone();
         let in_file = file.remove("test").is_some();
         if in_file {
@@ -78,27 +79,28 @@ impl Plan {
         })
     }
 
-    /// Says so where so many servers cannot hold as many copies as are wished.
-    pub(super) fn lack_of_servers(&self, servers: u16) -> Option<String> {
-        let replicas = Given(self.train.clone()).value("--replicas").ok()??;
-        let short = replicas.parse::<u16>().ok()? > servers;
-        short.then(|| {
+    /// Returns a warning if there are fewer servers than requested replicas.
+    pub(super) fn replica_warning(&self, servers: u16) -> Option<String> {
+        let replicas = ArgList(self.train.clone()).value("--replicas").ok()??;
+        let too_few_servers = replicas.parse::<u16>().ok()? > servers;
+        too_few_servers.then(|| {
             format!(
-                "--replicas {replicas} takes as many servers: with --servers {servers} each shard has \
-                 {servers} until there are more"
+                "--replicas {replicas} needs {replicas} servers; with --servers {servers}, \
+                 shards stay under-replicated until more servers are added"
             )
         })
     }
 
-    /// Into the directory of a worker, where it needs another file than the user's.
+    /// Writes the modified config file, if there is one, to a worker's directory.
     pub(super) fn write_config(&self, out: &Path) -> anyhow::Result<()> {
         let Some(config) = &self.config else { return Ok(()) };
         let path = out.join(CONFIG);
-        fs::write(&path, config.to_string()).with_context(|| format!("write {}", path.display()))
+        fs::write(&path, config.to_string())
+            .with_context(|| format!("cannot write {}", path.display()))
     }
 
     pub(super) fn worker_args(&self, coordinators: &str, index: usize, out: &Path) -> Vec<String> {
-        let mut args = Given(vec!["train".into()]);
+        let mut args = ArgList(vec!["train".into()]);
         args.push("--coordinators", coordinators);
         args.push("--worker-index", &index.to_string());
         args.push("--out", &out.to_string_lossy());
@@ -115,33 +117,33 @@ pub(super) fn evaluate_args(
     coordinators: &str,
     report: &Path,
 ) -> Vec<String> {
-    let mut args = Given(vec!["evaluate".into()]);
+    let mut args = ArgList(vec!["evaluate".into()]);
     args.push("--coordinators", coordinators);
     args.push("--report", &report.to_string_lossy());
     args.0.extend(evaluation.iter().cloned());
     args.0
 }
 
-/// The folder that the data lies in, which is how data sets are named where nobody names them.
+/// Returns the default dataset name: the name of the directory that contains the data.
 fn dataset_of(data: &str) -> Option<String> {
     let path = Path::new(data);
-    let folder = if path.extension().is_some() { path.parent()? } else { path };
-    Some(folder.file_name()?.to_string_lossy().into_owned())
+    let dir = if path.extension().is_some() { path.parent()? } else { path };
+    Some(dir.file_name()?.to_string_lossy().into_owned())
 }
 
-/// Arguments as they were given: `--name value ...` or `--name=value`.
+/// Raw command-line arguments, in the form `--name value ...` or `--name=value`.
 #[derive(Clone)]
-struct Given(Vec<String>);
+struct ArgList(Vec<String>);
 
-impl Given {
-    /// Where the option is, its first value, and how many arguments it and its values are.
+impl ArgList {
+    /// Finds an option. Returns its position, its first value and the number of arguments it spans.
     fn find(&self, name: &str) -> Result<Option<(usize, String, usize)>, Exit> {
         for (at, argument) in self.0.iter().enumerate() {
             if argument == name {
                 let values = self.0[at + 1..].iter().take_while(|value| !value.starts_with("--"));
                 let length = 1 + values.count();
                 let value = self.0[at..at + length].get(1);
-                let value = value.ok_or_else(|| Exit::Usage(format!("{name} has no value")))?;
+                let value = value.ok_or_else(|| Exit::Usage(format!("{name} requires a value")))?;
                 return Ok(Some((at, value.clone(), length)));
             }
             if let Some(value) = argument.strip_prefix(name).and_then(|rest| rest.strip_prefix('='))
@@ -156,15 +158,15 @@ impl Given {
         Ok(self.find(name)?.map(|(_, value, _)| value))
     }
 
-    /// What the file of `--config` says.
+    /// Reads the `--config` file. Returns an empty table if there is none.
     fn file(&self) -> Result<Table, Exit> {
         let Some(path) = self.value("--config")? else { return Ok(Table::new()) };
-        let wrong = |error: String| Exit::Usage(format!("--config {path}: {error}"));
-        let text = fs::read_to_string(&path).map_err(|error| wrong(error.to_string()))?;
-        toml::from_str(&text).map_err(|error| wrong(error.to_string()))
+        let usage_error = |error: String| Exit::Usage(format!("--config {path}: {error}"));
+        let text = fs::read_to_string(&path).map_err(|error| usage_error(error.to_string()))?;
+        toml::from_str(&text).map_err(|error| usage_error(error.to_string()))
     }
 
-    /// Whether there was anything to remove.
+    /// Removes every occurrence of an option. Returns true if there was one.
     fn remove(&mut self, name: &str) -> Result<bool, Exit> {
         let mut found = false;
         while let Some((at, _, length)) = self.find(name)? {
@@ -196,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn workers_get_their_number_and_the_users_arguments() {
+    fn workers_get_their_index_and_the_user_arguments() {
         let plan =
             plan("--workers 3 -- train --model lr --train data/census/train.parquet --epochs 2")
                 .expect("valid");
@@ -211,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn test_files_go_to_the_evaluation_alone() {
+    fn test_files_are_passed_only_to_the_evaluation() {
         let plan = plan("-- train --schema=s.toml --test t1.csv t2.csv --model lr --job j")
             .expect("valid");
         assert_eq!(
@@ -228,45 +230,45 @@ mod tests {
     }
 
     #[test]
-    fn what_a_file_says_is_not_overridden() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("run.toml");
+    fn config_file_values_are_not_overridden() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("run.toml");
         let file =
             "job = \"exp-a\"\ntrain = [\"data/census/a.csv\"]\ntest = [\"b.csv\"]\nmodel = \"lr\"";
         std::fs::write(&path, file).expect("written");
         let line = format!("-- train --config {}", path.display());
         let plan = plan(&line).expect("valid");
-        let out = folder.path();
+        let out = dir.path();
         let args = plan.worker_args("a:1", 0, out)[7..].join(" ");
         assert_eq!(args, format!("--config {} --replicas 2", out.join(CONFIG).display()));
         assert_eq!((plan.dataset.as_str(), plan.model.as_str()), ("census", "lr"));
         assert_eq!(plan.job, "exp-a");
-        // Test files go to the evaluation alone.
+        // Only the evaluation gets the test files.
         plan.write_config(out).expect("written");
         let written = std::fs::read_to_string(out.join(CONFIG)).expect("written");
-        let [written, mut wanted] =
+        let [written, mut expected] =
             [written.as_str(), file].map(|text| text.parse::<Table>().expect("TOML"));
-        wanted.remove("test");
-        assert_eq!(written, wanted);
+        expected.remove("test");
+        assert_eq!(written, expected);
         let evaluation = format!("--config {} --replicas 2", path.display());
         assert_eq!(plan.evaluation.map(|args| args.join(" ")), Some(evaluation));
     }
 
     #[test]
-    fn more_copies_than_servers_are_told() {
-        for (line, short) in [
+    fn warns_if_replicas_exceed_servers() {
+        for (line, too_few_servers) in [
             ("-- train", false),
             ("--replicas 3 -- train", true),
             ("--replicas 3 -- train --replicas=1", false),
             ("-- train --replicas 3", true),
         ] {
             let plan = plan(line).expect("valid");
-            assert_eq!(plan.lack_of_servers(2).is_some(), short, "{line}");
+            assert_eq!(plan.replica_warning(2).is_some(), too_few_servers, "{line}");
         }
     }
 
     #[test]
-    fn a_data_set_is_named_after_its_folder() {
+    fn dataset_is_named_after_its_directory() {
         for data in
             ["data/census/train.parquet", "data/census/*.parquet", "data/census", "/data/census/"]
         {
@@ -276,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn what_psctl_sets_and_what_it_cannot_run_is_refused() {
+    fn reserved_and_invalid_worker_arguments_are_rejected() {
         for line in [
             "-- evaluate",
             "-- train --worker-index 2",

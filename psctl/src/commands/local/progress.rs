@@ -1,4 +1,4 @@
-//! One line of progress for each worker, out of the `metrics.jsonl` that it writes.
+//! Shows one progress line per worker, read from the worker's `metrics.jsonl`.
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Read as _, Seek as _, SeekFrom};
@@ -8,19 +8,20 @@ use std::time::{Duration, Instant};
 use indicatif::{HumanCount, MultiProgress, ProgressBar, ProgressStyle};
 use serde::Deserialize;
 
-/// How often a line is written where nobody sees it change.
-const LINE_EVERY: Duration = Duration::from_secs(5);
+/// Interval between progress lines when stderr is not a terminal.
+const PRINT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What a worker writes at each interval; lines without samples (of an evaluation, say) are not progress.
+/// One line of a worker's metrics file. Lines without a sample count, such as evaluation results,
+/// are ignored.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 struct Metrics {
     clock: u64,
-    /// Since the training began, perhaps in an earlier run, of all workers as far as this one knows.
+    /// Samples trained by all workers, as far as this worker knows, including earlier runs.
     total_samples: u64,
-    /// Of them in this run.
+    /// Samples trained in this run.
     #[serde(default)]
     run_samples: Option<u64>,
-    /// How many all will have trained at the end, where that is known.
+    /// Total number of samples that the job will train, if known.
     #[serde(default)]
     planned_samples: Option<u64>,
     #[serde(default)]
@@ -29,7 +30,7 @@ struct Metrics {
     samples_per_s: f64,
 }
 
-/// Live lines on a terminal, a line for each worker every few seconds elsewhere; on stderr.
+/// Progress display on stderr: live lines on a terminal, and periodic lines otherwise.
 pub(super) struct Progress {
     workers: Vec<Worker>,
     bars: Option<MultiProgress>,
@@ -44,11 +45,11 @@ struct Worker {
     bar: ProgressBar,
 }
 
-/// A file to which another process adds lines.
+/// Follows a file that another process appends to.
 struct Tail {
     path: PathBuf,
     read: u64,
-    /// The beginning of a line whose end is not written yet.
+    /// An incomplete last line.
     rest: Vec<u8>,
 }
 
@@ -64,7 +65,7 @@ impl Progress {
             None => ProgressBar::hidden(),
         };
         bar.set_style(
-            ProgressStyle::with_template("{prefix}  {wide_msg}").expect("a template of two fields"),
+            ProgressStyle::with_template("{prefix}  {wide_msg}").expect("the template is valid"),
         );
         bar.set_prefix(name.to_owned());
         bar.set_message("starting");
@@ -78,7 +79,7 @@ impl Progress {
         });
     }
 
-    /// Reads what is new, and shows it.
+    /// Reads new metrics and updates the display.
     pub(super) fn show(&mut self) {
         let all_per_s = self.samples_per_s();
         for worker in &mut self.workers {
@@ -87,12 +88,12 @@ impl Progress {
             }
             worker.bar.tick();
         }
-        if self.bars.is_none() && self.last_lines.elapsed() >= LINE_EVERY {
+        if self.bars.is_none() && self.last_lines.elapsed() >= PRINT_INTERVAL {
             self.print_lines();
         }
     }
 
-    /// Shows what is last, for good.
+    /// Shows the final metrics and stops updating.
     pub(super) fn finish(&mut self) {
         let all_per_s = self.samples_per_s();
         for worker in &mut self.workers {
@@ -111,12 +112,12 @@ impl Progress {
         self.last_lines = Instant::now();
     }
 
-    /// Of all workers.
+    /// Returns the throughput summed over all workers.
     fn samples_per_s(&self) -> f64 {
         self.workers.iter().filter_map(|worker| worker.latest).map(|one| one.samples_per_s).sum()
     }
 
-    /// Of all workers, in this run.
+    /// Returns the samples trained by all workers in this run.
     pub(super) fn samples(&self) -> u64 {
         self.workers
             .iter()
@@ -131,32 +132,34 @@ impl Tail {
         Self { path, read: 0, rest: Vec::new() }
     }
 
-    /// The whole lines that are new. A file that is not there yet, or not readable, has none.
+    /// Returns the complete lines added since the last call. A missing or unreadable file has none.
     fn lines(&mut self) -> String {
         let read = File::open(&self.path).and_then(|mut file| {
             file.seek(SeekFrom::Start(self.read))?;
             file.read_to_end(&mut self.rest)
         });
         self.read += read.unwrap_or(0) as u64;
-        let whole = self.rest.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-        String::from_utf8_lossy(self.rest.drain(..whole).as_slice()).into_owned()
+        let complete_len =
+            self.rest.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+        String::from_utf8_lossy(self.rest.drain(..complete_len).as_slice()).into_owned()
     }
 }
 
 impl Worker {
-    /// What is new in its log about where it goes on, and why not from the newest checkpoint. The log may be deleted at the end.
-    fn beginnings(&mut self) -> Vec<String> {
-        let is_told = |line: &&str| {
+    /// Returns new log lines that say where training resumes or why a checkpoint was skipped. They
+    /// are shown because the log may be deleted at exit.
+    fn startup_messages(&mut self) -> Vec<String> {
+        let is_startup_message = |line: &&str| {
             line.starts_with("resuming ")
                 || line.starts_with("job ")
                 || line.contains("a checkpoint is damaged")
         };
-        self.log.lines().lines().filter(is_told).map(str::to_owned).collect()
+        self.log.lines().lines().filter(is_startup_message).map(str::to_owned).collect()
     }
 
-    /// Reads what is new and tells its beginnings; whether there was any progress.
+    /// Prints new startup messages and reads new metrics. Returns true if there was progress.
     fn read_new(&mut self) -> bool {
-        for line in self.beginnings() {
+        for line in self.startup_messages() {
             self.bar.suspend(|| tell!("{}  {line}", self.name));
         }
         let lines = self.metrics.lines();
@@ -165,7 +168,8 @@ impl Worker {
         latest.is_some()
     }
 
-    /// They share the data: what is left goes by the speed of all.
+    /// Formats the progress line. Workers share the data, so the ETA uses their combined
+    /// throughput.
     fn message(&self, all_per_s: f64) -> String {
         let Some(Metrics { clock, total_samples, planned_samples, loss, samples_per_s, .. }) =
             self.latest
@@ -214,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_whole_line_with_samples_counts() {
+    fn progress_uses_the_last_complete_line_with_samples() {
         let worker = worker(&[
             "{\"clock\":1,\"total_samples\":100,\"loss\":0.5,\"samples_per_s\":50}\n{\"clock\":2,\"total_sam",
             "ples\":200,\"planned_samples\":1000,\"loss\":0.25,\"samples_per_s\":80.4}\n",
@@ -227,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_are_those_of_this_run() {
+    fn sample_count_covers_only_this_run() {
         let mut progress = Progress::new();
         progress
             .workers
@@ -236,23 +240,23 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_checkpoint_and_the_beginning_after_it_are_shown_once() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let log = folder.path().join("worker.log");
+    fn startup_messages_are_shown_once() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let log = dir.path().join("worker.log");
         let mut progress = Progress::new();
         progress.add("worker-0", PathBuf::new(), log.clone());
         let worker = &mut progress.workers[0];
-        assert_eq!(worker.beginnings(), [""; 0], "no log yet");
+        assert_eq!(worker.startup_messages(), [""; 0], "no log yet");
         let damaged = "WARN a checkpoint is damaged: the one before it is taken";
         std::fs::write(&log, format!("{damaged}\nresuming job")).expect("a file");
-        assert_eq!(worker.beginnings(), [damaged], "not half a line");
+        assert_eq!(worker.startup_messages(), [damaged], "incomplete lines are not returned");
         std::fs::write(&log, format!("{damaged}\nresuming job \"a\"\nmore\n")).expect("a file");
-        assert_eq!(worker.beginnings(), ["resuming job \"a\""]);
-        assert_eq!(worker.beginnings(), [""; 0]);
+        assert_eq!(worker.startup_messages(), ["resuming job \"a\""]);
+        assert_eq!(worker.startup_messages(), [""; 0]);
     }
 
     #[test]
-    fn nothing_is_made_up_where_nothing_is_known() {
+    fn unknown_values_are_omitted() {
         assert_eq!(worker(&["{\"clock\":1"]).message(9.0), "starting");
         let worker = worker(&["{\"clock\":1,\"total_samples\":100,\"loss\":null}\n"]);
         assert_eq!(worker.message(9.0), "step 1  100 samples  0/s");

@@ -1,35 +1,37 @@
-//! What a run of `psctl local` ends with.
+//! The final report of `psctl local`.
 
 use std::time::Duration;
 
 use serde::Serialize;
 
-use super::Trained;
+use super::TrainingTotals;
 use super::plan::Plan;
 use crate::output::{self, Format, count};
 
-/// What `downpour-worker evaluate` writes: numbers by name.
+/// The output of `downpour-worker evaluate`: metric values by name.
 pub(super) type Evaluation = serde_json::Map<String, serde_json::Value>;
 
-/// The field names are the JSON of `-o json`: they are a promise.
+/// The report of a training run. The field names are the `-o json` output and must stay stable.
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     dataset: String,
     model: String,
-    /// As `psctl job set-consistency` takes it, at the end; none where no coordinator says it.
+    /// The final consistency mode, in the syntax of `psctl job set-consistency`. `None` if no
+    /// coordinator responded.
     mode: Option<String>,
     workers: usize,
     servers: usize,
     samples: u64,
-    /// Of all workers, over the time from the start of the first to the end of the last.
+    /// Throughput of all workers, from the start of the first to the exit of the last.
     samples_per_s: f64,
     test_auc: Option<f64>,
     test_logloss: Option<f64>,
-    /// Processor time of coordinators, servers and workers while training, per million samples; none where nothing was left to train.
+    /// CPU seconds of coordinators, servers and workers per million samples. `None` if no samples
+    /// were trained.
     cpu_s_per_msample: Option<f64>,
-    /// From the start of the first process to the end of the evaluation.
+    /// Seconds from the start of the first process to the end of the evaluation.
     wall_s: f64,
-    /// For people, who are shown every number of it.
+    /// All evaluation metrics. Shown in table output only.
     #[serde(skip)]
     evaluation: Evaluation,
 }
@@ -39,7 +41,7 @@ impl Report {
         plan: &Plan,
         mode: Option<String>,
         servers: usize,
-        trained: &Trained,
+        trained: &TrainingTotals,
         evaluation: Option<Evaluation>,
         wall: Duration,
     ) -> Self {
@@ -66,7 +68,7 @@ impl Report {
 pub(super) fn print(format: Format, report: &Report) -> anyhow::Result<()> {
     output::properties(format, report, |report| {
         let mut lines: Vec<(&str, String)> = vec![
-            ("data set", report.dataset.clone()),
+            ("dataset", report.dataset.clone()),
             ("model", report.model.clone()),
             (
                 "cluster",
@@ -86,8 +88,8 @@ pub(super) fn print(format: Format, report: &Report) -> anyhow::Result<()> {
         lines.push(("time", format!("{:.1} s", report.wall_s)));
         for (name, value) in &report.evaluation {
             if let Some(value) = value.as_f64() {
-                let whole = value.fract() == 0.0;
-                let value = if whole { count(value as u64) } else { format!("{value:.5}") };
+                let is_integer = value.fract() == 0.0;
+                let value = if is_integer { count(value as u64) } else { format!("{value:.5}") };
                 lines.push((name, format!("{value} (test)")));
             }
         }

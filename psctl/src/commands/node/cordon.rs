@@ -3,40 +3,49 @@
 use downpour_core::id::NodeId;
 use downpour_core::view::Admission;
 
-use crate::cli::Named;
+use crate::cli::TargetArgs;
 use crate::output::{self, Change, Format};
 
 pub(crate) const CORDON_HELP: &str = "\
 Examples:
-  psctl node cordon ps-1             it is given no more copies; what it holds stays
+  psctl node cordon ps-1
   psctl node cordon ps-1 --dry-run
 
-Exit status: 0 done, also where it was so before; 1 failed; 2 wrong usage.";
+The server keeps its existing replicas. Use `psctl node drain` to move them.
+
+Exit status: 0 success or already cordoned, 1 failure, 2 usage error.";
 
 pub(crate) const UNCORDON_HELP: &str = "\
 Examples:
-  psctl node uncordon ps-1           it is given copies again; a drain that goes on is called off
+  psctl node uncordon ps-1
   psctl node uncordon ps-1 --dry-run
 
-Exit status: 0 done, also where it was so before; 1 failed; 2 wrong usage.";
+This also cancels a drain that is in progress.
 
-pub(crate) async fn run(args: Named, cordon: bool, format: Format) -> anyhow::Result<()> {
-    let Named { name, dry_run, connection } = args;
+Exit status: 0 success or already open, 1 failure, 2 usage error.";
+
+pub(crate) async fn run(args: TargetArgs, cordon: bool, format: Format) -> anyhow::Result<()> {
+    let TargetArgs { name, dry_run, connection } = args;
     let coordinators = connection.coordinators()?;
     let cluster = connection.cluster().await?;
     let node = super::find(&cluster, &name)?;
-    let (admission, shown, verb, now) = match cordon {
-        true => (Admission::Cordoned, "cordoned", "cordon", "no more copies; what it holds stays"),
-        false => (Admission::Open, "open", "uncordon", "copies again"),
+    let (admission, state, verb, effect) = match cordon {
+        true => (
+            Admission::Cordoned,
+            "cordoned",
+            "cordon",
+            "no new replicas and keeps its existing ones",
+        ),
+        false => (Admission::Open, "open", "uncordon", "new replicas again"),
     };
-    let changed = node.admission != shown;
+    let changed = node.admission != state;
     if !changed {
-        tell!("{name} is {shown} already");
+        tell!("{name} is already {state}");
     } else if dry_run {
         tell!("{name} would be {verb}ed");
     } else {
         coordinators.admit_node(NodeId(node.node), admission).await?;
-        tell!("{name} is given {now}");
+        tell!("{name} accepts {effect}");
     }
     output::changed(format, &Change { noun: "node", name, verb, changed, dry_run })
 }

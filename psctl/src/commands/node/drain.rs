@@ -10,14 +10,15 @@ use crate::plan::{self, Options, Plan};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  psctl node drain ps-1 --dry-run    what would move, how many bytes, how long
-  psctl node drain ps-1 --yes        in a script
-  psctl node drain ps-1 --no-wait    the coordinators go on by themselves
+  psctl node drain ps-1 --dry-run  # show the moves, their size and the estimated time
+  psctl node drain ps-1 --yes      # do not prompt
+  psctl node drain ps-1 --no-wait  # let the drain continue in the background
 
-The server is given no more copies, and each copy that it holds moves to another server, a few at a time; training goes on.
-psctl node uncordon calls it off. Exit status: 0 it holds nothing, 1 failed, 2 wrong usage, 3 not done within --wait, or with --dry-run: not all of it can go anywhere.")]
+The server accepts no new replicas, and its replicas move to other servers a few at a time while training continues. Use `psctl node uncordon` to cancel the drain.
+
+Exit status: 0 drained, 1 failure, 2 usage error, 3 not finished within --wait (with --dry-run: some replicas cannot be moved).")]
 pub(crate) struct Args {
-    /// Name of the server
+    /// Server name
     name: String,
     #[command(flatten)]
     options: Options,
@@ -30,19 +31,23 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let node = NodeId(super::find(&args.connection.cluster().await?, &args.name)?.node);
     let planned = coordinators.plan_drain(&[node]).await?;
     let plan = Plan::new(&coordinators.cluster().await?, planned, &[]).drained();
-    let stay = (plan.stuck > 0).then(|| {
-        format!("{} copies stay until a server that is open, has room and holds none of the same shards can take them", count(plan.stuck.into()))
+    let warning = (plan.stuck > 0).then(|| {
+        format!(
+            "{} replicas cannot be moved yet: each needs an open server with free capacity and \
+             no replica of the same shard",
+            count(plan.stuck.into())
+        )
     });
     if args.options.dry_run {
         plan.print(format)?;
-        return stay.map_or(Ok(()), |stay| Err(Exit::Condition(stay).into()));
+        return warning.map_or(Ok(()), |warning| Err(Exit::Condition(warning).into()));
     }
     plan.announce();
-    stay.iter().for_each(|stay| tell!("{stay}"));
+    warning.iter().for_each(|warning| tell!("{warning}"));
     plan.confirm(&args.options)?;
     coordinators.admit_node(node, Admission::Draining).await?;
     if !args.options.no_wait {
         plan::wait_drained(&coordinators, &args.name, args.options.wait).await?;
     }
-    plan.tell(format)
+    plan.print_result(format)
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use downpour_client::{Error, Refused};
+use downpour_client::{Error, RejectionKind};
 use downpour_core::id::NodeId;
 
 use crate::cli::Connection;
@@ -13,45 +13,45 @@ use crate::plan;
 #[command(after_help = "\
 Examples:
   psctl node drain ps-1 --yes && kill $PID && psctl node remove ps-1 --yes
-  psctl node remove ps-1 --dry-run    whether it could be
+  psctl node remove ps-1 --dry-run  # only check that it can be removed
 
-A server that holds shards is refused: drain it first. One that lives is refused, too: stop its process. It may have ended a moment ago, so this waits some
-seconds for the cluster to notice.
-Exit status: 0 done, 1 refused or failed, 2 wrong usage.")]
+Drain the server and stop its process first: the request is rejected if the server hosts replicas or is alive. The command waits a few seconds for the cluster to detect a process that has just exited.
+
+Exit status: 0 success, 1 rejected or failed, 2 usage error.")]
 pub(crate) struct Args {
-    /// Name of the server
+    /// Server name
     name: String,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long, short)]
     yes: bool,
-    /// Say whether it could be removed, and change nothing
+    /// Check whether the server can be removed without removing it
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     connection: Connection,
 }
 
-/// For the cluster to notice that a process has ended.
-const NOTICED_WITHIN: Duration = Duration::from_secs(5);
+/// How long to wait for the cluster to detect that a process has exited.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let coordinators = args.connection.coordinators()?;
     let cluster = args.connection.cluster().await?;
     let node = super::find(&cluster, &args.name)?;
-    let held = cluster.shards.iter().filter(|shard| shard.in_sync.contains(&args.name)).count();
+    let hosted = cluster.shards.iter().filter(|shard| shard.in_sync.contains(&args.name)).count();
     if args.dry_run {
-        anyhow::ensure!(held == 0, "{} holds {held} shards: drain it first", args.name);
-        anyhow::ensure!(!node.alive, "{} is alive: stop its process first", args.name);
+        anyhow::ensure!(hosted == 0, "{} still hosts {hosted} replicas; drain it first", args.name);
+        anyhow::ensure!(!node.alive, "{} is still alive; stop its process first", args.name);
         tell!("{} would be removed", args.name);
     } else {
         if !args.yes {
-            plan::ask(&format!("Forget {}?", args.name))?;
+            plan::confirm_prompt(&format!("Remove {} from the cluster?", args.name))?;
         }
-        let end = Instant::now() + NOTICED_WITHIN;
+        let deadline = Instant::now() + DETECTION_TIMEOUT;
         loop {
             match coordinators.remove_node(NodeId(node.node)).await {
-                Err(Error::Refused { code: Refused::FailedPrecondition, .. })
-                    if node.alive && held == 0 && Instant::now() < end =>
+                Err(Error::Rejected { code: RejectionKind::FailedPrecondition, .. })
+                    if node.alive && hosted == 0 && Instant::now() < deadline =>
                 {
                     tokio::time::sleep(Duration::from_millis(200)).await;
                 }

@@ -1,4 +1,4 @@
-//! What scaling would do, and why: said before it is done, and all that `--dry-run` does.
+//! The scaling plan. It is printed before it is applied, and is the only output of `--dry-run`.
 
 use downpour_client::Coordinators;
 use downpour_core::id::NodeId;
@@ -10,39 +10,43 @@ use crate::model::{Cluster, Node};
 use crate::output::{self, Format, count};
 use crate::plan::Plan;
 
-/// Names of servers.
+/// The changes needed to reach the desired number of servers. The lists hold server names.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Change {
     pub(super) servers: usize,
     pub(super) wanted: usize,
-    /// They are started.
+    /// Servers to start.
     pub(super) start: Vec<String>,
-    /// They are drained, ended and forgotten: the highest number first.
+    /// Servers to drain, stop and remove, highest number first.
     pub(super) drain: Vec<String>,
-    /// They stay, and the drain of an earlier command is called off.
+    /// Servers that stay, and whose drain by an earlier command is canceled.
     pub(super) reopen: Vec<String>,
-    /// They ended at an earlier command.
+    /// Servers that an earlier command stopped but did not remove.
     pub(super) forget: Vec<String>,
-    /// What moves then.
+    /// The resulting shard moves.
     pub(super) plan: Plan,
 }
 
-/// Who runs now, and who is to run.
-pub(super) struct Wish {
-    pub(super) now: Vec<String>,
-    pub(super) then: Vec<String>,
-    /// Of their names, before the number.
+/// The current and the desired set of servers.
+pub(super) struct DesiredState {
+    pub(super) current: Vec<String>,
+    pub(super) target: Vec<String>,
+    /// The part of a server name that precedes its number.
     pub(super) prefix: String,
-    /// Nobody else drains them: what is being drained was begun by an earlier command.
+    /// Whether only `psctl scale` drains these servers. If so, a drain in progress was left by an
+    /// earlier command.
     pub(super) own_drains: bool,
 }
 
 impl Change {
-    /// Changes nothing.
-    pub(super) async fn new(coordinators: &Coordinators, wish: &Wish) -> anyhow::Result<Self> {
+    /// Computes the plan without changing the cluster.
+    pub(super) async fn new(
+        coordinators: &Coordinators,
+        desired: &DesiredState,
+    ) -> anyhow::Result<Self> {
         let status = coordinators.cluster().await?;
         let cluster: Cluster = status.clone().into();
-        let Wish { now, then, .. } = wish;
+        let DesiredState { current, target, .. } = desired;
         let without = |names: &[String], others: &[String]| -> Vec<String> {
             names.iter().filter(|name| !others.contains(name)).cloned().collect()
         };
@@ -50,52 +54,66 @@ impl Change {
             let nodes = cluster.nodes.iter().filter(|node| condition(node));
             nodes.map(|node| node.name.clone()).collect()
         };
-        let stays = |node: &Node| now.contains(&node.name) && then.contains(&node.name);
+        let stays = |node: &Node| current.contains(&node.name) && target.contains(&node.name);
         for name in named(&|node| node.admission == "cordoned" && stays(node)) {
-            tell!("{name} is given no copies: psctl node uncordon {name} changes that");
-        }
-        // By its pod's hook, or by a command that was interrupted: nothing here tells these apart.
-        for name in named(&|node| !wish.own_drains && node.admission == "draining" && stays(node)) {
             tell!(
-                "{name} is being drained: unless its pod stops, psctl node uncordon {name} calls that off"
+                "{name} is cordoned and accepts no replicas; run `psctl node uncordon {name}` to \
+                 change that"
             );
         }
-        let mut drain = without(now, then);
+        // The drain may come from the pod's preStop hook or from an interrupted command. The two
+        // cannot be distinguished here.
+        for name in
+            named(&|node| !desired.own_drains && node.admission == "draining" && stays(node))
+        {
+            tell!(
+                "{name} is being drained; unless its pod is stopping, run `psctl node uncordon \
+                 {name}` to cancel"
+            );
+        }
+        let mut drain = without(current, target);
         drain.reverse();
         let mut change = Self {
-            servers: now.len(),
-            wanted: then.len(),
-            start: without(then, now),
+            servers: current.len(),
+            wanted: target.len(),
+            start: without(target, current),
             drain,
-            reopen: named(&|node| wish.own_drains && node.admission == "draining" && stays(node)),
+            reopen: named(&|node| {
+                desired.own_drains && node.admission == "draining" && stays(node)
+            }),
             forget: named(&|node| {
-                let ours = node.name.strip_prefix(&wish.prefix);
+                let ours = node.name.strip_prefix(&desired.prefix);
                 let ours = ours.is_some_and(|number| number.parse::<u32>().is_ok());
-                ours && !now.contains(&node.name) && !then.contains(&node.name) && is_left(node)
+                ours && !current.contains(&node.name)
+                    && !target.contains(&node.name)
+                    && is_removable(node)
             }),
             plan: Plan::default(),
         };
-        // One that holds nothing came with an earlier command, which did not come to spreading.
+        // An empty server was started by an earlier command that did not get to rebalancing.
         let idle = named(&|node| stays(node) && node.primaries + node.backups == 0);
         let planned = if !change.drain.is_empty() {
-            match numbers(&cluster, &change.drain).as_slice() {
-                // They never registered, and hold nothing; a request that names nobody asks for another plan, that by load.
-                [] => v1::PlanPlacementReply::default(),
+            match node_ids(&cluster, &change.drain).as_slice() {
+                // These servers never registered, so they are empty. A request with no servers
+                // would return a load-balancing plan instead.
+                [] => v1::PlanPlacementResponse::default(),
                 leaving => coordinators.plan_drain(leaving).await?,
             }
         } else if !(change.start.is_empty() && change.reopen.is_empty() && idle.is_empty()) {
-            let open = numbers(&cluster, &change.reopen).iter().map(|node| node.0).collect();
+            let open = node_ids(&cluster, &change.reopen).iter().map(|node| node.0).collect();
             let more = change.start.len() as u32;
-            let request = v1::PlanPlacementRequest { open, more, ..Default::default() };
+            let request =
+                v1::PlanPlacementRequest { open, extra_servers: more, ..Default::default() };
             coordinators.plan_servers(request).await?
         } else {
-            v1::PlanPlacementReply::default()
+            v1::PlanPlacementResponse::default()
         };
         let plan = Plan::new(&status, planned, &change.start);
         change.plan = if change.drain.is_empty() { plan } else { plan.drained() };
         if change.plan.stuck > 0 {
             return Err(Exit::Condition(format!(
-                "{} copies could go nowhere: each needs a server that stays, is open, has room for it and holds no other copy of its shard",
+                "{} replicas cannot be placed: each needs a remaining open server with free \
+                 capacity and no replica of the same shard",
                 count(change.plan.stuck.into())
             ))
             .into());
@@ -116,29 +134,29 @@ impl Change {
     }
 
     pub(super) fn text(&self) -> String {
-        let mut text = format!("{} servers run, {} are wanted", self.servers, self.wanted);
-        for (names, what) in [
-            (&self.start, "is started"),
-            (&self.drain, "is drained, ended and forgotten"),
-            (&self.reopen, "stays: its drain is called off"),
-            (&self.forget, "has ended and is forgotten"),
+        let mut text = format!("scaling from {} to {} servers", self.servers, self.wanted);
+        for (names, action) in [
+            (&self.start, "will be started"),
+            (&self.drain, "will be drained, stopped and removed"),
+            (&self.reopen, "will stay; its drain will be canceled"),
+            (&self.forget, "has stopped and will be removed"),
         ] {
-            names.iter().for_each(|name| text += &format!("\n{name} {what}"));
+            names.iter().for_each(|name| text += &format!("\n{name} {action}"));
         }
         match self.plan.is_empty() {
-            true => text + "\nnothing moves",
+            true => text + "\nno shards will move",
             false => format!("{text}\n\n{}", self.plan.text()),
         }
     }
 }
 
-/// Whether a server is gone and holds nothing.
-pub(super) fn is_left(node: &Node) -> bool {
+/// Returns true if a server is dead and hosts no replicas.
+pub(super) fn is_removable(node: &Node) -> bool {
     !node.alive && node.primaries + node.backups == 0
 }
 
-/// Of those that the coordinators know.
-pub(super) fn numbers(cluster: &Cluster, names: &[String]) -> Vec<NodeId> {
+/// Returns the IDs of the named servers, skipping any that are not registered.
+pub(super) fn node_ids(cluster: &Cluster, names: &[String]) -> Vec<NodeId> {
     let nodes = cluster.nodes.iter().filter(|node| names.contains(&node.name));
     nodes.map(|node| NodeId(node.node)).collect()
 }

@@ -1,72 +1,84 @@
-//! Who runs the servers' processes: the `psctl local` of a directory, or the StatefulSet of a Kubernetes namespace.
+//! The manager of the server processes: a `psctl local` process or a Kubernetes StatefulSet.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use downpour_client::Coordinators;
-use downpour_psctl::local::control::Ask;
+use downpour_psctl::local::control::ControlClient;
 
 use super::Args;
-use super::change::{Change, Wish};
+use super::change::{Change, DesiredState};
 use super::stateful_set::StatefulSet;
 use crate::cli::Exit;
 
-/// Beyond what a process may take to start and to end, which `psctl local` sees to.
-const ANSWER: Duration = Duration::from_secs(120);
-/// As many as `psctl local` itself takes.
+/// Timeout for a response from `psctl local`. It exceeds the start and stop timeouts that
+/// `psctl local` enforces.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum number of servers, the same as for `psctl local --servers`.
 const LOCAL_MAX: u32 = 64;
 
-pub(super) enum Owner {
-    /// Connected, it serves nobody else.
-    Local(Ask),
+pub(super) enum ProcessManager {
+    /// A connection to `psctl local`, which serves no other client while it is open.
+    Local(ControlClient),
     StatefulSet(StatefulSet),
 }
 
-impl Owner {
-    /// With who runs now, and the coordinators that know them.
-    pub(super) async fn find(args: &Args) -> anyhow::Result<(Self, Wish, Coordinators)> {
+impl ProcessManager {
+    /// Finds the process manager. Also returns the current and desired servers, and a client for
+    /// their coordinators.
+    pub(super) async fn find(args: &Args) -> anyhow::Result<(Self, DesiredState, Coordinators)> {
         let names = |prefix: &str, count: u32| -> Vec<String> {
             (0..count).map(|number| format!("{prefix}{number}")).collect()
         };
         let Some(dir) = args.local_dir(std::env::var_os("DOWNPOUR_LOCAL")) else {
             let set = StatefulSet::find(args)?;
             let prefix = format!("{}-", args.stateful_set());
-            let (now, then) = (names(&prefix, set.replicas().await?), names(&prefix, args.count));
-            // A pod that stops is drained by its hook.
-            let wish = Wish { now, then, prefix, own_drains: false };
-            return Ok((Self::StatefulSet(set), wish, args.connection.coordinators()?));
+            let (current, target) =
+                (names(&prefix, set.replicas().await?), names(&prefix, args.count));
+            // A stopping pod is drained by its preStop hook.
+            let desired = DesiredState { current, target, prefix, own_drains: false };
+            return Ok((Self::StatefulSet(set), desired, args.connection.coordinators()?));
         };
         if args.count > LOCAL_MAX {
-            let problem = format!("one machine runs at most {LOCAL_MAX} servers");
+            let problem = format!("a local cluster supports at most {LOCAL_MAX} servers");
             return Err(Exit::Usage(problem).into());
         }
-        // Nothing else goes on here, so that these calls may block.
-        let mut ask = Ask::connect(&dir, ANSWER)?;
-        let shown = ask.show()?;
-        let coordinators = Coordinators::parse(&shown.coordinators)
-            .with_context(|| format!("the coordinators of {}", dir.display()))?
+        // No other task runs on this runtime, so these calls may block.
+        let mut client = ControlClient::connect(&dir, RESPONSE_TIMEOUT)?;
+        let info = client.show()?;
+        let coordinators = Coordinators::parse(&info.coordinators)
+            .with_context(|| {
+                format!("invalid coordinator addresses for the cluster in {}", dir.display())
+            })?
             .with_deadline(args.connection.timeout);
         let prefix = "ps-".to_owned();
-        let mut now: Vec<String> = shown.servers.into_iter().map(|server| server.name).collect();
-        now.sort_by_key(|name| name.strip_prefix(&prefix)?.parse::<u32>().ok());
-        // Whoever is started gets the lowest number that is free.
-        let free = names(&prefix, args.count).into_iter().filter(|name| !now.contains(name));
-        let then = now.iter().cloned().chain(free).take(args.count as usize).collect();
-        Ok((Self::Local(ask), Wish { now, then, prefix, own_drains: true }, coordinators))
+        let mut current: Vec<String> = info.servers.into_iter().map(|server| server.name).collect();
+        current.sort_by_key(|name| name.strip_prefix(&prefix)?.parse::<u32>().ok());
+        // New servers get the lowest free numbers.
+        let free = names(&prefix, args.count).into_iter().filter(|name| !current.contains(name));
+        let target = current.iter().cloned().chain(free).take(args.count as usize).collect();
+        Ok((
+            Self::Local(client),
+            DesiredState { current, target, prefix, own_drains: true },
+            coordinators,
+        ))
     }
 
-    /// Ends who was drained, and starts who is to come.
+    /// Stops the drained servers and starts the new ones.
     pub(super) async fn resize(&mut self, change: &Change) -> anyhow::Result<()> {
         match self {
-            Self::Local(ask) => {
+            Self::Local(client) => {
                 for name in &change.drain {
-                    ask.stop(name)?;
-                    tell!("{name} has ended");
+                    client.stop(name)?;
+                    tell!("stopped {name}");
                 }
                 for name in &change.start {
-                    let started = ask.start()?.name;
-                    ensure!(started == *name, "{started} was started, and not {name}");
-                    tell!("{name} is started");
+                    let started = client.start()?.name;
+                    ensure!(
+                        started == *name,
+                        "expected to start {name}, but {started} was started"
+                    );
+                    tell!("started {name}");
                 }
             }
             Self::StatefulSet(set) if change.servers != change.wanted => {
@@ -77,11 +89,11 @@ impl Owner {
         Ok(())
     }
 
-    /// What says why a server does not come.
-    pub(super) fn evidence(&self) -> &'static str {
+    /// Returns where to look for the reason that a server did not start.
+    pub(super) fn diagnostic_hint(&self) -> &'static str {
         match self {
-            Self::Local(_) => "its log in the cluster's directory",
-            Self::StatefulSet(_) => "kubectl describe pod",
+            Self::Local(_) => "the server logs in the cluster directory",
+            Self::StatefulSet(_) => "`kubectl describe pod`",
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The one number of a StatefulSet that may be changed: its scale subresource, asked with the rights of the pod's service account.
+//! Reads and sets the size of a StatefulSet through its `scale` subresource, using the pod's
+//! service account.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,16 +11,17 @@ use serde::Deserialize;
 use super::Args;
 use crate::cli::Exit;
 
-/// One call of the API server.
+/// Timeout for one API server request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// A scale is some hundred bytes, and so is a refusal.
-const REPLY_BYTES_MAX: usize = 1 << 20;
+/// Limit on the response size. A scale object or an error takes a few hundred bytes.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-/// The scale of one StatefulSet.
+/// A client for the `scale` subresource of one StatefulSet.
 pub(super) struct StatefulSet {
     client: Client,
     scale: Url,
-    /// Read for each call, for it is changed from time to time. None: somebody on the way has one.
+    /// Path of the token file, which is read for every request because tokens rotate. `None` if a
+    /// proxy authenticates.
     token: Option<PathBuf>,
 }
 
@@ -30,14 +32,14 @@ struct Scale {
 
 #[derive(Deserialize)]
 struct Spec {
-    /// Left out where it is 0.
+    /// The API server omits this field when it is 0.
     #[serde(default)]
     replicas: u32,
 }
 
-/// How the API server refuses.
+/// The body of an API server error response.
 #[derive(Default, Deserialize)]
-struct Refusal {
+struct ApiError {
     #[serde(default)]
     message: String,
 }
@@ -53,12 +55,15 @@ impl StatefulSet {
         let loopback = matches!(scale.host_str(), Some("127.0.0.1" | "[::1]" | "localhost"));
         let encrypted = scale.scheme() == "https";
         if !(encrypted || scale.scheme() == "http" && loopback) {
-            return Err(Exit::Usage(format!("--api-server {server}: https is needed")).into());
+            return Err(Exit::Usage(format!(
+                "--api-server {server}: https is required, except for http on loopback"
+            ))
+            .into());
         }
         let namespace = match &args.namespace {
             Some(namespace) => namespace.clone(),
             None => read(&args.service_account, "namespace")
-                .context("--namespace is needed outside a pod")?,
+                .context("--namespace is required outside a pod")?,
         };
         let path = [
             "apis",
@@ -72,20 +77,25 @@ impl StatefulSet {
         ];
         scale
             .path_segments_mut()
-            .map_err(|()| Exit::Usage(format!("--api-server {server} is no URL of a server")))?
+            .map_err(|()| Exit::Usage(format!("--api-server {server} is not a valid server URL")))?
             .pop_if_empty()
             .extend(path);
-        // No client is made without, encrypted or not. Whoever came first has chosen the same.
+        // Building a client requires a crypto provider, even for plain HTTP. An error means that
+        // the same provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let mut client = Client::builder().timeout(CALL_TIMEOUT).no_proxy();
         if encrypted {
             let authority = read(&args.service_account, "ca.crt")?;
             let authority = Certificate::from_pem_bundle(authority.as_bytes())
-                .context("read ca.crt of the service account")?;
+                .context("cannot parse the service account's ca.crt")?;
             client = client.tls_certs_only(authority);
         }
         let token = encrypted.then(|| args.service_account.join("token"));
-        Ok(StatefulSet { client: client.build().context("make a client")?, scale, token })
+        Ok(StatefulSet {
+            client: client.build().context("cannot create the HTTP client")?,
+            scale,
+            token,
+        })
     }
 
     pub(super) async fn replicas(&self) -> anyhow::Result<u32> {
@@ -94,52 +104,61 @@ impl StatefulSet {
 
     pub(super) async fn set_replicas(&self, count: u32) -> anyhow::Result<()> {
         let body = format!("{{\"spec\":{{\"replicas\":{count}}}}}");
-        let now = self.call(Method::PATCH, Some(body)).await?;
-        ensure!(now == count, "the API server made it {now} servers, not {count}");
+        let actual = self.call(Method::PATCH, Some(body)).await?;
+        ensure!(
+            actual == count,
+            "the API server set the StatefulSet to {actual} replicas instead of {count}"
+        );
         Ok(())
     }
 
     async fn call(&self, method: Method, body: Option<String>) -> anyhow::Result<u32> {
-        let what = format!("{method} {}", self.scale);
+        let operation = format!("{method} {}", self.scale);
         let mut request = self.client.request(method, self.scale.clone());
         if let Some(token) = &self.token {
             let token = std::fs::read_to_string(token)
-                .with_context(|| format!("read {}", token.display()))?;
+                .with_context(|| format!("cannot read {}", token.display()))?;
             request = request.bearer_auth(token.trim());
         }
         if let Some(body) = body {
             request = request.header("content-type", "application/merge-patch+json").body(body);
         }
-        let mut reply = request.send().await.with_context(|| what.clone())?;
-        let status = reply.status();
+        let mut response = request.send().await.with_context(|| operation.clone())?;
+        let status = response.status();
         let mut text = Vec::new();
-        while let Some(chunk) = reply.chunk().await.with_context(|| what.clone())? {
-            ensure!(text.len() + chunk.len() <= REPLY_BYTES_MAX, "{what}: the reply is too long");
+        while let Some(chunk) = response.chunk().await.with_context(|| operation.clone())? {
+            ensure!(
+                text.len() + chunk.len() <= RESPONSE_BYTES_MAX,
+                "{operation}: the response is too large"
+            );
             text.extend_from_slice(&chunk);
         }
         if !status.is_success() {
-            let refusal: Refusal = serde_json::from_slice(&text).unwrap_or_default();
-            bail!("{what}: {status}: {}", refusal.message);
+            let api_error: ApiError = serde_json::from_slice(&text).unwrap_or_default();
+            bail!("{operation}: {status}: {}", api_error.message);
         }
-        let scale: Scale =
-            serde_json::from_slice(&text).with_context(|| format!("{what}: no scale"))?;
+        let scale: Scale = serde_json::from_slice(&text)
+            .with_context(|| format!("{operation}: the response is not a Scale object"))?;
         Ok(scale.spec.replicas)
     }
 }
 
-fn read(folder: &Path, name: &str) -> anyhow::Result<String> {
-    let path = folder.join(name);
-    std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
+fn read(dir: &Path, name: &str) -> anyhow::Result<String> {
+    let path = dir.join(name);
+    std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
 }
 
-/// As Kubernetes tells each pod.
+/// Returns the API server URL from the environment variables that Kubernetes sets in every pod.
 fn in_cluster() -> anyhow::Result<String> {
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     match (variable("KUBERNETES_SERVICE_HOST"), variable("KUBERNETES_SERVICE_PORT")) {
         (Some(host), Some(port)) if host.contains(':') => Ok(format!("https://[{host}]:{port}")),
         (Some(host), Some(port)) => Ok(format!("https://{host}:{port}")),
         _ => Err(Exit::Usage(
-            "this is no pod, and no local cluster was named: give --dir (or set DOWNPOUR_LOCAL) for one of `psctl local`, or --api-server, for example http://127.0.0.1:8001 with kubectl proxy beside it".into(),
+            "no cluster to scale: for `psctl local`, pass --dir or set DOWNPOUR_LOCAL; for \
+             Kubernetes, run inside a pod or pass --api-server (for example http://127.0.0.1:8001 \
+             with `kubectl proxy`)"
+                .into(),
         )
         .into()),
     }
@@ -164,8 +183,8 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_sent_only_where_it_is_encrypted() {
-        let account = tempfile::tempdir().expect("a folder");
+    fn token_is_sent_only_over_https() {
+        let account = tempfile::tempdir().expect("a directory");
         std::fs::write(account.path().join("namespace"), "training\n").expect("write");
         let proxied = find("http://127.0.0.1:8001", account.path()).expect("loopback");
         assert!(proxied.token.is_none());
@@ -175,7 +194,7 @@ mod tests {
             let error = find(server, account.path()).err().expect(server);
             assert!(matches!(error.downcast_ref(), Some(Exit::Usage(_))), "{server}: {error:#}");
         }
-        let error = find("https://10.0.0.1", account.path()).err().expect("no authority");
+        let error = find("https://10.0.0.1", account.path()).err().expect("no CA certificate");
         assert!(format!("{error:#}").contains("ca.crt"), "{error:#}");
     }
 }

@@ -13,9 +13,9 @@ use crate::output::{self, Format, bytes, count};
 Example:
   psctl shard describe ctr 12")]
 pub(crate) struct Args {
-    /// Name of the job
+    /// Job name
     job: String,
-    /// Number of the shard, from 0
+    /// Shard index, starting at 0
     shard: u32,
     #[command(flatten)]
     connection: Connection,
@@ -25,7 +25,7 @@ pub(crate) struct Args {
 struct Description<'a> {
     #[serde(flatten)]
     shard: &'a Shard,
-    /// Acknowledged and lost, as far as those who pushed them are still there.
+    /// Acknowledged pushes that a rollback discarded. Covers only sessions that are still open.
     rolled_back: Vec<LostPushes<'a>>,
 }
 
@@ -35,7 +35,11 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let shard =
         cluster.shards.iter().find(|shard| shard.job == args.job && shard.shard == args.shard);
     let shard = shard.with_context(|| {
-        format!("job {} has shards 0 to {}", args.job, job.shards.saturating_sub(1))
+        format!(
+            "shard index out of range: job {} has shards 0 to {}",
+            args.job,
+            job.shards.saturating_sub(1)
+        )
     })?;
     let description = Description { shard, rolled_back: cluster.rolled_back(shard) };
     output::properties(format, &description, |Description { shard, rolled_back }| {
@@ -43,13 +47,13 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         vec![
             ("Job", shard.job.clone()),
             ("Shard", shard.shard.to_string()),
-            ("Epoch", shard.epoch.to_string()),
+            ("Primary epoch", shard.epoch.to_string()),
             (
                 "Primary",
                 match &shard.primary {
                     None => "lost".to_owned(),
                     Some(primary) if shard.serves => primary.clone(),
-                    Some(primary) => format!("{primary} (has not said yet that it serves)"),
+                    Some(primary) => format!("{primary} (not serving yet)"),
                 },
             ),
             (
@@ -61,21 +65,26 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
                     shard.set_version
                 ),
             ),
-            ("Files", shard.file_failure.clone().unwrap_or_else(|| "in order".into())),
+            ("Checkpoint files", shard.file_failure.clone().unwrap_or_else(|| "ok".into())),
             ("Moving", shard.moving.as_ref().map_or_else(|| "no".into(), ToString::to_string)),
             ("Rows/s", count(shard.rows_per_s as u64)),
             ("Rows", count(shard.rows)),
             ("Bytes", bytes(shard.bytes)),
             (
-                "Set back",
-                shard.set_back.as_ref().map_or_else(
+                "Last rollback",
+                shard.rollback.as_ref().map_or_else(
                     || "never".to_owned(),
-                    |back| format!("in epoch {}, to checkpoint {}", back.epoch, back.checkpoint),
+                    |rollback| {
+                        format!(
+                            "in primary epoch {}, to checkpoint {}",
+                            rollback.epoch, rollback.checkpoint
+                        )
+                    },
                 ),
             ),
             (
-                "Rolled back",
-                if rolled_back.is_empty() { "nothing".into() } else { rolled_back.join("\n") },
+                "Rolled-back pushes",
+                if rolled_back.is_empty() { "none".into() } else { rolled_back.join("\n") },
             ),
             ("Last LSN", format!("{} ({})", Lsn(shard.last_lsn), shard.last_lsn)),
         ]

@@ -7,18 +7,18 @@ use crate::output::{self, Format};
 #[command(after_help = "\
 Examples:
   psctl shard list --job ctr
-  psctl shard list --job ctr -o json | jq 'map(.rows) | add'   rows of the whole job
+  psctl shard list --job ctr -o json | jq 'map(.rows) | add'  # total rows of the job
   psctl shard list --lost")]
 pub(crate) struct Args {
-    /// Only the shards of this job
+    /// List only the shards of this job
     #[arg(long, value_name = "NAME")]
     job: Option<String>,
-    /// Only shards of which every replica is gone
+    /// List only shards that have lost all replicas
     #[arg(long)]
     lost: bool,
-    /// Only shards with fewer in-sync members than the job wants
+    /// List only shards with fewer in-sync replicas than configured
     #[arg(long)]
-    short: bool,
+    under_replicated: bool,
     #[command(flatten)]
     connection: Connection,
 }
@@ -32,7 +32,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     shards.retain(|shard| {
         args.job.as_ref().is_none_or(|job| shard.job == *job)
             && (!args.lost || shard.lost)
-            && (!args.short || shard.is_short())
+            && (!args.under_replicated || shard.is_under_replicated())
     });
     output::list(format, &shards)
 }

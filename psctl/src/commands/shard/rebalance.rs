@@ -9,17 +9,17 @@ use crate::plan::{Options, Plan};
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("which").required(true).args(["job", "all"]), after_help = "\
 Examples:
-  psctl shard rebalance ctr --dry-run                       what would move, and why
-  psctl shard rebalance --all --yes                         in a script
+  psctl shard rebalance ctr --dry-run  # show the moves and their reasons
+  psctl shard rebalance --all --yes    # do not prompt
   psctl shard rebalance --all --dry-run -o json | jq .bytes
 
-It goes by what servers report: the rows/s and bytes/s that they answer and the bytes that they hold, in proportion to their cores and their
-capacity. Exit status: 0 done or nothing to do, 1 failed, 2 wrong usage,
-3 some moves came to nothing or are not done within --wait.")]
+The plan balances the reported traffic (rows/s and bytes/s) and stored bytes of the servers, in proportion to their cores and capacity.
+
+Exit status: 0 success or nothing to do, 1 failure, 2 usage error, 3 some moves were aborted or did not finish within --wait.")]
 pub(crate) struct Args {
-    /// Name of the job
+    /// Job name
     job: Option<String>,
-    /// The shards of all jobs
+    /// Rebalance the shards of all jobs
     #[arg(long)]
     all: bool,
     #[command(flatten)]
@@ -44,11 +44,11 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         return plan.print(format);
     }
     if plan.is_empty() {
-        tell!("nothing to do: no server has much more than its part");
-        return plan.tell(format);
+        tell!("nothing to do: the load is already balanced");
+        return plan.print_result(format);
     }
     plan.announce();
     plan.confirm(&args.options)?;
-    plan.carry_out(&coordinators, &args.options).await?;
-    plan.tell(format)
+    plan.execute(&coordinators, &args.options).await?;
+    plan.print_result(format)
 }

@@ -11,23 +11,23 @@ use crate::plan;
 #[command(after_help = "\
 Examples:
   psctl worker evict worker-3 --yes
-  psctl worker evict 17 --dry-run             by its session
-  psctl worker evict worker-3 --job ctr -y    where two jobs have one of that name
+  psctl worker evict 17 --dry-run           # select by session ID
+  psctl worker evict worker-3 --job ctr -y  # if several jobs have a worker with this name
 
-Its session is closed for good: what it has not pushed yet is not trained, and what others can take over of it is given to them. The worker ends with
-an error that says so, and with status 76. It may be started again: that is another session, and a Kubernetes Job does so.
-Exit status: 0 done; 1 failed, also where no such session is open; 2 wrong usage.")]
+The session is closed permanently. Gradients that the worker has not pushed are discarded, and its unfinished tasks are reassigned. The worker exits with an eviction error and status 76. If it is restarted, as a Kubernetes Job does, it opens a new session.
+
+Exit status: 0 success, 1 failure or no such open session, 2 usage error.")]
 pub(crate) struct Args {
-    /// Name of the worker, or number of its session
+    /// Worker name or session ID
     #[arg(value_name = "NAME|SESSION")]
     worker: String,
-    /// Of this job
+    /// Search only this job's sessions
     #[arg(long, value_name = "NAME")]
     job: Option<String>,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long, short)]
     yes: bool,
-    /// Say which session would be closed, and change nothing
+    /// Show which session would be closed without closing it
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -39,7 +39,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let cluster: Cluster = coordinators.cluster().await?.into();
     let Worker { job, session, name, .. } = find(&cluster, &args.worker, args.job.as_deref())?;
     let id = crate::commands::job::find(&cluster, job)?.job;
-    let what = format!("{name} (session {session} of job {job})");
+    let description = format!("{name} (session {session} of job {job})");
     let change = |changed| Change {
         noun: "worker",
         name: session.to_string(),
@@ -48,18 +48,22 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         dry_run: args.dry_run,
     };
     if args.dry_run {
-        tell!("{what} would be evicted");
+        tell!("{description} would be evicted");
         return output::changed(format, &change(true));
     }
     if !args.yes {
-        plan::ask(&format!("Evict {what}?"))?;
+        plan::confirm_prompt(&format!("Evict {description}?"))?;
     }
     let evicted = coordinators.evict_session(JobId(id), SessionId(*session)).await?;
-    tell!("{what} {}", if evicted { "is evicted" } else { "was closed before" });
+    tell!(
+        "{description} {}",
+        if evicted { "was evicted" } else { "had already closed its session" }
+    );
     output::changed(format, &change(evicted))
 }
 
-/// The one session that is meant: a name may be several workers' after one of them restarted.
+/// Finds a session by ID or by name. Fails if the name is ambiguous, as it can be after a worker
+/// restarts.
 fn find<'a>(cluster: &'a Cluster, worker: &str, job: Option<&str>) -> anyhow::Result<&'a Worker> {
     let of_job = |one: &&Worker| job.is_none_or(|job| one.job == job);
     let number: Option<u64> = worker.parse().ok();
@@ -68,11 +72,13 @@ fn find<'a>(cluster: &'a Cluster, worker: &str, job: Option<&str>) -> anyhow::Re
         return Ok(found);
     }
     let Some(found) = sessions.find(|one| one.name == worker) else {
-        anyhow::bail!("there is no open session {worker:?}: psctl worker list shows them");
+        anyhow::bail!(
+            "open session {worker:?} not found; run `psctl worker list` to see what exists"
+        );
     };
     if let Some(other) = sessions.find(|one| one.name == worker) {
         return Err(Exit::Usage(format!(
-            "{worker} is the name of sessions {} and {}: say which",
+            "the name {worker} matches sessions {} and {}; pass a session ID instead",
             found.session, other.session
         ))
         .into());
@@ -87,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_worker_is_found_by_name_or_session_and_never_guessed() {
+    fn find_matches_name_or_session_and_rejects_ambiguity() {
         let session = |session, name: &str| v1::SessionView {
             session,
             name: name.into(),
@@ -106,7 +112,7 @@ mod tests {
             job(1, "a", vec![session(3, "w0"), session(4, "w1")]),
             job(2, "b", vec![session(7, "w0"), session(8, "twice"), session(9, "twice")]),
         ];
-        let cluster = v1::GetClusterReply { jobs, ..v1::GetClusterReply::default() }.into();
+        let cluster = v1::GetClusterResponse { jobs, ..v1::GetClusterResponse::default() }.into();
         let found = |worker: &str, job| find(&cluster, worker, job).map(|one| one.session).ok();
         assert_eq!(found("w1", None), Some(4));
         assert_eq!(found("9", None), Some(9));

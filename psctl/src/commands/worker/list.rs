@@ -11,11 +11,13 @@ Examples:
   psctl worker list --job ctr -o json | jq 'map(.samples_per_s) | add'
   psctl worker list -o json | jq -r '.[] | select(.slow).name'
 
-STEP P50 and P95: what half and 95 of 100 of a worker's newest 128 steps took at most, from their rows to the acknowledgement of their push.
-SLOW: its P95 is more than twice the median of the other workers', as the job's ledger knows them: it gets no tasks ahead, and who has nothing to do takes what it
-has not begun. A worker that was killed is listed until its session ends, --session-timeout-ms of the coordinators after it was last heard.")]
+STEP P50 and P95 are latency percentiles over the worker's last 128 steps, from a step's rows to the acknowledgment of its push.
+
+SLOW marks a straggler: a worker whose P95 is more than twice the median of the other workers. A straggler leases no tasks in advance, and its unstarted tasks are reassigned to idle workers.
+
+A killed worker stays listed until its session expires, which takes the coordinators' --session-timeout-ms after its last heartbeat.")]
 pub(crate) struct Args {
-    /// Only those of this job
+    /// List only the workers of this job
     #[arg(long, value_name = "NAME")]
     job: Option<String>,
     #[command(flatten)]

@@ -5,7 +5,8 @@ use std::process::ExitCode;
 
 use tracing_subscriber::EnvFilter;
 
-/// A push makes some small pieces of memory for each shard, many at once: with it that costs a fraction (docs/performance.md).
+/// Each push makes many small allocations per shard, which are much cheaper with mimalloc
+/// (docs/performance.md).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -33,7 +34,7 @@ pub(crate) fn exit(outcome: anyhow::Result<()>, stopped: ExitCode, failed: ExitC
     }
 }
 
-/// An operator closed this worker's session.
+/// Exit status after an operator evicts this worker.
 const EXIT_EVICTED: u8 = 76;
 
 fn was_evicted(error: &anyhow::Error) -> bool {

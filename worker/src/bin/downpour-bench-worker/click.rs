@@ -1,7 +1,9 @@
-//! Workload E of `psctl bench train`: a click model on synthetic ids, one worker of it, written as a user of the SDK would write it.
+//! One worker of the `psctl bench train` workload: a click model on synthetic IDs, written against
+//! the public SDK.
 //!
-//! Before and after the timed part it talks with whoever started it, in lines: it prints `{"ready":true}` after its first batches and waits
-//! for a line; at the end of its pass it prints when the timed part began and ended; worker 0 waits for another line and evaluates.
+//! It synchronizes with its parent process over stdin and stdout. After warm-up it prints
+//! `{"ready":true}` and waits for a line. At the end of the epoch it prints the start and end of
+//! the timed section. The chief then waits for another line and evaluates the model.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -11,50 +13,51 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, ensure};
 use clap::{Args, ValueEnum};
-use downpour::{Adagrad, Cluster, Features, Init, Job, Pool, Result, Step, Table, Transport};
+use downpour::{Adagrad, Cluster, Features, Init, Job, Pooling, Result, Step, Table, Transport};
 use serde_json::json;
 use tch::nn::VarStore;
 use tch::{Device, Kind, Reduction, Tensor};
 
 use crate::click_data::{Clicks, FIELDS, Ids, NUMBERS, floats};
 
-/// What `bench-click` takes.
+/// Options of `bench-click`.
 #[derive(Args, Debug)]
 pub(crate) struct Options {
-    /// host:port of the coordinators, with commas between
+    /// Comma-separated coordinator addresses (host:port)
     #[arg(long, value_name = "LIST")]
     coordinators: String,
-    /// Name of the job
+    /// Job name
     #[arg(long)]
     job: String,
-    /// Folder with e_train_*, e_test_* and e_mlp_init.f32
+    /// Directory that contains e_train_*, e_test_* and e_mlp_init.f32
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
-    /// Number of this worker, from 0
+    /// Index of this worker, from 0
     #[arg(long, value_name = "INDEX")]
     worker: usize,
-    /// Workers of the job
+    /// Total number of workers
     #[arg(long, value_name = "COUNT")]
     workers: usize,
-    /// One table in which an id is the same key in every field, one in which each field has keys of its own (and the rows of 26 tables), or 26 tables
+    /// Table layout: one table with keys shared across fields (fused), one table with separate keys
+    /// per field (fused-apart), or one table per field (26)
     #[arg(long, value_enum, default_value_t = Tables::Fused)]
     tables: Tables,
-    /// Steps in the pipeline
+    /// Number of steps in flight
     #[arg(long, default_value_t = 2)]
-    depth: usize,
-    /// Batches of one pass, all workers together
+    pipeline_depth: usize,
+    /// Number of batches in the epoch, across all workers
     #[arg(long, default_value_t = 500)]
     batches: usize,
-    /// Folder for metrics.jsonl, staleness among them
+    /// Directory for metrics.jsonl, which includes staleness
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
-    /// How pulls and pushes travel
+    /// Transport for pulls and pushes
     #[arg(long, value_enum, default_value_t = Wire::Framed)]
     transport: Wire,
-    /// Shards of a new job
+    /// Number of shards, if the job is created
     #[arg(long, default_value_t = 64)]
     shards: u32,
-    /// Copies of each shard of a new job
+    /// Number of replicas per shard, if the job is created
     #[arg(long, default_value_t = 1)]
     replicas: u32,
 }
@@ -65,7 +68,7 @@ enum Tables {
     FusedApart,
     #[value(name = "26")]
     PerField,
-    /// Of each table the model takes tensors of its own, and LibTorch stacks them
+    /// One table per field, each read as separate tensors that LibTorch stacks
     #[value(name = "26-one-by-one")]
     OneByOne,
 }
@@ -76,16 +79,16 @@ enum Wire {
     Grpc,
 }
 
-const BATCH: usize = 1024;
-/// Batches of each worker before the clock starts.
+const BATCH_SIZE: usize = 1024;
+/// Number of batches that each worker runs before timing starts.
 const WARM_UP: usize = 10;
 const DIM: i64 = 16;
-/// How long this process may clean up when its stdin has ended: a little less than whoever started it waits.
-const GRACE: Duration = Duration::from_secs(5);
+/// Time allowed for cleanup after stdin closes. Slightly shorter than the parent's timeout.
+const EXIT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     tch::set_num_threads(1);
-    let starter = Starter::listen();
+    let parent = Parent::listen();
     let cluster = Cluster::connect(&options.coordinators)?;
     let transport = match options.transport {
         Wire::Framed => Transport::Framed,
@@ -99,13 +102,16 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let features = features(&job, options.tables)?;
     let ids = match options.tables {
         Tables::Fused => Ids::List,
-        Tables::FusedApart => Ids::ListOfApart,
+        Tables::FusedApart => Ids::ListPerFieldKeys,
         Tables::PerField | Tables::OneByOne => Ids::Columns,
     };
-    let train = Clicks::open(&options.data, "train", ids, BATCH, options.batches)?;
+    let train = Clicks::open(&options.data, "train", ids, BATCH_SIZE, options.batches)?;
     let train = train.share(options.worker, options.workers);
-    let mut train =
-        job.train(train, features.clone()).batch(BATCH).shuffle_rows(0).depth(options.depth);
+    let mut train = job
+        .train(train, features.clone())
+        .batch_size(BATCH_SIZE)
+        .shuffle_rows(0)
+        .pipeline_depth(options.pipeline_depth);
     if let Some(out) = &options.out {
         train = train.out(out);
     }
@@ -113,10 +119,10 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
 
     let (mut samples, mut started) = (0, None);
     while let Some(step) = steps.next()? {
-        starter.is_there()?;
-        if started.is_none() && samples == WARM_UP * BATCH {
-            say(&json!({"ready": true}))?;
-            starter.wait_for_go()?;
+        parent.ensure_alive()?;
+        if started.is_none() && samples == WARM_UP * BATCH_SIZE {
+            print_json(&json!({"ready": true}))?;
+            parent.wait_for_go()?;
             (samples, started) = (0, Some((unix_s()?, steps.waited())));
         }
         samples += step.len();
@@ -129,23 +135,26 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
             )?;
         step.backward(&loss)?.push()?;
     }
-    let (start_s, waited) = started.context("fewer batches than a worker warms up with")?;
+    let (start_s, waited) = started.context("not enough batches to finish the warm-up")?;
     let wait_s = (steps.waited() - waited).as_secs_f64();
     let end_s = unix_s()?;
-    say(&json!({"start_s": start_s, "end_s": end_s, "samples": samples, "wait_s": wait_s}))?;
+    print_json(&json!({"start_s": start_s, "end_s": end_s, "samples": samples, "wait_s": wait_s}))?;
     if options.worker == 0 {
-        starter.wait_for_go()?;
-        let test = Clicks::open(&options.data, "test", ids, BATCH, usize::MAX)?;
+        parent.wait_for_go()?;
+        let test = Clicks::open(&options.data, "test", ids, BATCH_SIZE, usize::MAX)?;
         let report =
             job.evaluation(test, features).run(|step| model.forward(step, options.tables))?;
-        say(&json!({"auc": report.auc, "logloss": report.logloss}))?;
+        print_json(&json!({"auc": report.auc, "logloss": report.logloss}))?;
     }
     job.finish()?;
     Ok(())
 }
 
-/// The ids are keys as they stand. Linear weights are the last float of a row and begin, as the rest, at normal values of deviation 0.01:
-/// tables make rows as they are first pushed, by a function of the key, and load none from files.
+/// Defines the tables and features, using IDs as raw keys.
+///
+/// The linear weight is the last float of a row. Like the rest of the row it is initialized from
+/// N(0, 0.01²), because tables initialize rows from their key on first push and cannot load them
+/// from files.
 fn features(job: &Job, tables: Tables) -> Result<Features> {
     let table = |name: &str| {
         let init = Init::Normal { mean: 0.0, std: 0.01 };
@@ -154,7 +163,7 @@ fn features(job: &Job, tables: Tables) -> Result<Features> {
     let numbers: Vec<String> = (0..NUMBERS).map(|i| format!("x{i}")).collect();
     let features = match tables {
         Tables::Fused | Tables::FusedApart => {
-            Features::new().bag("ids", &table("ids")?, Pool::Padded).raw().max_len(FIELDS as u32)
+            Features::new().bag("ids", &table("ids")?, Pooling::Padded).raw().max_len(FIELDS as u32)
         }
         Tables::PerField | Tables::OneByOne => {
             (0..FIELDS).try_fold(Features::new(), |features, field| {
@@ -166,7 +175,7 @@ fn features(job: &Job, tables: Tables) -> Result<Features> {
     Ok(features.dense(numbers.iter().map(String::as_str)).label("y"))
 }
 
-/// A factorization machine beside a perceptron of 429-256-128-1.
+/// A factorization machine combined with a 429-256-128-1 MLP.
 struct Model {
     weights: Vec<Tensor>,
     biases: Vec<Tensor>,
@@ -180,7 +189,7 @@ impl Model {
         let mut rest = first.as_slice();
         let mut take = |name: &str, shape: &[i64]| -> anyhow::Result<Tensor> {
             let count = shape.iter().product::<i64>() as usize;
-            ensure!(rest.len() >= count, "{} ends within {name}", path.display());
+            ensure!(rest.len() >= count, "{} is truncated in {name}", path.display());
             let (values, others) = rest.split_at(count);
             rest = others;
             Ok(root.var_copy(name, &Tensor::f_from_slice(values)?.f_view(shape)?))
@@ -196,16 +205,17 @@ impl Model {
         Ok(Self { weights, biases })
     }
 
-    /// Logits, `[batch]`.
+    /// Returns logits of shape `[batch]`.
     fn forward(&self, step: &Step, tables: Tables) -> Result<Tensor> {
-        // `[batch, fields, width]` each: the fields are the places of one feature, or a feature each.
+        // Each part is `[batch, fields, width]`. The fields are either positions of one padded
+        // feature or separate features.
         let widths = [DIM as usize, 1];
         let parts = match tables {
-            Tables::Fused | Tables::FusedApart => step.split_rows_at(0, &widths),
-            Tables::PerField => step.stacked_rows(&widths),
+            Tables::Fused | Tables::FusedApart => step.split_embedding_at(0, &widths),
+            Tables::PerField => step.stacked_embeddings(&widths),
             Tables::OneByOne => {
                 let fields: Vec<_> =
-                    (0..FIELDS).map(|field| step.split_rows_at(field, &widths)).collect();
+                    (0..FIELDS).map(|field| step.split_embedding_at(field, &widths)).collect();
                 let part = |at: usize| Vec::from_iter(fields.iter().map(|parts| &parts[at]));
                 vec![Tensor::f_stack(&part(0), 1)?, Tensor::f_stack(&part(1), 1)?]
             }
@@ -214,7 +224,8 @@ impl Model {
 
         let sums = vectors.f_view([-1, FIELDS as i64, DIM])?;
         let sums = sums.f_sum_dim_intlist(1, false, Kind::Float)?;
-        // The gradient of a norm is one pass over the vectors; that of a sum of squares is three.
+        // The gradient of a norm takes one sweep over the vectors, while that of a sum of squares
+        // takes three.
         let [sums, vector] = [&sums, &vectors].map(|x| x.f_norm_scalaropt_dim(2, [1], false));
         let pairs = sums?.f_square()?.f_sub(&vector?.f_square()?)?.f_mul_scalar(0.5)?;
         let mut hidden = Tensor::f_cat(&[&vectors, &step.dense()], 1)?;
@@ -230,43 +241,47 @@ impl Model {
     }
 }
 
-fn say(value: &serde_json::Value) -> anyhow::Result<()> {
+fn print_json(value: &serde_json::Value) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     writeln!(out, "{value}").and_then(|()| out.flush()).context("write to stdout")
 }
 
-/// Whoever started this process: it says when to go on, and when it is gone this process ends too.
-struct Starter {
+/// The connection to the parent process, which signals when to continue. This process exits when
+/// the parent does.
+struct Parent {
     lines: mpsc::Receiver<String>,
-    gone: Arc<AtomicBool>,
+    exited: Arc<AtomicBool>,
 }
 
-impl Starter {
+impl Parent {
     fn listen() -> Self {
         let (send, lines) = mpsc::channel();
-        let gone = Arc::new(AtomicBool::new(false));
-        let over = gone.clone();
+        let exited = Arc::new(AtomicBool::new(false));
+        let exited_flag = exited.clone();
         std::thread::spawn(move || {
             for line in std::io::stdin().lines().map_while(std::result::Result::ok) {
                 _ = send.send(line);
             }
-            over.store(true, Ordering::Relaxed);
+            exited_flag.store(true, Ordering::Relaxed);
             drop(send);
-            // A step may wait for a cluster that is gone too.
-            std::thread::sleep(GRACE);
+            // A step may be blocked on a cluster that has also shut down.
+            std::thread::sleep(EXIT_GRACE_PERIOD);
             std::process::exit(1);
         });
-        Self { lines, gone }
+        Self { lines, exited }
     }
 
     fn wait_for_go(&self) -> anyhow::Result<()> {
-        let line = self.lines.recv().context("stdin ended")?;
+        let line = self.lines.recv().context("stdin was closed")?;
         ensure!(line.trim() == "go", "expected a line \"go\" on stdin, not {line:?}");
         Ok(())
     }
 
-    fn is_there(&self) -> anyhow::Result<()> {
-        ensure!(!self.gone.load(Ordering::Relaxed), "stdin ended: nobody waits for the result");
+    fn ensure_alive(&self) -> anyhow::Result<()> {
+        ensure!(
+            !self.exited.load(Ordering::Relaxed),
+            "stdin was closed: the parent process has exited"
+        );
         Ok(())
     }
 }

@@ -1,4 +1,5 @@
-//! The files of workload E as a dataset: one task for each batch, of which worker w of n takes the batches w, w + n, and so on.
+//! The data files of the click benchmark as a dataset with one task per batch. Worker `w` of `n`
+//! reads batches `w`, `w + n`, and so on.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -13,23 +14,24 @@ use arrow_schema::Field;
 use downpour::Dataset;
 use downpour_data::{BatchReader, Chunk, Error, Part, Result, Task};
 
-/// Ids of a sample.
+/// Number of IDs per sample.
 pub(crate) const FIELDS: usize = 26;
-/// Numbers of a sample.
+/// Number of dense features per sample.
 pub(crate) const NUMBERS: usize = 13;
 
-/// How the ids of a sample are given.
+/// The column layout of a sample's IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ids {
-    /// A list in the column `ids`: an id is one key, in whatever field it stands.
+    /// A list column `ids`. An ID maps to the same key in every field.
     List,
-    /// The same, but an id is another key in each field.
-    ListOfApart,
-    /// Columns `id0`, `id1`, ...
+    /// A list column `ids`. An ID maps to a different key in each field.
+    ListPerFieldKeys,
+    /// Separate columns `id0`, `id1`, ...
     Columns,
 }
 
-/// `e_{split}_ids.u32`, `e_{split}_x.f32`, `e_{split}_y.f32`: row-major, little-endian.
+/// The files `e_{split}_ids.u32`, `e_{split}_x.f32` and `e_{split}_y.f32`, row-major and
+/// little-endian.
 #[derive(Debug)]
 pub(crate) struct Clicks {
     paths: [PathBuf; 3],
@@ -37,21 +39,20 @@ pub(crate) struct Clicks {
     ids: Ids,
     batch: u64,
     rows: u64,
-    /// The first batch, and from one to the next.
+    /// The index of this worker's first batch, and the stride.
     share: (usize, usize),
 }
 
 impl Clicks {
-    /// The first so many batches.
+    /// Opens the first `batches` batches of a split.
     pub(crate) fn open(
-        folder: &Path,
+        dir: &Path,
         split: &str,
         ids: Ids,
         batch: usize,
         batches: usize,
     ) -> anyhow::Result<Self> {
-        let paths =
-            ["ids.u32", "x.f32", "y.f32"].map(|end| folder.join(format!("e_{split}_{end}")));
+        let paths = ["ids.u32", "x.f32", "y.f32"].map(|end| dir.join(format!("e_{split}_{end}")));
         let open = |path: &PathBuf| File::open(path).with_context(|| path.display().to_string());
         let files = [open(&paths[0])?, open(&paths[1])?, open(&paths[2])?];
         let mut rows = u64::MAX;
@@ -59,17 +60,17 @@ impl Clicks {
             let bytes = file.metadata().with_context(|| path.display().to_string())?.len();
             rows = rows.min(bytes / (width * 4) as u64);
         }
-        ensure!(rows > 0, "{}: no rows", folder.display());
+        ensure!(rows > 0, "{}: no rows", dir.display());
         let rows = rows.min((batch as u64).saturating_mul(batches as u64));
         Ok(Self { paths, files, ids, batch: batch as u64, rows, share: (0, 1) })
     }
 
-    /// Those of worker w of n.
+    /// Restricts the dataset to the batches of one worker.
     pub(crate) fn share(self, worker: usize, workers: usize) -> Self {
         Self { share: (worker, workers.max(1)), ..self }
     }
 
-    /// Rows `start..end` of the `at`th file.
+    /// Reads rows `start..end` of the file with index `at`.
     fn values<T>(
         &self,
         at: usize,
@@ -99,7 +100,7 @@ impl Clicks {
                 let ids = lists(Arc::new(UInt32Array::from(ids)))?;
                 columns.push(("ids".into(), Arc::new(ids)));
             }
-            Ids::ListOfApart => {
+            Ids::ListPerFieldKeys => {
                 let fields = (0..FIELDS as u64).cycle();
                 let keys =
                     ids.into_iter().zip(fields).map(|(id, field)| field << 32 | u64::from(id));
@@ -124,7 +125,7 @@ impl Clicks {
     }
 
     fn fault(&self, at: usize, error: &dyn std::error::Error) -> Error {
-        Error::File { file: self.paths[at].display().to_string(), what: error.to_string() }
+        Error::File { file: self.paths[at].display().to_string(), reason: error.to_string() }
     }
 }
 
@@ -143,18 +144,18 @@ impl Dataset for Clicks {
 
     fn open(&self, task: &Task) -> Result<BatchReader> {
         let Part::Rows { start, end, .. } = task.part else {
-            let what = "not a task of this dataset".into();
-            return Err(Error::File { file: task.file.clone(), what });
+            let reason = "not a task of this dataset".into();
+            return Err(Error::File { file: task.file.clone(), reason });
         };
         let chunk = self.read((start, end)).map(|batch| Chunk { batch, first_row: start + 1 });
         Ok(Box::new(std::iter::once(chunk)))
     }
 }
 
-/// A file of floats.
+/// Reads a file of little-endian `f32` values.
 pub(crate) fn floats(path: &Path) -> anyhow::Result<Vec<f32>> {
     let bytes = std::fs::read(path).with_context(|| path.display().to_string())?;
     let (floats, rest) = bytes.as_chunks();
-    ensure!(rest.is_empty(), "{}: not a whole number of floats", path.display());
+    ensure!(rest.is_empty(), "{}: the size is not a multiple of 4 bytes", path.display());
     Ok(floats.iter().map(|&bytes| f32::from_le_bytes(bytes)).collect())
 }

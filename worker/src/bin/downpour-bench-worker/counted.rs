@@ -1,5 +1,8 @@
-//! One worker of the scenario `workers` (`cargo xtask chaos`): a factorization machine on the clicks of `downpour-gen clicks --row-numbers`, and with each sample a row
-//! that counts how often it was trained: zero at first, SGD at rate 1, and a loss whose gradient is 1.
+//! One worker of the `workers` scenario of `cargo xtask chaos`: a factorization machine on the
+//! output of `downpour-gen clicks --row-numbers`.
+//!
+//! Each sample also has an embedding row that counts how often it was trained. The row starts at
+//! zero and uses SGD with learning rate 1 and a constant gradient of 1.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -10,34 +13,34 @@ use downpour::{Adagrad, Adam, Cluster, Features, Init, Paths, Result, Schema, Sg
 use tch::nn::{self, Module as _, VarStore};
 use tch::{Device, Kind, Reduction, Tensor};
 
-/// What `count-clicks` takes.
+/// Options of `count-clicks`.
 #[derive(Args, Debug)]
 pub(crate) struct Options {
-    /// What this worker does
+    /// Whether to train or evaluate
     #[arg(value_enum)]
     mode: Mode,
-    /// Its name in lists
+    /// Worker name shown in listings
     #[arg(long)]
     name: String,
-    /// host:port of the coordinators, with commas between
+    /// Comma-separated coordinator addresses (host:port)
     #[arg(long, value_name = "LIST")]
     coordinators: String,
-    /// Name of the job
+    /// Job name
     #[arg(long)]
     job: String,
-    /// Folder that downpour-gen wrote
+    /// Output directory of downpour-gen
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
-    /// Rows of a step
+    /// Batch size, in samples
     #[arg(long)]
-    batch: usize,
+    batch_size: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Mode {
-    /// One pass, shared with the others
+    /// Train for one epoch, sharing the data with the other workers
     Train,
-    /// Say what the model is worth
+    /// Evaluate the model and print the report
     Evaluate,
 }
 
@@ -79,8 +82,9 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     }
     let samples = Table::dim(1).optimizer(Sgd::lr(1.0)).init(Init::Zeros);
     let features = features.one("row", &job.table("samples", samples)?).raw();
-    let train = job.train(files("train-*.parquet"), features).batch(options.batch);
-    let mut steps = train.depth(2).shuffle_rows(4 * options.batch).shared().start()?;
+    let train = job.train(files("train-*.parquet"), features).batch_size(options.batch_size);
+    let mut steps =
+        train.pipeline_depth(2).shuffle_rows(4 * options.batch_size).dynamic_sharding().start()?;
     while let Some(step) = steps.next()? {
         let loss = forward(&step)?.f_binary_cross_entropy_with_logits::<Tensor>(
             &step.labels(),
@@ -88,7 +92,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
             None,
             Reduction::Mean,
         )?;
-        let counted = step.rows("row").f_sum(Kind::Float)?;
+        let counted = step.embedding("row").f_sum(Kind::Float)?;
         step.backward(&loss.f_add(&counted)?)?.push()?;
     }
     steps.finish()?;
@@ -96,10 +100,10 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     Ok(job.finish()?)
 }
 
-/// Logits, `[batch]`.
+/// Returns logits of shape `[batch]`.
 fn forward(step: &Step, numbers: &nn::Linear) -> Result<Tensor> {
     let fields = step.features().filter(|name| *name != "row");
-    let rows: Vec<Tensor> = fields.map(|field| step.rows(field)).collect();
+    let rows: Vec<Tensor> = fields.map(|field| step.embedding(field)).collect();
     let rows = Tensor::f_stack(&rows, 1)?;
     let vectors = rows.f_narrow(2, 0, DIM as i64)?;
     let sum = |x: &Tensor, dim: i64| x.f_sum_dim_intlist(dim, false, Kind::Float);

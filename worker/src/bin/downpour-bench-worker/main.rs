@@ -14,9 +14,9 @@ use clap::Parser;
 #[derive(Parser)]
 #[command(name = "downpour-bench-worker", version)]
 enum Command {
-    /// One worker of `psctl bench train`
+    /// Run one worker of `psctl bench train`
     BenchClick(click::Options),
-    /// One worker of `cargo xtask chaos --scenario workers`
+    /// Run one worker of `cargo xtask chaos --scenario workers`
     CountClicks(counted::Options),
 }
 

@@ -1,4 +1,4 @@
-//! Measuring a trained model.
+//! The `evaluate` command.
 
 use std::fs::File;
 use std::io::{BufWriter, Write as _};
@@ -17,7 +17,7 @@ pub(crate) fn run(
 ) -> anyhow::Result<()> {
     let data = match (data, &options.test) {
         ([], Some(test)) => test,
-        ([], None) => bail!(Usage("--data is needed: the files to measure on".into())),
+        ([], None) => bail!(Usage("--data is required: specify the files to evaluate on".into())),
         (data, _) => &data.to_vec(),
     };
     let setup = Setup::new(options, Purpose::Evaluate, data)?;

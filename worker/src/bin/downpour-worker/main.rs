@@ -1,4 +1,5 @@
-//! Trains and evaluates ready-made models on a cluster: a schema file, data files and flags, no code.
+//! Trains and evaluates the built-in models on a cluster, using only a schema file, data files and
+//! flags.
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -20,7 +21,7 @@ use options::{Options, Usage};
 #[command(
     name = "downpour-worker",
     version,
-    about = "Trains and evaluates models on a Downpour cluster",
+    about = "Train and evaluate models on a Downpour cluster",
     arg_required_else_help = true
 )]
 struct Cli {
@@ -35,33 +36,34 @@ enum Command {
   downpour-worker train --coordinators 127.0.0.1:7070 --job ctr --model deepfm --schema ctr.toml \\
       --train 'data/train/*.parquet' --epochs 2 --out runs/ctr
   downpour-worker train --config ctr.toml --lr-dense 0.0005
-
-Exit status: 0 done, 1 failed, 2 wrong usage, 76 an operator evicted this worker (psctl worker evict), 143 told to stop twice;
-what --stopped-status says where a signal ended it.")]
+Exit status: 0 success, 1 failure, 2 usage error, 76 evicted by `psctl worker evict`,
+143 aborted by a second signal. After a graceful stop, the value of --stopped-status.")]
     Train {
         #[command(flatten)]
         options: Box<Options>,
     },
-    /// Measure a trained model on data; changes nothing
-    #[command(mut_args = options::listed_by_evaluate, after_help = "\
-Takes every option of `train`, so that one --config serves both; those that are not listed do nothing here.
-`mf-bpr` needs the --train of the training: what users had there is not ranked.
-
-Exit status: 0 done, 1 failed, 2 wrong usage, 143 told to stop before all data was measured.")]
+    /// Evaluate a trained model without modifying it
+    #[command(mut_args = options::hide_unused_by_evaluate, after_help = "\
+Accepts all options of `train`, so both commands can share a --config file.
+Options that are not listed here are ignored.
+`mf-bpr` requires the --train files, to exclude each user's training items from the ranking.
+Exit status: 0 success, 1 failure, 2 usage error, 143 stopped before the evaluation finished.")]
     Evaluate {
-        /// The data to measure on [default: that of --test]
+        /// Files, directories or patterns to evaluate on [default: the value of --test]
         #[arg(long, value_name = "FILE", num_args = 1..)]
         data: Vec<String>,
         /// Also write the report to this file
         #[arg(long, value_name = "FILE")]
         report: Option<PathBuf>,
-        /// Write what the model gives for each row to this file instead, a line each, file by file in the order of their names (logits; for `mf-bpr` the product of user and item)
+        /// Write predictions to this file instead of computing metrics: one line per row, with
+        /// input files in name order. Predictions are logits, or the user-item dot product for
+        /// `mf-bpr`
         #[arg(long, value_name = "FILE", conflicts_with = "report")]
         scores: Option<PathBuf>,
         #[command(flatten)]
         options: Box<Options>,
     },
-    /// List the models
+    /// List the built-in models
     Models,
 }
 
@@ -75,7 +77,8 @@ fn main() -> ExitCode {
             train::run(&options)
         }),
         Command::Evaluate { data, report, scores, options } => {
-            // Unlike a training, it is not gone on with: what it has written is not all.
+            // Unlike training, an evaluation cannot be resumed, so a stop leaves its output
+            // incomplete.
             stopped = ExitCode::from(EXIT_STOPPED);
             options.with_file().and_then(|options| {
                 downpour::handle_signals()?;
@@ -88,10 +91,10 @@ fn main() -> ExitCode {
     common::exit(outcome, stopped, if misused { EXIT_USAGE.into() } else { ExitCode::FAILURE })
 }
 
-/// As clap ends with where it refuses an argument by itself.
+/// Exit status for usage errors, matching clap.
 const EXIT_USAGE: u8 = 2;
 
-/// 128 + SIGTERM, as a shell would say.
+/// Exit status after a signal: 128 + SIGTERM, following shell convention.
 const EXIT_STOPPED: u8 = 143;
 
 fn models() -> anyhow::Result<()> {
@@ -109,9 +112,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn evaluate_takes_every_option_of_a_training_and_lists_those_that_it_heeds() {
+    fn evaluate_accepts_train_options_but_hides_unused_ones() {
         let mut command = Cli::command();
-        let evaluate = command.find_subcommand_mut("evaluate").expect("there is such a command");
+        let evaluate = command.find_subcommand_mut("evaluate").expect("the subcommand exists");
         let help = evaluate.render_long_help().to_string();
         assert!(help.contains("--report") && help.contains("--hidden"), "{help}");
         assert!(!help.contains("--fresh") && !help.contains("--lr-dense"), "{help}");

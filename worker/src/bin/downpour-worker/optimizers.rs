@@ -1,14 +1,14 @@
-//! Optimizers as flags.
+//! Builds optimizer specs from command-line options.
 
 use anyhow::ensure;
 use clap::ValueEnum;
 use downpour::{
-    Adagrad, Adam, AdamW, Course, Ftrl, Momentum, OptimizerSpec, RmsProp, RowwiseAdagrad, Scaling,
+    Adagrad, Adam, AdamW, Ftrl, LrDecay, Momentum, OptimizerSpec, RmsProp, RowwiseAdagrad, Scaling,
     Schedule, Sgd,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::options::{Options, Usage, needed};
+use crate::options::{Options, Usage, required};
 
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
@@ -24,7 +24,7 @@ pub(crate) enum Optimizer {
     Ftrl,
 }
 
-/// What follows the warm-up.
+/// The learning rate schedule after warm-up.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum LrSchedule {
@@ -40,7 +40,8 @@ impl Options {
         Ok(OptimizerSpec { clip_row_norm: self.clip_row_norm, ..spec })
     }
 
-    /// Whether weights of the tables are to be 0 until there is evidence for another value.
+    /// Returns true if the tables use FTRL with L1 regularization, which keeps weights at zero
+    /// until there is enough evidence.
     pub(crate) fn has_sparse_tables(&self) -> bool {
         self.optimizer_table == Some(Optimizer::Ftrl) && self.ftrl_l1.is_some_and(|l1| l1 > 0.0)
     }
@@ -88,24 +89,21 @@ impl Options {
     }
 
     fn schedule(&self, rate: f32) -> anyhow::Result<Schedule> {
-        let steps = || needed(&self.lr_steps, "--lr-steps").copied();
+        let steps = || required(&self.lr_steps, "--lr-steps").copied();
         let factor = self.lr_factor.unwrap_or(0.1);
         let schedule = self.lr_schedule.unwrap_or(LrSchedule::Constant);
         let (step, cosine) = (schedule == LrSchedule::Step, schedule == LrSchedule::Cosine);
-        for (flag, given, heeded, by) in [
+        for (flag, is_set, is_used, by) in [
             ("--lr-steps", self.lr_steps.is_some(), step || cosine, "step or cosine"),
             ("--lr-factor", self.lr_factor.is_some(), step, "step"),
             ("--lr-floor", self.lr_floor.is_some(), cosine, "cosine"),
         ] {
-            ensure!(
-                heeded || !given,
-                Usage(format!("{flag} does nothing without --lr-schedule {by}"))
-            );
+            ensure!(is_used || !is_set, Usage(format!("{flag} requires --lr-schedule {by}")));
         }
         let then = match schedule {
-            LrSchedule::Constant => Course::Constant,
-            LrSchedule::Step => Course::Step { every: steps()?, factor },
-            LrSchedule::Cosine => Course::Cosine {
+            LrSchedule::Constant => LrDecay::Constant,
+            LrSchedule::Step => LrDecay::Step { every: steps()?, factor },
+            LrSchedule::Cosine => LrDecay::Cosine {
                 steps: steps()?,
                 floor: (f64::from(rate) * self.lr_floor.unwrap_or(0.0)) as f32,
             },
@@ -119,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_make_the_optimizer_that_they_name() {
+    fn flags_build_the_matching_optimizer() {
         let options = Options {
             optimizer_table: Some(Optimizer::Ftrl),
             ftrl_l1: Some(0.5),
@@ -150,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_of_staleness_is_read_with_its_number_or_refused_by_flag() {
+    fn lr_staleness_is_parsed_or_rejected() {
         let of = |text: &str| {
             Options { lr_staleness: Some(text.into()), ..Options::default() }.staleness()
         };
@@ -160,13 +158,13 @@ mod tests {
     }
 
     #[test]
-    fn a_schedule_without_its_steps_names_the_flag() {
+    fn schedule_without_lr_steps_is_rejected() {
         let options = Options { lr_schedule: Some(LrSchedule::Step), ..Options::default() };
         assert!(options.dense_optimizer().unwrap_err().to_string().contains("--lr-steps"));
     }
 
     #[test]
-    fn what_the_schedule_does_not_heed_is_refused_by_flag() {
+    fn flags_unused_by_the_schedule_are_rejected() {
         let plain = Options::default;
         for (options, flag) in [
             (Options { lr_steps: Some(5), ..plain() }, "--lr-steps"),
@@ -177,8 +175,8 @@ mod tests {
                 "--lr-floor",
             ),
         ] {
-            let refused = options.table_optimizer().unwrap_err().to_string();
-            assert!(refused.starts_with(flag), "{refused}");
+            let error = options.table_optimizer().unwrap_err().to_string();
+            assert!(error.starts_with(flag), "{error}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Every knob, as a flag or in a TOML file; a flag wins.
+//! Worker options, from flags or a TOML file. Flags take precedence.
 
 use std::num::{NonZeroU32, NonZeroU64};
 use std::path::PathBuf;
@@ -13,204 +13,221 @@ use serde::{Deserialize, Serialize};
 
 use crate::optimizers::{LrSchedule, Optimizer};
 
-/// An option is missing or wrong, or does not go with the others: exit status 2.
+/// A missing, invalid or conflicting option. The process exits with status 2.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Usage(pub(crate) String);
 
-/// What is left out has the default that the help names.
+/// Options of `train` and `evaluate`. Unset options use the default shown in their help.
 #[derive(Args, Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Options {
-    /// TOML file with any of these options, written with underscores: `lr_dense = 0.001`
+    /// TOML file with any of these options, spelled with underscores: `lr_dense = 0.001`
     #[arg(long, value_name = "FILE")]
     #[serde(skip)]
     pub(crate) config: Option<PathBuf>,
 
-    /// host:port of the coordinators, with commas between
+    /// Comma-separated coordinator addresses (host:port)
     #[arg(long, value_name = "LIST", help_heading = "Cluster")]
     pub(crate) coordinators: Option<String>,
-    /// Name of the job
+    /// Job name
     #[arg(long, help_heading = "Cluster")]
     pub(crate) job: Option<String>,
-    /// Shards of a new job [default: 64]
+    /// Number of shards, if the job is created [default: 64]
     #[arg(long, help_heading = "Cluster")]
     pub(crate) shards: Option<u32>,
-    /// Copies of each shard of a new job [default: 1]
+    /// Number of replicas per shard, if the job is created [default: 1]
     #[arg(long, help_heading = "Cluster")]
     pub(crate) replicas: Option<u32>,
-    /// Copies that must be in sync for pushes of a new job to be accepted [default: 1]
+    /// Minimum number of in-sync replicas required to accept a push, if the job is created
+    /// [default: 1]
     #[arg(long, help_heading = "Cluster")]
     pub(crate) min_in_sync: Option<u32>,
-    /// Seconds to wait for a cluster that is only about to start: for its coordinators, and for as many servers as the job wants copies [default: 10]
+    /// Seconds to wait for a starting cluster: for its coordinators, and for one server per replica
+    /// [default: 10]
     #[arg(long, value_name = "SECONDS", help_heading = "Cluster")]
     pub(crate) wait_s: Option<u64>,
-    /// Seconds that a pull or a push may take, failovers included [default: 60]
+    /// Timeout of a pull or push in seconds, including failovers [default: 60]
     #[arg(long, value_name = "SECONDS", help_heading = "Cluster")]
     pub(crate) deadline_s: Option<u64>,
 
-    /// Save the job there while it trains: file:///folder or s3://bucket/prefix, as coordinators and servers reach it. Where the cluster does not have the
-    /// job any more, go on from the newest checkpoint in it [default: none]
+    /// Checkpoint location (file:///dir or s3://bucket/prefix), accessible to coordinators and
+    /// servers. If the cluster no longer has the job, training resumes from the latest checkpoint
+    /// there [default: none]
     #[arg(long, value_name = "URI", help_heading = "Checkpoints")]
     pub(crate) checkpoint_to: Option<String>,
-    /// From the beginning of one checkpoint to the beginning of the next [default: 60s]
+    /// Interval between the starts of consecutive checkpoints [default: 60s]
     #[arg(long, value_name = "INTERVAL", help_heading = "Checkpoints")]
     pub(crate) checkpoint_every: Option<String>,
-    /// Delete all checkpoints of the job but so many of the newest and what they build on; 0 keeps all [default: 3]
+    /// Number of most recent checkpoints to keep, along with their base checkpoints; 0 keeps all
+    /// [default: 3]
     #[arg(long, value_name = "COUNT", help_heading = "Checkpoints")]
     pub(crate) checkpoint_keep: Option<u32>,
-    /// Delete what the cluster has of the job and begin from nothing. Checkpoints stay and are not read
+    /// Delete the job from the cluster and train from scratch. Existing checkpoints are kept but
+    /// not loaded
     #[arg(long, help_heading = "Checkpoints")]
     #[serde(skip)]
     pub(crate) fresh: bool,
 
-    /// Which model: see `downpour-worker models`
+    /// Model to use; see `downpour-worker models`
     #[arg(long, value_name = "NAME", help_heading = "Model")]
     pub(crate) model: Option<String>,
     /// TorchScript module with `forward(features: List[Tensor], dense: Tensor)`; implies `--model script`
     #[arg(long, value_name = "FILE", help_heading = "Model")]
     pub(crate) model_file: Option<PathBuf>,
-    /// Which columns are what (TOML)
+    /// Schema file (TOML) that maps columns to features and labels
     #[arg(long, value_name = "FILE", help_heading = "Model")]
     pub(crate) schema: Option<PathBuf>,
-    /// Widths of the hidden layers [default: 256,128]
+    /// Comma-separated sizes of the hidden layers [default: 256,128]
     #[arg(long, value_name = "LIST", value_delimiter = ',', help_heading = "Model")]
     pub(crate) hidden: Option<Vec<i64>>,
-    /// Share of a hidden layer that is left out in training [default: 0]
-    #[arg(long, value_name = "SHARE", help_heading = "Model")]
+    /// Dropout probability of the hidden layers [default: 0]
+    #[arg(long, value_name = "PROB", help_heading = "Model")]
     pub(crate) dropout: Option<f64>,
-    /// What is minimised [default: binary; of an evaluation, what the training minimised]
+    /// Training objective [default: binary; for `evaluate`, the objective used in training]
     #[arg(long, help_heading = "Model")]
     pub(crate) objective: Option<Objective>,
-    /// Penalty on the squared rows of each step [default: 0]
+    /// L2 penalty on the embedding rows used in each step [default: 0]
     #[arg(long, value_name = "FACTOR", help_heading = "Model")]
     pub(crate) l2: Option<f64>,
-    /// Deviation of the rows' first values [default: 0.01; 0 for lr, wide-deep and deepfm where --ftrl-l1 is above 0]
+    /// Standard deviation of the initial embedding values [default: 0.01; 0 for lr, wide-deep and
+    /// deepfm if --ftrl-l1 is positive]
     #[arg(long, value_name = "STD", help_heading = "Model")]
     pub(crate) init_std: Option<f32>,
-    /// How rows and their gradients travel [default: f32]. Servers compute and keep f32
+    /// Wire format of embedding rows and their gradients. Servers always compute and store f32
+    /// [default: f32]
     #[arg(long, value_name = "FORMAT", help_heading = "Model")]
-    pub(crate) row_format: Option<TravelAs>,
+    pub(crate) row_format: Option<RowFormatArg>,
 
-    /// Optimizer of the tables [default: adagrad]
+    /// Optimizer for the embedding tables [default: adagrad]
     #[arg(long, value_name = "NAME", help_heading = "Optimizers")]
     pub(crate) optimizer_table: Option<Optimizer>,
-    /// Learning rate of the tables [default: 0.05]
+    /// Learning rate for the embedding tables [default: 0.05]
     #[arg(long, value_name = "RATE", help_heading = "Optimizers")]
     pub(crate) lr_table: Option<f32>,
-    /// Optimizer of the dense weights [default: adam]
+    /// Optimizer for the dense weights [default: adam]
     #[arg(long, value_name = "NAME", help_heading = "Optimizers")]
     pub(crate) optimizer_dense: Option<Optimizer>,
-    /// Learning rate of the dense weights [default: 0.001]
+    /// Learning rate for the dense weights [default: 0.001]
     #[arg(long, value_name = "RATE", help_heading = "Optimizers")]
     pub(crate) lr_dense: Option<f32>,
-    /// Sum of squares that Adagrad starts with [default: 0]
+    /// Initial value of Adagrad's sum of squared gradients [default: 0]
     #[arg(long, value_name = "SUM", help_heading = "Optimizers")]
     pub(crate) initial_accumulator: Option<f32>,
-    /// Of momentum and nesterov [default: 0.9], of rms-prop [default: 0]
-    #[arg(long, value_name = "SHARE", help_heading = "Optimizers")]
+    /// Momentum factor [default: 0.9 for momentum and nesterov, 0 for rms-prop]
+    #[arg(long, value_name = "FACTOR", help_heading = "Optimizers")]
     pub(crate) momentum: Option<f32>,
-    /// Decay of the rows that a step pushes [default: 0.01 for adam-w, else 0]. Decoupled with adam-w, λ2 of ftrl, else added to
-    /// the gradient
+    /// Weight decay for the embedding rows updated in a step: decoupled for adam-w, λ2 for ftrl,
+    /// otherwise added to the gradient [default: 0.01 for adam-w, otherwise 0]
     #[arg(long, value_name = "DECAY", help_heading = "Optimizers")]
     pub(crate) decay_table: Option<f32>,
-    /// The same of the dense weights
+    /// Weight decay for the dense weights; see --decay-table [default: 0.01 for adam-w, otherwise
+    /// 0]
     #[arg(long, value_name = "DECAY", help_heading = "Optimizers")]
     pub(crate) decay_dense: Option<f32>,
-    /// β of ftrl [default: 1]
+    /// The β parameter of ftrl [default: 1]
     #[arg(long, value_name = "BETA", help_heading = "Optimizers")]
     pub(crate) ftrl_beta: Option<f32>,
-    /// λ1 of ftrl: the evidence below which a weight is 0, if it began there (--init-std) [default: 0]
-    #[arg(long, value_name = "EVIDENCE", help_heading = "Optimizers")]
+    /// L1 strength (λ1) of ftrl. Weights that start at 0 (see --init-std) stay there until their
+    /// accumulated gradient exceeds it [default: 0]
+    #[arg(long, value_name = "L1", help_heading = "Optimizers")]
     pub(crate) ftrl_l1: Option<f32>,
-    /// Steps over which learning rates rise to theirs [default: 0]
+    /// Number of learning rate warm-up steps [default: 0]
     #[arg(long, value_name = "STEPS", help_heading = "Optimizers")]
     pub(crate) warm_up: Option<u64>,
-    /// What learning rates do after the warm-up [default: constant]
+    /// Learning rate schedule after warm-up [default: constant]
     #[arg(long, value_name = "NAME", help_heading = "Optimizers")]
     pub(crate) lr_schedule: Option<LrSchedule>,
-    /// Steps between two changes (step), or until the floor (cosine)
+    /// Number of steps between decays (step), or until the minimum rate is reached (cosine)
     #[arg(long, value_name = "STEPS", help_heading = "Optimizers")]
     pub(crate) lr_steps: Option<u64>,
-    /// What `step` multiplies learning rates by [default: 0.1]
+    /// Decay factor of the `step` schedule [default: 0.1]
     #[arg(long, value_name = "FACTOR", help_heading = "Optimizers")]
     pub(crate) lr_factor: Option<f64>,
-    /// Share of the learning rates that `cosine` ends at [default: 0]
-    #[arg(long, value_name = "SHARE", help_heading = "Optimizers")]
+    /// Final rate of the `cosine` schedule, as a fraction of the base rate [default: 0]
+    #[arg(long, value_name = "FRACTION", help_heading = "Optimizers")]
     pub(crate) lr_floor: Option<f64>,
-    /// Divide the learning rate of each push by 1 + its staleness in steps of the furthest worker (clocks) or in records of the shard's log (records);
-    /// clocks:4 divides by 1 + staleness / 4 [default: none]
+    /// Divide each push's learning rate by 1 + staleness, measured in steps of the fastest worker
+    /// (clocks) or in shard log records (records). For example, clocks:4 divides by 1 + staleness /
+    /// 4 [default: none]
     #[arg(long, value_name = "UNIT[:PER]", help_heading = "Optimizers")]
     pub(crate) lr_staleness: Option<String>,
-    /// Servers scale the gradient of a table's row down to this norm [default: none]
+    /// Clip the gradient of each embedding row to this norm, on the servers [default: none]
     #[arg(long, value_name = "NORM", help_heading = "Optimizers")]
     pub(crate) clip_row_norm: Option<f32>,
-    /// Scale the gradients of a step down to this norm, all of them together [default: none]
+    /// Clip the global gradient norm of each step to this value [default: none]
     #[arg(long, value_name = "NORM", help_heading = "Optimizers")]
     pub(crate) clip_norm: Option<f64>,
 
     /// Files, directories or patterns to train on
     #[arg(long, value_name = "FILE", num_args = 1.., help_heading = "Data")]
     pub(crate) train: Option<Vec<String>>,
-    /// Evaluate on these at the end; the report goes to stdout
+    /// Files, directories or patterns to evaluate on after training. The report is printed to
+    /// stdout
     #[arg(long, value_name = "FILE", num_args = 1.., help_heading = "Data")]
     pub(crate) test: Option<Vec<String>>,
-    /// Rows of a step [default: 1024]
+    /// Batch size, in samples [default: 1024]
     #[arg(long, value_name = "ROWS", help_heading = "Data")]
-    pub(crate) batch: Option<usize>,
-    /// Passes over the training data [default: 1]
+    pub(crate) batch_size: Option<usize>,
+    /// Number of training epochs [default: 1]
     #[arg(long, help_heading = "Data")]
     pub(crate) epochs: Option<NonZeroU64>,
-    /// Rows in memory from which the next is drawn; 0 keeps the order of the files [default: 65536]
+    /// Shuffle buffer size in rows; 0 keeps the file order [default: 65536]
     #[arg(long, value_name = "ROWS", help_heading = "Data")]
     pub(crate) shuffle_rows: Option<usize>,
-    /// Seed of first values, of the order of rows and of drawn negatives [default: 0]
+    /// Seed for initialization, shuffling and negative sampling [default: 0]
     #[arg(long, help_heading = "Data")]
     pub(crate) seed: Option<u64>,
 
-    /// Number of this worker, from 0, for its name in lists: give each worker of a job another one. Worker 0 evaluates beside the training, and starts the job over with
-    /// --fresh. Workers share the data, however many they are [default: 0]
+    /// Unique index of this worker, from 0. Worker 0 is the chief: it runs periodic evaluation and
+    /// resets the job if --fresh is set. Data is shared dynamically among any number of workers
+    /// [default: 0]
     #[arg(long, value_name = "INDEX", help_heading = "Run")]
     pub(crate) worker_index: Option<usize>,
-    /// Steps in the pipeline; 1 reads its own writes, 2 computes while the network works [default: 1]
+    /// Number of steps in flight. With 1, each step sees the previous step's update; 2 overlaps
+    /// computation with communication [default: 1]
     #[arg(long, help_heading = "Run")]
-    pub(crate) depth: Option<usize>,
-    /// Pulls and pushes one after the other: slower, and one worker with a seed is repeatable at any depth [default: only depth 1 is]
+    pub(crate) pipeline_depth: Option<usize>,
+    /// Serialize pulls and pushes. Slower, but makes a seeded single-worker run reproducible at any
+    /// pipeline depth, not only at depth 1 [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", help_heading = "Run")]
     pub(crate) in_order: Option<bool>,
-    /// cpu, cuda, cuda:1 or auto [default: cpu]
+    /// Device: cpu, cuda, cuda:N or auto [default: cpu]
     #[arg(long, help_heading = "Run")]
     pub(crate) device: Option<String>,
-    /// Threads of LibTorch [default: 1]
+    /// Number of LibTorch threads [default: 1]
     #[arg(long, help_heading = "Run")]
     pub(crate) threads: Option<i32>,
-    /// Folder for metrics.jsonl, evaluations.jsonl and batches with numbers that are not finite [default: none]
+    /// Output directory for metrics.jsonl, evaluations.jsonl and dumps of non-finite batches
+    /// [default: none]
     #[arg(long, value_name = "DIR", help_heading = "Run")]
     pub(crate) out: Option<PathBuf>,
-    /// Interval of metrics.jsonl: 100steps or 10s [default: 100steps]
+    /// Interval between entries of metrics.jsonl, such as 100steps or 10s [default: 100steps]
     #[arg(long, value_name = "INTERVAL", help_heading = "Run")]
     pub(crate) log_every: Option<String>,
-    /// What follows a loss or gradient that is not finite [default: stop]
+    /// Action to take on a non-finite loss or gradient [default: stop]
     #[arg(long, help_heading = "Run")]
     pub(crate) on_nonfinite: Option<OnNonFinite>,
 
-    /// Exit status of a training that SIGTERM or Ctrl-C ended [default: 0]; another one lets a Kubernetes Job tell that there is more to do
+    /// Exit status after SIGTERM or Ctrl-C stops training. Use a nonzero value to make a Kubernetes
+    /// Job restart the worker [default: 0]
     #[arg(long, value_name = "STATUS", help_heading = "Run")]
     pub(crate) stopped_status: Option<u8>,
 
-    /// Evaluate beside the training: 2000steps or 60s. Worker 0 does it
+    /// Evaluate during training at this interval, such as 2000steps or 60s. Runs on the chief only
     #[arg(long, value_name = "INTERVAL", help_heading = "Evaluation")]
     pub(crate) eval_every: Option<String>,
-    /// The data for --eval-every
+    /// Validation data for --eval-every
     #[arg(long, value_name = "FILE", num_args = 1.., help_heading = "Evaluation")]
     pub(crate) eval_data: Option<Vec<String>>,
-    /// Stop this worker when so many evaluations in a row brought nothing better [default: never]
+    /// Stop this worker early after this many consecutive evaluations without improvement [default:
+    /// never]
     #[arg(long, value_name = "COUNT", help_heading = "Evaluation")]
     pub(crate) patience: Option<NonZeroU32>,
 }
 
-/// Options of a training that `evaluate` heeds.
-const HEEDED_BY_EVALUATE: [&str; 12] = [
+/// The training options that `evaluate` uses.
+const EVALUATE_OPTIONS: [&str; 12] = [
     "coordinators",
     "wait-s",
     "job",
@@ -225,29 +242,30 @@ const HEEDED_BY_EVALUATE: [&str; 12] = [
     "threads",
 ];
 
-/// Hides the others from its help. It takes them all the same, for one file or command line is to serve both.
-pub(crate) fn listed_by_evaluate(option: Arg) -> Arg {
-    let heeded = |name: &str| HEEDED_BY_EVALUATE.contains(&name);
-    // Its own have no heading.
-    let listed = option.get_help_heading().is_none() || option.get_long().is_some_and(heeded);
+/// Hides the options that `evaluate` ignores from its help. They are still accepted, so that both
+/// commands can share a config file or command line.
+pub(crate) fn hide_unused_by_evaluate(option: Arg) -> Arg {
+    let is_used = |name: &str| EVALUATE_OPTIONS.contains(&name);
+    // The options specific to `evaluate` have no heading.
+    let listed = option.get_help_heading().is_none() || option.get_long().is_some_and(is_used);
     option.hide(!listed)
 }
 
-/// A [`RowFormat`] by name.
+/// The command-line name of a [`RowFormat`].
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum TravelAs {
-    /// All 32 bits
+pub(crate) enum RowFormatArg {
+    /// 32-bit floats
     F32,
-    /// The upper half, rounded: half the bytes
+    /// bfloat16, which halves the bytes sent
     Bf16,
 }
 
-impl From<TravelAs> for RowFormat {
-    fn from(name: TravelAs) -> Self {
+impl From<RowFormatArg> for RowFormat {
+    fn from(name: RowFormatArg) -> Self {
         match name {
-            TravelAs::F32 => RowFormat::F32,
-            TravelAs::Bf16 => RowFormat::Bf16,
+            RowFormatArg::F32 => RowFormat::F32,
+            RowFormatArg::Bf16 => RowFormat::Bf16,
         }
     }
 }
@@ -267,13 +285,16 @@ pub(crate) enum OnNonFinite {
 }
 
 impl Options {
-    /// What the file says where no flag does.
+    /// Fills the options that no flag has set from the `--config` file.
     pub(crate) fn with_file(self) -> anyhow::Result<Self> {
         let Some(path) = &self.config else { return Ok(self) };
-        let wrong = |error: String| Usage(format!("--config {}: {error}", path.display()));
-        let text = std::fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
-        let mut file: Options = toml::from_str(&text).map_err(|error| wrong(error.to_string()))?;
-        // What the file says to a schedule or model goes with it where a flag names another.
+        let config_error = |error: String| Usage(format!("--config {}: {error}", path.display()));
+        let text =
+            std::fs::read_to_string(path).map_err(|error| config_error(error.to_string()))?;
+        let mut file: Options =
+            toml::from_str(&text).map_err(|error| config_error(error.to_string()))?;
+        // If a flag selects a different schedule or model, drop the file's options for the one it
+        // replaces.
         if let (Some(flag), Some(other)) = (self.lr_schedule, file.lr_schedule)
             && flag != other
         {
@@ -300,13 +321,15 @@ impl Options {
     }
 }
 
-/// A flag that the command cannot do without.
-pub(crate) fn needed<'a, T>(value: &'a Option<T>, flag: &str) -> anyhow::Result<&'a T> {
-    let missing = || Usage(format!("{flag} is needed: give the flag, or the option in --config"));
+/// Returns the value of a required option, or a usage error that names `flag`.
+pub(crate) fn required<'a, T>(value: &'a Option<T>, flag: &str) -> anyhow::Result<&'a T> {
+    let missing = || {
+        Usage(format!("{flag} is required: pass the flag or set the option in the --config file"))
+    };
     Ok(value.as_ref().ok_or_else(missing)?)
 }
 
-/// The value of a flag that has a syntax of its own.
+/// Parses an optional flag value, or returns `default` if it is unset.
 pub(crate) fn parsed<T: FromStr<Err = String>>(
     value: &Option<String>,
     flag: &str,
@@ -319,17 +342,21 @@ pub(crate) fn parsed<T: FromStr<Err = String>>(
 }
 
 impl Options {
-    /// Where checkpoints go, and when.
+    /// Returns the checkpoint configuration, or `None` if checkpoints are disabled.
     pub(crate) fn checkpoints(&self) -> anyhow::Result<Option<Checkpoints>> {
         let every = Every::Time(Duration::from_secs(60));
         let every = parsed(&self.checkpoint_every, "--checkpoint-every", every)?;
         let Every::Time(every) = every else {
-            bail!(Usage(format!("--checkpoint-every: {every} is not a time: write 60s, 5m or 1h")));
+            bail!(Usage(format!(
+                "--checkpoint-every: {every} is not a duration; use a value like 60s, 5m or 1h"
+            )));
         };
         if self.checkpoint_to.is_none()
             && (self.checkpoint_every.is_some() || self.checkpoint_keep.is_some())
         {
-            bail!(Usage("--checkpoint-to is needed: where checkpoints go".into()));
+            bail!(Usage(
+                "--checkpoint-to is required with --checkpoint-every or --checkpoint-keep".into()
+            ));
         }
         let keep = self.checkpoint_keep.unwrap_or(3);
         Ok(self.checkpoint_to.clone().map(|to| Checkpoints { to, every, keep }))
@@ -359,28 +386,28 @@ mod tests {
     use super::*;
 
     fn merged(file: &str, flags: Options) -> anyhow::Result<Options> {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("run.toml");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("run.toml");
         std::fs::write(&path, file).unwrap();
         Options { config: Some(path), ..flags }.with_file()
     }
 
     #[test]
-    fn a_flag_wins_over_the_file() {
-        let flags = Options { batch: Some(32), ..Options::default() };
-        let merged = merged("batch = 64\nlr_table = 0.5\nhidden = [8, 4]\n", flags).unwrap();
-        assert_eq!((merged.batch, merged.lr_table), (Some(32), Some(0.5)));
+    fn flag_overrides_config_file() {
+        let flags = Options { batch_size: Some(32), ..Options::default() };
+        let merged = merged("batch_size = 64\nlr_table = 0.5\nhidden = [8, 4]\n", flags).unwrap();
+        assert_eq!((merged.batch_size, merged.lr_table), (Some(32), Some(0.5)));
         assert_eq!(merged.hidden, Some(vec![8, 4]));
     }
 
     #[test]
-    fn an_unknown_option_of_the_file_is_named() {
+    fn unknown_config_option_is_reported() {
         let error = merged("batches = 64\n", Options::default()).unwrap_err();
         assert!(format!("{error:#}").contains("batches"), "{error:#}");
     }
 
     #[test]
-    fn a_flag_replaces_a_schedule_of_the_file_with_all_that_belongs_to_it() {
+    fn schedule_flag_drops_schedule_options_from_file() {
         let with = |schedule| {
             let flags = Options { lr_schedule: Some(schedule), ..Options::default() };
             merged("lr_schedule = \"cosine\"\nlr_steps = 100\nlr_floor = 0.5\n", flags).unwrap()
@@ -388,11 +415,15 @@ mod tests {
         let constant = with(LrSchedule::Constant);
         assert!(constant.dense_optimizer().is_ok());
         assert_eq!((constant.lr_steps, constant.lr_floor), (None, None));
-        assert_eq!(with(LrSchedule::Cosine).lr_steps, Some(100), "the same one");
+        assert_eq!(
+            with(LrSchedule::Cosine).lr_steps,
+            Some(100),
+            "the same schedule keeps its options"
+        );
     }
 
     #[test]
-    fn a_flag_replaces_a_model_of_the_file_with_all_that_belongs_to_it() {
+    fn model_flag_drops_model_options_from_file() {
         let with = |model: Option<&str>, model_file: Option<&str>| {
             let flags = Options {
                 model: model.map(String::from),

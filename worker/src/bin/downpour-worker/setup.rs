@@ -1,11 +1,11 @@
-//! From options to a job with its variables and a model on them.
+//! Builds a job, its variables and a model from the options.
 
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use downpour::models::{self, Catalogue, Inputs, Kind, MatrixFactorisation, Model, Objective};
+use downpour::models::{self, Catalog, Inputs, Kind, MatrixFactorization, Model, Objective};
 use downpour::{
     Cluster, Features, Init, Job, Paths, Result, RowFormat, Schema, Source, Table, TableHandle,
     device,
@@ -14,33 +14,33 @@ use downpour_core::spec::{DenseSpec, Shape, VariableSpec};
 use tch::Device;
 use tch::nn::VarStore;
 
-use crate::options::{Options, Usage, needed, parsed};
-use crate::train::explained;
+use crate::options::{Options, Usage, parsed, required};
+use crate::train::root_cause;
 
-/// What training and evaluation have in common.
+/// The state shared by training and evaluation.
 pub(crate) struct Setup {
     pub(crate) job: Job,
     pub(crate) schema: Schema,
     pub(crate) tables: BTreeMap<String, TableHandle>,
     pub(crate) device: Device,
-    pub(crate) learner: Learner,
+    pub(crate) builtin: BuiltinModel,
 }
 
-/// The two kinds of models: those that predict labels and those that rank items.
-pub(crate) enum Learner {
-    Predicts { model: Box<dyn Model>, objective: Objective },
-    Ranks(Box<MatrixFactorisation>),
+/// A built-in model, which either predicts labels or ranks items.
+pub(crate) enum BuiltinModel {
+    Predictor { model: Box<dyn Model>, objective: Objective },
+    Ranker(Box<MatrixFactorization>),
 }
 
-/// Whether variables are defined, or must be there.
+/// Training defines variables, while evaluation requires them to exist.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Train,
     Evaluate,
 }
 
-/// What is known without the cluster.
-struct Local {
+/// The part of the setup that does not need the cluster.
+struct LocalSetup {
     kind: Kind,
     schema: Schema,
     device: Device,
@@ -48,92 +48,95 @@ struct Local {
     predictor: Option<Box<dyn Model>>,
 }
 
-impl Local {
+impl LocalSetup {
     fn new(options: &Options, data: &[String]) -> anyhow::Result<Self> {
         let kind = match (&options.model, &options.model_file) {
             (None, Some(_)) => Kind::Script,
-            _ => Kind::named(needed(&options.model, "--model")?).map_err(of_an_option)?,
+            _ => Kind::named(required(&options.model, "--model")?).map_err(to_usage_error)?,
         };
         ensure!(
             options.model_file.is_none() || kind == Kind::Script,
-            Usage(format!(
-                "--model-file is for the model `script`, and --model is {}",
-                kind.name()
-            ))
+            Usage(format!("--model-file requires --model script, but --model is {}", kind.name()))
         );
-        let schema = Schema::load(needed(&options.schema, "--schema")?)?;
-        needed(&options.job, "--job")?;
-        needed(&options.coordinators, "--coordinators")?;
+        let schema = Schema::load(required(&options.schema, "--schema")?)?;
+        required(&options.job, "--job")?;
+        required(&options.coordinators, "--coordinators")?;
         Paths::new(data).open(&schema).map_err(downpour::Error::from)?;
         let device = parsed(&options.device, "--device", device::Choice::Cpu)?.device()?;
         tch::set_num_threads(options.threads.unwrap_or(1).max(1));
-        // The first weights, and what dropout leaves out.
+        // Seeds the initial dense weights and dropout.
         tch::manual_seed(options.seed() as i64);
         let vars = VarStore::new(device);
         let predictor = match kind {
-            Kind::MatrixFactorisation => None,
-            _ => Some(predictor(kind, &vars, &schema, options).map_err(of_an_option)?),
+            Kind::MatrixFactorization => None,
+            _ => Some(predictor(kind, &vars, &schema, options).map_err(to_usage_error)?),
         };
         Ok(Self { kind, schema, device, vars, predictor })
     }
 }
 
 impl Setup {
-    /// Looks at everything that is local before it changes anything in the cluster; `data` are the files that will be read.
+    /// Validates all local inputs before changing anything in the cluster. `data` lists the files
+    /// that will be read.
     pub(crate) fn new(
         options: &Options,
         purpose: Purpose,
         data: &[String],
     ) -> anyhow::Result<Self> {
-        let local = Local::new(options, data)?;
+        let local = LocalSetup::new(options, data)?;
         if purpose == Purpose::Train {
             check_definitions(&local, options)?;
         }
-        let coordinators = needed(&options.coordinators, "--coordinators")?;
-        let within = Duration::from_secs(options.wait_s.unwrap_or(10));
-        let cluster = Cluster::connect_within(coordinators, within).map_err(of_an_option)?;
-        let job = open(&cluster, needed(&options.job, "--job")?, options, purpose)?;
-        Self::on(&job, local, options, purpose).map_err(|error| explained(&job, error))
+        let coordinators = required(&options.coordinators, "--coordinators")?;
+        let timeout = Duration::from_secs(options.wait_s.unwrap_or(10));
+        let cluster = Cluster::connect_within(coordinators, timeout).map_err(to_usage_error)?;
+        let job = open(&cluster, required(&options.job, "--job")?, options, purpose)?;
+        Self::on(&job, local, options, purpose).map_err(|error| root_cause(&job, error))
     }
 
-    fn on(job: &Job, local: Local, options: &Options, purpose: Purpose) -> anyhow::Result<Self> {
-        let Local { kind, schema, device, vars, predictor } = local;
+    fn on(
+        job: &Job,
+        local: LocalSetup,
+        options: &Options,
+        purpose: Purpose,
+    ) -> anyhow::Result<Self> {
+        let LocalSetup { kind, schema, device, vars, predictor } = local;
         let tables = tables(job, &schema, kind, options, purpose)?;
-        let learner = match predictor {
+        let builtin = match predictor {
             Some(model) => {
-                Learner::Predicts { model, objective: objective(job, options, purpose)? }
+                BuiltinModel::Predictor { model, objective: objective(job, options, purpose)? }
             }
-            None => Learner::Ranks(Box::new(factorisation(&schema, &tables, options)?)),
+            None => BuiltinModel::Ranker(Box::new(factorization(&schema, &tables, options)?)),
         };
         match purpose {
             Purpose::Train => {
-                job.dense(DENSE, &vars, options.dense_optimizer()?)?;
+                job.dense(DENSE_PREFIX, &vars, options.dense_optimizer()?)?;
                 if options.worker_index.unwrap_or(0) == 0 {
                     job.describe(kind.name(), &schema)?;
-                    if let Learner::Predicts { objective, .. } = &learner {
+                    if let BuiltinModel::Predictor { objective, .. } = &builtin {
                         job.set_objective(*objective)?;
                     }
                 }
             }
-            Purpose::Evaluate => job.existing_dense(DENSE, &vars)?,
+            Purpose::Evaluate => job.existing_dense(DENSE_PREFIX, &vars)?,
         }
-        Ok(Self { job: job.clone(), schema, tables, device, learner })
+        Ok(Self { job: job.clone(), schema, tables, device, builtin })
     }
 
     pub(crate) fn features(&self) -> Features {
         Features::from_schema(&self.schema, self.tables.clone())
     }
 
-    /// Measures the model: a JSON object.
+    /// Evaluates the model and returns the report as a JSON object.
     pub(crate) fn evaluate(&self, data: &[String]) -> Result<serde_json::Value> {
-        let report = match &self.learner {
-            Learner::Predicts { model, objective } => {
+        let report = match &self.builtin {
+            BuiltinModel::Predictor { model, objective } => {
                 let evaluation = self.evaluation(data).objective(*objective);
                 serde_json::to_value(evaluation.run(|step| model.forward(step, false))?)
             }
-            Learner::Ranks(model) => {
-                let test = Catalogue::read(Paths::new(data), &self.schema)?;
-                serde_json::to_value(model.rank(&self.job, &test, &RANKED)?)
+            BuiltinModel::Ranker(model) => {
+                let test = Catalog::read(Paths::new(data), &self.schema)?;
+                serde_json::to_value(model.rank(&self.job, &test, &RANKING_CUTOFFS)?)
             }
         };
         report.map_err(|error| downpour::Error::Usage(error.to_string()))
@@ -143,17 +146,14 @@ impl Setup {
         self.job.evaluation(Paths::new(data), self.features()).device(self.device)
     }
 
-    /// What the model gives for each row, in the order of the files: a line of numbers each, as many as there are labels.
+    /// Writes one line per row, in file order, with one prediction per label.
     pub(crate) fn scores(&self, data: &[String], mut out: impl Write) -> anyhow::Result<()> {
         let mut written: std::io::Result<()> = Ok(());
         self.evaluation(data).for_each(|step| {
-            let scores = tch::no_grad(|| match &self.learner {
-                Learner::Predicts { model, .. } => model.forward(step, false),
-                Learner::Ranks(_) => Ok((step.rows_at(0) * step.rows_at(1)).sum_dim_intlist(
-                    1,
-                    false,
-                    tch::Kind::Float,
-                )),
+            let scores = tch::no_grad(|| match &self.builtin {
+                BuiltinModel::Predictor { model, .. } => model.forward(step, false),
+                BuiltinModel::Ranker(_) => Ok((step.embedding_at(0) * step.embedding_at(1))
+                    .sum_dim_intlist(1, false, tch::Kind::Float)),
             })?;
             let scores = scores.f_to_device(Device::Cpu)?.f_view([step.len() as i64, -1])?;
             for row in Vec::<Vec<f32>>::try_from(scores)? {
@@ -168,8 +168,9 @@ impl Setup {
     }
 }
 
-/// What is wrong with an argument of the SDK, before anything is trained, is wrong with the option that it came from.
-fn of_an_option(error: downpour::Error) -> anyhow::Error {
+/// Converts an SDK argument error during setup into a usage error, since the argument came from an
+/// option.
+fn to_usage_error(error: downpour::Error) -> anyhow::Error {
     use downpour::Error::{Cluster, Usage as Argument};
     match error {
         Argument(_) | Cluster(downpour_client::Error::Invalid { .. }) => {
@@ -179,10 +180,10 @@ fn of_an_option(error: downpour::Error) -> anyhow::Error {
     }
 }
 
-/// Dense variables are called `net/…`.
-const DENSE: &str = "net";
-/// Lengths of the lists that a ranking is judged by.
-const RANKED: [usize; 3] = [5, 10, 20];
+/// The name prefix of dense variables (`net/…`).
+const DENSE_PREFIX: &str = "net";
+/// The cutoffs `k` of the ranking metrics.
+const RANKING_CUTOFFS: [usize; 3] = [5, 10, 20];
 
 fn predictor(
     kind: Kind,
@@ -198,10 +199,10 @@ fn predictor(
     models::build(kind, vars, &Inputs::new(kind, schema)?, &model_options)
 }
 
-/// An evaluation that is told nothing goes by what the training was told.
+/// Returns the objective. An evaluation without `--objective` uses the one recorded by training.
 fn objective(job: &Job, options: &Options, purpose: Purpose) -> Result<Objective> {
     match (options.objective, purpose) {
-        (Some(told), _) => Ok(told.into()),
+        (Some(explicit), _) => Ok(explicit.into()),
         (None, Purpose::Train) => Ok(Objective::default()),
         (None, Purpose::Evaluate) => Ok(job.objective()?.unwrap_or_default()),
     }
@@ -230,34 +231,36 @@ fn open(cluster: &Cluster, name: &str, options: &Options, purpose: Purpose) -> a
     if let Some(min_in_sync) = options.min_in_sync {
         builder = builder.min_in_sync(min_in_sync);
     }
-    // In a job that is trained, another seed may order what comes next.
-    builder.seed_if_new(options.seed()).open().map_err(of_an_option)
+    // An existing job keeps its seed. A different `--seed` may still reorder the remaining data.
+    builder.seed_if_new(options.seed()).open().map_err(to_usage_error)
 }
 
-/// Refuses what the coordinator would refuse of the tables, and of the dense weights if there are any.
-fn check_definitions(local: &Local, options: &Options) -> anyhow::Result<()> {
+/// Validates the table and dense variable definitions locally, as the coordinator would.
+fn check_definitions(local: &LocalSetup, options: &Options) -> anyhow::Result<()> {
     let table = table(local.kind, options)?;
     for (name, dim) in local.schema.tables()? {
         let definition = table(local.kind.table_dim(dim));
-        let valid = definition.validate(name).map_err(|error| of_an_option(error.into()));
+        let valid = definition.validate(name).map_err(|error| to_usage_error(error.into()));
         valid.with_context(|| format!("table {name:?}"))?;
     }
     if options.l2.is_some_and(|l2| l2 != 0.0) && local.schema.tables()?.is_empty() {
-        let what = "--l2 is on the rows of tables, and the schema has no keys: --decay-dense is on the other weights";
-        return Err(Usage(what.into()).into());
+        let message = "--l2 applies to embedding rows, but the schema has no keys; use --decay-dense for \
+             the dense weights";
+        return Err(Usage(message.into()).into());
     }
     let optimizer = options.dense_optimizer()?;
     if local.vars.variables().values().any(tch::Tensor::requires_grad) {
         let shape = Shape::Dense(DenseSpec { shape: Vec::new(), block_floats: 1 });
-        let spec = VariableSpec { name: DENSE.into(), optimizer, shape };
-        spec.validate().map_err(|wrong| Usage(format!("the dense weights: {wrong}")))?;
+        let spec = VariableSpec { name: DENSE_PREFIX.into(), optimizer, shape };
+        spec.validate().map_err(|wrong| Usage(format!("dense weights: {wrong}")))?;
     }
     Ok(())
 }
 
-/// Defines a table by the floats of its rows.
+/// Returns a function that builds a table definition from its dimension.
 fn table(kind: Kind, options: &Options) -> anyhow::Result<impl Fn(u32) -> Table + use<>> {
-    // Products of rows alone have no gradient where all are 0: other models would learn nothing from there.
+    // The other models only use products of embeddings, whose gradient is zero at zero, so they
+    // would never learn.
     let learns_from_zeros = matches!(kind, Kind::Logistic | Kind::WideDeep | Kind::DeepFm);
     let std = if options.has_sparse_tables() && learns_from_zeros { 0.0 } else { 0.01 };
     let init = Init::Normal { mean: 0.0, std: options.init_std.unwrap_or(std) };
@@ -274,15 +277,15 @@ fn tables(
     purpose: Purpose,
 ) -> anyhow::Result<BTreeMap<String, TableHandle>> {
     if purpose == Purpose::Train {
-        return kind.tables(job, schema, table(kind, options)?).map_err(explained_first_values);
+        return kind.tables(job, schema, table(kind, options)?).map_err(add_init_std_hint);
     }
     let found = schema.tables()?.into_iter().map(|(name, dim)| {
         let table = job.existing_table(name)?;
         let wanted = kind.table_dim(dim);
         if table.dim() != wanted {
             return Err(downpour::Error::Usage(format!(
-                "table {name:?} of the job has rows of {} floats, and this model and schema need {wanted}: give the \
-                 model and schema of the training",
+                "table {name:?} has dimension {}, but this model and schema need {wanted}; use \
+                 the same model and schema as in training",
                 table.dim()
             )));
         }
@@ -291,23 +294,29 @@ fn tables(
     Ok(found.collect::<Result<_>>()?)
 }
 
-/// A job keeps the first values that it began with, also where the default is another one now.
-fn explained_first_values(error: downpour::Error) -> anyhow::Error {
-    use downpour_client::Error::VariableDiffers;
-    let differ = matches!(error, downpour::Error::Cluster(VariableDiffers { field: "init", .. }));
+/// Adds a hint to an initializer mismatch. A job keeps its original initializer even if the default
+/// has changed.
+fn add_init_std_hint(error: downpour::Error) -> anyhow::Error {
+    use downpour_client::Error::VariableMismatch;
+    let is_init_mismatch =
+        matches!(error, downpour::Error::Cluster(VariableMismatch { field: "init", .. }));
     let error = anyhow::Error::new(error);
-    if differ { error.context("give the --init-std that the job began with") } else { error }
+    if is_init_mismatch {
+        error.context("pass the --init-std that the job was created with")
+    } else {
+        error
+    }
 }
 
-fn factorisation(
+fn factorization(
     schema: &Schema,
     tables: &BTreeMap<String, TableHandle>,
     options: &Options,
-) -> anyhow::Result<MatrixFactorisation> {
-    let train = needed(&options.train, "--train")?;
-    let seen = Catalogue::read(Paths::new(train), schema)?;
+) -> anyhow::Result<MatrixFactorization> {
+    let train = required(&options.train, "--train")?;
+    let seen = Catalog::read(Paths::new(train), schema)?;
     let table = |feature: usize| tables[&schema.features()[feature].table].clone();
     let worker = options.worker_index.unwrap_or(0) as u64;
     let seed = options.seed().wrapping_add(worker << 32);
-    Ok(MatrixFactorisation::new(table(0), table(1), seen, options.l2.unwrap_or(0.0), seed)?)
+    Ok(MatrixFactorization::new(table(0), table(1), seen, options.l2.unwrap_or(0.0), seed)?)
 }

@@ -1,4 +1,4 @@
-//! The training loop of the ready-made models.
+//! The training loop for the built-in models.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -7,29 +7,29 @@ use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
 use downpour::models::Loss as _;
-use downpour::{Every, Job, Paths, Result, RolledBack, Start, Step, Steps};
+use downpour::{Every, Job, Paths, Result, RolledBack, StartPosition, Step, Steps};
 use tch::{Kind, Tensor};
 
-use crate::options::{Options, Usage, needed, parsed};
-use crate::setup::{Learner, Purpose, Setup};
+use crate::options::{Options, Usage, parsed, required};
+use crate::setup::{BuiltinModel, Purpose, Setup};
 
-/// Pushes that this process lost so far.
+/// The pushes of this process that have been rolled back so far.
 #[derive(Default)]
-struct Lost {
+struct LostPushes {
     rolled_back: Vec<RolledBack>,
-    /// The last training failed before it told of them.
-    untold: bool,
+    /// True if the last attempt failed before logging them.
+    unreported: bool,
 }
 
-/// Trains to the end, from the last checkpoint again when the job is set back to it.
+/// Trains to completion, resuming from the latest checkpoint whenever the job is rolled back.
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let mut options = options.clone();
-    let mut lost = Lost::default();
+    let mut lost = LostPushes::default();
     loop {
         match train(&options, &mut lost) {
-            Err(error) if is_set_back(&error) => tracing::warn!("{error}: goes on from there"),
+            Err(error) if is_rollback(&error) => tracing::warn!("{error}; restarting from there"),
             ended => {
-                if lost.untold {
+                if lost.unreported {
                     let worker = options.worker_index.unwrap_or(0);
                     let rolled_back = &lost.rolled_back;
                     tracing::info!(worker, rolled_back_pushes = pushes(rolled_back), "ended early");
@@ -42,66 +42,68 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     }
 }
 
-fn is_set_back(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(downpour::Error::SetBack))
+fn is_rollback(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(downpour::Error::JobRolledBack))
 }
 
-fn train(options: &Options, lost: &mut Lost) -> anyhow::Result<()> {
-    let train = needed(&options.train, "--train")?;
+fn train(options: &Options, lost: &mut LostPushes) -> anyhow::Result<()> {
+    let train = required(&options.train, "--train")?;
     let log_every = parsed(&options.log_every, "--log-every", Every::Steps(100))?;
     if let Some(norm) = options.clip_norm {
         ensure!(
             norm > 0.0 && norm.is_finite(),
-            Usage(format!("--clip-norm is {norm}, but must be above 0"))
+            Usage(format!("--clip-norm is {norm}, but must be positive"))
         );
     }
-    let beside = Beside::new(options)?;
-    // What is evaluated on, too: that it is not there would else be found when all is trained.
+    let evaluator = PeriodicEvaluator::new(options)?;
+    // Check the evaluation files now. Otherwise a missing file would only be noticed after
+    // training.
     let test = options.test.as_deref().unwrap_or_default();
-    let data = [train.as_slice(), test, beside.data.as_slice()].concat();
+    let data = [train.as_slice(), test, evaluator.data.as_slice()].concat();
     let setup = Setup::new(options, Purpose::Train, &data)?;
     setup.job.inherit_rolled_back(std::mem::take(&mut lost.rolled_back));
-    let trained = train_on(&setup, options, (train, log_every), beside);
-    lost.untold = trained.is_err();
-    let ended = trained.and_then(|trained| conclude(&setup, options, &trained));
+    let trained = train_on(&setup, options, (train, log_every), evaluator);
+    lost.unreported = trained.is_err();
+    let ended = trained.and_then(|trained| finish_training(&setup, options, &trained));
     lost.rolled_back = setup.job.rolled_back();
-    ended.map_err(|error| explained(&setup.job, error))
+    ended.map_err(|error| root_cause(&setup.job, error))
 }
 
 fn pushes(rolled_back: &[RolledBack]) -> u64 {
     rolled_back.iter().map(|lost| lost.last + 1 - lost.first).sum()
 }
 
-/// What lies behind an error. Who was told to stop goes on with nothing.
-pub(crate) fn explained(job: &Job, error: anyhow::Error) -> anyhow::Error {
+/// Replaces `error` with its root cause if the job was restored. A worker that is stopping does not
+/// resume.
+pub(crate) fn root_cause(job: &Job, error: anyhow::Error) -> anyhow::Error {
     match job.stopping() {
-        true if is_set_back(&error) => downpour::Error::Stopped.into(),
-        false if job.began_again() => downpour::Error::SetBack.into(),
+        true if is_rollback(&error) => downpour::Error::Stopped.into(),
+        false if job.was_recreated() => downpour::Error::JobRolledBack.into(),
         _ => error,
     }
 }
 
-/// A loop that came to its end.
-struct Trained {
+/// The result of a training loop that finished without error.
+struct TrainOutcome {
     steps: Steps,
-    /// Before the data did: evaluations brought nothing better.
-    had_enough: bool,
+    /// True if early stopping ended the loop.
+    stopped_early: bool,
 }
 
 fn train_on(
     setup: &Setup,
     options: &Options,
     (train, log_every): (&[String], Every),
-    mut beside: Beside,
-) -> anyhow::Result<Trained> {
+    mut evaluator: PeriodicEvaluator,
+) -> anyhow::Result<TrainOutcome> {
     let mut builder = setup
         .job
         .train(Paths::new(train), setup.features())
-        .batch(options.batch.unwrap_or(1024))
+        .batch_size(options.batch_size.unwrap_or(1024))
         .epochs(options.epochs.map_or(1, NonZeroU64::get))
         .shuffle_rows(options.shuffle_rows.unwrap_or(1 << 16))
         .seed(options.seed())
-        .depth(options.depth.unwrap_or(1))
+        .pipeline_depth(options.pipeline_depth.unwrap_or(1))
         .in_order(options.in_order.unwrap_or(false))
         .device(setup.device)
         .log_every(log_every)
@@ -110,16 +112,16 @@ fn train_on(
         builder = builder.out(out);
     }
     let l2 = options.l2.unwrap_or(0.0);
-    let mut steps = builder.shared().start()?;
-    let began = steps.began().clone();
-    announce(options, &began)?;
-    let mut clock = began.clock;
-    beside.open(options, clock)?;
+    let mut steps = builder.dynamic_sharding().start()?;
+    let start = steps.start_position().clone();
+    print_start_position(options, &start)?;
+    let mut clock = start.clock;
+    evaluator.open(options, clock)?;
     if clock > 0 {
-        // Not the masks of dropout that were drawn before.
+        // Reseed so that a resumed run does not repeat earlier dropout masks.
         tch::manual_seed(options.seed().wrapping_add(clock) as i64);
     }
-    let mut had_enough = false;
+    let mut stopped_early = false;
     while let Some(step) = steps.next()? {
         let loss = loss(setup, &step, l2)?;
         let mut grads = step.backward(&loss)?;
@@ -128,18 +130,18 @@ fn train_on(
         }
         grads.push()?;
         clock += 1;
-        had_enough = beside.due(clock) && beside.evaluate(setup, clock)? == Verdict::Stop;
-        if had_enough {
+        stopped_early = evaluator.due(clock) && evaluator.evaluate(setup, clock)? == Verdict::Stop;
+        if stopped_early {
             break;
         }
     }
     steps.finish()?;
-    Ok(Trained { steps, had_enough })
+    Ok(TrainOutcome { steps, stopped_early })
 }
 
-/// Says what was done, saves it, and measures it.
-fn conclude(setup: &Setup, options: &Options, trained: &Trained) -> anyhow::Result<()> {
-    let Trained { steps, had_enough } = trained;
+/// Logs a summary, saves a checkpoint and runs the final evaluation.
+fn finish_training(setup: &Setup, options: &Options, trained: &TrainOutcome) -> anyhow::Result<()> {
+    let TrainOutcome { steps, stopped_early } = trained;
     let worker = options.worker_index.unwrap_or(0);
     let rolled_back = setup.job.rolled_back();
     let (end, stale) = (steps.position(), steps.staleness());
@@ -154,8 +156,8 @@ fn conclude(setup: &Setup, options: &Options, trained: &Trained) -> anyhow::Resu
         "trained"
     );
     rolled_back.iter().for_each(|lost| tracing::warn!(worker, "{lost}"));
-    // What was measured is what is kept.
-    if (steps.finished_the_job() || *had_enough)
+    // Save first, so that the checkpoint holds the model that is evaluated.
+    if (steps.finished_the_job() || *stopped_early)
         && !setup.job.stopping()
         && let Some(name) = setup.job.save()?
     {
@@ -170,82 +172,84 @@ fn conclude(setup: &Setup, options: &Options, trained: &Trained) -> anyhow::Resu
     if stopped { Err(downpour::Error::Stopped.into()) } else { Ok(()) }
 }
 
-/// The first line of what this process says, where it does not simply begin.
-fn announce(options: &Options, began: &Start) -> anyhow::Result<()> {
-    let job = needed(&options.job, "--job")?;
-    let Start { pass, passes, tasks_done, tasks, samples, checkpoint, done, .. } = began;
+/// Prints where training starts, except for a new job without checkpoints.
+fn print_start_position(options: &Options, start: &StartPosition) -> anyhow::Result<()> {
+    let job = required(&options.job, "--job")?;
+    let StartPosition { epoch, epochs, tasks_done, tasks, samples, checkpoint, done, .. } = start;
     let from = match checkpoint {
-        Some((name, uri)) => format!("job {job:?}, which began from checkpoint {name} in {uri}"),
+        Some((name, uri)) => format!("job {job:?} (restored from checkpoint {name} in {uri})"),
         None => format!("job {job:?}"),
     };
     let line = match (done, samples, &options.checkpoint_to) {
         (true, ..) => format!(
-            "{from}: all {passes} passes over {tasks} tasks were trained before, {samples} samples; more --epochs go on, --fresh starts over"
+            "{from}: all {epochs} epochs over {tasks} tasks are already trained ({samples} \
+             samples); increase --epochs to continue, or use --fresh to start over"
         ),
         (false, 0, None) if checkpoint.is_none() => return Ok(()),
-        (false, 0, _) => format!("{from}: begins at the start of the data"),
+        (false, 0, _) => format!("{from}: starting at the beginning of the data"),
         (false, ..) => format!(
-            "resuming {from}: {tasks_done} of {tasks} tasks of pass {} of {passes} are trained, {samples} samples in all",
-            pass + 1
+            "resuming {from}: {tasks_done} of {tasks} tasks done in epoch {} of {epochs}, \
+             {samples} samples in total",
+            epoch + 1
         ),
     };
     writeln!(std::io::stderr(), "{line}").context("write to stderr")
 }
 
 fn loss(setup: &Setup, step: &Step, l2: f64) -> Result<Tensor> {
-    let (model, objective) = match &setup.learner {
-        Learner::Ranks(model) => return model.loss(step),
-        Learner::Predicts { model, objective } => (model, objective),
+    let (model, objective) = match &setup.builtin {
+        BuiltinModel::Ranker(model) => return model.loss(step),
+        BuiltinModel::Predictor { model, objective } => (model, objective),
     };
     let loss = objective.loss(&model.forward(step, true)?, step)?;
     if l2 == 0.0 {
         return Ok(loss);
     }
-    // Of each key by itself: a bag whose sum is small may have large rows.
+    // Penalize each key's row separately, since large rows can pool to a small sum.
     let squares = (0..step.features().count())
-        .map(|feature| step.key_rows_at(feature).square().sum(Kind::Float));
+        .map(|feature| step.unpooled_embedding_at(feature).square().sum(Kind::Float));
     let squares: Vec<Tensor> = squares.collect();
     let penalty =
         Tensor::f_stack(&squares, 0)?.f_sum(Kind::Float)?.f_mul_scalar(l2 / step.len() as f64)?;
     Ok(loss.f_add(&penalty)?)
 }
 
-/// Evaluation beside the training.
-struct Beside {
+/// Periodic evaluation and early stopping during training.
+struct PeriodicEvaluator {
     every: Option<Every>,
     data: Vec<String>,
     patience: Option<u32>,
     file: Option<File>,
     last: (u64, Instant),
     best: Option<f64>,
-    without_gain: u32,
+    evals_without_improvement: u32,
 }
 
 #[derive(PartialEq, Eq)]
 enum Verdict {
-    GoOn,
+    Continue,
     Stop,
 }
 
-impl Beside {
+impl PeriodicEvaluator {
     fn new(options: &Options) -> anyhow::Result<Self> {
-        for (given, what) in [
+        for (is_set, flag) in [
             (options.patience.is_some(), "--eval-every (for --patience)"),
             (options.eval_data.is_some(), "--eval-every (for --eval-data)"),
         ] {
-            if given {
-                needed(&options.eval_every, what)?;
+            if is_set {
+                required(&options.eval_every, flag)?;
             }
         }
-        let mine = options.worker_index.unwrap_or(0) == 0;
+        let is_chief = options.worker_index.unwrap_or(0) == 0;
         let every = match &options.eval_every {
-            Some(text) if mine => {
+            Some(text) if is_chief => {
                 Some(text.parse().map_err(|error| Usage(format!("--eval-every: {error}")))?)
             }
             _ => None,
         };
         let data = match every {
-            Some(_) => needed(&options.eval_data, "--eval-data (for --eval-every)")?.clone(),
+            Some(_) => required(&options.eval_data, "--eval-data (for --eval-every)")?.clone(),
             None => Vec::new(),
         };
         Ok(Self {
@@ -255,11 +259,12 @@ impl Beside {
             file: None,
             last: (0, Instant::now()),
             best: None,
-            without_gain: 0,
+            evals_without_improvement: 0,
         })
     }
 
-    /// Training begins at this clock: what was written before it stays, as in `metrics.jsonl`.
+    /// Opens `evaluations.jsonl` for a run that starts at `clock`. A resumed run appends, as with
+    /// `metrics.jsonl`.
     fn open(&mut self, options: &Options, clock: u64) -> anyhow::Result<()> {
         self.last.0 = clock;
         let (Some(out), Some(_)) = (&options.out, self.every) else { return Ok(()) };
@@ -276,30 +281,34 @@ impl Beside {
 
     fn evaluate(&mut self, setup: &Setup, clock: u64) -> anyhow::Result<Verdict> {
         let mut report = setup.evaluate(&self.data)?;
-        let gained = match quality(&report) {
+        let improved = match quality(&report) {
             Some(quality) if self.best.is_none_or(|best| quality > best) => {
                 self.best = Some(quality);
                 true
             }
             _ => false,
         };
-        self.without_gain = if gained { 0 } else { self.without_gain + 1 };
+        self.evals_without_improvement =
+            if improved { 0 } else { self.evals_without_improvement + 1 };
         report["clock"] = clock.into();
-        report["best"] = gained.into();
+        report["best"] = improved.into();
         tracing::info!(%report, "evaluated");
         if let Some(file) = &mut self.file {
             writeln!(file, "{report}").context("write evaluations.jsonl")?;
         }
         self.last = (clock, Instant::now());
-        if self.patience.is_some_and(|patience| self.without_gain >= patience) {
-            tracing::info!(evaluations = self.without_gain, "stopping: nothing better came");
+        if self.patience.is_some_and(|patience| self.evals_without_improvement >= patience) {
+            tracing::info!(
+                evaluations = self.evals_without_improvement,
+                "stopping early: no improvement"
+            );
             return Ok(Verdict::Stop);
         }
-        Ok(Verdict::GoOn)
+        Ok(Verdict::Continue)
     }
 }
 
-/// What grows when a model gets better: the AUC, the NDCG, or minus the error.
+/// Returns a metric for which higher is better: AUC, NDCG@10 or negated RMSE.
 fn quality(report: &serde_json::Value) -> Option<f64> {
     let value = |name: &str| report.get(name).and_then(serde_json::Value::as_f64);
     value("auc").or_else(|| value("ndcg@10")).or_else(|| value("rmse").map(|error| -error))

@@ -1,4 +1,5 @@
-//! Servers that get too little processor time are slow and not dead: nobody is judged, and nothing is promoted.
+//! Servers that are starved of CPU time are slow, not dead: no server is marked dead and no backup
+//! is promoted.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -12,17 +13,18 @@ use downpour_probe::{Probe, Tally};
 const JOB: &str = "busy";
 const BUSY_PER_CORE: usize = 2;
 const PUSHES: u64 = 1_000;
-/// Five times what a silent server has until it is judged dead: on a fast machine the pushes are over sooner.
+/// Minimum duration of the CPU load: five times the failure timeout. On a fast machine the pushes
+/// finish sooner.
 const BUSY: Duration = Duration::from_millis(7_500);
 
 #[test]
-fn nobody_is_judged_dead_for_want_of_processor_time() -> Result<()> {
+fn cpu_starved_servers_are_not_marked_dead() -> Result<()> {
     let cluster = TestCluster::start(3)?;
     let job = downpour_probe::job(JOB, 8, 2);
     let mut probe = cluster.runtime.block_on(Probe::join(&cluster.coordinators, &job, 0))?;
-    // Every shard has a primary that serves.
+    // Wait until every shard has a serving primary.
     cluster.runtime.block_on(probe.push_until(|tally| tally.acknowledged > 0))?;
-    let before = judged(&cluster)?;
+    let before = liveness(&cluster)?;
 
     let (began, mut pushed) = (Instant::now(), 0);
     let enough = |tally: &Tally| {
@@ -31,44 +33,44 @@ fn nobody_is_judged_dead_for_want_of_processor_time() -> Result<()> {
         (pushed >= PUSHES && busy >= BUSY) || tally.client_errors > 0 || busy >= DEADLINE
     };
     while_busy(|| cluster.runtime.block_on(probe.push_until(enough)))??;
-    let after = judged(&cluster)?;
-    ensure!(after == before, "{before:?} became {after:?}");
-    cluster.counts_each_push_once(probe)?;
-    ensure!(pushed >= PUSHES, "{pushed} pushes within {DEADLINE:?}");
+    let after = liveness(&cluster)?;
+    ensure!(after == before, "server liveness changed from {before:?} to {after:?}");
+    cluster.verify_exactly_once(probe)?;
+    ensure!(pushed >= PUSHES, "only {pushed} pushes were acknowledged within {DEADLINE:?}");
     cluster.stop()
 }
 
-/// What changes when somebody is judged dead.
+/// The cluster state that changes when a server is marked dead.
 #[derive(Debug, PartialEq)]
-struct Judged {
-    /// Of each server its life, and whether that is taken for alive.
-    lives: Vec<(u64, bool)>,
+struct Liveness {
+    /// The incarnation of each server, and whether it is considered alive.
+    incarnations: Vec<(u64, bool)>,
     epochs: Vec<Epoch>,
 }
 
-fn judged(cluster: &TestCluster) -> Result<Judged> {
+fn liveness(cluster: &TestCluster) -> Result<Liveness> {
     cluster.runtime.block_on(async {
         let nodes = cluster.coordinators.cluster().await?.nodes;
         let shards = cluster.coordinators.job(JOB).await?.shards;
-        let lives = nodes.iter().map(|node| (node.incarnation, node.alive)).collect();
-        Ok(Judged { lives, epochs: shards.iter().map(|route| route.epoch).collect() })
+        let incarnations = nodes.iter().map(|node| (node.incarnation, node.alive)).collect();
+        Ok(Liveness { incarnations, epochs: shards.iter().map(|route| route.epoch).collect() })
     })
 }
 
-/// Meanwhile whoever wants a processor has to wait for it.
+/// Calls `run` while spinning threads oversubscribe every CPU.
 fn while_busy<T>(run: impl FnOnce() -> T) -> Result<T> {
     let threads = BUSY_PER_CORE * thread::available_parallelism()?.get();
-    let over = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     Ok(thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
-                while !over.load(Ordering::Relaxed) {
+                while !stop.load(Ordering::Relaxed) {
                     std::hint::spin_loop();
                 }
             });
         }
-        let ran = run();
-        over.store(true, Ordering::Relaxed);
-        ran
+        let result = run();
+        stop.store(true, Ordering::Relaxed);
+        result
     }))
 }

@@ -1,4 +1,5 @@
-//! What operators ask of a cluster that runs, verb by verb: a dry run changes nothing, what is done is done once, and names that nobody has are refused.
+//! Runs each operator command against a live cluster. Dry runs must change nothing, changes must be
+//! idempotent, and unknown names must be rejected.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
@@ -19,10 +20,10 @@ fn psctl(line: &str) -> Command {
     psctl
 }
 
-fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
+fn wait_for(description: &str, mut condition: impl FnMut() -> bool) {
     let end = Instant::now() + DEADLINE;
     while !condition() {
-        assert!(Instant::now() < end, "{what}");
+        assert!(Instant::now() < end, "{description}");
         thread::sleep(Duration::from_millis(10));
     }
 }
@@ -38,54 +39,54 @@ impl Operator {
         psctl
     }
 
-    fn ask(&self, line: &str) -> Value {
+    fn run_json(&self, line: &str) -> Value {
         let output = self.command(line).output().expect("psctl starts");
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "`{line}`: {}\n{error}", output.status);
         serde_json::from_slice(&output.stdout).expect("JSON on stdout and nothing else")
     }
 
-    fn is_refused(&self, line: &str, problem: &str) {
+    fn assert_fails(&self, line: &str, problem: &str) {
         let output = self.command(line).output().expect("psctl starts");
         let error = String::from_utf8_lossy(&output.stderr);
         assert_eq!((output.status.code(), output.stdout.len()), (Some(1), 0), "`{line}`: {error}");
         assert!(error.contains(problem), "`{line}`: {error}");
     }
 
-    /// A verb that changes something: dry, for good, and once more.
-    fn changes(&self, line: &str) {
+    /// Runs a mutating command as a dry run, for real, and again as a no-op.
+    fn assert_idempotent(&self, line: &str) {
         for (more, dry_run, changed) in
             [(" --dry-run", true, true), ("", false, true), ("", false, false)]
         {
-            let change = self.ask(&format!("{line}{more}"));
-            let said = (&change["dry_run"], &change["changed"]);
-            assert_eq!(said, (&dry_run.into(), &changed.into()), "{line}{more}: {change}");
+            let change = self.run_json(&format!("{line}{more}"));
+            let actual = (&change["dry_run"], &change["changed"]);
+            assert_eq!(actual, (&dry_run.into(), &changed.into()), "{line}{more}: {change}");
         }
     }
 
-    /// A verb that moves shards: dry, for good, and until there is nothing to do.
-    fn moves(&self, line: &str) {
+    /// Runs a shard-moving command as a dry run, for real, and then until it has nothing to do.
+    fn assert_moves(&self, line: &str) {
         let steps = |more: &str| {
-            let plan = self.ask(&format!("{line} {more}"));
+            let plan = self.run_json(&format!("{line} {more}"));
             plan["steps"].as_array().expect("a list").len()
         };
         assert!(steps("--dry-run") > 0, "{line}");
-        assert!(steps("--yes") > 0, "the dry run did it: {line}");
+        assert!(steps("--yes") > 0, "the dry run applied the change: {line}");
         wait_for(line, || steps("--yes") == 0);
     }
 
-    /// The primary of a shard, and its other members.
-    fn members(&self, shard: &str) -> (String, Vec<String>) {
-        let shard = self.ask(&format!("shard describe {shard}"));
-        let primary = shard["primary"].as_str().expect("it lives").to_owned();
+    /// Returns a shard's primary and its backups.
+    fn replicas(&self, shard: &str) -> (String, Vec<String>) {
+        let shard = self.run_json(&format!("shard describe {shard}"));
+        let primary = shard["primary"].as_str().expect("the shard has a primary").to_owned();
         let members = shard["in_sync"].as_array().expect("a list").iter();
-        let members = members.map(|member| member.as_str().expect("a name").to_owned());
-        let others = members.filter(|member| *member != primary).collect();
+        let members = members.map(|entry| entry.as_str().expect("a name").to_owned());
+        let others = members.filter(|entry| *entry != primary).collect();
         (primary, others)
     }
 }
 
-/// Says once that a StatefulSet has so many pods.
+/// Starts a fake API server that answers one request with a StatefulSet size of `replicas`.
 fn api_server(replicas: u32) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
     let url = format!("http://{}", listener.local_addr().expect("bound"));
@@ -102,34 +103,34 @@ fn api_server(replicas: u32) -> String {
 }
 
 #[test]
-fn every_verb_is_tried_dry_for_good_once_more_and_with_names_that_nobody_has() {
-    // Empty shards move at once, and one with rows is on its way for minutes.
-    let server_args = ["--copy-bytes-per-s", "10000"].map(String::from).into();
+fn commands_support_dry_run_repeat_and_reject_unknown_names() {
+    // At this rate, empty shards move immediately and a shard with rows takes minutes.
+    let server_args = ["--transfer-bytes-per-s", "10000"].map(String::from).into();
     let options = Options { coordinators: 3, servers: 3, server_args, ..Options::default() };
     let cluster = LocalCluster::start(options).expect("a cluster");
     let operator = Operator { coordinators: cluster.coordinator_addresses() };
     let coordinators = Coordinators::parse(&operator.coordinators).expect("addresses");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
 
-    operator.changes("node cordon ps-2");
+    operator.assert_idempotent("node cordon ps-2");
     let kept = downpour_probe::job("kept", 6, 2);
     runtime.block_on(coordinators.create_job(&kept)).expect("created");
-    operator.changes("node uncordon ps-2");
+    operator.assert_idempotent("node uncordon ps-2");
 
-    // Load is uneven, but it is not spread where servers go that never came.
+    // The load is uneven, but removing servers that never registered must not rebalance it.
     let api = api_server(5);
     let line = "scale ps 3 --dry-run --namespace test --statefulset ps --api-server";
-    let planned = operator.ask(&format!("{line} {api}"));
+    let planned = operator.run_json(&format!("{line} {api}"));
     assert_eq!(planned["drain"], json!(["ps-4", "ps-3"]));
-    assert_eq!(planned["plan"]["steps"], json!([]), "nobody holds anything that goes");
+    assert_eq!(planned["plan"]["steps"], json!([]), "the departing servers host no replicas");
 
-    operator.moves("shard rebalance kept");
-    let (primary, backups) = operator.members("kept 0");
+    operator.assert_moves("shard rebalance kept");
+    let (primary, backups) = operator.replicas("kept 0");
     let from = &backups[0];
     let names = ["ps-0", "ps-1", "ps-2"];
     let to = names.into_iter().find(|name| *name != primary && name != from).expect("one is free");
-    operator.moves(&format!("shard move kept 0 --from {from} --to {to}"));
-    assert_eq!(operator.members("kept 0"), (primary, vec![to.to_owned()]));
+    operator.assert_moves(&format!("shard move kept 0 --from {from} --to {to}"));
+    assert_eq!(operator.replicas("kept 0"), (primary, vec![to.to_owned()]));
 
     runtime.block_on(async {
         let job = Job::Create(downpour_probe::job("full", 1, 1));
@@ -138,14 +139,14 @@ fn every_verb_is_tried_dry_for_good_once_more_and_with_names_that_nobody_has() {
         Bulk::fill(&session, 4000, 0).await.expect("filled");
         session.close().await.expect("closed");
     });
-    let before = operator.members("full 0");
+    let before = operator.replicas("full 0");
     let to = names.into_iter().find(|name| *name != before.0).expect("others");
-    operator.ask(&format!("shard move full 0 --to {to} --yes --no-wait"));
-    operator.moves("shard move full 0 --cancel");
-    assert_eq!(operator.members("full 0"), before);
+    operator.run_json(&format!("shard move full 0 --to {to} --yes --no-wait"));
+    operator.assert_moves("shard move full 0 --cancel");
+    assert_eq!(operator.replicas("full 0"), before);
 
-    operator.changes("job pause kept");
-    operator.changes("job resume kept");
+    operator.assert_idempotent("job pause kept");
+    operator.assert_idempotent("job resume kept");
 
     for (line, field, value) in [
         ("node describe ps-0", "/name", json!("ps-0")),
@@ -153,10 +154,10 @@ fn every_verb_is_tried_dry_for_good_once_more_and_with_names_that_nobody_has() {
         ("shard describe kept 5", "/shard", json!(5)),
         ("top --once --job kept", "/shards/0/job", json!("kept")),
     ] {
-        let said = operator.ask(line);
-        assert_eq!(said.pointer(field), Some(&value), "{line}: {said}");
+        let actual = operator.run_json(line);
+        assert_eq!(actual.pointer(field), Some(&value), "{line}: {actual}");
     }
-    assert_eq!(operator.ask("events --limit 2").as_array().map(Vec::len), Some(2));
+    assert_eq!(operator.run_json("events --limit 2").as_array().map(Vec::len), Some(2));
     for line in [
         "node uncordon nobody",
         "node describe nobody",
@@ -169,47 +170,47 @@ fn every_verb_is_tried_dry_for_good_once_more_and_with_names_that_nobody_has() {
         "shard move kept 0 --to nobody --yes",
         "worker evict nobody --yes",
     ] {
-        operator.is_refused(line, "there is no");
+        operator.assert_fails(line, "not found; run");
     }
-    operator.is_refused("shard describe kept 6", "shards 0 to 5");
+    operator.assert_fails("shard describe kept 6", "shards 0 to 5");
 
-    verify_counts_and_notices_that_its_client_was_sent_away(&operator);
+    check_verify_and_eviction(&operator);
 
-    // Last: what servers report is new to a new leader.
-    let members = operator.ask("coordinator list");
+    // Run this last, because a new leader has no server reports yet.
+    let members = operator.run_json("coordinator list");
     let members = members.as_array().expect("a list");
-    let other = members.iter().find(|member| member["leader"] == false).expect("three members");
-    operator.changes(&format!("coordinator transfer-leader {}", other["id"]));
-    operator.is_refused("coordinator transfer-leader 9", "member 9");
+    let other = members.iter().find(|entry| entry["leader"] == false).expect("three members");
+    operator.assert_idempotent(&format!("coordinator transfer-leader {}", other["id"]));
+    operator.assert_fails("coordinator transfer-leader 9", "coordinator 9");
 }
 
-fn verify_counts_and_notices_that_its_client_was_sent_away(operator: &Operator) {
+fn check_verify_and_eviction(operator: &Operator) {
     let verify = "verify --clients 1 --shards 4 --replicas 1 --seconds";
-    let verdict = operator.ask(&format!("{verify} 1"));
+    let verdict = operator.run_json(&format!("{verify} 1"));
     assert!(verdict["pushes_acked"].as_u64() > Some(0), "{verdict}");
-    assert_eq!(verdict["clients_cut_short"], 0, "{verdict}");
+    assert_eq!(verdict["clients_stopped_early"], 0, "{verdict}");
 
     let mut long = operator.command(&format!("{verify} 60"));
     let long = long.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("psctl starts");
-    wait_for("it has its two tables", || {
-        let jobs = operator.ask("job list");
+    wait_for("the verify job has its two tables", || {
+        let jobs = operator.run_json("job list");
         let tables = |job: &Value| job["variables"].as_array().map_or(0, Vec::len);
         jobs.as_array().expect("a list").iter().any(|job| tables(job) == 2)
     });
-    assert_eq!(operator.ask("worker list")[0]["name"], "probe-0");
+    assert_eq!(operator.run_json("worker list")[0]["name"], "probe-0");
     for how in ["--dry-run", "--yes"] {
-        let change = operator.ask(&format!("worker evict probe-0 {how}"));
+        let change = operator.run_json(&format!("worker evict probe-0 {how}"));
         assert_eq!(change["changed"], true, "{how}: {change}");
     }
     let ended = long.wait_with_output().expect("it ends");
     let error = String::from_utf8_lossy(&ended.stderr);
     assert_eq!(ended.status.code(), Some(1), "{error}");
-    assert!(error.contains("ended before they were to"), "{error}");
-    operator.is_refused("worker evict probe-0 --yes", "there is no open session");
+    assert!(error.contains("ended early"), "{error}");
+    operator.assert_fails("worker evict probe-0 --yes", "open session \"probe-0\" not found");
 }
 
 #[test]
-fn shells_complete_every_verb() {
+fn completions_include_subcommands() {
     let output = psctl("completions bash").output().expect("psctl starts");
     let script = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success() && script.contains("transfer-leader"), "{script}");

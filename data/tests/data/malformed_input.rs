@@ -1,4 +1,4 @@
-//! Any bytes in: values or an error out, never a panic.
+//! Fuzz tests: arbitrary input must produce values or an error, never a panic.
 
 use std::sync::Arc;
 
@@ -7,12 +7,12 @@ use arrow_array::{ArrayRef, DictionaryArray, RecordBatch};
 use downpour_data::{Chunk, Dataset, Encoder, Schema, Task, open};
 use proptest::prelude::*;
 
-use crate::{Folder, schema};
+use crate::{TestDir, schema};
 
-/// Reads everything, in small tasks; whether it succeeds does not matter, but rows must be well formed.
+/// Reads the whole file in small tasks. Errors are allowed, but returned rows must be well formed.
 fn read(name: &str, content: &[u8], schema: &Schema) {
-    let folder = Folder::new();
-    let file = folder.file(name, content);
+    let dir = TestDir::new();
+    let file = dir.file(name, content);
     let files = open(&[&file], schema).expect("a known name").task_size(5000, 37);
     let encoder = Encoder::new(schema.clone());
     for task in files.tasks().unwrap_or_default() {
@@ -30,7 +30,7 @@ fn read(name: &str, content: &[u8], schema: &Schema) {
     }
 }
 
-/// Bytes of which many are those that mean something.
+/// Generates bytes that are biased toward the syntax characters of the formats.
 fn bytes() -> impl Strategy<Value = Vec<u8>> {
     let meaningful = prop::sample::select(b",;\t\"\r\n :|#.-019ae\xff".to_vec());
     prop::collection::vec(prop_oneof![8 => meaningful, 1 => any::<u8>()], 0..300)
@@ -40,7 +40,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn any_bytes_as_csv(content in bytes(), quotes: bool, trim: bool) {
+    fn arbitrary_csv_does_not_panic(content in bytes(), quotes: bool, trim: bool) {
         let schema = schema(&format!(
             "dim = 1\n[file]\ncolumns = [\"a\", \"b\"]\nquotes = {quotes}\ntrim = {trim}\n\
              [[key]]\ncolumn = \"a\"\nseparator = \"|\"\n[[number]]\ncolumn = \"b\"\n\
@@ -50,13 +50,13 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_as_csv_with_a_header(content in bytes()) {
+    fn arbitrary_csv_with_header_does_not_panic(content in bytes()) {
         let content = [b"a,b\n", content.as_slice()].concat();
         read("x.csv", &content, &schema("dim = 1\n[[key]]\ncolumn = \"a\"\n[[number]]\ncolumn = \"b\""));
     }
 
     #[test]
-    fn any_bytes_as_libfm(content in bytes()) {
+    fn arbitrary_libfm_does_not_panic(content in bytes()) {
         let schema = schema(
             "dim = 1\nuser = \"qid\"\n[[label]]\ncolumn = \"label\"\n[[key]]\ncolumns = [\"index\", \"f0\", \"f1\"]\n\
              weights = \"{column}.value\"",
@@ -65,7 +65,7 @@ proptest! {
     }
 
     #[test]
-    fn any_text_as_a_schema(content in bytes()) {
+    fn arbitrary_schema_text_does_not_panic(content in bytes()) {
         _ = Schema::parse(&String::from_utf8_lossy(&content));
     }
 }
@@ -74,7 +74,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(50))]
 
     #[test]
-    fn any_bytes_in_a_parquet_file(at: prop::sample::Index, change in prop::collection::vec(any::<u8>(), 1..8)) {
+    fn corrupt_parquet_does_not_panic(at: prop::sample::Index, change in prop::collection::vec(any::<u8>(), 1..8)) {
         let mut content = include_bytes!("../../datasets/adult/test.parquet").to_vec();
         let at = at.index(content.len() - change.len());
         content[at..at + change.len()].copy_from_slice(&change);
@@ -83,9 +83,9 @@ proptest! {
     }
 }
 
-/// A column of categories in a file, or a batch, where all of them are missing.
+/// A categorical column has an empty dictionary if all its values in a file or batch are missing.
 #[test]
-fn a_dictionary_without_values_has_no_value_in_any_row() {
+fn empty_dictionary_column_is_all_missing() {
     let nothing: DictionaryArray<Int32Type> = [None::<&str>, None].into_iter().collect();
     assert!(nothing.values().is_empty());
     let columns = [("k", Arc::new(nothing) as ArrayRef)];

@@ -1,4 +1,5 @@
-//! The only copy of some shards dies while a client pushes: they go on from the last checkpoint, and the client says exactly what is lost.
+//! Kills the only replica of some shards under load. The shards roll back to the last checkpoint,
+//! and the client reports exactly which pushes were lost.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +9,12 @@ use downpour_client::{Job, PushBatch, RowGradients, Session, SessionOptions, Tab
 use downpour_core::id::{ShardId, VariableId};
 use downpour_probe::{counting_table, job, wait_for};
 
-const NAME: &str = "set-back";
+const NAME: &str = "rollback";
 const SHARDS: u32 = 8;
-/// Shards are set back no sooner than a lease after they were lost.
+/// A lost shard is rolled back no earlier than one lease after the loss.
 const LEASE_MS: &str = "3500";
 
-/// Pushes one to each of these rows in a push of its own, and says which shard each went to.
+/// Adds 1 to each row in `serials`, one push per row, and returns the shard of each row.
 async fn count(
     session: &Session,
     table: VariableId,
@@ -27,16 +28,15 @@ async fn count(
     }
     let mut shards = BTreeMap::new();
     for (serial, ticket) in tickets {
-        let outcome = ticket.await.context("a push has its outcome")?;
-        let (&shard, _) = outcome.lsns.first_key_value().context("one shard")?;
+        let outcome = ticket.await.context("wait for the outcome of a push")?;
+        let (&shard, _) = outcome.lsns.first_key_value().context("the push reached no shard")?;
         shards.insert(serial, shard);
     }
     Ok(shards)
 }
 
 #[test]
-fn what_was_pushed_since_the_checkpoint_is_lost_with_the_only_copy_and_named_push_by_push()
--> Result<()> {
+fn rollback_reports_exactly_the_pushes_since_the_checkpoint() -> Result<()> {
     let setup = Setup {
         servers: 3,
         coordinator_args: ["--lease-ms", LEASE_MS].map(String::from).into(),
@@ -51,9 +51,9 @@ fn what_was_pushed_since_the_checkpoint_is_lost_with_the_only_copy_and_named_pus
         let session = Session::open(&coordinators, &job, options).await?;
         let table = session.define(&[counting_table("probe/serials")]).await?[0].variable.id;
         let mut shards = count(&session, table, 0..200).await?;
-        let begun = coordinators.create_checkpoint(session.job(), &uri, false).await?;
-        let (job, name) = (session.job(), begun.checkpoint);
-        let ended = coordinators.checkpoint_ended(job, &name, DEADLINE, |_| {}).await?;
+        let started = coordinators.create_checkpoint(session.job(), &uri, false).await?;
+        let (job, name) = (session.job(), started.checkpoint);
+        let ended = coordinators.wait_for_checkpoint(job, &name, DEADLINE, |_| {}).await?;
         ensure!(ended.error.is_empty(), "{}", ended.error);
         shards.extend(count(&session, table, 200..400).await?);
         anyhow::Ok((session, table, shards))
@@ -64,48 +64,54 @@ fn what_was_pushed_since_the_checkpoint_is_lost_with_the_only_copy_and_named_pus
     gone.kill()?;
     gone.start()?;
     cluster.runtime.block_on(async {
-        // Goes on through it.
+        // The client keeps pushing during the rollback.
         shards.extend(count(&session, table, 400..600).await?);
         session.flush().await?;
-        let set_back = || async {
+        let recovered = || async {
             let view = coordinators.job(NAME).await.ok()?;
             view.shards.iter().all(|route| route.primary.is_some()).then_some(view)
         };
-        let view = wait_for("no lost shard", DEADLINE, set_back).await?;
-        let back: Vec<ShardId> = (0..SHARDS)
+        let view = wait_for("every shard to have a primary", DEADLINE, recovered).await?;
+        let rolled_back_shards: Vec<ShardId> = (0..SHARDS)
             .map(ShardId)
-            .filter(|&one| view.orders.set_back_in(one).is_some())
+            .filter(|&one| view.requests.rollback_epoch(one).is_some())
             .collect();
-        ensure!(back.contains(&ShardId(0)) && back.len() < SHARDS as usize, "{back:?}");
+        ensure!(
+            rolled_back_shards.contains(&ShardId(0)) && rolled_back_shards.len() < SHARDS as usize,
+            "{rolled_back_shards:?}"
+        );
 
-        // The clock of a push is its serial and one.
+        // The clock of a push is its serial plus one.
         let lost = session.rolled_back();
         let is_lost = |serial: u64, shard: ShardId| {
-            let within = |(first, last): (u64, u64)| (first..=last).contains(&(serial + 1));
-            lost.iter().any(|lost| lost.shard == shard && lost.clocks.is_some_and(within))
+            let in_range = |(first, last): (u64, u64)| (first..=last).contains(&(serial + 1));
+            lost.iter().any(|lost| lost.shard == shard && lost.clocks.is_some_and(in_range))
         };
         let keys: Vec<u64> = (0..600).collect();
         let mut values = vec![0.0; keys.len()];
         let rows = TableRows { variable: table, keys: &keys, values: &mut values };
         session.pull(&mut [rows], None).await?;
         for (&serial, &shard) in &shards {
-            let named = is_lost(serial, shard);
+            let reported_lost = is_lost(serial, shard);
             let value = values[serial as usize];
             ensure!(
-                value == if named { 0.0 } else { 1.0 },
+                value == if reported_lost { 0.0 } else { 1.0 },
                 "{serial} of shard {shard}: {value}, {lost:?}"
             );
-            let since = (200..400).contains(&serial) && back.contains(&shard);
-            ensure!(named == since, "{serial} of shard {shard}: {lost:?}");
+            let since = (200..400).contains(&serial) && rolled_back_shards.contains(&shard);
+            ensure!(reported_lost == since, "{serial} of shard {shard}: {lost:?}");
         }
-        ensure!(lost.iter().map(|lost| lost.last + 1 - lost.first).sum::<u64>() > 0, "some are");
-        let told = || async {
+        ensure!(
+            lost.iter().map(|lost| lost.last + 1 - lost.first).sum::<u64>() > 0,
+            "no push was rolled back"
+        );
+        let reported = || async {
             let cluster = coordinators.cluster().await.ok()?;
             let mut sessions = cluster.jobs.into_iter().flat_map(|job| job.sessions);
-            let told = sessions.find_map(|session| session.progress)?.rolled_back;
-            (told.len() == lost.len()).then_some(())
+            let reported = sessions.find_map(|session| session.progress)?.rolled_back;
+            (reported.len() == lost.len()).then_some(())
         };
-        wait_for("operators to be told", DEADLINE, told).await
+        wait_for("the rollback to appear in the cluster status", DEADLINE, reported).await
     })?;
     drop(session);
     cluster.stop()

@@ -1,4 +1,5 @@
-//! A checkpoint at a clock has the same steps of each client on every shard, and workers go on whatever becomes of it (docs/protocol.md 8.8).
+//! A barrier checkpoint contains the same steps of each client on every shard, and workers resume
+//! whether it succeeds or fails (docs/protocol.md 8.8).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use downpour_chaos_tests::cluster::{DEADLINE, Setup, TestCluster};
 use downpour_client::{
     Coordinators, Job, PushBatch, RowGradients, Session, SessionOptions, TableRows,
 };
-use downpour_core::checkpoint::Hold;
+use downpour_core::checkpoint::BarrierState;
 use downpour_core::id::{JobId, ShardId};
 use downpour_core::routing::shard_of;
 use downpour_probe::{counting_table, job, wait_for};
@@ -21,10 +22,11 @@ const SHARDS: u32 = 16;
 const NAME: &str = "steps";
 const CLIENTS: u64 = 3;
 const IN_FLIGHT_MAX: usize = 8;
-/// Checkpoints at no clock. Nearly each halves a push; now and then none is on its way.
-const ANYWHERE: usize = 4;
+/// Number of checkpoints taken without a barrier. Most of them contain only part of some push, but
+/// occasionally no push is in flight.
+const WITHOUT_BARRIER: usize = 4;
 
-/// A row of a client on each shard: how many of its steps are there.
+/// Returns one key per shard for `client`. Each row counts the client's steps on that shard.
 fn keys(client: u64) -> Vec<u64> {
     let salt = counting_table(NAME).routing_salt();
     let first = |shard| {
@@ -36,7 +38,7 @@ fn keys(client: u64) -> Vec<u64> {
     keys
 }
 
-/// Clients that push to all shards at each step, several steps at a time and without a rest.
+/// Clients that continuously push to all shards, with several steps in flight.
 struct Clients {
     stop: Arc<AtomicBool>,
     acknowledged: Vec<Arc<AtomicU64>>,
@@ -58,8 +60,8 @@ impl Clients {
         Ok(Clients { stop, acknowledged, pushing, job: id })
     }
 
-    /// Waits until each has made progress.
-    async fn go_on(&self) -> Result<()> {
+    /// Waits until every client has made progress.
+    async fn wait_for_progress(&self) -> Result<()> {
         let now = || self.acknowledged.iter().map(|count| count.load(Ordering::Relaxed));
         let before: Vec<u64> = now().collect();
         let more = || async {
@@ -69,12 +71,12 @@ impl Clients {
         wait_for("pushes", DEADLINE, more).await?;
         ensure!(
             !self.pushing.iter().any(JoinHandle::is_finished),
-            "a client ended: see its session"
+            "a client exited early; check its session"
         );
         Ok(())
     }
 
-    async fn end(self) -> Result<()> {
+    async fn finish(self) -> Result<()> {
         self.stop.store(true, Ordering::Relaxed);
         for pushing in self.pushing {
             pushing.await??;
@@ -111,7 +113,8 @@ async fn push(
     Ok(session.close().await?)
 }
 
-/// Of each client, how many steps each shard has in a checkpoint, once a job is made of it.
+/// Restores `checkpoint` as a new job and returns the step counts, indexed by client and then by
+/// key (one key per shard).
 async fn steps(coordinators: &Coordinators, uri: &str, checkpoint: &str) -> Result<Vec<Vec<f32>>> {
     let (name, uri, job) = (format!("of-{checkpoint}"), uri.to_owned(), NAME.to_owned());
     let checkpoint = checkpoint.to_owned();
@@ -134,114 +137,115 @@ async fn steps(coordinators: &Coordinators, uri: &str, checkpoint: &str) -> Resu
 async fn ended(
     coordinators: &Coordinators,
     job: JobId,
-    begun: &v1::CreateCheckpointReply,
+    started: &v1::CreateCheckpointResponse,
 ) -> Result<v1::EndedCheckpoint> {
-    Ok(coordinators.checkpoint_ended(job, &begun.checkpoint, DEADLINE, |_| {}).await?)
+    Ok(coordinators.wait_for_checkpoint(job, &started.checkpoint, DEADLINE, |_| {}).await?)
 }
 
 #[test]
-fn no_push_is_half_inside_a_checkpoint_at_a_clock_and_some_are_in_others() -> Result<()> {
+fn only_barrier_checkpoints_contain_no_partial_push() -> Result<()> {
     let cluster = TestCluster::start(2)?;
     let coordinators = cluster.coordinators.clone();
     let uri = format!("file://{}", cluster.checkpoints().display());
     cluster.runtime.block_on(async {
         let clients = Clients::start(&coordinators).await?;
         let mut taken = Vec::new();
-        let anywhere = [Duration::ZERO; ANYWHERE];
-        for hold in anywhere.into_iter().chain([DEADLINE, DEADLINE]) {
-            clients.go_on().await?;
-            let (job, incremental) = (clients.job, taken.len() > ANYWHERE);
-            let begun = coordinators.create_checkpoint_at_clock(job, &uri, incremental, hold);
-            let ended = ended(&coordinators, job, &begun.await?).await?;
+        let without_barrier = [Duration::ZERO; WITHOUT_BARRIER];
+        for barrier in without_barrier.into_iter().chain([DEADLINE, DEADLINE]) {
+            clients.wait_for_progress().await?;
+            let (job, incremental) = (clients.job, taken.len() > WITHOUT_BARRIER);
+            let started =
+                coordinators.create_checkpoint_with_barrier(job, &uri, incremental, barrier);
+            let ended = ended(&coordinators, job, &started.await?).await?;
             ensure!(ended.error.is_empty(), "{}", ended.error);
             taken.push(ended.checkpoint);
         }
-        clients.go_on().await?;
-        clients.end().await?;
+        clients.wait_for_progress().await?;
+        clients.finish().await?;
         let same = |steps: &Vec<f32>| steps.iter().all(|count| *count == steps[0]);
-        let mut halved = 0;
+        let mut partial = 0;
         for (number, checkpoint) in taken.iter().enumerate() {
             let steps = steps(&coordinators, &uri, checkpoint).await?;
             let exact = steps.iter().all(same);
-            ensure!(exact || number < ANYWHERE, "checkpoint {number}: {steps:?}");
+            ensure!(exact || number < WITHOUT_BARRIER, "checkpoint {number}: {steps:?}");
             ensure!(steps.iter().all(|steps| steps[0] >= 50.0), "{steps:?}");
-            halved += usize::from(!exact);
+            partial += usize::from(!exact);
         }
-        ensure!(halved > 0, "no push was on its way in any of them: this shows nothing");
+        ensure!(partial > 0, "inconclusive: no checkpoint contained a partial push");
         Ok(())
     })?;
     cluster.stop()
 }
 
 #[test]
-fn workers_go_on_when_one_does_not_hold_or_dies_and_when_the_leader_does() -> Result<()> {
+fn workers_resume_after_barrier_timeout_or_crash() -> Result<()> {
     let coordinator_args = vec!["--session-timeout-ms".into(), "10000".into()];
     let mut cluster =
         TestCluster::launch(&Setup { servers: 2, coordinator_args, ..Setup::default() })?;
     let coordinators = cluster.coordinators.clone();
     let uri = format!("file://{}", cluster.checkpoints().display());
     let clients = cluster.runtime.block_on(Clients::start(&coordinators))?;
-    let begin = async |hold| {
-        clients.go_on().await?;
+    let begin = async |barrier| {
+        clients.wait_for_progress().await?;
         coordinators
-            .create_checkpoint_at_clock(clients.job, &uri, false, hold)
+            .create_checkpoint_with_barrier(clients.job, &uri, false, barrier)
             .await
             .context("begin")
     };
-    let holds = async || {
+    let others_at_barrier = async || {
         let all_but_one = || async {
             let (checkpoints, _) = coordinators.checkpoints(clients.job).await.ok()?;
             (checkpoints.open?.awaited.len() == 1).then_some(())
         };
-        wait_for("the others hold", DEADLINE, all_but_one).await
+        wait_for("the other workers to reach the barrier", DEADLINE, all_but_one).await
     };
 
-    // Somebody is in the midst of something for longer than the others are to hold.
+    // One worker stays busy for longer than the barrier timeout.
     let (busy, slow) = cluster.runtime.block_on(async {
         let slow = open(&coordinators, NAME, "slow").await?;
-        let busy = slow.busy().await?;
-        let begun = begin(Duration::from_secs(2)).await?;
-        let ended = ended(&coordinators, clients.job, &begun).await?;
+        let busy = slow.start_work().await?;
+        let started = begin(Duration::from_secs(2)).await?;
+        let ended = ended(&coordinators, clients.job, &started).await?;
         ensure!(ended.error.contains("slow (session"), "{:?}", ended.error);
-        clients.go_on().await?;
+        clients.wait_for_progress().await?;
         anyhow::Ok((busy, slow))
     })?;
 
-    // The leader dies while all others hold.
-    let begun = cluster.runtime.block_on(async {
-        let begun = begin(DEADLINE).await?;
-        holds().await.map(|()| begun)
+    // The leader crashes while all other workers wait at the barrier.
+    let started = cluster.runtime.block_on(async {
+        let started = begin(DEADLINE).await?;
+        others_at_barrier().await.map(|()| started)
     })?;
     let leader = cluster.leader()?;
     cluster.processes.coordinators[leader].kill()?;
     drop(busy);
     cluster.runtime.block_on(async {
-        let ended = ended(&coordinators, clients.job, &begun).await?;
+        let ended = ended(&coordinators, clients.job, &started).await?;
         ensure!(ended.error.is_empty(), "{}", ended.error);
-        clients.go_on().await
+        clients.wait_for_progress().await
     })?;
     drop(slow);
 
-    // A worker dies in the midst of something: its runtime ends, and nobody says so.
-    let dies = tokio::runtime::Runtime::new()?;
-    let dead = dies.block_on(async {
+    // A busy worker crashes: its runtime shuts down without closing the session.
+    let doomed_runtime = tokio::runtime::Runtime::new()?;
+    let dead = doomed_runtime.block_on(async {
         let session = open(&coordinators, NAME, "dies").await?;
-        let busy = session.busy().await?;
+        let busy = session.start_work().await?;
         anyhow::Ok((session, busy))
     })?;
-    let begun = cluster.runtime.block_on(async {
-        let begun = begin(DEADLINE).await?;
-        holds().await.map(|()| begun)
+    let started = cluster.runtime.block_on(async {
+        let started = begin(DEADLINE).await?;
+        others_at_barrier().await.map(|()| started)
     })?;
-    dies.shutdown_background();
+    doomed_runtime.shutdown_background();
     cluster.runtime.block_on(async {
-        let ended = ended(&coordinators, clients.job, &begun).await?;
+        let ended = ended(&coordinators, clients.job, &started).await?;
         ensure!(ended.error.is_empty(), "{}", ended.error);
-        clients.go_on().await?;
+        clients.wait_for_progress().await?;
         let view = coordinators.job(NAME).await?;
-        let hold = view.orders.checkpoint.map(|order| order.hold);
-        ensure!(hold.is_none_or(|hold| hold == Hold::None), "{hold:?}");
-        clients.end().await
+        let barrier = view.requests.checkpoint.map(|request| request.barrier);
+        ensure!(barrier.is_none_or(|barrier| barrier == BarrierState::None), "{barrier:?}");
+        clients.finish().await
     })?;
     drop(dead);
     cluster.stop()
