@@ -83,8 +83,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut builder = tonic_prost_build::configure().bytes(".");
     // These messages are handwritten so that their values can be sent without copying.
     for name in ["DenseBlocks", "PulledDense"] {
-        builder = builder
-            .extern_path(format!(".downpour.v1.{name}"), format!("crate::scattered::{name}"));
+        builder = builder.extern_path(
+            format!(".downpour.v1.{name}"),
+            format!("crate::frame::scattered::{name}"),
+        );
     }
     for name in IN_CHECKPOINTS {
         let path = format!(".downpour.v1.{name}");

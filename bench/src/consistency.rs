@@ -13,13 +13,13 @@ use downpour_client::{
     Clock, Coordinators, DenseCache, DenseTensor, Job, Pulled, PushBatch, RowGradients, Session,
     SessionOptions, TableRows,
 };
-use downpour_core::consistency::Consistency;
 use downpour_core::id::VariableId;
-use downpour_core::init::Init;
-use downpour_core::optimizer::{OptimizerSpec, Scaling, Sgd};
-use downpour_core::spec::{
+use downpour_core::model::init::Init;
+use downpour_core::model::optimizer::{OptimizerSpec, Scaling, Sgd};
+use downpour_core::model::spec::{
     BLOCK_FLOATS_DEFAULT, DenseSpec, JobSpec, Shape, TableSpec, VariableSpec,
 };
+use downpour_core::protocol::consistency::Consistency;
 use downpour_data::generate::{self, Sampler};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;

@@ -1,11 +1,11 @@
 //! Clients that a benchmark worker uses to reach the parameters, on a cluster or on the baseline
 //! server.
 
+mod baseline;
 mod cluster;
-mod floor;
 
+pub(crate) use baseline::Baseline;
 pub(crate) use cluster::Cluster;
-pub(crate) use floor::Baseline;
 
 use downpour_client::SharedFloats;
 

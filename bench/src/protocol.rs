@@ -32,7 +32,7 @@ pub enum Peer {
         /// Transport for pulls and pushes: `framed` or `grpc`.
         transport: String,
     },
-    /// A baseline server; see [`crate::floor`].
+    /// A baseline server; see [`crate::baseline`].
     Baseline {
         /// Server address, as `host:port`.
         address: String,

@@ -3,7 +3,7 @@
 
 use std::f64::consts::TAU;
 
-use downpour_core::mix::mix64;
+use downpour_core::hash::mix64;
 
 /// Returns the SplitMix64 output at zero-based `index` for `seed`.
 fn output(seed: u64, index: u64) -> u64 {

@@ -153,7 +153,7 @@ impl Training {
         args.extend(text("--worker", &worker.to_string()));
         args.extend(text("--workers", &WORKERS.to_string()));
         args.extend(text("--tables", &self.tables));
-        args.extend(text("--depth", &self.depth.to_string()));
+        args.extend(text("--pipeline-depth", &self.depth.to_string()));
         args.extend(text("--batches", &self.click.train_batches.to_string()));
         args.extend(text("--transport", transport));
         args.extend(text("--shards", &shards.to_string()));

@@ -5,7 +5,7 @@ mod sparse;
 
 use anyhow::Context as _;
 
-use crate::floor;
+use crate::baseline;
 use crate::peer::{Baseline, Cluster};
 use crate::protocol::{Inbox, Peer, Response, Role, respond};
 
@@ -18,7 +18,7 @@ pub fn main() -> anyhow::Result<()> {
     let mut inbox = Inbox::open()?;
     let Some(role) = inbox.wait::<Role>()? else { return Ok(()) };
     let result = match role {
-        Role::Baseline(server) => floor::serve(server, &mut inbox),
+        Role::Baseline(server) => baseline::serve(server, &mut inbox),
         Role::Sparse { peer, workload, worker } => match peer {
             Peer::Baseline { address } => Baseline::connect(&address, workload.dim as usize)
                 .and_then(|peer| sparse::run(peer, &workload, worker, &mut inbox)),

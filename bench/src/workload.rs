@@ -5,8 +5,8 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail, ensure};
-use downpour_core::optimizer::{Adagrad, OptimizerSpec, Sgd};
-use downpour_core::tensor_bytes::FLOAT_BYTES;
+use downpour_core::model::optimizer::{Adagrad, OptimizerSpec, Sgd};
+use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use serde::{Deserialize, Serialize};
 
 use crate::random::{Zipf, uniform};

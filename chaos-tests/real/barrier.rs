@@ -11,7 +11,7 @@ use downpour_chaos_tests::cluster::{DEADLINE, Setup, TestCluster};
 use downpour_client::{
     Coordinators, Job, PushBatch, RowGradients, Session, SessionOptions, TableRows,
 };
-use downpour_core::checkpoint::BarrierState;
+use downpour_core::cluster::checkpoint::BarrierState;
 use downpour_core::id::{JobId, ShardId};
 use downpour_core::routing::shard_of;
 use downpour_probe::{counting_table, job, wait_for};

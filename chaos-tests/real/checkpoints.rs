@@ -16,9 +16,9 @@ use downpour_client::{
     Coordinators, Job, PushBatch, RowGradients, Session, SessionOptions, TableRows,
 };
 use downpour_core::id::JobId;
-use downpour_core::init::Init;
-use downpour_core::optimizer::{Adagrad, OptimizerSpec};
-use downpour_core::spec::{Shape, TableSpec, VariableSpec};
+use downpour_core::model::init::Init;
+use downpour_core::model::optimizer::{Adagrad, OptimizerSpec};
+use downpour_core::model::spec::{Shape, TableSpec, VariableSpec};
 use downpour_probe::{Probe, counting_table, job, wait_for};
 use downpour_proto::v1;
 use support::bucket::with_bucket;

@@ -5,9 +5,9 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use downpour_chaos_tests::cluster::{DEADLINE, TestCluster};
+use downpour_core::cluster::view::Admission;
 use downpour_core::id::{NodeId, ServerRef};
 use downpour_core::routing::{Move, ShardRoute};
-use downpour_core::view::Admission;
 use downpour_probe::{Probe, wait_for};
 use downpour_proto::v1;
 use downpour_proto::v1::shard_placement::Placing;

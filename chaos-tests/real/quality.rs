@@ -13,11 +13,11 @@ use downpour_chaos_tests::cluster::{DEADLINE, TestCluster};
 use downpour_client::{
     Coordinators, Job, PushBatch, RowGradients, Session, SessionOptions, TableRows,
 };
+use downpour_core::hash::mix64;
 use downpour_core::id::{ShardId, VariableId};
-use downpour_core::init::Init;
-use downpour_core::mix::mix64;
-use downpour_core::optimizer::{Adagrad, OptimizerSpec};
-use downpour_core::spec::{Shape, TableSpec, VariableSpec};
+use downpour_core::model::init::Init;
+use downpour_core::model::optimizer::{Adagrad, OptimizerSpec};
+use downpour_core::model::spec::{Shape, TableSpec, VariableSpec};
 use downpour_probe::{job, wait_for};
 use rustix::process::Signal;
 

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use clap::ValueEnum;
-use downpour_core::mix::mix64;
+use downpour_core::hash::mix64;
 use serde::Serialize;
 
 /// A chaos scenario.

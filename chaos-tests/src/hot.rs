@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use downpour_core::cluster::view::{Admission, JobView};
 use downpour_core::id::{NodeId, ShardId};
-use downpour_core::view::{Admission, JobView};
 use downpour_probe::acks::Acks;
 use downpour_probe::{Probe, job, wait_for};
 use downpour_proto::v1;
@@ -215,9 +215,9 @@ mod tests {
             version: 1,
             variables: Vec::new(),
             shards: primaries.map(route).collect(),
-            sessions: downpour_core::cells::ClosedSessions::default(),
-            requests: downpour_core::checkpoint::JobRequests::default(),
-            consistency: downpour_core::consistency::Consistency::default(),
+            sessions: downpour_core::protocol::dedup::ClosedSessions::default(),
+            requests: downpour_core::cluster::checkpoint::JobRequests::default(),
+            consistency: downpour_core::protocol::consistency::Consistency::default(),
         }
     }
 

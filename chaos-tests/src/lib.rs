@@ -19,7 +19,9 @@
 
 #![forbid(unsafe_code)]
 
+mod checkpoints;
 pub mod cluster;
+mod cpu;
 pub mod disk;
 pub mod faults;
 pub mod hosts;
@@ -29,10 +31,8 @@ mod leftovers;
 mod members;
 pub mod monitor;
 pub mod network;
-mod processors;
 pub mod proxy;
 pub mod report;
-mod saved;
 mod scale;
 pub mod scenario;
 pub mod workers;

@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use downpour_client::Coordinators;
+use downpour_core::cluster::view::JobView;
 use downpour_core::id::Epoch;
 use downpour_core::routing::Move;
-use downpour_core::view::JobView;
 use downpour_proto::v1;
 use tokio::task::JoinHandle;
 
@@ -137,8 +137,8 @@ fn lock(observed: &Mutex<Observations>) -> MutexGuard<'_, Observations> {
 
 #[cfg(test)]
 mod tests {
-    use downpour_core::cells::ClosedSessions;
     use downpour_core::id::{Incarnation, JobId, NodeId, ServerRef};
+    use downpour_core::protocol::dedup::ClosedSessions;
     use downpour_core::routing::ShardRoute;
 
     use super::*;
@@ -159,8 +159,8 @@ mod tests {
             variables: Vec::new(),
             shards: epochs.map(route).into(),
             sessions: ClosedSessions::default(),
-            requests: downpour_core::checkpoint::JobRequests::default(),
-            consistency: downpour_core::consistency::Consistency::default(),
+            requests: downpour_core::cluster::checkpoint::JobRequests::default(),
+            consistency: downpour_core::protocol::consistency::Consistency::default(),
         }
     }
 

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use downpour_core::mix::mix64;
+use downpour_core::hash::mix64;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 

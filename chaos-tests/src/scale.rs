@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use downpour_client::{Coordinators, Error, Job, Session, SessionOptions};
+use downpour_core::cluster::view::{Admission, JobView};
 use downpour_core::id::NodeId;
-use downpour_core::spec::JobSpec;
-use downpour_core::view::{Admission, JobView};
+use downpour_core::model::spec::JobSpec;
 use downpour_probe::acks::Acks;
 use downpour_probe::bulk::{self, Bulk};
 use downpour_probe::{Tally, job, wait_for};
@@ -22,10 +22,10 @@ use downpour_psctl::local::Interrupt;
 use tokio::runtime::Handle;
 
 use crate::cluster::{DEADLINE, Setup, TestCluster};
+use crate::cpu::{self, CpuSamples};
 use crate::faults::Scenario;
 use crate::inject::Injector;
 use crate::monitor::Monitor;
-use crate::processors::{self, CpuSamples};
 use crate::report::{CpuSpeed, Latency, Overlaps, Report, ScaleReport};
 use crate::scenario::{Options, logs, schedule, setup_for, start_client, verify_clients};
 
@@ -92,7 +92,7 @@ fn grow_and_shrink(cluster: &mut TestCluster, options: &Options) -> Result<Repor
     // Warm up until the throughput is stable and the servers have reported.
     pause(REPORT_DELAY, &options.interrupt)?;
     drop(acks.take_pushes());
-    let processors = processors::CpuSampler::start();
+    let processors = cpu::CpuSampler::start();
     let baseline = options.duration.min(BASELINE_MAX);
     pause(baseline, &options.interrupt)?;
     let before = acks.take_pushes();

@@ -7,10 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use downpour_core::spec::JobSpec;
+use downpour_core::model::spec::JobSpec;
 use downpour_psctl::local::{Interrupt, Process};
 use tokio::task::JoinHandle;
 
+use crate::checkpoints::ScheduledCheckpoints;
 use crate::cluster::{Setup, TestCluster};
 use crate::disk;
 use crate::faults::{Fault, Kind, Scenario, Schedule};
@@ -18,7 +19,6 @@ use crate::hot;
 use crate::inject::Injector;
 use crate::monitor::Monitor;
 use crate::report::Report;
-use crate::saved::ScheduledCheckpoints;
 use crate::scale;
 use downpour_probe::acks::Acks;
 use downpour_probe::bulk::Bulk;

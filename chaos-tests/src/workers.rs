@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use downpour_client::{Job, Session, SessionOptions, TableRows};
-use downpour_core::mix::mix64;
-use downpour_core::view::JobView;
+use downpour_core::cluster::view::JobView;
+use downpour_core::hash::mix64;
 use downpour_proto::v1;
 use downpour_psctl::local::{Interrupt, Process};
 use rustix::process::Signal;
@@ -247,7 +247,7 @@ impl Runner<'_> {
         let coordinators = self.cluster.processes.coordinator_addresses();
         let (data, batch) = (self.data.display().to_string(), self.sizes.batch.to_string());
         let args = ["count-clicks", mode, "--name", &name, "--coordinators", &coordinators];
-        let more = ["--job", job, "--data", &data, "--batch", &batch];
+        let more = ["--job", job, "--data", &data, "--batch-size", &batch];
         let args = args.into_iter().chain(more).map(String::from).collect();
         Ok(self.cluster.processes.run(&name, "downpour-bench-worker", args)?)
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use downpour_core::id::{Lsn, ShardId};
-use downpour_proto::threads;
+use downpour_proto::transport::threads;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tracing::warn;
 

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use downpour_core::id::ShardId;
-use downpour_core::spec::{Shape, Variable};
-use downpour_proto::threads;
+use downpour_core::model::spec::{Shape, Variable};
+use downpour_proto::transport::threads;
 use downpour_proto::v1::{self, snapshot_chunk::Chunk};
 use serde::Serialize;
 use serde_json::json;
@@ -247,12 +247,12 @@ fn header<'a>(tensors: impl IntoIterator<Item = (&'a str, &'a str, Vec<u64>, u64
 
 #[cfg(test)]
 mod tests {
-    use downpour_core::cells::ClosedSessions;
-    use downpour_core::consistency::Consistency;
     use downpour_core::id::VariableId;
-    use downpour_core::init::Init;
-    use downpour_core::optimizer::{OptimizerSpec, Sgd};
-    use downpour_core::spec::{JobSpec, TableSpec, VariableSpec};
+    use downpour_core::model::init::Init;
+    use downpour_core::model::optimizer::{OptimizerSpec, Sgd};
+    use downpour_core::model::spec::{JobSpec, TableSpec, VariableSpec};
+    use downpour_core::protocol::consistency::Consistency;
+    use downpour_core::protocol::dedup::ClosedSessions;
 
     use super::*;
     use crate::name::CheckpointName;

@@ -1,7 +1,7 @@
 //! The header of a shard file: all of the shard's state except its rows and blocks.
 
 use downpour_core::id::{Lsn, ShardId};
-use downpour_core::spec::{SHARDS_MAX, Variable, check_name, check_range};
+use downpour_core::model::spec::{SHARDS_MAX, Variable, check_name, check_range};
 use downpour_proto::v1;
 use serde::{Deserialize, Serialize};
 

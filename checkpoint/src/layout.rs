@@ -1,6 +1,6 @@
 //! The tensors that represent a variable in a shard file.
 
-use downpour_core::spec::{Shape, Variable};
+use downpour_core::model::spec::{Shape, Variable};
 use serde::{Deserialize, Serialize};
 
 /// The element type of a tensor.

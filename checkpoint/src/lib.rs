@@ -29,7 +29,7 @@ pub mod write;
 
 use std::io;
 
-use downpour_core::spec::InvalidSpec;
+use downpour_core::model::spec::InvalidSpec;
 use downpour_proto::Invalid;
 use thiserror::Error;
 

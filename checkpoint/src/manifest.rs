@@ -8,11 +8,11 @@
 
 use std::collections::BTreeMap;
 
-use downpour_core::cells::ClosedSessions;
-use downpour_core::consistency::Consistency;
 use downpour_core::id::{Lsn, ShardId, VariableId};
-use downpour_core::ledger::TaskQueue;
-use downpour_core::spec::{JobSpec, Variable, check_range};
+use downpour_core::model::spec::{JobSpec, Variable, check_range};
+use downpour_core::protocol::consistency::Consistency;
+use downpour_core::protocol::dedup::ClosedSessions;
+use downpour_core::protocol::task_queue::TaskQueue;
 use downpour_proto::v1;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;

@@ -13,8 +13,8 @@
 use std::fmt;
 
 use downpour_core::id::{Lsn, ShardId};
-use downpour_core::planted::{Bug, planted};
-use downpour_core::spec::check_name;
+use downpour_core::model::spec::check_name;
+use downpour_core::sim_bugs::{Bug, planted};
 
 use crate::Malformed;
 

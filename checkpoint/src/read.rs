@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Read, Seek, SeekFrom};
 
 use downpour_core::id::{Lsn, ShardId};
+use downpour_core::model::spec::{DenseSpec, Shape, TableSpec, Variable};
+use downpour_core::model::tensor_bytes::{FLOAT_BYTES, all_finite};
 use downpour_core::routing::shard_of;
-use downpour_core::spec::{DenseSpec, Shape, TableSpec, Variable};
-use downpour_core::tensor_bytes::{FLOAT_BYTES, all_finite};
 use downpour_proto::v1;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 use serde::Deserialize;

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use downpour_core::planted::{Bug, planted};
-use downpour_proto::threads;
+use downpour_core::sim_bugs::{Bug, planted};
+use downpour_proto::transport::threads;
 use futures::{StreamExt, TryStreamExt};
 use object_store::aws::{AmazonS3Builder, S3CopyIfNotExists};
 use object_store::local::LocalFileSystem;

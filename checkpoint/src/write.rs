@@ -5,8 +5,8 @@ use std::io;
 use std::path::PathBuf;
 
 use downpour_core::id::Lsn;
-use downpour_core::spec::{Shape, Variable, VariableSpec};
-use downpour_core::tensor_bytes::FLOAT_BYTES;
+use downpour_core::model::spec::{Shape, Variable, VariableSpec};
+use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use downpour_proto::tensor::KEY_BYTES;
 use downpour_proto::v1;
 use downpour_proto::v1::snapshot_chunk::Chunk;

@@ -11,7 +11,7 @@ use downpour_checkpoint::read::ShardReader;
 use downpour_checkpoint::store::{Access, Store, Stored};
 use downpour_checkpoint::write::Scratch;
 use downpour_core::id::{Lsn, ShardId, VariableId};
-use downpour_core::spec::{DenseSpec, Shape, Variable, VariableSpec};
+use downpour_core::model::spec::{DenseSpec, Shape, Variable, VariableSpec};
 use std::fs;
 use std::io::Cursor;
 use support::{JOB, bytes_of, checkpoint, normalize, pieces, store_in, write};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use downpour_core::mix::mix64;
+use downpour_core::hash::mix64;
 
 /// Capped exponential backoff. The jitter is a pure function of the seed and the attempt, so
 /// clients differ from each other but each is reproducible.

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use downpour_core::cells::Rejection;
 use downpour_core::id::{SessionId, ShardId};
+use downpour_core::protocol::dedup::Rejection;
 use downpour_proto::Invalid;
 use thiserror::Error;
 use tonic::Code;
@@ -211,8 +211,8 @@ impl From<Invalid> for Error {
     }
 }
 
-impl From<downpour_core::spec::InvalidSpec> for Error {
-    fn from(invalid: downpour_core::spec::InvalidSpec) -> Self {
+impl From<downpour_core::model::spec::InvalidSpec> for Error {
+    fn from(invalid: downpour_core::model::spec::InvalidSpec) -> Self {
         Error::Invalid { field: invalid.field, problem: invalid.problem }
     }
 }

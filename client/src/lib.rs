@@ -32,9 +32,9 @@
 //! ```no_run
 //! use downpour_client::{Coordinators, Error, Job, PushBatch, RowGradients};
 //! use downpour_client::{Session, SessionOptions, TableRows};
-//! use downpour_core::init::Init;
-//! use downpour_core::optimizer::{OptimizerSpec, Sgd};
-//! use downpour_core::spec::{JobSpec, Shape, TableSpec, VariableSpec};
+//! use downpour_core::model::init::Init;
+//! use downpour_core::model::optimizer::{OptimizerSpec, Sgd};
+//! use downpour_core::model::spec::{JobSpec, Shape, TableSpec, VariableSpec};
 //!
 //! # async fn example() -> Result<(), Error> {
 //! let coordinators = Coordinators::parse("127.0.0.1:7070,127.0.0.1:7071")?;
@@ -65,40 +65,25 @@
 #![warn(missing_docs)]
 
 mod backoff;
-mod buffers;
-mod checkpoint;
-mod clock;
-mod coordinator;
-mod dense;
-mod encode;
+mod control;
 mod error;
-mod first_values;
-mod floats;
-mod framed;
-mod hold;
-mod ledger;
-mod operator;
-mod outbox;
-mod partition;
+mod layout;
 mod pull;
 mod push;
-mod pusher;
-mod servers;
 mod session;
-mod state;
-mod watch;
+mod transport;
 
-pub use checkpoint::CheckpointProgress;
-pub use clock::{Clock, StepInfo, StepRound};
-pub use coordinator::{Coordinators, Member};
-pub use dense::DenseCache;
+pub use control::checkpoint::CheckpointProgress;
+pub use control::coordinator::{Coordinators, Member};
+pub use control::state::{JobState, Route};
 pub use downpour_proto::v1::SessionKind;
 pub use error::{Error, RejectionKind, Retry};
-pub use floats::{Floats, SharedFloats};
-pub use hold::WorkGuard;
-pub use partition::Arrangement;
+pub use layout::dense::DenseCache;
+pub use layout::partition::Arrangement;
 pub use pull::{Pulled, TableRows};
+pub use push::floats::{Floats, SharedFloats};
 pub use push::{DenseTensor, PushBatch, PushOutcome, PushTicket, RolledBack, RowGradients};
-pub use servers::Transport;
+pub use session::barrier::WorkGuard;
+pub use session::clock::{Clock, StepInfo, StepRound};
 pub use session::{Defined, Job, Progress, Session, SessionOptions, StepTimes};
-pub use state::{JobState, Route};
+pub use transport::servers::Transport;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use downpour_core::id::{Epoch, JobId, Lsn, ServerRef, ShardId, VariableId};
-use downpour_core::planted::{Bug, planted};
+use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::v1::{self, pull_part_response::Result as PartResult};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -17,10 +17,10 @@ use tonic::{Code, Status};
 
 use crate::Error;
 use crate::backoff::Backoff;
-use crate::dense::DenseCache;
-use crate::servers::Servers;
-use crate::state::JobState;
-use crate::watch::JobWatch;
+use crate::control::state::JobState;
+use crate::control::watch::JobWatch;
+use crate::layout::dense::DenseCache;
+use crate::transport::servers::Servers;
 use plan::{Message, Plan, Work};
 
 /// A request for rows of one table, with the buffer that receives them.
@@ -272,12 +272,12 @@ impl Message {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::servers::Transport;
-    use crate::state::tests::state;
+    use crate::control::state::tests::state;
+    use crate::transport::servers::Transport;
     use downpour_core::id::SessionId;
-    use downpour_core::init::Init;
-    use downpour_core::optimizer::{OptimizerSpec, Sgd};
-    use downpour_core::spec::{Shape, TableSpec, Variable, VariableSpec};
+    use downpour_core::model::init::Init;
+    use downpour_core::model::optimizer::{OptimizerSpec, Sgd};
+    use downpour_core::model::spec::{Shape, TableSpec, Variable, VariableSpec};
 
     const MESSAGE_BYTES: usize = 1 << 20;
     const TABLE: VariableId = VariableId(1);

@@ -1,5 +1,11 @@
 //! The types for pushing gradients.
 
+pub(crate) mod buffers;
+pub(crate) mod encode;
+pub(crate) mod floats;
+pub(crate) mod outbox;
+pub(crate) mod pusher;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
@@ -8,8 +14,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use downpour_core::cells::{Rejection, RejectionReason};
 use downpour_core::id::{Epoch, Lsn, ShardId, VariableId};
+use downpour_core::protocol::dedup::{Rejection, RejectionReason};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep};

@@ -1,33 +1,38 @@
 //! A session: one client's membership in a job.
 
+pub(crate) mod barrier;
+pub(crate) mod clock;
+pub(crate) mod initial_values;
+
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use downpour_core::checkpoint::JobRequests;
+use downpour_core::cluster::checkpoint::JobRequests;
+use downpour_core::cluster::view::{JobView, NodeView};
 use downpour_core::id::{JobId, SessionId, ShardId, VariableId};
-use downpour_core::spec::{JobSpec, Variable, VariableSpec};
-use downpour_core::view::{JobView, NodeView};
+use downpour_core::model::spec::{JobSpec, Variable, VariableSpec};
 use downpour_proto::v1::{self, SessionKind};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::buffers::BufferPool;
-use crate::dense::{DenseCache, Layouts};
-use crate::encode::Encoder;
-use crate::hold::{BarrierTask, WorkGuard, WorkTracker};
-use crate::outbox::Outbox;
-use crate::partition::Arrangement;
+use crate::control::state::{JobState, variable_mismatch};
+use crate::control::watch::JobWatch;
+use crate::layout::dense::{DenseCache, Layouts};
+use crate::layout::partition::Arrangement;
 use crate::pull::{Pulled, Puller, TableRows};
+use crate::push::buffers::BufferPool;
+use crate::push::encode;
+use crate::push::encode::Encoder;
+use crate::push::outbox::Outbox;
+use crate::push::pusher::{Accepted, Input, Pusher};
 use crate::push::{PushBatch, PushTicket, RolledBack};
-use crate::pusher::{Accepted, Input, Pusher};
-use crate::servers::{Servers, Transport};
-use crate::state::{JobState, variable_mismatch};
-use crate::watch::JobWatch;
-use crate::{Coordinators, Error, RejectionKind, encode};
+use crate::session::barrier::{BarrierTask, WorkGuard, WorkTracker};
+use crate::transport::servers::{Servers, Transport};
+use crate::{Coordinators, Error, RejectionKind};
 
 /// The number of renewals per session timeout.
 const RENEWALS_PER_TIMEOUT: u32 = 4;

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use downpour_core::rebalance;
-use downpour_core::spec::check_name;
+use downpour_core::cluster::rebalance;
+use downpour_core::model::spec::check_name;
 use downpour_node::config::{Common, Options, Problem, check_host_port};
 use serde::{Deserialize, Serialize};
 
-use crate::balance::AUTO_OPTIONS;
-use crate::liveness::Timeouts;
+use crate::leader::balance::AUTO_OPTIONS;
+use crate::leader::liveness::Timeouts;
+use crate::leader::recovery::RecoveryTimeouts;
 use crate::raft;
-use crate::rescue::RecoveryTimeouts;
 use crate::service::Timing;
-use crate::state::joins::Limits;
+use crate::state::learners::Limits;
 
 const MEMBERS_MAX: usize = 5;
 const COMPACT_BYTES: u64 = 64 << 20;

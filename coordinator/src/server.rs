@@ -6,18 +6,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use downpour_node::process::Node;
-use downpour_proto::net::TcpListener;
-use downpour_proto::{threads, transport};
+use downpour_proto::transport::net::TcpListener;
+use downpour_proto::transport::{grpc, threads};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::config::Config;
-use crate::liveness::Liveness;
+use crate::leader::liveness::Liveness;
+use crate::leader::placer::Placer;
+use crate::leader::reconciler;
 use crate::metrics::{ClusterMetrics, RaftMetrics};
-use crate::overseer;
-use crate::placer::Placer;
 use crate::raft::entry::{self, Directory};
 use crate::raft::log::{self, Admission, Disk, Identity, Log};
 use crate::raft::peers::{Group, PeerQueues, PeerTransport, Receiver};
@@ -73,20 +73,23 @@ pub async fn run_on<D: Disk>(
     node.readiness.started();
     let liveness = Arc::new(Mutex::new(Liveness::new(Instant::now())));
     let placer = Placer::new(handle.clone());
-    let reconciling = overseer::run(
+    let reconciling = reconciler::run(
         (handle.clone(), placer.clone()),
         liveness.clone(),
         config.timeouts(),
-        overseer::MoveOptions { limits: config.limits(), rebalancing: config.rebalancing() },
+        reconciler::MoveOptions { limits: config.limits(), rebalancing: config.rebalancing() },
         ClusterMetrics::new(&node.registry),
         stop.clone(),
     );
     node.shutdown.spawn("reconciler", reconciling);
 
-    node.shutdown
-        .spawn("checkpointer", crate::scribe::run(handle.clone(), liveness.clone(), stop.clone()));
-    node.shutdown.spawn("retention", crate::deleter::run(handle.clone(), stop.clone()));
-    let recovering = crate::rescue::run(handle.clone(), config.recovery_timeouts(), stop.clone());
+    node.shutdown.spawn(
+        "checkpointer",
+        crate::leader::checkpointer::run(handle.clone(), liveness.clone(), stop.clone()),
+    );
+    node.shutdown.spawn("retention", crate::leader::retention::run(handle.clone(), stop.clone()));
+    let recovering =
+        crate::leader::recovery::run(handle.clone(), config.recovery_timeouts(), stop.clone());
     node.shutdown.spawn("recovery", recovering);
 
     // Raft streams must stay open until leadership is transferred, so they close after `stop`.
@@ -101,15 +104,12 @@ pub async fn run_on<D: Disk>(
         closed.clone(),
     );
     let receiver = Receiver::service(peers, closed.clone());
-    let serving = transport::server_builder()
+    let serving = grpc::server_builder()
         .trace_fn(downpour_node::trace::server_span)
         .add_service(service)
         .add_service(operator)
         .add_service(receiver)
-        .serve_with_incoming_shutdown(
-            transport::incoming(listener),
-            closed.clone().cancelled_owned(),
-        );
+        .serve_with_incoming_shutdown(grpc::incoming(listener), closed.clone().cancelled_owned());
     let mut serving = node.shutdown.spawn("gRPC", serving);
     info!(member = group.me, members = ?group.members, cluster = group.cluster, "serving");
 

@@ -1,22 +1,22 @@
 //! The gRPC service. It decodes requests, calls the [`Handle`] and encodes responses;
 //! [`crate::state`] implements their semantics.
 
-mod behind;
 mod cluster;
-mod ledger;
+mod membership_guard;
 mod operator;
 pub(crate) mod status;
+mod task_queue;
 pub mod watch;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use downpour_checkpoint::Error as StoreError;
+use downpour_core::cluster::view::JobView;
 use downpour_core::id::{JobId, ServerRef, ShardId};
-use downpour_core::spec::check_range;
-use downpour_core::view::JobView;
+use downpour_core::model::spec::check_range;
 use downpour_node::failpoint;
-use downpour_proto::transport::MESSAGE_BYTES_MAX;
+use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
 use downpour_proto::v1;
 use downpour_proto::v1::coordinator_server::{Coordinator, CoordinatorServer};
 use downpour_proto::v1::operator_server::OperatorServer;
@@ -27,14 +27,14 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status};
 use tracing::info;
 
-use crate::command::{self, Body, COMMAND_BYTES_MAX, SessionList};
-use crate::liveness::Liveness;
-use crate::placer::Placer;
+use crate::leader::checkpointer::{self, Failure};
+use crate::leader::liveness::Liveness;
+use crate::leader::placer::Placer;
 use crate::raft::Handle;
 use crate::raft::peers::Group;
-use crate::scribe::{self, Failure};
+use crate::state::command::{self, Body, COMMAND_BYTES_MAX, SessionList};
 use crate::state::{Cluster, Reply, ServerStatus};
-use behind::MembershipGuard;
+use membership_guard::MembershipGuard;
 use status::mismatch;
 
 /// Maximum number of rolled-back push ranges in one session renewal.
@@ -427,8 +427,8 @@ impl Coordinator for Service {
         let nonce = crc32fast::hash(request_id.as_bytes());
         let clock = self.liveness.lock().clock(&self.handle.cluster(), job);
         let start_request =
-            scribe::StartRequest { uri: &uri, incremental, nonce, clock, barrier_timeout_ms };
-        let begun = scribe::begin(&self.handle, job, start_request).await;
+            checkpointer::StartRequest { uri: &uri, incremental, nonce, clock, barrier_timeout_ms };
+        let begun = checkpointer::begin(&self.handle, job, start_request).await;
         let (checkpoint, chain) = begun.map_err(|failure| self.failure(failure))?;
         Ok(Response::new(v1::CreateCheckpointResponse {
             checkpoint: checkpoint.to_string(),
@@ -469,7 +469,7 @@ impl Coordinator for Service {
     ) -> RpcResult<v1::RestoreJobResponse> {
         // Confirm leadership first, so that followers do not access the store.
         self.read().await?;
-        let restoring = scribe::restore(&self.handle, request.into_inner()).await;
+        let restoring = checkpointer::restore(&self.handle, request.into_inner()).await;
         let (restore, checkpoint) = restoring.map_err(|failure| self.failure(failure))?;
         let reply = self.propose(Body::RestoreJob(restore)).await?;
         let Reply::Created { job, .. } = reply else { return Err(mismatch(&reply)) };

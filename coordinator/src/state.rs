@@ -10,24 +10,24 @@
 //! - [`nodes`]: registering servers and marking them dead.
 //! - [`jobs`]: jobs, variables and labels.
 //! - [`sessions`]: client sessions.
-//! - [`ledgers`]: task queues.
+//! - [`task_queues`]: task queues.
 //! - [`routes`]: the effect of server failures and restarts on each shard.
-//! - [`joins`]: learners for under-replicated shards.
+//! - [`learners`]: learners for under-replicated shards.
 //! - [`moves`]: moving replicas between servers.
 //! - [`members`]: membership of the coordinator group.
 //! - [`deletions`]: checkpoint deletion and pins.
-//! - [`holds`]: checkpoint barriers.
+//! - [`barriers`]: checkpoint barriers.
 //!
 //! [`snapshot`] encodes the state, and [`size`] keeps that encoding within one message.
 
+mod barriers;
 pub mod checkpoints;
+pub mod command;
 mod consistency;
 pub mod deletions;
 mod events;
-mod holds;
 mod jobs;
-pub mod joins;
-mod ledgers;
+pub mod learners;
 pub mod lost;
 pub mod members;
 pub mod moves;
@@ -37,22 +37,23 @@ pub mod routes;
 mod sessions;
 mod size;
 mod snapshot;
+mod task_queues;
 #[cfg(test)]
 pub(crate) mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use downpour_core::cluster::placement::Candidate;
+use downpour_core::cluster::view::{JobView, NodeView};
 use downpour_core::id::{JobId, NodeId, ServerRef, SessionId, VariableId};
-use downpour_core::ledger::TaskQueue;
-use downpour_core::placement::Candidate;
+use downpour_core::model::spec::Variable;
+use downpour_core::protocol::task_queue::TaskQueue;
 use downpour_core::routing::ShardRoute;
-use downpour_core::spec::Variable;
-use downpour_core::view::{JobView, NodeView};
 use downpour_proto::v1;
 use thiserror::Error;
 
-use crate::command::Command;
+use crate::state::command::Command;
 use requests::ResponseCache;
 
 pub use events::Event;

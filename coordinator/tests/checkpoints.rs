@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use downpour_checkpoint::name::{CheckpointName, shard_object};
 use downpour_core::id::{Lsn, ShardId};
-use downpour_core::init::Init;
-use downpour_core::optimizer::{OptimizerSpec, Sgd};
-use downpour_core::spec::{Shape, TableSpec, VariableSpec};
+use downpour_core::model::init::Init;
+use downpour_core::model::optimizer::{OptimizerSpec, Sgd};
+use downpour_core::model::spec::{Shape, TableSpec, VariableSpec};
 use downpour_proto::v1;
 use support::{Group, eventually, get_cluster, unique};
 use tempfile::TempDir;

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use checker::{Effect, Operation, linearizable};
-use downpour_core::mix::mix64;
+use downpour_core::hash::mix64;
 use downpour_proto::v1;
 use proptest::prelude::*;
 use support::{Client, Group, eventually, get_cluster};

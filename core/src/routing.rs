@@ -1,12 +1,12 @@
 //! Maps keys to shards, and describes where each shard is.
 
+use crate::hash::mix64;
 use crate::id::{Epoch, ServerRef, ShardId};
-use crate::instruction_set::InstructionSet;
-use crate::mix::mix64;
-use crate::tensor_bytes;
+use crate::model::tensor_bytes;
+use crate::simd::instruction_set::InstructionSet;
 
 /// Returns the shard of a key, or of a dense variable's block id. `salt` is the
-/// [`crate::mix::salt`] of the table's group or of the dense variable's name, so that a key that is
+/// [`crate::hash::salt`] of the table's group or of the dense variable's name, so that a key that is
 /// hot in many tables does not always map to the same shard.
 #[inline]
 #[must_use]

@@ -1,9 +1,13 @@
+pub(crate) mod column;
+pub(crate) mod encoded;
+pub mod hash;
+
 use std::sync::Arc;
 
 use arrow_array::RecordBatch;
 
-use crate::column::{self, Column, Fault};
-use crate::hash::fold;
+use crate::encode::column::{Column, Fault};
+use crate::encode::hash::fold;
 use crate::schema::Part;
 use crate::{
     Bucket, Chunk, Encoded, Error, Feature, Keys, Label, LabelRule, Result, Salt, Schema, Source,

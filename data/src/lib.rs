@@ -3,7 +3,7 @@
 //! [`open`] finds files and returns a [`Dataset`], which splits them into [`Task`]s and reads each
 //! task as Arrow batches ([`Chunk`]). Parquet, CSV and libFM each have their own reader. The
 //! [`Encoder`] converts rows into [`Encoded`] keys, numbers and labels according to a [`Schema`],
-//! and [`hash`] defines how a value becomes a key. [`Batches`] combines these steps and yields
+//! and [`encode::hash`] defines how a value becomes a key. [`Batches`] combines these steps and yields
 //! fixed-size batches from a stream of tasks.
 //!
 //! ```no_run
@@ -26,33 +26,25 @@
 //! `docs/data.md` for the schema file reference.
 
 mod batches;
-mod column;
-mod csv;
-mod encode;
-mod encoded;
+pub mod encode;
 mod error;
-mod files;
 pub mod generate;
-pub mod hash;
-mod libfm;
-mod lines;
-mod parquet;
 mod rng;
 pub mod schema;
-mod task;
+mod source;
 
 pub use arrow_array::RecordBatch;
 pub use batches::{BatchOptions, Batches};
 pub use encode::Encoder;
-pub use encoded::{Encoded, Finished, Keys, Origin};
+pub use encode::encoded::{Encoded, Finished, Keys, Origin};
+pub use encode::hash::Salt;
 pub use error::{Error, Result};
-pub use files::{Files, open};
-pub use hash::Salt;
 pub use schema::{
     Bucket, BucketSpec, Columns, CrossSpec, Feature, FileSpec, Format, KeySpec, Label, LabelRule,
     LabelSpec, Number, NumberSpec, Pooling, Schema, Source, Spec, Transform,
 };
-pub use task::{BatchReader, Chunk, Dataset, Part, Task};
+pub use source::files::{Files, open};
+pub use source::task::{BatchReader, Chunk, Dataset, Part, Task};
 
 /// Maximum number of rows in a [`Chunk`] from the built-in readers.
 const CHUNK_ROWS_MAX: usize = 1024;

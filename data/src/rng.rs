@@ -1,4 +1,4 @@
-use downpour_core::mix::mix64;
+use downpour_core::hash::mix64;
 
 /// SplitMix64. This is the crate's only random number generator, so its output is easy to reproduce
 /// in other languages.

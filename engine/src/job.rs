@@ -16,8 +16,8 @@ use downpour_client::{
     SessionOptions, Transport,
 };
 use downpour_core::id::VariableId;
-use downpour_core::optimizer::OptimizerSpec;
-use downpour_core::spec::{
+use downpour_core::model::optimizer::OptimizerSpec;
+use downpour_core::model::spec::{
     BLOCK_FLOATS_DEFAULT, DenseSpec, JobSpec, Shape, Variable, VariableSpec,
 };
 use downpour_data::Schema;
@@ -655,7 +655,7 @@ pub fn variable_name(prefix: &str, tensor: &str) -> Result<String> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "._-/".contains(c);
     let name: String = tensor.chars().map(|c| if allowed(c) { c } else { '_' }).collect();
     let name = format!("{prefix}/{name}");
-    downpour_core::spec::check_name("name", &name)
+    downpour_core::model::spec::check_name("name", &name)
         .map_err(|invalid| Error::usage(format!("dense variable {name:?}: {invalid}")))?;
     Ok(name)
 }

@@ -63,9 +63,9 @@ mod train;
 
 pub use downpour_client::{RolledBack, Transport};
 pub use downpour_core::id::VariableId;
-pub use downpour_core::init::Init;
-pub use downpour_core::optimizer::{LrDecay, OptimizerSpec, Scaling, Schedule};
-pub use downpour_core::row_format::RowFormat;
+pub use downpour_core::model::init::Init;
+pub use downpour_core::model::optimizer::{LrDecay, OptimizerSpec, Scaling, Schedule};
+pub use downpour_core::model::row_format::RowFormat;
 pub use downpour_data::{Dataset, Encoded, FileSpec, Pooling, Schema};
 pub use error::{Error, NonFinite, Result};
 pub use job::{Checkpoints, Cluster, Job, JobBuilder, StartPosition, variable_name};

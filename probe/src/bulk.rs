@@ -5,10 +5,10 @@ use std::collections::VecDeque;
 
 use anyhow::{Context, Result, ensure};
 use downpour_client::{PushBatch, PushTicket, RowGradients, Session, TableRows};
+use downpour_core::hash::mix64;
 use downpour_core::id::VariableId;
-use downpour_core::init::Init;
-use downpour_core::mix::mix64;
-use downpour_core::spec::{Shape, TableSpec, VariableSpec};
+use downpour_core::model::init::Init;
+use downpour_core::model::spec::{Shape, TableSpec, VariableSpec};
 
 use crate::counting_table;
 

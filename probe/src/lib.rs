@@ -18,10 +18,10 @@ use downpour_client::{
     TableRows,
 };
 use downpour_core::id::{ShardId, VariableId};
-use downpour_core::init::Init;
-use downpour_core::optimizer::{OptimizerSpec, Sgd};
+use downpour_core::model::init::Init;
+use downpour_core::model::optimizer::{OptimizerSpec, Sgd};
+use downpour_core::model::spec::{JobSpec, Shape, TableSpec, VariableSpec};
 use downpour_core::routing::shard_of;
-use downpour_core::spec::{JobSpec, Shape, TableSpec, VariableSpec};
 
 use crate::acks::Acks;
 use crate::bulk::Bulk;

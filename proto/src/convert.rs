@@ -1,25 +1,29 @@
 //! Converts between wire and domain types. This is where untrusted input becomes trusted.
 
-mod ledger;
+pub mod clock;
+mod task_queue;
+pub mod validate;
 
 use std::collections::BTreeSet;
 
-use downpour_core::cells::{ClosedSessions, Rejection, RejectionReason};
-use downpour_core::checkpoint::{BarrierState, CheckpointSpec, JobRequests, RestoreSpec, Rollback};
+use downpour_core::cluster::checkpoint::{
+    BarrierState, CheckpointSpec, JobRequests, RestoreSpec, Rollback,
+};
+use downpour_core::cluster::view::{Admission, JobView, NodeView};
 use downpour_core::id::{
     Epoch, Incarnation, JobId, Lsn, NodeId, ServerRef, SessionId, ShardId, VariableId,
 };
-use downpour_core::init::Init;
-use downpour_core::optimizer::{
+use downpour_core::model::init::Init;
+use downpour_core::model::optimizer::{
     Adagrad, Adam, AdamW, Ftrl, LrDecay, Momentum, OptimizerSpec, RmsProp, RowwiseAdagrad, Rule,
     Scaling, Schedule, Sgd,
 };
-use downpour_core::routing::{Move, ShardRoute};
-use downpour_core::row_format::RowFormat;
-use downpour_core::spec::{
+use downpour_core::model::row_format::RowFormat;
+use downpour_core::model::spec::{
     DenseSpec, InvalidSpec, JobSpec, Shape, TableSpec, Variable, VariableSpec, check_name,
 };
-use downpour_core::view::{Admission, JobView, NodeView};
+use downpour_core::protocol::dedup::{ClosedSessions, Rejection, RejectionReason};
+use downpour_core::routing::{Move, ShardRoute};
 
 use crate::{Invalid, v1};
 
@@ -659,7 +663,7 @@ mod tests {
     use prost::Message;
 
     use super::*;
-    use downpour_core::consistency::{Consistency, Mode};
+    use downpour_core::protocol::consistency::{Consistency, Mode};
 
     fn view() -> JobView {
         let server = |node, incarnation| ServerRef {

@@ -9,11 +9,15 @@
 //! sends [`Kind::Failed`] and closes the connection. Pulls, pushes and replication use separate
 //! connections.
 
+pub mod connection;
+pub mod scattered;
+pub mod vectored;
+
 use bytes::buf::Limit;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::Invalid;
-use crate::transport::MESSAGE_BYTES_MAX;
+use crate::transport::grpc::MESSAGE_BYTES_MAX;
 
 /// Prefix of a [`Hello`]. Its first byte distinguishes it from the HTTP/2 preface, `PRI`.
 pub const MAGIC: [u8; 8] = *b"DOWNPOU1";

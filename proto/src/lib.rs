@@ -3,36 +3,28 @@
 //! [`v1`] contains the generated messages and services. The comments in `proto/downpour/v1/*.proto`
 //! are the contract.
 //!
-//! Input is validated in two places and trusted afterward. [`convert`] and [`clock`] turn control
-//! plane messages into `downpour_core` types. [`validate`] checks bulk data plane requests, whose
+//! Input is validated in two places and trusted afterward. [`convert`] and [`convert::clock`] turn control
+//! plane messages into `downpour_core` types. [`convert::validate`] checks bulk data plane requests, whose
 //! [`tensor`]s are then read in place.
 //!
-//! [`transport`] has the gRPC settings shared by both ends, and [`group`] the metadata sent with
-//! each coordinator call. [`frame`], [`gather`] and [`framed`] implement the data plane over plain
-//! TCP. Simulation replaces [`net`] and [`threads`].
+//! [`transport::grpc`] has the gRPC settings shared by both ends, and [`transport::group`] the metadata sent with
+//! each coordinator call. [`frame`], [`frame::vectored`] and [`frame::connection`] implement the data plane over plain
+//! TCP. Simulation replaces [`transport::net`] and [`transport::threads`].
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
-pub mod clock;
 pub mod convert;
 pub mod frame;
-pub mod framed;
-pub mod gather;
-pub mod group;
-pub mod net;
-pub mod scattered;
 pub mod tensor;
-pub mod threads;
 pub mod transport;
-pub mod validate;
 
 use thiserror::Error;
 
 /// Code generated from `downpour/v1/*.proto`, plus the handwritten `DenseBlocks` and `PulledDense`.
 #[allow(clippy::all, missing_docs, unreachable_pub)]
 pub mod v1 {
-    pub use crate::scattered::{DenseBlocks, PulledDense};
+    pub use crate::frame::scattered::{DenseBlocks, PulledDense};
 
     tonic::include_proto!("downpour.v1");
 }

@@ -3,9 +3,9 @@
 use std::ops::Range;
 
 use bytes::{BufMut, BytesMut};
-use downpour_core::prefetch::Prefetcher;
-use downpour_core::row_format::{RowFormat, from_bf16, to_bf16};
-use downpour_core::tensor_bytes::{self, FLOAT_BYTES, floats, strictly_ascending};
+use downpour_core::model::row_format::{RowFormat, from_bf16, to_bf16};
+use downpour_core::model::tensor_bytes::{self, FLOAT_BYTES, floats, strictly_ascending};
+use downpour_core::simd::prefetch::Prefetcher;
 
 use crate::Invalid;
 

@@ -9,7 +9,7 @@
 //! Rates are per second of *thread CPU time*, which is less sensitive to other processes on the
 //! machine.
 
-mod floor;
+mod baseline;
 mod report;
 mod stores;
 mod workload;
@@ -18,7 +18,7 @@ use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::{Context as _, bail};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, ValueEnum};
-use downpour_core::optimizer::{Adagrad, OptimizerSpec, Sgd};
+use downpour_core::model::optimizer::{Adagrad, OptimizerSpec, Sgd};
 
 use report::{Measurement, Report};
 

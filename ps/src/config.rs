@@ -147,11 +147,11 @@ fn cores() -> usize {
 impl Options for Config {
     fn problems(&self) -> Vec<Problem> {
         let mut problems = self.common.problems();
-        if let Err(invalid) = downpour_core::spec::check_name("name", &self.name) {
+        if let Err(invalid) = downpour_core::model::spec::check_name("name", &self.name) {
             problems.push(Problem::new("name", invalid.problem));
         }
         if !self.for_job.is_empty()
-            && let Err(invalid) = downpour_core::spec::check_name("for_job", &self.for_job)
+            && let Err(invalid) = downpour_core::model::spec::check_name("for_job", &self.for_job)
         {
             problems.push(Problem::new("for_job", invalid.problem));
         }

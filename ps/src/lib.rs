@@ -2,7 +2,7 @@
 //!
 //! **Push.** `service` (gRPC) or `frames` (plain TCP) receives the request, and `push` hands each
 //! part to a [`shard::Shard`]. The shard validates it and appends a self-contained
-//! [`record::Record`], which [`state::ShardState`] applies to the rows of a `table` or the blocks
+//! [`storage::record::Record`], which [`shard::state::ShardState`] applies to the rows of a `table` or the blocks
 //! of a `dense` variable. A replication stream sends the record to the backups, whose `replica`
 //! service applies it. Their responses advance the commit LSN, and the push is acknowledged.
 //!
@@ -11,72 +11,30 @@
 //! shard starts serving.
 //!
 //! **Snapshot.** [`shard::Shard::open_snapshot`] copies the metadata, and [`shard::Shard::read_snapshot`]
-//! returns the rest in chunks while pushes continue ([`cut`]). [`cut::Loader`] rebuilds the state
+//! returns the rest in chunks while pushes continue ([`storage::snapshot`]). [`storage::snapshot::Loader`] rebuilds the state
 //! from the chunks.
 //!
 //! **Adding a replica.** The coordinator names a learner. The primary sends it a snapshot and then
 //! the log. The state machine decides when to propose the learner for the in-sync set
 //! ([`shard::Proposal`]).
 //!
-//! All decisions are made in [`shard`] and [`state`], which use no clock, network or async code.
+//! All decisions are made in [`shard`] and [`shard::state`], which use no clock, network or async code.
 //! The coordinator decides placement; nothing in this crate chooses a primary.
 
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
 
-mod accept;
-mod allocator;
-mod arena;
 mod bench_table;
-mod bounded;
-mod checkpoint;
-mod clock;
 mod config;
-mod coordinators;
-pub mod cut;
-mod dense;
-mod for_job;
-mod frames;
-mod hosted;
-#[cfg(test)]
-mod hostile;
-mod index;
-#[cfg(downpour_sim)]
-pub mod inspect;
-mod join;
-mod keeper;
-mod lease;
-mod life;
-mod link;
-mod log;
-mod membership;
-mod memory;
+pub mod host;
 mod metrics;
-mod origin;
-mod pace;
-mod pool;
-mod promote;
-mod pull;
-mod pulled;
-mod push;
-mod receive;
-pub mod record;
-mod redundancy;
-mod replica;
-mod reply;
-mod report;
-mod round_room;
-mod rounds;
-mod rounds_known;
+mod rpc;
 mod server;
-mod service;
 pub mod shard;
-mod staleness;
-pub mod state;
-mod table;
-mod threads;
+pub mod storage;
+mod throttle;
 
-pub use allocator::Allocator;
 pub use bench_table::main as bench_table;
 pub use config::Config;
 pub use server::run;
+pub use storage::allocator::Allocator;

@@ -1,10 +1,10 @@
 //! The parameter server's `/metrics`.
 
+pub(crate) mod staleness;
+
 use downpour_node::metrics::{
     Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, Metrics, Registry,
 };
-
-use crate::staleness;
 
 /// The metrics of one process. Metric names end in their unit.
 #[derive(Clone, Debug)]

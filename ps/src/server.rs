@@ -8,23 +8,24 @@ use arc_swap::ArcSwapOption;
 use downpour_checkpoint::write::Scratch;
 use downpour_node::process::Node;
 use downpour_node::trace;
-use downpour_proto::net::TcpListener;
-use downpour_proto::transport::server_builder;
+use downpour_proto::transport::grpc::server_builder;
+use downpour_proto::transport::net::TcpListener;
 use downpour_proto::v1::clock_server::ClockServer;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::accept::{self, Dispatcher};
-use crate::bounded::BoundedServer;
 use crate::config::Config;
-use crate::coordinators::Coordinators;
-use crate::life::Process;
-use crate::membership::{self, Current, Registration};
-use crate::memory::Memory;
+use crate::host::coordinators::Coordinators;
+use crate::host::membership::{self, Current, Registration};
+use crate::host::server_state::Process;
+use crate::host::threads::DataThreads;
+use crate::host::{origin, redundancy};
 use crate::metrics::ServerMetrics;
-use crate::pace::RateLimiter;
-use crate::threads::DataThreads;
-use crate::{clock, origin, redundancy, replica, service};
+use crate::rpc::accept::{self, Dispatcher};
+use crate::rpc::decode_limits::BoundedServer;
+use crate::rpc::{clock, replica, service};
+use crate::storage::memory::Memory;
+use crate::throttle::RateLimiter;
 
 /// Grace period for open connections during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -85,7 +86,7 @@ pub async fn run(config: Config, listener: TcpListener, node: Node) -> anyhow::R
     });
     let current: Current = Arc::new(ArcSwapOption::empty());
     #[cfg(downpour_sim)]
-    crate::inspect::register(&process.config.name, &current);
+    crate::host::inspect::register(&process.config.name, &current);
 
     let seen = Arc::clone(&current);
     node.readiness.check("shards", move || match seen.load_full() {

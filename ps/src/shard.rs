@@ -10,35 +10,38 @@
 //! from any source ends the primary epoch immediately.
 
 mod clocks;
-mod joining;
-mod member;
+mod learner;
+pub(crate) mod log;
 mod promotion;
 mod replication;
+pub(crate) mod snapshot_loader;
+pub mod state;
 #[cfg(test)]
 pub(crate) mod tests;
+mod wait_set;
 
 use std::sync::Arc;
 
-use downpour_core::cells::{DedupVerdict, Rejection};
+use downpour_core::cluster::view::JobView;
 use downpour_core::id::{Epoch, Lsn, ServerRef, ShardId};
-use downpour_core::optimizer::Staleness;
-use downpour_core::planted::{Bug, planted};
+use downpour_core::model::optimizer::Staleness;
+use downpour_core::protocol::dedup::{DedupVerdict, Rejection};
 use downpour_core::routing::ShardRoute;
-use downpour_core::view::JobView;
+use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::v1::RetryReason;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 
-pub use crate::lease::Contact;
+pub use crate::host::lease::Contact;
 pub use clocks::{AdvanceOutcome, CLOCK_SHARD, ClockReport, ClockStatus};
-pub use joining::{Learner, Proposal, SnapshotTransfer};
-pub use member::{ReplicaProgress, WaitSet};
+pub use learner::{Learner, Proposal, SnapshotTransfer};
 pub use promotion::{Diverged, FenceResult, Promotion};
 pub use replication::{Ack, Batch, BatchCapacity, DigestCheck, FetchRejected, IncomingBatch};
+pub use wait_set::{ReplicaProgress, WaitSet};
 
-use crate::cut::{SnapshotClosed, SnapshotId};
-use crate::log::Log;
-use crate::record::{Body, Push, ReadVersion, Record};
-use crate::state::{RejectedNewKeys, ShardIdentity, ShardState, extends};
+use crate::shard::log::Log;
+use crate::shard::state::{RejectedNewKeys, ShardIdentity, ShardState, extends};
+use crate::storage::record::{Body, Push, ReadVersion, Record};
+use crate::storage::snapshot::{SnapshotClosed, SnapshotId};
 
 /// Records are copied out of their requests only once the log exceeds `1 / DETACH_DIVISOR` of its
 /// limit. A smaller log is short-lived and not worth the copying.

@@ -8,11 +8,11 @@ mod support;
 
 use std::time::Duration;
 
-use downpour_core::tensor_bytes::floats;
+use downpour_core::model::tensor_bytes::floats;
 use downpour_node::metrics::render;
+use downpour_proto::frame::connection::Connection;
 use downpour_proto::frame::{Hello, Kind, SERVER};
-use downpour_proto::framed::Connection;
-use downpour_proto::transport::channel;
+use downpour_proto::transport::grpc::channel;
 use downpour_proto::v1;
 use downpour_proto::v1::pull_part_response::Result as PullResult;
 use downpour_proto::v1::push_part_response::Result as PushResult;
@@ -71,7 +71,7 @@ fn create_job(script: &Script, servers: &[&str]) {
 
 /// Returns a key that belongs to `shard`.
 fn key_of(shard: u32) -> u64 {
-    let salt = downpour_core::mix::salt("counts");
+    let salt = downpour_core::hash::salt("counts");
     let here = |key: &u64| downpour_core::routing::shard_of(*key, salt, SHARDS).0 == shard;
     (1..).find(here).expect("every shard has keys")
 }

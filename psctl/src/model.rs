@@ -4,17 +4,17 @@
 
 use std::collections::BTreeMap;
 
-use downpour_core::consistency::Consistency;
 use downpour_core::id::Lsn;
-use downpour_core::optimizer::Scaling;
+use downpour_core::model::optimizer::Scaling;
+use downpour_core::protocol::consistency::Consistency;
 use downpour_core::routing::{Move, MoveStep, ShardRoute};
 use downpour_proto::v1;
 use serde::Serialize;
 
 use crate::output::{Row, bytes, count, latency};
-use unsaved::overdue_warning;
+use overdue::overdue_warning;
 
-mod unsaved;
+mod overdue;
 
 /// The state of the entire cluster.
 #[derive(Debug, Serialize)]

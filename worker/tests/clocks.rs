@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use downpour::{Cluster, Features, Init, Job, Paths, Sgd, Steps, Table, TableHandle};
 use downpour_client::Coordinators;
-use downpour_core::consistency::{Consistency, Mode};
 use downpour_core::id::JobId;
+use downpour_core::protocol::consistency::{Consistency, Mode};
 use downpour_proto::v1;
 use support::{TestCluster, floats};
 use tch::nn::VarStore;

@@ -5,11 +5,11 @@ use downpour_client::{
     Arrangement, Coordinators, DenseCache, DenseTensor, Error, Job, PushBatch, RowGradients,
     Session, SessionOptions, SharedFloats, TableRows,
 };
+use downpour_core::hash::mix64;
 use downpour_core::id::VariableId;
-use downpour_core::init::Init;
-use downpour_core::instruction_set::InstructionSet;
-use downpour_core::mix::mix64;
-use downpour_core::spec::{DenseSpec, JobSpec, Shape, TableSpec, VariableSpec};
+use downpour_core::model::init::Init;
+use downpour_core::model::spec::{DenseSpec, JobSpec, Shape, TableSpec, VariableSpec};
+use downpour_core::simd::instruction_set::InstructionSet;
 use tokio::runtime::{Builder, Runtime};
 
 use super::{DensePeer, SparsePeer, Worker};

@@ -10,10 +10,10 @@ use downpour_client::{
     Defined, DenseTensor, Error, Job, PushBatch, RowGradients, Session, SessionOptions,
 };
 use downpour_core::id::VariableId;
-use downpour_core::init::Init;
-use downpour_core::optimizer::{Adagrad, OptimizerSpec, Sgd};
+use downpour_core::model::init::Init;
+use downpour_core::model::optimizer::{Adagrad, OptimizerSpec, Sgd};
+use downpour_core::model::spec::{DenseSpec, Shape, TableSpec, VariableSpec};
 use downpour_core::routing::shard_of;
-use downpour_core::spec::{DenseSpec, Shape, TableSpec, VariableSpec};
 use downpour_probe::Probe;
 use tokio::time::sleep;
 

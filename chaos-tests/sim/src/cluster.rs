@@ -5,9 +5,9 @@ use std::rc::Rc;
 
 use downpour_client::Coordinators;
 use downpour_coordinator::raft::mem_disk::{MemDisk, StableStorage};
-use downpour_core::spec::JobSpec;
+use downpour_core::model::spec::JobSpec;
 use downpour_node::process::Node;
-use downpour_proto::net::TcpListener;
+use downpour_proto::transport::net::TcpListener;
 use turmoil::Sim;
 
 use crate::rng::Rng;

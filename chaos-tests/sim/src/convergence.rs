@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use downpour_client::{DenseCache, Error, Session, TableRows};
 use downpour_core::id::{ShardId, VariableId};
-use downpour_core::init::Init;
-use downpour_core::optimizer::{OptimizerSpec, Sgd};
+use downpour_core::model::init::Init;
+use downpour_core::model::optimizer::{OptimizerSpec, Sgd};
+use downpour_core::model::spec::{Shape, TableSpec, VariableSpec};
 use downpour_core::routing::shard_of;
-use downpour_core::spec::{Shape, TableSpec, VariableSpec};
 
 use crate::cluster::SHARDS;
 use crate::shared::Shared;

@@ -7,8 +7,9 @@ use std::time::Duration;
 use downpour_core::id::{Epoch, ShardId};
 use downpour_core::routing::Move;
 use downpour_node::failpoint;
+use downpour_proto::transport::net;
+use downpour_proto::v1;
 use downpour_proto::v1::shard_placement::Placing;
-use downpour_proto::{net, v1};
 use turmoil::Sim;
 
 use crate::cluster::{COORDINATORS, OTHERS, PROBES, SERVERS, SHARDS};

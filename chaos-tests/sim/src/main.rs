@@ -45,7 +45,7 @@ mod zombie;
 
 #[cfg(downpour_sim)]
 fn main() -> std::process::ExitCode {
-    use downpour_core::planted::Bug;
+    use downpour_core::sim_bugs::Bug;
     use options::Work;
 
     let options = match options::parse(std::env::args().skip(1)) {

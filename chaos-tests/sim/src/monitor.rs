@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use downpour_client::{Error, RejectionKind};
+use downpour_core::cluster::view::{JobView, NodeView};
 use downpour_core::id::{Epoch, JobId, ServerRef, ShardId};
-use downpour_core::view::{JobView, NodeView};
 use downpour_proto::v1;
 use downpour_proto::v1::shard_placement::Placing;
 use tokio::time::sleep;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::ops::Range;
 
-use downpour_core::planted::Bug;
+use downpour_core::sim_bugs::Bug;
 
 use crate::crash::Crash;
 

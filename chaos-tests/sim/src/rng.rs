@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use downpour_core::mix::mix64;
+use downpour_core::hash::mix64;
 
 /// A SplitMix64 random number generator.
 #[derive(Clone, Debug)]

@@ -7,9 +7,9 @@ use std::rc::Rc;
 use std::sync::Mutex;
 use std::time::{Duration, UNIX_EPOCH};
 
-use downpour_core::mix::mix64;
-use downpour_core::planted;
-use downpour_ps::inspect;
+use downpour_core::hash::mix64;
+use downpour_core::sim_bugs;
+use downpour_ps::host::inspect;
 use tracing_subscriber::EnvFilter;
 use turmoil::{Builder, Sim};
 
@@ -47,7 +47,7 @@ static ON_PANIC: Mutex<Option<Outcome>> = Mutex::new(None);
 pub(crate) fn one(run: Run, options: &Options) -> ExitCode {
     let (seed, json) = (run.seed, options.json);
     if let Some((_, bug)) = run.bug {
-        planted::plant(bug);
+        sim_bugs::plant(bug);
     }
     system::seed(seed);
     // SAFETY: `alarm` has no preconditions.

@@ -14,13 +14,13 @@ use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_checkpoint::write::{Progress, Scratch, ShardFile, ShardWriter};
-use downpour_core::cells::ClosedSessions;
-use downpour_core::consistency::Consistency;
 use downpour_core::id::{Epoch, Lsn, ShardId, VariableId};
-use downpour_core::init::Init;
-use downpour_core::optimizer::Adam;
+use downpour_core::model::init::Init;
+use downpour_core::model::optimizer::Adam;
+use downpour_core::model::spec::{DenseSpec, JobSpec, Shape, TableSpec, Variable, VariableSpec};
+use downpour_core::protocol::consistency::Consistency;
+use downpour_core::protocol::dedup::ClosedSessions;
 use downpour_core::routing::shard_of;
-use downpour_core::spec::{DenseSpec, JobSpec, Shape, TableSpec, Variable, VariableSpec};
 use downpour_proto::v1;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 

@@ -3,19 +3,19 @@
 
 use std::collections::BTreeMap;
 
+use downpour_core::cluster::view::JobView;
 use downpour_core::id::{Epoch, JobId, Lsn, ServerRef, ShardId};
-use downpour_core::row_format::RowFormat;
-use downpour_core::tensor_bytes::FLOAT_BYTES;
-use downpour_core::view::JobView;
+use downpour_core::model::row_format::RowFormat;
+use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use downpour_proto::tensor::get_rows;
 use downpour_proto::v1;
 
 use super::TableRows;
 use crate::Error;
-use crate::dense::DenseCache;
-use crate::encode::{TableLayout, check_floats, table};
-use crate::partition::Partition;
-use crate::state::Route;
+use crate::control::state::Route;
+use crate::layout::dense::DenseCache;
+use crate::layout::partition::Partition;
+use crate::push::encode::{TableLayout, check_floats, table};
 
 /// A piece of one table or dense variable to read from one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -276,15 +276,15 @@ impl Plan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dense::Layouts;
-    use crate::state::tests::{server, view};
+    use crate::control::state::tests::{server, view};
+    use crate::layout::dense::Layouts;
     use bytes::BytesMut;
     use downpour_core::id::VariableId;
-    use downpour_core::init::Init;
-    use downpour_core::optimizer::{OptimizerSpec, Sgd};
-    use downpour_core::spec::{DenseSpec, Shape, TableSpec, Variable, VariableSpec};
+    use downpour_core::model::init::Init;
+    use downpour_core::model::optimizer::{OptimizerSpec, Sgd};
+    use downpour_core::model::spec::{DenseSpec, Shape, TableSpec, Variable, VariableSpec};
+    use downpour_proto::convert::validate;
     use downpour_proto::tensor::{Keys, put_floats};
-    use downpour_proto::validate;
     use proptest::prelude::*;
 
     const MESSAGE_BYTES: usize = 1 << 20;

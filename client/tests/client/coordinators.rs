@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use downpour_client::{Coordinators, Error, Job, RejectionKind, Session, SessionOptions};
-use downpour_core::init::Init;
-use downpour_core::optimizer::{OptimizerSpec, Sgd};
-use downpour_core::spec::{JobSpec, Shape, TableSpec, VariableSpec};
+use downpour_core::model::init::Init;
+use downpour_core::model::optimizer::{OptimizerSpec, Sgd};
+use downpour_core::model::spec::{JobSpec, Shape, TableSpec, VariableSpec};
 
 use crate::fake::{self, Cluster, MemberBehavior, wait_for, wait_for_state};
 

@@ -6,13 +6,13 @@ use downpour_client::{
     Clock, Coordinators, DenseTensor, Error, Job, JobState, PushBatch, RowGradients, Session,
     SessionOptions, TableRows,
 };
-use downpour_core::cells::RejectionReason;
-use downpour_core::checkpoint::{BarrierState, CheckpointSpec};
-use downpour_core::clocks::{ModeChange, Round};
+use downpour_core::cluster::checkpoint::{BarrierState, CheckpointSpec};
 use downpour_core::id::{SessionId, VariableId};
-use downpour_core::init::Init;
-use downpour_core::optimizer::{OptimizerSpec, Sgd};
-use downpour_core::spec::{DenseSpec, Shape, TableSpec, VariableSpec};
+use downpour_core::model::init::Init;
+use downpour_core::model::optimizer::{OptimizerSpec, Sgd};
+use downpour_core::model::spec::{DenseSpec, Shape, TableSpec, VariableSpec};
+use downpour_core::protocol::clocks::{ModeChange, Round};
+use downpour_core::protocol::dedup::RejectionReason;
 use downpour_proto::v1::RetryReason;
 
 use super::TRANSPORT;

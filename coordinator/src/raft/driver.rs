@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use downpour_core::planted::{Bug, planted};
+use downpour_core::sim_bugs::{Bug, planted};
 use raft::eraftpb::{Entry, EntryType, HardState, Message, MessageType};
 use raft::{Config, RawNode, ReadOnlyOption, SnapshotStatus, StateRole};
 use thiserror::Error;
@@ -22,8 +22,8 @@ use super::joining::{Joining, LocalProgress, PeerProgress};
 use super::log::{self, Disk, Log};
 use super::pending::{Proposals, Reads};
 use super::tracing_drain;
-use crate::command::Command;
 use crate::metrics::RaftMetrics;
+use crate::state::command::Command;
 use crate::state::{Cluster, Rejection, State};
 
 /// Capacity of the input queue. When it is full, callers wait and peer streams are not read.

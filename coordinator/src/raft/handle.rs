@@ -9,7 +9,7 @@ use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::joining::PeerProgress;
-use crate::command::Body;
+use crate::state::command::Body;
 use crate::state::{Cluster, Outcome, Rejection, Reply};
 
 /// Timeout of a proposal or read. Callers have their own deadlines; this one bounds how long

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use downpour_core::id::ShardId;
-use downpour_core::ledger::TaskQueue;
+use downpour_core::protocol::task_queue::TaskQueue;
 use downpour_proto::v1;
 
 use super::Service;
-use crate::liveness::Liveness;
+use crate::leader::liveness::Liveness;
 use crate::state::members::Member;
 use crate::state::{Cluster, Job, Node};
 

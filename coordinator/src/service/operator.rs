@@ -4,20 +4,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use downpour_core::cluster::view::Admission;
 use downpour_core::id::{JobId, NodeId};
+use downpour_core::model::spec::check_range;
 use downpour_core::routing::Move;
-use downpour_core::spec::check_range;
-use downpour_core::view::Admission;
+use downpour_proto::transport::threads;
 use downpour_proto::v1::operator_server::Operator;
-use downpour_proto::{Invalid, threads, v1};
+use downpour_proto::{Invalid, v1};
 use tonic::{Request, Response, Status};
 use tracing::info;
 
 use super::{RpcResult, Service, mismatch};
-use crate::balance;
-use crate::command::{Body, check_address, placements};
+use crate::leader::balance;
+use crate::leader::capacity::ClusterHeadroom;
 use crate::raft::{MembershipRequest, MembershipRequestKind};
-use crate::room::ClusterHeadroom;
+use crate::state::command::{Body, check_address, placements};
 use crate::state::moves::{Placement, PlacementAction};
 use crate::state::{Cluster, Reply};
 
@@ -327,7 +328,7 @@ mod tests {
     use downpour_core::id::ShardId;
 
     use super::*;
-    use crate::command::Command;
+    use crate::state::command::Command;
     use crate::state::tests::Machine;
 
     fn placement(machine: &Machine, placing: PlacementAction) -> Placement {

@@ -1,6 +1,6 @@
 //! Converts errors to gRPC statuses.
 
-use downpour_proto::transport::LEADER_METADATA;
+use downpour_proto::transport::grpc::LEADER_METADATA;
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 

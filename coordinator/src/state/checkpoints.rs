@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use downpour_checkpoint::manifest::{Manifest, ShardEntry};
 use downpour_checkpoint::name::CheckpointName;
-use downpour_core::cells::ClosedSessions;
-use downpour_core::checkpoint::{BarrierState, JobRequests};
+use downpour_core::cluster::checkpoint::{BarrierState, JobRequests};
+use downpour_core::cluster::view::JobView;
 use downpour_core::id::{Epoch, JobId, Lsn, SessionId, ShardId, VariableId};
-use downpour_core::ledger::TaskQueue;
+use downpour_core::model::spec::{Shape, Variable};
+use downpour_core::protocol::dedup::ClosedSessions;
+use downpour_core::protocol::task_queue::TaskQueue;
 use downpour_core::routing::ShardRoute;
-use downpour_core::spec::{Shape, Variable};
-use downpour_core::view::JobView;
 use downpour_proto::v1;
 use prost::Message as _;
 
@@ -20,8 +20,8 @@ use super::jobs::check_version;
 use super::lost::RollbackProgress;
 use super::size::{JOB_BYTES, SHARD_BYTES, VARIABLE_BYTES, label_bytes, task_queue_bytes};
 use super::{DenseInit, Job, Outcome, Rejection, Reply, State};
-use crate::command::JobRestore;
-use crate::command::saving::{CheckpointEnd, CheckpointStart};
+use crate::state::command::JobRestore;
+use crate::state::command::saving::{CheckpointEnd, CheckpointStart};
 
 /// Upper bound on the size of one saved-shard record in a Raft snapshot, in bytes.
 pub(super) const SAVED_BYTES: usize = 96;

@@ -4,7 +4,7 @@
 use downpour_core::id::{JobId, VariableId};
 
 use super::{Outcome, Rejection, Reply, State};
-use crate::command::ConsistencyChange;
+use crate::state::command::ConsistencyChange;
 
 impl State {
     /// Changes a job's consistency modes. Does nothing if they already match.

@@ -12,7 +12,7 @@ use downpour_core::id::JobId;
 use prost::Message;
 
 use super::{Cluster, Outcome, Rejection, Reply, State};
-use crate::command::deleting::Checkpoints;
+use crate::state::command::deleting::Checkpoints;
 
 /// Maximum number of checkpoints per location that retention marks for deletion, so that an
 /// unreachable location cannot crowd out others.

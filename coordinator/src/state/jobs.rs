@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use downpour_core::cells::ClosedSessions;
-use downpour_core::checkpoint::BarrierState;
+use downpour_core::cluster::checkpoint::BarrierState;
+use downpour_core::cluster::view::JobView;
 use downpour_core::id::{Epoch, JobId, ServerRef, SessionId, VariableId};
+use downpour_core::model::spec::{JobSpec, Shape, Variable, VariableSpec};
+use downpour_core::protocol::dedup::ClosedSessions;
 use downpour_core::routing::ShardRoute;
-use downpour_core::spec::{JobSpec, Shape, Variable, VariableSpec};
-use downpour_core::view::JobView;
 use downpour_proto::v1;
 use prost::Message as _;
 
 use super::lost::RollbackProgress;
 use super::size::{JOB_BYTES, SHARD_BYTES, VARIABLE_BYTES, label_bytes};
 use super::{Defined, DenseInit, Job, Outcome, Rejection, Reply, State};
-use crate::command::{COMMAND_BYTES_MAX, LabelChange};
+use crate::state::command::{COMMAND_BYTES_MAX, LabelChange};
 
 /// Maximum number of jobs.
 const JOBS_MAX: usize = 4096;
@@ -63,8 +63,8 @@ impl State {
             variables: Vec::new(),
             shards: plan.into_iter().map(first_route).collect(),
             sessions: ClosedSessions::default(),
-            requests: downpour_core::checkpoint::JobRequests::default(),
-            consistency: downpour_core::consistency::Consistency::default(),
+            requests: downpour_core::cluster::checkpoint::JobRequests::default(),
+            consistency: downpour_core::protocol::consistency::Consistency::default(),
         };
         let job_state = Job {
             view,

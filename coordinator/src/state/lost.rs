@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use downpour_core::checkpoint::Rollback;
+use downpour_core::cluster::checkpoint::Rollback;
+use downpour_core::cluster::placement::replacement;
 use downpour_core::id::{Epoch, JobId, ServerRef, ShardId, VariableId};
-use downpour_core::ledger::TaskQueue;
-use downpour_core::placement::replacement;
+use downpour_core::protocol::task_queue::TaskQueue;
 use downpour_core::routing::ShardRoute;
 
 use super::{Cluster, Outcome, Reply, ServerStatus, State};

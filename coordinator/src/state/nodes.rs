@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use downpour_core::cluster::view::NodeView;
 use downpour_core::id::{Incarnation, NodeId, ServerRef};
-use downpour_core::planted::{Bug, planted};
-use downpour_core::view::NodeView;
+use downpour_core::sim_bugs::{Bug, planted};
 
 use super::requests::CachedResponse;
 use super::size::NODE_BYTES;
 use super::{Cluster, Node, Outcome, Rejection, Reply, State};
-use crate::command::Registration;
+use crate::state::command::Registration;
 
 /// Maximum number of registered server names.
 const NODES_MAX: usize = 10_000;

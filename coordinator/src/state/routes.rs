@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use downpour_core::id::{Epoch, JobId, ServerRef, ShardId};
-use downpour_core::planted::{Bug, planted};
 use downpour_core::routing::{Move, ShardRoute};
+use downpour_core::sim_bugs::{Bug, planted};
 
 use super::{Outcome, Rejection, Reply, ServerStatus, State};
-use crate::command::InSyncChange;
+use crate::state::command::InSyncChange;
 
 /// Reconciles a route with the status of its servers. Returns the new route if anything changed.
 ///

@@ -1,12 +1,12 @@
 //! Client sessions. Session IDs increase across all jobs and are never reused (protocol 1.4).
 
-use downpour_core::checkpoint::JobRequests;
+use downpour_core::cluster::checkpoint::JobRequests;
 use downpour_core::id::{JobId, SessionId};
 
 use super::requests::CachedResponse;
 use super::size::SESSION_BYTES;
 use super::{Outcome, Rejection, Reply, Session, State};
-use crate::command::NewSession;
+use crate::state::command::NewSession;
 
 /// Maximum number of open sessions per job.
 const SESSIONS_MAX: usize = 16_384;

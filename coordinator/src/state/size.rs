@@ -1,7 +1,7 @@
 //! Limits the size of the state, so that a snapshot always fits into one message.
 
-use downpour_core::checkpoint::Rollback;
-use downpour_core::ledger::{OUTSTANDING_MAX, Plan};
+use downpour_core::cluster::checkpoint::Rollback;
+use downpour_core::protocol::task_queue::{OUTSTANDING_MAX, Plan};
 use prost::Message as _;
 
 use super::checkpoints::SAVED_BYTES;

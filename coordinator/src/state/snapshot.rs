@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use downpour_core::cluster::view::{JobView, NodeView};
 use downpour_core::id::{JobId, ServerRef, SessionId, ShardId, VariableId};
-use downpour_core::ledger::TaskQueue;
-use downpour_core::planted::{Bug, planted};
-use downpour_core::view::{JobView, NodeView};
+use downpour_core::protocol::task_queue::TaskQueue;
+use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::{Invalid, v1};
 use prost::Message;
 

@@ -1,31 +1,31 @@
+pub(crate) mod barriers;
 pub(crate) mod checkpoints;
 mod consistency;
-pub(crate) mod holds;
 mod invariants;
-pub(crate) mod ledgers;
 mod lost;
 mod moves;
 mod operators;
+pub(crate) mod task_queues;
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use downpour_core::cluster::placement::TooFewServers;
 use downpour_core::id::{Epoch, Incarnation, JobId, NodeId, ServerRef, SessionId, ShardId};
-use downpour_core::init::Init;
-use downpour_core::optimizer::{OptimizerSpec, Sgd};
-use downpour_core::placement::TooFewServers;
+use downpour_core::model::init::Init;
+use downpour_core::model::optimizer::{OptimizerSpec, Sgd};
+use downpour_core::model::spec::{DenseSpec, JobSpec, Shape, TableSpec, VariableSpec};
 use downpour_core::routing::ShardRoute;
-use downpour_core::spec::{DenseSpec, JobSpec, Shape, TableSpec, VariableSpec};
 use downpour_proto::v1;
 use parking_lot::Mutex;
 
-use super::joins::{self, LearnerAssignment, Limits};
+use super::learners::{self, LearnerAssignment, Limits};
 use super::moves::Placement;
 use super::{Cluster, Outcome, Rejection, Reply, State};
-use crate::balance;
-use crate::command::{Command, InSyncChange, LabelChange, NewSession, Registration};
-use crate::liveness::Liveness;
-use crate::room::ClusterHeadroom;
+use crate::leader::balance;
+use crate::leader::capacity::ClusterHeadroom;
+use crate::leader::liveness::Liveness;
+use crate::state::command::{Command, InSyncChange, LabelChange, NewSession, Registration};
 
 /// Returns the moves that the leader would commit for draining servers, without any load reports.
 fn evacuations(cluster: &Cluster, tried: &BTreeMap<(JobId, ShardId), ServerRef>) -> Vec<Placement> {
@@ -297,7 +297,7 @@ fn under_replicated_shard_gets_a_live_learner() {
     let third =
         (1..=3).map(|n| server(n, n.into())).find(|one| !replica_set.contains(one)).unwrap();
     let plan = |machine: &Machine| {
-        joins::plan(
+        learners::plan(
             machine.state.cluster(),
             &BTreeMap::new(),
             LIMITS,
@@ -339,13 +339,13 @@ fn under_replicated_shard_gets_a_live_learner() {
     let again = machine.restart(replica_set[1]);
     let tried = [((JOB, SHARD), next)].into();
     assert_eq!(
-        joins::plan(machine.state.cluster(), &tried, LIMITS, &mut ClusterHeadroom::default())[0]
+        learners::plan(machine.state.cluster(), &tried, LIMITS, &mut ClusterHeadroom::default())[0]
             .server,
         again
     );
     let tried = [((JOB, SHARD), again)].into();
     assert_eq!(
-        joins::plan(machine.state.cluster(), &tried, LIMITS, &mut ClusterHeadroom::default())[0]
+        learners::plan(machine.state.cluster(), &tried, LIMITS, &mut ClusterHeadroom::default())[0]
             .server,
         next
     );
@@ -425,7 +425,7 @@ fn transfers_per_server_are_limited() {
     machine.restart(dead);
     let mut rounds = 0;
     loop {
-        let learners = joins::plan(
+        let learners = learners::plan(
             machine.state.cluster(),
             &BTreeMap::new(),
             LIMITS,
@@ -768,7 +768,7 @@ fn state_at_size_limit_fits_a_message_and_rejects_growth() {
     assert!(jobs >= 7, "{jobs}");
     let bytes = machine.state.snapshot().len();
     assert!(bytes <= machine.state.bytes_max());
-    assert!(bytes < downpour_proto::transport::MESSAGE_BYTES_MAX - (1 << 20), "{bytes}");
+    assert!(bytes < downpour_proto::transport::grpc::MESSAGE_BYTES_MAX - (1 << 20), "{bytes}");
     let small = machine.apply(Command::CreateJob(job_spec("small", 1, 1)));
     assert!(small.is_ok(), "a job that fits is still accepted");
 }

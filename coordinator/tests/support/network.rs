@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use downpour_coordinator::command::Body;
 use downpour_coordinator::metrics::RaftMetrics;
 use downpour_coordinator::raft::log::{self, Admission, Change, Disk, Identity, Image, Log};
 use downpour_coordinator::raft::mem_disk::{MemDisk, StableStorage};
@@ -15,6 +14,7 @@ use downpour_coordinator::raft::{
     Driver, Error, Fatal, Handle, MembershipRequest, MembershipRequestKind, Options, driver,
 };
 use downpour_coordinator::state::Reply;
+use downpour_coordinator::state::command::Body;
 use downpour_node::metrics::Registry;
 use downpour_proto::v1;
 use raft::eraftpb::{Message, MessageType};

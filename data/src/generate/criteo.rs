@@ -2,7 +2,7 @@ use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::path::Path;
 
-use downpour_core::mix::mix64;
+use downpour_core::hash::mix64;
 
 use super::{Row, Sampler, Shape, uniform};
 use crate::{Error, Result};

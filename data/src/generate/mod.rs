@@ -16,7 +16,7 @@ pub use clicks::{Clicks, Compression, Summary, write_clicks};
 pub use criteo::write_criteo;
 pub use score::{Ceiling, Score};
 
-use downpour_core::mix::mix64;
+use downpour_core::hash::mix64;
 
 use crate::rng::Rng;
 

@@ -1,6 +1,6 @@
 //! The expected keys come from the Python code in `docs/data.md` and must never change.
 
-use downpour_core::mix::mix64;
+use downpour_core::hash::mix64;
 use downpour_data::Salt;
 
 #[test]

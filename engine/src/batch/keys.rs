@@ -1,7 +1,7 @@
 //! Deduplicates the keys of a batch and maps each occurrence to its unique key. Does no I/O.
 
 use downpour_client::Arrangement;
-use downpour_core::mix::mix64;
+use downpour_core::hash::mix64;
 use downpour_data::Pooling;
 
 /// The distinct keys of a batch, in the order that is cheapest to send.

@@ -2,9 +2,9 @@
 //! the tables so that raw rows can be scored elsewhere (`docs/export.md`).
 
 use downpour_client::Coordinators;
+use downpour_core::hash;
 use downpour_core::id::JobId;
-use downpour_core::init::ELEMENT_STEP;
-use downpour_core::mix;
+use downpour_core::model::init::ELEMENT_STEP;
 use downpour_data::schema::Part;
 use downpour_data::{Bucket, Feature, Pooling, Salt, Schema, Source, Transform};
 use serde_json::{Value, json};
@@ -73,7 +73,7 @@ fn describe(model: &str, schema: &Schema) -> Value {
     });
     json!({
         "model": model,
-        "hash": {"offset": mix::FNV_OFFSET, "prime": mix::FNV_PRIME, "mix": mix::MIX, "stream": ELEMENT_STEP},
+        "hash": {"offset": hash::FNV_OFFSET, "prime": hash::FNV_PRIME, "mix": hash::MIX, "stream": ELEMENT_STEP},
         "missing": schema.spec().missing,
         "features": schema.features().iter().map(feature).collect::<Vec<_>>(),
         "numbers": numbers.collect::<Vec<_>>(),

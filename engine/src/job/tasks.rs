@@ -9,7 +9,7 @@
 //! ones it has taken are trained and recorded before the session reaches the barrier. The rows then
 //! contain nothing else (8.8).
 
-mod holding;
+mod leases;
 
 use std::collections::HashSet;
 use std::sync::atomic::AtomicU64;
@@ -17,9 +17,9 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use downpour_client::{Coordinators, Error as ClientError, RejectionKind, Session};
+use downpour_core::hash::mix64;
 use downpour_core::id::{JobId, SessionId};
-use downpour_core::ledger::{EPOCHS_MAX, Plan};
-use downpour_core::mix::mix64;
+use downpour_core::protocol::task_queue::{EPOCHS_MAX, Plan};
 use downpour_data::Dataset;
 use downpour_proto::v1;
 use tokio::sync::Notify;
@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{resume, with_session_error};
 use crate::{Error, Result};
-use holding::{Grant, TaskLeases};
+use leases::{Grant, TaskLeases};
 
 /// Interval for reporting completed tasks when no other request is due.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
@@ -429,7 +429,7 @@ fn with_legacy_data_id(mut plan: Plan, known: Option<&v1::TaskQueueView>) -> Pla
 
 #[cfg(test)]
 mod tests {
-    use downpour_core::ledger::TaskQueue;
+    use downpour_core::protocol::task_queue::TaskQueue;
     use downpour_data::Schema;
 
     use super::*;

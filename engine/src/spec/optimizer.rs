@@ -1,8 +1,8 @@
 //! Optimizer builders, such as `Adagrad::lr(0.05)` or `Adam::lr(1e-3).betas(0.9,
 //! 0.99).warm_up(1_000)`. The optimizers run on the servers.
 
-use downpour_core::optimizer as core;
-use downpour_core::optimizer::{LrDecay, OptimizerSpec, Rule, Scaling, Schedule};
+use downpour_core::model::optimizer as core;
+use downpour_core::model::optimizer::{LrDecay, OptimizerSpec, Rule, Scaling, Schedule};
 
 /// Options shared by all optimizers.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

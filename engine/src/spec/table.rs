@@ -1,10 +1,10 @@
 use std::sync::Arc;
 
 use downpour_client::Arrangement;
-use downpour_core::init::Init;
-use downpour_core::optimizer::OptimizerSpec;
-use downpour_core::row_format::RowFormat;
-use downpour_core::spec::{Shape, TableSpec, VariableSpec};
+use downpour_core::model::init::Init;
+use downpour_core::model::optimizer::OptimizerSpec;
+use downpour_core::model::row_format::RowFormat;
+use downpour_core::model::spec::{Shape, TableSpec, VariableSpec};
 use downpour_data::Salt;
 
 use super::Adagrad;

@@ -31,8 +31,8 @@ use downpour_client::{
     Clock, DenseCache, DenseTensor, Pulled, PushBatch, PushOutcome, PushTicket, RowGradients,
     Session, SharedFloats, StepRound, TableRows, WorkGuard,
 };
-use downpour_core::cells::{Rejection, RejectionReason};
 use downpour_core::id::VariableId;
+use downpour_core::protocol::dedup::{Rejection, RejectionReason};
 use futures::StreamExt as _;
 use futures::stream::{FuturesOrdered, FuturesUnordered};
 use tokio::sync::{mpsc, oneshot, watch};

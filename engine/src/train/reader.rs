@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use downpour_core::ledger::TaskOrder;
+use downpour_core::protocol::task_queue::TaskOrder;
 use downpour_data::{BatchOptions, Batches, Dataset, Encoded, Encoder, Task};
 use tokio::sync::mpsc;
 

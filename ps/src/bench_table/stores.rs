@@ -2,20 +2,20 @@
 
 use bytes::BytesMut;
 use dashmap::DashMap;
+use downpour_core::hash::mix64;
 use downpour_core::id::Lsn;
-use downpour_core::init::Init;
-use downpour_core::mix::mix64;
-use downpour_core::optimizer::{OptimizerSpec, StepScalars};
-use downpour_core::prefetch::{Prefetcher, prefetch};
-use downpour_core::tensor_bytes::FLOAT_BYTES;
+use downpour_core::model::init::Init;
+use downpour_core::model::optimizer::{OptimizerSpec, StepScalars};
+use downpour_core::model::tensor_bytes::FLOAT_BYTES;
+use downpour_core::simd::prefetch::{Prefetcher, prefetch};
 use downpour_proto::tensor::Keys;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 use parking_lot::Mutex;
 
 use super::workload::SHARDS;
-use crate::arena::{Arena, HEADER_WORDS};
-use crate::table::{RowHints, Table, TableConfig};
+use crate::storage::arena::{Arena, HEADER_WORDS};
+use crate::storage::table::{RowHints, Table, TableConfig};
 
 /// Rows of one table on all shards of a server.
 pub(super) trait Store: Sync {

@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use bytes::BytesMut;
-use downpour_core::mix::mix64;
+use downpour_core::hash::mix64;
 use downpour_core::routing::shard_of;
 use downpour_proto::tensor::{KEY_BYTES, Keys};
 use rustix::time::{ClockId, clock_gettime};
 
-use super::floor::Baseline;
+use super::baseline::Baseline;
 use super::report::{Measurement, Rate};
 use super::stores::{DashMapStore, Indexed, Inline, ProductionStore, Store, StoreConfig};
 use super::{Args, Ids, Variant};
-use crate::arena::Arena;
-use crate::memory::resident_bytes;
+use crate::storage::arena::Arena;
+use crate::storage::memory::resident_bytes;
 
 /// The default shard count of a job.
 pub(super) const SHARDS: usize = 64;

@@ -4,8 +4,8 @@ use downpour_core::id::{Epoch, Lsn, ServerRef};
 use thiserror::Error;
 
 use super::{Role, Shard};
-use crate::record::Record;
-use crate::state::ApplyError;
+use crate::shard::state::ApplyError;
+use crate::storage::record::Record;
 
 /// The next step for a replica that is being promoted.
 #[derive(Clone, Debug, PartialEq, Eq)]

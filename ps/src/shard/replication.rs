@@ -7,8 +7,8 @@ use downpour_core::id::{Epoch, Lsn, ServerRef};
 use thiserror::Error;
 
 use super::{Contact, Diverged, Role, Shard, may_acknowledge};
-use crate::record::Record;
-use crate::state::ApplyError;
+use crate::shard::state::ApplyError;
+use crate::storage::record::Record;
 
 /// A batch of records that a primary or candidate sends to one replica.
 #[derive(Clone, Debug)]
@@ -30,7 +30,7 @@ pub struct Batch {
 pub struct DigestCheck {
     /// The LSN of the record.
     pub lsn: Lsn,
-    /// See [`ShardState::sample_digest`](crate::state::ShardState::sample_digest).
+    /// See [`ShardState::sample_digest`](crate::shard::state::ShardState::sample_digest).
     pub digest: u64,
 }
 

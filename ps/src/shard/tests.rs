@@ -3,19 +3,21 @@
 mod clocks;
 pub(crate) mod fixture;
 mod identity;
-mod joining;
-mod set_back;
+mod learner;
+mod rollback;
 mod simulation;
 
-use downpour_core::cells::{ClosedSessions, Rejection, RejectionReason, TRACKED_SESSIONS_MAX};
 use downpour_core::id::{Epoch, Lsn, SessionId, VariableId};
+use downpour_core::protocol::dedup::{
+    ClosedSessions, Rejection, RejectionReason, TRACKED_SESSIONS_MAX,
+};
 use downpour_proto::v1::RetryReason;
 use fixture::*;
 
 use super::*;
-use crate::dense::ALL_BLOCKS;
-use crate::record::Change;
-use crate::state::ApplyError;
+use crate::shard::state::ApplyError;
+use crate::storage::dense::ALL_BLOCKS;
+use crate::storage::record::Change;
 
 fn retry(reason: RetryReason) -> PushOutcome {
     PushOutcome::NotServed(NotServed::Retry(reason))
@@ -148,7 +150,7 @@ fn blocks_reject_gradients_until_initialized_once() {
     let pulled = primary.state().pull_dense(DENSE, Lsn::ZERO, &ALL_BLOCKS).expect("defined");
     assert_eq!((pulled.blocks, pulled.uninitialized), (vec![0, 1, 2], 0));
     assert!(
-        downpour_core::tensor_bytes::floats(&pulled.values.into_contiguous())
+        downpour_core::model::tensor_bytes::floats(&pulled.values.into_contiguous())
             .all(|value| value == 4.0)
     );
     assert_eq!(ticket(push(&mut primary, gradient(4))).rejection, None);

@@ -3,8 +3,8 @@
 use std::fs;
 use std::process::{Child, Command, Stdio};
 
-use downpour_core::tensor_bytes::floats;
-use downpour_proto::transport::{MESSAGE_BYTES_MAX, channel};
+use downpour_core::model::tensor_bytes::floats;
+use downpour_proto::transport::grpc::{MESSAGE_BYTES_MAX, channel};
 use downpour_proto::v1;
 use downpour_proto::v1::pull_part_response::Result as PullResult;
 use downpour_proto::v1::push_part_response::Result as PushResult;

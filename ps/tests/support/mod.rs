@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use downpour_node::process::Node;
-use downpour_proto::transport::{MESSAGE_BYTES_MAX, channel, incoming, server_builder};
+use downpour_proto::transport::grpc::{MESSAGE_BYTES_MAX, channel, incoming, server_builder};
 use downpour_proto::v1;
 use downpour_proto::v1::coordinator_server::{Coordinator, CoordinatorServer};
 use downpour_proto::v1::shard_client::ShardClient;

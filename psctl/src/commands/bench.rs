@@ -4,12 +4,12 @@
 use crate::output::Format;
 
 mod all;
+mod baseline;
 mod consistency;
 mod dense;
-mod floor;
-mod place;
 mod sparse;
 mod table;
+mod target;
 mod train;
 
 #[derive(Debug, clap::Subcommand)]
@@ -25,7 +25,7 @@ pub(crate) enum Command {
     /// Compare consistency modes with workers of different speeds
     Consistency(consistency::Args),
     /// Benchmark the baseline, a minimal server that gives an upper bound on throughput
-    Baseline(floor::Args),
+    Baseline(baseline::Args),
     /// Run the standard workloads and compare Downpour with the baseline
     All(all::Args),
     /// Run as a child process of another benchmark (internal)
@@ -48,7 +48,7 @@ impl Command {
             Self::Table(args) => table::run(&args, format),
             Self::Train(args) => train::run(&args, format),
             Self::Consistency(args) => consistency::run(&args, format),
-            Self::Baseline(args) => floor::run(&args, format),
+            Self::Baseline(args) => baseline::run(&args, format),
             Self::All(args) => all::run(&args, format),
             Self::Child => match downpour_bench::child_main() {
                 Ok(()) => Ok(()),

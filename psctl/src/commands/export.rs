@@ -10,11 +10,11 @@ use downpour_checkpoint::catalog::Latest;
 use downpour_checkpoint::export;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::write::Scratch;
+use downpour_core::hash::salt;
 use downpour_core::id::JobId;
-use downpour_core::init::Init;
-use downpour_core::mix::salt;
-use downpour_core::row_format::RowFormat;
-use downpour_core::spec::{Shape, TableSpec};
+use downpour_core::model::init::Init;
+use downpour_core::model::row_format::RowFormat;
+use downpour_core::model::spec::{Shape, TableSpec};
 use indicatif::ProgressBar;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
@@ -172,7 +172,7 @@ fn features(
 }
 
 /// Describes an exported table, including the initializer for untrained rows (see
-/// `core/src/init.rs`).
+/// `core/src/model/init.rs`).
 fn table(name: &str, table: &TableSpec, written: &export::ExportedTable) -> Value {
     let init = match table.init {
         Init::Zeros => json!({"constant": 0.0}),

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use downpour_client::Coordinators;
+use downpour_core::cluster::view::Admission;
 use downpour_core::id::NodeId;
-use downpour_core::view::Admission;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 

@@ -4,7 +4,7 @@ use crate::output::Format;
 
 mod describe;
 mod list;
-mod place;
+mod move_replica;
 mod rebalance;
 
 #[derive(Debug, clap::Subcommand)]
@@ -14,7 +14,7 @@ pub(crate) enum Command {
     /// Show a shard's replicas, size and state
     Describe(describe::Args),
     /// Move a replica to another server, or promote a backup to primary
-    Move(place::Args),
+    Move(move_replica::Args),
     /// Rebalance replicas and primaries by server load
     Rebalance(rebalance::Args),
 }
@@ -24,7 +24,7 @@ impl Command {
         match self {
             Self::List(args) => list::run(args, format).await,
             Self::Describe(args) => describe::run(args, format).await,
-            Self::Move(args) => place::run(args, format).await,
+            Self::Move(args) => move_replica::run(args, format).await,
             Self::Rebalance(args) => rebalance::run(args, format).await,
         }
     }

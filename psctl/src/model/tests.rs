@@ -1,5 +1,5 @@
-use downpour_core::consistency::Mode;
 use downpour_core::id::VariableId;
+use downpour_core::protocol::consistency::Mode;
 use serde_json::{Value, json};
 
 use super::*;

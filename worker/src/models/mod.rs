@@ -4,9 +4,9 @@
 //! weights in a `VarStore`, and maps a [`Step`] to logits. Wide & Deep and DeepFM store a key's
 //! linear weight in front of its embedding, so each key needs only one row and one lookup.
 
-mod catalogue;
+mod catalog;
 mod deepfm;
-mod factorisation;
+mod factorization;
 mod logistic;
 mod mlp;
 mod script;
@@ -19,10 +19,10 @@ use downpour_data::Encoded;
 use tch::nn::VarStore;
 use tch::{Kind as TensorKind, Reduction, Tensor};
 
-pub use catalogue::Catalog;
+pub use catalog::Catalog;
 pub use deepfm::DeepFm;
 pub use downpour_engine::metrics::Objective;
-pub use factorisation::{MatrixFactorization, RankingReport};
+pub use factorization::{MatrixFactorization, RankingReport};
 pub use logistic::Logistic;
 pub use script::Script;
 pub use wide_deep::WideDeep;

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use downpour_core::cluster::view::JobView;
 use downpour_core::id::{Epoch, JobId, ServerRef};
-use downpour_core::view::JobView;
-use downpour_ps::inspect;
+use downpour_ps::host::inspect;
 
 use crate::shared::Shared;
 

@@ -1,7 +1,7 @@
 //! After a shard is rolled back to a checkpoint, no server acknowledges pushes in an older epoch,
 //! so its history does not fork (docs/protocol.md 8.5).
 
-use downpour_ps::inspect;
+use downpour_ps::host::inspect;
 
 use crate::shared::Shared;
 

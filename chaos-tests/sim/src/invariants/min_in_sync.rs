@@ -2,7 +2,7 @@
 //! (docs/protocol.md 2.5). `acknowledged.rs` checks, when primaries crash, that those replicas
 //! really have the acknowledged pushes.
 
-use downpour_ps::inspect;
+use downpour_ps::host::inspect;
 
 use crate::shared::Shared;
 

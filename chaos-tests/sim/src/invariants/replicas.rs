@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use downpour_ps::inspect;
+use downpour_ps::host::inspect;
 use prometheus::proto::MetricFamily;
 
 use crate::shared::Shared;

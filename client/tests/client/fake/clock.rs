@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use downpour_core::clocks::ModeChange;
 use downpour_core::id::SessionId;
+use downpour_core::protocol::clocks::ModeChange;
 use downpour_proto::v1::clock_server::Clock;
 use downpour_proto::v1::{
     AdvanceRequest, AdvanceResponse, EndRoundRequest, EndRoundResponse, RoundPartResponse,

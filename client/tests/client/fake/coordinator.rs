@@ -3,7 +3,7 @@
 use std::pin::Pin;
 
 use downpour_core::id::{SessionId, VariableId};
-use downpour_core::spec::{JobSpec, Variable, VariableSpec};
+use downpour_core::model::spec::{JobSpec, Variable, VariableSpec};
 use downpour_proto::v1::coordinator_server::Coordinator;
 use downpour_proto::v1::*;
 use tokio_stream::wrappers::ReceiverStream;

@@ -3,8 +3,8 @@
 use std::io;
 
 use bytes::{Buf, BytesMut};
+use downpour_proto::frame::vectored::{Gather, Segments};
 use downpour_proto::frame::{self, Frame, HELLO_BYTES, Hello, Kind, MAGIC};
-use downpour_proto::gather::{Gather, Segments};
 use downpour_proto::v1::shard_server::Shard;
 use downpour_proto::v1::{Failure, PullRequest, PushRequest};
 use prost::Message;

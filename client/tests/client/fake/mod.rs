@@ -13,14 +13,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use downpour_core::cells::{ClosedSessions, DedupTable};
-use downpour_core::clocks::ClockTable;
+use downpour_core::cluster::view::{JobView, NodeView};
+use downpour_core::hash::mix64;
 use downpour_core::id::{Epoch, Incarnation, JobId, Lsn, NodeId, ServerRef, SessionId};
-use downpour_core::mix::mix64;
+use downpour_core::model::spec::{JobSpec, VariableSpec};
+use downpour_core::protocol::clocks::ClockTable;
+use downpour_core::protocol::dedup::{ClosedSessions, DedupTable};
 use downpour_core::routing::ShardRoute;
-use downpour_core::spec::{JobSpec, VariableSpec};
-use downpour_core::view::{JobView, NodeView};
-use downpour_proto::transport;
+use downpour_proto::transport::grpc;
 use downpour_proto::v1::clock_server::ClockServer;
 use downpour_proto::v1::coordinator_server::CoordinatorServer;
 use downpour_proto::v1::shard_server::ShardServer;
@@ -151,8 +151,8 @@ impl Cluster {
             let address = listener.local_addr().expect("an address").to_string();
             cluster.state.lock().members.push(address);
             let service = coordinator::Member { member, cluster: cluster.clone() };
-            let server = transport::server_builder().add_service(CoordinatorServer::new(service));
-            tokio::spawn(server.serve_with_incoming(transport::incoming(listener)));
+            let server = grpc::server_builder().add_service(CoordinatorServer::new(service));
+            tokio::spawn(server.serve_with_incoming(grpc::incoming(listener)));
         }
         for node in 1..=servers {
             cluster.add_server(node).await;
@@ -177,7 +177,7 @@ impl Cluster {
                 address,
                 zone: String::new(),
                 alive: true,
-                admission: downpour_core::view::Admission::Open,
+                admission: downpour_core::cluster::view::Admission::Open,
             };
             state.nodes.insert(node, view);
             server
@@ -187,9 +187,9 @@ impl Cluster {
         tokio::spawn(frames::accept(listener, service.clone(), grpc));
         let clocks = ClockServer::new(service.clone());
         let service = ShardServer::new(service)
-            .max_decoding_message_size(transport::MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(transport::MESSAGE_BYTES_MAX);
-        let server = transport::server_builder().add_service(service).add_service(clocks);
+            .max_decoding_message_size(grpc::MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(grpc::MESSAGE_BYTES_MAX);
+        let server = grpc::server_builder().add_service(service).add_service(clocks);
         tokio::spawn(server.serve_with_incoming(ReceiverStream::new(accepted)));
         self.changed();
     }
@@ -278,8 +278,8 @@ impl State {
                 })
                 .collect(),
             sessions: ClosedSessions::default(),
-            requests: downpour_core::checkpoint::JobRequests::default(),
-            consistency: downpour_core::consistency::Consistency::default(),
+            requests: downpour_core::cluster::checkpoint::JobRequests::default(),
+            consistency: downpour_core::protocol::consistency::Consistency::default(),
         })
     }
 

@@ -2,14 +2,15 @@
 
 use std::pin::Pin;
 
-use downpour_core::cells::{DedupVerdict, Rejection, RejectionReason};
 use downpour_core::id::{Lsn, ServerRef, SessionId, ShardId, VariableId};
-use downpour_core::spec::{Shape, dense_blocks_on};
-use downpour_core::tensor_bytes::{all_finite, floats};
+use downpour_core::model::spec::{Shape, dense_blocks_on};
+use downpour_core::model::tensor_bytes::{all_finite, floats};
+use downpour_core::protocol::dedup::{DedupVerdict, Rejection, RejectionReason};
+use downpour_proto::convert::validate;
 use downpour_proto::tensor::{Keys, put_floats};
+use downpour_proto::v1;
 use downpour_proto::v1::shard_server::Shard;
 use downpour_proto::v1::*;
-use downpour_proto::{v1, validate};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};

@@ -1,14 +1,14 @@
 //! Tests of starting, saving, ending, deleting and restoring checkpoints.
 
-use downpour_core::checkpoint::{BarrierState, CheckpointSpec, RestoreSpec};
-use downpour_core::consistency::Consistency;
+use downpour_core::cluster::checkpoint::{BarrierState, CheckpointSpec, RestoreSpec};
 use downpour_core::id::{Epoch, Lsn, VariableId};
-use downpour_core::spec::Variable;
+use downpour_core::model::spec::Variable;
+use downpour_core::protocol::consistency::Consistency;
 use downpour_proto::v1;
 
 use super::*;
-use crate::command::saving::{CheckpointEnd, CheckpointStart};
-use crate::command::{ConsistencyChange, JobRestore};
+use crate::state::command::saving::{CheckpointEnd, CheckpointStart};
+use crate::state::command::{ConsistencyChange, JobRestore};
 use crate::state::deletions::CheckpointRef;
 
 const URI: &str = "file:///x";
@@ -200,7 +200,7 @@ fn shard_is_not_replicated_while_loading_a_checkpoint() {
     let joins = |liveness: &Liveness| {
         let cluster = machine.state.cluster();
         let mut headroom = ClusterHeadroom::new(cluster, liveness);
-        let joins = joins::plan(cluster, &BTreeMap::new(), LIMITS, &mut headroom);
+        let joins = learners::plan(cluster, &BTreeMap::new(), LIMITS, &mut headroom);
         (joins.iter().map(|join| join.job).collect::<Vec<_>>(), headroom.blocked())
     };
     assert_eq!(joins(&liveness), (vec![], true), "planning must be repeated later");

@@ -1,9 +1,9 @@
-use downpour_core::consistency::{Consistency, Mode};
 use downpour_core::id::VariableId;
+use downpour_core::protocol::consistency::{Consistency, Mode};
 use downpour_proto::v1::set_consistency_request::Change;
 
 use super::*;
-use crate::command::{Body, ConsistencyChange};
+use crate::state::command::{Body, ConsistencyChange};
 
 fn table(name: &str) -> VariableSpec {
     let shape = Shape::Table(TableSpec::new(1, Init::Zeros, name));

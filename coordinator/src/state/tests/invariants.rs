@@ -3,21 +3,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use downpour_core::checkpoint::{BarrierState, CheckpointSpec};
+use downpour_core::cluster::checkpoint::{BarrierState, CheckpointSpec};
+use downpour_core::cluster::view::Admission;
 use downpour_core::id::{Epoch, JobId, ServerRef, SessionId, ShardId};
 use downpour_core::routing::{Move, ShardRoute};
-use downpour_core::view::Admission;
 use downpour_proto::v1::ShardSaved;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-use super::super::joins::{self, LearnerAssignment};
+use super::super::learners::{self, LearnerAssignment};
 use super::super::moves::{self, Placement, PlacementAction};
 use super::super::{Cluster, Job, Outcome, Reply, ServerStatus, State};
 use super::{LIMITS, Machine, evacuations, job_spec, server, table};
-use crate::command::saving::{CheckpointEnd, CheckpointStart};
-use crate::command::{Command, InSyncChange, LabelChange, NewSession, Registration};
-use crate::room::ClusterHeadroom;
+use crate::leader::capacity::ClusterHeadroom;
+use crate::state::command::saving::{CheckpointEnd, CheckpointStart};
+use crate::state::command::{Command, InSyncChange, LabelChange, NewSession, Registration};
 
 /// The next action to try. Its indices select among the objects that exist at that point.
 #[derive(Clone, Debug)]
@@ -154,7 +154,7 @@ fn command(cluster: &Cluster, step: Step) -> Command {
         Step::Revive(index) => Command::Revive(any_server(cluster, &index)),
         Step::AddLearner { job, shard, server } => {
             let planned =
-                joins::plan(cluster, &BTreeMap::new(), LIMITS, &mut ClusterHeadroom::default());
+                learners::plan(cluster, &BTreeMap::new(), LIMITS, &mut ClusterHeadroom::default());
             let Some(server) = server else { return Command::AddLearners(planned) };
             let job = any_job(cluster, &job);
             let routes = cluster.job(job).map_or(Vec::new(), |job| job.view.shards.clone());

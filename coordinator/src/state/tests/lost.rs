@@ -1,12 +1,12 @@
 //! Tests of rolling back lost shards to a checkpoint.
 
-use downpour_core::checkpoint::Rollback;
+use downpour_core::cluster::checkpoint::Rollback;
+use downpour_core::cluster::view::Admission;
 use downpour_core::id::{Epoch, VariableId};
-use downpour_core::view::Admission;
 
 use super::checkpoints::{ended, saved, start};
 use super::*;
-use crate::command::JobRestore;
+use crate::state::command::JobRestore;
 use crate::state::deletions::CheckpointRef;
 use crate::state::lost::{LastReplica, LostShard, RollbackPlan, ShardRecovery, lost, place};
 

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use downpour_core::cluster::view::Admission;
 use downpour_core::routing::{Move, MoveStep};
-use downpour_core::view::Admission;
 
 use super::super::moves::{self, Placement, PlacementAction};
 use super::*;
@@ -26,7 +26,7 @@ impl Machine {
         let mut placements = moves::promotions(&cluster);
         placements.extend(evacuations(&cluster, &BTreeMap::new()));
         self.apply(Command::Place(placements)).unwrap();
-        let joins = joins::plan(
+        let joins = learners::plan(
             self.state.cluster(),
             &BTreeMap::new(),
             LIMITS,
@@ -468,7 +468,7 @@ fn servers_exchanging_shards_send_and_receive_concurrently() {
     let one_transfer = Limits { transfers_per_server: 1, moves: 4 };
     let cluster = machine.state.cluster();
     let joins =
-        joins::plan(cluster, &BTreeMap::new(), one_transfer, &mut ClusterHeadroom::default());
+        learners::plan(cluster, &BTreeMap::new(), one_transfer, &mut ClusterHeadroom::default());
     let receivers: BTreeSet<_> = joins.iter().map(|join| join.server).collect();
     assert_eq!((joins.len(), receivers), (2, BTreeSet::from(servers)), "{joins:?}");
 }

@@ -1,19 +1,19 @@
 //! Clocks, modes and rounds (docs/protocol.md 7).
 
-use downpour_core::checkpoint::Rollback;
-use downpour_core::clocks::Round;
-use downpour_core::consistency::{Consistency, Mode};
-use downpour_core::mix::{mix64, salt};
+use downpour_core::cluster::checkpoint::Rollback;
+use downpour_core::cluster::view::JobView;
+use downpour_core::hash::{mix64, salt};
+use downpour_core::protocol::clocks::Round;
+use downpour_core::protocol::consistency::{Consistency, Mode};
 use downpour_core::routing::shard_of;
-use downpour_core::view::JobView;
 use proptest::prelude::*;
 
 use super::fixture::*;
-use super::set_back::snapshot_state;
+use super::rollback::snapshot_state;
 use super::*;
-use crate::cut::Loader;
-use crate::record::{Change, Update};
 use crate::shard::{AdvanceOutcome, ClockReport, ClockStatus};
+use crate::storage::record::{Change, Update};
+use crate::storage::snapshot::Loader;
 use downpour_proto::v1;
 
 const SYNC: Mode = Mode::Sync { backup_workers: 0 };
@@ -271,7 +271,7 @@ fn dense_variable_with_adam_takes_one_step_per_round() {
             .expect("dense")
             .values
             .into_contiguous();
-        downpour_core::tensor_bytes::floats(&out).map(f32::to_bits).collect::<Vec<_>>()
+        downpour_core::model::tensor_bytes::floats(&out).map(f32::to_bits).collect::<Vec<_>>()
     };
     assert_eq!(
         floats(&primary),
@@ -625,7 +625,7 @@ fn oversized_contribution_is_rejected_and_session_continues() {
         Push { updates: vec![update; count], ..push_of(SESSION, sequence, Vec::new()) }
     };
     // Push until the session has more updates than one snapshot chunk can hold.
-    let max = downpour_proto::validate::UPDATES_MAX;
+    let max = downpour_proto::convert::validate::UPDATES_MAX;
     assert_eq!(ticket(push(&mut primary, contributes(1, max))).rejection, None);
     let kept = primary.state().contributed_bytes();
     let rejected = ticket(push(&mut primary, contributes(2, 1)));
@@ -656,7 +656,7 @@ fn only_shard_0_primary_reports_the_decided_round() {
 #[test]
 fn stale_push_record_carries_the_scaled_learning_rate() {
     let mut pair = pair(0, &Consistency::default());
-    let staleness = downpour_core::optimizer::Scaling::Clocks { per: 1.0 };
+    let staleness = downpour_core::model::optimizer::Scaling::Clocks { per: 1.0 };
     let view = changed(&pair[0].view, |view| {
         view.version += 1;
         let mut last = view.variables[0].clone();
@@ -672,7 +672,7 @@ fn stale_push_record_carries_the_scaled_learning_rate() {
     let slow = push_of(SessionId(9), 1, vec![rows(id, 1, &[key], 1.0)]);
     let basis = PushContext { read: Some(read), ..context(pair[0].epoch(), 1) };
     let ticket = ticket(pair[0].push(basis, slow, Contact::Leased, u64::MAX));
-    let staleness = downpour_core::optimizer::Staleness { clocks: 3, records: Some(1) };
+    let staleness = downpour_core::model::optimizer::Staleness { clocks: 3, records: Some(1) };
     assert_eq!(ticket.staleness, Some(staleness));
     sync(&mut pair);
     assert_eq!(encoded(&pair[0]), encoded(&pair[1]));
@@ -681,7 +681,7 @@ fn stale_push_record_carries_the_scaled_learning_rate() {
     let keys = downpour_proto::tensor::Keys::trusted(&keys);
     pair[1].state().pull_rows(&[(id, keys)], &mut out).expect("defined");
     let unscaled = count(&pair[1], key);
-    let slowed = downpour_core::tensor_bytes::floats(&out).next().expect("a float");
+    let slowed = downpour_core::model::tensor_bytes::floats(&out).next().expect("a float");
     assert_eq!(slowed, unscaled / 4.0);
 }
 

@@ -3,21 +3,21 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use downpour_core::cells::ClosedSessions;
+use downpour_core::cluster::view::JobView;
 use downpour_core::id::{
     Epoch, Incarnation, JobId, NodeId, ServerRef, SessionId, ShardId, VariableId,
 };
-use downpour_core::init::Init;
-use downpour_core::optimizer::{Adam, LrDecay, OptimizerSpec, Schedule, Sgd, StepScalars};
+use downpour_core::model::init::Init;
+use downpour_core::model::optimizer::{Adam, LrDecay, OptimizerSpec, Schedule, Sgd, StepScalars};
+use downpour_core::model::spec::{DenseSpec, JobSpec, Shape, TableSpec, Variable, VariableSpec};
+use downpour_core::protocol::dedup::ClosedSessions;
 use downpour_core::routing::ShardRoute;
-use downpour_core::spec::{DenseSpec, JobSpec, Shape, TableSpec, Variable, VariableSpec};
-use downpour_core::view::JobView;
 
-use crate::record::{Blocks, Change, Push, Record, Update};
 use crate::shard::{
     BatchCapacity, CommitStatus, Contact, IncomingBatch, PushContext, PushOutcome, Role, Shard,
     Ticket,
 };
+use crate::storage::record::{Blocks, Change, Push, Record, Update};
 
 /// A table that counts pushes: zero init, SGD with a learning rate of −1, and gradients of 1
 /// (docs/protocol.md 10).
@@ -78,8 +78,8 @@ pub(crate) fn view(version: u64, route: ShardRoute) -> Arc<JobView> {
         variables: variables(),
         shards: vec![route],
         sessions: ClosedSessions::default(),
-        requests: downpour_core::checkpoint::JobRequests::default(),
-        consistency: downpour_core::consistency::Consistency::default(),
+        requests: downpour_core::cluster::checkpoint::JobRequests::default(),
+        consistency: downpour_core::protocol::consistency::Consistency::default(),
     })
 }
 
@@ -203,7 +203,7 @@ pub(crate) fn count(shard: &Shard, key: u64) -> f32 {
     let keys = raw_keys(&[key]);
     let keys = downpour_proto::tensor::Keys::trusted(&keys);
     shard.state().pull_rows(&[(COUNTS, keys)], &mut out).expect("the table is defined");
-    downpour_core::tensor_bytes::floats(&out).next().expect("one float")
+    downpour_core::model::tensor_bytes::floats(&out).next().expect("one float")
 }
 
 /// Returns the canonical encoding of the replica's state.

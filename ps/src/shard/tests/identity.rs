@@ -1,13 +1,13 @@
 //! A replica is byte-identical to its primary at the same LSN (invariant 3 of the design).
 
-use downpour_core::cells::ClosedSessions;
 use downpour_core::id::{SessionId, VariableId};
+use downpour_core::protocol::dedup::ClosedSessions;
 use proptest::prelude::*;
 
 use super::fixture;
 use super::fixture::*;
-use crate::record::{Change, Push, Record, Update};
 use crate::shard::{BatchCapacity, PushOutcome, Role, Shard};
+use crate::storage::record::{Change, Push, Record, Update};
 use downpour_proto::v1;
 
 #[derive(Clone, Debug)]

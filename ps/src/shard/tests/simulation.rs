@@ -14,18 +14,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use downpour_core::cluster::view::JobView;
+use downpour_core::hash::mix64;
 use downpour_core::id::{Epoch, Incarnation, Lsn, ServerRef, SessionId};
-use downpour_core::mix::mix64;
 use downpour_core::routing::{Move, MoveStep, ShardRoute};
-use downpour_core::view::JobView;
 
 use super::fixture::*;
-use crate::cut::Loader;
-use crate::record::Record;
 use crate::shard::{
     Ack, BatchCapacity, CommitStatus, Contact, FenceResult, IncomingBatch, Promotion, Proposal,
     PushOutcome, Redirect, Role, Shard, SnapshotTransfer, Ticket,
 };
+use crate::storage::record::Record;
+use crate::storage::snapshot::Loader;
 
 const SERVERS: u32 = 5;
 /// Matches the fixture job. The remaining servers are targets for moves.
@@ -743,7 +743,7 @@ fn serial(session: SessionId, sequence: u64) -> u64 {
     session.0 << 32 | sequence
 }
 
-fn counting_of(session: SessionId, sequence: u64) -> crate::record::Push {
+fn counting_of(session: SessionId, sequence: u64) -> crate::storage::record::Push {
     push_of(session, sequence, vec![rows(COUNTS, 1, &[0, serial(session, sequence)], 1.0)])
 }
 

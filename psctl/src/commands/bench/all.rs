@@ -8,8 +8,8 @@ use downpour_bench::{System, dense, sparse};
 use downpour_psctl::local::Interrupt;
 use serde::Serialize;
 
-use super::floor::{self, DENSE_STEPS, Report, StandardWorkload, Workload};
-use super::place::Target;
+use super::baseline::{self, DENSE_STEPS, Report, StandardWorkload, Workload};
+use super::target::Target;
 use super::{require_correct, train};
 use crate::cli::Exit;
 use crate::output::{self, Format};
@@ -145,7 +145,8 @@ pub(super) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
     for workload in &args.workload {
         let (baseline, ours) = target.with_cluster(&interrupt, |cluster| {
             let workload = workload.standard();
-            let mut baseline = floor::start(&workload, usize::from(args.replicas) - 1, &interrupt)?;
+            let mut baseline =
+                baseline::start(&workload, usize::from(args.replicas) - 1, &interrupt)?;
             compare(&workload, repeats, &mut baseline, cluster)
         })?;
         comparison.add(baseline, ours);

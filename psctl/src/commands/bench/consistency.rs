@@ -8,12 +8,12 @@ use anyhow::Context as _;
 use downpour_bench::System as _;
 use downpour_bench::consistency::{self, Problem, Report, RunConfig, Stalls};
 use downpour_bench::plot::{Line, Plot};
-use downpour_core::consistency::Consistency;
-use downpour_core::optimizer::Scaling;
+use downpour_core::model::optimizer::Scaling;
+use downpour_core::protocol::consistency::Consistency;
 use downpour_psctl::local::Interrupt;
 use serde::Serialize;
 
-use super::place::{Target, not_interrupted};
+use super::target::{Target, not_interrupted};
 use crate::cli::Exit;
 use crate::output::{self, Format, Row};
 

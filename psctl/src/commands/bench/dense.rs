@@ -3,10 +3,10 @@
 use anyhow::Context as _;
 use downpour_bench::dense::{Report, Run};
 use downpour_bench::workload::Dense;
-use downpour_core::spec::{BLOCK_FLOATS_DEFAULT, BLOCK_FLOATS_MAX};
+use downpour_core::model::spec::{BLOCK_FLOATS_DEFAULT, BLOCK_FLOATS_MAX};
 use downpour_psctl::local::Interrupt;
 
-use super::place::Target;
+use super::target::Target;
 use super::{or_unknown, require_correct};
 use crate::output::{self, Format};
 

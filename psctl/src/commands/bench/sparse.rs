@@ -8,7 +8,7 @@ use downpour_bench::workload::{Optimizer, Sparse};
 use downpour_psctl::local::Interrupt;
 use serde::Serialize;
 
-use super::place::Target;
+use super::target::Target;
 use super::{or_unknown, require_correct};
 use crate::cli::Exit;
 use crate::output::{self, Format};

@@ -8,7 +8,7 @@ use downpour_bench::train::{Report, Training};
 use downpour_psctl::local::{Interrupt, binary};
 
 use super::or_unknown;
-use super::place::Target;
+use super::target::Target;
 use crate::output::{self, Format};
 
 /// Benchmark training of a DeepFM model on synthetic click data with two asynchronous workers.

@@ -1,7 +1,7 @@
 //! `psctl checkpoint describe`
 
 use downpour_core::id::ShardId;
-use downpour_core::spec::Shape;
+use downpour_core::model::spec::Shape;
 use serde::Serialize;
 
 use super::{CheckpointSelector, Summary};

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use downpour_checkpoint::catalog::Latest;
 use downpour_client::{Coordinators, Error, RejectionKind};
-use downpour_core::view::JobView;
+use downpour_core::cluster::view::JobView;
 use downpour_proto::v1;
 use indicatif::ProgressBar;
 use serde::Serialize;

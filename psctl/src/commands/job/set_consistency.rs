@@ -1,8 +1,8 @@
 //! `psctl job set-consistency`
 
 use anyhow::Context as _;
-use downpour_core::consistency::{Consistency, Mode};
 use downpour_core::id::{JobId, VariableId};
+use downpour_core::protocol::consistency::{Consistency, Mode};
 use serde::Serialize;
 
 use crate::cli::{self, Connection, Exit};
@@ -45,7 +45,7 @@ struct Change {
 
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let usage_error =
-        |error: downpour_core::consistency::UnknownMode| Exit::Usage(error.to_string());
+        |error: downpour_core::protocol::consistency::UnknownMode| Exit::Usage(error.to_string());
     let coordinators = args.connection.coordinators()?;
     super::find(&args.connection.cluster().await?, &args.name)?;
     let view = coordinators.job(&args.name).await?;

@@ -1,7 +1,7 @@
 //! `psctl node cordon` and `psctl node uncordon`
 
+use downpour_core::cluster::view::Admission;
 use downpour_core::id::NodeId;
-use downpour_core::view::Admission;
 
 use crate::cli::TargetArgs;
 use crate::output::{self, Change, Format};

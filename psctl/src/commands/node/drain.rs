@@ -1,7 +1,7 @@
 //! `psctl node drain`
 
+use downpour_core::cluster::view::Admission;
 use downpour_core::id::NodeId;
-use downpour_core::view::Admission;
 
 use crate::cli::{Connection, Exit};
 use crate::output::{Format, count};

@@ -10,7 +10,7 @@ use downpour::{
     Cluster, Features, Init, Job, Paths, Result, RowFormat, Schema, Source, Table, TableHandle,
     device,
 };
-use downpour_core::spec::{DenseSpec, Shape, VariableSpec};
+use downpour_core::model::spec::{DenseSpec, Shape, VariableSpec};
 use tch::Device;
 use tch::nn::VarStore;
 

@@ -1,0 +1,8 @@
+//! The control plane client: coordinator calls and the watch on cluster state.
+
+pub(crate) mod checkpoint;
+pub(crate) mod coordinator;
+pub(crate) mod operator;
+pub(crate) mod state;
+pub(crate) mod tasks;
+pub(crate) mod watch;

@@ -1,0 +1,261 @@
+//! Operator RPCs: shard placement, cluster membership and job control.
+
+use downpour_core::cluster::promotion_rate;
+use downpour_core::cluster::view::Admission;
+use downpour_core::id::{JobId, NodeId, SessionId, VariableId};
+use downpour_core::protocol::consistency::{Consistency, Mode};
+use downpour_proto::transport::group::Connection;
+use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
+use downpour_proto::v1;
+use downpour_proto::v1::operator_client::OperatorClient;
+use downpour_proto::v1::shard_placement::Placing;
+
+use crate::{Coordinators, Error};
+
+fn operator(connection: Connection) -> OperatorClient<Connection> {
+    OperatorClient::new(connection)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+impl Coordinators {
+    /// Plans shard moves from the measured load, for one job or for all. This is a dry run.
+    ///
+    /// # Errors
+    /// Fails if the job does not exist.
+    pub async fn plan_placement(
+        &self,
+        job: Option<JobId>,
+    ) -> Result<v1::PlanPlacementResponse, Error> {
+        let job = job.map_or(0, |job| job.0);
+        self.plan_servers(v1::PlanPlacementRequest { job, ..Default::default() }).await
+    }
+
+    /// Plans the moves that draining `nodes` would cause. This is a dry run.
+    ///
+    /// # Errors
+    /// Fails if one of the servers does not exist.
+    pub async fn plan_drain(&self, nodes: &[NodeId]) -> Result<v1::PlanPlacementResponse, Error> {
+        let drain = nodes.iter().map(|node| node.0).collect();
+        self.plan_servers(v1::PlanPlacementRequest { drain, ..Default::default() }).await
+    }
+
+    /// Plans the moves for a hypothetical set of servers. This is a dry run.
+    ///
+    /// # Errors
+    /// Fails if a server named in the request does not exist.
+    pub async fn plan_servers(
+        &self,
+        request: v1::PlanPlacementRequest,
+    ) -> Result<v1::PlanPlacementResponse, Error> {
+        self.call_over("plan the placement", |channel| {
+            let request = request.clone();
+            async move { operator(channel).plan_placement(request).await }
+        })
+        .await
+    }
+
+    /// Starts or cancels moves, and changes primaries. Returns, for each placement, the reason it
+    /// was skipped, if any.
+    ///
+    /// # Errors
+    /// Fails if the only placement is not possible, or some of the shards changed concurrently.
+    pub async fn place_shards(
+        &self,
+        placements: Vec<v1::ShardPlacement>,
+    ) -> Result<Vec<String>, Error> {
+        let promotes = |one: &&v1::ShardPlacement| matches!(one.placing, Some(Placing::Promote(_)));
+        let extra = promotion_rate::duration(placements.iter().filter(promotes).count());
+        let request = v1::PlaceShardsRequest { placements };
+        let reply = self
+            .with_extra_timeout(extra)
+            .call_over("place shards", |channel| {
+                let request = request.clone();
+                async move { operator(channel).place_shards(request).await }
+            })
+            .await?;
+        Ok(reply.problems)
+    }
+
+    /// Returns what [`Coordinators::place_shards`] would return, without changing anything.
+    ///
+    /// # Errors
+    /// Fails if the only placement is not possible.
+    pub async fn check_placements(
+        &self,
+        placements: Vec<v1::ShardPlacement>,
+    ) -> Result<Vec<String>, Error> {
+        let request = v1::PlaceShardsRequest { placements };
+        let reply = self
+            .call_over("check placements", |channel| {
+                let request = request.clone();
+                async move { operator(channel).check_placements(request).await }
+            })
+            .await?;
+        Ok(reply.problems)
+    }
+
+    /// Sets whether a server may be assigned replicas.
+    ///
+    /// # Errors
+    /// Fails if the server does not exist.
+    pub async fn admit_node(&self, node: NodeId, admission: Admission) -> Result<(), Error> {
+        let admission = v1::Admission::from(admission).into();
+        let request = v1::AdmitNodeRequest { node: node.0, admission };
+        self.call_over("admit the node", |channel| async move {
+            operator(channel).admit_node(request).await
+        })
+        .await
+        .map(drop)
+    }
+
+    /// Removes a dead server that has no replicas from the cluster.
+    ///
+    /// # Errors
+    /// Fails if the server is alive or still has replicas.
+    pub async fn remove_node(&self, node: NodeId) -> Result<(), Error> {
+        let request = v1::RemoveNodeRequest { node: node.0 };
+        self.call_over("remove the node", |channel| async move {
+            operator(channel).remove_node(request).await
+        })
+        .await
+        .map(drop)
+    }
+
+    /// Returns recent cluster events, oldest first.
+    ///
+    /// # Errors
+    /// See [`Coordinators::call`].
+    pub async fn events(&self) -> Result<Vec<v1::ClusterEvent>, Error> {
+        let reply = self
+            .call_over("read the events", |channel| async move {
+                operator(channel).get_events(v1::GetEventsRequest {}).await
+            })
+            .await?;
+        Ok(reply.events)
+    }
+
+    /// Adds a coordinator to the group, or checks whether it could be added. Id 0 selects the next
+    /// free id. The response has the id, and a flag that is false if the coordinator was already a
+    /// member.
+    ///
+    /// # Errors
+    /// Fails if the coordinator cannot be added now.
+    pub async fn add_coordinator(
+        &self,
+        request: v1::AddCoordinatorRequest,
+    ) -> Result<v1::AddCoordinatorResponse, Error> {
+        self.call_over("add the coordinator", |channel| {
+            let request = request.clone();
+            async move { operator(channel).add_coordinator(request).await }
+        })
+        .await
+    }
+
+    /// Removes a coordinator from the group, or checks whether it could be removed. Returns false
+    /// if it is no longer a member.
+    ///
+    /// # Errors
+    /// Fails if the coordinator cannot be removed now.
+    pub async fn remove_coordinator(
+        &self,
+        request: v1::RemoveCoordinatorRequest,
+    ) -> Result<bool, Error> {
+        let reply = self
+            .call_over("remove the coordinator", |channel| async move {
+                operator(channel).remove_coordinator(request).await
+            })
+            .await?;
+        Ok(reply.removed)
+    }
+
+    /// Transfers leadership to member `to` (0 for the most up-to-date one), unless `from` is no
+    /// longer the leader. Returns the leader's id.
+    ///
+    /// # Errors
+    /// Fails if leadership cannot be transferred.
+    pub async fn transfer_leader(&self, from: u64, to: u64) -> Result<u64, Error> {
+        let request = v1::TransferLeaderRequest { from, to };
+        let reply = self
+            .call_over("transfer leadership", |channel| async move {
+                operator(channel).transfer_leader(request).await
+            })
+            .await?;
+        Ok(reply.leader)
+    }
+
+    /// Pauses a job's workers before their next step, or resumes them. Returns false if the job was
+    /// already in that state.
+    ///
+    /// # Errors
+    /// Fails if the job does not exist.
+    pub async fn pause_job(&self, job: JobId, paused: bool) -> Result<bool, Error> {
+        let request = v1::PauseJobRequest { job: job.0, paused };
+        let reply = self
+            .call_over("pause the job", |channel| async move {
+                operator(channel).pause_job(request).await
+            })
+            .await?;
+        Ok(reply.changed)
+    }
+
+    /// Closes a session permanently; its worker fails with [`Error::Evicted`]. Returns false if the
+    /// session was already closed.
+    ///
+    /// # Errors
+    /// Fails if the job does not exist or the session never existed.
+    pub async fn evict_session(&self, job: JobId, session: SessionId) -> Result<bool, Error> {
+        let request = v1::EvictSessionRequest { job: job.0, session: session.0 };
+        let reply = self
+            .call_over("evict the session", |channel| async move {
+                operator(channel).evict_session(request).await
+            })
+            .await?;
+        Ok(reply.evicted)
+    }
+
+    /// Sets a job's consistency modes. Returns the version of the job's view that includes the
+    /// change.
+    ///
+    /// # Errors
+    /// Fails if the job or a variable does not exist.
+    pub async fn set_consistency(
+        &self,
+        job: JobId,
+        consistency: &Consistency,
+    ) -> Result<u64, Error> {
+        let all = v1::set_consistency_request::Change::All(consistency.into());
+        self.change_consistency(job, all).await
+    }
+
+    /// Sets the consistency mode of one variable. Returns the version of the job's view that
+    /// includes the change.
+    ///
+    /// # Errors
+    /// Fails if the job or the variable does not exist.
+    pub async fn set_mode(
+        &self,
+        job: JobId,
+        variable: VariableId,
+        mode: Mode,
+    ) -> Result<u64, Error> {
+        let variable_mode = v1::VariableMode { variable: variable.0, mode: Some(mode.into()) };
+        self.change_consistency(job, v1::set_consistency_request::Change::Variable(variable_mode))
+            .await
+    }
+
+    async fn change_consistency(
+        &self,
+        job: JobId,
+        change: v1::set_consistency_request::Change,
+    ) -> Result<u64, Error> {
+        let request = v1::SetConsistencyRequest { job: job.0, change: Some(change) };
+        let reply = self
+            .call_over("set the consistency", |channel| {
+                let request = request.clone();
+                async move { operator(channel).set_consistency(request).await }
+            })
+            .await?;
+        Ok(reply.version)
+    }
+}

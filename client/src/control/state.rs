@@ -1,0 +1,262 @@
+//! The client's knowledge of its job: the latest view, the servers, and redirects that are newer
+//! than the view.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use downpour_core::cluster::view::{JobView, NodeView};
+use downpour_core::id::{Epoch, NodeId, ServerRef, ShardId};
+use downpour_core::model::spec::{Variable, VariableSpec};
+
+/// The known state of a job. It only moves forward: older views, server incarnations and redirects
+/// are ignored.
+#[derive(Clone, Debug)]
+pub struct JobState {
+    /// The latest view of the job.
+    pub view: JobView,
+    /// The servers, by node id.
+    pub nodes: BTreeMap<NodeId, NodeView>,
+    /// The index in the coordinators' log that this state reflects.
+    pub version: u64,
+    /// Whether the job was deleted.
+    pub deleted: bool,
+    /// Redirects that are newer than the view.
+    hints: BTreeMap<ShardId, (Epoch, Option<ServerRef>)>,
+}
+
+/// The current destination of requests for a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Route {
+    /// The highest primary epoch seen.
+    pub epoch: Epoch,
+    /// The primary in that epoch, or `None` if it is unknown or the shard is lost.
+    pub primary: Option<ServerRef>,
+}
+
+impl JobState {
+    /// Creates the state from the response that opened a session.
+    #[must_use]
+    pub fn new(view: JobView, nodes: impl IntoIterator<Item = NodeView>) -> Self {
+        let nodes = nodes.into_iter().map(|node| (node.server.node, node)).collect();
+        JobState { view, nodes, version: 0, deleted: false, hints: BTreeMap::new() }
+    }
+
+    /// Returns the route to `shard`. An unknown shard has epoch 0 and no primary.
+    #[must_use]
+    pub fn route(&self, shard: ShardId) -> Route {
+        let viewed = self.view.route(shard);
+        let viewed = viewed.map_or(Route { epoch: Epoch(0), primary: None }, |route| Route {
+            epoch: route.epoch,
+            primary: route.primary,
+        });
+        match self.hints.get(&shard) {
+            Some(&(epoch, primary)) if epoch > viewed.epoch => Route { epoch, primary },
+            _ => viewed,
+        }
+    }
+
+    /// Returns the number of servers that host a primary of the job, but at least 1.
+    pub(crate) fn primaries(&self) -> usize {
+        let primaries = self.view.shards.iter().filter_map(|route| route.primary);
+        primaries.collect::<BTreeSet<_>>().len().max(1)
+    }
+
+    /// Returns the address of a server, or `None` if `server` is not its latest known incarnation.
+    #[must_use]
+    pub fn address(&self, server: ServerRef) -> Option<&str> {
+        let node = self.nodes.get(&server.node)?;
+        (node.server == server).then_some(node.address.as_str())
+    }
+
+    /// Returns the variable with the given name.
+    #[must_use]
+    pub fn variable_named(&self, name: &str) -> Option<&Variable> {
+        self.view.variables.iter().find(|variable| variable.spec.name == name)
+    }
+
+    /// Applies a view and returns true if the state changed. A view with the same job id but
+    /// another name means that this job is gone: a coordinator group that was recreated after
+    /// losing its data numbers jobs from 1 again.
+    pub(crate) fn apply_view(&mut self, view: JobView) -> bool {
+        if view.job != self.view.job || view.version <= self.view.version {
+            return false;
+        }
+        if view.spec.name != self.view.spec.name {
+            return !std::mem::replace(&mut self.deleted, true);
+        }
+        // Only coordinators create epochs, so a newer view never has a lower one. Keep the hints
+        // that are still ahead.
+        self.hints.retain(|&shard, hint| view.route(shard).is_some_and(|seen| hint.0 > seen.epoch));
+        self.view = view;
+        true
+    }
+
+    /// Applies a server update and returns true if the state changed. Within one incarnation, the
+    /// only accepted change is being marked dead.
+    pub(crate) fn apply_node(&mut self, node: NodeView) -> bool {
+        let is_newer = self.nodes.get(&node.server.node).is_none_or(|known| {
+            let (known_incarnation, incarnation) =
+                (known.server.incarnation, node.server.incarnation);
+            incarnation > known_incarnation
+                || (incarnation == known_incarnation && known.alive && !node.alive)
+        });
+        if is_newer {
+            self.nodes.insert(node.server.node, node);
+        }
+        is_newer
+    }
+
+    /// Applies a server's redirect and returns true if it is newer than the known route.
+    pub(crate) fn apply_redirect(
+        &mut self,
+        shard: ShardId,
+        epoch: Epoch,
+        primary: Option<ServerRef>,
+    ) -> bool {
+        let known = self.route(shard);
+        let is_newer = epoch > known.epoch || (epoch == known.epoch && known.primary.is_none());
+        let useful = is_newer
+            && (epoch, primary) != (known.epoch, known.primary)
+            && self.view.route(shard).is_some_and(|viewed| epoch > viewed.epoch);
+        if useful {
+            self.hints.insert(shard, (epoch, primary));
+        }
+        useful
+    }
+}
+
+/// Returns the first field in which two specs of a variable differ, as (field, cluster's value,
+/// requested value).
+pub(crate) fn variable_mismatch(
+    cluster: &VariableSpec,
+    wanted: &VariableSpec,
+) -> Option<(&'static str, String, String)> {
+    use downpour_core::model::spec::Shape;
+    let differ = |field, cluster: &dyn std::fmt::Debug, wanted: &dyn std::fmt::Debug| {
+        Some((field, format!("{cluster:?}"), format!("{wanted:?}")))
+    };
+    let (a, b) = (&cluster.optimizer, &wanted.optimizer);
+    if a.rule != b.rule {
+        return differ("optimizer", &a.rule, &b.rule);
+    }
+    if a.schedule != b.schedule {
+        return differ("optimizer.schedule", &a.schedule, &b.schedule);
+    }
+    if a.staleness != b.staleness {
+        return differ("optimizer.staleness", &a.staleness, &b.staleness);
+    }
+    if a.clip_row_norm != b.clip_row_norm {
+        return differ("optimizer.clip_row_norm", &a.clip_row_norm, &b.clip_row_norm);
+    }
+    if a.l2_decay != b.l2_decay {
+        return differ("optimizer.l2_decay", &a.l2_decay, &b.l2_decay);
+    }
+    match (&cluster.shape, &wanted.shape) {
+        (Shape::Table(a), Shape::Table(b)) if a.dim != b.dim => differ("dim", &a.dim, &b.dim),
+        (Shape::Table(a), Shape::Table(b)) if a.init != b.init => differ("init", &a.init, &b.init),
+        (Shape::Table(a), Shape::Table(b)) if a.group != b.group => {
+            differ("group", &a.group, &b.group)
+        }
+        (Shape::Table(a), Shape::Table(b)) if a.row_format != b.row_format => {
+            differ("row_format", &a.row_format.name(), &b.row_format.name())
+        }
+        (Shape::Dense(a), Shape::Dense(b)) if a.shape != b.shape => {
+            differ("shape", &a.shape, &b.shape)
+        }
+        (Shape::Dense(a), Shape::Dense(b)) if a.block_floats != b.block_floats => {
+            differ("block_floats", &a.block_floats, &b.block_floats)
+        }
+        (a, b) if a != b => differ("shape", a, b),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use downpour_core::id::{Incarnation, JobId};
+    use downpour_core::model::spec::JobSpec;
+    use downpour_core::protocol::dedup::ClosedSessions;
+    use downpour_core::routing::ShardRoute;
+
+    pub(crate) fn server(node: u32, incarnation: u64) -> ServerRef {
+        ServerRef { node: NodeId(node), incarnation: Incarnation(incarnation) }
+    }
+
+    pub(crate) fn node(node: u32, incarnation: u64, alive: bool) -> NodeView {
+        NodeView {
+            name: format!("ps-{node}"),
+            server: server(node, incarnation),
+            address: format!("127.0.0.1:{}", 7000 + node),
+            zone: String::new(),
+            alive,
+            admission: downpour_core::cluster::view::Admission::Open,
+        }
+    }
+
+    /// Returns a view with two shards in epoch 1, on servers 1@1 and 2@2.
+    pub(crate) fn view(version: u64) -> JobView {
+        let route = |primary| ShardRoute {
+            epoch: Epoch(1),
+            set_version: 1,
+            primary: Some(primary),
+            in_sync: vec![primary],
+            learner: None,
+            moving: None,
+        };
+        JobView {
+            job: JobId(1),
+            spec: JobSpec { name: "job".into(), shards: 2, replicas: 1, min_in_sync: 1, seed: 1 },
+            version,
+            variables: Vec::new(),
+            shards: vec![route(server(1, 1)), route(server(2, 2))],
+            sessions: ClosedSessions::default(),
+            requests: downpour_core::cluster::checkpoint::JobRequests::default(),
+            consistency: downpour_core::protocol::consistency::Consistency::default(),
+        }
+    }
+
+    pub(crate) fn state() -> JobState {
+        JobState::new(view(1), [node(1, 1, true), node(2, 2, true)])
+    }
+
+    #[test]
+    fn redirect_takes_precedence_until_the_view_catches_up() {
+        let mut state = state();
+        let shard = ShardId(0);
+        assert!(
+            !state.apply_redirect(shard, Epoch(1), Some(server(2, 2))),
+            "not ahead of the view"
+        );
+        assert!(state.apply_redirect(shard, Epoch(3), None));
+        assert_eq!(state.route(shard), Route { epoch: Epoch(3), primary: None });
+        assert!(state.apply_redirect(shard, Epoch(3), Some(server(2, 2))));
+        assert!(!state.apply_redirect(shard, Epoch(2), Some(server(1, 1))), "older than the hint");
+        let mut newer = view(2);
+        newer.shards[0].epoch = Epoch(2);
+        assert!(state.apply_view(newer));
+        assert_eq!(state.route(shard).epoch, Epoch(3), "still ahead");
+        let mut newest = view(3);
+        newest.shards[0].epoch = Epoch(3);
+        assert!(state.apply_view(newest));
+        assert_eq!(state.route(shard).primary, Some(server(1, 1)), "the committed route wins");
+        assert!(!state.apply_redirect(ShardId(9), Epoch(9), None), "no such shard");
+    }
+
+    #[test]
+    fn same_job_id_with_another_name_means_deleted() {
+        let mut state = state();
+        let mut other = view(2);
+        other.spec.name += "-2";
+        assert!(state.apply_view(other.clone()) && state.deleted);
+        assert!(!state.apply_view(other));
+        assert_eq!(state.view, view(1));
+    }
+
+    #[test]
+    fn address_belongs_to_one_incarnation() {
+        let mut state = state();
+        assert_eq!(state.address(server(1, 1)), Some("127.0.0.1:7001"));
+        state.apply_node(node(1, 5, true));
+        assert_eq!(state.address(server(1, 1)), None);
+    }
+}

@@ -1,0 +1,47 @@
+//! Coordinator RPCs for a job's task queue.
+
+use downpour_core::id::{JobId, SessionId};
+use downpour_core::protocol::task_queue::Plan;
+use downpour_proto::v1;
+
+use crate::{Coordinators, Error};
+
+impl Coordinators {
+    /// Defines the data that this worker trains on together with the job's other workers.
+    ///
+    /// # Errors
+    /// Fails with "already exists" if the job is partway through different data. See also
+    /// [`Coordinators::call`].
+    pub async fn define_task_queue(
+        &self,
+        job: JobId,
+        session: SessionId,
+        plan: &Plan,
+    ) -> Result<v1::TaskQueueView, Error> {
+        let (job, session) = (job.0, session.0);
+        let request = v1::DefineTaskQueueRequest { job, session, plan: Some(plan.into()) };
+        let reply = self
+            .call("define the task queue", |mut member| {
+                let request = request.clone();
+                async move { member.define_task_queue(request).await }
+            })
+            .await?;
+        let problem = "task queue is missing".into();
+        reply.task_queue.ok_or_else(|| Error::Protocol { from: "the coordinator".into(), problem })
+    }
+
+    /// Reports a worker's task progress and requests more tasks.
+    ///
+    /// # Errors
+    /// See [`Coordinators::call`].
+    pub async fn advance_task_queue(
+        &self,
+        request: &v1::AdvanceTaskQueueRequest,
+    ) -> Result<v1::AdvanceTaskQueueResponse, Error> {
+        self.call("request tasks", |mut member| {
+            let request = request.clone();
+            async move { member.advance_task_queue(request).await }
+        })
+        .await
+    }
+}

@@ -1,0 +1,4 @@
+//! Maps keys and dense blocks to shards.
+
+pub(crate) mod dense;
+pub(crate) mod partition;

@@ -1,0 +1,226 @@
+//! The shard layout of dense variables, and the client's cache of their values.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use downpour_core::cluster::view::JobView;
+use downpour_core::id::{Lsn, ShardId, VariableId};
+use downpour_core::model::spec::{Shape, Variable};
+use downpour_core::model::tensor_bytes::FLOAT_BYTES;
+use downpour_core::routing::shard_of;
+use downpour_proto::tensor::get_floats;
+use downpour_proto::v1;
+use parking_lot::Mutex;
+
+use crate::Error;
+use crate::push::encode::unknown_variable;
+
+/// The assignment of a dense variable's blocks to shards. It is computed once, since a job's shard
+/// count never changes.
+#[derive(Debug)]
+pub(crate) struct DenseLayout {
+    pub(crate) variable: VariableId,
+    pub(crate) floats: usize,
+    block_floats: usize,
+    /// Each shard that holds blocks, with its block ids in ascending order. Sorted by shard.
+    pub(crate) shards: Vec<(ShardId, Vec<u32>)>,
+}
+
+impl DenseLayout {
+    /// Computes the layout of a dense variable. Returns `None` for a table.
+    pub(crate) fn new(variable: &Variable, shards: u32) -> Option<Self> {
+        let Shape::Dense(dense) = &variable.spec.shape else { return None };
+        let salt = variable.spec.routing_salt();
+        let mut by_shard = vec![Vec::new(); shards as usize];
+        for block in 0..dense.blocks() {
+            by_shard[shard_of(block.into(), salt, shards).0 as usize].push(block);
+        }
+        let shards = (0..).map(ShardId).zip(by_shard).filter(|(_, blocks)| !blocks.is_empty());
+        Some(DenseLayout {
+            variable: variable.id,
+            floats: dense.floats() as usize,
+            block_floats: dense.block_floats as usize,
+            shards: shards.collect(),
+        })
+    }
+
+    /// Returns the blocks on `shard` in ascending order.
+    pub(crate) fn blocks_on(&self, shard: ShardId) -> &[u32] {
+        let at = self.shards.binary_search_by_key(&shard, |(shard, _)| *shard);
+        at.map_or(&[], |at| &self.shards[at].1)
+    }
+
+    /// Returns the range of `block` in the flattened tensor.
+    pub(crate) fn range(&self, block: u32) -> Range<usize> {
+        let start = block as usize * self.block_floats;
+        start..(start + self.block_floats).min(self.floats)
+    }
+
+    /// Greedily groups each shard's blocks into pieces of at most `bytes_max` bytes. A larger block
+    /// forms its own piece. The first block of a piece never fits into the shard's previous piece.
+    fn pieces(&self, bytes_max: usize) -> Vec<Piece> {
+        let mut pieces: Vec<Piece> = Vec::new();
+        for (shard_index, (_, blocks)) in self.shards.iter().enumerate() {
+            let mut spare = 0;
+            for (at, &block) in blocks.iter().enumerate() {
+                let bytes = self.range(block).len() * FLOAT_BYTES;
+                match pieces.last_mut().filter(|_| at > 0 && bytes <= spare) {
+                    Some(piece) => {
+                        (piece.block_range.end, piece.uninitialized) =
+                            (at + 1, piece.uninitialized + 1);
+                        spare -= bytes;
+                    }
+                    None => {
+                        let own = at..at + 1;
+                        pieces.push(Piece {
+                            shard_index,
+                            block_range: own,
+                            have: Lsn::ZERO,
+                            uninitialized: 1,
+                        });
+                        spare = bytes_max.saturating_sub(bytes);
+                    }
+                }
+            }
+        }
+        pieces
+    }
+
+    /// Returns the total number of floats in `blocks`.
+    pub(crate) fn floats_of(&self, blocks: &[u32]) -> usize {
+        blocks.iter().map(|&block| self.range(block).len()).sum()
+    }
+}
+
+/// The layouts of a job's dense variables, computed lazily.
+#[derive(Debug, Default)]
+pub(crate) struct Layouts(Mutex<BTreeMap<VariableId, Arc<DenseLayout>>>);
+
+impl Layouts {
+    pub(crate) fn get(&self, view: &JobView, id: VariableId) -> Result<Arc<DenseLayout>, Error> {
+        if let Some(layout) = self.0.lock().get(&id) {
+            return Ok(layout.clone());
+        }
+        let variable = view.variable(id).ok_or_else(|| unknown_variable(id))?;
+        let layout = DenseLayout::new(variable, view.spec.shards).ok_or_else(|| {
+            let problem = format!("{:?} is a table, not a dense variable", variable.spec.name);
+            Error::invalid("variable", problem)
+        })?;
+        let layout = Arc::new(layout);
+        self.0.lock().insert(id, layout.clone());
+        Ok(layout)
+    }
+}
+
+/// The values of dense variables as of the last pull. Keep the cache between pulls, so that shards
+/// send only the blocks that changed. Created by [`crate::Session::dense_cache`].
+#[derive(Clone, Debug)]
+pub struct DenseCache {
+    pub(crate) tensors: Vec<CachedTensor>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct CachedTensor {
+    pub(crate) layout: Arc<DenseLayout>,
+    pub(crate) values: Vec<f32>,
+    pub(crate) pieces: Vec<Piece>,
+}
+
+/// Blocks of one shard that are pulled together. A piece is limited to one message, so that its
+/// bytes are still in the CPU cache when they are copied out.
+#[derive(Clone, Debug)]
+pub(crate) struct Piece {
+    /// The shard's index in `layout.shards`.
+    shard_index: usize,
+    /// A non-empty range of indices into the shard's block list.
+    block_range: Range<usize>,
+    /// The cached values reflect every record up to this LSN.
+    pub(crate) have: Lsn,
+    /// The number of blocks that were uninitialized as of `have`.
+    uninitialized: u32,
+}
+
+impl DenseCache {
+    /// Creates a cache for pulls whose messages hold `message_bytes` bytes.
+    pub(crate) fn new(mut layouts: Vec<Arc<DenseLayout>>, message_bytes: usize) -> Self {
+        layouts.sort_unstable_by_key(|layout| layout.variable);
+        layouts.dedup_by_key(|layout| layout.variable);
+        let tensors = layouts.into_iter().map(|layout| CachedTensor {
+            values: vec![0.0; layout.floats],
+            pieces: layout.pieces(message_bytes),
+            layout,
+        });
+        DenseCache { tensors: tensors.collect() }
+    }
+
+    /// Returns the ids of the cached variables in ascending order.
+    pub fn variables(&self) -> impl Iterator<Item = VariableId> + '_ {
+        self.tensors.iter().map(|tensor| tensor.layout.variable)
+    }
+
+    /// Returns the entire tensor in row-major order, or `None` if the variable is not in this
+    /// cache. The values are zero before the first pull.
+    #[must_use]
+    pub fn values(&self, variable: VariableId) -> Option<&[f32]> {
+        Some(&self.tensor(variable)?.values)
+    }
+
+    /// Returns the number of blocks that have no initial values yet. The tensor is valid only once
+    /// this is 0.
+    #[must_use]
+    pub fn uninitialized(&self, variable: VariableId) -> Option<u64> {
+        let pieces = &self.tensor(variable)?.pieces;
+        Some(pieces.iter().map(|piece| u64::from(piece.uninitialized)).sum())
+    }
+
+    fn tensor(&self, variable: VariableId) -> Option<&CachedTensor> {
+        let at = self.tensors.binary_search_by_key(&variable, |tensor| tensor.layout.variable);
+        at.ok().map(|at| &self.tensors[at])
+    }
+}
+
+impl CachedTensor {
+    /// Returns the shard and the blocks of a piece.
+    pub(crate) fn blocks(&self, piece: &Piece) -> (ShardId, &[u32]) {
+        let (shard, blocks) = &self.layout.shards[piece.shard_index];
+        (*shard, &blocks[piece.block_range.clone()])
+    }
+
+    /// Copies the pulled blocks of piece `at` into the cache.
+    ///
+    /// # Errors
+    /// Fails, leaving the cache unchanged, if the response is invalid.
+    pub(crate) fn update(
+        &mut self,
+        at: usize,
+        lsn: Lsn,
+        pulled: &v1::PulledDense,
+    ) -> Result<(), String> {
+        let (shard, own) = self.blocks(&self.pieces[at]);
+        let blocks = &pulled.blocks;
+        let ascending = blocks.windows(2).all(|pair| pair[0] < pair[1]);
+        if !ascending || !blocks.iter().all(|block| own.binary_search(block).is_ok()) {
+            return Err(format!(
+                "shard {shard} returned blocks that are out of order or were not requested"
+            ));
+        }
+        if pulled.values.len() != self.layout.floats_of(blocks) * FLOAT_BYTES {
+            return Err(format!("{} bytes for {} blocks", pulled.values.len(), blocks.len()));
+        }
+        if pulled.uninitialized as usize > own.len() {
+            return Err("more uninitialized blocks than were requested".into());
+        }
+        let values = pulled.values.clone().into_contiguous();
+        let mut bytes = &values[..];
+        for &block in blocks {
+            let target = &mut self.values[self.layout.range(block)];
+            let (block_bytes, rest) = bytes.split_at(target.len() * FLOAT_BYTES);
+            get_floats("dense", block_bytes, target).map_err(|error| error.to_string())?;
+            bytes = rest;
+        }
+        let piece = &mut self.pieces[at];
+        (piece.have, piece.uninitialized) = (lsn, pulled.uninitialized);
+        Ok(())
+    }
+}

@@ -1,0 +1,4 @@
+//! Connections to parameter servers, over framed TCP or gRPC.
+
+pub(crate) mod framed;
+pub(crate) mod servers;

@@ -1,0 +1,297 @@
+//! Estimates from load reports whether a server has capacity for another replica.
+//!
+//! A server's capacity is its `--capacity-bytes`, or is derived from its memory limit. The estimate
+//! is not replicated. A shard without a report counts as empty, and a server that reported no limit
+//! is unlimited.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use downpour_core::cluster::rebalance::Headroom;
+use downpour_core::id::{JobId, ServerRef, ShardId};
+use downpour_proto::v1;
+
+use crate::leader::liveness::Liveness;
+use crate::state::Cluster;
+
+/// Fraction of a server's memory limit up to which replicas are assigned to it.
+const MEMORY_FILL_RATIO: f64 = 0.9;
+
+/// Returns a server's capacity for replicas in bytes, or 0 if it is unlimited.
+#[must_use]
+pub fn capacity(load: &v1::NodeLoad) -> u64 {
+    match load.capacity_bytes {
+        0 => (MEMORY_FILL_RATIO * load.memory_limit as f64) as u64,
+        configured => configured,
+    }
+}
+
+/// The free capacity of each server. Planned replicas are subtracted from it.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ClusterHeadroom {
+    free: BTreeMap<ServerRef, Headroom>,
+    replica_bytes: BTreeMap<(JobId, ShardId), u64>,
+    /// Shards that their primary has not loaded from a checkpoint yet.
+    loading: BTreeSet<(JobId, ShardId)>,
+    blocked: bool,
+}
+
+impl ClusterHeadroom {
+    /// Computes the free capacity from the reports that this leader has received.
+    #[must_use]
+    pub fn new(cluster: &Cluster, liveness: &Liveness) -> Self {
+        let mut headroom = ClusterHeadroom::default();
+        let (mut assigned, mut incoming) = (BTreeMap::new(), BTreeMap::new());
+        for (job, shard, _, route) in cluster.routes() {
+            let report = liveness.last_report(job, shard);
+            let restore = cluster.job(job).and_then(|job| job.view.requests.restore_of(shard));
+            if restore.is_some_and(|restore| restore.epoch == route.epoch)
+                && report.is_none_or(|report| report.epoch < route.epoch.0)
+            {
+                headroom.loading.insert((job, shard));
+            }
+            let Some(report) = report else { continue };
+            let bytes = report.replica_bytes;
+            headroom.replica_bytes.insert((job, shard), bytes);
+            let add = |sums: &mut BTreeMap<ServerRef, u64>, server: ServerRef| {
+                let sum = sums.entry(server).or_default();
+                *sum = sum.saturating_add(bytes);
+            };
+            let more = route.learner.into_iter().chain(route.moving.map(|moving| moving.to));
+            let mut more: Vec<_> = more.filter(|one| !route.in_sync.contains(one)).collect();
+            more.dedup();
+            route.in_sync.iter().chain(&more).for_each(|&server| add(&mut assigned, server));
+            more.into_iter().for_each(|server| add(&mut incoming, server));
+        }
+        for server in cluster.nodes.values().map(|node| node.view.server) {
+            let Some(load) = liveness.load(server) else { continue };
+            let of = |sums: &BTreeMap<ServerRef, u64>| sums.get(&server).copied().unwrap_or(0);
+            let by_capacity = (load.capacity_bytes > 0)
+                .then(|| load.capacity_bytes.saturating_sub(of(&assigned)));
+            let by_memory = (load.memory_limit > 0).then(|| {
+                let limit = (MEMORY_FILL_RATIO * load.memory_limit as f64) as u64;
+                limit.saturating_sub(load.memory_bytes.saturating_add(of(&incoming)))
+            });
+            headroom.free.insert(server, Headroom(by_capacity.into_iter().chain(by_memory).min()));
+        }
+        headroom
+    }
+
+    /// Returns the free capacity of `server`.
+    #[must_use]
+    pub fn of(&self, server: ServerRef) -> Headroom {
+        self.free.get(&server).copied().unwrap_or_default()
+    }
+
+    /// Checks whether a replica of the shard fits on `server`.
+    ///
+    /// # Errors
+    /// Returns the free bytes and the required bytes if it does not fit.
+    pub fn fits(
+        &mut self,
+        server: ServerRef,
+        job: JobId,
+        shard: ShardId,
+    ) -> Result<(), (u64, u64)> {
+        let bytes = self.replica_bytes.get(&(job, shard)).copied().unwrap_or(0);
+        let headroom = self.of(server);
+        if headroom.fits(bytes) {
+            return Ok(());
+        }
+        self.blocked = true;
+        Err((headroom.0.unwrap_or(0), bytes))
+    }
+
+    /// Returns true if a replica did not fit or a shard is still loading from a checkpoint. New
+    /// reports can change this without a commit, so the caller should plan again.
+    #[must_use]
+    pub fn blocked(&self) -> bool {
+        self.blocked || !self.loading.is_empty()
+    }
+
+    /// Returns true if the shard's primary is still loading it from a checkpoint, so that it cannot
+    /// be transferred yet.
+    #[must_use]
+    pub fn is_loading(&self, job: JobId, shard: ShardId) -> bool {
+        self.loading.contains(&(job, shard))
+    }
+
+    /// Reserves capacity on `server` for a replica of the shard.
+    pub fn reserve(&mut self, server: ServerRef, job: JobId, shard: ShardId) {
+        let bytes = self.replica_bytes.get(&(job, shard)).copied().unwrap_or(0);
+        if let Some(headroom) = self.free.get_mut(&server) {
+            headroom.take(bytes);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use downpour_core::cluster::view::Admission;
+    use downpour_core::id::NodeId;
+    use downpour_core::model::spec::JobSpec;
+    use downpour_proto::v1;
+    use parking_lot::Mutex;
+
+    use super::*;
+    use crate::leader::balance;
+    use crate::state::command::{Command, Registration};
+    use crate::state::learners::{self, Limits};
+    use crate::state::moves::{Placement, PlacementAction};
+    use crate::state::{Reply, State};
+
+    const JOB: JobId = JobId(1);
+    const SHARDS: u32 = 8;
+    const BYTES: u64 = 1000;
+    const LIMITS: Limits = Limits { transfers_per_server: 100, moves: 100 };
+
+    /// Two servers with a job of equally sized shards, and a third server that registered later.
+    struct Fixture {
+        state: State,
+        index: u64,
+        liveness: Mutex<Liveness>,
+        servers: Vec<ServerRef>,
+    }
+
+    impl Fixture {
+        fn new(replicas: u32) -> Self {
+            let (state, liveness) = (State::default(), Mutex::new(Liveness::new(Instant::now())));
+            let mut fixture = Fixture { state, index: 0, liveness, servers: Vec::new() };
+            fixture.register();
+            fixture.register();
+            let name = "ctr".into();
+            let (shards, min_in_sync, seed) = (SHARDS, 1, 1);
+            let spec = JobSpec { name, shards, replicas, min_in_sync, seed };
+            fixture.apply(Command::CreateJob(spec));
+            fixture.register();
+            for shard in 0..SHARDS {
+                let report =
+                    v1::ShardReport { job: 1, shard, replica_bytes: BYTES, ..Default::default() };
+                fixture.liveness.lock().report(report);
+            }
+            fixture
+        }
+
+        fn register(&mut self) {
+            let name = format!("ps-{}", self.servers.len());
+            let registered = self.apply(Command::RegisterServer(Registration {
+                request_id: name.clone(),
+                name,
+                address: "host:1".into(),
+                zone: String::new(),
+                origin: String::new(),
+                exclusive_name: false,
+                isolation_ms: 0,
+                lease_ms: 0,
+            }));
+            let Reply::Registered(server) = registered else { panic!("{registered:?}") };
+            self.servers.push(server);
+        }
+
+        fn apply(&mut self, command: Command) -> Reply {
+            self.index += 1;
+            self.state.apply(self.index, command).expect("allowed")
+        }
+
+        fn load(&mut self, server: usize, load: v1::NodeLoad) {
+            self.liveness.lock().record_load(self.servers[server], load);
+        }
+
+        fn headroom(&self) -> ClusterHeadroom {
+            ClusterHeadroom::new(self.state.cluster(), &self.liveness.lock())
+        }
+
+        fn evacuations(&self) -> Vec<Placement> {
+            balance::evacuations(self.state.cluster(), &self.liveness, &BTreeMap::new()).placements
+        }
+
+        /// Drains the first server and returns the destination of each of its replicas.
+        fn evacuated_to(&mut self) -> Vec<ServerRef> {
+            self.apply(Command::Admit(NodeId(1), Admission::Draining));
+            let moves = self.evacuations();
+            let to = moves.iter().map(|one| match one.action {
+                PlacementAction::Move(moving) => moving.to,
+                other => panic!("{other:?}"),
+            });
+            to.collect()
+        }
+    }
+
+    fn capacity(capacity_bytes: u64) -> v1::NodeLoad {
+        v1::NodeLoad { capacity_bytes, ..Default::default() }
+    }
+
+    #[test]
+    fn drain_moves_only_replicas_that_fit_elsewhere() {
+        let mut fixture = Fixture::new(1);
+        fixture.load(2, capacity(2 * BYTES));
+        let to = fixture.evacuated_to();
+        let (second, third) = (fixture.servers[1], fixture.servers[2]);
+        assert_eq!(to.len(), 4, "the second server has no limit");
+        assert_eq!(to.iter().filter(|to| **to == third).count(), 2);
+        // The second server already has four shards.
+        fixture.load(1, capacity(5 * BYTES));
+        let to = fixture.evacuated_to();
+        assert_eq!(to.iter().filter(|to| **to == second).count(), 1, "{to:?}");
+        assert_eq!(to.len(), 3, "one replica does not fit anywhere");
+    }
+
+    #[test]
+    fn learner_is_added_only_where_it_fits() {
+        for (load, joins) in [
+            (v1::NodeLoad::default(), 8),
+            (capacity(3 * BYTES), 3),
+            (capacity(BYTES - 1), 0),
+            // Only 90% of the memory limit is usable.
+            (v1::NodeLoad { memory_limit: 5000, memory_bytes: 1000, ..Default::default() }, 3),
+        ] {
+            let mut fixture = Fixture::new(2);
+            fixture.load(2, load);
+            let gone = fixture.servers[1];
+            fixture.apply(Command::RegisterServer(Registration {
+                name: "ps-1".into(),
+                request_id: "again".into(),
+                address: "host:1".into(),
+                zone: String::new(),
+                origin: String::new(),
+                exclusive_name: true,
+                isolation_ms: 0,
+                lease_ms: 0,
+            }));
+            assert!(fixture.state.cluster().nodes[&gone.node].view.server != gone);
+            fixture.apply(Command::Admit(gone.node, Admission::Cordoned));
+            // The first server is now the primary of all shards.
+            for shard in 0..SHARDS {
+                let report =
+                    v1::ShardReport { job: 1, shard, replica_bytes: BYTES, ..Default::default() };
+                fixture.liveness.lock().report(report);
+            }
+            let mut headroom = fixture.headroom();
+            let planned =
+                learners::plan(fixture.state.cluster(), &BTreeMap::new(), LIMITS, &mut headroom);
+            assert_eq!(planned.len(), joins, "{load:?}");
+        }
+    }
+
+    #[test]
+    fn planned_and_moving_replicas_reserve_capacity() {
+        let mut fixture = Fixture::new(1);
+        fixture.load(2, capacity(BYTES));
+        let (third, mut headroom) = (fixture.servers[2], fixture.headroom());
+        assert_eq!(headroom.fits(third, JOB, ShardId(0)), Ok(()));
+        headroom.reserve(third, JOB, ShardId(0));
+        assert!(!headroom.blocked());
+        assert_eq!(headroom.fits(third, JOB, ShardId(1)), Err((0, BYTES)));
+        assert!(headroom.blocked());
+        assert_eq!(
+            headroom.fits(third, JOB, ShardId(99)),
+            Ok(()),
+            "a shard without a report counts as empty"
+        );
+        fixture.apply(Command::Admit(NodeId(1), Admission::Draining));
+        let moves = fixture.evacuations();
+        fixture.apply(Command::Place(moves));
+        assert_eq!(fixture.headroom().fits(third, JOB, ShardId(1)), Err((0, BYTES)));
+    }
+}

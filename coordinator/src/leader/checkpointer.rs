@@ -1,0 +1,853 @@
+//! Leader task that starts scheduled checkpoints and writes their manifests once all shards are
+//! saved (docs/protocol.md 8).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use downpour_checkpoint::Error as StoreError;
+use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::manifest::{CHAIN_MAX, Manifest};
+use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::store::{Access, Store};
+use downpour_core::hash::mix64;
+use downpour_core::id::{JobId, ShardId};
+use downpour_core::model::spec::JobSpec;
+use downpour_core::protocol::task_queue::TaskQueue;
+use downpour_proto::transport::threads;
+use downpour_proto::v1;
+use parking_lot::Mutex;
+use thiserror::Error;
+use tokio::time::MissedTickBehavior;
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use crate::leader::keyed_tasks::KeyedTasks;
+use crate::leader::liveness::Liveness;
+use crate::raft::{Error as RaftError, Handle, unix_ms};
+use crate::state::checkpoints::{epoch_after, missing};
+use crate::state::command::deleting::{CHECKPOINTS_MAX, CheckpointEntry, CheckpointList};
+use crate::state::command::saving::{BeginCheckpoint, ERROR_BYTES_MAX, EndCheckpoint};
+use crate::state::command::{Body, RestoreJob};
+use crate::state::deletions::CheckpointRef;
+use crate::state::{Cluster, Job, Rejection};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Time without progress after which a checkpoint is aborted. Extended by the time needed to save
+/// the job's largest shard.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(900);
+/// Assumed minimum throughput of saving a shard, in bytes per second: a fifth of what a busy server
+/// achieves.
+const STORED_BYTES_PER_S_MIN: u64 = 10 << 20;
+/// Age at which leftovers of deleted or aborted checkpoints are removed. By then no server is still
+/// writing to them.
+const SWEEP_AGE: Duration = CHECKPOINT_TIMEOUT.saturating_mul(4);
+/// Timeout of the final attempt to write the manifest of an overdue checkpoint.
+const FINAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Delay before a failed action is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Minimum time between a failed checkpoint and the next scheduled one.
+const FAILURE_BACKOFF: Duration = Duration::from_secs(10);
+
+/// Why a checkpoint or restore operation failed.
+#[derive(Debug, Error)]
+pub enum Failure {
+    /// The checkpoint store is unusable or its contents are invalid.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The command was not committed or was rejected.
+    #[error(transparent)]
+    Raft(#[from] RaftError),
+    /// The job does not exist.
+    #[error("there is no job {0}")]
+    NoJob(JobId),
+    /// The request is invalid.
+    #[error("{0}")]
+    Invalid(String),
+    /// The checkpoint exists, but its files, a base checkpoint or its store are missing.
+    #[error("checkpoint {0} cannot be used: {1}")]
+    Incomplete(CheckpointName, StoreError),
+}
+
+/// Starts and completes checkpoints whenever this member is the leader, until `stop` is canceled.
+pub async fn run(handle: Handle, liveness: Arc<Mutex<Liveness>>, stop: CancellationToken) {
+    let (mut jobs, mut seen) = (KeyedTasks::new(), Observations::default());
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            _ = ticks.tick() => {}
+            () = stop.cancelled() => return,
+        }
+        if !handle.status().is_leader() {
+            seen = Observations::default();
+            continue;
+        }
+        let cluster = handle.cluster();
+        seen.observe(&cluster, Instant::now());
+        for (&id, job) in &cluster.jobs {
+            let (clock, shard_bytes) = {
+                let liveness = liveness.lock();
+                (liveness.clock(&cluster, id), largest_shard_bytes(&liveness, job))
+            };
+            let known = seen.ages(id, Instant::now());
+            let task_queue = cluster.task_queues.get(&id).map(AsRef::as_ref);
+            let due = due(job, task_queue, (unix_ms(), known), (clock, shard_bytes));
+            let Some(due) = due else { continue };
+            let (handle, liveness) = (handle.clone(), Arc::clone(&liveness));
+            jobs.spawn(id, async move {
+                if let Err(error) = execute(&handle, &liveness, id, due, clock).await {
+                    warn!(job = %id, %error, "checkpoint step failed; will retry");
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+            });
+        }
+    }
+}
+
+/// How long this leader has known of a job's checkpoints. Uses the local monotonic clock, so clock
+/// skew between leaders has no effect.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct CheckpointAges {
+    open: Duration,
+    /// Time since the open checkpoint started or last saved a shard.
+    stalled: Duration,
+    complete: Duration,
+}
+
+/// When this leader first saw a checkpoint with this number of saved shards.
+struct Observation {
+    checkpoint: String,
+    saved: usize,
+    since: Instant,
+}
+
+/// For each job, when this leader first saw the open checkpoint, its current progress, and the last
+/// complete checkpoint.
+#[derive(Default)]
+struct Observations(BTreeMap<JobId, [Option<Observation>; 3]>);
+
+impl Observations {
+    fn observe(&mut self, cluster: &Cluster, since: Instant) {
+        self.0.retain(|id, _| cluster.jobs.contains_key(id));
+        for (&id, job) in &cluster.jobs {
+            let open = job
+                .view
+                .requests
+                .checkpoint
+                .as_ref()
+                .map(|checkpoint_spec| &checkpoint_spec.checkpoint);
+            let saved = job.checkpoints.open.as_ref().map_or(0, |open| open.saved.len());
+            let complete = job.checkpoints.complete.as_ref().map(|complete| &complete.checkpoint);
+            let there = [(open, 0), (open, saved), (complete, 0)];
+            for (seen, (checkpoint, saved)) in self.0.entry(id).or_default().iter_mut().zip(there) {
+                let same = |seen: &Observation| {
+                    Some(&seen.checkpoint) == checkpoint && seen.saved == saved
+                };
+                if !seen.as_ref().is_some_and(same) {
+                    let checkpoint = checkpoint.cloned();
+                    *seen = checkpoint.map(|checkpoint| Observation { checkpoint, saved, since });
+                }
+            }
+        }
+    }
+
+    fn ages(&self, id: JobId, now: Instant) -> CheckpointAges {
+        let known = |at: usize| {
+            let seen = self.0.get(&id)?[at].as_ref()?;
+            Some(now.saturating_duration_since(seen.since))
+        };
+        let [open, stalled, complete] = [0, 1, 2].map(|at| known(at).unwrap_or_default());
+        CheckpointAges { open, stalled, complete }
+    }
+}
+
+/// The next checkpoint action for a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Action {
+    /// All shards are saved, so write the manifest. If `late` is true, this is the final attempt.
+    Finish {
+        late: bool,
+    },
+    /// The checkpoint timed out.
+    Abort,
+    Start {
+        incremental: bool,
+    },
+}
+
+/// Returns the reported size of the job's largest shard, in bytes.
+fn largest_shard_bytes(liveness: &Liveness, job: &Job) -> u64 {
+    let shards = (0..job.view.spec.shards).map(ShardId);
+    let reports = shards.filter_map(|shard| liveness.last_report(job.view.job, shard));
+    reports.map(|report| report.replica_bytes).max().unwrap_or(0)
+}
+
+fn due(
+    job: &Job,
+    task_queue: Option<&TaskQueue>,
+    (now_ms, known): (u64, CheckpointAges),
+    (clock, shard_bytes): (u64, u64),
+) -> Option<Action> {
+    let checkpoints = &job.checkpoints;
+    if let Some(open) = &checkpoints.open {
+        let at_barrier = job.view.requests.barrier().is_some();
+        let late = match at_barrier {
+            true => known.open > Duration::from_millis(open.barrier_timeout_ms),
+            // Limit the time without progress, not the total time: servers save their shards one at
+            // a time.
+            false => {
+                let storing = Duration::from_secs(shard_bytes / STORED_BYTES_PER_S_MIN);
+                known.stalled > CHECKPOINT_TIMEOUT + storing
+            }
+        };
+        return match job.manifest().is_some() {
+            true => Some(Action::Finish { late }),
+            false => late.then_some(Action::Abort),
+        };
+    }
+    let schedule = checkpoints.schedule.as_ref().filter(|schedule| schedule.is_enabled())?;
+    let due = is_due(checkpoints, schedule, (now_ms, known.complete), clock)
+        || is_final_checkpoint_due(job, task_queue, now_ms);
+    let begin = Action::Start { incremental: schedule.full_every > 1 };
+    (due && !job.view.variables.is_empty()).then_some(begin)
+}
+
+async fn execute(
+    handle: &Handle,
+    liveness: &Mutex<Liveness>,
+    id: JobId,
+    due: Action,
+    clock: u64,
+) -> Result<(), Failure> {
+    let cluster = handle.cluster();
+    let Some(job) = cluster.job(id) else { return Ok(()) };
+    match due {
+        Action::Finish { late } => match finish_or_time_out(late, finish(handle, id)).await? {
+            None => Ok(()),
+            Some(error) => end(handle, job, format!("cannot write the manifest: {error}")).await,
+        },
+        Action::Abort => {
+            let Some(open) = &job.checkpoints.open else { return Ok(()) };
+            let (awaited, shards) = (job.awaited(), missing(open, job.view.spec.shards));
+            let error = if awaited.is_empty() {
+                let failures = liveness.lock().file_failures(&job.view);
+                let why =
+                    failures.first().map_or_else(String::new, |one| format!(": {}", one.problem));
+                format!("timed out saving shards {shards:?}{why}")
+            } else {
+                format!(
+                    "timed out waiting for workers to reach the barrier: {}",
+                    awaited.join(", ")
+                )
+            };
+            end(handle, job, error).await
+        }
+        Action::Start { incremental } => {
+            let nonce = mix64(unix_ms() ^ id.0 << 48 ^ cluster.version << 20) as u32;
+            begin(
+                handle,
+                id,
+                StartRequest { uri: "", incremental, nonce, clock, barrier_timeout_ms: 0 },
+            )
+            .await
+            .map(drop)
+        }
+    }
+}
+
+/// Awaits `finishing`. If `late` is true, returns a store error or timeout as the reason to abort
+/// the checkpoint, so that a broken store cannot block the job's checkpoints forever.
+async fn finish_or_time_out(
+    late: bool,
+    finishing: impl Future<Output = Result<(), Failure>>,
+) -> Result<Option<String>, Failure> {
+    if !late {
+        return finishing.await.map(|()| None);
+    }
+    match tokio::time::timeout(FINAL_ATTEMPT_TIMEOUT, finishing).await {
+        Ok(Err(Failure::Store(error))) => Ok(Some(error.to_string())),
+        Ok(finished) => finished.map(|()| None),
+        Err(_) => Ok(Some(format!("the store did not respond within {FINAL_ATTEMPT_TIMEOUT:?}"))),
+    }
+}
+
+/// Returns true if enough time or steps have passed since the last complete checkpoint started.
+///
+/// The clock of the leader that started it may have been ahead, so the time for which this leader
+/// has known of it also counts.
+fn is_due(
+    checkpoints: &v1::JobCheckpoints,
+    schedule: &v1::CheckpointSchedule,
+    (now_ms, known): (u64, Duration),
+    clock: u64,
+) -> bool {
+    let complete = checkpoints.complete.as_ref();
+    // Workers can report any clock value. Subtract rather than add, so that `u64::MAX` does not
+    // make every check due.
+    let passed = |now: u64, began: u64, every: u64| {
+        every > 0 && now.checked_sub(began).is_some_and(|since| since >= every)
+    };
+    let by_time =
+        passed(now_ms, complete.map_or(0, |complete| complete.created_ms), schedule.every_ms)
+            || passed(known.as_millis() as u64, 0, schedule.every_ms);
+    let by_steps =
+        passed(clock, complete.map_or(0, |complete| complete.clock), schedule.every_steps);
+    (by_time || by_steps) && !failed_recently(checkpoints, now_ms)
+}
+
+/// Returns true if a checkpoint failed within [`FAILURE_BACKOFF`] of now, in either direction,
+/// because another leader's clock may differ.
+fn failed_recently(checkpoints: &v1::JobCheckpoints, now_ms: u64) -> bool {
+    let failed_ms = checkpoints.failed.as_ref().map_or(0, |failed| failed.ended_ms);
+    now_ms.abs_diff(failed_ms) < FAILURE_BACKOFF.as_millis() as u64
+}
+
+/// Returns true if training has finished, the last checkpoint misses some of it, and no worker is
+/// left. Normally the worker that finishes last requests this checkpoint, but it may have died.
+fn is_final_checkpoint_due(job: &Job, task_queue: Option<&TaskQueue>, now_ms: u64) -> bool {
+    let trained = task_queue.filter(|one| one.is_finished() && one.finished_by().is_some());
+    let saved = job.checkpoints.complete.as_ref().map_or(0, |complete| complete.tasks_done);
+    let mut sessions = job.sessions.values();
+    trained.is_some_and(|task_queue| task_queue.totals().tasks > saved)
+        && sessions.all(|session| session.kind != v1::SessionKind::Worker)
+        && !failed_recently(&job.checkpoints, now_ms)
+}
+
+/// Parameters of a checkpoint to start.
+#[derive(Clone, Copy, Debug)]
+pub struct StartRequest<'a> {
+    /// The checkpoint location. If empty, the schedule's location is used.
+    pub uri: &'a str,
+    /// If true, save only what changed since the last checkpoint.
+    pub incremental: bool,
+    /// Identifies the request, so that retries are idempotent.
+    pub nonce: u32,
+    /// The current highest worker clock.
+    pub clock: u64,
+    /// See [`v1::CreateCheckpointRequest`].
+    pub barrier_timeout_ms: u64,
+}
+
+/// Commits the start of a checkpoint. Returns its name and the length of its base chain. A retry
+/// with the same `nonce` returns the checkpoint that the first call started.
+///
+/// # Errors
+/// Fails if the location is unusable or another checkpoint is in progress.
+pub async fn begin(
+    handle: &Handle,
+    id: JobId,
+    request: StartRequest<'_>,
+) -> Result<(CheckpointName, u32), Failure> {
+    let StartRequest { uri, incremental, nonce, clock, barrier_timeout_ms } = request;
+    let cluster = handle.read().await?;
+    let job = cluster.job(id).ok_or(Failure::NoJob(id))?;
+    if let Some(begun) = job.find_by_nonce(nonce) {
+        return Ok(begun);
+    }
+    let schedule = job.checkpoints.schedule.clone().unwrap_or_default();
+    let uri = if uri.is_empty() { schedule.uri.as_str() } else { uri };
+    if uri.is_empty() {
+        let problem =
+            "uri: is required because the job has no checkpoint schedule with a location".into();
+        return Err(Failure::Invalid(problem));
+    }
+    if job.view.variables.is_empty() {
+        let problem =
+            format!("job {:?} has no variables yet: there is nothing to save", job.view.spec.name);
+        return Err(Failure::Invalid(problem));
+    }
+    let created_ms = created_ms(job, unix_ms());
+    let name = CheckpointName::at(created_ms, nonce);
+    let catalog = Catalog::new(open(uri, Access::Write).await?);
+    let mut checkpoint_spec = v1::CheckpointSpec {
+        uri: uri.into(),
+        checkpoint: name.to_string(),
+        ..v1::CheckpointSpec::default()
+    };
+    let mut chain = Vec::new();
+    let chain_max = match schedule.full_every {
+        0 | 1 => CHAIN_MAX,
+        full_every => full_every as usize,
+    };
+    if incremental
+        && let Some(base) = base(&catalog, job, uri).await?
+        && base.chain.len() + 1 < chain_max
+    {
+        checkpoint_spec.newer_than = base.files.iter().map(|file| file.lsn.0).collect();
+        chain = base.chain.iter().chain([&base.checkpoint]).map(ToString::to_string).collect();
+    }
+    let length = chain.len() as u32;
+    let begin = BeginCheckpoint {
+        job: id.0,
+        request: Some(checkpoint_spec),
+        created_ms,
+        chain,
+        clock,
+        barrier_timeout_ms,
+    };
+    handle.propose(Body::BeginCheckpoint(begin)).await?;
+    info!(job = %id, checkpoint = %name, uri, builds_on = length, "checkpoint started");
+    Ok((name, length))
+}
+
+/// Returns the creation time for a new checkpoint. Names sort by this time, so it must be later
+/// than that of the job's earlier checkpoints and of the one it was restored from, even if their
+/// writer's clock was ahead.
+fn created_ms(job: &Job, now_ms: u64) -> u64 {
+    let ended = [&job.checkpoints.complete, &job.checkpoints.failed].into_iter().flatten();
+    let began = job.view.requests.restore.iter();
+    let began = began.filter_map(|checkpoint_spec| {
+        CheckpointName::new(checkpoint_spec.checkpoint.as_str()).ok()?.unix_ms()
+    });
+    let before = ended.map(|ended| ended.created_ms).chain(began);
+    before.map(|before_ms| before_ms + 1).max().unwrap_or(0).max(now_ms)
+}
+
+/// Returns the base for an incremental checkpoint. Returns `None`, which forces a full checkpoint,
+/// if the base or any of its own bases is deleted or damaged.
+async fn base(catalog: &Catalog, job: &Job, uri: &str) -> Result<Option<Manifest>, StoreError> {
+    let Some(base) = job.base(uri).and_then(|name| CheckpointName::new(name).ok()) else {
+        return Ok(None);
+    };
+    match catalog.base(&job.view.spec.name, &base).await {
+        Ok(manifest) => Ok(Some(manifest)),
+        Err(StoreError::Missing(_) | StoreError::Structure { .. }) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Writes the manifest, completes the checkpoint and applies retention. Confirms leadership first.
+/// A manifest written by an earlier leader is identical and therefore accepted.
+async fn finish(handle: &Handle, id: JobId) -> Result<(), Failure> {
+    let cluster = handle.read().await?;
+    let Some(job) = cluster.job(id) else { return Ok(()) };
+    let (Some(manifest), Some(checkpoint_spec)) = (job.manifest(), &job.view.requests.checkpoint)
+    else {
+        return Ok(());
+    };
+    let uri = &checkpoint_spec.uri;
+    let catalog = Catalog::new(open(uri, Access::Read).await?);
+    if let Some(problem) = commit_manifest(&catalog, &manifest).await? {
+        return end(handle, job, problem).await;
+    }
+    end(handle, job, String::new()).await?;
+    // The checkpoint may have been aborted meanwhile and shards rolled back to the previous one,
+    // which must then be kept.
+    let cluster = handle.read().await?;
+    let Some(job) = cluster.job(id) else { return Ok(()) };
+    if job
+        .checkpoints
+        .complete
+        .as_ref()
+        .is_none_or(|complete| manifest.checkpoint.as_str() != complete.checkpoint)
+    {
+        return Ok(());
+    }
+    let (bytes, rows) = (manifest.bytes(), manifest.rows());
+    info!(job = %id, checkpoint = %manifest.checkpoint, bytes, rows, "checkpoint complete");
+    let name = &job.view.spec.name;
+    let mut kept = Vec::new();
+    let schedule = job.checkpoints.schedule.as_ref().filter(|one| one.uri == *uri);
+    if let Some(schedule) = schedule.filter(|one| one.keep > 0) {
+        let sorted = catalog
+            .plan_retention(name, schedule.keep as usize, &used(&cluster, uri, name))
+            .await?;
+        mark_for_deletion(handle, uri, name, sorted.surplus).await?;
+        kept = sorted.kept;
+    }
+    let before = CheckpointName::at(unix_ms().saturating_sub(SWEEP_AGE.as_millis() as u64), 0);
+    catalog.sweep(name, &before, &kept).await?;
+    Ok(())
+}
+
+/// Verifies the checkpoint's files and writes its manifest. Returns the reason if the checkpoint
+/// can never be completed.
+///
+/// # Errors
+/// Fails if the store fails or a file is missing. Files are missing if each server wrote to its own
+/// local directory, in which case nothing could be restored.
+async fn commit_manifest(
+    catalog: &Catalog,
+    manifest: &Manifest,
+) -> Result<Option<String>, StoreError> {
+    // A base checkpoint may have been deleted.
+    match catalog.chain(manifest.clone()).await {
+        Ok(_) => {}
+        Err(error @ (StoreError::Missing(_) | StoreError::Structure { .. })) => {
+            return Ok(Some(format!("base checkpoint is unusable: {error}")));
+        }
+        Err(error) => return Err(error),
+    }
+    let name = &manifest.checkpoint;
+    let there = catalog.check_own_files(manifest).await;
+    // Deleting a checkpoint that is in progress writes a deletion marker first.
+    if matches!(there, Err(StoreError::Missing(_)))
+        && catalog.is_deleted(&manifest.job.name, name).await?
+    {
+        return Ok(Some(format!("{name} was deleted")));
+    }
+    there?;
+    match catalog.create_manifest(manifest).await {
+        Ok(()) => return Ok(None),
+        Err(StoreError::Exists(_)) => {}
+        Err(StoreError::Missing(gone)) => {
+            return Ok(Some(format!("{name} is incomplete: {gone} was deleted")));
+        }
+        Err(error) => return Err(error),
+    }
+    match catalog.manifest(&manifest.job.name, name).await {
+        Ok(found) if found.files == manifest.files => Ok(None),
+        Ok(_) => Ok(Some(format!("{name} already has a manifest that lists different files"))),
+        // A deletion wrote its marker and then stopped.
+        Err(StoreError::Missing(_)) => Ok(Some(format!("{name} was deleted"))),
+        Err(StoreError::Structure { .. }) => Ok(Some(format!("{name} has a damaged manifest"))),
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns the job's checkpoints in this location that must not be deleted.
+fn used(cluster: &Cluster, uri: &str, name: &str) -> Vec<CheckpointName> {
+    let here = CheckpointRef::new(uri, name, "");
+    let used = cluster.checkpoints_in_use().into_iter();
+    used.filter(|one| (&one.uri, &one.job) == (&here.uri, &here.job))
+        .filter_map(|one| CheckpointName::new(one.checkpoint).ok())
+        .collect()
+}
+
+/// Proposes to mark surplus checkpoints for deletion. The state machine skips those that are in use
+/// when it applies the command.
+async fn mark_for_deletion(
+    handle: &Handle,
+    uri: &str,
+    job_name: &str,
+    surplus: Vec<Manifest>,
+) -> Result<(), Failure> {
+    let entry = |manifest: &Manifest| CheckpointEntry {
+        name: manifest.checkpoint.to_string(),
+        chain: manifest.chain.iter().map(ToString::to_string).collect(),
+    };
+    for batch in surplus.chunks(CHECKPOINTS_MAX) {
+        let checkpoints = batch.iter().map(entry).collect();
+        let list = CheckpointList { uri: uri.into(), of: job_name.into(), checkpoints };
+        handle.propose(Body::MarkForDeletion(list)).await?;
+    }
+    Ok(())
+}
+
+async fn end(handle: &Handle, job: &Job, mut error: String) -> Result<(), Failure> {
+    let Some(checkpoint_spec) = &job.view.requests.checkpoint else { return Ok(()) };
+    let id = job.view.job;
+    if !error.is_empty() {
+        warn!(job = %id, checkpoint = checkpoint_spec.checkpoint, error, "checkpoint failed");
+    }
+    while error.len() > ERROR_BYTES_MAX {
+        error.pop();
+    }
+    let checkpoint = checkpoint_spec.checkpoint.clone();
+    let end = EndCheckpoint { job: id.0, checkpoint, error, ended_ms: unix_ms() };
+    handle.propose(Body::EndCheckpoint(end)).await?;
+    Ok(())
+}
+
+/// Builds the command that restores a job from a checkpoint.
+///
+/// Reads the manifests and checks that the files exist; servers verify their contents. The
+/// checkpoint is pinned first, so it either still exists when the command is applied or the command
+/// is rejected.
+///
+/// # Errors
+/// Fails if the checkpoint or one of its bases is missing.
+pub async fn restore(
+    handle: &Handle,
+    request: v1::RestoreJobRequest,
+) -> Result<(RestoreJob, CheckpointName), Failure> {
+    let v1::RestoreJobRequest {
+        uri,
+        job,
+        checkpoint,
+        older_than,
+        name,
+        replace,
+        replicas,
+        if_version,
+    } = request;
+    let named =
+        |name: String| CheckpointName::new(name).map_err(|bad| Failure::Invalid(bad.to_string()));
+    if !checkpoint.is_empty() && !older_than.is_empty() {
+        return Err(Failure::Invalid("older_than: cannot be combined with checkpoint".into()));
+    }
+    let damaged = if older_than.is_empty() { None } else { Some(named(older_than)?) };
+    // A caller that gets "not found" may start from scratch, so report a different error if a known
+    // checkpoint's store is missing.
+    let none = |error| match (error, newest_in_location(&handle.cluster(), &uri, &job)) {
+        (gone @ StoreError::Missing(_), Some(known)) => Failure::Incomplete(known, gone),
+        (error, _) => error.into(),
+    };
+    let catalog = Catalog::new(open(&uri, Access::Read).await.map_err(none)?);
+    let newest = checkpoint.is_empty();
+    let checkpoint = if newest {
+        catalog.latest_before(&job, damaged.as_ref()).await.map_err(none)?.manifest.checkpoint
+    } else {
+        named(checkpoint)?
+    };
+    handle.propose(Body::Pin(CheckpointList::of(&uri, &job, [&checkpoint]))).await?;
+    let manifest = match catalog.manifest(&job, &checkpoint).await {
+        Err(StoreError::Missing(gone)) if newest => {
+            let problem = format!("{gone} was deleted during the restore");
+            return Err(RaftError::Rejected(Rejection::RetryLater(problem)).into());
+        }
+        manifest => manifest?,
+    };
+    // Verify the files before any job is replaced.
+    let complete = async {
+        catalog.check_files(&manifest).await?;
+        catalog.chain(manifest).await
+    };
+    let chain = match complete.await {
+        Err(gone @ StoreError::Missing(_)) => return Err(Failure::Incomplete(checkpoint, gone)),
+        chain => chain?,
+    };
+    let Some(manifest) = chain.last() else {
+        return Err(Failure::Invalid("chain: is empty".into()));
+    };
+    let mut spec = JobSpec { ..manifest.job.clone() };
+    if !name.is_empty() {
+        spec.name = name;
+    }
+    if replicas > 0 {
+        spec.replicas = replicas;
+        spec.min_in_sync = spec.min_in_sync.min(replicas);
+    }
+    let checkpoint_spec = v1::RestoreSpec {
+        uri,
+        job,
+        checkpoint: manifest.checkpoint.to_string(),
+        epoch: epoch_after(manifest).0,
+    };
+    let command = RestoreJob {
+        spec: Some((&spec).into()),
+        variables: manifest.variables.iter().map(Into::into).collect(),
+        initialized: manifest.initialized.iter().map(|variable| variable.0).collect(),
+        labels: manifest.labels.clone(),
+        high_water: manifest.sessions.high_water,
+        request: Some(checkpoint_spec),
+        replace,
+        if_version,
+        task_queue: manifest.task_queue.as_ref().map(Into::into),
+        consistency: Some((&manifest.consistency).into()),
+    };
+    Ok((command, manifest.checkpoint.clone()))
+}
+
+/// Returns the newest checkpoint of the named job, if the committed state places it in this
+/// location.
+pub(crate) fn newest_in_location(
+    cluster: &Cluster,
+    uri: &str,
+    name: &str,
+) -> Option<CheckpointName> {
+    let job = cluster.jobs.values().find(|job| job.view.spec.name == name)?;
+    let (known, job_name, checkpoint) = job.newest_checkpoint()?;
+    let here = CheckpointRef::new(uri, name, checkpoint)
+        == CheckpointRef::new(known, job_name, checkpoint);
+    here.then(|| CheckpointName::new(checkpoint).ok())?
+}
+
+/// Opens a store on a blocking thread, because that accesses the disk or reads certificates.
+pub(crate) async fn open(uri: &str, access: Access) -> Result<Store, StoreError> {
+    let uri = uri.to_owned();
+    let name = uri.clone();
+    let opened = threads::blocking(move || Store::open(&uri, access)).await;
+    opened.map_err(|error| StoreError::Io { object: name, source: std::io::Error::other(error) })?
+}
+
+#[cfg(test)]
+mod tests {
+    use downpour_core::cluster::checkpoint::RestoreSpec;
+    use downpour_core::id::Epoch;
+
+    use super::*;
+    use crate::state::tests::Machine;
+    use crate::state::tests::checkpoints::{ended, saved, start_in};
+    use crate::state::tests::task_queues::{plan, wants};
+
+    const JUST_SEEN: Duration = Duration::ZERO;
+
+    #[test]
+    fn schedule_uses_local_age_if_previous_leader_was_ahead() {
+        let complete = v1::EndedCheckpoint { created_ms: 9_000_000, ..Default::default() };
+        let checkpoints = v1::JobCheckpoints { complete: Some(complete), ..Default::default() };
+        let schedule = v1::CheckpointSchedule { every_ms: 1000, ..Default::default() };
+        let due =
+            |known| is_due(&checkpoints, &schedule, (50_000, Duration::from_millis(known)), 0);
+        assert!(!due(999) && due(1000));
+
+        let (mut machine, _) = Machine::with_job(1, 1);
+        let mut seen = Observations::default();
+        let start = Instant::now();
+        let mut observe = |machine: &Machine, s| {
+            let now = start + Duration::from_secs(s);
+            seen.observe(machine.state.cluster(), now);
+            let CheckpointAges { open, stalled, complete } = seen.ages(JobId(1), now);
+            (open.as_secs(), stalled.as_secs(), complete.as_secs())
+        };
+        assert_eq!(observe(&machine, 0), (0, 0, 0));
+        machine.apply(start_in("file:///x", "a")).expect("allowed");
+        assert_eq!((observe(&machine, 5), observe(&machine, 7)), ((0, 0, 0), (2, 2, 0)));
+        machine.apply(saved("a", 1, 9)).expect("allowed");
+        assert_eq!((observe(&machine, 8), observe(&machine, 9)), ((3, 0, 0), (4, 1, 0)));
+        machine.apply(ended("a", "")).expect("allowed");
+        assert_eq!((observe(&machine, 10), observe(&machine, 13)), ((0, 0, 0), (0, 0, 3)));
+        machine.apply(start_in("file:///x", "b")).expect("allowed");
+        assert_eq!((observe(&machine, 14), observe(&machine, 15)), ((0, 0, 4), (1, 1, 5)));
+    }
+
+    #[tokio::test]
+    async fn checkpoint_is_aborted_after_its_timeout() {
+        let (mut machine, _) = Machine::with_job(1, 1);
+        machine.apply(start_in("file:///x", "a")).expect("allowed");
+        let due_with = |machine: &Machine, open_s, shard_bytes| {
+            let stalled = Duration::from_secs(open_s);
+            let known = CheckpointAges { open: stalled * 9, stalled, complete: JUST_SEEN };
+            let job = machine.state.cluster().job(JobId(1)).expect("job exists");
+            due(job, None, (50_000, known), (0, shard_bytes))
+        };
+        let due = |machine: &Machine, open_s| due_with(machine, open_s, 0);
+        assert_eq!((due(&machine, 900), due(&machine, 901)), (None, Some(Action::Abort)));
+        let large = [1000, 1001].map(|open_s| due_with(&machine, open_s, 1000 << 20));
+        assert_eq!(
+            large,
+            [None, Some(Action::Abort)],
+            "1000 MiB extends the timeout by 100 seconds"
+        );
+        machine.apply(saved("a", 1, 9)).expect("allowed");
+        let late = [900, 901].map(|open_s| due(&machine, open_s));
+        assert_eq!(late, [false, true].map(|late| Some(Action::Finish { late })));
+
+        let full = || async { Err(StoreError::Missing("bucket".into()).into()) };
+        assert!(
+            finish_or_time_out(false, full()).await.is_err(),
+            "the error is returned for a retry"
+        );
+        let aborted =
+            finish_or_time_out(true, full()).await.expect("the final attempt is not retried");
+        assert!(aborted.is_some_and(|error| error.contains("bucket")));
+        let done = finish_or_time_out(true, async { Ok(()) }).await;
+        assert_eq!(done.expect("stored"), None);
+    }
+
+    #[tokio::test]
+    async fn manifest_is_not_written_while_shard_files_are_missing() {
+        let directory = tempfile::tempdir().expect("create temporary directory");
+        let uri = format!("file://{}", directory.path().display());
+        let catalog = Catalog::new(open(&uri, Access::Write).await.expect("open store"));
+        let (mut machine, _) = Machine::with_job(1, 1);
+        for command in [start_in(&uri, "a"), saved("a", 1, 9)] {
+            machine.apply(command).expect("allowed");
+        }
+        let manifest = machine.state.cluster().job(JobId(1)).and_then(Job::manifest);
+        let manifest = manifest.expect("all shards are reported as saved");
+        // The servers wrote to their own local directories at the same path.
+        let missing = commit_manifest(&catalog, &manifest).await;
+        assert!(matches!(missing, Err(StoreError::Missing(_))), "{missing:?}");
+        assert_eq!(directory.path().read_dir().expect("readable").count(), 0);
+        let file = format!("ctr/a/{}", manifest.files[0].object(ShardId(0)));
+        let content = std::io::Cursor::new(vec![0u8; 7]);
+        let mounted = catalog.store().create(&file, 7, content);
+        mounted.await.expect("create shard file");
+        assert_eq!(commit_manifest(&catalog, &manifest).await.expect("all files exist"), None);
+        assert_eq!(catalog.list("ctr").await.expect("readable").len(), 1);
+    }
+
+    #[test]
+    fn new_checkpoint_sorts_after_the_restored_checkpoint() {
+        let (machine, _) = Machine::with_job(1, 1);
+        let mut job = machine.state.cluster().job(JobId(1)).expect("job exists").clone();
+        let mut restored_from = |checkpoint: &str| {
+            let (uri, job_name) = ("file:///x".into(), "ctr".into());
+            let checkpoint = checkpoint.into();
+            let epoch = Epoch(1);
+            job.view.requests.restore = Some(RestoreSpec { uri, job: job_name, checkpoint, epoch });
+            created_ms(&job, 50_000)
+        };
+        assert_eq!(restored_from(CheckpointName::at(70_000, 3).as_str()), 70_001);
+        assert_eq!(restored_from(CheckpointName::at(30_000, 3).as_str()), 50_000);
+        assert_eq!(restored_from("custom-name"), 50_000);
+    }
+
+    #[test]
+    fn checkpoint_is_due_after_time_or_step_interval() {
+        let ended =
+            |created_ms, clock| v1::EndedCheckpoint { created_ms, clock, ..Default::default() };
+        let checkpoints =
+            v1::JobCheckpoints { complete: Some(ended(50_000, 300)), ..Default::default() };
+        let due = |every_ms, every_steps, now_ms, clock| {
+            let schedule = v1::CheckpointSchedule { every_ms, every_steps, ..Default::default() };
+            is_due(&checkpoints, &schedule, (now_ms, JUST_SEEN), clock)
+        };
+        assert!(!due(0, 100, 900_000, 399) && due(0, 100, 50_001, 400));
+        assert!(!due(1000, 0, 50_999, 9000) && due(1000, 0, 51_000, 300));
+        assert!(due(1000, 100, 51_000, 300) && due(1000, 100, 50_001, 400));
+        assert!(!due(0, 100, 900_000, 0), "no server has reported to this leader yet");
+        // The first checkpoint, and a checkpoint after a failure.
+        let schedule = v1::CheckpointSchedule { every_steps: 100, ..Default::default() };
+        let mut none = v1::JobCheckpoints::default();
+        let due = |none: &_, now_ms, clock| is_due(none, &schedule, (now_ms, JUST_SEEN), clock);
+        assert!(!due(&none, 50_000, 99) && due(&none, 50_000, 100));
+        none.failed = Some(v1::EndedCheckpoint { ended_ms: 45_000, ..Default::default() });
+        assert!(!due(&none, 54_999, 100) && due(&none, 55_000, 100));
+        assert!(due(&none, 35_000, 100), "it failed on a leader whose clock was ahead");
+    }
+
+    #[test]
+    fn final_checkpoint_is_due_if_no_worker_is_left() {
+        let (mut machine, _) = Machine::with_job(1, 1);
+        let worker = machine.open(JobId(1));
+        machine.define_tasks(worker, plan(2, 1)).expect("allowed");
+        let due = |machine: &Machine| {
+            let cluster = machine.state.cluster();
+            let job = cluster.job(JobId(1)).expect("job exists");
+            is_final_checkpoint_due(
+                job,
+                cluster.task_queues.get(&JobId(1)).map(AsRef::as_ref),
+                50_000,
+            )
+        };
+        machine.advance(worker, wants(2, 0));
+        machine.finish_task(worker, 0);
+        let mut left = machine.clone();
+        left.close(JobId(1), worker);
+        assert!(!due(&left), "tasks remain for other workers");
+        machine.finish_task(worker, 1);
+        assert!(!due(&machine), "the worker may still request the checkpoint");
+        let mut dead = machine.clone();
+        dead.close(JobId(1), worker);
+        assert!(due(&dead));
+        // Any complete checkpoint counts, regardless of its origin.
+        for (name, error, still) in [("a", "no", true), ("b", "", false)] {
+            dead.apply(start_in("file:///x", name)).expect("allowed");
+            dead.apply(ended(name, error)).expect("allowed");
+            assert_eq!(due(&dead), still, "{name}");
+        }
+        // Training on another data set makes one due again, even with fewer tasks.
+        let worker = dead.open(JobId(1));
+        dead.define_tasks(worker, plan(1, 1)).expect("the first data set is finished");
+        dead.advance(worker, wants(1, 0));
+        dead.finish_task(worker, 0);
+        dead.close(JobId(1), worker);
+        assert!(due(&dead));
+    }
+
+    #[test]
+    fn maximum_clock_triggers_only_one_checkpoint() {
+        let schedule = v1::CheckpointSchedule { every_steps: 100, ..Default::default() };
+        let mut checkpoints = v1::JobCheckpoints::default();
+        for (clock, again) in [(u64::MAX - 50, u64::MAX), (u64::MAX, u64::MAX)] {
+            checkpoints.complete = None;
+            assert!(is_due(&checkpoints, &schedule, (50_000, JUST_SEEN), clock));
+            checkpoints.complete = Some(v1::EndedCheckpoint { clock, ..Default::default() });
+            assert!(!is_due(&checkpoints, &schedule, (50_000, JUST_SEEN), again));
+        }
+    }
+}

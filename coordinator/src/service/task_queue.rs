@@ -1,0 +1,120 @@
+//! RPCs through which workers get tasks from their job's task queue.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use downpour_core::id::{JobId, SessionId};
+use downpour_core::protocol::task_queue::{Advance, TaskQueue};
+use downpour_proto::v1;
+use tonic::Status;
+
+use super::Service;
+use crate::state::Cluster;
+use crate::state::command::{self, Body};
+
+impl Service {
+    pub(super) async fn define_task_queue(
+        &self,
+        request: v1::DefineTaskQueueRequest,
+    ) -> Result<v1::DefineTaskQueueResponse, Status> {
+        let job = command::job(request.job)?;
+        self.propose(Body::DefineTaskQueue(request)).await?;
+        let cluster = self.handle.cluster();
+        let task_queue = cluster.task_queues.get(&job).map(|task_queue| task_queue.as_ref().into());
+        Ok(v1::DefineTaskQueueResponse { task_queue })
+    }
+
+    /// Advances the task queue. A request that would change nothing is served as a read, and waits
+    /// up to `wait_ms` for an update.
+    pub(super) async fn advance_task_queue(
+        &self,
+        request: v1::AdvanceTaskQueueRequest,
+    ) -> Result<v1::AdvanceTaskQueueResponse, Status> {
+        let (job, session) = (command::job(request.job)?, command::session(request.session)?);
+        let advance = Advance::try_from(request.clone())?;
+        let task_request = TaskRequest { job, session, generation: request.generation, advance };
+        let wait = Duration::from_millis(request.wait_ms);
+        if task_request.update(&self.handle.cluster()) == Update::None {
+            let cluster = self.read().await?;
+            if task_request.update(&cluster) == Update::None && !wait.is_zero() {
+                self.wait_for_update(&task_request, wait).await;
+            }
+        }
+        if task_request.update(&self.handle.cluster()) != Update::Commit {
+            self.read().await?;
+        }
+        // Check again, because the earlier checks may have used stale state. The worker assumes
+        // that its report was recorded.
+        if task_request.update(&self.handle.cluster()) == Update::Commit {
+            self.propose(Body::AdvanceTaskQueue(request)).await?;
+        }
+        Ok(task_request.response(&self.handle.cluster()))
+    }
+
+    async fn wait_for_update(&self, task_request: &TaskRequest, wait: Duration) {
+        let mut changes = self.handle.watch_cluster();
+        let mut seen: Option<Arc<TaskQueue>> = None;
+        let update = changes.wait_for(|cluster| {
+            // Skip the check if this task queue is unchanged, as it is after most commands.
+            let now = cluster.task_queues.get(&task_request.job);
+            let same = now.zip(seen.as_ref()).is_some_and(|(now, seen)| Arc::ptr_eq(now, seen));
+            seen = now.cloned();
+            !(same && task_request.is_open(cluster)) && task_request.update(cluster) != Update::None
+        });
+        tokio::select! {
+            _ = update => {}
+            () = tokio::time::sleep(wait) => {}
+            () = self.stop.cancelled() => {}
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Update {
+    /// The request would change nothing.
+    None,
+    /// The request would change the task queue, or the session is closed, which applying the
+    /// command reports.
+    Commit,
+    /// All tasks are done, or the worker refers to another generation of the task queue.
+    Respond,
+}
+
+struct TaskRequest {
+    job: JobId,
+    session: SessionId,
+    generation: u64,
+    advance: Advance,
+}
+
+impl TaskRequest {
+    fn is_open(&self, cluster: &Cluster) -> bool {
+        cluster.job(self.job).is_some_and(|job| job.sessions.contains_key(&self.session))
+    }
+
+    fn update(&self, cluster: &Cluster) -> Update {
+        let task_queue = cluster.task_queues.get(&self.job);
+        match task_queue.filter(|task_queue| task_queue.generation() == self.generation) {
+            _ if !self.is_open(cluster) => Update::Commit,
+            None => Update::Respond,
+            Some(task_queue) if task_queue.would_change(self.session, &self.advance) => {
+                Update::Commit
+            }
+            Some(task_queue) if task_queue.is_finished() => Update::Respond,
+            Some(_) => Update::None,
+        }
+    }
+
+    fn response(&self, cluster: &Cluster) -> v1::AdvanceTaskQueueResponse {
+        let Some(task_queue) = cluster.task_queues.get(&self.job) else {
+            return v1::AdvanceTaskQueueResponse::default();
+        };
+        let holder = task_queue.leases(self.session);
+        v1::AdvanceTaskQueueResponse {
+            started: holder.map_or_else(Vec::new, |one| one.started.iter().copied().collect()),
+            ahead: holder.map_or_else(Vec::new, |one| one.ahead.iter().copied().collect()),
+            slow: task_queue.is_straggler(self.session),
+            task_queue: Some(task_queue.as_ref().into()),
+        }
+    }
+}

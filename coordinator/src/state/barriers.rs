@@ -1,0 +1,106 @@
+//! Checkpoint barriers (docs/protocol.md 8.8).
+//!
+//! Workers wait at the barrier until all shards are saved. The checkpoint therefore contains no
+//! partial push, and its task queue matches its rows exactly.
+
+use downpour_core::cluster::checkpoint::BarrierState;
+use downpour_core::id::{JobId, SessionId};
+use downpour_core::protocol::consistency::Consistency;
+use downpour_proto::v1;
+
+use super::{Job, Outcome, Rejection, Reply, State};
+
+impl State {
+    /// Records that a session has finished its started work and waits at this checkpoint's barrier.
+    pub(super) fn reach_barrier(
+        &mut self,
+        id: JobId,
+        session: SessionId,
+        checkpoint: &str,
+    ) -> Outcome {
+        if self.job(id)?.awaits(session, checkpoint) {
+            self.no_longer_awaited(id, session);
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Stops waiting for a session that reached the barrier or closed. After the last session,
+    /// servers can save their shards.
+    pub(super) fn no_longer_awaited(&mut self, id: JobId, session: SessionId) {
+        let version = self.cluster.version;
+        if !self.cluster.job(id).is_some_and(|job| job.barrier() == BarrierState::Awaited) {
+            return;
+        }
+        let job = self.job_mut(id);
+        let Some(open) = &mut job.checkpoints.open else { return };
+        open.awaited.retain(|awaited| *awaited != session.0);
+        if open.awaited.is_empty() {
+            job.set_barrier(BarrierState::Complete, version);
+            self.capture(id);
+        }
+    }
+
+    /// Copies the job's current labels, initialized variables, consistency modes and task queue
+    /// into the open checkpoint.
+    pub(super) fn capture(&mut self, id: JobId) {
+        let task_queue = self.captured_task_queue(id);
+        let job = self.job_mut(id);
+        let initialized = job.dense.iter().filter(|(_, dense)| dense.initialized);
+        let label =
+            |(key, value): (&String, &String)| v1::Label { key: key.clone(), value: value.clone() };
+        let Some(open) = &mut job.checkpoints.open else { return };
+        open.initialized = initialized.map(|(variable, _)| variable.0).collect();
+        open.labels = job.labels.iter().map(label).collect();
+        open.consistency = (job.view.consistency != Consistency::default())
+            .then(|| v1::Consistency::from(&job.view.consistency));
+        open.task_queue = task_queue;
+    }
+}
+
+impl Job {
+    /// Returns the barrier state of the open checkpoint.
+    pub(super) fn barrier(&self) -> BarrierState {
+        self.view.requests.checkpoint.as_ref().map_or(BarrierState::None, |spec| spec.barrier)
+    }
+
+    pub(super) fn set_barrier(&mut self, barrier: BarrierState, version: u64) {
+        if let Some(spec) = &mut self.view.requests.checkpoint {
+            (spec.barrier, self.view.version) = (barrier, version);
+            let open = self.checkpoints.open.as_mut().and_then(|open| open.spec.as_mut());
+            open.into_iter()
+                .for_each(|known| known.barrier = v1::CheckpointSpec::from(&*spec).barrier);
+        }
+    }
+
+    /// Returns true if the named checkpoint is waiting for `session` to reach its barrier.
+    #[must_use]
+    pub fn awaits(&self, session: SessionId, checkpoint: &str) -> bool {
+        let open = self.checkpoints.open.as_ref();
+        self.view.requests.barrier() == Some(checkpoint)
+            && open.is_some_and(|open| open.awaited.contains(&session.0))
+    }
+
+    /// Returns the names of the sessions that have not reached the open checkpoint's barrier.
+    #[must_use]
+    pub fn awaited(&self) -> Vec<String> {
+        let open = self.checkpoints.open.iter().flat_map(|open| &open.awaited);
+        let named = |&session: &u64| {
+            let name = self.sessions.get(&SessionId(session)).map_or("", |one| &one.name);
+            format!("{name} (session {session})")
+        };
+        open.map(named).collect()
+    }
+
+    /// Returns the worker sessions that a new barrier must wait for. A session opened later learns
+    /// of the barrier from its response and waits before its first push.
+    pub(super) fn barrier_sessions(&self) -> Result<Vec<u64>, Rejection> {
+        if self.view.requests.paused {
+            let problem = "the job is paused, so its workers cannot reach a checkpoint barrier; resume the \
+                 job or take the checkpoint without --barrier";
+            return Err(Rejection::FailedPrecondition(problem.into()));
+        }
+        let is_worker = |kind| kind == v1::SessionKind::Worker;
+        let workers = self.sessions.iter().filter(|(_, session)| is_worker(session.kind));
+        Ok(workers.map(|(session, _)| session.0).collect())
+    }
+}

@@ -1,0 +1,861 @@
+//! Commands of the Raft log and their encoding.
+//!
+//! A client's change is logged as the request that asked for it: [`Logged`] wraps the wire
+//! messages, so the log follows the compatibility rules of the wire contract. [`Command`] is the
+//! validated form, which handlers check before proposing and the state machine applies.
+
+pub mod deleting;
+pub mod saving;
+
+use std::collections::BTreeMap;
+
+use downpour_checkpoint::manifest::CHAIN_MAX;
+use downpour_checkpoint::name::CheckpointName;
+use downpour_core::cluster::checkpoint::{RestoreSpec, Rollback};
+use downpour_core::cluster::view::Admission;
+use downpour_core::id::{Epoch, JobId, Lsn, NodeId, ServerRef, SessionId, ShardId, VariableId};
+use downpour_core::model::spec::{JobSpec, Variable, VariableSpec, check_name, check_range};
+use downpour_core::protocol::consistency::{Consistency, Mode};
+use downpour_core::protocol::task_queue::{Advance, Plan, TaskQueue};
+use downpour_proto::convert::{self, clock};
+use downpour_proto::{Invalid, v1};
+use prost::Message;
+
+use crate::state::deletions::CheckpointRef;
+use crate::state::learners::LearnerAssignment;
+use crate::state::lost::{RollbackPlan, ShardRecovery};
+use crate::state::moves::{Placement, PlacementAction};
+use deleting::{CheckpointList, Checkpoints};
+use saving::{BeginCheckpoint, CheckpointEnd, CheckpointStart, EndCheckpoint};
+
+/// Maximum size of an encoded command, in bytes.
+pub const COMMAND_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of variables in one request. An empty variable is two bytes encoded but much
+/// larger once decoded.
+const VARIABLES_MAX: u64 = 4096;
+/// Highest session ID that a checkpoint may contain. New session IDs continue from that value.
+const SESSION_MAX: u64 = u64::MAX / 2;
+/// Maximum number of placements in one request.
+const PLACEMENTS_MAX: u64 = 4096;
+/// Maximum length of a `request_id`, in bytes.
+const REQUEST_ID_BYTES_MAX: usize = 64;
+/// Maximum length of an address, zone or session name, in bytes.
+const TEXT_BYTES_MAX: usize = 256;
+/// Maximum length of a checkpoint location URI, in bytes.
+const URI_BYTES_MAX: usize = 1024;
+/// Maximum length of a label value, in bytes.
+const LABEL_VALUE_BYTES_MAX: usize = 4096;
+
+/// A command as stored in the Raft log.
+#[derive(Clone, PartialEq, Message)]
+pub struct LoggedCommand {
+    /// The command.
+    #[prost(
+        oneof = "Body",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, 23, 24, 25, 26, 60, 61, 70, 80, 81, 82, 101, 102, 103"
+    )]
+    pub body: Option<Body>,
+    /// The proposer's wall-clock time, in milliseconds since the Unix epoch. Shown in the event
+    /// log.
+    #[prost(uint64, tag = "100")]
+    pub at_ms: u64,
+}
+
+/// The kinds of logged commands: client requests and the leader's own decisions.
+#[derive(Clone, PartialEq, prost::Oneof)]
+#[allow(missing_docs)]
+pub enum Body {
+    #[prost(message, tag = "1")]
+    RegisterServer(v1::RegisterServerRequest),
+    #[prost(message, tag = "2")]
+    ChangeInSync(v1::ChangeInSyncRequest),
+    #[prost(message, tag = "3")]
+    CreateJob(v1::CreateJobRequest),
+    #[prost(message, tag = "4")]
+    DeleteJob(v1::DeleteJobRequest),
+    #[prost(message, tag = "5")]
+    DefineVariables(v1::DefineVariablesRequest),
+    #[prost(message, tag = "6")]
+    MarkInitialized(v1::MarkInitializedRequest),
+    #[prost(message, tag = "7")]
+    LabelJob(v1::LabelJobRequest),
+    #[prost(message, tag = "8")]
+    OpenSession(v1::OpenSessionRequest),
+    #[prost(message, tag = "9")]
+    CloseSessions(SessionList),
+    #[prost(message, tag = "10")]
+    MarkDead(ServerList),
+    #[prost(message, tag = "11")]
+    Revive(v1::ServerRef),
+    #[prost(message, tag = "12")]
+    AddLearners(LearnerList),
+    #[prost(message, tag = "13")]
+    ReplacePrimary(v1::ChangeInSyncRequest),
+    #[prost(message, tag = "14")]
+    Place(v1::PlaceShardsRequest),
+    #[prost(message, tag = "15")]
+    Admit(v1::AdmitNodeRequest),
+    #[prost(message, tag = "16")]
+    RemoveNode(v1::RemoveNodeRequest),
+    #[prost(message, tag = "20")]
+    BeginCheckpoint(BeginCheckpoint),
+    #[prost(message, tag = "21")]
+    ShardsSaved(v1::ReportSavedRequest),
+    #[prost(message, tag = "22")]
+    EndCheckpoint(EndCheckpoint),
+    #[prost(message, tag = "23")]
+    ScheduleCheckpoints(v1::ScheduleCheckpointsRequest),
+    #[prost(message, tag = "24")]
+    RestoreJob(RestoreJob),
+    #[prost(message, tag = "25")]
+    Rollback(RollbackShards),
+    #[prost(message, tag = "26")]
+    ReachBarrier(v1::RenewSessionRequest),
+    #[prost(message, tag = "80")]
+    StartMember(v1::JoinRequest),
+    #[prost(message, tag = "81")]
+    PauseJob(v1::PauseJobRequest),
+    #[prost(message, tag = "82")]
+    EvictSession(v1::EvictSessionRequest),
+    #[prost(message, tag = "60")]
+    DefineTaskQueue(v1::DefineTaskQueueRequest),
+    #[prost(message, tag = "61")]
+    AdvanceTaskQueue(v1::AdvanceTaskQueueRequest),
+    #[prost(message, tag = "70")]
+    SetConsistency(v1::SetConsistencyRequest),
+    #[prost(message, tag = "101")]
+    MarkForDeletion(CheckpointList),
+    #[prost(message, tag = "102")]
+    Pin(CheckpointList),
+    #[prost(message, tag = "103")]
+    ConfirmDeleted(CheckpointList),
+}
+
+/// A list of sessions, possibly of different jobs.
+#[derive(Clone, PartialEq, Message)]
+pub struct SessionList {
+    /// The sessions, each with its job.
+    #[prost(message, repeated, tag = "1")]
+    pub sessions: Vec<v1::CloseSessionRequest>,
+}
+
+/// A list of learners to add to shards.
+#[derive(Clone, PartialEq, Message)]
+pub struct LearnerList {
+    /// The learner assignments, at most one per shard.
+    #[prost(message, repeated, tag = "1")]
+    pub learners: Vec<LearnerEntry>,
+}
+
+/// Log encoding of [`LearnerAssignment`].
+#[derive(Clone, PartialEq, Message)]
+#[allow(missing_docs)]
+pub struct LearnerEntry {
+    #[prost(uint64, tag = "1")]
+    pub job: u64,
+    #[prost(uint32, tag = "2")]
+    pub shard: u32,
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
+    #[prost(uint64, tag = "4")]
+    pub set_version: u64,
+    #[prost(message, optional, tag = "5")]
+    pub server: Option<v1::ServerRef>,
+}
+
+impl From<LearnerAssignment> for LearnerEntry {
+    fn from(join: LearnerAssignment) -> Self {
+        LearnerEntry {
+            job: join.job.0,
+            shard: join.shard.0,
+            epoch: join.epoch.0,
+            set_version: join.set_version,
+            server: Some(join.server.into()),
+        }
+    }
+}
+
+impl TryFrom<LearnerEntry> for LearnerAssignment {
+    type Error = Invalid;
+
+    fn try_from(entry: LearnerEntry) -> Result<Self, Invalid> {
+        Ok(LearnerAssignment {
+            job: job(entry.job)?,
+            shard: ShardId(entry.shard),
+            epoch: Epoch(entry.epoch),
+            set_version: entry.set_version,
+            server: convert::server("server", entry.server)?,
+        })
+    }
+}
+
+/// A list of server incarnations.
+#[derive(Clone, PartialEq, Message)]
+pub struct ServerList {
+    /// The incarnations, each with its node ID.
+    #[prost(message, repeated, tag = "1")]
+    pub servers: Vec<v1::ServerRef>,
+}
+
+/// Command that creates a job from the contents of a checkpoint manifest.
+#[derive(Clone, PartialEq, Message)]
+#[allow(missing_docs)]
+pub struct RestoreJob {
+    #[prost(message, optional, tag = "1")]
+    pub spec: Option<v1::JobSpec>,
+    #[prost(message, repeated, tag = "2")]
+    pub variables: Vec<v1::Variable>,
+    #[prost(uint32, repeated, tag = "3")]
+    pub initialized: Vec<u32>,
+    #[prost(btree_map = "string, string", tag = "4")]
+    pub labels: BTreeMap<String, String>,
+    /// Sessions with IDs up to this value are closed.
+    #[prost(uint64, tag = "5")]
+    pub high_water: u64,
+    #[prost(message, optional, tag = "6")]
+    pub request: Option<v1::RestoreSpec>,
+    #[prost(bool, tag = "7")]
+    pub replace: bool,
+    /// See [`v1::RestoreJobRequest`].
+    #[prost(uint64, tag = "8")]
+    pub if_version: u64,
+    #[prost(message, optional, tag = "60")]
+    pub task_queue: Option<v1::TaskQueueRecord>,
+    #[prost(message, optional, tag = "110")]
+    pub consistency: Option<v1::Consistency>,
+}
+
+/// Command that rolls back lost shards of a job to a checkpoint.
+#[derive(Clone, PartialEq, Message)]
+#[allow(missing_docs)]
+pub struct RollbackShards {
+    #[prost(uint64, tag = "1")]
+    pub job: u64,
+    #[prost(string, tag = "2")]
+    pub uri: String,
+    /// Name of the job that the checkpoint was taken from.
+    #[prost(string, tag = "3")]
+    pub job_name: String,
+    #[prost(string, tag = "4")]
+    pub checkpoint: String,
+    /// Lowest allowed new primary epoch. The checkpoint contains only lower epochs.
+    #[prost(uint64, tag = "5")]
+    pub epoch_min: u64,
+    #[prost(message, repeated, tag = "6")]
+    pub shards: Vec<ShardRecoveryEntry>,
+    #[prost(btree_map = "string, string", tag = "7")]
+    pub labels: BTreeMap<String, String>,
+    #[prost(uint32, repeated, tag = "8")]
+    pub initialized: Vec<u32>,
+    #[prost(message, optional, tag = "60")]
+    pub task_queue: Option<v1::TaskQueueRecord>,
+}
+
+/// Log encoding of [`ShardRecovery`].
+#[derive(Clone, PartialEq, Message)]
+#[allow(missing_docs)]
+pub struct ShardRecoveryEntry {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    #[prost(message, optional, tag = "3")]
+    pub server: Option<v1::ServerRef>,
+    #[prost(uint64, tag = "4")]
+    pub marked_dead_at: u64,
+}
+
+impl From<ShardRecovery> for ShardRecoveryEntry {
+    fn from(recovery: ShardRecovery) -> Self {
+        let ShardRecovery { shard, epoch, server, marked_dead_at } = recovery;
+        ShardRecoveryEntry {
+            shard: shard.0,
+            epoch: epoch.0,
+            server: Some(server.into()),
+            marked_dead_at,
+        }
+    }
+}
+
+impl TryFrom<ShardRecoveryEntry> for ShardRecovery {
+    type Error = Invalid;
+
+    fn try_from(entry: ShardRecoveryEntry) -> Result<Self, Invalid> {
+        let server = convert::server("server", entry.server)?;
+        let (shard, epoch) = (ShardId(entry.shard), Epoch(entry.epoch));
+        Ok(ShardRecovery { shard, epoch, server, marked_dead_at: entry.marked_dead_at })
+    }
+}
+
+impl Body {
+    /// Validates the command and encodes it for the log, with `at_ms` as its proposal time.
+    ///
+    /// # Errors
+    /// Fails if the command is invalid or exceeds [`COMMAND_BYTES_MAX`].
+    pub fn to_log(self, at_ms: u64) -> Result<Vec<u8>, Invalid> {
+        if let Body::DefineVariables(request) = &self {
+            check_range("variables", request.variables.len() as u64, 0, VARIABLES_MAX)?;
+        }
+        let logged = LoggedCommand { body: Some(self), at_ms };
+        let bytes = logged.encoded_len();
+        if bytes > COMMAND_BYTES_MAX {
+            let problem = format!("is {bytes} bytes, but the limit is {COMMAND_BYTES_MAX}");
+            return Err(Invalid::new("request", problem));
+        }
+        let bytes = logged.encode_to_vec();
+        Command::try_from(logged)?;
+        Ok(bytes)
+    }
+}
+
+/// A validated command.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Command {
+    /// Registers a new incarnation of a server.
+    RegisterServer(Registration),
+    /// Changes a shard's in-sync set at the request of its primary.
+    ChangeInSync(InSyncChange),
+    /// Creates a job.
+    CreateJob(JobSpec),
+    /// Deletes a job and all its state. If a version is given, the job's view must have that
+    /// version.
+    DeleteJob(JobId, Option<u64>),
+    /// Defines variables on behalf of a session.
+    DefineVariables(JobId, SessionId, Vec<VariableSpec>),
+    /// Records that a session has pushed the initial values of these variables.
+    MarkInitialized(JobId, SessionId, Vec<VariableId>),
+    /// Sets or removes a job label.
+    LabelJob(JobId, LabelChange),
+    /// Opens a client session in a job.
+    OpenSession(JobId, NewSession),
+    /// Closes sessions that ended or expired.
+    CloseSessions(Vec<(JobId, SessionId)>),
+    /// Marks incarnations dead because they missed their heartbeats.
+    MarkDead(Vec<ServerRef>),
+    /// Revives an incarnation that was marked dead, sent a heartbeat again and is still in an
+    /// in-sync set.
+    Revive(ServerRef),
+    /// Assigns learners to shards that need another replica.
+    AddLearners(Vec<LearnerAssignment>),
+    /// Moves replicas or changes primaries.
+    Place(Vec<Placement>),
+    /// Uncordons, cordons or drains a server.
+    Admit(NodeId, Admission),
+    /// Removes a dead server from the cluster.
+    RemoveNode(NodeId),
+    /// Replaces a primary that has diverged, or that cannot reach backups that the leader can
+    /// reach.
+    ReplacePrimary(InSyncChange),
+    /// Starts a checkpoint: primaries must save their shards.
+    BeginCheckpoint(CheckpointStart),
+    /// Records shards that were saved for a checkpoint.
+    ShardsSaved(JobId, String, Vec<v1::ShardSaved>),
+    /// Completes or aborts a checkpoint.
+    EndCheckpoint(CheckpointEnd),
+    /// Sets a job's checkpoint schedule. `None` clears it, so that workers can set it again.
+    ScheduleCheckpoints(JobId, Option<v1::CheckpointSchedule>),
+    /// Creates a job from a checkpoint.
+    RestoreJob(JobRestore),
+    /// Rolls back lost shards to a checkpoint.
+    Rollback(RollbackPlan),
+    /// Records that a session has reached the barrier of the named checkpoint.
+    ReachBarrier(JobId, SessionId, String),
+    /// Binds the Raft member that was added at this address to the data directory with this ID.
+    StartMember(String, u64),
+    /// Pauses or resumes the workers of a job.
+    PauseJob(JobId, bool),
+    /// Closes a session at an operator's request.
+    EvictSession(JobId, SessionId),
+    /// Defines the job's task queue from a worker's plan.
+    DefineTaskQueue(JobId, SessionId, Plan),
+    /// Reports a worker's finished tasks and requests new ones from the task queue of this
+    /// generation.
+    AdvanceTaskQueue(JobId, SessionId, u64, Advance),
+    /// Changes the consistency modes of a job.
+    SetConsistency(JobId, ConsistencyChange),
+    /// Marks checkpoints for deletion unless they are in use.
+    MarkForDeletion(Checkpoints),
+    /// Protects a checkpoint from deletion while a job is restored from it.
+    Pin(CheckpointRef),
+    /// Records that these checkpoints have been deleted.
+    ConfirmDeleted(Checkpoints),
+}
+
+/// See [`v1::SetConsistencyRequest`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ConsistencyChange {
+    /// Replaces all consistency settings of the job.
+    All(Consistency),
+    /// Sets the mode of one variable.
+    Variable(VariableId, Mode),
+}
+
+/// Validated form of [`RestoreJob`].
+#[derive(Clone, Debug, PartialEq)]
+#[allow(missing_docs)]
+pub struct JobRestore {
+    pub spec: JobSpec,
+    pub variables: Vec<Variable>,
+    pub initialized: Vec<VariableId>,
+    pub labels: BTreeMap<String, String>,
+    pub high_water: u64,
+    pub request: RestoreSpec,
+    pub replace: bool,
+    pub if_version: Option<u64>,
+    pub task_queue: Option<TaskQueue>,
+    pub consistency: Consistency,
+}
+
+/// See [`v1::RegisterServerRequest`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub struct Registration {
+    pub name: String,
+    pub address: String,
+    pub zone: String,
+    pub request_id: String,
+    pub origin: String,
+    pub exclusive_name: bool,
+    pub isolation_ms: u64,
+    pub lease_ms: u64,
+}
+
+/// See [`v1::ChangeInSyncRequest`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub struct InSyncChange {
+    pub job: JobId,
+    pub shard: ShardId,
+    pub epoch: Epoch,
+    pub set_version: u64,
+    pub primary: ServerRef,
+    pub add: Vec<ServerRef>,
+    pub remove: Vec<ServerRef>,
+    pub diverged: bool,
+}
+
+/// See [`v1::LabelJobRequest`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub struct LabelChange {
+    pub key: String,
+    pub value: String,
+    pub expected: Option<String>,
+}
+
+/// See [`v1::OpenSessionRequest`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub struct NewSession {
+    pub name: String,
+    pub kind: v1::SessionKind,
+    pub request_id: String,
+}
+
+impl Command {
+    /// Decodes a log entry. Returns the command and its proposal time in milliseconds since the
+    /// Unix epoch.
+    ///
+    /// # Errors
+    /// Fails if the bytes were not written by [`Body::to_log`].
+    pub fn decode(bytes: &[u8]) -> Result<(Command, u64), Invalid> {
+        let logged = LoggedCommand::decode(bytes);
+        let logged = logged.map_err(|error| Invalid::new("command", error.to_string()))?;
+        let at_ms = logged.at_ms;
+        Ok((logged.try_into()?, at_ms))
+    }
+}
+
+impl TryFrom<LoggedCommand> for Command {
+    type Error = Invalid;
+
+    fn try_from(logged: LoggedCommand) -> Result<Command, Invalid> {
+        logged.body.ok_or_else(|| Invalid::new("command", "has an unknown type"))?.try_into()
+    }
+}
+
+impl TryFrom<Body> for Command {
+    type Error = Invalid;
+
+    fn try_from(body: Body) -> Result<Command, Invalid> {
+        Ok(match body {
+            Body::RegisterServer(request) => Command::RegisterServer(request.try_into()?),
+            Body::ChangeInSync(request) => Command::ChangeInSync(request.try_into()?),
+            Body::CreateJob(request) => {
+                let spec = request.spec.ok_or_else(|| Invalid::new("spec", "is required"))?;
+                Command::CreateJob(spec.try_into()?)
+            }
+            Body::DeleteJob(request) => {
+                Command::DeleteJob(job(request.job)?, nonzero(request.if_version))
+            }
+            Body::DefineVariables(request) => {
+                let variables = request.variables.into_iter().map(TryInto::try_into);
+                Command::DefineVariables(
+                    job(request.job)?,
+                    session(request.session)?,
+                    variables.collect::<Result<_, _>>()?,
+                )
+            }
+            Body::MarkInitialized(request) => Command::MarkInitialized(
+                job(request.job)?,
+                session(request.session)?,
+                request.variables.into_iter().map(VariableId).collect(),
+            ),
+            Body::LabelJob(request) => {
+                let id = job(request.job)?;
+                check_name("key", &request.key)?;
+                bounded("value", &request.value, LABEL_VALUE_BYTES_MAX)?;
+                let v1::LabelJobRequest { key, value, expected, .. } = request;
+                Command::LabelJob(id, LabelChange { key, value, expected })
+            }
+            Body::OpenSession(request) => {
+                let (id, kind) = (job(request.job)?, request.kind());
+                if kind == v1::SessionKind::Unspecified {
+                    return Err(Invalid::new("kind", "is missing or unknown"));
+                }
+                bounded("name", &request.name, TEXT_BYTES_MAX)?;
+                let request_id = request_id(request.request_id)?;
+                Command::OpenSession(id, NewSession { name: request.name, kind, request_id })
+            }
+            Body::CloseSessions(list) => {
+                let sessions = list.sessions.into_iter();
+                let checked = sessions.map(|one| Ok((job(one.job)?, session(one.session)?)));
+                Command::CloseSessions(checked.collect::<Result<_, Invalid>>()?)
+            }
+            Body::MarkDead(list) => Command::MarkDead(servers(list.servers)?),
+            Body::Revive(server) => Command::Revive(server.try_into()?),
+            Body::ReplacePrimary(request) => Command::ReplacePrimary(request.try_into()?),
+            Body::AddLearners(list) => {
+                let joins = list.learners.into_iter().map(LearnerAssignment::try_from);
+                Command::AddLearners(joins.collect::<Result<_, _>>()?)
+            }
+            Body::Place(request) => Command::Place(placements(request.placements)?),
+            Body::Admit(request) => {
+                let unknown = |_| Invalid::new("admission", "is unknown");
+                let admission = v1::Admission::try_from(request.admission).map_err(unknown)?;
+                Command::Admit(node(request.node)?, admission.into())
+            }
+            Body::RemoveNode(request) => Command::RemoveNode(node(request.node)?),
+            Body::BeginCheckpoint(begin) => Command::BeginCheckpoint(begin.try_into()?),
+            Body::ShardsSaved(report) => {
+                let job = job(report.job)?;
+                check_checkpoint(&report.checkpoint)?;
+                Command::ShardsSaved(job, report.checkpoint, report.saved)
+            }
+            Body::EndCheckpoint(end) => Command::EndCheckpoint(end.try_into()?),
+            Body::ScheduleCheckpoints(request) => {
+                let job = job(request.job)?;
+                if let Some(schedule) = &request.schedule {
+                    check_schedule(schedule)?;
+                }
+                Command::ScheduleCheckpoints(job, request.schedule)
+            }
+            Body::RestoreJob(restore) => Command::RestoreJob(restore.try_into()?),
+            Body::Rollback(rollback) => Command::Rollback(rollback.try_into()?),
+            Body::ReachBarrier(v1::RenewSessionRequest {
+                job: id,
+                session: one,
+                barrier_checkpoint: checkpoint_name,
+                ..
+            }) => {
+                check_checkpoint(&checkpoint_name)?;
+                Command::ReachBarrier(job(id)?, session(one)?, checkpoint_name)
+            }
+            Body::StartMember(v1::JoinRequest { address, directory_id: birth, .. }) => {
+                check_address("address", &address)?;
+                check_range("birth", birth, 1, u64::MAX)?;
+                Command::StartMember(address, birth)
+            }
+            Body::PauseJob(request) => Command::PauseJob(job(request.job)?, request.paused),
+            Body::EvictSession(request) => {
+                Command::EvictSession(job(request.job)?, session(request.session)?)
+            }
+            Body::DefineTaskQueue(request) => {
+                let v1::DefineTaskQueueRequest { job: id, session: one, plan } = request;
+                let plan = plan.ok_or_else(|| Invalid::new("plan", "is required"))?.try_into()?;
+                Command::DefineTaskQueue(job(id)?, session(one)?, plan)
+            }
+            Body::AdvanceTaskQueue(request) => {
+                let (id, one) = (job(request.job)?, session(request.session)?);
+                Command::AdvanceTaskQueue(id, one, request.generation, request.try_into()?)
+            }
+            Body::SetConsistency(request) => {
+                use v1::set_consistency_request::Change;
+                let id = job(request.job)?;
+                let missing = || Invalid::new("change", "is required");
+                let change = match request.change.ok_or_else(missing)? {
+                    Change::All(all) => {
+                        let count = all.variables.len() as u64;
+                        check_range("all.variables", count, 0, VARIABLES_MAX)?;
+                        ConsistencyChange::All(all.try_into()?)
+                    }
+                    Change::Variable(job_name) => {
+                        let (variable, mode) = clock::variable_mode(job_name)?;
+                        ConsistencyChange::Variable(variable, mode)
+                    }
+                };
+                Command::SetConsistency(id, change)
+            }
+            Body::MarkForDeletion(list) => Command::MarkForDeletion(list.try_into()?),
+            Body::Pin(list) => match Checkpoints::try_from(list)?.pop() {
+                Some((filed, _)) => Command::Pin(filed),
+                None => return Err(Invalid::new("checkpoints", "is required")),
+            },
+            Body::ConfirmDeleted(list) => Command::ConfirmDeleted(list.try_into()?),
+        })
+    }
+}
+
+impl From<Placement> for v1::ShardPlacement {
+    fn from(placement: Placement) -> Self {
+        use v1::shard_placement::Placing as Wire;
+        let Placement { job, shard, epoch, set_version, action: placing, reason } = placement;
+        v1::ShardPlacement {
+            job: job.0,
+            shard: shard.0,
+            epoch: epoch.0,
+            set_version,
+            reason,
+            placing: Some(match placing {
+                PlacementAction::Move(moving) => Wire::Move(moving.into()),
+                PlacementAction::Promote(to) => Wire::Promote(to.into()),
+                PlacementAction::Cancel => Wire::Cancel(true),
+            }),
+        }
+    }
+}
+
+impl TryFrom<v1::ShardPlacement> for Placement {
+    type Error = Invalid;
+
+    fn try_from(placement: v1::ShardPlacement) -> Result<Self, Invalid> {
+        use v1::shard_placement::Placing as Wire;
+        let v1::ShardPlacement { job: id, shard, epoch, set_version, reason, placing } = placement;
+        check_range("epoch", epoch, 1, u64::MAX)?;
+        check_range("set_version", set_version, 1, u64::MAX)?;
+        bounded("reason", &reason, TEXT_BYTES_MAX)?;
+        let missing = || Invalid::new("placing", "is required");
+        Ok(Placement {
+            job: job(id)?,
+            shard: ShardId(shard),
+            epoch: Epoch(epoch),
+            set_version,
+            reason,
+            action: match placing.ok_or_else(missing)? {
+                Wire::Move(moving) => PlacementAction::Move(moving.try_into()?),
+                Wire::Promote(to) => PlacementAction::Promote(to.try_into()?),
+                Wire::Cancel(true) => PlacementAction::Cancel,
+                Wire::Cancel(false) => return Err(missing()),
+            },
+        })
+    }
+}
+
+fn node(node: u32) -> Result<NodeId, Invalid> {
+    if node == 0 { Err(Invalid::new("node", "is required")) } else { Ok(NodeId(node)) }
+}
+
+impl TryFrom<RestoreJob> for JobRestore {
+    type Error = Invalid;
+
+    fn try_from(restore: RestoreJob) -> Result<Self, Invalid> {
+        let missing = |field| move || Invalid::new(field, "is required");
+        let RestoreJob {
+            spec,
+            variables,
+            initialized,
+            labels,
+            high_water,
+            request,
+            replace,
+            if_version,
+            task_queue,
+            consistency,
+        } = restore;
+        let request: RestoreSpec = request.ok_or_else(missing("order"))?.into();
+        check_uri(&request.uri)?;
+        check_name("order.job", &request.job)?;
+        check_checkpoint(&request.checkpoint)?;
+        // These values come from an untrusted file, so they must leave the counters space to grow.
+        check_range("order.epoch", request.epoch.0, 1, Lsn::EPOCH_MAX.0 / 2)?;
+        check_range("high_water", high_water, 0, SESSION_MAX)?;
+        let variables = variables.into_iter().map(Variable::try_from);
+        let variables = variables.collect::<Result<Vec<_>, _>>()?;
+        for (variable, id) in variables.iter().zip(1..) {
+            check_range("variables.id", variable.id.0.into(), id, id)?;
+        }
+        Ok(JobRestore {
+            spec: spec.ok_or_else(missing("spec"))?.try_into()?,
+            variables,
+            initialized: initialized.into_iter().map(VariableId).collect(),
+            labels,
+            high_water,
+            request,
+            replace,
+            if_version: nonzero(if_version),
+            task_queue: task_queue.map(TaskQueue::try_from).transpose()?,
+            consistency: consistency.unwrap_or_default().try_into()?,
+        })
+    }
+}
+
+impl TryFrom<RollbackShards> for RollbackPlan {
+    type Error = Invalid;
+
+    fn try_from(rollback: RollbackShards) -> Result<Self, Invalid> {
+        let RollbackShards {
+            job: id,
+            uri,
+            job_name,
+            checkpoint,
+            epoch_min,
+            shards,
+            labels,
+            initialized,
+            task_queue,
+        } = rollback;
+        check_uri(&uri)?;
+        check_name("of", &job_name)?;
+        check_checkpoint(&checkpoint)?;
+        check_range("epoch_min", epoch_min, 1, Lsn::EPOCH_MAX.0 / 2)?;
+        let shards = shards.into_iter().map(ShardRecovery::try_from).collect::<Result<_, _>>()?;
+        let from = Rollback { uri, job: job_name, checkpoint, shards: BTreeMap::new() };
+        let initialized = initialized.into_iter().map(VariableId).collect();
+        let (job, epoch_min) = (job(id)?, Epoch(epoch_min));
+        let task_queue = task_queue.map(TaskQueue::try_from).transpose()?;
+        Ok(RollbackPlan { job, from, epoch_min, shards, labels, initialized, task_queue })
+    }
+}
+
+impl TryFrom<v1::RegisterServerRequest> for Registration {
+    type Error = Invalid;
+
+    fn try_from(request: v1::RegisterServerRequest) -> Result<Self, Invalid> {
+        check_name("name", &request.name)?;
+        check_address("address", &request.address)?;
+        bounded("zone", &request.zone, TEXT_BYTES_MAX)?;
+        bounded("origin", &request.origin, TEXT_BYTES_MAX)?;
+        Ok(Registration {
+            name: request.name,
+            address: request.address,
+            zone: request.zone,
+            request_id: request_id(request.request_id)?,
+            origin: request.origin,
+            exclusive_name: request.exclusive_name,
+            isolation_ms: request.isolation_ms,
+            lease_ms: request.lease_ms,
+        })
+    }
+}
+
+impl TryFrom<v1::ChangeInSyncRequest> for InSyncChange {
+    type Error = Invalid;
+
+    fn try_from(request: v1::ChangeInSyncRequest) -> Result<Self, Invalid> {
+        check_range("epoch", request.epoch, 1, u64::MAX)?;
+        check_range("set_version", request.set_version, 1, u64::MAX)?;
+        Ok(InSyncChange {
+            job: job(request.job)?,
+            shard: ShardId(request.shard),
+            epoch: Epoch(request.epoch),
+            set_version: request.set_version,
+            primary: convert::server("primary", request.primary)?,
+            add: servers(request.add)?,
+            remove: servers(request.remove)?,
+            diverged: request.diverged,
+        })
+    }
+}
+
+/// Validates the required job ID of a request.
+///
+/// # Errors
+/// Fails if the ID is 0 (unset).
+pub fn job(job: u64) -> Result<JobId, Invalid> {
+    if job == 0 { Err(Invalid::new("job", "is required")) } else { Ok(JobId(job)) }
+}
+
+/// Validates the required session ID of a request.
+///
+/// # Errors
+/// Fails if the ID is 0 (unset).
+pub fn session(session: u64) -> Result<SessionId, Invalid> {
+    if session == 0 {
+        return Err(Invalid::new("session", "is required"));
+    }
+    Ok(SessionId(session))
+}
+
+/// Converts 0 (unset) to `None`.
+fn nonzero(number: u64) -> Option<u64> {
+    Some(number).filter(|&number| number > 0)
+}
+
+fn servers(servers: Vec<v1::ServerRef>) -> Result<Vec<ServerRef>, Invalid> {
+    servers.into_iter().map(ServerRef::try_from).collect()
+}
+
+/// Validates the placements of one request.
+pub(crate) fn placements(list: Vec<v1::ShardPlacement>) -> Result<Vec<Placement>, Invalid> {
+    check_range("placements", list.len() as u64, 0, PLACEMENTS_MAX)?;
+    list.into_iter().map(Placement::try_from).collect()
+}
+
+/// Checks that `address` has the form `host:port`.
+///
+/// # Errors
+/// Fails if the address is malformed or too long.
+pub fn check_address(field: &'static str, address: &str) -> Result<(), Invalid> {
+    bounded(field, address, TEXT_BYTES_MAX)?;
+    let known = address.rsplit_once(':').is_some_and(|(host, port)| {
+        !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
+    });
+    if known { Ok(()) } else { Err(Invalid::new(field, format!("{address:?} is not host:port"))) }
+}
+
+fn bounded(field: &'static str, text: &str, bytes_max: usize) -> Result<(), Invalid> {
+    if text.len() > bytes_max {
+        let problem = format!("is {} bytes, but the limit is {bytes_max}", text.len());
+        return Err(Invalid::new(field, problem));
+    }
+    Ok(())
+}
+
+fn check_schedule(schedule: &v1::CheckpointSchedule) -> Result<(), Invalid> {
+    if schedule.every_ms > 0 {
+        check_range("schedule.every_ms", schedule.every_ms, 1000, u64::MAX)?;
+    }
+    if schedule.is_enabled() {
+        check_uri(&schedule.uri)?;
+        check_range("schedule.full_every", schedule.full_every.into(), 0, CHAIN_MAX as u64)?;
+    }
+    Ok(())
+}
+
+fn check_checkpoint(name: &str) -> Result<(), Invalid> {
+    let checked = CheckpointName::new(name);
+    checked.map(|_| ()).map_err(|bad| Invalid::new("checkpoint", bad.problem))
+}
+
+/// Checks the syntax of a checkpoint location. Reachability is checked when the location is used.
+fn check_uri(uri: &str) -> Result<(), Invalid> {
+    bounded("uri", uri, URI_BYTES_MAX)?;
+    if uri.starts_with("file:///") || uri.starts_with("s3://") {
+        return Ok(());
+    }
+    Err(Invalid::new(
+        "uri",
+        format!("{uri:?} must have the form file:///directory or s3://bucket/prefix"),
+    ))
+}
+
+pub(crate) fn request_id(id: String) -> Result<String, Invalid> {
+    if id.is_empty() || id.len() > REQUEST_ID_BYTES_MAX {
+        let problem = format!("must be 1 to {REQUEST_ID_BYTES_MAX} bytes long");
+        return Err(Invalid::new("request_id", problem));
+    }
+    Ok(id)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,115 @@
+//! The jobs' task queues (docs/protocol.md 7.7). This module creates, replaces and captures them;
+//! [`TaskQueue`] assigns the tasks.
+
+use std::sync::Arc;
+
+use downpour_core::id::{JobId, SessionId};
+use downpour_core::protocol::task_queue::{Advance, Plan, TaskQueue};
+use downpour_proto::v1;
+use prost::Message as _;
+
+use super::size::task_queue_bytes;
+use super::{Job, Outcome, Rejection, Reply, State};
+
+impl State {
+    /// Defines the job's task queue. A worker with the same plan joins the existing queue. A
+    /// different plan replaces it only if the queue is finished or untouched.
+    pub(super) fn define_task_queue(
+        &mut self,
+        id: JobId,
+        session: SessionId,
+        plan: Plan,
+    ) -> Outcome {
+        check_worker(self.job(id)?, session)?;
+        if let Some(task_queue) = self.cluster.task_queues.get_mut(&id) {
+            let differences = task_queue.plan().differences(&plan);
+            if differences.is_empty() {
+                if plan.epochs > task_queue.plan().epochs {
+                    Arc::make_mut(task_queue).extend(plan.epochs);
+                }
+                return Ok(Reply::Done);
+            }
+            if !task_queue.is_finished() && !task_queue.is_untouched() {
+                let (epoch, epochs) = (task_queue.epoch() + 1, task_queue.plan().epochs);
+                return Err(Rejection::AlreadyExists(format!(
+                    "the job is in epoch {epoch} of {epochs} on a different data set: {}",
+                    differences.join("; ")
+                )));
+            }
+        }
+        self.check_size_limit(task_queue_bytes(&plan))?;
+        // Keep the clock, so that learning rate schedules continue.
+        let clock = self.cluster.task_queues.get(&id).map_or(0, |before| before.totals().clock);
+        self.set_task_queue(id, Some(TaskQueue::new(plan, 0).starting_at_clock(clock)));
+        // No checkpoint contains any task of the new queue.
+        if let Some(complete) = &mut self.job_mut(id).checkpoints.complete {
+            complete.tasks_done = 0;
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Applies a worker's request to the task queue. A request for another generation is ignored.
+    pub(super) fn advance_task_queue(
+        &mut self,
+        id: JobId,
+        session: SessionId,
+        generation: u64,
+        request: &Advance,
+    ) -> Outcome {
+        check_worker(self.job(id)?, session)?;
+        let task_queue = self.cluster.task_queues.get_mut(&id);
+        if let Some(task_queue) =
+            task_queue.filter(|task_queue| task_queue.generation() == generation)
+        {
+            Arc::make_mut(task_queue).advance(session, request);
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Replaces or removes the job's task queue. The new queue has a new generation and no leased
+    /// tasks.
+    pub(super) fn set_task_queue(&mut self, id: JobId, task_queue: Option<TaskQueue>) {
+        let generation = self.cluster.version;
+        let task_queue =
+            task_queue.map(|task_queue| Arc::new(task_queue.without_leases(generation)));
+        match task_queue {
+            Some(task_queue) => self.cluster.task_queues.insert(id, task_queue),
+            None => self.cluster.task_queues.remove(&id),
+        };
+    }
+
+    /// Returns a closing session's tasks to the queue.
+    pub(super) fn release_tasks(&mut self, id: JobId, session: SessionId) {
+        let task_queue = self.cluster.task_queues.get_mut(&id);
+        if let Some(task_queue) =
+            task_queue.filter(|task_queue| task_queue.leases(session).is_some())
+        {
+            Arc::make_mut(task_queue).release(session);
+        }
+    }
+
+    /// Returns the task queue as a checkpoint stores it, without leases.
+    pub(super) fn captured_task_queue(&self, id: JobId) -> Option<v1::TaskQueueRecord> {
+        let task_queue = self.cluster.task_queues.get(&id)?;
+        Some((&task_queue.without_leases(0)).into())
+    }
+
+    pub(super) fn captured_task_queue_bytes(&self, id: JobId) -> usize {
+        self.captured_task_queue(id).map_or(0, |task_queue| task_queue.encoded_len())
+    }
+}
+
+fn check_worker(job: &Job, session: SessionId) -> Result<(), Rejection> {
+    match job.sessions.get(&session) {
+        Some(open) if open.kind == v1::SessionKind::Worker => Ok(()),
+        Some(_) => {
+            let problem =
+                format!("session {session} is not a worker session and cannot take tasks");
+            Err(Rejection::FailedPrecondition(problem))
+        }
+        None => {
+            let problem = format!("job {} has no open session {session}", job.view.job);
+            Err(Rejection::NotFound(problem))
+        }
+    }
+}

@@ -1,0 +1,7 @@
+//! The cluster as the coordinator describes it: views, placement and rebalancing.
+
+pub mod checkpoint;
+pub mod placement;
+pub mod promotion_rate;
+pub mod rebalance;
+pub mod view;

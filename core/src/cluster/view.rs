@@ -1,0 +1,72 @@
+//! The state that coordinators publish to clients and servers.
+
+use crate::cluster::checkpoint::JobRequests;
+use crate::id::{JobId, ServerRef, ShardId, VariableId};
+use crate::model::spec::{JobSpec, Variable};
+use crate::protocol::consistency::Consistency;
+use crate::protocol::dedup::ClosedSessions;
+use crate::routing::ShardRoute;
+
+/// A job as clients and servers see it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct JobView {
+    /// The job's id.
+    pub job: JobId,
+    /// The job's definition.
+    pub spec: JobSpec,
+    /// Increases with every change to this view.
+    pub version: u64,
+    /// The variables in order of definition: variable `id` is at index `id - 1`.
+    pub variables: Vec<Variable>,
+    /// The route of each shard, indexed by shard id.
+    pub shards: Vec<ShardRoute>,
+    /// The sessions that have ended.
+    pub sessions: ClosedSessions,
+    /// The current checkpoint, restore and pause requests.
+    pub requests: JobRequests,
+    /// The job's consistency modes.
+    pub consistency: Consistency,
+}
+
+impl JobView {
+    /// Returns the variable with the given id.
+    #[must_use]
+    pub fn variable(&self, id: VariableId) -> Option<&Variable> {
+        self.variables.get((id.0 as usize).checked_sub(1)?)
+    }
+
+    /// Returns the route of `shard`.
+    #[must_use]
+    pub fn route(&self, shard: ShardId) -> Option<&ShardRoute> {
+        self.shards.get(shard.0 as usize)
+    }
+}
+
+/// A server as clients and other servers see it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeView {
+    /// The server's stable name.
+    pub name: String,
+    /// The server's id and latest incarnation.
+    pub server: ServerRef,
+    /// The `host:port` of its data plane.
+    pub address: String,
+    /// The server's zone. Backups are spread across zones.
+    pub zone: String,
+    /// False once this incarnation is marked dead.
+    pub alive: bool,
+    /// Whether the server may be assigned replicas.
+    pub admission: Admission,
+}
+
+/// An operator's setting for whether a server hosts replicas.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Admission {
+    /// The server accepts new replicas.
+    #[default]
+    Open,
+    /// The server keeps its replicas but accepts no new ones.
+    Cordoned,
+    /// The server's replicas are moved to other servers.
+    Draining,
+}

@@ -1,0 +1,8 @@
+//! Model definitions: variables, initial values, optimizers and row formats.
+
+pub mod init;
+pub mod optimizer;
+pub mod parameter;
+pub mod row_format;
+pub mod spec;
+pub mod tensor_bytes;

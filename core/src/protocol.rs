@@ -1,0 +1,7 @@
+//! State machines of the training protocol: deduplication, clocks and the task queue.
+
+pub mod clocks;
+pub mod consistency;
+pub mod dedup;
+pub mod lineage;
+pub mod task_queue;

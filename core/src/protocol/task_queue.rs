@@ -1,0 +1,463 @@
+//! The task queue, which assigns a dataset's tasks to workers, epoch by epoch (docs/protocol.md
+//! 7.7).
+//!
+//! A task is identified by its *position* in the epoch's order, which [`TaskOrder`] derives from a
+//! seed. Tasks are leased in ascending position, so completed tasks need no list: they are all
+//! positions before `next` that are neither leased nor returned.
+//!
+//! [`TaskQueue::advance`] first leases a task to a session *ahead*, when it can still be
+//! reassigned. It then marks the task as *started*, after which it stays with the session until
+//! that returns it or ends. Finally it records the task as done. A session trains a task only after
+//! a committed response marks it as started, so each task is trained once per epoch, and again only
+//! if its session ended before finishing it.
+
+mod order;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::id::SessionId;
+use crate::model::spec::{InvalidSpec, check_range};
+
+pub use order::TaskOrder;
+
+/// Maximum number of tasks in a dataset.
+pub const TASKS_MAX: u32 = 1 << 24;
+/// Maximum number of epochs.
+pub const EPOCHS_MAX: u64 = u32::MAX as u64;
+/// Maximum number of tasks that are leased or returned at once. This bounds the size of Raft
+/// snapshots, commands and manifests.
+pub const OUTSTANDING_MAX: usize = 16_384;
+/// Maximum number of started tasks per session, and likewise of tasks leased ahead.
+pub const LEASED_MAX: u32 = 4096;
+/// Maximum length of a dataset's fingerprint in bytes.
+const DATA_BYTES_MAX: u64 = 64;
+/// A worker is a straggler if its step latency exceeds the median of the others by this factor.
+const STRAGGLER_FACTOR: u64 = 2;
+
+/// Describes the data to train on. Workers that share a task queue must agree on everything but the
+/// number of epochs.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Plan {
+    /// A fingerprint that identifies the dataset.
+    pub data: String,
+    /// The number of tasks in the dataset.
+    pub tasks: u32,
+    /// The number of epochs to train.
+    pub epochs: u64,
+    /// The seed for shuffling the tasks.
+    pub seed: u64,
+    /// Whether tasks are shuffled. If not, they are trained in dataset order.
+    pub shuffled: bool,
+}
+
+/// The task leases and statistics of one session.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct WorkerLeases {
+    /// The sequence number of the latest request that was applied.
+    pub turn: u64,
+    /// The 95th percentile of step latency in microseconds, or 0 if unknown.
+    pub step_us: u64,
+    /// The positions of started tasks. They are not reassigned until the session returns them or
+    /// ends.
+    pub started: BTreeSet<u32>,
+    /// The positions of tasks leased ahead, which may be reassigned.
+    pub ahead: BTreeSet<u32>,
+    /// The number of tasks that the session has completed, over all epochs.
+    pub done: u64,
+}
+
+impl WorkerLeases {
+    fn leased(&self) -> usize {
+        self.started.len() + self.ahead.len()
+    }
+}
+
+/// Training totals over all epochs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Totals {
+    /// The number of completed tasks.
+    pub tasks: u64,
+    /// The number of samples in those tasks.
+    pub samples: u64,
+    /// One more than the highest clock at which a task was completed.
+    pub clock: u64,
+}
+
+/// The state of a job's tasks.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct TaskQueue {
+    plan: Plan,
+    /// Distinguishes this queue from the job's earlier ones. Requests for another generation have
+    /// no effect.
+    generation: u64,
+    /// The current epoch, from 0. Equals the plan's number of epochs when training is finished.
+    epoch: u64,
+    /// The first position that has never been leased in this epoch.
+    next: u32,
+    /// Tasks that were leased and then returned unfinished.
+    returned: BTreeSet<u32>,
+    workers: BTreeMap<SessionId, WorkerLeases>,
+    totals: Totals,
+    /// The session that completed the last task of the last epoch.
+    finished_by: Option<SessionId>,
+}
+
+/// The fields of a task queue, for serialization. [`TaskQueue::from_parts`] validates them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub struct TaskQueueParts {
+    pub plan: Plan,
+    pub generation: u64,
+    pub epoch: u64,
+    pub next: u32,
+    pub returned: BTreeSet<u32>,
+    pub workers: BTreeMap<SessionId, WorkerLeases>,
+    pub totals: Totals,
+    pub finished_by: Option<SessionId>,
+}
+
+/// A worker's progress report and request for tasks. `turn` increases with each request, so
+/// duplicate and stale requests have no effect.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Advance {
+    /// The request's sequence number, from 1.
+    pub turn: u64,
+    /// The epoch that the positions refer to.
+    pub epoch: u64,
+    /// Tasks whose pushes have all been acknowledged.
+    pub done: Vec<CompletedTask>,
+    /// Tasks that the worker returns untrained or partially trained.
+    pub returned: Vec<u32>,
+    /// The desired number of started, unfinished tasks.
+    pub started: u32,
+    /// The desired number of additional tasks leased ahead.
+    pub ahead: u32,
+    /// See [`WorkerLeases::step_us`].
+    pub step_us: u64,
+    /// Whether the worker returns all its tasks and wants no more.
+    pub leave: bool,
+}
+
+/// A completed task.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CompletedTask {
+    /// The task's position in the epoch.
+    pub position: u32,
+    /// The clock of the step that trained the task's last sample.
+    pub clock: u64,
+    /// The number of samples in the task.
+    pub rows: u64,
+}
+
+impl Plan {
+    /// Checks that all fields are within bounds.
+    ///
+    /// # Errors
+    /// Fails with the name of the invalid field.
+    pub fn validate(&self) -> Result<(), InvalidSpec> {
+        check_range("data", self.data.len() as u64, 1, DATA_BYTES_MAX)?;
+        check_range("tasks", self.tasks.into(), 1, TASKS_MAX.into())?;
+        check_range("epochs", self.epochs, 1, EPOCHS_MAX)
+    }
+
+    /// Returns the order of the tasks in an epoch.
+    #[must_use]
+    pub fn order(&self, epoch: u64) -> TaskOrder {
+        TaskOrder::new(self.tasks, self.shuffled.then_some(self.seed), epoch)
+    }
+
+    /// Describes how `now` differs from this plan. Returns an empty list if both cover the same
+    /// rows in the same order.
+    #[must_use]
+    pub fn differences(&self, now: &Plan) -> Vec<String> {
+        let mut differences = Vec::new();
+        if (&self.data, self.tasks) != (&now.data, now.tasks) {
+            let (was, is) = (self.tasks, now.tasks);
+            differences.push(format!(
+                "the training data has different files or rows (was {was} tasks, now {is})"
+            ));
+        }
+        match (self.shuffled, now.shuffled) {
+            (true, true) if self.seed != now.seed => {
+                differences.push(format!("the seed changed from {} to {}", self.seed, now.seed));
+            }
+            (true, false) => differences.push("shuffling was turned off".into()),
+            (false, true) => differences.push("shuffling was turned on".into()),
+            _ => {}
+        }
+        differences
+    }
+}
+
+impl TaskQueue {
+    /// Creates a queue in which no task is done.
+    #[must_use]
+    pub fn new(plan: Plan, generation: u64) -> Self {
+        TaskQueue {
+            plan,
+            generation,
+            epoch: 0,
+            next: 0,
+            returned: BTreeSet::new(),
+            workers: BTreeMap::new(),
+            totals: Totals::default(),
+            finished_by: None,
+        }
+    }
+
+    /// Continues counting steps from `clock`, for a job that has already trained on other data.
+    #[must_use]
+    pub fn starting_at_clock(mut self, clock: u64) -> Self {
+        self.totals.clock = clock;
+        self
+    }
+
+    /// Returns the training plan.
+    #[must_use]
+    pub fn plan(&self) -> &Plan {
+        &self.plan
+    }
+
+    /// Returns the generation, which distinguishes this queue from the job's earlier ones.
+    #[must_use]
+    pub fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    /// Returns the current epoch, from 0, or the number of epochs once training is finished.
+    #[must_use]
+    pub fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    /// Returns true if every task of every epoch is done.
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
+        self.epoch >= self.plan.epochs
+    }
+
+    /// Returns the totals over all epochs.
+    #[must_use]
+    pub fn totals(&self) -> Totals {
+        self.totals
+    }
+
+    /// Returns the session that completed the last task of the last epoch.
+    #[must_use]
+    pub fn finished_by(&self) -> Option<SessionId> {
+        self.finished_by
+    }
+
+    /// Returns the leases of a session.
+    #[must_use]
+    pub fn leases(&self, session: SessionId) -> Option<&WorkerLeases> {
+        self.workers.get(&session)
+    }
+
+    /// Returns the numbers of leased and of pending tasks in the current epoch.
+    #[must_use]
+    pub fn leased_and_pending(&self) -> (u32, u32) {
+        if self.is_finished() {
+            return (0, 0);
+        }
+        let leased: usize = self.workers.values().map(WorkerLeases::leased).sum();
+        (leased as u32, self.plan.tasks - self.next + self.returned.len() as u32)
+    }
+
+    /// Returns the number of completed tasks in the current epoch.
+    #[must_use]
+    pub fn done(&self) -> u32 {
+        let (leased, pending) = self.leased_and_pending();
+        self.plan.tasks - leased - pending
+    }
+
+    /// Returns true if no task has been completed and none is leased.
+    #[must_use]
+    pub fn is_untouched(&self) -> bool {
+        self.totals.tasks == 0 && self.workers.values().all(|leases| leases.leased() == 0)
+    }
+
+    /// Raises the number of epochs. A smaller number has no effect.
+    pub fn extend(&mut self, epochs: u64) {
+        if epochs > self.plan.epochs {
+            self.plan.epochs = epochs;
+            self.finished_by = None;
+        }
+    }
+
+    /// Records a session's progress and leases it the tasks it requests, as far as they are
+    /// available.
+    pub fn advance(&mut self, session: SessionId, request: &Advance) {
+        let leases = self.workers.entry(session).or_default();
+        if request.turn <= leases.turn {
+            return;
+        }
+        (leases.turn, leases.step_us) = (request.turn, request.step_us);
+        // A report for an earlier epoch is a duplicate, because an epoch ends only when all its
+        // tasks are done.
+        if request.epoch == self.epoch {
+            for done in &request.done {
+                if leases.started.remove(&done.position) {
+                    leases.done += 1;
+                    self.totals.tasks += 1;
+                    self.totals.samples = self.totals.samples.saturating_add(done.rows);
+                    self.totals.clock = self.totals.clock.max(done.clock.saturating_add(1));
+                }
+            }
+            for position in &request.returned {
+                if leases.started.remove(position) || leases.ahead.remove(position) {
+                    self.returned.insert(*position);
+                }
+            }
+        }
+        if request.leave {
+            self.returned.append(&mut leases.started);
+            self.returned.append(&mut leases.ahead);
+        }
+        if !self.is_finished() && self.leased_and_pending() == (0, 0) {
+            (self.epoch, self.next) = (self.epoch + 1, 0);
+            self.finished_by = self.is_finished().then_some(session);
+        }
+        if !request.leave && !self.is_finished() {
+            self.grant(session, request.started.min(LEASED_MAX), request.ahead.min(LEASED_MAX));
+        }
+    }
+
+    /// Returns true if [`TaskQueue::advance`] would change more than the session's turn and step
+    /// latency.
+    #[must_use]
+    pub fn would_change(&self, session: SessionId, request: &Advance) -> bool {
+        let mut after = self.clone();
+        after.advance(session, request);
+        let default = WorkerLeases::default();
+        let now = self.leases(session).unwrap_or(&default);
+        let leases_after = after.leases(session).unwrap_or(&default);
+        let same = (&leases_after.started, &leases_after.ahead) == (&now.started, &now.ahead);
+        // Leaving counts even without tasks: it must prevent the session's delayed requests from
+        // leasing any.
+        let leaves = request.leave && request.turn > now.turn;
+        !same || leases_after.done != now.done || after.epoch != self.epoch || leaves
+    }
+
+    fn grant(&mut self, session: SessionId, started: u32, ahead: u32) {
+        let mut out = self.workers.values().map(WorkerLeases::leased).sum();
+        while self.count(session, |leases| &leases.started) < started {
+            let own = self.workers.get_mut(&session).and_then(|leases| leases.ahead.pop_first());
+            let Some(position) =
+                own.or_else(|| self.take(&mut out)).or_else(|| self.steal(session))
+            else {
+                break;
+            };
+            self.workers.entry(session).or_default().started.insert(position);
+        }
+        while self.count(session, |leases| &leases.ahead) < ahead {
+            let Some(position) = self.take(&mut out) else { break };
+            self.workers.entry(session).or_default().ahead.insert(position);
+        }
+    }
+
+    fn count(&self, session: SessionId, of: impl Fn(&WorkerLeases) -> &BTreeSet<u32>) -> u32 {
+        self.workers.get(&session).map_or(0, |leases| of(leases).len() as u32)
+    }
+
+    /// Takes a pending task, if any. `out` is the number of leased tasks, and is updated.
+    fn take(&mut self, out: &mut usize) -> Option<u32> {
+        let position = self.returned.pop_first().or_else(|| {
+            let new = self.next < self.plan.tasks && *out < OUTSTANDING_MAX;
+            self.next += u32::from(new);
+            new.then(|| self.next - 1)
+        })?;
+        *out += 1;
+        Some(position)
+    }
+
+    /// If `session` has no started task, takes an unstarted one from the session that would reach
+    /// it last.
+    fn steal(&mut self, session: SessionId) -> Option<u32> {
+        if self.count(session, |leases| &leases.started) > 0 {
+            return None;
+        }
+        let waits =
+            |leases: &WorkerLeases| leases.step_us.max(1).saturating_mul(leases.leased() as u64);
+        let others = self.workers.iter().filter(|(id, _)| **id != session);
+        let (&from, _) = others
+            .filter(|(_, leases)| !leases.ahead.is_empty())
+            .max_by_key(|(id, leases)| (waits(leases), **id))?;
+        self.workers.get_mut(&from)?.ahead.pop_last()
+    }
+
+    /// Returns true if a session is a straggler: its steps take much longer than those of the
+    /// others. It should start a task only when it is idle.
+    #[must_use]
+    pub fn is_straggler(&self, session: SessionId) -> bool {
+        let mine = self.leases(session).map_or(0, |leases| leases.step_us);
+        let others = self.workers.iter().filter(|(id, _)| **id != session);
+        let mut others: Vec<u64> =
+            others.map(|(_, leases)| leases.step_us).filter(|&step_us| step_us > 0).collect();
+        others.sort_unstable();
+        let median = others.get(others.len().saturating_sub(1) / 2);
+        median.is_some_and(|&median| mine > median.saturating_mul(STRAGGLER_FACTOR))
+    }
+
+    /// Releases the tasks of a session that has ended, so that others can lease them.
+    pub fn release(&mut self, session: SessionId) {
+        if let Some(mut leases) = self.workers.remove(&session) {
+            self.returned.append(&mut leases.started);
+            self.returned.append(&mut leases.ahead);
+        }
+    }
+
+    /// Returns a copy without leases, for checkpoints and restores. Completed tasks stay completed,
+    /// and leased tasks become pending.
+    #[must_use]
+    pub fn without_leases(&self, generation: u64) -> TaskQueue {
+        let mut queue = self.clone();
+        let sessions: Vec<SessionId> = queue.workers.keys().copied().collect();
+        sessions.into_iter().for_each(|session| queue.release(session));
+        TaskQueue { generation, finished_by: None, ..queue }
+    }
+
+    /// Returns the queue's fields for serialization.
+    #[must_use]
+    pub fn to_parts(&self) -> TaskQueueParts {
+        let TaskQueue { plan, generation, epoch, next, returned, workers, totals, finished_by } =
+            self.clone();
+        TaskQueueParts { plan, generation, epoch, next, returned, workers, totals, finished_by }
+    }
+
+    /// Rebuilds a queue from its serialized fields.
+    ///
+    /// # Errors
+    /// Fails if the fields are inconsistent.
+    pub fn from_parts(parts: TaskQueueParts) -> Result<TaskQueue, InvalidSpec> {
+        let TaskQueueParts {
+            plan,
+            generation,
+            epoch,
+            next,
+            returned,
+            workers,
+            totals,
+            finished_by,
+        } = parts;
+        plan.validate()?;
+        check_range("epoch", epoch, 0, plan.epochs)?;
+        check_range("next", next.into(), 0, plan.tasks.into())?;
+        let out = workers.values().flat_map(|leases| leases.started.iter().chain(&leases.ahead));
+        let mut seen = returned.clone();
+        let (mut count, mut last) = (returned.len(), returned.last().copied());
+        for &position in out {
+            count += 1;
+            last = last.max(Some(position));
+            seen.insert(position);
+        }
+        if seen.len() != count || last.is_some_and(|last| last >= next) {
+            let problem = "a task is listed twice, or was never leased";
+            return Err(InvalidSpec::new("returned", problem));
+        }
+        check_range("returned", count as u64, 0, OUTSTANDING_MAX as u64)?;
+        Ok(TaskQueue { plan, generation, epoch, next, returned, workers, totals, finished_by })
+    }
+}

@@ -1,0 +1,5 @@
+//! CPU features: instruction set dispatch, prefetching and byte search.
+
+pub mod find_bytes;
+pub mod instruction_set;
+pub mod prefetch;

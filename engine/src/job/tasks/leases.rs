@@ -1,0 +1,465 @@
+//! This worker's view of its leased tasks: what to request next, and what the reader may read.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use downpour_core::protocol::task_queue::LEASED_MAX;
+use downpour_proto::v1;
+
+/// Number of tasks started ahead of the one being read, so that training continues while there is
+/// no coordinator leader (docs/protocol.md 9).
+const STARTED_AHEAD: u32 = 2;
+/// Number of tasks leased beyond the started ones, so that this worker gets consecutive data unless
+/// an idle worker takes them.
+const LEASED_AHEAD: u32 = 2;
+
+/// The lease state of one worker.
+#[derive(Debug)]
+pub(super) struct TaskLeases {
+    generation: u64,
+    epoch: u64,
+    epochs: u64,
+    /// The sequence number of the session's latest request, across all loops.
+    request_seq: Arc<AtomicU64>,
+    /// The sequence number of this loop's latest request. `answered` is that of the latest answered
+    /// one.
+    turn: u64,
+    answered: u64,
+    /// Started tasks that the reader has not taken yet.
+    queue: BTreeSet<u32>,
+    /// Tasks being released, until the coordinators confirm it. The reader never gets them, even if
+    /// the requests are lost.
+    releasing: BTreeSet<u32>,
+    /// Tasks that the reader has taken and that are not fully trained.
+    open: BTreeSet<u32>,
+    /// Completed tasks, until the coordinators confirm them.
+    done: Vec<v1::TaskDone>,
+    /// Number of entries of `done` that the latest request reported.
+    reported: usize,
+    leased: bool,
+    slow: bool,
+    /// The latest sequence number at the time the reader started waiting.
+    waiting_since: Option<u64>,
+    /// True if the latest response had no task to read.
+    none_available: bool,
+}
+
+/// The result of the reader's request for a task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Grant {
+    /// The task to read.
+    Task { epoch: u64, position: u32 },
+    /// All remaining tasks of the epoch are in progress, here or on other workers.
+    NoneAvailable,
+    /// The reader must wait for a response and try again.
+    Wait,
+    /// All epochs are complete.
+    Over,
+}
+
+/// The response is from a different task queue, so the worker cannot continue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct TaskQueueChanged;
+
+impl TaskLeases {
+    /// Creates the state. The coordinators ignore requests whose sequence number does not increase,
+    /// so all loops of a session share `request_seq`.
+    pub(super) fn new(view: &v1::TaskQueueView, request_seq: &Arc<AtomicU64>) -> Self {
+        let turn = request_seq.load(Ordering::Relaxed);
+        Self {
+            request_seq: request_seq.clone(),
+            generation: view.generation,
+            epoch: view.epoch,
+            epochs: view.plan.as_ref().map_or(0, |plan| plan.epochs),
+            turn,
+            answered: turn,
+            queue: BTreeSet::new(),
+            releasing: BTreeSet::new(),
+            open: BTreeSet::new(),
+            done: Vec::new(),
+            reported: 0,
+            leased: false,
+            slow: false,
+            waiting_since: None,
+            none_available: false,
+        }
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        self.epoch >= self.epochs
+    }
+
+    /// Returns the next task for the reader. If there is none, the next request asks for one.
+    pub(super) fn take(&mut self) -> Grant {
+        if self.is_over() {
+            return Grant::Over;
+        }
+        if let Some(position) = self.queue.pop_first() {
+            self.waiting_since = None;
+            self.open.insert(position);
+            return Grant::Task { epoch: self.epoch, position };
+        }
+        let since = *self.waiting_since.get_or_insert(self.turn);
+        // Trust only a response to a request sent after the reader started waiting.
+        if self.none_available && self.answered > since {
+            Grant::NoneAvailable
+        } else {
+            Grant::Wait
+        }
+    }
+
+    /// Marks a task as done once all its pushes are acknowledged.
+    pub(super) fn done(&mut self, task: v1::TaskDone) {
+        if self.open.remove(&task.position) {
+            self.done.push(task);
+        }
+    }
+
+    /// Returns true if all taken tasks are trained and confirmed by the coordinators.
+    pub(super) fn is_drained(&self) -> bool {
+        self.open.is_empty() && self.done.is_empty()
+    }
+
+    /// Returns true if there are completed tasks to report.
+    pub(super) fn has_unreported(&self) -> bool {
+        !self.done.is_empty()
+    }
+
+    /// Returns true if the reader is waiting for a task.
+    pub(super) fn is_reader_waiting(&self) -> bool {
+        self.waiting_since.is_some()
+    }
+
+    /// Returns the current epoch.
+    pub(super) fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    /// Returns true if the reader will soon run out of tasks and more may be available.
+    pub(super) fn is_running_low(&self) -> bool {
+        !self.is_over()
+            && !self.slow
+            && (self.queue.len() as u32) < STARTED_AHEAD
+            && (self.leased || !self.none_available)
+    }
+
+    /// Returns true if the worker can only wait, for other workers or for its in-flight steps.
+    pub(super) fn is_idle(&self) -> bool {
+        let knows = self.waiting_since.is_some_and(|since| self.answered > since);
+        knows && self.none_available && self.done.is_empty()
+    }
+
+    /// Builds the next request, which reports completed tasks and asks for new ones.
+    pub(super) fn request(&mut self, step_us: u64, leave: bool) -> v1::AdvanceTaskQueueRequest {
+        self.turn = self.request_seq.fetch_add(1, Ordering::Relaxed) + 1;
+        self.reported = self.done.len().min(LEASED_MAX as usize);
+        // While a straggler has something to read, it releases the tasks that it has not begun.
+        if self.slow && self.waiting_since.is_none() && !self.open.is_empty() {
+            self.releasing.append(&mut self.queue);
+        }
+        let beyond = match (self.slow, self.waiting_since) {
+            (false, _) => STARTED_AHEAD,
+            // Request a task only if nothing is being released. A released task could be granted
+            // again at once, and a delayed duplicate request would then revoke it while it is being
+            // read.
+            (true, Some(_)) if self.releasing.is_empty() => 1,
+            (true, _) => 0,
+        };
+        v1::AdvanceTaskQueueRequest {
+            generation: self.generation,
+            sequence: self.turn,
+            epoch: self.epoch,
+            done: self.done[..self.reported].to_vec(),
+            returned: self.releasing.iter().copied().collect(),
+            started: self.open.len() as u32 + beyond,
+            ahead: if self.slow { 0 } else { LEASED_AHEAD },
+            step_us,
+            leave,
+            ..v1::AdvanceTaskQueueRequest::default()
+        }
+    }
+
+    /// Applies the response to the latest request.
+    pub(super) fn answered(
+        &mut self,
+        reply: &v1::AdvanceTaskQueueResponse,
+    ) -> Result<(), TaskQueueChanged> {
+        let view = reply.task_queue.as_ref().filter(|view| view.generation == self.generation);
+        let view = view.ok_or(TaskQueueChanged)?;
+        self.done.drain(..self.reported);
+        (self.reported, self.answered) = (0, self.turn);
+        if view.epoch != self.epoch {
+            // The epoch has ended, so all its tasks are done.
+            self.open.clear();
+            self.done.clear();
+        }
+        self.epoch = view.epoch;
+        self.epochs = view.plan.as_ref().map_or(0, |plan| plan.epochs);
+        let untrained = |position: &u32| {
+            !self.open.contains(position) && self.done.iter().all(|done| done.position != *position)
+        };
+        self.queue = reply.started.iter().copied().filter(untrained).collect();
+        self.leased = !reply.ahead.is_empty();
+        self.slow = reply.slow;
+        // A worker at the limit of started tasks cannot start a leased one until it completes some.
+        let full = self.open.len() >= LEASED_MAX as usize;
+        // A request that releases tasks does not ask for any.
+        let asked = std::mem::take(&mut self.releasing).is_empty();
+        self.none_available = asked && self.queue.is_empty() && (!self.leased || full);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use downpour_core::hash::mix64;
+    use downpour_core::id::SessionId;
+    use downpour_core::protocol::task_queue::{Advance, Plan, TaskQueue};
+
+    use super::*;
+
+    fn view(epoch: u64, pending: u32) -> v1::TaskQueueView {
+        let plan = v1::TaskQueuePlan { tasks: 9, epochs: 2, ..Default::default() };
+        v1::TaskQueueView { generation: 7, plan: Some(plan), epoch, pending, ..Default::default() }
+    }
+
+    fn reply(
+        epoch: u64,
+        pending: u32,
+        started: &[u32],
+        ahead: &[u32],
+    ) -> v1::AdvanceTaskQueueResponse {
+        let (started, ahead) = (started.to_vec(), ahead.to_vec());
+        v1::AdvanceTaskQueueResponse {
+            task_queue: Some(view(epoch, pending)),
+            started,
+            ahead,
+            slow: false,
+        }
+    }
+
+    fn done(position: u32) -> v1::TaskDone {
+        v1::TaskDone { position, clock: 1, rows: 1 }
+    }
+
+    fn task(position: u32) -> Grant {
+        Grant::Task { epoch: 0, position }
+    }
+
+    #[test]
+    fn only_started_tasks_are_read_and_only_once() {
+        let mut leases = TaskLeases::new(&view(0, 9), &Arc::default());
+        assert_eq!(leases.take(), Grant::Wait);
+        let request = leases.request(0, false);
+        assert_eq!((request.sequence, request.started, request.ahead), (1, 2, 2));
+        leases.answered(&reply(0, 5, &[0, 1], &[2, 3])).unwrap();
+        assert_eq!((leases.take(), leases.take(), leases.take()), (task(0), task(1), Grant::Wait));
+        assert_eq!(leases.request(0, false).started, 4, "two are open");
+        leases.answered(&reply(0, 5, &[0, 1, 2, 3], &[])).unwrap();
+        leases.done(done(0));
+        assert_eq!(leases.take(), task(2));
+        // The response to a request sent before the task was done still lists it.
+        let request = leases.request(0, false);
+        assert_eq!((request.done.len(), request.started), (1, 4));
+        leases.done(done(1));
+        leases.answered(&reply(0, 5, &[1, 2, 3], &[])).unwrap();
+        assert_eq!((leases.take(), leases.take()), (task(3), Grant::Wait));
+        assert_eq!(leases.request(0, false).done, [done(1)]);
+    }
+
+    #[test]
+    fn only_a_fresh_response_reports_no_tasks() {
+        let mut leases = TaskLeases::new(&view(0, 9), &Arc::default());
+        leases.request(0, false);
+        leases.answered(&reply(0, 0, &[], &[])).unwrap();
+        assert_eq!(leases.take(), Grant::Wait, "the response predates the wait");
+        assert!(
+            leases.is_reader_waiting() && !leases.is_idle(),
+            "the next request must not be delayed"
+        );
+        leases.request(0, false);
+        leases.answered(&reply(0, 0, &[], &[])).unwrap();
+        assert!(leases.is_idle());
+        assert_eq!((leases.take(), leases.take()), (Grant::NoneAvailable, Grant::NoneAvailable));
+        leases.request(0, false);
+        leases.answered(&reply(1, 7, &[0, 1], &[])).unwrap();
+        assert_eq!(leases.take(), Grant::Task { epoch: 1, position: 0 });
+        leases.answered(&reply(2, 0, &[], &[])).unwrap();
+        assert_eq!(leases.take(), Grant::Over);
+    }
+
+    #[test]
+    fn lost_response_neither_loses_nor_repeats_a_task() {
+        let mut leases = TaskLeases::new(&view(0, 9), &Arc::default());
+        leases.request(0, false);
+        leases.answered(&reply(0, 5, &[0, 1], &[])).unwrap();
+        leases.take();
+        leases.done(done(0));
+        assert_eq!(leases.request(0, false).done.len(), 1);
+        // The response is lost.
+        let again = leases.request(0, false);
+        assert_eq!((again.done, again.sequence), (vec![done(0)], 3));
+        leases.answered(&reply(0, 5, &[1], &[])).unwrap();
+        assert!(!leases.has_unreported());
+        leases.done(done(0));
+        assert!(!leases.has_unreported(), "the task is no longer open");
+    }
+
+    #[test]
+    fn straggler_starts_a_task_only_when_it_has_none() {
+        let mut leases = TaskLeases::new(&view(0, 9), &Arc::default());
+        leases.request(0, false);
+        let slow = v1::AdvanceTaskQueueResponse { slow: true, ..reply(0, 5, &[0], &[]) };
+        leases.answered(&slow).unwrap();
+        leases.take();
+        assert!(!leases.is_running_low());
+        let request = leases.request(0, false);
+        assert_eq!((request.started, request.ahead), (1, 0));
+        leases.answered(&slow).unwrap();
+        leases.take();
+        assert_eq!(leases.request(0, false).started, 2);
+    }
+
+    #[test]
+    fn straggler_releases_unread_tasks_until_regranted() {
+        let mut leases = TaskLeases::new(&view(0, 9), &Arc::default());
+        let slow = |started: &[u32]| v1::AdvanceTaskQueueResponse {
+            slow: true,
+            ..reply(0, 5, started, &[])
+        };
+        leases.request(0, false);
+        leases.answered(&slow(&[0, 1, 2])).unwrap();
+        assert!(leases.request(0, false).returned.is_empty(), "the reader has no open task");
+        leases.answered(&slow(&[0, 1, 2])).unwrap();
+        assert_eq!(leases.take(), task(0));
+        let request = leases.request(0, false);
+        assert_eq!((request.returned, request.started), (vec![1, 2], 1));
+        // The response is lost, but the request may have been applied.
+        assert_eq!(leases.take(), Grant::Wait);
+        let again = leases.request(0, false);
+        assert_eq!((again.returned, again.started), (vec![1, 2], 1));
+        leases.answered(&slow(&[0])).unwrap();
+        assert_eq!(leases.take(), Grant::Wait, "no task was requested");
+        let request = leases.request(0, false);
+        assert_eq!((request.returned, request.started), (vec![], 2));
+        leases.answered(&slow(&[0, 1])).unwrap();
+        assert_eq!(leases.take(), task(1));
+    }
+
+    /// Applies a request as the coordinators do, skipping it if it would change nothing.
+    fn apply_request(
+        task_queue: &mut TaskQueue,
+        session: SessionId,
+        request: &v1::AdvanceTaskQueueRequest,
+    ) {
+        let request = Advance::try_from(request.clone()).unwrap();
+        if task_queue.would_change(session, &request) {
+            task_queue.advance(session, &request);
+        }
+    }
+
+    fn response_for(task_queue: &TaskQueue, session: SessionId) -> v1::AdvanceTaskQueueResponse {
+        let leased_tasks = task_queue.leases(session).cloned().unwrap_or_default();
+        v1::AdvanceTaskQueueResponse {
+            started: leased_tasks.started.into_iter().collect(),
+            ahead: leased_tasks.ahead.into_iter().collect(),
+            slow: task_queue.is_straggler(session),
+            task_queue: Some(task_queue.into()),
+        }
+    }
+
+    /// Two workers alternate at being slow. Requests are lost or delayed, and responses are lost.
+    #[test]
+    fn released_tasks_are_trained_once_despite_lost_messages() {
+        let (mut released, tasks) = (0, 20);
+        for seed in 0..300_u64 {
+            let plan = Plan { data: "d".into(), tasks, epochs: 1, seed: 0, shuffled: false };
+            let mut task_queue = TaskQueue::new(plan, 7);
+            let view = v1::TaskQueueView::from(&task_queue);
+            let mut workers =
+                [1, 2].map(|id| (SessionId(id), TaskLeases::new(&view, &Arc::default())));
+            let mut trained = vec![0; tasks as usize];
+            let mut late: Vec<(SessionId, v1::AdvanceTaskQueueRequest)> = Vec::new();
+            for step in 0.. {
+                assert!(step < 100_000, "seed {seed} does not terminate: {task_queue:?}");
+                if task_queue.is_finished() {
+                    break;
+                }
+                let draw = mix64(seed << 32 | step);
+                let (session, leases) = &mut workers[(draw % 2) as usize];
+                let (action, choice) = (draw >> 8 & 7, (draw >> 16) as usize);
+                match action {
+                    0 | 1 => {
+                        if let Grant::Task { position, .. } = leases.take() {
+                            trained[position as usize] += 1;
+                        }
+                    }
+                    2 => {
+                        if let Some(&position) = leases.open.first() {
+                            leases.done(done(position));
+                        }
+                    }
+                    3 if !late.is_empty() => {
+                        let (session, request) = late.swap_remove(choice % late.len());
+                        apply_request(&mut task_queue, session, &request);
+                    }
+                    _ => {
+                        let request = leases.request([100, 900][choice % 2], false);
+                        released += request.returned.len();
+                        if action == 4 {
+                            late.push((*session, request));
+                            continue;
+                        }
+                        apply_request(&mut task_queue, *session, &request);
+                        if action != 5 {
+                            leases.answered(&response_for(&task_queue, *session)).unwrap();
+                        }
+                    }
+                }
+            }
+            assert!(trained.iter().all(|&times| times == 1), "seed {seed}: {trained:?}");
+        }
+        assert!(released > 0);
+    }
+
+    #[test]
+    fn worker_at_task_limit_does_not_wait_for_more() {
+        let mut leases = TaskLeases::new(&view(0, 9), &Arc::default());
+        let started: Vec<u32> = (0..LEASED_MAX).collect();
+        let full = reply(0, 5, &started, &[LEASED_MAX, LEASED_MAX + 1]);
+        leases.request(0, false);
+        leases.answered(&full).unwrap();
+        started.iter().for_each(|&position| assert_eq!(leases.take(), task(position)));
+        assert_eq!(leases.take(), Grant::Wait);
+        leases.request(0, false);
+        leases.answered(&full).unwrap();
+        assert_eq!(leases.take(), Grant::NoneAvailable);
+        leases.done(done(0));
+        leases.request(0, false);
+        leases.answered(&reply(0, 5, &[&started[1..], &[LEASED_MAX]].concat(), &[])).unwrap();
+        assert_eq!(leases.take(), task(LEASED_MAX));
+    }
+
+    #[test]
+    fn second_loop_continues_request_sequence_numbers() {
+        let request_seq = Arc::default();
+        let mut first = TaskLeases::new(&view(0, 9), &request_seq);
+        assert_eq!((first.request(0, false).sequence, first.request(0, true).sequence), (1, 2));
+        let mut second = TaskLeases::new(&view(0, 9), &request_seq);
+        assert_eq!(second.take(), Grant::Wait);
+        assert_eq!(second.request(0, false).sequence, 3);
+        second.answered(&reply(0, 0, &[], &[])).unwrap();
+        assert_eq!(second.take(), Grant::NoneAvailable);
+    }
+
+    #[test]
+    fn response_from_another_task_queue_is_an_error() {
+        let mut leases = TaskLeases::new(&view(0, 9), &Arc::default());
+        leases.request(0, false);
+        let mut other = reply(0, 9, &[0], &[]);
+        other.task_queue.as_mut().unwrap().generation = 8;
+        assert_eq!(leases.answered(&other), Err(TaskQueueChanged));
+        assert_eq!(leases.answered(&Default::default()), Err(TaskQueueChanged));
+    }
+}

@@ -1,0 +1,233 @@
+use std::collections::{BTreeMap, BTreeSet};
+
+use downpour_core::id::SessionId;
+use downpour_core::model::spec::check_range;
+use downpour_core::protocol::task_queue::{
+    Advance, CompletedTask, LEASED_MAX, OUTSTANDING_MAX, Plan, TASKS_MAX, TaskQueue,
+    TaskQueueParts, Totals, WorkerLeases,
+};
+
+use super::required;
+use crate::{Invalid, v1};
+
+/// Maximum long-poll time that a worker may request, in milliseconds.
+const WAIT_MS_MAX: u64 = 1000;
+
+impl From<&Plan> for v1::TaskQueuePlan {
+    fn from(plan: &Plan) -> Self {
+        let Plan { data, tasks, epochs, seed, shuffled } = plan.clone();
+        v1::TaskQueuePlan { data, tasks, epochs, seed, shuffled }
+    }
+}
+
+impl TryFrom<v1::TaskQueuePlan> for Plan {
+    type Error = Invalid;
+
+    fn try_from(plan: v1::TaskQueuePlan) -> Result<Self, Invalid> {
+        let v1::TaskQueuePlan { data, tasks, epochs, seed, shuffled } = plan;
+        let plan = Plan { data, tasks, epochs, seed, shuffled };
+        plan.validate()?;
+        Ok(plan)
+    }
+}
+
+impl TryFrom<v1::AdvanceTaskQueueRequest> for Advance {
+    type Error = Invalid;
+
+    fn try_from(request: v1::AdvanceTaskQueueRequest) -> Result<Self, Invalid> {
+        check_range("sequence", request.sequence, 1, u64::MAX)?;
+        check_range("done", request.done.len() as u64, 0, LEASED_MAX.into())?;
+        check_range("returned", request.returned.len() as u64, 0, LEASED_MAX.into())?;
+        check_range("wait_ms", request.wait_ms, 0, WAIT_MS_MAX)?;
+        let done = |done: v1::TaskDone| {
+            let v1::TaskDone { position, clock, rows } = done;
+            CompletedTask { position, clock, rows }
+        };
+        Ok(Advance {
+            turn: request.sequence,
+            epoch: request.epoch,
+            done: request.done.into_iter().map(done).collect(),
+            returned: request.returned,
+            started: request.started,
+            ahead: request.ahead,
+            step_us: request.step_us,
+            leave: request.leave,
+        })
+    }
+}
+
+impl From<&TaskQueue> for v1::TaskQueueView {
+    fn from(task_queue: &TaskQueue) -> Self {
+        let (leased, pending) = task_queue.leased_and_pending();
+        let Totals { tasks, samples, clock } = task_queue.totals();
+        v1::TaskQueueView {
+            generation: task_queue.generation(),
+            plan: Some(task_queue.plan().into()),
+            epoch: task_queue.epoch(),
+            done: task_queue.done(),
+            leased,
+            pending,
+            tasks_done: tasks,
+            samples,
+            clock,
+            finished_by: task_queue.finished_by().map_or(0, |session| session.0),
+        }
+    }
+}
+
+impl From<&TaskQueue> for v1::TaskQueueRecord {
+    fn from(task_queue: &TaskQueue) -> Self {
+        let TaskQueueParts {
+            plan,
+            generation,
+            epoch,
+            next,
+            returned,
+            workers: holders,
+            totals,
+            finished_by,
+        } = task_queue.to_parts();
+        let holder = |(session, holder): (SessionId, WorkerLeases)| v1::TaskQueueHolder {
+            session: session.0,
+            sequence: holder.turn,
+            step_us: holder.step_us,
+            started: ranges(&holder.started),
+            ahead: ranges(&holder.ahead),
+            done: holder.done,
+        };
+        v1::TaskQueueRecord {
+            plan: Some((&plan).into()),
+            generation,
+            epoch,
+            next,
+            returned: ranges(&returned),
+            holders: holders.into_iter().map(holder).collect(),
+            tasks_done: totals.tasks,
+            samples: totals.samples,
+            clock: totals.clock,
+            finished_by: finished_by.map_or(0, |session| session.0),
+        }
+    }
+}
+
+impl TryFrom<v1::TaskQueueRecord> for TaskQueue {
+    type Error = Invalid;
+
+    fn try_from(record: v1::TaskQueueRecord) -> Result<Self, Invalid> {
+        let mut holders = BTreeMap::new();
+        for holder in record.holders {
+            let v1::TaskQueueHolder { session, sequence: turn, step_us, started, ahead, done } =
+                holder;
+            let (started, ahead) = (positions("started", started)?, positions("ahead", ahead)?);
+            let holder = WorkerLeases { turn, step_us, started, ahead, done };
+            if holders.insert(SessionId(session), holder).is_some() {
+                return Err(Invalid::new("holders", format!("lists session {session} twice")));
+            }
+        }
+        let totals =
+            Totals { tasks: record.tasks_done, samples: record.samples, clock: record.clock };
+        Ok(TaskQueue::from_parts(TaskQueueParts {
+            plan: required("plan", record.plan)?.try_into()?,
+            generation: record.generation,
+            epoch: record.epoch,
+            next: record.next,
+            returned: positions("returned", record.returned)?,
+            workers: holders,
+            totals,
+            finished_by: Some(record.finished_by).filter(|&session| session > 0).map(SessionId),
+        })?)
+    }
+}
+
+fn ranges(positions: &BTreeSet<u32>) -> Vec<v1::PositionRange> {
+    let mut ranges: Vec<v1::PositionRange> = Vec::new();
+    for &position in positions {
+        match ranges.last_mut() {
+            Some(range) if range.last + 1 == position => range.last = position,
+            _ => ranges.push(v1::PositionRange { first: position, last: position }),
+        }
+    }
+    ranges
+}
+
+/// Expands ranges into positions, checking their total size before allocating.
+fn positions(
+    field: &'static str,
+    ranges: Vec<v1::PositionRange>,
+) -> Result<BTreeSet<u32>, Invalid> {
+    let (mut end, mut count) = (0, 0);
+    for range in &ranges {
+        if range.first < end || range.last < range.first || range.last >= TASKS_MAX {
+            return Err(Invalid::new(
+                field,
+                "must be valid, non-overlapping ranges in ascending order",
+            ));
+        }
+        end = range.last + 1;
+        count += u64::from(end - range.first);
+    }
+    check_range(field, count, 0, OUTSTANDING_MAX as u64)?;
+    Ok(ranges.into_iter().flat_map(|range| range.first..=range.last).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn task_queue() -> TaskQueue {
+        let plan = Plan { data: "d".into(), tasks: 99, epochs: 2, seed: 3, shuffled: true };
+        let mut task_queue = TaskQueue::new(plan, 4);
+        for session in [5, 6, 7] {
+            let request = Advance { turn: 1, started: 3, ahead: 2, ..Advance::default() };
+            task_queue.advance(SessionId(session), &request);
+        }
+        let done = vec![CompletedTask { position: 6, clock: 8, rows: 100 }];
+        task_queue
+            .advance(SessionId(6), &Advance { turn: 2, done, step_us: 9, ..Advance::default() });
+        task_queue.release(SessionId(5));
+        task_queue
+    }
+
+    #[test]
+    fn task_queue_round_trips() {
+        let task_queue = task_queue();
+        let record = v1::TaskQueueRecord::from(&task_queue);
+        assert_eq!(record.returned.len(), 1, "adjacent positions form one range");
+        assert_eq!(TaskQueue::try_from(record), Ok(task_queue.clone()));
+        let view = v1::TaskQueueView::from(&task_queue);
+        assert_eq!((view.done, view.leased, view.pending), (1, 9, 89));
+        assert_eq!((view.tasks_done, view.samples, view.clock), (1, 100, 9));
+    }
+
+    #[test]
+    fn invalid_record_or_request_error_names_the_field() {
+        let rejected = |change: fn(&mut v1::TaskQueueRecord)| {
+            let mut record = v1::TaskQueueRecord::from(&task_queue());
+            change(&mut record);
+            TaskQueue::try_from(record).unwrap_err().field
+        };
+        assert_eq!(rejected(|record| record.plan = None), "plan");
+        let range = |first, last| vec![v1::PositionRange { first, last }];
+        let huge = range(0, u32::MAX);
+        let many = range(0, OUTSTANDING_MAX as u32);
+        assert_eq!(rejected(|record| record.returned[0].last = u32::MAX), "returned");
+        assert_eq!(positions("ahead", huge).unwrap_err().field, "ahead");
+        assert_eq!(positions("ahead", many).unwrap_err().field, "ahead");
+        assert_eq!(positions("ahead", range(3, 2)).unwrap_err().field, "ahead");
+        let twice =
+            |record: &mut v1::TaskQueueRecord| record.holders.push(record.holders[0].clone());
+        assert_eq!(rejected(twice), "holders");
+
+        let request = v1::AdvanceTaskQueueRequest { sequence: 1, ..Default::default() };
+        assert!(Advance::try_from(request.clone()).is_ok());
+        let rejected = |change: fn(&mut v1::AdvanceTaskQueueRequest)| {
+            let mut request = request.clone();
+            change(&mut request);
+            Advance::try_from(request).unwrap_err().field
+        };
+        assert_eq!(rejected(|request| request.sequence = 0), "sequence");
+        assert_eq!(rejected(|request| request.wait_ms = 1001), "wait_ms");
+        assert_eq!(rejected(|request| request.returned = vec![0; 5000]), "returned");
+        assert_eq!(rejected(|request| request.done = vec![Default::default(); 5000]), "done");
+    }
+}

@@ -1,0 +1,277 @@
+//! Structural validation of data plane requests, performed before anything else reads them.
+//!
+//! These checks need no knowledge of the job: IDs are set, lists are strictly increasing, and
+//! tensors contain no partial elements. The shard checks whether an update matches its variable,
+//! because that outcome is logged.
+
+use downpour_core::model::tensor_bytes::FLOAT_BYTES;
+use downpour_core::protocol::clocks::CLOCK_MAX;
+
+use crate::tensor::Keys;
+use crate::{Invalid, v1};
+
+/// Maximum number of variables in one part of a request.
+pub const UPDATES_MAX: usize = 65_536;
+
+/// Validates a [`v1::PushRequest`].
+///
+/// # Errors
+/// Returns an error naming the first invalid field.
+pub fn push_request(request: &v1::PushRequest) -> Result<(), Invalid> {
+    required("job", request.job)?;
+    required("session", request.session)?;
+    required("incarnation", request.incarnation)?;
+    if request.clock > CLOCK_MAX {
+        return Err(Invalid::new(
+            "clock",
+            format!("is {}, which exceeds the limit of {CLOCK_MAX}", request.clock),
+        ));
+    }
+    increasing("parts.shard", request.parts.iter().map(|part| part.shard))?;
+    for part in &request.parts {
+        required("parts.epoch", part.epoch)?;
+        required("parts.sequence", part.sequence)?;
+        updates(&part.updates)?;
+    }
+    Ok(())
+}
+
+/// Validates the updates of a push or a log record.
+///
+/// # Errors
+/// Returns an error naming the first invalid field.
+pub fn updates(updates: &[v1::Update]) -> Result<(), Invalid> {
+    at_most("updates", updates.len(), UPDATES_MAX)?;
+    increasing("updates.variable", updates.iter().map(|update| update.variable))?;
+    updates.iter().try_for_each(update)
+}
+
+/// Validates the concatenated updates of several pushes, in which a variable may repeat.
+///
+/// # Errors
+/// Returns an error naming the first invalid field.
+pub fn updates_in_order(updates: &[v1::Update]) -> Result<(), Invalid> {
+    at_most("updates", updates.len(), UPDATES_MAX)?;
+    updates.iter().try_for_each(update)
+}
+
+/// Validates one update.
+///
+/// # Errors
+/// Returns an error naming the first invalid field.
+pub fn update(update: &v1::Update) -> Result<(), Invalid> {
+    required("updates.variable", update.variable)?;
+    match &update.body {
+        Some(v1::update::Body::Rows(rows)) => row_gradients(rows),
+        Some(v1::update::Body::Gradients(dense)) => blocks("updates.gradients", dense),
+        Some(v1::update::Body::Values(dense)) => blocks("updates.values", dense),
+        Some(v1::update::Body::Contribution(contribution)) => {
+            if contribution.round == 0 || contribution.round > CLOCK_MAX {
+                return Err(Invalid::new("updates.contribution.round", "is out of range"));
+            }
+            match &contribution.body {
+                Some(v1::contribution::Body::Rows(rows)) => row_gradients(rows),
+                Some(v1::contribution::Body::Gradients(dense)) => {
+                    blocks("updates.gradients", dense)
+                }
+                None => Err(Invalid::new("updates.contribution.body", "is required")),
+            }
+        }
+        None => Err(Invalid::new("updates.body", "is required")),
+    }
+}
+
+fn row_gradients(rows: &v1::RowGradients) -> Result<(), Invalid> {
+    let keys = Keys::new("updates.rows.keys", &rows.keys)?;
+    // The float size depends on the table's row format, but is at least two bytes.
+    elements("updates.rows.gradients", rows.gradients.len(), 2, keys.len())
+}
+
+/// Validates a [`v1::PullRequest`].
+///
+/// # Errors
+/// Returns an error naming the first invalid field.
+pub fn pull_request(request: &v1::PullRequest) -> Result<(), Invalid> {
+    required("job", request.job)?;
+    required("incarnation", request.incarnation)?;
+    increasing("parts.shard", request.parts.iter().map(|part| part.shard))?;
+    for part in &request.parts {
+        required("parts.epoch", part.epoch)?;
+        at_most("parts.rows", part.rows.len(), UPDATES_MAX)?;
+        at_most("parts.dense", part.dense.len(), UPDATES_MAX)?;
+        increasing("parts.rows.variable", part.rows.iter().map(|rows| rows.variable))?;
+        increasing("parts.dense.variable", part.dense.iter().map(|dense| dense.variable))?;
+        for rows in &part.rows {
+            required("parts.rows.variable", rows.variable)?;
+            Keys::new("parts.rows.keys", &rows.keys)?;
+        }
+        for dense in &part.dense {
+            required("parts.dense.variable", dense.variable)?;
+            if dense.end_block != 0 && dense.end_block <= dense.first_block {
+                return Err(Invalid::new(
+                    "parts.dense.end_block",
+                    "must be greater than first_block",
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn blocks(field: &'static str, dense: &v1::DenseBlocks) -> Result<(), Invalid> {
+    increasing(field, dense.blocks.iter().copied())?;
+    elements(field, dense.values.len(), FLOAT_BYTES, dense.blocks.len())
+}
+
+/// Checks that `bytes` fits `count` elements of at least one float each, and is 0 if `count` is.
+fn elements(
+    field: &'static str,
+    bytes: usize,
+    float_bytes: usize,
+    count: usize,
+) -> Result<(), Invalid> {
+    if !bytes.is_multiple_of(float_bytes) {
+        return Err(Invalid::new(
+            field,
+            format!("must have a length that is a multiple of {float_bytes} bytes"),
+        ));
+    }
+    if bytes / float_bytes < count || (count == 0 && bytes > 0) {
+        return Err(Invalid::new(
+            field,
+            format!("has {bytes} bytes, which is the wrong length for {count} elements"),
+        ));
+    }
+    Ok(())
+}
+
+fn required(field: &'static str, number: impl Into<u64>) -> Result<(), Invalid> {
+    if number.into() == 0 { Err(Invalid::new(field, "is required")) } else { Ok(()) }
+}
+
+fn at_most(field: &'static str, count: usize, max: usize) -> Result<(), Invalid> {
+    if count > max {
+        return Err(Invalid::new(
+            field,
+            format!("has {count} elements, which exceeds the limit of {max}"),
+        ));
+    }
+    Ok(())
+}
+
+fn increasing(field: &'static str, mut numbers: impl Iterator<Item = u32>) -> Result<(), Invalid> {
+    let Some(mut previous) = numbers.next() else { return Ok(()) };
+    for number in numbers {
+        if number <= previous {
+            return Err(Invalid::new(
+                field,
+                format!("must be strictly increasing, but {number} is out of order"),
+            ));
+        }
+        previous = number;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use prost::Message;
+
+    fn push() -> v1::PushRequest {
+        let rows = v1::RowGradients {
+            keys: [1u64, 2].iter().flat_map(|key| key.to_le_bytes()).collect::<Vec<_>>().into(),
+            gradients: vec![0; 16].into(),
+        };
+        let update = v1::Update { variable: 1, body: Some(v1::update::Body::Rows(rows)) };
+        let updates = vec![update];
+        let part = v1::PushPart {
+            shard: 0,
+            epoch: 1,
+            sequence: 1,
+            updates,
+            rollback_epoch: 0,
+            read: None,
+        };
+        v1::PushRequest {
+            request: 1,
+            job: 1,
+            session: 1,
+            incarnation: 1,
+            parts: vec![part],
+            ..Default::default()
+        }
+    }
+
+    fn rejected(change: impl FnOnce(&mut v1::PushRequest)) -> &'static str {
+        let mut request = push();
+        change(&mut request);
+        push_request(&request).unwrap_err().field
+    }
+
+    fn rows(request: &mut v1::PushRequest) -> &mut v1::RowGradients {
+        match &mut request.parts[0].updates[0].body {
+            Some(v1::update::Body::Rows(rows)) => rows,
+            _ => unreachable!("the fixture has a row update"),
+        }
+    }
+
+    #[test]
+    fn invalid_push_error_names_the_field() {
+        assert_eq!(push_request(&push()), Ok(()));
+        assert_eq!(rejected(|push| push.session = 0), "session");
+        assert_eq!(rejected(|push| push.incarnation = 0), "incarnation");
+        assert_eq!(rejected(|push| push.clock = CLOCK_MAX + 1), "clock");
+        assert_eq!(rejected(|push| push.parts[0].sequence = 0), "parts.sequence");
+        assert_eq!(rejected(|push| push.parts.push(push.parts[0].clone())), "parts.shard");
+        assert_eq!(rejected(|push| push.parts[0].updates[0].body = None), "updates.body");
+        assert_eq!(rejected(|push| rows(push).keys = vec![0; 16].into()), "updates.rows.keys");
+        assert_eq!(rejected(|push| rows(push).keys = vec![0; 9].into()), "updates.rows.keys");
+        assert_eq!(
+            rejected(|push| rows(push).gradients = vec![0; 2].into()),
+            "updates.rows.gradients"
+        );
+        let contribution = |round, keys: usize| v1::Contribution {
+            round,
+            body: Some(v1::contribution::Body::Rows(v1::RowGradients {
+                keys: vec![0; keys].into(),
+                gradients: vec![0; 8].into(),
+            })),
+        };
+        let rejected = |contribution| {
+            rejected(|push| {
+                push.parts[0].updates[0].body = Some(v1::update::Body::Contribution(contribution));
+            })
+        };
+        assert_eq!(rejected(contribution(0, 8)), "updates.contribution.round");
+        assert_eq!(rejected(contribution(u64::MAX, 8)), "updates.contribution.round");
+        assert_eq!(rejected(contribution(1, 9)), "updates.rows.keys");
+        let empty = v1::Contribution { round: 1, body: None };
+        assert_eq!(rejected(empty), "updates.contribution.body");
+    }
+
+    #[test]
+    fn invalid_pull_error_names_the_field() {
+        let rejected = |(first_block, end_block)| {
+            let dense = vec![v1::PullDense { variable: 1, have_lsn: 0, first_block, end_block }];
+            let part = v1::PullPart { epoch: 1, dense, ..Default::default() };
+            let request = v1::PullRequest { job: 1, incarnation: 1, parts: vec![part] };
+            pull_request(&request).err().map(|invalid| invalid.field)
+        };
+        assert_eq!([(0, 0), (7, 0), (7, 8)].map(rejected), [None; 3]);
+        assert_eq!([(7, 7), (7, 1)].map(rejected), [Some("parts.dense.end_block"); 2]);
+    }
+
+    proptest! {
+        #[test]
+        fn validating_arbitrary_bytes_never_panics(bytes: Vec<u8>) {
+            if let Ok(request) = v1::PushRequest::decode(bytes.as_slice()) {
+                let _ = push_request(&request);
+            }
+            if let Ok(request) = v1::PullRequest::decode(bytes.as_slice()) {
+                let _ = pull_request(&request);
+            }
+        }
+    }
+}

@@ -1,0 +1,18 @@
+//! The I/O shell that hosts shards: membership, leases, replication and checkpoints.
+
+pub(crate) mod checkpoint;
+pub(crate) mod coordinators;
+pub(crate) mod for_job;
+pub(crate) mod hosted;
+#[cfg(downpour_sim)]
+pub mod inspect;
+pub(crate) mod lease;
+pub(crate) mod membership;
+pub(crate) mod origin;
+pub(crate) mod redundancy;
+pub(crate) mod replication;
+pub(crate) mod report;
+pub(crate) mod round_budget;
+pub(crate) mod round_cache;
+pub(crate) mod server_state;
+pub(crate) mod threads;

@@ -1,0 +1,292 @@
+//! Loads shards from checkpoint files. Until its files are read and verified, a shard is not
+//! hosted, and requests for it get a retryable error.
+
+use std::error::Error;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use dashmap::DashMap;
+use downpour_checkpoint::catalog::chain_files;
+use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::read::ShardReader;
+use downpour_checkpoint::store::Access;
+use downpour_checkpoint::write::Scratch;
+use downpour_core::cluster::checkpoint::RestoreSpec;
+use downpour_core::cluster::view::JobView;
+use downpour_core::id::{ServerRef, ShardId};
+use downpour_proto::transport::threads;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tracing::{info, warn};
+
+use crate::host::hosted::ShardKey;
+use crate::host::server_state::ServerState;
+use crate::shard::state::{ShardIdentity, ShardState};
+use crate::storage::memory::Memory;
+use crate::storage::snapshot::Loader;
+
+/// Delay before retrying a failed load.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Maximum number of shards loaded concurrently.
+const LOADS_MAX: usize = 2;
+/// Time after which a store counts as stalled, in addition to the time allowed for the file's size.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Lowest expected load throughput, in bytes per second.
+const LOADED_BYTES_PER_S_MIN: u64 = 10 << 20;
+
+/// Limits concurrent loads, both overall and per location.
+///
+/// A stalled load releases its global permit, so that loads from other locations can proceed. It
+/// keeps its location permit, because every stalled load occupies a thread.
+#[derive(Debug)]
+pub(crate) struct LoadPermits {
+    all: Semaphore,
+    locations: DashMap<String, Arc<Semaphore>>,
+}
+
+impl LoadPermits {
+    pub(crate) fn new() -> Self {
+        LoadPermits { all: Semaphore::new(LOADS_MAX), locations: DashMap::new() }
+    }
+
+    fn for_location(&self, uri: &str) -> Arc<Semaphore> {
+        let location = self.locations.entry(uri.to_owned());
+        Arc::clone(&location.or_insert_with(|| Arc::new(Semaphore::new(LOADS_MAX))))
+    }
+}
+
+/// The error for an intact shard that does not fit in memory.
+#[derive(Debug, thiserror::Error)]
+#[error("the memory limit is reached; add servers or raise --memory-limit")]
+struct OutOfMemory;
+
+/// Returns the checkpoint that `me` must load the shard from, if it is the primary of the epoch in
+/// which the job was restored or the shard rolled back.
+pub(crate) fn restore_spec(view: &JobView, shard: ShardId, me: ServerRef) -> Option<RestoreSpec> {
+    let (restore_spec, route) = (view.requests.restore_of(shard)?, view.route(shard)?);
+    (route.epoch == restore_spec.epoch && route.primary == Some(me)).then_some(restore_spec)
+}
+
+/// Spawns a task that loads a shard and then starts serving it.
+pub(crate) fn start(
+    server: &Arc<ServerState>,
+    key: ShardKey,
+    view: &Arc<JobView>,
+    restore_spec: RestoreSpec,
+) {
+    let (owner, view) = (Arc::clone(server), Arc::clone(view));
+    server.spawn("restore", async move {
+        let location = owner.loads.for_location(&restore_spec.uri);
+        loop {
+            // Acquire the permits per attempt, so that a shard that never loads does not starve
+            // others.
+            let Ok(location_permit) = location.acquire().await else { return };
+            let Ok(permit) = owner.loads.all.acquire().await else { return };
+            let mut permit = Some(permit);
+            if !owner.needs_restore(key, restore_spec.epoch) {
+                return;
+            }
+            let started = Instant::now();
+            let loaded = load(&owner, key.shard, &view, &restore_spec, &mut permit).await;
+            drop((location_permit, permit));
+            match loaded {
+                Ok(state) => {
+                    info!(job = %key.job, shard = %key.shard, checkpoint = restore_spec.checkpoint, lsn = %state.last(),
+                        rows = state.rows(), seconds = started.elapsed().as_secs_f64(), "loaded shard from checkpoint");
+                    owner.clear_file_failure(key, &restore_spec.checkpoint);
+                    return owner.restored(key, restore_spec.epoch, state);
+                }
+                Err(error) => {
+                    let damaged = is_damaged(&error);
+                    owner.record_file_failure((key, restore_spec.epoch), &restore_spec.checkpoint, &error, damaged);
+                    warn!(job = %key.job, shard = %key.shard, error = format!("{error:#}"),
+                        "failed to load shard from checkpoint; retrying");
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+            }
+        }
+    });
+}
+
+/// Returns true if the files are corrupt, as opposed to inaccessible.
+///
+/// The coordinator saw all files before it requested the restore. A missing file therefore means
+/// that only this machine lacks the directory, which may be mounted soon.
+fn is_damaged(error: &anyhow::Error) -> bool {
+    let is_access_error = |error: &downpour_checkpoint::Error| {
+        use downpour_checkpoint::Error::{Io, Missing, Store};
+        matches!(error, Missing(_) | Store { .. } | Io { .. })
+    };
+    let is_transient = |cause: &(dyn Error + 'static)| {
+        cause.downcast_ref().is_some_and(is_access_error)
+            || cause.is::<tokio::task::JoinError>()
+            || cause.is::<OutOfMemory>()
+    };
+    !error.chain().any(is_transient)
+}
+
+/// Loads a shard's state from a checkpoint and the checkpoints that it depends on.
+async fn load(
+    server: &Arc<ServerState>,
+    shard: ShardId,
+    view: &JobView,
+    restore_spec: &RestoreSpec,
+    permit: &mut Option<SemaphorePermit<'_>>,
+) -> anyhow::Result<ShardState> {
+    let name = CheckpointName::new(restore_spec.checkpoint.as_str())?;
+    let finding = async {
+        let catalog = super::catalog(&restore_spec.uri, Access::Read).await?;
+        let chain = catalog.chain(catalog.manifest(&restore_spec.job, &name).await?).await?;
+        anyhow::Ok((catalog, chain))
+    };
+    let (catalog, chain) = release_if_stalled(permit, STALL_TIMEOUT, finding).await?;
+    let Manifest { job, .. } = chain.last().context("the checkpoint chain is empty")?;
+    ensure!(
+        job.shards == view.spec.shards && job.seed == view.spec.seed,
+        "the checkpoint's shard count or seed differs from the job's"
+    );
+    let identity = ShardIdentity { shard, shards: view.spec.shards, seed: view.spec.seed };
+    let mut loader = Loader::new(identity);
+    for (manifest, chain_link) in chain_files(&chain, shard)? {
+        let loading = async {
+            let reader = catalog.open_file(manifest, shard, &Scratch::default()).await?;
+            let server = Arc::clone(server);
+            let filling = move || fill(loader, reader, &server.process.memory);
+            let loaded = threads::blocking(filling).await;
+            loaded
+                .context("load a checkpoint file")?
+                .with_context(|| chain_link.entry.object(shard))
+        };
+        let transfer_time = Duration::from_secs(chain_link.entry.bytes / LOADED_BYTES_PER_S_MIN);
+        loader = release_if_stalled(permit, STALL_TIMEOUT + transfer_time, loading).await?;
+    }
+    Ok(loader.finish()?)
+}
+
+/// Awaits `work`, releasing `permit` if it takes longer than `time_limit`.
+async fn release_if_stalled<T>(
+    permit: &mut Option<SemaphorePermit<'_>>,
+    time_limit: Duration,
+    work: impl Future<Output = T>,
+) -> T {
+    let mut work = pin!(work);
+    if let Ok(done) = tokio::time::timeout(time_limit, &mut work).await {
+        return done;
+    }
+    *permit = None;
+    work.await
+}
+
+/// Feeds a file's chunks to the loader. Fails if the memory limit is reached.
+fn fill(mut loader: Loader, mut reader: ShardReader, memory: &Memory) -> anyhow::Result<Loader> {
+    while let Some(chunk) = reader.next_piece()? {
+        if !loader.load(chunk)? && memory.is_persistently_full() {
+            return Err(OutOfMemory.into());
+        }
+    }
+    Ok(loader)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Cursor, Read as _};
+
+    use downpour_checkpoint::head::ShardIdentity;
+    use downpour_checkpoint::write::{Progress, ShardWriter};
+    use downpour_core::id::{Epoch, JobId, Lsn};
+
+    use super::*;
+    use crate::rpc::malformed_input::serving;
+    use crate::shard::tests::fixture::{cluster, counting, push, route, ticket, view};
+
+    #[tokio::test]
+    async fn stalled_load_releases_its_permit() {
+        let permits = LoadPermits::new();
+        let mut permit = permits.all.try_acquire().ok();
+        let hanging = release_if_stalled(&mut permit, Duration::ZERO, std::future::pending::<()>());
+        let all = permits.all.acquire_many(LOADS_MAX as u32);
+        tokio::select! {
+            () = hanging => unreachable!("the load never finishes"),
+            all = tokio::time::timeout(Duration::from_secs(60), all) => {
+                drop(all.expect("the permit is released").expect("the semaphore is open"));
+            }
+        }
+    }
+
+    #[test]
+    fn out_of_memory_fails_load_without_reporting_corruption() {
+        let [mut shard] = cluster();
+        ticket(push(&mut shard, counting(1, &[5])));
+        let snapshot = shard.open_snapshot(Lsn::ZERO).expect("the shard is serving");
+        let owner = ShardIdentity { job: "job".into(), shard: ShardId(0), shards: 1, seed: 11 };
+        let mut writer = ShardWriter::new(owner, Scratch::default());
+        let mut file = loop {
+            let chunk = shard.read_snapshot(snapshot, 1 << 20).expect("the snapshot is open");
+            match writer.write_piece(chunk).expect("the chunk is valid") {
+                Progress::More(more) => writer = more,
+                Progress::Complete(file) => break file,
+            }
+        };
+        let mut bytes = Vec::new();
+        file.content.read_to_end(&mut bytes).expect("the file is in memory");
+        let loaded = |memory: &Memory| {
+            let file = Cursor::new(bytes.clone());
+            let reader = ShardReader::open("f", bytes.len() as u64, file).expect("a file");
+            fill(Loader::new(shard.state().identity()), reader, memory)
+        };
+        let limited = |limit| Memory::new(limit, 1).expect("the OS reports resident memory");
+        // Simulate a transient peak, as while reading files or after a job hit the limit.
+        let at_a_peak = limited(1 << 40);
+        at_a_peak.sample(1 << 41);
+        assert!(at_a_peak.is_full());
+        assert_eq!(loaded(&at_a_peak).expect("the shard fits in memory").at(), shard.last());
+        let rejected =
+            loaded(&limited(1)).expect_err("the limit is one byte").context("load a file");
+        assert!(format!("{rejected:#}").contains("--memory-limit"));
+        assert!(!is_damaged(&rejected));
+    }
+
+    #[tokio::test]
+    async fn failing_loads_do_not_starve_other_shards() {
+        let (server, _) = serving();
+        for job in 2..LOADS_MAX as u64 + 3 {
+            let mut view = JobView::clone(&view(1, route(1, 1, 1, &[1])));
+            view.job = JobId(job);
+            view.requests.restore = Some(RestoreSpec {
+                uri: "file:///not/mounted/here".into(),
+                job: "job".into(),
+                checkpoint: "a".into(),
+                epoch: Epoch(1),
+            });
+            server.on_view(view);
+        }
+        let waiting = async {
+            while server.file_failures().len() <= LOADS_MAX {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), waiting)
+            .await
+            .expect("every shard is attempted");
+    }
+
+    #[tokio::test]
+    async fn bad_checksum_is_corruption_but_missing_directory_is_not() {
+        let lookup = async {
+            let catalog = super::super::catalog("file:///not/mounted/here", Access::Read).await?;
+            let name = CheckpointName::new("step-1")?;
+            anyhow::Ok(catalog.manifest("clicks", &name).await?)
+        };
+        let unmounted = lookup.await.unwrap_err().context("load a file");
+        assert!(!is_damaged(&unmounted), "{unmounted:#}");
+
+        let flipped = downpour_checkpoint::Error::Checksum {
+            object: "clicks/step-1/0".into(),
+            crc32: 1,
+            expected: 2,
+        };
+        assert!(is_damaged(&anyhow::Error::new(flipped).context("load a file")));
+    }
+}

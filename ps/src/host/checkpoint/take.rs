@@ -1,0 +1,506 @@
+//! Saves the shards for which this server is the primary, while pushes continue. Each job saves one
+//! shard at a time, or several if they are small or workers are waiting at a barrier.
+//!
+//! The snapshot is taken at the shard's last record and read in chunks. To leave CPU time for
+//! pushes, the reader sleeps after each chunk for at least as long as it read, up to 4.5 ms. It
+//! does not sleep during a barrier, or when the snapshot is about to block pushes.
+//!
+//! The file name is unique to the primary epoch, LSN and attempt. The file is reported only once
+//! the commit LSN reaches its LSN, so a checkpoint never contains a write that could still be lost.
+
+use std::collections::{BTreeSet, HashSet};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail};
+use downpour_checkpoint::Error;
+use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::head::ShardIdentity;
+use downpour_checkpoint::manifest::ShardEntry;
+use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::store::Access;
+use downpour_checkpoint::write::{Progress, Scratch, ShardFile, ShardWriter};
+use downpour_core::cluster::checkpoint::{BarrierState, CheckpointSpec};
+use downpour_core::cluster::view::JobView;
+use downpour_core::id::{Epoch, JobId, Lsn};
+use downpour_proto::transport::threads;
+use downpour_proto::v1;
+use futures::StreamExt as _;
+use futures::stream::{self, FuturesUnordered};
+use tokio::sync::watch;
+use tonic::Status;
+use tracing::{info, warn};
+
+use crate::host::hosted::{Hosted, ShardKey};
+use crate::host::server_state::ServerState;
+use crate::shard::Role;
+use crate::storage::snapshot::SnapshotId;
+use crate::throttle::next_sleep;
+
+/// Interval between checks for new checkpoint requests.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Delay before retrying a failed save.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Chunk size in bytes. A push to the shard waits for at most one chunk to be read.
+const CHUNK_BYTES: usize = 256 << 10;
+/// Maximum ratio of a sleep to the read time of the preceding chunk.
+const SLEEP_RATIO_MAX: u32 = 11;
+/// Time budget for one chunk and its sleep, so that even slow CPUs save 2 GiB per minute. A chunk
+/// that takes more than half of the budget is followed by an equally long sleep, capped at this
+/// value.
+const CHUNK_TIME: Duration = Duration::from_micros(4500);
+/// Number of shards saved concurrently while workers wait at a barrier.
+const BARRIER_CONCURRENCY: usize = 4;
+/// Total size below which shards are saved `SMALL_CONCURRENCY` at a time. This shortens the time
+/// between the first and last snapshot, whose steps are trained again after a restore.
+const SMALL_BYTES: u64 = 64 << 20;
+const SMALL_CONCURRENCY: usize = 32;
+/// Time without progress after which reading a snapshot is aborted.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout per coordinator for reporting saved shards.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Identifies one shard's part of a checkpoint in one primary epoch.
+type Part = (ShardKey, Epoch, String);
+
+/// Saves checkpoints until the incarnation ends. Each (job, location) pair runs independently, so a
+/// slow job or stalled store does not delay others.
+pub(crate) async fn run(server: Arc<ServerState>) {
+    let (mut saving, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
+    let mut ticker = tokio::time::interval(POLL_INTERVAL);
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        for view in server.views() {
+            if let Some(spec) = active_checkpoint(&view)
+                && busy.insert((view.job, spec.uri.clone()))
+            {
+                saving.push(save_job(Arc::clone(&server), view.job, spec.uri.clone()));
+            }
+        }
+        tokio::select! {
+            Some(saved) = saving.next() => {
+                busy.remove(&saved);
+            }
+            _ = ticker.tick() => {}
+        }
+    }
+}
+
+/// Returns the job's checkpoint if its snapshots may be taken now.
+fn active_checkpoint(view: &JobView) -> Option<&CheckpointSpec> {
+    view.requests.checkpoint.as_ref().filter(|spec| spec.barrier != BarrierState::Awaited)
+}
+
+/// Returns true if the checkpoint is complete or aborted, so no more files are needed.
+fn has_ended(server: &ServerState, job: JobId, checkpoint: &str) -> bool {
+    let view = server.view(job);
+    let spec = view.as_ref().and_then(|view| active_checkpoint(view));
+    spec.is_none_or(|spec| spec.checkpoint != checkpoint)
+}
+
+/// Saves this server's primaries of a job for as long as it has an active checkpoint at `uri`.
+async fn save_job(server: Arc<ServerState>, job: JobId, uri: String) -> (JobId, String) {
+    let mut done: HashSet<Part> = HashSet::new();
+    while let Some(view) = server.view(job)
+        && let Some(spec) = active_checkpoint(&view).filter(|spec| spec.uri == uri)
+    {
+        done.retain(|(_, _, checkpoint)| *checkpoint == spec.checkpoint);
+        let part =
+            |hosted: &Hosted| (hosted.key, hosted.shard.lock().epoch(), spec.checkpoint.clone());
+        let mut due = primaries(&server, &view);
+        due.retain(|hosted| !done.contains(&part(hosted)));
+        if !due.is_empty() {
+            // A previous primary may already have stored these shards.
+            let stored = report(&server, job, &spec.checkpoint, Vec::new()).await;
+            let stored = stored.unwrap_or_else(|status| {
+                warn!(%job, %status, "failed to query which shards of the checkpoint are already stored");
+                Vec::new()
+            });
+            let is_stored = |hosted: &Arc<Hosted>| stored.contains(&hosted.key.shard.0);
+            done.extend(due.iter().filter(|hosted| is_stored(hosted)).map(|hosted| part(hosted)));
+            due.retain(|hosted| !is_stored(hosted));
+        }
+        let bytes = due.iter().map(|hosted| hosted.shard.lock().state().snapshot_bytes()).sum();
+        let concurrency = concurrency(spec, bytes);
+        let saves = due.into_iter().map(|hosted| async {
+            let hosted = hosted;
+            let part = part(&hosted);
+            (save(&server, &hosted, &view, (spec, concurrency), part.1).await, part)
+        });
+        let mut saves = pin!(stream::iter(saves).buffer_unordered(concurrency));
+        let mut pause = POLL_INTERVAL;
+        while let Some((saved, part)) = saves.next().await {
+            let Err(error) = saved else {
+                server.clear_file_failure(part.0, &part.2);
+                done.insert(part);
+                continue;
+            };
+            let (key, epoch, checkpoint) = part;
+            if has_ended(&server, job, &checkpoint) {
+                continue;
+            }
+            server.record_file_failure((key, epoch), &checkpoint, &error, false);
+            let ShardKey { job, shard } = key;
+            warn!(%job, %shard, %epoch, checkpoint, error = format!("{error:#}"),
+                "failed to save shard; retrying");
+            pause = RETRY_DELAY;
+        }
+        tokio::time::sleep(pause).await;
+    }
+    (job, uri)
+}
+
+/// Returns how many shards to save concurrently, given their total size in bytes.
+fn concurrency(spec: &CheckpointSpec, bytes: u64) -> usize {
+    match spec.barrier {
+        _ if bytes < SMALL_BYTES => SMALL_CONCURRENCY,
+        BarrierState::None => 1,
+        _ => BARRIER_CONCURRENCY,
+    }
+}
+
+/// Returns the job's non-empty shards that this server serves as primary, in shard order.
+fn primaries(server: &ServerState, view: &JobView) -> Vec<Arc<Hosted>> {
+    let mut primaries = server.all();
+    primaries.retain(|hosted| {
+        let shard = hosted.shard.lock();
+        let serves = matches!(shard.role(), Role::Primary(_));
+        hosted.key.job == view.job && serves && shard.last() > Lsn::ZERO
+    });
+    primaries.sort_by_key(|hosted| hosted.key);
+    primaries
+}
+
+async fn save(
+    server: &Arc<ServerState>,
+    hosted: &Arc<Hosted>,
+    view: &JobView,
+    (spec, concurrency): (&CheckpointSpec, usize),
+    epoch: Epoch,
+) -> anyhow::Result<()> {
+    let started = Instant::now();
+    let shard = hosted.key.shard;
+    let newer_than = spec.newer_than.get(shard.0 as usize).copied().unwrap_or(Lsn::ZERO);
+    let owner = ShardIdentity {
+        job: view.spec.name.clone(),
+        shard,
+        shards: view.spec.shards,
+        seed: view.spec.seed,
+    };
+    let snapshot = SnapshotGuard::new(hosted, epoch, newer_than)?;
+    let (progress, chunk) = watch::channel(());
+    // All concurrent saves share the scratch memory.
+    let jobs = server.views().iter().filter(|view| active_checkpoint(view).is_some()).count();
+    let memory_bytes_max = server.process.memory.scratch() / (concurrency * jobs.max(1));
+    let writer = ShardWriter::new(owner, Scratch { memory_bytes_max, ..Scratch::default() });
+    let reading = (Arc::clone(hosted), snapshot.1, Arc::clone(server), spec.checkpoint.clone());
+    let barrier = spec.barrier;
+    let reading = threads::blocking(move || {
+        let (hosted, snapshot, server, checkpoint) = reading;
+        let stopped =
+            || server.token.is_cancelled() || has_ended(&server, hosted.key.job, &checkpoint);
+        read(&hosted, snapshot, writer, &progress, |took| sleep_time(barrier, took), stopped)
+    });
+    let file = tokio::select! {
+        file = reading => file.context("read the shard")??,
+        () = stalled(chunk) => bail!("writing the temporary file made no progress for {STALL_TIMEOUT:?}"),
+    };
+    drop(snapshot);
+    let lsn = file.lsn;
+    let catalog = super::catalog(&spec.uri, Access::Write).await?;
+    let name = CheckpointName::new(spec.checkpoint.as_str())?;
+    let entry = store(&catalog, &view.spec.name, &name, hosted, epoch, file).await?;
+    committed(hosted, epoch, lsn).await?;
+    let ShardEntry { lsn, newer_than, attempt, bytes, crc32, rows, blocks } = entry;
+    let saved = v1::ShardSaved {
+        shard: shard.0,
+        epoch: epoch.0,
+        lsn: lsn.0,
+        newer_than: newer_than.0,
+        attempt,
+        bytes,
+        crc32,
+        rows,
+        blocks,
+    };
+    let reported = report(server, hosted.key.job, &spec.checkpoint, vec![saved]).await;
+    reported.context("report the saved shard to the coordinator")?;
+    info!(job = %hosted.key.job, %shard, checkpoint = spec.checkpoint, %lsn, bytes, rows,
+        seconds = started.elapsed().as_secs_f64(), "saved shard to checkpoint");
+    Ok(())
+}
+
+/// Reports saved shards and returns all shards that any server has stored.
+async fn report(
+    server: &ServerState,
+    job: JobId,
+    checkpoint: &str,
+    saved: Vec<v1::ShardSaved>,
+) -> Result<Vec<u32>, Status> {
+    let request = v1::ReportSavedRequest { job: job.0, checkpoint: checkpoint.into(), saved };
+    let report = server.process.coordinators.call(REPORT_TIMEOUT, |mut client| {
+        let request = request.clone();
+        async move { client.report_saved(request).await }
+    });
+    Ok(report.await?.into_inner().stored)
+}
+
+/// Completes when the reader makes no progress for `STALL_TIMEOUT`. The caller then closes the
+/// snapshot, so that a stalled reader does not slow down pushes.
+async fn stalled(mut chunk: watch::Receiver<()>) {
+    while let Ok(changed) = tokio::time::timeout(STALL_TIMEOUT, chunk.changed()).await {
+        if changed.is_err() {
+            // The reader finished, so let its result win the select.
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+/// Closes a snapshot on drop, because an open snapshot makes every write more expensive.
+struct SnapshotGuard<'a>(&'a Hosted, SnapshotId);
+
+impl<'a> SnapshotGuard<'a> {
+    fn new(hosted: &'a Hosted, epoch: Epoch, newer_than: Lsn) -> anyhow::Result<Self> {
+        let mut shard = hosted.shard.lock();
+        let open = if shard.epoch() == epoch { shard.open_snapshot(newer_than) } else { None };
+        Ok(SnapshotGuard(hosted, open.context("this server is no longer the shard's primary")?))
+    }
+}
+
+impl Drop for SnapshotGuard<'_> {
+    fn drop(&mut self) {
+        self.0.shard.lock().close_snapshot(self.1);
+    }
+}
+
+/// Returns how long to sleep after a chunk whose read time was `took`.
+fn sleep_time(barrier: BarrierState, took: Duration) -> Duration {
+    if barrier != BarrierState::None {
+        return Duration::ZERO;
+    }
+    CHUNK_TIME.saturating_sub(took).max(took).min(took * SLEEP_RATIO_MAX).min(CHUNK_TIME)
+}
+
+/// Reads an entire snapshot into a file, sleeping for `sleep_time(elapsed)` after each chunk. Must
+/// run on a blocking thread.
+fn read(
+    hosted: &Hosted,
+    snapshot: SnapshotId,
+    mut writer: ShardWriter,
+    progress: &watch::Sender<()>,
+    sleep_time: impl Fn(Duration) -> Duration,
+    stopped: impl Fn() -> bool,
+) -> anyhow::Result<ShardFile> {
+    loop {
+        if stopped() {
+            bail!("the server is stopping or the checkpoint has ended");
+        }
+        let started = Instant::now();
+        let chunk = hosted.shard.lock().read_snapshot(snapshot, CHUNK_BYTES)?;
+        match writer.write_piece(chunk)? {
+            Progress::Complete(file) => return Ok(file),
+            Progress::More(more) => writer = more,
+        }
+        progress.send_replace(());
+        let wake_at = Instant::now() + sleep_time(started.elapsed());
+        while let Some(nap) = next_sleep(wake_at, || hosted.shard.lock().snapshot_backlog_high()) {
+            std::thread::sleep(nap);
+        }
+    }
+}
+
+/// Returns the attempt number used in a file's name.
+///
+/// An epoch without records has the same LSN as the previous one, whose primary may still be
+/// writing, unaware that it was replaced. Each such epoch therefore gets its own range of numbers.
+/// They wrap after 65,536 attempts, when the old attempts have long finished.
+fn attempt(epoch: Epoch, lsn: Lsn, count: u32) -> u32 {
+    let empty_epochs = epoch.0.saturating_sub(lsn.epoch().0) as u32;
+    empty_epochs << u16::BITS | u32::from(count as u16)
+}
+
+/// Stores a shard file under a unique name.
+async fn store(
+    catalog: &Catalog,
+    job: &str,
+    name: &CheckpointName,
+    hosted: &Hosted,
+    epoch: Epoch,
+    file: ShardFile,
+) -> anyhow::Result<ShardEntry> {
+    // An interrupted attempt may have left its name taken, so each attempt uses a new one.
+    let count = hosted.saves.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1;
+    let attempt = attempt(epoch, file.lsn, count);
+    match catalog.create_file(job, name, hosted.key.shard, attempt, file).await {
+        Ok(entry) => Ok(entry),
+        Err(error @ Error::Exists(_)) => {
+            Err(error).context("the next attempt will use another file name")
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Waits until every in-sync replica has all records up to `lsn`.
+async fn committed(hosted: &Hosted, epoch: Epoch, lsn: Lsn) -> anyhow::Result<()> {
+    let mut changed: watch::Receiver<()> = hosted.changed.subscribe();
+    loop {
+        {
+            let shard = hosted.shard.lock();
+            if shard.epoch() != epoch || !matches!(shard.role(), Role::Primary(_)) {
+                bail!("this server is no longer the shard's primary");
+            }
+            if shard.commit() >= lsn {
+                return Ok(());
+            }
+        }
+        changed.changed().await.context("the shard was dropped")?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::rpc::malformed_input::{serving, serving_with};
+    use crate::shard::tests::fixture::{counting, push, route, ticket, view};
+
+    #[tokio::test]
+    async fn shard_is_saved_after_many_earlier_attempts() {
+        let (server, _) = serving();
+        let hosted = server.all().pop().expect("one shard");
+        hosted.saves.store(5000, std::sync::atomic::Ordering::Relaxed);
+        let snapshot =
+            SnapshotGuard::new(&hosted, Epoch(1), Lsn::ZERO).expect("the shard is serving");
+        let owner =
+            ShardIdentity { job: "job".into(), shard: hosted.key.shard, shards: 1, seed: 11 };
+        let writer = ShardWriter::new(owner, Scratch::default());
+        let (progress, _) = watch::channel(());
+        let file = read(&hosted, snapshot.1, writer, &progress, |_| Duration::ZERO, || false)
+            .expect("read the snapshot");
+        let dir = tempfile::tempdir().expect("create a directory");
+        let uri = format!("file://{}", dir.path().display());
+        let catalog = super::super::catalog(&uri, Access::Write).await.expect("open the store");
+        let name = CheckpointName::at(1, 0);
+        let stored = store(&catalog, "job", &name, &hosted, Epoch(1), file).await;
+        assert_eq!(stored.expect("the file name is unused").attempt, 5001);
+    }
+
+    #[test]
+    fn sleep_time_follows_the_chunk_budget() {
+        let sleep_time =
+            |barrier, took| sleep_time(barrier, Duration::from_micros(took)).as_micros();
+        let rests =
+            [100, 1_400, 3_000, 10_000_000].map(|took| sleep_time(BarrierState::None, took));
+        assert_eq!(rests, [1_100, 3_100, 3_000, 4_500]);
+        assert_eq!(sleep_time(BarrierState::Complete, 1_400), 0, "no sleep during a barrier");
+    }
+
+    #[tokio::test]
+    async fn reader_does_not_sleep_when_it_would_block_pushes() {
+        // With this limit, the snapshot is always about to block pushes.
+        let (server, _) = serving_with(|config| config.shard_log_bytes_max = 1);
+        let hosted = server.all().pop().expect("one shard");
+        ticket(push(&mut hosted.shard.lock(), counting(1, &[3])));
+        let snapshot = hosted.shard.lock().open_snapshot(Lsn::ZERO).expect("the shard is serving");
+        let owner =
+            ShardIdentity { job: "job".into(), shard: hosted.key.shard, shards: 1, seed: 11 };
+        let writer = ShardWriter::new(owner, Scratch::default());
+        let reading = threads::blocking(move || {
+            let (progress, _) = watch::channel(());
+            read(&hosted, snapshot, writer, &progress, |_| Duration::from_secs(3600), || false)
+        });
+        let read = tokio::time::timeout(Duration::from_secs(60), reading).await;
+        let read = read.expect("the reader does not sleep");
+        read.expect("the reader does not panic").expect("read the snapshot");
+    }
+
+    #[test]
+    fn epoch_without_records_uses_distinct_attempt_numbers() {
+        let last = Lsn::new(Epoch(1), 157);
+        let attempts = [1, 2, 3].map(|epoch| attempt(Epoch(epoch), last, 1));
+        assert_eq!(attempts, [1, 0x1_0001, 0x2_0001]);
+        assert_eq!(attempt(Epoch(2), Lsn::new(Epoch(2), 1), 70_000), 70_000 - 65_536);
+    }
+
+    /// Returns the view of a one-shard job that has its primary here and a checkpoint in progress.
+    fn checkpoint_view(directory: &Path, job: u64, replicas: &[u32]) -> JobView {
+        let mut view = JobView::clone(&view(2, route(1, 2, 1, replicas)));
+        view.job = JobId(job);
+        view.requests.checkpoint = Some(CheckpointSpec {
+            uri: format!("file://{}", directory.display()),
+            checkpoint: format!("of-{job}"),
+            newer_than: Vec::new(),
+            barrier: BarrierState::None,
+        });
+        view
+    }
+
+    /// Waits until the checkpoint requested by [`checkpoint_view`] has a file.
+    async fn stored(directory: &Path, job: u64) {
+        let files = directory.join("job").join(format!("of-{job}"));
+        let is_there = || files.read_dir().is_ok_and(|mut files| files.next().is_some());
+        let waiting = async {
+            while !is_there() {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), waiting).await.expect("the file is stored");
+    }
+
+    #[tokio::test]
+    async fn stalled_checkpoint_does_not_block_other_jobs_or_locations() {
+        let (server, _) = serving();
+        let [directory, elsewhere] =
+            [(); 2].map(|()| tempfile::tempdir().expect("create a directory"));
+        // This file is never reported, because a backup lacks its records.
+        server.on_view(checkpoint_view(directory.path(), 1, &[1, 2]));
+        let hosted = server.all().pop().expect("one shard");
+        ticket(push(&mut hosted.shard.lock(), counting(1, &[3])));
+        let saving = tokio::spawn(run(Arc::clone(&server)));
+        stored(directory.path(), 1).await;
+        server.on_view(checkpoint_view(directory.path(), 2, &[1]));
+        stored(directory.path(), 2).await;
+        // The checkpoint is aborted, and the next one uses another location.
+        server.on_view(checkpoint_view(elsewhere.path(), 1, &[1, 2]));
+        stored(elsewhere.path(), 1).await;
+        saving.abort();
+    }
+
+    #[tokio::test]
+    async fn file_is_not_reported_until_its_lsn_is_committed() {
+        let (server, _) = serving();
+        let directory = tempfile::tempdir().expect("create a directory");
+        let view = checkpoint_view(directory.path(), 1, &[1, 2]);
+        server.on_view(view.clone());
+        let hosted = server.all().pop().expect("one shard");
+        let pushed = ticket(push(&mut hosted.shard.lock(), counting(1, &[3])));
+        let commit = hosted.shard.lock().commit();
+        assert!(matches!(committed(&hosted, Epoch(1), commit).now_or_never(), Some(Ok(()))));
+        assert!(committed(&hosted, Epoch(1), pushed.lsn).now_or_never().is_none());
+        let spec = active_checkpoint(&view).expect("a checkpoint is in progress");
+        let replaced = async {
+            stored(directory.path(), 1).await;
+            server.with(&hosted, |shard| shard.on_route(&route(2, 1, 2, &[1, 2])));
+        };
+        let (saved, ()) =
+            tokio::join!(save(&server, &hosted, &view, (spec, 1), Epoch(1)), replaced);
+        let error = saved.expect_err("the push may have been lost in the failover");
+        assert_eq!(error.to_string(), "this server is no longer the shard's primary");
+    }
+
+    #[tokio::test]
+    async fn aborted_checkpoint_stores_nothing() {
+        let (server, _) = serving();
+        let directory = tempfile::tempdir().expect("create a directory");
+        let hosted = server.all().pop().expect("one shard");
+        let before = checkpoint_view(directory.path(), 1, &[1]);
+        let spec = active_checkpoint(&before).expect("a checkpoint was in progress");
+        let saved = save(&server, &hosted, &before, (spec, 1), Epoch(1)).await;
+        assert!(saved.is_err_and(|error| error.to_string().contains("has ended")));
+        assert_eq!(directory.path().read_dir().expect("readable").count(), 0);
+    }
+}

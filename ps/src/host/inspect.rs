@@ -1,0 +1,114 @@
+//! Lets a simulation inspect the servers in its process without RPCs (docs/simulation.md).
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use arc_swap::ArcSwapOption;
+use downpour_core::id::{Epoch, JobId, Lsn, ServerRef, ShardId};
+use parking_lot::Mutex;
+
+use crate::host::membership::Current;
+use crate::host::server_state::ServerState;
+use crate::shard::{CommitStatus, Role};
+
+static SERVERS: Mutex<BTreeMap<String, Weak<ArcSwapOption<ServerState>>>> =
+    Mutex::new(BTreeMap::new());
+
+/// One replica of a shard.
+#[derive(Clone, Copy, Debug)]
+pub struct Replica {
+    /// The server that hosts the replica.
+    pub server: ServerRef,
+    /// The replica's job.
+    pub job: JobId,
+    /// The replica's shard.
+    pub shard: ShardId,
+    /// Highest primary epoch that the replica has seen.
+    pub epoch: Epoch,
+    /// True if the replica is the serving primary.
+    pub serves: bool,
+    /// LSN of the last record.
+    pub last: Lsn,
+    /// Digest of the full state in its canonical encoding.
+    pub digest: u64,
+}
+
+pub(crate) fn register(name: &str, current: &Current) {
+    SERVERS.lock().insert(name.to_owned(), Arc::downgrade(current));
+}
+
+/// Calls `visit` for every replica of every server, in a deterministic order.
+fn each(mut visit: impl FnMut(&ServerState, &crate::host::hosted::Hosted)) {
+    for server in SERVERS.lock().values() {
+        let Some(host) = server.upgrade().and_then(|current| current.load_full()) else { continue };
+        let mut all = host.all();
+        all.sort_by_key(|hosted| hosted.key);
+        all.iter().for_each(|hosted| visit(&host, hosted));
+    }
+}
+
+/// Returns every serving primary, with its shard and epoch.
+#[must_use]
+pub fn serving() -> Vec<(JobId, ShardId, Epoch, ServerRef)> {
+    let mut serving = Vec::new();
+    each(|host, hosted| {
+        let shard = hosted.shard.lock();
+        if matches!(shard.role(), Role::Primary(_)) {
+            serving.push((hosted.key.job, hosted.key.shard, shard.epoch(), host.me));
+        }
+    });
+    serving
+}
+
+/// Returns the primaries that consider themselves able to acknowledge replicated pushes.
+#[must_use]
+pub fn acknowledging() -> Vec<(JobId, ShardId, Epoch, ServerRef)> {
+    let mut found = Vec::new();
+    each(|host, hosted| {
+        let shard = hosted.shard.lock();
+        let epoch = shard.epoch();
+        if shard.read(epoch, host.lease.contact()).is_ok() {
+            found.push((hosted.key.job, hosted.key.shard, epoch, host.me));
+        }
+    });
+    found
+}
+
+/// Returns the primaries that would acknowledge their entire log, each with the number of replicas
+/// that it waits for, including itself.
+#[must_use]
+pub fn acknowledging_replicas() -> Vec<(ShardId, ServerRef, usize)> {
+    let mut found = Vec::new();
+    each(|host, hosted| {
+        let shard = hosted.shard.lock();
+        let last = shard.ticket(shard.epoch());
+        let settles = |repeated| {
+            let mut ticket = last;
+            ticket.duplicate = repeated;
+            shard.settle(&ticket, host.lease.contact()) == CommitStatus::Acknowledged
+        };
+        if settles(false) || settles(true) {
+            found.push((hosted.key.shard, host.me, shard.replicas().count() + 1));
+        }
+    });
+    found
+}
+
+/// Returns all replicas of all servers.
+#[must_use]
+pub fn replicas() -> Vec<Replica> {
+    let mut replicas = Vec::new();
+    each(|host, hosted| {
+        let shard = hosted.shard.lock();
+        replicas.push(Replica {
+            server: host.me,
+            job: hosted.key.job,
+            shard: hosted.key.shard,
+            epoch: shard.epoch(),
+            serves: matches!(shard.role(), Role::Primary(_)),
+            last: shard.last(),
+            digest: shard.state().digest(),
+        });
+    });
+    replicas
+}

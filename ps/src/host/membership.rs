@@ -1,0 +1,283 @@
+//! Cluster membership of this server: registration, heartbeats, the watch, and registering again
+//! after being fenced.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwapOption;
+use downpour_core::cluster::view::{JobView, NodeView};
+use downpour_core::id::{JobId, ServerRef};
+use downpour_proto::v1::operator_client::OperatorClient;
+use downpour_proto::{Invalid, convert, v1};
+use tokio::time::MissedTickBehavior;
+use tonic::{Code, Status};
+use tracing::{error, info, warn};
+
+use crate::host::checkpoint::take;
+use crate::host::for_job;
+use crate::host::lease::{BootTime, Lease};
+use crate::host::replication::monitor;
+use crate::host::report::Reporter;
+use crate::host::server_state::{Process, ServerState};
+
+/// Delay between attempts to reach a coordinator.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Timeout per coordinator for committing a registration.
+pub(crate) const REGISTER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout per coordinator for a heartbeat. It is short so that two hung coordinators in a row do
+/// not get this server marked dead.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(300);
+/// Heartbeat timeout after a timeout or a slow response. Without it, the lease could never be
+/// renewed when all coordinators are slow.
+const HEARTBEAT_TIMEOUT_MAX: Duration = Duration::from_millis(600);
+/// The currently serving incarnation, if any.
+pub(crate) type Current = Arc<ArcSwapOption<ServerState>>;
+
+/// The identity that this process registers with.
+#[derive(Debug)]
+pub(crate) struct Registration {
+    pub(crate) address: String,
+    pub(crate) origin: String,
+}
+
+/// The result of a successful registration.
+struct Registered {
+    me: ServerRef,
+    heartbeat: Duration,
+    lease: Lease,
+}
+
+/// Registers and runs one incarnation after another until the process stops. The first registration
+/// determines whether this server can run at all.
+pub(crate) async fn run(
+    process: Arc<Process>,
+    registration: Registration,
+    current: Current,
+) -> anyhow::Result<()> {
+    let token = process.shutdown.token();
+    // Uncordon only once, so that an operator's later cordon outlasts the incarnation.
+    let for_job = !process.config.for_job.is_empty();
+    // A `--for-job` server cordons its name on exit, so it must uncordon on startup.
+    let mut uncordon = process.config.uncordon || for_job;
+    if for_job {
+        let ends = for_job::run(Arc::clone(&process), current.clone());
+        let token = process.shutdown.token();
+        process.shutdown.spawn("for job", async move { token.run_until_cancelled(ends).await });
+    }
+    while let Some(registered) = token.run_until_cancelled(register(&process, &registration)).await
+    {
+        let Registered { me, heartbeat, lease } = registered?;
+        if std::mem::take(&mut uncordon) {
+            process.shutdown.spawn("uncordon", open(Arc::clone(&process), me));
+        }
+        info!(%me, address = registration.address, "registered");
+        let host = ServerState::new(me, lease, Arc::clone(&process));
+        current.store(Some(Arc::clone(&host)));
+        host.spawn("replica monitor", monitor::run(Arc::clone(&host)));
+        host.spawn("checkpoint", take::run(Arc::clone(&host)));
+        host.spawn("watch", watch(Arc::clone(&host)));
+        let fenced = token.run_until_cancelled(heartbeats(&host, heartbeat)).await;
+        current.store(None);
+        host.end();
+        if fenced.is_some() {
+            warn!(%me, "fenced by the coordinator; dropping all state and registering again");
+        }
+    }
+    Ok(())
+}
+
+/// Registers with the leader, retrying until it responds. Fails if the rejection is permanent.
+async fn register(process: &Process, registration: &Registration) -> anyhow::Result<Registered> {
+    let request = v1::RegisterServerRequest {
+        name: process.config.name.clone(),
+        address: registration.address.clone(),
+        zone: process.config.zone.clone(),
+        request_id: request_id(),
+        origin: registration.origin.clone(),
+        exclusive_name: process.config.exclusive_name,
+        ..v1::RegisterServerRequest::default()
+    };
+    // Take the time before the first attempt, because any attempt may be the committed one.
+    let sent = BootTime::now();
+    loop {
+        let call = process.coordinators.call(REGISTER_TIMEOUT, |mut client| {
+            let request = request.clone();
+            async move { client.register_server(request).await }
+        });
+        match call.await {
+            Ok(reply) => {
+                let v1::RegisterServerResponse { server, heartbeat_ms, isolation_ms } =
+                    reply.into_inner();
+                let me = convert::server("server", server)?;
+                let heartbeat = Duration::from_millis(heartbeat_ms.max(1));
+                let lease = Lease::new(sent, Duration::from_millis(isolation_ms));
+                return Ok(Registered { me, heartbeat, lease });
+            }
+            Err(status) if is_permanent(status.code()) => {
+                anyhow::bail!(
+                    "failed to register as {:?}: {}",
+                    process.config.name,
+                    status.message()
+                );
+            }
+            Err(status) => {
+                warn!(%status, "failed to register with a coordinator; retrying");
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+fn is_permanent(code: Code) -> bool {
+    matches!(
+        code,
+        Code::InvalidArgument
+            | Code::AlreadyExists
+            | Code::FailedPrecondition
+            | Code::Unimplemented
+    )
+}
+
+/// Sets whether the cluster may assign replicas to this server.
+pub(crate) async fn admit(
+    process: &Process,
+    me: ServerRef,
+    admission: v1::Admission,
+) -> Result<(), Status> {
+    let request = v1::AdmitNodeRequest { node: me.node.0, admission: admission.into() };
+    let call = process.coordinators.at_leader(REGISTER_TIMEOUT, |connection| async move {
+        OperatorClient::new(connection).admit_node(request).await
+    });
+    call.await.map(drop)
+}
+
+/// Uncordons this server, retrying until it succeeds.
+async fn open(process: Arc<Process>, me: ServerRef) {
+    let retrying = async {
+        loop {
+            match admit(&process, me, v1::Admission::Open).await {
+                Ok(()) => return info!(%me, "uncordoned; accepting replicas"),
+                Err(status) => warn!(%status, "failed to uncordon; retrying"),
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    };
+    process.shutdown.token().run_until_cancelled(retrying).await;
+}
+
+/// Returns a sufficiently unique request ID, made of the process ID and the time since boot.
+pub(crate) fn request_id() -> String {
+    format!("{}-{:?}", std::process::id(), BootTime::now())
+        .chars()
+        .filter(char::is_ascii_alphanumeric)
+        .take(64)
+        .collect()
+}
+
+/// Sends heartbeats until the coordinator fences this incarnation.
+async fn heartbeats(host: &Arc<ServerState>, interval: Duration) {
+    let mut beats = tokio::time::interval(interval);
+    beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut reporter = Reporter::new(Instant::now(), &host.process.metrics);
+    let mut time_limit = HEARTBEAT_TIMEOUT;
+    loop {
+        beats.tick().await;
+        let (reports, load) = reporter.due(host, Instant::now());
+        let file_failures = if load.is_some() { host.file_failures() } else { Vec::new() };
+        let server = Some(host.me.into());
+        notify_followers(host);
+        let request = v1::HeartbeatRequest { server, reports, load, file_failures };
+        let calling = host.process.coordinators.call(time_limit, |mut client| {
+            let request = request.clone();
+            // Each attempt is a separate request, and the lease starts when it is sent.
+            let (sent, started) = (BootTime::now(), Instant::now());
+            async move {
+                let reply = client.heartbeat(request).await?.into_inner();
+                Ok((sent, started.elapsed(), reply))
+            }
+        });
+        match calling.await {
+            Ok((.., reply)) if reply.fenced => return,
+            Ok((sent, took, reply)) => {
+                host.lease.renew(sent, Duration::from_millis(reply.lease_ms), reply.version);
+                let quick = 2 * took < HEARTBEAT_TIMEOUT;
+                time_limit = if quick { HEARTBEAT_TIMEOUT } else { HEARTBEAT_TIMEOUT_MAX };
+            }
+            Err(status) => {
+                warn!(%status, "heartbeat failed");
+                if status.code() == Code::DeadlineExceeded {
+                    time_limit = HEARTBEAT_TIMEOUT_MAX;
+                }
+            }
+        }
+    }
+}
+
+/// Sends a heartbeat to each follower, so that the next leader already knows which servers are
+/// alive. Followers reject the call, which is expected.
+fn notify_followers(host: &ServerState) {
+    for mut follower in host.process.coordinators.others() {
+        let notice = v1::HeartbeatRequest { server: Some(host.me.into()), ..Default::default() };
+        host.spawn("follower heartbeat", async move {
+            _ = tokio::time::timeout(HEARTBEAT_TIMEOUT, follower.heartbeat(notice)).await;
+        });
+    }
+}
+
+/// Watches job and node views, at the leader if it is known. Any member serves the watch, but a
+/// partitioned one would send no updates.
+async fn watch(host: Arc<ServerState>) {
+    let mut position = 0;
+    loop {
+        let mut leader = host.process.coordinators.leader();
+        let address = leader.borrow_and_update().clone();
+        let followed = tokio::select! {
+            followed = follow(&host, &address, &mut position) => followed,
+            _ = leader.changed() => continue,
+        };
+        if let Err(status) = followed {
+            warn!(coordinator = %address, %status, "watch failed; reconnecting");
+        }
+        host.process.coordinators.skip(&address);
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+async fn follow(host: &Arc<ServerState>, address: &str, position: &mut u64) -> Result<(), Status> {
+    let mut client = host.process.coordinators.client(address)?;
+    let mut events = client.watch(v1::WatchRequest { job: 0 }).await?.into_inner();
+    while let Some(event) = events.message().await? {
+        // Skip events that were already seen, which a lagging member may send.
+        if event.version < *position {
+            continue;
+        }
+        *position = event.version;
+        if let Err(invalid) = apply_event(host, event) {
+            error!(%invalid, "received an invalid view from the coordinator");
+            return Err(invalid.into());
+        }
+    }
+    Ok(())
+}
+
+fn apply_event(host: &Arc<ServerState>, event: v1::WatchEvent) -> Result<(), Invalid> {
+    host.process.coordinators.update_members(event.coordinators, event.coordinators_version);
+    // Apply nodes first, because role changes need their addresses.
+    for node in event.nodes {
+        host.on_node(NodeView::try_from(node)?);
+    }
+    let jobs = event.jobs.into_iter().map(JobView::try_from).collect::<Result<Vec<_>, _>>()?;
+    if event.full {
+        let jobs: Vec<JobId> = jobs.iter().map(|view| view.job).collect();
+        host.retain_jobs(&jobs);
+    }
+    event.deleted_jobs.into_iter().for_each(|job| host.on_deleted(JobId(job)));
+    if for_job::job_exists(&jobs, host) {
+        host.job_seen.store(true, Ordering::Relaxed);
+    }
+    jobs.into_iter().for_each(|view| host.on_view(view));
+    host.watch_synced.fetch_or(event.full, Ordering::Relaxed);
+    host.lease.set_applied_version(event.version);
+    Ok(())
+}

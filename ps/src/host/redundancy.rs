@@ -1,0 +1,170 @@
+//! Keeps planned restarts from losing data (docs/protocol.md 8.9).
+//!
+//! A new server is not ready until it has received the replicas that the cluster lacks, which
+//! pauses a rolling update. A server that is stopped with the last replica of a shard has the job
+//! checkpointed before it exits.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, bail};
+use downpour_core::cluster::view::Admission;
+use downpour_core::id::{JobId, ServerRef};
+use downpour_core::routing::ShardRoute;
+use downpour_proto::v1;
+use futures::future::join_all;
+use tokio::time::{Instant, sleep, timeout_at};
+use tracing::{info, warn};
+
+use crate::host::membership::request_id;
+use crate::host::server_state::ServerState;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Generous, because the leader opens the checkpoint store before it answers.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The readiness check: fails while a shard that this server could replicate lacks a replica.
+pub(crate) fn check(server: &ServerState) -> Result<(), String> {
+    // A coordinator that lags behind may send a view from before this server registered, in which
+    // the previous incarnation still appears to hold its replicas.
+    let admission = server.admission(server.me);
+    let admission = admission.filter(|_| server.watch_synced.load(Ordering::Relaxed));
+    let admission = admission.ok_or("waiting for the cluster state")?;
+    if admission != Admission::Open && !server.process.config.uncordon {
+        return Ok(());
+    }
+    let mut missing = 0;
+    for view in server.views() {
+        let lacks_replica = |route: &&ShardRoute| {
+            let live = route.in_sync.iter().filter(|&&other| server.admission(other).is_some());
+            !route.lost()
+                && !route.in_sync.contains(&server.me)
+                && live.count() < view.spec.replicas as usize
+        };
+        missing += view.shards.iter().filter(lacks_replica).count();
+    }
+    match missing {
+        0 => Ok(()),
+        _ => Err(format!("waiting for replicas of {missing} under-replicated shards")),
+    }
+}
+
+/// Checkpoints every job that has a shard whose last replica is on this server.
+///
+/// Pushes to those jobs are answered with a retryable error from now on, so the checkpoint contains
+/// every acknowledged push, and clients continue without a rollback once the shards are restored.
+///
+/// # Errors
+/// A checkpoint did not complete within `save_timeout_ms`.
+pub(crate) async fn save_last_replicas(server: &Arc<ServerState>) -> anyhow::Result<()> {
+    let deadline = Instant::now() + Duration::from_millis(server.process.config.save_timeout_ms);
+    // Other servers may fail during a save, which puts further jobs at risk.
+    loop {
+        let jobs = freeze_jobs_at_risk(server);
+        if jobs.is_empty() {
+            return Ok(());
+        }
+        let saved = join_all(jobs.into_iter().map(|job| save(server, job, deadline))).await;
+        saved.into_iter().collect::<anyhow::Result<()>>()?;
+    }
+}
+
+/// Stops pushes to the jobs that would lose updates if this server exited now, and returns them.
+fn freeze_jobs_at_risk(server: &ServerState) -> BTreeSet<JobId> {
+    let survives = |&other: &ServerRef| {
+        other != server.me && server.admission(other).is_some_and(|it| it != Admission::Draining)
+    };
+    let (replicas, mut jobs) = (server.all(), BTreeSet::new());
+    for replica in replicas.iter().filter(|replica| !replica.frozen.load(Ordering::Relaxed)) {
+        if let Some(view) = server.view(replica.key.job).filter(|view| !view.variables.is_empty())
+            && let Some(route) = view.route(replica.key.shard)
+            && route.in_sync.contains(&server.me)
+            && !route.in_sync.iter().any(survives)
+        {
+            jobs.insert(view.job);
+        }
+    }
+    for replica in replicas.iter().filter(|replica| jobs.contains(&replica.key.job)) {
+        let _shard = replica.shard.lock();
+        replica.frozen.store(true, Ordering::Relaxed);
+    }
+    jobs
+}
+
+/// Retries until the deadline: another checkpoint may be in progress, or an election.
+async fn save(server: &ServerState, job: JobId, deadline: Instant) -> anyhow::Result<()> {
+    let name = server.view(job).map(|view| view.spec.name.clone()).unwrap_or_default();
+    info!(job = name, "saving the last replicas of a job before stopping");
+    let mut cause = anyhow!("the checkpoint is still in progress; raise --save-timeout-ms");
+    while let Ok(attempt) = timeout_at(deadline, checkpoint(server, job)).await {
+        match attempt {
+            Ok(()) => return Ok(()),
+            Err(error) => cause = error,
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Err(cause.context(format!(
+        "stopped with the last replicas of job {name:?} unsaved, so their updates since the last \
+         checkpoint are lost"
+    )))
+}
+
+async fn checkpoint(server: &ServerState, job: JobId) -> anyhow::Result<()> {
+    let Some((name, before)) = checkpoints(server, job).await? else { return Ok(()) };
+    let locations = [
+        before.schedule.map(|schedule| schedule.uri),
+        before.complete.map(|complete| complete.uri),
+        Some(server.process.config.save_to.clone()),
+    ];
+    let Some(uri) = locations.into_iter().flatten().find(|uri| !uri.is_empty()) else {
+        warn!(
+            job = name,
+            "discarding the last replicas of a job that has no checkpoint location; start servers \
+             with --save-to to keep such jobs"
+        );
+        return Ok(());
+    };
+    let (request_id, incremental) = (request_id(), true);
+    let request = v1::CreateCheckpointRequest {
+        job: job.0,
+        uri,
+        incremental,
+        request_id,
+        barrier_timeout_ms: 0,
+    };
+    let created = server.process.coordinators.call(CALL_TIMEOUT, |mut client| {
+        let request = request.clone();
+        async move { client.create_checkpoint(request).await }
+    });
+    let created = created.await.map_err(|status| anyhow!("{}", status.message()));
+    let checkpoint = created.context("start a checkpoint")?.into_inner().checkpoint;
+    while let Some((_, now)) = checkpoints(server, job).await? {
+        if now.complete.is_some_and(|complete| complete.checkpoint == checkpoint) {
+            info!(job = name, checkpoint, "saved the last replicas");
+            break;
+        }
+        if now.open.and_then(|open| open.spec).is_none_or(|open| open.checkpoint != checkpoint) {
+            bail!("checkpoint {checkpoint} failed: {}", now.failed.unwrap_or_default().error);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Returns the job's name and committed checkpoint state, or `None` if the job was deleted.
+async fn checkpoints(
+    server: &ServerState,
+    job: JobId,
+) -> anyhow::Result<Option<(String, v1::JobCheckpoints)>> {
+    let cluster = server.process.coordinators.call(CALL_TIMEOUT, |mut client| async move {
+        client.get_cluster(v1::GetClusterRequest {}).await
+    });
+    let cluster = cluster.await.map_err(|status| anyhow!("{}", status.message()));
+    let mut jobs = cluster.context("reach a coordinator")?.into_inner().jobs.into_iter();
+    Ok(jobs.find_map(|status| {
+        let spec = status.view.filter(|view| view.job == job.0)?.spec?;
+        Some((spec.name, status.checkpoints.unwrap_or_default()))
+    }))
+}

@@ -1,0 +1,72 @@
+//! Installs a snapshot received from a primary, creating a learner replica.
+
+use std::sync::Arc;
+
+use downpour_core::id::{Epoch, JobId, Lsn, ShardId};
+use downpour_node::failpoint;
+use downpour_proto::{Invalid, convert, v1};
+use futures::{Stream, StreamExt};
+use tonic::Status;
+use tracing::info;
+
+use crate::host::hosted::{Hosted, ShardKey};
+use crate::host::server_state::ServerState;
+use crate::shard::Shard;
+use crate::shard::state::ShardIdentity;
+use crate::storage::snapshot::Loader;
+
+/// Receives a snapshot chunk by chunk and hosts the resulting replica.
+///
+/// # Errors
+/// Fails if the snapshot is unexpected, invalid or incomplete, or does not fit in memory.
+pub(crate) async fn install_snapshot(
+    server: &Arc<ServerState>,
+    header: v1::InstallSnapshotHeader,
+    mut chunks: impl Stream<Item = Result<v1::InstallSnapshotRequest, Status>> + Unpin,
+) -> Result<Lsn, Status> {
+    let source = convert::server("header.source", header.source)?;
+    let key = ShardKey { job: JobId(header.job), shard: ShardId(header.shard) };
+    if header.epoch == 0 || Epoch(header.epoch) > Lsn::EPOCH_MAX || header.set_version == 0 {
+        return Err(Invalid::new("header.epoch", "is out of range, or set_version is 0").into());
+    }
+    let epoch = Epoch(header.epoch);
+    let unknown =
+        || Status::unavailable(format!("job {} is not known on this server yet", key.job));
+    let view = server.view(key.job).ok_or_else(unknown)?;
+    if view.route(key.shard).is_none() {
+        return Err(Invalid::new("header.shard", "is not a shard of the job").into());
+    }
+    server.prepare_install(key, epoch, header.attempt)?;
+    info!(job = %key.job, shard = %key.shard, %epoch, %source, "receiving snapshot");
+    let spec = &view.spec;
+    let identity = ShardIdentity { shard: key.shard, shards: spec.shards, seed: spec.seed };
+    let mut loader = Loader::new(identity);
+    loop {
+        let Some(request) = chunks.next().await else {
+            return Err(Status::aborted("the stream ended before the snapshot was complete"));
+        };
+        let missing = || Invalid::new("chunk", "is required");
+        let chunk = request?.chunk.and_then(|chunk| chunk.chunk).ok_or_else(missing)?;
+        if loader.load(chunk)? {
+            break;
+        }
+        if server.process.memory.is_full() {
+            return Err(Status::resource_exhausted(
+                "cannot install snapshot: the server reached its --memory-limit",
+            ));
+        }
+    }
+    let state = loader.finish()?;
+    let last = state.last();
+    if last.epoch() > epoch {
+        return Err(Invalid::new("metadata.lsn", "is from a later epoch than header.epoch").into());
+    }
+    let log_bytes_max = server.process.config.shard_log_bytes_max;
+    let route_version = (epoch, header.set_version);
+    let shard = Shard::new_learner(server.me, log_bytes_max, view, state, route_version);
+    let attempt = (epoch, header.attempt);
+    server.install(Hosted::from_snapshot(key, shard, attempt), attempt)?;
+    info!(job = %key.job, shard = %key.shard, %epoch, %last, "snapshot installed; catching up as learner");
+    failpoint::pass("after-cut").await;
+    Ok(last)
+}

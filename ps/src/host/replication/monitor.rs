@@ -1,0 +1,189 @@
+//! Monitors the shards for which this server is the primary. Removes stalled or moved replicas,
+//! sends the commit LSN to idle backups, and updates gauges.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use downpour_core::id::{Lsn, ServerRef, ShardId};
+use tracing::warn;
+
+use crate::host::hosted::ShardKey;
+use crate::host::server_state::ServerState;
+use crate::metrics::ServerMetrics;
+use crate::shard::{ReplicaProgress, Role, Shard};
+
+const TICK: Duration = Duration::from_millis(100);
+/// Number of ticks between gauge updates.
+const GAUGE_TICKS: u32 = 10;
+/// Learners are dropped once the retained log uses `1 / N` of its limit.
+const DROP_LEARNER_LOG_FRACTION: usize = 2;
+
+/// For each lagging replica, its acknowledged LSN and when it stopped advancing.
+type Stalls = HashMap<(ShardKey, ServerRef), (Lsn, Instant)>;
+
+/// Runs the monitor until the incarnation ends.
+pub(crate) async fn run(host: Arc<ServerState>) {
+    let mut stalls = Stalls::new();
+    let check_interval = Duration::from_millis(host.process.config.check_interval_ms);
+    let check_ticks = check_interval.div_duration_f64(TICK).ceil() as u32;
+    let mut ticker = tokio::time::interval(TICK);
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    for tick in 0u32.. {
+        ticker.tick().await;
+        // Spread the checks over ticks, because sampling all shards at once takes 100 ms.
+        let check_due = |shard: ShardId| (tick + shard.0).checked_rem(check_ticks) == Some(0);
+        check_replicas(&host, &mut stalls, check_due);
+        if tick.is_multiple_of(GAUGE_TICKS) {
+            Gauges::of(&host).set(&host.process.metrics);
+        }
+    }
+}
+
+fn check_replicas(
+    host: &Arc<ServerState>,
+    stalls: &mut Stalls,
+    check_due: impl Fn(ShardId) -> bool,
+) {
+    let timeout = Duration::from_millis(host.process.config.backup_timeout_ms);
+    let now = Instant::now();
+    let mut seen = Stalls::new();
+    let log_is_large = host.log_exceeds_fraction(DROP_LEARNER_LOG_FRACTION);
+    for hosted in host.all() {
+        host.expire_removal_grace(&hosted);
+        let (lagging, behind, retiring) = {
+            let mut shard = hosted.shard.lock();
+            if check_due(hosted.key.shard) {
+                shard.request_check();
+            }
+            let lagging = lagging(&shard, |replica| host.marked_dead(replica));
+            (lagging, replicas_with_stale_commit(&shard), shard.retiring())
+        };
+        if let Some(replica) = retiring {
+            host.remove_replica(&hosted, replica);
+        }
+        if log_is_large {
+            // Drop learners before their retained records block pushes.
+            host.with(&hosted, |shard| shard.drop_learner(|learner| !learner.waited_for()));
+        }
+        for replica in behind {
+            host.stream(replica).mark(hosted.key);
+        }
+        for (replica, acked, overdue) in lagging {
+            let gone = host.stream(replica).gone();
+            let name = (hosted.key, replica);
+            let since = match stalls.get(&name) {
+                Some((position, since)) if *position == acked => *since,
+                _ => now,
+            };
+            if overdue {
+                seen.insert(name, (acked, since));
+            }
+            if gone || (overdue && now.duration_since(since) > timeout) {
+                warn!(job = %hosted.key.job, shard = %hosted.key.shard, %replica, %acked, gone,
+                    "removing a replica that is not acknowledging records");
+                // A learner that has not been proposed can be dropped immediately.
+                host.with(&hosted, |shard| shard.drop_learner(|one| one.server() == replica));
+                host.remove_replica(&hosted, replica);
+            }
+        }
+    }
+    *stalls = seen;
+}
+
+/// Returns each fenced backup and learner with its acknowledged LSN and whether it is overdue.
+///
+/// A replica is overdue if it lacks records or is marked dead. Without the second condition, a dead
+/// server would stay in the in-sync set of an idle shard forever.
+fn lagging(shard: &Shard, marked_dead: impl Fn(ServerRef) -> bool) -> Vec<(ServerRef, Lsn, bool)> {
+    let last = shard.last();
+    let position = |(server, replica): (ServerRef, &ReplicaProgress)| {
+        replica.acked.map(|acked| (server, acked, acked < last || marked_dead(server)))
+    };
+    shard.peers().filter_map(position).collect()
+}
+
+/// Returns the replicas that have not been sent the current commit LSN, which they need to truncate
+/// their logs.
+fn replicas_with_stale_commit(shard: &Shard) -> Vec<ServerRef> {
+    let stale = shard.peers().filter(|(_, replica)| replica.sent_commit() < shard.commit());
+    stale.map(|(server, _)| server).collect()
+}
+
+/// Gauge values summed over all shards.
+#[derive(Debug, Default)]
+struct Gauges {
+    primaries: i64,
+    backups: i64,
+    learners: i64,
+    in_sync_min: Option<i64>,
+    records: i64,
+    bytes: i64,
+    rows: i64,
+    parameter_bytes: i64,
+    contributed_bytes: i64,
+}
+
+impl Gauges {
+    fn of(host: &ServerState) -> Self {
+        let mut gauges = Gauges::default();
+        for hosted in host.all() {
+            let shard = hosted.shard.lock();
+            match shard.role() {
+                Role::Primary(set) => {
+                    gauges.primaries += 1;
+                    let replicas = set.len() as i64 + 1;
+                    let smallest = gauges.in_sync_min.map_or(replicas, |min| min.min(replicas));
+                    gauges.in_sync_min = Some(smallest);
+                    let (records, bytes) = shard.log_size();
+                    gauges.records += records as i64;
+                    gauges.bytes += bytes as i64;
+                }
+                Role::Backup => gauges.backups += 1,
+                Role::Learner => gauges.learners += 1,
+                Role::Promoting(_) | Role::Removed => {}
+            }
+            gauges.rows += shard.state().rows() as i64;
+            gauges.parameter_bytes += shard.state().bytes() as i64;
+        }
+        gauges.contributed_bytes = host.contributed(None) as i64;
+        gauges
+    }
+
+    fn set(&self, metrics: &ServerMetrics) {
+        metrics.primaries.set(self.primaries);
+        metrics.backups.set(self.backups);
+        metrics.learners.set(self.learners);
+        metrics.in_sync_min.set(self.in_sync_min.unwrap_or(0));
+        metrics.unacknowledged_records.set(self.records);
+        metrics.unacknowledged_bytes.set(self.bytes);
+        metrics.rows.set(self.rows);
+        metrics.parameter_bytes.set(self.parameter_bytes);
+        metrics.contributed_bytes.set(self.contributed_bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::tests::fixture::{cluster, counting, push, replicate, server};
+
+    #[test]
+    fn dead_replica_is_overdue_even_without_pushes() {
+        let [mut primary, mut second, mut third] = cluster();
+        let overdue = |primary: &Shard, marked_dead: &[ServerRef]| {
+            let lagging = lagging(primary, |one| marked_dead.contains(&one));
+            lagging
+                .into_iter()
+                .filter_map(|(one, _, overdue)| overdue.then_some(one))
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(overdue(&primary, &[]), []);
+        assert_eq!(overdue(&primary, &[server(3)]), [server(3)]);
+        push(&mut primary, counting(1, &[5]));
+        replicate(&mut primary, &mut third);
+        assert_eq!(overdue(&primary, &[]), [server(2)]);
+        replicate(&mut primary, &mut second);
+        assert_eq!(overdue(&primary, &[]), []);
+    }
+}

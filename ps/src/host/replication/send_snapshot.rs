@@ -1,0 +1,248 @@
+//! Adds a replica to a shard: transfers a snapshot to the learner, then proposes it for the in-sync
+//! set.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use downpour_node::failpoint;
+use downpour_proto::v1;
+use downpour_proto::v1::snapshot_chunk::Chunk;
+use prost::Message;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status};
+use tracing::{info, warn};
+
+use crate::host::hosted::Hosted;
+use crate::host::server_state::ServerState;
+use crate::shard::{Shard, SnapshotTransfer};
+
+/// Approximate chunk size, in bytes. The shard is locked while one chunk is read.
+const CHUNK_BYTES: usize = if cfg!(downpour_sim) { 512 } else { 256 << 10 };
+/// Maximum number of chunks queued for the connection.
+const QUEUED_CHUNKS_MAX: usize = 2;
+/// Time to wait for the learner to accept a chunk or send its final response.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay before retrying a transfer, multiplied by the number of attempts so far.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+const BACKOFF_FACTOR_MAX: u32 = 20;
+/// Number of attempts after which the primary requests a different learner.
+const ATTEMPTS_MAX: u32 = 5;
+/// A transfer ignores the throttle once the retained log uses `1 / N` of its limit, well before the
+/// learner would be dropped.
+const URGENT_LOG_FRACTION: usize = 4;
+/// Delay between attempts to add the learner to the in-sync set.
+const PROPOSE_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Spawns a task that transfers snapshots to the learner until none is needed, unless one is
+/// already running.
+pub(crate) fn transfer(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
+    if hosted.transferring.swap(true, Ordering::AcqRel) {
+        return;
+    }
+    let (owner, hosted) = (Arc::clone(host), Arc::clone(hosted));
+    host.spawn("send snapshot", async move {
+        loop {
+            transfer_while_needed(&owner, &hosted).await;
+            hosted.transferring.store(false, Ordering::Release);
+            // A request that arrived while this task was finishing saw the flag still set.
+            let wanted = hosted.shard.lock().needs_transfer();
+            if !wanted || hosted.transferring.swap(true, Ordering::AcqRel) {
+                return;
+            }
+        }
+    });
+}
+
+async fn transfer_while_needed(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
+    loop {
+        // Also back off after a successful transfer whose learner was dropped later.
+        let set = {
+            let shard = hosted.shard.lock();
+            (shard.epoch(), shard.set_version())
+        };
+        let attempts = *hosted.transfer_attempts.lock().for_set(set);
+        tokio::time::sleep(RETRY_DELAY * attempts.min(BACKOFF_FACTOR_MAX)).await;
+        failpoint::pass("before-cut").await;
+        let Some(transfer) = host.with(hosted, Shard::start_transfer) else { return };
+        let (job, shard, server) = (hosted.key.job, hosted.key.shard, transfer.server);
+        let set = (transfer.epoch, transfer.set_version);
+        let attempts = *hosted.transfer_attempts.lock().for_set(set);
+        if attempts >= ATTEMPTS_MAX {
+            // The learner accepts no snapshot, or falls behind after each one.
+            host.with(hosted, |shard| shard.abort_transfer(transfer.snapshot));
+            *hosted.transfer_attempts.lock().for_set(set) = 0;
+            host.remove_replica(hosted, server);
+            tokio::time::sleep(RETRY_DELAY * ATTEMPTS_MAX).await;
+            continue;
+        }
+        *hosted.transfer_attempts.lock().for_set(set) = attempts + 1;
+        info!(%job, %shard, %server, epoch = %transfer.epoch, "sending snapshot to learner");
+        match send(host, hosted, &transfer).await {
+            Ok(()) => {
+                info!(%job, %shard, %server, "snapshot sent");
+                failpoint::pass("before-log").await;
+                let logged = host.with(hosted, |shard| shard.finish_transfer(transfer.snapshot));
+                host.process.metrics.transferred_bytes.inc_by(logged as u64);
+            }
+            Err(status) => {
+                warn!(%job, %shard, %server, %status, "snapshot transfer failed");
+                host.with(hosted, |shard| shard.abort_transfer(transfer.snapshot));
+            }
+        }
+    }
+}
+
+async fn send(
+    host: &Arc<ServerState>,
+    hosted: &Hosted,
+    transfer: &SnapshotTransfer,
+) -> Result<(), Status> {
+    let unknown = || Status::unavailable("the learner's address is unknown");
+    let address = host.address(transfer.server).ok_or_else(unknown)?;
+    let mut client = host.replica(&address)?;
+    let (chunks, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
+    let header = v1::InstallSnapshotHeader {
+        source: Some(host.me.into()),
+        incarnation: transfer.server.incarnation.0,
+        job: hosted.key.job.0,
+        shard: hosted.key.shard.0,
+        epoch: transfer.epoch.0,
+        set_version: transfer.set_version,
+        attempt: transfer.snapshot.number(),
+    };
+    let header = v1::InstallSnapshotRequest { header: Some(header), chunk: None };
+    let calling = client.install_snapshot(ReceiverStream::new(receiver));
+    tokio::pin!(calling);
+    let timed_out = |_| Status::deadline_exceeded("timed out sending the snapshot to the learner");
+    let sending = async {
+        let closed = |_| Status::unavailable("the stream was closed");
+        timeout(STALL_TIMEOUT, chunks.send(header)).await.map_err(timed_out)?.map_err(closed)?;
+        loop {
+            let chunk = hosted.shard.lock().read_snapshot(transfer.snapshot, CHUNK_BYTES);
+            let chunk = chunk.map_err(|gone| Status::aborted(gone.to_string()))?;
+            let end = matches!(chunk, Chunk::End(_));
+            let chunk = Some(v1::SnapshotChunk { chunk: Some(chunk) });
+            let request = v1::InstallSnapshotRequest { header: None, chunk };
+            let bytes = request.encoded_len();
+            host.process.metrics.transferred_bytes.inc_by(bytes as u64);
+            let is_urgent = || {
+                host.log_exceeds_fraction(URGENT_LOG_FRACTION)
+                    || hosted.shard.lock().transfer_is_urgent()
+            };
+            host.process.transfer_budget.acquire(bytes, is_urgent).await;
+            timeout(STALL_TIMEOUT, chunks.send(request))
+                .await
+                .map_err(timed_out)?
+                .map_err(closed)?;
+            if end {
+                return Ok::<(), Status>(());
+            }
+        }
+    };
+    tokio::pin!(sending);
+    tokio::select! {
+        // Any response before the last chunk means that the learner does not want the rest.
+        answered = &mut calling => {
+            return Err(answered.err().unwrap_or_else(|| Status::internal("the learner responded before the snapshot was complete")));
+        }
+        sent = &mut sending => if let Err(status) = sent {
+            if status.code() != Code::Unavailable {
+                return Err(status);
+            }
+            // The learner's response explains why it closed the stream.
+            let answered = timeout(STALL_TIMEOUT, calling).await.ok().and_then(Result::err);
+            return Err(answered.unwrap_or(status));
+        },
+    }
+    timeout(STALL_TIMEOUT, calling).await.map_err(timed_out)?.map(drop)
+}
+
+/// Spawns a task that proposes the learner for the in-sync set, unless one is already running. The
+/// task retries until the outcome is known.
+pub(crate) fn propose(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
+    if hosted.proposing.swap(true, Ordering::AcqRel) {
+        return;
+    }
+    let (owner, hosted) = (Arc::clone(host), Arc::clone(hosted));
+    host.spawn("add replica", async move {
+        loop {
+            propose_while_due(&owner, &hosted).await;
+            hosted.proposing.store(false, Ordering::Release);
+            let due = hosted.shard.lock().proposal().is_some();
+            if !due || hosted.proposing.swap(true, Ordering::AcqRel) {
+                return;
+            }
+        }
+    });
+}
+
+async fn propose_while_due(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
+    loop {
+        let Some(proposal) = host.with(hosted, Shard::proposal) else { return };
+        let (job, shard, server) = (hosted.key.job, hosted.key.shard, proposal.server);
+        let request = v1::ChangeInSyncRequest {
+            job: job.0,
+            shard: shard.0,
+            epoch: proposal.epoch.0,
+            set_version: proposal.set_version,
+            primary: Some(host.me.into()),
+            add: vec![server.into()],
+            remove: Vec::new(),
+            unreachable: false,
+            diverged: false,
+        };
+        failpoint::pass("after-log").await;
+        match host.change_in_sync(hosted, request).await {
+            Ok(true) => {
+                info!(%job, %shard, %server, "added to the in-sync set");
+                failpoint::pass("after-add").await;
+                host.process.metrics.isr_expands.inc();
+            }
+            Ok(false) => {}
+            Err(status) => {
+                warn!(%job, %shard, %server, %status, "failed to add the learner to the in-sync set");
+                if status.code() == Code::FailedPrecondition {
+                    // The rejection is permanent. Removing the learner records that in a newer set
+                    // version.
+                    host.remove_replica(hosted, server);
+                }
+                tokio::time::sleep(PROPOSE_RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use downpour_core::cluster::view::{Admission, JobView, NodeView};
+    use downpour_core::id::Epoch;
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::rpc::malformed_input::serving;
+    use crate::shard::tests::fixture::{route, server, view};
+
+    #[tokio::test]
+    async fn new_learner_gets_a_snapshot_despite_earlier_failures() {
+        let (host, _) = serving();
+        let hosted = host.all().pop().expect("one shard");
+        *hosted.transfer_attempts.lock().for_set((Epoch(1), 1)) = ATTEMPTS_MAX;
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        host.on_node(NodeView {
+            name: "new".into(),
+            server: server(2),
+            address: listener.local_addr().expect("bound").to_string(),
+            zone: String::new(),
+            alive: true,
+            admission: Admission::Open,
+        });
+        let mut learner_route = route(1, 2, 1, &[1]);
+        learner_route.learner = Some(server(2));
+        host.on_view(JobView::clone(&view(2, learner_route)));
+        let connected = tokio::time::timeout(Duration::from_secs(60), listener.accept()).await;
+        connected.expect("the primary connects to the learner").expect("a connection");
+    }
+}

@@ -1,0 +1,782 @@
+//! The state of one incarnation of this server. All of it is discarded when the server is fenced.
+//!
+//! The shard state machines make the decisions. [`ServerState::with`] runs one call on a shard and
+//! carries out its effects.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use dashmap::{DashMap, Entry};
+use downpour_core::cluster::view::{Admission, JobView, NodeView};
+use downpour_core::id::{Epoch, JobId, NodeId, ServerRef, ShardId};
+use downpour_core::model::optimizer::Staleness;
+use downpour_core::routing::ShardRoute;
+use downpour_core::simd::prefetch::Prefetcher;
+use downpour_node::failpoint;
+use downpour_node::shutdown::Shutdown;
+use downpour_proto::transport::grpc::{MESSAGE_BYTES_MAX, channel};
+use downpour_proto::transport::net::TcpStream;
+use downpour_proto::transport::threads;
+use downpour_proto::v1;
+use downpour_proto::v1::RetryReason;
+use downpour_proto::v1::replica_client::ReplicaClient;
+use foldhash::fast::FixedState;
+use parking_lot::RwLock;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
+use tracing::{info, warn};
+
+use crate::config::Config;
+use crate::host::checkpoint::restore;
+use crate::host::coordinators::Coordinators;
+use crate::host::hosted::{Hosted, ShardKey};
+use crate::host::lease::{BootTime, Lease};
+use crate::host::replication::stream::ReplicationStream;
+use crate::host::replication::{promote, send_snapshot};
+use crate::host::round_cache::RoundCache;
+use crate::host::threads::DataThreads;
+use crate::metrics::ServerMetrics;
+use crate::metrics::staleness::StalenessMetrics;
+use crate::shard::state::{RejectedNewKeys, ShardState};
+use crate::shard::{NotServed, Redirect, Role, Shard};
+use crate::storage::memory::Memory;
+use crate::throttle::RateLimiter;
+
+/// State shared by all incarnations of this process.
+#[derive(Debug)]
+pub(crate) struct Process {
+    pub(crate) config: Config,
+    pub(crate) coordinators: Coordinators,
+    pub(crate) metrics: ServerMetrics,
+    pub(crate) memory: Memory,
+    /// Rate limiter for outgoing snapshot transfers.
+    pub(crate) transfer_budget: RateLimiter,
+    /// Threads that serve framed connections.
+    pub(crate) threads: DataThreads,
+    pub(crate) shutdown: Shutdown,
+}
+
+/// The state of one incarnation of this server.
+#[derive(Debug)]
+pub(crate) struct ServerState {
+    pub(crate) me: ServerRef,
+    pub(crate) process: Arc<Process>,
+    pub(crate) lease: Lease,
+    /// Bytes of log records retained by all shards.
+    log_bytes: AtomicUsize,
+    /// Bytes of buffered round contributions in all shards, from open and from closed sessions.
+    contributed: AtomicUsize,
+    contributed_closed: AtomicUsize,
+    /// Bytes reserved for the new rows that those contributions may create.
+    reserved: AtomicUsize,
+    /// The last round reported by each job's shard 0.
+    pub(crate) rounds: RoundCache,
+    /// Canceled when this incarnation ends.
+    pub(crate) token: CancellationToken,
+    /// The hosted replicas, looked up for each request part. Keys are few and come from the
+    /// coordinators, so a fast fixed-seed hash is safe.
+    shards: DashMap<ShardKey, Arc<Hosted>, FixedState>,
+    jobs: RwLock<HashMap<JobId, Arc<JobView>>>,
+    /// True once the watch has delivered the full cluster state.
+    pub(crate) watch_synced: AtomicBool,
+    /// True once the `--for-job` job has appeared in a view, however briefly.
+    pub(crate) job_seen: AtomicBool,
+    nodes: RwLock<HashMap<NodeId, NodeView>>,
+    streams: DashMap<ServerRef, Arc<ReplicationStream>, FixedState>,
+    /// Connections to other servers, by address.
+    channels: DashMap<String, Channel>,
+    /// Replicas that this incarnation dropped, with their epoch. Only a snapshot or a restore can
+    /// bring them back.
+    dropped: DashMap<ShardKey, Epoch>,
+    /// Shards that are being loaded from a checkpoint.
+    restoring: DashMap<(ShardKey, Epoch), ()>,
+    /// The most recent error for each shard that could not be loaded from or saved to a checkpoint.
+    file_failures: DashMap<(ShardKey, String), v1::FileFailure>,
+    /// Limits concurrent checkpoint loads.
+    pub(crate) loads: restore::LoadPermits,
+}
+
+/// Maximum number of file failures per heartbeat.
+const FILE_FAILURES_MAX: usize = 100;
+
+impl ServerState {
+    pub(crate) fn new(me: ServerRef, lease: Lease, process: Arc<Process>) -> Arc<Self> {
+        let token = process.shutdown.token().child_token();
+        Arc::new(ServerState {
+            me,
+            process,
+            lease,
+            log_bytes: AtomicUsize::new(0),
+            contributed: AtomicUsize::new(0),
+            contributed_closed: AtomicUsize::new(0),
+            reserved: AtomicUsize::new(0),
+            rounds: RoundCache::default(),
+            token,
+            shards: DashMap::default(),
+            jobs: RwLock::default(),
+            watch_synced: AtomicBool::new(false),
+            job_seen: AtomicBool::new(false),
+            nodes: RwLock::default(),
+            streams: DashMap::default(),
+            channels: DashMap::new(),
+            dropped: DashMap::new(),
+            restoring: DashMap::new(),
+            file_failures: DashMap::new(),
+            loads: restore::LoadPermits::new(),
+        })
+    }
+
+    /// Spawns a task that is canceled when this incarnation ends.
+    pub(crate) fn spawn(&self, name: &str, task: impl Future<Output = ()> + Send + 'static) {
+        let token = self.token.clone();
+        self.process.shutdown.spawn(name, async move {
+            token.run_until_cancelled(task).await;
+        });
+    }
+
+    pub(crate) fn hosted(&self, key: ShardKey) -> Option<Arc<Hosted>> {
+        let hosted = self.shards.get(&key)?;
+        // Row accesses have probably evicted the struct since the last request. Prefetching avoids
+        // a series of cache misses.
+        Prefetcher::best().range(Arc::as_ptr(&hosted), 1);
+        Some(Arc::clone(&hosted))
+    }
+
+    /// Returns all hosted replicas, in arbitrary order.
+    pub(crate) fn all(&self) -> Vec<Arc<Hosted>> {
+        self.shards.iter().map(|hosted| Arc::clone(&hosted)).collect()
+    }
+
+    /// Returns the bytes available on this server for the new rows of one push.
+    pub(crate) fn headroom(&self) -> u64 {
+        self.process.memory.headroom(self.reserved.load(Ordering::Relaxed) as u64)
+    }
+
+    /// Returns true if the retained log has reached its byte limit.
+    pub(crate) fn log_is_full(&self) -> bool {
+        let kept = self.log_bytes.load(Ordering::Relaxed);
+        kept >= self.process.config.log_bytes_max || kept > self.process.memory.records_max()
+    }
+
+    /// Returns the bytes of contributions to open rounds, for one job or for all.
+    pub(crate) fn contributed(&self, job: Option<JobId>) -> usize {
+        let Some(job) = job else { return self.contributed.load(Ordering::Relaxed) };
+        let of_job = self.shards.iter().filter(|hosted| hosted.key.job == job);
+        of_job.map(|hosted| hosted.contributed.load(Ordering::Relaxed)).sum()
+    }
+
+    /// Returns the bytes that closed sessions contributed to open rounds.
+    pub(crate) fn contributed_closed(&self) -> usize {
+        self.contributed_closed.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if a job with a lower ID has contributions buffered here.
+    pub(crate) fn earlier_job_has_contributions(&self, job: JobId) -> bool {
+        let keeps = |hosted: &Hosted| hosted.contributed.load(Ordering::Relaxed) > 0;
+        self.shards.iter().any(|hosted| hosted.key.job < job && keeps(&hosted))
+    }
+
+    /// Records the staleness of a push in its job's histograms.
+    pub(crate) fn observe_staleness(&self, hosted: &Hosted, staleness: Staleness) {
+        let of_job = || {
+            let name = self.view(hosted.key.job).map(|view| view.spec.name.clone());
+            StalenessMetrics::of_job(&self.process.metrics, &name.unwrap_or_default())
+        };
+        hosted.staleness.get_or_init(of_job).observe(staleness);
+    }
+
+    /// Returns true if the retained log uses at least `1 / parts` of its byte limit.
+    pub(crate) fn log_exceeds_fraction(&self, parts: usize) -> bool {
+        let max = self.process.config.log_bytes_max.min(self.process.memory.records_max());
+        self.log_bytes.load(Ordering::Relaxed) >= max / parts
+    }
+
+    /// Returns the redirect or retryable error for a shard that is not hosted here.
+    pub(crate) fn not_hosted(&self, key: ShardKey) -> NotServed {
+        let route = self.jobs.read().get(&key.job).and_then(|view| view.route(key.shard).cloned());
+        match route {
+            Some(ShardRoute { primary: None, .. }) => NotServed::Retry(RetryReason::Lost),
+            Some(ShardRoute { epoch, primary, .. }) if primary != Some(self.me) => {
+                NotServed::Redirect(Redirect { epoch, primary })
+            }
+            _ => NotServed::Retry(RetryReason::NotReady),
+        }
+    }
+
+    /// Returns the redirect for a request addressed to another incarnation.
+    pub(crate) fn redirect_for_other_incarnation(&self, key: ShardKey) -> Redirect {
+        let route = self.jobs.read().get(&key.job).and_then(|view| view.route(key.shard).cloned());
+        let redirect = |route: ShardRoute| Redirect { epoch: route.epoch, primary: route.primary };
+        route.map_or(Redirect::UNKNOWN, redirect)
+    }
+
+    /// Returns a server's address, or `None` if it is not its node's current incarnation.
+    pub(crate) fn address(&self, server: ServerRef) -> Option<String> {
+        let nodes = self.nodes.read();
+        let node = nodes.get(&server.node)?;
+        (node.server == server).then(|| node.address.clone())
+    }
+
+    /// Returns the admission state of `server`, or `None` unless that incarnation is alive.
+    pub(crate) fn admission(&self, server: ServerRef) -> Option<Admission> {
+        let nodes = self.nodes.read();
+        let node = nodes.get(&server.node)?;
+        (node.server == server && node.alive).then_some(node.admission)
+    }
+
+    /// Returns true if a newer incarnation of the server's node has registered.
+    pub(crate) fn replaced(&self, server: ServerRef) -> bool {
+        let newest = self.nodes.read().get(&server.node).map(|node| node.server.incarnation);
+        newest.is_some_and(|newest| newest > server.incarnation)
+    }
+
+    /// Returns true if the coordinator has marked this incarnation of a server dead.
+    pub(crate) fn marked_dead(&self, server: ServerRef) -> bool {
+        let nodes = self.nodes.read();
+        nodes.get(&server.node).is_some_and(|node| node.server == server && !node.alive)
+    }
+
+    /// Returns a client for the `Replica` service at `address`.
+    pub(crate) fn replica(&self, address: &str) -> Result<ReplicaClient<Channel>, tonic::Status> {
+        let channel = match self.channels.get(address).map(|channel| channel.clone()) {
+            Some(channel) => channel,
+            None => {
+                let channel = channel(address)?;
+                self.channels.insert(address.to_owned(), channel.clone());
+                channel
+            }
+        };
+        Ok(ReplicaClient::new(channel)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    pub(crate) fn on_node(&self, node: NodeView) {
+        let mut nodes = self.nodes.write();
+        let known = nodes.get(&node.server.node).map(|node| node.server.incarnation);
+        if known.is_none_or(|known| known <= node.server.incarnation) {
+            nodes.insert(node.server.node, node);
+        }
+    }
+
+    /// Deletes every job that is not in `jobs`. Called when the watch delivers the full state.
+    pub(crate) fn retain_jobs(self: &Arc<Self>, jobs: &[JobId]) {
+        let gone: Vec<JobId> =
+            self.jobs.read().keys().filter(|job| !jobs.contains(job)).copied().collect();
+        gone.into_iter().for_each(|job| self.on_deleted(job));
+    }
+
+    /// Drops the replicas of a deleted job.
+    pub(crate) fn on_deleted(self: &Arc<Self>, job: JobId) {
+        let gone = self.jobs.write().remove(&job);
+        if let Some(view) = gone {
+            info!(%job, "job deleted");
+            StalenessMetrics::forget(&self.process.metrics, &view.spec.name);
+        }
+        self.rounds.forget(job);
+        for hosted in self.all().into_iter().filter(|hosted| hosted.key.job == job) {
+            self.with(&hosted, Shard::remove);
+        }
+        self.dropped.retain(|key, _| key.job != job);
+    }
+
+    /// Applies a new job view, creating replicas, changing their roles or dropping them.
+    pub(crate) fn on_view(self: &Arc<Self>, view: JobView) {
+        let view = Arc::new(view);
+        {
+            let mut jobs = self.jobs.write();
+            if jobs.get(&view.job).is_some_and(|known| known.version > view.version) {
+                return;
+            }
+            jobs.insert(view.job, Arc::clone(&view));
+        }
+        for (shard, route) in (0..).map(ShardId).zip(&view.shards) {
+            let key = ShardKey { job: view.job, shard };
+            if let Some(hosted) = self.hosted(key)
+                && !hosted.in_removal_grace(self.me, route)
+            {
+                self.with(&hosted, |shard| shard.on_view(Arc::clone(&view)));
+            }
+            // This includes a replica that was just removed and must be reloaded from a checkpoint.
+            if route.in_sync.contains(&self.me) && self.hosted(key).is_none() {
+                self.create(key, &view, route);
+            }
+        }
+    }
+
+    /// Applies a backup's removal once its grace period has expired.
+    pub(crate) fn expire_removal_grace(self: &Arc<Self>, hosted: &Arc<Hosted>) {
+        if hosted.removed_at.get().is_none() {
+            return;
+        }
+        let view = self.view(hosted.key.job);
+        let route = view.as_ref().and_then(|view| view.route(hosted.key.shard));
+        if let Some(route) = route
+            && !hosted.in_removal_grace(self.me, route)
+        {
+            self.with(hosted, |shard| shard.on_route(route));
+        }
+    }
+
+    /// Returns the latest view of every job.
+    pub(crate) fn views(&self) -> Vec<Arc<JobView>> {
+        self.jobs.read().values().map(Arc::clone).collect()
+    }
+
+    /// Returns true if the shard still needs to be loaded from a checkpoint on this server.
+    pub(crate) fn needs_restore(&self, key: ShardKey, epoch: Epoch) -> bool {
+        let view = self.jobs.read().get(&key.job).map(Arc::clone);
+        let spec = view.and_then(|view| restore::restore_spec(&view, key.shard, self.me));
+        let wanted = spec.is_some_and(|spec| spec.epoch == epoch) && self.hosted(key).is_none();
+        if !wanted {
+            self.restoring.remove(&(key, epoch));
+        }
+        wanted
+    }
+
+    /// Records a failure to load or save a shard. Heartbeats report it until the operation succeeds
+    /// or is no longer needed.
+    pub(crate) fn record_file_failure(
+        &self,
+        (key, epoch): (ShardKey, Epoch),
+        checkpoint: &str,
+        problem: &anyhow::Error,
+        damaged: bool,
+    ) {
+        let failure = v1::FileFailure {
+            job: key.job.0,
+            shard: key.shard.0,
+            epoch: epoch.0,
+            problem: format!("{problem:#}"),
+            damaged,
+        };
+        self.file_failures.insert((key, checkpoint.to_owned()), failure);
+    }
+
+    /// Clears the recorded failure after a successful load or save.
+    pub(crate) fn clear_file_failure(&self, key: ShardKey, checkpoint: &str) {
+        self.file_failures.remove(&(key, checkpoint.to_owned()));
+    }
+
+    /// Returns the current file failures, at most `FILE_FAILURES_MAX` to keep heartbeats small.
+    pub(crate) fn file_failures(&self) -> Vec<v1::FileFailure> {
+        self.file_failures.retain(|(key, checkpoint), _| {
+            let Some(view) = self.view(key.job) else { return false };
+            let saved = view.requests.checkpoint.as_ref().map(|spec| &spec.checkpoint);
+            let loaded = view.requests.restore_of(key.shard).map(|spec| spec.checkpoint);
+            saved == Some(checkpoint) || loaded.as_ref() == Some(checkpoint)
+        });
+        let failures = self.file_failures.iter().map(|entry| entry.value().clone());
+        failures.take(FILE_FAILURES_MAX).collect()
+    }
+
+    /// Starts serving a loaded shard, if this server is still its primary.
+    pub(crate) fn restored(self: &Arc<Self>, key: ShardKey, epoch: Epoch, state: ShardState) {
+        // Hold the views lock, so that no view arrives between the check and the insertion.
+        let jobs = self.jobs.read();
+        let view = jobs.get(&key.job).filter(|_| !self.token.is_cancelled());
+        if let Some(view) = view
+            && restore::restore_spec(view, key.shard, self.me)
+                .is_some_and(|spec| spec.epoch == epoch)
+        {
+            // A view that arrived as this load finished may have started a second one. Keep the
+            // replica that is already serving.
+            if let Entry::Vacant(entry) = self.shards.entry(key) {
+                let log_bytes_max = self.process.config.shard_log_bytes_max;
+                let shard =
+                    Shard::restored(self.me, key.shard, log_bytes_max, Arc::clone(view), state);
+                entry.insert(Hosted::new(key, shard));
+                self.dropped.remove(&key);
+            }
+        }
+        drop(jobs);
+        self.restoring.remove(&(key, epoch));
+        if let Some(hosted) = self.hosted(key) {
+            self.with(&hosted, |_| ());
+        }
+    }
+
+    fn create(self: &Arc<Self>, key: ShardKey, view: &Arc<JobView>, route: &ShardRoute) {
+        let dropped = self.dropped.get(&key).map(|epoch| *epoch);
+        if let Some(spec) = restore::restore_spec(view, key.shard, self.me)
+            && dropped.is_none_or(|dropped| dropped < spec.epoch)
+        {
+            if self.restoring.insert((key, spec.epoch), ()).is_none() {
+                restore::start(self, key, view, spec);
+            }
+            return;
+        }
+        if let Some(epoch) = dropped {
+            // The primary gets no acknowledgments from this server and will remove the replica.
+            warn!(job = %key.job, shard = %key.shard, %epoch, route = %route.epoch,
+                "route lists a dropped replica as in sync; not recreating it");
+            return;
+        }
+        let log_bytes_max = self.process.config.shard_log_bytes_max;
+        let shard = Shard::new(self.me, key.shard, log_bytes_max, Arc::clone(view));
+        let hosted = Hosted::new(key, shard);
+        // A snapshot may have been installed in the meantime. Never replace it with an empty
+        // replica.
+        if let Entry::Vacant(entry) = self.shards.entry(key) {
+            entry.insert(Arc::clone(&hosted));
+            self.with(&hosted, |_| ());
+        }
+    }
+
+    /// Runs one call on a shard's state machine and carries out the resulting effects.
+    pub(crate) fn with<T>(
+        self: &Arc<Self>,
+        hosted: &Arc<Hosted>,
+        call: impl FnOnce(&mut Shard) -> T,
+    ) -> T {
+        let mut shard = hosted.shard.lock();
+        let (_, kept) = shard.log_size();
+        let result = call(&mut shard);
+        // The difference may wrap, but the sum never does.
+        let grown = shard.log_size().1.wrapping_sub(kept);
+        // Even adding zero would invalidate the counter's cache line on all other cores.
+        if grown != 0 {
+            self.log_bytes.fetch_add(grown, Ordering::Relaxed);
+        }
+        // Most shards never take part in a round.
+        let (contributed, contributed_closed) = shard.state().contributed();
+        count(&self.contributed, &hosted.contributed, contributed);
+        count(&self.contributed_closed, &hosted.contributed_closed, contributed_closed);
+        count(&self.reserved, &hosted.reserved, shard.state().reserved_bytes() as usize);
+        let effects = shard.take_effects();
+        let peers: Vec<ServerRef> = match shard.wait_set() {
+            Some(_) if effects.send => shard.peers().map(|(peer, _)| peer).collect(),
+            _ => Vec::new(),
+        };
+        let epoch = shard.epoch();
+        drop(shard);
+        if effects.skipped_elements > 0 {
+            self.process.metrics.not_stored_elements.inc_by(effects.skipped_elements);
+        }
+        if let Some(rejected) = effects.rejected_keys {
+            self.count_rejected_keys(hosted.key, rejected);
+        }
+        for replica in peers {
+            self.stream(replica).mark(hosted.key);
+        }
+        // Sending is free without waiters. A later waiter checks the shard before it waits.
+        if effects.settle || effects.promote || effects.removed {
+            _ = hosted.changed.send(());
+        }
+        if effects.clocks {
+            _ = hosted.clocks.send(());
+        }
+        if effects.serving {
+            info!(job = %hosted.key.job, shard = %hosted.key.shard, %epoch, "serving as primary");
+            self.process.metrics.promotions.inc();
+        }
+        if effects.promote {
+            promote::start(self, hosted);
+        }
+        if effects.send_snapshot {
+            send_snapshot::transfer(self, hosted);
+        }
+        if effects.propose {
+            send_snapshot::propose(self, hosted);
+        }
+        if effects.removed {
+            self.drop_replica(hosted, epoch);
+        }
+        result
+    }
+
+    fn count_rejected_keys(&self, key: ShardKey, rejected: RejectedNewKeys) {
+        let (variable, example) = rejected.first;
+        let view = self.jobs.read().get(&key.job).cloned();
+        let variable = view.as_ref().and_then(|view| view.variables.get(variable.0 as usize - 1));
+        let name = variable.map_or("", |variable| variable.spec.name.as_str());
+        self.process.metrics.rejected_keys.inc_by(rejected.keys);
+        let job = key.job;
+        self.process
+            .memory
+            .rejected(rejected.keys, || format!("key {example} of table {name:?} in job {job}"));
+    }
+
+    fn drop_replica(self: &Arc<Self>, hosted: &Arc<Hosted>, epoch: Epoch) {
+        let key = hosted.key;
+        // A newer snapshot may have replaced this replica. The key must always be in `shards` or
+        // `dropped`, or a concurrent view would create an empty replica.
+        let drops = |_: &ShardKey, here: &Arc<Hosted>| {
+            let same = Arc::ptr_eq(here, hosted);
+            if same {
+                self.dropped.insert(key, epoch);
+            }
+            same
+        };
+        if self.shards.remove_if(&key, drops).is_some() {
+            info!(job = %key.job, shard = %key.shard, %epoch, "replica dropped");
+        }
+        // Free the rows even if other tasks still hold the `Hosted`. There may be millions, so do
+        // it off the serving threads.
+        let memory = self.with(hosted, Shard::take_memory);
+        threads::blocking(move || drop(memory));
+    }
+
+    /// Returns the latest view of a job.
+    pub(crate) fn view(&self, job: JobId) -> Option<Arc<JobView>> {
+        self.jobs.read().get(&job).cloned()
+    }
+
+    /// Prepares to install a snapshot by removing any replica that it supersedes.
+    ///
+    /// # Errors
+    /// Fails if this server has an in-sync replica, a newer snapshot or a later epoch.
+    pub(crate) fn prepare_install(
+        self: &Arc<Self>,
+        key: ShardKey,
+        epoch: Epoch,
+        attempt: u64,
+    ) -> Result<(), tonic::Status> {
+        if self.dropped.get(&key).is_some_and(|dropped| *dropped > epoch) {
+            return Err(tonic::Status::aborted(
+                "cannot install snapshot: this server has seen a later primary epoch",
+            ));
+        }
+        let Some(hosted) = self.hosted(key) else { return Ok(()) };
+        if !hosted.is_superseded_by(epoch, attempt) {
+            return Err(tonic::Status::already_exists(
+                "cannot install snapshot: this server has an in-sync replica or a newer snapshot",
+            ));
+        }
+        self.with(&hosted, Shard::remove);
+        Ok(())
+    }
+
+    /// Hosts a replica built from a snapshot. It may join the in-sync set even if this incarnation
+    /// dropped an earlier replica of the shard.
+    ///
+    /// # Errors
+    /// Fails if this server has an in-sync replica or a newer snapshot, or is no longer the
+    /// learner.
+    pub(crate) fn install(
+        self: &Arc<Self>,
+        hosted: Arc<Hosted>,
+        (epoch, attempt): (Epoch, u64),
+    ) -> Result<(), tonic::Status> {
+        let key = hosted.key;
+        self.prepare_install(key, epoch, attempt)?;
+        match self.shards.entry(key) {
+            Entry::Occupied(_) => {
+                return Err(tonic::Status::aborted(
+                    "cannot install snapshot: another snapshot was installed concurrently",
+                ));
+            }
+            Entry::Vacant(entry) => {
+                // Clear the entry before publishing the replica, which another task may drop
+                // immediately.
+                self.dropped.remove(&key);
+                drop(entry.insert(Arc::clone(&hosted)));
+            }
+        }
+        // Apply the latest view, since views that arrived during the transfer had no replica to
+        // update.
+        match self.view(key.job) {
+            Some(view) => self.with(&hosted, |shard| shard.on_view(view)),
+            None => self.with(&hosted, Shard::remove),
+        }
+        if matches!(hosted.shard.lock().role(), Role::Removed) {
+            return Err(tonic::Status::aborted(
+                "cannot install snapshot: this server is no longer the shard's learner",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns the replication stream to `peer`, starting it on first use.
+    pub(crate) fn stream(self: &Arc<Self>, peer: ServerRef) -> Arc<ReplicationStream> {
+        if let Some(stream) = self.streams.get(&peer) {
+            return Arc::clone(&stream);
+        }
+        let entry = self.streams.entry(peer);
+        Arc::clone(&entry.or_insert_with(|| ReplicationStream::start(self, peer)))
+    }
+
+    /// Returns the bytes available for the new rows of one push on the shard's other replicas.
+    ///
+    /// Each replica reports a share of its free memory. In-flight records can still take it over
+    /// its limit, less the safety margin that it keeps.
+    pub(crate) fn peer_headroom(&self, shard: &Shard) -> u64 {
+        let streams = shard.peers().filter_map(|(peer, _)| self.streams.get(&peer));
+        streams.map(|stream| stream.headroom.load(Ordering::Relaxed)).min().unwrap_or(u64::MAX)
+    }
+
+    /// Removes an unused replication stream whose peer is gone.
+    pub(crate) fn remove_stream(&self, peer: ServerRef) {
+        self.streams.remove(&peer);
+    }
+
+    /// Asks the coordinator to remove a replica from a shard's in-sync set. Returns immediately.
+    /// The set changes once the committed route arrives.
+    pub(crate) fn remove_replica(self: &Arc<Self>, hosted: &Arc<Hosted>, replica: ServerRef) {
+        if hosted.shrinking.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        let (server, hosted) = (Arc::clone(self), Arc::clone(hosted));
+        self.spawn("change in-sync set", async move {
+            if let Err(status) = server.remove_from_set(&hosted, replica).await {
+                warn!(job = %hosted.key.job, shard = %hosted.key.shard, %replica, %status,
+                    "failed to change the in-sync set");
+                // The replica monitor will retry. Wait first, in case the coordinators are electing
+                // a leader.
+                tokio::time::sleep(CHANGE_RETRY_DELAY).await;
+            }
+            hosted.shrinking.store(false, Ordering::Release);
+        });
+    }
+
+    async fn remove_from_set(
+        self: &Arc<Self>,
+        hosted: &Arc<Hosted>,
+        replica: ServerRef,
+    ) -> Result<(), tonic::Status> {
+        let (mut request, last, is_in_sync) = {
+            let shard = hosted.shard.lock();
+            if !shard.involves(replica) {
+                return Ok(());
+            }
+            let last = shard.replicas().all(|(other, _)| other == replica);
+            // False for a learner.
+            let is_in_sync = shard.replicas().any(|(other, _)| other == replica);
+            let request = v1::ChangeInSyncRequest {
+                job: hosted.key.job.0,
+                shard: hosted.key.shard.0,
+                epoch: shard.epoch().0,
+                set_version: shard.set_version(),
+                primary: Some(self.me.into()),
+                add: Vec::new(),
+                remove: vec![replica.into()],
+                unreachable: false,
+                diverged: false,
+            };
+            (request, last, is_in_sync)
+        };
+        if let Some(address) = self.address(replica).filter(|_| last) {
+            request.unreachable = unreachable(&address).await;
+        }
+        failpoint::pass("before-removal").await;
+        if self.change_in_sync(hosted, request).await? {
+            failpoint::pass("after-removal").await;
+            if is_in_sync {
+                info!(job = %hosted.key.job, shard = %hosted.key.shard, %replica, "removed from the in-sync set");
+                self.process.metrics.isr_shrinks.inc();
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks the coordinator to change the in-sync set and applies the committed route. Returns true
+    /// if this request changed the set.
+    pub(crate) async fn change_in_sync(
+        self: &Arc<Self>,
+        hosted: &Arc<Hosted>,
+        request: v1::ChangeInSyncRequest,
+    ) -> Result<bool, tonic::Status> {
+        let sent = BootTime::now();
+        let reply = (self.process.coordinators)
+            .call(CHANGE_TIMEOUT, |mut client| {
+                let request = request.clone();
+                async move { client.change_in_sync(request).await }
+            })
+            .await?
+            .into_inner();
+        // Renew the lease first, because a primary that becomes the only replica needs it.
+        self.lease.renew(sent, Duration::from_millis(reply.lease_ms), reply.version);
+        let route = reply
+            .route
+            .ok_or_else(|| tonic::Status::internal("the ChangeInSync response has no route"))?;
+        let route = ShardRoute::try_from(route)?;
+        self.with(hosted, |shard| shard.on_route(&route));
+        Ok(reply.changed)
+    }
+
+    /// Returns the reason why this server is not ready, or `None` if it is ready.
+    pub(crate) fn not_ready(&self) -> Option<String> {
+        let waiting =
+            |hosted: &Arc<Hosted>| matches!(hosted.shard.lock().role(), Role::Promoting(_));
+        let count = self.all().iter().filter(|hosted| waiting(hosted)).count();
+        (count > 0).then(|| format!("{count} shards are being promoted"))
+    }
+
+    /// Ends this incarnation, canceling its tasks and freeing its memory.
+    pub(crate) fn end(self: Arc<Self>) {
+        self.token.cancel();
+        for hosted in self.all() {
+            self.with(&hosted, Shard::remove);
+        }
+        self.streams.clear();
+    }
+}
+
+/// Returns true if the host at `address` cannot be reached. A suspended process still accepts
+/// connections and an exited one has them refused, so both count as reachable.
+async fn unreachable(address: &str) -> bool {
+    match tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await {
+        Ok(Ok(_)) => false,
+        Ok(Err(error)) => error.kind() != io::ErrorKind::ConnectionRefused,
+        Err(_) => true,
+    }
+}
+
+/// Timeout for the reachability probe, which takes one round trip.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout per coordinator for committing a change to an in-sync set.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay between attempts to change an in-sync set.
+const CHANGE_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Updates a shard's counter and the server-wide total. Call it with the shard locked.
+fn count(all: &AtomicUsize, of_shard: &AtomicUsize, now: usize) {
+    let before = of_shard.load(Ordering::Relaxed);
+    if now != before {
+        of_shard.store(now, Ordering::Relaxed);
+        all.fetch_add(now.wrapping_sub(before), Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use downpour_core::cluster::checkpoint::RestoreSpec;
+    use downpour_core::id::Epoch;
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::rpc::malformed_input::serving;
+    use crate::shard::state::ShardIdentity;
+    use crate::shard::tests::fixture::{route, view};
+
+    #[tokio::test]
+    async fn repeated_load_does_not_replace_a_serving_replica() {
+        let (server, _) = serving();
+        let hosted = server.all().pop().expect("one shard");
+        let spec = RestoreSpec {
+            uri: "file:///x".into(),
+            job: "job".into(),
+            checkpoint: "a".into(),
+            epoch: Epoch(1),
+        };
+        let mut restored = JobView::clone(&view(2, route(1, 1, 1, &[1])));
+        restored.requests.restore = Some(spec);
+        server.on_view(restored);
+        assert!(!server.needs_restore(hosted.key, Epoch(1)));
+        let identity = ShardIdentity { shard: hosted.key.shard, shards: 1, seed: 11 };
+        server.restored(hosted.key, Epoch(1), ShardState::new(identity));
+        assert!(Arc::ptr_eq(&hosted, &server.hosted(hosted.key).expect("served")));
+    }
+
+    #[tokio::test]
+    async fn accepted_or_refused_connection_counts_as_reachable() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let address = listener.local_addr().expect("bound").to_string();
+        assert!(!unreachable(&address).await, "a listener that never accepts is reachable");
+        drop(listener);
+        assert!(!unreachable(&address).await, "a closed port is reachable");
+    }
+}

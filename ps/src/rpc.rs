@@ -1,0 +1,13 @@
+//! Request handlers for gRPC and framed TCP.
+
+pub(crate) mod accept;
+pub(crate) mod clock;
+pub(crate) mod decode_limits;
+pub(crate) mod frames;
+#[cfg(test)]
+pub(crate) mod malformed_input;
+pub(crate) mod pull;
+pub(crate) mod push;
+pub(crate) mod replica;
+pub(crate) mod reply;
+pub(crate) mod service;

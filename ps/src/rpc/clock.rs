@@ -1,0 +1,316 @@
+//! The `Clock` service. Sessions report their progress to shard 0, wait there for other workers,
+//! and deliver the end of each round to all shards.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use downpour_core::id::{Epoch, JobId, SessionId, ShardId};
+use downpour_core::protocol::clocks::Round;
+use downpour_proto::convert::clock::{advance_request, end_round_request};
+use downpour_proto::v1;
+use downpour_proto::v1::advance_response::Result as AdvanceResult;
+use downpour_proto::v1::clock_server::Clock;
+use downpour_proto::v1::round_part_response::Result as RoundResult;
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status};
+
+use crate::host::hosted::{Hosted, ShardKey};
+use crate::host::membership::Current;
+use crate::host::server_state::ServerState;
+use crate::rpc::service::is_addressed_to;
+use crate::shard::{
+    AdvanceOutcome, CLOCK_SHARD, ClockReport, ClockStatus, NotServed, Redirect, Ticket,
+};
+use crate::throttle::Throttle;
+
+/// Timeout per coordinator for checking whether a session exists.
+const SESSION_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Implements the `Clock` service.
+#[derive(Clone, Debug)]
+pub(crate) struct Service {
+    pub(crate) current: Current,
+    /// Cancelled when the process stops.
+    pub(crate) stop: CancellationToken,
+}
+
+#[tonic::async_trait]
+impl Clock for Service {
+    async fn advance(
+        &self,
+        request: Request<v1::AdvanceRequest>,
+    ) -> Result<Response<v1::AdvanceResponse>, Status> {
+        let request = request.into_inner();
+        advance_request(&request)?;
+        let key = ShardKey { job: JobId(request.job), shard: CLOCK_SHARD };
+        let result = match self.hosted(key, request.incarnation) {
+            Ok((host, hosted)) => {
+                let stopping = || Status::unavailable("the server is shutting down");
+                let advancing = advance(&host, &hosted, &request);
+                let progress = self.stop.run_until_cancelled(advancing).await;
+                progress.ok_or_else(stopping)?
+            }
+            Err(not_served) => not_served_result(not_served),
+        };
+        Ok(Response::new(v1::AdvanceResponse { result: Some(result) }))
+    }
+
+    async fn end_round(
+        &self,
+        request: Request<v1::EndRoundRequest>,
+    ) -> Result<Response<v1::EndRoundResponse>, Status> {
+        let request = request.into_inner();
+        let round = end_round_request(&request)?;
+        let job = JobId(request.job);
+        let deciding = self.decided(&request, job, round);
+        let stopping = || Status::unavailable("the server is shutting down");
+        let decided = self.stop.run_until_cancelled(deciding).await.ok_or_else(stopping)?;
+        let start = |part: &v1::RoundPart| {
+            let key = ShardKey { job, shard: ShardId(part.shard) };
+            let (host, hosted) = self.hosted(key, request.incarnation)?;
+            let ticket = end_round(&host, &hosted, Epoch(part.epoch), decided.clone()?)?;
+            Ok((host, hosted, ticket))
+        };
+        // Apply all parts before waiting for any, so that their backups work in parallel.
+        let mut started = Vec::with_capacity(request.parts.len());
+        let mut throttle = Throttle::start();
+        for part in &request.parts {
+            started.push(start(part));
+            throttle.maybe_yield().await;
+        }
+        let mut parts = Vec::with_capacity(started.len());
+        for (part, started) in request.parts.iter().zip(started) {
+            let ended = match started {
+                Ok((host, hosted, ticket)) => {
+                    hosted.settled(&ticket, || host.lease.contact()).await
+                }
+                Err(not_served) => Err(not_served),
+            };
+            let result = match ended {
+                Ok(()) => RoundResult::Done(true),
+                Err(NotServed::Redirect(redirect)) => RoundResult::Redirect(redirect.into()),
+                Err(NotServed::Retry(reason)) => {
+                    RoundResult::Retry(v1::Retry { reason: reason.into() })
+                }
+            };
+            parts.push(v1::RoundPartResponse { shard: part.shard, result: Some(result) });
+        }
+        Ok(Response::new(v1::EndRoundResponse { parts }))
+    }
+}
+
+impl Service {
+    fn hosted(
+        &self,
+        key: ShardKey,
+        incarnation: u64,
+    ) -> Result<(Arc<ServerState>, Arc<Hosted>), NotServed> {
+        let host = self.current.load_full();
+        let Some(host) = host else { return Err(NotServed::Redirect(Redirect::UNKNOWN)) };
+        if !is_addressed_to(Some(&host), incarnation) {
+            return Err(NotServed::Redirect(host.redirect_for_other_incarnation(key)));
+        }
+        match host.hosted(key) {
+            Some(hosted) => Ok((host, hosted)),
+            None => Err(host.not_hosted(key)),
+        }
+    }
+
+    /// Returns the round as shard 0 decided it, if any requested shard has not applied it yet. The
+    /// contributors listed in the request are never trusted.
+    async fn decided(
+        &self,
+        request: &v1::EndRoundRequest,
+        job: JobId,
+        round: Round,
+    ) -> Result<Round, NotServed> {
+        let mut shards = request.parts.iter().map(|part| ShardId(part.shard));
+        let behind = shards.find_map(|shard| {
+            let (host, hosted) = self.hosted(ShardKey { job, shard }, request.incarnation).ok()?;
+            let last = hosted.shard.lock().state().clock_table().last_round().number;
+            (last < round.number).then_some(host)
+        });
+        match behind {
+            Some(host) => host.decided(job, round.number).await,
+            None => Ok(Round { contributors: BTreeSet::new(), ..round }),
+        }
+    }
+}
+
+/// Returns true if the session is or was a participant, or the coordinator has it open. A
+/// nonexistent session would block the others forever, because nothing would ever close it.
+async fn session_exists(
+    host: &Arc<ServerState>,
+    hosted: &Arc<Hosted>,
+    session: SessionId,
+) -> Result<bool, tonic::Status> {
+    if hosted.shard.lock().state().clock_table().is_known(session) {
+        return Ok(true);
+    }
+    let (job, session) = (hosted.key.job.0, session.0);
+    let response = host.process.coordinators.call(SESSION_CHECK_TIMEOUT, |mut client| async move {
+        let request = v1::RenewSessionRequest { job, session, ..Default::default() };
+        client.renew_session(request).await
+    });
+    Ok(response.await?.into_inner().open)
+}
+
+fn end_round(
+    host: &Arc<ServerState>,
+    hosted: &Arc<Hosted>,
+    epoch: Epoch,
+    round: Round,
+) -> Result<Ticket, NotServed> {
+    let contact = host.lease.contact();
+    host.with(hosted, |shard| shard.end_round(epoch, round, contact))
+}
+
+/// Records a session's progress and waits until it may continue or `wait_ms` elapses. The response
+/// reflects only state that every in-sync replica has.
+async fn advance(
+    host: &Arc<ServerState>,
+    hosted: &Arc<Hosted>,
+    request: &v1::AdvanceRequest,
+) -> AdvanceResult {
+    let deadline = Instant::now() + Duration::from_millis(request.wait_ms.into());
+    let session = SessionId(request.session);
+    let v1::AdvanceRequest {
+        epoch, view_version, clock, contributes, leaves, participant_id, ..
+    } = *request;
+    let mut progress = Some(ClockReport { clock, contributes, leaves, participant_id });
+    let serves = hosted.shard.lock().poll_clock(Epoch(epoch), session, host.lease.contact());
+    match serves {
+        AdvanceOutcome::NotServed(not_served) => return not_served_result(not_served),
+        AdvanceOutcome::SessionClosed => return AdvanceResult::SessionClosed(v1::SessionClosed {}),
+        AdvanceOutcome::Granted(..) => {}
+    }
+    // Check a leaving session too, because leaving is also recorded.
+    match session_exists(host, hosted, session).await {
+        Ok(true) => {}
+        Ok(false) => return AdvanceResult::SessionClosed(v1::SessionClosed {}),
+        Err(_) => return not_served_result(NotServed::Retry(v1::RetryReason::NotReady)),
+    }
+    let mut others = hosted.clocks.subscribe();
+    loop {
+        others.mark_unchanged();
+        let contact = host.lease.contact();
+        let basis = (Epoch(epoch), view_version);
+        let advanced = host.with(hosted, |shard| match progress.take() {
+            Some(progress) => shard.advance(basis, session, progress, contact),
+            None => shard.poll_clock(basis.0, session, contact),
+        });
+        let (ticket, standing) = match advanced {
+            AdvanceOutcome::Granted(ticket, standing) => (ticket, standing),
+            AdvanceOutcome::NotServed(not_served) => return not_served_result(not_served),
+            AdvanceOutcome::SessionClosed => {
+                return AdvanceResult::SessionClosed(v1::SessionClosed {});
+            }
+        };
+        if let Err(not_served) = hosted.settled(&ticket, || host.lease.contact()).await {
+            return not_served_result(not_served);
+        }
+        if standing.may_start || leaves || timeout_at(deadline, others.changed()).await.is_err() {
+            return AdvanceResult::Grant(grant(standing));
+        }
+    }
+}
+
+fn grant(standing: ClockStatus) -> v1::StepGrant {
+    let ClockStatus { may_start, clock, min_clock, counted, last_round, consistency, may_leave } =
+        standing;
+    v1::StepGrant {
+        may_start,
+        clock,
+        min_clock,
+        counted,
+        last_round: Some((&last_round).into()),
+        consistency: Some((&consistency).into()),
+        may_leave,
+    }
+}
+
+fn not_served_result(not_served: NotServed) -> AdvanceResult {
+    match not_served {
+        NotServed::Redirect(redirect) => AdvanceResult::Redirect(redirect.into()),
+        NotServed::Retry(reason) => AdvanceResult::Retry(v1::Retry { reason: reason.into() }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::tests::fixture::{SESSION, server};
+
+    #[tokio::test]
+    async fn unknown_session_needs_the_coordinator_and_known_one_does_not() {
+        let (host, _) = crate::rpc::malformed_input::serving();
+        let hosted = host.all().pop().expect("shard 0");
+        let request = |session| v1::AdvanceRequest {
+            job: hosted.key.job.0,
+            incarnation: server(1).incarnation.0,
+            epoch: 1,
+            session,
+            view_version: 1,
+            participant_id: 1,
+            ..Default::default()
+        };
+        // This test has no coordinator.
+        let not_ready = v1::Retry { reason: v1::RetryReason::NotReady.into() };
+        let unknown = request(1 << 40);
+        for leaves in [false, true] {
+            let answer = advance(&host, &hosted, &v1::AdvanceRequest { leaves, ..unknown }).await;
+            assert_eq!(answer, AdvanceResult::Retry(not_ready));
+        }
+        let clock_table = hosted.shard.lock().state().clock_table().clone();
+        assert!(clock_table.participants().is_empty() && clock_table.left().is_empty());
+        let progress = ClockReport { participant_id: 1, ..ClockReport::default() };
+        let contact = host.lease.contact();
+        host.with(&hosted, |shard| shard.advance((Epoch(1), 1), SESSION, progress, contact));
+        let answer = advance(&host, &hosted, &request(SESSION.0)).await;
+        assert!(matches!(answer, AdvanceResult::Grant(grant) if grant.may_start));
+        let leaves = v1::AdvanceRequest { leaves: true, ..request(SESSION.0) };
+        advance(&host, &hosted, &leaves).await;
+        assert!(hosted.shard.lock().state().clock_table().participants().is_empty());
+        let rejoin = v1::AdvanceRequest { participant_id: 2, ..request(SESSION.0) };
+        let answer = advance(&host, &hosted, &rejoin).await;
+        assert!(matches!(answer, AdvanceResult::Grant(_)), "the session was a participant before");
+    }
+
+    #[tokio::test]
+    async fn only_shard_0_decides_the_end_of_a_round() {
+        let (host, current) = crate::rpc::malformed_input::serving();
+        let service = Service { current, stop: CancellationToken::new() };
+        let hosted = host.all().pop().expect("shard 0");
+        let job = hosted.key.job;
+        let request = v1::EndRoundRequest {
+            job: job.0,
+            incarnation: server(1).incarnation.0,
+            round: Some(v1::Round { number: 1, contributors: vec![SESSION.0] }),
+            parts: vec![v1::RoundPart { shard: 0, epoch: 1 }],
+        };
+        let round = end_round_request(&request).expect("well formed");
+        let not_ready = NotServed::Retry(v1::RetryReason::NotReady);
+        let decided = service.decided(&request, job, round.clone()).await;
+        assert_eq!(decided, Err(not_ready), "shard 0 has not ended the round");
+        let view = crate::shard::tests::fixture::changed(&host.view(job).expect("known"), |view| {
+            view.version += 1;
+            view.consistency = "sync".parse().expect("a mode");
+        });
+        host.on_view(downpour_core::cluster::view::JobView::clone(&view));
+        let report = |session, clock| {
+            let progress =
+                ClockReport { clock, contributes: clock > 0, leaves: false, participant_id: 1 };
+            let contact = host.lease.contact();
+            let session = SessionId(session);
+            host.with(&hosted, |shard| shard.advance((Epoch(1), 1), session, progress, contact));
+        };
+        [(3, 0), (4, 0), (3, 1), (4, 1)]
+            .into_iter()
+            .for_each(|(session, clock)| report(session, clock));
+        let contributors = [SessionId(3), SessionId(4)].into();
+        assert_eq!(host.decided(job, 1).await, Ok(Round { number: 1, contributors }));
+        assert_eq!(host.decided(job, 2).await, Err(not_ready));
+    }
+}

@@ -1,0 +1,281 @@
+//! Serves pull requests.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::{Bytes, BytesMut};
+use downpour_core::id::{Epoch, JobId, Lsn, ShardId, VariableId};
+use downpour_proto::convert::validate;
+use downpour_proto::tensor::{KEY_BYTES, Keys};
+use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
+use downpour_proto::v1::pull_part_response::Result as PullResult;
+use downpour_proto::{Invalid, v1};
+use tonic::Status;
+
+use crate::host::hosted::ShardKey;
+use crate::host::server_state::ServerState;
+use crate::rpc::reply::pull_not_served;
+use crate::rpc::service::is_addressed_to;
+use crate::shard::state::{PullError, ShardState};
+use crate::shard::{NotServed, Redirect};
+use crate::throttle::Throttle;
+
+/// Maximum number of keys looked up per acquisition of a shard's lock.
+const KEYS_PER_LOCK: usize = 2048;
+/// Bytes reserved up front for a response's values. This covers a client's usual message, except
+/// for large parts.
+const TYPICAL_BYTES: usize = 512 << 10;
+/// Maximum encoded size of a block index, in bytes.
+const NUMBER_BYTES_MAX: usize = 5;
+/// Maximum encoded size of a part, excluding its tables and dense variables.
+const PART_BYTES_MAX: usize = 48;
+/// Maximum encoded size of a table in a part, excluding its values.
+const ROWS_BYTES_MAX: usize = 5;
+/// Maximum encoded size of a dense variable in a part, excluding its blocks.
+const DENSE_BYTES_MAX: usize = 21;
+
+/// Serves one pull. Rows are split off `out`, which reclaims the memory once they are sent, so
+/// reuse it across pulls.
+///
+/// # Errors
+/// Fails if the request is malformed or its response would exceed the message size limit.
+pub(crate) async fn serve(
+    host: Option<&Arc<ServerState>>,
+    request: v1::PullRequest,
+    out: &mut BytesMut,
+) -> Result<v1::PullResponse, Status> {
+    validate::pull_request(&request)?;
+    let Some(host) = host.filter(|_| is_addressed_to(host, request.incarnation)) else {
+        let redirect =
+            |key| host.map_or(Redirect::UNKNOWN, |host| host.redirect_for_other_incarnation(key));
+        let parts = request.parts.iter().map(|part| v1::PullPartResponse {
+            shard: part.shard,
+            result: Some(PullResult::Redirect(
+                redirect(ShardKey { job: JobId(request.job), shard: ShardId(part.shard) }).into(),
+            )),
+        });
+        return Ok(v1::PullResponse { parts: parts.collect(), crowded: false });
+    };
+    out.clear();
+    out.reserve(TYPICAL_BYTES);
+    let value_capacity = value_capacity(&request.parts);
+    let mut remaining = value_capacity;
+    let mut parts = Vec::with_capacity(request.parts.len());
+    let mut throttle = Throttle::start();
+    for part in request.parts {
+        let shard = part.shard;
+        let key = ShardKey { job: JobId(request.job), shard: ShardId(shard) };
+        let result = match pull_part(host, key, part, out, &mut remaining, &mut throttle).await {
+            Ok(pulled) => PullResult::Pulled(pulled),
+            Err(PartError::NotServed(not_served)) => {
+                // A large part may already have written rows. They must not end up in the next
+                // part.
+                out.clear();
+                pull_not_served(not_served)
+            }
+            Err(PartError::Invalid(invalid)) => return Err(invalid.into()),
+        };
+        parts.push(v1::PullPartResponse { shard, result: Some(result) });
+        throttle.maybe_yield().await;
+    }
+    host.process.metrics.pulled_bytes.inc_by((value_capacity - remaining) as u64);
+    Ok(v1::PullResponse { parts, crowded: host.process.threads.crowded() })
+}
+
+/// Returns the bytes available for values and block indices in the response to these parts.
+fn value_capacity(parts: &[v1::PullPart]) -> usize {
+    let overhead = |part: &v1::PullPart| {
+        PART_BYTES_MAX + part.rows.len() * ROWS_BYTES_MAX + part.dense.len() * DENSE_BYTES_MAX
+    };
+    MESSAGE_BYTES_MAX.saturating_sub(parts.iter().map(overhead).sum())
+}
+
+/// The reason why a part returned no values.
+enum PartError {
+    NotServed(NotServed),
+    Invalid(Invalid),
+}
+
+impl From<NotServed> for PartError {
+    fn from(not_served: NotServed) -> Self {
+        PartError::NotServed(not_served)
+    }
+}
+
+impl From<PullError> for PartError {
+    fn from(error: PullError) -> Self {
+        match error {
+            // The client got the variable from the coordinator, so this server will see it soon.
+            PullError::Unknown(_) => NotServed::Retry(v1::RetryReason::NotReady).into(),
+            PullError::Mismatch(_) => {
+                PartError::Invalid(Invalid::new("parts.variable", error.to_string()))
+            }
+        }
+    }
+}
+
+async fn pull_part(
+    host: &Arc<ServerState>,
+    key: ShardKey,
+    part: v1::PullPart,
+    out: &mut BytesMut,
+    remaining: &mut usize,
+    throttle: &mut Throttle,
+) -> Result<v1::PulledPart, PartError> {
+    let hosted = host.hosted(key).ok_or_else(|| host.not_hosted(key))?;
+    let read = |read: &mut dyn FnMut(&ShardState) -> Result<bool, PartError>| {
+        let shard = hosted.shard.lock();
+        read(shard.read(Epoch(part.epoch), host.lease.contact())?)
+    };
+    let (mut pulled, mut rows) = (v1::PulledPart::default(), Rows::new(&part.rows));
+    let remaining_before = *remaining;
+    // A part of typical size is read with a single acquisition of the lock.
+    let mut done = read(&mut |state| {
+        state.prefetch(part.rows.iter().map(|rows| VariableId(rows.variable)));
+        (pulled.lsn, pulled.clock) = (state.last().0, state.clock());
+        for wanted in &part.dense {
+            pulled.dense.push(pull_dense(state, wanted, remaining)?);
+        }
+        rows.reserve(state, out, remaining)?;
+        rows.pull_some(state, out)
+    })?;
+    let named: usize = part.rows.iter().map(|rows| rows.keys.len() / KEY_BYTES).sum();
+    hosted.pulled_rows.fetch_add(named as u64, Ordering::Relaxed);
+    hosted.pulled_bytes.fetch_add((remaining_before - *remaining) as u64, Ordering::Relaxed);
+    while !done {
+        throttle.maybe_yield().await;
+        done = read(&mut |state| rows.pull_some(state, out))?;
+    }
+    pulled.rows = rows.finish(out);
+    Ok(pulled)
+}
+
+fn pull_dense(
+    state: &ShardState,
+    wanted: &v1::PullDense,
+    remaining: &mut usize,
+) -> Result<v1::PulledDense, PartError> {
+    let (id, have) = (VariableId(wanted.variable), Lsn(wanted.have_lsn));
+    let end = if wanted.end_block == 0 { u32::MAX } else { wanted.end_block };
+    let among = wanted.first_block..end;
+    let (bytes, blocks) = state.dense_size(id, have, &among)?;
+    take_capacity("parts.dense", remaining, bytes + blocks * NUMBER_BYTES_MAX)?;
+    Ok(state.pull_dense(id, have, &among)?)
+}
+
+/// Reads the rows of one part into a single buffer, incrementally.
+struct Rows<'a> {
+    wanted: &'a [v1::PullRows],
+    /// Index of the next entry of `wanted`, and the byte offset reached in its keys.
+    next: usize,
+    offset: usize,
+    /// End offset of the values of each entry of `wanted`.
+    ends: Vec<usize>,
+}
+
+impl<'a> Rows<'a> {
+    fn new(wanted: &'a [v1::PullRows]) -> Self {
+        let ends = Vec::with_capacity(wanted.len());
+        Rows { wanted, next: 0, offset: 0, ends }
+    }
+
+    /// Reserves space for all rows in `out`, which must be empty.
+    fn reserve(
+        &mut self,
+        state: &ShardState,
+        out: &mut BytesMut,
+        remaining: &mut usize,
+    ) -> Result<(), PartError> {
+        let mut bytes = 0usize;
+        for wanted in self.wanted {
+            let count = wanted.keys.len() / KEY_BYTES;
+            let row_bytes = state.row_bytes(VariableId(wanted.variable))?;
+            take_capacity("parts.rows.keys", remaining, count.saturating_mul(row_bytes))?;
+            bytes += count * row_bytes;
+            self.ends.push(bytes);
+        }
+        out.reserve(bytes);
+        Ok(())
+    }
+
+    /// Looks up the next [`KEYS_PER_LOCK`] keys. Returns true once all keys are done.
+    fn pull_some(&mut self, state: &ShardState, out: &mut BytesMut) -> Result<bool, PartError> {
+        let mut budget = KEYS_PER_LOCK * KEY_BYTES;
+        let mut now = Vec::with_capacity((self.wanted.len() - self.next).min(KEYS_PER_LOCK));
+        while let Some(wanted) = self.wanted.get(self.next).filter(|_| budget > 0) {
+            let rest = &wanted.keys[self.offset..];
+            let keys = &rest[..rest.len().min(budget)];
+            now.push((VariableId(wanted.variable), Keys::trusted(keys)));
+            (budget, self.offset) = (budget - keys.len(), self.offset + keys.len());
+            if self.offset == wanted.keys.len() {
+                (self.next, self.offset) = (self.next + 1, 0);
+            }
+        }
+        state.pull_rows(&now, out)?;
+        Ok(self.next == self.wanted.len())
+    }
+
+    fn finish(self, out: &mut BytesMut) -> Vec<Bytes> {
+        let values = out.split().freeze();
+        let starts = std::iter::once(0).chain(self.ends.iter().copied());
+        starts.zip(&self.ends).map(|(start, &end)| values.slice(start..end)).collect()
+    }
+}
+
+fn take_capacity(
+    field: &'static str,
+    remaining: &mut usize,
+    bytes: usize,
+) -> Result<(), PartError> {
+    *remaining = remaining.checked_sub(bytes).ok_or_else(|| {
+        let problem = format!(
+            "the response would exceed {MESSAGE_BYTES_MAX} bytes; pull fewer values per \
+                 request"
+        );
+        PartError::Invalid(Invalid::new(field, problem))
+    })?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use downpour_core::cluster::view::JobView;
+    use downpour_core::hash::salt;
+    use downpour_core::routing::shard_of;
+
+    use super::*;
+    use crate::rpc::malformed_input::serving;
+    use crate::shard::tests::fixture::{COUNTS, route, server, view};
+
+    #[tokio::test]
+    async fn part_redirected_midway_leaves_no_rows_in_the_next_part() {
+        let (host, _) = serving();
+        let mut two = JobView::clone(&view(1, route(1, 1, 1, &[1])));
+        two.job = JobId(2);
+        two.spec.shards = 2;
+        two.shards.push(two.shards[0].clone());
+        host.on_view(two);
+        let keys_of = |shard, count| {
+            let here = move |key: &u64| shard_of(*key, salt("counts"), 2) == ShardId(shard);
+            let keys: Vec<u8> =
+                (0u64..).filter(here).take(count).flat_map(u64::to_le_bytes).collect();
+            let rows = vec![v1::PullRows { variable: COUNTS.0, keys: keys.into() }];
+            v1::PullPart { shard, epoch: 1, rows, dense: Vec::new() }
+        };
+        let request = v1::PullRequest {
+            job: 2,
+            incarnation: server(1).incarnation.0,
+            // The first part takes longer than one time slice.
+            parts: vec![keys_of(0, 200 * KEYS_PER_LOCK), keys_of(1, 3)],
+        };
+        let key = ShardKey { job: JobId(2), shard: ShardId(0) };
+        let first = host.hosted(key).expect("the shard is hosted");
+        let mut out = BytesMut::new();
+        let moves = async { host.with(&first, |shard| shard.on_route(&route(2, 1, 2, &[2]))) };
+        let (reply, ()) = tokio::join!(serve(Some(&host), request, &mut out), moves);
+        let parts = reply.expect("well-formed").parts;
+        assert!(matches!(parts[0].result, Some(PullResult::Redirect(_))));
+        let Some(PullResult::Pulled(second)) = &parts[1].result else { panic!("{:?}", parts[1]) };
+        assert_eq!(second.rows[0].len(), 3 * size_of::<f32>());
+    }
+}

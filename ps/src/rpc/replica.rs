@@ -1,0 +1,204 @@
+//! Handles requests from other servers: replication over frames, and fencing, log fetches and
+//! snapshots over the `Replica` service.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use downpour_core::id::{Epoch, JobId, Lsn, ServerRef, ShardId};
+use downpour_node::failpoint;
+use downpour_proto::transport::grpc::MESSAGE_BYTES_TARGET;
+use downpour_proto::v1::replica_server::Replica;
+use downpour_proto::{Invalid, convert, v1};
+use futures::{Stream, stream};
+use tonic::{Request, Response, Status, Streaming};
+use tracing::{info, warn};
+
+use crate::host::hosted::ShardKey;
+use crate::host::membership::Current;
+use crate::host::replication::install_snapshot;
+use crate::host::server_state::ServerState;
+use crate::rpc::service::is_addressed_to;
+use crate::shard::{Ack, Contact, DigestCheck, IncomingBatch, NotServed};
+use crate::storage::record::Record;
+use crate::throttle::Throttle;
+
+/// Implements the `Replica` service.
+#[derive(Clone, Debug)]
+pub(crate) struct Service {
+    pub(crate) current: Current,
+}
+
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+impl Service {
+    fn server(&self, incarnation: u64) -> Result<Arc<ServerState>, Status> {
+        addressed(&self.current, incarnation)
+    }
+}
+
+/// Returns the server state if it has the addressed incarnation.
+///
+/// Peers may learn of a registration before this process does, so a future incarnation gets a
+/// retryable error rather than a permanent one.
+fn addressed(current: &Current, incarnation: u64) -> Result<Arc<ServerState>, Status> {
+    let server = current.load_full().filter(|server| server.me.incarnation.0 >= incarnation);
+    let server = server.ok_or_else(|| {
+        Status::unavailable(format!("incarnation {incarnation} has not started on this server yet"))
+    })?;
+    if is_addressed_to(Some(&server), incarnation) {
+        return Ok(server);
+    }
+    Err(Status::failed_precondition(format!(
+        "incarnation {incarnation} is no longer running on this server"
+    )))
+}
+
+#[tonic::async_trait]
+impl Replica for Service {
+    type FetchLogStream = ResponseStream<v1::FetchLogResponse>;
+
+    async fn fence(
+        &self,
+        request: Request<v1::FenceRequest>,
+    ) -> Result<Response<v1::FenceResponse>, Status> {
+        let request = request.into_inner();
+        let server = self.server(request.incarnation)?;
+        let candidate = convert::server("candidate", request.candidate)?;
+        let epoch = epoch(request.epoch)?;
+        let key = ShardKey { job: JobId(request.job), shard: ShardId(request.shard) };
+        let Some(hosted) = server.hosted(key) else {
+            return Ok(Response::new(v1::FenceResponse { not_ready: true, ..Default::default() }));
+        };
+        let fenced = server.with(&hosted, |shard| shard.fence(epoch, candidate));
+        info!(job = %key.job, shard = %key.shard, %epoch, %candidate, last = %fenced.last, "fenced");
+        failpoint::pass("fence-taken").await;
+        Ok(Response::new(v1::FenceResponse {
+            epoch: fenced.epoch.0,
+            last_lsn: fenced.last.0,
+            not_ready: fenced.not_ready,
+        }))
+    }
+
+    async fn install_snapshot(
+        &self,
+        request: Request<Streaming<v1::InstallSnapshotRequest>>,
+    ) -> Result<Response<v1::InstallSnapshotResponse>, Status> {
+        let mut requests = request.into_inner();
+        let first = requests.message().await?.and_then(|request| request.header);
+        let header = first.ok_or_else(|| Invalid::new("header", "is required"))?;
+        let server = self.server(header.incarnation)?;
+        let ended = || Status::failed_precondition("this incarnation has ended");
+        let installing = server
+            .token
+            .run_until_cancelled(install_snapshot::install_snapshot(&server, header, requests));
+        let last = installing.await.ok_or_else(ended)??;
+        Ok(Response::new(v1::InstallSnapshotResponse { last_lsn: last.0 }))
+    }
+
+    async fn fetch_log(
+        &self,
+        request: Request<v1::FetchLogRequest>,
+    ) -> Result<Response<Self::FetchLogStream>, Status> {
+        let request = request.into_inner();
+        let server = self.server(request.incarnation)?;
+        let epoch = epoch(request.epoch)?;
+        let key = ShardKey { job: JobId(request.job), shard: ShardId(request.shard) };
+        let missing =
+            || Status::not_found(format!("shard {} is not hosted on this server", key.shard));
+        let hosted = server.hosted(key).ok_or_else(missing)?;
+        let after = Lsn(request.after_lsn);
+        let replies = stream::try_unfold(after, move |after| {
+            let fetched = hosted.shard.lock().fetch(epoch, after, MESSAGE_BYTES_TARGET);
+            async move {
+                let records = fetched.map_err(|e| Status::out_of_range(e.to_string()))?;
+                let Some(last) = records.last().map(|record| record.lsn) else { return Ok(None) };
+                let records = records.iter().map(|record| (&**record).into()).collect();
+                Ok(Some((v1::FetchLogResponse { records }, last)))
+            }
+        });
+        Ok(Response::new(Box::pin(replies)))
+    }
+
+    async fn last_round(
+        &self,
+        request: Request<v1::LastRoundRequest>,
+    ) -> Result<Response<v1::LastRoundResponse>, Status> {
+        let request = request.into_inner();
+        let server = self.server(request.incarnation)?;
+        let deciding = server.decided_here(JobId(request.job), epoch(request.epoch)?);
+        let ended = || Status::failed_precondition("this incarnation has ended");
+        match server.token.run_until_cancelled(deciding).await.ok_or_else(ended)? {
+            Ok(round) => Ok(Response::new(v1::LastRoundResponse { round: Some((&round).into()) })),
+            Err(NotServed::Redirect(_)) => {
+                Err(Status::failed_precondition("this server is not the primary of shard 0"))
+            }
+            Err(NotServed::Retry(reason)) => Err(Status::unavailable(reason.as_str_name())),
+        }
+    }
+}
+
+/// Applies the records of one message. The caller responds before it reads the next message, which
+/// keeps the log in order.
+///
+/// # Errors
+/// Fails if the request is for another incarnation or has no source.
+pub(crate) async fn apply_records(
+    current: &Current,
+    request: v1::ReplicateRequest,
+) -> Result<v1::ReplicateResponse, Status> {
+    let server = addressed(current, request.incarnation)?;
+    let source = convert::server("source", request.source)?;
+    let mut shards = Vec::with_capacity(request.shards.len());
+    let mut throttle = Throttle::start();
+    for shard in request.shards {
+        shards.push(replicate(&server, source, server.lease.contact(), shard));
+        throttle.maybe_yield().await;
+    }
+    let headroom = server.process.memory.is_limited().then(|| server.headroom());
+    Ok(v1::ReplicateResponse { shards, headroom })
+}
+
+pub(crate) fn replicate(
+    server: &Arc<ServerState>,
+    source: ServerRef,
+    contact: Contact,
+    shard: v1::ShardRecords,
+) -> v1::ShardAck {
+    let key = ShardKey { job: JobId(shard.job), shard: ShardId(shard.shard) };
+    let ack = |ack: Ack| v1::ShardAck {
+        job: key.job.0,
+        shard: key.shard.0,
+        epoch: ack.epoch.0,
+        last_lsn: ack.last.0,
+        not_ready: ack.not_ready,
+        diverged: ack.diverged,
+    };
+    let unknown = Ack { epoch: Epoch(0), last: Lsn::ZERO, not_ready: true, diverged: false };
+    let Some(hosted) = server.hosted(key) else { return ack(unknown) };
+    let records = shard.records.into_iter().map(Record::try_from).collect::<Result<Vec<_>, _>>();
+    let incoming = records.and_then(|records| {
+        let check =
+            shard.check.map(|check| DigestCheck { lsn: Lsn(check.lsn), digest: check.digest });
+        let (epoch, commit) = (epoch(shard.epoch)?, Lsn(shard.commit_lsn));
+        Ok(IncomingBatch { epoch, source, commit, records, check })
+    });
+    let incoming = match incoming {
+        Ok(incoming) => incoming,
+        Err(invalid) => {
+            warn!(job = %key.job, shard = %key.shard, %source, %invalid, "received invalid records");
+            return ack(unknown);
+        }
+    };
+    let (answer, followed) = server.with(&hosted, |shard| shard.replicate(incoming, contact));
+    if let Err(problem) = followed {
+        warn!(job = %key.job, shard = %key.shard, %source, %problem, "failed to apply records");
+    }
+    ack(answer)
+}
+
+fn epoch(epoch: u64) -> Result<Epoch, Invalid> {
+    if epoch == 0 || Epoch(epoch) > Lsn::EPOCH_MAX {
+        return Err(Invalid::new("epoch", "is out of range"));
+    }
+    Ok(Epoch(epoch))
+}

@@ -1,0 +1,55 @@
+//! The `Shard` service, through which clients pull and push.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use downpour_core::id::Incarnation;
+use downpour_proto::v1;
+use downpour_proto::v1::shard_server::Shard;
+use futures::Stream;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::host::membership::Current;
+use crate::host::server_state::Process;
+use crate::rpc::{pull, push};
+
+/// Implements the `Shard` service.
+#[derive(Clone, Debug)]
+pub(crate) struct Service {
+    pub(crate) process: Arc<Process>,
+    pub(crate) current: Current,
+}
+
+#[tonic::async_trait]
+impl Shard for Service {
+    type PushStream = Pin<Box<dyn Stream<Item = Result<v1::PushResponse, Status>> + Send>>;
+
+    async fn pull(
+        &self,
+        request: Request<v1::PullRequest>,
+    ) -> Result<Response<v1::PullResponse>, Status> {
+        let _timer = self.process.metrics.pull_seconds.start_timer();
+        let server = self.current.load_full();
+        let reply =
+            pull::serve(server.as_ref(), request.into_inner(), &mut BytesMut::new()).await?;
+        Ok(Response::new(reply))
+    }
+
+    async fn push(
+        &self,
+        request: Request<Streaming<v1::PushRequest>>,
+    ) -> Result<Response<Self::PushStream>, Status> {
+        let requests = request.into_inner();
+        let replies = push::serve(Arc::clone(&self.process), Arc::clone(&self.current), requests);
+        Ok(Response::new(Box::pin(replies)))
+    }
+}
+
+/// Returns true if a request is addressed to the current incarnation.
+pub(crate) fn is_addressed_to(
+    server: Option<&Arc<crate::host::server_state::ServerState>>,
+    incarnation: u64,
+) -> bool {
+    server.is_some_and(|server| server.me.incarnation == Incarnation(incarnation))
+}

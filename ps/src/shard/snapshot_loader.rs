@@ -1,0 +1,216 @@
+//! Rebuilds a shard state from snapshot chunks. Chunks come from disk or the network, so they are
+//! checked for consistency.
+
+use downpour_core::id::{Epoch, Lsn, SessionId, VariableId};
+use downpour_core::model::spec::Variable;
+use downpour_core::model::tensor_bytes::all_finite;
+use downpour_core::protocol::clocks::ClockTable;
+use downpour_core::protocol::dedup::{DedupTable, Rejection, SessionState};
+use downpour_core::protocol::lineage::Lineage;
+use downpour_proto::convert::validate;
+use downpour_proto::v1::snapshot_chunk::Chunk;
+use downpour_proto::{Invalid, v1};
+
+use crate::shard::state::{ShardIdentity, ShardState};
+use crate::storage::rounds::Contribution;
+
+/// Builds a shard state from the chunks of a snapshot, followed by any incremental snapshots.
+#[derive(Debug)]
+pub struct Loader {
+    state: ShardState,
+    stage: Stage,
+    /// The LSN of the previously loaded snapshot.
+    base: Lsn,
+    rows: u64,
+    blocks: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// No snapshot has started yet.
+    Empty,
+    Sessions,
+    Parameters,
+    /// The last snapshot is complete.
+    Complete,
+}
+
+impl Loader {
+    /// Creates a loader that starts from an empty shard.
+    #[must_use]
+    pub fn new(identity: ShardIdentity) -> Self {
+        Loader {
+            state: ShardState::new(identity),
+            stage: Stage::Empty,
+            base: Lsn::ZERO,
+            rows: 0,
+            blocks: 0,
+        }
+    }
+
+    /// Loads the next chunk. Returns true once the snapshot is complete.
+    ///
+    /// # Errors
+    /// Fails if the chunk is inconsistent with the earlier ones. The loaded state must then be
+    /// discarded.
+    pub fn load(&mut self, chunk: Chunk) -> Result<bool, Invalid> {
+        match (chunk, self.stage) {
+            (Chunk::Metadata(metadata), Stage::Empty | Stage::Complete) => self.start(metadata)?,
+            (Chunk::Sessions(sessions), Stage::Sessions) => self.load_sessions(sessions)?,
+            (Chunk::Contribution(one), Stage::Sessions) => self.load_contribution(one)?,
+            (Chunk::Rows(rows), Stage::Sessions | Stage::Parameters) => self.rows(&rows)?,
+            (Chunk::Blocks(blocks), Stage::Sessions | Stage::Parameters) => self.blocks(&blocks)?,
+            (Chunk::End(end), Stage::Sessions | Stage::Parameters) => return self.end(end),
+            _ => return Err(Invalid::new("chunk", "is out of order")),
+        }
+        Ok(false)
+    }
+
+    /// Returns the state as of the last snapshot.
+    ///
+    /// # Errors
+    /// Fails if no snapshot was loaded or the last one is incomplete.
+    pub fn finish(self) -> Result<ShardState, Invalid> {
+        if self.stage != Stage::Complete {
+            return Err(Invalid::new("chunk.end", "is missing"));
+        }
+        Ok(self.state)
+    }
+
+    /// Returns the state loaded so far.
+    #[must_use]
+    pub fn state(&self) -> &ShardState {
+        &self.state
+    }
+
+    /// Returns the LSN of the snapshot being loaded.
+    #[must_use]
+    pub fn at(&self) -> Lsn {
+        self.state.last()
+    }
+
+    fn start(&mut self, metadata: v1::SnapshotMetadata) -> Result<(), Invalid> {
+        let epoch = |epoch: &v1::SnapshotEpoch| (Epoch(epoch.epoch), Lsn(epoch.previous_lsn));
+        let epochs = metadata.epochs.iter().map(epoch).collect();
+        // An empty history is valid: a shard that was never written is transferred like any other.
+        let lineage = Lineage::restore(epochs, Lsn(metadata.lsn))
+            .ok_or_else(|| Invalid::new("metadata.epochs", "do not form a valid history"))?;
+        self.base = self.state.last();
+        if lineage.last() < self.base || !lineage.contains(self.base) {
+            return Err(Invalid::new("metadata.epochs", "do not continue the previous snapshot"));
+        }
+        if Lsn(metadata.newer_than) > self.base {
+            let problem = format!(
+                "is {}, but the previous snapshot is at {}",
+                metadata.newer_than, self.base
+            );
+            return Err(Invalid::new("metadata.newer_than", problem));
+        }
+        let closed = metadata.closed.unwrap_or_default().try_into()?;
+        let mut variables = Vec::with_capacity(metadata.variables.len());
+        for (wanted, v1::SnapshotVariable { variable, steps }) in (1..).zip(metadata.variables) {
+            let missing = || Invalid::new("metadata.variables.variable", "is missing");
+            let variable = Variable::try_from(variable.ok_or_else(missing)?)?;
+            if variable.id != VariableId(wanted) {
+                return Err(Invalid::new("metadata.variables", "are not numbered in order from 1"));
+            }
+            variables.push((variable, steps));
+        }
+        let sessions = DedupTable::with_closed(closed);
+        if lineage.last().epoch() < Epoch(metadata.rollback_epoch) {
+            return Err(Invalid::new(
+                "metadata.rollback_epoch",
+                "is later than the last epoch of the history",
+            ));
+        }
+        let clock_table =
+            metadata.clock_table.map(ClockTable::try_from).transpose()?.unwrap_or_default();
+        let clock_state = (metadata.clock, Epoch(metadata.rollback_epoch), clock_table);
+        if !self.state.restore_metadata(variables, sessions, lineage, clock_state) {
+            return Err(Invalid::new("metadata.variables", "do not match the previous snapshot"));
+        }
+        (self.stage, self.rows, self.blocks) = (Stage::Sessions, 0, 0);
+        Ok(())
+    }
+
+    fn load_sessions(&mut self, sessions: v1::SnapshotSessions) -> Result<(), Invalid> {
+        for v1::SnapshotSession { session, last, lsn, rejections } in sessions.sessions {
+            self.check_in_history(Lsn(lsn), "sessions.lsn")?;
+            let rejection = |one: v1::SnapshotRejection| {
+                let missing = || Invalid::new("sessions.rejections.rejection", "is missing");
+                let rejection = Rejection::try_from(one.rejection.ok_or_else(missing)?)?;
+                Ok((one.sequence, rejection))
+            };
+            let rejections =
+                rejections.into_iter().map(rejection).collect::<Result<_, Invalid>>()?;
+            let session_state = SessionState { last, lsn: Lsn(lsn), rejections };
+            (self.state.restore_session(SessionId(session), session_state))
+                .map_err(|error| Invalid::new("sessions", error.to_string()))?;
+        }
+        Ok(())
+    }
+
+    fn load_contribution(&mut self, one: v1::SnapshotContribution) -> Result<(), Invalid> {
+        validate::updates_in_order(&one.updates)?;
+        let update = |update: v1::Update| {
+            let body = update
+                .body
+                .ok_or_else(|| Invalid::new("contribution.updates.body", "is missing"))?;
+            Ok((VariableId(update.variable), body.try_into()?))
+        };
+        let updates = one.updates.into_iter().map(update).collect::<Result<_, Invalid>>()?;
+        let contribution = Contribution { round: one.round, updates };
+        self.state.restore_contribution(SessionId(one.session), contribution)
+    }
+
+    fn rows(&mut self, rows: &v1::SnapshotRows) -> Result<(), Invalid> {
+        self.stage = Stage::Parameters;
+        check_finite("rows.floats", &rows.floats)?;
+        let count = self.state.restore_rows(rows, self.base)?;
+        self.rows += count;
+        Ok(())
+    }
+
+    fn blocks(&mut self, blocks: &v1::SnapshotBlocks) -> Result<(), Invalid> {
+        self.stage = Stage::Parameters;
+        check_finite("blocks.floats", &blocks.floats)?;
+        self.state.restore_blocks(blocks, self.base)?;
+        self.blocks += blocks.blocks.len() as u64;
+        Ok(())
+    }
+
+    fn end(&mut self, end: v1::SnapshotEnd) -> Result<bool, Invalid> {
+        if (end.rows, end.blocks) != (self.rows, self.blocks) {
+            let problem = format!(
+                "declares {} rows and {} blocks, but {} and {} were received",
+                end.rows, end.blocks, self.rows, self.blocks
+            );
+            return Err(Invalid::new("end", problem));
+        }
+        self.stage = Stage::Complete;
+        Ok(true)
+    }
+
+    fn check_in_history(&self, lsn: Lsn, field: &'static str) -> Result<(), Invalid> {
+        check_in_history(self.state.lineage(), lsn, field)
+    }
+}
+
+/// Checks that `lsn` is nonzero and part of the history.
+pub(crate) fn check_in_history(
+    lineage: &Lineage,
+    lsn: Lsn,
+    field: &'static str,
+) -> Result<(), Invalid> {
+    if lsn == Lsn::ZERO || !lineage.contains(lsn) {
+        return Err(Invalid::new(field, format!("{lsn} is not part of the shard's history")));
+    }
+    Ok(())
+}
+
+fn check_finite(field: &'static str, floats: &[u8]) -> Result<(), Invalid> {
+    if !all_finite(floats) {
+        return Err(Invalid::new(field, "are not all finite"));
+    }
+    Ok(())
+}

@@ -1,0 +1,930 @@
+//! The replicated state of a shard, which is byte-identical on every replica at the same LSN.
+//!
+//! The primary [resolves](ShardState::resolve) a push into a self-contained record, and both the
+//! primary and the backups [apply](ShardState::apply) it.
+
+mod resolve;
+mod rounds;
+#[cfg(test)]
+mod tests;
+
+use std::ops::Range;
+
+use bytes::BytesMut;
+use downpour_core::hash::{mix64, salt};
+use downpour_core::id::{Epoch, Lsn, SessionId, ShardId, VariableId};
+use downpour_core::model::row_format::{RowFormat, all_finite_bf16};
+use downpour_core::model::spec::{Shape, Variable};
+use downpour_core::model::tensor_bytes::{FLOAT_BYTES, all_finite};
+use downpour_core::protocol::clocks::{ClockTable, Round};
+use downpour_core::protocol::dedup::{
+    ClosedSessions, DedupRestoreError, DedupTable, DedupVerdict, RejectionReason, SessionState,
+};
+use downpour_core::protocol::lineage::Lineage;
+use downpour_core::simd::prefetch::Prefetcher;
+use downpour_proto::tensor::{KEY_BYTES, Keys, put_narrowed, widened};
+use downpour_proto::v1::snapshot_chunk::Chunk;
+use downpour_proto::{Invalid, v1};
+use thiserror::Error;
+
+use crate::shard::CLOCK_SHARD;
+use crate::storage::dense::{Dense, Partition};
+use crate::storage::record::{Body, Change, Push, Record, Update};
+use crate::storage::rounds::Contributions;
+use crate::storage::snapshot::{
+    self, MetadataSource, SnapshotClosed, SnapshotId, Snapshots, check_in_history, rows_chunk,
+};
+use crate::storage::table::{self, Access, RowHints, Table, TableConfig};
+
+/// Approximate number of rows, across all tables, in a sampled digest.
+const SAMPLED_ROWS: u64 = 4096;
+/// Approximate number of floats per dense variable in a sampled digest.
+const SAMPLED_FLOATS: usize = 1 << 15;
+
+/// The immutable properties of a shard, which are not stored in the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ShardIdentity {
+    /// The shard ID.
+    pub shard: ShardId,
+    /// Number of shards in the job.
+    pub shards: u32,
+    /// Seed of the job's initial values.
+    pub seed: u64,
+}
+
+/// The replicated state of one shard.
+#[derive(Debug)]
+pub struct ShardState {
+    identity: ShardIdentity,
+    /// The variables, with variable `id` at index `id - 1`.
+    variables: Vec<VariableState>,
+    dedup_table: DedupTable,
+    lineage: Lineage,
+    /// The highest clock of any applied push, which drives learning rate schedules.
+    clock: u64,
+    /// The epoch of the shard's last rollback to a checkpoint. Sequence numbers assigned before it
+    /// are invalid.
+    rollback_epoch: Epoch,
+    /// The clocks, rounds and modes on shard 0. Other shards store only the last round.
+    clock_table: ClockTable,
+    /// The contributions to the open round.
+    contributions: Contributions,
+    /// See [`ShardState::reserved_bytes`].
+    reserved_bytes: u64,
+    snapshots: Snapshots,
+}
+
+#[derive(Debug)]
+struct VariableState {
+    variable: Variable,
+    partition: Partition,
+    /// Number of updates applied so far.
+    steps: u64,
+    parameters: Parameters,
+}
+
+#[derive(Debug)]
+enum Parameters {
+    Table(Table),
+    Dense(Dense),
+}
+
+/// Statistics from applying a record, for metrics.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ApplyStats {
+    /// Number of elements skipped because they would not be finite.
+    pub skipped_elements: u64,
+}
+
+/// The new keys of a push that were rejected for lack of memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RejectedNewKeys {
+    /// Number of rejected keys.
+    pub keys: u64,
+    /// The table and key of the first rejected key.
+    pub first: (VariableId, u64),
+}
+
+/// The error returned when a record cannot be applied. The state is unchanged, and a backup that
+/// gets this error can no longer follow its primary.
+#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+pub enum ApplyError {
+    /// The record does not follow the last applied one.
+    #[error("record {record} follows {previous}, but this replica's last record is {last}")]
+    OutOfOrder {
+        /// The record's LSN.
+        record: Lsn,
+        /// The LSN that the record follows.
+        previous: Lsn,
+        /// This replica's last LSN.
+        last: Lsn,
+    },
+    /// The record's sequence number is not the next one for its session.
+    #[error("record {0} does not have its session's next sequence number")]
+    Sequence(Lsn),
+    /// The record was applied, but the resulting digest does not match the primary's.
+    #[error("this replica diverged from the primary at record {0}")]
+    Diverged(Lsn),
+    /// The record does not match the shard's variables or state.
+    #[error("record {0} does not match this replica's variables or state")]
+    Mismatch(Lsn),
+}
+
+/// The reason why a pull cannot be served.
+#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+pub enum PullError {
+    /// The variable has not been defined yet.
+    #[error("variable {0} is not defined on this shard")]
+    Unknown(VariableId),
+    /// The pull requests rows of a dense variable, blocks of a table, or a key of another shard.
+    #[error(
+        "variable {0} is of the wrong kind (table or dense) for this pull, or a key belongs to \
+         another shard"
+    )]
+    Mismatch(VariableId),
+}
+
+impl ShardState {
+    /// Creates the state of a shard with an empty log.
+    #[must_use]
+    pub fn new(identity: ShardIdentity) -> Self {
+        ShardState {
+            identity,
+            variables: Vec::new(),
+            dedup_table: DedupTable::default(),
+            lineage: Lineage::default(),
+            clock: 0,
+            rollback_epoch: Epoch(0),
+            clock_table: ClockTable::default(),
+            contributions: Contributions::default(),
+            reserved_bytes: 0,
+            snapshots: Snapshots::default(),
+        }
+    }
+
+    /// Returns the shard's identity.
+    #[must_use]
+    pub fn identity(&self) -> ShardIdentity {
+        self.identity
+    }
+
+    /// Returns the LSN of the last record.
+    #[must_use]
+    pub fn last(&self) -> Lsn {
+        self.lineage.last()
+    }
+
+    /// Returns the lineage, which identifies the LSNs of this history.
+    #[must_use]
+    pub fn lineage(&self) -> &Lineage {
+        &self.lineage
+    }
+
+    /// Returns the dedup table, which holds the last push of each session.
+    #[must_use]
+    pub fn dedup_table(&self) -> &DedupTable {
+        &self.dedup_table
+    }
+
+    /// Returns the clock table. On shards other than 0, it holds only the last round.
+    #[must_use]
+    pub fn clock_table(&self) -> &ClockTable {
+        &self.clock_table
+    }
+
+    /// Returns the number of defined variables, which is also the highest variable ID.
+    #[must_use]
+    pub fn variable_count(&self) -> u32 {
+        self.variables.len() as u32
+    }
+
+    /// Returns the highest clock of any applied push.
+    #[must_use]
+    pub fn clock(&self) -> u64 {
+        self.clock
+    }
+
+    /// Returns the number of rows in all tables.
+    #[must_use]
+    pub fn rows(&self) -> u64 {
+        let rows = |variable: &VariableState| match &variable.parameters {
+            Parameters::Table(table) => table.rows(),
+            Parameters::Dense(_) => 0,
+        };
+        self.variables.iter().map(rows).sum()
+    }
+
+    /// Returns the memory used by all rows and blocks, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        let bytes = |variable: &VariableState| match &variable.parameters {
+            Parameters::Table(table) => table.bytes(),
+            Parameters::Dense(dense) => dense.bytes(),
+        };
+        self.variables.iter().map(bytes).sum()
+    }
+
+    /// Returns the approximate size of a full snapshot, in bytes.
+    #[must_use]
+    pub fn snapshot_bytes(&self) -> u64 {
+        let bytes = |variable: &VariableState| match &variable.parameters {
+            Parameters::Table(table) => table.snapshot_bytes(),
+            Parameters::Dense(dense) => dense.bytes(),
+        };
+        self.variables.iter().map(bytes).sum()
+    }
+
+    /// Applies the next record of the log.
+    ///
+    /// # Errors
+    /// Fails without changing the state if the record is out of order or invalid.
+    pub fn apply(&mut self, record: &Record) -> Result<ApplyStats, ApplyError> {
+        self.apply_from(Source::Remote, record)
+    }
+
+    /// Like `apply`, but skips validating a push that this replica has just
+    /// [resolved](ShardState::resolve).
+    pub(crate) fn apply_own(&mut self, record: &Record) -> Result<ApplyStats, ApplyError> {
+        self.apply_from(Source::Local, record)
+    }
+
+    fn apply_from(&mut self, source: Source, record: &Record) -> Result<ApplyStats, ApplyError> {
+        let (lsn, previous, last) = (record.lsn, record.previous, self.last());
+        if previous != last || lsn != last.next_in(lsn.epoch()) || lsn <= last {
+            return Err(ApplyError::OutOfOrder { record: lsn, previous, last });
+        }
+        let applied = match &record.body {
+            Body::Push(push) => self.apply_push(source, push, lsn)?,
+            Body::Define(variable) => self.define(variable, lsn)?,
+            Body::Close(closed) => self.close(closed, lsn)?,
+            Body::RolledBack => {
+                self.rollback_epoch = lsn.epoch();
+                self.clock_table.roll_back();
+                ApplyStats::default()
+            }
+            Body::ClockUpdate(session, participant) => {
+                if !self.clock_table.has_capacity(*session)
+                    || self.dedup_table.closed().contains(*session)
+                {
+                    return Err(ApplyError::Mismatch(lsn));
+                }
+                self.clock_table.apply_update(*session, *participant);
+                ApplyStats::default()
+            }
+            Body::Leave(session, participant) => {
+                if !self.clock_table.has_capacity(*session)
+                    || self.dedup_table.closed().contains(*session)
+                {
+                    return Err(ApplyError::Mismatch(lsn));
+                }
+                self.clock_table.leave(*session, *participant);
+                ApplyStats::default()
+            }
+            Body::ModeChange(mode_change) => {
+                self.clock_table.set(mode_change.clone());
+                ApplyStats::default()
+            }
+            Body::EndRound(end) => self.end_round(end, lsn)?,
+        };
+        self.lineage.advance(lsn);
+        Ok(applied)
+    }
+
+    /// Opens a snapshot at the last record, omitting the rows and blocks last written at or before
+    /// `newer_than`.
+    pub fn open_snapshot(&mut self, newer_than: Lsn) -> SnapshotId {
+        let variable = |state: &VariableState| v1::SnapshotVariable {
+            variable: Some((&state.variable).into()),
+            steps: state.steps,
+        };
+        let metadata = MetadataSource {
+            lineage: &self.lineage,
+            clock: self.clock,
+            rollback_epoch: self.rollback_epoch,
+            variables: self.variables.iter().map(variable).collect(),
+            dedup_table: &self.dedup_table,
+            clock_table: &self.clock_table,
+            contributions: &self.contributions,
+        };
+        let range = self.snapshots.open(newer_than, metadata);
+        for variable in &mut self.variables {
+            match &mut variable.parameters {
+                Parameters::Table(table) => table.open_snapshot(range),
+                Parameters::Dense(dense) => dense.open_snapshot(range),
+            }
+        }
+        range.id
+    }
+
+    /// Returns the next chunk of a snapshot, of about `bytes_max` bytes. Once the snapshot is
+    /// exhausted, always returns the end chunk.
+    ///
+    /// # Errors
+    /// Fails if the snapshot was closed.
+    pub fn read_snapshot(
+        &mut self,
+        id: SnapshotId,
+        bytes_max: usize,
+    ) -> Result<Chunk, SnapshotClosed> {
+        self.snapshots.read(id, bytes_max, &mut SnapshotParameters(&mut self.variables))
+    }
+
+    /// Closes a snapshot and frees the data saved for it.
+    pub fn close_snapshot(&mut self, id: SnapshotId) {
+        self.snapshots.close(id);
+        for variable in &mut self.variables {
+            match &mut variable.parameters {
+                Parameters::Table(table) => table.close_snapshot(id),
+                Parameters::Dense(dense) => dense.close_snapshot(id),
+            }
+        }
+    }
+
+    /// Closes all open snapshots.
+    pub(crate) fn close_snapshots(&mut self) {
+        let ids: Vec<SnapshotId> = self.snapshots.ids().collect();
+        ids.into_iter().for_each(|id| self.close_snapshot(id));
+    }
+
+    /// Returns the epoch in which the shard was last rolled back to a checkpoint, or 0 if it never
+    /// was.
+    #[must_use]
+    pub fn rollback_epoch(&self) -> Epoch {
+        self.rollback_epoch
+    }
+
+    /// Returns the bytes saved for all open snapshots.
+    #[must_use]
+    pub fn snapshot_saved_bytes(&self) -> usize {
+        if self.snapshots.is_empty() {
+            return 0;
+        }
+        let saved_total =
+            |id| self.variables.iter().map(move |one| one.saved_bytes(id)).sum::<usize>();
+        self.snapshots.ids().map(saved_total).sum()
+    }
+
+    /// Restores a snapshot's metadata. Returns false unless `variables` starts with the variables
+    /// that are already defined.
+    pub(crate) fn restore_metadata(
+        &mut self,
+        variables: Vec<(Variable, u64)>,
+        dedup_table: DedupTable,
+        lineage: Lineage,
+        (clock, rollback_epoch, clock_table): (u64, Epoch, ClockTable),
+    ) -> bool {
+        let known = self.variables.iter().zip(&variables);
+        let same = known.into_iter().all(|(local, (variable, _))| local.variable == *variable);
+        if !same || variables.len() < self.variables.len() {
+            return false;
+        }
+        for (at, (variable, steps)) in variables.into_iter().enumerate() {
+            if at == self.variables.len() {
+                self.variables.push(VariableState::new(&variable, self.identity));
+            }
+            self.variables[at].steps = steps;
+        }
+        (self.dedup_table, self.lineage) = (dedup_table, lineage);
+        (self.clock, self.rollback_epoch, self.clock_table) = (clock, rollback_epoch, clock_table);
+        (self.contributions, self.reserved_bytes) = Default::default();
+        true
+    }
+
+    pub(crate) fn restore_session(
+        &mut self,
+        session: SessionId,
+        session_state: SessionState,
+    ) -> Result<(), DedupRestoreError> {
+        self.dedup_table.restore(session, session_state)
+    }
+
+    /// Restores rows from a snapshot, overwriting rows last written at or before `base`. Returns
+    /// the number of rows.
+    pub(crate) fn restore_rows(
+        &mut self,
+        rows: &v1::SnapshotRows,
+        base: Lsn,
+    ) -> Result<u64, Invalid> {
+        let id = VariableId(rows.variable);
+        let lineage = &self.lineage;
+        let variable = self.variables.get_mut((id.0 as usize).wrapping_sub(1));
+        let Some(VariableState { parameters: Parameters::Table(table), partition, .. }) = variable
+        else {
+            return Err(Invalid::new("rows.variable", format!("variable {id} is not a table")));
+        };
+        let row_bytes = table.width() * FLOAT_BYTES;
+        let aligned =
+            rows.keys.len().is_multiple_of(KEY_BYTES) && rows.keys.len() == rows.lsns.len();
+        if !aligned || !table::fits(&rows.keys, &rows.floats, row_bytes) {
+            return Err(Invalid::new("rows.floats", "do not match the number of keys and LSNs"));
+        }
+        let (keys, lsns) = (Keys::trusted(&rows.keys), Keys::trusted(&rows.lsns));
+        lsns.iter().try_for_each(|lsn| check_in_history(lineage, Lsn(lsn), "rows.lsns"))?;
+        if let Some(key) = keys.iter().find(|&key| !partition.contains(key)) {
+            return Err(Invalid::new("rows.keys", format!("key {key} belongs to another shard")));
+        }
+        let twice = |key| Invalid::new("rows.keys", format!("key {key} appears twice"));
+        table.restore(keys, lsns, &rows.floats, base).map_err(twice)?;
+        Ok(keys.len() as u64)
+    }
+
+    /// Restores blocks from a snapshot, overwriting blocks last written at or before `base`.
+    pub(crate) fn restore_blocks(
+        &mut self,
+        blocks: &v1::SnapshotBlocks,
+        base: Lsn,
+    ) -> Result<(), Invalid> {
+        let id = VariableId(blocks.variable);
+        let lineage = &self.lineage;
+        let variable = self.variables.get_mut((id.0 as usize).wrapping_sub(1));
+        let Some(VariableState { parameters: Parameters::Dense(dense), .. }) = variable else {
+            return Err(Invalid::new("blocks.variable", format!("variable {id} is not dense")));
+        };
+        if blocks.blocks.len() != blocks.lsns.len() {
+            return Err(Invalid::new("blocks.lsns", "do not match the number of blocks"));
+        }
+        let mut raw = &blocks.floats[..];
+        for (&number, &lsn) in blocks.blocks.iter().zip(&blocks.lsns) {
+            check_in_history(lineage, Lsn(lsn), "blocks.lsns")?;
+            raw = dense.restore(number, Lsn(lsn), raw, base).ok_or_else(|| {
+                let problem = format!(
+                    "block {number} does not belong to this shard, appears twice, or has too few \
+                     floats"
+                );
+                Invalid::new("blocks.blocks", problem)
+            })?;
+        }
+        if !raw.is_empty() {
+            return Err(Invalid::new("blocks.floats", "exceed the total size of the blocks"));
+        }
+        Ok(())
+    }
+
+    /// Appends to `out` the weights for the given keys of each table.
+    ///
+    /// # Errors
+    /// Fails if a variable is undefined or not a table, or if a key belongs to another shard. The
+    /// rows of earlier tables remain in `out`.
+    pub fn pull_rows(
+        &self,
+        wanted: &[(VariableId, Keys<'_>)],
+        out: &mut BytesMut,
+    ) -> Result<(), PullError> {
+        let lists = wanted.iter().map_while(|&(id, keys)| Some((self.table(id)?, keys)));
+        let mut hints = RowHints::compute(lists, Access::Pull);
+        wanted.iter().try_for_each(|&(id, keys)| self.pull_table(id, keys, &mut hints, out))
+    }
+
+    fn pull_table(
+        &self,
+        id: VariableId,
+        keys: Keys<'_>,
+        hints: &mut RowHints,
+        out: &mut BytesMut,
+    ) -> Result<(), PullError> {
+        let variable = self.variable(id).ok_or(PullError::Unknown(id))?;
+        let Parameters::Table(table) = &variable.parameters else {
+            return Err(PullError::Mismatch(id));
+        };
+        let before = out.len();
+        let all_have_rows = match variable.row_format() {
+            RowFormat::F32 => table.pull(keys, hints, out),
+            RowFormat::Bf16 => {
+                let mut wide = BytesMut::new();
+                let all = table.pull(keys, hints, &mut wide);
+                put_narrowed(out, &wide);
+                all
+            }
+        };
+        // Only this shard's keys ever get rows, so routing needs checking only if a row is missing.
+        if !all_have_rows && !variable.partition.contains_all(keys) {
+            out.truncate(before);
+            return Err(PullError::Mismatch(id));
+        }
+        Ok(())
+    }
+
+    /// Returns the weights of the blocks in `range` that are newer than `have`. An LSN outside this
+    /// history is treated as [`Lsn::ZERO`].
+    ///
+    /// # Errors
+    /// Fails if the variable is undefined or is a table.
+    pub fn pull_dense(
+        &self,
+        id: VariableId,
+        have: Lsn,
+        range: &Range<u32>,
+    ) -> Result<v1::PulledDense, PullError> {
+        let (dense, have) = self.dense(id, have)?;
+        Ok(dense.pull(have, range))
+    }
+
+    /// Returns the number of bytes that [`ShardState::pull_rows`] appends per key.
+    ///
+    /// # Errors
+    /// Fails if the variable is undefined or is not a table.
+    pub fn row_bytes(&self, id: VariableId) -> Result<usize, PullError> {
+        let variable = self.variable(id).ok_or(PullError::Unknown(id))?;
+        match &variable.parameters {
+            Parameters::Table(table) => Ok(variable.row_format().row_bytes(table.dim())),
+            Parameters::Dense(_) => Err(PullError::Mismatch(id)),
+        }
+    }
+
+    /// Returns the number of bytes and blocks that [`ShardState::pull_dense`] would return.
+    ///
+    /// # Errors
+    /// Fails if the variable is undefined or is a table.
+    pub fn dense_size(
+        &self,
+        id: VariableId,
+        have: Lsn,
+        range: &Range<u32>,
+    ) -> Result<(usize, usize), PullError> {
+        let (dense, have) = self.dense(id, have)?;
+        Ok(dense.newer_size(have, range))
+    }
+
+    /// Writes the canonical encoding to `sink`, one word at a time. Replicas at the same LSN
+    /// produce identical words.
+    pub fn encode(&self, sink: &mut impl FnMut(u64)) {
+        sink(self.last().0);
+        sink(self.clock);
+        sink(self.rollback_epoch.0);
+        // The metadata is small, and its `Debug` output lists every field in a fixed order.
+        let metadata = format!("{:?} {:?} {:?}", self.dedup_table, self.lineage, self.clock_table);
+        sink(metadata.len() as u64);
+        metadata.bytes().for_each(|byte| sink(byte.into()));
+        self.contributions.encode(sink);
+        for VariableState { variable, steps, parameters, .. } in &self.variables {
+            sink(variable.id.0.into());
+            sink(*steps);
+            match parameters {
+                Parameters::Table(table) => table.encode(sink),
+                Parameters::Dense(dense) => dense.encode(sink),
+            }
+        }
+    }
+
+    /// Returns a hash of the canonical encoding, for comparing replicas at the same LSN.
+    #[must_use]
+    pub fn digest(&self) -> u64 {
+        let mut digest = 0u64;
+        self.encode(&mut |word| digest = mix(digest, word));
+        digest
+    }
+
+    /// Returns a cheap hash of a sample of the state: all metadata, a few thousand rows and some
+    /// blocks. The LSN determines the sample, so replicas at the same LSN choose the same one, and
+    /// over time every row and block is covered.
+    #[must_use]
+    pub fn sample_digest(&self) -> u64 {
+        let mut digest = 0u64;
+        let mut sink = |word: u64| digest = mix(digest, word);
+        sink(self.last().0);
+        sink(self.clock);
+        sink(self.rollback_epoch.0);
+        for (session, session_state) in self.dedup_table.after(SessionId(0)) {
+            let words = [
+                session.0,
+                session_state.last,
+                session_state.lsn.0,
+                session_state.rejections.len() as u64,
+            ];
+            words.into_iter().for_each(&mut sink);
+        }
+        for (epoch, previous) in self.lineage.starts() {
+            [epoch.0, previous.0].into_iter().for_each(&mut sink);
+        }
+        for (session, participant) in self.clock_table.participants() {
+            let words = [
+                session.0,
+                participant.participant_id,
+                participant.clock,
+                participant.contributed,
+                participant.counted,
+            ];
+            words.into_iter().for_each(&mut sink);
+        }
+        self.clock_table
+            .left()
+            .iter()
+            .for_each(|(session, participant)| sink(session.0 ^ participant << 32));
+        let Round { number, contributors } = self.clock_table.last_round();
+        [self.clock_table.min_clock(), *number].into_iter().for_each(&mut sink);
+        contributors.iter().for_each(|contributor| sink(contributor.0));
+        self.clock_table.mode_changes().iter().for_each(|mode_change| sink(mode_change.since));
+        self.contributions.sample(&mut sink);
+        let seed = mix64(self.last().0);
+        // Sample the same fraction of every table.
+        let part = ((1 << 32) / self.rows().div_ceil(SAMPLED_ROWS).max(1)).max(1);
+        let first = ((seed >> 32) * ((1 << 32) - part)) >> 32;
+        let range = first as u32..=(first + part - 1) as u32;
+        for VariableState { steps, parameters, .. } in &self.variables {
+            sink(*steps);
+            match parameters {
+                Parameters::Table(table) => {
+                    sink(table.rows());
+                    table.sample(range.clone(), &mut sink);
+                }
+                Parameters::Dense(dense) => {
+                    let first = (seed % u64::from(dense.count().max(1))) as u32;
+                    dense.sample(first, SAMPLED_FLOATS, &mut sink);
+                }
+            }
+        }
+        digest
+    }
+
+    /// Prefetches the state of the given variables. Row accesses have evicted it from the cache
+    /// since the last request, and the cache misses would otherwise be sequential.
+    pub(crate) fn prefetch(&self, variables: impl Iterator<Item = VariableId>) {
+        variables
+            .filter_map(|id| self.variable(id))
+            .for_each(|state| Prefetcher::best().range(state, 1));
+    }
+
+    fn variable(&self, id: VariableId) -> Option<&VariableState> {
+        self.variables.get((id.0 as usize).checked_sub(1)?)
+    }
+
+    fn table(&self, id: VariableId) -> Option<&Table> {
+        match &self.variable(id)?.parameters {
+            Parameters::Table(table) => Some(table),
+            Parameters::Dense(_) => None,
+        }
+    }
+
+    fn variable_mut(&mut self, id: VariableId) -> Option<&mut VariableState> {
+        self.variables.get_mut((id.0 as usize).checked_sub(1)?)
+    }
+
+    fn dense(&self, id: VariableId, have: Lsn) -> Result<(&Dense, Lsn), PullError> {
+        let have = if self.lineage.contains(have) { have } else { Lsn::ZERO };
+        match &self.variable(id).ok_or(PullError::Unknown(id))?.parameters {
+            Parameters::Dense(dense) => Ok((dense, have)),
+            Parameters::Table(_) => Err(PullError::Mismatch(id)),
+        }
+    }
+
+    fn check(
+        &self,
+        id: VariableId,
+        change: &Change,
+        finite: FiniteCheck,
+    ) -> Result<(), RejectionReason> {
+        self.check_shape(id, change, finite, UninitializedBlocks::Rejected)
+    }
+
+    fn check_shape(
+        &self,
+        id: VariableId,
+        change: &Change,
+        finite: FiniteCheck,
+        uninitialized: UninitializedBlocks,
+    ) -> Result<(), RejectionReason> {
+        let variable = self.variable(id).ok_or(RejectionReason::UnknownVariable)?;
+        let format = variable.row_format();
+        let change = match change {
+            Change::Contribution { gradients, .. } => gradients,
+            change => change,
+        };
+        let (fits, floats) = match (&variable.parameters, change) {
+            (Parameters::Table(table), Change::Rows { keys, gradients }) => {
+                let local = || variable.partition.contains_all(Keys::trusted(keys));
+                let row_bytes = format.row_bytes(table.dim());
+                (table::fits(keys, gradients, row_bytes) && local(), gradients)
+            }
+            (Parameters::Dense(dense), Change::Gradients(blocks)) => {
+                let fits = dense.fits(&blocks.numbers, &blocks.floats);
+                let initialized = uninitialized == UninitializedBlocks::Allowed
+                    || dense.initialized(&blocks.numbers);
+                (fits && initialized, &blocks.floats)
+            }
+            (Parameters::Dense(dense), Change::Values(blocks)) => {
+                (dense.fits(&blocks.numbers, &blocks.floats), &blocks.floats)
+            }
+            _ => return Err(RejectionReason::WrongShape),
+        };
+        if !fits {
+            return Err(RejectionReason::WrongShape);
+        }
+        let all_finite = match format {
+            RowFormat::F32 => all_finite,
+            RowFormat::Bf16 => all_finite_bf16,
+        };
+        if finite == FiniteCheck::Required && !all_finite(floats) {
+            return Err(RejectionReason::NotFinite);
+        }
+        Ok(())
+    }
+
+    fn apply_push(
+        &mut self,
+        source: Source,
+        push: &Push,
+        lsn: Lsn,
+    ) -> Result<ApplyStats, ApplyError> {
+        if source == Source::Remote {
+            self.prefetch(push.updates.iter().map(|update| update.variable));
+        }
+        if self.dedup_table.check(push.session, push.sequence) != DedupVerdict::Apply {
+            return Err(ApplyError::Sequence(lsn));
+        }
+        let fits = |update: &Update| {
+            self.check(update.variable, &update.change, FiniteCheck::Skipped).is_ok()
+        };
+        if source == Source::Remote && !push.updates.iter().all(fits) {
+            return Err(ApplyError::Mismatch(lsn));
+        }
+        let lists = push.updates.iter().filter_map(|update| match &update.change {
+            Change::Rows { keys, .. } => Some((self.table(update.variable)?, Keys::trusted(keys))),
+            _ => None,
+        });
+        let mut hints = RowHints::compute(lists, Access::Push);
+        let mut applied = ApplyStats::default();
+        for update in &push.updates {
+            if let Change::Contribution { round, gradients } = &update.change {
+                self.contribute(push.session, *round, update.variable, gradients.detached());
+                continue;
+            }
+            let Some(variable) = self.variable_mut(update.variable) else { continue };
+            applied.skipped_elements += variable.apply(update, &mut hints, lsn);
+        }
+        if push.rejection.is_none_or(|rejection| rejection.is_partial()) {
+            self.clock = self.clock.max(push.clock);
+        }
+        self.dedup_table.record(push.session, push.sequence, lsn, push.rejection);
+        Ok(applied)
+    }
+
+    fn define(&mut self, variable: &Variable, lsn: Lsn) -> Result<ApplyStats, ApplyError> {
+        if variable.id.0 != self.variable_count() + 1 {
+            return Err(ApplyError::Mismatch(lsn));
+        }
+        self.variables.push(VariableState::new(variable, self.identity));
+        Ok(ApplyStats::default())
+    }
+
+    fn close(&mut self, closed: &ClosedSessions, lsn: Lsn) -> Result<ApplyStats, ApplyError> {
+        if !extends(closed, self.dedup_table.closed()) {
+            return Err(ApplyError::Mismatch(lsn));
+        }
+        let again = closed == self.dedup_table.closed();
+        self.dedup_table.close(closed.clone());
+        self.clock_table.close(closed);
+        // If the job was restored, or shard 0 was rolled back while no worker was active, round
+        // numbers restart below this shard's last round, and pushes from new sessions have been
+        // rejected as late. Forget the last round once only such sessions remain. Keep the
+        // contributions of closed sessions: the other sessions may simply never have pushed to this
+        // shard, and may still report a round that includes them.
+        let only_late_sessions = self
+            .dedup_table
+            .after(SessionId(0))
+            .all(|(_, session_state)| session_state.last_push_was_late());
+        if self.identity.shard != CLOCK_SHARD && only_late_sessions {
+            self.clock_table.forget_round();
+        }
+        // No session has closed since the previous close record, so this one was logged to drop the
+        // contributions of closed sessions.
+        if again {
+            self.contributions.drop_closed(self.dedup_table.closed());
+            self.recount_reserved_bytes();
+        }
+        Ok(ApplyStats::default())
+    }
+}
+
+/// Returns true if every session that is closed in `old` is also closed in `new`. A closed session
+/// never reopens.
+#[must_use]
+pub fn extends(new: &ClosedSessions, old: &ClosedSessions) -> bool {
+    let reopens = |session| old.contains(session);
+    new.high_water >= old.high_water && !new.open.iter().any(|&session| reopens(session))
+}
+
+fn mix(digest: u64, word: u64) -> u64 {
+    mix64(digest.rotate_left(1) ^ word).wrapping_add(word)
+}
+
+/// Gives a snapshot access to the shard's parameters.
+struct SnapshotParameters<'a>(&'a mut [VariableState]);
+
+impl snapshot::Parameters for SnapshotParameters<'_> {
+    fn saved_bytes(&self, variable: VariableId, snapshot: SnapshotId) -> usize {
+        self.0[variable.0 as usize - 1].saved_bytes(snapshot)
+    }
+
+    fn read(
+        &mut self,
+        id: VariableId,
+        snapshot: SnapshotId,
+        bytes_max: usize,
+    ) -> (Option<Chunk>, bool) {
+        match &mut self.0[id.0 as usize - 1].parameters {
+            Parameters::Table(table) => {
+                let (rows, end) = table.read_snapshot(snapshot, bytes_max);
+                ((!rows.is_empty() || !end).then(|| rows_chunk(id, rows)), end)
+            }
+            Parameters::Dense(dense) => {
+                let (blocks, end) = dense.read_snapshot(snapshot, bytes_max);
+                let chunk = (!blocks.numbers.is_empty() || !end).then(|| {
+                    Chunk::Blocks(v1::SnapshotBlocks {
+                        variable: id.0,
+                        blocks: blocks.numbers,
+                        lsns: blocks.lsns,
+                        floats: blocks.floats.freeze(),
+                    })
+                });
+                (chunk, end)
+            }
+        }
+    }
+}
+
+/// The replica that resolved a record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Local,
+    Remote,
+}
+
+/// Whether validation scans the floats for non-finite values.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FiniteCheck {
+    /// Scan the floats, as the primary does.
+    Required,
+    /// Skip the scan, because the primary has done it.
+    Skipped,
+}
+
+/// Whether gradients are accepted for blocks that have no values yet.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UninitializedBlocks {
+    /// Used for snapshots, in which contributions precede the block values.
+    Allowed,
+    /// Used for pushes, which must follow the block values.
+    Rejected,
+}
+
+impl VariableState {
+    fn new(variable: &Variable, identity: ShardIdentity) -> Self {
+        let ShardIdentity { shard, shards, seed } = identity;
+        let spec = &variable.spec;
+        let partition = Partition { shard, shards, salt: spec.routing_salt() };
+        let parameters = match &spec.shape {
+            Shape::Table(table) => Parameters::Table(Table::new(TableConfig {
+                dim: table.dim as usize,
+                init: table.init,
+                optimizer: spec.optimizer,
+                seed,
+                salt: salt(&spec.name),
+            })),
+            Shape::Dense(dense) => {
+                Parameters::Dense(Dense::new(dense.clone(), spec.optimizer, partition))
+            }
+        };
+        VariableState { variable: variable.clone(), partition, steps: 0, parameters }
+    }
+
+    /// Returns the bytes of this variable that are saved for a snapshot.
+    fn saved_bytes(&self, snapshot: SnapshotId) -> usize {
+        match &self.parameters {
+            Parameters::Table(table) => table.saved_bytes(snapshot),
+            Parameters::Dense(dense) => dense.saved_bytes(snapshot),
+        }
+    }
+
+    /// Returns the wire format of the variable's updates.
+    fn row_format(&self) -> RowFormat {
+        match &self.variable.spec.shape {
+            Shape::Table(table) => table.row_format,
+            Shape::Dense(_) => RowFormat::F32,
+        }
+    }
+
+    /// Applies a validated update.
+    fn apply(&mut self, update: &Update, hints: &mut RowHints, lsn: Lsn) -> u64 {
+        let scalars = &update.scalars;
+        let format = self.row_format();
+        let skipped = match (&mut self.parameters, &update.change) {
+            (Parameters::Table(table), Change::Rows { keys, gradients }) => {
+                let keys = Keys::trusted(keys);
+                match format {
+                    RowFormat::F32 => table.push(keys, hints, gradients, scalars, lsn),
+                    RowFormat::Bf16 => table.push(keys, hints, &widened(gradients), scalars, lsn),
+                }
+            }
+            (Parameters::Dense(dense), Change::Gradients(blocks)) => {
+                dense.push(&blocks.numbers, &blocks.floats, scalars, lsn)
+            }
+            (Parameters::Dense(dense), Change::Values(blocks)) => {
+                dense.put(&blocks.numbers, &blocks.floats, lsn);
+                return 0;
+            }
+            _ => return 0,
+        };
+        self.steps = update.step;
+        skipped
+    }
+}

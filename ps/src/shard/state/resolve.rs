@@ -1,0 +1,125 @@
+//! Resolves a push on the primary into a self-contained record (docs/protocol.md 2.3).
+
+use bytes::Bytes;
+use downpour_core::id::VariableId;
+use downpour_core::model::optimizer::Staleness;
+use downpour_core::protocol::dedup::{Rejection, RejectionReason};
+use downpour_proto::tensor::{KEY_BYTES, Keys};
+
+use super::{FiniteCheck, RejectedNewKeys, ShardState};
+use crate::storage::record::{Change, Push, ReadVersion, Update};
+
+/// Maximum advance of the shard's clock per push. A shard that has been idle for longer catches up
+/// over several pushes, and a push with an implausible clock cannot run every learning rate
+/// schedule to its end.
+const CLOCK_JUMP_MAX: u64 = 1 << 16;
+
+impl ShardState {
+    /// Returns the staleness of gradients that were computed from the shard version `read`.
+    #[must_use]
+    pub fn staleness(&self, read: ReadVersion) -> Staleness {
+        Staleness {
+            clocks: self.clock.saturating_sub(read.clock),
+            records: self.lineage.since(read.lsn),
+        }
+    }
+
+    /// Resolves a push with the given staleness, without changing the state.
+    ///
+    /// The push is either rejected entirely (the server may have marked it so already), or each
+    /// update gets its learning rate, step count and powers of beta. New keys are admitted as long
+    /// as they fit into `headroom`, the bytes that new rows may use.
+    #[must_use]
+    pub fn resolve(
+        &self,
+        mut push: Push,
+        staleness: Staleness,
+        headroom: u64,
+    ) -> (Push, Option<RejectedNewKeys>) {
+        if let Some(Rejection { reason, variable }) = push.rejection {
+            return rejected(push, reason, variable);
+        }
+        push.clock = push.clock.min(self.clock.saturating_add(CLOCK_JUMP_MAX));
+        let clock = self.clock.max(push.clock);
+        for update in &mut push.updates {
+            let variable = update.variable;
+            if let Err(reason) = self.check(variable, &update.change, FiniteCheck::Required) {
+                return rejected(push, reason, variable);
+            }
+            // A contribution takes its optimizer step when the round ends.
+            if let Some(variable) = self.variable(update.variable)
+                && !matches!(update.change, Change::Contribution { .. })
+            {
+                update.step = variable.steps + 1;
+                let optimizer = &variable.variable.spec.optimizer;
+                update.scalars = optimizer.scalars_with_staleness(update.step, clock, staleness);
+            }
+        }
+        let late = self.drop_late(&mut push);
+        if let Some(variable) = self.oversized_contribution(&push) {
+            return rejected(push, RejectionReason::RoundTooLarge, variable);
+        }
+        let rejected_keys = self.admit(&mut push, headroom);
+        push.rejection = late.or(push.rejection);
+        (push, rejected_keys)
+    }
+
+    /// Removes the new keys that do not fit into `headroom` from a push, and records the partial
+    /// rejection.
+    fn admit(&self, push: &mut Push, mut headroom: u64) -> Option<RejectedNewKeys> {
+        let max_cost = |update: &Update| match (self.table(update.variable), update.change.rows()) {
+            (Some(table), Some((keys, _))) => Keys::trusted(keys).len() as u64 * table.row_cost(),
+            _ => 0,
+        };
+        if push.updates.iter().map(max_cost).sum::<u64>() <= headroom {
+            return None;
+        }
+        let mut rejected_keys: Option<RejectedNewKeys> = None;
+        push.updates.retain_mut(|update| {
+            let variable = update.variable;
+            let (Some(table), Some((keys, gradients))) =
+                (self.table(variable), update.change.rows_mut())
+            else {
+                return true;
+            };
+            let rejected = table.admit_new_keys(Keys::trusted(keys), &mut headroom);
+            let Some(&first) = rejected.first() else { return true };
+            let first = Keys::trusted(keys).get(first).unwrap_or_default();
+            let sum =
+                rejected_keys.get_or_insert(RejectedNewKeys { keys: 0, first: (variable, first) });
+            sum.keys += rejected.len() as u64;
+            // There is one gradient row per key, because the lengths were checked against the
+            // table's row format.
+            let row_bytes = gradients.len() / (keys.len() / KEY_BYTES);
+            *keys = remove_items(keys, KEY_BYTES, &rejected);
+            *gradients = remove_items(gradients, row_bytes, &rejected);
+            !keys.is_empty()
+        });
+        push.rejection = rejected_keys.map(|RejectedNewKeys { first: (variable, _), .. }| {
+            Rejection { reason: RejectionReason::MemoryLimit, variable }
+        });
+        rejected_keys
+    }
+}
+
+/// Rejects a push entirely. It consumes its sequence number and applies nothing.
+fn rejected(
+    push: Push,
+    reason: RejectionReason,
+    variable: VariableId,
+) -> (Push, Option<RejectedNewKeys>) {
+    let rejection = Some(Rejection { reason, variable });
+    (Push { rejection, updates: Vec::new(), ..push }, None)
+}
+
+/// Copies items of `width` bytes, omitting those at the ascending `positions`.
+fn remove_items(items: &[u8], width: usize, positions: &[usize]) -> Bytes {
+    let mut rest = Vec::with_capacity(items.len() - positions.len() * width);
+    let mut start = 0;
+    for position in positions {
+        rest.extend_from_slice(&items[start..position * width]);
+        start = (position + 1) * width;
+    }
+    rest.extend_from_slice(&items[start..]);
+    rest.into()
+}

@@ -1,0 +1,235 @@
+//! Contributions to synchronous rounds, and the optimizer step that applies their mean when a round
+//! ends (docs/protocol.md 7).
+
+use downpour_core::id::{Lsn, SessionId, VariableId};
+use downpour_core::model::optimizer::StepScalars;
+use downpour_core::model::row_format::RowFormat;
+use downpour_core::protocol::clocks::Round;
+use downpour_core::protocol::dedup::{Rejection, RejectionReason};
+use downpour_proto::Invalid;
+use downpour_proto::convert::validate::UPDATES_MAX;
+use downpour_proto::tensor::{Keys, widened};
+use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
+
+use super::{
+    ApplyError, ApplyStats, FiniteCheck, Parameters, ShardState, UninitializedBlocks, VariableState,
+};
+use crate::storage::record::{Blocks, Change, EndRound, Push, RoundStep, Update};
+use crate::storage::rounds::{Contribution, GradientSum, cost};
+use crate::storage::table::RowHints;
+
+/// Maximum bytes of all sessions' contributions to a round on one shard. Pushes beyond this limit
+/// are rejected.
+const CONTRIBUTIONS_BYTES_MAX: usize = 1 << 28;
+/// Maximum bytes of one session's contributions, which must fit into one snapshot chunk.
+const CONTRIBUTION_BYTES_MAX: usize = MESSAGE_BYTES_MAX - (1 << 20);
+
+impl ShardState {
+    /// Returns the bytes contributed to the open round, excluding closed sessions.
+    #[must_use]
+    pub fn contributed_bytes(&self) -> usize {
+        self.contributed().0
+    }
+
+    /// Returns the bytes contributed by open sessions and by closed sessions. The latter are
+    /// dropped when the round ends, or earlier if the space is needed.
+    pub(crate) fn contributed(&self) -> (usize, usize) {
+        let closed = self.contributions.closed_bytes(self.dedup_table.closed());
+        (self.contributions.bytes() - closed, closed)
+    }
+
+    /// Returns the maximum bytes of new rows that ending the round may create. Keys are admitted
+    /// when they are contributed and cannot be rejected later.
+    pub(crate) fn reserved_bytes(&self) -> u64 {
+        self.reserved_bytes
+    }
+
+    /// Recomputes the reserved bytes after contributions were dropped.
+    pub(super) fn recount_reserved_bytes(&mut self) {
+        let updates = self.contributions.updates();
+        self.reserved_bytes =
+            updates.map(|(variable, change)| self.growth(*variable, change)).sum();
+    }
+
+    fn growth(&self, variable: VariableId, change: &Change) -> u64 {
+        let rows = self.table(variable).zip(change.rows());
+        rows.map_or(0, |(table, (keys, _))| table.growth(Keys::trusted(keys)))
+    }
+
+    /// Returns the first contributed variable if the push would exceed the shard's contribution
+    /// limit, or make the session's contribution too large for one snapshot chunk. Waiting would
+    /// not help, because everything buffered belongs to the open round, which cannot end until this
+    /// session has contributed.
+    pub(super) fn oversized_contribution(&self, push: &Push) -> Option<VariableId> {
+        let contributes = |update: &&Update| matches!(update.change, Change::Contribution { .. });
+        let first = push.updates.iter().find(contributes)?.variable;
+        let costs = push.updates.iter().filter(contributes).map(|update| cost(&update.change));
+        let (bytes, count) =
+            costs.fold((0usize, 0usize), |(sum, count), one| (sum + one, count + 1));
+        let buffered = &self.contributions;
+        let (session_bytes, session_count) = buffered.session_usage(push.session);
+        let too_much = session_bytes + bytes > CONTRIBUTION_BYTES_MAX
+            || session_count + count > UPDATES_MAX
+            || (buffered.bytes() + bytes > CONTRIBUTIONS_BYTES_MAX
+                && self.contributed_bytes() + bytes > CONTRIBUTIONS_BYTES_MAX);
+        too_much.then_some(first)
+    }
+
+    /// Removes the contributions to rounds that have ended from a push, and returns the rejection
+    /// to record.
+    pub(super) fn drop_late(&self, push: &mut Push) -> Option<Rejection> {
+        let (session, last) = (push.session, self.clock_table.last_round().number);
+        let mut late = None;
+        push.updates.retain(|update| {
+            let Change::Contribution { round, .. } = update.change else { return true };
+            let over = round <= last || self.contributions.is_over(session, round);
+            if over && late.is_none() {
+                late = Some(update.variable);
+            }
+            !over
+        });
+        late.map(|variable| Rejection { reason: RejectionReason::RoundOver, variable })
+    }
+
+    /// Resolves the end of a round, without changing the state. Returns `None` if the round has
+    /// already ended on this shard.
+    #[must_use]
+    pub fn resolve_round(&self, round: Round) -> Option<EndRound> {
+        if round.number <= self.clock_table.last_round().number {
+            return None;
+        }
+        let variables = self.contributions.variables(&round);
+        let step = |id: VariableId| {
+            let variable = self.variable(id)?;
+            let step = variable.steps + 1;
+            let scalars = variable.variable.spec.optimizer.scalars(step, self.clock);
+            Some(RoundStep { variable: id, step, scalars })
+        };
+        Some(EndRound { steps: variables.into_iter().filter_map(step).collect(), round })
+    }
+
+    /// Buffers a contribution.
+    pub(super) fn contribute(
+        &mut self,
+        session: SessionId,
+        round: u64,
+        variable: VariableId,
+        gradients: Change,
+    ) {
+        let full = self.contributions.bytes() + cost(&gradients) > CONTRIBUTIONS_BYTES_MAX;
+        if full {
+            self.contributions.drop_closed(self.dedup_table.closed());
+        }
+        self.reserved_bytes += self.growth(variable, &gradients);
+        let dropped = self.contributions.insert(session, round, variable, gradients);
+        if full || dropped {
+            self.recount_reserved_bytes();
+        }
+    }
+
+    /// Restores a session's contribution to the open round from a snapshot.
+    pub(crate) fn restore_contribution(
+        &mut self,
+        session: SessionId,
+        contribution: Contribution,
+    ) -> Result<(), Invalid> {
+        for (variable, change) in &contribution.updates {
+            self.check_shape(
+                *variable,
+                change,
+                FiniteCheck::Required,
+                UninitializedBlocks::Allowed,
+            )
+            .map_err(|reason| {
+                Invalid::new(
+                    "contribution.updates",
+                    format!("are invalid for variable {variable}: {reason}"),
+                )
+            })?;
+            if !matches!(change, Change::Rows { .. } | Change::Gradients(_)) {
+                return Err(Invalid::new("contribution.updates", "are not gradients"));
+            }
+        }
+        if contribution.round <= self.clock_table.last_round().number {
+            return Err(Invalid::new("contribution.round", "has already ended"));
+        }
+        for (variable, change) in &contribution.updates {
+            self.reserved_bytes += self.growth(*variable, change);
+        }
+        self.contributions.restore(session, contribution)
+    }
+
+    /// Applies the mean of the contributions to a round, and drops those that arrived too late.
+    pub(super) fn end_round(&mut self, end: &EndRound, lsn: Lsn) -> Result<ApplyStats, ApplyError> {
+        let EndRound { round, steps } = end;
+        let is_defined = |step: &RoundStep| self.variable(step.variable).is_some();
+        if round.number <= self.clock_table.last_round().number || !steps.iter().all(is_defined) {
+            return Err(ApplyError::Mismatch(lsn));
+        }
+        let mut applied = ApplyStats::default();
+        let contributions = std::mem::take(&mut self.contributions);
+        for RoundStep { variable: id, step, scalars } in steps {
+            let gradients = contributions.gradients(round, *id);
+            let Some(variable) = self.variable_mut(*id) else { continue };
+            let Some(change) = variable.mean(gradients, round.contributors.len()) else { continue };
+            applied.skipped_elements += variable.apply_mean(&change, scalars, lsn);
+            variable.steps = *step;
+        }
+        self.contributions = contributions;
+        self.contributions.end_round(round.number, self.dedup_table.closed());
+        self.recount_reserved_bytes();
+        self.clock_table.end_round(round.clone());
+        Ok(applied)
+    }
+}
+
+impl VariableState {
+    /// Returns the sum of validated gradients divided by `contributors`.
+    fn mean<'a>(
+        &self,
+        gradients: impl Iterator<Item = &'a Change>,
+        contributors: usize,
+    ) -> Option<Change> {
+        let format = self.row_format();
+        let mut sum = GradientSum::default();
+        for change in gradients {
+            match (&self.parameters, change) {
+                (Parameters::Table(_), Change::Rows { keys, gradients }) => {
+                    let keys = Keys::trusted(keys);
+                    match format {
+                        RowFormat::F32 => sum.add_rows(keys, gradients),
+                        RowFormat::Bf16 => sum.add_rows(keys, &widened(gradients)),
+                    }
+                }
+                (Parameters::Dense(dense), Change::Gradients(blocks)) => {
+                    sum.add_blocks(blocks, |number| dense.block_bytes(number));
+                }
+                _ => return None,
+            }
+        }
+        let (items, floats) = sum.mean(contributors);
+        Some(match self.parameters {
+            Parameters::Table(_) => Change::Rows {
+                keys: items.iter().flat_map(|key| key.to_le_bytes()).collect(),
+                gradients: floats.into(),
+            },
+            Parameters::Dense(_) => Change::Gradients(Blocks {
+                numbers: items.into_iter().map(|number| number as u32).collect(),
+                floats: floats.into(),
+            }),
+        })
+    }
+
+    /// Applies a mean gradient, which is `f32` regardless of the row format.
+    fn apply_mean(&mut self, mean: &Change, scalars: &StepScalars, lsn: Lsn) -> u64 {
+        match (&mut self.parameters, mean) {
+            (Parameters::Table(table), Change::Rows { keys, gradients }) => {
+                table.push(Keys::trusted(keys), &mut RowHints::default(), gradients, scalars, lsn)
+            }
+            (Parameters::Dense(dense), Change::Gradients(blocks)) => {
+                dense.push(&blocks.numbers, &blocks.floats, scalars, lsn)
+            }
+            _ => 0,
+        }
+    }
+}

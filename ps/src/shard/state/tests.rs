@@ -1,0 +1,257 @@
+use downpour_core::id::{Epoch, SessionId};
+use downpour_core::model::init::Init;
+use downpour_core::model::optimizer::{
+    LrDecay, OptimizerSpec, Scaling, Schedule, Sgd, Staleness, StepScalars,
+};
+use downpour_core::model::spec::{TableSpec, VariableSpec};
+use downpour_proto::v1;
+
+use super::*;
+use crate::storage::record::ReadVersion;
+
+/// Returns a shard with one table whose learning rate starts at 1 and halves every 10 steps.
+fn halving() -> ShardState {
+    let schedule = Schedule { warm_up_steps: 0, then: LrDecay::Step { every: 10, factor: 0.5 } };
+    let optimizer = OptimizerSpec { schedule, ..Sgd { learning_rate: 1.0 }.into() };
+    let table = TableSpec::new(1, Init::Zeros, "t");
+    let spec = VariableSpec { name: "t".into(), optimizer, shape: Shape::Table(table) };
+    let mut state = ShardState::new(ShardIdentity { shard: ShardId(0), shards: 1, seed: 1 });
+    log(&mut state, Body::Define(Variable { id: VariableId(1), spec }));
+    state
+}
+
+fn log(state: &mut ShardState, body: Body) {
+    let previous = state.last();
+    let record = Record { lsn: previous.next_in(Epoch(1)), previous, body };
+    state.apply(&record).expect("the next record");
+}
+
+/// Resolves and applies a push of one gradient. Returns its learning rate, or `None` if it was
+/// rejected.
+fn push(state: &mut ShardState, session: u64, clock: u64, gradient: f32) -> Option<f32> {
+    let session = SessionId(session);
+    let sequence =
+        (1..).find(|&next| state.dedup_table.check(session, next) == DedupVerdict::Apply)?;
+    let keys = 5u64.to_le_bytes().to_vec().into();
+    let gradients = gradient.to_le_bytes().to_vec().into();
+    let update = v1::RowGradients { keys, gradients };
+    let body = Some(v1::update::Body::Rows(update));
+    let update = Update::unresolved(v1::Update { variable: 1, body }).expect("a body");
+    let push = Push { session, sequence, clock, rejection: None, updates: vec![update] };
+    let (push, _) = state.resolve(push, Staleness::default(), u64::MAX);
+    let learning_rate = push.updates.first().map(|update| update.scalars.learning_rate);
+    log(state, Body::Push(push));
+    learning_rate
+}
+
+#[test]
+fn learning_rate_follows_the_highest_clock_seen() {
+    let mut state = halving();
+    assert_eq!(push(&mut state, 1, 9, 1.0), Some(1.0));
+    assert_eq!(push(&mut state, 1, 10, 1.0), Some(0.5), "the push's own clock counts");
+    assert_eq!(push(&mut state, 2, 0, 1.0), Some(0.5), "a late joiner uses the shard's clock");
+    assert_eq!(push(&mut state, 2, 1_000, f32::NAN), None);
+    assert_eq!(
+        push(&mut state, 2, 20, 1.0),
+        Some(0.25),
+        "a rejected push does not advance the clock"
+    );
+}
+
+#[test]
+fn clock_advance_per_push_is_bounded() {
+    let mut state = halving();
+    push(&mut state, 1, 7, 1.0);
+    push(&mut state, 2, 1 << 56, 1.0);
+    assert_eq!(state.clock(), 7 + (1 << 16), "an implausible clock does not end every schedule");
+    push(&mut state, 1, 8, 1.0);
+    push(&mut state, 1, 80_000, 1.0);
+    assert_eq!(state.clock(), 80_000, "a shard that was idle for long catches up");
+}
+
+#[test]
+fn only_gradients_with_known_staleness_are_scaled_down() {
+    let define = |state: &mut ShardState, id, staleness| {
+        let optimizer = OptimizerSpec { staleness, ..Sgd { learning_rate: 1.0 }.into() };
+        let table = TableSpec::new(1, Init::Zeros, "t");
+        let spec = VariableSpec { name: format!("t{id}"), optimizer, shape: Shape::Table(table) };
+        log(state, Body::Define(Variable { id: VariableId(id), spec }));
+    };
+    let mut state = ShardState::new(ShardIdentity { shard: ShardId(0), shards: 1, seed: 1 });
+    define(&mut state, 1, Scaling::Clocks { per: 1.0 });
+    define(&mut state, 2, Scaling::Records { per: 2.0 });
+    define(&mut state, 3, Scaling::None);
+    let read = ReadVersion { lsn: state.last(), clock: state.clock() };
+    // Two other sessions push first.
+    (1..=2).for_each(|session| _ = push(&mut state, session, 3, 1.0));
+    let staleness = state.staleness(read);
+    assert_eq!(staleness, Staleness { clocks: 3, records: Some(2) });
+    let rows = |id| {
+        let change = Change::Rows {
+            keys: 5u64.to_le_bytes().to_vec().into(),
+            gradients: 1f32.to_le_bytes().to_vec().into(),
+        };
+        let scalars = StepScalars { learning_rate: 0.0, beta1_power: 0.0, beta2_power: 0.0 };
+        Update { variable: VariableId(id), change, step: 0, scalars }
+    };
+    let slow = Push {
+        session: SessionId(9),
+        sequence: 1,
+        clock: 1,
+        rejection: None,
+        updates: (1..=3).map(rows).collect(),
+    };
+    let rates = |staleness| {
+        let (resolved, _) = state.resolve(slow.clone(), staleness, u64::MAX);
+        resolved.updates.iter().map(|update| update.scalars.learning_rate).collect::<Vec<_>>()
+    };
+    assert_eq!(rates(staleness), [0.25, 0.5, 1.0]);
+    assert_eq!(rates(Staleness::default()), [1.0; 3]);
+    let elsewhere = ReadVersion { lsn: Lsn::new(Epoch(9), 1), clock: 99 };
+    let unknown = state.staleness(elsewhere);
+    assert_eq!(
+        unknown,
+        Staleness { clocks: 0, records: None },
+        "the read is from another history and ahead of the shard"
+    );
+    assert_eq!(rates(unknown), [1.0; 3]);
+}
+
+#[test]
+fn digest_includes_the_clock() {
+    let [mut near, mut far] = [halving(), halving()];
+    // Both learning rates are 1, so only the clocks differ.
+    push(&mut near, 1, 0, 1.0);
+    push(&mut far, 1, 5, 1.0);
+    assert_ne!(near.digest(), far.digest());
+}
+
+#[test]
+fn bf16_rows_use_two_bytes_on_the_wire_and_four_in_memory() {
+    let table = TableSpec { row_format: RowFormat::Bf16, ..TableSpec::new(2, Init::Zeros, "t") };
+    let optimizer = Sgd { learning_rate: -1.0 }.into();
+    let spec = VariableSpec { name: "t".into(), optimizer, shape: Shape::Table(table) };
+    let mut state = ShardState::new(ShardIdentity { shard: ShardId(0), shards: 1, seed: 1 });
+    let id = VariableId(1);
+    log(&mut state, Body::Define(Variable { id, spec }));
+    let push = |sequence, gradients: Vec<u8>| {
+        let keys = 5u64.to_le_bytes().to_vec().into();
+        let change = Change::Rows { keys, gradients: gradients.into() };
+        let scalars = StepScalars { learning_rate: 0.0, beta1_power: 0.0, beta2_power: 0.0 };
+        let update = Update { variable: id, change, step: 0, scalars };
+        let session = SessionId(1);
+        Push { session, sequence, clock: 0, rejection: None, updates: vec![update] }
+    };
+    // 1 and 2⁻⁹, whose sum needs more precision than bfloat16 has.
+    for (sequence, bits) in [(1, 0x3F80u16), (2, 0x3B00)] {
+        let gradients = [bits, bits].into_iter().flat_map(u16::to_le_bytes).collect();
+        let (resolved, _) =
+            state.resolve(push(sequence, gradients), Staleness::default(), u64::MAX);
+        assert_eq!(resolved.rejection, None);
+        log(&mut state, Body::Push(resolved));
+    }
+    let mut words = Vec::new();
+    state.encode(&mut |word| words.push(word));
+    assert_eq!(words.last(), Some(&u64::from((1.0f32 + 1.0 / 512.0).to_bits())));
+    let mut rows = BytesMut::new();
+    state.pull_rows(&[(id, Keys::trusted(&5u64.to_le_bytes()))], &mut rows).expect("a table");
+    assert_eq!((&rows[..], state.row_bytes(id)), (&[0x80, 0x3F, 0x80, 0x3F][..], Ok(4)));
+
+    let rejected = |gradients| {
+        let (resolved, _) = state.resolve(push(3, gradients), Staleness::default(), u64::MAX);
+        resolved.rejection.map(|rejection| rejection.reason)
+    };
+    assert_eq!(rejected(vec![0; 8]), Some(RejectionReason::WrongShape), "f32 rows are rejected");
+    assert_eq!(rejected(vec![0, 0, 0x80, 0x7F]), Some(RejectionReason::NotFinite));
+}
+
+#[test]
+fn key_of_another_shard_is_neither_read_nor_written() {
+    let variable = halving().variables.remove(0).variable;
+    let mut state = ShardState::new(ShardIdentity { shard: ShardId(0), shards: 2, seed: 1 });
+    log(&mut state, Body::Define(variable));
+    let (id, partition) = (VariableId(1), state.variables[0].partition);
+    let own = (0..).find(|&key| partition.contains(key)).expect("half of the keys are local");
+    let stray = (own..).find(|&key| !partition.contains(key)).expect("half of the keys are remote");
+    let raw = |keys: &[u64]| keys.iter().flat_map(|key| key.to_le_bytes()).collect::<Vec<_>>();
+    let push = |sequence, keys: &[u64]| {
+        let gradients = vec![0; keys.len() * FLOAT_BYTES].into();
+        let rows = v1::RowGradients { keys: raw(keys).into(), gradients };
+        let update = v1::Update { variable: 1, body: Some(v1::update::Body::Rows(rows)) };
+        let updates = vec![Update::unresolved(update).expect("a body")];
+        Push { session: SessionId(1), sequence, clock: 0, rejection: None, updates }
+    };
+    log(&mut state, Body::Push(push(1, &[own])));
+
+    let mut out = BytesMut::new();
+    let pulled = state.pull_rows(&[(id, Keys::trusted(&raw(&[own, stray])))], &mut out);
+    assert_eq!((pulled, out.len()), (Err(PullError::Mismatch(id)), 0));
+
+    let (resolved, _) = state.resolve(push(2, &[own, stray]), Staleness::default(), u64::MAX);
+    assert!(
+        resolved.rejection.is_some() && resolved.updates.is_empty(),
+        "a primary rejects the push"
+    );
+    let (previous, body) = (state.last(), Body::Push(push(2, &[own, stray])));
+    let record = Record { lsn: previous.next_in(Epoch(1)), previous, body };
+    assert_eq!(
+        state.apply(&record),
+        Err(ApplyError::Mismatch(record.lsn)),
+        "a backup rejects the record"
+    );
+    assert_eq!(state.rows(), 1);
+}
+
+#[test]
+fn tables_give_the_same_values_batched_or_one_by_one() {
+    let normal = |std| Init::Normal { mean: 0.0, std };
+    let kinds = [
+        (17, normal(1.0), RowFormat::F32, 64u64),
+        (4, normal(0.1), RowFormat::Bf16, 9),
+        (16, normal(0.5), RowFormat::F32, 65),
+        (2, Init::Zeros, RowFormat::F32, 0),
+        (3, Init::Uniform { low: 0.0, high: 1.0 }, RowFormat::F32, 5),
+        (900, normal(2.0), RowFormat::F32, 40),
+        (900, normal(3.0), RowFormat::F32, 40),
+    ];
+    let values = |together: usize| {
+        let mut state = ShardState::new(ShardIdentity { shard: ShardId(0), shards: 1, seed: 1 });
+        let tables: Vec<_> = (1..).map(VariableId).zip(kinds).collect();
+        for &(id, (dim, init, row_format, _)) in &tables {
+            let shape = Shape::Table(TableSpec { row_format, ..TableSpec::new(dim, init, "t") });
+            let optimizer = Sgd { learning_rate: 1.0 }.into();
+            let spec = VariableSpec { name: format!("t{id}"), optimizer, shape };
+            log(&mut state, Body::Define(Variable { id, spec }));
+        }
+        let (mut out, session) = (BytesMut::new(), SessionId(1));
+        // The key strides are chosen so that first all keys are new, then some, then none.
+        for (stride, part) in [2, 3, 3, 2]
+            .into_iter()
+            .flat_map(|stride| tables.chunks(together).map(move |part| (stride, part)))
+        {
+            let updates = part.iter().map(|&(id, (dim, _, format, count))| {
+                let keys = (0..count).flat_map(|key| (key * stride).to_le_bytes()).collect();
+                let gradients = vec![0x3F; count as usize * format.row_bytes(dim as usize)].into();
+                let body = Some(v1::update::Body::Rows(v1::RowGradients { keys, gradients }));
+                Update::unresolved(v1::Update { variable: id.0, body }).expect("a body")
+            });
+            let updates: Vec<Update> = updates.collect();
+            let wanted = updates
+                .iter()
+                .filter_map(|one| Some((one.variable, Keys::trusted(one.change.rows()?.0))));
+            state.pull_rows(&wanted.collect::<Vec<_>>(), &mut out).expect("tables");
+            let push = Push {
+                session,
+                sequence: state.dedup_table.next(session),
+                clock: 0,
+                rejection: None,
+                updates,
+            };
+            let (push, _) = state.resolve(push, Staleness::default(), u64::MAX);
+            assert_eq!(push.rejection, None);
+            log(&mut state, Body::Push(push));
+        }
+        (state.rows(), out)
+    };
+    assert!(values(kinds.len()) == values(1));
+}

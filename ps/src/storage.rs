@@ -1,0 +1,13 @@
+//! In-memory storage: embedding tables, dense blocks, log records and snapshots.
+
+pub(crate) mod allocator;
+pub(crate) mod arena;
+pub(crate) mod dense;
+pub(crate) mod index;
+pub(crate) mod memory;
+pub(crate) mod pool;
+pub(crate) mod pull_cache;
+pub mod record;
+pub(crate) mod rounds;
+pub mod snapshot;
+pub(crate) mod table;

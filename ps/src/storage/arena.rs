@@ -1,0 +1,283 @@
+//! An arena of fixed-width rows with stable addresses.
+
+mod batch;
+
+use downpour_core::id::Lsn;
+use downpour_core::simd::prefetch::{Prefetcher, prefetch, prefetch_near};
+
+pub(crate) use batch::{ArenaRef, Batch};
+
+use crate::storage::pool::{self, LARGE_BYTES, MEDIUM_BYTES, PAGE_BYTES, Slab};
+
+/// Number of words in a row header: the key and the LSN, each with the low word first.
+pub(crate) const HEADER_WORDS: usize = 4;
+
+const WORD_BYTES: usize = size_of::<u32>();
+
+/// Stores rows, each a header and a fixed number of floats, in slabs. Growing adds a slab and never
+/// copies rows.
+///
+/// A row's floats directly follow its header so that both share a memory page, because on a virtual
+/// machine a TLB miss costs more than the read itself. A row number encodes the slab and the offset
+/// within it. Numbers increase in allocation order but are not contiguous.
+#[derive(Debug)]
+pub(crate) struct Arena {
+    width: usize,
+    slabs: Vec<RowSlab>,
+    /// Number of low bits of a row number that hold the offset within the slab.
+    offset_bits: u32,
+    len: usize,
+}
+
+/// A slab of rows.
+#[derive(Debug)]
+struct RowSlab {
+    slab: Slab,
+    len: usize,
+    capacity: usize,
+}
+
+impl Arena {
+    /// Creates an arena for rows of `width` floats.
+    pub(crate) fn new(width: usize) -> Self {
+        let capacity = capacity(slab_bytes(usize::MAX, width), width);
+        Arena {
+            width,
+            slabs: Vec::new(),
+            offset_bits: capacity.next_power_of_two().ilog2(),
+            len: 0,
+        }
+    }
+
+    /// Returns the number of floats per row.
+    pub(crate) fn width(&self) -> usize {
+        self.width
+    }
+
+    /// Returns the size of a row including its header, in bytes.
+    pub(crate) fn row_bytes(&self) -> usize {
+        self.stride() * WORD_BYTES
+    }
+
+    /// Returns the number of rows.
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Returns the total size of the slabs, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.slabs.iter().map(|rows| rows.slab.bytes()).sum()
+    }
+
+    /// Adds a row with arbitrary contents and returns its number.
+    ///
+    /// # Panics
+    /// Panics when the row numbers are exhausted, at about 2^32 rows.
+    pub(crate) fn push(&mut self) -> u32 {
+        if self.slabs.last().is_none_or(|rows| rows.len == rows.capacity) {
+            let slab = Slab::new(slab_bytes(self.slabs.len(), self.width));
+            let capacity = capacity(slab.bytes(), self.width);
+            self.slabs.push(RowSlab { slab, len: 0, capacity });
+        }
+        let last = self.slabs.len() - 1;
+        let rows = &mut self.slabs[last];
+        let row = last << self.offset_bits | rows.len;
+        rows.len += 1;
+        self.len += 1;
+        // The highest number is reserved, because the index uses it for "none".
+        u32::try_from(row)
+            .ok()
+            .filter(|&row| row < u32::MAX)
+            .expect("a table has fewer than 2^32 rows per shard")
+    }
+
+    /// Iterates over all row numbers in allocation order.
+    pub(crate) fn numbers(&self) -> impl Iterator<Item = u32> + '_ {
+        self.numbers_from(0)
+    }
+
+    /// Iterates over the row numbers from `first` onward, in allocation order.
+    pub(crate) fn numbers_from(&self, first: u32) -> impl Iterator<Item = u32> + '_ {
+        let (first_slab, first_offset) = split(first, self.offset_bits);
+        let slabs = self.slabs.iter().enumerate().skip(first_slab);
+        let offsets = slabs.flat_map(move |(slab, rows)| {
+            let first = if slab == first_slab { first_offset } else { 0 };
+            (first..rows.len).map(move |offset| (slab, offset))
+        });
+        offsets.map(|(slab, offset)| (slab << self.offset_bits | offset) as u32)
+    }
+
+    /// Returns a number greater than every existing row number and no greater than the next one.
+    pub(crate) fn end(&self) -> u32 {
+        let last = self.slabs.len().saturating_sub(1);
+        let len = self.slabs.last().map_or(0, |rows| rows.len);
+        ((last << self.offset_bits) + len) as u32
+    }
+
+    /// Returns the key of a row.
+    #[inline]
+    pub(crate) fn key(&self, row: u32) -> u64 {
+        key_of(self.header(row))
+    }
+
+    /// Returns the header of a row.
+    #[inline]
+    pub(crate) fn header(&self, row: u32) -> &[u32] {
+        &self.words(row)[..HEADER_WORDS]
+    }
+
+    /// Returns the floats of a row.
+    #[inline]
+    pub(crate) fn floats(&self, row: u32) -> &[f32] {
+        bytemuck::cast_slice(&self.words(row)[HEADER_WORDS..])
+    }
+
+    /// Returns the header and the floats of a row, mutably.
+    #[inline]
+    pub(crate) fn row_mut(&mut self, row: u32) -> (&mut [u32], &mut [f32]) {
+        let ((slab, offset), stride) = (split(row, self.offset_bits), self.stride());
+        let words = &mut self.slabs[slab].slab.words_mut()[offset * stride..][..stride];
+        let (header, floats) = words.split_at_mut(HEADER_WORDS);
+        (header, bytemuck::cast_slice_mut(floats))
+    }
+
+    /// Prefetches the header of a row.
+    #[inline]
+    pub(crate) fn prefetch_header(&self, row: u32) {
+        prefetch(self.header(row).as_ptr());
+    }
+
+    /// Prefetches the header and the first `floats` floats of a row.
+    #[inline(always)]
+    pub(crate) fn prefetch_row(&self, row: u32, floats: usize) {
+        Prefetcher::best().range(self.words(row).as_ptr(), HEADER_WORDS + floats);
+    }
+
+    /// Prefetches the memory for the next `count` new rows, up to the end of the last slab.
+    #[inline]
+    pub(crate) fn prefetch_new(&self, count: usize) {
+        if let Some(RowSlab { slab, len, capacity }) = self.slabs.last().filter(|_| count > 0) {
+            let free = &slab.words()[len * self.stride()..];
+            Prefetcher::best().range(free.as_ptr(), count.min(capacity - len) * self.stride());
+        }
+    }
+
+    /// Prefetches the slab descriptor of a row, or that of the last slab if the number is out of
+    /// range.
+    #[inline(always)]
+    pub(crate) fn prefetch_slab(&self, row: u32) {
+        let (slab, _) = split(row, self.offset_bits);
+        prefetch_near(
+            self.slabs.as_ptr().wrapping_add(slab.min(self.slabs.len().saturating_sub(1))),
+        );
+    }
+
+    #[inline]
+    fn words(&self, row: u32) -> &[u32] {
+        let (slab, offset) = split(row, self.offset_bits);
+        &self.slabs[slab].slab.words()[offset * self.stride()..][..self.stride()]
+    }
+
+    /// Returns the size of a row including its header, in words.
+    #[inline]
+    fn stride(&self) -> usize {
+        HEADER_WORDS + self.width
+    }
+}
+
+/// Splits a row number into its slab index and its offset within the slab.
+#[inline]
+fn split(row: u32, offset_bits: u32) -> (usize, usize) {
+    let row = row as usize;
+    (row >> offset_bits, row & ((1 << offset_bits) - 1))
+}
+
+#[inline]
+fn key_of(header: &[u32]) -> u64 {
+    u64::from(header[0]) | u64::from(header[1]) << 32
+}
+
+/// Writes a key into a header.
+pub(crate) fn put_key(header: &mut [u32], key: u64) {
+    put_u64(header, key);
+}
+
+/// Writes an LSN into a header.
+#[inline]
+pub(crate) fn put_lsn(header: &mut [u32], lsn: Lsn) {
+    put_u64(&mut header[2..], lsn.0);
+}
+
+#[inline]
+fn put_u64(words: &mut [u32], value: u64) {
+    words[..2].copy_from_slice(&[value as u32, (value >> 32) as u32]);
+}
+
+/// Returns the size in bytes of slab number `at` for rows of `width` floats. The first eight slabs
+/// are single pages, the next seven are medium, and the rest are large. A slab always holds at
+/// least eight rows, so that wide rows waste little space.
+fn slab_bytes(at: usize, width: usize) -> usize {
+    let row = (HEADER_WORDS + width) * WORD_BYTES;
+    let bytes = match at {
+        0..8 => PAGE_BYTES,
+        8..15 => MEDIUM_BYTES,
+        _ => LARGE_BYTES,
+    };
+    pool::slab_bytes(bytes.max(8 * row))
+}
+
+/// Returns how many rows of `width` floats fit into a slab of `bytes`.
+fn capacity(bytes: usize, width: usize) -> usize {
+    bytes / WORD_BYTES / (HEADER_WORDS + width)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rows_keep_their_contents_as_the_arena_grows() {
+        for (width, count) in [(1, 100_000), (16, 20_000), (17, 20_000), (5000, 100), (100_000, 20)]
+        {
+            let mut arena = Arena::new(width);
+            let numbers: Vec<u32> = (0..count)
+                .map(|mark| {
+                    let row = arena.push();
+                    let (header, floats) = arena.row_mut(row);
+                    header.fill(mark);
+                    floats.fill(mark as f32);
+                    row
+                })
+                .collect();
+            assert!(numbers.is_sorted_by(|a, b| a < b));
+            assert!(arena.numbers().eq(numbers.iter().copied()));
+            assert_eq!(arena.len(), numbers.len());
+            for (row, mark) in numbers.into_iter().zip(0..) {
+                assert!(arena.header(row).iter().all(|&word| word == mark));
+                assert!(arena.floats(row).iter().all(|&float| float == mark as f32));
+                assert_eq!(arena.floats(row).len(), width);
+            }
+        }
+    }
+
+    #[test]
+    fn the_floats_of_a_row_follow_its_header() {
+        let mut arena = Arena::new(16);
+        for _ in 0..20_000 {
+            let row = arena.push();
+            assert_eq!(arena.header(row).as_ptr_range().end, arena.floats(row).as_ptr().cast());
+        }
+    }
+
+    #[test]
+    fn memory_overhead_is_low_for_small_and_large_tables() {
+        let mut arena = Arena::new(16);
+        arena.push();
+        assert_eq!(arena.bytes(), PAGE_BYTES);
+        while arena.len() < 100_000 {
+            arena.push();
+        }
+        let rows = 100_000 * (HEADER_WORDS + 16) * WORD_BYTES;
+        assert!(arena.bytes() < rows + LARGE_BYTES + rows / 100, "{}", arena.bytes());
+    }
+}

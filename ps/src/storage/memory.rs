@@ -1,0 +1,252 @@
+//! Memory accounting, which decides how much memory new rows may use.
+//!
+//! Resident memory is counted in two parts. Row and index slabs grow with new keys and are counted
+//! exactly when they are mapped. Everything else (dense blocks, records for backups, in-flight
+//! requests, the program itself) is *sampled* as resident memory minus slabs. Its recent peak is
+//! used, because it fluctuates between samples.
+//!
+//! Only new keys are rejected. Initial values of dense variables are always accepted, because they
+//! are small and known in advance. Replicated records are always accepted too, because backups
+//! report their headroom to the primary, which admitted them. Contributions to rounds have their
+//! own limit and are exempt here, because a round cannot end without them. The rows that a
+//! contribution may create count from the time it arrives, once per session that names a new key.
+
+use std::fs;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use parking_lot::Mutex;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+use tracing::warn;
+
+use crate::storage::pool::{self, CHUNK_BYTES};
+
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+/// Minimum interval between reports of rejected keys. The first report is immediate.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// At each sample, the peak loses `1 / PEAK_DECAY_DIVISOR` of its excess over that sample, which
+/// gives a half-life of nine seconds.
+const PEAK_DECAY_DIVISOR: u64 = 128;
+/// One push may use `1 / HEADROOM_DIVISOR` of the remaining headroom, because other pushes are
+/// admitted concurrently.
+const HEADROOM_DIVISOR: u64 = 8;
+/// Maximum memory for buffering a checkpoint file while it is written. A shard of 8 million floats
+/// fits, which avoids writing and rereading a temporary file.
+const SCRATCH_BYTES_MAX: u64 = 64 << 20;
+/// The buffer is also limited to `1 / SCRATCH_DIVISOR` of the memory limit, because rows may have
+/// used everything below the limit.
+const SCRATCH_DIVISOR: u64 = 100;
+/// Once the limit is reached, retained records may use `1 / RECORDS_DIVISOR` of it.
+const RECORDS_DIVISOR: u64 = 128;
+/// Maximum number of example keys in a report of rejected keys.
+const EXAMPLES_MAX: usize = 5;
+
+/// The memory usage and memory limit of the process.
+#[derive(Debug)]
+pub(crate) struct Memory {
+    /// The limit in bytes, or `None` if unlimited.
+    limit: Option<u64>,
+    /// Bytes kept free because one row can cause new chunks to be mapped: one for rows and one for
+    /// indexes, per thread.
+    margin: u64,
+    /// Resident bytes outside slabs at startup, which is a lower bound from then on.
+    program: u64,
+    /// Recent peak of the resident bytes outside slabs.
+    other: AtomicU64,
+    rejected: Mutex<RejectedKeys>,
+}
+
+/// The keys rejected since the last report.
+#[derive(Debug, Default)]
+struct RejectedKeys {
+    keys: u64,
+    examples: Vec<String>,
+    reported: Option<Instant>,
+}
+
+impl Memory {
+    /// Creates an accountant for a limit of `limit` bytes (0 for no limit) and `threads` threads
+    /// that apply pushes.
+    ///
+    /// # Errors
+    /// Fails if the resident memory of the process cannot be read.
+    pub(crate) fn new(limit: u64, threads: usize) -> anyhow::Result<Self> {
+        let mut memory = Memory {
+            limit: (limit > 0).then_some(limit),
+            margin: 2 * CHUNK_BYTES as u64 * threads as u64,
+            program: 0,
+            other: AtomicU64::new(0),
+            rejected: Mutex::default(),
+        };
+        if memory.is_limited() {
+            memory.sample(resident_bytes()?);
+            memory.program = *memory.other.get_mut();
+        }
+        Ok(memory)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn unlimited() -> Self {
+        Memory::new(0, 1).expect("cannot fail without a limit")
+    }
+
+    pub(crate) fn is_limited(&self) -> bool {
+        self.limit.is_some()
+    }
+
+    /// Returns the bytes that the new rows of one push may use, after subtracting the bytes
+    /// `reserved` for the ends of open rounds.
+    pub(crate) fn headroom(&self, reserved: u64) -> u64 {
+        self.limit.map_or(u64::MAX, |limit| {
+            limit.saturating_sub(self.used() + reserved + self.margin) / HEADROOM_DIVISOR
+        })
+    }
+
+    /// Returns the maximum bytes of records to retain for other replicas. A small allowance remains
+    /// at the memory limit, because some records are almost always waiting for a replica.
+    pub(crate) fn records_max(&self) -> usize {
+        let full = self.limit.filter(|_| self.is_full());
+        full.map_or(usize::MAX, |limit| (limit / RECORDS_DIVISOR) as usize)
+    }
+
+    /// Returns true if the limit is reached, in which case deferrable work must not allocate more.
+    pub(crate) fn is_full(&self) -> bool {
+        self.limit.is_some_and(|limit| self.used() >= limit)
+    }
+
+    /// Returns true if the rows and the program alone reach the limit. This ignores peaks, which
+    /// are temporary and which loading a shard itself causes.
+    pub(crate) fn is_persistently_full(&self) -> bool {
+        self.limit.is_some_and(|limit| pool::mapped_bytes() + self.program >= limit)
+    }
+
+    /// Returns the bytes that a checkpoint file may buffer in memory until its layout is known.
+    pub(crate) fn scratch(&self) -> usize {
+        let share = self.limit.map_or(u64::MAX, |limit| limit / SCRATCH_DIVISOR);
+        share.min(SCRATCH_BYTES_MAX) as usize
+    }
+
+    /// Returns the resident bytes of the process as reported by the OS, or 0 if unavailable.
+    pub(crate) fn resident(&self) -> u64 {
+        resident_bytes().unwrap_or(0)
+    }
+
+    fn used(&self) -> u64 {
+        pool::mapped_bytes() + self.other.load(Ordering::Relaxed)
+    }
+
+    /// Records that `keys` new keys were rejected. `example` describes one of them.
+    pub(crate) fn rejected(&self, keys: u64, example: impl FnOnce() -> String) {
+        let mut rejected = self.rejected.lock();
+        rejected.keys += keys;
+        if rejected.examples.len() < EXAMPLES_MAX {
+            rejected.examples.push(example());
+        }
+    }
+
+    /// Runs forever, sampling memory if there is a limit and logging rejected keys. It also runs
+    /// without a limit, because a backup's limit can cause rejections.
+    pub(crate) async fn watch(&self) {
+        let mut ticks = interval(SAMPLE_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let now = ticks.tick().await;
+            if self.is_limited() {
+                match resident_bytes() {
+                    Ok(resident) => self.sample(resident),
+                    Err(error) => warn!(
+                        "cannot sample resident memory; the memory limit uses the previous \
+                         sample: {error:#}"
+                    ),
+                }
+            }
+            if let Some(RejectedKeys { keys, examples, .. }) = self.report_due(now) {
+                warn!(
+                    keys,
+                    examples = examples.join(", "),
+                    limit = self.limit,
+                    "rejected new keys: this server or a backup has reached its memory limit"
+                );
+            }
+        }
+    }
+
+    pub(crate) fn sample(&self, resident: u64) {
+        let other = resident.saturating_sub(pool::mapped_bytes());
+        let peak = self.other.load(Ordering::Relaxed);
+        let decayed = peak - peak.saturating_sub(other) / PEAK_DECAY_DIVISOR;
+        self.other.store(decayed.max(other), Ordering::Relaxed);
+    }
+
+    fn report_due(&self, now: Instant) -> Option<RejectedKeys> {
+        let mut rejected = self.rejected.lock();
+        let quiet = rejected.reported.is_none_or(|last| now - last >= REPORT_INTERVAL);
+        (rejected.keys > 0 && quiet).then(|| {
+            let next = RejectedKeys { reported: Some(now), ..RejectedKeys::default() };
+            std::mem::replace(&mut *rejected, next)
+        })
+    }
+}
+
+/// Returns the current resident memory of the process, in bytes.
+pub(crate) fn resident_bytes() -> anyhow::Result<u64> {
+    let statm = fs::read_to_string("/proc/self/statm").context("cannot read /proc/self/statm")?;
+    let pages = statm.split_whitespace().nth(1).and_then(|pages| pages.parse::<u64>().ok());
+    let pages = pages.context("cannot find the resident page count in /proc/self/statm")?;
+    Ok(pages * rustix::param::page_size() as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn limited() -> Memory {
+        let memory = Memory::unlimited();
+        // Use a large limit, because other tests in this process map and unmap slabs concurrently.
+        Memory { limit: Some(1 << 40), ..memory }
+    }
+
+    #[test]
+    fn memory_peak_outside_slabs_decays_slowly() {
+        let memory = limited();
+        let peak = 1 << 38;
+        memory.sample(peak + pool::mapped_bytes());
+        let after_peak = memory.headroom(0);
+        memory.sample(pool::mapped_bytes());
+        assert!(
+            memory.headroom(0) - after_peak < peak / HEADROOM_DIVISOR / 100,
+            "one sample does not erase the peak"
+        );
+        (0..2000).for_each(|_| memory.sample(pool::mapped_bytes()));
+        assert!(memory.headroom(0) > (1 << 40) / HEADROOM_DIVISOR - 1024 * MIB);
+    }
+
+    #[test]
+    fn headroom_is_zero_at_the_limit_and_unbounded_without_one() {
+        let memory = limited();
+        assert!(memory.headroom(0) > 0 && !memory.is_full());
+        assert_eq!(memory.records_max(), usize::MAX);
+        memory.sample((1 << 40) + pool::mapped_bytes() + 1024 * MIB);
+        assert_eq!(memory.headroom(0), 0);
+        assert!(memory.is_full());
+        // With backups, some records are always waiting for acknowledgment.
+        assert_eq!(memory.records_max() as u64, memory.limit.unwrap() / RECORDS_DIVISOR);
+        assert_eq!(Memory::unlimited().headroom(0), u64::MAX);
+    }
+
+    #[test]
+    fn rejections_are_reported_immediately_then_rate_limited() {
+        let memory = limited();
+        let start = Instant::now();
+        assert!(memory.report_due(start).is_none());
+        (0..9).for_each(|key| memory.rejected(3, || key.to_string()));
+        let report = memory.report_due(start).expect("the first report is immediate");
+        assert_eq!((report.keys, report.examples.len()), (27, EXAMPLES_MAX));
+        memory.rejected(1, || "later".into());
+        assert!(memory.report_due(start + REPORT_INTERVAL / 2).is_none());
+        assert!(memory.report_due(start + REPORT_INTERVAL).is_some_and(|report| report.keys == 1));
+    }
+}

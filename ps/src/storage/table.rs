@@ -1,0 +1,593 @@
+//! The embedding rows of one table on one shard.
+//!
+//! A row consists of a key, an LSN, weights and optimizer slots, stored in an [`Arena`]. They are
+//! updated together (docs/protocol.md 2.4) and never move as the table grows. The [`Index`] stores
+//! only row numbers, and keys are compared in the rows themselves.
+//!
+//! A batch is looked up in short passes over all of its keys: get row hints from the index (or, for
+//! a push, from the [`PullCache`]), prefetch the rows, compare their keys, and then use them. This
+//! overlaps the memory latencies, which accounts for most of the throughput (docs/performance.md).
+//!
+//! **Cost.** Each row has 16 bytes of header and about 7 bytes of index in addition to its floats.
+//! Growth rehashes a few thousand rows at a time (0.1 ms), never the entire table.
+
+mod row_hints;
+
+use std::cell::RefCell;
+use std::ops::RangeInclusive;
+
+use bytes::BytesMut;
+use downpour_core::hash::mix64;
+use downpour_core::id::Lsn;
+use downpour_core::model::init::{Init, Initializer, NormalSamples};
+use downpour_core::model::optimizer::{OptimizerSpec, StepScalars, Update};
+use downpour_core::model::tensor_bytes::{FLOAT_BYTES, floats};
+use downpour_core::simd::instruction_set::InstructionSet;
+use downpour_proto::tensor::{KEY_BYTES, Keys, put_floats};
+
+use row_hints::HINTED_KEYS_MAX;
+pub(crate) use row_hints::{Access, RowHints};
+
+use crate::storage::arena::{Arena, ArenaRef, Batch, put_key, put_lsn};
+use crate::storage::index::{BATCH, Index, NONE};
+use crate::storage::pool::LINE_WORDS;
+use crate::storage::pull_cache::PullCache;
+use crate::storage::snapshot::{self, RowSnapshots, RowsOut, SnapshotId, SnapshotRange};
+
+/// Upper bound on the index bytes per row, as measured by the index tests.
+const INDEX_ROW_BYTES: u64 = 8;
+
+/// The rows of one table on one shard.
+#[derive(Debug)]
+pub(crate) struct Table {
+    dim: usize,
+    initializer: Initializer,
+    optimizer: OptimizerSpec,
+    salt: u64,
+    index: Index,
+    arena: Arena,
+    snapshots: RowSnapshots,
+    pull_cache: RefCell<PullCache>,
+}
+
+/// The dimension, initializer and optimizer of a table.
+pub(crate) struct TableConfig {
+    pub(crate) dim: usize,
+    pub(crate) init: Init,
+    pub(crate) optimizer: OptimizerSpec,
+    pub(crate) seed: u64,
+    /// Salt of the variable's name.
+    pub(crate) salt: u64,
+}
+
+impl Table {
+    pub(crate) fn new(config: TableConfig) -> Self {
+        let TableConfig { dim, init, optimizer, seed, salt } = config;
+        let arena = Arena::new(dim + optimizer.state_width(dim));
+        Table {
+            dim,
+            initializer: Initializer::new(init, seed, salt),
+            optimizer,
+            salt,
+            index: Index::default(),
+            arena,
+            snapshots: RowSnapshots::default(),
+            pull_cache: RefCell::default(),
+        }
+    }
+
+    /// Returns the number of weights per row.
+    pub(crate) fn dim(&self) -> usize {
+        self.dim
+    }
+
+    pub(crate) fn rows(&self) -> u64 {
+        self.arena.len() as u64
+    }
+
+    /// Returns the memory used by the rows and their index, in bytes.
+    pub(crate) fn bytes(&self) -> u64 {
+        (self.arena.bytes() + self.index.bytes()) as u64
+    }
+
+    /// Returns the size of the rows in a snapshot, in bytes.
+    pub(crate) fn snapshot_bytes(&self) -> u64 {
+        self.rows() * self.arena.row_bytes() as u64
+    }
+
+    /// Appends the weights of `keys` to `out`. A key that was never pushed yields its initial
+    /// values without creating a row. Returns true if every key has a row.
+    pub(crate) fn pull(&self, keys: Keys<'_>, hints: &mut RowHints, out: &mut BytesMut) -> bool {
+        out.reserve(keys.len() * self.dim * FLOAT_BYTES);
+        if let Some((rows, samples)) = hints.take(keys) {
+            return self.pull_batch::<HINTED_KEYS_MAX>(keys, rows, Some(samples), out);
+        }
+        let (mut rows, mut all) = ([NONE; BATCH], true);
+        for keys in keys.chunks(BATCH) {
+            let rows = &mut rows[..keys.len()];
+            self.lookup_hints(keys, rows);
+            all &= InstructionSet::best().run(
+                #[inline(always)]
+                || self.pull_batch::<BATCH>(keys, rows, None, out),
+            );
+            self.pull_cache.borrow_mut().insert(keys, rows, self.arena.len());
+        }
+        all
+    }
+
+    /// Pulls one batch. `samples` is set if `rows` come from [`RowHints`].
+    #[inline(always)]
+    fn pull_batch<const N: usize>(
+        &self,
+        keys: Keys<'_>,
+        rows: &mut [u32],
+        samples: Option<&mut NormalSamples>,
+        out: &mut BytesMut,
+    ) -> bool {
+        let mut batch = Batch::<_, N>::new(&self.arena);
+        let prefetch_floats = samples.is_none().then_some(self.dim);
+        if !self.finder().resolve(&mut batch, keys, rows, prefetch_floats) {
+            match samples {
+                Some(samples) => self.put_with_new(&batch, keys, samples, out),
+                None => self.put_with_new(&batch, keys, &mut self.presample(keys, rows), out),
+            }
+            return false;
+        }
+        match self.dim {
+            // A copy of constant length is inlined. For a short row, a call to `memcpy` costs more
+            // than the copy.
+            LINE_WORDS => put_rows(&batch, LINE_WORDS, out),
+            dim => put_rows(&batch, dim, out),
+        }
+        true
+    }
+
+    /// Appends the weights of a batch of `keys`, using initial values for the keys without a row.
+    #[inline(never)]
+    fn put_with_new<const N: usize>(
+        &self,
+        batch: &Batch<&Arena, N>,
+        keys: Keys<'_>,
+        samples: &mut NormalSamples,
+        out: &mut BytesMut,
+    ) {
+        let mut initial = vec![0.0; self.dim];
+        for (weights, key) in batch.floats(self.dim).zip(keys.iter()) {
+            let weights = weights.unwrap_or_else(|| {
+                self.initializer.write(key, samples, &mut initial);
+                &initial
+            });
+            put_floats(out, weights);
+        }
+    }
+
+    /// Precomputes the samples for the initial values of the keys without a row.
+    #[inline(never)]
+    fn presample(&self, keys: Keys<'_>, rows: &[u32]) -> NormalSamples {
+        let new = keys.iter().zip(rows).filter(|&(_, &row)| row == NONE);
+        Initializer::presample(new.map(|(key, _)| (&self.initializer, key, self.dim)))
+    }
+
+    /// Applies one gradient to each of `keys`, which must be ascending. `gradients` holds `dim`
+    /// floats per key. Returns the number of elements skipped because they would not be finite.
+    pub(crate) fn push(
+        &mut self,
+        keys: Keys<'_>,
+        hints: &mut RowHints,
+        gradients: &[u8],
+        scalars: &StepScalars,
+        lsn: Lsn,
+    ) -> u64 {
+        let update = self.optimizer.update(scalars);
+        if let Some((rows, samples)) = hints.take(keys) {
+            return self.push_batch::<HINTED_KEYS_MAX>(
+                keys,
+                rows,
+                Some(samples),
+                gradients,
+                &update,
+                lsn,
+            );
+        }
+        let gradients = gradients.chunks(BATCH * self.dim * FLOAT_BYTES);
+        let (mut rows, mut skipped) = ([NONE; BATCH], 0);
+        for (keys, gradients) in keys.chunks(BATCH).zip(gradients) {
+            let rows = &mut rows[..keys.len()];
+            if !self.pull_cache.get_mut().take(keys, rows) {
+                self.lookup_hints(keys, rows);
+            }
+            skipped += InstructionSet::best().run(
+                #[inline(always)]
+                || self.push_batch::<BATCH>(keys, rows, None, gradients, &update, lsn),
+            );
+        }
+        skipped
+    }
+
+    /// Pushes one batch. `samples` is set if `rows` come from [`RowHints`].
+    #[inline(always)]
+    fn push_batch<const N: usize>(
+        &mut self,
+        keys: Keys<'_>,
+        rows: &mut [u32],
+        samples: Option<&mut NormalSamples>,
+        gradients: &[u8],
+        update: &Update,
+        lsn: Lsn,
+    ) -> u64 {
+        let finder = Finder { index: &self.index, salt: self.salt };
+        let prefetch_floats = samples.is_none().then_some(self.width());
+        let mut batch = Batch::<_, N>::new(&mut self.arena);
+        if !finder.resolve(&mut batch, keys, rows, prefetch_floats) || !self.snapshots.is_empty() {
+            match samples {
+                Some(samples) => self.prepare(keys, rows, samples),
+                None => {
+                    let mut samples = self.presample(keys, rows);
+                    self.prepare(keys, rows, &mut samples);
+                }
+            }
+            batch = Batch::new(&mut self.arena);
+            batch.locate(rows);
+        }
+        batch.change(lsn, |rows| update.apply_all(self.dim, rows, gradients))
+    }
+
+    /// Creates the missing rows, and saves the existing ones for open snapshots.
+    fn prepare(&mut self, keys: Keys<'_>, rows: &mut [u32], samples: &mut NormalSamples) {
+        for (row, key) in rows.iter_mut().zip(keys.iter()) {
+            match *row {
+                NONE => *row = self.create(key, samples),
+                row => self.snapshots.before_write(&self.arena, row),
+            }
+        }
+    }
+
+    /// Returns the memory cost of a new row including its index entry, in bytes.
+    pub(crate) fn row_cost(&self) -> u64 {
+        self.arena.row_bytes() as u64 + INDEX_ROW_BYTES
+    }
+
+    /// Returns the bytes that pushing `keys` would allocate.
+    pub(crate) fn growth(&self, keys: Keys<'_>) -> u64 {
+        let mut bytes = 0;
+        self.for_each_new(keys, |_| bytes += self.row_cost());
+        bytes
+    }
+
+    /// Admits new keys while they fit into `headroom` bytes, subtracting their cost from it.
+    /// Returns the positions in `keys` of those that do not fit.
+    pub(crate) fn admit_new_keys(&self, keys: Keys<'_>, headroom: &mut u64) -> Vec<usize> {
+        let cost = self.row_cost();
+        let mut rejected = Vec::new();
+        self.for_each_new(keys, |position| match headroom.checked_sub(cost) {
+            Some(left) => *headroom = left,
+            None => rejected.push(position),
+        });
+        rejected
+    }
+
+    /// Calls `each` with the position of every key that has no row, in order.
+    fn for_each_new(&self, keys: Keys<'_>, mut each: impl FnMut(usize)) {
+        let mut batch = [NONE; BATCH];
+        for (keys, first) in keys.chunks(BATCH).zip((0..).step_by(BATCH)) {
+            let rows = &mut batch[..keys.len()];
+            self.look_up(keys, rows, 0);
+            (0..rows.len()).filter(|&at| rows[at] == NONE).for_each(|at| each(first + at));
+        }
+    }
+
+    /// Writes the canonical encoding to `sink`: the header and floats of each row, in ascending key
+    /// order.
+    pub(crate) fn encode(&self, sink: &mut impl FnMut(u64)) {
+        self.encode_rows(self.arena.numbers(), sink);
+    }
+
+    /// Like `encode`, but only for the rows whose hash has its low word in `range`. Replicas with
+    /// the same rows select the same ones, regardless of memory layout.
+    pub(crate) fn sample(&self, range: RangeInclusive<u32>, sink: &mut impl FnMut(u64)) {
+        let inside = |row: &u32| range.contains(&(hash(self.arena.key(*row), self.salt) as u32));
+        // Prefetch all rows before reading any, because pushes to the shard are blocked meanwhile.
+        let near: Vec<u32> = self.index.rows_near(range.clone()).collect();
+        near.iter().for_each(|&row| self.arena.prefetch_row(row, self.dim.min(LINE_WORDS)));
+        self.encode_rows(near.into_iter().filter(inside), sink);
+    }
+
+    fn encode_rows(&self, rows: impl Iterator<Item = u32>, sink: &mut impl FnMut(u64)) {
+        let mut rows: Vec<(u64, u32)> = rows.map(|row| (self.arena.key(row), row)).collect();
+        rows.sort_unstable();
+        sink(rows.len() as u64);
+        for (_, row) in rows {
+            self.arena.header(row).iter().for_each(|&word| sink(word.into()));
+            self.arena.floats(row).iter().for_each(|float| sink(float.to_bits().into()));
+        }
+    }
+
+    /// Writes the likely row of each of `keys`. Accepts at most [`BATCH`] keys.
+    fn lookup_hints(&self, keys: Keys<'_>, rows: &mut [u32]) {
+        let finder = self.finder();
+        InstructionSet::best().run(
+            #[inline(always)]
+            move || {
+                finder.index.lookup_hints(keys.iter().map(move |key| hash(key, finder.salt)), rows)
+            },
+        );
+    }
+
+    /// Writes the row of each of `keys`, or [`NONE`], and prefetches its first `floats` floats.
+    /// Accepts at most [`BATCH`] keys.
+    fn look_up(&self, keys: Keys<'_>, rows: &mut [u32], floats: usize) {
+        self.lookup_hints(keys, rows);
+        self.finder().resolve(&mut Batch::<_, BATCH>::new(&self.arena), keys, rows, Some(floats));
+    }
+
+    fn finder(&self) -> Finder<'_> {
+        Finder { index: &self.index, salt: self.salt }
+    }
+
+    fn create(&mut self, key: u64, samples: &mut NormalSamples) -> u32 {
+        let row = self.add(key);
+        let (_, floats) = self.arena.row_mut(row);
+        let (weights, state) = floats.split_at_mut(self.dim);
+        self.initializer.write(key, samples, weights);
+        self.optimizer.init_state(state);
+        row
+    }
+
+    /// Adds a row for a key that has none. Its floats and LSN are arbitrary.
+    fn add(&mut self, key: u64) -> u32 {
+        let row = self.arena.push();
+        put_key(self.arena.row_mut(row).0, key);
+        let (arena, salt) = (&self.arena, self.salt);
+        let prefetch_row = |row| arena.prefetch_header(row);
+        self.index.insert(hash(key, salt), row, prefetch_row, |row| hash(arena.key(row), salt));
+        row
+    }
+
+    /// Returns the number of floats per row, including the optimizer slots.
+    pub(crate) fn width(&self) -> usize {
+        self.arena.width()
+    }
+
+    /// Restores rows from a snapshot, overwriting rows last written at or before `base`. `raw`
+    /// holds the floats of one row per key.
+    ///
+    /// # Errors
+    /// Returns the first key whose row is newer than `base`, which means that it appears twice.
+    pub(crate) fn restore(
+        &mut self,
+        keys: Keys<'_>,
+        lsns: Keys<'_>,
+        raw: &[u8],
+        base: Lsn,
+    ) -> Result<(), u64> {
+        let width = self.arena.width();
+        let mut rows = lsns.iter().zip(raw.chunks_exact(width * FLOAT_BYTES));
+        let mut batch = [NONE; BATCH];
+        for keys in keys.chunks(BATCH) {
+            let found = &mut batch[..keys.len()];
+            self.look_up(keys, found, width);
+            for ((&row, key), (lsn, raw)) in found.iter().zip(keys.iter()).zip(&mut rows) {
+                // The key may have appeared earlier in this batch.
+                let find = || self.finder().find(&self.arena, key);
+                let row = match (row != NONE).then_some(row).or_else(find) {
+                    Some(row) if snapshot::row_lsn(self.arena.header(row)) > base => {
+                        return Err(key);
+                    }
+                    Some(row) => row,
+                    None => self.add(key),
+                };
+                let (header, row) = self.arena.row_mut(row);
+                put_lsn(header, Lsn(lsn));
+                row.iter_mut().zip(floats(raw)).for_each(|(float, value)| *float = value);
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn open_snapshot(&mut self, range: SnapshotRange) {
+        self.snapshots.open(range, self.arena.end());
+    }
+
+    pub(crate) fn close_snapshot(&mut self, id: SnapshotId) {
+        self.snapshots.close(id);
+    }
+
+    pub(crate) fn saved_bytes(&self, id: SnapshotId) -> usize {
+        self.snapshots.saved_bytes(id)
+    }
+
+    /// Returns the next rows of a snapshot, and whether they are the last.
+    pub(crate) fn read_snapshot(&mut self, id: SnapshotId, bytes_max: usize) -> (RowsOut, bool) {
+        let mut out = RowsOut::with_capacity(bytes_max, self.arena.width());
+        let end = self.snapshots.read(id, &self.arena, bytes_max, &mut out);
+        (out, end)
+    }
+}
+
+/// Looks up the rows of keys. It does not borrow the arena, so that the rows can be borrowed
+/// mutably.
+#[derive(Clone, Copy)]
+struct Finder<'a> {
+    index: &'a Index,
+    salt: u64,
+}
+
+impl Finder<'_> {
+    /// Resolves row hints to the row of each key, or [`NONE`], and loads them into the batch.
+    /// Returns true if every key has a row. `prefetch_floats` is the number of floats to prefetch
+    /// per row, or `None` if the rows were already prefetched.
+    #[inline(always)]
+    fn resolve<const N: usize>(
+        self,
+        batch: &mut Batch<impl ArenaRef, N>,
+        keys: Keys<'_>,
+        rows: &mut [u32],
+        prefetch_floats: Option<usize>,
+    ) -> bool {
+        match prefetch_floats {
+            Some(floats) => {
+                batch.locate_and_prefetch(rows, floats, |position| self.prefetch(keys, position))
+            }
+            None => batch.locate(rows),
+        }
+        batch.resolve(keys, rows, |arena, key| self.find(arena, key))
+    }
+
+    /// Prefetches the index bucket of the key at `position`.
+    #[cold]
+    #[inline(never)]
+    fn prefetch(self, keys: Keys<'_>, position: usize) {
+        if let Some(key) = keys.get(position) {
+            self.index.prefetch(hash(key, self.salt));
+        }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn find(self, arena: &Arena, key: u64) -> Option<u32> {
+        self.index.find(hash(key, self.salt), |row| arena.key(row) == key)
+    }
+}
+
+/// Appends the weights of a batch in which every key has a row.
+#[inline(always)]
+fn put_rows<const N: usize>(batch: &Batch<&Arena, N>, dim: usize, out: &mut BytesMut) {
+    for weights in batch.floats(dim) {
+        put_floats(out, weights.expect("every key has a row"));
+    }
+}
+
+#[inline(always)]
+fn hash(key: u64, salt: u64) -> u64 {
+    mix64(key ^ salt)
+}
+
+/// Returns true if the raw tensors `keys` and `rows` have one row of `row_bytes` per key.
+pub(crate) fn fits(keys: &[u8], rows: &[u8], row_bytes: usize) -> bool {
+    let count = keys.len() / KEY_BYTES;
+    count.checked_mul(row_bytes) == Some(rows.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use downpour_core::model::optimizer::Sgd;
+    use downpour_core::model::tensor_bytes::floats;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::storage::pool::LARGE_BYTES;
+
+    pub(super) fn counting(dim: usize, init: Init) -> Table {
+        let optimizer = OptimizerSpec::Sgd(Sgd { learning_rate: -1.0 });
+        Table::new(TableConfig { dim, init, optimizer, seed: 1, salt: 2 })
+    }
+
+    pub(super) fn raw_keys(keys: impl IntoIterator<Item = u64>) -> Vec<u8> {
+        keys.into_iter().flat_map(u64::to_le_bytes).collect()
+    }
+
+    pub(super) fn pulled(table: &Table, keys: &[u64]) -> Vec<f32> {
+        let mut out = BytesMut::new();
+        table.pull(
+            Keys::trusted(&raw_keys(keys.iter().copied())),
+            &mut RowHints::default(),
+            &mut out,
+        );
+        floats(&out).collect()
+    }
+
+    pub(super) fn push_ones(table: &mut Table, keys: &[u64], lsn: u64) {
+        push_with_hints(table, keys, &mut RowHints::default(), lsn);
+    }
+
+    pub(super) fn push_with_hints(table: &mut Table, keys: &[u64], hints: &mut RowHints, lsn: u64) {
+        let gradients: Vec<u8> =
+            (0..keys.len() * table.dim()).flat_map(|_| 1f32.to_le_bytes()).collect();
+        let scalars = StepScalars { learning_rate: -1.0, beta1_power: 0.0, beta2_power: 0.0 };
+        let raw = raw_keys(keys.iter().copied());
+        assert_eq!(table.push(Keys::trusted(&raw), hints, &gradients, &scalars, Lsn(lsn)), 0);
+    }
+
+    #[test]
+    fn pull_creates_no_row_and_push_starts_from_pulled_value() {
+        let mut table = counting(3, Init::Uniform { low: -1.0, high: 1.0 });
+        let before = pulled(&table, &[5, 9]);
+        assert_eq!(table.rows(), 0);
+        push_ones(&mut table, &[9], 1);
+        assert_eq!(table.rows(), 1);
+        let after = pulled(&table, &[5, 9]);
+        assert_eq!(after[..3], before[..3]);
+        let sums: Vec<f32> = before[3..].iter().map(|value| value + 1.0).collect();
+        assert_eq!(after[3..], sums);
+    }
+
+    #[test]
+    fn rows_have_at_most_24_bytes_of_overhead_and_are_all_found() {
+        let mut table = counting(4, Init::Zeros);
+        let rows = 100_000u64;
+        let keys: Vec<u64> = (0..rows).map(|key| key * 3).collect();
+        push_ones(&mut table, &keys, 1);
+        push_ones(&mut table, &keys[..50_000], 2);
+        // The last slab is not full.
+        let max_bytes = rows * (16 + 24) + LARGE_BYTES as u64;
+        assert!(table.bytes() < max_bytes, "{} bytes per row", table.bytes() / rows);
+        let all: Vec<u64> = (0..rows * 3).collect();
+        for (row, key) in pulled(&table, &all).chunks_exact(4).zip(all) {
+            let pushed = if key < 150_000 { 2.0 } else { 1.0 };
+            assert_eq!(row, [if key % 3 == 0 { pushed } else { 0.0 }; 4], "{key}");
+        }
+    }
+
+    #[test]
+    fn push_finds_its_rows_despite_a_stale_pull_cache() {
+        let mut table = counting(1, Init::Zeros);
+        push_ones(&mut table, &(0..10_000).map(|key| key * 2).collect::<Vec<_>>(), 1);
+        let mut keys: Vec<u64> = (0..100).map(|key| key * 10).collect();
+        (keys[1], keys[2], keys[3]) = (11, 21, 31);
+        pulled(&table, &keys);
+        // One key gets a row after the pull, and the push has the pull's fingerprint but different
+        // keys.
+        push_ones(&mut table, &[11], 2);
+        (keys[3], keys[4], keys[5]) = (32, 42, 51);
+        push_ones(&mut table, &keys, 3);
+        assert!(!table.pull_cache.get_mut().take(Keys::trusted(&raw_keys(keys)), &mut [0; 100]));
+        let counts = pulled(&table, &[11, 21, 31, 32, 40, 42, 50, 51, 60]);
+        assert_eq!(counts, [2.0, 1.0, 0.0, 2.0, 1.0, 2.0, 1.0, 1.0, 2.0]);
+        assert_eq!(table.rows(), 10_003);
+    }
+
+    #[test]
+    fn new_keys_are_counted_and_rejected_across_batches() {
+        let mut table = counting(1, Init::Zeros);
+        push_ones(&mut table, &(0..700).filter(|key| key % 300 != 7).collect::<Vec<_>>(), 1);
+        let (raw, mut headroom) = (raw_keys(0..700), table.row_cost());
+        assert_eq!(table.growth(Keys::trusted(&raw)), 3 * table.row_cost());
+        assert_eq!(table.admit_new_keys(Keys::trusted(&raw), &mut headroom), [307, 607]);
+    }
+
+    proptest! {
+        #[test]
+        fn a_table_counts_like_a_map(pushes: Vec<std::collections::BTreeSet<u16>>) {
+            let mut table = counting(2, Init::Zeros);
+            let mut model = BTreeMap::new();
+            for (keys, lsn) in pushes.iter().zip(1..) {
+                let keys: Vec<u64> = keys.iter().map(|&key| u64::from(key) << 40 | 3).collect();
+                push_ones(&mut table, &keys, lsn);
+                for key in keys {
+                    let entry = model.entry(key).or_insert((0u64, 0.0));
+                    *entry = (lsn, entry.1 + 1.0);
+                }
+            }
+            let mut encoded = Vec::new();
+            table.encode(&mut |word| encoded.push(word as u32));
+            let mut expected = vec![model.len() as u32];
+            for (key, (lsn, count)) in model {
+                let count = f32::to_bits(count);
+                expected.extend([key as u32, (key >> 32) as u32, lsn as u32, 0, count, count]);
+            }
+            prop_assert_eq!(encoded, expected);
+        }
+    }
+}

@@ -1,0 +1,158 @@
+use std::collections::BTreeMap;
+
+use downpour_core::hash::mix64;
+use serde::Serialize;
+use tch::{Kind, Tensor};
+
+use super::{Catalog, weighted_mean};
+use crate::metrics::{Ranking, rank_of};
+use crate::{Error, Job, Result, Step, TableHandle};
+
+/// Matrix factorization trained with Bayesian Personalized Ranking (Rendle et al., 2009,
+/// <https://arxiv.org/abs/1205.2618>).
+///
+/// The loss ranks an item that the user interacted with above a negative sampled uniformly from the
+/// catalog.
+#[derive(Debug)]
+pub struct MatrixFactorization {
+    users: TableHandle,
+    items: TableHandle,
+    seen: Catalog,
+    /// All item keys, for negative sampling.
+    candidates: Vec<u64>,
+    l2: f64,
+    seed: u64,
+}
+
+/// Ranking metrics of a test set against the full catalog, excluding each user's training items.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct RankingReport {
+    /// Number of users in the test set.
+    pub users: u64,
+    /// Number of items in the catalog.
+    pub items: u64,
+    /// The metrics by name: `hr@k`, `ndcg@k` and `recall@k`.
+    #[serde(flatten)]
+    pub values: BTreeMap<String, f64>,
+}
+
+impl MatrixFactorization {
+    /// Creates the model.
+    ///
+    /// `seen` is the training data. Negatives are sampled from its items, avoiding those that the
+    /// user interacted with. `l2` is the L2 penalty on the embeddings used in each step. `seed`
+    /// should differ between workers.
+    ///
+    /// # Errors
+    /// Fails if the tables' dimensions differ or `seen` has fewer than two items.
+    pub fn new(
+        users: TableHandle,
+        items: TableHandle,
+        seen: Catalog,
+        l2: f64,
+        seed: u64,
+    ) -> Result<Self> {
+        if users.dim() != items.dim() {
+            return Err(Error::usage("mf-bpr needs the same `dim` for users and items"));
+        }
+        let candidates = seen.items();
+        if candidates.len() < 2 {
+            return Err(Error::usage("mf-bpr needs at least two items in the training data"));
+        }
+        Ok(Self { users, items, seen, candidates, l2, seed })
+    }
+
+    /// Returns the scalar BPR loss: the weighted mean of −ln σ(⟨user, item⟩ − ⟨user, negative⟩),
+    /// plus the L2 penalty.
+    pub fn loss(&self, step: &Step) -> Result<Tensor> {
+        let negatives = step.lookup(&self.items, &self.sample_negatives(step))?;
+        let (user, item) = (step.embedding_at(0), step.embedding_at(1));
+        let difference =
+            user.f_mul(&item.f_sub(&negatives)?)?.f_sum_dim_intlist(1, false, Kind::Float)?;
+        let loss = weighted_mean(&difference.f_log_sigmoid()?.f_neg()?, &step.weights())?;
+        if self.l2 == 0.0 {
+            return Ok(loss);
+        }
+        let rows = [step.unpooled_embedding_at(0), step.unpooled_embedding_at(1), negatives];
+        let squares = rows.map(|rows| rows.square().sum(Kind::Float));
+        let [user, item, negatives] = &squares;
+        let penalty =
+            user.f_add(item)?.f_add(negatives)?.f_mul_scalar(self.l2 / step.len() as f64)?;
+        Ok(loss.f_add(&penalty)?)
+    }
+
+    /// Samples one negative per row by rejection sampling. For a user with nearly all items, the
+    /// result may be a seen item.
+    fn sample_negatives(&self, step: &Step) -> Vec<u64> {
+        const TRIES: u64 = 20;
+        let users = &step.batch().features[0];
+        let mut random = mix64(self.seed ^ mix64(step.clock().wrapping_add(1)));
+        let mut draw = || {
+            random = random.wrapping_add(0x9E37_79B9_7F4A_7C15);
+            // The high half of a 64 × 64-bit product gives a uniform index without a division.
+            let scaled = u128::from(mix64(random)) * self.candidates.len() as u128;
+            self.candidates[(scaled >> 64) as usize]
+        };
+        let is_unseen =
+            |row: usize, item| users.row(row).iter().all(|&user| !self.seen.has(user, item));
+        (0..step.len())
+            .map(|row| {
+                let mut item = draw();
+                for _ in 1..TRIES {
+                    if is_unseen(row, item) {
+                        break;
+                    }
+                    item = draw();
+                }
+                item
+            })
+            .collect()
+    }
+
+    /// Ranks the catalog for every user in `test`, and reports `hr@k`, `ndcg@k` and `recall@k` for
+    /// each cutoff in `ks`. Each user counts once, regardless of sample weights.
+    pub fn rank(&self, job: &Job, test: &Catalog, ks: &[usize]) -> Result<RankingReport> {
+        let mut catalog = self.seen.items();
+        catalog.extend(test.items());
+        catalog.sort_unstable();
+        catalog.dedup();
+        let index_of = |item: &u64| catalog.binary_search(item).ok();
+        job.inner.wait_for_pushes()?;
+        let items = job.rows(&self.items, &catalog)?.f_tr()?;
+        let mut ranking = Ranking::at(ks);
+        let users: Vec<(u64, Vec<usize>)> = test
+            .users()
+            .map(|(user, items)| (user, items.iter().filter_map(index_of).collect()))
+            .collect();
+        let seen: BTreeMap<u64, Vec<usize>> = self
+            .seen
+            .users()
+            .map(|(user, items)| (user, items.iter().filter_map(index_of).collect()))
+            .collect();
+        for chunk in users.chunks(USERS_PER_CHUNK) {
+            let keys: Vec<u64> = chunk.iter().map(|(user, _)| *user).collect();
+            let scores = job.rows(&self.users, &keys)?.f_matmul(&items)?;
+            for (row, (user, relevant)) in chunk.iter().enumerate() {
+                let mut of_user = vec![0f32; catalog.len()];
+                scores.get(row as i64).f_copy_data(&mut of_user, catalog.len())?;
+                let seen_items: &[usize] = seen.get(user).map_or(&[], Vec::as_slice);
+                let ranks: Vec<usize> = relevant
+                    .iter()
+                    .filter(|&&item| seen_items.binary_search(&item).is_err())
+                    .map(|&item| rank_of(item, &of_user, seen_items))
+                    .collect();
+                ranking.add(&ranks, 1.0);
+            }
+        }
+        let mut values = BTreeMap::new();
+        for at in ranking.value().unwrap_or_default() {
+            values.insert(format!("hr@{}", at.k), at.hit_rate);
+            values.insert(format!("ndcg@{}", at.k), at.ndcg);
+            values.insert(format!("recall@{}", at.k), at.recall);
+        }
+        Ok(RankingReport { users: users.len() as u64, items: catalog.len() as u64, values })
+    }
+}
+
+/// Number of users that are scored at a time. Bounds memory use.
+const USERS_PER_CHUNK: usize = 256;
