@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::Command;
 
-use crate::args::{Bench, Output};
+use crate::cli::{Bench, Output};
 use crate::{Result, libtorch, process};
 
 /// The programs of a cluster; `psctl local` finds the others beside itself.

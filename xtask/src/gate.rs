@@ -88,6 +88,11 @@ pub(crate) static STEPS: [Step; 10] = [
     },
 ];
 
+/// Returns the steps named with `--only`, or all steps if there are none.
+pub(crate) fn select(only: Vec<&'static Step>) -> Vec<&'static Step> {
+    if only.is_empty() { STEPS.iter().collect() } else { only }
+}
+
 /// Runs the steps and stops at the first that fails.
 pub(crate) fn run(root: &Path, steps: &[&'static Step]) -> Result<()> {
     // These run Python, after all has been built.

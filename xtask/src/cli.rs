@@ -1,0 +1,157 @@
+//! The command line of `cargo xtask`.
+
+use std::ffi::OsString;
+
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{Args, Parser, ValueEnum};
+
+use crate::gate::{STEPS, Step};
+
+const EXAMPLES: &str = "\
+Examples:
+  cargo xtask demo -o json
+  cargo xtask train -- train --model deepfm --schema schema.toml --train train.parquet
+  cargo xtask bench --quick
+  cargo xtask chaos --scenario mixed --seconds 60 --seed 7
+  cargo xtask sim --seeds 1..101
+  cargo xtask test --only fmt --only tidy";
+
+/// Build, run and test Downpour
+#[derive(Parser)]
+#[command(bin_name = "cargo xtask", after_help = EXAMPLES)]
+pub(crate) enum Command {
+    /// Start a local cluster and train DeepFM on it
+    Demo {
+        /// Format of the report
+        #[arg(short, long, default_value = "text")]
+        output: Output,
+    },
+    /// Train on a local cluster; passes all arguments to `psctl local`
+    Train { args: Vec<OsString> },
+    /// Benchmark a release build against a baseline of bare sockets
+    Bench(Bench),
+    /// Inject faults into a local cluster; passes all arguments to `downpour-chaos`
+    Chaos { args: Vec<OsString> },
+    /// Simulate clusters under faults; passes all arguments to `downpour-sim`
+    Sim { args: Vec<OsString> },
+    /// Run the checks that CI runs, without changing the repository
+    Test {
+        /// Run only this step; can be repeated
+        #[arg(long, value_name = "STEP", value_parser = step_parser())]
+        only: Vec<&'static Step>,
+        /// List the steps instead of running them
+        #[arg(long)]
+        list: bool,
+    },
+    /// Download LibTorch into .cache/libtorch, unless LIBTORCH is set
+    Libtorch,
+}
+
+#[derive(Args, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Bench {
+    /// Run a shorter benchmark
+    #[arg(long)]
+    pub(crate) quick: bool,
+    /// Also benchmark training, which needs LibTorch
+    #[arg(long)]
+    pub(crate) train: bool,
+    /// Format of the report
+    #[arg(short, long, default_value = "text")]
+    pub(crate) output: Output,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Output {
+    Text,
+    Json,
+}
+
+fn step_parser() -> impl TypedValueParser<Value = &'static Step> {
+    PossibleValuesParser::new(STEPS.iter().map(|step| step.name))
+        .try_map(|name| STEPS.iter().find(|step| step.name == name).ok_or("unknown step"))
+}
+
+/// Parses a command line that starts with the program name.
+pub(crate) fn parse(mut args: Vec<OsString>) -> Result<Command, clap::Error> {
+    // Without this separator, clap would consume `--help` and a leading `--` itself.
+    if args.get(1).is_some_and(|name| name == "train" || name == "chaos" || name == "sim") {
+        args.insert(2, "--".into());
+    }
+    Command::try_parse_from(args)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse_line(line: &str) -> Result<Command, clap::Error> {
+        parse(format!("xtask {line}").split_whitespace().map(OsString::from).collect())
+    }
+
+    fn step_names(line: &str) -> Vec<&'static str> {
+        let Ok(Command::Test { only, .. }) = parse_line(line) else { panic!("{line}") };
+        crate::gate::select(only).iter().map(|step| step.name).collect()
+    }
+
+    #[test]
+    fn test_runs_all_steps_in_order_or_the_named_ones() {
+        assert_eq!(step_names("test"), STEPS.each_ref().map(|step| step.name));
+        assert_eq!(step_names("test --only tidy --only fmt"), ["tidy", "fmt"]);
+    }
+
+    #[test]
+    fn train_chaos_and_sim_pass_all_arguments_through() {
+        for rest in ["", "--help -- -o json --only x", "-- train -h", "--seeds 1..3 --help"] {
+            for name in ["train", "chaos", "sim"] {
+                let ((Ok(Command::Train { args }), "train")
+                | (Ok(Command::Chaos { args }), "chaos")
+                | (Ok(Command::Sim { args }), "sim")) =
+                    (parse_line(&format!("{name} {rest}")), name)
+                else {
+                    panic!("{name} {rest}")
+                };
+                assert_eq!(args, Vec::from_iter(rest.split_whitespace()));
+            }
+        }
+    }
+
+    #[test]
+    fn demo_accepts_every_spelling_of_output() {
+        for line in ["demo -o json", "demo --output json", "demo --output=json"] {
+            assert!(matches!(parse_line(line), Ok(Command::Demo { output: Output::Json })));
+        }
+        assert!(matches!(parse_line("demo"), Ok(Command::Demo { output: Output::Text })));
+    }
+
+    #[test]
+    fn bench_accepts_options_in_any_order() {
+        let bench = |quick, train, output| Bench { quick, train, output };
+        for (line, expected) in [
+            ("bench", bench(false, false, Output::Text)),
+            ("bench -o json --quick", bench(true, false, Output::Json)),
+            ("bench --train --output=json", bench(false, true, Output::Json)),
+        ] {
+            assert!(matches!(parse_line(line), Ok(Command::Bench(found)) if found == expected));
+        }
+    }
+
+    #[test]
+    fn usage_errors_name_the_invalid_argument() {
+        for (line, name) in [
+            ("", "<COMMAND>"),
+            ("tets", "tets"),
+            ("test --only", "--only"),
+            ("test --only nothing", "nothing"),
+            ("test --fast", "--fast"),
+            ("test --list more", "more"),
+            ("demo -o", "--output"),
+            ("demo -o yaml", "yaml"),
+            ("bench --slow", "--slow"),
+            ("bench -o", "--output"),
+            ("libtorch now", "now"),
+        ] {
+            let error = parse_line(line).err().unwrap_or_else(|| panic!("accepted `{line}`"));
+            assert!(error.exit_code() == 2 && error.to_string().contains(name), "{line}: {error}");
+        }
+    }
+}
