@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Parser, ValueEnum};
 
-use crate::gate::{STEPS, Step};
+use crate::steps::{STEPS, Step};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -90,7 +90,7 @@ mod tests {
 
     fn step_names(line: &str) -> Vec<&'static str> {
         let Ok(Command::Test { only, .. }) = parse_line(line) else { panic!("{line}") };
-        crate::gate::select(only).iter().map(|step| step.name).collect()
+        crate::steps::select(only).iter().map(|step| step.name).collect()
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! `demo`, `train`, `bench` and `chaos`: builds the programs, then becomes `psctl` or `downpour-chaos`, which starts a cluster on this
-//! machine, works on it and stops it.
+//! The `demo`, `train`, `bench` and `chaos` commands. Each builds the binaries and then executes
+//! `psctl` or `downpour-chaos`, which starts a local cluster, runs the workload and shuts down.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -8,14 +8,14 @@ use std::process::Command;
 use crate::cli::{Bench, Output};
 use crate::{Result, libtorch, process};
 
-/// The programs of a cluster; `psctl local` finds the others beside itself.
+/// The packages of a cluster. `psctl local` looks for the other binaries in its own directory.
 const PACKAGES: [&str; 3] = ["downpour-coordinator", "downpour-ps", "downpour-psctl"];
-/// Needs LibTorch.
+/// The worker package, which needs LibTorch.
 const WORKER: &str = "downpour";
 const CHAOS: &str = "downpour-chaos-tests";
 const DATA: &str = "downpour-data";
 
-/// What `cargo xtask demo` runs, from the root of the repository. The numbers are those of docs/quality.md.
+/// The `psctl` arguments of the demo. Paths are relative to the repository root.
 const DEMO: &str = "local --coordinators 3 --servers 2 --workers 2 --replicas 2 -- \
                     train --model deepfm --schema data/datasets/census-income.toml \
                     --train data/datasets/census-income/train.parquet \
@@ -24,11 +24,11 @@ const DEMO: &str = "local --coordinators 3 --servers 2 --workers 2 --replicas 2 
 
 pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {
     eprintln!(
-        "Downpour's demo: a cluster of 3 coordinators, 2 parameter servers and 2 workers on this \
-         machine trains DeepFM on Census-Income (in the repository).\n\
-         \x20 fetches   LibTorch (544 MB) and the crates of Cargo.lock (100 MB), unless they are there\n\
-         \x20 disk      3 GB at most, in .cache/ and target/\n\
-         \x20 time      on 2 cores 6 to 13 min to compile and 15 s to train; the next time only to train"
+        "This demo trains DeepFM on the bundled Census-Income dataset, using a local cluster \
+         of 3 coordinators, 2 parameter servers and 2 workers.\n\
+         \x20 download  LibTorch (544 MB) and Rust crates (100 MB), unless already cached\n\
+         \x20 disk      up to 3 GB in .cache/ and target/\n\
+         \x20 time      on 2 cores, 6 to 13 min to compile (first run only) and 15 s to train"
     );
     let mut psctl = psctl(root, "demo", true)?;
     if output == Output::Json {
@@ -41,7 +41,7 @@ pub(crate) fn train(root: &Path, args: &[OsString]) -> Result<()> {
     process::exec(psctl(root, "demo", true)?.arg("local").args(args))
 }
 
-/// Release binaries, since figures are quoted.
+/// Uses release binaries, because the results are published.
 pub(crate) fn bench(root: &Path, bench: Bench) -> Result<()> {
     let mut psctl = psctl(root, "release", bench.train)?;
     if bench.output == Output::Json {
@@ -52,15 +52,15 @@ pub(crate) fn bench(root: &Path, bench: Bench) -> Result<()> {
     process::exec(&mut psctl)
 }
 
-/// Release binaries: their timing is what users have.
+/// Uses release binaries, so that timing matches production.
 pub(crate) fn chaos(root: &Path, args: &[OsString]) -> Result<()> {
-    let trains = args.iter().any(|arg| arg == "workers" || arg == "--scenario=workers");
-    if trains {
+    let needs_worker = args.iter().any(|arg| arg == "workers" || arg == "--scenario=workers");
+    if needs_worker {
         libtorch::ensure(root)?;
     }
-    let training = [DATA, WORKER].into_iter().filter(|_| trains);
+    let training = [DATA, WORKER].into_iter().filter(|_| needs_worker);
     let packages = PACKAGES.iter().copied().chain([CHAOS]).chain(training);
-    process::exec(built(root, "release", packages, "downpour-chaos")?.args(args))
+    process::exec(build(root, "release", packages, "downpour-chaos")?.args(args))
 }
 
 fn psctl(root: &Path, profile: &str, with_worker: bool) -> Result<Command> {
@@ -68,11 +68,11 @@ fn psctl(root: &Path, profile: &str, with_worker: bool) -> Result<Command> {
         libtorch::ensure(root)?;
     }
     let packages = PACKAGES.iter().copied().chain(with_worker.then_some(WORKER));
-    built(root, profile, packages, "psctl")
+    build(root, profile, packages, "psctl")
 }
 
-/// A program that is up to date, and so are those that it will start.
-fn built<'a>(
+/// Builds `packages` and returns a command that runs `program`.
+fn build<'a>(
     root: &Path,
     profile: &str,
     packages: impl Iterator<Item = &'a str>,
@@ -81,7 +81,7 @@ fn built<'a>(
     let packages: Vec<&str> = packages.collect();
     eprintln!("Building {}", packages.join(", "));
     let packages = packages.iter().flat_map(|package| ["--package", package]);
-    let mut build = process::cargo(root);
-    process::run(build.args(["build", "--locked", "--bins", "--profile", profile]).args(packages))?;
+    let mut cargo = process::cargo(root);
+    process::run(cargo.args(["build", "--locked", "--bins", "--profile", profile]).args(packages))?;
     Ok(process::command(root, process::binaries(profile)?.join(program)))
 }

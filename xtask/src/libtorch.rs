@@ -1,4 +1,4 @@
-//! Gets LibTorch: the headers and the two libraries that `torch-sys` needs, out of PyPI's wheels.
+//! Installs LibTorch by extracting the headers and libraries that `torch-sys` needs from wheels.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 use crate::wheels::{self, Keep, Package, Wheel};
 use crate::{Result, process};
 
-/// The version that `tch` 0.24.0 belongs to. The wheel is the CUDA one, whose `libtorch_cpu.so`
-/// loads the two small CUDA libraries, GPU or not.
+/// The version that `tch` 0.24.0 requires. PyPI has the CUDA build, whose `libtorch_cpu.so` loads
+/// two small CUDA libraries even on machines without a GPU.
 const LIBTORCH: Package = Package {
     name: "libtorch",
     wheels: &[
@@ -35,43 +35,43 @@ const LIBTORCH: Package = Package {
         Keep { from: "torch-2.11.0.dist-info/licenses/", to: "licenses/" },
     ],
     announcement: "\
-Getting LibTorch 2.11.0 from the Python package index into .cache/libtorch.
-  download  544 MB (torch 531 MB, parts of CUDA 13 MB), checksums verified
-  disk      1.6 GB while it runs, 0.5 GB afterwards
-  time      about 20 s at 50 MB/s, 1 min at 10 MB/s, 9 min at 1 MB/s; once",
+Downloading LibTorch 2.11.0 from the Python package index into .cache/libtorch.
+  download  544 MB (torch 531 MB, CUDA libraries 13 MB), checksums verified
+  disk      1.6 GB during installation, 0.5 GB afterward
+  time      about 20 s at 50 MB/s, 1 min at 10 MB/s, 9 min at 1 MB/s (first run only)",
     finish: |prefix| {
-        // `torch-sys` names libtorch.so when it links; nothing needs what is in it.
+        // `torch-sys` links against libtorch.so but uses none of its symbols, so a stub suffices.
         let mut compiler = Command::new(std::env::var_os("CC").unwrap_or_else(|| "gcc".into()));
         compiler
             .args(["-shared", "-x", "c", "/dev/null", "-o"])
             .arg(prefix.join("lib/libtorch.so"));
         process::run_to_stderr(&mut compiler)
-            .map_err(|error| format!("make an empty libtorch.so: {error}; is gcc installed?"))
+            .map_err(|error| format!("cannot build a stub libtorch.so: {error}; is gcc installed?"))
     },
 };
 
-/// Makes sure that LibTorch is there, and what `torch-sys` is compiled with, and returns where.
+/// Checks for a C++ compiler, installs LibTorch if necessary, and returns its directory.
 pub(crate) fn ensure(root: &Path) -> Result<PathBuf> {
-    // Before half a gigabyte is fetched for nothing.
+    // Fail before the large download.
     check_compiler(std::env::var_os("CXX"))?;
-    match exported(root) {
-        Some(prefix) => checked(prefix),
+    match user_override(root) {
+        Some(prefix) => validate(prefix),
         None if wheels::SUPPORTED => LIBTORCH.ensure(root),
-        None => Err("LibTorch is fetched for Linux on x86-64 alone: get LibTorch 2.11.0 from \
-                     pytorch.org and export LIBTORCH with the path of its folder"
+        None => Err("LibTorch can only be downloaded for Linux on x86-64; get LibTorch 2.11.0 \
+                     from pytorch.org and set LIBTORCH to its directory"
             .into()),
     }
 }
 
-/// The LIBTORCH that the user exported, as against the default that `.cargo/config.toml` gives.
-pub(crate) fn exported(root: &Path) -> Option<PathBuf> {
+/// Returns LIBTORCH if the user set it, or `None` if it is the default of `.cargo/config.toml`.
+pub(crate) fn user_override(root: &Path) -> Option<PathBuf> {
     let prefix = PathBuf::from(std::env::var_os("LIBTORCH")?);
     (prefix != root.join(".cache").join(LIBTORCH.name)).then_some(prefix)
 }
 
-/// `given`: what CXX says, which may be several words.
-fn check_compiler(given: Option<OsString>) -> Result<()> {
-    let compiler = given.filter(|words| !words.is_empty()).unwrap_or_else(|| "c++".into());
+/// Checks that the C++ compiler runs. `cxx` is the value of CXX, which may include arguments.
+fn check_compiler(cxx: Option<OsString>) -> Result<()> {
+    let compiler = cxx.filter(|words| !words.is_empty()).unwrap_or_else(|| "c++".into());
     let mut shell = Command::new("sh");
     shell.args(["-c", "$0 --version"]).arg(&compiler);
     shell.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -79,20 +79,20 @@ fn check_compiler(given: Option<OsString>) -> Result<()> {
         return Ok(());
     }
     Err(format!(
-        "`{}` does not run, and the worker needs a C++ compiler: install one (Debian, Ubuntu: `apt install \
-         g++`; Fedora: `dnf install gcc-c++`), or name yours in CXX, and run this again",
+        "cannot run `{}`, and the worker needs a C++ compiler; install one (Debian, Ubuntu: \
+         `apt install g++`; Fedora: `dnf install gcc-c++`) or set CXX",
         compiler.display()
     ))
 }
 
-fn checked(prefix: PathBuf) -> Result<PathBuf> {
+fn validate(prefix: PathBuf) -> Result<PathBuf> {
     let library = prefix.join("lib/libtorch_cpu.so");
     if library.exists() {
         return Ok(prefix);
     }
     Err(format!(
-        "LIBTORCH is set to `{}` and `{}` is not there: correct LIBTORCH, or unset it to use the \
-         LibTorch that `cargo xtask libtorch` fetches",
+        "LIBTORCH is set to `{}`, but `{}` does not exist; correct LIBTORCH, or unset it to use \
+         the version that `cargo xtask libtorch` downloads",
         prefix.display(),
         library.display()
     ))
@@ -103,24 +103,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn libtorch_is_pinned_by_version_and_content() {
+    fn libtorch_is_pinned_by_version_and_checksum() {
         wheels::tests::assert_pinned(&LIBTORCH);
     }
 
     #[test]
-    fn a_missing_compiler_is_named_with_what_to_install() {
+    fn missing_compiler_error_says_what_to_install() {
         let error = check_compiler(Some("no-such-compiler -O2".into())).unwrap_err();
         assert!(
             error.contains("`no-such-compiler -O2`") && error.contains("install g++"),
             "{error}"
         );
-        // Any program that has a version.
+        // Any program that accepts `--version` passes.
         assert_eq!(check_compiler(Some("env true".into())), Ok(()));
     }
 
     #[test]
-    fn an_exported_libtorch_that_is_not_one_is_named() {
-        let error = checked("/nonexistent/libtorch".into()).unwrap_err();
+    fn invalid_libtorch_error_names_the_missing_library() {
+        let error = validate("/nonexistent/libtorch".into()).unwrap_err();
         assert!(error.contains("/nonexistent/libtorch/lib/libtorch_cpu.so"), "{error}");
     }
 }

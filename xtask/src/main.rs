@@ -1,20 +1,20 @@
-//! What a newcomer or CI runs: `cargo xtask <command>`.
+//! Development tasks, run as `cargo xtask <command>`.
 //!
-//! Follow one command: [`cli`] parses it, [`libtorch`] makes sure that LibTorch is there (through
-//! [`wheels`], which downloads pinned wheels), [`process`] runs the compiler and the programs.
-//! [`gate`] is `cargo xtask test`, step by step; [`tidy`] holds its rules about the text of the
-//! repository ([`rules`]: that each rule of the protocol names its tests), [`kubernetes`] checks `deploy/k8s`. [`cluster`] is `demo`, `train`, `bench` and `chaos`;
-//! [`sim`] builds the simulation.
+//! - [`cli`] parses the command line, and [`process`] runs cargo and the binaries it builds.
+//! - [`cluster`] implements `demo`, `train`, `bench` and `chaos`; [`sim`] builds the simulator.
+//! - [`steps`] defines the steps of `cargo xtask test`. [`tidy`] checks the source text, [`rules`]
+//!   checks that every protocol rule has a test, and [`kubernetes`] checks `deploy/k8s`.
+//! - [`libtorch`], [`python`] and [`wheels`] download pinned dependencies into `.cache/`.
 
 mod cli;
 mod cluster;
-mod gate;
 mod kubernetes;
 mod libtorch;
 mod process;
 mod python;
 mod rules;
 mod sim;
+mod steps;
 mod tidy;
 mod wheels;
 
@@ -23,7 +23,7 @@ use std::process::ExitCode;
 
 use cli::Command;
 
-/// What went wrong, for a person. Nothing here is recovered from, so a type would tell no more.
+/// Errors are plain messages, because they are only ever printed.
 type Result<T, E = String> = std::result::Result<T, E>;
 
 fn main() -> ExitCode {
@@ -38,17 +38,18 @@ fn main() -> ExitCode {
 }
 
 fn run(command: Command) -> Result<()> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask lies in the workspace");
+    let root =
+        Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask is inside the workspace");
     match command {
         Command::Demo { output } => cluster::demo(root, output)?,
         Command::Train { args } => cluster::train(root, &args)?,
         Command::Bench(bench) => cluster::bench(root, bench)?,
         Command::Chaos { args } => cluster::chaos(root, &args)?,
-        Command::Sim { args } => process::exec(sim::built(root)?.args(args))?,
+        Command::Sim { args } => process::exec(sim::build_simulator(root)?.args(args))?,
         Command::Test { list: true, .. } => {
-            gate::STEPS.iter().for_each(|step| println!("{:10} {}", step.name, step.what));
+            steps::STEPS.iter().for_each(|step| println!("{:10} {}", step.name, step.description));
         }
-        Command::Test { only, .. } => gate::run(root, &gate::select(only))?,
+        Command::Test { only, .. } => steps::run(root, &steps::select(only))?,
         Command::Libtorch => {
             eprintln!("LibTorch is ready in {}", libtorch::ensure(root)?.display());
         }

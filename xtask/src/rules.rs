@@ -1,58 +1,60 @@
-//! Each numbered rule of the protocol names a test that fails without it, in a table at the end of its page; and those tests are there.
+//! Checks that every numbered protocol rule lists at least one test in the table at the end of the
+//! protocol page, and that the listed tests exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 pub(crate) const PAGE: &str = "docs/protocol.md";
-/// The section with the table.
+/// The title of the section that contains the table.
 const TABLE: &str = "Tests";
 
-/// What the table may name: functions that are tests, and files of the simulation's invariants.
+/// The names that the table may list: test functions and invariant files of the simulation.
 #[derive(Default)]
 pub(crate) struct Tests(BTreeSet<String>);
 
 impl Tests {
     pub(crate) fn collect(&mut self, path: &Path, content: &[u8]) {
-        if path.extension().is_none_or(|ending| ending != "rs") {
+        if path.extension().is_none_or(|extension| extension != "rs") {
             return;
         }
-        if path.parent().is_some_and(|folder| folder.ends_with("invariants")) {
+        if path.parent().is_some_and(|directory| directory.ends_with("invariants")) {
             self.0.extend(path.file_name().map(|name| name.to_string_lossy().into_owned()));
         }
-        let mut marked = false;
+        let mut is_test = false;
         for line in std::str::from_utf8(content).unwrap_or_default().lines().map(str::trim) {
             if line.starts_with("#[") {
-                marked |= line.starts_with("#[test]") || line.starts_with("#[tokio::test");
+                is_test |= line.starts_with("#[test]") || line.starts_with("#[tokio::test");
                 continue;
             }
             let function = line.strip_prefix("async ").unwrap_or(line).strip_prefix("fn ");
-            if let (true, Some(function)) = (marked, function) {
+            if let (true, Some(function)) = (is_test, function) {
                 self.0.extend(function.split(['(', '<']).next().map(str::to_owned));
             }
-            marked &= line.starts_with("//");
+            is_test &= line.starts_with("//");
         }
     }
 }
 
-/// Rules that the table does not have, and what it names that is not there.
+/// Reports rules without a test, and listed tests that do not exist.
 pub(crate) fn problems<'a>(page: &str, tests: &'a Tests) -> impl Iterator<Item = String> + use<'a> {
-    let (rules, named) = read(page);
+    let (rules, listed) = parse(page);
     let untested = rules.into_iter().filter({
-        let named = named.clone();
-        move |rule| named.get(rule).is_none_or(Vec::is_empty)
+        let listed = listed.clone();
+        move |rule| listed.get(rule).is_none_or(Vec::is_empty)
     });
-    let missing = named
+    let missing = listed
         .into_iter()
         .flat_map(|(rule, names)| names.into_iter().map(move |name| (rule.clone(), name)));
     let missing = missing.filter(|(_, name)| !tests.0.contains(name));
     untested
-        .map(|rule| format!("rule {rule} names no test under \"{TABLE}\""))
-        .chain(missing.map(|(rule, name)| format!("rule {rule}: there is no test `{name}`")))
+        .map(|rule| format!("rule {rule} lists no test under \"{TABLE}\""))
+        .chain(missing.map(|(rule, name)| format!("rule {rule}: test `{name}` does not exist")))
 }
 
-/// The numbers of all rules, and what the table names for each. A section without numbered rules is one.
-fn read(page: &str) -> (BTreeSet<String>, BTreeMap<String, Vec<String>>) {
-    let (mut rules, mut named) = (BTreeSet::new(), BTreeMap::new());
+/// Returns all rule numbers and the tests listed for each. A section without numbered rules counts
+/// as a single rule.
+fn parse(page: &str) -> (BTreeSet<String>, BTreeMap<String, Vec<String>>) {
+    let (mut rules, mut listed) = (BTreeSet::new(), BTreeMap::new());
     let (mut section, mut in_table) = (String::new(), false);
     for line in page.lines() {
         if let Some(heading) = line.strip_prefix("## ") {
@@ -68,7 +70,7 @@ fn read(page: &str) -> (BTreeSet<String>, BTreeMap<String, Vec<String>>) {
             let names = cells.next().unwrap_or_default().split('`').skip(1).step_by(2);
             let names: Vec<String> = names.map(str::to_owned).collect();
             if rule.starts_with(|first: char| first.is_ascii_digit()) {
-                named.insert(rule, names);
+                listed.insert(rule, names);
             }
         } else if let Some((number, _)) = line.split_once(". ")
             && !number.is_empty()
@@ -78,7 +80,7 @@ fn read(page: &str) -> (BTreeSet<String>, BTreeMap<String, Vec<String>>) {
             rules.insert(format!("{section}.{number}"));
         }
     }
-    (rules, named)
+    (rules, listed)
 }
 
 #[cfg(test)]
@@ -98,12 +100,12 @@ mod tests {
     }
 
     #[test]
-    fn each_rule_names_tests_that_are_there() {
-        let whole = "| 1.1 | `one`, `two` |\n| 1.2 | `epochs.rs` |\n| 2 | `one` |\n";
-        assert_eq!(problems_of(whole), [""; 0]);
-        let found = problems_of("| 1.1 | `one` |\n| 1.2 | nobody |\n| 2 | `helper` |\n");
+    fn every_rule_must_list_existing_tests() {
+        let complete = "| 1.1 | `one`, `two` |\n| 1.2 | `epochs.rs` |\n| 2 | `one` |\n";
+        assert_eq!(problems_of(complete), [""; 0]);
+        let found = problems_of("| 1.1 | `one` |\n| 1.2 | none |\n| 2 | `helper` |\n");
         assert!(
-            matches!(&found[..], [none, gone] if none.contains("1.2") && gone.contains("`helper`")),
+            matches!(&found[..], [a, b] if a.contains("1.2") && b.contains("`helper`")),
             "{found:?}"
         );
         assert_eq!(problems_of("").len(), 3);

@@ -1,4 +1,4 @@
-//! Rules about the text of the repository that no compiler checks.
+//! Checks source conventions that the compiler and clippy do not cover.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,21 +10,21 @@ const FILE_BYTES_MAX: usize = 5_000_000;
 const SOURCE_LINES_MAX: usize = 900;
 const SOURCES: [&str; 5] = ["rs", "py", "proto", "sh", "js"];
 
-/// A source file longer than the limit says why with this, in a comment.
-const LONG_MARK: &str = concat!("tidy: ", "long because ");
+/// A comment with this marker and a reason exempts a source file from the line limit.
+const LONG_MARKER: &str = concat!("tidy: ", "long because ");
 
-/// Taken apart here, so that this file keeps its own rules.
+/// Forbidden words and their fixes. `concat!` keeps this file from matching them.
 const FORBIDDEN: [(&str, &str); 6] = [
-    (concat!("FIX", "ME"), "do it, or open an issue"),
+    (concat!("FIX", "ME"), "fix it or open an issue"),
     (concat!("dbg", "!("), "use tracing, or remove it"),
-    (concat!("todo", "!("), "do it"),
-    (concat!("unimplemented", "!("), "do it"),
-    (concat!("/wo", "rk/"), "a path of one machine"),
-    (concat!("../sh", "ared"), "a path outside the repository"),
+    (concat!("todo", "!("), "implement it"),
+    (concat!("unimplemented", "!("), "implement it"),
+    (concat!("/wo", "rk/"), "remove this machine-specific path"),
+    (concat!("../sh", "ared"), "remove this path outside the repository"),
 ];
 
-/// What a simulation runs (docs/simulation.md): what these crates ask of the network and of threads goes through `downpour_proto`, which replaces both there. Else what is
-/// simulated is not what is shipped, and one seed no longer gives the same bytes.
+/// Code that runs in the simulation. It must use the network and threads through `downpour_proto`,
+/// which the simulation replaces; direct use would make runs nondeterministic.
 const SIMULATED: [&str; 5] =
     ["checkpoint/src", "client/src", "coordinator/src", "proto/src", "ps/src"];
 const UNSIMULATED: [(&str, &str); 5] = [
@@ -34,10 +34,10 @@ const UNSIMULATED: [(&str, &str); 5] = [
     (concat!("thread::", "spawn("), "use downpour_proto::threads"),
     (concat!("thread::", "Builder"), "use downpour_proto::threads"),
 ];
-/// A file that no simulation runs, or where it has something else in its place, says so with this, in a comment.
-const UNSIMULATED_MARK: &str = concat!("tidy: ", "not simulated: ");
-/// What follows is compiled for tests alone.
-const TESTS: &str = "#[cfg(test)]";
+/// A comment with this marker and a reason exempts a file that the simulation skips or replaces.
+const UNSIMULATED_MARKER: &str = concat!("tidy: ", "not simulated: ");
+/// Code after this line is compiled only for tests.
+const CFG_TEST: &str = "#[cfg(test)]";
 
 pub(crate) fn check(root: &Path) -> Result<()> {
     let files = files(root)?;
@@ -52,7 +52,7 @@ pub(crate) fn check(root: &Path) -> Result<()> {
                 );
                 tests.collect(path, &content);
             }
-            // Deleted and not committed yet.
+            // The file was deleted, but the deletion is not staged yet.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => problems.push(format!("{}: {error}", path.display())),
         }
@@ -64,13 +64,14 @@ pub(crate) fn check(root: &Path) -> Result<()> {
         Err(error) => problems.push(format!("{}: {error}", rules::PAGE)),
     }
     if problems.is_empty() {
-        eprintln!("{} files are tidy", files.len());
+        eprintln!("Checked {} files", files.len());
         return Ok(());
     }
-    Err(format!("{} untidy places:\n  {}", problems.len(), problems.join("\n  ")))
+    Err(format!("found {} problems:\n  {}", problems.len(), problems.join("\n  ")))
 }
 
-/// What git tracks or would add; in a tree without git, everything but build output and caches.
+/// Lists the files that git tracks or would add. Without git, lists all files except build output
+/// and caches.
 fn files(root: &Path) -> Result<Vec<PathBuf>> {
     let mut git = Command::new("git");
     git.args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]).current_dir(root);
@@ -81,14 +82,14 @@ fn files(root: &Path) -> Result<Vec<PathBuf>> {
         return Ok(names.split_terminator('\0').map(PathBuf::from).collect());
     }
     let mut files = Vec::new();
-    walk(root, Path::new(""), &mut files).map_err(|error| format!("walk the tree: {error}"))?;
+    walk(root, Path::new(""), &mut files).map_err(|error| format!("cannot list files: {error}"))?;
     Ok(files)
 }
 
-fn walk(root: &Path, folder: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
-    for entry in fs::read_dir(root.join(folder))? {
+fn walk(root: &Path, directory: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
+    for entry in fs::read_dir(root.join(directory))? {
         let entry = entry?;
-        let path = folder.join(entry.file_name());
+        let path = directory.join(entry.file_name());
         if !entry.file_type()?.is_dir() {
             files.push(path);
         } else if ![".git", ".cache", "target", "__pycache__"]
@@ -101,48 +102,50 @@ fn walk(root: &Path, folder: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> 
     Ok(())
 }
 
-/// Each problem starts with its place in the file, to be put behind the path.
+/// Returns the problems of one file. Each starts with `:` or `:LINE:`, to be appended to the path.
 fn problems_of<'a>(path: &'a Path, content: &'a [u8]) -> impl Iterator<Item = String> + 'a {
     let size = (content.len() > FILE_BYTES_MAX).then(|| {
-        format!(": {} bytes; at most {FILE_BYTES_MAX}: fetch it, or make it smaller", content.len())
+        format!(": {} bytes (limit {FILE_BYTES_MAX}); shrink it or download it", content.len())
     });
-    // What is not text has no words in it.
+    // Binary files skip the text checks.
     let text = std::str::from_utf8(content).unwrap_or_default();
-    let is_source = path.extension().is_some_and(|ending| SOURCES.iter().any(|s| ending == *s));
+    let is_source =
+        path.extension().is_some_and(|extension| SOURCES.iter().any(|s| extension == *s));
     let lines = text.lines().count();
-    let length = (is_source && lines > SOURCE_LINES_MAX && !text.contains(LONG_MARK)).then(|| {
-        format!(": {lines} lines; above {SOURCE_LINES_MAX} split it, or write `{LONG_MARK}…`")
-    });
+    let length =
+        (is_source && lines > SOURCE_LINES_MAX && !text.contains(LONG_MARKER)).then(|| {
+            format!(": {lines} lines (limit {SOURCE_LINES_MAX}); split it or add `{LONG_MARKER}…`")
+        });
     let is_root = path.ends_with("src/lib.rs") || path.ends_with("src/main.rs");
-    let map = (is_root && !text.starts_with("//!"))
-        .then(|| ":1: a crate's root starts with its map, in `//!`".to_owned());
+    let overview = (is_root && !text.starts_with("//!"))
+        .then(|| ":1: a crate root must start with a `//!` overview".to_owned());
     let words = text.lines().enumerate().flat_map(|(index, line)| {
         let found = FORBIDDEN.iter().filter(move |(word, _)| has_word(line, word));
         found.map(move |(word, advice)| format!(":{}: `{word}`: {advice}", index + 1))
     });
-    size.into_iter().chain(length).chain(map).chain(words).chain(unsimulated(path, text))
+    size.into_iter().chain(length).chain(overview).chain(words).chain(unsimulated(path, text))
 }
 
-/// Ways around what a simulation replaces, in shipped code.
+/// Reports production code that bypasses the simulated network or threads.
 fn unsimulated<'a>(path: &Path, text: &'a str) -> impl Iterator<Item = String> + 'a {
     let is_test = path.components().any(|part| {
         let part = part.as_os_str().to_string_lossy();
         part == "tests" || part == "tests.rs"
     });
-    let simulated = SIMULATED.iter().any(|folder| path.starts_with(folder));
-    let looked_at = simulated && !is_test && !text.contains(UNSIMULATED_MARK);
-    let shipped = text.lines().take_while(|line| *line != TESTS).filter(move |_| looked_at);
-    shipped.enumerate().flat_map(|(index, line)| {
+    let simulated = SIMULATED.iter().any(|directory| path.starts_with(directory));
+    let applies = simulated && !is_test && !text.contains(UNSIMULATED_MARKER);
+    let production = text.lines().take_while(|line| *line != CFG_TEST).filter(move |_| applies);
+    production.enumerate().flat_map(|(index, line)| {
         let code = line.split("//").next().unwrap_or_default();
-        let found = UNSIMULATED.iter().filter(move |(way, _)| code.contains(way));
-        found.map(move |(way, advice)| {
+        let found = UNSIMULATED.iter().filter(move |(api, _)| code.contains(api));
+        found.map(move |(api, advice)| {
             let line = index + 1;
-            format!(":{line}: `{way}`: {advice}, or a simulation runs something else; or write `{UNSIMULATED_MARK}…`")
+            format!(":{line}: `{api}` is not simulated; {advice} or add `{UNSIMULATED_MARKER}…`")
         })
     })
 }
 
-/// Whether `word` is there and is not the end of a longer one.
+/// Returns true if `line` contains `word` other than as the suffix of a longer word.
 fn has_word(line: &str, word: &str) -> bool {
     line.match_indices(word).any(|(at, _)| {
         !line[..at].ends_with(|before: char| before.is_alphanumeric() || "_-.".contains(before))
@@ -158,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn each_forbidden_word_is_found_with_its_line() {
+    fn forbidden_words_are_reported_with_their_line() {
         for (word, _) in FORBIDDEN {
             let found = problems("a/b.md", &format!("first\n  let x = {word}y\n"));
             assert!(matches!(&found[..], [one] if one.starts_with(":2: ")), "{word}: {found:?}");
@@ -166,52 +169,52 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_longer_word_is_not_the_word() {
+    fn suffix_of_a_longer_word_is_allowed() {
         let url = concat!("https://example.org/home", "/wo", "rk/a");
         assert_eq!(problems("a.md", &format!("my_{} {url}", FORBIDDEN[1].0)), [""; 0]);
     }
 
     #[test]
-    fn shipped_code_that_is_simulated_goes_around_neither_the_network_nor_the_threads() {
-        for (way, _) in UNSIMULATED {
-            let code = format!("fn f() {{\n    {way}x);\n}}\n");
-            for folder in SIMULATED {
-                let found = problems(&format!("{folder}/a.rs"), &code);
-                assert!(matches!(&found[..], [one] if one.starts_with(":2: ")), "{way}: {found:?}");
+    fn simulated_code_must_not_use_real_sockets_or_threads() {
+        for (api, _) in UNSIMULATED {
+            let code = format!("fn f() {{\n    {api}x);\n}}\n");
+            for directory in SIMULATED {
+                let found = problems(&format!("{directory}/a.rs"), &code);
+                assert!(matches!(&found[..], [one] if one.starts_with(":2: ")), "{api}: {found:?}");
             }
-            let nobody = [""; 0];
-            assert_eq!(problems("worker/src/a.rs", &code), nobody);
-            assert_eq!(problems("ps/tests/a.rs", &code), nobody);
-            assert_eq!(problems("ps/src/a/tests.rs", &code), nobody);
+            let none = [""; 0];
+            assert_eq!(problems("worker/src/a.rs", &code), none);
+            assert_eq!(problems("ps/tests/a.rs", &code), none);
+            assert_eq!(problems("ps/src/a/tests.rs", &code), none);
             assert_eq!(
-                problems("ps/src/a.rs", &format!("{TESTS}\nmod tests {{\n{code}}}\n")),
-                nobody
+                problems("ps/src/a.rs", &format!("{CFG_TEST}\nmod tests {{\n{code}}}\n")),
+                none
             );
             assert_eq!(
-                problems("ps/src/a.rs", &format!("// {UNSIMULATED_MARK}a reason\n{code}")),
-                nobody
+                problems("ps/src/a.rs", &format!("// {UNSIMULATED_MARKER}a reason\n{code}")),
+                none
             );
-            assert_eq!(problems("ps/src/a.rs", &format!("/// Not {way}.\n")), nobody);
+            assert_eq!(problems("ps/src/a.rs", &format!("/// Not {api}.\n")), none);
         }
     }
 
     #[test]
-    fn a_long_source_file_gives_a_reason() {
+    fn long_source_file_needs_a_reason() {
         let long = "x\n".repeat(SOURCE_LINES_MAX + 1);
         assert_eq!(problems("a.rs", &long).len(), 1);
-        assert_eq!(problems("a.rs", &format!("{long}// {LONG_MARK}it is one table")), [""; 0]);
+        assert_eq!(problems("a.rs", &format!("{long}// {LONG_MARKER}it is one table")), [""; 0]);
         assert_eq!(problems("a.csv", &long), [""; 0]);
     }
 
     #[test]
-    fn a_big_file_is_refused_text_or_not() {
+    fn large_binary_file_is_rejected() {
         let big = vec![0xff; FILE_BYTES_MAX + 1];
         assert_eq!(problems_of(Path::new("a.parquet"), &big).count(), 1);
         assert_eq!(problems_of(Path::new("a.parquet"), &big[1..]).count(), 0);
     }
 
     #[test]
-    fn a_crate_root_starts_with_its_map() {
+    fn crate_root_must_start_with_an_overview() {
         assert_eq!(problems("core/src/lib.rs", "pub mod id;\n").len(), 1);
         assert_eq!(problems("core/src/lib.rs", "//! The domain.\n"), [""; 0]);
         assert_eq!(problems("core/src/id.rs", "pub struct Id;\n"), [""; 0]);
