@@ -2,12 +2,14 @@
 //!
 //! - [`cli`] parses the command line, and [`process`] runs cargo and the binaries it builds.
 //! - [`cluster`] implements `demo`, `train`, `bench` and `chaos`; [`sim`] builds the simulator.
-//! - [`steps`] defines the steps of `cargo xtask test`. [`tidy`] checks the source text, [`rules`]
-//!   checks that every protocol rule has a test, and [`kubernetes`] checks `deploy/k8s`.
+//! - [`steps`] defines the steps of `cargo xtask test`. [`tidy`] checks the source text, using
+//!   [`rules`] for the protocol rules and [`cycles`] for imports.
+//! - [`kubernetes`] checks `deploy/k8s`.
 //! - [`libtorch`], [`python`] and [`wheels`] download pinned dependencies into `.cache/`.
 
 mod cli;
 mod cluster;
+mod cycles;
 mod kubernetes;
 mod libtorch;
 mod process;

@@ -13,26 +13,29 @@ const TABLE: &str = "Tests";
 pub(crate) struct Tests(BTreeSet<String>);
 
 impl Tests {
-    pub(crate) fn collect(&mut self, path: &Path, content: &[u8]) {
+    pub(crate) fn collect(&mut self, path: &Path, text: &str) {
         if path.extension().is_none_or(|extension| extension != "rs") {
             return;
         }
         if path.parent().is_some_and(|directory| directory.ends_with("invariants")) {
             self.0.extend(path.file_name().map(|name| name.to_string_lossy().into_owned()));
         }
-        let mut is_test = false;
-        for line in std::str::from_utf8(content).unwrap_or_default().lines().map(str::trim) {
-            if line.starts_with("#[") {
-                is_test |= line.starts_with("#[test]") || line.starts_with("#[tokio::test");
-                continue;
-            }
-            let function = line.strip_prefix("async ").unwrap_or(line).strip_prefix("fn ");
-            if let (true, Some(function)) = (is_test, function) {
-                self.0.extend(function.split(['(', '<']).next().map(str::to_owned));
-            }
-            is_test &= line.starts_with("//");
-        }
+        self.0.extend(test_names(text).map(|(_, name)| name.to_owned()));
     }
+}
+
+/// Returns the line number and name of each test function in Rust source code.
+pub(crate) fn test_names(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let mut is_test = false;
+    (1..).zip(text.lines().map(str::trim)).filter_map(move |(number, line)| {
+        if line.starts_with("#[") || line.starts_with("//") {
+            is_test |= line.starts_with("#[test]") || line.starts_with("#[tokio::test");
+            return None;
+        }
+        let line = std::mem::take(&mut is_test).then_some(line)?;
+        let function = line.trim_start_matches("async ").strip_prefix("fn ")?;
+        Some((number, function.split(['(', '<']).next()?))
+    })
 }
 
 /// Reports rules without a test, and listed tests that do not exist.
@@ -91,8 +94,8 @@ mod tests {
 
     fn problems_of(table: &str) -> Vec<String> {
         let mut tests = Tests::default();
-        tests.collect(Path::new("a/b.rs"), SOURCE.as_bytes());
-        tests.collect(Path::new("sim/invariants/epochs.rs"), b"");
+        tests.collect(Path::new("a/b.rs"), SOURCE);
+        tests.collect(Path::new("sim/invariants/epochs.rs"), "");
         let page = format!(
             "## 1 Push\n\n1. First.\n2. Second.\n\n## 2 Lease\n\nText.\n\n## 3 Tests\n\n| rule | test |\n|---|---|\n{table}"
         );

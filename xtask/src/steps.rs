@@ -22,7 +22,7 @@ pub(crate) static STEPS: [Step; 10] = [
     },
     Step {
         name: "tidy",
-        description: "file sizes, forbidden words and other source conventions",
+        description: "file sizes, line lengths, forbidden words and import cycles",
         run: tidy::check,
     },
     Step {

@@ -4,10 +4,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
 
-use crate::{Result, rules};
+use crate::{Result, cycles, rules};
 
 const FILE_BYTES_MAX: usize = 5_000_000;
 const SOURCE_LINES_MAX: usize = 900;
+const COMMENT_COLUMNS_MAX: usize = 100;
+const MARKDOWN_COLUMNS_MAX: usize = 120;
+const TEST_NAME_CHARS_MAX: usize = 60;
 const SOURCES: [&str; 5] = ["rs", "py", "proto", "sh", "js"];
 
 /// A comment with this marker and a reason exempts a source file from the line limit.
@@ -43,6 +46,7 @@ pub(crate) fn check(root: &Path) -> Result<()> {
     let files = files(root)?;
     let mut problems = Vec::new();
     let mut tests = rules::Tests::default();
+    let mut imports = cycles::Imports::default();
     for path in &files {
         match fs::read(root.join(path)) {
             Ok(content) => {
@@ -50,13 +54,16 @@ pub(crate) fn check(root: &Path) -> Result<()> {
                     problems_of(path, &content)
                         .map(|problem| format!("{}{problem}", path.display())),
                 );
-                tests.collect(path, &content);
+                let text = std::str::from_utf8(&content).unwrap_or_default();
+                tests.collect(path, text);
+                imports.collect(path, text);
             }
             // The file was deleted, but the deletion is not staged yet.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => problems.push(format!("{}: {error}", path.display())),
         }
     }
+    problems.extend(imports.problems());
     match fs::read_to_string(root.join(rules::PAGE)) {
         Ok(page) => problems.extend(
             rules::problems(&page, &tests).map(|problem| format!("{}: {problem}", rules::PAGE)),
@@ -123,7 +130,48 @@ fn problems_of<'a>(path: &'a Path, content: &'a [u8]) -> impl Iterator<Item = St
         let found = FORBIDDEN.iter().filter(move |(word, _)| has_word(line, word));
         found.map(move |(word, advice)| format!(":{}: `{word}`: {advice}", index + 1))
     });
-    size.into_iter().chain(length).chain(overview).chain(words).chain(unsimulated(path, text))
+    let file = size.into_iter().chain(length).chain(overview);
+    file.chain(words).chain(unsimulated(path, text)).chain(too_long(path, text))
+}
+
+/// Reports comment lines, Markdown prose lines and test names that exceed their limits.
+fn too_long(path: &Path, text: &str) -> Vec<String> {
+    let extension = path.extension().unwrap_or_default();
+    let mut problems = Vec::new();
+    let mut check = |number: usize, kind: &str, text: &str, limit: usize| {
+        let length = text.chars().count();
+        if length > limit {
+            problems.push(format!(":{number}: {kind} has {length} characters (limit {limit})"));
+        }
+    };
+    let mut in_code_block = false;
+    for (number, line) in (1..).zip(text.lines()) {
+        let content = line.trim_start();
+        if extension == "md" {
+            in_code_block ^= content.starts_with("```") || content.starts_with("~~~");
+            if !in_code_block && !content.starts_with('|') && !is_link(content) {
+                check(number, "line", line, MARKDOWN_COLUMNS_MAX);
+            }
+        } else if (extension == "rs" || extension == "proto") && content.starts_with("//") {
+            let comment = content.trim_start_matches(['/', '!', ' ']);
+            if !comment.starts_with('|') && !comment.contains("://") {
+                check(number, "comment", line, COMMENT_COLUMNS_MAX);
+            }
+        }
+    }
+    for (number, name) in rules::test_names(text).filter(|_| extension == "rs") {
+        check(number, "test name", name, TEST_NAME_CHARS_MAX);
+    }
+    problems
+}
+
+/// Returns true if a Markdown line is a single link, image, link definition or URL.
+fn is_link(line: &str) -> bool {
+    let line = line.trim_start_matches(['-', '*', ' ', '!']);
+    match line.split_once("](").or_else(|| line.split_once("]: ")) {
+        Some((_, target)) => line.starts_with('[') && !target.contains(' '),
+        None => line.contains("://") && !line.contains(' '),
+    }
 }
 
 /// Reports production code that bypasses the simulated network or threads.
@@ -204,6 +252,31 @@ mod tests {
         assert_eq!(problems("a.rs", &long).len(), 1);
         assert_eq!(problems("a.rs", &format!("{long}// {LONG_MARKER}it is one table")), [""; 0]);
         assert_eq!(problems("a.csv", &long), [""; 0]);
+    }
+
+    #[test]
+    fn comment_lines_are_limited_to_100_columns() {
+        let full = format!("  // {}", "é".repeat(95));
+        let text = format!("{full}\n{full}x\n{full} https://a.org\n//! | {full}\nf(); {full}");
+        for path in ["a.rs", "a.proto"] {
+            assert_eq!(problems(path, &text), [":2: comment has 101 characters (limit 100)"]);
+        }
+    }
+
+    #[test]
+    fn markdown_prose_is_limited_to_120_columns() {
+        let full = "a ".repeat(60);
+        let exempt = format!("{full}\n| {full}\n- [{full}](a.md)\n```sh\n{full}x\n```");
+        let found = problems("a.md", &format!("{exempt}\n{full}x\n[a](a.md) {full}"));
+        assert!(matches!(&found[..], [a, b] if a.starts_with(":7:") && b.starts_with(":8:")));
+    }
+
+    #[test]
+    fn test_names_are_limited_to_60_characters() {
+        let name = "a".repeat(60);
+        let text =
+            format!("#[test]\nfn {name}()\nfn {name}x()\n#[tokio::test]\nasync fn {name}x()");
+        assert_eq!(problems("a.rs", &text), [":5: test name has 61 characters (limit 60)"]);
     }
 
     #[test]
