@@ -2,10 +2,10 @@
 
 use std::ffi::OsString;
 
-use clap::builder::{PossibleValuesParser, TypedValueParser};
-use clap::{Args, Parser, ValueEnum};
+use clap::builder::{BoolValueParser, PossibleValuesParser, TypedValueParser};
+use clap::{ArgAction, Args, Parser, ValueEnum};
 
-use crate::steps::{STEPS, Step};
+use crate::steps::{STEPS, Step, Tier};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -14,6 +14,7 @@ Examples:
   cargo xtask bench --quick
   cargo xtask chaos --scenario mixed --seconds 60 --seed 7
   cargo xtask sim --seeds 1..101
+  cargo xtask test --full
   cargo xtask test --only fmt --only tidy";
 
 /// Build, run and test Downpour
@@ -36,13 +37,18 @@ pub(crate) enum Command {
     Sim { args: Vec<OsString> },
     /// Run the checks that CI runs, without changing the repository
     Test {
-        /// Run only this step; can be repeated
+        /// Also run the slow checks that CI skips
+        #[arg(long = "full", action = ArgAction::SetTrue, value_parser = tier_parser())]
+        tier: Tier,
+        /// Run only this step, even if it belongs to the full tier; can be repeated
         #[arg(long, value_name = "STEP", value_parser = step_parser())]
         only: Vec<&'static Step>,
-        /// List the steps instead of running them
+        /// List the steps and their tiers instead of running them
         #[arg(long)]
         list: bool,
     },
+    /// Regenerate the CLI, configuration and metrics pages in docs/reference
+    Reference,
     /// Download LibTorch into .cache/libtorch, unless LIBTORCH is set
     Libtorch,
 }
@@ -64,6 +70,10 @@ pub(crate) struct Bench {
 pub(crate) enum Output {
     Text,
     Json,
+}
+
+fn tier_parser() -> impl TypedValueParser<Value = Tier> {
+    BoolValueParser::new().map(|full| if full { Tier::Full } else { Tier::Default })
 }
 
 fn step_parser() -> impl TypedValueParser<Value = &'static Step> {
@@ -89,13 +99,17 @@ mod tests {
     }
 
     fn step_names(line: &str) -> Vec<&'static str> {
-        let Ok(Command::Test { only, .. }) = parse_line(line) else { panic!("{line}") };
-        crate::steps::select(only).iter().map(|step| step.name).collect()
+        let Ok(Command::Test { tier, only, .. }) = parse_line(line) else { panic!("{line}") };
+        crate::steps::select(only, tier).iter().map(|step| step.name).collect()
     }
 
     #[test]
-    fn test_runs_all_steps_in_order_or_the_named_ones() {
-        assert_eq!(step_names("test"), STEPS.each_ref().map(|step| step.name));
+    fn test_runs_the_steps_of_its_tier_or_the_named_ones() {
+        let mut names = Vec::from_iter(STEPS.iter().map(|step| step.name));
+        assert_eq!(step_names("test --full"), names);
+        names.retain(|name| *name != "doc");
+        assert_eq!(step_names("test"), names);
+        assert_eq!(step_names("test --only doc"), ["doc"]);
         assert_eq!(step_names("test --only tidy --only fmt"), ["tidy", "fmt"]);
     }
 

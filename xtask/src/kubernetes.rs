@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use crate::steps::Tier;
 use crate::wheels::{self, Keep, Package, Wheel};
 use crate::{Result, process, python};
 
@@ -37,7 +38,7 @@ os.remove('layer.tgz')
 ";
 
 /// Requires the binaries of the `dev` profile to be built.
-pub(crate) fn check(root: &Path) -> Result<()> {
+pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
     // On other platforms, use the kubectl on PATH.
     let kubectl =
         if wheels::SUPPORTED { KUBECTL.ensure(root)?.join("kubectl") } else { "kubectl".into() };
@@ -50,7 +51,12 @@ pub(crate) fn check(root: &Path) -> Result<()> {
         process::run_to_stderr(&mut python)
     };
     run("check.py", &[])?;
-    run("run.py", &[&process::binaries("debug")?])
+    let binaries = process::binaries("debug")?;
+    match tier {
+        Tier::Default => run("run.py", &[&binaries, Path::new("dev")]),
+        // Without overlay names, run.py runs all overlays.
+        Tier::Full => run("run.py", &[&binaries]),
+    }
 }
 
 #[cfg(test)]

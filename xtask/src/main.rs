@@ -4,7 +4,7 @@
 //! - [`cluster`] implements `demo`, `train`, `bench` and `chaos`; [`sim`] builds the simulator.
 //! - [`steps`] defines the steps of `cargo xtask test`. [`tidy`] checks the source text, using
 //!   [`rules`] for the protocol rules and [`cycles`] for imports.
-//! - [`kubernetes`] checks `deploy/k8s`.
+//! - [`kubernetes`] checks `deploy/k8s`, and [`mod@reference`] generates `docs/reference`.
 //! - [`libtorch`], [`python`] and [`wheels`] download pinned dependencies into `.cache/`.
 
 mod cli;
@@ -14,6 +14,7 @@ mod kubernetes;
 mod libtorch;
 mod process;
 mod python;
+mod reference;
 mod rules;
 mod sim;
 mod steps;
@@ -47,11 +48,12 @@ fn run(command: Command) -> Result<()> {
         Command::Train { args } => cluster::train(root, &args)?,
         Command::Bench(bench) => cluster::bench(root, bench)?,
         Command::Chaos { args } => cluster::chaos(root, &args)?,
-        Command::Sim { args } => process::exec(sim::build_simulator(root)?.args(args))?,
-        Command::Test { list: true, .. } => {
-            steps::STEPS.iter().for_each(|step| println!("{:10} {}", step.name, step.description));
+        Command::Sim { args } => {
+            process::exec(process::command(root, sim::build(root)?).args(args))?;
         }
-        Command::Test { only, .. } => steps::run(root, &steps::select(only))?,
+        Command::Test { list: true, .. } => steps::list(),
+        Command::Test { tier, only, .. } => steps::run(root, &steps::select(only, tier), tier)?,
+        Command::Reference => reference::write(root)?,
         Command::Libtorch => {
             eprintln!("LibTorch is ready in {}", libtorch::ensure(root)?.display());
         }

@@ -2,13 +2,34 @@
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 
 use crate::{Result, libtorch};
+
+/// Commands that share build output must all set this variable, or cargo rebuilds the workspace.
+pub(crate) const CLIPPY_WRAPPER: (&str, &str) = ("RUSTC_WORKSPACE_WRAPPER", "clippy-driver");
 
 /// Returns a `cargo` command that runs in the repository root.
 pub(crate) fn cargo(root: &Path) -> Command {
     command(root, std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+}
+
+/// Returns a `cargo` command that runs clippy while it compiles the workspace's crates. A separate
+/// `cargo clippy` would spend minutes checking all dependencies again.
+pub(crate) fn linting_cargo(root: &Path) -> Command {
+    let mut cargo = cargo(root);
+    cargo.envs([CLIPPY_WRAPPER]);
+    cargo
+}
+
+/// Runs a `cargo build` command again and fails on any warning. Cargo replays cached warnings when
+/// the build is up to date.
+pub(crate) fn deny_warnings(build: &mut Command) -> Result<()> {
+    let replay = output(build.arg("--quiet").stderr(Stdio::piped()))?;
+    if replay.status.success() && replay.stderr.is_empty() {
+        return Ok(());
+    }
+    Err(format!("the build has warnings:\n{}", String::from_utf8_lossy(&replay.stderr)))
 }
 
 /// Returns a command that runs in the repository root with the user's own environment.
@@ -33,21 +54,26 @@ pub(crate) fn command(root: &Path, program: impl AsRef<OsStr>) -> Command {
 
 /// Runs the command to completion. On failure, the error includes the command line.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
-    let status = command
-        .status()
-        .map_err(|error| format!("cannot run `{}`: {error}", command_line(command)))?;
-    if status.success() {
-        Ok(())
-    } else {
-        Err(format!("`{}` failed with {status}", command_line(command)))
+    stdout(command.stdin(Stdio::inherit()).stdout(Stdio::inherit())).map(drop)
+}
+
+/// Runs the command to completion and captures its output, whatever its exit status.
+pub(crate) fn output(command: &mut Command) -> Result<Output> {
+    command.output().map_err(|error| format!("cannot run `{}`: {error}", command_line(command)))
+}
+
+/// Like [`run`], but returns the child's stdout.
+pub(crate) fn stdout(command: &mut Command) -> Result<String> {
+    let Output { status, stdout, .. } = output(command.stderr(Stdio::inherit()))?;
+    if !status.success() {
+        return Err(format!("`{}` failed with {status}", command_line(command)));
     }
+    Ok(String::from_utf8_lossy(&stdout).into_owned())
 }
 
 /// Like [`run`], but redirects the child's stdout to stderr, because stdout is reserved for data.
 pub(crate) fn run_to_stderr(command: &mut Command) -> Result<()> {
-    use std::os::fd::AsFd;
-    let stderr = std::io::stderr().as_fd().try_clone_to_owned();
-    run(command.stdout(stderr.map_or_else(|_| Stdio::null(), Stdio::from)))
+    stdout(command.stdin(Stdio::inherit()).stdout(std::io::stderr())).map(drop)
 }
 
 /// Replaces this process with the command, which then receives signals and sets the exit status.
@@ -79,6 +105,14 @@ mod tests {
     fn error_shows_the_command_line_and_exit_status() {
         let error = run(Command::new("sh").args(["-c", "exit 3"])).unwrap_err();
         assert!(error.contains('3') && error.contains("sh -c exit 3"), "{error}");
+    }
+
+    #[test]
+    fn replayed_warning_fails_the_build() {
+        let mut build = Command::new("sh");
+        run(build.args(["-c", "echo unused >&2"])).unwrap();
+        assert!(deny_warnings(&mut build).unwrap_err().contains("unused"));
+        assert_eq!(deny_warnings(Command::new("sh").args(["-c", "true"])), Ok(()));
     }
 
     #[test]

@@ -1,90 +1,116 @@
 //! Builds and runs the simulator. It replaces clocks, networks and disks at compile time, so it is
 //! built separately from everything else.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::thread;
 
+use crate::steps::Tier;
 use crate::{Result, process};
 
 /// `tokio_unstable` makes the runtime's random choices seedable.
 const FLAGS: &str = "--cfg downpour_sim --cfg tokio_unstable";
 const PROFILE: &str = "sim";
-const SEEDS: &str = "1..21";
-/// The seeds to search for a planted bug.
-const PLANTED_SEEDS: &str = "1..101";
+const DEFAULT_SEEDS: &str = "1..5";
+const FULL_SEEDS: &str = "1..21";
+/// For each planted bug, a seed that is known to find it. A missing or outdated entry only costs
+/// time: the step then searches [`SEARCH_SEEDS`] and prints the seed to enter here.
+const KNOWN_SEEDS: &[(&str, u64)] = &[];
+const SEARCH_SEEDS: &str = "1..101";
 /// The prefix of failures in which a process was killed or did not start. These do not count as
 /// invariant violations.
 const PROCESS_FAILURE: &str = "the process ";
 
-/// Builds the simulator and returns a command that runs it.
-pub(crate) fn build_simulator(root: &Path) -> Result<Command> {
+/// Builds the simulator and returns its path.
+pub(crate) fn build(root: &Path) -> Result<PathBuf> {
     eprintln!("Building downpour-sim");
-    process::run(&mut build(root)?)?;
-    Ok(process::command(root, process::binaries("sim")?.join(PROFILE).join("downpour-sim")))
+    process::run(&mut build_command(root)?)?;
+    Ok(process::binaries("sim")?.join(PROFILE).join("downpour-sim"))
 }
 
-/// Lints while compiling. A separate `cargo clippy` would spend minutes on the dependencies again.
-fn build(root: &Path) -> Result<Command> {
-    let mut build = process::cargo(root);
-    build.args(["build", "--locked", "--package", "downpour-sim", "--profile", PROFILE]);
-    build.env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver").env("RUSTFLAGS", FLAGS);
+fn build_command(root: &Path) -> Result<Command> {
+    let mut cargo = process::linting_cargo(root);
+    cargo.args(["build", "--locked", "--package", "downpour-sim", "--profile", PROFILE]);
     // A separate target directory keeps these flags from invalidating the regular build.
-    build.arg("--target-dir").arg(process::binaries("sim")?);
-    Ok(build)
-}
-
-/// Fails on any warning. Cargo replays cached warnings when the build is up to date.
-fn check_lints(root: &Path) -> Result<()> {
-    let again = build(root)?.arg("--quiet").output().map_err(|error| error.to_string())?;
-    match again.stderr.is_empty() {
-        true => Ok(()),
-        false => Err(String::from_utf8_lossy(&again.stderr).into_owned()),
-    }
+    cargo.env("RUSTFLAGS", FLAGS).arg("--target-dir").arg(process::binaries("sim")?);
+    Ok(cargo)
 }
 
 /// Runs the `sim` step of `cargo xtask test`.
-pub(crate) fn check(root: &Path) -> Result<()> {
-    let mut seeds = build_simulator(root)?;
-    check_lints(root)?;
-    process::run(seeds.args(["--seeds", SEEDS]))?;
-    process::run(build_simulator(root)?.args(["--crash", "all"]))?;
-    check_determinism(root)?;
-    // Test the simulation itself: it must find every planted bug.
-    let bugs = build_simulator(root)?.arg("--bugs").output().map_err(|error| error.to_string())?;
-    if !bugs.status.success() || bugs.stdout.is_empty() {
-        return Err(format!("the simulator listed no planted bugs: {}", describe(&bugs)));
+pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
+    let program = build(root)?;
+    process::deny_warnings(&mut build_command(root)?)?;
+    let sim = || process::command(root, &program);
+    let seeds = if tier == Tier::Full { FULL_SEEDS } else { DEFAULT_SEEDS };
+    process::run(sim().args(["--seeds", seeds]))?;
+    if tier == Tier::Full {
+        process::run(sim().args(["--crash", "all"]))?;
     }
-    for bug in String::from_utf8_lossy(&bugs.stdout).lines() {
-        let mut run = build_simulator(root)?;
-        run.args(["--seeds", PLANTED_SEEDS, "--until-found", "--plant", bug, "-o", "json"]);
-        let output = run.output().map_err(|error| error.to_string())?;
-        if !found_violation(&output) {
-            return Err(format!("planted bug {bug} was not found: {}", describe(&output)));
+    let runs = in_parallel(&["1", "1"], |seed| {
+        process::output(sim().args(["--seed", seed, "-o", "json"]))
+    })?;
+    compare_runs(&runs[0], &runs[1])?;
+
+    // Test the simulation itself: it must find every planted bug.
+    let bugs = process::stdout(sim().arg("--bugs"))?;
+    let bugs = Vec::from_iter(bugs.lines());
+    if bugs.is_empty() {
+        return Err("the simulator listed no planted bugs".into());
+    }
+    let search = |bug: &str, seeds: &str| {
+        process::output(sim().args([
+            "--seeds",
+            seeds,
+            "--until-found",
+            "--plant",
+            bug,
+            "-o",
+            "json",
+        ]))
+    };
+    let found =
+        in_parallel(&bugs, |bug| match KNOWN_SEEDS.iter().find(|(name, _)| *name == bug) {
+            Some((_, seed)) => Ok(violating_seed(&search(bug, &format!("{seed}..{}", seed + 1))?)),
+            None => Ok(None),
+        })?;
+    for (bug, seed) in bugs.iter().zip(found) {
+        if let Some(seed) = seed {
+            eprintln!("Seed {seed} found planted bug {bug}");
+            continue;
         }
-        eprintln!("Found planted bug {bug}");
+        let output = search(bug, SEARCH_SEEDS)?;
+        let seed = violating_seed(&output)
+            .ok_or_else(|| format!("planted bug {bug} was not found: {}", describe(&output)))?;
+        eprintln!("Seed {seed} found planted bug {bug}; update KNOWN_SEEDS in {}", file!());
     }
     Ok(())
 }
 
-/// Returns true if a multi-seed run violated an invariant.
-fn found_violation(output: &Output) -> bool {
+/// Calls `run` for each item, on one thread per core, and returns the results in order.
+fn in_parallel<T: Send>(items: &[&str], run: impl Fn(&str) -> Result<T> + Sync) -> Result<Vec<T>> {
+    let cores = thread::available_parallelism().map_or(1, usize::from);
+    thread::scope(|scope| {
+        let threads: Vec<_> = items
+            .chunks(items.len().div_ceil(cores))
+            .map(|chunk| scope.spawn(|| Vec::from_iter(chunk.iter().map(|item| run(item)))))
+            .collect();
+        threads.into_iter().flat_map(|thread| thread.join().expect("a run panicked")).collect()
+    })
+}
+
+/// Returns the first seed that violated an invariant, given the JSON report of a `--seeds` run.
+fn violating_seed(output: &Output) -> Option<u64> {
     let report = String::from_utf8_lossy(&output.stdout);
-    let mut failures = report.split(r#""failure":""#).skip(1);
-    output.status.code() == Some(1) && failures.any(|failure| !failure.starts_with(PROCESS_FAILURE))
+    let mut failures =
+        report.split(r#""seed":"#).filter_map(|rest| rest.split_once(r#","failure":""#));
+    let (seed, _) = failures.find(|(_, failure)| !failure.starts_with(PROCESS_FAILURE))?;
+    seed.parse().ok().filter(|_| output.status.code() == Some(1))
 }
 
 fn describe(output: &Output) -> String {
     let [report, errors] =
         [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
     format!("{}\n{report}{errors}", output.status)
-}
-
-fn check_determinism(root: &Path) -> Result<()> {
-    let run = || {
-        let output = build_simulator(root)?.args(["--seed", "1", "-o", "json"]).output();
-        output.map_err(|error| error.to_string())
-    };
-    compare_runs(&run()?, &run()?)
 }
 
 /// Checks that both runs succeeded and printed the same report.
@@ -123,14 +149,17 @@ mod tests {
         let killed =
             r#"{"seed":1,"failure":"the process ended with signal: 14","command":"again"}"#;
         let broken = r#"{"seed":2,"failure":"replicas diverged","command":"again"}"#;
-        assert!(found_violation(&output(exit(1), &report(broken))));
-        assert!(found_violation(&output(exit(1), &report(&format!("{killed},{broken}")))));
-        assert!(!found_violation(&output(exit(1), &report(killed))));
-        assert!(!found_violation(&output(exit(0), &report(""))));
+        assert_eq!(violating_seed(&output(exit(1), &report(broken))), Some(2));
+        assert_eq!(
+            violating_seed(&output(exit(1), &report(&format!("{killed},{broken}")))),
+            Some(2)
+        );
+        assert_eq!(violating_seed(&output(exit(1), &report(killed))), None);
+        assert_eq!(violating_seed(&output(exit(0), &report(""))), None);
         // Unknown bug name.
-        assert!(!found_violation(&output(exit(2), "")));
+        assert_eq!(violating_seed(&output(exit(2), "")), None);
         // Killed by SIGALRM.
-        assert!(!found_violation(&output(14, &report(broken))));
+        assert_eq!(violating_seed(&output(14, &report(broken))), None);
     }
 
     #[test]

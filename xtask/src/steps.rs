@@ -5,79 +5,88 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::wheels::{self, Keep, Package, Wheel};
-use crate::{Result, kubernetes, libtorch, process, python, sim, tidy};
+use crate::{Result, kubernetes, libtorch, process, python, reference, sim, tidy};
+
+/// How much to test. CI runs the default tier; `--full` adds the slow checks.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Tier {
+    Default,
+    Full,
+}
 
 pub(crate) struct Step {
     pub(crate) name: &'static str,
-    pub(crate) description: &'static str,
-    run: fn(&Path) -> Result<()>,
+    /// The lowest tier that includes this step.
+    tier: Tier,
+    description: &'static str,
+    run: fn(&Path, Tier) -> Result<()>,
 }
 
 /// Fast steps come first. Each step builds what it needs, so `--only` can run it alone.
 pub(crate) static STEPS: [Step; 10] = [
     Step {
         name: "fmt",
+        tier: Tier::Default,
         description: "formatting (`cargo fmt --all` fixes it)",
-        run: |root| process::run(process::cargo(root).args(["fmt", "--all", "--check"])),
+        run: |root, _| process::run(process::cargo(root).args(["fmt", "--all", "--check"])),
     },
     Step {
         name: "tidy",
+        tier: Tier::Default,
         description: "file sizes, line lengths, forbidden words and import cycles",
-        run: tidy::check,
+        run: |root, _| tidy::check(root),
     },
     Step {
         name: "deny",
+        tier: Tier::Default,
         description: "dependency licenses, sources and duplicates (deny.toml)",
-        run: deny,
+        run: |root, _| deny(root),
     },
     Step {
-        name: "clippy",
-        description: "lints; warnings are errors",
-        run: |root| {
-            libtorch::ensure(root)?;
-            let mut clippy = process::cargo(root);
-            clippy.args(["clippy", "--locked", "--workspace", "--all-targets"]);
-            process::run(clippy.args(["--", "--deny=warnings"]))
-        },
+        name: "build",
+        tier: Tier::Default,
+        description: "all targets, with clippy; warnings are errors",
+        run: |root, _| process::deny_warnings(&mut build(root)?),
     },
-    Step { name: "build", description: "all binaries and tests", run: build },
+    Step {
+        name: "reference",
+        tier: Tier::Default,
+        description: "docs/reference is up to date (`cargo xtask reference` updates it)",
+        run: |root, _| reference::check(root),
+    },
     Step {
         name: "test",
-        description: "unit, property, integration and process tests",
-        run: |root| {
-            build(root)?;
-            let python = python::ensure(root)?;
-            let mut nextest = tool(root, "nextest")?;
-            nextest.args(["run", "--locked", "--workspace", "--profile=ci"]);
-            // Tests that need Python packages are skipped unless this variable is set.
-            process::run(nextest.env("DOWNPOUR_TEST_PYTHONPATH", python))
-        },
+        tier: Tier::Default,
+        description: "unit, property, integration and process tests (--full adds the slow ones)",
+        run: test,
     },
     Step {
         name: "sim",
-        description: "deterministic simulation: 20 seeds, crash points and planted bugs",
+        tier: Tier::Default,
+        description: "simulation and planted bugs (--full adds more seeds and all crash points)",
         run: sim::check,
     },
     Step {
         name: "k8s",
-        description: "deploy/k8s: validate the manifests and run their pods as processes",
-        run: |root| {
-            build(root)?;
-            kubernetes::check(root)
-        },
+        tier: Tier::Default,
+        description: "validate deploy/k8s and run the dev pods as processes (--full adds prod)",
+        run: |root, tier| build(root).and_then(|_| kubernetes::check(root, tier)),
     },
     Step {
         name: "doctest",
+        tier: Tier::Default,
         description: "examples in the API documentation",
-        run: |root| {
+        run: |root, _| {
             libtorch::ensure(root)?;
-            process::run(process::cargo(root).args(["test", "--locked", "--workspace", "--doc"]))
+            let mut cargo = process::linting_cargo(root);
+            process::run(cargo.args(["test", "--locked", "--workspace", "--doc"]))
         },
     },
     Step {
         name: "doc",
+        tier: Tier::Full,
         description: "API documentation; warnings are errors",
-        run: |root| {
+        run: |root, _| {
             libtorch::ensure(root)?;
             let mut doc = process::cargo(root);
             doc.args(["doc", "--locked", "--workspace", "--no-deps"]);
@@ -88,13 +97,21 @@ pub(crate) static STEPS: [Step; 10] = [
     },
 ];
 
-/// Returns the steps named with `--only`, or all steps if there are none.
-pub(crate) fn select(only: Vec<&'static Step>) -> Vec<&'static Step> {
-    if only.is_empty() { STEPS.iter().collect() } else { only }
+/// Prints the name, tier and description of every step.
+pub(crate) fn list() {
+    for Step { name, tier, description, .. } in &STEPS {
+        let tier = if *tier == Tier::Full { "full" } else { "default" };
+        println!("{name:10} {tier:8} {description}");
+    }
+}
+
+/// Returns the steps named with `--only`, or all steps of the tier if there are none.
+pub(crate) fn select(only: Vec<&'static Step>, tier: Tier) -> Vec<&'static Step> {
+    if only.is_empty() { STEPS.iter().filter(|step| step.tier <= tier).collect() } else { only }
 }
 
 /// Runs the steps and stops at the first failure.
-pub(crate) fn run(root: &Path, steps: &[&'static Step]) -> Result<()> {
+pub(crate) fn run(root: &Path, steps: &[&'static Step], tier: Tier) -> Result<()> {
     // Report an unsupported Python version now rather than after the build.
     if steps.iter().any(|step| ["test", "k8s"].contains(&step.name)) {
         python::check()?;
@@ -104,10 +121,10 @@ pub(crate) fn run(root: &Path, steps: &[&'static Step]) -> Result<()> {
     for (index, step) in steps.iter().enumerate() {
         eprintln!("\n==> {}/{} {}: {}", index + 1, steps.len(), step.name, step.description);
         let step_started = Instant::now();
-        (step.run)(root).map_err(|error| {
+        (step.run)(root, tier).map_err(|error| {
+            let (name, full) = (step.name, if tier == Tier::Full { " --full" } else { "" });
             format!(
-                "step `{0}` failed: {error}\n\nTo rerun it: cargo xtask test --only {0}",
-                step.name
+                "step `{name}` failed: {error}\n\nTo rerun it: cargo xtask test{full} --only {name}"
             )
         })?;
         times.push((step.name, step_started.elapsed()));
@@ -123,12 +140,35 @@ fn seconds(time: Duration) -> String {
     format!("{:.1} s", time.as_secs_f64())
 }
 
-/// Includes the tests, because dev-dependencies enable extra features: a build without them would
-/// compile many dependencies a second time.
-fn build(root: &Path) -> Result<()> {
+/// Builds and lints all targets, and returns the command that did so.
+///
+/// Steps that need only the binaries call this too: dev-dependencies enable extra features, so a
+/// build without the tests would compile many dependencies a second time.
+pub(crate) fn build(root: &Path) -> Result<Command> {
     libtorch::ensure(root)?;
-    let mut build = process::cargo(root);
-    process::run(build.args(["build", "--locked", "--workspace", "--bins", "--tests"]))
+    let mut cargo = process::linting_cargo(root);
+    process::run(cargo.args(["build", "--locked", "--workspace", "--all-targets"]))?;
+    Ok(cargo)
+}
+
+fn test(root: &Path, tier: Tier) -> Result<()> {
+    build(root)?;
+    let python = python::ensure(root)?;
+    let profile = if tier == Tier::Full { "--profile=full" } else { "--profile=ci" };
+    let nextest = |action| -> Result<Command> {
+        let mut nextest = tool(root, "nextest")?;
+        nextest.args([action, "--locked", "--workspace", profile]).envs([process::CLIPPY_WRAPPER]);
+        Ok(nextest)
+    };
+    // Tests that need Python packages are skipped unless this variable is set.
+    process::run(nextest("run")?.env("DOWNPOUR_TEST_PYTHONPATH", python))?;
+    if tier == Tier::Default {
+        let mut list = nextest("list")?;
+        list.args(["--ignore-default-filter", "--filterset=not default()"]);
+        let slow = process::stdout(list.args(["--message-format=oneline", "--cargo-quiet"]))?;
+        eprintln!("{} slow tests were left for `cargo xtask test --full`", slow.lines().count());
+    }
+    Ok(())
 }
 
 /// Skips advisories: their database must be fetched on every run, and a new advisory would fail an
@@ -196,12 +236,11 @@ mod tests {
 
     #[test]
     fn run_stops_at_the_first_failure_and_names_the_step() {
-        static STEPS: [Step; 3] = [
-            Step { name: "good", description: "", run: |_| Ok(()) },
-            Step { name: "bad", description: "", run: |_| Err("broken".into()) },
-            Step { name: "later", description: "", run: |_| panic!("ran after a failure") },
-        ];
-        let error = run(Path::new("."), &STEPS.each_ref()).unwrap_err();
+        const GOOD: Step =
+            Step { name: "good", tier: Tier::Default, description: "", run: |_, _| Ok(()) };
+        const BAD: Step = Step { name: "bad", run: |_, _| Err("broken".into()), ..GOOD };
+        const LATER: Step = Step { run: |_, _| panic!("ran after a failure"), ..GOOD };
+        let error = run(Path::new("."), &[&GOOD, &BAD, &LATER], Tier::Default).unwrap_err();
         assert!(error.contains("`bad`") && error.contains("broken"), "{error}");
     }
 }

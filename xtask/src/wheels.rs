@@ -149,7 +149,7 @@ fn python() -> Result<&'static str> {
     })
 }
 
-fn create(directory: &Path) -> Result<()> {
+pub(crate) fn create(directory: &Path) -> Result<()> {
     fs::create_dir_all(directory)
         .map_err(|error| format!("cannot create {}: {error}", directory.display()))
 }
@@ -164,11 +164,11 @@ fn remove(directory: &Path) -> Result<()> {
     }
 }
 
-fn write(path: &Path, content: &str) -> Result<()> {
+pub(crate) fn write(path: &Path, content: &str) -> Result<()> {
     fs::write(path, content).map_err(|error| format!("cannot write {}: {error}", path.display()))
 }
 
-fn has_content(path: &Path, content: &str) -> bool {
+pub(crate) fn has_content(path: &Path, content: &str) -> bool {
     fs::read_to_string(path).is_ok_and(|found| found == content)
 }
 
