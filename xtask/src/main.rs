@@ -1,40 +1,37 @@
-//! What a newcomer or CI runs: `cargo xtask <command>`.
+//! Development tasks, run as `cargo xtask <command>`.
 //!
-//! Follow one command: [`args`] parses it, [`libtorch`] makes sure that LibTorch is there (through
-//! [`wheels`], which downloads pinned wheels), [`process`] runs the compiler and the programs.
-//! [`gate`] is `cargo xtask test`, step by step; [`tidy`] holds its rules about the text of the
-//! repository ([`rules`]: that each rule of the protocol names its tests), [`kubernetes`] checks `deploy/k8s`. [`cluster`] is `demo`, `train`, `bench` and `chaos`;
-//! [`sim`] builds the simulation.
-//!
-//! There are no dependencies here: the first line is printed seconds after a fresh clone.
+//! - [`cli`] parses the command line, and [`process`] runs cargo and the binaries it builds.
+//! - [`cluster`] implements `demo`, `train`, `bench` and `chaos`; [`sim`] builds the simulator.
+//! - [`steps`] defines the steps of `cargo xtask test`. [`tidy`] checks the source text, using
+//!   [`rules`] for the protocol rules and [`cycles`] for imports.
+//! - [`kubernetes`] checks `deploy/k8s`, and [`mod@reference`] generates `docs/reference`.
+//! - [`libtorch`], [`python`] and [`wheels`] download pinned dependencies into `.cache/`.
 
-mod args;
+mod cli;
 mod cluster;
-mod gate;
+mod cycles;
 mod kubernetes;
 mod libtorch;
 mod process;
 mod python;
+mod reference;
 mod rules;
 mod sim;
+mod steps;
 mod tidy;
 mod wheels;
 
 use std::path::Path;
 use std::process::ExitCode;
 
-/// What went wrong, for a person. Nothing here is recovered from, so a type would tell no more.
+use cli::Command;
+
+/// Errors are plain messages, because they are only ever printed.
 type Result<T, E = String> = std::result::Result<T, E>;
 
 fn main() -> ExitCode {
-    let command = match args::parse(std::env::args_os().skip(1)) {
-        Ok(command) => command,
-        Err(error) => {
-            eprintln!("error: {error}\n\n{}", args::USAGE);
-            return ExitCode::from(2);
-        }
-    };
-    match run(&command) {
+    let command = cli::parse(std::env::args_os().collect()).unwrap_or_else(|error| error.exit());
+    match run(command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("error: {error}");
@@ -43,23 +40,23 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(command: &args::Command) -> Result<()> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask lies in the workspace");
+fn run(command: Command) -> Result<()> {
+    let root =
+        Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask is inside the workspace");
     match command {
-        args::Command::Help => println!("{}", args::USAGE),
-        args::Command::Libtorch => {
-            let prefix = libtorch::ensure(root)?;
-            eprintln!("LibTorch is ready in {}", prefix.display());
+        Command::Demo { output } => cluster::demo(root, output)?,
+        Command::Train { args } => cluster::train(root, &args)?,
+        Command::Bench(bench) => cluster::bench(root, bench)?,
+        Command::Chaos { args } => cluster::chaos(root, &args)?,
+        Command::Sim { args } => {
+            process::exec(process::command(root, sim::build(root)?).args(args))?;
         }
-        args::Command::Test { steps } => gate::run(root, steps)?,
-        args::Command::ListSteps => {
-            gate::STEPS.iter().for_each(|step| println!("{:10} {}", step.name, step.what));
+        Command::Test { list: true, .. } => steps::list(),
+        Command::Test { tier, only, .. } => steps::run(root, &steps::select(only, tier), tier)?,
+        Command::Reference => reference::write(root)?,
+        Command::Libtorch => {
+            eprintln!("LibTorch is ready in {}", libtorch::ensure(root)?.display());
         }
-        args::Command::Demo { output } => cluster::demo(root, *output)?,
-        args::Command::Bench(bench) => cluster::bench(root, *bench)?,
-        args::Command::Train { args } => cluster::train(root, args)?,
-        args::Command::Chaos { args } => cluster::chaos(root, args)?,
-        args::Command::Sim { args } => process::exec(sim::built(root)?.args(args))?,
     }
     Ok(())
 }

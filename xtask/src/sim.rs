@@ -1,100 +1,128 @@
-//! The simulation (docs/simulation.md): the same code with other clocks, networks and disks, so it is compiled apart from everything else.
+//! Builds and runs the simulator. It replaces clocks, networks and disks at compile time, so it is
+//! built separately from everything else.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::thread;
 
+use crate::steps::Tier;
 use crate::{Result, process};
 
-/// `tokio_unstable` lets a runtime's own choices follow from a seed.
+/// `tokio_unstable` makes the runtime's random choices seedable.
 const FLAGS: &str = "--cfg downpour_sim --cfg tokio_unstable";
 const PROFILE: &str = "sim";
-const SEEDS: &str = "1..21";
-/// Where planted bugs are looked for: the first twelve find all of them.
-const PLANTED_SEEDS: &str = "1..101";
-/// So begins what the simulation says of a process that was killed or did not start, and so broke no promise.
-const NO_FIND: &str = "the process ";
+const DEFAULT_SEEDS: &str = "1..5";
+const FULL_SEEDS: &str = "1..21";
+/// For each planted bug, a seed that is known to find it. A missing or outdated entry only costs
+/// time: the step then searches [`SEARCH_SEEDS`] and prints the seed to enter here.
+const KNOWN_SEEDS: &[(&str, u64)] = &[];
+const SEARCH_SEEDS: &str = "1..101";
+/// The prefix of failures in which a process was killed or did not start. These do not count as
+/// invariant violations.
+const PROCESS_FAILURE: &str = "the process ";
 
-/// The program, up to date.
-pub(crate) fn built(root: &Path) -> Result<Command> {
+/// Builds the simulator and returns its path.
+pub(crate) fn build(root: &Path) -> Result<PathBuf> {
     eprintln!("Building downpour-sim");
-    process::run(&mut build(root)?)?;
-    Ok(process::command(root, process::binaries("sim")?.join(PROFILE).join("downpour-sim")))
+    process::run(&mut build_command(root)?)?;
+    Ok(process::binaries("sim")?.join(PROFILE).join("downpour-sim"))
 }
 
-/// Clippy's compiler lints what it compiles. `cargo clippy` would first read all dependencies once more, for minutes.
-fn build(root: &Path) -> Result<Command> {
-    let mut build = process::cargo(root);
-    build.args(["build", "--locked", "--package", "downpour-sim", "--profile", PROFILE]);
-    build.env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver").env("RUSTFLAGS", FLAGS);
-    // Other flags, another folder: neither build throws the other away.
-    build.arg("--target-dir").arg(process::binaries("sim")?);
-    Ok(build)
+fn build_command(root: &Path) -> Result<Command> {
+    let mut cargo = process::linting_cargo(root);
+    cargo.args(["build", "--locked", "--package", "downpour-sim", "--profile", PROFILE]);
+    // A separate target directory keeps these flags from invalidating the regular build.
+    cargo.env("RUSTFLAGS", FLAGS).arg("--target-dir").arg(process::binaries("sim")?);
+    Ok(cargo)
 }
 
-/// Building what is built shows its warnings again: there must be none.
-fn check_lints(root: &Path) -> Result<()> {
-    let again = build(root)?.arg("--quiet").output().map_err(|error| error.to_string())?;
-    match again.stderr.is_empty() {
-        true => Ok(()),
-        false => Err(String::from_utf8_lossy(&again.stderr).into_owned()),
+/// Runs the `sim` step of `cargo xtask test`.
+pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
+    let program = build(root)?;
+    process::deny_warnings(&mut build_command(root)?)?;
+    let sim = || process::command(root, &program);
+    let seeds = if tier == Tier::Full { FULL_SEEDS } else { DEFAULT_SEEDS };
+    process::run(sim().args(["--seeds", seeds]))?;
+    if tier == Tier::Full {
+        process::run(sim().args(["--crash", "all"]))?;
     }
-}
+    let runs = in_parallel(&["1", "1"], |seed| {
+        process::output(sim().args(["--seed", seed, "-o", "json"]))
+    })?;
+    compare_runs(&runs[0], &runs[1])?;
 
-/// What CI checks.
-pub(crate) fn check(root: &Path) -> Result<()> {
-    let mut seeds = built(root)?;
-    check_lints(root)?;
-    process::run(seeds.args(["--seeds", SEEDS]))?;
-    process::run(built(root)?.args(["--crash", "all"]))?;
-    same_seed_same_bytes(root)?;
-    // Bugs are put back one after the other: the simulation itself is tested so.
-    let bugs = built(root)?.arg("--bugs").output().map_err(|error| error.to_string())?;
-    if !bugs.status.success() || bugs.stdout.is_empty() {
-        return Err(format!("the simulation names no bugs: {}", said(&bugs)));
+    // Test the simulation itself: it must find every planted bug.
+    let bugs = process::stdout(sim().arg("--bugs"))?;
+    let bugs = Vec::from_iter(bugs.lines());
+    if bugs.is_empty() {
+        return Err("the simulator listed no planted bugs".into());
     }
-    for bug in String::from_utf8_lossy(&bugs.stdout).lines() {
-        let mut run = built(root)?;
-        run.args(["--seeds", PLANTED_SEEDS, "--until-found", "--plant", bug, "-o", "json"]);
-        let output = run.output().map_err(|error| error.to_string())?;
-        if !found(&output) {
-            return Err(format!("{bug} was put back and not found: {}", said(&output)));
+    let search = |bug: &str, seeds: &str| {
+        process::output(sim().args([
+            "--seeds",
+            seeds,
+            "--until-found",
+            "--plant",
+            bug,
+            "-o",
+            "json",
+        ]))
+    };
+    let found =
+        in_parallel(&bugs, |bug| match KNOWN_SEEDS.iter().find(|(name, _)| *name == bug) {
+            Some((_, seed)) => Ok(violating_seed(&search(bug, &format!("{seed}..{}", seed + 1))?)),
+            None => Ok(None),
+        })?;
+    for (bug, seed) in bugs.iter().zip(found) {
+        if let Some(seed) = seed {
+            eprintln!("Seed {seed} found planted bug {bug}");
+            continue;
         }
-        eprintln!("{bug} was put back and found");
+        let output = search(bug, SEARCH_SEEDS)?;
+        let seed = violating_seed(&output)
+            .ok_or_else(|| format!("planted bug {bug} was not found: {}", describe(&output)))?;
+        eprintln!("Seed {seed} found planted bug {bug}; update KNOWN_SEEDS in {}", file!());
     }
     Ok(())
 }
 
-/// Whether a run of many seeds broke a promise.
-fn found(output: &Output) -> bool {
-    let report = String::from_utf8_lossy(&output.stdout);
-    let mut failures = report.split(r#""failure":""#).skip(1);
-    output.status.code() == Some(1) && failures.any(|failure| !failure.starts_with(NO_FIND))
+/// Calls `run` for each item, on one thread per core, and returns the results in order.
+fn in_parallel<T: Send>(items: &[&str], run: impl Fn(&str) -> Result<T> + Sync) -> Result<Vec<T>> {
+    let cores = thread::available_parallelism().map_or(1, usize::from);
+    thread::scope(|scope| {
+        let threads: Vec<_> = items
+            .chunks(items.len().div_ceil(cores))
+            .map(|chunk| scope.spawn(|| Vec::from_iter(chunk.iter().map(|item| run(item)))))
+            .collect();
+        threads.into_iter().flat_map(|thread| thread.join().expect("a run panicked")).collect()
+    })
 }
 
-fn said(output: &Output) -> String {
+/// Returns the first seed that violated an invariant, given the JSON report of a `--seeds` run.
+fn violating_seed(output: &Output) -> Option<u64> {
+    let report = String::from_utf8_lossy(&output.stdout);
+    let mut failures =
+        report.split(r#""seed":"#).filter_map(|rest| rest.split_once(r#","failure":""#));
+    let (seed, _) = failures.find(|(_, failure)| !failure.starts_with(PROCESS_FAILURE))?;
+    seed.parse().ok().filter(|_| output.status.code() == Some(1))
+}
+
+fn describe(output: &Output) -> String {
     let [report, errors] =
         [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
     format!("{}\n{report}{errors}", output.status)
 }
 
-fn same_seed_same_bytes(root: &Path) -> Result<()> {
-    let run = || {
-        let output = built(root)?.args(["--seed", "1", "-o", "json"]).output();
-        output.map_err(|error| error.to_string())
-    };
-    same(&run()?, &run()?)
-}
-
-/// Two runs that went well and said the same.
-fn same(first: &Output, second: &Output) -> Result<()> {
+/// Checks that both runs succeeded and printed the same report.
+fn compare_runs(first: &Output, second: &Output) -> Result<()> {
     for output in [first, second] {
         if !output.status.success() || output.stdout.is_empty() {
-            return Err(format!("seed 1 did not go well: {}", said(output)));
+            return Err(format!("seed 1 failed: {}", describe(output)));
         }
     }
     match first.stdout == second.stdout {
         true => Ok(()),
-        false => Err("seed 1 went another way the second time".into()),
+        false => Err("the simulation is not deterministic: two runs of seed 1 differ".into()),
     }
 }
 
@@ -110,34 +138,37 @@ mod tests {
         Output { status, stdout: stdout.into(), stderr: Vec::new() }
     }
 
-    /// As wait(2) tells it.
+    /// Encodes an exit code as a wait(2) status.
     fn exit(code: i32) -> i32 {
         code << 8
     }
 
     #[test]
-    fn only_a_broken_promise_is_a_find() {
+    fn only_an_invariant_violation_counts_as_found() {
         let report = |failures: &str| format!(r#"{{"seeds":2,"failures":[{failures}],"cuts":7}}"#);
         let killed =
             r#"{"seed":1,"failure":"the process ended with signal: 14","command":"again"}"#;
-        let broken = r#"{"seed":2,"failure":"members are equal: no","command":"again"}"#;
-        assert!(found(&output(exit(1), &report(broken))));
-        assert!(found(&output(exit(1), &report(&format!("{killed},{broken}")))));
-        assert!(!found(&output(exit(1), &report(killed))));
-        assert!(!found(&output(exit(0), &report(""))));
-        // It knows no such bug.
-        assert!(!found(&output(exit(2), "")));
-        // Killed by its alarm.
-        assert!(!found(&output(14, &report(broken))));
+        let broken = r#"{"seed":2,"failure":"replicas diverged","command":"again"}"#;
+        assert_eq!(violating_seed(&output(exit(1), &report(broken))), Some(2));
+        assert_eq!(
+            violating_seed(&output(exit(1), &report(&format!("{killed},{broken}")))),
+            Some(2)
+        );
+        assert_eq!(violating_seed(&output(exit(1), &report(killed))), None);
+        assert_eq!(violating_seed(&output(exit(0), &report(""))), None);
+        // Unknown bug name.
+        assert_eq!(violating_seed(&output(exit(2), "")), None);
+        // Killed by SIGALRM.
+        assert_eq!(violating_seed(&output(14, &report(broken))), None);
     }
 
     #[test]
-    fn what_failed_or_said_nothing_is_not_the_same() {
+    fn determinism_check_rejects_failed_or_empty_runs() {
         let good = output(exit(0), "{}");
-        assert_eq!(same(&good, &good), Ok(()));
-        assert!(same(&good, &output(exit(0), "{ }")).is_err());
+        assert_eq!(compare_runs(&good, &good), Ok(()));
+        assert!(compare_runs(&good, &output(exit(0), "{ }")).is_err());
         for bad in [output(exit(0), ""), output(exit(1), "{}")] {
-            assert!(same(&bad, &bad).is_err(), "{bad:?}");
+            assert!(compare_runs(&bad, &bad).is_err(), "{bad:?}");
         }
     }
 }
