@@ -1,15 +1,15 @@
 # syntax=docker/dockerfile:1
-# One image with every program. From the root of the repository:
+# Builds one image with all Downpour binaries. Run from the repository root:
 #     docker build -f deploy/k8s/Dockerfile -t downpour:0.1.0 .
 
 FROM rust:1.90-slim-bookworm AS build
-# pip fetches LibTorch; the linker is gcc's.
+# pip downloads LibTorch, and g++ provides the linker.
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends g++ python3-pip \
     && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
-# LibTorch is half a gigabyte: the cache keeps it, and what was compiled, from one build to the next.
+# Cache mounts keep LibTorch (about 500 MB) and compiled artifacts between builds.
 RUN --mount=type=cache,target=/src/.cache \
     --mount=type=cache,target=/src/target \
     --mount=type=cache,target=/usr/local/cargo/registry \
@@ -22,7 +22,8 @@ RUN --mount=type=cache,target=/src/.cache \
     && cp -a /src/.cache/libtorch/lib/. /image/lib/ \
     && cp -a /src/.cache/libtorch/licenses/. /src/LICENSE /image/licenses/
 
-# The same release of Debian as the build: glibc and libstdc++ fit. A shell is needed by the preStop hook.
+# Same Debian release as the build stage, so glibc and libstdc++ match. The preStop hook needs a
+# shell.
 FROM debian:bookworm-slim
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends ca-certificates libgomp1 libstdc++6 \
@@ -30,7 +31,7 @@ RUN apt-get update \
 COPY --from=build /image/bin/ /usr/local/bin/
 COPY --from=build /image/lib/ /usr/local/lib/downpour/
 COPY --from=build /image/licenses/ /usr/share/doc/downpour/
-# The worker was linked against LibTorch where it was built.
+# The worker's link-time path to LibTorch exists only in the build stage.
 ENV LD_LIBRARY_PATH=/usr/local/lib/downpour
-# Nobody, and in numbers, so that Kubernetes can see that it is not root.
+# A numeric user ID lets Kubernetes verify runAsNonRoot.
 USER 65532:65532

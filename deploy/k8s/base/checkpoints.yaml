@@ -1,5 +1,5 @@
-# Servers write shards here and coordinators manifests; restoring reads them. Taken by everybody together, so on one node this will do,
-# and beyond it the access mode must be ReadWriteMany, or a bucket takes the volume's place.
+# Checkpoint storage, shared by servers (shard files) and coordinators (manifests). ReadWriteOnce
+# works on a single node only. With several nodes, use ReadWriteMany or a bucket.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

@@ -1,4 +1,5 @@
-# Names of the members. They must be known before the members are ready, for that they become only by finding each other.
+# Headless Service for the coordinators. Names must resolve before the pods are ready, because
+# readiness requires an elected leader.
 apiVersion: v1
 kind: Service
 metadata:
@@ -41,7 +42,7 @@ metadata:
 spec:
   serviceName: downpour-coordinator
   replicas: 3
-  # All at once: the first start needs every member.
+  # Start all pods together: bootstrapping the Raft group needs every member.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -54,7 +55,7 @@ spec:
     spec:
       serviceAccountName: downpour
       automountServiceAccountToken: false
-      # After SIGTERM: leadership is handed over, then up to shutdown_ms (10 s) and 2 s for connections.
+      # Covers the leadership transfer, shutdown_ms (10 s) and 2 s to close connections.
       terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
@@ -87,7 +88,7 @@ spec:
             - name: DOWNPOUR_ADVERTISE
               value: $(POD_NAME).downpour-coordinator:7070
           envFrom:
-            # AWS_*, where checkpoints go to a bucket: this one writes their manifests.
+            # AWS_* variables for checkpoints in a bucket. Coordinators write the manifests.
             - secretRef:
                 name: downpour-bucket
                 optional: true

@@ -9,8 +9,9 @@ resources:
   - checkpoints.yaml
   - network.yaml
 
-# Their names are those of nothing else: kustomize puts the hash behind the same name in a Role's resourceNames too.
-# Names get a hash of the content: a changed setting changes the pod template, and so rolls exactly the pods that read it.
+# kustomize appends a content hash to these names, so a changed setting restarts only the pods that
+# read it. Do not reuse the name of another object: the hash would also be appended to that name in
+# a Role's resourceNames.
 configMapGenerator:
   - name: downpour-addresses
     literals:
@@ -25,7 +26,7 @@ configMapGenerator:
     files:
       - config/worker.toml
 
-# Not in selectors, which cannot be changed: those name `name` and `component`, by hand.
+# Selectors are immutable, so they are written by hand and use only `name` and `component`.
 labels:
   - pairs:
       app.kubernetes.io/name: downpour
@@ -34,7 +35,8 @@ labels:
       app.kubernetes.io/managed-by: kustomize
     includeSelectors: false
     includeTemplates: true
-  # Not by `includeTemplates`, which would write it on the claims of volumes too: those cannot be changed, and the next version could not be applied.
+  # `includeTemplates` would also label volumeClaimTemplates. Those are immutable, so the next
+  # version could not be applied.
   - pairs:
       app.kubernetes.io/version: 0.1.0
     fields:

@@ -1,5 +1,5 @@
-# Nobody is let in but by the policies below. Without TLS these are all that stands between a stranger and the model:
-# they work only where the cluster's network plug-in enforces NetworkPolicy.
+# Denies all ingress except what the policies below allow. Downpour has no TLS, so these policies
+# are the only access control. They have no effect unless the network plugin enforces NetworkPolicy.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -10,7 +10,7 @@ spec:
       app.kubernetes.io/name: downpour
   policyTypes: [Ingress]
 ---
-# The whole group: coordinators ask each other, servers heartbeat, workers and psctl ask where shards are.
+# Raft traffic, server heartbeats, and requests from workers and psctl.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -34,7 +34,8 @@ spec:
       ports:
         - port: grpc
 ---
-# Servers copy to each other, workers push and pull, psctl verifies, and coordinators ask whether one that is late refuses connections: it must not be a policy that does.
+# Replication, pushes and pulls from workers and psctl, and probes from coordinators. A coordinator
+# treats a refused connection as a sign that the server is dead, so no policy may block its probes.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -58,7 +59,8 @@ spec:
       ports:
         - port: data
 ---
-# Metrics, for namespaces that say that they collect them. Probes come from the pod's own node, which policies let through.
+# Allows scraping from labeled namespaces. Kubelet probes come from the pod's own node, which
+# NetworkPolicy always allows.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -1,4 +1,4 @@
-# Names of the servers. They talk to each other before they are ready: that is how they become so.
+# Headless Service that gives each server pod a DNS name, even before the pod is ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -41,7 +41,7 @@ metadata:
 spec:
   serviceName: downpour-ps
   replicas: 2
-  # They need nothing of each other to start. An update still replaces one after the other.
+  # Servers start independently. Rolling updates still replace one pod at a time.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -93,7 +93,8 @@ spec:
                   fieldPath: status.podIP
             - name: DOWNPOUR_ADVERTISE
               value: $(POD_IP):7170
-            # Of the node; Kubernetes copies it to pods from 1.35 on. Before that it is empty, and backups are not spread over zones.
+            # Kubernetes 1.35 and later copy the node's zone label to the pod. On older versions the
+            # value is empty, and replicas are not spread across zones.
             - name: DOWNPOUR_ZONE
               valueFrom:
                 fieldRef:
@@ -104,7 +105,7 @@ spec:
                   name: downpour-addresses
                   key: coordinators
           envFrom:
-            # AWS_*, where checkpoints go to a bucket.
+            # AWS_* variables for checkpoints in a bucket.
             - secretRef:
                 name: downpour-bucket
                 optional: true
@@ -113,14 +114,14 @@ spec:
               containerPort: 7170
             - name: http
               containerPort: 9170
-          # Moves every copy to other servers while training goes on. Where that fails or nobody can take them, the server stops all the same; not because the coordinators are
-          # being replaced too and nobody answers for a moment.
+          # Moves all replicas to other servers while training continues. The server stops even if
+          # the drain fails. --timeout covers an election while coordinators are restarting too.
           lifecycle:
             preStop:
               exec:
                 command: [/bin/sh, -c, exec psctl node drain "$DOWNPOUR_NAME" --yes --timeout 60s --wait 480s]
           # A server is ready once it is registered, has finished its promotions and holds every
-          # under-replicated shard. Until then, rollouts and evictions leave the other servers alone.
+          # under-replicated shard. Until then, rollouts and evictions stop no other server.
           readinessProbe:
             httpGet:
               path: /readyz
@@ -128,7 +129,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2
-          # Slow to judge: a restart costs everything that the server holds.
+          # Lenient, because a restart discards every replica on the server.
           livenessProbe:
             httpGet:
               path: /healthz
@@ -153,7 +154,7 @@ spec:
               readOnly: true
             - name: checkpoints
               mountPath: /checkpoints
-            # Shards that are saved or loaded wait here if they are larger than 64 MiB or a hundredth of the memory limit.
+            # Staging area for shard files larger than 64 MiB or 1% of the memory limit.
             - name: scratch
               mountPath: /tmp
       volumes:

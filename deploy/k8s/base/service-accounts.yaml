@@ -1,11 +1,11 @@
-# Of all pods. Nothing of Downpour asks the API server, so there is no token in them.
+# Used by coordinators, servers and workers. They never call the API server, so they get no token.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: downpour
 automountServiceAccountToken: false
 ---
-# Of a pod in which an operator runs psctl: how many servers there are, and nothing else.
+# Used by pods that run `psctl scale`. It can only read and set the number of servers.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

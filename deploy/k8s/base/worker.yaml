@@ -6,12 +6,13 @@ metadata:
     app.kubernetes.io/component: worker
 spec:
   completionMode: Indexed
-  # Both the same: workers share the data task by task, and one that waited for another to end would find nothing left to do.
+  # Keep these equal. Workers share one task queue, so a worker that starts after the others have
+  # finished has nothing to train on.
   completions: 2
   parallelism: 2
   backoffLimit: 100
-  # A pod that was stopped (75: see --stopped-status) or whose session an operator closed (76), or that its node lost, or that was preempted or evicted, is made anew and not counted as a
-  # failure.
+  # These pods are replaced without counting against backoffLimit: stopped by a signal (75, see
+  # --stopped-status), evicted with psctl (76), or disrupted (node loss, preemption, eviction).
   podFailurePolicy:
     rules:
       - action: Ignore

@@ -1,4 +1,4 @@
-"""Manifests as `kubectl kustomize` renders them, and the pods that controllers would make of them."""
+"""Renders the manifests with `kubectl kustomize` and models the pods that they create."""
 
 import copy
 import re
@@ -8,13 +8,13 @@ from pathlib import Path
 
 import yaml
 
-FOLDER = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parent.parent
 OVERLAYS = ("dev", "prod")
 
 
 def render(kubectl, overlay):
-    """All objects of an overlay."""
-    command = [kubectl, "kustomize", str(FOLDER / "overlays" / overlay)]
+    """Returns all objects of an overlay."""
+    command = [kubectl, "kustomize", str(ROOT / "overlays" / overlay)]
     text = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
     return [document for document in yaml.safe_load_all(text) if document]
 
@@ -24,16 +24,16 @@ class Objects:
     documents: list
 
     def of(self, kind):
-        return [one for one in self.documents if one["kind"] == kind]
+        return [item for item in self.documents if item["kind"] == kind]
 
     def get(self, kind, name):
-        found = [one for one in self.of(kind) if one["metadata"]["name"] == name]
+        found = [item for item in self.of(kind) if item["metadata"]["name"] == name]
         if not found:
-            raise KeyError(f"there is no {kind} {name}")
+            raise KeyError(f"{kind} {name} not found")
         return found[0]
 
     def pods(self):
-        """The pods of every StatefulSet and Job, by their stable names."""
+        """Yields the pods of every StatefulSet and Job, named by ordinal or index."""
         for workload in self.of("StatefulSet"):
             for ordinal in range(workload["spec"]["replicas"]):
                 yield Pod.of(workload, ordinal)
@@ -66,11 +66,11 @@ class Pod:
 
     @property
     def host(self):
-        """Its name in its namespace; a Job's pod has none."""
+        """The pod's DNS name within its namespace, or None for a Job's pod."""
         return f"{self.name}.{self.owner['spec']['serviceName']}" if self.is_server else None
 
-    def field_of(self, path):
-        """What the downward API says; a label that is not there is empty."""
+    def downward_field(self, path):
+        """Returns a downward API field. A missing label is an empty string."""
         label = re.fullmatch(r"metadata\.labels\['(.+)'\]", path)
         if label:
             return self.labels.get(label[1], "")
@@ -78,25 +78,25 @@ class Pod:
             return self.name
         if path == "status.podIP":
             return "0.0.0.0"  # run.py replaces this with the pod's own address.
-        raise ValueError(f"{self.name}: field {path} is not known to this test")
+        raise ValueError(f"{self.name}: field {path} is not supported by this test")
 
     def environment(self, container, objects):
-        """As the kubelet makes it: later ones may use earlier ones as $(NAME)."""
+        """Builds a container's environment like the kubelet: $(NAME) expands earlier entries."""
         environment = {}
         for source in container.get("envFrom", []):
             if not source.get("secretRef", {}).get("optional"):
-                raise ValueError(f"{self.name}: {source} is needed, and this test has none")
+                raise ValueError(f"{self.name}: this test cannot provide the required {source}")
         for entry in container.get("env", []):
             source = entry.get("valueFrom", {})
             if "fieldRef" in source:
-                value = self.field_of(source["fieldRef"]["fieldPath"])
+                value = self.downward_field(source["fieldRef"]["fieldPath"])
             elif "configMapKeyRef" in source:
                 reference = source["configMapKeyRef"]
                 value = objects.get("ConfigMap", reference["name"])["data"][reference["key"]]
             elif "value" in entry:
                 value = expand(entry["value"], environment)
             else:
-                raise ValueError(f"{self.name}: {entry} is not known to this test")
+                raise ValueError(f"{self.name}: {entry} is not supported by this test")
             environment[entry["name"]] = value
         if self.owner["kind"] == "Job":
             environment["JOB_COMPLETION_INDEX"] = str(self.index)
@@ -104,13 +104,13 @@ class Pod:
 
 
 def expand(text, environment):
-    """$(NAME) where it is known, $$ for a dollar."""
-    known = lambda match: "$" if match[0] == "$$" else environment.get(match[1], match[0])
-    return re.sub(r"\$\$|\$\((\w+)\)", known, text)
+    """Expands $(NAME) for defined variables, and $$ to a dollar sign."""
+    substitute = lambda match: "$" if match[0] == "$$" else environment.get(match[1], match[0])
+    return re.sub(r"\$\$|\$\((\w+)\)", substitute, text)
 
 
 def quantity(text):
-    """A Kubernetes quantity as a number."""
+    """Parses a Kubernetes quantity such as 250m or 2Gi."""
     number, unit = re.fullmatch(r"([0-9.]+)([A-Za-z]*)", str(text)).groups()
     units = {"": 1, "m": 0.001, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40}
     return float(number) * units[unit]

@@ -1,4 +1,5 @@
-# One node: a cluster to try things on. One coordinator, for three on one node die together.
+# A single-node cluster for trying Downpour. It has one coordinator, because three on the same node
+# would fail together.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: downpour-dev

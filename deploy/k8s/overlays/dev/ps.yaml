@@ -5,7 +5,7 @@ metadata:
 spec:
   template:
     spec:
-      # With two copies of a shard on two servers nobody can take one: there is little to wait for.
+      # With two replicas on two servers, a drain has no destination, so keep its timeout short.
       terminationGracePeriodSeconds: 120
       containers:
         - name: ps

@@ -1,4 +1,4 @@
-# Makes its own data: the same rows in each pod.
+# An init container generates the same synthetic dataset in each pod.
 apiVersion: batch/v1
 kind: Job
 metadata:

@@ -1,4 +1,4 @@
-# Servers on many nodes write to it.
+# ReadWriteMany, because servers on several nodes write to this volume.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

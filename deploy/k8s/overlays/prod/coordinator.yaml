@@ -1,4 +1,4 @@
-# Never two on a node, and one in each of three zones.
+# At most one coordinator per node, and one in each of three zones.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

@@ -1,4 +1,4 @@
-# Several nodes in three zones.
+# A production cluster on several nodes in three zones.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: downpour
@@ -7,7 +7,7 @@ resources:
   - namespace.yaml
   - ../../base
 
-# Your registry: kustomize edit set image downpour=registry.example/downpour:0.1.0
+# To use your registry: kustomize edit set image downpour=registry.example/downpour:0.1.0
 images:
   - name: downpour
     newName: downpour

@@ -1,4 +1,5 @@
-# Never two on a node; over the zones as far as that goes, for a server in the wrong zone is better than none.
+# At most one server per node. Spreading across zones is best effort, so that an unavailable zone
+# does not block scheduling.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

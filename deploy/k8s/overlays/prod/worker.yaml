@@ -1,4 +1,4 @@
-# completions and parallelism are one number; so are the CPU request and `threads` in worker.toml.
+# Keep completions equal to parallelism, and the CPU request equal to `threads` in worker.toml.
 apiVersion: batch/v1
 kind: Job
 metadata:
