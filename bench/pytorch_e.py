@@ -1,33 +1,40 @@
 #!/usr/bin/env python3
-"""Workload E in one PyTorch process with two threads and no server: what docs/performance.md compares training with.
+"""Single-process PyTorch baseline for the DeepFM training benchmark in docs/benchmarks.md.
 
-    psctl bench train --local --data e      # makes the folder e
+    psctl bench train --local --data e      # generates the dataset in the directory e
     python bench/pytorch_e.py e
 
-Model, optimizer and timing are those of bench/src/train.rs, the files those of bench/src/click.rs. Adagrad is written by hand over the unique rows of a batch:
-torch.optim.Adagrad with sparse gradients is slower. Prints one JSON object. Needs torch and numpy.
+Runs on two threads. The model, optimizer and timing match bench/src/train.rs, and the data files
+are written by bench/src/click.rs. Adagrad is implemented by hand on the unique rows of each batch,
+because torch.optim.Adagrad is slower with sparse gradients. Prints one JSON object. Requires torch
+and numpy.
 """
+
 import argparse, json, pathlib, time
 import numpy as np, torch
 import torch.nn.functional as F
 
-FIELDS, NUMBERS, EMBEDDING, BATCH = 26, 13, 16, 1024
+FIELDS, NUMBERS, EMBEDDING, BATCH_SIZE = 26, 13, 16, 1024
 LAYERS = [(FIELDS * EMBEDDING + NUMBERS, 256), (256, 128), (128, 1)]
 WARM_UP_BATCHES = 20
 
 
-def read(folder, name, *shape):
-    values = np.fromfile(folder / name, "<u4" if name.endswith("u32") else "<f4").reshape(-1, *shape)
+def read(directory, name, *shape):
+    values = np.fromfile(directory / name, "<u4" if name.endswith("u32") else "<f4").reshape(-1, *shape)
     return torch.from_numpy(values.astype(np.int64) if name.endswith("u32") else values)
 
 
-def batches(folder, name):
+def batches(directory, name):
     files = [("ids.u32", (FIELDS,)), ("x.f32", (NUMBERS,)), ("y.f32", ())]
-    return list(zip(*(read(folder, f"e_{name}_{file}", BATCH, *shape) for file, shape in files)))
+    return list(zip(*(read(directory, f"e_{name}_{file}", BATCH_SIZE, *shape) for file, shape in files)))
 
 
 def logits(rows, numbers, dense):
-    """`rows`: [batch, FIELDS, EMBEDDING + 1]; `dense`: weight and bias of each layer, then the bias of all."""
+    """Computes the DeepFM logits.
+
+    `rows` has shape [batch, FIELDS, EMBEDDING + 1]. `dense` holds the weight and bias of each
+    layer, followed by the global bias.
+    """
     embeddings, linear = rows.split([EMBEDDING, 1], 2)
     pairs = 0.5 * (embeddings.sum(1).square().sum(1) - embeddings.square().sum((1, 2)))
     hidden = torch.cat([embeddings.flatten(1), numbers], 1)
@@ -51,29 +58,29 @@ def auc(scores, labels):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("data", type=pathlib.Path, help="the folder of `psctl bench train --data`")
-    folder = parser.parse_args().data
+    parser.add_argument("data", type=pathlib.Path, help="directory written by `psctl bench train --data`")
+    directory = parser.parse_args().data
     torch.set_num_threads(2)
-    table = read(folder, "e_emb_init.f32", EMBEDDING + 1)
+    table = read(directory, "e_emb_init.f32", EMBEDDING + 1)
     shapes = [shape for inputs, outputs in LAYERS for shape in [(inputs, outputs), (outputs,)]] + [(1,)]
-    pieces = read(folder, "e_mlp_init.f32").split([int(np.prod(shape)) for shape in shapes])
-    dense = [piece.reshape(shape).clone().requires_grad_() for piece, shape in zip(pieces, shapes)]
+    chunks = read(directory, "e_mlp_init.f32").split([int(np.prod(shape)) for shape in shapes])
+    dense = [piece.reshape(shape).clone().requires_grad_() for piece, shape in zip(chunks, shapes)]
     table_sums, dense_sums = torch.zeros_like(table), [torch.zeros_like(tensor) for tensor in dense]
-    train = batches(folder, "train")
-    for number, (ids, numbers, labels) in enumerate(train):
-        if number == WARM_UP_BATCHES:
+    train = batches(directory, "train")
+    for step, (ids, numbers, labels) in enumerate(train):
+        if step == WARM_UP_BATCHES:
             started = time.monotonic()
-        unique, places = ids.flatten().unique(return_inverse=True)
+        unique, inverse = ids.flatten().unique(return_inverse=True)
         rows, sums = table.index_select(0, unique).requires_grad_(), table_sums.index_select(0, unique)
-        of_samples = rows.index_select(0, places).view(BATCH, FIELDS, -1)
-        F.binary_cross_entropy_with_logits(logits(of_samples, numbers, dense), labels).backward()
+        embeddings_per_sample = rows.index_select(0, inverse).view(BATCH_SIZE, FIELDS, -1)
+        F.binary_cross_entropy_with_logits(logits(embeddings_per_sample, numbers, dense), labels).backward()
         adagrad(rows, sums, 0.02)
         table.index_copy_(0, unique, rows.detach())
         table_sums.index_copy_(0, unique, sums)
         for tensor, tensor_sums in zip(dense, dense_sums):
             adagrad(tensor, tensor_sums, 0.005)
-    samples_s = (len(train) - WARM_UP_BATCHES) * BATCH / (time.monotonic() - started)
-    test = batches(folder, "test")
+    samples_s = (len(train) - WARM_UP_BATCHES) * BATCH_SIZE / (time.monotonic() - started)
+    test = batches(directory, "test")
     with torch.no_grad():
         scores = torch.cat([logits(table[ids], numbers, dense) for ids, numbers, _ in test])
     labels = torch.cat([labels for _, _, labels in test])

@@ -1,9 +1,10 @@
-"""Writes testdata/init.json: rows of downpour_core::init, computed a second time.
+"""Writes testdata/init.json using an independent implementation of downpour_core::init.
 
-    python3 core/golden/init.py        # the standard library of Python 3.9 or later is enough
+    python3 core/golden/init.py        # requires only the standard library of Python 3.9 or later
 
-Python evaluates every operation in IEEE double precision and fuses none, so the values are exact. `statistics.NormalDist`
-implements the same algorithm with the platform's logarithm and is used to check this script.
+Python evaluates every operation in IEEE double precision without fusing, so the values are
+bit-exact. The script checks itself against `statistics.NormalDist`, which implements the same
+algorithm with the platform's logarithm.
 """
 
 import json
@@ -12,24 +13,24 @@ import pathlib
 import statistics
 import struct
 
-M = 2**64 - 1
+MASK64 = 2**64 - 1
 
 
 def mix64(z):
-    z = (z ^ z >> 30) * 0xBF58476D1CE4E5B9 & M
-    z = (z ^ z >> 27) * 0x94D049BB133111EB & M
+    z = (z ^ z >> 30) * 0xBF58476D1CE4E5B9 & MASK64
+    z = (z ^ z >> 27) * 0x94D049BB133111EB & MASK64
     return z ^ z >> 31
 
 
 def salt(name, h=0xCBF29CE484222325):
     for byte in name.encode():
-        h = (h ^ byte) * 0x100000001B3 & M
+        h = (h ^ byte) * 0x100000001B3 & MASK64
     return mix64(h)
 
 
 def row_bits(seed, variable, key, dim):
     stream = mix64(key ^ mix64(seed ^ mix64(salt(variable))))
-    return [mix64(stream + n * 0x9E3779B97F4A7C15 & M) for n in range(1, dim + 1)]
+    return [mix64(stream + n * 0x9E3779B97F4A7C15 & MASK64) for n in range(1, dim + 1)]
 
 
 def polynomial(coefficients, x):
@@ -47,7 +48,7 @@ def ln(x):
     return e * 0.6931471805599453 + 2.0 * s * polynomial(series, s * s)
 
 
-CENTRE = (
+CENTER = (
     [
         2509.0809287301227,
         33430.57558358813,
@@ -114,11 +115,12 @@ FAR_TAIL = (
     ],
 )
 
+
 def quantile(p):
     q = p - 0.5
     if abs(q) <= 0.425:
         r = 0.180625 - q * q
-        return polynomial(CENTRE[0], r) * q / polynomial(CENTRE[1], r)
+        return polynomial(CENTER[0], r) * q / polynomial(CENTER[1], r)
     r = math.sqrt(-ln(p if q < 0 else 1.0 - p))
     offset, (numerator, denominator) = (1.6, TAIL) if r <= 5.0 else (5.0, FAR_TAIL)
     x = polynomial(numerator, r - offset) / polynomial(denominator, r - offset)
@@ -148,7 +150,12 @@ def main():
     for p in [2.0**-53, 1e-12, 1e-6, 0.01, 0.0749, 0.0751, 0.3, 0.5, 0.8, 0.9251, 0.9999, 1 - 2.0**-53]:
         assert math.isclose(quantile(p), exact(p), rel_tol=1e-14, abs_tol=1e-300), p
     cases = []
-    for seed, variable, key in [(0, "", 0), (1, "item", 42), (M, "größe", M), (20240131, "user", 0x0123456789ABCDEF)]:
+    for seed, variable, key in [
+        (0, "", 0),
+        (1, "item", 42),
+        (MASK64, "größe", MASK64),
+        (20240131, "user", 0x0123456789ABCDEF),
+    ]:
         bits = row_bits(seed, variable, key, 40)
         for kind, value, parameters in [
             ("uniform", uniform, (-0.05, 0.05)),
@@ -157,10 +164,24 @@ def main():
             ("normal", normal, (1.5, 3.0)),
         ]:
             row = [hexadecimal(value(b, *parameters)) for b in bits]
-            # Numbers of 64 bits as text: many readers of JSON keep 53.
-            cases.append({"seed": str(seed), "variable": variable, "key": str(key), "init": kind, "parameters": parameters, "row": row})
-    # All bits of the double: one rounded to f32 would hide a fused operation.
-    points = [2.0**-53, 1e-13, 1e-9, 1e-4] + [n / 64 for n in range(1, 64)] + [n / 2048 for n in range(1, 64)] + [1 - 1e-10, 1 - 2.0**-53]
+            # 64-bit integers are stored as strings, because many JSON readers keep only 53 bits.
+            cases.append(
+                {
+                    "seed": str(seed),
+                    "variable": variable,
+                    "key": str(key),
+                    "init": kind,
+                    "parameters": parameters,
+                    "row": row,
+                }
+            )
+    # Store full doubles: rounding to f32 would hide a fused operation.
+    points = (
+        [2.0**-53, 1e-13, 1e-9, 1e-4]
+        + [n / 64 for n in range(1, 64)]
+        + [n / 2048 for n in range(1, 64)]
+        + [1 - 1e-10, 1 - 2.0**-53]
+    )
     quantiles = [[struct.pack(">d", x).hex() for x in (p, quantile(p))] for p in points]
     target = pathlib.Path(__file__).parent.parent / "testdata" / "init.json"
     lines = ",\n".join(json.dumps(c, ensure_ascii=False) for c in cases)

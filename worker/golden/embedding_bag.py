@@ -1,9 +1,9 @@
-"""Makes ../testdata/embedding_bag.json: what torch.nn.EmbeddingBag gives, and the gradients of its weights.
+"""Writes ../testdata/embedding_bag.json: outputs and weight gradients of torch.nn.EmbeddingBag.
 
     pip install torch==2.11.0 && python worker/golden/embedding_bag.py
 
-EmbeddingBag has neither weighted means nor sqrt-n. Those are its weighted sum with each weight divided by the sum of the bag's
-weights, or by the root of the sum of their squares.
+EmbeddingBag supports neither weighted mean nor sqrt-n pooling. Both are computed as a weighted sum,
+with each weight divided by the sum of the bag's weights (mean) or by their L2 norm (sqrt-n).
 """
 
 import json
@@ -29,13 +29,13 @@ def case(mode, bags, weights):
     offsets = torch.tensor([sum(len(bag) for bag in bags[:i]) for i in range(len(bags))])
     table = torch.randn(ROWS, DIM)
     upstream = torch.randn(len(bags), DIM)
-    plain = weights is None and mode != "sqrtn"
-    layer = torch.nn.EmbeddingBag(ROWS, DIM, mode=mode if plain else "sum", _weight=table.clone())
-    if plain:
+    native = weights is None and mode != "sqrtn"
+    layer = torch.nn.EmbeddingBag(ROWS, DIM, mode=mode if native else "sum", _weight=table.clone())
+    if native:
         output = layer(keys, offsets)
     else:
-        used = weights or [[1.0] * len(bag) for bag in bags]
-        scaled = [w / divisor(mode, bag) for bag in used for w in bag]
+        bag_weights = weights or [[1.0] * len(bag) for bag in bags]
+        scaled = [w / divisor(mode, bag) for bag in bag_weights for w in bag]
         output = layer(keys, offsets, per_sample_weights=torch.tensor(scaled))
     (output * upstream).sum().backward()
     return {

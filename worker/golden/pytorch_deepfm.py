@@ -1,14 +1,18 @@
 #!/usr/bin/env python3
-r"""DeepFM in one PyTorch process, and logistic regressions: what docs/quality.md compares Downpour's DeepFM with.
+r"""Single-process PyTorch DeepFM and logistic regression baselines for docs/benchmarks.md.
 
     python worker/golden/pytorch_deepfm.py data/datasets/adult.toml \
-        data/datasets/adult/train.parquet data/datasets/adult/test.parquet --epochs 8 --seeds 1 2 3 --logistic
+        data/datasets/adult/train.parquet data/datasets/adult/test.parquet \
+        --epochs 8 --seeds 1 2 3 --logistic
 
-Reads the schema file that the workers read (keys, buckets, crosses and numbers; no bags). One table for all features, a row per
-value of a feature; a value that training never saw keeps its first, random row, as on the cluster. Prints a JSON object a run,
-then the mean. --holdout 0.1 scores on a tenth of the training rows instead of the test file: so were the hyper-parameters chosen.
-Needs torch, pandas, pyarrow, scikit-learn.
+Reads the same schema file as the workers (keys, buckets, crosses and numbers; bags are not
+supported). All features share one table with a row per feature value. As in Downpour, a value that
+is not seen in training keeps its random initial row. --holdout 0.1 evaluates on 10% of the training
+rows instead of the test file, and was used to choose the hyperparameters.
+
+Prints one JSON object per run, then the mean. Requires torch, pandas, pyarrow and scikit-learn.
 """
+
 import argparse, json, pathlib, time, tomllib
 import numpy as np, pandas as pd, torch
 from scipy.sparse import csr_matrix, hstack
@@ -22,7 +26,7 @@ def as_list(columns):
 
 
 class Features:
-    """What a schema makes of a frame: `keys` (a column of row numbers per feature), `numbers` and `label`."""
+    """A data frame encoded by a schema: `keys` (row indices per feature), `numbers` and `label`."""
 
     def __init__(self, schema, frame):
         label = schema["label"][0]
@@ -36,7 +40,7 @@ class Features:
                 numbers.append((x - number.get("mean", 0.0)) / number.get("std", 1.0))
         self.raw, self.numbers = np.stack(raw, 1), np.stack(numbers, 1).astype(np.float32)
         columns = {c: frame[c] for key in schema["key"] for c in as_list(key.get("columns", key.get("column")))}
-        self.plain = len(columns)  # the first features are columns as they stand
+        self.raw_key_count = len(columns)  # Raw columns precede buckets and crosses.
         for bucket in schema.get("bucket", []):
             index = np.searchsorted(bucket["boundaries"], frame[bucket["column"]], side="right")
             columns[bucket.get("name", bucket["column"] + "_bucket")] = pd.Series(index)
@@ -50,7 +54,7 @@ class Features:
 
 
 def load(schema, paths, holdout):
-    """Features of training rows and scored rows together, and how many are for training."""
+    """Returns the features (training rows, then evaluation rows) and the number of training rows."""
     train = pd.read_parquet(paths[0])
     if not holdout:
         return Features(schema, pd.concat([train, pd.read_parquet(paths[1])], ignore_index=True)), len(train)
@@ -59,8 +63,11 @@ def load(schema, paths, holdout):
 
 
 class DeepFM(nn.Module):
-    """bias + weight of each key and number + second-order term of the embeddings + MLP(embeddings, numbers). A row holds its
-    key's weight and then its embedding. First values as in Downpour (He's for the MLP)."""
+    """Sums the linear terms, the second-order FM term and an MLP over embeddings and numbers.
+
+    Each table row holds the key's linear weight followed by its embedding. Initialization matches
+    Downpour's (He initialization for the MLP).
+    """
 
     def __init__(self, rows, fields, numbers, dim, hidden, init_std):
         super().__init__()
@@ -81,16 +88,20 @@ class DeepFM(nn.Module):
 
 
 def scores(label, probability):
-    return {"test_auc": round(roc_auc_score(label, probability), 5),
-            "test_logloss": round(log_loss(label, probability.astype(np.float64)), 5)}
+    return {
+        "test_auc": round(roc_auc_score(label, probability), 5),
+        "test_logloss": round(log_loss(label, probability.astype(np.float64)), 5),
+    }
 
 
-def deepfm(data, train, args, seed, each_epoch=None):
+def deepfm(data, train, args, seed, on_epoch_end=None):
     torch.manual_seed(seed)
     keys, numbers, label = (torch.from_numpy(x) for x in (data.keys, data.numbers, data.label))
     model = DeepFM(sum(data.sizes), keys.shape[1], numbers.shape[1], args.dim, args.hidden, args.init_std)
-    optimizers = [torch.optim.Adagrad([model.table.weight], args.lr_table, initial_accumulator_value=args.initial_accumulator),
-                  torch.optim.Adam([model.numbers, *model.mlp.parameters()], args.lr_dense)]
+    optimizers = [
+        torch.optim.Adagrad([model.table.weight], args.lr_table, initial_accumulator_value=args.initial_accumulator),
+        torch.optim.Adam([model.numbers, *model.mlp.parameters()], args.lr_dense),
+    ]
 
     @torch.no_grad()
     def score():
@@ -104,14 +115,18 @@ def deepfm(data, train, args, seed, each_epoch=None):
             loss.backward()
             for optimizer in optimizers:
                 optimizer.step()
-        if each_epoch:
-            each_epoch(epoch + 1, score())
+        if on_epoch_end:
+            on_epoch_end(epoch + 1, score())
     return score()
 
 
 def logistic(data, train, crosses):
-    """scikit-learn's, with its default penalty: categories one-hot and numbers standardized, or all features of the schema."""
-    keys = data.keys if crosses else data.keys[:, :data.plain]
+    """Fits scikit-learn's logistic regression with its default penalty.
+
+    Uses all features of the schema if `crosses` is true, and otherwise only one-hot categories and
+    standardized numbers.
+    """
+    keys = data.keys if crosses else data.keys[:, : data.raw_key_count]
     numbers = data.numbers if crosses else (data.raw - data.raw[:train].mean(0)) / data.raw[:train].std(0)
     ones = csr_matrix((np.ones(keys.size), keys.ravel(), np.arange(0, keys.size + 1, keys.shape[1])))
     x = hstack([ones, csr_matrix(numbers)]).tocsr()
@@ -128,13 +143,13 @@ def main():
     parser.add_argument("--epochs", type=int, default=3)
     parser.add_argument("--batch", type=int, default=512)
     parser.add_argument("--hidden", type=int, nargs="+", default=[64, 32])
-    parser.add_argument("--lr-table", type=float, default=0.02, help="Adagrad")
-    parser.add_argument("--initial-accumulator", type=float, default=0.01, help="Adagrad's initial sum")
-    parser.add_argument("--lr-dense", type=float, default=0.002, help="Adam")
-    parser.add_argument("--init-std", type=float, default=0.01, help="of the rows")
-    parser.add_argument("--holdout", type=float, default=0.0, metavar="SHARE")
+    parser.add_argument("--lr-table", type=float, default=0.02, help="Adagrad learning rate")
+    parser.add_argument("--initial-accumulator", type=float, default=0.01, help="initial Adagrad accumulator")
+    parser.add_argument("--lr-dense", type=float, default=0.002, help="Adam learning rate")
+    parser.add_argument("--init-std", type=float, default=0.01, help="standard deviation of the initial rows")
+    parser.add_argument("--holdout", type=float, default=0.0, metavar="FRACTION")
     parser.add_argument("--threads", type=int, default=1)
-    parser.add_argument("--logistic", action="store_true", help="logistic regressions too")
+    parser.add_argument("--logistic", action="store_true", help="also run the logistic regression baselines")
     args = parser.parse_args()
     torch.set_num_threads(args.threads)
     schema = tomllib.loads(args.schema.read_text())

@@ -1,6 +1,6 @@
-"""Makes ../testdata/two_towers.pt: a TorchScript module such as `--model-file` takes.
+"""Writes ../testdata/two_towers.pt, an example TorchScript module for `--model-file`.
 
-    pip install torch==2.11.0 && python worker/golden/two_towers.py
+pip install torch==2.11.0 && python worker/golden/two_towers.py
 """
 
 import pathlib
@@ -9,7 +9,7 @@ import torch
 
 
 class TwoTowers(torch.nn.Module):
-    """The features' rows and the numbers through a layer each."""
+    """Passes the embeddings and the numeric features through one linear layer each."""
 
     def __init__(self):
         super().__init__()

@@ -1,6 +1,6 @@
-"""Makes batch_norm.pt: a module whose running statistics are no parameters.
+"""Writes batch_norm.pt, a module with running statistics that are buffers, not parameters.
 
-    pip install torch==2.11.0 && python worker/testdata/batch_norm.py
+pip install torch==2.11.0 && python worker/testdata/batch_norm.py
 """
 
 import pathlib

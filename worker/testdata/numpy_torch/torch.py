@@ -1,4 +1,8 @@
-"""As much of torch as python/score.py uses for models that are no TorchScript, on numpy: for tests where torch is not installed."""
+"""A NumPy stand-in for the parts of torch that python/score.py uses, except TorchScript.
+
+Tests use it when torch is not installed.
+"""
+
 import statistics
 from types import SimpleNamespace
 
@@ -16,7 +20,7 @@ class Tensor(np.ndarray):
 
     def bfloat16(self):
         bits = np.ascontiguousarray(self, np.float32).view(np.uint32).astype(np.uint64)
-        return _of(((bits + 0x7FFF + (bits >> 16 & 1)) >> 16 << 16).astype(np.uint32).view(np.float32))
+        return _as_tensor(((bits + 0x7FFF + (bits >> 16 & 1)) >> 16 << 16).astype(np.uint32).view(np.float32))
 
     def sqrt(self):
         return np.sqrt(self)
@@ -30,9 +34,9 @@ class Tensor(np.ndarray):
     def flatten(self, start):
         return self.reshape(*self.shape[:start], -1)
 
-    def index_add_(self, axis, at, rows):
+    def index_add_(self, axis, index, rows):
         assert axis == 0
-        np.add.at(self, at, rows)
+        np.add.at(self, index, rows)
         return self
 
     def detach(self):
@@ -42,34 +46,34 @@ class Tensor(np.ndarray):
         return np.asarray(self)
 
 
-def _of(x):
+def _as_tensor(x):
     return np.asarray(x).view(Tensor)
 
 
 def from_numpy(x):
-    return _of(x)
+    return _as_tensor(x)
 
 
 def tensor(x, dtype=np.float32):
-    return _of(np.array(x, dtype))
+    return _as_tensor(np.array(x, dtype))
 
 
 def zeros(*shape):
-    return _of(np.zeros(shape, np.float32))
+    return _as_tensor(np.zeros(shape, np.float32))
 
 
 def cat(parts, axis):
-    return _of(np.concatenate(parts, axis))
+    return _as_tensor(np.concatenate(parts, axis))
 
 
 def stack(parts, axis):
-    return _of(np.stack(parts, axis))
+    return _as_tensor(np.stack(parts, axis))
 
 
 def nan_to_num(x):
-    return _of(np.nan_to_num(x))
+    return _as_tensor(np.nan_to_num(x))
 
 
 nn = SimpleNamespace(functional=SimpleNamespace(linear=lambda x, weight, bias: x @ weight.T + bias))
 _inverse = np.vectorize(statistics.NormalDist().inv_cdf, otypes=[np.float64])
-special = SimpleNamespace(ndtri=lambda x: _of(_inverse(x)))
+special = SimpleNamespace(ndtri=lambda x: _as_tensor(_inverse(x)))
