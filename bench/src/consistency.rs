@@ -1,5 +1,5 @@
 //! Compares the consistency modes by training with workers of different speeds
-//! (docs/consistency.md).
+//! (docs/concepts/consistency.md).
 //!
 //! Each worker is a task with its own session. It sleeps for the step time that [`Stalls`]
 //! determines, so the benchmark measures synchronization cost and not the machine. [`Problem`]

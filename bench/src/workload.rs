@@ -1,4 +1,4 @@
-//! Workload definitions and their expected results. `docs/performance.md` describes the same
+//! Workload definitions and their expected results. `docs/benchmarks.md` describes the same
 //! workloads in prose.
 
 use std::fs;

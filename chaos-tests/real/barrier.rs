@@ -1,5 +1,5 @@
 //! A barrier checkpoint contains the same steps of each client on every shard, and workers resume
-//! whether it succeeds or fails (docs/protocol.md 8.8).
+//! whether it succeeds or fails (docs/internals/protocol.md 8.8).
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -373,7 +373,7 @@ impl<'a> Injector<'a> {
                     }
                     if self.replaced {
                         // Once the membership has changed, a member that lost its Raft state cannot
-                        // rejoin under its old id (docs/protocol.md 12.4).
+                        // rejoin under its old id (docs/internals/protocol.md 12.4).
                         self.cluster.remove_member(self.cluster.member_id(index)?)?;
                         self.cluster.forget_coordinator(index);
                         active.change = Change::Adding(self.cluster.add_coordinator()?);

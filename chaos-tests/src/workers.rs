@@ -1,5 +1,5 @@
 //! The `workers` scenario: kills and adds workers in the middle of an epoch, and checks sample
-//! coverage and model quality (docs/protocol.md 7.7).
+//! coverage and model quality (docs/internals/protocol.md 7.7).
 //!
 //! `downpour-gen` generates click data with numbered rows. Six `downpour-worker count-clicks`
 //! processes train a factorization machine on it, and count in a separate table how often each

@@ -246,7 +246,7 @@ impl Store {
 
     /// Evicts a newly written file from the page cache, on a best-effort basis. The file is already
     /// on disk and will not be read soon, and reusing its pages for the next file is cheaper than
-    /// touching fresh memory (docs/performance.md).
+    /// touching fresh memory (docs/benchmarks.md).
     async fn evict_from_page_cache(&self, path: &Path) {
         let Some(files) = &self.files else { return };
         let Ok(file) = files.path_to_filesystem(path) else { return };

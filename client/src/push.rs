@@ -23,7 +23,7 @@ use tokio::time::{Instant, Sleep, sleep};
 use crate::{Error, Floats, Pulled, StepRound};
 
 /// A range of acknowledged pushes that were lost because all replicas of a shard failed and it was
-/// restored from a checkpoint (docs/protocol.md 8.5).
+/// restored from a checkpoint (docs/internals/protocol.md 8.5).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RolledBack {
     /// The shard that was rolled back.

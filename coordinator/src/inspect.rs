@@ -1,5 +1,5 @@
 //! Lets a simulation inspect the coordinators in its process without using the network
-//! (docs/simulation.md).
+//! (docs/internals/simulation.md).
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -1,4 +1,4 @@
-//! Creating and restoring checkpoints while other processes modify the same store (docs/protocol.md
+//! Creating and restoring checkpoints while other processes modify the same store (docs/internals/protocol.md
 //! 8.6).
 
 mod support;

@@ -1,4 +1,4 @@
-//! Planted bugs, which the simulation (docs/simulation.md) enables to prove that it detects them.
+//! Planted bugs, which the simulation (docs/internals/simulation.md) enables to prove that it detects them.
 //! In all other builds, [`planted`] is a constant `false` and costs nothing.
 
 /// A planted bug that violates an invariant.

@@ -23,7 +23,7 @@
 //!
 //! [`generate`] produces synthetic data with a known best achievable score. This crate does not
 //! depend on the network, the cluster or LibTorch, and does not assign tasks to workers. See
-//! `docs/data.md` for the schema file reference.
+//! `docs/reference/schema.md` for the schema file reference.
 
 mod batches;
 pub mod encode;

@@ -1,5 +1,5 @@
 //! Named points in coordinator and server code at which the simulation can crash a process
-//! (docs/simulation.md). They are no-ops in all other builds.
+//! (docs/internals/simulation.md). They are no-ops in all other builds.
 
 /// Marks that execution has reached `point`. If a simulation has armed this point, the task pauses
 /// here until the crash has been injected.

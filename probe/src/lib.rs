@@ -1,4 +1,4 @@
-//! A client whose pushes can be verified afterwards ([`Probe`], docs/protocol.md 10). [`acks`]
+//! A client whose pushes can be verified afterwards ([`Probe`], docs/internals/protocol.md 10). [`acks`]
 //! measures its recovery time after outages.
 
 #![deny(unsafe_code)]

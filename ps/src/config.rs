@@ -11,7 +11,7 @@ const DATA_THREADS_MAX: usize = 1024;
 
 /// Default snapshot transfer rate per core. While a cluster grew, push throughput in the worst
 /// second was 52% of its earlier value at this rate, and 40 to 50% at twice the rate
-/// (docs/performance.md).
+/// (docs/benchmarks.md).
 const TRANSFER_BYTES_PER_S_PER_CORE: u64 = 4 << 20;
 
 /// Run a parameter server, which stores shards, applies pushes and serves pulls

@@ -22,7 +22,7 @@ mod output;
 mod plan;
 
 /// A push makes many small allocations per shard at once, which are much cheaper with mimalloc
-/// (docs/performance.md).
+/// (docs/benchmarks.md).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -50,7 +50,7 @@
 //! # }
 //! ```
 //!
-//! The built-in [`models`] use the public API and serve as further examples. See `docs/sdk.md` for
+//! The built-in [`models`] use the public API and serve as further examples. See `docs/guides/rust-sdk.md` for
 //! the user guide.
 
 #![deny(unsafe_code)]

@@ -1,5 +1,5 @@
 //! Tests that workers synchronize according to the job's consistency mode and never deadlock
-//! (docs/consistency.md).
+//! (docs/concepts/consistency.md).
 //!
 //! Each worker is a thread with its own session. All gradients are 1 and the optimizer is SGD with
 //! learning rate 1, so a value shows how often it was trained and over how many workers it was

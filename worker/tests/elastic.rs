@@ -1,5 +1,5 @@
 //! Tests workers that join and leave during an epoch. Every sample is trained, and exactly once
-//! unless a worker was lost before finishing its task (docs/protocol.md 7.7).
+//! unless a worker was lost before finishing its task (docs/internals/protocol.md 7.7).
 //!
 //! Each sample has a row that counts how often it was trained. The row starts at zero and uses SGD
 //! with learning rate 1 and a constant gradient of 1.

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-pub(crate) const PAGE: &str = "docs/protocol.md";
+pub(crate) const PAGE: &str = "docs/internals/protocol.md";
 /// The title of the section that contains the table.
 const TABLE: &str = "Tests";
 

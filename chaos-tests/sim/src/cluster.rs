@@ -33,7 +33,7 @@ const LEASE_MS: u64 = 3000;
 /// those would roll back a shard that is still being served.
 const RESTORE_AFTER_MS: u64 = 6000;
 /// Maximum clock drift, in parts per million. It is a thousand times that of real clocks, but well
-/// within the margin of the extra lease that the leader waits (docs/protocol.md 8.5).
+/// within the margin of the extra lease that the leader waits (docs/internals/protocol.md 8.5).
 const DRIFT_MAX: u64 = 100_000;
 
 pub(crate) fn job(shared: &Shared) -> JobSpec {

@@ -1,4 +1,4 @@
-//! Crash points of a shard move, and the parties that can crash at each of them (docs/protocol.md
+//! Crash points of a shard move, and the parties that can crash at each of them (docs/internals/protocol.md
 //! 5).
 
 use downpour_core::id::{ServerRef, ShardId};

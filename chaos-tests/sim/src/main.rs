@@ -1,4 +1,4 @@
-//! Deterministic simulation of a whole cluster in one thread (docs/simulation.md). Three
+//! Deterministic simulation of a whole cluster in one thread (docs/internals/simulation.md). Three
 //! coordinators, three servers and their clients run the production code. Only the clock, the
 //! network and the disks are simulated, and the seed determines every byte of a run.
 //!

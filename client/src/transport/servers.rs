@@ -41,7 +41,7 @@ impl Transport {
         }
     }
 
-    /// Returns the target message size (docs/measurements.md, "What was tried").
+    /// Returns the target message size (docs/internals/optimizations.md, "What was tried").
     pub(crate) fn message_bytes(self) -> usize {
         match self {
             Transport::Framed => 384 << 10,

@@ -1,5 +1,5 @@
 //! Leader task that starts scheduled checkpoints and writes their manifests once all shards are
-//! saved (docs/protocol.md 8).
+//! saved (docs/internals/protocol.md 8).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

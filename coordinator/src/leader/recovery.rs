@@ -1,5 +1,5 @@
 //! Leader task that rolls back shards with no remaining replica to their job's newest checkpoint
-//! (docs/protocol.md 8.5).
+//! (docs/internals/protocol.md 8.5).
 //!
 //! It always waits for one lease first, because until then an unreachable primary may still
 //! acknowledge pushes. If the last replica may only be unreachable, it also waits as long as the

@@ -1,5 +1,5 @@
 //! Leader task that deletes checkpoints marked for deletion, concurrently for each location
-//! (docs/protocol.md 8.6).
+//! (docs/internals/protocol.md 8.6).
 //!
 //! A checkpoint stays marked until it is gone, so deletion is safe for any leader at any time, even
 //! for several at once.

@@ -1,5 +1,5 @@
 //! Rejects callers that have seen a newer Raft membership than this member has applied
-//! (docs/protocol.md 12.7).
+//! (docs/internals/protocol.md 12.7).
 
 use downpour_proto::transport::group;
 use tonic::service::Interceptor;

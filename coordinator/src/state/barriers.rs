@@ -1,4 +1,4 @@
-//! Checkpoint barriers (docs/protocol.md 8.8).
+//! Checkpoint barriers (docs/internals/protocol.md 8.8).
 //!
 //! Workers wait at the barrier until all shards are saved. The checkpoint therefore contains no
 //! partial push, and its task queue matches its rows exactly.

@@ -1,5 +1,5 @@
 //! Checkpoint state: starting a checkpoint, recording saved shards, ending it, and restoring a job
-//! from one (docs/protocol.md 8).
+//! from one (docs/internals/protocol.md 8).
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The jobs' task queues (docs/protocol.md 7.7). This module creates, replaces and captures them;
+//! The jobs' task queues (docs/internals/protocol.md 7.7). This module creates, replaces and captures them;
 //! [`TaskQueue`] assigns the tasks.
 
 use std::sync::Arc;

@@ -62,7 +62,7 @@ impl JobRequests {
     }
 }
 
-/// Shards that resume from a checkpoint. All later pushes to them are lost (docs/protocol.md 8.5).
+/// Shards that resume from a checkpoint. All later pushes to them are lost (docs/internals/protocol.md 8.5).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rollback {
     /// The URI of the checkpoint store.
@@ -89,7 +89,7 @@ pub struct CheckpointSpec {
     pub barrier: BarrierState,
 }
 
-/// The state of a checkpoint's barrier (docs/protocol.md 8.8).
+/// The state of a checkpoint's barrier (docs/internals/protocol.md 8.8).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BarrierState {
     /// There is no barrier. Workers keep training, and each shard's snapshot is consistent on its

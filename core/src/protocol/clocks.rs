@@ -1,4 +1,4 @@
-//! The clocks of a job's workers, kept by shard 0 (docs/protocol.md 7).
+//! The clocks of a job's workers, kept by shard 0 (docs/internals/protocol.md 7).
 //!
 //! The clock table tracks how many steps each worker has finished, which workers may start their
 //! next step, when a synchronous round ends, and which consistency mode applies at each clock.

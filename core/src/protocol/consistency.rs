@@ -1,5 +1,5 @@
 //! Consistency modes, which limit how far workers may drift apart. A job has one mode per variable
-//! (docs/consistency.md).
+//! (docs/concepts/consistency.md).
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,5 +1,5 @@
 //! Exactly-once push deduplication: the last push that each session made to a shard
-//! (docs/protocol.md 1.4, 1.5 and 2.2).
+//! (docs/internals/protocol.md 1.4, 1.5 and 2.2).
 //!
 //! The dedup table is replicated state. It changes only when a record is applied, so a retry is
 //! still recognized after a failover.

@@ -1,4 +1,4 @@
-//! The task queue, which assigns a dataset's tasks to workers, epoch by epoch (docs/protocol.md
+//! The task queue, which assigns a dataset's tasks to workers, epoch by epoch (docs/internals/protocol.md
 //! 7.7).
 //!
 //! A task is identified by its *position* in the epoch's order, which [`TaskOrder`] derives from a

@@ -1,7 +1,7 @@
 //! Runtime SIMD dispatch. Kernels are compiled once per instruction set, and the best set that the
 //! CPU supports is chosen at run time.
 //!
-//! **Every instruction set gives bit-identical results** (docs/protocol.md 2). The compiler only
+//! **Every instruction set gives bit-identical results** (docs/internals/protocol.md 2). The compiler only
 //! widens loops. It never fuses a multiplication and an addition or reorders a sum, because no code
 //! here permits that. A test runs every kernel under every supported set and compares the results.
 //!

@@ -2,7 +2,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Error, Result};
 
-/// The contents of a schema file. See `docs/data.md` for each key.
+/// The contents of a schema file. See `docs/reference/schema.md` for each key.
 ///
 /// To build a schema in code, fill in a `Spec` and call [`crate::Schema::new`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

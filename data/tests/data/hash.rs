@@ -1,4 +1,4 @@
-//! The expected keys come from the Python code in `docs/data.md` and must never change.
+//! The expected keys come from the Python code in `docs/reference/schema.md` and must never change.
 
 use downpour_core::hash::mix64;
 use downpour_data::Salt;

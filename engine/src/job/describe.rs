@@ -1,5 +1,5 @@
 //! Stores the model name and feature definitions as job labels. `psctl export` writes them out with
-//! the tables so that raw rows can be scored elsewhere (`docs/export.md`).
+//! the tables so that raw rows can be scored elsewhere (`docs/reference/export-format.md`).
 
 use downpour_client::Coordinators;
 use downpour_core::hash;

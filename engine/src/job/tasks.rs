@@ -1,4 +1,4 @@
-//! The tasks that this worker leases from the job's task queue (docs/protocol.md 7.7).
+//! The tasks that this worker leases from the job's task queue (docs/internals/protocol.md 7.7).
 //!
 //! [`Tasks`] is shared by three parties. The reader thread takes tasks, the pipeline marks a task
 //! done once all its pushes are acknowledged, and [`Tasks::run`] reports to the coordinators and

@@ -1,4 +1,4 @@
-//! Attaches the caller's Raft membership version to coordinator calls (docs/protocol.md 12.7). A
+//! Attaches the caller's Raft membership version to coordinator calls (docs/internals/protocol.md 12.7). A
 //! coordinator with an older version rejects the call.
 
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! TCP from tokio, or an in-memory network under `--cfg downpour_sim` (docs/simulation.md).
+//! TCP from tokio, or an in-memory network under `--cfg downpour_sim` (docs/internals/simulation.md).
 //!
 //! All listeners and connections use this module, so the simulation runs the production code.
 

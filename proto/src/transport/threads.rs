@@ -1,4 +1,4 @@
-//! Helpers that move work to other threads. Under `--cfg downpour_sim` (docs/simulation.md) there
+//! Helpers that move work to other threads. Under `--cfg downpour_sim` (docs/internals/simulation.md) there
 //! is only one thread, so the work runs as an ordinary task.
 // tidy: not simulated: the simulation replaces these functions.
 

@@ -1,4 +1,4 @@
-//! Checkpoints (docs/protocol.md 8). [`take`] saves the shards for which this server is the
+//! Checkpoints (docs/internals/protocol.md 8). [`take`] saves the shards for which this server is the
 //! primary, and [`restore`] loads shards from a checkpoint.
 
 pub(crate) mod restore;

@@ -1,5 +1,5 @@
 //! Tracks how long this server may acknowledge pushes, based on the last response from the
-//! coordinators (docs/protocol.md 4, 8.5).
+//! coordinators (docs/internals/protocol.md 4, 8.5).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

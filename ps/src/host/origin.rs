@@ -1,4 +1,4 @@
-//! Identifies the listening socket, which only one process can own at a time (docs/protocol.md
+//! Identifies the listening socket, which only one process can own at a time (docs/internals/protocol.md
 //! 8.7).
 
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! Keeps planned restarts from losing data (docs/protocol.md 8.9).
+//! Keeps planned restarts from losing data (docs/internals/protocol.md 8.9).
 //!
 //! A new server is not ready until it has received the replicas that the cluster lacks, which
 //! pauses a rolling update. A server that is stopped with the last replica of a shard has the job

@@ -1,4 +1,4 @@
-//! Limits the round contributions buffered across all shards (docs/protocol.md 7.5). Each shard
+//! Limits the round contributions buffered across all shards (docs/internals/protocol.md 7.5). Each shard
 //! also enforces its own limit.
 
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Clocks and rounds (docs/protocol.md 7): clock reports to shard 0, the decisions that follow from
+//! Clocks and rounds (docs/internals/protocol.md 7): clock reports to shard 0, the decisions that follow from
 //! them, and ending a round on every shard.
 
 use downpour_core::id::{Epoch, SessionId, ShardId};

@@ -1,4 +1,4 @@
-//! Adds a replica to a shard while pushes continue (docs/protocol.md 3.2 and 6).
+//! Adds a replica to a shard while pushes continue (docs/internals/protocol.md 3.2 and 6).
 //!
 //! A committed [route](ShardRoute) names a learner. The primary [sends](Shard::start_transfer) it a
 //! snapshot, which creates a [`Role::Learner`] replica on that server, and the replication stream

@@ -1,4 +1,4 @@
-//! Log replication: sending records to the other replicas and applying them there (docs/protocol.md
+//! Log replication: sending records to the other replicas and applying them there (docs/internals/protocol.md
 //! 2.5 and 3).
 
 use std::sync::Arc;

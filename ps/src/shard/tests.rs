@@ -1,4 +1,4 @@
-//! Each test is named after the rule in docs/protocol.md that it checks.
+//! Each test is named after the rule in docs/internals/protocol.md that it checks.
 
 mod clocks;
 pub(crate) mod fixture;

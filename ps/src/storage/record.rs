@@ -1,4 +1,4 @@
-//! Log records. A record is self-contained (docs/protocol.md 2.3): applying it reads only the
+//! Log records. A record is self-contained (docs/internals/protocol.md 2.3): applying it reads only the
 //! record and the rows that it names.
 
 use bytes::Bytes;

@@ -1,5 +1,5 @@
 //! Copy-on-write snapshots: the exact state of a shard at one LSN, read chunk by chunk while writes
-//! continue (docs/protocol.md 6).
+//! continue (docs/internals/protocol.md 6).
 //!
 //! Metadata is copied when the snapshot opens, and a cursor then walks the rows and blocks. Before
 //! a write changes one that belongs to the snapshot and that the cursor has not passed, the old

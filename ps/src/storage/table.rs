@@ -1,12 +1,12 @@
 //! The embedding rows of one table on one shard.
 //!
 //! A row consists of a key, an LSN, weights and optimizer slots, stored in an [`Arena`]. They are
-//! updated together (docs/protocol.md 2.4) and never move as the table grows. The [`Index`] stores
+//! updated together (docs/internals/protocol.md 2.4) and never move as the table grows. The [`Index`] stores
 //! only row numbers, and keys are compared in the rows themselves.
 //!
 //! A batch is looked up in short passes over all of its keys: get row hints from the index (or, for
 //! a push, from the [`PullCache`]), prefetch the rows, compare their keys, and then use them. This
-//! overlaps the memory latencies, which accounts for most of the throughput (docs/performance.md).
+//! overlaps the memory latencies, which accounts for most of the throughput (docs/benchmarks.md).
 //!
 //! **Cost.** Each row has 16 bytes of header and about 7 bytes of index in addition to its floats.
 //! Growth rehashes a few thousand rows at a time (0.1 ms), never the entire table.

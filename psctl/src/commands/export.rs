@@ -34,7 +34,7 @@ Examples:
   psctl export ctr --take --to models/ctr  # create a checkpoint now and export it
   psctl export ctr --from s3://models/ctr --checkpoint 20261122T201500-123-0badcafe --to models/ctr
 
-Writes dense.safetensors, one safetensors file per table (`keys` in ascending order, and `rows`), and features.json, which describes the feature encoding and the initial values of untrained keys. See `docs/export.md` for how to score with these files.
+Writes dense.safetensors, one safetensors file per table (`keys` in ascending order, and `rows`), and features.json, which describes the feature encoding and the initial values of untrained keys. See `docs/reference/export-format.md` for how to score with these files.
 
 The job's schedule may delete the checkpoint during a long export; run `psctl checkpoint schedule JOB --off` first to prevent this.")]
 pub(crate) struct Args {

@@ -1,5 +1,5 @@
 //! Primary epochs only increase, and each has one primary, both in the committed state and in the
-//! servers' local state (docs/protocol.md 1.2).
+//! servers' local state (docs/internals/protocol.md 1.2).
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
 //! After a shard is rolled back to a checkpoint, no server acknowledges pushes in an older epoch,
-//! so its history does not fork (docs/protocol.md 8.5).
+//! so its history does not fork (docs/internals/protocol.md 8.5).
 
 use downpour_ps::host::inspect;
 

@@ -1,4 +1,4 @@
-//! A move interrupted by a crash either completes or is aborted (docs/protocol.md 5). It completes
+//! A move interrupted by a crash either completes or is aborted (docs/internals/protocol.md 5). It completes
 //! if its source and destination survive.
 
 use crate::crash::Party;

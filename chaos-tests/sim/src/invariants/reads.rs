@@ -1,5 +1,5 @@
 //! Clients read their own writes across every change of primary, so a response from a former
-//! primary is never accepted (docs/protocol.md 1.2).
+//! primary is never accepted (docs/internals/protocol.md 1.2).
 
 use crate::shared::Shared;
 

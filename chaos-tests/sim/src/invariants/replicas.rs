@@ -1,4 +1,4 @@
-//! All in-sync replicas of a shard are bitwise identical (docs/protocol.md 2.6).
+//! All in-sync replicas of a shard are bitwise identical (docs/internals/protocol.md 2.6).
 
 use std::collections::BTreeMap;
 

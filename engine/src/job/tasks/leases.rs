@@ -8,7 +8,7 @@ use downpour_core::protocol::task_queue::LEASED_MAX;
 use downpour_proto::v1;
 
 /// Number of tasks started ahead of the one being read, so that training continues while there is
-/// no coordinator leader (docs/protocol.md 9).
+/// no coordinator leader (docs/internals/protocol.md 9).
 const STARTED_AHEAD: u32 = 2;
 /// Number of tasks leased beyond the started ones, so that this worker gets consecutive data unless
 /// an idle worker takes them.

@@ -1,4 +1,4 @@
-//! Drives a promotion (docs/protocol.md 5): fences the other replicas, fetches missing records, and
+//! Drives a promotion (docs/internals/protocol.md 5): fences the other replicas, fetches missing records, and
 //! removes unresponsive replicas. The shard's state machine decides each step.
 
 use std::collections::BTreeMap;

@@ -24,7 +24,7 @@ use crate::host::server_state::ServerState;
 use crate::shard::{Ack, BatchCapacity};
 
 /// Target message size, in bytes. The records of one client message fit in it
-/// (docs/measurements.md, "What was tried").
+/// (docs/internals/optimizations.md, "What was tried").
 const MESSAGE_BYTES: usize = 512 << 10;
 /// Amount of unsent data, in bytes, above which no more messages are queued.
 const UNSENT_BYTES_MAX: usize = 256 << 10;

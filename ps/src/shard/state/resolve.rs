@@ -1,4 +1,4 @@
-//! Resolves a push on the primary into a self-contained record (docs/protocol.md 2.3).
+//! Resolves a push on the primary into a self-contained record (docs/internals/protocol.md 2.3).
 
 use bytes::Bytes;
 use downpour_core::id::VariableId;

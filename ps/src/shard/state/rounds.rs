@@ -1,5 +1,5 @@
 //! Contributions to synchronous rounds, and the optimizer step that applies their mean when a round
-//! ends (docs/protocol.md 7).
+//! ends (docs/internals/protocol.md 7).
 
 use downpour_core::id::{Lsn, SessionId, VariableId};
 use downpour_core::model::optimizer::StepScalars;

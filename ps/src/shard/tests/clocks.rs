@@ -1,4 +1,4 @@
-//! Clocks, modes and rounds (docs/protocol.md 7).
+//! Clocks, modes and rounds (docs/internals/protocol.md 7).
 
 use downpour_core::cluster::checkpoint::Rollback;
 use downpour_core::cluster::view::JobView;

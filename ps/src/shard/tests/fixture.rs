@@ -20,7 +20,7 @@ use crate::shard::{
 use crate::storage::record::{Blocks, Change, Push, Record, Update};
 
 /// A table that counts pushes: zero init, SGD with a learning rate of −1, and gradients of 1
-/// (docs/protocol.md 10).
+/// (docs/internals/protocol.md 10).
 pub(crate) const COUNTS: VariableId = VariableId(1);
 /// A dense tensor of 21 floats in 3 blocks, trained with Adam.
 pub(crate) const DENSE: VariableId = VariableId(2);

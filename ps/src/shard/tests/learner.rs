@@ -1,4 +1,4 @@
-//! Adding a replica while pushes continue (docs/protocol.md 3.2, 3.4 and 6).
+//! Adding a replica while pushes continue (docs/internals/protocol.md 3.2, 3.4 and 6).
 
 use downpour_core::id::Lsn;
 use downpour_proto::v1::RetryReason;
