@@ -8,7 +8,8 @@
 //!   ([`child`], [`protocol`]) against a [`System`].
 //! - [`train`]: the training benchmark (`E`), which runs `downpour-worker` on data from [`click`].
 //! - [`consistency`]: workers of different speeds under each consistency mode, charted by [`plot`].
-//! - [`baseline`]: the baseline, a minimal parameter server that gives an upper bound on throughput.
+//! - [`baseline`]: the baseline, a minimal parameter server that gives an upper bound on
+//!   throughput.
 //!
 //! In one repetition of the sparse benchmark, [`sparse::Run::repeat`] commands every worker to run
 //! its steps. `worker::sparse` deduplicates, pulls, pushes and waits in sequence, through a `peer`

@@ -1,4 +1,5 @@
-//! Planned restarts lose nothing, even if peers cannot reach the new server (docs/internals/protocol.md 8.9).
+//! Planned restarts lose nothing, even if peers cannot reach the new server
+//! (docs/internals/protocol.md 8.9).
 
 use anyhow::{Result, ensure};
 use downpour_chaos_tests::cluster::{DEADLINE, Setup, TestCluster};

@@ -1,4 +1,5 @@
-//! Writes checkpoints of a running job and reads them back for a restore (docs/internals/protocol.md 8).
+//! Writes checkpoints of a running job and reads them back for a restore
+//! (docs/internals/protocol.md 8).
 //!
 //! To write a checkpoint, a [`write::ShardWriter`] turns each shard into one safetensors file.
 //! [`store::Store`] saves the file in a directory or bucket, under a [`name`] unique to the

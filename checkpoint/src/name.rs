@@ -7,8 +7,8 @@
 //! ```
 //!
 //! A file name includes the primary epoch, so a stale primary never writes to the same name as its
-//! successor (docs/internals/protocol.md 8.2). The epoch is that of the last log record. A primary that has
-//! logged nothing yet therefore uses attempt numbers distinct from its predecessor's.
+//! successor (docs/internals/protocol.md 8.2). The epoch is that of the last log record. A primary
+//! that has logged nothing yet therefore uses attempt numbers distinct from its predecessor's.
 
 use std::fmt;
 

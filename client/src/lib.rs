@@ -16,8 +16,8 @@
 //! In a push ([`Session::push`]), `encode` copies keys and gradients once into each shard's
 //! outgoing buffer, or sends [`SharedFloats`] without copying. The `pusher` task passes the parts
 //! to `outbox`, a pure state machine that assigns sequence numbers and decides what to send or
-//! resend. A [`PushTicket`] resolves to the [`PushOutcome`]. Section 2 of `docs/internals/protocol.md`
-//! defines the contract.
+//! resend. A [`PushTicket`] resolves to the [`PushOutcome`]. Section 2 of
+//! `docs/internals/protocol.md` defines the contract.
 //!
 //! A worker that synchronizes with other workers consults its [`Clock`] before each step.
 //!

@@ -223,7 +223,8 @@ impl Puller {
                 return Err(protocol_error("response is for another shard".into()));
             }
             let problem = match response.result {
-                // Ignore responses from a primary that has been replaced (docs/internals/protocol.md 1.2).
+                // Ignore responses from a primary that has been replaced
+                // (docs/internals/protocol.md 1.2).
                 Some(PartResult::Pulled(_)) if state.route(shard).epoch > part.epoch => {
                     "response is from an older epoch".into()
                 }

@@ -5,10 +5,11 @@
 //! response. The driver then publishes the new [`state::Cluster`], and each [`service::watch`]
 //! stream sends the difference to its watcher.
 //!
-//! Liveness is not replicated: [`leader::liveness`] tracks heartbeats on the leader, and [`leader::reconciler`] turns
-//! timeouts into commands and advances shard moves. [`leader::balance`] plans placements and [`leader::placer`]
-//! commits them. [`leader::checkpointer`] starts checkpoints and writes their manifests, and [`leader::retention`] deletes
-//! old ones. [`server`] starts all of these from a [`config`].
+//! Liveness is not replicated: [`leader::liveness`] tracks heartbeats on the leader, and
+//! [`leader::reconciler`] turns timeouts into commands and advances shard moves.
+//! [`leader::balance`] plans placements and [`leader::placer`] commits them.
+//! [`leader::checkpointer`] starts checkpoints and writes their manifests, and
+//! [`leader::retention`] deletes old ones. [`server`] starts all of these from a [`config`].
 //!
 //! Model parameters and gradients never pass through this crate.
 

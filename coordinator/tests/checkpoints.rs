@@ -1,5 +1,5 @@
-//! Creating and restoring checkpoints while other processes modify the same store (docs/internals/protocol.md
-//! 8.6).
+//! Creating and restoring checkpoints while other processes modify the same store
+//! (docs/internals/protocol.md 8.6).
 
 mod support;
 

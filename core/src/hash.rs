@@ -20,8 +20,9 @@ pub const FNV_OFFSET: u64 = 0xCBF2_9CE4_8422_2325;
 /// The FNV-1a prime.
 pub const FNV_PRIME: u64 = 0x0000_0100_0000_01B3;
 
-/// The finalizer of SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number generators", OOPSLA 2014, with
-/// the constants of Stafford's mixer 13). A bijection on 64 bits with `mix64(0) == 0`.
+/// The finalizer of SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number
+/// generators", OOPSLA 2014, with the constants of Stafford's mixer 13). A bijection on 64 bits
+/// with `mix64(0) == 0`.
 #[inline]
 #[must_use]
 pub const fn mix64(mut z: u64) -> u64 {

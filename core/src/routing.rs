@@ -6,8 +6,8 @@ use crate::model::tensor_bytes;
 use crate::simd::instruction_set::InstructionSet;
 
 /// Returns the shard of a key, or of a dense variable's block id. `salt` is the
-/// [`crate::hash::salt`] of the table's group or of the dense variable's name, so that a key that is
-/// hot in many tables does not always map to the same shard.
+/// [`crate::hash::salt`] of the table's group or of the dense variable's name, so that a key that
+/// is hot in many tables does not always map to the same shard.
 #[inline]
 #[must_use]
 pub fn shard_of(key: u64, salt: u64, shards: u32) -> ShardId {

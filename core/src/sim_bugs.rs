@@ -1,5 +1,5 @@
-//! Planted bugs, which the simulation (docs/internals/simulation.md) enables to prove that it detects them.
-//! In all other builds, [`planted`] is a constant `false` and costs nothing.
+//! Planted bugs, which the simulation (docs/internals/simulation.md) enables to prove that it
+//! detects them. In all other builds, [`planted`] is a constant `false` and costs nothing.
 
 /// A planted bug that violates an invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,8 +3,8 @@
 //! [`open`] finds files and returns a [`Dataset`], which splits them into [`Task`]s and reads each
 //! task as Arrow batches ([`Chunk`]). Parquet, CSV and libFM each have their own reader. The
 //! [`Encoder`] converts rows into [`Encoded`] keys, numbers and labels according to a [`Schema`],
-//! and [`encode::hash`] defines how a value becomes a key. [`Batches`] combines these steps and yields
-//! fixed-size batches from a stream of tasks.
+//! and [`encode::hash`] defines how a value becomes a key. [`Batches`] combines these steps and
+//! yields fixed-size batches from a stream of tasks.
 //!
 //! ```no_run
 //! use std::sync::Arc;

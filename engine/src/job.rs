@@ -497,8 +497,8 @@ impl Job {
     }
 
     /// Returns this process's pushes that were acknowledged but later lost, because all replicas of
-    /// a shard failed and it was rolled back to a checkpoint (docs/internals/protocol.md 8.5). Each range is
-    /// also logged when it is detected.
+    /// a shard failed and it was rolled back to a checkpoint (docs/internals/protocol.md 8.5). Each
+    /// range is also logged when it is detected.
     #[must_use]
     pub fn rolled_back(&self) -> Vec<RolledBack> {
         self.session().rolled_back()

@@ -1,5 +1,5 @@
-//! A client whose pushes can be verified afterwards ([`Probe`], docs/internals/protocol.md 10). [`acks`]
-//! measures its recovery time after outages.
+//! A client whose pushes can be verified afterwards ([`Probe`], docs/internals/protocol.md 10).
+//! [`acks`] measures its recovery time after outages.
 
 #![deny(unsafe_code)]
 #![warn(missing_docs)]

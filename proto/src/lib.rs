@@ -3,13 +3,14 @@
 //! [`v1`] contains the generated messages and services. The comments in `proto/downpour/v1/*.proto`
 //! are the contract.
 //!
-//! Input is validated in two places and trusted afterward. [`convert`] and [`convert::clock`] turn control
-//! plane messages into `downpour_core` types. [`convert::validate`] checks bulk data plane requests, whose
-//! [`tensor`]s are then read in place.
+//! Input is validated in two places and trusted afterward. [`convert`] and [`convert::clock`] turn
+//! control plane messages into `downpour_core` types. [`convert::validate`] checks bulk data plane
+//! requests, whose [`tensor`]s are then read in place.
 //!
-//! [`transport::grpc`] has the gRPC settings shared by both ends, and [`transport::group`] the metadata sent with
-//! each coordinator call. [`frame`], [`frame::vectored`] and [`frame::connection`] implement the data plane over plain
-//! TCP. Simulation replaces [`transport::net`] and [`transport::threads`].
+//! [`transport::grpc`] has the gRPC settings shared by both ends, and [`transport::group`] the
+//! metadata sent with each coordinator call. [`frame`], [`frame::vectored`] and
+//! [`frame::connection`] implement the data plane over plain TCP. Simulation replaces
+//! [`transport::net`] and [`transport::threads`].
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]

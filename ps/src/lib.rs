@@ -2,24 +2,25 @@
 //!
 //! **Push.** `service` (gRPC) or `frames` (plain TCP) receives the request, and `push` hands each
 //! part to a [`shard::Shard`]. The shard validates it and appends a self-contained
-//! [`storage::record::Record`], which [`shard::state::ShardState`] applies to the rows of a `table` or the blocks
-//! of a `dense` variable. A replication stream sends the record to the backups, whose `replica`
-//! service applies it. Their responses advance the commit LSN, and the push is acknowledged.
+//! [`storage::record::Record`], which [`shard::state::ShardState`] applies to the rows of a `table`
+//! or the blocks of a `dense` variable. A replication stream sends the record to the backups, whose
+//! `replica` service applies it. Their responses advance the commit LSN, and the push is
+//! acknowledged.
 //!
 //! **Failover.** `membership` sees the new primary epoch on its watch and passes the view to the
 //! shard. `promote` runs the steps that [`shard::Promotion`] requests (fence, catch up), and the
 //! shard starts serving.
 //!
-//! **Snapshot.** [`shard::Shard::open_snapshot`] copies the metadata, and [`shard::Shard::read_snapshot`]
-//! returns the rest in chunks while pushes continue ([`storage::snapshot`]). [`storage::snapshot::Loader`] rebuilds the state
-//! from the chunks.
+//! **Snapshot.** [`shard::Shard::open_snapshot`] copies the metadata, and
+//! [`shard::Shard::read_snapshot`] returns the rest in chunks while pushes continue
+//! ([`storage::snapshot`]). [`storage::snapshot::Loader`] rebuilds the state from the chunks.
 //!
 //! **Adding a replica.** The coordinator names a learner. The primary sends it a snapshot and then
 //! the log. The state machine decides when to propose the learner for the in-sync set
 //! ([`shard::Proposal`]).
 //!
-//! All decisions are made in [`shard`] and [`shard::state`], which use no clock, network or async code.
-//! The coordinator decides placement; nothing in this crate chooses a primary.
+//! All decisions are made in [`shard`] and [`shard::state`], which use no clock, network or async
+//! code. The coordinator decides placement; nothing in this crate chooses a primary.
 
 #![deny(unsafe_code)]
 #![warn(missing_docs)]

@@ -1,4 +1,5 @@
-//! One replica of one shard: the replication protocol as a state machine (docs/internals/protocol.md 2 to 5).
+//! One replica of one shard: the replication protocol as a state machine
+//! (docs/internals/protocol.md 2 to 5).
 //!
 //! The state machine never waits and uses no clock, I/O or async. Each call records in [`Effects`]
 //! what its owner must do next.
@@ -50,8 +51,8 @@ const DETACH_DIVISOR: usize = 32;
 /// One replica of one shard.
 ///
 /// It owns the replicated state and the records that some replica may still lack, and it implements
-/// the numbered rules of docs/internals/protocol.md 2 to 5. Every push to the shard takes the owner's lock,
-/// so only one thread applies pushes to a shard at a time.
+/// the numbered rules of docs/internals/protocol.md 2 to 5. Every push to the shard takes the
+/// owner's lock, so only one thread applies pushes to a shard at a time.
 #[derive(Debug)]
 pub struct Shard {
     me: ServerRef,

@@ -50,8 +50,8 @@
 //! # }
 //! ```
 //!
-//! The built-in [`models`] use the public API and serve as further examples. See `docs/guides/rust-sdk.md` for
-//! the user guide.
+//! The built-in [`models`] use the public API and serve as further examples. See
+//! `docs/guides/rust-sdk.md` for the user guide.
 
 #![deny(unsafe_code)]
 #![warn(missing_docs)]

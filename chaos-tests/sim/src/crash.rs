@@ -1,5 +1,5 @@
-//! Crash points of a shard move, and the parties that can crash at each of them (docs/internals/protocol.md
-//! 5).
+//! Crash points of a shard move, and the parties that can crash at each of them
+//! (docs/internals/protocol.md 5).
 
 use downpour_core::id::{ServerRef, ShardId};
 use downpour_core::routing::Move;

@@ -1,5 +1,6 @@
 //! A client that resends pushes after closing its sessions. Servers must always reject them
-//! (docs/internals/protocol.md 1.4). The client library never does this, so this module sends raw frames.
+//! (docs/internals/protocol.md 1.4). The client library never does this, so this module sends raw
+//! frames.
 
 use std::rc::Rc;
 use std::time::Duration;

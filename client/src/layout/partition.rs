@@ -18,7 +18,8 @@ use crate::Error;
 /// the client's cost for large batches, and keys that are not ascending must be sorted first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Arrangement {
-    /// The routing salt of the table's group ([`downpour_core::model::spec::VariableSpec::routing_salt`]).
+    /// The routing salt of the table's group
+    /// ([`downpour_core::model::spec::VariableSpec::routing_salt`]).
     pub salt: u64,
     /// The number of shards in the job.
     pub shards: u32,

@@ -1,5 +1,5 @@
-//! The client's side of a checkpoint barrier (docs/internals/protocol.md 8.8). The session finishes the work
-//! it has started, and starts no more until every shard is stored.
+//! The client's side of a checkpoint barrier (docs/internals/protocol.md 8.8). The session finishes
+//! the work it has started, and starts no more until every shard is stored.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
-//! The worker's side of the clock protocol (docs/internals/protocol.md 7). A worker reports its clock to
-//! shard 0 of the job, waits there until it may start a step, and announces the end of each round
-//! to all shards.
+//! The worker's side of the clock protocol (docs/internals/protocol.md 7). A worker reports its
+//! clock to shard 0 of the job, waits there until it may start a step, and announces the end of
+//! each round to all shards.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

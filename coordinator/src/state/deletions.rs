@@ -1,4 +1,5 @@
-//! Checkpoints that are marked for deletion or pinned for a restore (docs/internals/protocol.md 8.6).
+//! Checkpoints that are marked for deletion or pinned for a restore (docs/internals/protocol.md
+//! 8.6).
 //!
 //! A deletion or a restore can be delayed arbitrarily between its check and its action, so the log
 //! orders the two. A checkpoint that is *marked for deletion* is never used again, and one that is

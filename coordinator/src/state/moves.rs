@@ -3,7 +3,8 @@
 //! A move proceeds as follows:
 //!
 //! 1. Committing [`PlacementAction::Move`] queues the move.
-//! 2. [`joins`](super::learners) makes the destination a learner when the concurrency limits allow it.
+//! 2. [`joins`](super::learners) makes the destination a learner when the concurrency limits allow
+//!    it.
 //! 3. The primary transfers the shard and adds the learner to the in-sync set.
 //! 4. If the primary itself is moving, the leader commits a [promotion](promotions).
 //! 5. The primary removes the old replica (`change_in_sync`), which ends the move.

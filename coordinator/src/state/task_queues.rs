@@ -1,5 +1,5 @@
-//! The jobs' task queues (docs/internals/protocol.md 7.7). This module creates, replaces and captures them;
-//! [`TaskQueue`] assigns the tasks.
+//! The jobs' task queues (docs/internals/protocol.md 7.7). This module creates, replaces and
+//! captures them; [`TaskQueue`] assigns the tasks.
 
 use std::sync::Arc;
 

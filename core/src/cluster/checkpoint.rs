@@ -62,7 +62,8 @@ impl JobRequests {
     }
 }
 
-/// Shards that resume from a checkpoint. All later pushes to them are lost (docs/internals/protocol.md 8.5).
+/// Shards that resume from a checkpoint. All later pushes to them are lost
+/// (docs/internals/protocol.md 8.5).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rollback {
     /// The URI of the checkpoint store.

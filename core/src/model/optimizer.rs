@@ -22,11 +22,11 @@
 //! # Non-finite values
 //!
 //! NaN and infinity are never stored. The primary rejects pushes with non-finite gradients
-//! ([`all_finite`](crate::model::tensor_bytes::all_finite)), but a finite gradient can still overflow when
-//! squared or summed. **If an element's new weight or optimizer slots would not be finite, both are
-//! left unchanged**, and the apply functions return the number of skipped elements. The entire row
-//! is skipped if a per-row value is not finite: the row-wise Adagrad accumulator or the clipping
-//! norm.
+//! ([`all_finite`](crate::model::tensor_bytes::all_finite)), but a finite gradient can still
+//! overflow when squared or summed. **If an element's new weight or optimizer slots would not be
+//! finite, both are left unchanged**, and the apply functions return the number of skipped
+//! elements. The entire row is skipped if a per-row value is not finite: the row-wise Adagrad
+//! accumulator or the clipping norm.
 
 mod adagrad;
 mod adam;

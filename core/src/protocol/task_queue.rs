@@ -1,5 +1,5 @@
-//! The task queue, which assigns a dataset's tasks to workers, epoch by epoch (docs/internals/protocol.md
-//! 7.7).
+//! The task queue, which assigns a dataset's tasks to workers, epoch by epoch
+//! (docs/internals/protocol.md 7.7).
 //!
 //! A task is identified by its *position* in the epoch's order, which [`TaskOrder`] derives from a
 //! seed. Tasks are leased in ascending position, so completed tasks need no list: they are all

@@ -1,9 +1,10 @@
 //! Runtime SIMD dispatch. Kernels are compiled once per instruction set, and the best set that the
 //! CPU supports is chosen at run time.
 //!
-//! **Every instruction set gives bit-identical results** (docs/internals/protocol.md 2). The compiler only
-//! widens loops. It never fuses a multiplication and an addition or reorders a sum, because no code
-//! here permits that. A test runs every kernel under every supported set and compares the results.
+//! **Every instruction set gives bit-identical results** (docs/internals/protocol.md 2). The
+//! compiler only widens loops. It never fuses a multiplication and an addition or reorders a sum,
+//! because no code here permits that. A test runs every kernel under every supported set and
+//! compares the results.
 //!
 //! AVX-512 barely helps the optimizers, since dividing 16 floats takes as long as dividing 8 twice.
 //! It is used for its 64-bit multiplication, which every key hash needs.

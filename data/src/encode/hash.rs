@@ -1,4 +1,5 @@
-//! The exact mapping from values to 64-bit keys. `docs/reference/schema.md` has a Python equivalent.
+//! The exact mapping from values to 64-bit keys. `docs/reference/schema.md` has a Python
+//! equivalent.
 //!
 //! A value is a byte string. An integer is hashed as its decimal digits, so 42 in Parquet and `42`
 //! in CSV produce the same key. Keys identify the rows of trained models and must never change

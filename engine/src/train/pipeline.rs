@@ -12,11 +12,11 @@
 //! at any depth. The cost is that only one request is in flight at a time. (While an operator
 //! pauses the job, open steps finish before the next pull, which then sees them.)
 //!
-//! If the job uses clocks (docs/concepts/consistency.md), a batch also waits for the other workers before
-//! its pull, while earlier steps continue. Steps that contribute to synchronous rounds run one at a
-//! time at any depth, and a batch whose contribution arrives too late is trained again. Other
-//! workers wait for this one only while it has work: when it has no task or is paused, it leaves
-//! the clock table.
+//! If the job uses clocks (docs/concepts/consistency.md), a batch also waits for the other workers
+//! before its pull, while earlier steps continue. Steps that contribute to synchronous rounds run
+//! one at a time at any depth, and a batch whose contribution arrives too late is trained again.
+//! Other workers wait for this one only while it has work: when it has no task or is paused, it
+//! leaves the clock table.
 //!
 //! A checkpoint barrier contains only complete steps: no new step starts, and the session reaches
 //! the barrier once none is open. With dynamic sharding it contains only complete tasks, which

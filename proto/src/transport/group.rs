@@ -1,5 +1,5 @@
-//! Attaches the caller's Raft membership version to coordinator calls (docs/internals/protocol.md 12.7). A
-//! coordinator with an older version rejects the call.
+//! Attaches the caller's Raft membership version to coordinator calls (docs/internals/protocol.md
+//! 12.7). A coordinator with an older version rejects the call.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

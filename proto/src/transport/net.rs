@@ -1,4 +1,5 @@
-//! TCP from tokio, or an in-memory network under `--cfg downpour_sim` (docs/internals/simulation.md).
+//! TCP from tokio, or an in-memory network under `--cfg downpour_sim`
+//! (docs/internals/simulation.md).
 //!
 //! All listeners and connections use this module, so the simulation runs the production code.
 

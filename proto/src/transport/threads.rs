@@ -1,5 +1,5 @@
-//! Helpers that move work to other threads. Under `--cfg downpour_sim` (docs/internals/simulation.md) there
-//! is only one thread, so the work runs as an ordinary task.
+//! Helpers that move work to other threads. Under `--cfg downpour_sim`
+//! (docs/internals/simulation.md) there is only one thread, so the work runs as an ordinary task.
 // tidy: not simulated: the simulation replaces these functions.
 
 use std::io;

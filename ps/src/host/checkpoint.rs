@@ -1,5 +1,5 @@
-//! Checkpoints (docs/internals/protocol.md 8). [`take`] saves the shards for which this server is the
-//! primary, and [`restore`] loads shards from a checkpoint.
+//! Checkpoints (docs/internals/protocol.md 8). [`take`] saves the shards for which this server is
+//! the primary, and [`restore`] loads shards from a checkpoint.
 
 pub(crate) mod restore;
 pub(crate) mod take;

@@ -1,4 +1,5 @@
-//! Lets a simulation inspect the servers in its process without RPCs (docs/internals/simulation.md).
+//! Lets a simulation inspect the servers in its process without RPCs
+//! (docs/internals/simulation.md).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

@@ -1,5 +1,5 @@
-//! Identifies the listening socket, which only one process can own at a time (docs/internals/protocol.md
-//! 8.7).
+//! Identifies the listening socket, which only one process can own at a time
+//! (docs/internals/protocol.md 8.7).
 
 use std::net::SocketAddr;
 

@@ -1,5 +1,5 @@
-//! Limits the round contributions buffered across all shards (docs/internals/protocol.md 7.5). Each shard
-//! also enforces its own limit.
+//! Limits the round contributions buffered across all shards (docs/internals/protocol.md 7.5). Each
+//! shard also enforces its own limit.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

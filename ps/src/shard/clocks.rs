@@ -1,5 +1,5 @@
-//! Clocks and rounds (docs/internals/protocol.md 7): clock reports to shard 0, the decisions that follow from
-//! them, and ending a round on every shard.
+//! Clocks and rounds (docs/internals/protocol.md 7): clock reports to shard 0, the decisions that
+//! follow from them, and ending a round on every shard.
 
 use downpour_core::id::{Epoch, SessionId, ShardId};
 use downpour_core::protocol::clocks::{ModeChange, Round};

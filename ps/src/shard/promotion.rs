@@ -1,4 +1,5 @@
-//! Promotion of a new primary: fence the other replicas, catch up, then serve (docs/internals/protocol.md 5).
+//! Promotion of a new primary: fence the other replicas, catch up, then serve
+//! (docs/internals/protocol.md 5).
 
 use downpour_core::id::{Epoch, Lsn, ServerRef};
 use thiserror::Error;

@@ -1,5 +1,5 @@
-//! Log replication: sending records to the other replicas and applying them there (docs/internals/protocol.md
-//! 2.5 and 3).
+//! Log replication: sending records to the other replicas and applying them there
+//! (docs/internals/protocol.md 2.5 and 3).
 
 use std::sync::Arc;
 

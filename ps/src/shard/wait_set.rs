@@ -8,8 +8,8 @@ use downpour_core::routing::ShardRoute;
 use super::learner::Learner;
 
 /// The in-sync replicas other than the primary. A push is acknowledged once all of them have it. A
-/// replica leaves the set only when a committed route without it is read back (docs/internals/protocol.md
-/// 3.2).
+/// replica leaves the set only when a committed route without it is read back
+/// (docs/internals/protocol.md 3.2).
 #[derive(Debug, Default)]
 pub struct WaitSet {
     replicas: BTreeMap<ServerRef, ReplicaProgress>,

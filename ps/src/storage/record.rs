@@ -1,5 +1,5 @@
-//! Log records. A record is self-contained (docs/internals/protocol.md 2.3): applying it reads only the
-//! record and the rows that it names.
+//! Log records. A record is self-contained (docs/internals/protocol.md 2.3): applying it reads only
+//! the record and the rows that it names.
 
 use bytes::Bytes;
 use downpour_core::id::{Lsn, SessionId, VariableId};

@@ -1,4 +1,5 @@
-//! Buffers the contributions to the open round of synchronous training (docs/internals/protocol.md 7).
+//! Buffers the contributions to the open round of synchronous training (docs/internals/protocol.md
+//! 7).
 //!
 //! Contributions are stored as received. At the end of the round, they are summed in session order
 //! and divided by the number of contributors. This is plain `f32` arithmetic in a fixed order, so

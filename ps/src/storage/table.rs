@@ -1,8 +1,8 @@
 //! The embedding rows of one table on one shard.
 //!
 //! A row consists of a key, an LSN, weights and optimizer slots, stored in an [`Arena`]. They are
-//! updated together (docs/internals/protocol.md 2.4) and never move as the table grows. The [`Index`] stores
-//! only row numbers, and keys are compared in the rows themselves.
+//! updated together (docs/internals/protocol.md 2.4) and never move as the table grows. The
+//! [`Index`] stores only row numbers, and keys are compared in the rows themselves.
 //!
 //! A batch is looked up in short passes over all of its keys: get row hints from the index (or, for
 //! a push, from the [`PullCache`]), prefetch the rows, compare their keys, and then use them. This

@@ -1,5 +1,5 @@
-//! No acknowledged push is lost, and no push is applied twice (docs/internals/protocol.md 10). If a shard
-//! loses all replicas, every rolled-back push is reported.
+//! No acknowledged push is lost, and no push is applied twice (docs/internals/protocol.md 10). If a
+//! shard loses all replicas, every rolled-back push is reported.
 
 use std::collections::BTreeMap;
 

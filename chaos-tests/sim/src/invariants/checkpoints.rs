@@ -1,4 +1,5 @@
-//! Every listed checkpoint is complete, and no row in it is torn (docs/internals/protocol.md 6 and 8).
+//! Every listed checkpoint is complete, and no row in it is torn (docs/internals/protocol.md 6 and
+//! 8).
 
 use anyhow::{Context, Result, ensure};
 use downpour_checkpoint::catalog::{Catalog, chain_files};

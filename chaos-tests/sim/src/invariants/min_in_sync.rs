@@ -1,6 +1,6 @@
 //! No primary acknowledges pushes while its in-sync set is smaller than the job's `min_in_sync`
-//! (docs/internals/protocol.md 2.5). `acknowledged.rs` checks, when primaries crash, that those replicas
-//! really have the acknowledged pushes.
+//! (docs/internals/protocol.md 2.5). `acknowledged.rs` checks, when primaries crash, that those
+//! replicas really have the acknowledged pushes.
 
 use downpour_ps::host::inspect;
 

@@ -1,5 +1,5 @@
-//! A move interrupted by a crash either completes or is aborted (docs/internals/protocol.md 5). It completes
-//! if its source and destination survive.
+//! A move interrupted by a crash either completes or is aborted (docs/internals/protocol.md 5). It
+//! completes if its source and destination survive.
 
 use crate::crash::Party;
 use crate::shared::Shared;

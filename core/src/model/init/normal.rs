@@ -159,8 +159,8 @@ fn quotient((numerator, denominator): &Rational, r: f64) -> f64 {
     polynomial(numerator, r) / polynomial(denominator, r)
 }
 
-/// Natural logarithm of a positive normal number, to about 16 digits: with x = 2^e · m, m in (√½, √2], and s = (m−1)/(m+1),
-/// it is e·ln 2 + 2·(s + s³/3 + … + s²¹/21).
+/// Natural logarithm of a positive normal number, to about 16 digits: with x = 2^e · m, m in (√½,
+/// √2], and s = (m−1)/(m+1), it is e·ln 2 + 2·(s + s³/3 + … + s²¹/21).
 #[inline(always)]
 fn ln(x: f64) -> f64 {
     const MANTISSA: u64 = (1 << 52) - 1;

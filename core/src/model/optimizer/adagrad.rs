@@ -6,8 +6,8 @@ use crate::model::parameter::{InvalidParameter, require};
 
 /// `s ← s + g²`, `w ← w − (lr·g) / (√s + ε)`, with one sum `s` per parameter.
 ///
-/// Duchi, Hazan, Singer: "Adaptive subgradient methods for online learning and stochastic optimization", JMLR 12 (2011), in
-/// the form of `torch.optim.Adagrad` without decay.
+/// Duchi, Hazan, Singer: "Adaptive subgradient methods for online learning and stochastic
+/// optimization", JMLR 12 (2011), in the form of `torch.optim.Adagrad` without decay.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Adagrad {
     /// Learning rate.

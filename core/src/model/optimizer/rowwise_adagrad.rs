@@ -4,16 +4,18 @@ use super::row::{self, Gradient, Row, sum_of_squares};
 use super::{OptimizerSlot, StepScalars, require_learning_rate, require_non_negative, sgd};
 use crate::model::parameter::{InvalidParameter, require};
 
-/// `s ← s + mean(g²)`, `w ← w − (lr / (√s + ε))·g`, with one sum `s` per row: Adagrad for embedding tables at one float of
-/// state per row.
+/// `s ← s + mean(g²)`, `w ← w − (lr / (√s + ε))·g`, with one sum `s` per row: Adagrad for embedding
+/// tables at one float of state per row.
 ///
-/// The form of `EXACT_ROWWISE_ADAGRAD` in FBGEMM and TorchRec; introduced by Gupta et al., "Training recommender systems at
-/// scale: communication-efficient model and data parallelism" (KDD 2021).
+/// The form of `EXACT_ROWWISE_ADAGRAD` in FBGEMM and TorchRec; introduced by Gupta et al.,
+/// "Training recommender systems at scale: communication-efficient model and data parallelism" (KDD
+/// 2021).
 ///
 /// # Order of the sum of squares
 ///
-/// Eight lanes; square `i` is added to lane `i mod 8`, in rising order of `i`, each lane starting at 0. Then
-/// `t[j] = lane[j] + lane[j+4]`, and the sum is `(t[0] + t[2]) + (t[1] + t[3])`; then it is divided by the row's dimension.
+/// Eight lanes; square `i` is added to lane `i mod 8`, in rising order of `i`, each lane starting
+/// at 0. Then `t[j] = lane[j] + lane[j+4]`, and the sum is `(t[0] + t[2]) + (t[1] + t[3])`; then it
+/// is divided by the row's dimension.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct RowwiseAdagrad {
     /// Learning rate.

@@ -8,9 +8,9 @@ use crate::model::parameter::{InvalidParameter, require};
 /// A learning rate schedule: a linear warm-up followed by a decay.
 ///
 /// The clock is the number of steps that the most advanced session has finished, as far as the
-/// shard knows (docs/internals/protocol.md 2.7). Only the primary evaluates the schedule, once per update,
-/// and it writes the result into the log record. The schedule may therefore use powers and cosines,
-/// which applying a record may not.
+/// shard knows (docs/internals/protocol.md 2.7). Only the primary evaluates the schedule, once per
+/// update, and it writes the result into the log record. The schedule may therefore use powers and
+/// cosines, which applying a record may not.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Schedule {
     /// Length of the linear warm-up, in steps. Step `t` (from 0) uses `(t + 1) / warm_up_steps` of

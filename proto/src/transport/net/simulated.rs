@@ -21,7 +21,8 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use turmoil::ToSocketAddrs;
 use turmoil::net;
 
-/// Keepalive interval and timeout, mirroring what [`crate::transport::grpc::tune`] sets on real sockets.
+/// Keepalive interval and timeout, mirroring what [`crate::transport::grpc::tune`] sets on real
+/// sockets.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_millis(4500);
 /// Maximum payload of a length-prefixed chunk, in bytes. A keepalive is an empty chunk.

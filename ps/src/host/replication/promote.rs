@@ -1,5 +1,5 @@
-//! Drives a promotion (docs/internals/protocol.md 5): fences the other replicas, fetches missing records, and
-//! removes unresponsive replicas. The shard's state machine decides each step.
+//! Drives a promotion (docs/internals/protocol.md 5): fences the other replicas, fetches missing
+//! records, and removes unresponsive replicas. The shard's state machine decides each step.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

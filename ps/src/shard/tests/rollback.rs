@@ -1,4 +1,5 @@
-//! Rolling a shard back to a checkpoint while its sessions stay open (docs/internals/protocol.md 8.5).
+//! Rolling a shard back to a checkpoint while its sessions stay open (docs/internals/protocol.md
+//! 8.5).
 
 use downpour_core::cluster::checkpoint::Rollback;
 use downpour_core::id::Epoch;

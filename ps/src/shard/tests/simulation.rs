@@ -8,8 +8,8 @@
 //! Two invariants of the design are checked at every step. A primary that acknowledges has
 //! everything that any epoch acknowledged, including what an older epoch acknowledges later because
 //! of a delayed response (invariant 2). Replicas at the same LSN are equal (invariant 3). Once the
-//! faults stop, the shard must serve again and the probe of docs/internals/protocol.md 10 must show that
-//! every push was counted exactly once (invariant 1).
+//! faults stop, the shard must serve again and the probe of docs/internals/protocol.md 10 must show
+//! that every push was counted exactly once (invariant 1).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -747,8 +747,8 @@ fn counting_of(session: SessionId, sequence: u64) -> crate::storage::record::Pus
     push_of(session, sequence, vec![rows(COUNTS, 1, &[0, serial(session, sequence)], 1.0)])
 }
 
-/// The steps of a move (docs/internals/protocol.md 5). A step is reached when the previous one has finished
-/// and it has not.
+/// The steps of a move (docs/internals/protocol.md 5). A step is reached when the previous one has
+/// finished and it has not.
 const STEPS: std::ops::RangeInclusive<u32> = 1..=8;
 
 /// The party that dies during a move.

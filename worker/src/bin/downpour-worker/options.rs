@@ -72,7 +72,8 @@ pub(crate) struct Options {
     /// Model to use; see `downpour-worker models`
     #[arg(long, value_name = "NAME", help_heading = "Model")]
     pub(crate) model: Option<String>,
-    /// TorchScript module with `forward(features: List[Tensor], dense: Tensor)`; implies `--model script`
+    /// TorchScript module with `forward(features: List[Tensor], dense: Tensor)`; implies `--model
+    /// script`
     #[arg(long, value_name = "FILE", help_heading = "Model")]
     pub(crate) model_file: Option<PathBuf>,
     /// Schema file (TOML) that maps columns to features and labels
