@@ -179,7 +179,7 @@ fn check_base_is_retained(uri: &str, chain: [&str; 2]) -> Result<()> {
 
 #[test]
 fn new_cluster_restores_from_a_bucket() {
-    with_bucket("new_cluster_restores_from_a_bucket", || {
+    with_bucket("checkpoints::new_cluster_restores_from_a_bucket", || {
         through_a_bucket().expect("servers, coordinators and psctl can reach the bucket");
     });
 }

@@ -16,3 +16,12 @@ fn no_acknowledged_push_is_lost_under_mixed_faults() -> Result<()> {
     ensure!(report.checkpoints > 0, "{report:?}");
     Ok(())
 }
+
+/// The short form of the test above, for the default test tier.
+#[test]
+fn short_run_of_mixed_faults_loses_nothing() -> Result<()> {
+    let options = Options { duration: Duration::from_secs(12), seed: 3, ..Options::default() };
+    let report = run(Scenario::Mixed, &options)?;
+    ensure!(report.passed() && report.faults.values().sum::<u64>() > 0, "{report:?}");
+    Ok(())
+}

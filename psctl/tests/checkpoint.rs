@@ -1,8 +1,10 @@
-//! Tests `psctl checkpoint` with missing checkpoints and invalid arguments.
+//! Tests `psctl checkpoint` with old and missing checkpoints, and with invalid arguments.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+
+use downpour_psctl::local::{LocalCluster, Options};
 
 /// Runs psctl and returns its exit status and stderr. `URI` in `line` is replaced with the
 /// directory's URI.
@@ -59,4 +61,30 @@ fn list_fails_for_a_job_without_checkpoints() {
     let (status, stderr) = psctl(dir.path(), "checkpoint list URI --job nobody");
     assert_eq!(status, Some(1), "{stderr}");
     assert!(stderr.contains("no checkpoints found for job \"nobody\""), "{stderr}");
+}
+
+/// The fixture holds a full and an incremental checkpoint of a synchronous job, and their export,
+/// as written before the stored fields were renamed in the code. Never regenerate it.
+#[test]
+fn format_1_checkpoints_still_restore() {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/format-1");
+    let cluster = LocalCluster::start(Options { coordinators: 1, ..Options::default() }).unwrap();
+    let dir = tempfile::tempdir().expect("directory");
+    let run = |line: &str, location: &Path| {
+        let mut psctl = Command::new(env!("CARGO_BIN_EXE_psctl"));
+        let uri = format!("file://{}", location.display());
+        psctl.args(line.split_whitespace().map(|word| if word == "URI" { &uri } else { word }));
+        psctl.env("DOWNPOUR_COORDINATORS", cluster.coordinator_addresses());
+        let output = psctl.current_dir(&dir).output().expect("psctl starts");
+        assert!(output.status.success(), "`{line}`: {}", String::from_utf8_lossy(&output.stderr));
+    };
+    run("export adult --to direct --from URI", &fixture.join("checkpoints"));
+    run("checkpoint restore URI adult", &fixture.join("checkpoints"));
+    run("export adult --take --to restored --from URI", &dir.path().join("checkpoints"));
+    for file in ["table-1.safetensors", "table-2.safetensors", "dense.safetensors"] {
+        let expected = fs::read(fixture.join("export").join(file)).expect("fixture");
+        for export in ["direct", "restored"] {
+            assert_eq!(fs::read(dir.path().join(export).join(file)).unwrap(), expected, "{file}");
+        }
+    }
 }

@@ -51,12 +51,10 @@ pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
         process::run_to_stderr(&mut python)
     };
     run("check.py", &[])?;
-    let binaries = process::binaries("debug")?;
-    match tier {
-        Tier::Default => run("run.py", &[&binaries, Path::new("dev")]),
-        // Without overlay names, run.py runs all overlays.
-        Tier::Full => run("run.py", &[&binaries]),
+    if tier == Tier::Full {
+        run("run.py", &[&process::binaries("debug")?])?;
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 pub(crate) const PAGE: &str = "docs/internals/protocol.md";
+/// Names the slow tests, which run only with `--full`.
+const NEXTEST_CONFIG: &str = include_str!("../../.config/nextest.toml");
 /// The title of the section that contains the table.
 const TABLE: &str = "Tests";
 
@@ -38,19 +40,20 @@ pub(crate) fn test_names(text: &str) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-/// Reports rules without a test, and listed tests that do not exist.
+/// Reports rules without a test in the default tier, and listed tests that do not exist.
 pub(crate) fn problems<'a>(page: &str, tests: &'a Tests) -> impl Iterator<Item = String> + use<'a> {
     let (rules, listed) = parse(page);
+    let is_slow = |name: &String| NEXTEST_CONFIG.contains(&format!("test({name})"));
     let untested = rules.into_iter().filter({
         let listed = listed.clone();
-        move |rule| listed.get(rule).is_none_or(Vec::is_empty)
+        move |rule| listed.get(rule).is_none_or(|names| names.iter().all(is_slow))
     });
     let missing = listed
         .into_iter()
         .flat_map(|(rule, names)| names.into_iter().map(move |name| (rule.clone(), name)));
     let missing = missing.filter(|(_, name)| !tests.0.contains(name));
     untested
-        .map(|rule| format!("rule {rule} lists no test under \"{TABLE}\""))
+        .map(|rule| format!("rule {rule} lists no default-tier test under \"{TABLE}\""))
         .chain(missing.map(|(rule, name)| format!("rule {rule}: test `{name}` does not exist")))
 }
 

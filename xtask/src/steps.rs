@@ -69,7 +69,7 @@ pub(crate) static STEPS: [Step; 10] = [
     Step {
         name: "k8s",
         tier: Tier::Default,
-        description: "validate deploy/k8s and run the dev pods as processes (--full adds prod)",
+        description: "validate deploy/k8s (--full also runs the pods as processes)",
         run: |root, tier| build(root).and_then(|_| kubernetes::check(root, tier)),
     },
     Step {
@@ -152,12 +152,19 @@ pub(crate) fn build(root: &Path) -> Result<Command> {
 }
 
 fn test(root: &Path, tier: Tier) -> Result<()> {
-    build(root)?;
+    let mut build = build(root)?;
     let python = python::ensure(root)?;
-    let profile = if tier == Tier::Full { "--profile=full" } else { "--profile=ci" };
+    let (profile, wrapper) = match tier {
+        Tier::Default => ("--profile=ci", Some(process::CLIPPY_WRAPPER)),
+        Tier::Full => {
+            // Clippy's driver omits the compiler's run-time checks for misaligned pointers.
+            process::run(build.env_remove(process::CLIPPY_WRAPPER.0))?;
+            ("--profile=full", None)
+        }
+    };
     let nextest = |action| -> Result<Command> {
         let mut nextest = tool(root, "nextest")?;
-        nextest.args([action, "--locked", "--workspace", profile]).envs([process::CLIPPY_WRAPPER]);
+        nextest.args([action, "--locked", "--workspace", profile]).envs(wrapper);
         Ok(nextest)
     };
     // Tests that need Python packages are skipped unless this variable is set.

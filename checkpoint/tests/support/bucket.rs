@@ -61,4 +61,5 @@ boto3.client("s3", endpoint_url=sys.argv[1], region_name="us-east-1").create_buc
     child.env("AWS_ALLOW_HTTP", "true").env(CHILD, "1");
     let output = child.output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "no test named {name}");
 }

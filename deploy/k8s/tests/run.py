@@ -1,6 +1,6 @@
 """Runs the pods of each overlay as local processes, exercises the cluster and stops it.
 
-    run.py KUBECTL BINARIES [OVERLAY...]
+    run.py KUBECTL BINARIES
 
 Each pod gets its own loopback address, so it can use the ports in the manifests. Commands,
 arguments, environment, ConfigMap files, probes, hooks and grace periods are used unchanged, with
@@ -370,7 +370,7 @@ def scale(overlay, node):
 
 def main():
     kubectl, binaries = sys.argv[1], Path(sys.argv[2]).resolve()
-    for overlay in sys.argv[3:] or OVERLAYS:
+    for overlay in OVERLAYS:
         with tempfile.TemporaryDirectory(prefix="downpour-k8s-") as directory:
             node = Node(overlay, Objects(render(kubectl, overlay)), binaries, Path(directory))
             try:

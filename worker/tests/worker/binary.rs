@@ -1,0 +1,428 @@
+//! End-to-end tests of the worker binary on a real cluster: training, evaluation, stopping and
+//! error messages.
+
+use std::process::{Command, Output};
+use std::time::Duration;
+
+use downpour_psctl::local::{Error, Process};
+
+use crate::support::{SCHEMA, TestCluster, clicks};
+
+impl TestCluster {
+    fn worker(&self, arguments: &str) -> Output {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_downpour-worker"));
+        command.args(self.arguments(arguments)).output().expect("the binary runs")
+    }
+
+    /// Splits a command line. `@name` expands to a file in the test directory, and `@cluster` to
+    /// the coordinator addresses.
+    fn arguments(&self, arguments: &str) -> Vec<String> {
+        let replace = |word: &str| match word.strip_prefix('@') {
+            Some("cluster") => self.processes.coordinator_addresses(),
+            Some(file) => self.path(file).display().to_string(),
+            None => word.to_owned(),
+        };
+        arguments.split_whitespace().map(replace).collect()
+    }
+
+    /// Returns the model's prediction for each row.
+    fn scores(&self, arguments: &str) -> Vec<f32> {
+        let evaluated = self.worker(&format!("evaluate {arguments} --scores @scores"));
+        assert!(evaluated.status.success(), "{}", String::from_utf8_lossy(&evaluated.stderr));
+        let scores = std::fs::read_to_string(self.path("scores")).unwrap();
+        scores.lines().map(|line| line.parse().unwrap()).collect()
+    }
+
+    fn with_clicks() -> Self {
+        let cluster = Self::start();
+        cluster.write_clicks();
+        cluster
+    }
+
+    fn write_clicks(&self) {
+        self.file("schema.toml", SCHEMA);
+        self.file("train.csv", &clicks(4000));
+        self.file("test.csv", &clicks(500));
+    }
+}
+
+fn report(output: &Output) -> serde_json::Value {
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{errors}");
+    serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {errors}"))
+}
+
+fn error_line(output: &Output) -> String {
+    assert_eq!(output.status.code(), Some(1));
+    let text = String::from_utf8_lossy(&output.stderr).into_owned();
+    text.lines().last().unwrap_or_default().to_owned()
+}
+
+#[test]
+fn evaluate_matches_final_training_report_for_every_model() {
+    let cluster = TestCluster::with_clicks();
+    for (model, more) in [
+        ("lr", "--lr-table 0.3"),
+        ("wide-deep", "--hidden 16 --dropout 0.1"),
+        ("deepfm", "--hidden 16,8 --l2 0.0001 --clip-norm 5"),
+    ] {
+        let common = format!(
+            "--coordinators @cluster --job {model} --model {model} --schema @schema.toml --hidden 16"
+        );
+        let common =
+            if more.contains("hidden") { common.replace("--hidden 16", "") } else { common };
+        let trained = cluster.worker(&format!(
+            "train {common} {more} --train @train.csv --test @test.csv --batch-size 100 --epochs \
+             3 --lr-dense 0.01 --shards 8 --out @{model} --eval-every 50steps --eval-data \
+             @test.csv"
+        ));
+        let at_the_end = report(&trained);
+        assert!(at_the_end["auc"].as_f64().unwrap() > 0.8, "{model}: {at_the_end}");
+        let evaluated =
+            report(&cluster.worker(&format!(
+                "evaluate {common} {more} --data @test.csv --report @report.json"
+            )));
+        for metric in ["auc", "logloss", "accuracy", "samples"] {
+            assert_eq!(evaluated[metric], at_the_end[metric], "{model}, {metric}");
+        }
+        let evaluations =
+            std::fs::read_to_string(cluster.path(model).join("evaluations.jsonl")).unwrap();
+        assert_eq!(evaluations.lines().count(), 2, "120 steps, one for every 50: {evaluations}");
+        let written = std::fs::read_to_string(cluster.path("report.json")).unwrap();
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&written).unwrap(), evaluated);
+    }
+}
+
+#[test]
+fn torchscript_module_trains() {
+    let cluster = TestCluster::with_clicks();
+    let module = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/two_towers.pt");
+    let trained = cluster.worker(&format!(
+        "train --coordinators @cluster --job script --model-file {module} --schema @schema.toml \
+         --train @train.csv --test @test.csv --batch-size 100 --epochs 3 --lr-dense 0.01 \
+         --lr-table 0.1 --shards 8"
+    ));
+    let trained = report(&trained);
+    assert!(trained["auc"].as_f64().unwrap() > 0.75, "{trained}");
+}
+
+#[test]
+fn l2_penalty_applies_to_unpooled_rows() {
+    let cluster = TestCluster::start();
+    let schema =
+        "dim = 1\n[[key]]\ncolumn = \"pair\"\nseparator = \"|\"\n[[label]]\ncolumn = \"y\"\n";
+    cluster.file("schema.toml", schema);
+    cluster.file("train.csv", &format!("pair,y\n{}", "a|b,0\na|b,1\n".repeat(100)));
+    cluster.file("apart.csv", "pair,y\na,0\nb,0\n");
+    let common = "--coordinators @cluster --job ridge --model lr --schema @schema.toml";
+    let trained = cluster.worker(&format!(
+        "train {common} --train @train.csv --batch-size 2 --shards 4 --init-std 1 --l2 1 \
+         --optimizer-table sgd --lr-table 0.1"
+    ));
+    assert!(trained.status.success(), "{}", String::from_utf8_lossy(&trained.stderr));
+    let scores = cluster.scores(&format!("{common} --data @apart.csv"));
+    // Both keys get the same loss gradient, so only the penalty can bring their weights together.
+    assert!((scores[0] - scores[1]).abs() < 1e-3, "{scores:?}");
+}
+
+#[test]
+fn ftrl_l1_keeps_weights_zero_and_init_mismatch_is_reported() {
+    let cluster = TestCluster::with_clicks();
+    let schema = "dim = 1\n[[key]]\ncolumn = \"user\"\n[[label]]\ncolumn = \"click\"\n";
+    cluster.file("users.toml", schema);
+    let common = "--coordinators @cluster --job sparse --model lr --schema @users.toml";
+    let train = format!(
+        "train {common} --train @train.csv --shards 4 --optimizer-table ftrl --ftrl-l1 1000"
+    );
+    let trained = cluster.worker(&train);
+    assert!(trained.status.success(), "{}", String::from_utf8_lossy(&trained.stderr));
+    let scores = cluster.scores(&format!("{common} --data @test.csv"));
+    assert!(
+        scores.iter().all(|score| *score == scores[0]),
+        "only the bias should contribute: {scores:?}"
+    );
+    let differs = error_line(&cluster.worker(&format!("{train} --init-std 0.01")));
+    assert!(differs.contains("--init-std") && differs.contains("user"), "{differs}");
+}
+
+#[test]
+fn evaluation_defaults_to_training_objective() {
+    let cluster = TestCluster::with_clicks();
+    let common = "--coordinators @cluster --job m --model lr --schema @schema.toml";
+    let train = format!("train {common} --train @train.csv --objective regression");
+    assert!(cluster.worker(&train).status.success());
+    let auc = |more: &str| {
+        let evaluated = format!("evaluate {common} --data @test.csv {more}");
+        report(&cluster.worker(&evaluated))["auc"].as_f64()
+    };
+    assert_eq!(auc(""), None, "regression reports no AUC");
+    assert!(auc("--objective binary").is_some(), "the flag overrides the stored objective");
+}
+
+#[test]
+fn mf_bpr_learns_user_preferences() {
+    let cluster = TestCluster::start();
+    cluster
+        .file("schema.toml", "dim = 8\n[[key]]\ncolumn = \"user\"\n[[key]]\ncolumn = \"item\"\n");
+    // Users like the 40 items that are congruent to their ID modulo 4. Each user has 9 of them in
+    // the training set and 1 in the test set.
+    let (mut train, mut test) = ("user,item\n".to_owned(), "user,item\n".to_owned());
+    for user in 0..80u64 {
+        for n in 0..10 {
+            let item = user % 4 + 4 * ((user * 7 + n * 11) % 40);
+            let line = format!("{user},{item}\n");
+            if n == 3 { test.push_str(&line) } else { train.push_str(&line) }
+        }
+    }
+    cluster.file("train.csv", &train);
+    cluster.file("test.csv", &test);
+    let trained = cluster.worker(
+        "train --coordinators @cluster --job rank --model mf-bpr --schema @schema.toml --train \
+         @train.csv --test @test.csv --batch-size 90 --epochs 25 --lr-table 0.3 --init-std 0.1 \
+         --shards 8",
+    );
+    let trained = report(&trained);
+    assert_eq!(trained["users"], 80);
+    // A random ranking scores 10/151 = 0.07. Ranking the 31 remaining liked items first scores
+    // 10/31 = 0.32.
+    assert!(trained["hr@10"].as_f64().unwrap() > 0.2, "{trained}");
+}
+
+#[test]
+fn non_finite_value_names_its_rows_and_stops_or_skips() {
+    let cluster = TestCluster::with_clicks();
+    let mut lines: Vec<String> = clicks(1000).lines().map(str::to_owned).collect();
+    lines[700] = "3,1,3e38,1".into();
+    cluster.file("poisoned.csv", &lines.join("\n"));
+    // Two hidden layers amplify the value beyond the range of `f32`.
+    let train = "train --coordinators @cluster --model wide-deep --schema @schema.toml --train \
+         @poisoned.csv --batch-size 100 --shuffle-rows 0 --shards 4 --hidden 64,64 --lr-dense 0.5 \
+         --optimizer-dense sgd";
+    let stopped = error_line(&cluster.worker(&format!("{train} --job stop --out @stop")));
+    assert!(stopped.contains("poisoned.csv") && stopped.contains("rows 602 to 701"), "{stopped}");
+    let saved = std::fs::read_dir(cluster.path("stop")).unwrap();
+    let saved = saved.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    assert!(saved.into_iter().any(|name| name.starts_with("nonfinite-")), "the batch is saved");
+    let skipped = cluster.worker(&format!("{train} --job skip --out @skip --on-nonfinite skip"));
+    assert!(skipped.status.success(), "{}", String::from_utf8_lossy(&skipped.stderr));
+    let log = std::fs::read_to_string(cluster.path("skip").join("metrics.jsonl")).unwrap();
+    assert!(log.contains("\"skipped_steps\":1"), "{log}");
+
+    let diverging = "train --coordinators @cluster --job spoilt --model deepfm --hidden 16 --schema \
+         @schema.toml --train @train.csv --batch-size 10 --shards 4 --optimizer-dense sgd \
+         --lr-dense 1e30 --on-nonfinite skip --out @spoilt";
+    assert!(
+        error_line(&cluster.worker(diverging)).contains("train.csv"),
+        "a diverged run must fail"
+    );
+    assert_eq!(
+        std::fs::read_dir(cluster.path("spoilt")).unwrap().count(),
+        11,
+        "ten batch dumps and metrics.jsonl"
+    );
+}
+
+#[test]
+fn sigterm_ends_a_worker_cleanly() {
+    stop_after_some_steps("").unwrap();
+}
+
+#[test]
+fn stopped_worker_exits_with_stopped_status() {
+    let ended = stop_after_some_steps("--stopped-status 75").unwrap_err();
+    assert!(ended.to_string().contains("75"), "{ended}");
+}
+
+#[test]
+fn stopped_evaluation_exits_with_failure() {
+    let cluster = TestCluster::with_clicks();
+    let common = "--coordinators @cluster --job m --model lr --schema @schema.toml";
+    assert!(cluster.worker(&format!("train {common} --train @train.csv")).status.success());
+    // Enough data for the evaluation to take many seconds.
+    let rows = clicks(4000);
+    let (head, body) = rows.split_once('\n').unwrap();
+    cluster.file("long.csv", &format!("{head}\n{}", body.repeat(1000)));
+    let arguments =
+        cluster.arguments(&format!("evaluate {common} --scores @scores --data @long.csv"));
+    let mut worker = cluster.processes.run("worker", "downpour-worker", arguments).unwrap();
+    let scores = cluster.path("scores");
+    let deadline = std::time::Instant::now() + Duration::from_secs(60);
+    while std::fs::metadata(&scores).map_or(0, |file| file.len()) == 0 {
+        assert!(std::time::Instant::now() < deadline, "no scores: {}", worker.tail());
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    worker.terminate().unwrap();
+    let ended = worker.wait_success(Duration::from_secs(30)).unwrap_err();
+    assert!(ended.to_string().contains("143"), "{ended}");
+}
+
+#[test]
+fn resumed_training_appends_to_evaluation_log() {
+    let cluster = TestCluster::with_clicks();
+    let lines = |epochs: u32| {
+        let trained = cluster.worker(&format!(
+            "train --coordinators @cluster --job goes-on --model lr --schema @schema.toml \
+             --train @train.csv --batch-size 100 --shards 4 --out @out --epochs {epochs} \
+             --eval-every 20steps --eval-data @test.csv",
+        ));
+        assert!(trained.status.success(), "{}", String::from_utf8_lossy(&trained.stderr));
+        std::fs::read_to_string(cluster.path("out").join("evaluations.jsonl")).unwrap()
+    };
+    let first = lines(1);
+    assert_eq!(first.lines().count(), 2, "{first}");
+    let both = lines(2);
+    assert!(both.starts_with(&first) && both.lines().count() == 4, "{both}");
+}
+
+/// Starts a worker whose training outlasts the test, and waits for its first steps.
+fn start_long_training(cluster: &TestCluster, more: &str) -> Process {
+    let arguments = cluster.arguments(&format!(
+        "train --coordinators @cluster --job long --model lr --schema @schema.toml --train \
+         @train.csv --batch-size 16 --epochs 100000 --shards 4 --out @out --log-every 5steps \
+         {more}",
+    ));
+    let worker = cluster.processes.run("worker", "downpour-worker", arguments).unwrap();
+    let log = cluster.path("out").join("metrics.jsonl");
+    let deadline = std::time::Instant::now() + Duration::from_secs(60);
+    while std::fs::read_to_string(&log).unwrap_or_default().lines().count() < 2 {
+        assert!(std::time::Instant::now() < deadline, "no steps: {}", worker.tail());
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    worker
+}
+
+fn stop_after_some_steps(more: &str) -> Result<(), Error> {
+    let cluster = TestCluster::with_clicks();
+    let mut worker = start_long_training(&cluster, more);
+    worker.terminate().unwrap();
+    let ended = worker.wait_success(Duration::from_secs(30));
+    let log = std::fs::read_to_string(cluster.path("out").join("metrics.jsonl")).unwrap();
+    assert!(
+        log.lines().all(|line| serde_json::from_str::<serde_json::Value>(line).is_ok()),
+        "{log}"
+    );
+    ended
+}
+
+/// A command that resets the job of [`start_long_training`].
+const FRESH: &str = "train --coordinators @cluster --job long --model lr --schema @schema.toml --train @train.csv --shards 4 --fresh";
+
+#[test]
+fn fresh_is_rejected_while_another_chief_trains() {
+    let cluster = TestCluster::with_clicks();
+    let mut worker = start_long_training(&cluster, "");
+    let rejected = error_line(&cluster.worker(FRESH));
+    assert!(rejected.contains("--worker-index"), "{rejected}");
+    assert!(worker.poll().unwrap().is_none(), "{}", worker.tail());
+}
+
+#[test]
+fn fresh_succeeds_despite_stale_session_of_killed_chief() {
+    let cluster = TestCluster::start_with_coordinator(&["--session-timeout-ms", "600000"]);
+    cluster.write_clicks();
+    start_long_training(&cluster, "").kill().unwrap();
+    let again = cluster.worker(FRESH);
+    assert!(again.status.success(), "{}", String::from_utf8_lossy(&again.stderr));
+}
+
+#[test]
+fn errors_name_the_flag_file_and_column() {
+    let cluster = TestCluster::with_clicks();
+    cluster.file("nan.csv", "user,items,x,click\n1,2,0.5,1\n1,2,0.5,nan\n");
+    cluster.file("wrong.toml", &SCHEMA.replace("\"user\"", "\"usr\""));
+    let base = "--coordinators @cluster --job bad --shards 4";
+    let unreachable = "train --coordinators 127.0.0.1:1 --job bad --model lr --schema @schema.toml --train @train.csv";
+    let (failed, usage) = (1, 2);
+    for (status, arguments, words) in [
+        (usage, format!("train {base} --schema @schema.toml --train @train.csv"), vec!["--model"]),
+        (usage, format!("train {base} --model lr --train @train.csv"), vec!["--schema"]),
+        (usage, format!("train {base} --model what --schema @schema.toml --train @train.csv"), vec!["what", "deepfm"]),
+        (failed, format!("train {base} --model lr --schema @schema.toml --train @none.csv"), vec!["none.csv"]),
+        (failed, format!("train {base} --model lr --schema @schema.toml --train @nan.csv"), vec!["nan.csv", "3", "click"]),
+        (failed, format!("train {base} --model lr --schema @wrong.toml --train @train.csv"), vec!["usr", "user", "train.csv"]),
+        (usage, format!("train {base} --model lr --schema @schema.toml --train @train.csv --device cuda:x"), vec!["--device", "cuda:x"]),
+        (usage, format!("train {base} --model lr --schema @schema.toml --train @train.csv --log-every often"), vec!["--log-every"]),
+        (usage, format!("train {base} --model deepfm --schema @schema.toml --train @train.csv --hidden 8,0"), vec!["--hidden", "0"]),
+        (usage, format!("train {base} --model lr --schema @schema.toml --train @train.csv --config @schema.toml"), vec!["--config", "dim"]),
+        (failed, "evaluate --coordinators @cluster --job none --model lr --schema @schema.toml --data @test.csv".into(), vec!["none"]),
+        (usage, format!("train {base} --model script --model-file @schema.toml --schema @schema.toml --train @train.csv"), vec!["--model-file"]),
+        (usage, format!("train {base} --model deepfm --model-file @schema.toml --schema @schema.toml --train @train.csv"), vec!["--model-file", "deepfm"]),
+        (usage, format!("train {base} --model lr --schema @schema.toml --train @train.csv --patience 2"), vec!["--eval-every", "--patience"]),
+        // These must fail before training or --fresh touches the cluster, whose address is
+        // unreachable.
+        (failed, format!("{unreachable} --test @none.csv"), vec!["none.csv"]),
+        (failed, format!("{unreachable} --eval-every 5steps --eval-data @none.csv"), vec!["none.csv"]),
+        (usage, format!("{unreachable} --lr-steps 5"), vec!["--lr-steps"]),
+        (usage, format!("{unreachable} --clip-norm nan"), vec!["--clip-norm"]),
+        (usage, format!("{unreachable} --init-std=-1"), vec!["table", "init.normal.std"]),
+        (usage, format!("{unreachable} --optimizer-dense rowwise-adagrad"), vec!["dense weights", "rowwise_adagrad"]),
+    ] {
+        let text = cluster.worker(&arguments);
+        assert_eq!(text.status.code(), Some(status), "{arguments}");
+        let text = String::from_utf8_lossy(&text.stderr).into_owned();
+        assert!(words.iter().all(|word| text.contains(word)), "{arguments}: {text}");
+    }
+    let differs = "train --coordinators @cluster --job other --model lr --schema @schema.toml --train \
+         @train.csv --batch-size 500";
+    assert!(cluster.worker(differs).status.success());
+    let reseeded = cluster.worker(&format!("{differs} --seed 2"));
+    assert!(reseeded.status.success(), "{}", String::from_utf8_lossy(&reseeded.stderr));
+    // This is rejected before the job is deleted, so the job keeps its optimizer.
+    let rejected = cluster.worker(&format!("{differs} --fresh --replicas 4"));
+    let text = String::from_utf8_lossy(&rejected.stderr);
+    assert!(rejected.status.code() == Some(usage) && text.contains("replicas"), "{text}");
+    let differs = error_line(&cluster.worker(&format!("{differs} --lr-table 0.9")));
+    assert!(differs.contains("optimizer") && differs.contains("0.9"), "{differs}");
+}
+
+#[test]
+fn custom_loop_example_learns() {
+    let cluster = TestCluster::start();
+    let example = std::path::Path::new(env!("CARGO_BIN_EXE_downpour-worker"))
+        .with_file_name("examples")
+        .join("custom_loop");
+    let output = Command::new(example)
+        .arg(cluster.processes.coordinator_addresses())
+        .output()
+        .expect("cargo builds examples for tests");
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let auc: f64 = text.split([' ', ',']).nth(1).and_then(|word| word.parse().ok()).unwrap();
+    assert!(auc > 0.75, "{text}");
+}
+
+#[test]
+fn early_stopping_ends_training() {
+    let cluster = TestCluster::with_clicks();
+    cluster.file(
+        "run.toml",
+        "model = \"lr\"\nbatch_size = 100\nepochs = 100\nlr_table = 1e-20\nlr_dense = 1e-20\n",
+    );
+    let trained = cluster.worker(
+        "train --config @run.toml --coordinators @cluster --job patient --schema @schema.toml --train @train.csv --shards 4 \
+         --out @out --eval-every 20steps --eval-data @test.csv --patience 2",
+    );
+    assert!(trained.status.success(), "{}", String::from_utf8_lossy(&trained.stderr));
+    let evaluations =
+        std::fs::read_to_string(cluster.path("out").join("evaluations.jsonl")).unwrap();
+    let clocks: Vec<(u64, bool)> = evaluations
+        .lines()
+        .map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap())
+        .map(|line| (line["clock"].as_u64().unwrap(), line["best"].as_bool().unwrap()))
+        .collect();
+    assert_eq!(clocks, [(20, true), (40, false), (60, false)]);
+}
+
+#[test]
+fn binary_objective_rejects_out_of_range_labels() {
+    let cluster = TestCluster::start();
+    let schema =
+        "[[label]]\ncolumn = \"label\"\n[[key]]\ncolumn = \"index\"\nraw = true\ndim = 1\n";
+    cluster.file("schema.toml", schema);
+    cluster.file("train.libsvm", "+1 1:1\n-1 2:1\n");
+    let train = "train --coordinators @cluster --model lr --schema @schema.toml --train @train.libsvm --shards 4";
+    let rejected = error_line(&cluster.worker(&format!("{train} --job binary")));
+    assert!(rejected.contains("train.libsvm: row 2: label -1 "), "{rejected}");
+    let trained = cluster.worker(&format!("{train} --job regression --objective regression"));
+    assert!(trained.status.success(), "{}", String::from_utf8_lossy(&trained.stderr));
+}

@@ -1,0 +1,307 @@
+//! Tests that workers synchronize according to the job's consistency mode and never deadlock
+//! (docs/concepts/consistency.md).
+//!
+//! Each worker is a thread with its own session. All gradients are 1 and the optimizer is SGD with
+//! learning rate 1, so a value shows how often it was trained and over how many workers it was
+//! averaged.
+
+use std::sync::Barrier;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread::ScopedJoinHandle;
+use std::time::{Duration, Instant};
+
+use downpour::{Cluster, Features, Init, Job, Paths, Sgd, Steps, Table, TableHandle};
+use downpour_client::Coordinators;
+use downpour_core::id::JobId;
+use downpour_core::protocol::consistency::{Consistency, Mode};
+use downpour_proto::v1;
+use tch::nn::VarStore;
+use tch::{Device, Kind, Tensor};
+
+use crate::support::{TestCluster, floats};
+
+const JOB: &str = "clocks";
+const DEADLINE: Duration = Duration::from_secs(120);
+const SYNC: Mode = Mode::Sync { backup_workers: 0 };
+const SSP: Mode = Mode::Ssp { bound: 1 };
+
+fn wait<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
+}
+
+fn until(what: &str, condition: impl Fn() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < DEADLINE, "{what}");
+        std::thread::sleep(Duration::from_millis(2));
+    }
+}
+
+impl TestCluster {
+    fn coordinators(&self) -> Coordinators {
+        Coordinators::parse(&self.processes.coordinator_addresses()).unwrap()
+    }
+
+    fn status(&self) -> v1::JobStatus {
+        let reply = wait(self.coordinators().cluster()).unwrap();
+        { reply.jobs }.into_iter().next().unwrap_or_default()
+    }
+
+    fn tasks_done(&self) -> u64 {
+        self.status().task_queue.map_or(0, |task_queue| task_queue.tasks_done)
+    }
+
+    fn job_id(&self) -> JobId {
+        JobId(self.status().view.unwrap().job)
+    }
+
+    /// Creates a job with the given consistency, and opens a session that does not train.
+    fn job_in(&self, consistency: &Consistency) -> (Job, TableHandle) {
+        let opened = open(&self.cluster);
+        wait(self.coordinators().set_consistency(self.job_id(), consistency)).unwrap();
+        opened
+    }
+
+    /// Writes `files` files of `rows` rows each, with consecutive keys from 0. Each file is one
+    /// task.
+    fn tasks(&self, files: u64, rows: u64) -> String {
+        let dir = self.path("samples");
+        std::fs::create_dir_all(&dir).unwrap();
+        for file in 0..files {
+            let rows: String =
+                (file * rows..(file + 1) * rows).map(|row| format!("{row},0\n")).collect();
+            std::fs::write(dir.join(format!("{file:05}.csv")), format!("row,y\n{rows}")).unwrap();
+        }
+        dir.display().to_string()
+    }
+}
+
+fn open(cluster: &Cluster) -> (Job, TableHandle) {
+    let job = cluster.job(JOB).shards(4).open().unwrap();
+    let table = Table::dim(1).optimizer(Sgd::lr(1.0)).init(Init::Zeros);
+    let table = job.table("count", table).unwrap();
+    (job, table)
+}
+
+fn features(table: &TableHandle) -> Features {
+    Features::new().one("row", table).raw().label("y")
+}
+
+/// Trains on tasks from the task queue until none remain.
+fn train_shared(cluster: &TestCluster, data: &str, depth: usize, epochs: u64) {
+    let cluster = Cluster::connect(&cluster.processes.coordinator_addresses()).unwrap();
+    let (job, table) = open(&cluster);
+    let steps = job.train(Paths::new([data]), features(&table)).batch_size(8).pipeline_depth(depth);
+    train(&mut steps.shuffle_rows(0).epochs(epochs).dynamic_sharding().start().unwrap());
+    job.finish().unwrap();
+}
+
+fn train(steps: &mut Steps) {
+    while let Some(step) = steps.next().unwrap() {
+        let loss = step.embedding("row").sum(Kind::Float);
+        step.backward(&loss).unwrap().push().unwrap();
+    }
+}
+
+/// Returns the value of every row, indexed by key.
+fn values(job: &Job, table: &TableHandle, rows: u64) -> Vec<f32> {
+    floats(&job.rows(table, &(0..rows).collect::<Vec<_>>()).unwrap())
+}
+
+/// Checks that a fast worker reaches its maximum lead over a slow one and never exceeds it.
+fn check_bounded_lead(depth: usize) {
+    const STEPS: u64 = 8;
+    // The lead that is always reached. The pipeline adds nothing if a step ends before the next one
+    // requests its grant.
+    const LEAST: u64 = 2;
+    let cluster = TestCluster::start();
+    let (job, table) = cluster.job_in(&Consistency::all(SSP));
+    let data = cluster.tasks(STEPS, 1);
+    let most = 1 + depth as u64;
+    let (fast, slow) = (AtomicU64::new(0), AtomicU64::new(0));
+    let joined = Barrier::new(2);
+    let steps = |job: &Job, table: &TableHandle| {
+        let steps = job.train(Paths::new([&data]), features(table));
+        steps.batch_size(1).pipeline_depth(depth).start().unwrap()
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let own = Cluster::connect(&cluster.processes.coordinator_addresses()).unwrap();
+            let (job, table) = open(&own);
+            let mut steps = steps(&job, &table);
+            let mut step = steps.next().unwrap();
+            joined.wait();
+            while let Some(one) = step {
+                let done = slow.load(Ordering::SeqCst);
+                until("the fast worker did not reach its allowed lead", || {
+                    fast.load(Ordering::SeqCst) >= STEPS.min(done + LEAST)
+                });
+                slow.fetch_add(1, Ordering::SeqCst);
+                let loss = one.embedding("row").sum(Kind::Float);
+                one.backward(&loss).unwrap().push().unwrap();
+                step = steps.next().unwrap();
+            }
+            drop(steps);
+            job.finish().unwrap();
+        });
+        joined.wait();
+        let mut steps = steps(&job, &table);
+        while let Some(step) = steps.next().unwrap() {
+            let at = fast.fetch_add(1, Ordering::SeqCst) + 1;
+            let done = slow.load(Ordering::SeqCst);
+            assert!(
+                at <= done + most,
+                "step {at} started when the other worker had finished {done}"
+            );
+            let loss = step.embedding("row").sum(Kind::Float);
+            step.backward(&loss).unwrap().push().unwrap();
+        }
+    });
+    assert_eq!(values(&job, &table, STEPS), [-2.0; STEPS as usize]);
+    job.finish().unwrap();
+}
+
+#[test]
+fn ssp_bound_limits_the_lead_of_a_fast_worker() {
+    check_bounded_lead(1);
+}
+
+#[test]
+fn deeper_pipeline_adds_to_the_ssp_bound() {
+    check_bounded_lead(2);
+}
+
+/// Trains two workers in lockstep, each on a private row and a shared one. Returns the values of
+/// the first worker's row, the shared row and the dense weight.
+fn train_in_lockstep(consistency: &Consistency, steps: u64) -> [f32; 3] {
+    let cluster = TestCluster::start();
+    let (job, table) = cluster.job_in(consistency);
+    let joined = Barrier::new(2);
+    let trained = |own: u64| {
+        let connection = Cluster::connect(&cluster.processes.coordinator_addresses()).unwrap();
+        let (job, table) = open(&connection);
+        let vars = VarStore::new(Device::Cpu);
+        let number = vars.root().zeros("w", &[1]);
+        job.dense("net", &vars, Sgd::lr(1.0)).unwrap();
+        let rows = format!("{own},0\n9,0\n").repeat(steps as usize);
+        let data = cluster.file(&format!("{own}.csv"), &format!("row,y\n{rows}"));
+        let loop_ = job.train(Paths::new([data]), features(&table));
+        let mut loop_ = loop_.batch_size(2).shuffle_rows(0).pipeline_depth(2).start().unwrap();
+        let mut step = loop_.next().unwrap();
+        // Both workers must join before the first round ends.
+        joined.wait();
+        while let Some(one) = step {
+            let loss = one.embedding("row").sum(Kind::Float) + number.sum(Kind::Float);
+            one.backward(&loss).unwrap().push().unwrap();
+            step = loop_.next().unwrap();
+        }
+        drop(loop_);
+        job.finish().unwrap();
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| trained(1));
+        trained(2);
+    });
+    let rows = floats(&job.rows(&table, &[1, 2, 9]).unwrap());
+    assert_eq!(rows[0].to_bits(), rows[1].to_bits());
+    let vars = VarStore::new(Device::Cpu);
+    let number: Tensor = vars.root().zeros("w", &[1]);
+    job.existing_dense("net", &vars).unwrap();
+    job.finish().unwrap();
+    [rows[0], rows[2], floats(&number)[0]]
+}
+
+#[test]
+fn sync_mode_applies_the_mean_gradient() {
+    assert_eq!(train_in_lockstep(&Consistency::all(SYNC), 6), [-3.0, -6.0, -6.0]);
+}
+
+#[test]
+fn hybrid_mode_averages_dense_but_not_sparse_gradients() {
+    assert_eq!(train_in_lockstep(&Consistency::hybrid(0), 6), [-6.0, -12.0, -6.0]);
+}
+
+/// Runs three workers on a number of tasks that does not divide evenly, so some are idle at the end
+/// of an epoch.
+fn check_epochs_end(consistency: &Consistency, depth: usize) {
+    let cluster = TestCluster::start();
+    let (job, table) = cluster.job_in(consistency);
+    let (files, epochs) = (10, 2);
+    let data = cluster.tasks(files, 20);
+    std::thread::scope(|scope| {
+        for _ in 0..3 {
+            scope.spawn(|| train_shared(&cluster, &data, depth, epochs));
+        }
+    });
+    assert_eq!(cluster.tasks_done(), files * epochs);
+    // Each row is trained once per epoch, either alone or as part of a mean.
+    for (key, value) in values(&job, &table, files * 20).into_iter().enumerate() {
+        let once = -2.001..-2.0 / 3.001;
+        assert!(once.contains(&value), "row {key} is {value}");
+    }
+    job.finish().unwrap();
+}
+
+#[test]
+fn ssp_epoch_ends_when_a_worker_has_no_task() {
+    check_epochs_end(&Consistency::all(Mode::Ssp { bound: 0 }), 2);
+}
+
+#[test]
+fn sync_epoch_ends_when_a_worker_has_no_task() {
+    check_epochs_end(&Consistency::all(SYNC), 2);
+}
+
+#[test]
+fn dropped_contribution_is_retrained_before_task_is_done() {
+    check_epochs_end(&Consistency::all(Mode::Sync { backup_workers: 1 }), 1);
+}
+
+#[test]
+fn modes_change_while_workers_train() {
+    let cluster = TestCluster::start();
+    let (job, table) = cluster.job_in(&Consistency::default());
+    let files = 60;
+    let data = cluster.tasks(files, 16);
+    std::thread::scope(|scope| {
+        let workers = [1, 2].map(|depth| {
+            let (cluster, data) = (&cluster, &data);
+            scope.spawn(move || train_shared(cluster, data, depth, 2))
+        });
+        let changes = [SSP, SYNC, Mode::Async, SYNC, SSP, Mode::Sync { backup_workers: 1 }];
+        for (change, mode) in changes.into_iter().enumerate() {
+            let done = (change as u64 + 1) * 15;
+            until("tasks were not completed in time", || {
+                cluster.tasks_done() >= done || workers.iter().any(ScopedJoinHandle::is_finished)
+            });
+            let all = Consistency::all(mode);
+            wait(cluster.coordinators().set_consistency(cluster.job_id(), &all)).unwrap();
+        }
+    });
+    assert_eq!(cluster.tasks_done(), files * 2);
+    let values = values(&job, &table, files * 16);
+    assert!(values.iter().all(|value| (-2.0..=-1.0).contains(value)), "{values:?}");
+    job.finish().unwrap();
+}
+
+#[test]
+fn abandoned_loop_does_not_block_others_and_pause_resumes() {
+    let cluster = TestCluster::start();
+    let (job, table) = cluster.job_in(&Consistency::all(SYNC));
+    let data = cluster.tasks(40, 1);
+    // This worker abandons its loop but keeps its session open.
+    let steps =
+        || job.train(Paths::new([&data]), features(&table)).batch_size(1).pipeline_depth(2).start();
+    let mut left = steps().unwrap();
+    let step = left.next().unwrap().expect("a step");
+    std::thread::scope(|scope| {
+        let other = scope.spawn(|| train_shared(&cluster, &data, 1, 1));
+        drop(step);
+        drop(left);
+        until("the other worker makes no progress", || cluster.tasks_done() >= 2);
+        wait(cluster.coordinators().pause_job(cluster.job_id(), true)).unwrap();
+        wait(cluster.coordinators().pause_job(cluster.job_id(), false)).unwrap();
+        until("the other worker did not finish", || other.is_finished());
+    });
+    job.finish().unwrap();
+}

@@ -1,0 +1,515 @@
+//! Tests workers that join and leave during an epoch. Every sample is trained, and exactly once
+//! unless a worker was lost before finishing its task (docs/internals/protocol.md 7.7).
+//!
+//! Each sample has a row that counts how often it was trained. The row starts at zero and uses SGD
+//! with learning rate 1 and a constant gradient of 1.
+
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use downpour::{Cluster, Features, Init, Job, Paths, Sgd, Table, TableHandle};
+use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::store::{Access, Store};
+use downpour_client::Coordinators;
+use downpour_core::hash::mix64;
+use downpour_core::id::JobId;
+use downpour_data::{BatchReader, Dataset, Part, Task};
+use downpour_proto::v1;
+use serde_json::Value;
+use tch::Kind;
+
+use crate::support::{TestCluster, floats};
+
+const DEADLINE: Duration = Duration::from_secs(120);
+const BATCH: usize = 8;
+const JOB: &str = "counts";
+/// The environment variable with a worker's arguments. A worker is this test binary running only
+/// [`worker_process`].
+const WORKER: &str = "DOWNPOUR_TEST_WORKER";
+
+/// The shape of the test data. Each file is one task.
+#[derive(Clone, Copy)]
+struct Data {
+    files: u32,
+    rows_per_file: u32,
+}
+
+impl Data {
+    fn rows(self) -> u64 {
+        u64::from(self.files * self.rows_per_file)
+    }
+
+    fn write(self, cluster: &TestCluster) -> String {
+        let dir = cluster.path("samples");
+        std::fs::create_dir_all(&dir).unwrap();
+        for file in 0..self.files {
+            let first = file * self.rows_per_file;
+            let rows: String =
+                (first..first + self.rows_per_file).map(|row| format!("{row},0\n")).collect();
+            std::fs::write(dir.join(format!("{file:05}.csv")), format!("row,y\n{rows}")).unwrap();
+        }
+        dir.display().to_string()
+    }
+
+    /// Returns how often each sample was trained, grouped by task index.
+    fn counts(self, job: &Job, table: &TableHandle) -> Vec<Vec<u32>> {
+        let keys: Vec<u64> = (0..self.rows()).collect();
+        let rows = floats(&job.rows(table, &keys).unwrap());
+        let counts: Vec<u32> = rows.iter().map(|value| (-value) as u32).collect();
+        counts.chunks(self.rows_per_file as usize).map(<[u32]>::to_vec).collect()
+    }
+}
+
+fn join(cluster: &Cluster, name: &str) -> (Job, TableHandle) {
+    let job = cluster.job(name).shards(4).open().unwrap();
+    let table = Table::dim(1).optimizer(Sgd::lr(1.0)).init(Init::Zeros);
+    let table = job.table("count", table).unwrap();
+    (job, table)
+}
+
+/// The entry point of worker subprocesses. Does nothing when run as an ordinary test.
+#[test]
+fn worker_process() {
+    let Ok(arguments) = std::env::var(WORKER) else { return };
+    let [coordinators, job, data, epochs] = arguments.split(' ').collect::<Vec<_>>()[..] else {
+        panic!("{arguments}");
+    };
+    let cluster = Cluster::connect(coordinators).unwrap();
+    let (job, table) = join(&cluster, job);
+    let features = Features::new().one("row", &table).raw().label("y");
+    let mut steps = job
+        .train(Paths::new([data]), features)
+        .batch_size(BATCH)
+        .pipeline_depth(2)
+        .shuffle_rows(30)
+        .epochs(epochs.parse().unwrap())
+        .dynamic_sharding()
+        .start()
+        .unwrap();
+    while let Some(step) = steps.next().unwrap() {
+        let loss = step.embedding("row").sum(Kind::Float);
+        step.backward(&loss).unwrap().push().unwrap();
+    }
+    steps.finish().unwrap();
+    drop(steps);
+    job.finish().unwrap();
+}
+
+struct Worker(Child);
+
+impl Worker {
+    fn start(cluster: &TestCluster, job: &str, data: &str, epochs: u64) -> Self {
+        let coordinators = cluster.processes.coordinator_addresses();
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(["elastic::worker_process", "--exact", "--nocapture"]);
+        command.env(WORKER, format!("{coordinators} {job} {data} {epochs}"));
+        Self(command.stdout(Stdio::null()).spawn().unwrap())
+    }
+
+    fn kill(&mut self) {
+        self.0.kill().unwrap();
+        self.0.wait().unwrap();
+    }
+
+    fn ask_to_stop(&self) {
+        let pid = self.0.id().to_string();
+        assert!(Command::new("kill").args(["-TERM", &pid]).status().unwrap().success());
+    }
+
+    fn wait_success(&mut self) {
+        let started = Instant::now();
+        loop {
+            if let Some(status) = self.0.try_wait().unwrap() {
+                return assert!(status.success(), "{status}");
+            }
+            assert!(started.elapsed() < DEADLINE, "a worker did not exit");
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        // This fails harmlessly if the process has already exited.
+        _ = self.0.kill();
+        _ = self.0.wait();
+    }
+}
+
+impl TestCluster {
+    fn psctl(&self, arguments: &str) -> Value {
+        let psctl = Path::new(env!("CARGO_BIN_EXE_downpour-worker")).with_file_name("psctl");
+        let mut command = Command::new(psctl);
+        command.args(arguments.split_whitespace());
+        command.args(["--coordinators", &self.processes.coordinator_addresses(), "-o", "json"]);
+        let output = command.output().expect("psctl runs");
+        serde_json::from_slice(&output.stdout).unwrap_or_default()
+    }
+
+    /// Returns the job's status from the coordinators.
+    fn status(&self) -> v1::JobStatus {
+        let coordinators = Coordinators::parse(&self.processes.coordinator_addresses()).unwrap();
+        let reply = wait(coordinators.cluster()).unwrap();
+        let is_our_job = |job: &v1::JobStatus| {
+            let spec = job.view.as_ref().and_then(|view| view.spec.as_ref());
+            spec.is_some_and(|spec| spec.name == JOB)
+        };
+        { reply.jobs }.into_iter().find(is_our_job).unwrap_or_default()
+    }
+
+    /// Returns the number of completed tasks across all epochs.
+    fn tasks_done(&self) -> u64 {
+        self.status().task_queue.map_or(0, |task_queue| task_queue.tasks_done)
+    }
+
+    fn wait_for_tasks(&self, done: u64) {
+        let started = Instant::now();
+        while self.tasks_done() < done {
+            assert!(started.elapsed() < DEADLINE, "{} of {done} tasks", self.tasks_done());
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+
+    /// Returns the largest number of tasks that any worker currently leases.
+    fn max_leased(&self) -> u64 {
+        let leased = self.status().sessions.iter().map(|one| one.tasks_leased).max();
+        leased.unwrap_or(0).into()
+    }
+}
+
+fn wait<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
+}
+
+fn cluster() -> TestCluster {
+    TestCluster::start_with_coordinator(&["--session-timeout-ms", "3000"])
+}
+
+/// Starts six workers, kills three at times chosen by `seed`, and adds two more.
+fn killed_and_joined(data: Data, epochs: u64, seed: u64) {
+    let cluster = cluster();
+    let dir = data.write(&cluster);
+    let start = || Worker::start(&cluster, JOB, &dir, epochs);
+    let mut workers: Vec<Worker> = (0..6).map(|_| start()).collect();
+    let draw = |i: u64, below: u64| mix64(seed * 100 + i) % below;
+    let all = u64::from(data.files) * epochs;
+    let mut leased = 0;
+    for death in 0..3 {
+        cluster.wait_for_tasks(all * (death + 1) / 5 + draw(death, all / 10));
+        let before = cluster.max_leased();
+        workers.remove(draw(death + 3, workers.len() as u64) as usize).kill();
+        // The killed worker leased at most about as many tasks as the busiest one.
+        leased += before.max(cluster.max_leased()) + 4;
+        assert!(cluster.tasks_done() < all, "killed too late");
+        if death < 2 {
+            workers.push(start());
+        }
+    }
+    workers.iter_mut().for_each(Worker::wait_success);
+    assert_eq!(cluster.tasks_done(), all, "every task of every epoch is completed exactly once");
+    let (job, table) = join(&cluster.cluster, JOB);
+    let counts = data.counts(&job, &table);
+    let fewest = counts.iter().flatten().min().unwrap();
+    assert!(u64::from(*fewest) >= epochs, "a sample was trained {fewest} times in {epochs} epochs");
+    let more = |task: &&Vec<u32>| task.iter().any(|count| u64::from(*count) > epochs);
+    let again = counts.iter().filter(more).count() as u64;
+    assert!(
+        again <= leased,
+        "{again} tasks were retrained, but the killed workers leased at most {leased}"
+    );
+    job.finish().unwrap();
+}
+
+#[test]
+fn every_sample_is_trained_despite_worker_churn() {
+    killed_and_joined(Data { files: 300, rows_per_file: 40 }, 2, 7);
+}
+
+/// `cargo test -p downpour --test worker -- --ignored`
+#[test]
+#[ignore = "takes minutes"]
+fn every_sample_is_trained_despite_churn_in_long_epochs() {
+    for seed in 0..10 {
+        killed_and_joined(Data { files: 600, rows_per_file: 200 }, 3, seed);
+    }
+}
+
+#[test]
+fn samples_train_once_and_stopped_worker_releases_tasks() {
+    let data = Data { files: 60, rows_per_file: 40 };
+    let cluster = cluster();
+    let dir = data.write(&cluster);
+    let mut first: Vec<Worker> = (0..2).map(|_| Worker::start(&cluster, JOB, &dir, 2)).collect();
+    cluster.wait_for_tasks(10);
+    let mut joins = Worker::start(&cluster, JOB, &dir, 2);
+    first.iter_mut().for_each(Worker::wait_success);
+    joins.wait_success();
+    let (job, table) = join(&cluster.cluster, JOB);
+    assert!(data.counts(&job, &table).iter().flatten().all(|count| *count == 2));
+
+    // Run two more epochs. A stopped worker releases its tasks, and another one continues.
+    let mut leaves = Worker::start(&cluster, JOB, &dir, 4);
+    cluster.wait_for_tasks(130);
+    leaves.ask_to_stop();
+    leaves.wait_success();
+    let task_queue = cluster.status().task_queue.unwrap();
+    assert_eq!(task_queue.leased, 0, "{task_queue:?}");
+    Worker::start(&cluster, JOB, &dir, 4).wait_success();
+    assert!(data.counts(&job, &table).iter().flatten().all(|count| *count >= 4));
+    assert_eq!(cluster.tasks_done(), 240);
+    job.finish().unwrap();
+}
+
+#[test]
+fn checkpoint_under_load_retrains_only_in_flight_tasks() {
+    let data = Data { files: 120, rows_per_file: 40 };
+    let cluster = cluster();
+    let dir = data.write(&cluster);
+    let mut workers: Vec<Worker> = (0..3).map(|_| Worker::start(&cluster, JOB, &dir, 1)).collect();
+    cluster.wait_for_tasks(30);
+    let uri = format!("file://{}", cluster.path("checkpoints").display());
+    // Request it in-process. Starting psctl would take long enough for training to move on.
+    let coordinators = Coordinators::parse(&cluster.processes.coordinator_addresses()).unwrap();
+    let id = JobId(cluster.status().view.unwrap().job);
+    let ended = wait(coordinators.take_checkpoint(id, &uri, false, DEADLINE)).unwrap();
+    assert_eq!(ended.error, "");
+    let after_snapshots = cluster.status().task_queue.unwrap();
+    workers.iter_mut().for_each(Worker::wait_success);
+    let manifest = manifest(&cluster.path("checkpoints"));
+    let task_queue = manifest.task_queue.expect("the job has tasks");
+    assert!(
+        (1..data.files).contains(&task_queue.done()),
+        "expected a mid-epoch checkpoint: {} tasks done",
+        task_queue.done()
+    );
+
+    let restored = cluster.psctl(&format!("checkpoint restore {uri} {JOB} --as again"));
+    let (job, table) = join(&cluster.cluster, "again");
+    let order = task_queue.plan().order(task_queue.epoch());
+    let parts = task_queue.to_parts();
+    let counts = data.counts(&job, &table);
+    for position in 0..parts.next {
+        let done = !parts.returned.contains(&position);
+        let task = &counts[order.task(position) as usize];
+        assert!(!done || task.iter().all(|count| *count == 1), "{position}: {task:?}, {restored}");
+    }
+    Worker::start(&cluster, "again", &dir, 1).wait_success();
+    let counts = data.counts(&job, &table);
+    for position in 0..data.files {
+        let task = &counts[order.task(position) as usize];
+        // Tasks that started after the queue was captured may also be in the rows, because shard
+        // snapshots are taken later.
+        let once = position < parts.next && !parts.returned.contains(&position);
+        assert!(task.iter().all(|count| *count >= 1), "{position}: {task:?}");
+        assert!(!once || task.iter().all(|count| *count == 1), "{position}: {task:?}");
+    }
+    let in_flight = after_snapshots.done + after_snapshots.leased - task_queue.done();
+    let again = counts.iter().filter(|task| task.iter().any(|&count| count > 1)).count();
+    assert!(again <= in_flight as usize, "{again} tasks, and {in_flight} were in flight");
+    job.finish().unwrap();
+}
+
+#[test]
+fn repeated_cluster_loss_retrains_only_in_flight_tasks() {
+    let data = Data { files: 300, rows_per_file: 40 };
+    let mut cluster = cluster();
+    let (files, checkpoints) = (data.write(&cluster), cluster.path("checkpoints"));
+    let uri = format!("file://{}", checkpoints.display());
+    // Keep the directories of killed clusters. The first one holds the data and checkpoints.
+    let mut dirs = Vec::new();
+    let start = |cluster: &TestCluster| [0, 1].map(|_| Worker::start(cluster, JOB, &files, 1));
+    let mut in_flight = 0;
+    for death in 0..3 {
+        let before = cluster.tasks_done();
+        let mut workers = start(&cluster);
+        cluster.wait_for_tasks(before + 20 + mix64(death) % 30);
+        let coordinators = Coordinators::parse(&cluster.processes.coordinator_addresses()).unwrap();
+        let id = JobId(cluster.status().view.unwrap().job);
+        let ended = wait(coordinators.take_checkpoint(id, &uri, false, DEADLINE)).unwrap();
+        assert_eq!(ended.error, "");
+        // Count the tasks that may be in the checkpoint's rows without being recorded as done.
+        let task_queue = cluster.status().task_queue.unwrap();
+        in_flight +=
+            task_queue.done + task_queue.leased - manifest(&checkpoints).task_queue.unwrap().done();
+        cluster.wait_for_tasks(u64::from(task_queue.done) + mix64(death + 3) % 20);
+        assert!(cluster.tasks_done() < u64::from(data.files), "killed too late");
+        workers.iter_mut().for_each(Worker::kill);
+        cluster.processes.processes().for_each(|process| process.kill().unwrap());
+        dirs.push(std::mem::replace(&mut cluster, self::cluster()).dir);
+        let restored = cluster.psctl(&format!("checkpoint restore {uri} {JOB}"));
+        assert!(restored.is_object(), "{restored}");
+    }
+    start(&cluster).iter_mut().for_each(Worker::wait_success);
+    assert_eq!(cluster.tasks_done(), u64::from(data.files));
+    let (job, table) = join(&cluster.cluster, JOB);
+    let counts = data.counts(&job, &table);
+    assert!(counts.iter().flatten().all(|&count| count >= 1), "a sample was not trained");
+    let again = counts.iter().filter(|task| task.iter().any(|&count| count > 1)).count();
+    assert!(again <= in_flight as usize, "{again} tasks, and {in_flight} were in flight");
+    job.finish().unwrap();
+}
+
+#[test]
+fn barrier_checkpoint_contains_exactly_the_done_tasks() {
+    for mode in ["async", "sync"] {
+        let data = Data { files: 120, rows_per_file: 40 };
+        let cluster = cluster();
+        let dir = data.write(&cluster);
+        let (job, _) = join(&cluster.cluster, JOB);
+        let set = cluster.psctl(&format!("job set-consistency {JOB} {mode}"));
+        assert!(set.is_object(), "{set}");
+        job.finish().unwrap();
+        let mut workers: Vec<Worker> =
+            (0..3).map(|_| Worker::start(&cluster, JOB, &dir, 1)).collect();
+        cluster.wait_for_tasks(30);
+        let uri = format!("file://{}", cluster.path("checkpoints").display());
+        let taken = cluster.psctl(&format!("checkpoint create {JOB} --to {uri} --barrier"));
+        assert!(taken["bytes"].as_u64() > Some(0), "{mode}: {taken}");
+        workers.iter_mut().for_each(Worker::wait_success);
+        let task_queue =
+            manifest(&cluster.path("checkpoints")).task_queue.expect("the job has tasks");
+        assert!(
+            (1..data.files).contains(&task_queue.done()),
+            "expected a mid-epoch checkpoint: {} tasks done",
+            task_queue.done()
+        );
+
+        cluster.psctl(&format!("checkpoint restore {uri} {JOB} --as again"));
+        let (job, table) = join(&cluster.cluster, "again");
+        let (order, parts) = (task_queue.plan().order(task_queue.epoch()), task_queue.to_parts());
+        // In rounds a sample contributes a fraction, because its gradient is divided by the number
+        // of participants.
+        let keys: Vec<u64> = (0..data.rows()).collect();
+        let trained = || floats(&job.rows(&table, &keys).unwrap());
+        let once = |count: &f32| (-1.0..0.0).contains(count);
+        let (rows, counts) = (data.rows_per_file as usize, trained());
+        for position in 0..data.files {
+            let done = position < parts.next && !parts.returned.contains(&position);
+            let task = counts.chunks(rows).nth(order.task(position) as usize).unwrap();
+            let exact = task.iter().all(|count| if done { once(count) } else { *count == 0.0 });
+            assert!(exact, "{mode}, {position} of {parts:?}: {task:?}");
+        }
+        Worker::start(&cluster, "again", &dir, 1).wait_success();
+        let counts = trained();
+        assert!(counts.iter().all(once), "{mode}: {counts:?}");
+        job.finish().unwrap();
+    }
+}
+
+fn manifest(dir: &Path) -> Manifest {
+    let catalog =
+        Catalog::new(Store::open(&format!("file://{}", dir.display()), Access::Read).unwrap());
+    wait(catalog.latest(JOB)).unwrap().manifest
+}
+
+#[test]
+fn server_started_for_a_job_exits_with_it() {
+    let wait = ["--for-job", JOB, "--for-job-wait-ms", "300"];
+    let mut cluster = TestCluster::start_with(1, &wait);
+    let (other, _) = join(&cluster.cluster, "other");
+    let (job, _) = join(&cluster.cluster, JOB);
+    job.finish().unwrap();
+    other.finish().unwrap();
+    for (name, over) in [(JOB, false), ("other", true)] {
+        cluster.psctl(&format!("job delete {name} --yes"));
+        let gone = cluster.psctl("job list");
+        assert!(gone.as_array().is_some_and(|jobs| jobs.iter().all(|job| job["name"] != name)));
+        if over {
+            let ended = cluster.processes.servers[0].wait_success(DEADLINE);
+            assert!(ended.is_ok(), "{ended:?}");
+            let nodes = cluster.psctl("node list");
+            assert_eq!(nodes[0]["admission"], "cordoned", "no shards may be placed on it any more");
+        }
+    }
+}
+
+#[test]
+fn failed_loop_leaves_tasks_undone_and_can_restart() {
+    let cluster = TestCluster::start();
+    let data = Data { files: 6, rows_per_file: BATCH as u32 };
+    let files = data.write(&cluster);
+    let (job, table) = join(&cluster.cluster, JOB);
+    let start = || {
+        let features = Features::new().one("row", &table).raw().label("y");
+        let steps = job.train(Paths::new([&files]), features).batch_size(BATCH).shuffle_rows(0);
+        steps.dynamic_sharding().start().unwrap()
+    };
+    // Simulate an error between `next` and `push`, in the only step of a task.
+    let mut steps = start();
+    let step = steps.next().unwrap();
+    assert!(step.is_some());
+    drop(step);
+    drop(steps);
+    assert_eq!(cluster.tasks_done(), 0, "nothing was trained");
+
+    // A new loop continues from the old one, including its request sequence numbers.
+    let mut steps = start();
+    while let Some(step) = steps.next().unwrap() {
+        let loss = step.embedding("row").sum(Kind::Float);
+        step.backward(&loss).unwrap().push().unwrap();
+    }
+    steps.finish().unwrap();
+    for (task, counts) in data.counts(&job, &table).into_iter().enumerate() {
+        assert!(counts.iter().all(|&count| count == 1), "task {task}: {counts:?}");
+    }
+    job.finish().unwrap();
+}
+
+#[test]
+fn fully_trained_task_is_done_even_if_loop_is_dropped() {
+    let cluster = TestCluster::start();
+    let data = Data { files: 4, rows_per_file: BATCH as u32 };
+    let files = data.write(&cluster);
+    let (job, table) = join(&cluster.cluster, JOB);
+    // Each loop trains one single-step task and is dropped without waiting for the push.
+    for done in 1..=u64::from(data.files) {
+        let features = Features::new().one("row", &table).raw().label("y");
+        let steps = job.train(Paths::new([&files]), features).batch_size(BATCH).shuffle_rows(0);
+        let mut steps = steps.dynamic_sharding().start().unwrap();
+        let step = steps.next().unwrap().expect("a task is left");
+        let loss = step.embedding("row").sum(Kind::Float);
+        step.backward(&loss).unwrap().push().unwrap();
+        drop(steps);
+        assert_eq!(cluster.tasks_done(), done);
+    }
+    for (task, counts) in data.counts(&job, &table).into_iter().enumerate() {
+        assert!(counts.iter().all(|&count| count == 1), "task {task}: {counts:?}");
+    }
+    job.finish().unwrap();
+}
+
+/// A dataset whose tasks panic when opened.
+struct PanickingDataset(Vec<Task>);
+
+impl Dataset for PanickingDataset {
+    fn tasks(&self) -> downpour_data::Result<Vec<Task>> {
+        Ok(self.0.clone())
+    }
+
+    fn open(&self, task: &Task) -> downpour_data::Result<BatchReader> {
+        panic!("{task:?} is broken")
+    }
+}
+
+#[test]
+fn dataset_panic_is_not_mistaken_for_end_of_data() {
+    let cluster = TestCluster::start();
+    let (job, table) = join(&cluster.cluster, JOB);
+    let start = |names: [&str; 2]| {
+        let task = |file: &str| Task { file: file.into(), part: Part::Whole, rows: None };
+        let dataset: Arc<dyn Dataset> = Arc::new(PanickingDataset(names.map(task).into()));
+        let features = Features::new().one("row", &table).raw().label("y");
+        job.train(dataset, features).dynamic_sharding().start()
+    };
+    let error = start(["a", "a"]).err().expect("duplicate tasks must be rejected").to_string();
+    assert!(error.contains("twice"), "{error}");
+    let mut steps = start(["a", "b"]).unwrap();
+    let error = steps.next().unwrap_err().to_string();
+    assert!(error.contains("panicked"), "{error}");
+    drop(steps);
+    assert_eq!(cluster.tasks_done(), 0);
+    job.finish().unwrap();
+}

@@ -1,0 +1,13 @@
+//! Integration tests of the SDK and of `downpour-worker`, in one binary to save compile time.
+
+mod binary;
+mod click;
+mod clocks;
+mod elastic;
+mod export;
+mod operators;
+mod overlap;
+mod resume;
+mod sdk;
+mod size;
+mod support;

@@ -1,0 +1,437 @@
+//! Tests resuming: from the latest checkpoint after the cluster is killed, and from the completed
+//! tasks after only the worker is killed.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use downpour_checkpoint::catalog::{Catalog, chain_files};
+use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::store::{Access, Store};
+use downpour_checkpoint::write::Scratch;
+use downpour_client::Coordinators;
+use downpour_core::id::{JobId, ShardId};
+use downpour_proto::v1;
+use downpour_psctl::local::Process;
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::support::{SCHEMA, TestCluster, clicks, write_parts};
+
+const ROWS: u64 = 6_000;
+const BATCH: u64 = 20;
+const EPOCHS: u64 = 6;
+/// Number of rows across all epochs.
+const ALL: u64 = ROWS * EPOCHS;
+/// Number of files. Each file is one task.
+const PARTS: u64 = 30;
+const DEADLINE: Duration = Duration::from_secs(90);
+
+/// A directory for data and checkpoints that outlives clusters.
+struct Workspace(tempfile::TempDir);
+
+impl Workspace {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("schema.toml"), SCHEMA).unwrap();
+        write_parts(&dir.path().join("train"), ROWS, PARTS);
+        std::fs::write(dir.path().join("test.csv"), clicks(1000)).unwrap();
+        Self(dir)
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.0.path().join(name).display().to_string()
+    }
+
+    fn uri(&self) -> String {
+        format!("file://{}", self.path("checkpoints"))
+    }
+
+    /// Starts the standard training command with extra flags.
+    fn train(&self, cluster: &TestCluster, name: &str, more: &str) -> Process {
+        let text = format!(
+            "train --coordinators {} --job clicks --model wide-deep --hidden 16 --schema {} \
+             --train {} --test {} --epochs {EPOCHS} --shards 4 --pipeline-depth 2 --lr-table 0.1 \
+             --lr-dense 0.01 {more}",
+            cluster.processes.coordinator_addresses(),
+            self.path("schema.toml"),
+            self.path("train"),
+            self.path("test.csv"),
+        );
+        let own = format!("--batch-size {BATCH} --seed 7 --shuffle-rows 500");
+        let own: Vec<&str> = own.split_whitespace().collect();
+        let own = own.chunks(2).filter(|flag| !more.contains(flag[0])).flatten();
+        let text = own.fold(text, |text, word| format!("{text} {word}"));
+        let arguments = text.split_whitespace().map(str::to_owned).collect();
+        cluster.processes.run(name, "downpour-worker", arguments).unwrap()
+    }
+
+    /// Waits until training is partway done and has a checkpoint. Pauses the job meanwhile, so that
+    /// timing does not matter. Training is running again when this returns.
+    fn wait_until_midway(&self, cluster: &TestCluster) {
+        wait_until("training made too little progress", || cluster.samples() > ALL / 20);
+        cluster.pause(true);
+        self.checkpoint(|manifest| trained(manifest) > ALL / 20);
+        let at_pause = cluster.samples();
+        cluster.pause(false);
+        wait_until("training did not resume", || cluster.samples() > at_pause);
+        assert!(cluster.samples() < ALL, "training finished too early for this test");
+    }
+
+    /// Returns the checkpoint that all shards were rolled back to after the job lost its servers.
+    fn rollback_checkpoint(&self, cluster: &TestCluster) -> Manifest {
+        let view = cluster.job().view.unwrap();
+        let [back] = view.rollbacks.as_slice() else { panic!("{:?}", view.rollbacks) };
+        let name = CheckpointName::new(back.checkpoint.as_str()).unwrap();
+        let catalog = Catalog::new(Store::open(&self.uri(), Access::Read).unwrap());
+        wait(catalog.manifest("clicks", &name)).unwrap()
+    }
+
+    /// Waits until the latest complete checkpoint satisfies `good`, and returns it.
+    fn checkpoint(&self, good: impl Fn(&Manifest) -> bool) -> Manifest {
+        let catalog = Catalog::new(Store::open(&self.uri(), Access::Write).unwrap());
+        let started = Instant::now();
+        loop {
+            if let Ok(manifest) = wait(catalog.latest("clicks")).map(|latest| latest.manifest)
+                && good(&manifest)
+            {
+                return manifest;
+            }
+            assert!(started.elapsed() < DEADLINE, "no such checkpoint");
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+
+    fn checkpoint_before(&self, newer: &Manifest) -> Manifest {
+        let catalog = Catalog::new(Store::open(&self.uri(), Access::Read).unwrap());
+        wait(catalog.latest_before("clicks", Some(&newer.checkpoint))).unwrap().manifest
+    }
+
+    /// Flips a bit in the middle of a file that only this checkpoint uses.
+    fn flip_a_bit(&self, manifest: &Manifest) {
+        let file = manifest.files[0].object(ShardId(0));
+        let path = format!("{}/clicks/{}/{file}", self.path("checkpoints"), manifest.checkpoint);
+        let mut bytes = std::fs::read(&path).unwrap();
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 1;
+        std::fs::write(&path, bytes).unwrap();
+    }
+
+    /// Returns the number of pushes in a checkpoint, counted as updates of the dense weights.
+    fn pushes(&self, manifest: &Manifest) -> u64 {
+        let catalog = Catalog::new(Store::open(&self.uri(), Access::Read).unwrap());
+        let chain = wait(catalog.chain(manifest.clone())).unwrap();
+        let shards = (0..manifest.job.shards).map(ShardId);
+        let steps = shards.map(|shard| {
+            let (newest, _) = chain_files(&chain, shard).unwrap().pop().unwrap();
+            let file = wait(catalog.open_file(newest, shard, &Scratch::default())).unwrap();
+            let variables = &file.header().metadata.variables;
+            let dense = variables.iter().zip(&manifest.variables);
+            let dense = dense.filter(|(_, variable)| variable.spec.name.starts_with("net/"));
+            dense.map(|(metadata, _)| metadata.steps).max().unwrap_or(0)
+        });
+        steps.max().unwrap()
+    }
+}
+
+impl TestCluster {
+    fn coordinators(&self) -> Coordinators {
+        Coordinators::parse(&self.processes.coordinator_addresses()).unwrap()
+    }
+
+    /// Returns the status of the only job.
+    fn job(&self) -> v1::JobStatus {
+        let cluster = wait(self.coordinators().cluster()).unwrap();
+        { cluster.jobs }.into_iter().next().unwrap_or_default()
+    }
+
+    /// Returns the number of samples in completed tasks.
+    fn samples(&self) -> u64 {
+        self.job().task_queue.map_or(0, |task_queue| task_queue.samples)
+    }
+
+    fn pause(&self, paused: bool) {
+        let job = JobId(self.job().view.unwrap().job);
+        wait(self.coordinators().pause_job(job, paused)).unwrap();
+    }
+
+    /// Restarts all servers, which lose their data.
+    fn restart_servers(&mut self) {
+        self.processes.servers.iter_mut().for_each(|server| server.kill().unwrap());
+        self.processes.servers.iter_mut().for_each(|server| server.start().unwrap());
+    }
+}
+
+fn wait<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
+}
+
+/// Returns the number of samples in the checkpoint's completed tasks.
+fn trained(manifest: &Manifest) -> u64 {
+    manifest.task_queue.as_ref().map_or(0, |task_queue| task_queue.totals().samples)
+}
+
+/// Waits for the worker to exit and returns its log and report.
+fn ended(mut worker: Process) -> (String, Value) {
+    let ended = worker.wait_success(DEADLINE);
+    let log = std::fs::read_to_string(worker.log()).unwrap();
+    ended.unwrap_or_else(|error| panic!("{error}: {log}"));
+    let report = log.lines().find_map(|line| serde_json::from_str(line).ok());
+    (log.clone(), report.unwrap_or_else(|| panic!("no report: {log}")))
+}
+
+fn auc(report: &Value) -> f64 {
+    report["auc"].as_f64().unwrap()
+}
+
+fn first_line(log: &str) -> &str {
+    log.lines().next().unwrap_or_default()
+}
+
+/// Returns the log line with the start position, and whether the worker resumed. A late worker may
+/// instead find that all work is done.
+fn start_line(log: &str) -> (&str, bool) {
+    let resumed_midway = |line: &str| match line {
+        _ if line.contains("resuming") => Some(true),
+        _ if line.contains("are already trained") => Some(false),
+        _ => None,
+    };
+    let found = log.lines().find_map(|line| Some((line, resumed_midway(line)?)));
+    found.unwrap_or_else(|| panic!("no start position in the log: {log}"))
+}
+
+fn wait_until(what: &str, mut good: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !good() {
+        assert!(started.elapsed() < DEADLINE, "{what}");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+fn text(path: &Path) -> String {
+    std::fs::read_to_string(path).unwrap_or_default()
+}
+
+#[test]
+fn same_command_resumes_from_latest_checkpoint() {
+    let workspace = Workspace::new();
+    let saving = format!("--checkpoint-to {} --checkpoint-every 1s", workspace.uri());
+    let undisturbed = {
+        let cluster = TestCluster::start();
+        auc(&ended(workspace.train(&cluster, "worker", "")).1)
+    };
+    let saved = {
+        let mut cluster = TestCluster::start();
+        let mut worker = workspace.train(&cluster, "worker", &saving);
+        workspace.wait_until_midway(&cluster);
+        worker.kill().unwrap();
+        cluster.processes.processes().for_each(|process| process.kill().unwrap());
+        workspace.checkpoint(|_| true)
+    };
+    let at = trained(&saved);
+    assert!((1..ALL).contains(&at), "expected a mid-training checkpoint: {at} samples");
+    assert!(
+        workspace.pushes(&saved) * BATCH >= at,
+        "completed tasks must be reflected in the rows"
+    );
+
+    let cluster = TestCluster::start();
+    let (log, report) = ended(workspace.train(&cluster, "worker", &saving));
+    let line = first_line(&log);
+    let says = |word: &str| line.contains(word);
+    assert!(says("resuming") && says(&saved.checkpoint.to_string()), "{line}");
+    assert!(says(&format!(" {at} samples in total")), "{line}");
+    // Overlapping steps make the AUC vary between 0.99 and 1.0 on this toy data. The counts below
+    // are exact.
+    assert!(auc(&report) > undisturbed - 0.02, "{report}, not {undisturbed}");
+
+    // The final checkpoint has every task of every epoch done, and in-flight work was pushed again.
+    let last = workspace.checkpoint(|manifest| trained(manifest) == ALL);
+    assert!(last.task_queue.as_ref().unwrap().is_finished());
+    let again = workspace.pushes(&last) - workspace.pushes(&saved);
+    assert!(again * BATCH >= ALL - at, "{again} steps for {} rows", ALL - at);
+    // Run again with nothing left to train.
+    let (log, again) = ended(workspace.train(&cluster, "again", &saving));
+    assert!(first_line(&log).contains("are already trained"), "{log}");
+    assert_eq!(again["auc"], report["auc"]);
+}
+
+#[test]
+fn corrupt_latest_checkpoint_falls_back_to_previous() {
+    let workspace = Workspace::new();
+    let saving = format!("--checkpoint-to {} --checkpoint-every 1s", workspace.uri());
+    let (before, newest) = {
+        let mut cluster = TestCluster::start();
+        let mut worker = workspace.train(&cluster, "worker", &saving);
+        workspace.wait_until_midway(&cluster);
+        let before = workspace.checkpoint(|_| true);
+        workspace.checkpoint(|manifest| manifest.checkpoint > before.checkpoint);
+        worker.kill().unwrap();
+        cluster.processes.processes().for_each(|process| process.kill().unwrap());
+        let newest = workspace.checkpoint(|_| true);
+        (workspace.checkpoint_before(&newest), newest)
+    };
+    workspace.flip_a_bit(&newest);
+
+    let cluster = TestCluster::start();
+    let (log, _) = ended(workspace.train(&cluster, "worker", &saving));
+    assert!(log.contains("its checksum is"), "the file is named: {log}");
+    assert!(start_line(&log).0.contains(&before.checkpoint.to_string()), "{log}");
+    let last = workspace.checkpoint(|manifest| trained(manifest) == ALL);
+    assert!(last.task_queue.as_ref().unwrap().is_finished());
+}
+
+#[test]
+fn two_workers_resume_after_servers_restart_empty() {
+    let workspace = Workspace::new();
+    let mut cluster = TestCluster::start();
+    let flags = |worker: u64| {
+        format!("--worker-index {worker} --checkpoint-to {} --checkpoint-every 1s", workspace.uri())
+    };
+    let start = |cluster: &TestCluster, run: &str| {
+        [0, 1].map(|i| workspace.train(cluster, &format!("{run}-{i}"), &flags(i)))
+    };
+    let mut workers = start(&cluster, "first");
+    workspace.wait_until_midway(&cluster);
+    workers.iter_mut().for_each(|worker| worker.kill().unwrap());
+    // The coordinators still have the job and have not yet noticed that its servers restarted.
+    cluster.restart_servers();
+    let saved = workspace.checkpoint(|_| true);
+    let at = trained(&saved);
+    assert!(
+        workspace.pushes(&saved) * BATCH >= at,
+        "completed tasks must be reflected in the rows"
+    );
+    let resumed = start(&cluster, "second").map(|worker| {
+        let (log, report) = ended(worker);
+        assert!(auc(&report) > 0.8, "{report}");
+        start_line(&log).1
+    });
+    assert!(resumed.contains(&true), "at least one worker must resume");
+    let last = workspace.checkpoint(|manifest| trained(manifest) == ALL);
+    assert!(workspace.pushes(&last) * BATCH >= ALL);
+}
+
+#[test]
+fn running_worker_resumes_after_job_is_rolled_back() {
+    let workspace = Workspace::new();
+    let mut cluster = TestCluster::start();
+    let flags = format!("--checkpoint-to {} --checkpoint-every 1s", workspace.uri());
+    let worker = workspace.train(&cluster, "worker", &flags);
+    workspace.wait_until_midway(&cluster);
+    cluster.restart_servers();
+    let (log, report) = ended(worker);
+    let at = trained(&workspace.rollback_checkpoint(&cluster));
+    let (line, resumed_midway) = start_line(&log);
+    assert!(resumed_midway && line.contains(&format!(" {at} samples in total")), "{at}: {log}");
+    assert!(log.contains("rolled back to a checkpoint"), "{log}");
+    assert!(auc(&report) > 0.8, "{report}");
+    let reports = log.lines().filter(|line| line.contains("rolled_back_pushes="));
+    assert!(reports.count() == 1 && !log.contains("rolled_back_pushes=0"), "{log}");
+    let last = workspace.checkpoint(|manifest| trained(manifest) == ALL);
+    assert!(workspace.pushes(&last) * BATCH >= ALL);
+}
+
+#[test]
+fn running_worker_resumes_when_another_restores_the_job() {
+    let workspace = Workspace::new();
+    // The lease is long enough that no shard is rolled back during the test.
+    let mut cluster = TestCluster::start_with_coordinator(&["--lease-ms", "600000"]);
+    let train = |cluster: &TestCluster, name: &str, worker: u64| {
+        let to = workspace.uri();
+        let flags = format!("--worker-index {worker} --checkpoint-to {to} --checkpoint-every 1s");
+        workspace.train(cluster, name, &flags)
+    };
+    let running = train(&cluster, "at-work", 0);
+    workspace.wait_until_midway(&cluster);
+    let before = cluster.job().view.unwrap().job;
+    cluster.restart_servers();
+    cluster.processes.servers.iter_mut().for_each(|server| server.wait_ready(DEADLINE).unwrap());
+    let newcomer = train(&cluster, "comes", 1);
+    let ((running_log, _), (newcomer_log, _)) = (ended(running), ended(newcomer));
+    assert!(running_log.contains("rolled back to a checkpoint"), "{running_log}");
+    assert!(
+        start_line(&running_log).1 || start_line(&newcomer_log).1,
+        "{running_log}{newcomer_log}"
+    );
+    let after = cluster.job().view.unwrap();
+    assert!(after.job > before && after.rollbacks.is_empty(), "{after:?}");
+    let last = workspace.checkpoint(|manifest| trained(manifest) == ALL);
+    assert!(workspace.pushes(&last) * BATCH >= ALL);
+}
+
+#[test]
+fn worker_stops_on_signal_while_resuming_after_rollback() {
+    let workspace = Workspace::new();
+    let cluster = TestCluster::start();
+    let flags = format!("--checkpoint-to {} --checkpoint-every 1s", workspace.uri());
+    let mut worker = workspace.train(&cluster, "worker", &flags);
+    workspace.wait_until_midway(&cluster);
+    // This server must load some shards of the restored job, so freezing it keeps the worker
+    // waiting.
+    cluster.processes.servers[0].signal(Signal::STOP).unwrap();
+    let request = v1::RestoreJobRequest {
+        uri: workspace.uri(),
+        job: "clicks".into(),
+        replace: true,
+        ..v1::RestoreJobRequest::default()
+    };
+    wait(cluster.coordinators().restore_job(&request)).unwrap();
+    wait_until("the worker did not start resuming", || {
+        text(worker.log()).contains("restarting from there")
+    });
+    worker.terminate().unwrap();
+    worker.wait_success(DEADLINE).unwrap();
+    let log = text(worker.log());
+    assert!(log.contains("rolled_back_pushes="), "the worker must report its lost pushes: {log}");
+}
+
+#[test]
+fn restarted_worker_resumes_and_other_data_is_rejected() {
+    let workspace = Workspace::new();
+    let cluster = TestCluster::start_with_coordinator(&["--session-timeout-ms", "3000"]);
+    let out = workspace.path("out");
+    let logging = format!("--out {out} --log-every 20steps");
+    let mut worker = workspace.train(&cluster, "worker", &logging);
+    wait_until("no task is done", || cluster.samples() > 0);
+    worker.kill().unwrap();
+    // The worker's last report may still be in flight.
+    wait_until("the worker's session did not end", || {
+        psctl(&cluster, "worker list -o json").as_array().is_some_and(Vec::is_empty)
+    });
+    let at = cluster.samples();
+    assert!(at < ALL, "training finished too early for this test");
+
+    let one_more = Path::new(&workspace.path("train")).join("999.csv");
+    for (flags, more, word) in
+        [("--shuffle-rows 0", false, "were shuffled"), ("", true, "other files")]
+    {
+        if more {
+            std::fs::write(&one_more, clicks(10)).unwrap();
+        }
+        let mut other = workspace.train(&cluster, "other", flags);
+        assert!(other.wait_success(DEADLINE).is_err());
+        let log = text(other.log());
+        assert!(log.contains(word) && log.contains("--fresh"), "{flags}: {log}");
+    }
+    std::fs::remove_file(&one_more).unwrap();
+    // The tasks do not depend on the batch size.
+    let (log, _) = ended(workspace.train(&cluster, "again", &format!("{logging} --batch-size 50")));
+    assert!(first_line(&log).contains(&format!(" {at} samples in total")), "{at}: {log}");
+    let metrics = text(&Path::new(&out).join("metrics.jsonl"));
+    let last: Value = serde_json::from_str(metrics.lines().last().unwrap()).unwrap();
+    assert_eq!(last["total_samples"], ALL, "every sample is counted exactly once");
+    assert_eq!(last["run_samples"], ALL - at);
+
+    let (log, _) = ended(workspace.train(&cluster, "fresh", "--fresh"));
+    assert!(!first_line(&log).contains("resuming"), "{log}");
+    assert!(log.contains(&format!("samples={ALL}")), "{log}");
+}
+
+fn psctl(cluster: &TestCluster, arguments: &str) -> Value {
+    let psctl = Path::new(env!("CARGO_BIN_EXE_downpour-worker")).with_file_name("psctl");
+    let mut command = std::process::Command::new(psctl);
+    command.args(arguments.split_whitespace());
+    command.arg("--coordinators").arg(cluster.processes.coordinator_addresses());
+    serde_json::from_slice(&command.output().unwrap().stdout).unwrap_or_default()
+}

@@ -1,0 +1,563 @@
+//! Tests the SDK on a real cluster: what a step reads and pushes, and that a single worker is
+//! deterministic.
+
+use std::path::Path;
+
+use downpour::models::{self, Catalog, MatrixFactorization};
+use downpour::{
+    Adagrad, Adam, Cluster, Error, Features, Init, Job, Paths, Pooling, Schema, Sgd, Step, Table,
+};
+use tch::nn::{self, Module, VarStore};
+use tch::{Device, Kind, Tensor};
+
+use crate::support::{TestCluster, click_features, clicks, floats};
+
+fn mlp(vars: &VarStore, input: i64) -> nn::Sequential {
+    nn::seq()
+        .add(nn::linear(vars.root() / "0", input, 8, nn::LinearConfig::default()))
+        .add_fn(Tensor::relu)
+        .add(nn::linear(vars.root() / "1", 8, 1, nn::LinearConfig::default()))
+}
+
+/// Trains with a lookup in every step. Returns the metrics log without timing fields, and all
+/// weights.
+fn train_once(cluster: &TestCluster, job: &str, data: &str, depth: usize) -> (String, Vec<f32>) {
+    let out = cluster.path(job);
+    tch::manual_seed(3);
+    let job = cluster.cluster.job(job).shards(8).seed(7).open().unwrap();
+    let users = job.table("user", Table::dim(4)).unwrap();
+    let items = job.table("item", Table::dim(4).optimizer(Adagrad::lr(0.1))).unwrap();
+    let vars = VarStore::new(Device::Cpu);
+    let net = mlp(&vars, 13);
+    job.dense("net", &vars, Adam::lr(1e-2)).unwrap();
+    let mut steps = job
+        .train(Paths::new([data]), click_features(&users, &items))
+        .batch_size(64)
+        .epochs(2)
+        .pipeline_depth(depth)
+        .in_order(depth > 1)
+        .seed(5)
+        .log_every(downpour::Every::Steps(5))
+        .out(&out)
+        .start()
+        .unwrap();
+    while let Some(step) = steps.next().unwrap() {
+        let sampled: Vec<u64> = (0..step.len() as u64)
+            .map(|i| items.key((i * step.clock() % 53).to_string()))
+            .collect();
+        let sampled = step.lookup(&items, &sampled).unwrap();
+        let x = Tensor::cat(
+            &[step.embedding("user"), step.embedding("items"), step.dense(), sampled],
+            1,
+        );
+        let logits = net.forward(&x).squeeze_dim(1);
+        let loss = logits.binary_cross_entropy_with_logits::<Tensor>(
+            &step.labels(),
+            None,
+            None,
+            tch::Reduction::Mean,
+        );
+        let mut grads = step.backward(&loss).unwrap();
+        grads.clip_norm(1.0);
+        grads.push().unwrap();
+    }
+    let mut weights: Vec<f32> = vars.variables().into_values().flat_map(|t| floats(&t)).collect();
+    weights.sort_by(f32::total_cmp);
+    let keys: Vec<u64> = (0..100).map(|key| users.key(key.to_string())).collect();
+    weights.extend(floats(&job.rows(&users, &keys).unwrap()));
+    job.finish().unwrap();
+    (without_times(&out), weights)
+}
+
+fn without_times(out: &Path) -> String {
+    let text = std::fs::read_to_string(out.join("metrics.jsonl")).unwrap();
+    let lines = text.lines().map(|line| {
+        let mut line: serde_json::Value = serde_json::from_str(line).unwrap();
+        let object = line.as_object_mut().unwrap();
+        assert!(object.remove("samples_per_s").is_some() && object.remove("wall_s").is_some());
+        line.to_string()
+    });
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+#[test]
+fn seeded_in_order_worker_is_deterministic_at_any_depth() {
+    let cluster = TestCluster::start();
+    let data = cluster.file("clicks.csv", &clicks(1000));
+    for depth in [1, 3] {
+        let (log, weights) = train_once(&cluster, &format!("a{depth}"), &data, depth);
+        let (log_again, weights_again) = train_once(&cluster, &format!("b{depth}"), &data, depth);
+        assert_eq!(log, log_again, "depth {depth}");
+        let bits = |weights: &[f32]| weights.iter().map(|w| w.to_bits()).collect::<Vec<_>>();
+        assert_eq!(bits(&weights), bits(&weights_again), "depth {depth}");
+        assert_eq!(log.lines().count(), 7, "32 steps, a line for every 5 and the rest: {log}");
+    }
+}
+
+/// Defines a zero-initialized table with SGD at rate 1, so a row equals minus its key's number of
+/// occurrences.
+fn counting(job: &Job, name: &str) -> downpour::TableHandle {
+    job.table(name, Table::dim(2).optimizer(Sgd::lr(1.0)).init(Init::Zeros)).unwrap()
+}
+
+/// Pushes a gradient of 1 for every element of the embedding of `a`.
+fn push_ones(step: Step) {
+    let loss = step.embedding("a").sum(Kind::Float);
+    step.backward(&loss).unwrap().push().unwrap();
+}
+
+#[test]
+fn step_pushes_each_key_once_and_skips_unused_variables() {
+    let cluster = TestCluster::start();
+    let data = cluster.file("keys.csv", "a,b,c,y\n1,2,9,0\n1,,9,0\n3,1,9,0\n");
+    let job = cluster.cluster.job("counts").shards(4).open().unwrap();
+    let (shared, unused) = (counting(&job, "shared"), counting(&job, "unused"));
+    let vars = VarStore::new(Device::Cpu);
+    let used = vars.root().zeros("used", &[2]);
+    let _idle = vars.root().zeros("idle", &[2]);
+    job.dense("net", &vars, Sgd::lr(1.0)).unwrap();
+    let features = Features::new()
+        .one("a", &shared)
+        .raw()
+        .one("b", &shared)
+        .raw()
+        .one("c", &unused)
+        .raw()
+        .label("y");
+    let mut steps = job.train(Paths::new([data]), features).start().unwrap();
+    let step = steps.next().unwrap().expect("a step");
+    let looked_up = step.lookup(&shared, &[3, 7, 3]).unwrap();
+    assert_eq!(looked_up.size(), [3, 2]);
+    assert_eq!(floats(&step.embedding("b")), [0.0; 6], "a missing value is a zero vector");
+    let sorted = |keys: &[u64]| {
+        let mut keys = keys.to_vec();
+        keys.sort_unstable();
+        keys
+    };
+    let sum = |tensor: Tensor| tensor.sum(Kind::Float);
+    let loss = sum(step.embedding("a"))
+        + sum(step.embedding("b"))
+        + sum(looked_up)
+        + sum(used.shallow_clone());
+    let grads = step.backward(&loss).unwrap();
+    let names: Vec<_> = grads.inspect().map(|g| (g.name.to_owned(), g.keys.map(sorted))).collect();
+    let wanted = [("shared".to_owned(), Some(vec![1, 2, 3, 7])), ("net/used".to_owned(), None)];
+    assert_eq!(names, wanted, "equal keys share a row, and unused variables are omitted");
+    grads.push().unwrap();
+    assert!(steps.next().unwrap().is_none(), "the loop ends once the push is acknowledged");
+    let rows = floats(&job.rows(&shared, &[1, 2, 3, 7, 8]).unwrap());
+    assert_eq!(rows, [-3.0, -3.0, -1.0, -1.0, -3.0, -3.0, -1.0, -1.0, 0.0, 0.0]);
+    assert_eq!(floats(&job.rows(&unused, &[9]).unwrap()), [0.0, 0.0]);
+    job.finish().unwrap();
+}
+
+#[test]
+fn gradients_clip_and_scale_and_dropped_step_is_skipped() {
+    let cluster = TestCluster::start();
+    let data = cluster.file("keys.csv", "a,y\n1,0\n2,0\n3,0\n");
+    let job = cluster.cluster.job("clip").shards(4).open().unwrap();
+    let table = counting(&job, "t");
+    let features = || Features::new().one("a", &table).raw().label("y");
+    let train = || job.train(Paths::new([&data]), features()).batch_size(1).shuffle_rows(0).start();
+    let mut steps = train().unwrap();
+    for (clock, wanted_norm) in [(0, 8f64.sqrt()), (1, 0.0), (2, 8f64.sqrt())] {
+        let step = steps.next().unwrap().expect("a step");
+        assert_eq!(step.clock(), clock);
+        if clock == 1 {
+            continue;
+        }
+        let loss = step.embedding("a").sum(Kind::Float) * 2.0;
+        let mut grads = step.backward(&loss).unwrap();
+        assert!((grads.clip_norm(f64::from(clock as u32) + 1.0) - wanted_norm).abs() < 1e-6);
+        grads.scale(0.5);
+        grads.push().unwrap();
+    }
+    assert!(steps.next().unwrap().is_none());
+    let rows = floats(&job.rows(&table, &[1, 2, 3]).unwrap());
+    let clipped = (1.0 / 8f32.sqrt() * 2.0 * 0.5, 0.5f32.sqrt() * 2.0 * 0.5);
+    assert!((rows[0] + clipped.0).abs() < 1e-6, "{rows:?}");
+    assert_eq!(rows[2..4], [0.0, 0.0], "the second step was dropped");
+    assert!(rows[4] < -0.9, "{rows:?}");
+    job.finish().unwrap();
+}
+
+#[test]
+fn loops_continue_clock_and_evaluation_sees_all_pushes() {
+    let cluster = TestCluster::start();
+    let data = cluster.file("clicks.csv", &clicks(64));
+    let job = cluster.cluster.job("loops").shards(4).open().unwrap();
+    let (users, items) = (counting(&job, "user"), counting(&job, "item"));
+    let vars = VarStore::new(Device::Cpu);
+    let weight = vars.root().zeros("weight", &[1]);
+    job.dense("net", &vars, Sgd::lr(1.0)).unwrap();
+    let out = cluster.path("out");
+    let mut pushed = 0;
+    for _epoch in 0..2 {
+        let train = job.train(Paths::new([&data]), click_features(&users, &items));
+        let train =
+            train.batch_size(8).pipeline_depth(2).out(&out).log_every(downpour::Every::Steps(1));
+        let mut steps = train.start().unwrap();
+        while let Some(step) = steps.next().unwrap() {
+            assert_eq!(step.clock(), pushed);
+            // The weight increases by 1 in each step.
+            step.backward(&-weight.sum(Kind::Float)).unwrap().push().unwrap();
+            pushed += 1;
+            let mut seen = 0.0;
+            let observe = |step: &downpour::Step| {
+                seen = floats(&weight)[0];
+                Ok(Tensor::zeros([step.len() as i64], (Kind::Float, Device::Cpu)))
+            };
+            job.evaluate(Paths::new([&data]), observe).unwrap();
+            assert_eq!(seen, pushed as f32);
+        }
+        steps.finish().unwrap();
+    }
+    assert_eq!(pushed, 16);
+    let log = std::fs::read_to_string(out.join("metrics.jsonl")).unwrap();
+    assert_eq!(log.lines().count(), 16, "{log}");
+    assert!(log.lines().last().unwrap().contains("\"total_samples\":128"), "{log}");
+    job.finish().unwrap();
+}
+
+#[test]
+fn new_process_continues_from_the_job_clock() {
+    let cluster = TestCluster::start();
+    let data = cluster.file("keys.csv", "a,y\n1,0\n2,0\n3,0\n");
+    let clocks = || {
+        // A newly opened job handle has no more state than a new process.
+        let job = cluster.cluster.job("clocks").shards(1).open().unwrap();
+        let table = counting(&job, "t");
+        let features = Features::new().one("a", &table).raw().label("y");
+        let mut steps = job
+            .train(Paths::new([&data]), features)
+            .batch_size(1)
+            .pipeline_depth(2)
+            .start()
+            .unwrap();
+        let mut clocks = Vec::new();
+        while let Some(step) = steps.next().unwrap() {
+            clocks.push(step.clock());
+            push_ones(step);
+        }
+        drop(steps);
+        job.finish().unwrap();
+        clocks
+    };
+    assert_eq!(clocks(), [0, 1, 2]);
+    assert_eq!(clocks(), [3, 4, 5]);
+}
+
+#[test]
+fn pooled_and_unpooled_gradients_are_summed() {
+    let cluster = TestCluster::start();
+    let data = cluster.file("bags.csv", "l,y\n4|5,0\n,0\n4,0\n");
+    let job = cluster.cluster.job("apart").shards(4).open().unwrap();
+    let table = Table::dim(1).optimizer(Sgd::lr(1.0)).init(Init::Constant(1.0));
+    let table = job.table("t", table).unwrap();
+    let features = Features::new().bag("l", &table, Pooling::Mean).separated_by("|").label("y");
+    let mut steps = job.train(Paths::new([data]), features).start().unwrap();
+    let step = steps.next().unwrap().expect("a step");
+    let rows = step.unpooled_embedding_at(0);
+    assert_eq!(rows.size(), [3, 1]);
+    // Each occurrence of a key gets a gradient of 1, plus its share of the mean.
+    let loss = rows.square().sum(Kind::Float) * 0.5 + step.embedding("l").sum(Kind::Float);
+    step.backward(&loss).unwrap().push().unwrap();
+    assert!(steps.next().unwrap().is_none());
+    let rows = floats(&job.rows(&table, &[table.key("4"), table.key("5")]).unwrap());
+    assert_eq!(rows, [1.0 - 2.0 - 1.5, 1.0 - 1.0 - 0.5]);
+    job.finish().unwrap();
+}
+
+#[test]
+fn stacked_embeddings_match_individual_features() {
+    let cluster = TestCluster::start();
+    let data = cluster.file("all.csv", "a,b,none,l,p,y\n1,2,,4|5,1|7|8,0\n2,,,,7,0\n1,1,,4,,0\n");
+    let run = |name: &str, stack: fn(&Step) -> Vec<Tensor>| {
+        let job = cluster.cluster.job(name).shards(4).seed(1).open().unwrap();
+        let table = || Table::dim(17).init(Init::Uniform { low: -1.0, high: 1.0 });
+        let [t, u, empty] = ["t", "u", "empty"].map(|name| job.table(name, table()).unwrap());
+        let features = Features::new().one("a", &t).one("none", &empty);
+        let features = features.bag("l", &u, Pooling::Mean).separated_by("|").one("b", &t);
+        let features =
+            features.bag("p", &u, Pooling::Padded).separated_by("|").max_len(2).label("y");
+        let mut steps = job.train(Paths::new([&data]), features).shuffle_rows(0).start().unwrap();
+        let step = steps.next().unwrap().expect("a step");
+        // Reading under `no_grad` first must not prevent training.
+        let mut numbers: Vec<f32> = tch::no_grad(|| stack(&step)).iter().flat_map(floats).collect();
+        let parts = stack(&step);
+        assert_eq!([parts[0].size(), parts[1].size()], [[3, 5, 1], [3, 5, 16]]);
+        let factors = Tensor::arange(240, (Kind::Float, Device::Cpu)).view_as(&parts[1]) / 64;
+        let terms = [&parts[0], &(&parts[1] * factors), &step.embedding("a").square()];
+        let loss: Tensor = terms.map(|term| term.sum(Kind::Float)).iter().sum();
+        let grads = step.backward(&loss).unwrap();
+        assert_eq!(grads.inspect().map(|one| one.name).collect::<Vec<_>>(), ["t", "u"]);
+        numbers.extend(grads.inspect().flat_map(|one| floats(&one.tensor)));
+        grads.push().unwrap();
+        assert!(steps.next().unwrap().is_none());
+        job.finish().unwrap();
+        Tensor::from_slice(&numbers)
+    };
+    let stacked = run("stacked", |step| step.stacked_embeddings(&[1, 16]));
+    let by_hand = run("by-hand", |step| {
+        let mut rows: Vec<Tensor> = step.features().map(|name| step.embedding(name)).collect();
+        rows[4] = rows[4].sum_dim_intlist(1, false, Kind::Float);
+        Tensor::stack(&rows, 1).split_with_sizes([1, 16], 2)
+    });
+    assert!(stacked.allclose(&by_hand, 1e-5, 1e-5, false), "{stacked} {by_hand}");
+}
+
+#[test]
+fn zero_weight_sample_does_not_train_mf_bpr() {
+    let cluster = TestCluster::start();
+    let data = cluster.file("had.csv", "user,item,w\n1,1,1\n2,2,0\n");
+    let keys = "[[key]]\ncolumn = \"user\"\nraw = true\n[[key]]\ncolumn = \"item\"\nraw = true\n";
+    let schema = Schema::parse(&format!("dim = 2\nweight = \"w\"\n{keys}")).unwrap();
+    let job = cluster.cluster.job("ranking").shards(1).open().unwrap();
+    let tables = models::Kind::MatrixFactorization.tables(&job, &schema, Table::dim).unwrap();
+    let seen = Catalog::read(Paths::new([&data]), &schema).unwrap();
+    let (users, items) = (tables["user"].clone(), tables["item"].clone());
+    let model = MatrixFactorization::new(users, items, seen, 0.0, 0).unwrap();
+    let features = Features::from_schema(&schema, tables);
+    let mut steps = job.train(Paths::new([&data]), features).start().unwrap();
+    let step = steps.next().unwrap().expect("a step");
+    let loss = model.loss(&step).unwrap();
+    let grads = step.backward(&loss).unwrap();
+    let users = grads.inspect().find(|gradient| gradient.name == "user").expect("it is trained");
+    assert_eq!(users.keys, Some(&[1, 2][..]));
+    let gradient = floats(&users.tensor);
+    assert!(gradient[0] != 0.0 && gradient[2..] == [0.0, 0.0], "{gradient:?}");
+}
+
+#[test]
+fn persistent_non_finite_gradients_fail_even_with_skip() {
+    let cluster = TestCluster::start();
+    let data = cluster.file("clicks.csv", &clicks(400));
+    let job = cluster.cluster.job("never").shards(4).open().unwrap();
+    let (users, items) = (counting(&job, "user"), counting(&job, "item"));
+    let train = job.train(Paths::new([&data]), click_features(&users, &items));
+    let mut steps = train.batch_size(2).on_nonfinite(downpour::OnNonFinite::Skip).start().unwrap();
+    let ended = loop {
+        let step = steps.next().unwrap().expect("the run must fail before the data ends");
+        // The square root is not differentiable at 0, where all rows start.
+        let loss = step.embedding("user").square().sum(Kind::Float).sqrt();
+        if let Err(error) = step.backward(&loss).and_then(downpour::Grads::push) {
+            break error;
+        }
+    };
+    assert!(matches!(ended, Error::NonFinite(_)), "{ended}");
+}
+
+#[test]
+fn first_worker_initializes_dense_values() {
+    let cluster = TestCluster::start();
+    let weights = |value: f64| {
+        let vars = VarStore::new(Device::Cpu);
+        let tensor = vars.root().var("w", &[3, 2], nn::Init::Const(value));
+        (vars, tensor)
+    };
+    let jobs = [1.0, 2.0].map(|value| {
+        let job = cluster.cluster.job("dense").shards(4).open().unwrap();
+        let (vars, tensor) = weights(value);
+        job.dense("net", &vars, Adam::lr(0.1)).unwrap();
+        assert_eq!(floats(&tensor), [1.0; 6], "the worker with initial value {value}");
+        job
+    });
+    let (vars, _) = weights(3.0);
+    let other = jobs[0].dense("net", &vars, Adam::lr(0.2)).unwrap_err().to_string();
+    assert!(other.contains("net/w") && other.contains("optimizer"), "{other}");
+    let (vars, tensor) = weights(4.0);
+    jobs[1].existing_dense("net", &vars).unwrap();
+    assert_eq!(floats(&tensor), [1.0; 6]);
+    jobs.iter().for_each(|job| job.finish().unwrap());
+}
+
+#[test]
+fn misuse_returns_actionable_errors() {
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let inside = runtime.block_on(async { Cluster::connect("127.0.0.1:1").err() });
+    assert!(matches!(inside, Some(Error::InsideRuntime)));
+
+    let cluster = TestCluster::start();
+    let data = cluster.file("keys.csv", "a,y\n1,0\n2,0\n");
+    let job = cluster.cluster.job("misuse").shards(4).open().unwrap();
+    let table = counting(&job, "t");
+    let features = || Features::new().one("a", &table).raw().label("y");
+    let mut steps = job.train(Paths::new([&data]), features()).batch_size(1).start().unwrap();
+    let step = steps.next().unwrap().expect("a step");
+    let second = steps.next().unwrap_err().to_string();
+    assert!(second.contains("push or drop"), "{second}");
+    let evaluated = job.evaluate(Paths::new([&data]), |step| Ok(step.labels())).unwrap_err();
+    assert!(evaluated.to_string().contains("open"), "{evaluated}");
+    let loss = step.backward(&Tensor::from(1.0f32)).unwrap_err().to_string();
+    assert!(loss.contains("no variable"), "{loss}");
+    let step = steps.next().unwrap().expect("a step");
+    let loss = step.embedding("a");
+    let many = step.backward(&loss).unwrap_err().to_string();
+    assert!(many.contains("must be a scalar"), "{many}");
+
+    let mut steps = job.train(Paths::new([&data]), features()).pipeline_depth(2).start().unwrap();
+    let step = steps.next().unwrap().expect("a step");
+    let over = steps.next().unwrap_err().to_string();
+    assert!(over.contains("1 steps are open"), "there is no second batch: {over}");
+    // Following the error's advice loses nothing.
+    push_ones(step);
+    steps.finish().unwrap();
+    assert_eq!(floats(&job.rows(&table, &[1, 2]).unwrap()), [-1.0; 4]);
+
+    let wide = cluster.cluster.job("misuse").shards(8).open().map(drop).unwrap_err().to_string();
+    assert!(wide.contains("shards"), "{wide}");
+    let same = cluster.cluster.job("misuse").shards(4).min_in_sync(1).open().unwrap();
+    same.finish().unwrap();
+    let none = cluster.cluster.job("none").existing().open().map(drop).unwrap_err().to_string();
+    assert!(none.contains("none"), "{none}");
+    let table = job.table("t", Table::dim(3)).unwrap_err().to_string();
+    assert!(table.contains('t') && table.contains("optimizer"), "{table}");
+    let missing = Features::new().one("nothing", &counting(&job, "t")).label("y");
+    let mut steps = job.train(Paths::new([&data]), missing).start().unwrap();
+    let missing = steps.next().unwrap_err().to_string();
+    assert!(missing.contains("nothing") && missing.contains("keys.csv"), "{missing}");
+    job.finish().unwrap();
+}
+
+#[test]
+fn padded_features_and_masks_line_up() {
+    let cluster = TestCluster::start();
+    let data = cluster.file("lists.csv", "l,y\n4|5,0\n,1\n6|4|5,1\n");
+    let job = cluster.cluster.job("padded").shards(4).open().unwrap();
+    let init = Init::Constant(1.0);
+    let table = job.table("t", Table::dim(2).init(init)).unwrap();
+    let features =
+        Features::new().bag("l", &table, Pooling::Padded).separated_by("|").max_len(2).label("y");
+    let evaluation = job.evaluation(Paths::new([data]), features);
+    evaluation
+        .for_each(|step| {
+            assert_eq!(floats(&step.mask("l")), [1.0, 1.0, 0.0, 0.0, 1.0, 1.0]);
+            let rows = step.embedding("l");
+            assert_eq!(rows.size(), [3, 2, 2]);
+            assert_eq!(
+                floats(&rows.sum_dim_intlist(2, false, Kind::Float)),
+                [2.0, 2.0, 0.0, 0.0, 2.0, 2.0]
+            );
+            Ok(())
+        })
+        .unwrap();
+    job.finish().unwrap();
+}
+
+#[test]
+fn loop_dropped_early_keeps_its_pushes() {
+    let cluster = TestCluster::start();
+    let data = cluster.file("keys.csv", "a,y\n1,0\n1,0\n1,0\n1,0\n1,0\n");
+    let job = cluster.cluster.job("early").shards(4).open().unwrap();
+    let table = counting(&job, "t");
+    let features = Features::new().one("a", &table).raw().label("y");
+    let mut steps =
+        job.train(Paths::new([data]), features).batch_size(1).pipeline_depth(3).start().unwrap();
+    for _ in 0..3 {
+        let step = steps.next().unwrap().expect("a step");
+        push_ones(step);
+    }
+    drop(steps);
+    assert_eq!(floats(&job.rows(&table, &[1]).unwrap()), [-3.0, -3.0]);
+    job.finish().unwrap();
+}
+
+#[test]
+fn finish_flushes_pushes_and_completed_tasks() {
+    let cluster = TestCluster::start();
+    let files = ["0", "1", "2", "3"].map(|name| cluster.file(&format!("{name}.csv"), "a,y\n1,0\n"));
+    let open = || cluster.cluster.job("left").shards(4).open().unwrap();
+    let train = |job: &Job| {
+        let table = counting(job, "t");
+        let features = Features::new().one("a", &table).raw().label("y");
+        let train =
+            job.train(Paths::new(&files), features).batch_size(1).pipeline_depth(3).shuffle_rows(0);
+        (table, train.dynamic_sharding().start().unwrap())
+    };
+    let job = open();
+    let (_, mut steps) = train(&job);
+    for _ in 0..3 {
+        let step = steps.next().unwrap().expect("a step");
+        push_ones(step);
+    }
+    job.finish().unwrap();
+    let job = open();
+    let (table, others) = train(&job);
+    assert_eq!(floats(&job.rows(&table, &[1]).unwrap()), [-3.0, -3.0]);
+    assert_eq!(others.start_position().tasks_done, 3);
+    drop((others, steps));
+    job.finish().unwrap();
+}
+
+#[test]
+fn next_with_open_step_at_end_of_epoch_is_an_error() {
+    let cluster = TestCluster::start();
+    let data = cluster.file("keys.csv", "a,y\n1,0\n");
+    let job = cluster.cluster.job("ahead").shards(4).open().unwrap();
+    let table = counting(&job, "t");
+    let features = || Features::new().one("a", &table).raw().label("y");
+    let train = || job.train(Paths::new([&data]), features()).batch_size(1).pipeline_depth(2);
+    for (train, why) in [
+        (train(), "1 steps are open"),
+        (train().dynamic_sharding(), "the epoch cannot end without it"),
+    ] {
+        let mut steps = train.start().unwrap();
+        let step = steps.next().unwrap().expect("a step");
+        let error = steps.next().unwrap_err().to_string();
+        assert!(error.contains(why), "{error}");
+        push_ones(step);
+        assert!(steps.next().unwrap().is_none());
+    }
+    assert_eq!(floats(&job.rows(&table, &[1]).unwrap()), [-2.0, -2.0]);
+    job.finish().unwrap();
+}
+
+#[test]
+fn batch_without_keys_trains_nothing() {
+    let cluster = TestCluster::start();
+    let data = cluster.file("keys.csv", "a,y\n1,0\n,1\n");
+    let job = cluster.cluster.job("missing").shards(4).open().unwrap();
+    let table = counting(&job, "t");
+    let features = Features::new().one("a", &table).raw().label("y");
+    let train = job.train(Paths::new([data]), features).batch_size(1).shuffle_rows(0);
+    let mut steps = train.start().unwrap();
+    while let Some(step) = steps.next().unwrap() {
+        push_ones(step);
+    }
+    assert_eq!(floats(&job.rows(&table, &[1]).unwrap()), [-1.0, -1.0]);
+    job.finish().unwrap();
+}
+
+#[test]
+fn only_a_push_creates_rows() {
+    let cluster = TestCluster::start();
+    let (train, test) = ("a,y\n1,0\n,1\n2,0\n1,1\n", "a,y\n1,0\n77,1\n78,0\n");
+    let (train, test) = (cluster.file("train.csv", train), cluster.file("test.csv", test));
+    let more = cluster.file("more.csv", "a,y\n3,0\n");
+    let job = cluster.cluster.job("rows").shards(4).open().unwrap();
+    let table = counting(&job, "t");
+    let features = || Features::new().one("a", &table).label("y");
+    let train_on = |file: &str| {
+        let mut steps = job.train(Paths::new([file]), features()).start().unwrap();
+        while let Some(step) = steps.next().unwrap() {
+            push_ones(step);
+        }
+    };
+    train_on(&train);
+    assert_eq!(cluster.rows("rows", 2), 2, "the missing value has no row");
+    let report =
+        job.evaluate(Paths::new([test]), |step| Ok(step.embedding("a").select(1, 0))).unwrap();
+    assert_eq!(report.samples, 3);
+    let _ = job.rows(&table, &[91, 92, 93]).unwrap();
+    train_on(&more);
+    assert_eq!(cluster.rows("rows", 3), 3, "evaluation and reads must not create rows");
+    job.finish().unwrap();
+}
+
+#[test]
+fn handles_may_be_shared_between_threads() {
+    fn shared<T: Clone + Send + Sync>() {}
+    shared::<Cluster>();
+    shared::<Job>();
+    shared::<downpour::TableHandle>();
+}
