@@ -144,8 +144,8 @@ fn job_saved_under_load_restores_on_a_resized_cluster() -> Result<()> {
     let damaged = ["checkpoint", "restore", &uri, NAME, "--as", "damaged", "--checkpoint", &last];
     let rejected = psctl(Some(&coordinators), &damaged)?;
     let error = String::from_utf8_lossy(&rejected.stderr);
-    ensure!(!rejected.status.success() && error.contains("its checksum is"), "{error}");
-    ensure!(error.contains(&last) && error.contains("takes an older one"), "{error}");
+    ensure!(!rejected.status.success() && error.contains("corrupt: checksum is"), "{error}");
+    ensure!(error.contains(&last) && error.contains("Restore an older checkpoint"), "{error}");
     check_fallback_is_reported(&uri, &file, &loaded)?;
 
     // After a new full checkpoint, nothing depends on the old ones.

@@ -122,7 +122,7 @@ async fn member_with_stale_data_exits_with_an_error() {
     copy_dir(copy.path(), &group.data_dir(victim));
     group.restart(victim).await;
     let error = group.wait_for_exit(victim).await.unwrap_err();
-    assert!(error.to_string().contains("must not vote with what it forgot"), "{error:#}");
+    assert!(error.to_string().contains("cannot vote safely"), "{error:#}");
     group.register("ps-2", "").await;
 }
 

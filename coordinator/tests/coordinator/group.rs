@@ -143,7 +143,10 @@ async fn job_creation_waits_for_enough_servers() {
     let request = v1::CreateJobRequest { spec: Some(spec) };
     let rejected = group.client(1).create_job(request).await.unwrap_err();
     assert_eq!(rejected.code(), Code::Unavailable);
-    assert_eq!(rejected.message(), "2 replicas need as many live servers, and there are 1");
+    assert_eq!(
+        rejected.message(),
+        "2 replicas need as many live servers, but there are 1; add servers or use fewer replicas"
+    );
     let (job, _) = tokio::join!(group.create_job("ctr", 4, 2), group.register("ps-1", ""));
     assert_eq!(job.shards.len(), 4);
 }

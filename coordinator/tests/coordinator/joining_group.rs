@@ -68,7 +68,7 @@ async fn member_of_changed_group_rejoins_only_with_its_data() {
     std::fs::remove_dir_all(group.data_dir(4)).unwrap();
     group.restart(4).await;
     let rejected = format!("{:#}", group.wait_for_exit(4).await.unwrap_err());
-    assert!(rejected.contains("has begun before"), "{rejected}");
+    assert!(rejected.contains("has run before"), "{rejected}");
     remove(&group, 4).await.unwrap();
 
     // A founding member would have to contact every member that the group ever had.
@@ -76,7 +76,7 @@ async fn member_of_changed_group_rejoins_only_with_its_data() {
     std::fs::remove_dir_all(group.data_dir(1)).unwrap();
     group.restart(1).await;
     let rejected = format!("{:#}", group.wait_for_exit(1).await.unwrap_err());
-    assert!(rejected.contains("the group was changed"), "{rejected}");
+    assert!(rejected.contains("the membership has changed"), "{rejected}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -113,7 +113,7 @@ async fn sole_founder_is_rejected_with_an_empty_data_directory() {
     group.stop(3).await.unwrap();
     group.restart(1).await;
     let rejected = format!("{:#}", group.wait_for_exit(1).await.unwrap_err());
-    assert!(rejected.contains("member 2 counts member 1 as one of its group"), "{rejected}");
+    assert!(rejected.contains("member 2 considers member 1 part of its group"), "{rejected}");
     group.restart(3).await;
     group.leader_among(&[2, 3]).await;
 }

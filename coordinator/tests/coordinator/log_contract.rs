@@ -277,7 +277,7 @@ fn corrupt_snapshot_is_rejected_by_name() {
     std::fs::write(snapshot.unwrap(), b"stale").unwrap();
     let error = Log::open(directory.disk(), &identity(), Admission::default())
         .expect_err("the corrupt snapshot is rejected");
-    assert!(error.to_string().contains("its checksum differs"), "{error}");
+    assert!(error.to_string().contains("checksum mismatch"), "{error}");
 }
 
 /// On its own, sled treats corrupt data as the end of its log and reports no error.

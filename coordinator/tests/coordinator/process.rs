@@ -88,7 +88,9 @@ fn becomes_ready_serves_metrics_and_exits_on_sigterm() {
     let process = Process::spawn(coordinator(data.path(), "127.0.0.1:0").args(["--http", &http]));
     ready(&http);
     let metrics = get(&http, "/metrics").unwrap();
-    for wanted in ["raft_leads 1", "raft_term 1", "raft_persist_seconds_bucket", "shards_lost 0"] {
+    for wanted in
+        ["raft_is_leader 1", "raft_term 1", "raft_persist_seconds_bucket", "shards_lost 0"]
+    {
         assert!(metrics.contains(&format!("downpour_coordinator_{wanted}")), "{metrics}");
     }
     let (status, _, text) = process.stop();
@@ -102,7 +104,7 @@ fn member_waiting_for_peers_exits_cleanly() {
     let mut command = coordinator(data.path(), &listen);
     let process = Process::spawn(command.args(["--id", "1", "--peers", &peers, "--http", &http]));
     let started = Instant::now();
-    while !get(&http, "/readyz").is_ok_and(|reply| reply.contains("no leader yet")) {
+    while !get(&http, "/readyz").is_ok_and(|reply| reply.contains("waiting for a leader")) {
         assert!(started.elapsed() < DEADLINE, "the member does not report that it has no leader");
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -180,8 +182,8 @@ fn invalid_options_are_reported_by_name() {
     let data = tempfile::tempdir().unwrap();
     let cases: [(&[&str], &str); 5] = [
         (&["--peers", "1=127.0.0.1:1,2"], "peers"),
-        (&["--peers", "2=127.0.0.1:1"], "id is needed"),
-        (&["--id", "1", "--peers", "2=127.0.0.1:1"], "must have this member's id"),
+        (&["--peers", "2=127.0.0.1:1"], "id is required"),
+        (&["--id", "1", "--peers", "2=127.0.0.1:1"], "must include this member's id"),
         (&["--lease-ms", "100"], "lease_ms"),
         (&["--failure-timeout-ms", "100"], "failure_timeout_ms"),
     ];

@@ -177,8 +177,8 @@ async fn duplicate_name_is_rejected_until_the_server_is_dead() {
     let rejected = group.client(1).register_server(elsewhere.clone()).await.unwrap_err();
     assert_eq!(rejected.code(), tonic::Code::Unavailable);
     let message = rejected.message();
-    assert!(message.starts_with("ps-0 is alive at 127.0.0.1:"), "{message}");
-    assert!(message.ends_with(": stop it, or register under another name"), "{message}");
+    assert!(message.starts_with("server ps-0 is already running at 127.0.0.1:"), "{message}");
+    assert!(message.ends_with("; stop it or register under another name"), "{message}");
     let cluster = get_cluster(&group.client(1)).await.unwrap();
     assert_eq!(cluster.jobs[0].view.as_ref(), Some(&job), "the first server keeps its shards");
     alive.abort();

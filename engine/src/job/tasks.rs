@@ -473,6 +473,6 @@ mod tests {
     #[test]
     fn zero_epochs_is_rejected() {
         let error = plan_of("1,0\n", 0).unwrap_err().to_string();
-        assert!(error.contains("passes"), "{error}");
+        assert!(error.contains("epochs"), "{error}");
     }
 }

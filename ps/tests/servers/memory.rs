@@ -230,7 +230,7 @@ async fn backup_memory_limit_makes_the_primary_reject_new_keys() {
     client.fill(2 * SMALL_LIMIT).await;
     let logged = || {
         let log = fs::read_to_string(log.path()).expect("the log file exists");
-        log.contains("new keys were refused").then_some(())
+        log.contains("rejected new keys").then_some(())
     };
     wait_for("warning from the primary, which has no limit itself", logged).await;
     assert_eq!(client.push(0..1).await.rejection, None, "a known key is trained");

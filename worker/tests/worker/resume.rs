@@ -275,7 +275,7 @@ fn corrupt_latest_checkpoint_falls_back_to_previous() {
 
     let cluster = TestCluster::start();
     let (log, _) = ended(workspace.train(&cluster, "worker", &saving));
-    assert!(log.contains("its checksum is"), "the file is named: {log}");
+    assert!(log.contains("corrupt: checksum is"), "the file is named: {log}");
     assert!(start_line(&log).0.contains(&before.checkpoint.to_string()), "{log}");
     let last = workspace.checkpoint(|manifest| trained(manifest) == ALL);
     assert!(last.task_queue.as_ref().unwrap().is_finished());
@@ -404,7 +404,7 @@ fn restarted_worker_resumes_and_other_data_is_rejected() {
 
     let one_more = Path::new(&workspace.path("train")).join("999.csv");
     for (flags, more, word) in
-        [("--shuffle-rows 0", false, "were shuffled"), ("", true, "other files")]
+        [("--shuffle-rows 0", false, "shuffling was turned off"), ("", true, "different files")]
     {
         if more {
             std::fs::write(&one_more, clicks(10)).unwrap();

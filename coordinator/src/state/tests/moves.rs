@@ -334,7 +334,10 @@ fn cordoned_server_receives_no_replicas() {
     let tight = machine.apply(Command::CreateJob(job_spec("tight", 8, 3)));
     let Err(Rejection::RetryLater(problem)) = tight else { panic!("{tight:?}") };
     let name = machine.state.cluster().name(to);
-    assert!(problem.contains("there are 2; cordoned or drained: "), "{problem}");
+    assert!(
+        problem.contains("there are 2; add servers or use fewer replicas; cordoned or drained: "),
+        "{problem}"
+    );
     assert!(problem.contains(&name), "{problem}");
     // The cordon survives a restart.
     let to = machine.restart(to);

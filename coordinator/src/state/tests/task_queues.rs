@@ -84,7 +84,7 @@ fn new_dataset_is_rejected_while_another_is_in_progress() {
     machine.advance(worker, wants(1, 0));
     let rejected = machine.define_tasks(worker, other());
     let Err(Rejection::AlreadyExists(text)) = rejected else { panic!("{rejected:?}") };
-    assert!(text.contains("epoch 1 of 1") && text.contains("other files"), "{text}");
+    assert!(text.contains("epoch 1 of 1") && text.contains("different files"), "{text}");
     machine.finish_task(worker, 0);
     machine.finish_task(worker, 1);
     assert!(machine.task_queue().is_finished());
