@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use downpour_core::hash::mix64;
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 use serde::Serialize;
 
 /// A chaos scenario.
@@ -207,7 +209,7 @@ pub struct Schedule {
     deck: &'static [Kind],
     dealt: Vec<Kind>,
     after_replica_loss: bool,
-    state: u64,
+    rng: SplitMix64,
 }
 
 impl Schedule {
@@ -215,22 +217,18 @@ impl Schedule {
     #[must_use]
     pub fn new(scenario: Scenario, seed: u64) -> Self {
         let deck = scenario.deck();
-        Schedule { deck, dealt: Vec::new(), after_replica_loss: false, state: mix64(!seed) }
-    }
-
-    fn draw(&mut self) -> u64 {
-        self.state = self.state.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        mix64(self.state)
+        let rng = SplitMix64::seed_from_u64(mix64(!seed));
+        Schedule { deck, dealt: Vec::new(), after_replica_loss: false, rng }
     }
 
     fn between(&mut self, (min, max): (u64, u64)) -> Duration {
-        Duration::from_millis(min + self.draw() % (max - min + 1))
+        Duration::from_millis(min + self.rng.next_u64() % (max - min + 1))
     }
 
     fn shuffled(&mut self) -> Vec<Kind> {
         let mut cards = self.deck.to_vec();
         for last in (1..cards.len()).rev() {
-            let other = (self.draw() % (last as u64 + 1)) as usize;
+            let other = (self.rng.next_u64() % (last as u64 + 1)) as usize;
             cards.swap(last, other);
         }
         cards
@@ -246,14 +244,14 @@ impl Iterator for Schedule {
         }
         let kind = self.dealt.pop()?;
         // After a server loss, the next fault should often hit during the failover.
-        let soon = self.after_replica_loss && self.draw().is_multiple_of(2);
+        let soon = self.after_replica_loss && self.rng.next_u64().is_multiple_of(2);
         let after = self.between(if soon { (50, 1_000) } else { (500, 3_500) });
         self.after_replica_loss = kind.can_lose_replica();
         Some(Fault {
             kind,
             after,
             duration: self.between(kind.duration_range_ms()),
-            victim: self.draw(),
+            victim: self.rng.next_u64(),
         })
     }
 }

@@ -1,6 +1,8 @@
 use std::sync::Arc;
 
-use crate::rng::Rng;
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
+
 use crate::{BatchReader, Chunk, Dataset, Encoded, Encoder, Finished, Result, Task};
 
 /// Batching and shuffling options for [`Batches`].
@@ -167,7 +169,7 @@ struct Shuffle {
     /// Number of stored rows, including drawn ones. Determines when to compact.
     stored_rows: usize,
     tasks: Vec<BufferedTask>,
-    rng: Rng,
+    rng: SplitMix64,
 }
 
 /// A task that has rows in the shuffle buffer or is still being read.
@@ -188,7 +190,7 @@ impl Shuffle {
             waiting: Vec::new(),
             stored_rows: 0,
             tasks: Vec::new(),
-            rng: Rng::new(seed),
+            rng: SplitMix64::seed_from_u64(seed),
         }
     }
 
@@ -226,7 +228,9 @@ impl Shuffle {
     fn draw(&mut self, count: usize, batch: &mut Encoded) {
         let rng = &mut self.rng;
         let waiting = &mut self.waiting;
-        let mut draw = |_| waiting.swap_remove(rng.below(waiting.len()));
+        // The high half of a 64 × 64-bit product gives a uniform index without a division.
+        let mut below = |n: usize| ((u128::from(rng.next_u64()) * n as u128) >> 64) as usize;
+        let mut draw = |_| waiting.swap_remove(below(waiting.len()));
         let rows: Vec<usize> = (0..count).map(&mut draw).collect();
         batch.push_rows(&self.rows, &rows);
         for row in rows {

@@ -29,7 +29,6 @@ mod batches;
 pub mod encode;
 mod error;
 pub mod generate;
-mod rng;
 pub mod schema;
 mod source;
 

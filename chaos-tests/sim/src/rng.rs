@@ -3,24 +3,21 @@
 use std::time::Duration;
 
 use downpour_core::hash::mix64;
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 
-/// A SplitMix64 random number generator.
+/// A random number generator.
 #[derive(Clone, Debug)]
-pub(crate) struct Rng(u64);
+pub(crate) struct Rng(SplitMix64);
 
 impl Rng {
     pub(crate) fn new(seed: u64, purpose: u64) -> Self {
-        Rng(mix64(mix64(seed) ^ purpose))
-    }
-
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        mix64(self.0)
+        Rng(SplitMix64::seed_from_u64(mix64(mix64(seed) ^ purpose)))
     }
 
     /// Returns a number in `0..count`. `count` must not be 0.
     pub(crate) fn below(&mut self, count: u64) -> u64 {
-        self.next() % count
+        self.0.next_u64() % count
     }
 
     pub(crate) fn choose<T: Copy>(&mut self, items: &[T]) -> T {

@@ -41,7 +41,7 @@ impl Settings {
             // With two replicas on three servers, every shard has a server to move to.
             return Settings { replicas: 2, min_in_sync: 1, rolls_back: false };
         }
-        let replicas = 2 + (Rng::new(seed, 0).next() % 2) as u32;
+        let replicas = 2 + Rng::new(seed, 0).below(2) as u32;
         let mut rng = Rng::new(seed, 2);
         // With three replicas on three servers, no server is left to restore the shard on.
         let rolls_back = replicas == 2 && rng.below(2) == 0;

@@ -9,6 +9,8 @@ use std::cell::{Cell, RefCell};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 use tokio::runtime::{Handle, Id};
 
 /// The clock value at the start of a simulation. It is far from zero so that subtractions do not
@@ -91,13 +93,10 @@ pub(crate) fn elapsed() -> Duration {
     inside.ok().flatten().map_or(outside, |inside| inside.max(outside))
 }
 
-/// Returns the next random number (SplitMix64).
+/// Returns the next random number. `RANDOM` is the state of a SplitMix64 generator.
 pub(crate) fn random() -> u64 {
-    let state =
-        RANDOM.fetch_add(0x9e37_79b9_7f4a_7c15, Relaxed).wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mixed = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
+    const INCREMENT: u64 = 0x9e37_79b9_7f4a_7c15;
+    SplitMix64::seed_from_u64(RANDOM.fetch_add(INCREMENT, Relaxed)).next_u64()
 }
 
 /// # Safety

@@ -17,8 +17,8 @@ pub use criteo::write_criteo;
 pub use score::{Ceiling, Score};
 
 use downpour_core::hash::mix64;
-
-use crate::rng::Rng;
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 
 /// The columns and distribution of the generated rows.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -65,21 +65,21 @@ impl Sampler {
 
     /// Writes sample number `index` into `row`, reusing its buffers.
     pub fn row(&self, index: u64, row: &mut Row) {
-        let mut rng = Rng::new(mix64(self.shape.seed).wrapping_add(mix64(index)));
+        let mut rng = SplitMix64::seed_from_u64(mix64(self.shape.seed).wrapping_add(mix64(index)));
         row.ids.clear();
         row.dense.clear();
         row.logit = BIAS;
         for field in 0..self.shape.fields {
-            let id = self.rank(uniform(rng.next()));
+            let id = self.rank(uniform(rng.next_u64()));
             row.logit += self.weight(field, id);
             row.ids.push(id);
         }
         for weight in &self.dense_weights {
-            let x = gauss(rng.next()) as f32;
+            let x = gauss(rng.next_u64()) as f32;
             row.logit += weight * f64::from(x);
             row.dense.push(x);
         }
-        row.label = uniform(rng.next()) < sigmoid(row.logit);
+        row.label = uniform(rng.next_u64()) < sigmoid(row.logit);
     }
 
     fn weight(&self, field: usize, id: u64) -> f64 {

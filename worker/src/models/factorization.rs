@@ -1,6 +1,8 @@
 use std::collections::BTreeMap;
 
 use downpour_core::hash::mix64;
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 use serde::Serialize;
 use tch::{Kind, Tensor};
 
@@ -86,11 +88,11 @@ impl MatrixFactorization {
     fn sample_negatives(&self, step: &Step) -> Vec<u64> {
         const TRIES: u64 = 20;
         let users = &step.batch().features[0];
-        let mut random = mix64(self.seed ^ mix64(step.clock().wrapping_add(1)));
+        let seed = mix64(self.seed ^ mix64(step.clock().wrapping_add(1)));
+        let mut rng = SplitMix64::seed_from_u64(seed);
         let mut draw = || {
-            random = random.wrapping_add(0x9E37_79B9_7F4A_7C15);
             // The high half of a 64 × 64-bit product gives a uniform index without a division.
-            let scaled = u128::from(mix64(random)) * self.candidates.len() as u128;
+            let scaled = u128::from(rng.next_u64()) * self.candidates.len() as u128;
             self.candidates[(scaled >> 64) as usize]
         };
         let is_unseen =
