@@ -15,6 +15,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::catalog::{Catalog, chain_files};
+use crate::layout::encode_header;
 use crate::manifest::Manifest;
 use crate::read::ShardReader;
 use crate::sort::Sorter;
@@ -238,11 +239,7 @@ fn header<'a>(tensors: impl IntoIterator<Item = (&'a str, &'a str, Vec<u64>, u64
         at += bytes;
         (name.to_owned(), json!({"dtype": dtype, "shape": shape, "data_offsets": offsets}))
     };
-    let entries: serde_json::Map<_, _> = tensors.into_iter().map(entry).collect();
-    let mut text = serde_json::Value::Object(entries).to_string().into_bytes();
-    // Pad so that the tensor data is aligned to 8 bytes.
-    text.resize(text.len().next_multiple_of(8), b' ');
-    [&(text.len() as u64).to_le_bytes()[..], &text].concat()
+    encode_header(&tensors.into_iter().map(entry).collect::<serde_json::Map<_, _>>())
 }
 
 #[cfg(test)]

@@ -23,6 +23,26 @@ impl Dtype {
     }
 }
 
+/// A tensor's entry in a safetensors header.
+///
+/// The `safetensors` crate's `Metadata` cannot replace this: it writes `__metadata__` in hash
+/// order, so equal shards would give different files.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Tensor {
+    pub(crate) dtype: Dtype,
+    pub(crate) shape: Vec<u64>,
+    pub(crate) data_offsets: [u64; 2],
+}
+
+/// Encodes a safetensors header: an 8-byte length, then JSON padded with spaces to align the tensor
+/// data to 8 bytes.
+pub(crate) fn encode_header(header: &impl Serialize) -> Vec<u8> {
+    let mut json = serde_json::to_vec(header).expect("a header always serializes to JSON");
+    json.resize(json.len().next_multiple_of(8), b' ');
+    [&(json.len() as u64).to_le_bytes()[..], &json].concat()
+}
+
 /// One tensor of a variable. A table has one entry per row in each tensor. A dense variable has one
 /// id and LSN per block, and its float tensors concatenate the blocks.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -13,11 +13,10 @@ use downpour_core::model::tensor_bytes::{FLOAT_BYTES, all_finite};
 use downpour_core::routing::shard_of;
 use downpour_proto::v1;
 use downpour_proto::v1::snapshot_chunk::Chunk;
-use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use crate::head::ShardHeader;
-use crate::layout::{Dtype, columns, float_widths};
+use crate::layout::{Dtype, Tensor, columns, float_widths};
 use crate::{Error, Malformed};
 
 /// Maximum header size: enough for 65,536 session states and 4,096 variable definitions. The
@@ -66,14 +65,6 @@ struct Tensors {
     values: u64,
     /// The file offset of each column.
     starts: Vec<u64>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Tensor {
-    dtype: Dtype,
-    shape: Vec<u64>,
-    data_offsets: [u64; 2],
 }
 
 impl ShardReader {

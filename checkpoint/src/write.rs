@@ -17,7 +17,7 @@ pub use crate::spool::SpoolReader;
 
 use crate::Malformed;
 use crate::head::{ShardHeader, ShardIdentity};
-use crate::layout::{Dtype, columns, float_widths};
+use crate::layout::{Dtype, Tensor, columns, encode_header, float_widths};
 use crate::spool::Spool;
 
 /// Builds a shard file from the pieces of a snapshot. A tensor's offset depends on the sizes of the
@@ -278,15 +278,7 @@ fn split(spool: &mut Spool, column: usize, widths: &[usize], mut floats: &[u8]) 
     Ok(())
 }
 
-#[derive(Serialize)]
-struct Tensor {
-    dtype: Dtype,
-    shape: Vec<u64>,
-    data_offsets: [u64; 2],
-}
-
-/// Builds the safetensors header: an 8-byte length, then JSON padded with spaces to align the
-/// tensor data.
+/// Builds the safetensors header of a shard file.
 fn header(head: &ShardHeader, tensors: &BTreeMap<String, Tensor>) -> Vec<u8> {
     #[derive(Serialize)]
     struct Header<'a> {
@@ -296,9 +288,5 @@ fn header(head: &ShardHeader, tensors: &BTreeMap<String, Tensor>) -> Vec<u8> {
     }
     let metadata =
         BTreeMap::from([("format", "downpour".to_owned()), ("downpour", head.to_json())]);
-    let header = Header { __metadata__: metadata, tensors };
-    let mut json =
-        serde_json::to_vec(&header).expect("a safetensors header always serializes to JSON");
-    json.resize(json.len().next_multiple_of(8), b' ');
-    [&(json.len() as u64).to_le_bytes()[..], &json].concat()
+    encode_header(&Header { __metadata__: metadata, tensors })
 }
