@@ -68,8 +68,8 @@ impl Crash {
             let parties = PARTIES.map(|(name, _)| name).join(", ");
             let points = POINTS.map(|(step, point)| format!("{point} ({step})")).join(", ");
             format!(
-                "invalid crash {name}: expected PARTY@POINT; parties: {parties}; points (with \
-                 the step of the move): {points}"
+                "expected PARTY@POINT; parties: {parties}; points (with the step of the move): \
+                 {points}"
             )
         };
         Crash::all().find(|crash| crash.name() == name).ok_or_else(known)

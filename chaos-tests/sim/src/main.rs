@@ -45,27 +45,14 @@ mod zombie;
 
 #[cfg(downpour_sim)]
 fn main() -> std::process::ExitCode {
-    use downpour_core::sim_bugs::Bug;
-    use options::Work;
-
-    let options = match options::parse(std::env::args().skip(1)) {
-        Ok(options) => options,
-        Err(problem) => {
-            eprintln!("downpour-sim: {problem}\n\n{}", options::USAGE);
-            return std::process::ExitCode::from(2);
-        }
-    };
-    match options.work {
-        Work::Help => {
-            println!("{}", options::USAGE);
-            std::process::ExitCode::SUCCESS
-        }
-        Work::Bugs => {
-            Bug::ALL.iter().for_each(|(name, _)| println!("{name}"));
-            std::process::ExitCode::SUCCESS
-        }
-        Work::One(run) => run::one(run, &options),
-        Work::Many(ref runs) => many::run(runs, &options),
+    let options = <options::Options as clap::Parser>::parse();
+    if options.bugs {
+        downpour_core::sim_bugs::Bug::ALL.iter().for_each(|(name, _)| println!("{name}"));
+        return std::process::ExitCode::SUCCESS;
+    }
+    match options.runs().as_slice() {
+        [run] if options.seed.is_some() => run::one(*run, options.output),
+        runs => many::run(runs, &options),
     }
 }
 

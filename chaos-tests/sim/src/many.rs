@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::options::{Options, Run};
-use crate::report::{Outcome, Report};
+use crate::report::{Outcome, Report, print};
 
 pub(crate) fn run(runs: &[Run], options: &Options) -> ExitCode {
     let started = clock_gettime(ClockId::Monotonic);
@@ -41,11 +41,7 @@ pub(crate) fn run(runs: &[Run], options: &Options) -> ExitCode {
     let ended = clock_gettime(ClockId::Monotonic);
     report.seconds =
         (ended.tv_sec - started.tv_sec) as f64 + (ended.tv_nsec - started.tv_nsec) as f64 / 1e9;
-    if options.json {
-        println!("{}", serde_json::to_string(&report).expect("the report serializes to JSON"));
-    } else {
-        println!("{report:#?}");
-    }
+    print(&report, options.output);
     if !report.failures.is_empty() {
         return ExitCode::FAILURE;
     }

@@ -3,32 +3,60 @@
 use std::fmt;
 use std::ops::Range;
 
+use clap::{Parser, ValueEnum};
 use downpour_core::sim_bugs::Bug;
 
 use crate::crash::Crash;
 
-pub(crate) const USAGE: &str = "\
-Usage: cargo xtask sim [--seeds A..B | --seed N] [--crash all|PARTY@POINT] [--plant BUG] [--until-found] [-o text|json]
-  --seeds A..B         Run seeds A up to but excluding B, in parallel (default: 1..21, or 1..2 with --crash)
-  --seed N             Run one seed; set RUST_LOG=debug to log events to stderr
-  --crash all          Instead of random faults, crash each party of a shard move at each crash point
-  --crash PARTY@POINT  Crash one party at one point, for example new@after-cut
-  --plant BUG          Enable a planted bug that the simulation must find (see docs/internals/simulation.md)
-  --bugs               List the planted bugs, one per line
-  --until-found        Stop at the first failing seed
-  -o json              Print the report as one JSON object";
-
+/// Simulate a Downpour cluster under faults and check its invariants
+#[derive(Parser)]
+#[command(bin_name = "cargo xtask sim", args_override_self = true)]
 pub(crate) struct Options {
-    pub(crate) work: Work,
+    /// Run seeds A up to but excluding B, in parallel [default: 1..21, or 1..2 with --crash]
+    #[arg(long, value_name = "A..B", value_parser = parse_seeds)]
+    seeds: Option<Range<u64>>,
+    /// Run one seed; set RUST_LOG=debug to log events to stderr
+    #[arg(long, value_name = "N", overrides_with = "seeds")]
+    pub(crate) seed: Option<u64>,
+    /// Instead of random faults, crash one party of a shard move at one point, for example
+    /// `new@after-cut`, or `all` for each party at each point
+    #[arg(long, value_name = "PARTY@POINT", value_parser = parse_crashes)]
+    crash: Option<Crashes>,
+    /// Enable a planted bug that the simulation must find (see docs/internals/simulation.md)
+    #[arg(long, value_name = "BUG", value_parser = parse_bug)]
+    plant: Option<(&'static str, Bug)>,
+    /// List the planted bugs, one per line
+    #[arg(long)]
+    pub(crate) bugs: bool,
+    /// Stop at the first failing seed
+    #[arg(long)]
     pub(crate) until_found: bool,
-    pub(crate) json: bool,
+    /// Format of the report
+    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
+    pub(crate) output: Format,
 }
 
-pub(crate) enum Work {
-    Help,
-    Bugs,
-    One(Run),
-    Many(Vec<Run>),
+/// An alias, because clap would treat a field of type `Vec` as a repeatable option.
+type Crashes = Vec<Option<Crash>>;
+
+#[derive(Clone, Copy, ValueEnum)]
+pub(crate) enum Format {
+    Text,
+    Json,
+}
+
+impl Options {
+    /// Returns one run for each combination of seed and crash.
+    pub(crate) fn runs(&self) -> Vec<Run> {
+        let default_seeds = if self.crash.is_some() { 1..2 } else { 1..21 };
+        let seeds: Vec<u64> = match self.seed {
+            Some(seed) => vec![seed],
+            None => self.seeds.clone().unwrap_or(default_seeds).collect(),
+        };
+        let (crashes, bug) = (self.crash.as_deref().unwrap_or(&[None]), self.plant);
+        let runs = |seed| crashes.iter().map(move |&crash| Run { seed, bug, crash });
+        seeds.into_iter().flat_map(runs).collect()
+    }
 }
 
 /// The parameters of one simulation. `Display` prints the command that reproduces it.
@@ -59,65 +87,21 @@ impl fmt::Display for Run {
     }
 }
 
-pub(crate) fn parse(mut args: impl Iterator<Item = String>) -> Result<Options, String> {
-    let (mut help, mut bugs, mut until_found, mut json) = (false, false, false, false);
-    let (mut seeds, mut one, mut bug) = (None, false, None);
-    let mut crashes = vec![None];
-    while let Some(arg) = args.next() {
-        let mut value = || args.next().ok_or_else(|| format!("{arg} requires a value"));
-        match arg.as_str() {
-            "--help" | "-h" => help = true,
-            "--bugs" => bugs = true,
-            "--seed" => {
-                let seed = value()?;
-                let seed = seed
-                    .parse::<u64>()
-                    .map_err(|_| format!("invalid seed {seed}: expected a non-negative integer"))?;
-                (seeds, one) = (Some(seed..seed + 1), true);
-            }
-            "--seeds" => {
-                let text = value()?;
-                let range = range(&text).ok_or_else(|| {
-                    format!("invalid seed range {text}: expected a non-empty range such as 1..21")
-                })?;
-                (seeds, one) = (Some(range), false);
-            }
-            "--crash" => {
-                crashes = match value()?.as_str() {
-                    "all" => Crash::all().map(Some).collect(),
-                    name => vec![Some(Crash::parse(name)?)],
-                }
-            }
-            "--plant" => {
-                let name = value()?;
-                let known = Bug::ALL.into_iter().find(|(known, _)| *known == name);
-                let names = Bug::ALL.map(|(name, _)| name).join(", ");
-                bug = Some(known.ok_or_else(|| {
-                    format!("unknown planted bug {name}; expected one of: {names}")
-                })?);
-            }
-            "--until-found" => until_found = true,
-            "-o" | "--output" => match value()?.as_str() {
-                "json" => json = true,
-                "text" => json = false,
-                form => return Err(format!("invalid --output {form}: expected text or json")),
-            },
-            _ => return Err(format!("unexpected argument {arg}")),
-        }
-    }
-    let seeds = seeds.unwrap_or(if crashes == [None] { 1..21 } else { 1..2 });
-    let of = |seed| crashes.iter().map(move |&crash| Run { seed, bug, crash });
-    let runs: Vec<Run> = seeds.flat_map(of).collect();
-    let work = match runs.as_slice() {
-        _ if help => Work::Help,
-        _ if bugs => Work::Bugs,
-        [run] if one => Work::One(*run),
-        _ => Work::Many(runs),
-    };
-    Ok(Options { work, until_found, json })
+fn parse_seeds(text: &str) -> Result<Range<u64>, &'static str> {
+    let seeds = text.split_once("..").and_then(|(a, b)| Some(a.parse().ok()?..b.parse().ok()?));
+    seeds
+        .filter(|seeds: &Range<u64>| !seeds.is_empty())
+        .ok_or("expected a non-empty range such as 1..21")
 }
 
-fn range(text: &str) -> Option<Range<u64>> {
-    let (first, end) = text.split_once("..")?;
-    Some(first.parse().ok()?..end.parse().ok()?).filter(|range: &Range<u64>| !range.is_empty())
+fn parse_crashes(name: &str) -> Result<Crashes, String> {
+    match name {
+        "all" => Ok(Crash::all().map(Some).collect()),
+        name => Ok(vec![Some(Crash::parse(name)?)]),
+    }
+}
+
+fn parse_bug(name: &str) -> Result<(&'static str, Bug), String> {
+    let bug = Bug::ALL.into_iter().find(|(known, _)| *known == name);
+    bug.ok_or_else(|| format!("expected one of: {}", Bug::ALL.map(|(name, _)| name).join(", ")))
 }

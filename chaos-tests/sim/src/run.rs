@@ -18,8 +18,8 @@ use crate::inject::Injector;
 use crate::invariants::{
     acknowledged, coordinators, epochs, isolated, min_in_sync, moves, replicas,
 };
-use crate::options::{Options, Run};
-use crate::report::Outcome;
+use crate::options::{Format, Run};
+use crate::report::{self, Events, Outcome};
 use crate::shared::{Phase, Shared};
 use crate::{clients, monitor, system, zombie};
 
@@ -44,8 +44,8 @@ const CHECK_TICKS: u64 = 3;
 static ON_PANIC: Mutex<Option<Outcome>> = Mutex::new(None);
 
 /// Simulates `run` in this process, prints the outcome and exits.
-pub(crate) fn one(run: Run, options: &Options) -> ExitCode {
-    let (seed, json) = (run.seed, options.json);
+pub(crate) fn one(run: Run, format: Format) -> ExitCode {
+    let seed = run.seed;
     if let Some((_, bug)) = run.bug {
         sim_bugs::plant(bug);
     }
@@ -61,21 +61,17 @@ pub(crate) fn one(run: Run, options: &Options) -> ExitCode {
         hook(panic);
         let mut outcome = ON_PANIC.lock().ok().and_then(|mut one| one.take()).unwrap_or_default();
         outcome.failure = Some(panic.to_string());
-        print(&outcome, json, run);
+        print(&outcome, format, run);
         std::process::exit(1);
     }));
     let outcome = simulate(run);
-    print(&outcome, json, run);
+    print(&outcome, format, run);
     // Exit without running the destructors of the simulation, which are not needed.
     std::process::exit(i32::from(outcome.failure.is_some()));
 }
 
-fn print(outcome: &Outcome, json: bool, run: Run) {
-    if json {
-        println!("{}", serde_json::to_string(outcome).expect("the outcome serializes to JSON"));
-    } else {
-        println!("{outcome:#?}");
-    }
+fn print(outcome: &Outcome, format: Format, run: Run) {
+    report::print(outcome, format);
     if outcome.failure.is_some() {
         eprintln!("to reproduce: {run}");
     }
@@ -118,13 +114,15 @@ fn simulate(run: Run) -> Outcome {
         seed,
         failure: violations.first().cloned(),
         faults: injector.done,
-        promotions: observed.promotions,
-        in_sync_changes: observed.in_sync_changes,
-        leader_changes: observed.terms.len().saturating_sub(1) as u64,
-        snapshots: observed.snapshots,
-        moves: observed.moves,
-        rollbacks: observed.rollbacks(),
-        pushes_acked: shared.acknowledged.get(),
+        events: Events {
+            promotions: observed.promotions,
+            in_sync_changes: observed.in_sync_changes,
+            leader_changes: observed.terms.len().saturating_sub(1) as u64,
+            snapshots: observed.snapshots,
+            moves: observed.moves,
+            rollbacks: observed.rollbacks(),
+            pushes_acked: shared.acknowledged.get(),
+        },
         simulated_ms: sim.elapsed().as_millis() as u64,
         fingerprint: fingerprint(&sim, &observed),
     }
