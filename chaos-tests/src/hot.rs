@@ -66,8 +66,8 @@ fn spread(cluster: &TestCluster, options: &Options) -> Result<Report> {
     let acks = Arc::new(Acks::default());
     let mut probes = Vec::new();
     for index in 0..options.clients {
-        let joining = Probe::join_timed(coordinators, &main, index, acks.clone());
-        probes.push(runtime.block_on(joining)?);
+        let join = Probe::join_timed(coordinators, &main, index, acks.clone());
+        probes.push(runtime.block_on(join)?);
     }
     let view = runtime.block_on(coordinators.job(JOB))?;
     let (hot_server, hot) =

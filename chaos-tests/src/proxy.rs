@@ -123,10 +123,10 @@ impl Proxy {
 
     /// Stops listening if `refuse` is true, so that the OS refuses connections. Otherwise resumes
     /// listening.
-    pub fn refuse_connections(&self, refuse_connections: bool) {
-        self.shared.listens.send_if_modified(|listens| {
-            std::mem::replace(listens, !refuse_connections) == refuse_connections
-        });
+    pub fn refuse_connections(&self, refuse: bool) {
+        self.shared
+            .listens
+            .send_if_modified(|listens| std::mem::replace(listens, !refuse) == refuse);
     }
 
     /// Withholds all responses until `requests` requests are in flight at once, and forwards them

@@ -180,8 +180,8 @@ pub(crate) fn start_client(
     acks: &Arc<Acks>,
     stop: &Arc<AtomicBool>,
 ) -> Result<JoinHandle<Result<Probe>>> {
-    let joining = Probe::join_timed(&cluster.coordinators, job, index, acks.clone());
-    let mut probe = cluster.runtime.block_on(joining)?;
+    let join = Probe::join_timed(&cluster.coordinators, job, index, acks.clone());
+    let mut probe = cluster.runtime.block_on(join)?;
     if let Some(bulk) = bulk {
         probe.set_bulk(Arc::clone(bulk));
     }

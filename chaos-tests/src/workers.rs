@@ -114,6 +114,14 @@ pub struct TrainingRun {
     pub seconds: f64,
 }
 
+impl std::fmt::Display for TrainingRun {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { auc, never, more, kills, joins, seconds, .. } = self;
+        write!(f, "AUC {auc:.4} after {seconds:.1} s, {kills} kills and {joins} joins; ")?;
+        write!(f, "{never} samples were never trained, and {more} more than once")
+    }
+}
+
 impl TrainingRun {
     /// Returns true if every sample was trained, and no more tasks were retrained than the killed
     /// workers had in flight.
@@ -194,11 +202,11 @@ fn trainings(
     eprintln!("writing {} samples", sizes.rows);
     let auc_best = runner.write_data()?;
     let undisturbed = runner.training("peace", None)?;
-    eprintln!("baseline: {undisturbed:?}");
+    eprintln!("baseline: {undisturbed}");
     let mut disturbed = Vec::new();
     for seed in (0..runs).map(|number| seed.wrapping_add(number)) {
         let training = runner.training(&format!("seed-{seed}"), Some(seed))?;
-        eprintln!("with faults: {training:?}");
+        eprintln!("with faults: {training}");
         disturbed.push(training);
     }
     let differences = disturbed.iter().map(|one| (one.auc - undisturbed.auc).abs());
@@ -392,7 +400,7 @@ fn summarize(counts: &[f32], task_rows: usize, training: &mut TrainingRun) {
 }
 
 fn tasks_done(status: &v1::JobStatus) -> u64 {
-    status.task_queue.as_ref().map_or(0, |ledger| ledger.tasks_done)
+    status.task_queue.as_ref().map_or(0, |queue| queue.tasks_done)
 }
 
 /// Parses the last JSON line in the log of `program`.

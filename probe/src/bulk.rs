@@ -98,8 +98,7 @@ impl Bulk {
 /// Waits for the oldest in-flight push.
 async fn wait_for_oldest(waiting: &mut VecDeque<PushTicket>) -> Result<()> {
     if let Some(ticket) = waiting.pop_front() {
-        let outcome = ticket.await?;
-        ensure!(outcome.rejections.is_empty(), "the push was rejected: {:?}", outcome.rejections);
+        ticket.await?.applied()?;
     }
     Ok(())
 }

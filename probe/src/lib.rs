@@ -215,11 +215,7 @@ impl Probe {
             let Some((serial, sent, ticket)) = waiting.pop_front() else { return Ok(()) };
             match ticket.await {
                 Ok(outcome) => {
-                    ensure!(
-                        outcome.rejections.is_empty(),
-                        "the push was rejected: {:?}",
-                        outcome.rejections
-                    );
+                    outcome.applied()?;
                     self.acknowledge(sent);
                 }
                 Err(error) => self.failed(serial, &error),

@@ -60,7 +60,10 @@ pub(crate) async fn probe(shared: Rc<Shared>, index: u64) -> turmoil::Result {
         });
         pushed.await?;
         if acknowledged.get() < before + burst {
-            shared.violated("sessions stay open", format!("the session of client {index} ended"));
+            shared.report_violation(
+                "sessions stay open",
+                format!("the session of client {index} ended"),
+            );
         }
         shared.acknowledged.set(shared.acknowledged.get() + acknowledged.get() - before);
         sleep(rng.millis(20, 400)).await;

@@ -73,7 +73,7 @@ pub(crate) async fn check(
                 "row {key} is {distance} from its target after {steps} steps ({reverted} rolled \
                  back); expected at most {expected}"
             );
-            shared.violated(INVARIANT, details);
+            shared.report_violation(INVARIANT, details);
         }
     }
     Ok(())

@@ -45,7 +45,7 @@ pub(crate) enum Party {
 const PARTIES: [(&str, Party); 4] = [
     ("old", Party::Old),
     ("new", Party::New),
-    ("member", Party::Backup),
+    ("backup", Party::Backup),
     ("leader", Party::Leader),
 ];
 

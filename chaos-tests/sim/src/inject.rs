@@ -130,7 +130,7 @@ impl Injector {
             return;
         }
         if kind == Kind::IsolateServers && self.lacks_checkpoint() {
-            increment(&self.shared.checkpoints_wanted);
+            increment(&self.shared.pending_checkpoints);
             self.next_at = now + SETTLE_TIME;
             return;
         }
@@ -140,7 +140,7 @@ impl Injector {
         let moves = kind != Kind::CrashDuringMove;
         if moves && !std::mem::take(&mut self.moved) && self.rng.below(2) == 0 {
             // Start a move that overlaps with the fault.
-            increment(&self.shared.moves_wanted);
+            increment(&self.shared.pending_moves);
             (self.moved, self.next_at) = (true, now + self.rng.millis(60, 500));
             return;
         }
@@ -150,7 +150,7 @@ impl Injector {
             self.done.push(format!("{kind:?}"));
         }
         if moves && self.rng.below(3) == 0 {
-            increment(&self.shared.checkpoints_wanted);
+            increment(&self.shared.pending_checkpoints);
         }
         self.next_at = now + faults::pause(&mut self.rng);
     }
@@ -159,7 +159,7 @@ impl Injector {
     /// requested.
     fn lacks_checkpoint(&self) -> bool {
         let observed = self.shared.observed.borrow();
-        let requested = self.shared.checkpoints_wanted.get() > 0;
+        let requested = self.shared.pending_checkpoints.get() > 0;
         observed.last_complete_checkpoint.is_none() && !observed.checkpointing() && !requested
     }
 
@@ -283,7 +283,7 @@ impl Injector {
             }
             Kind::PartitionDuringCheckpoint => {
                 let Some((primary, _)) = replica_hosts else { return false };
-                increment(&shared.checkpoints_wanted);
+                increment(&shared.pending_checkpoints);
                 let (from, lasts) = (now + rng.millis(50, 500), rng.millis(4000, 8000));
                 self.partition(from, from + lasts, primary, &all_hosts, false);
             }
@@ -420,7 +420,7 @@ impl Injector {
                     self.plan(end, Action::Start(host));
                 }
                 _ if now < until => self.plan(now + TICK, action),
-                _ => self.shared.violated(
+                _ => self.shared.report_violation(
                     "a move reaches every crash point",
                     format!("{crash:?} was not reached"),
                 ),

@@ -95,7 +95,7 @@ impl Observations {
         shared: &Shared,
     ) {
         self.requested_at = requested_at;
-        if let Some(leader) = cluster.members.iter().find(|replica| replica.leader) {
+        if let Some(leader) = cluster.members.iter().find(|member| member.leader) {
             self.leader = Some(leader.id);
             self.terms.insert(leader.term);
         }
@@ -113,7 +113,7 @@ impl Observations {
             }
             match status.view.map(JobView::try_from) {
                 Some(Ok(view)) => self.observe_view(view, shared),
-                view => shared.violated("job views are valid", format!("{view:?}")),
+                view => shared.report_violation("job views are valid", format!("{view:?}")),
             }
         }
     }
@@ -184,10 +184,10 @@ pub(crate) async fn watch(shared: Rc<Shared>) -> turmoil::Result {
         if let Ok(state) = coordinators.cluster().await {
             shared.observed.borrow_mut().observe_cluster(state, requested_at, &shared);
         }
-        let wanted = shared.checkpoints_wanted.get();
+        let pending = shared.pending_checkpoints.get();
         let job = shared.observed.borrow().job.as_ref().map(|job| job.job);
-        if let (Some(job), 1..) = (job, wanted) {
-            shared.checkpoints_wanted.set(wanted - 1);
+        if let (Some(job), 1..) = (job, pending) {
+            shared.pending_checkpoints.set(pending - 1);
             started += 1;
             let incremental = started % 3 > 0;
             let started = coordinators.create_checkpoint(job, CHECKPOINTS, incremental).await;
@@ -195,13 +195,13 @@ pub(crate) async fn watch(shared: Rc<Shared>) -> turmoil::Result {
             if let Err(Error::Rejected { code: RejectionKind::InvalidArgument, message, .. }) =
                 started
             {
-                shared.violated("checkpoints can be taken", message);
+                shared.report_violation("checkpoints can be taken", message);
             }
         }
-        let wanted = shared.moves_wanted.get();
+        let pending = shared.pending_moves.get();
         let placement = placement(&shared.observed.borrow(), &shared, &mut rng);
-        if let (Some(placement), 1.., Phase::Faults) = (placement, wanted, shared.phase.get()) {
-            shared.moves_wanted.set(wanted - 1);
+        if let (Some(placement), 1.., Phase::Faults) = (placement, pending, shared.phase.get()) {
+            shared.pending_moves.set(pending - 1);
             let placed = coordinators.place_shards(vec![placement.clone()]).await;
             info!(?placement, ?placed, "requested a move");
         }

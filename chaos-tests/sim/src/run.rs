@@ -102,14 +102,14 @@ fn simulate(run: Run) -> Outcome {
 
     let mut injector = Injector::new(&shared);
     if let Err(error) = drive(&mut sim, &shared, &mut injector) {
-        shared.violated("simulated processes do not fail", error);
+        shared.report_violation("simulated processes do not fail", error);
     }
-    if shared.violated.borrow().is_empty() {
+    if shared.violations.borrow().is_empty() {
         acknowledged::check(&shared);
         moves::check(&shared);
     }
     let observed = shared.observed.borrow();
-    let violations = shared.violated.borrow();
+    let violations = shared.violations.borrow();
     Outcome {
         seed,
         failure: violations.first().cloned(),
@@ -150,7 +150,7 @@ fn drive(sim: &mut Sim<'_>, shared: &Shared, injector: &mut Injector) -> turmoil
         if now - phase_start > PHASE_TIMEOUT {
             let (observed, done) = (shared.observed.borrow(), &injector.done);
             let shards = observed.job.as_ref().map(|job| &job.shards);
-            shared.violated(
+            shared.report_violation(
                 "the cluster recovers",
                 format!(
                     "phase {phase:?} timed out after faults {done:?}: {shards:?} {:?}",
@@ -199,7 +199,7 @@ fn drive(sim: &mut Sim<'_>, shared: &Shared, injector: &mut Injector) -> turmoil
             isolated::check(shared);
             min_in_sync::check(shared);
         }
-        if !shared.violated.borrow().is_empty() || sim.step()? {
+        if !shared.violations.borrow().is_empty() || sim.step()? {
             return Ok(());
         }
     }

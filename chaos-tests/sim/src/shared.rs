@@ -76,9 +76,9 @@ pub(crate) struct Shared {
     pub(crate) quiet: Cell<u32>,
     pub(crate) acknowledged: Cell<u64>,
     /// Number of checkpoints that the monitor has yet to start.
-    pub(crate) checkpoints_wanted: Cell<u32>,
+    pub(crate) pending_checkpoints: Cell<u32>,
     /// Number of moves that the monitor has yet to start.
-    pub(crate) moves_wanted: Cell<u32>,
+    pub(crate) pending_moves: Cell<u32>,
     /// The move during which `crash` happens.
     pub(crate) planned: RefCell<Option<PlannedMove>>,
     pub(crate) tallies: RefCell<Vec<Tally>>,
@@ -86,7 +86,7 @@ pub(crate) struct Shared {
     /// The trainer's dense tensor, as read back at the end.
     pub(crate) dense: RefCell<Option<DenseReadback>>,
     /// Invariant violations, in the order in which they were detected.
-    pub(crate) violated: RefCell<Vec<String>>,
+    pub(crate) violations: RefCell<Vec<String>>,
     /// Hosts whose process is not running. They refuse connections.
     pub(crate) down: RefCell<BTreeSet<String>>,
     /// The metrics registry of each server's latest process.
@@ -106,20 +106,20 @@ impl Shared {
             joined: Cell::new(0),
             quiet: Cell::new(0),
             acknowledged: Cell::new(0),
-            checkpoints_wanted: Cell::new(0),
-            moves_wanted: Cell::new(0),
+            pending_checkpoints: Cell::new(0),
+            pending_moves: Cell::new(0),
             planned: RefCell::default(),
             tallies: RefCell::default(),
             counters: RefCell::default(),
             dense: RefCell::default(),
-            violated: RefCell::default(),
+            violations: RefCell::default(),
             down: RefCell::default(),
             registries: RefCell::default(),
         }
     }
 
-    pub(crate) fn violated(&self, invariant: &str, details: impl std::fmt::Display) {
-        self.violated.borrow_mut().push(format!("{invariant}: {details}"));
+    pub(crate) fn report_violation(&self, invariant: &str, details: impl std::fmt::Display) {
+        self.violations.borrow_mut().push(format!("{invariant}: {details}"));
     }
 
     pub(crate) async fn wait_for(&self, phase: Phase) {

@@ -61,7 +61,7 @@ async fn push_close_and_replay(
         let opened = coordinators.open_session(job, "zombie", SessionKind::Worker).await?;
         let session = SessionId(opened.session);
         if session <= *newest {
-            shared.violated(UNIQUE_SESSION_IDS, format!("{session} after {newest}"));
+            shared.report_violation(UNIQUE_SESSION_IDS, format!("{session} after {newest}"));
         }
         *newest = session;
         let pushed = push_until_final(coordinators, session, shard).await;
@@ -81,7 +81,8 @@ async fn push_close_and_replay(
         }
         let again = push_until_final(coordinators, session, shard).await?;
         if let Outcome::Done(done) = again {
-            shared.violated(INVARIANT, format!("session {session}, shard {shard}: {done:?}"));
+            shared
+                .report_violation(INVARIANT, format!("session {session}, shard {shard}: {done:?}"));
         }
     }
     Ok(())

@@ -16,7 +16,7 @@ pub(crate) fn check(shared: &Shared) {
     for (client, tally) in shared.tallies.borrow().iter().enumerate() {
         let reported_lost = if shared.settings.rolls_back { tally.reported_lost } else { 0 };
         if tally.lost - reported_lost + tally.duplicated > 0 {
-            shared.violated(INVARIANT, format!("client {client}: {tally:?}"));
+            shared.report_violation(INVARIANT, format!("client {client}: {tally:?}"));
         }
         (acknowledged, unknown) = (acknowledged + tally.acknowledged, unknown + tally.unknown);
         for (shard, count) in &tally.rolled_back {
@@ -29,7 +29,7 @@ pub(crate) fn check(shared: &Shared) {
         check_count(shared, shard, counter, (acknowledged, unknown, reverted));
     }
     match &*shared.dense.borrow() {
-        None => shared.violated(INVARIANT, "the dense variable was not read back"),
+        None => shared.report_violation(INVARIANT, "the dense variable was not read back"),
         Some(DenseReadback { blocks, acknowledged, unknown, rolled_back }) => {
             for (shard, values) in blocks {
                 let reverted = rolled_back.get(shard).copied().unwrap_or(0);
@@ -50,6 +50,6 @@ fn check_count(shared: &Shared, shard: ShardId, counted: f32, pushes: (u64, u64,
     if !(min..=(acknowledged + unknown).saturating_sub(reverted)).contains(&counted) {
         let pushes =
             format!("{acknowledged} acknowledged, {unknown} unknown, {reverted} rolled back");
-        shared.violated(INVARIANT, format!("shard {shard} counted {counted}: {pushes}"));
+        shared.report_violation(INVARIANT, format!("shard {shard} counted {counted}: {pushes}"));
     }
 }

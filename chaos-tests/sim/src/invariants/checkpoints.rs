@@ -17,7 +17,7 @@ const INVARIANT: &str = "listed checkpoints are complete and consistent";
 
 pub(crate) async fn check(shared: &Shared) {
     if let Err(error) = check_all().await {
-        shared.violated(INVARIANT, format!("{error:#}"));
+        shared.report_violation(INVARIANT, format!("{error:#}"));
     }
 }
 

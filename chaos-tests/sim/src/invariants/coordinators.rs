@@ -10,6 +10,6 @@ const INVARIANT: &str = "coordinators with the same log have the same state";
 /// Checks the invariant. May be called at any time.
 pub(crate) fn check(shared: &Shared) {
     if let Some(details) = inspect::divergence() {
-        shared.violated(INVARIANT, details);
+        shared.report_violation(INVARIANT, details);
     }
 }

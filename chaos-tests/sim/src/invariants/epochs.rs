@@ -23,10 +23,11 @@ pub(crate) fn check_committed(
         if let Some(before) = before
             && (before.epoch, before.set_version) > (route.epoch, route.set_version)
         {
-            shared.violated(INVARIANT, format!("shard {shard}: {before:?} became {route:?}"));
+            shared
+                .report_violation(INVARIANT, format!("shard {shard}: {before:?} became {route:?}"));
         }
         let Some(primary) = route.primary else {
-            shared.violated(
+            shared.report_violation(
                 "a shard with a surviving replica is not lost",
                 format!("shard {shard}: {before:?}"),
             );
@@ -35,7 +36,7 @@ pub(crate) fn check_committed(
         let known = *primaries.entry((view.job, shard, route.epoch)).or_insert(primary);
         if known != primary {
             let details = format!("shard {shard}, epoch {}: {known} and {primary}", route.epoch);
-            shared.violated(INVARIANT, details);
+            shared.report_violation(INVARIANT, details);
         }
     }
 }
@@ -46,7 +47,7 @@ pub(crate) fn check_serving(seen: &mut BTreeMap<(JobId, u32, Epoch), ServerRef>,
         let known = *seen.entry((job, shard.0, epoch)).or_insert(server);
         if known != server {
             let details = format!("shard {shard}, epoch {epoch}: both {known} and {server} serve");
-            shared.violated(INVARIANT, details);
+            shared.report_violation(INVARIANT, details);
         }
     }
 }

@@ -28,7 +28,7 @@ pub(crate) fn check(shared: &Shared) {
                 "shard {shard}: {server} acknowledges in epoch {epoch}, and {newer} in epoch \
                  {rollback_epoch}"
             );
-            shared.violated(INVARIANT, details);
+            shared.report_violation(INVARIANT, details);
         }
     }
 }

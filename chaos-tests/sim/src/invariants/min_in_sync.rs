@@ -21,7 +21,7 @@ pub(crate) fn check(shared: &Shared) {
                 "shard {shard}: {server} acknowledges with {replicas} of {required} required \
                  replicas"
             );
-            shared.violated(INVARIANT, details);
+            shared.report_violation(INVARIANT, details);
         }
     }
 }

@@ -17,6 +17,9 @@ pub(crate) fn check(shared: &Shared) {
     // If the other replica crashed, its replacement may have been placed on the source server.
     let done = arrived && (!stays || crash.party == Party::Backup);
     if crash.move_must_complete() && !done {
-        shared.violated(INVARIANT, format!("{crash:?}: {planned:?} ended as {route:?}"));
+        shared.report_violation(
+            INVARIANT,
+            format!("{}: {planned:?} ended as {route:?}", crash.name()),
+        );
     }
 }

@@ -15,6 +15,6 @@ pub(crate) fn check(shared: &Shared, values: &[f32], (acknowledged, unknown): (u
             "read {values:?} after {acknowledged} acknowledged pushes and {unknown} with unknown \
              outcome"
         );
-        shared.violated(INVARIANT, details);
+        shared.report_violation(INVARIANT, details);
     }
 }

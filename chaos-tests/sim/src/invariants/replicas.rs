@@ -26,7 +26,7 @@ pub(crate) fn check(shared: &Shared) {
             (pair[0].last, pair[0].digest) == (pair[1].last, pair[1].digest)
         };
         if replicas.len() != shared.replicas as usize || !replicas.windows(2).all(same) {
-            shared.violated(INVARIANT, format!("shard {shard}: {replicas:?}"));
+            shared.report_violation(INVARIANT, format!("shard {shard}: {replicas:?}"));
         }
     }
 }
@@ -42,6 +42,6 @@ pub(crate) fn check_no_divergence(shared: &Shared, server: &str) {
         diverged.flat_map(MetricFamily::get_metric).map(|one| one.get_counter().get_value());
     let count: f64 = counts.sum();
     if count > 0.0 {
-        shared.violated(INVARIANT, format!("{server} found {count} diverged replicas"));
+        shared.report_violation(INVARIANT, format!("{server} found {count} diverged replicas"));
     }
 }
