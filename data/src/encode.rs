@@ -110,6 +110,7 @@ impl<'a> Rows<'a> {
                 let bag = Bag {
                     values: self.column(column)?,
                     weights: weights.as_ref().map(|name| self.column(name)).transpose()?,
+                    weights_name: weights.as_deref().unwrap_or_default(),
                     hash: hash.as_ref(),
                     keys_max: feature.max_len.map_or(usize::MAX, |len| len as usize),
                 };
@@ -230,6 +231,8 @@ impl<'a> Rows<'a> {
 struct Bag<'a> {
     values: Column<'a>,
     weights: Option<Column<'a>>,
+    /// The name of the weight column, for error messages.
+    weights_name: &'a str,
     hash: Option<&'a Salt>,
     keys_max: usize,
 }
@@ -244,11 +247,21 @@ impl Bag<'_> {
         }
     }
 
+    /// Validates the weight of one key. An error names the weight column.
+    fn weight(
+        &self,
+        number: std::result::Result<Option<f64>, Fault>,
+    ) -> std::result::Result<f32, Fault> {
+        let weight =
+            number.and_then(|number| narrow(number.ok_or("the weight of a key is missing")?));
+        weight.map_err(|fault| format!("weight column {:?}: {fault}", self.weights_name))
+    }
+
     fn one(&self, i: usize, out: &mut Keys) -> std::result::Result<(), Fault> {
         if let Some(key) = self.key(&self.values, i)? {
             out.keys.push(key);
             if let Some(weights) = &self.weights {
-                out.weights.push(weight_of(weights, i)?);
+                out.weights.push(self.weight(weights.number(i))?);
             }
         }
         Ok(())
@@ -274,7 +287,7 @@ impl Bag<'_> {
             if let Some(key) = self.key(items, item)? {
                 out.keys.push(key);
                 if let Some((start, weights)) = weights {
-                    out.weights.push(weight_of(weights, start + position)?);
+                    out.weights.push(self.weight(weights.number(start + position))?);
                 }
             }
         }
@@ -303,7 +316,7 @@ impl Bag<'_> {
                 None => column::raw_key(item)?,
             });
             if let Some(weights) = &weights {
-                out.weights.push(narrow(column::parse_number(weights[position])?)?);
+                out.weights.push(self.weight(column::parse_number(weights[position]).map(Some))?);
             }
         }
         Ok(())
@@ -312,10 +325,6 @@ impl Bag<'_> {
 
 fn same_count(keys: usize, weights: usize) -> std::result::Result<(), Fault> {
     if keys == weights { Ok(()) } else { Err(format!("found {keys} keys but {weights} weights")) }
-}
-
-fn weight_of(weights: &Column, i: usize) -> std::result::Result<f32, Fault> {
-    narrow(weights.number(i)?.ok_or("the weight of a key is missing")?)
 }
 
 /// Converts to `f32`. Fails if the result is not finite.
