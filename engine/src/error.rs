@@ -4,6 +4,7 @@ use downpour_data::Encoded;
 
 /// An error from the SDK.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// The SDK was called from an async runtime. It blocks the calling thread and has its own
     /// runtime.

@@ -53,7 +53,7 @@ impl EvaluateBuilder {
     ///
     /// # Errors
     /// Fails if a training step is still open, if reading or pulling fails, or with
-    /// [`Error::Stopped`] after a stop signal.
+    /// [`EngineError::Stopped`](crate::EngineError::Stopped) after a stop signal.
     pub fn for_each(self, mut each: impl FnMut(&Step) -> Result<()>) -> Result<()> {
         self.drive(|step, _| each(step)).map(drop)
     }

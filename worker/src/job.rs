@@ -18,7 +18,7 @@ use crate::{
 /// network I/O.
 ///
 /// All calls in this crate block the calling thread. Calls from inside an async runtime fail with
-/// [`Error::InsideRuntime`].
+/// [`EngineError::InsideRuntime`](crate::EngineError::InsideRuntime).
 #[derive(Clone)]
 pub struct Cluster {
     inner: engine::Cluster,
@@ -45,7 +45,7 @@ impl Cluster {
     ///
     /// Waits up to `timeout` for the coordinators and, when a job is created, for one live server
     /// per replica.
-    pub fn connect_within(coordinators: &str, timeout: Duration) -> Result<Self> {
+    pub fn connect_timeout(coordinators: &str, timeout: Duration) -> Result<Self> {
         Ok(Self { inner: engine::Cluster::connect_timeout(coordinators, timeout, STOP.clone())? })
     }
 

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::{Error, Result};
+use crate::{EngineError, Result};
 
 /// Canceled by the first SIGTERM or Ctrl-C. Every cluster connection of the process shares it.
 pub(crate) static STOP: LazyLock<CancellationToken> = LazyLock::new(CancellationToken::new);
@@ -20,8 +20,11 @@ const EXIT_KILLED: i32 = 143;
 /// [`Cluster::connect`](crate::Cluster::connect)).
 ///
 /// After this call, a signal interrupts connecting, opening a job and defining variables with
-/// [`Error::Stopped`]. Until the handlers are installed, a program that runs as PID 1 in a
+/// [`EngineError::Stopped`]. Until the handlers are installed, a program that runs as PID 1 in a
 /// container ignores SIGTERM.
+///
+/// # Errors
+/// Fails if the handlers or their thread cannot be created.
 pub fn handle_signals() -> Result<()> {
     static INSTALLED: Mutex<bool> = Mutex::new(false);
     let mut installed = INSTALLED.lock();
@@ -30,10 +33,11 @@ pub fn handle_signals() -> Result<()> {
     }
     // Use a dedicated runtime. A cluster's runtime ends with the cluster, and signals would then be
     // ignored.
-    let runtime = Builder::new_current_thread().enable_io().build().map_err(Error::Runtime)?;
+    let runtime =
+        Builder::new_current_thread().enable_io().build().map_err(EngineError::Runtime)?;
     let entered = runtime.enter();
-    let mut terminate = signal(SignalKind::terminate()).map_err(Error::Runtime)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(Error::Runtime)?;
+    let mut terminate = signal(SignalKind::terminate()).map_err(EngineError::Runtime)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(EngineError::Runtime)?;
     drop(entered);
     let listen = async move {
         for exit in [false, true] {
@@ -51,7 +55,7 @@ pub fn handle_signals() -> Result<()> {
         }
     };
     let thread = std::thread::Builder::new().name("downpour-signals".into());
-    thread.spawn(move || runtime.block_on(listen)).map_err(Error::Runtime)?;
+    thread.spawn(move || runtime.block_on(listen)).map_err(EngineError::Runtime)?;
     *installed = true;
     Ok(())
 }

@@ -345,7 +345,7 @@ fn persistent_non_finite_gradients_fail_even_with_skip() {
             break error;
         }
     };
-    assert!(matches!(ended, Error::NonFinite(_)), "{ended}");
+    assert!(matches!(ended, Error::Engine(downpour::EngineError::NonFinite(_))), "{ended}");
 }
 
 #[test]
@@ -376,7 +376,7 @@ fn first_worker_initializes_dense_values() {
 fn misuse_returns_actionable_errors() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let inside = runtime.block_on(async { Cluster::connect("127.0.0.1:1").err() });
-    assert!(matches!(inside, Some(Error::InsideRuntime)));
+    assert!(matches!(inside, Some(Error::Engine(downpour::EngineError::InsideRuntime))));
 
     let cluster = TestCluster::start();
     let data = cluster.file("keys.csv", "a,y\n1,0\n2,0\n");

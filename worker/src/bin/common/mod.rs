@@ -3,6 +3,7 @@
 use std::io::{IsTerminal as _, Write as _};
 use std::process::ExitCode;
 
+use downpour::{EngineError, Error};
 use tracing_subscriber::EnvFilter;
 
 /// Each push makes many small allocations per shard, which are much cheaper with mimalloc
@@ -38,12 +39,10 @@ pub(crate) fn exit(outcome: anyhow::Result<()>, stopped: ExitCode, failed: ExitC
 const EXIT_EVICTED: u8 = 76;
 
 fn was_evicted(error: &anyhow::Error) -> bool {
-    use downpour::Error::Cluster;
-    let evicted =
-        |error: &downpour::Error| matches!(error, Cluster(downpour_client::Error::Evicted(_)));
-    error.downcast_ref().is_some_and(evicted)
+    use downpour_client::Error::Evicted;
+    matches!(error.downcast_ref(), Some(Error::Engine(EngineError::Cluster(Evicted(_)))))
 }
 
 fn was_stopped(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(downpour::Error::Stopped))
+    matches!(error.downcast_ref(), Some(Error::Engine(EngineError::Stopped)))
 }

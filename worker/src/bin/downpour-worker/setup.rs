@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use downpour::models::{self, Catalog, Inputs, Kind, MatrixFactorization, Model, Objective};
 use downpour::{
-    Cluster, Features, Init, Job, Paths, Result, RowFormat, Schema, Source, Table, TableHandle,
-    device,
+    Cluster, EngineError, Error, Features, Init, Job, Paths, Result, RowFormat, Schema, Source,
+    Table, TableHandle, device,
 };
 use downpour_core::model::spec::{DenseSpec, Shape, VariableSpec};
 use tch::Device;
@@ -61,7 +61,7 @@ impl LocalSetup {
         let schema = Schema::load(required(&options.schema, "--schema")?)?;
         required(&options.job, "--job")?;
         required(&options.coordinators, "--coordinators")?;
-        Paths::new(data).open(&schema).map_err(downpour::Error::from)?;
+        Paths::new(data).open(&schema).map_err(Error::from)?;
         let device = parsed(&options.device, "--device", device::Choice::Cpu)?.device()?;
         tch::set_num_threads(options.threads.unwrap_or(1).max(1));
         // Seeds the initial dense weights and dropout.
@@ -89,7 +89,7 @@ impl Setup {
         }
         let coordinators = required(&options.coordinators, "--coordinators")?;
         let timeout = Duration::from_secs(options.wait_s.unwrap_or(10));
-        let cluster = Cluster::connect_within(coordinators, timeout).map_err(to_usage_error)?;
+        let cluster = Cluster::connect_timeout(coordinators, timeout).map_err(to_usage_error)?;
         let job = open(&cluster, required(&options.job, "--job")?, options, purpose)?;
         Self::on(&job, local, options, purpose).map_err(|error| root_cause(&job, error))
     }
@@ -139,7 +139,7 @@ impl Setup {
                 serde_json::to_value(model.rank(&self.job, &test, &RANKING_CUTOFFS)?)
             }
         };
-        report.map_err(|error| downpour::Error::Usage(error.to_string()))
+        report.map_err(|error| Error::usage(error.to_string()))
     }
 
     fn evaluation(&self, data: &[String]) -> downpour::EvaluateBuilder {
@@ -170,10 +170,10 @@ impl Setup {
 
 /// Converts an SDK argument error during setup into a usage error, since the argument came from an
 /// option.
-fn to_usage_error(error: downpour::Error) -> anyhow::Error {
-    use downpour::Error::{Cluster, Usage as Argument};
+fn to_usage_error(error: Error) -> anyhow::Error {
+    use downpour::EngineError::{Cluster, Usage as Argument};
     match error {
-        Argument(_) | Cluster(downpour_client::Error::Invalid { .. }) => {
+        Error::Engine(Argument(_) | Cluster(downpour_client::Error::Invalid { .. })) => {
             Usage(error.to_string()).into()
         }
         other => other.into(),
@@ -283,7 +283,7 @@ fn tables(
         let table = job.existing_table(name)?;
         let wanted = kind.table_dim(dim);
         if table.dim() != wanted {
-            return Err(downpour::Error::Usage(format!(
+            return Err(Error::usage(format!(
                 "table {name:?} has dimension {}, but this model and schema need {wanted}; use \
                  the same model and schema as in training",
                 table.dim()
@@ -296,10 +296,12 @@ fn tables(
 
 /// Adds a hint to an initializer mismatch. A job keeps its original initializer even if the default
 /// has changed.
-fn add_init_std_hint(error: downpour::Error) -> anyhow::Error {
+fn add_init_std_hint(error: Error) -> anyhow::Error {
     use downpour_client::Error::VariableMismatch;
-    let is_init_mismatch =
-        matches!(error, downpour::Error::Cluster(VariableMismatch { field: "init", .. }));
+    let is_init_mismatch = matches!(
+        error,
+        Error::Engine(EngineError::Cluster(VariableMismatch { field: "init", .. }))
+    );
     let error = anyhow::Error::new(error);
     if is_init_mismatch {
         error.context("pass the --init-std that the job was created with")

@@ -7,7 +7,9 @@ use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
 use downpour::models::Loss as _;
-use downpour::{Every, Job, Paths, Result, RolledBack, StartPosition, Step, Steps};
+use downpour::{
+    EngineError, Error, Every, Job, Paths, Result, RolledBack, StartPosition, Step, Steps,
+};
 use tch::{Kind, Tensor};
 
 use crate::options::{Options, Usage, parsed, required};
@@ -43,7 +45,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
 }
 
 fn is_rollback(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(downpour::Error::JobRolledBack))
+    matches!(error.downcast_ref(), Some(Error::Engine(EngineError::JobRolledBack)))
 }
 
 fn train(options: &Options, lost: &mut LostPushes) -> anyhow::Result<()> {
@@ -77,8 +79,8 @@ fn pushes(rolled_back: &[RolledBack]) -> u64 {
 /// resume.
 pub(crate) fn root_cause(job: &Job, error: anyhow::Error) -> anyhow::Error {
     match job.stopping() {
-        true if is_rollback(&error) => downpour::Error::Stopped.into(),
-        false if job.was_recreated() => downpour::Error::JobRolledBack.into(),
+        true if is_rollback(&error) => Error::Engine(EngineError::Stopped).into(),
+        false if job.was_recreated() => Error::Engine(EngineError::JobRolledBack).into(),
         _ => error,
     }
 }
@@ -169,7 +171,7 @@ fn finish_training(setup: &Setup, options: &Options, trained: &TrainOutcome) -> 
     }
     let stopped = setup.job.stopping();
     setup.job.finish()?;
-    if stopped { Err(downpour::Error::Stopped.into()) } else { Ok(()) }
+    if stopped { Err(Error::Engine(EngineError::Stopped).into()) } else { Ok(()) }
 }
 
 /// Prints where training starts, except for a new job without checkpoints.
