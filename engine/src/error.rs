@@ -13,8 +13,8 @@ pub enum Error {
          thread (`std::thread::spawn` or `tokio::task::spawn_blocking`)"
     )]
     InsideRuntime,
-    /// The SDK's internal runtime or reader thread failed to start.
-    #[error("cannot start the SDK runtime: {0}")]
+    /// The SDK's runtime, one of its threads or a signal handler could not be created.
+    #[error("cannot start a background thread of the SDK: {0}")]
     Runtime(std::io::Error),
     /// A request to the cluster failed.
     #[error(transparent)]
@@ -67,8 +67,8 @@ pub struct NonFinite {
 
 impl fmt::Display for NonFinite {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (what, loss, clock) = (&self.name, self.loss, self.clock);
-        let subject = match what.as_str() {
+        let (name, loss, clock) = (&self.name, self.loss, self.clock);
+        let subject = match name.as_str() {
             "loss" => format!("the loss is {loss}"),
             variable => format!("the gradient of {variable} is not finite (loss {loss})"),
         };
@@ -77,8 +77,8 @@ impl fmt::Display for NonFinite {
 }
 
 impl Error {
-    pub(crate) fn usage(what: impl Into<String>) -> Self {
-        Self::Usage(what.into())
+    pub(crate) fn usage(message: impl Into<String>) -> Self {
+        Self::Usage(message.into())
     }
 
     pub(crate) fn write(path: &std::path::Path, source: std::io::Error) -> Self {

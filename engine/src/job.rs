@@ -2,9 +2,9 @@
 
 mod cluster;
 mod describe;
+mod in_flight;
 mod resume;
 mod tasks;
-mod underway;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use downpour_client::{
-    Error as ClientError, Job as Wanted, JobState, RolledBack, Session, SessionKind,
+    Error as ClientError, Job as ClientJob, JobState, RolledBack, Session, SessionKind,
     SessionOptions, Transport,
 };
 use downpour_core::id::VariableId;
@@ -24,17 +24,15 @@ use downpour_data::Schema;
 use downpour_proto::v1;
 use parking_lot::Mutex;
 
-#[cfg(doc)]
-use crate::TrainBuilder;
 use crate::batch::{Gather, Rows, lookup};
 use crate::metrics::Objective;
 use crate::spec::{Optimizers, Table, TableHandle};
 use crate::{Error, Result};
 pub use cluster::Cluster;
+pub(crate) use in_flight::{InFlight, InFlightGuard};
 pub use resume::Checkpoints;
 pub use tasks::StartPosition;
 pub(crate) use tasks::{NextTask, ReadOptions, Tasks};
-pub(crate) use underway::{InFlight, InFlightGuard};
 
 /// A builder that joins a job, or creates it if it does not exist. Returned by [`Cluster::job`].
 #[must_use = "call `open`"]
@@ -155,11 +153,12 @@ impl JobBuilder {
         self
     }
 
-    /// Enables checkpoints.
+    /// Enables checkpoints. Default: none.
     ///
-    /// They are taken periodically while a loop with [dynamic
-    /// sharding](TrainBuilder::dynamic_sharding) runs. If the cluster does not have the job or has
-    /// lost all its shards, [`JobBuilder::open`] restores it from the latest complete checkpoint.
+    /// They are taken periodically while a loop with
+    /// [dynamic sharding](crate::TrainBuilder::dynamic_sharding) runs. If the cluster does not have
+    /// the job or has lost all its shards, [`JobBuilder::open`] restores it from the latest
+    /// complete checkpoint.
     pub fn checkpoints(mut self, checkpoints: Checkpoints) -> Self {
         self.checkpoints = Some(checkpoints);
         self
@@ -215,11 +214,11 @@ impl JobBuilder {
             if is_new {
                 self.cluster.wait_for_servers(spec.replicas).await?;
             }
-            let wanted = Wanted::Create(spec);
-            let session = match Session::open(coordinators, &wanted, options.clone()).await {
+            let target = ClientJob::Create(spec);
+            let session = match Session::open(coordinators, &target, options.clone()).await {
                 // Another process replaced the job in the meantime. Retry once.
                 Err(ClientError::NotFound { .. }) => {
-                    Session::open(coordinators, &wanted, options).await?
+                    Session::open(coordinators, &target, options).await?
                 }
                 opened => opened?,
             };
@@ -315,7 +314,7 @@ pub(crate) struct TrainProgress {
     pub(crate) out: Option<PathBuf>,
 }
 
-/// The variables and features that this process has registered for the job.
+/// The variables that this process has registered for the job.
 #[derive(Default)]
 struct Bindings {
     dense: Vec<DenseVariable>,
@@ -352,11 +351,14 @@ impl Job {
         Ok(TableHandle::new(name, dim, id, self.session().arrangement(id)?))
     }
 
-    /// Defines dense variables, or checks that the job's variables of these names are the same.
+    /// Defines dense variables, or binds to the existing variables of these names.
     ///
     /// `shapes` has the name and shape of each variable, and `initial` its row-major initial
-    /// values. Only the first worker's initial values are used. Returns the id and current values
+    /// values. Only the first worker's initial values are used. Returns the ID and current values
     /// of each variable, in order. Later values arrive in [`Step::weights`](crate::Step::weights).
+    ///
+    /// # Errors
+    /// Fails if a definition is invalid or differs from that of the existing variable.
     pub fn dense(
         &self,
         shapes: &[(String, Vec<u64>)],
@@ -384,8 +386,10 @@ impl Job {
         Ok(values)
     }
 
-    /// Returns an existing table of the job, regardless of its optimizer. Fails if there is no such
-    /// table.
+    /// Returns an existing table of the job, regardless of its optimizer.
+    ///
+    /// # Errors
+    /// Fails if the job has no table of this name.
     pub fn existing_table(&self, name: &str) -> Result<TableHandle> {
         let state = self.session().state();
         match state.variable_named(name) {
@@ -450,15 +454,23 @@ impl Job {
         self.session().pull(&mut [], Some(&mut cache)).await?;
         let values = |&id: &VariableId| match (cache.values(id), cache.uninitialized(id)) {
             (Some(values), Some(0)) => Ok((id, values.to_vec())),
-            _ => Err(Error::usage(format!(
-                "dense variable {id} is not initialized; check that the job has been trained"
-            ))),
+            _ => {
+                let state = self.session().state();
+                let variable = state.view.variables.iter().find(|variable| variable.id == id);
+                Err(Error::usage(format!(
+                    "dense variable {:?} is not initialized; check that the job has been trained",
+                    variable.map_or("", |variable| &variable.spec.name)
+                )))
+            }
         };
         ids.iter().map(values).collect()
     }
 
     /// Pulls the current rows of `keys` outside of any step. Each key is pulled once, and the
     /// returned [`Gather`] arranges the rows in the order of `keys`.
+    ///
+    /// # Errors
+    /// Fails if the pull does not complete within [`JobBuilder::deadline`].
     pub fn rows(&self, table: &TableHandle, keys: &[u64]) -> Result<(Rows, Gather)> {
         Rows::fetch(table, keys, |keys| {
             self.cluster().block_on(lookup(self.session(), table, keys))?
@@ -470,6 +482,9 @@ impl Job {
     ///
     /// After a stop signal, waits at most 5 seconds and logs a warning if the outcome of any push
     /// is unknown.
+    ///
+    /// # Errors
+    /// Fails if an earlier push failed or the session cannot be closed.
     pub fn finish(&self) -> Result<()> {
         let drained = async {
             // A loop that the caller broke out of may not have been dropped yet.
@@ -556,6 +571,9 @@ impl Job {
 
     /// Stores the model name and feature definitions with the job. `psctl export` writes them out
     /// so that raw rows can be scored elsewhere.
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable or reject the request.
     pub fn describe(&self, model: &str, schema: &Schema) -> Result<()> {
         let (coordinators, session) = (self.cluster().coordinators(), self.session());
         let name = session.state().view.spec.name.clone();
@@ -564,14 +582,20 @@ impl Job {
     }
 
     /// Stores the training objective with the job, for [`Job::objective`].
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable or reject the request.
     pub fn set_objective(&self, objective: Objective) -> Result<()> {
         let (coordinators, job) = (self.cluster().coordinators(), self.session().job());
-        let kept = coordinators.label_job(job, OBJECTIVE_LABEL, objective.name(), None);
-        self.cluster().block_on(kept)??;
+        let stored = coordinators.label_job(job, OBJECTIVE_LABEL, objective.name(), None);
+        self.cluster().block_on(stored)??;
         Ok(())
     }
 
     /// Returns the objective stored by [`Job::set_objective`], if any.
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable or reject the request.
     pub fn objective(&self) -> Result<Option<Objective>> {
         let name = self.session().state().view.spec.name.clone();
         let status = resume::status(self.cluster().coordinators(), &name);
@@ -581,6 +605,9 @@ impl Job {
 
     /// Takes a checkpoint in the [configured location](JobBuilder::checkpoints), waits until it is
     /// complete and returns its name. Returns `None` if checkpoints are not configured.
+    ///
+    /// # Errors
+    /// Fails if the checkpoint cannot be written or does not complete within 15 minutes.
     pub fn save(&self) -> Result<Option<String>> {
         let Some(Checkpoints { to, .. }) = &self.inner.checkpoints else { return Ok(None) };
         self.wait_for_pushes()?;
@@ -607,6 +634,9 @@ impl Job {
     }
 
     /// Waits until all queued pushes have taken effect, or a stop signal arrives.
+    ///
+    /// # Errors
+    /// Fails only if called inside an async runtime.
     pub fn wait_for_pushes(&self) -> Result<()> {
         self.cluster().block_on(async {
             tokio::select! {
@@ -620,8 +650,8 @@ impl Job {
         self.inner.progress.lock().clone()
     }
 
-    pub(crate) fn set_progress(&self, trained: TrainProgress) {
-        *self.inner.progress.lock() = trained;
+    pub(crate) fn set_progress(&self, progress: TrainProgress) {
+        *self.inner.progress.lock() = progress;
     }
 
     pub(crate) fn request_seq(&self) -> &Arc<AtomicU64> {
@@ -651,6 +681,9 @@ pub(crate) async fn with_session_error<T>(session: &Session, outcome: Result<T>)
 }
 
 /// Returns the variable name `prefix/name` for a tensor, with invalid characters replaced by `_`.
+///
+/// # Errors
+/// Fails if the result is not a valid name, for example because it is too long.
 pub fn variable_name(prefix: &str, tensor: &str) -> Result<String> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "._-/".contains(c);
     let name: String = tensor.chars().map(|c| if allowed(c) { c } else { '_' }).collect();

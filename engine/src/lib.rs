@@ -34,7 +34,7 @@
 //! while let Some(mut step) = steps.next()? {
 //!     let (rows, gather) = (step.rows.remove(0), &step.gathers[0]);
 //!     let mut logits = vec![0.0; step.batch().rows()];
-//!     gather.gather_into(&rows.values, 1, &(0..1), &mut logits, Spacing::Bags(1));
+//!     gather.gather_into(&rows.values, 1, &(0..1), &mut logits, Spacing::PerBag(1));
 //!
 //!     let (mut loss, mut errors) = (0.0, Vec::new());
 //!     for (logit, label) in logits.iter().zip(&step.batch().labels) {
@@ -43,7 +43,7 @@
 //!     }
 //!
 //!     let mut gradient = vec![0.0; rows.values.len()];
-//!     gather.scatter(1, &(0..1), &errors, Spacing::Bags(1), &mut gradient);
+//!     gather.scatter(1, &(0..1), &errors, Spacing::PerBag(1), &mut gradient);
 //!     let gradient = TableGradient { table: rows.table, keys: rows.keys, gradient };
 //!     step.push(loss, vec![gradient], Vec::new())?;
 //! }

@@ -85,8 +85,8 @@ impl Job {
 
 impl TrainBuilder {
     /// Sets the batch size, in samples. Default: 1024.
-    pub fn batch_size(mut self, rows: usize) -> Self {
-        self.read_options.batch_size = rows;
+    pub fn batch_size(mut self, samples: usize) -> Self {
+        self.read_options.batch_size = samples;
         self
     }
 
@@ -165,18 +165,15 @@ impl TrainBuilder {
 
     /// Starts the reader and the pipeline, and returns the steps.
     ///
-    /// This installs the signal handlers described in
-    /// [`Cluster::connect`](crate::Cluster::connect).
-    ///
     /// # Errors
     /// Fails if the features or options are invalid, if the data cannot be opened, or if the data
     /// differs from that of the job's other workers.
     pub fn start(self) -> Result<Steps> {
-        let shared = match &self.opened {
+        let joined = match &self.opened {
             Ok((_, dataset)) if self.dynamic_sharding => {
                 let (cluster, session) = (self.job.cluster(), self.job.session());
                 let (coordinators, request_seq) = (cluster.coordinators(), self.job.request_seq());
-                let joined = Tasks::begin(
+                let joined = Tasks::join(
                     coordinators,
                     session,
                     &self.read_options,
@@ -189,7 +186,7 @@ impl TrainBuilder {
             }
             _ => None,
         };
-        let (tasks, start_position) = match shared {
+        let (tasks, start_position) = match joined {
             Some((tasks, start)) => (Some(tasks), start),
             None => {
                 // Continue from the previous loop's clock, so that learning rate schedules do not
@@ -279,12 +276,12 @@ pub struct Steps {
 }
 
 impl Steps {
-    /// Starts the reader and the pipeline. A loop without a `recorder` is an evaluation.
+    /// Starts the reader and the pipeline. A loop without `metrics` is an evaluation.
     fn start(
         builder: TrainBuilder,
         metrics: Option<MetricsLogger>,
         start_position: StartPosition,
-        shared: Option<Arc<Tasks>>,
+        tasks: Option<Arc<Tasks>>,
     ) -> Result<Self> {
         let TrainBuilder {
             job,
@@ -313,13 +310,13 @@ impl Steps {
             skipped: Mutex::default(),
             in_flight: job.in_flight().clone(),
         });
-        let prepared = reader::start(dataset, layout, read_options, shared.clone(), depth + 1)?;
+        let prepared = reader::start(dataset, layout, read_options, tasks.clone(), depth + 1)?;
         let (ready_send, ready) = mpsc::channel(depth);
         // Capacity for the end of every open step, plus one lookup. Lookups block, so there is at
         // most one.
         let (commands, commands_receive) = mpsc::channel(depth + 1);
         let (caches, caches_receive) = mpsc::unbounded_channel();
-        let (position_tx, reported) = watch::channel(Position::default());
+        let (position_tx, position_rx) = watch::channel(Position::default());
         let (blocker_tx, blocker) = watch::channel(Blocker::default());
         let pipeline = TrainPipeline {
             session: job.session().clone(),
@@ -332,17 +329,17 @@ impl Steps {
             commands: commands_receive,
             caches: caches_receive,
             clock: start_position.clock,
-            progress: Progress::new(start_position.clock, position_tx, shared.clone()),
+            progress: Progress::new(start_position.clock, position_tx, tasks.clone()),
             blocker: blocker_tx,
         };
         let pipeline = job.cluster().runtime().spawn(pipeline.run());
-        let tasks = shared.map(|tasks| {
+        let tasks = tasks.map(|tasks| {
             let coordinators = job.cluster().coordinators().clone();
             let lease_loop = tasks.clone().run(coordinators, job.session().clone());
-            let lease = job.register_tasks(&tasks);
+            let active = job.register_tasks(&tasks);
             let lease_loop = async move {
                 let ended = lease_loop.await;
-                drop(lease);
+                drop(active);
                 ended
             };
             (tasks, job.cluster().runtime().spawn(lease_loop))
@@ -353,7 +350,7 @@ impl Steps {
             commands: Some(commands),
             caches,
             pipeline: Some(pipeline),
-            position_rx: reported,
+            position_rx,
             tasks,
             finished_by_us: false,
             blocker,
@@ -370,9 +367,8 @@ impl Steps {
     /// the token passed to [`Cluster::connect`](crate::Cluster::connect) has been canceled.
     ///
     /// # Errors
-    ///
-    /// Reports the failure of an earlier pull or push. Returns [`Error::Usage`] if the pipeline
-    /// cannot continue until an open step is pushed or dropped.
+    /// Fails if reading, pulling or an earlier push failed, or with [`Error::Usage`] if the
+    /// pipeline cannot continue until an open step is pushed or dropped.
     #[allow(
         clippy::should_implement_trait,
         reason = "a fallible iterator that returns `Result<Option<_>>` for use with `?`"
@@ -388,13 +384,13 @@ impl Steps {
         }
         if self.commands.is_none() {
             // Finish the shutdown, which fails the first time if steps were still open.
-            self.end()?;
+            self.shut_down()?;
             return Ok(None);
         }
         if self.open() > 0 && self.is_in_rounds() {
             return Err(open_step_error(Blocker::Round));
         }
-        self.skip();
+        self.report_skipped();
         if self.tasks.as_ref().is_some_and(|(_, lease_loop)| lease_loop.is_finished()) {
             self.finish_tasks()?;
         }
@@ -415,7 +411,7 @@ impl Steps {
                 Ok(blocker) = blocker.wait_for(|blocker| *blocker != Blocker::None), if open => Err(open_step_error(*blocker)),
             }
         })??;
-        let ended = if loaded.is_none() { self.end() } else { Ok(()) };
+        let ended = if loaded.is_none() { self.shut_down() } else { Ok(()) };
         self.waited += wait_start.elapsed();
         ended?;
         let (Some(loaded), Some(commands)) = (loaded, self.commands.clone()) else {
@@ -426,7 +422,7 @@ impl Steps {
             self.clock = loaded.clock;
             self.context.metrics.lock().set_start_clock(loaded.clock);
         }
-        self.context.metrics.lock().finished(&loaded.finished);
+        self.context.metrics.lock().acknowledged(&loaded.finished);
         self.clock += 1;
         Ok(Some(Step::new(loaded, &self.caches, commands, self.context.clone())))
     }
@@ -439,10 +435,10 @@ impl Steps {
     /// Returns true if the next step must wait for the current step's round to end.
     fn is_in_rounds(&self) -> bool {
         let state = self.job.session().state();
-        let wanted = state.view.consistency.backup_workers().is_some();
+        let configured = state.view.consistency.backup_workers().is_some();
         // After a mode change, the previous mode applies until all workers reach the clock of the
         // change.
-        self.context.trains && (wanted || *self.blocker.borrow() == Blocker::Round)
+        self.context.trains && (configured || *self.blocker.borrow() == Blocker::Round)
     }
 
     /// Returns the job's position in its data when this loop started. Meaningful with [dynamic
@@ -481,15 +477,18 @@ impl Steps {
 
     /// Ends the loop, even if data remains, and returns the final position. Waits until all pushes
     /// are acknowledged, and releases unfinished tasks to other workers.
+    ///
+    /// # Errors
+    /// Fails if a step is still open or a push failed.
     pub fn finish(&mut self) -> Result<Position> {
-        self.skip();
-        self.end()?;
+        self.report_skipped();
+        self.shut_down()?;
         Ok(self.position())
     }
 
     /// Reports dropped steps as skipped. Since the caller is continuing, it dropped them on
     /// purpose.
-    fn skip(&self) {
+    fn report_skipped(&self) {
         let Some(commands) = &self.commands else { return };
         for clock in self.context.skipped.lock().drain(..) {
             // This cannot fill the channel; see `StepGuard::push`.
@@ -501,16 +500,16 @@ impl Steps {
     fn finish_tasks(&mut self) -> Result<()> {
         let Some((tasks, lease_loop)) = self.tasks.take() else { return Ok(()) };
         tasks.close();
-        let lease = self.job.cluster().block_on(lease_loop)?;
+        let result = self.job.cluster().block_on(lease_loop)?;
         self.finished_by_us = tasks.finished_by() == self.job.session().id();
         self.context.metrics.lock().set_job_samples(tasks.samples());
-        lease.unwrap_or_else(|error| {
+        result.unwrap_or_else(|error| {
             Err(Error::usage(format!("the task lease loop failed: {error}")))
         })
     }
 
     /// Waits until all pushes are acknowledged, or at most [`STOP_GRACE`] after a stop signal.
-    fn end(&mut self) -> Result<()> {
+    fn shut_down(&mut self) -> Result<()> {
         self.ready.close();
         self.commands = None;
         let Some(mut pipeline) = self.pipeline.take() else { return Ok(()) };
@@ -538,7 +537,7 @@ impl Steps {
             .block_on(async { tokio::time::timeout(timeout, &mut pipeline).await })?;
         let ended = match ended {
             Ok(Ok(finished)) => finished.map(|finished| {
-                self.context.metrics.lock().finished(&finished);
+                self.context.metrics.lock().acknowledged(&finished);
             }),
             Ok(Err(error)) => Err(Error::usage(format!("the training pipeline failed: {error}"))),
             Err(_) => {
@@ -555,11 +554,11 @@ impl Steps {
 }
 
 fn open_step_error(blocker: Blocker) -> Error {
-    let why = match blocker {
+    let reason = match blocker {
         Blocker::Epoch => "the epoch cannot end without it",
         Blocker::Round | Blocker::None => "the job trains in rounds",
     };
-    Error::usage(format!("a step is open and {why}; push or drop it before requesting the next"))
+    Error::usage(format!("a step is open and {reason}; push or drop it before requesting the next"))
 }
 
 /// How long a loop waits for in-flight pushes after a stop signal.
@@ -570,7 +569,7 @@ impl Drop for Steps {
     /// closed.
     fn drop(&mut self) {
         if !std::thread::panicking()
-            && let Err(error) = self.end()
+            && let Err(error) = self.shut_down()
         {
             tracing::warn!("error while shutting down a loop that was left early: {error}");
         }

@@ -8,13 +8,7 @@ use downpour_psctl::local::{LocalCluster, Options, binary};
 
 fn logits(step: &Step, bias: f32) -> Vec<f32> {
     let mut weights = vec![0.0; step.batch().rows()];
-    step.gathers[0].gather_into(
-        &step.embedding[0].values,
-        1,
-        &(0..1),
-        &mut weights,
-        Spacing::PerBag(1),
-    );
+    step.gathers[0].gather_into(&step.rows[0].values, 1, &(0..1), &mut weights, Spacing::PerBag(1));
     weights.iter().map(|weight| weight + bias).collect()
 }
 
@@ -51,7 +45,7 @@ fn logistic_model_trains_evaluates_and_stops() -> Result<(), Box<dyn std::error:
         let logits = logits(&step, bias_of(&step).unwrap());
         let error = |(logit, label): (&f32, &f32)| 1.0 / (1.0 + (-logit).exp()) - label;
         let errors: Vec<f32> = logits.iter().zip(&step.batch().labels).map(error).collect();
-        let rows = step.embedding.remove(0);
+        let rows = step.rows.remove(0);
         let mut gradient = vec![0.0; rows.values.len()];
         step.gathers[0].scatter(1, &(0..1), &errors, Spacing::PerBag(1), &mut gradient);
         let tables = vec![TableGradient { table: rows.table, keys: rows.keys, gradient }];

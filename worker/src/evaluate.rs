@@ -25,7 +25,7 @@ impl Job {
 forward!(EvaluateBuilder {
     setters {
         fn objective(objective: Objective);
-        fn batch_size(rows: usize);
+        fn batch_size(samples: usize);
     }
 });
 

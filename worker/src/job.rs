@@ -45,6 +45,9 @@ impl Cluster {
     ///
     /// Waits up to `timeout` for the coordinators and, when a job is created, for one live server
     /// per replica.
+    ///
+    /// # Errors
+    /// Fails as [`Cluster::connect`] does.
     pub fn connect_timeout(coordinators: &str, timeout: Duration) -> Result<Self> {
         Ok(Self { inner: engine::Cluster::connect_timeout(coordinators, timeout, STOP.clone())? })
     }
@@ -207,6 +210,9 @@ impl Job {
 
     /// Pulls the current embeddings of `keys` outside of a step. Returns a CPU tensor of shape
     /// `[keys.len(), dim]` that does not track gradients.
+    ///
+    /// # Errors
+    /// Fails if the pull does not complete within [`JobBuilder::deadline`].
     pub fn rows(&self, table: &TableHandle, keys: &[u64]) -> Result<tch::Tensor> {
         let (rows, gather) = self.inner.rows(table, keys)?;
         let leaf = Leaf::new(rows.keys, rows.values, table.dim(), tch::Device::Cpu, false)?;

@@ -60,14 +60,14 @@ forward!(Step {
 });
 
 impl Step {
-    /// Writes the step's dense weights into the VarStore and takes over its rows.
+    /// Writes the step's dense weights into the `VarStore` and wraps its rows in tensors.
     pub(crate) fn new(mut inner: engine::Step, context: &Context) -> Result<Self> {
         if let Some(weights) = inner.weights.take() {
             for variable in context.dense.iter() {
                 weights.values(variable.id).map_or(Ok(()), |values| variable.write(values))?;
             }
         }
-        let leaves = (inner.embedding.drain(..))
+        let leaves = (inner.rows.drain(..))
             .map(|rows| {
                 Leaf::new(rows.keys, rows.values, rows.table.dim(), context.device, context.trains)
             })

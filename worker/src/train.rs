@@ -28,7 +28,7 @@ impl Job {
 
 forward!(TrainBuilder {
     setters {
-        fn batch_size(rows: usize);
+        fn batch_size(samples: usize);
         fn epochs(epochs: u64);
         fn pipeline_depth(depth: usize);
         fn in_order(in_order: bool);
@@ -100,6 +100,9 @@ impl Steps {
 
     /// Ends the loop, even if data remains, and returns the final position. Waits until all pushes
     /// are acknowledged, and releases unfinished tasks to other workers.
+    ///
+    /// # Errors
+    /// Fails if a step is still open or a push failed.
     pub fn finish(&mut self) -> Result<Position> {
         Ok(self.inner.finish()?)
     }

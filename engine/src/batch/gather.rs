@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::JaggedIndices;
 
-/// Describes how a feature is built from the rows of a leaf.
+/// Describes how a feature is built from the [`Rows`](super::Rows) of its table.
 #[derive(Debug)]
 pub struct Gather {
     /// The rows and coefficients of each sample.
@@ -54,8 +54,8 @@ impl Gather {
         out: &mut [f32],
         spacing: Spacing,
     ) {
-        let apart = self.width.is_some() && matches!(spacing, Spacing::PerElement(_));
-        let copied = self.bags.coefficients.is_empty() && (apart || self.bags.at_most_one());
+        let per_element = self.width.is_some() && matches!(spacing, Spacing::PerElement(_));
+        let copied = self.bags.coefficients.is_empty() && (per_element || self.bags.at_most_one());
         self.for_each(
             spacing,
             #[inline(always)]
@@ -71,7 +71,12 @@ impl Gather {
         );
     }
 
-    /// Adds the gradient of a gathered tensor to the row gradients `sums`.
+    /// Adds `gradient`, which has the layout of the output of [`Gather::gather_into`], to the
+    /// columns `floats` of `sums`, a row-major `[keys, dim]` matrix.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `gradient` or `sums` is too short.
     pub fn scatter(
         &self,
         dim: usize,

@@ -38,7 +38,7 @@ pub(crate) async fn lookup(
     keys: &[u64],
 ) -> Result<Vec<f32>> {
     let mut values = vec![0.0; keys.len() * table.dim() as usize];
-    let wanted = TableRows { variable: table.id(), keys, values: &mut values };
-    session.pull(&mut [wanted], None).await?;
+    let request = TableRows { variable: table.id(), keys, values: &mut values };
+    session.pull(&mut [request], None).await?;
     Ok(values)
 }

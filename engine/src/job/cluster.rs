@@ -28,12 +28,16 @@ struct Inner {
 }
 
 impl Cluster {
-    /// Connects to a cluster, waiting up to 10 seconds for a coordinator to answer.
+    /// Connects to a cluster, waiting up to 10 seconds for a coordinator to respond.
     ///
     /// `coordinators` is a comma-separated list of `host:port`, each with an optional `http://`.
     ///
-    /// Cancel `stop` to shut down gracefully: training loops end as if the data had run out, and
+    /// Cancel `stop` to shut down gracefully: training loops stop as at the end of the data, and
     /// connecting, opening a job, defining variables and evaluating fail with [`Error::Stopped`].
+    ///
+    /// # Errors
+    /// Fails if an address is invalid, if no coordinator responds in time, or if called inside an
+    /// async runtime.
     pub fn connect(coordinators: &str, stop: CancellationToken) -> Result<Self> {
         Self::connect_timeout(coordinators, CONNECT_TIMEOUT, stop)
     }
@@ -42,6 +46,9 @@ impl Cluster {
     ///
     /// Waits up to `timeout` for the coordinators and, when a job is created, for one live server
     /// per replica.
+    ///
+    /// # Errors
+    /// Fails as [`Cluster::connect`] does.
     pub fn connect_timeout(
         coordinators: &str,
         timeout: Duration,
@@ -63,7 +70,7 @@ impl Cluster {
             .map_err(Error::Runtime)?;
         // Report an unreachable address now rather than in the first step.
         let with_timeout = coordinators.clone().with_deadline(timeout);
-        runtime.block_on(unless_told_to_stop(&stop, with_timeout.cluster()))?;
+        runtime.block_on(until_stopped(&stop, with_timeout.cluster()))?;
         Ok(Self { inner: Arc::new(Inner { runtime: Some(runtime), coordinators, timeout, stop }) })
     }
 
@@ -115,7 +122,7 @@ impl Cluster {
     where
         Error: From<E>,
     {
-        self.block_on(unless_told_to_stop(self.stop(), future))?
+        self.block_on(until_stopped(self.stop(), future))?
     }
 
     pub(crate) fn runtime(&self) -> &Runtime {
@@ -134,7 +141,7 @@ impl Cluster {
 }
 
 /// Runs a setup future, or returns [`Error::Stopped`] as soon as a stop signal arrives.
-async fn unless_told_to_stop<T, E>(
+async fn until_stopped<T, E>(
     stop: &CancellationToken,
     future: impl Future<Output = std::result::Result<T, E>>,
 ) -> Result<T>
@@ -142,7 +149,7 @@ where
     Error: From<E>,
 {
     tokio::select! {
-        joined = future => Ok(joined?),
+        result = future => Ok(result?),
         () = stop.cancelled() => Err(Error::Stopped),
     }
 }

@@ -40,8 +40,8 @@ pub(crate) async fn write(
         resume::status(coordinators, name).await?.map_or_else(Default::default, |job| job.labels);
     // Clear the parts left over from a longer description.
     let leftover = (parts.len()..PARTS_MAX).take_while(|n| labels.contains_key(&key(*n)));
-    let wanted = parts.iter().copied().enumerate().chain(leftover.map(|n| (n, "")));
-    for (n, part) in wanted {
+    let updates = parts.iter().copied().enumerate().chain(leftover.map(|n| (n, "")));
+    for (n, part) in updates {
         let key = key(n);
         if labels.get(&key).map_or("", String::as_str) != part {
             coordinators.label_job(job, &key, part, None).await.map_err(Error::from)?;

@@ -105,7 +105,7 @@ pub(crate) async fn restore(
     loop {
         let job = wait_until_settled(coordinators, name, uri).await?;
         let damaged = match &job {
-            Some(job) if !is_lost(job) => match loaded(coordinators, name).await? {
+            Some(job) if !is_lost(job) => match wait_until_loaded(coordinators, name).await? {
                 Some(damaged) => Some(damaged),
                 None => return Ok(()),
             },
@@ -211,7 +211,7 @@ async fn wait_until_settled(
 }
 
 /// Waits until all shards of a restored job are loaded, or one of them turns out to be corrupt.
-async fn loaded(
+async fn wait_until_loaded(
     coordinators: &Coordinators,
     name: &str,
 ) -> Result<Option<CorruptCheckpoint>, Error> {

@@ -110,7 +110,7 @@ pub(crate) struct NextTask {
 impl Tasks {
     /// Defines or joins the job's task queue and returns the job's position in it. `request_seq`
     /// numbers the session's requests.
-    pub(crate) async fn begin(
+    pub(crate) async fn join(
         coordinators: &Coordinators,
         session: &Session,
         read_options: &ReadOptions,
@@ -142,7 +142,7 @@ impl Tasks {
                 .as_ref()
                 .and_then(resume::restored_from)
                 .map(|(uri, name)| (name.to_owned(), uri.to_owned())),
-            done: leases.is_over(),
+            done: leases.is_finished(),
         };
         let state = State {
             leases,
@@ -179,7 +179,7 @@ impl Tasks {
                     self.wake_lease_loop.notify_one();
                     return Some(position);
                 }
-                Grant::NoneAvailable | Grant::Over => return None,
+                Grant::NoneAvailable | Grant::Finished => return None,
                 Grant::Wait => {}
             }
             self.wake_lease_loop.notify_one();
@@ -201,7 +201,7 @@ impl Tasks {
                     self.wake_lease_loop.notify_one();
                     return Some(NextTask { epoch, position });
                 }
-                Grant::Over => return None,
+                Grant::Finished => return None,
                 Grant::NoneAvailable | Grant::Wait => {}
             }
             self.wake_lease_loop.notify_one();
@@ -283,12 +283,12 @@ impl Tasks {
             if idle {
                 request.wait_ms = WAIT_MS;
             }
-            let reply = tokio::select! {
-                reply = coordinators.advance_task_queue(&request) => reply,
+            let response = tokio::select! {
+                response = coordinators.advance_task_queue(&request) => response,
                 () = self.interrupted(idle) => continue,
             };
-            match reply {
-                Ok(reply) => self.apply_response(&reply)?,
+            match response {
+                Ok(response) => self.apply_response(&response)?,
                 Err(error @ ClientError::Deadline { .. }) => {
                     tracing::warn!(%error, "task request timed out; continuing with the leased tasks");
                     sleep(REPORT_INTERVAL).await;
@@ -300,9 +300,9 @@ impl Tasks {
         (request.job, request.session) = (job.0, session.0);
         let coordinators = coordinators.clone().with_deadline(LEAVE_TIMEOUT);
         match coordinators.advance_task_queue(&request).await {
-            Ok(reply) => self.apply_response(&reply),
+            Ok(response) => self.apply_response(&response),
             // All tasks are done, so the final report is not needed.
-            Err(ClientError::NotFound { .. }) if self.state().leases.is_over() => Ok(()),
+            Err(ClientError::NotFound { .. }) if self.state().leases.is_finished() => Ok(()),
             Err(error @ ClientError::NotFound { .. }) => Err(error.into()),
             Err(error) => {
                 tracing::warn!(%error, "could not report the last completed tasks; they will be trained again");
@@ -338,7 +338,7 @@ impl Tasks {
     fn pause(&self) -> Pause {
         let state = self.state();
         let leases = &state.leases;
-        if state.closed || (leases.is_over() && !leases.has_unreported()) {
+        if state.closed || (leases.is_finished() && !leases.has_unreported()) {
             return Pause::Leave;
         }
         Pause::Until(match () {
@@ -357,16 +357,16 @@ impl Tasks {
         (state.leases.request(step_us, leave), idle)
     }
 
-    fn apply_response(&self, reply: &v1::AdvanceTaskQueueResponse) -> Result<()> {
+    fn apply_response(&self, response: &v1::AdvanceTaskQueueResponse) -> Result<()> {
         let mut state = self.state();
-        if let Some(view) = &reply.task_queue {
+        if let Some(view) = &response.task_queue {
             (state.finished_by, state.samples) = (view.finished_by, view.samples);
         }
-        let known = state.leases.answered(reply);
+        let applied = state.leases.apply_response(response);
         drop(state);
         self.response_received.notify_one();
         self.granted.notify_all();
-        known.map_err(|_| Error::JobRolledBack)
+        applied.map_err(|_| Error::JobRolledBack)
     }
 
     /// Returns when the current request should be abandoned: on close, which must not wait for a
@@ -397,11 +397,12 @@ fn plan(read_options: &ReadOptions, dataset: &dyn Dataset) -> Result<Plan> {
     let tasks = dataset.tasks()?;
     let mut seen = HashSet::new();
     if let Some(twice) = tasks.iter().find(|task| !seen.insert(*task)) {
-        return Err(Error::usage(format!("the training data lists the task {twice:?} twice")));
+        return Err(Error::usage(format!("the training data lists the task {twice} twice")));
     }
     let sum = tasks.iter().fold(0, |sum, task| {
         // Ignore the directory, which may differ between machines.
         let file = task.file.rsplit('/').next().unwrap_or_default();
+        // Checkpoints store this hash, so the `Debug` output of `Part` must not change.
         let text = format!("{file}\n{:?}\n{:?}", task.part, task.rows);
         text.bytes().fold(sum, |sum, byte| mix64(sum ^ u64::from(byte)))
     });
@@ -473,6 +474,6 @@ mod tests {
     #[test]
     fn zero_epochs_is_rejected() {
         let error = plan_of("1,0\n", 0).unwrap_err().to_string();
-        assert!(error.contains("passes"), "{error}");
+        assert!(error.contains("epochs"), "{error}");
     }
 }

@@ -128,6 +128,9 @@ impl Features {
     }
 
     /// Validates the features and resolves the table of each.
+    ///
+    /// # Errors
+    /// Fails if the features do not form a valid schema, or if one uses a table that was not given.
     pub fn layout(self) -> Result<Layout> {
         if let Some(method) = self.misused {
             return Err(Error::usage(format!(

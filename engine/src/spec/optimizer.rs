@@ -1,5 +1,5 @@
-//! Optimizer builders, such as `Adagrad::lr(0.05)` or `Adam::lr(1e-3).betas(0.9,
-//! 0.99).warm_up(1_000)`. The optimizers run on the servers.
+//! Optimizer builders, such as `Adagrad::lr(0.05)` or `Adam::lr(1e-3).warm_up(1_000)`.
+//! The optimizers run on the servers.
 
 use downpour_core::model::optimizer as core;
 use downpour_core::model::optimizer::{LrDecay, OptimizerSpec, Rule, Scaling, Schedule};

@@ -8,6 +8,9 @@ use crate::Result;
 /// [`Paths`], or a custom dataset in an `Arc`.
 pub trait Source {
     /// Opens the dataset for the columns of `schema`.
+    ///
+    /// # Errors
+    /// Fails if a path matches no file or a file cannot be read.
     fn open(self, schema: &Schema) -> Result<Arc<dyn Dataset>>;
 }
 

@@ -69,6 +69,9 @@ impl Table {
     }
 
     /// Validates this definition for a table named `name`, without contacting a cluster.
+    ///
+    /// # Errors
+    /// Fails if the name, the dimension, the initializer or the optimizer is invalid.
     pub fn validate(&self, name: &str) -> Result<()> {
         Ok(self.clone().spec(name).validate().map_err(downpour_client::Error::from)?)
     }

@@ -43,14 +43,13 @@ impl EvaluateBuilder {
     }
 
     /// Sets the batch size, in samples. Default: 4096.
-    pub fn batch_size(self, rows: usize) -> Self {
-        Self(self.0.batch_size(rows), self.1)
+    pub fn batch_size(self, samples: usize) -> Self {
+        Self(self.0.batch_size(samples), self.1)
     }
 
     /// Waits until earlier pushes are applied, then starts reading and pulling.
     ///
     /// # Errors
-    ///
     /// Returns [`Error::Usage`] if a training step of this job is open.
     pub fn start(mut self) -> Result<Evaluation> {
         let job = &self.0.job;
@@ -77,7 +76,6 @@ impl Evaluation {
     /// carries dense weights.
     ///
     /// # Errors
-    ///
     /// Returns [`Error::Stopped`] if the evaluation was canceled, because its metrics are partial.
     #[allow(
         clippy::should_implement_trait,

@@ -275,8 +275,8 @@ impl MetricsLogger {
     }
 
     /// Records acknowledged pushes.
-    pub(crate) fn finished(&mut self, finished: &[PushStats]) {
-        for push in finished {
+    pub(crate) fn acknowledged(&mut self, pushes: &[PushStats]) {
+        for push in pushes {
             self.window.staleness.add(push);
             self.staleness.add(push);
             let Some(rejection) = push.rejected else { continue };

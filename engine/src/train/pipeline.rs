@@ -20,7 +20,7 @@
 //!
 //! A checkpoint barrier contains only complete steps: no new step starts, and the session reaches
 //! the barrier once none is open. With dynamic sharding it contains only complete tasks, which
-//! [`crate::tasks`] ensures.
+//! `job::tasks` ensures.
 
 mod scheduler;
 
@@ -170,7 +170,7 @@ struct AckedStep {
     number: u64,
     batch: Batch,
     elapsed: Duration,
-    finished: PushStats,
+    stats: PushStats,
     round: Option<Contribution>,
     /// True if the round had already ended on some shard.
     late: bool,
@@ -209,7 +209,7 @@ impl TrainPipeline {
                 ignores_clocks,
                 at_barrier,
                 job_paused: self.session.paused(),
-                tasks_held: self.progress.is_suspended(),
+                tasks_suspended: self.progress.is_suspended(),
                 busy: busy.is_some(),
                 lookups: lookups.len(),
             });
@@ -237,9 +237,9 @@ impl TrainPipeline {
                 continue;
             }
             tokio::select! {
-                answer = clocks.start_step(), if plan.poll_clock => {
+                grant = clocks.start_step(), if plan.poll_clock => {
                     let accepting = self.ready.as_ref().is_some_and(|ready| !ready.is_closed());
-                    let counted = scheduler.on_grant(answer?, accepting);
+                    let counted = scheduler.on_grant(grant?, accepting);
                     finished.extend(counted.map(|step| self.complete_step(step)));
                 }
                 read = self.prepared.recv(), if plan.poll_reader => match read.transpose()? {
@@ -251,7 +251,7 @@ impl TrainPipeline {
                 // React to a barrier request even while waiting for the next batch.
                 () = self.session.wait_for_barrier_request(), if step_barriers && busy.is_some() && !at_barrier => {}
                 taken = self.session.start_work(), if step_barriers && plan.may_start && busy.is_none() => busy = Some(taken?),
-                () = closed(self.ready.as_ref()), if plan.wanted => scheduler.on_end(),
+                () = closed(self.ready.as_ref()), if plan.more_batches => scheduler.on_end(),
                 Some(loaded) = pulls.next() => {
                     let (mut loaded, step): (LoadedBatch, OpenStep) = loaded?;
                     loaded.clock = scheduler.on_pulled(step);
@@ -302,7 +302,7 @@ impl TrainPipeline {
         self.progress.complete(step.number, step.batch, step.elapsed);
         self.session.set_step_times(self.progress.step_times());
         drop(step.in_flight);
-        step.finished
+        step.stats
     }
 
     /// Returns an unused dense cache. There is one for each step between its pull and
@@ -325,18 +325,18 @@ impl TrainPipeline {
         &self,
         push: &Push,
         contribution: Option<&Contribution>,
-        read: Arc<Pulled>,
+        pulled: Arc<Pulled>,
     ) -> Result<PushTicket> {
-        let wanted = |variable: &VariableId| {
+        let is_pushed = |variable: &VariableId| {
             contribution.is_none_or(|one| !one.retry || one.round.variables.contains(variable))
         };
-        let rows = push.rows.iter().filter(|(variable, ..)| wanted(variable));
+        let rows = push.rows.iter().filter(|(variable, ..)| is_pushed(variable));
         let rows = rows.map(|(variable, keys, gradients)| RowGradients {
             variable: *variable,
             keys,
             gradients: gradients.into(),
         });
-        let dense = push.dense.iter().filter(|(variable, _)| wanted(variable));
+        let dense = push.dense.iter().filter(|(variable, _)| is_pushed(variable));
         let dense = dense.map(|(variable, gradients)| DenseTensor {
             variable: *variable,
             floats: gradients.into(),
@@ -348,7 +348,7 @@ impl TrainPipeline {
             dense: dense.collect(),
             values: Vec::new(),
             round,
-            read: Some(read),
+            read: Some(pulled),
         };
         Ok(self.session.push(&batch).await?)
     }
@@ -374,15 +374,15 @@ async fn load(
     let tables = prepared.layout.tables.iter().zip(&prepared.keys);
     let mut rows: Vec<Vec<f32>> =
         tables.map(|(table, keys)| vec![0.0; keys.len() * table.dim() as usize]).collect();
-    let mut wanted: Vec<TableRows> = (prepared.layout.tables.iter().zip(&prepared.keys))
+    let mut requests: Vec<TableRows> = (prepared.layout.tables.iter().zip(&prepared.keys))
         .zip(&mut rows)
         .filter(|((_, keys), _)| !keys.is_empty())
         .map(|((table, keys), values)| TableRows { variable: table.id(), keys, values })
         .collect();
-    let pulled = session.pull(&mut wanted, dense.as_mut()).await?;
+    let pulled = session.pull(&mut requests, dense.as_mut()).await?;
     let (pulled, since) = (Arc::new(pulled), Instant::now());
-    let open_steps = OpenStep { pulled, number, batch, since, ahead, round };
-    Ok((LoadedBatch { clock: 0, prepared, rows, dense, finished: Vec::new() }, open_steps))
+    let step = OpenStep { pulled, number, batch, since, ahead, round };
+    Ok((LoadedBatch { clock: 0, prepared, rows, dense, finished: Vec::new() }, step))
 }
 
 /// Waits until the push of `step` is acknowledged.
@@ -398,17 +398,17 @@ async fn acknowledged(
     let OpenStep { pulled, number, batch, since, ahead, round } = step;
     let staleness = staleness(&pulled, &outcome);
     let (stale_clocks, late) = (outcome.stale_clocks, outcome.late());
-    let finished = PushStats { staleness, stale_clocks, ahead, rejected };
+    let stats = PushStats { staleness, stale_clocks, ahead, rejected };
     let elapsed = since.elapsed();
-    Ok(AckedStep { number, batch, elapsed, finished, round, late, in_flight })
+    Ok(AckedStep { number, batch, elapsed, stats, round, late, in_flight })
 }
 
 fn staleness(pulled: &Pulled, outcome: &PushOutcome) -> f64 {
-    let overtaken = outcome.lsns.iter().filter_map(|(shard, lsn)| {
+    let records_between = outcome.lsns.iter().filter_map(|(shard, lsn)| {
         let seen = pulled.lsns.get(shard)?;
         // Do not count the push's own record.
         (seen.epoch() == lsn.epoch()).then(|| (lsn.count() - seen.count()).saturating_sub(1) as f64)
     });
-    let (count, sum) = overtaken.fold((0, 0.0), |(count, sum), one| (count + 1, sum + one));
+    let (count, sum) = records_between.fold((0, 0.0), |(count, sum), one| (count + 1, sum + one));
     if count == 0 { 0.0 } else { sum / f64::from(count) }
 }

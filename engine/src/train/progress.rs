@@ -33,7 +33,7 @@ pub(crate) struct Batch {
 /// Tracks the completed steps of a loop. Steps may complete out of order.
 pub(crate) struct Progress {
     first_clock: u64,
-    at: Position,
+    position: Position,
     /// Completed steps after the first incomplete one, by clock.
     ahead: BTreeMap<u64, Batch>,
     /// Tasks that are finished once all steps before the given clock are complete.
@@ -53,7 +53,7 @@ impl Progress {
     ) -> Self {
         Self {
             first_clock,
-            at: Position::default(),
+            position: Position::default(),
             ahead: BTreeMap::new(),
             after: BTreeMap::new(),
             steps_us: VecDeque::new(),
@@ -74,24 +74,24 @@ impl Progress {
 
     /// Records that the step at `clock` is complete and its push acknowledged. A task is done once
     /// all steps up to the one with its last row are complete.
-    pub(crate) fn complete(&mut self, clock: u64, batch: Batch, took: Duration) {
+    pub(crate) fn complete(&mut self, clock: u64, batch: Batch, elapsed: Duration) {
         if self.steps_us.len() == STEP_TIME_WINDOW {
             self.steps_us.pop_front();
         }
-        self.steps_us.push_back(took.as_micros() as u64);
+        self.steps_us.push_back(elapsed.as_micros() as u64);
         if let Some(tasks) = &self.tasks {
             tasks.set_step_time(self.step_times().p95_us);
         }
         self.ahead.insert(clock, batch);
         while let Some(batch) = self.ahead.remove(&self.clock()) {
-            self.at.batches += 1;
-            self.at.samples += batch.samples;
+            self.position.batches += 1;
+            self.position.samples += batch.samples;
             self.finish_tasks(&batch.last_rows);
             if let Some(rest) = self.after.remove(&self.clock()) {
                 self.finish_tasks(&rest);
             }
         }
-        self.position_tx.send_replace(self.at);
+        self.position_tx.send_replace(self.position);
     }
 
     /// Returns the step time percentiles for the coordinators, which show them to operators and use
@@ -116,7 +116,7 @@ impl Progress {
 
     /// Returns the clock of the first incomplete step.
     fn clock(&self) -> u64 {
-        self.first_clock + self.at.batches
+        self.first_clock + self.position.batches
     }
 
     fn finish_tasks(&self, tasks: &[LastRow]) {

@@ -20,9 +20,9 @@ use crate::{Error, Result};
 
 impl ReadOptions {
     fn options(&self, epoch: u64) -> BatchOptions {
-        let ReadOptions { batch_size: batch, shuffle_rows, seed, .. } = *self;
+        let ReadOptions { batch_size, shuffle_rows, seed, .. } = *self;
         let seed = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15).wrapping_add(epoch);
-        BatchOptions { batch_size: batch, shuffle_rows, seed }
+        BatchOptions { batch_size, shuffle_rows, seed }
     }
 }
 

@@ -23,7 +23,7 @@ use crate::{Error, NonFinite, Result};
 #[derive(Debug)]
 pub struct Step {
     /// The rows of each table, in the order of [`Layout::tables`].
-    pub embedding: Vec<Rows>,
+    pub rows: Vec<Rows>,
     /// How each feature is pooled from the rows of its table, in the order of [`Layout::features`].
     pub gathers: Vec<Gather>,
     /// The dense weights. `None` if there are none, and after the first step of an evaluation.
@@ -43,7 +43,7 @@ pub struct DenseWeights {
 /// State shared by all steps of a loop.
 #[derive(Debug)]
 pub(crate) struct Context {
-    /// True if gradients are required.
+    /// True for a training loop, false for an evaluation.
     pub(crate) trains: bool,
     pub(crate) on_nonfinite: OnNonFinite,
     pub(crate) metrics: Mutex<MetricsLogger>,
@@ -86,7 +86,7 @@ impl Step {
             .collect();
         let weights =
             loaded.dense.map(|cache| DenseWeights { cache: Some(cache), caches: caches.clone() });
-        Self { embedding: rows, gathers, weights, layout, batch, guard }
+        Self { rows, gathers, weights, layout, batch, guard }
     }
 
     /// Returns the number of steps that this worker finished before this one. If the loop joined a
@@ -116,6 +116,9 @@ impl Step {
 
     /// Pulls rows for keys that are not in the batch, such as sampled negatives. Each key is pulled
     /// once, and the returned [`Gather`] arranges the rows in the order of `keys`.
+    ///
+    /// # Errors
+    /// Fails if the pull fails or the loop has ended.
     pub fn lookup(&self, table: &TableHandle, keys: &[u64]) -> Result<(Rows, Gather)> {
         Rows::fetch(table, keys, |keys| {
             let (reply, response) = oneshot::channel();
@@ -127,10 +130,11 @@ impl Step {
         })
     }
 
-    /// Returns true if `loss` is finite. Call this to avoid the backward pass of a bad step.
+    /// Returns true if `loss` is finite. Call this to skip the backward pass if it is not.
     ///
-    /// Otherwise applies the loop's [`OnNonFinite`] policy: fails with [`Error::NonFinite`], or
-    /// returns false, in which case the step must be dropped.
+    /// # Errors
+    /// A non-finite loss is handled by the loop's [`OnNonFinite`] policy: this either fails with
+    /// [`Error::NonFinite`] or returns false, in which case the step must be dropped.
     pub fn check_loss(&self, loss: f64) -> Result<bool> {
         if !loss.is_finite() {
             self.reject("loss", loss)?;
@@ -138,18 +142,22 @@ impl Step {
         Ok(loss.is_finite())
     }
 
-    fn reject(&self, what: &str, loss: f64) -> Result<()> {
+    fn reject(&self, name: &str, loss: f64) -> Result<()> {
         let fault =
-            NonFinite { name: what.into(), loss, clock: self.clock(), batch: self.batch.clone() };
+            NonFinite { name: name.into(), loss, clock: self.clock(), batch: self.batch.clone() };
         self.guard.context.on_nonfinite.decide(fault, &self.guard.context.metrics)
     }
 
     /// Finishes the step and pushes its gradients in the background, without copying them.
     /// [`Steps::next`](super::Steps::next) reports a failed push.
     ///
-    /// `loss` is only logged. Each table may appear once in `tables`: combine the gradients of
-    /// lookups with [`TableGradient::merge`]. Variables without a gradient are not updated. If the
-    /// loss or a gradient is not finite, the loop's [`OnNonFinite`] policy applies.
+    /// `loss` is only logged. Each table may appear once in `table_gradients`: combine the
+    /// gradients of lookups with [`TableGradient::merge`]. Each dense gradient is row-major and has
+    /// the shape of its variable. Variables without a gradient are not updated.
+    ///
+    /// # Errors
+    /// Fails for a step of an evaluation. If the loss or a gradient is not finite, the loop's
+    /// [`OnNonFinite`] policy applies.
     pub fn push(
         self,
         loss: f64,
@@ -184,8 +192,8 @@ impl Step {
         let samples = if not_finite.is_none() { self.batch.rows() as u64 } else { 0 };
         let record = StepRecord { clock: push.clock, samples, loss, tables, dense };
         self.guard.context.metrics.lock().step(&record);
-        if let Some(what) = not_finite {
-            return self.reject(&what, loss);
+        if let Some(name) = not_finite {
+            return self.reject(&name, loss);
         }
         self.guard.push(push);
         Ok(())

@@ -56,9 +56,9 @@ impl Model for Script {
         let inputs = [IValue::TensorList(pooled(step)), IValue::Tensor(step.dense())];
         match module.forward_is(&inputs)? {
             IValue::Tensor(logits) => as_labels(&logits),
-            other => Err(Error::usage(format!(
-                "--model-file: forward(features: List[Tensor], dense: Tensor) must return a tensor, not {other:?}"
-            ))),
+            _ => Err(Error::usage(
+                "--model-file: forward(features: List[Tensor], dense: Tensor) must return a tensor",
+            )),
         }
     }
 }

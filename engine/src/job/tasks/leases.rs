@@ -24,7 +24,7 @@ pub(super) struct TaskLeases {
     request_seq: Arc<AtomicU64>,
     /// The sequence number of this loop's latest request. `answered` is that of the latest answered
     /// one.
-    turn: u64,
+    sequence: u64,
     answered: u64,
     /// Started tasks that the reader has not taken yet.
     queue: BTreeSet<u32>,
@@ -55,7 +55,7 @@ pub(super) enum Grant {
     /// The reader must wait for a response and try again.
     Wait,
     /// All epochs are complete.
-    Over,
+    Finished,
 }
 
 /// The response is from a different task queue, so the worker cannot continue.
@@ -66,14 +66,14 @@ impl TaskLeases {
     /// Creates the state. The coordinators ignore requests whose sequence number does not increase,
     /// so all loops of a session share `request_seq`.
     pub(super) fn new(view: &v1::TaskQueueView, request_seq: &Arc<AtomicU64>) -> Self {
-        let turn = request_seq.load(Ordering::Relaxed);
+        let sequence = request_seq.load(Ordering::Relaxed);
         Self {
             request_seq: request_seq.clone(),
             generation: view.generation,
             epoch: view.epoch,
             epochs: view.plan.as_ref().map_or(0, |plan| plan.epochs),
-            turn,
-            answered: turn,
+            sequence,
+            answered: sequence,
             queue: BTreeSet::new(),
             releasing: BTreeSet::new(),
             open: BTreeSet::new(),
@@ -86,21 +86,21 @@ impl TaskLeases {
         }
     }
 
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_finished(&self) -> bool {
         self.epoch >= self.epochs
     }
 
     /// Returns the next task for the reader. If there is none, the next request asks for one.
     pub(super) fn take(&mut self) -> Grant {
-        if self.is_over() {
-            return Grant::Over;
+        if self.is_finished() {
+            return Grant::Finished;
         }
         if let Some(position) = self.queue.pop_first() {
             self.waiting_since = None;
             self.open.insert(position);
             return Grant::Task { epoch: self.epoch, position };
         }
-        let since = *self.waiting_since.get_or_insert(self.turn);
+        let since = *self.waiting_since.get_or_insert(self.sequence);
         // Trust only a response to a request sent after the reader started waiting.
         if self.none_available && self.answered > since {
             Grant::NoneAvailable
@@ -138,7 +138,7 @@ impl TaskLeases {
 
     /// Returns true if the reader will soon run out of tasks and more may be available.
     pub(super) fn is_running_low(&self) -> bool {
-        !self.is_over()
+        !self.is_finished()
             && !self.slow
             && (self.queue.len() as u32) < STARTED_AHEAD
             && (self.leased || !self.none_available)
@@ -146,13 +146,13 @@ impl TaskLeases {
 
     /// Returns true if the worker can only wait, for other workers or for its in-flight steps.
     pub(super) fn is_idle(&self) -> bool {
-        let knows = self.waiting_since.is_some_and(|since| self.answered > since);
-        knows && self.none_available && self.done.is_empty()
+        let confirmed = self.waiting_since.is_some_and(|since| self.answered > since);
+        confirmed && self.none_available && self.done.is_empty()
     }
 
     /// Builds the next request, which reports completed tasks and asks for new ones.
     pub(super) fn request(&mut self, step_us: u64, leave: bool) -> v1::AdvanceTaskQueueRequest {
-        self.turn = self.request_seq.fetch_add(1, Ordering::Relaxed) + 1;
+        self.sequence = self.request_seq.fetch_add(1, Ordering::Relaxed) + 1;
         self.reported = self.done.len().min(LEASED_MAX as usize);
         // While a straggler has something to read, it releases the tasks that it has not begun.
         if self.slow && self.waiting_since.is_none() && !self.open.is_empty() {
@@ -168,7 +168,7 @@ impl TaskLeases {
         };
         v1::AdvanceTaskQueueRequest {
             generation: self.generation,
-            sequence: self.turn,
+            sequence: self.sequence,
             epoch: self.epoch,
             done: self.done[..self.reported].to_vec(),
             returned: self.releasing.iter().copied().collect(),
@@ -181,14 +181,14 @@ impl TaskLeases {
     }
 
     /// Applies the response to the latest request.
-    pub(super) fn answered(
+    pub(super) fn apply_response(
         &mut self,
-        reply: &v1::AdvanceTaskQueueResponse,
+        response: &v1::AdvanceTaskQueueResponse,
     ) -> Result<(), TaskQueueChanged> {
-        let view = reply.task_queue.as_ref().filter(|view| view.generation == self.generation);
+        let view = response.task_queue.as_ref().filter(|view| view.generation == self.generation);
         let view = view.ok_or(TaskQueueChanged)?;
         self.done.drain(..self.reported);
-        (self.reported, self.answered) = (0, self.turn);
+        (self.reported, self.answered) = (0, self.sequence);
         if view.epoch != self.epoch {
             // The epoch has ended, so all its tasks are done.
             self.open.clear();
@@ -199,9 +199,9 @@ impl TaskLeases {
         let untrained = |position: &u32| {
             !self.open.contains(position) && self.done.iter().all(|done| done.position != *position)
         };
-        self.queue = reply.started.iter().copied().filter(untrained).collect();
-        self.leased = !reply.ahead.is_empty();
-        self.slow = reply.slow;
+        self.queue = response.started.iter().copied().filter(untrained).collect();
+        self.leased = !response.ahead.is_empty();
+        self.slow = response.slow;
         // A worker at the limit of started tasks cannot start a leased one until it completes some.
         let full = self.open.len() >= LEASED_MAX as usize;
         // A request that releases tasks does not ask for any.
@@ -224,7 +224,7 @@ mod tests {
         v1::TaskQueueView { generation: 7, plan: Some(plan), epoch, pending, ..Default::default() }
     }
 
-    fn reply(
+    fn response(
         epoch: u64,
         pending: u32,
         started: &[u32],
@@ -253,17 +253,17 @@ mod tests {
         assert_eq!(leases.take(), Grant::Wait);
         let request = leases.request(0, false);
         assert_eq!((request.sequence, request.started, request.ahead), (1, 2, 2));
-        leases.answered(&reply(0, 5, &[0, 1], &[2, 3])).unwrap();
+        leases.apply_response(&response(0, 5, &[0, 1], &[2, 3])).unwrap();
         assert_eq!((leases.take(), leases.take(), leases.take()), (task(0), task(1), Grant::Wait));
         assert_eq!(leases.request(0, false).started, 4, "two are open");
-        leases.answered(&reply(0, 5, &[0, 1, 2, 3], &[])).unwrap();
+        leases.apply_response(&response(0, 5, &[0, 1, 2, 3], &[])).unwrap();
         leases.done(done(0));
         assert_eq!(leases.take(), task(2));
         // The response to a request sent before the task was done still lists it.
         let request = leases.request(0, false);
         assert_eq!((request.done.len(), request.started), (1, 4));
         leases.done(done(1));
-        leases.answered(&reply(0, 5, &[1, 2, 3], &[])).unwrap();
+        leases.apply_response(&response(0, 5, &[1, 2, 3], &[])).unwrap();
         assert_eq!((leases.take(), leases.take()), (task(3), Grant::Wait));
         assert_eq!(leases.request(0, false).done, [done(1)]);
     }
@@ -272,35 +272,35 @@ mod tests {
     fn only_a_fresh_response_reports_no_tasks() {
         let mut leases = TaskLeases::new(&view(0, 9), &Arc::default());
         leases.request(0, false);
-        leases.answered(&reply(0, 0, &[], &[])).unwrap();
+        leases.apply_response(&response(0, 0, &[], &[])).unwrap();
         assert_eq!(leases.take(), Grant::Wait, "the response predates the wait");
         assert!(
             leases.is_reader_waiting() && !leases.is_idle(),
             "the next request must not be delayed"
         );
         leases.request(0, false);
-        leases.answered(&reply(0, 0, &[], &[])).unwrap();
+        leases.apply_response(&response(0, 0, &[], &[])).unwrap();
         assert!(leases.is_idle());
         assert_eq!((leases.take(), leases.take()), (Grant::NoneAvailable, Grant::NoneAvailable));
         leases.request(0, false);
-        leases.answered(&reply(1, 7, &[0, 1], &[])).unwrap();
+        leases.apply_response(&response(1, 7, &[0, 1], &[])).unwrap();
         assert_eq!(leases.take(), Grant::Task { epoch: 1, position: 0 });
-        leases.answered(&reply(2, 0, &[], &[])).unwrap();
-        assert_eq!(leases.take(), Grant::Over);
+        leases.apply_response(&response(2, 0, &[], &[])).unwrap();
+        assert_eq!(leases.take(), Grant::Finished);
     }
 
     #[test]
     fn lost_response_neither_loses_nor_repeats_a_task() {
         let mut leases = TaskLeases::new(&view(0, 9), &Arc::default());
         leases.request(0, false);
-        leases.answered(&reply(0, 5, &[0, 1], &[])).unwrap();
+        leases.apply_response(&response(0, 5, &[0, 1], &[])).unwrap();
         leases.take();
         leases.done(done(0));
         assert_eq!(leases.request(0, false).done.len(), 1);
         // The response is lost.
         let again = leases.request(0, false);
         assert_eq!((again.done, again.sequence), (vec![done(0)], 3));
-        leases.answered(&reply(0, 5, &[1], &[])).unwrap();
+        leases.apply_response(&response(0, 5, &[1], &[])).unwrap();
         assert!(!leases.has_unreported());
         leases.done(done(0));
         assert!(!leases.has_unreported(), "the task is no longer open");
@@ -310,13 +310,13 @@ mod tests {
     fn straggler_starts_a_task_only_when_it_has_none() {
         let mut leases = TaskLeases::new(&view(0, 9), &Arc::default());
         leases.request(0, false);
-        let slow = v1::AdvanceTaskQueueResponse { slow: true, ..reply(0, 5, &[0], &[]) };
-        leases.answered(&slow).unwrap();
+        let slow = v1::AdvanceTaskQueueResponse { slow: true, ..response(0, 5, &[0], &[]) };
+        leases.apply_response(&slow).unwrap();
         leases.take();
         assert!(!leases.is_running_low());
         let request = leases.request(0, false);
         assert_eq!((request.started, request.ahead), (1, 0));
-        leases.answered(&slow).unwrap();
+        leases.apply_response(&slow).unwrap();
         leases.take();
         assert_eq!(leases.request(0, false).started, 2);
     }
@@ -326,12 +326,12 @@ mod tests {
         let mut leases = TaskLeases::new(&view(0, 9), &Arc::default());
         let slow = |started: &[u32]| v1::AdvanceTaskQueueResponse {
             slow: true,
-            ..reply(0, 5, started, &[])
+            ..response(0, 5, started, &[])
         };
         leases.request(0, false);
-        leases.answered(&slow(&[0, 1, 2])).unwrap();
+        leases.apply_response(&slow(&[0, 1, 2])).unwrap();
         assert!(leases.request(0, false).returned.is_empty(), "the reader has no open task");
-        leases.answered(&slow(&[0, 1, 2])).unwrap();
+        leases.apply_response(&slow(&[0, 1, 2])).unwrap();
         assert_eq!(leases.take(), task(0));
         let request = leases.request(0, false);
         assert_eq!((request.returned, request.started), (vec![1, 2], 1));
@@ -339,11 +339,11 @@ mod tests {
         assert_eq!(leases.take(), Grant::Wait);
         let again = leases.request(0, false);
         assert_eq!((again.returned, again.started), (vec![1, 2], 1));
-        leases.answered(&slow(&[0])).unwrap();
+        leases.apply_response(&slow(&[0])).unwrap();
         assert_eq!(leases.take(), Grant::Wait, "no task was requested");
         let request = leases.request(0, false);
         assert_eq!((request.returned, request.started), (vec![], 2));
-        leases.answered(&slow(&[0, 1])).unwrap();
+        leases.apply_response(&slow(&[0, 1])).unwrap();
         assert_eq!(leases.take(), task(1));
     }
 
@@ -413,7 +413,7 @@ mod tests {
                         }
                         apply_request(&mut task_queue, *session, &request);
                         if action != 5 {
-                            leases.answered(&response_for(&task_queue, *session)).unwrap();
+                            leases.apply_response(&response_for(&task_queue, *session)).unwrap();
                         }
                     }
                 }
@@ -427,17 +427,19 @@ mod tests {
     fn worker_at_task_limit_does_not_wait_for_more() {
         let mut leases = TaskLeases::new(&view(0, 9), &Arc::default());
         let started: Vec<u32> = (0..LEASED_MAX).collect();
-        let full = reply(0, 5, &started, &[LEASED_MAX, LEASED_MAX + 1]);
+        let full = response(0, 5, &started, &[LEASED_MAX, LEASED_MAX + 1]);
         leases.request(0, false);
-        leases.answered(&full).unwrap();
+        leases.apply_response(&full).unwrap();
         started.iter().for_each(|&position| assert_eq!(leases.take(), task(position)));
         assert_eq!(leases.take(), Grant::Wait);
         leases.request(0, false);
-        leases.answered(&full).unwrap();
+        leases.apply_response(&full).unwrap();
         assert_eq!(leases.take(), Grant::NoneAvailable);
         leases.done(done(0));
         leases.request(0, false);
-        leases.answered(&reply(0, 5, &[&started[1..], &[LEASED_MAX]].concat(), &[])).unwrap();
+        leases
+            .apply_response(&response(0, 5, &[&started[1..], &[LEASED_MAX]].concat(), &[]))
+            .unwrap();
         assert_eq!(leases.take(), task(LEASED_MAX));
     }
 
@@ -449,7 +451,7 @@ mod tests {
         let mut second = TaskLeases::new(&view(0, 9), &request_seq);
         assert_eq!(second.take(), Grant::Wait);
         assert_eq!(second.request(0, false).sequence, 3);
-        second.answered(&reply(0, 0, &[], &[])).unwrap();
+        second.apply_response(&response(0, 0, &[], &[])).unwrap();
         assert_eq!(second.take(), Grant::NoneAvailable);
     }
 
@@ -457,9 +459,9 @@ mod tests {
     fn response_from_another_task_queue_is_an_error() {
         let mut leases = TaskLeases::new(&view(0, 9), &Arc::default());
         leases.request(0, false);
-        let mut other = reply(0, 9, &[0], &[]);
+        let mut other = response(0, 9, &[0], &[]);
         other.task_queue.as_mut().unwrap().generation = 8;
-        assert_eq!(leases.answered(&other), Err(TaskQueueChanged));
-        assert_eq!(leases.answered(&Default::default()), Err(TaskQueueChanged));
+        assert_eq!(leases.apply_response(&other), Err(TaskQueueChanged));
+        assert_eq!(leases.apply_response(&Default::default()), Err(TaskQueueChanged));
     }
 }

@@ -20,7 +20,7 @@ pub(super) struct Conditions {
     /// An operator has paused the job.
     pub(super) job_paused: bool,
     /// Task leasing is suspended for a checkpoint barrier.
-    pub(super) tasks_held: bool,
+    pub(super) tasks_suspended: bool,
     /// The driver has the guard that makes a checkpoint barrier wait for its steps.
     pub(super) busy: bool,
     /// The number of lookups in flight.
@@ -40,7 +40,7 @@ pub(super) struct Plan {
     /// A batch to pull now, with the grant for its step.
     pub(super) pull: Option<(PendingBatch, StepInfo)>,
     /// More batches may follow.
-    pub(super) wanted: bool,
+    pub(super) more_batches: bool,
     /// The pipeline has capacity for a step, but a pause or a checkpoint barrier blocks it.
     pub(super) blocked: bool,
     /// The pipeline has capacity for a step, and no pause or checkpoint barrier blocks it.
@@ -63,27 +63,28 @@ pub(super) struct Scheduler {
     number: u64,
     /// The number of pulls in flight.
     pulls: usize,
-    // Keyed by clock.
+    /// The steps that the caller has, by clock.
     open_steps: BTreeMap<u64, OpenStep>,
     /// The number of pushes in flight.
     pushes: usize,
     /// The reader has finished, or the caller accepts no more steps.
     ended: bool,
     commands_closed: bool,
-    /// The previous value of [`Plan::hold`], used to log changes.
+    /// The previous value of [`Plan::blocked`], used to log changes.
     was_blocked: bool,
-    // True while the reader has no batches until steps of this or other workers finish.
+    /// True while the reader has no batches until steps of this or other workers finish.
     paused: bool,
-    // The next batch, either new or dropped from its round, until it may start.
+    /// The next batch, either new or dropped from its round, until it may start.
     waiting: Option<PendingBatch>,
-    // The clock table's grant for that batch. `None` if it must still be requested.
+    /// The clock table's grant for that batch. `None` if it must still be requested.
     grant: Option<StepInfo>,
     /// Steps contribute to synchronous rounds.
     rounds: bool,
-    // The last pushed step, until its round ends.
+    /// The last pushed step, until its round ends.
     in_round: Option<AckedStep>,
-    // Learning rate schedules follow the highest clock of any push, so adopt the job's clock.
-    // Otherwise the schedule would stall until this worker catches up.
+    /// True until the first pull, which advances the clock to the job's. Learning rate schedules
+    /// follow the highest clock of any push, so they would otherwise stall until this worker
+    /// catches up.
     adopt_job_clock: bool,
 }
 
@@ -111,18 +112,18 @@ impl Scheduler {
         let starved = self.paused && self.waiting.is_none();
         let blocker = match () {
             () if self.rounds => Blocker::Round,
-            () if starved && self.pulls == 0 && !now.tasks_held => Blocker::Epoch,
+            () if starved && self.pulls == 0 && !now.tasks_suspended => Blocker::Epoch,
             () => Blocker::None,
         };
-        let wanted = !self.ended || self.waiting.is_some();
+        let more_batches = !self.ended || self.waiting.is_some();
         let in_round = self.in_round.is_some();
         let drained = self.open() == 0 && !in_round;
         // In rounds, the last step's batch may need to be retried.
         let all_delivered = if self.rounds { drained } else { self.pulls == 0 };
         let quiescent = self.pulls + self.pushes + now.lookups == 0;
         let depth = if self.rounds { 1 } else { self.depth };
-        let next = wanted && self.open() < depth && (quiescent || !self.in_order);
-        let blocked = next && (now.job_paused || now.at_barrier);
+        let has_capacity = more_batches && self.open() < depth && (quiescent || !self.in_order);
+        let blocked = has_capacity && (now.job_paused || now.at_barrier);
         if std::mem::replace(&mut self.was_blocked, blocked) != blocked {
             let clock = self.clock;
             if blocked {
@@ -132,11 +133,11 @@ impl Scheduler {
                     "the job is paused"
                 };
                 tracing::info!(clock, "{reason}; waiting before the next step");
-            } else if wanted {
+            } else if more_batches {
                 tracing::info!(clock, "continuing with the next step");
             }
         }
-        let pull = next && !blocked && (now.busy || !self.step_barriers);
+        let pull = has_capacity && !blocked && (now.busy || !self.step_barriers);
         // While no more batches are pulled, open steps must still finish, also in in-order mode.
         let in_turn = !self.in_order || (quiescent && (!pull || self.paused));
         let poll_commands = !self.commands_closed && !self.open_steps.is_empty() && in_turn;
@@ -151,13 +152,13 @@ impl Scheduler {
         self.pulls += usize::from(work.is_some());
         Plan {
             blocker,
-            exhausted: !wanted && all_delivered,
-            done: quiescent && !next && !poll_commands && !in_round,
+            exhausted: !more_batches && all_delivered,
+            done: quiescent && !has_capacity && !poll_commands && !in_round,
             idle,
             pull: work.map(|work| (work, self.grant.take().unwrap_or_default())),
-            wanted,
+            more_batches,
             blocked,
-            may_start: next && !blocked,
+            may_start: has_capacity && !blocked,
             poll_clock: in_round || (pull && self.waiting.is_some()),
             poll_reader: pull && self.waiting.is_none() && !in_round,
             poll_commands,
@@ -166,12 +167,12 @@ impl Scheduler {
 
     /// Records permission to start a step. Returns the previous step if its round counted it.
     /// Otherwise its batch is trained again, provided that the caller is still `accepting` steps.
-    pub(super) fn on_grant(&mut self, answer: StepInfo, accepting: bool) -> Option<AckedStep> {
-        self.rounds = answer.consistency.backup_workers().is_some();
-        let dropped = answer.counted == Some(false);
+    pub(super) fn on_grant(&mut self, grant: StepInfo, accepting: bool) -> Option<AckedStep> {
+        self.rounds = grant.consistency.backup_workers().is_some();
+        let dropped = grant.counted == Some(false);
         // Steps that started before the switch to rounds must finish first. The grant is then
         // requested again.
-        self.grant = (!self.rounds || self.open() == 0).then_some(answer);
+        self.grant = (!self.rounds || self.open() == 0).then_some(grant);
         match self.in_round.take()? {
             AckedStep { number, round: Some(Contribution { prepared, .. }), .. } if dropped => {
                 // If the caller has stopped, leave the batch to other workers.
