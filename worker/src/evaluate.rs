@@ -7,6 +7,20 @@ use crate::tensor::dense::floats;
 use crate::{Features, Job, Report, Result, Source, Step, engine, handle_signals};
 
 /// A builder for an evaluation, returned by [`Job::evaluation`].
+///
+/// # Example
+///
+/// ```no_run
+/// # use downpour::{Features, Job, Parquet, Result, Step};
+/// # fn test(job: &Job, features: Features, logits: impl Fn(&Step) -> tch::Tensor) -> Result<()> {
+/// let evaluation = job.evaluation(Parquet::glob("test/*.parquet"), features).batch_size(8192);
+/// let report = evaluation.run(|step| Ok(logits(step)))?;
+/// if let Some(auc) = report.auc {
+///     println!("AUC: {auc:.4}");
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[must_use = "call `run`"]
 pub struct EvaluateBuilder {
     inner: engine::EvaluateBuilder,

@@ -19,6 +19,14 @@ use crate::{
 ///
 /// All calls in this crate block the calling thread. Calls from inside an async runtime fail with
 /// [`EngineError::InsideRuntime`](crate::EngineError::InsideRuntime).
+///
+/// # Example
+///
+/// ```no_run
+/// let cluster = downpour::Cluster::connect("10.0.0.1:7070,10.0.0.2:7070")?;
+/// let job = cluster.job("ctr").replicas(2).open()?;
+/// # Ok::<(), downpour::Error>(())
+/// ```
 #[derive(Clone)]
 pub struct Cluster {
     inner: engine::Cluster,
@@ -101,6 +109,23 @@ impl JobBuilder {
 
 /// A handle to a job that this process has joined. It is cheap to clone, and all clones share one
 /// session.
+///
+/// # Example
+///
+/// ```no_run
+/// use downpour::{Adam, Cluster, Table};
+/// use tch::{Device, nn};
+///
+/// let job = Cluster::connect("127.0.0.1:7070")?.job("ctr").open()?;
+/// let items = job.table("item", Table::dim(16))?;
+/// let vars = nn::VarStore::new(Device::Cpu);
+/// let net = nn::linear(vars.root(), 16, 1, Default::default());
+/// job.dense("net", &vars, Adam::lr(1e-3))?;
+///
+/// let embeddings = job.rows(&items, &[items.key("42"), items.key("43")])?; // [2, 16]
+/// job.finish()?;
+/// # Ok::<(), downpour::Error>(())
+/// ```
 #[derive(Clone)]
 pub struct Job {
     pub(crate) inner: engine::Job,

@@ -22,6 +22,22 @@ use crate::{Error, Job, Result, TableHandle, engine};
 /// A step must stay on the thread that got it from [`Steps::next`](crate::Steps::next), where
 /// autograd records. Dropping a step skips it if the loop continues. Its `f32` tensors are on the
 /// loop's device.
+///
+/// # Example
+///
+/// ```no_run
+/// # fn train(step: downpour::Step) -> downpour::Result<()> {
+/// use tch::{Kind, Reduction};
+///
+/// let (users, items) = (step.embedding("user_id"), step.embedding("item_id")); // [batch, dim]
+/// let ratings = (users * items).sum_dim_intlist(1, false, Kind::Float); // [batch]
+/// let loss = ratings.mse_loss(&step.labels(), Reduction::Mean);
+/// let mut grads = step.backward(&loss)?;
+/// grads.clip_norm(10.0);
+/// grads.push()?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct Step {
     inner: engine::Step,

@@ -10,6 +10,21 @@ use crate::{
 };
 
 /// A builder for a training loop, returned by [`Job::train`].
+///
+/// # Example
+///
+/// ```no_run
+/// # use downpour::{Features, Job, Parquet, Result, Step};
+/// # fn train(job: &Job, features: Features, loss: impl Fn(&Step) -> tch::Tensor) -> Result<()> {
+/// let data = Parquet::glob("train/*.parquet");
+/// let mut steps = job.train(data, features).batch_size(512).epochs(3).pipeline_depth(2).start()?;
+/// while let Some(step) = steps.next()? {
+///     let loss = loss(&step);
+///     step.backward(&loss)?.push()?;
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[must_use = "call `start`"]
 pub struct TrainBuilder {
     inner: engine::TrainBuilder,

@@ -13,6 +13,19 @@ use crate::{Error, Result};
 /// [`Features::raw`] for columns that already hold keys. A missing value or an empty list embeds to
 /// a zero vector and creates no row. For crosses, buckets and other transforms, use a schema file
 /// with [`Features::from_schema`].
+///
+/// # Example
+///
+/// ```no_run
+/// # use downpour_engine::{Features, Pooling, TableHandle};
+/// # fn define(users: TableHandle, items: TableHandle) {
+/// let features = Features::new()
+///     .one("user_id", &users) // [batch, dim]
+///     .bag("last_items", &items, Pooling::Mean) // [batch, dim]
+///     .dense(["price", "hour"]) // [batch, 2]
+///     .label("click"); // [batch]
+/// # }
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct Features {
     spec: Spec,

@@ -10,10 +10,21 @@ use downpour_data::Salt;
 use super::Adagrad;
 use crate::Result;
 
-/// The definition of an embedding table, such as `Table::dim(16).optimizer(Adagrad::lr(0.05))`.
+/// The definition of an embedding table.
 ///
 /// A table maps 64-bit keys to rows and grows on demand. A key reads as its initial value until its
 /// first push, which creates the row.
+///
+/// # Example
+///
+/// ```no_run
+/// # use downpour_engine::{Adagrad, Init, Job, Result, Table};
+/// # fn define(job: &Job) -> Result<()> {
+/// let init = Init::Normal { mean: 0.0, std: 0.1 };
+/// let items = job.table("item", Table::dim(16).optimizer(Adagrad::lr(0.05)).init(init))?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Debug)]
 pub struct Table {
     dim: u32,
