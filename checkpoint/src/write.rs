@@ -111,7 +111,7 @@ impl ShardWriter {
                 self.stage = Stage::Open(Box::new(Open::new(head, self.scratch.clone())));
             }
             (Chunk::Sessions(sessions), Stage::Open(open)) => {
-                open.head.add_sessions(sessions.sessions)
+                open.head.add_sessions(sessions.sessions);
             }
             // Contributions are not stored. Their round is over by the time the file is loaded:
             // either all sessions have ended, or the shard has missed the end of the round.

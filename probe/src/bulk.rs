@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use downpour_client::{PushBatch, PushTicket, RowGradients, Session, TableRows};
 use downpour_core::hash::mix64;
 use downpour_core::id::VariableId;

@@ -19,7 +19,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "N", overrides_with = "seeds")]
     pub(crate) seed: Option<u64>,
     /// Instead of random faults, crash one party of a shard move at one point, for example
-    /// `new@after-cut`, or `all` for each party at each point
+    /// `new@after-join`, or `all` for each party at each point
     #[arg(long, value_name = "PARTY@POINT", value_parser = parse_crashes)]
     crash: Option<Crashes>,
     /// Enable a planted bug that the simulation must find (see docs/internals/simulation.md)

@@ -146,7 +146,7 @@ pub(crate) async fn restore(
         match result {
             Ok(()) | Err(Error::Rejected { code: RejectionKind::AlreadyExists, .. }) => {}
             Err(Error::Rejected { code: RejectionKind::Conflict, .. }) => {
-                sleep(POLL_INTERVAL).await
+                sleep(POLL_INTERVAL).await;
             }
             Err(error) => return Err(error),
         }

@@ -9,8 +9,6 @@ use bytes::BytesMut;
 use downpour_core::hash::mix64;
 use downpour_core::routing::shard_of;
 use downpour_proto::tensor::{KEY_BYTES, Keys};
-use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::baseline::Baseline;
@@ -217,8 +215,11 @@ fn run_threads(args: &Args, store: &dyn Store) -> Vec<Vec<f64>> {
 
 fn run_thread(args: &Args, store: &dyn Store, thread: u32, barrier: &Barrier) -> [Vec<f64>; 4] {
     let dim = args.dim as usize;
-    let mut rng = SplitMix64::seed_from_u64(mix64(args.seed ^ mix64(u64::from(thread) + 1)));
-    let mut random = || rng.next_u64();
+    let mut state = mix64(args.seed ^ mix64(u64::from(thread) + 1));
+    let mut random = || {
+        state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        mix64(state)
+    };
     let batches: Vec<Batch> = (0..args.batches).map(|_| Batch::new(args, &mut random)).collect();
     let mut baseline = Baseline::new(args.rows as usize, dim);
     let gradients = gradients(args.batch as usize * dim);
