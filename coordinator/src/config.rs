@@ -10,11 +10,11 @@ use downpour_node::config::{Common, Options, Problem, check_host_port};
 use serde::{Deserialize, Serialize};
 
 use crate::leader::balance::AUTO_OPTIONS;
+use crate::leader::learners::Limits;
 use crate::leader::liveness::Timeouts;
 use crate::leader::recovery::RecoveryTimeouts;
 use crate::raft;
 use crate::service::Timing;
-use crate::state::learners::Limits;
 
 const MEMBERS_MAX: usize = 5;
 const COMPACT_BYTES: u64 = 64 << 20;

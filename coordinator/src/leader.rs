@@ -4,6 +4,7 @@ pub mod balance;
 pub mod capacity;
 pub mod checkpointer;
 pub(crate) mod keyed_tasks;
+pub mod learners;
 pub mod liveness;
 pub mod placer;
 pub mod reconciler;

@@ -16,6 +16,7 @@
 pub mod driver;
 pub(crate) mod entry;
 mod group;
+pub(crate) mod grpc_status;
 mod handle;
 pub mod joining;
 pub mod log;

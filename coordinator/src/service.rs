@@ -4,7 +4,6 @@
 mod cluster;
 mod membership_guard;
 mod operator;
-pub(crate) mod status;
 mod task_queue;
 pub mod watch;
 
@@ -30,12 +29,12 @@ use tracing::info;
 use crate::leader::checkpointer::{self, Failure};
 use crate::leader::liveness::Liveness;
 use crate::leader::placer::Placer;
-use crate::raft::Handle;
+use crate::raft::grpc_status::{self, mismatch};
 use crate::raft::peers::Group;
+use crate::raft::{self, Handle};
 use crate::state::command::{self, Body, COMMAND_BYTES_MAX, SessionList};
 use crate::state::{Cluster, Reply, ServerStatus};
 use membership_guard::MembershipGuard;
-use status::mismatch;
 
 /// Maximum number of rolled-back push ranges in one session renewal.
 const ROLLED_BACK_MAX: u64 = 64;
@@ -95,6 +94,10 @@ impl Service {
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let operator = InterceptedService::new(operator, guard.clone());
         (InterceptedService::new(coordinator, guard), operator)
+    }
+
+    fn status(&self, error: raft::Error) -> Status {
+        grpc_status::of(error, &self.handle.cluster(), &self.group)
     }
 
     async fn propose(&self, body: Body) -> Result<Reply, Status> {

@@ -136,8 +136,8 @@ mod tests {
 
     use super::*;
     use crate::leader::balance;
+    use crate::leader::learners::{self, Limits};
     use crate::state::command::{Command, Registration};
-    use crate::state::learners::{self, Limits};
     use crate::state::moves::{Placement, PlacementAction};
     use crate::state::{Reply, State};
 

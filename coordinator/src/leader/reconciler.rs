@@ -24,13 +24,13 @@ use tracing::{debug, info, warn};
 use crate::leader::balance;
 use crate::leader::capacity::ClusterHeadroom;
 use crate::leader::keyed_tasks::KeyedTasks;
+use crate::leader::learners::{self, Limits};
 use crate::leader::liveness::{Liveness, Timeouts};
 use crate::leader::placer::Placer;
 use crate::metrics::ClusterMetrics;
 use crate::raft::Handle;
 use crate::state::Cluster;
 use crate::state::command::{Body, LearnerEntry, LearnerList, ServerList, SessionList};
-use crate::state::learners::{self, Limits};
 use crate::state::moves::{self, Placement};
 
 /// Number of checks per failure timeout or session timeout, whichever is shorter.

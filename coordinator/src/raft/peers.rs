@@ -24,10 +24,10 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use tracing::{debug, warn};
 
 use super::driver::Outbox;
+use super::grpc_status;
 use super::handle::{Error, Handle, Input};
 use super::joining::PeerProgress;
 use super::log::Admission;
-use crate::service::status;
 use crate::state::command::Body;
 use crate::state::members::Members;
 use crate::state::{Cluster, Reply};
@@ -429,8 +429,10 @@ impl Raft for Receiver {
         self.check_cluster(&request.cluster)?;
         let PeerTransport { group, handle, .. } = &self.peers;
         let started = handle.propose(Body::StartMember(request)).await;
-        let reply = started.map_err(|error| status::of(error, &handle.cluster(), group))?;
-        let Reply::Member { id: member, .. } = reply else { return Err(status::mismatch(&reply)) };
+        let reply = started.map_err(|error| grpc_status::of(error, &handle.cluster(), group))?;
+        let Reply::Member { id: member, .. } = reply else {
+            return Err(grpc_status::mismatch(&reply));
+        };
         let members = group.current_members(&handle.cluster()).list.into_iter();
         let members = members.map(|(id, member)| v1::GroupMember { id, address: member.address });
         let (founders, members) = (group.founders.clone(), members.collect());

@@ -1,29 +1,13 @@
-//! Re-replication: finds under-replicated shards and assigns them learners (protocol 3.2).
+//! Re-replication: applies the learner assignments that the leader plans (protocol 3.2).
 //!
 //! A learner assignment is only desired state: the primary transfers the shard and adds the learner
 //! to the in-sync set itself. If that fails, the assignment is dropped and a new one is planned. A
 //! queued move also starts with a learner.
 
-use std::collections::BTreeMap;
-
-use downpour_core::cluster::placement::replacement;
 use downpour_core::id::{Epoch, JobId, ServerRef, ShardId};
-use downpour_core::routing::{MoveStep, ShardRoute};
+use downpour_core::routing::ShardRoute;
 
-use super::{Cluster, Outcome, Reply, ServerStatus, State};
-use crate::leader::capacity::ClusterHeadroom;
-
-/// Limits on concurrent snapshot transfers and moves.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
-    /// Maximum concurrent snapshot transfers that one server sends, and also that it receives.
-    pub transfers_per_server: u32,
-    /// Maximum number of moves in flight in the cluster, not counting queued moves.
-    pub moves: usize,
-}
-
-/// Maximum number of learners in one command. Later commands add the rest.
-const LIST_MAX: usize = 1000;
+use super::{Outcome, Reply, ServerStatus, State};
 
 /// Assigns a learner to a shard. Valid only for the given primary epoch and set version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,101 +20,9 @@ pub struct LearnerAssignment {
     pub server: ServerRef,
 }
 
-/// Returns the learners to add now: first for under-replicated shards, then for queued moves.
-///
-/// `tried` holds each shard's previous learner. Another server is preferred, because the primary
-/// may be unable to reach that one. Servers without `headroom` are skipped. Shards that are still
-/// loading from a checkpoint cannot be transferred, possibly forever, so they wait without blocking
-/// other shards.
-#[must_use]
-pub fn plan(
-    cluster: &Cluster,
-    tried: &BTreeMap<(JobId, ShardId), ServerRef>,
-    limits: Limits,
-    headroom: &mut ClusterHeadroom,
-) -> Vec<LearnerAssignment> {
-    let mut busy = TransferCounts::up_to(limits.transfers_per_server);
-    let transferable = cluster.routes().filter(|&(id, shard, ..)| !headroom.is_loading(id, shard));
-    transferable.for_each(|(.., route)| busy.count(route));
-    let in_flight = |route: &ShardRoute| route.step().is_some_and(|step| step != MoveStep::Queued);
-    let moves = cluster.routes().filter(|(_, _, _, route)| in_flight(route)).count();
-    let mut moves_left = limits.moves.saturating_sub(moves);
-    let mut candidates = cluster.candidates();
-    let mut learners = Vec::new();
-    for repair_phase in [true, false] {
-        for (id, shard, replicas, route) in cluster.routes() {
-            let Some(primary) = route.primary else { continue };
-            let under_replicated = is_under_replicated(route, replicas);
-            let free =
-                route.learner.is_none() && cluster.server_status(primary) == ServerStatus::Alive;
-            let free = free && !headroom.is_loading(id, shard);
-            if under_replicated != repair_phase || !free || !busy.can_send(primary) {
-                continue;
-            }
-            let queued = route.moving.filter(|_| route.step() == Some(MoveStep::Queued));
-            let queued = queued.map(|moving| moving.to).filter(|&to| busy.can_receive(to));
-            let server = if !under_replicated {
-                queued.filter(|_| moves_left > 0)
-            } else if queued.is_some() {
-                queued
-            } else {
-                let free = candidates.iter().filter(|one| {
-                    busy.can_receive(one.server) && headroom.fits(one.server, id, shard).is_ok()
-                });
-                let free: Vec<_> = free.cloned().collect();
-                replacement(&free, &candidates, &route.in_sync, tried.get(&(id, shard)).copied())
-            };
-            let Some(server) = server else { continue };
-            if queued == Some(server) {
-                moves_left = moves_left.saturating_sub(1);
-            } else if let Some(taken) = candidates.iter_mut().find(|one| one.server == server) {
-                taken.replicas += 1;
-                headroom.reserve(server, id, shard);
-            }
-            let (epoch, set_version) = (route.epoch, route.set_version);
-            learners.push(LearnerAssignment { job: id, shard, epoch, set_version, server });
-            busy.count(&ShardRoute { learner: Some(server), ..route.clone() });
-            if learners.len() == LIST_MAX {
-                return learners;
-            }
-        }
-    }
-    learners
-}
-
 /// Returns true if the shard has too few replicas, not counting one that is about to leave.
-fn is_under_replicated(route: &ShardRoute, replicas: u32) -> bool {
+pub(crate) fn is_under_replicated(route: &ShardRoute, replicas: u32) -> bool {
     route.staying().count() < replicas as usize
-}
-
-/// Counts each server's snapshot transfers. Sending and receiving have separate limits, which
-/// halves the time for two servers to exchange shards.
-#[derive(Default)]
-struct TransferCounts {
-    sending: BTreeMap<ServerRef, u32>,
-    receiving: BTreeMap<ServerRef, u32>,
-    limit: u32,
-}
-
-impl TransferCounts {
-    fn up_to(limit: u32) -> Self {
-        TransferCounts { limit, ..TransferCounts::default() }
-    }
-
-    fn count(&mut self, route: &ShardRoute) {
-        if let (Some(learner), Some(primary)) = (route.learner, route.primary) {
-            *self.sending.entry(primary).or_default() += 1;
-            *self.receiving.entry(learner).or_default() += 1;
-        }
-    }
-
-    fn can_send(&self, primary: ServerRef) -> bool {
-        self.sending.get(&primary).is_none_or(|&learners| learners < self.limit)
-    }
-
-    fn can_receive(&self, server: ServerRef) -> bool {
-        self.receiving.get(&server).is_none_or(|&learners| learners < self.limit)
-    }
 }
 
 impl State {

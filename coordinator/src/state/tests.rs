@@ -19,11 +19,12 @@ use downpour_core::routing::ShardRoute;
 use downpour_proto::v1;
 use parking_lot::Mutex;
 
-use super::learners::{self, LearnerAssignment, Limits};
+use super::learners::LearnerAssignment;
 use super::moves::Placement;
 use super::{Cluster, Outcome, Rejection, Reply, State};
 use crate::leader::balance;
 use crate::leader::capacity::ClusterHeadroom;
+use crate::leader::learners::{self, Limits};
 use crate::leader::liveness::Liveness;
 use crate::state::command::{Command, InSyncChange, LabelChange, NewSession, Registration};
 

@@ -4,16 +4,9 @@ use downpour_proto::transport::grpc::LEADER_METADATA;
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
-use super::Service;
-use crate::raft::Error;
-use crate::raft::peers::Group;
+use super::Error;
+use super::peers::Group;
 use crate::state::{Cluster, Rejection, Reply};
-
-impl Service {
-    pub(super) fn status(&self, error: Error) -> Status {
-        of(error, &self.handle.cluster(), &self.group)
-    }
-}
 
 /// Converts an error to a gRPC status. A not-leader error carries the leader's address as metadata.
 pub(crate) fn of(error: Error, cluster: &Cluster, group: &Group) -> Status {
@@ -44,5 +37,6 @@ pub(crate) fn of(error: Error, cluster: &Cluster, group: &Group) -> Status {
 
 /// Returns the status for a reply of the wrong type, which indicates a bug in the state machine.
 pub(crate) fn mismatch(reply: &Reply) -> Status {
-    Status::internal(format!("unexpected reply from the state machine: {reply:?}"))
+    tracing::error!(?reply, "the state machine returned a reply of the wrong type");
+    Status::internal("the coordinator produced a reply of the wrong type; this is a bug")
 }
