@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use downpour_core::id::{SessionId, ShardId};
+use downpour_core::id::{SessionId, ShardId, VariableId};
 use downpour_core::protocol::dedup::Rejection;
 use downpour_proto::Invalid;
 use thiserror::Error;
@@ -156,6 +156,10 @@ impl Error {
     /// Creates an [`Error::Invalid`].
     pub(crate) fn invalid(field: &'static str, problem: impl Into<String>) -> Self {
         Error::Invalid { field, problem: problem.into() }
+    }
+
+    pub(crate) fn unknown_variable(job: &str, id: VariableId) -> Self {
+        Error::invalid("variable", format!("job {job:?} has no variable {id}"))
     }
 
     /// Returns how to recover from this error.

@@ -9,20 +9,7 @@
 //!   redirects take effect ahead of the watch.
 //! - [`Error`] is classified by how the caller can recover; see [`Error::retry`].
 //!
-//! In a pull ([`Session::pull`]), `partition` assigns the keys to shards, and `pull::plan` groups
-//! the shards into per-server messages of about 384 KiB (1 MiB over gRPC). Responses are decoded
-//! directly into the caller's buffers, and redirected parts are retried.
-//!
-//! In a push ([`Session::push`]), `encode` copies keys and gradients once into each shard's
-//! outgoing buffer, or sends [`SharedFloats`] without copying. The `pusher` task passes the parts
-//! to `outbox`, a pure state machine that assigns sequence numbers and decides what to send or
-//! resend. A [`PushTicket`] resolves to the [`PushOutcome`]. Section 2 of
-//! `docs/internals/protocol.md` defines the contract.
-//!
 //! A worker that synchronizes with other workers consults its [`Clock`] before each step.
-//!
-//! [`Transport`] selects frames over plain TCP (`framed`) or gRPC for pulls and pushes. `servers`
-//! abstracts over both.
 //!
 //! Keys must be unique, so sum the gradients of duplicate keys before a push. Keys ordered by
 //! [`Arrangement`] are fastest.
@@ -60,6 +47,23 @@
 //! session.close().await
 //! # }
 //! ```
+//!
+//! # Internals
+//!
+//! The crate has six layers. Each imports only those listed before it:
+//!
+//! 1. `control` calls the coordinators and watches the job.
+//! 2. `transport` connects to servers with frames over plain TCP or with gRPC; see [`Transport`].
+//! 3. `layout` assigns keys and dense blocks to shards.
+//! 4. `push` implements [`Session::push`]. `push::encode` copies keys and gradients once into each
+//!    shard's outgoing buffer, or sends [`SharedFloats`] without copying. The `push::pusher` task
+//!    passes the parts to `push::outbox`, a pure state machine that assigns sequence numbers and
+//!    decides what to send or resend. A [`PushTicket`] resolves to the [`PushOutcome`]. Section 2
+//!    of `docs/internals/protocol.md` defines the contract.
+//! 5. `pull` implements [`Session::pull`]. `pull::plan` groups the shards into per-server messages
+//!    of about 384 KiB (1 MiB over gRPC). Responses are decoded directly into the caller's buffers,
+//!    and redirected parts are retried.
+//! 6. `session` combines these into a [`Session`], and adds clocks and checkpoint barriers.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -80,10 +84,11 @@ pub use downpour_proto::v1::SessionKind;
 pub use error::{Error, RejectionKind, Retry};
 pub use layout::dense::DenseCache;
 pub use layout::partition::Arrangement;
-pub use pull::{Pulled, TableRows};
+pub use pull::TableRows;
+pub use push::context::{Pulled, StepRound};
 pub use push::floats::{Floats, SharedFloats};
 pub use push::{DenseTensor, PushBatch, PushOutcome, PushTicket, RolledBack, RowGradients};
 pub use session::barrier::WorkGuard;
-pub use session::clock::{Clock, StepInfo, StepRound};
+pub use session::clock::{Clock, StepInfo};
 pub use session::{Defined, Job, Progress, Session, SessionOptions, StepTimes};
 pub use transport::servers::Transport;

@@ -20,6 +20,7 @@ use crate::backoff::Backoff;
 use crate::control::state::JobState;
 use crate::control::watch::JobWatch;
 use crate::layout::dense::DenseCache;
+use crate::push::context::Pulled;
 use crate::transport::servers::Servers;
 use plan::{Message, Plan, Work};
 
@@ -32,26 +33,6 @@ pub struct TableRows<'a> {
     pub keys: &'a [u64],
     /// The output buffer of `keys.len() * dim` floats, filled in key order.
     pub values: &'a mut [f32],
-}
-
-/// The shard positions at which a pull read its values.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Pulled {
-    /// For each shard read, the LSN up to which the values include every record (the minimum over
-    /// several messages). If a later push gets LSN `x` in the same epoch, its staleness is the
-    /// number of records in between: `x.count() - lsn.count() - 1`.
-    pub lsns: BTreeMap<ShardId, Lsn>,
-    /// For each shard read, its clock (also the minimum): the most steps that any worker was known
-    /// to have finished.
-    pub clocks: BTreeMap<ShardId, u64>,
-}
-
-impl Pulled {
-    /// Returns the read position that a push reports to `shard`.
-    pub(crate) fn read(&self, shard: ShardId) -> Option<v1::Read> {
-        let (lsn, clock) = (self.lsns.get(&shard)?.0, *self.clocks.get(&shard)?);
-        Some(v1::Read { lsn, clock })
-    }
 }
 
 /// The timeout of one attempt, for a server that hangs with its connection open.

@@ -1,6 +1,7 @@
 //! The types for pushing gradients.
 
 pub(crate) mod buffers;
+pub(crate) mod context;
 pub(crate) mod encode;
 pub(crate) mod floats;
 pub(crate) mod outbox;
@@ -20,7 +21,9 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::{Error, Floats, Pulled, StepRound};
+use crate::Error;
+use context::{Pulled, StepRound};
+use floats::Floats;
 
 /// A range of acknowledged pushes that were lost because all replicas of a shard failed and it was
 /// restored from a checkpoint (docs/internals/protocol.md 8.5).

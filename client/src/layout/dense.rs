@@ -14,7 +14,6 @@ use downpour_proto::v1;
 use parking_lot::Mutex;
 
 use crate::Error;
-use crate::push::encode::unknown_variable;
 
 /// The assignment of a dense variable's blocks to shards. It is computed once, since a job's shard
 /// count never changes.
@@ -102,7 +101,8 @@ impl Layouts {
         if let Some(layout) = self.0.lock().get(&id) {
             return Ok(layout.clone());
         }
-        let variable = view.variable(id).ok_or_else(|| unknown_variable(id))?;
+        let variable =
+            view.variable(id).ok_or_else(|| Error::unknown_variable(&view.spec.name, id))?;
         let layout = DenseLayout::new(variable, view.spec.shards).ok_or_else(|| {
             let problem = format!("{:?} is a table, not a dense variable", variable.spec.name);
             Error::invalid("variable", problem)

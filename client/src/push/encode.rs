@@ -266,8 +266,7 @@ pub(crate) struct TableLayout {
 
 /// Looks up the layout of a table. Fails if the variable is unknown or dense.
 pub(crate) fn table(view: &JobView, id: VariableId) -> Result<TableLayout, Error> {
-    let variable = view.variable(id);
-    let variable = variable.ok_or_else(|| unknown_variable(id))?;
+    let variable = view.variable(id).ok_or_else(|| Error::unknown_variable(&view.spec.name, id))?;
     match &variable.spec.shape {
         Shape::Table(table) => Ok(TableLayout {
             dim: table.dim as usize,
@@ -282,10 +281,6 @@ pub(crate) fn table(view: &JobView, id: VariableId) -> Result<TableLayout, Error
             Err(Error::invalid("variable", problem))
         }
     }
-}
-
-pub(crate) fn unknown_variable(id: VariableId) -> Error {
-    Error::invalid("variable", format!("the job has no variable {id}"))
 }
 
 /// Checks that a tensor has the expected number of floats.

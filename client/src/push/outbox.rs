@@ -22,10 +22,11 @@ use downpour_core::id::{Epoch, JobId, Lsn, ServerRef, SessionId, ShardId};
 use downpour_core::protocol::dedup::{OUTCOME_WINDOW, Rejection};
 use downpour_proto::v1::{self, push_part_response::Result as PartResult};
 
+use crate::Error;
 use crate::backoff::Backoff;
 use crate::control::state::Route;
+use crate::push::context::Pulled;
 use crate::push::{PushOutcome, RolledBack};
-use crate::{Error, Pulled};
 
 const WINDOW: usize = OUTCOME_WINDOW as usize / 2;
 const BACKOFF: Backoff =

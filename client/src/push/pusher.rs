@@ -13,12 +13,13 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tonic::Status;
 
+use crate::Error;
 use crate::control::state::JobState;
 use crate::control::watch::JobWatch;
+use crate::push::context::Pulled;
 use crate::push::outbox::{Cause, OutPart, OutRequest, Outbox, PushId, Stall, StreamId};
 use crate::push::{PushOutcome, RolledBack};
 use crate::transport::servers::Servers;
-use crate::{Error, Pulled};
 
 /// The number of consecutive failures after which the routing table is suspected to be stale.
 const ATTEMPTS_BEFORE_REFRESH: u32 = 4;

@@ -24,6 +24,7 @@ use tonic::transport::Channel;
 use crate::backoff::Backoff;
 use crate::control::state::JobState;
 use crate::control::watch::JobWatch;
+use crate::push::context::StepRound;
 use crate::{Error, Session};
 
 /// The shard that holds a job's clock table.
@@ -132,39 +133,6 @@ impl StepInfo {
         self.consistency
             .backup_workers()
             .map(|_| StepRound { number, variables: Arc::new(variables) })
-    }
-}
-
-/// The synchronous round of a step. Servers buffer the gradients of its variables until the round
-/// ends, then apply them together with those of the other workers.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StepRound {
-    /// The round number, starting at 1.
-    pub number: u64,
-    /// The variables that are updated synchronously.
-    pub variables: Arc<BTreeSet<VariableId>>,
-}
-
-impl StepRound {
-    /// Converts the gradient updates of synchronous variables into contributions to this round.
-    pub(crate) fn mark(&self, updates: &mut [v1::Update]) {
-        use v1::contribution::Body as Part;
-        use v1::update::Body;
-        for update in updates {
-            if !self.variables.contains(&VariableId(update.variable)) {
-                continue;
-            }
-            let body = match update.body.take() {
-                Some(Body::Rows(rows)) => Part::Rows(rows),
-                Some(Body::Gradients(blocks)) => Part::Gradients(blocks),
-                other => {
-                    update.body = other;
-                    continue;
-                }
-            };
-            let contribution = v1::Contribution { round: self.number, body: Some(body) };
-            update.body = Some(Body::Contribution(contribution));
-        }
     }
 }
 

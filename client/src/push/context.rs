@@ -1,0 +1,60 @@
+//! The context in which gradients were computed: the positions of the pull, and the round.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use downpour_core::id::{Lsn, ShardId, VariableId};
+use downpour_proto::v1;
+
+/// The shard positions at which a pull read its values.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Pulled {
+    /// For each shard read, the LSN up to which the values include every record (the minimum over
+    /// several messages). If a later push gets LSN `x` in the same epoch, its staleness is the
+    /// number of records in between: `x.count() - lsn.count() - 1`.
+    pub lsns: BTreeMap<ShardId, Lsn>,
+    /// For each shard read, its clock (also the minimum): the most steps that any worker was known
+    /// to have finished.
+    pub clocks: BTreeMap<ShardId, u64>,
+}
+
+impl Pulled {
+    /// Returns the read position that a push reports to `shard`.
+    pub(crate) fn read(&self, shard: ShardId) -> Option<v1::Read> {
+        let (lsn, clock) = (self.lsns.get(&shard)?.0, *self.clocks.get(&shard)?);
+        Some(v1::Read { lsn, clock })
+    }
+}
+
+/// The synchronous round of a step. Servers buffer the gradients of its variables until the round
+/// ends, then apply them together with those of the other workers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StepRound {
+    /// The round number, starting at 1.
+    pub number: u64,
+    /// The variables that are updated synchronously.
+    pub variables: Arc<BTreeSet<VariableId>>,
+}
+
+impl StepRound {
+    /// Converts the gradient updates of synchronous variables into contributions to this round.
+    pub(crate) fn mark(&self, updates: &mut [v1::Update]) {
+        use v1::contribution::Body as Part;
+        use v1::update::Body;
+        for update in updates {
+            if !self.variables.contains(&VariableId(update.variable)) {
+                continue;
+            }
+            let body = match update.body.take() {
+                Some(Body::Rows(rows)) => Part::Rows(rows),
+                Some(Body::Gradients(blocks)) => Part::Gradients(blocks),
+                other => {
+                    update.body = other;
+                    continue;
+                }
+            };
+            let contribution = v1::Contribution { round: self.number, body: Some(body) };
+            update.body = Some(Body::Contribution(contribution));
+        }
+    }
+}
