@@ -212,9 +212,8 @@ impl DetectedBy {
         for line in logs.into_iter().flat_map(str::lines) {
             let Some((_, message)) = line.split_once("marking servers dead: ") else { continue };
             let timed_out = message.starts_with("heartbeat timed out");
-            for incarnation in message.split("ServerRef").skip(1) {
-                let incarnation =
-                    incarnation.split_once('}').map_or(incarnation, |(incarnation, _)| incarnation);
+            // Each server is logged as `name (node@incarnation)`. Names contain no `@`.
+            for incarnation in message.split(['(', ')']).filter(|part| part.contains('@')) {
                 marked_dead.entry(incarnation).or_insert(timed_out);
             }
         }
@@ -454,10 +453,7 @@ mod tests {
     #[test]
     fn each_dead_incarnation_is_counted_once() {
         let line = |reason: &str, node: u64| {
-            format!(
-                "10:00 WARN marking servers dead: {reason} servers=[ServerRef {{ node: \
-                 NodeId({node}) }}]\n"
-            )
+            format!("10:00 WARN marking servers dead: {reason} servers=ps-0 ({node}@7)\n")
         };
         let first = line("heartbeat timed out", 1) + &line("heartbeat timed out", 1);
         let second = line("heartbeat timed out", 1)

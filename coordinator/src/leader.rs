@@ -3,6 +3,7 @@
 pub mod balance;
 pub mod capacity;
 pub mod checkpointer;
+mod failure_detector;
 pub(crate) mod keyed_tasks;
 pub mod learners;
 pub mod liveness;
@@ -10,3 +11,14 @@ pub mod placer;
 pub mod reconciler;
 pub mod recovery;
 pub mod retention;
+
+use crate::raft::Handle;
+use crate::state::command::Body;
+
+/// Proposes a command and only logs errors. The next check proposes again whatever is still
+/// overdue.
+async fn propose(handle: &Handle, body: Body) {
+    if let Err(error) = handle.propose(body).await {
+        tracing::debug!(%error, "proposal was not committed; will retry");
+    }
+}

@@ -61,6 +61,11 @@ impl fmt::Display for ServerRef {
     }
 }
 
+/// Formats `items` as a comma-separated list, for messages and logs.
+pub fn list(items: impl IntoIterator<Item = impl fmt::Display>) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+}
+
 /// The number of low bits of an [`Lsn`] that count records within an epoch.
 const LSN_COUNT_BITS: u32 = 40;
 

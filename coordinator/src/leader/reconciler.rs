@@ -1,59 +1,42 @@
-//! Leader task that detects failed servers and expired sessions, assigns learners to
-//! under-replicated shards and advances shard moves.
+//! Leader task that assigns learners to under-replicated shards and advances shard moves.
 //!
-//! If a server's heartbeat is late and its address refuses connections twice, the server is marked
-//! dead without waiting for the failure timeout. A false positive costs only a failover, because
-//! primary epochs fence the old primary.
+//! Each check first runs the failure detector, so that one task proposes all of these commands in a
+//! fixed order.
 
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use downpour_core::cluster::rebalance;
-use downpour_core::id::ServerRef;
+use downpour_core::id::list;
 use downpour_node::failpoint;
-use downpour_proto::transport::net::TcpStream;
 use downpour_proto::v1;
 use parking_lot::Mutex;
-use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
-use crate::leader::balance;
 use crate::leader::capacity::ClusterHeadroom;
+use crate::leader::failure_detector::FailureDetector;
 use crate::leader::keyed_tasks::KeyedTasks;
 use crate::leader::learners::{self, Limits};
 use crate::leader::liveness::{Liveness, Timeouts};
 use crate::leader::placer::Placer;
+use crate::leader::{balance, propose};
 use crate::metrics::ClusterMetrics;
 use crate::raft::Handle;
 use crate::state::Cluster;
-use crate::state::command::{Body, LearnerEntry, LearnerList, ServerList, SessionList};
+use crate::state::command::{Body, LearnerEntry, LearnerList};
 use crate::state::moves::{self, Placement};
 
 /// Number of checks per failure timeout or session timeout, whichever is shorter.
 const CHECKS_PER_TIMEOUT: u32 = 15;
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(10);
-/// Connection timeout of a probe, so that an unresponsive machine does not delay the checks.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(50);
-/// Delay between the two probes of a suspected server.
-const PROBE_PAUSE: Duration = Duration::from_millis(20);
-/// Maximum number of servers probed concurrently.
-const PROBES_MAX: usize = 256;
-/// Maximum number of servers or sessions in one command. The next check handles the rest.
-const LIST_MAX: usize = 10_000;
 
 /// Interval between load checks. Servers report every two seconds, and their reports lag.
 const LOAD_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of consecutive load checks that must find an imbalance before rebalancing starts.
 const IMBALANCED_CHECKS_MIN: u32 = 3;
-
-/// Minimum time between leadership transfers caused by losing contact with all servers. If this
-/// member is the leader again within this time, the other members cannot reach the servers either,
-/// so it marks them dead.
-const LEADER_TRANSFER_COOLDOWN: Duration = Duration::from_secs(30);
 
 /// Settings for shard moves.
 #[derive(Clone, Copy, Debug)]
@@ -120,7 +103,7 @@ pub async fn run(
     let (mut observed, mut planned) = (None, None);
     let mut tried = BTreeMap::new();
     let mut load_checks = LoadChecks { term: None, last: Instant::now(), uneven: 0 };
-    let mut transferred_at: Option<Instant> = None;
+    let mut detector = FailureDetector::new(&handle, &liveness, timeouts, &metrics);
     // Placements share a rate limit with operator requests, so they run in the background to avoid
     // delaying failure detection.
     let mut placing = KeyedTasks::new();
@@ -134,41 +117,8 @@ pub async fn run(
             metrics.observe(&cluster);
         }
         let now = Instant::now();
-        let (dead, ended, isolated) = {
-            let mut liveness = liveness.lock();
-            let term = status.is_leader().then_some(status.term);
-            liveness.set_leader_term(term, &cluster, timeouts, now);
-            let (dead, ended) = liveness.overdue(&cluster, timeouts, now);
-            let isolated = !dead.is_empty() && liveness.all_unresponsive(&cluster, timeouts, now);
-            (dead, ended, isolated)
-        };
-        if isolated && transferred_at.is_none_or(|at| now - at >= LEADER_TRANSFER_COOLDOWN) {
-            // It is more likely that this member is partitioned than that all servers died at once.
-            // Another member may be able to reach them.
-            transferred_at = Some(now);
-            if handle.transfer_leader(status.id, 0).await.is_ok() {
-                warn!(servers = ?dead, "no heartbeats from any server; transferring leadership to another member");
-                continue;
-            }
-        }
-        if !dead.is_empty() {
-            warn!(servers = ?dead, "marking servers dead: heartbeat timed out");
-            mark_dead(&handle, dead, &metrics).await;
-        }
-        let gone = not_listening(&handle, &liveness, timeouts).await;
-        if !gone.is_empty() {
-            warn!(servers = ?gone, "marking servers dead: heartbeat is late and connections are refused");
-            mark_dead(&handle, gone, &metrics).await;
-        }
-        if !ended.is_empty() {
-            warn!(sessions = ?ended, "closing sessions: not renewed in time");
-            metrics.expired.inc_by(ended.len() as u64);
-            let sessions = ended
-                .into_iter()
-                .take(LIST_MAX)
-                .map(|(job, session)| v1::CloseSessionRequest { job: job.0, session: session.0 });
-            propose(&handle, Body::CloseSessions(SessionList { sessions: sessions.collect() }))
-                .await;
+        if detector.check(&status, &cluster, now).await.is_break() {
+            continue;
         }
         let leads = status.is_leader().then_some(status.term);
         let busy = placing.is_busy(&());
@@ -201,10 +151,13 @@ pub async fn run(
             planned = None;
         }
         if !learners.is_empty() {
-            info!(?learners, "assigning learners to shards");
+            let assignments = list(learners.iter().map(|one| {
+                format!("job {} shard {} to {}", one.job, one.shard, cluster.name(one.server))
+            }));
+            info!(%assignments, "assigning learners to shards");
             metrics.learners_planned.inc_by(learners.len() as u64);
             tried.retain(|(job, _), _| cluster.jobs.contains_key(job));
-            tried.extend(learners.iter().map(|join| ((join.job, join.shard), join.server)));
+            tried.extend(learners.iter().map(|one| ((one.job, one.shard), one.server)));
             let learners = learners.into_iter().map(LearnerEntry::from).collect();
             failpoint::pass("before-join").await;
             propose(&handle, Body::AddLearners(LearnerList { learners })).await;
@@ -219,7 +172,9 @@ fn place(placing: &mut KeyedTasks<()>, placer: &Placer, placements: Vec<Placemen
     if placements.is_empty() || placing.is_busy(&()) {
         return;
     }
-    info!(?placements, "committing shard placements");
+    let describe =
+        |one: &Placement| format!("job {} shard {} ({})", one.job, one.shard, one.reason);
+    info!(shards = %list(placements.iter().map(describe)), "committing shard placements");
     let placements = placements.into_iter().map(v1::ShardPlacement::from).collect();
     let placer = placer.clone();
     placing.spawn((), async move {
@@ -227,51 +182,6 @@ fn place(placing: &mut KeyedTasks<()>, placer: &Placer, placements: Vec<Placemen
             debug!(%error, "failed to commit shard placements; will retry");
         }
     });
-}
-
-async fn mark_dead(handle: &Handle, dead: Vec<ServerRef>, metrics: &ClusterMetrics) {
-    metrics.server_failures.inc_by(dead.len() as u64);
-    let servers = dead.into_iter().take(LIST_MAX).map(v1::ServerRef::from).collect();
-    propose(handle, Body::MarkDead(ServerList { servers })).await;
-}
-
-/// Returns the servers whose heartbeat is late, that refuse two connections, and that are still
-/// late afterward.
-async fn not_listening(
-    handle: &Handle,
-    liveness: &Mutex<Liveness>,
-    timeouts: Timeouts,
-) -> Vec<ServerRef> {
-    let suspects = || liveness.lock().suspects(&handle.cluster(), timeouts, Instant::now());
-    let mut probes = JoinSet::new();
-    for (server, address) in suspects().into_iter().take(PROBES_MAX) {
-        probes.spawn(async move {
-            let refused = is_connection_refused(&address).await && {
-                tokio::time::sleep(PROBE_PAUSE).await;
-                is_connection_refused(&address).await
-            };
-            refused.then_some(server)
-        });
-    }
-    let mut not_listening: Vec<ServerRef> = probes.join_all().await.into_iter().flatten().collect();
-    if !not_listening.is_empty() {
-        let still = suspects();
-        not_listening.retain(|one| still.iter().any(|(server, _)| server == one));
-    }
-    not_listening
-}
-
-async fn is_connection_refused(address: &str) -> bool {
-    let connected = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await;
-    matches!(connected, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
-}
-
-/// Proposes a command and only logs errors. The next check proposes again whatever is still
-/// overdue.
-async fn propose(handle: &Handle, body: Body) {
-    if let Err(error) = handle.propose(body).await {
-        debug!(%error, "proposal was not committed; will retry");
-    }
 }
 
 #[cfg(test)]
