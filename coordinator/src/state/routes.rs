@@ -198,6 +198,13 @@ impl State {
             let stays = || Ok(Reply::InSync { changed: false, route: route.clone() });
             return if change.diverged { stays() } else { self.change_in_sync(change) };
         };
+        let (from, to) = (self.cluster.name(change.primary), self.cluster.name(successor));
+        let cause = if change.diverged { "has diverged" } else { "cannot reach its backups" };
+        let text = format!(
+            "failed over shard {} of job {} from {from} to {to}: {from} {cause}",
+            change.shard, job.view.spec.name
+        );
+        self.record_event("failover", text);
         let route = ShardRoute {
             epoch: Epoch(route.epoch.0 + 1),
             set_version: route.set_version,

@@ -403,6 +403,9 @@ fn primary_that_removes_all_live_backups_is_replaced() {
     let route = machine.route();
     assert_eq!((route.primary, route.epoch), (Some(replica_set[2]), Epoch(2)));
     assert_eq!(route.in_sync, [replica_set[2]], "the old primary leaves the set");
+    let event = machine.state.cluster().events.back().unwrap();
+    assert_eq!(event.kind, "failover");
+    assert!(event.text.ends_with("cannot reach its backups"), "{event:?}");
     // A backup that is marked dead is not promoted.
     machine.add_learner(replica_set[0]);
     machine.apply(Command::ChangeInSync(machine.change(&replica_set[..1], &[]))).unwrap();
