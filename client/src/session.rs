@@ -12,6 +12,7 @@ use std::time::Duration;
 use downpour_core::cluster::checkpoint::JobRequests;
 use downpour_core::cluster::view::{JobView, NodeView};
 use downpour_core::id::{JobId, SessionId, ShardId, VariableId};
+use downpour_core::model::difference::Difference;
 use downpour_core::model::spec::{JobSpec, Variable, VariableSpec};
 use downpour_proto::v1::{self, SessionKind};
 use parking_lot::Mutex;
@@ -19,7 +20,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::control::state::{JobState, variable_mismatch};
+use crate::control::state::JobState;
 use crate::control::watch::JobWatch;
 use crate::layout::dense::{DenseCache, Layouts};
 use crate::layout::partition::Arrangement;
@@ -651,9 +652,9 @@ impl Session {
         let Ok(view) = self.0.coordinators.job(&name).await else { return error };
         let different = wanted.iter().find_map(|wanted| {
             let cluster = view.variables.iter().find(|known| known.spec.name == wanted.name)?;
-            let (field, cluster, value) = variable_mismatch(&cluster.spec, wanted)?;
             let variable = wanted.name.clone();
-            Some(Error::VariableMismatch { variable, field, cluster, wanted: value })
+            let Difference { field, existing, wanted } = cluster.spec.difference(wanted)?;
+            Some(Error::VariableMismatch { variable, field, cluster: existing, wanted })
         });
         different.unwrap_or(error)
     }

@@ -1,19 +1,17 @@
 //! The pure domain logic of Downpour: no I/O, clocks, randomness or async.
 //!
-//! - Vocabulary: [`id`] (identifiers and log positions), [`model::spec`] (job and variable
-//!   definitions), [`cluster::view`] (the state that coordinators publish).
-//! - Placement: [`routing`] (key to shard), [`cluster::placement`] (shard to servers),
-//!   [`cluster::rebalance`] (moves based on measured load).
-//! - Synchronization: [`protocol::consistency`] (the modes), [`protocol::clocks`] (each worker's
-//!   step count).
-//! - Exactly-once semantics: [`protocol::dedup`] (push deduplication), [`protocol::lineage`] (the
-//!   LSNs in a shard's history), [`protocol::task_queue`] (the task queue).
-//! - Arithmetic that is bit-identical on every machine: [`hash`] (hashing), [`model::init`]
-//!   (initial values), [`model::optimizer`] (updates), [`model::tensor_bytes`] (raw tensors read in
-//!   place).
-//! - Performance: [`simd::instruction_set`] (SIMD dispatch), [`simd::prefetch`] (memory
-//!   prefetching), [`simd::find_bytes`] (SIMD byte search).
-//! - Simulation only: [`sim_bugs`] (planted bugs).
+//! The crate has four layers. Each imports only those listed before it:
+//!
+//! 1. [`simd`]: instruction set dispatch, memory prefetching and byte search.
+//! 2. [`model`]: job and variable definitions, initial values, optimizers and row formats. The
+//!    arithmetic is bit-identical on every machine.
+//! 3. [`protocol`]: push deduplication, shard lineage, worker clocks, consistency modes and the
+//!    task queue.
+//! 4. [`cluster`]: the views that coordinators publish, checkpoint requests, shard placement and
+//!    rebalancing.
+//!
+//! The layers share [`id`] (identifiers and log positions), [`hash`], [`routing`] (key to shard)
+//! and [`sim_bugs`] (the planted bugs of the simulation).
 
 // Only `find_bytes`, `instruction_set` and `prefetch` may use unsafe code, and each explains why.
 #![deny(unsafe_code)]

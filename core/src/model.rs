@@ -1,5 +1,6 @@
 //! Model definitions: variables, initial values, optimizers and row formats.
 
+pub mod difference;
 pub mod init;
 pub mod optimizer;
 pub mod parameter;

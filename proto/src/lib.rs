@@ -7,10 +7,9 @@
 //! control plane messages into `downpour_core` types. [`convert::validate`] checks bulk data plane
 //! requests, whose [`tensor`]s are then read in place.
 //!
-//! [`transport::grpc`] has the gRPC settings shared by both ends, and [`transport::group`] the
-//! metadata sent with each coordinator call. [`frame`], [`frame::vectored`] and
-//! [`frame::connection`] implement the data plane over plain TCP. Simulation replaces
-//! [`transport::net`] and [`transport::threads`].
+//! [`transport`] has the gRPC settings shared by both ends ([`transport::grpc`]), the metadata of
+//! coordinator calls ([`transport::group`]), and the sockets and threads that the simulation
+//! replaces. [`frame`] builds on it to implement the data plane over plain TCP.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]

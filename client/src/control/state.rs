@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use downpour_core::cluster::view::{JobView, NodeView};
 use downpour_core::id::{Epoch, NodeId, ServerRef, ShardId};
-use downpour_core::model::spec::{Variable, VariableSpec};
+use downpour_core::model::spec::Variable;
 
 /// The known state of a job. It only moves forward: older views, server incarnations and redirects
 /// are ignored.
@@ -121,52 +121,6 @@ impl JobState {
             self.hints.insert(shard, (epoch, primary));
         }
         useful
-    }
-}
-
-/// Returns the first field in which two specs of a variable differ, as (field, cluster's value,
-/// requested value).
-pub(crate) fn variable_mismatch(
-    cluster: &VariableSpec,
-    wanted: &VariableSpec,
-) -> Option<(&'static str, String, String)> {
-    use downpour_core::model::spec::Shape;
-    let differ = |field, cluster: &dyn std::fmt::Debug, wanted: &dyn std::fmt::Debug| {
-        Some((field, format!("{cluster:?}"), format!("{wanted:?}")))
-    };
-    let (a, b) = (&cluster.optimizer, &wanted.optimizer);
-    if a.rule != b.rule {
-        return differ("optimizer", &a.rule, &b.rule);
-    }
-    if a.schedule != b.schedule {
-        return differ("optimizer.schedule", &a.schedule, &b.schedule);
-    }
-    if a.staleness != b.staleness {
-        return differ("optimizer.staleness", &a.staleness, &b.staleness);
-    }
-    if a.clip_row_norm != b.clip_row_norm {
-        return differ("optimizer.clip_row_norm", &a.clip_row_norm, &b.clip_row_norm);
-    }
-    if a.l2_decay != b.l2_decay {
-        return differ("optimizer.l2_decay", &a.l2_decay, &b.l2_decay);
-    }
-    match (&cluster.shape, &wanted.shape) {
-        (Shape::Table(a), Shape::Table(b)) if a.dim != b.dim => differ("dim", &a.dim, &b.dim),
-        (Shape::Table(a), Shape::Table(b)) if a.init != b.init => differ("init", &a.init, &b.init),
-        (Shape::Table(a), Shape::Table(b)) if a.group != b.group => {
-            differ("group", &a.group, &b.group)
-        }
-        (Shape::Table(a), Shape::Table(b)) if a.row_format != b.row_format => {
-            differ("row_format", &a.row_format.name(), &b.row_format.name())
-        }
-        (Shape::Dense(a), Shape::Dense(b)) if a.shape != b.shape => {
-            differ("shape", &a.shape, &b.shape)
-        }
-        (Shape::Dense(a), Shape::Dense(b)) if a.block_floats != b.block_floats => {
-            differ("block_floats", &a.block_floats, &b.block_floats)
-        }
-        (a, b) if a != b => differ("shape", a, b),
-        _ => None,
     }
 }
 

@@ -121,6 +121,7 @@ impl State {
         let version = self.cluster.version;
         let job = self.job(id)?;
         check_open(job, session)?;
+        let name = &job.view.spec.name;
         let mut variables = job.view.variables.clone();
         let mut numbers = Vec::with_capacity(specs.len());
         for spec in specs {
@@ -128,15 +129,19 @@ impl State {
             numbers.push(match known {
                 Some(variable) if variable.spec == spec => variable.id,
                 Some(variable) => {
+                    let difference = variable.spec.difference(&spec).map(|one| {
+                        format!(": {} is {}, not {}", one.field, one.existing, one.wanted)
+                    });
                     let problem = format!(
-                        "variable {:?} of job {:?} is already defined as {:?}, which differs \
-                         from {spec:?}",
-                        spec.name, job.view.spec.name, variable.spec,
+                        "variable {:?} of job {name:?} already exists with another definition{}",
+                        spec.name,
+                        difference.unwrap_or_default(),
                     );
                     return Err(Rejection::AlreadyExists(problem));
                 }
                 None if variables.len() == VARIABLES_MAX => {
-                    let problem = format!("a job can have at most {VARIABLES_MAX} variables");
+                    let problem =
+                        format!("job {name:?} can have at most {VARIABLES_MAX} variables");
                     return Err(Rejection::FailedPrecondition(problem));
                 }
                 None => {
@@ -203,12 +208,13 @@ impl State {
     /// is set.
     pub(super) fn label_job(&mut self, id: JobId, change: LabelChange) -> Outcome {
         let job = self.job(id)?;
+        let name = &job.view.spec.name;
         let now = job.labels.get(&change.key).cloned().unwrap_or_default();
         if change.expected.is_some_and(|expected| expected != now) {
             return Ok(Reply::Labeled { changed: false, value: now });
         }
         if now.is_empty() && !change.value.is_empty() && job.labels.len() == LABELS_MAX {
-            let problem = format!("a job can have at most {LABELS_MAX} labels");
+            let problem = format!("job {name:?} can have at most {LABELS_MAX} labels");
             return Err(Rejection::FailedPrecondition(problem));
         }
         let others = job.labels.iter().filter(|(key, _)| **key != change.key);
@@ -217,7 +223,7 @@ impl State {
             && bytes + label_bytes(&change.key, &change.value) > LABELS_BYTES_MAX
         {
             let problem =
-                format!("the labels of a job cannot exceed {LABELS_BYTES_MAX} bytes in total");
+                format!("the labels of job {name:?} cannot exceed {LABELS_BYTES_MAX} bytes");
             return Err(Rejection::FailedPrecondition(problem));
         }
         self.check_size_limit(label_bytes(&change.key, &change.value))?;
@@ -290,13 +296,13 @@ fn difference(actual: &JobSpec, wanted: &JobSpec) -> String {
         ("min_in_sync", actual.min_in_sync.into(), wanted.min_in_sync.into()),
         ("seed", actual.seed, wanted.seed),
     ];
-    let differing = fields.iter().filter(|(_, actual, wanted)| actual != wanted);
-    let differing: Vec<_> = differing
+    let differences = fields.iter().filter(|(_, actual, wanted)| actual != wanted);
+    let differences: Vec<_> = differences
         .map(|(field, actual, wanted)| format!("{field} is {actual}, not {wanted}"))
         .collect();
     format!(
         "job {:?} already exists with a different configuration: {}",
         actual.name,
-        differing.join("; ")
+        differences.join("; ")
     )
 }
