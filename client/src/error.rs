@@ -5,6 +5,7 @@ use std::time::Duration;
 use downpour_core::id::{SessionId, ShardId, VariableId};
 use downpour_core::protocol::dedup::Rejection;
 use downpour_proto::Invalid;
+use downpour_proto::v1::RetryReason;
 use thiserror::Error;
 use tonic::Code;
 
@@ -53,7 +54,7 @@ pub enum Error {
         message: String,
     },
     /// The cluster rejected the request. Retrying it unchanged does not help.
-    #[error("{what}: rejected ({code:?}): {message}")]
+    #[error("{what}: rejected: {message}")]
     Rejected {
         /// The operation that failed.
         what: &'static str,
@@ -206,6 +207,17 @@ impl Error {
             (_, message) => message,
         };
         Some(Error::Rejected { what, code, message: message.into() })
+    }
+}
+
+/// Describes why a server asked the client to retry.
+pub(crate) fn retry_reason(reason: RetryReason) -> &'static str {
+    match reason {
+        RetryReason::Overloaded => "the server is overloaded",
+        RetryReason::TooFewInSync => "too few replicas are in sync",
+        RetryReason::NoLease => "the primary has no backup and no lease",
+        RetryReason::Lost => "all replicas are lost",
+        RetryReason::NotReady | RetryReason::Unspecified => "the server is not ready",
     }
 }
 

@@ -19,6 +19,7 @@ use crate::Error;
 use crate::backoff::Backoff;
 use crate::control::state::JobState;
 use crate::control::watch::JobWatch;
+use crate::error::retry_reason;
 use crate::layout::dense::DenseCache;
 use crate::push::context::Pulled;
 use crate::transport::servers::Servers;
@@ -114,7 +115,7 @@ impl Puller {
                             {
                                 return Err(error);
                             }
-                            let problem = format!("{code:?}: {}", status.message());
+                            let problem = format!("{code}: {}", status.message());
                             let server = message.server;
                             Some((message.into_work(), format!("server {server}: {problem}")))
                         }
@@ -224,7 +225,7 @@ impl Puller {
                     redirects.push((shard, Epoch(redirect.epoch), primary));
                     format!("not the primary in epoch {}", part.epoch)
                 }
-                Some(PartResult::Retry(retry)) => format!("{:?}", retry.reason()),
+                Some(PartResult::Retry(retry)) => retry_reason(retry.reason()).into(),
                 None => return Err(protocol_error("response part has no result".into())),
             };
             let (work, last) = to_retry.get_or_insert_default();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use downpour_core::id::list;
 use downpour_node::process::Node;
 use downpour_proto::transport::net::TcpListener;
 use downpour_proto::transport::{grpc, threads};
@@ -111,7 +112,8 @@ pub async fn run_on<D: Disk>(
         .add_service(receiver)
         .serve_with_incoming_shutdown(grpc::incoming(listener), closed.clone().cancelled_owned());
     let mut serving = node.shutdown.spawn("gRPC", serving);
-    info!(member = group.me, members = ?group.members, cluster = group.cluster, "serving");
+    let members = list(group.members.iter().map(|(id, address)| format!("{id}={address}")));
+    info!(member = group.me, %members, cluster = group.cluster, "serving");
 
     let result = tokio::select! {
         ended = &mut ended => ended.context("the Raft thread panicked").flatten_fatal(),
@@ -157,15 +159,14 @@ async fn open_log<D: Disk>(
     config: &Config,
     listener: &TcpListener,
 ) -> anyhow::Result<(Log<D>, Group)> {
-    let invalid_config = |problem| anyhow::anyhow!("{problem:?}");
     let own = match &config.common.advertise {
         Some(address) => address.clone(),
         None => listener.local_addr().context("read the listen address")?.to_string(),
     };
     let cluster = config.cluster.clone();
-    if !config.joins().map_err(invalid_config)? {
-        let mut members = config.members().map_err(invalid_config)?;
-        let me = config.member(&members).map_err(invalid_config)?;
+    if !config.joins()? {
+        let mut members = config.members()?;
+        let me = config.member(&members)?;
         let address = members.entry(me).or_insert(own).clone();
         let founders: Vec<u64> = members.keys().copied().collect();
         let identity = Identity { cluster, member: me, voters: founders.clone() };

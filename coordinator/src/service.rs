@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use downpour_checkpoint::Error as StoreError;
 use downpour_core::cluster::view::JobView;
-use downpour_core::id::{JobId, ServerRef, ShardId};
+use downpour_core::id::{JobId, ServerRef, ShardId, list};
 use downpour_core::model::spec::check_range;
 use downpour_node::failpoint;
 use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
@@ -305,7 +305,7 @@ impl Coordinator for Service {
         let reply = self.propose(change(request)).await?;
         failpoint::pass(committed).await;
         let Reply::InSync { changed, route } = reply else { return Err(mismatch(&reply)) };
-        info!(job, %shard, changed, epoch = %route.epoch, set = ?route.in_sync, "handled in-sync set change");
+        info!(job, %shard, changed, epoch = %route.epoch, in_sync = %list(&route.in_sync), "handled in-sync set change");
         // A commit after the request arrived confirms leadership, as a ReadIndex does.
         let cluster = self.handle.cluster();
         let alive = cluster.server_status(primary) == ServerStatus::Alive;

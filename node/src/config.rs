@@ -36,7 +36,8 @@ pub trait Options: clap::Args + Serialize + DeserializeOwned + Default {
 }
 
 /// A validation error for one field.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{field} {problem}")]
 pub struct Problem {
     field: &'static str,
     problem: String,

@@ -172,7 +172,7 @@ impl Coordinators {
                 hints_followed += 1;
                 continue;
             }
-            let problem = format!("{address}: {:?}: {}", status.code(), status.message());
+            let problem = format!("{address}: {}: {}", status.code(), status.message());
             let wait = BACKOFF.delay(self.shared.next_seed(), attempt);
             if Instant::now() + wait >= end {
                 return Err(timed_out(problem));

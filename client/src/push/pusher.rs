@@ -16,6 +16,7 @@ use tonic::Status;
 use crate::Error;
 use crate::control::state::JobState;
 use crate::control::watch::JobWatch;
+use crate::error::retry_reason;
 use crate::push::context::Pulled;
 use crate::push::outbox::{Cause, OutPart, OutRequest, Outbox, PushId, Stall, StreamId};
 use crate::push::{PushOutcome, RolledBack};
@@ -94,7 +95,7 @@ impl Pusher {
         watched: JobWatch,
         servers: Servers,
         ended: watch::Sender<Option<Error>>,
-        trouble: Arc<Mutex<String>>,
+        stall: Arc<Mutex<String>>,
         rolled_back: Arc<Mutex<Vec<RolledBack>>>,
         tasks: &mut JoinSet<()>,
     ) -> mpsc::Sender<Input> {
@@ -105,7 +106,7 @@ impl Pusher {
             changes: watched.subscribe(),
             watched,
             ended,
-            last_error: trouble,
+            last_error: stall,
             rolled_back,
             servers,
             started: Instant::now(),
@@ -213,7 +214,7 @@ impl Pusher {
             self.outbox.fail(error);
             return;
         }
-        tracing::debug!(%server, code = ?status.code(), message = status.message(), "push stream ended");
+        tracing::debug!(%server, code = %status.code(), message = status.message(), "push stream ended");
         self.outbox.stream_down(stream, now);
         if let Some(open) = self.streams.remove(&stream) {
             open.task.abort();
@@ -292,11 +293,11 @@ impl Pusher {
                 all.push(lost);
             }
         }
-        if let Some(trouble) = self.outbox.take_stall() {
-            if trouble.attempts >= ATTEMPTS_BEFORE_REFRESH {
+        if let Some(stall) = self.outbox.take_stall() {
+            if stall.attempts >= ATTEMPTS_BEFORE_REFRESH {
                 self.watched.refresh();
             }
-            *self.last_error.lock() = describe(trouble, &self.changes.borrow());
+            *self.last_error.lock() = describe(stall, &self.changes.borrow());
         }
     }
 }
@@ -309,17 +310,13 @@ fn permanent_error(status: &Status) -> Option<Error> {
         .flatten()
 }
 
-fn describe(trouble: Stall, state: &JobState) -> String {
-    let Stall { shard, cause, attempts } = trouble;
+fn describe(stall: Stall, state: &JobState) -> String {
+    let Stall { shard, cause, attempts } = stall;
     let cause = match cause {
         Cause::StreamDown => "the connection was lost",
         Cause::Redirect => "the server is not its primary",
         Cause::Gap => "the server is missing an earlier push",
-        Cause::Retry(v1::RetryReason::Overloaded) => "the server is overloaded",
-        Cause::Retry(v1::RetryReason::TooFewInSync) => "too few replicas are in sync",
-        Cause::Retry(v1::RetryReason::NoLease) => "the primary has no backup and no lease",
-        Cause::Retry(v1::RetryReason::Lost) => "all replicas are lost",
-        Cause::Retry(_) => "the server is not ready",
+        Cause::Retry(reason) => retry_reason(reason),
     };
     let route = state.route(shard);
     let primary = route.primary.and_then(|server| state.address(server));

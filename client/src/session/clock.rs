@@ -24,6 +24,7 @@ use tonic::transport::Channel;
 use crate::backoff::Backoff;
 use crate::control::state::JobState;
 use crate::control::watch::JobWatch;
+use crate::error::retry_reason;
 use crate::push::context::StepRound;
 use crate::{Error, Session};
 
@@ -310,7 +311,7 @@ impl Clock {
             Some(AdvanceResult::Grant(grant)) => Ok(grant),
             Some(AdvanceResult::Redirect(redirect)) => Err(self.on_redirect(CLOCK_SHARD, redirect)),
             Some(AdvanceResult::Retry(retry)) => {
-                Err(AttemptError::Retryable(format!("{:?}", retry.reason())))
+                Err(AttemptError::Retryable(retry_reason(retry.reason()).into()))
             }
             Some(AdvanceResult::SessionClosed(_)) => {
                 Err(AttemptError::Fatal(Error::SessionClosed(self.session.id())))
@@ -380,7 +381,7 @@ impl Clock {
                 Err(self.on_redirect(ShardId(part.shard), *redirect))
             }
             Some(RoundResult::Retry(retry)) => {
-                Err(AttemptError::Retryable(format!("{:?}", retry.reason())))
+                Err(AttemptError::Retryable(retry_reason(retry.reason()).into()))
             }
             Some(RoundResult::Done(false)) | None => {
                 Err(AttemptError::Retryable("response has no result".into()))

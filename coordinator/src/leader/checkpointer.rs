@@ -11,7 +11,7 @@ use downpour_checkpoint::manifest::{CHAIN_MAX, Manifest};
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::hash::mix64;
-use downpour_core::id::{JobId, ShardId};
+use downpour_core::id::{JobId, ShardId, list};
 use downpour_core::model::spec::JobSpec;
 use downpour_core::protocol::task_queue::TaskQueue;
 use downpour_proto::transport::threads;
@@ -234,7 +234,7 @@ async fn execute(
                 let failures = liveness.lock().file_failures(&job.view);
                 let why =
                     failures.first().map_or_else(String::new, |one| format!(": {}", one.problem));
-                format!("timed out saving shards {shards:?}{why}")
+                format!("timed out saving shards {}{why}", list(shards))
             } else {
                 format!(
                     "timed out waiting for workers to reach the barrier: {}",

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::bail;
+use downpour_core::id::list;
 use downpour_proto::transport::grpc::{self, LEADER_METADATA};
 use downpour_proto::v1;
 use downpour_proto::v1::raft_client::RaftClient;
@@ -82,7 +83,7 @@ pub(crate) async fn request_join(
                 let v1::JoinResponse { member: me, initial_members: founders, members } = reply;
                 let members: BTreeMap<_, _> =
                     members.into_iter().map(|one| (one.id, one.address)).collect();
-                info!(member = me, ?members, "joined the group as an added member");
+                info!(member = me, members = %list(members.keys()), "joined the group as an added member");
                 return Ok(Group {
                     cluster: cluster.into(),
                     me,

@@ -6,6 +6,7 @@
 //! receives the log, or a snapshot if the log was compacted, and counts toward no majority until it
 //! has caught up.
 
+use downpour_core::id::list;
 use prost::Message as _;
 use protobuf::Message as _;
 use raft::StateRole;
@@ -205,7 +206,7 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         if full || self.node.propose_conf_change(Vec::new(), raft_change).is_err() {
             return Err(Error::Overloaded);
         }
-        info!(?change, "proposing a membership change");
+        info!(%change, "proposing a membership change");
         Ok((self.node.raft.raft_log.last_index(), self.node.raft.term))
     }
 
@@ -226,7 +227,7 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         if let Some(change) = self.members().promotion(&group_health, caught_up)
             && let Err(error) = self.propose_change(&change)
         {
-            warn!(?change, %error, "failed to promote a learner to voter; will retry");
+            warn!(%change, %error, "failed to promote a learner to voter; will retry");
         }
     }
 
@@ -245,7 +246,7 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         let target = match to {
             0 => self.successor(),
             to if !voters.contains(&to) => {
-                let text = format!("member {to} is not a voter; the voters are {voters:?}");
+                let text = format!("member {to} is not a voter; the voters are {}", list(&voters));
                 return Err(Error::Rejected(Rejection::NotFound(text)));
             }
             to if !reachable.contains(&to) => return reject(format!("member {to} is unreachable")),
@@ -264,7 +265,7 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
             Err(problem) => return Ok(Err(problem)),
         };
         let members = self.node.apply_conf_change(&raft_change)?;
-        info!(?change, ?members, "membership changed");
+        info!(%change, voters = %list(&members.voters), "membership changed");
         self.node.mut_store().set_members(members);
         self.state.advance_time(record.at_ms);
         self.state.change_members(entry.index, &change, &record.founders, &record.directory_ids);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use downpour_core::id::ServerRef;
+use downpour_core::id::{ServerRef, list};
 
 use super::{Cluster, State};
 
@@ -49,7 +49,6 @@ impl Cluster {
         for server in servers {
             *counts.entry(server).or_default() += 1;
         }
-        let each = counts.into_iter().map(|(server, n)| format!("{} ({n})", self.name(server)));
-        each.collect::<Vec<_>>().join(", ")
+        list(counts.into_iter().map(|(server, n)| format!("{} ({n})", self.name(server))))
     }
 }

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use downpour_core::id::list;
 use downpour_proto::Invalid;
 use prost::Message;
 
@@ -58,6 +59,16 @@ impl MemberChange {
     pub fn member(&self) -> u64 {
         match *self {
             Self::Add(id, _) | Self::Promote(id) | Self::Remove(id) => id,
+        }
+    }
+}
+
+impl std::fmt::Display for MemberChange {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Add(id, address) => write!(f, "add member {id} at {address}"),
+            Self::Promote(id) => write!(f, "promote member {id}"),
+            Self::Remove(id) => write!(f, "remove member {id}"),
         }
     }
 }
@@ -195,8 +206,10 @@ impl Members {
             }
             if let Some(unreachable) = health.missing(&left) {
                 return Err(Rejection::FailedPrecondition(format!(
-                    "cannot remove member {id}: the remaining voters {left:?} would have no \
-                     quorum because {unreachable:?} are unreachable"
+                    "cannot remove member {id}: the remaining voters ({}) would have no \
+                     quorum; unreachable members: {}",
+                    list(&left),
+                    list(unreachable)
                 )));
             }
         }

@@ -225,7 +225,10 @@ impl State {
         in_sync: &[ServerRef],
         replicas: u32,
     ) -> Result<(), Rejection> {
-        let reject = |problem: String| Err(Rejection::FailedPrecondition(problem));
+        let reject = |problem: String| {
+            let InSyncChange { job, shard, .. } = change;
+            Err(Rejection::FailedPrecondition(format!("job {job} shard {shard}: {problem}")))
+        };
         if !in_sync.contains(&change.primary) {
             return reject("a primary cannot remove itself".into());
         }
