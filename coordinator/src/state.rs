@@ -251,7 +251,7 @@ impl State {
             Command::MarkDead(servers) => self.mark_dead(&servers),
             Command::Revive(server) => self.revive(server),
             Command::ReplacePrimary(change) => self.replace_primary(&change),
-            Command::AddLearners(joins) => self.add_learners(&joins),
+            Command::AddLearners(learners) => self.add_learners(&learners),
             Command::Place(placements) => self.place(placements),
             Command::Admit(node, admission) => self.admit(node, admission),
             Command::RemoveNode(node) => self.remove_node(node),

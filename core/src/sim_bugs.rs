@@ -46,20 +46,20 @@ impl Bug {
     pub const ALL: [(&'static str, Bug); 16] = [
         ("ack-before-backup", Bug::AckBeforeBackup),
         ("repeat-before-commit", Bug::RepeatBeforeCommit),
-        ("skip-fence-and-level", Bug::SkipFenceAndCatchUp),
+        ("skip-fence-and-catch-up", Bug::SkipFenceAndCatchUp),
         ("promote-outsider", Bug::PromoteOutsider),
         ("keep-incarnation", Bug::KeepIncarnation),
         ("drop-closed-mark", Bug::DropClosedMark),
         ("send-before-disk", Bug::SendBeforeDisk),
         ("stale-checkpoint", Bug::StaleCheckpoint),
-        ("slots-of-another-moment", Bug::TornSnapshotSlots),
-        ("forget-cells", Bug::ForgetDedupTable),
+        ("torn-snapshot-slots", Bug::TornSnapshotSlots),
+        ("forget-dedup-table", Bug::ForgetDedupTable),
         ("forget-isolation", Bug::ForgetIsolation),
         ("ignore-min-in-sync", Bug::IgnoreMinInSync),
         ("close-only-newest", Bug::CloseOnlyNewest),
         ("reuse-session-numbers", Bug::ReuseSessionNumbers),
-        ("pull-again-only-last", Bug::RetryOnlyLastShard),
-        ("set-back-too-early", Bug::RollBackTooEarly),
+        ("retry-only-last-shard", Bug::RetryOnlyLastShard),
+        ("roll-back-too-early", Bug::RollBackTooEarly),
     ];
 }
 

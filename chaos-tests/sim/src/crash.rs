@@ -10,8 +10,8 @@ use downpour_proto::v1;
 const POINTS: [(u32, &str); 19] = [
     (1, "before-move"),
     (1, "after-move"),
-    (2, "before-join"),
-    (2, "after-join"),
+    (2, "before-add-learner"),
+    (2, "after-add-learner"),
     (2, "before-cut"),
     (2, "after-cut"),
     (3, "before-log"),

@@ -114,7 +114,7 @@ struct Queue {
     /// The epoch of the shard's last known rollback. Sequence numbers are relative to it.
     rollback_epoch: Epoch,
     /// The rollback epoch according to the latest view, which the shard may not have confirmed yet.
-    roll_back: Epoch,
+    view_rollback_epoch: Epoch,
     /// All sequence numbers up to this one are acknowledged. The front of `parts` has the next one.
     acknowledged: u64,
     clocks: ClockHistory,
@@ -220,7 +220,7 @@ impl Outbox {
     ) -> Self {
         let queue = |route| Queue {
             rollback_epoch: Epoch(0),
-            roll_back: Epoch(0),
+            view_rollback_epoch: Epoch(0),
             acknowledged: 0,
             clocks: ClockHistory::default(),
             parts: VecDeque::new(),
@@ -465,7 +465,7 @@ impl Outbox {
     pub(crate) fn note_rollbacks(&mut self, rollback_epoch_of: impl Fn(ShardId) -> Option<Epoch>) {
         for shard in (0..self.shards.len() as u32).map(ShardId) {
             if let Some(epoch) = rollback_epoch_of(shard) {
-                self.shards[shard.0 as usize].roll_back = epoch;
+                self.shards[shard.0 as usize].view_rollback_epoch = epoch;
                 self.probe_rollback(shard);
             }
         }
@@ -475,7 +475,7 @@ impl Outbox {
     /// lost.
     fn probe_rollback(&mut self, shard: ShardId) {
         let queue = &self.shards[shard.0 as usize];
-        if queue.roll_back > queue.rollback_epoch
+        if queue.view_rollback_epoch > queue.rollback_epoch
             && queue.acknowledged > 0
             && queue.parts.is_empty()
         {

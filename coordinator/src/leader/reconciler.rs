@@ -159,9 +159,9 @@ pub async fn run(
             tried.retain(|(job, _), _| cluster.jobs.contains_key(job));
             tried.extend(learners.iter().map(|one| ((one.job, one.shard), one.server)));
             let learners = learners.into_iter().map(LearnerEntry::from).collect();
-            failpoint::pass("before-join").await;
+            failpoint::pass("before-add-learner").await;
             propose(&handle, Body::AddLearners(LearnerList { learners })).await;
-            failpoint::pass("after-join").await;
+            failpoint::pass("after-add-learner").await;
         }
     }
 }

@@ -164,13 +164,13 @@ pub struct LearnerEntry {
 }
 
 impl From<LearnerAssignment> for LearnerEntry {
-    fn from(join: LearnerAssignment) -> Self {
+    fn from(assignment: LearnerAssignment) -> Self {
         LearnerEntry {
-            job: join.job.0,
-            shard: join.shard.0,
-            epoch: join.epoch.0,
-            set_version: join.set_version,
-            server: Some(join.server.into()),
+            job: assignment.job.0,
+            shard: assignment.shard.0,
+            epoch: assignment.epoch.0,
+            set_version: assignment.set_version,
+            server: Some(assignment.server.into()),
         }
     }
 }
@@ -526,8 +526,8 @@ impl TryFrom<Body> for Command {
             Body::Revive(server) => Command::Revive(server.try_into()?),
             Body::ReplacePrimary(request) => Command::ReplacePrimary(request.try_into()?),
             Body::AddLearners(list) => {
-                let joins = list.learners.into_iter().map(LearnerAssignment::try_from);
-                Command::AddLearners(joins.collect::<Result<_, _>>()?)
+                let learners = list.learners.into_iter().map(LearnerAssignment::try_from);
+                Command::AddLearners(learners.collect::<Result<_, _>>()?)
             }
             Body::Place(request) => Command::Place(placements(request.placements)?),
             Body::Admit(request) => {
@@ -672,12 +672,12 @@ impl TryFrom<RestoreJob> for JobRestore {
             task_queue,
             consistency,
         } = restore;
-        let request: RestoreSpec = request.ok_or_else(missing("order"))?.into();
+        let request: RestoreSpec = request.ok_or_else(missing("request"))?.into();
         check_uri(&request.uri)?;
-        check_name("order.job", &request.job)?;
+        check_name("request.job", &request.job)?;
         check_checkpoint(&request.checkpoint)?;
         // These values come from an untrusted file, so they must leave the counters space to grow.
-        check_range("order.epoch", request.epoch.0, 1, Lsn::EPOCH_MAX.0 / 2)?;
+        check_range("request.epoch", request.epoch.0, 1, Lsn::EPOCH_MAX.0 / 2)?;
         check_range("high_water", high_water, 0, SESSION_MAX)?;
         let variables = variables.into_iter().map(Variable::try_from);
         let variables = variables.collect::<Result<Vec<_>, _>>()?;

@@ -211,7 +211,7 @@ impl State {
             job.view.shards.len(),
         );
         let epochs = routes.iter().map(|(shard, route)| (*shard, route.epoch)).collect();
-        job.view.requests.rollbacks(Rollback { shards: epochs, ..from });
+        job.view.requests.add_rollback(Rollback { shards: epochs, ..from });
         if all {
             job.labels = labels;
         }

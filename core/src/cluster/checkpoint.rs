@@ -50,7 +50,7 @@ impl JobRequests {
     }
 
     /// Records a rollback, replacing any earlier rollback of the same shards.
-    pub fn rollbacks(&mut self, mut rollback: Rollback) {
+    pub fn add_rollback(&mut self, mut rollback: Rollback) {
         for known in &mut self.rollbacks {
             known.shards.retain(|shard, _| !rollback.shards.contains_key(shard));
             if (&known.uri, &known.checkpoint) == (&rollback.uri, &rollback.checkpoint) {

@@ -83,7 +83,7 @@ impl From<&TaskQueue> for v1::TaskQueueRecord {
             epoch,
             next,
             returned,
-            workers: holders,
+            workers,
             totals,
             finished_by,
         } = task_queue.to_parts();
@@ -101,7 +101,7 @@ impl From<&TaskQueue> for v1::TaskQueueRecord {
             epoch,
             next,
             returned: ranges(&returned),
-            holders: holders.into_iter().map(holder).collect(),
+            holders: workers.into_iter().map(holder).collect(),
             tasks_done: totals.tasks,
             samples: totals.samples,
             clock: totals.clock,
@@ -132,7 +132,7 @@ impl TryFrom<v1::TaskQueueRecord> for TaskQueue {
             epoch: record.epoch,
             next: record.next,
             returned: positions("returned", record.returned)?,
-            workers: holders,
+            workers,
             totals,
             finished_by: Some(record.finished_by).filter(|&session| session > 0).map(SessionId),
         })?)

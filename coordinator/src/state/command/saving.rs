@@ -77,7 +77,7 @@ impl TryFrom<BeginCheckpoint> for CheckpointStart {
         let BeginCheckpoint { job: id, request, created_ms, chain, clock, barrier_timeout_ms } =
             begin;
         let request: CheckpointSpec =
-            request.ok_or_else(|| Invalid::new("order", "is required"))?.into();
+            request.ok_or_else(|| Invalid::new("request", "is required"))?.into();
         check_uri(&request.uri)?;
         check_checkpoint(&request.checkpoint)?;
         check_range("chain", chain.len() as u64, 0, CHAIN_MAX as u64)?;

@@ -606,7 +606,7 @@ fn rolled_back_shard_0_does_not_wait_for_departed_session() {
         view.shards = vec![alone.clone(), alone];
         let (uri, job, checkpoint) = ("file:///x".into(), "job".into(), "a".into());
         let shards = [(ShardId(0), Epoch(3))].into();
-        view.requests.rollbacks(Rollback { uri, job, checkpoint, shards });
+        view.requests.add_rollback(Rollback { uri, job, checkpoint, shards });
     });
     let mut shard = Shard::restored(server(2), ShardId(0), LOG_BYTES_MAX, view, checkpoint);
     assert!(matches!(shard.role(), Role::Primary(_)));

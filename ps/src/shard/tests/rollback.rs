@@ -30,7 +30,7 @@ fn rolled_back_to(node: u32) -> Arc<JobView> {
     changed(&view(2, route(3, 2, node, &[node])), |view| {
         let (uri, job, checkpoint) = ("file:///x".into(), "job".into(), "a".into());
         let shards = [(ShardId(0), Epoch(3))].into();
-        view.requests.rollbacks(Rollback { uri, job, checkpoint, shards });
+        view.requests.add_rollback(Rollback { uri, job, checkpoint, shards });
     })
 }
 
