@@ -130,7 +130,6 @@ mod tests {
 
     use downpour_core::cluster::view::Admission;
     use downpour_core::id::NodeId;
-    use downpour_core::model::spec::JobSpec;
     use downpour_proto::v1;
     use parking_lot::Mutex;
 
@@ -139,6 +138,7 @@ mod tests {
     use crate::leader::learners::{self, Limits};
     use crate::state::command::{Command, Registration};
     use crate::state::moves::{Placement, PlacementAction};
+    use crate::state::tests::{job_spec, registration};
     use crate::state::{Reply, State};
 
     const JOB: JobId = JobId(1);
@@ -160,10 +160,7 @@ mod tests {
             let mut fixture = Fixture { state, index: 0, liveness, servers: Vec::new() };
             fixture.register();
             fixture.register();
-            let name = "ctr".into();
-            let (shards, min_in_sync, seed) = (SHARDS, 1, 1);
-            let spec = JobSpec { name, shards, replicas, min_in_sync, seed };
-            fixture.apply(Command::CreateJob(spec));
+            fixture.apply(Command::CreateJob(job_spec("ctr", SHARDS, replicas)));
             fixture.register();
             for shard in 0..SHARDS {
                 let report =
@@ -174,17 +171,8 @@ mod tests {
         }
 
         fn register(&mut self) {
-            let name = format!("ps-{}", self.servers.len());
-            let registered = self.apply(Command::RegisterServer(Registration {
-                request_id: name.clone(),
-                name,
-                address: "host:1".into(),
-                zone: String::new(),
-                origin: String::new(),
-                exclusive_name: false,
-                isolation_ms: 0,
-                lease_ms: 0,
-            }));
+            let number = self.servers.len();
+            let registered = self.apply(Command::RegisterServer(registration(number, number)));
             let Reply::Registered(server) = registered else { panic!("{registered:?}") };
             self.servers.push(server);
         }
@@ -239,7 +227,7 @@ mod tests {
 
     #[test]
     fn learner_is_added_only_where_it_fits() {
-        for (load, joins) in [
+        for (load, expected) in [
             (v1::NodeLoad::default(), 8),
             (capacity(3 * BYTES), 3),
             (capacity(BYTES - 1), 0),
@@ -249,16 +237,8 @@ mod tests {
             let mut fixture = Fixture::new(2);
             fixture.load(2, load);
             let gone = fixture.servers[1];
-            fixture.apply(Command::RegisterServer(Registration {
-                name: "ps-1".into(),
-                request_id: "again".into(),
-                address: "host:1".into(),
-                zone: String::new(),
-                origin: String::new(),
-                exclusive_name: true,
-                isolation_ms: 0,
-                lease_ms: 0,
-            }));
+            let again = Registration { exclusive_name: true, ..registration(1, "again") };
+            fixture.apply(Command::RegisterServer(again));
             assert!(fixture.state.cluster().nodes[&gone.node].view.server != gone);
             fixture.apply(Command::Admit(gone.node, Admission::Cordoned));
             // The first server is now the primary of all shards.
@@ -270,7 +250,7 @@ mod tests {
             let mut headroom = fixture.headroom();
             let planned =
                 learners::plan(fixture.state.cluster(), &BTreeMap::new(), LIMITS, &mut headroom);
-            assert_eq!(planned.len(), joins, "{load:?}");
+            assert_eq!(planned.len(), expected, "{load:?}");
         }
     }
 

@@ -186,12 +186,11 @@ fn place(placing: &mut KeyedTasks<()>, placer: &Placer, placements: Vec<Placemen
 
 #[cfg(test)]
 mod tests {
-    use downpour_core::model::spec::JobSpec;
-
     use super::*;
     use crate::state::State;
-    use crate::state::command::{Command, Registration};
+    use crate::state::command::Command;
     use crate::state::moves::PlacementAction;
+    use crate::state::tests::{job_spec, registration};
 
     const SHARDS: u32 = 8;
     const NEVER: [u64; 0] = [];
@@ -214,29 +213,9 @@ mod tests {
             let mut fixture =
                 Self { state: State::default(), index: 0, liveness, start, load_checks };
             for number in 0..3 {
-                let name = format!("ps-{number}");
-                let (address, zone) = ("host:1".into(), String::new());
-                let registration = Registration {
-                    request_id: name.clone(),
-                    name,
-                    address,
-                    zone,
-                    origin: String::new(),
-                    exclusive_name: false,
-                    isolation_ms: 0,
-                    lease_ms: 0,
-                };
-                fixture.apply(Command::RegisterServer(registration));
+                fixture.apply(Command::RegisterServer(registration(number, number)));
             }
-            let (replicas, min_in_sync) = (1, 1);
-            let name = "ctr".into();
-            fixture.apply(Command::CreateJob(JobSpec {
-                name,
-                shards: SHARDS,
-                replicas,
-                min_in_sync,
-                seed: 1,
-            }));
+            fixture.apply(Command::CreateJob(job_spec("ctr", SHARDS, 1)));
             fixture
         }
 

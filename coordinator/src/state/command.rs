@@ -407,7 +407,7 @@ pub struct JobRestore {
 }
 
 /// See [`v1::RegisterServerRequest`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub struct Registration {
     pub name: String,

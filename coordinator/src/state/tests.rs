@@ -8,6 +8,7 @@ mod operators;
 pub(crate) mod task_queues;
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::time::Instant;
 
 use downpour_core::cluster::placement::TooFewServers;
@@ -78,14 +79,10 @@ impl Machine {
     fn register_from(&mut self, number: u32, origin: &str, exclusive_name: bool) -> Outcome {
         self.requests += 1;
         let registration = Registration {
-            name: format!("ps-{number}"),
-            address: "host:1".into(),
-            zone: String::new(),
-            request_id: self.requests.to_string(),
             origin: origin.into(),
             exclusive_name,
             isolation_ms: 60_000,
-            lease_ms: 0,
+            ..registration(number, self.requests)
         };
         self.apply(Command::RegisterServer(registration))
     }
@@ -118,16 +115,10 @@ impl Machine {
 
     /// Returns an in-sync change based on the current route.
     pub(crate) fn change(&self, add: &[ServerRef], remove: &[ServerRef]) -> InSyncChange {
-        let route = self.route();
         InSyncChange {
-            job: JOB,
-            shard: SHARD,
-            epoch: route.epoch,
-            set_version: route.set_version,
-            primary: route.primary.unwrap(),
             add: add.to_vec(),
             remove: remove.to_vec(),
-            diverged: false,
+            ..change_of(SHARD, &self.route())
         }
     }
 
@@ -158,7 +149,25 @@ impl Machine {
     }
 }
 
-fn job_spec(name: &str, shards: u32, replicas: u32) -> JobSpec {
+/// Returns the registration of server `ps-{number}`.
+pub(crate) fn registration(number: impl Display, request: impl Display) -> Registration {
+    let (name, request_id) = (format!("ps-{number}"), request.to_string());
+    Registration { name, address: "host:1".into(), request_id, ..Registration::default() }
+}
+
+/// Returns the learners that the leader would add now, without any load reports.
+fn planned_learners(cluster: &Cluster) -> Vec<LearnerAssignment> {
+    learners::plan(cluster, &BTreeMap::new(), LIMITS, &mut ClusterHeadroom::default())
+}
+
+/// Returns an in-sync change that is based on `route` and changes nothing.
+fn change_of(shard: ShardId, route: &ShardRoute) -> InSyncChange {
+    let ShardRoute { epoch, set_version, .. } = *route;
+    let (primary, add, remove) = (route.primary.unwrap(), Vec::new(), Vec::new());
+    InSyncChange { job: JOB, shard, epoch, set_version, primary, add, remove, diverged: false }
+}
+
+pub(crate) fn job_spec(name: &str, shards: u32, replicas: u32) -> JobSpec {
     JobSpec { name: name.into(), shards, replicas, min_in_sync: 1, seed: 1 }
 }
 
@@ -297,14 +306,7 @@ fn under_replicated_shard_gets_a_live_learner() {
     let (mut machine, replica_set) = Machine::with_job(3, 2);
     let third =
         (1..=3).map(|n| server(n, n.into())).find(|one| !replica_set.contains(one)).unwrap();
-    let plan = |machine: &Machine| {
-        learners::plan(
-            machine.state.cluster(),
-            &BTreeMap::new(),
-            LIMITS,
-            &mut ClusterHeadroom::default(),
-        )
-    };
+    let plan = |machine: &Machine| planned_learners(machine.state.cluster());
     assert_eq!(plan(&machine), [], "the shard is fully replicated");
     machine.add_learner(third);
     assert_eq!(machine.route().learner, None, "an unneeded learner is not accepted");
@@ -429,12 +431,7 @@ fn transfers_per_server_are_limited() {
     machine.restart(dead);
     let mut rounds = 0;
     loop {
-        let learners = learners::plan(
-            machine.state.cluster(),
-            &BTreeMap::new(),
-            LIMITS,
-            &mut ClusterHeadroom::default(),
-        );
+        let learners = planned_learners(machine.state.cluster());
         if learners.is_empty() {
             break;
         }
@@ -452,14 +449,8 @@ fn transfers_per_server_are_limited() {
         assert!(busy.values().all(|&learners| learners <= 2), "{busy:?}");
         for (shard, route) in open {
             let change = InSyncChange {
-                job: JOB,
-                shard,
-                epoch: route.epoch,
-                set_version: route.set_version,
-                primary: route.primary.unwrap(),
                 add: route.learner.into_iter().collect(),
-                remove: Vec::new(),
-                diverged: false,
+                ..change_of(shard, &route)
             };
             machine.apply(Command::ChangeInSync(change)).unwrap();
         }
@@ -602,16 +593,7 @@ fn session_ids_increase_and_closed_sessions_stay_closed() {
 #[test]
 fn retried_request_returns_same_incarnation_and_session() {
     let (mut machine, _) = Machine::with_job(1, 1);
-    let registration = Registration {
-        name: "ps-9".into(),
-        address: "host:1".into(),
-        zone: String::new(),
-        request_id: "once".into(),
-        origin: String::new(),
-        exclusive_name: false,
-        isolation_ms: 0,
-        lease_ms: 0,
-    };
+    let registration = registration(9, "once");
     let first = machine.apply(Command::RegisterServer(registration.clone()));
     assert_eq!(machine.apply(Command::RegisterServer(registration)), first);
     let opening = NewSession {

@@ -197,15 +197,15 @@ fn shard_is_not_replicated_while_loading_a_checkpoint() {
     let created = machine.apply(restore_command("other", false));
     let Ok(Reply::Created { job, .. }) = created else { panic!("{created:?}") };
     let mut liveness = Liveness::new(Instant::now());
-    let joins = |liveness: &Liveness| {
+    let planned = |liveness: &Liveness| {
         let cluster = machine.state.cluster();
         let mut headroom = ClusterHeadroom::new(cluster, liveness);
-        let joins = learners::plan(cluster, &BTreeMap::new(), LIMITS, &mut headroom);
-        (joins.iter().map(|join| join.job).collect::<Vec<_>>(), headroom.blocked())
+        let planned = learners::plan(cluster, &BTreeMap::new(), LIMITS, &mut headroom);
+        (planned.iter().map(|one| one.job).collect::<Vec<_>>(), headroom.blocked())
     };
-    assert_eq!(joins(&liveness), (vec![], true), "planning must be repeated later");
+    assert_eq!(planned(&liveness), (vec![], true), "planning must be repeated later");
     liveness.report(v1::ShardReport { job: job.0, epoch: 7, ..Default::default() });
-    assert_eq!(joins(&liveness), (vec![job], false));
+    assert_eq!(planned(&liveness), (vec![job], false));
 }
 
 #[test]

@@ -15,7 +15,6 @@ use super::super::learners::{self, LearnerAssignment};
 use super::super::moves::{self, Placement, PlacementAction};
 use super::super::{Cluster, Job, Outcome, Reply, ServerStatus, State};
 use super::{LIMITS, Machine, evacuations, job_spec, server, table};
-use crate::leader::capacity::ClusterHeadroom;
 use crate::state::command::saving::{CheckpointEnd, CheckpointStart};
 use crate::state::command::{Command, InSyncChange, LabelChange, NewSession, Registration};
 
@@ -140,21 +139,15 @@ fn any_session(cluster: &Cluster, job: JobId, index: &Index) -> SessionId {
 fn command(cluster: &Cluster, step: Step) -> Command {
     match step {
         Step::Register { name, request } => Command::RegisterServer(Registration {
-            name: format!("ps-{name}"),
-            address: "host:1".into(),
             zone: format!("zone-{}", name % 2),
-            request_id: request.to_string(),
             // Some registrations share their predecessor's origin and others do not.
             origin: format!("origin-{}", request % 2),
-            exclusive_name: false,
-            isolation_ms: 0,
-            lease_ms: 0,
+            ..registration(name, request)
         }),
         Step::MarkDead(index) => Command::MarkDead(vec![any_server(cluster, &index)]),
         Step::Revive(index) => Command::Revive(any_server(cluster, &index)),
         Step::AddLearner { job, shard, server } => {
-            let planned =
-                learners::plan(cluster, &BTreeMap::new(), LIMITS, &mut ClusterHeadroom::default());
+            let planned = planned_learners(cluster);
             let Some(server) = server else { return Command::AddLearners(planned) };
             let job = any_job(cluster, &job);
             let routes = cluster.job(job).map_or(Vec::new(), |job| job.view.shards.clone());

@@ -26,13 +26,8 @@ impl Machine {
         let mut placements = moves::promotions(&cluster);
         placements.extend(evacuations(&cluster, &BTreeMap::new()));
         self.apply(Command::Place(placements)).unwrap();
-        let joins = learners::plan(
-            self.state.cluster(),
-            &BTreeMap::new(),
-            LIMITS,
-            &mut ClusterHeadroom::default(),
-        );
-        self.apply(Command::AddLearners(joins)).unwrap();
+        let planned = planned_learners(self.state.cluster());
+        self.apply(Command::AddLearners(planned)).unwrap();
     }
 
     fn promote_learner(&mut self) {
@@ -370,14 +365,9 @@ fn drained_server_is_emptied_and_removable_once_dead() {
         assert!(in_flight <= LIMITS.moves);
         for (shard, route) in routes {
             let change = InSyncChange {
-                job: JOB,
-                shard,
-                epoch: route.epoch,
-                set_version: route.set_version,
-                primary: route.primary.unwrap(),
                 add: route.learner.into_iter().collect(),
                 remove: route.leaving(2).into_iter().collect(),
-                diverged: false,
+                ..change_of(shard, &route)
             };
             machine.apply(Command::ChangeInSync(change)).unwrap();
         }
@@ -467,8 +457,8 @@ fn servers_exchanging_shards_send_and_receive_concurrently() {
     assert_eq!(machine.apply(Command::Place(exchanged.collect())), Ok(Reply::Placed(4)));
     let one_transfer = Limits { transfers_per_server: 1, moves: 4 };
     let cluster = machine.state.cluster();
-    let joins =
+    let planned =
         learners::plan(cluster, &BTreeMap::new(), one_transfer, &mut ClusterHeadroom::default());
-    let receivers: BTreeSet<_> = joins.iter().map(|join| join.server).collect();
-    assert_eq!((joins.len(), receivers), (2, BTreeSet::from(servers)), "{joins:?}");
+    let receivers: BTreeSet<_> = planned.iter().map(|one| one.server).collect();
+    assert_eq!((planned.len(), receivers), (2, BTreeSet::from(servers)), "{planned:?}");
 }
