@@ -2,11 +2,11 @@
 
 mod plan;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use downpour_core::id::{Epoch, JobId, Lsn, ServerRef, ShardId, VariableId};
+use downpour_core::id::{Epoch, JobId, Lsn, ServerRef, VariableId};
 use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::v1::{self, pull_part_response::Result as PartResult};
 use futures::StreamExt;
@@ -257,7 +257,7 @@ mod tests {
     use super::*;
     use crate::control::state::tests::state;
     use crate::transport::servers::Transport;
-    use downpour_core::id::SessionId;
+    use downpour_core::id::{SessionId, ShardId};
     use downpour_core::model::init::Init;
     use downpour_core::model::optimizer::{OptimizerSpec, Sgd};
     use downpour_core::model::spec::{Shape, TableSpec, Variable, VariableSpec};

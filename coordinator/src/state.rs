@@ -324,7 +324,7 @@ impl Cluster {
 
     /// Returns the servers that accept replicas, with their replica and primary counts after all
     /// moves finish.
-    fn candidates(&self) -> Vec<Candidate> {
+    pub(crate) fn candidates(&self) -> Vec<Candidate> {
         // (replicas, primaries) of each server.
         let mut counts: BTreeMap<ServerRef, (u64, u64)> = BTreeMap::new();
         for (_, _, _, route) in self.routes() {

@@ -58,3 +58,29 @@ impl StepRound {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_synchronous_gradients_become_contributions() {
+        let rows = |variable| v1::Update {
+            variable,
+            body: Some(v1::update::Body::Rows(v1::RowGradients::default())),
+        };
+        let values = v1::Update {
+            variable: 3,
+            body: Some(v1::update::Body::Values(v1::DenseBlocks::default())),
+        };
+        let mut updates = vec![rows(1), rows(2), values.clone()];
+        let variables = Arc::new([VariableId(2), VariableId(3)].into());
+        StepRound { number: 7, variables }.mark(&mut updates);
+        assert_eq!((&updates[0], &updates[2]), (&rows(1), &values));
+        let Some(v1::update::Body::Contribution(contribution)) = &updates[1].body else {
+            panic!("not a contribution: {:?}", updates[1]);
+        };
+        assert_eq!(contribution.round, 7);
+        assert!(matches!(contribution.body, Some(v1::contribution::Body::Rows(_))));
+    }
+}

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use downpour_core::cluster::view::JobView;
-use downpour_core::id::{Epoch, ServerRef, ShardId, VariableId};
+use downpour_core::id::{Epoch, ServerRef, ShardId};
 use downpour_core::protocol::consistency::{Consistency, Mode};
 use downpour_proto::transport::grpc;
 use downpour_proto::v1::advance_response::Result as AdvanceResult;
@@ -524,26 +524,5 @@ mod tests {
         };
         assert_eq!(reported(u64::MAX), [5, 6, 7]);
         assert_eq!(reported(6), [5, 6]);
-    }
-
-    #[test]
-    fn only_synchronous_gradients_become_contributions() {
-        let rows = |variable| v1::Update {
-            variable,
-            body: Some(v1::update::Body::Rows(v1::RowGradients::default())),
-        };
-        let values = v1::Update {
-            variable: 3,
-            body: Some(v1::update::Body::Values(v1::DenseBlocks::default())),
-        };
-        let mut updates = vec![rows(1), rows(2), values.clone()];
-        let variables = Arc::new([VariableId(2), VariableId(3)].into());
-        StepRound { number: 7, variables }.mark(&mut updates);
-        assert_eq!((&updates[0], &updates[2]), (&rows(1), &values));
-        let Some(v1::update::Body::Contribution(contribution)) = &updates[1].body else {
-            panic!("not a contribution: {:?}", updates[1]);
-        };
-        assert_eq!(contribution.round, 7);
-        assert!(matches!(contribution.body, Some(v1::contribution::Body::Rows(_))));
     }
 }

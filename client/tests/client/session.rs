@@ -363,7 +363,10 @@ async fn invalid_push_is_rejected_before_sending() {
         "variable: variable 1 appears twice in one push"
     );
     let other = VariableId(9);
-    assert_eq!(push(vec![row(other, &[1])], vec![]).await, "variable: the job has no variable 9");
+    assert_eq!(
+        push(vec![row(other, &[1])], vec![]).await,
+        "variable: job \"job\" has no variable 9"
+    );
     let short = DenseTensor { variable: d, floats: (&[0.0; 9]).into() };
     assert_eq!(push(vec![], vec![short]).await, "dense: has 9 floats, expected 10");
     let empty = session.push(&PushBatch::default()).await.unwrap().await.unwrap();

@@ -461,7 +461,7 @@ mod tests {
             Ok(MembershipAction::Change(MemberChange::Remove(3)))
         );
         let Err(Rejection::FailedPrecondition(why)) = remove(2, &one_unreachable) else { panic!() };
-        assert!(why.contains("{1, 3}") && why.contains("[3] are unreachable"), "{why}");
+        assert!(why.contains("(1, 3)") && why.ends_with("unreachable members: 3"), "{why}");
         let alone = health(&[1], &[], &[1]);
         let one = Members::default().or_founders(&[(1, "c1:1".into())].into());
         assert!(one.may_remove(1, &alone).is_err());

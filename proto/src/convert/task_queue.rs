@@ -132,7 +132,7 @@ impl TryFrom<v1::TaskQueueRecord> for TaskQueue {
             epoch: record.epoch,
             next: record.next,
             returned: positions("returned", record.returned)?,
-            workers,
+            workers: holders,
             totals,
             finished_by: Some(record.finished_by).filter(|&session| session > 0).map(SessionId),
         })?)

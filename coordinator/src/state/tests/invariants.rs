@@ -11,10 +11,10 @@ use downpour_proto::v1::ShardSaved;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-use super::super::learners::{self, LearnerAssignment};
+use super::super::learners::LearnerAssignment;
 use super::super::moves::{self, Placement, PlacementAction};
 use super::super::{Cluster, Job, Outcome, Reply, ServerStatus, State};
-use super::{LIMITS, Machine, evacuations, job_spec, server, table};
+use super::{Machine, evacuations, job_spec, planned_learners, registration, server, table};
 use crate::state::command::saving::{CheckpointEnd, CheckpointStart};
 use crate::state::command::{Command, InSyncChange, LabelChange, NewSession, Registration};
 
