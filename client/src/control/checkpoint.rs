@@ -146,7 +146,7 @@ impl Coordinators {
                     "checkpoint {checkpoint} is incomplete with {shards} shards stored{why}"
                 );
                 let what = "wait for a checkpoint";
-                return Err(Error::Deadline { what, timeout: timeout, last });
+                return Err(Error::Deadline { what, timeout, last });
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -294,7 +294,7 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
                 }
             }
             Input::Handshake(member, directory_id, reply) => {
-                self.handshake(member, directory_id, reply)
+                self.handshake(member, directory_id, reply);
             }
             Input::HandshakeResponse(member, peer_progress) => {
                 if let Some(joining) = &mut self.joining {
