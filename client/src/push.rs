@@ -103,8 +103,8 @@ pub struct PushOutcome {
     /// The LSN that each shard assigned. For a duplicate part, this is at or after the original
     /// LSN.
     pub lsns: BTreeMap<ShardId, Lsn>,
-    /// The shards that permanently rejected their part, entirely or [partially](Rejection::partial),
-    /// with the reason. All other shards applied theirs.
+    /// The shards that permanently rejected their part, entirely or
+    /// [partially](Rejection::partial), with the reason. All other shards applied theirs.
     pub rejections: Vec<(ShardId, Rejection)>,
     /// The most that any shard's clock had advanced since [`PushBatch::read`], or `None` if no
     /// shard reported it.

@@ -18,6 +18,18 @@ fn operator(connection: Connection) -> OperatorClient<Connection> {
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
+/// Calls an RPC of the operator service on the leader, with a copy of the request for each attempt.
+macro_rules! call {
+    ($coordinators:expr, $what:literal, $rpc:ident($request:expr)) => {
+        $coordinators
+            .call_over($what, |connection| {
+                let request = Clone::clone(&$request);
+                async move { operator(connection).$rpc(request).await }
+            })
+            .await
+    };
+}
+
 impl Coordinators {
     /// Plans shard moves from the measured load, for one job or for all. This is a dry run.
     ///
@@ -48,11 +60,7 @@ impl Coordinators {
         &self,
         request: v1::PlanPlacementRequest,
     ) -> Result<v1::PlanPlacementResponse, Error> {
-        self.call_over("plan the placement", |channel| {
-            let request = request.clone();
-            async move { operator(channel).plan_placement(request).await }
-        })
-        .await
+        call!(self, "plan the placement", plan_placement(request))
     }
 
     /// Starts or cancels moves, and changes primaries. Returns, for each placement, the reason it
@@ -67,14 +75,7 @@ impl Coordinators {
         let promotes = |one: &&v1::ShardPlacement| matches!(one.placing, Some(Placing::Promote(_)));
         let extra = promotion_rate::duration(placements.iter().filter(promotes).count());
         let request = v1::PlaceShardsRequest { placements };
-        let reply = self
-            .with_extra_timeout(extra)
-            .call_over("place shards", |channel| {
-                let request = request.clone();
-                async move { operator(channel).place_shards(request).await }
-            })
-            .await?;
-        Ok(reply.problems)
+        Ok(call!(self.with_extra_timeout(extra), "place shards", place_shards(request))?.problems)
     }
 
     /// Returns what [`Coordinators::place_shards`] would return, without changing anything.
@@ -86,13 +87,7 @@ impl Coordinators {
         placements: Vec<v1::ShardPlacement>,
     ) -> Result<Vec<String>, Error> {
         let request = v1::PlaceShardsRequest { placements };
-        let reply = self
-            .call_over("check placements", |channel| {
-                let request = request.clone();
-                async move { operator(channel).check_placements(request).await }
-            })
-            .await?;
-        Ok(reply.problems)
+        Ok(call!(self, "check placements", check_placements(request))?.problems)
     }
 
     /// Sets whether a server may be assigned replicas.
@@ -102,11 +97,7 @@ impl Coordinators {
     pub async fn admit_node(&self, node: NodeId, admission: Admission) -> Result<(), Error> {
         let admission = v1::Admission::from(admission).into();
         let request = v1::AdmitNodeRequest { node: node.0, admission };
-        self.call_over("admit the node", |channel| async move {
-            operator(channel).admit_node(request).await
-        })
-        .await
-        .map(drop)
+        call!(self, "admit the node", admit_node(request)).map(drop)
     }
 
     /// Removes a dead server that has no replicas from the cluster.
@@ -115,11 +106,7 @@ impl Coordinators {
     /// Fails if the server is alive or still has replicas.
     pub async fn remove_node(&self, node: NodeId) -> Result<(), Error> {
         let request = v1::RemoveNodeRequest { node: node.0 };
-        self.call_over("remove the node", |channel| async move {
-            operator(channel).remove_node(request).await
-        })
-        .await
-        .map(drop)
+        call!(self, "remove the node", remove_node(request)).map(drop)
     }
 
     /// Returns recent cluster events, oldest first.
@@ -127,12 +114,7 @@ impl Coordinators {
     /// # Errors
     /// See [`Coordinators::call`].
     pub async fn events(&self) -> Result<Vec<v1::ClusterEvent>, Error> {
-        let reply = self
-            .call_over("read the events", |channel| async move {
-                operator(channel).get_events(v1::GetEventsRequest {}).await
-            })
-            .await?;
-        Ok(reply.events)
+        Ok(call!(self, "read the events", get_events(v1::GetEventsRequest {}))?.events)
     }
 
     /// Adds a coordinator to the group, or checks whether it could be added. Id 0 selects the next
@@ -145,11 +127,7 @@ impl Coordinators {
         &self,
         request: v1::AddCoordinatorRequest,
     ) -> Result<v1::AddCoordinatorResponse, Error> {
-        self.call_over("add the coordinator", |channel| {
-            let request = request.clone();
-            async move { operator(channel).add_coordinator(request).await }
-        })
-        .await
+        call!(self, "add the coordinator", add_coordinator(request))
     }
 
     /// Removes a coordinator from the group, or checks whether it could be removed. Returns false
@@ -161,12 +139,7 @@ impl Coordinators {
         &self,
         request: v1::RemoveCoordinatorRequest,
     ) -> Result<bool, Error> {
-        let reply = self
-            .call_over("remove the coordinator", |channel| async move {
-                operator(channel).remove_coordinator(request).await
-            })
-            .await?;
-        Ok(reply.removed)
+        Ok(call!(self, "remove the coordinator", remove_coordinator(request))?.removed)
     }
 
     /// Transfers leadership to member `to` (0 for the most up-to-date one), unless `from` is no
@@ -176,12 +149,7 @@ impl Coordinators {
     /// Fails if leadership cannot be transferred.
     pub async fn transfer_leader(&self, from: u64, to: u64) -> Result<u64, Error> {
         let request = v1::TransferLeaderRequest { from, to };
-        let reply = self
-            .call_over("transfer leadership", |channel| async move {
-                operator(channel).transfer_leader(request).await
-            })
-            .await?;
-        Ok(reply.leader)
+        Ok(call!(self, "transfer leadership", transfer_leader(request))?.leader)
     }
 
     /// Pauses a job's workers before their next step, or resumes them. Returns false if the job was
@@ -191,12 +159,7 @@ impl Coordinators {
     /// Fails if the job does not exist.
     pub async fn pause_job(&self, job: JobId, paused: bool) -> Result<bool, Error> {
         let request = v1::PauseJobRequest { job: job.0, paused };
-        let reply = self
-            .call_over("pause the job", |channel| async move {
-                operator(channel).pause_job(request).await
-            })
-            .await?;
-        Ok(reply.changed)
+        Ok(call!(self, "pause the job", pause_job(request))?.changed)
     }
 
     /// Closes a session permanently; its worker fails with [`Error::Evicted`]. Returns false if the
@@ -206,12 +169,7 @@ impl Coordinators {
     /// Fails if the job does not exist or the session never existed.
     pub async fn evict_session(&self, job: JobId, session: SessionId) -> Result<bool, Error> {
         let request = v1::EvictSessionRequest { job: job.0, session: session.0 };
-        let reply = self
-            .call_over("evict the session", |channel| async move {
-                operator(channel).evict_session(request).await
-            })
-            .await?;
-        Ok(reply.evicted)
+        Ok(call!(self, "evict the session", evict_session(request))?.evicted)
     }
 
     /// Sets a job's consistency modes. Returns the version of the job's view that includes the
@@ -250,12 +208,6 @@ impl Coordinators {
         change: v1::set_consistency_request::Change,
     ) -> Result<u64, Error> {
         let request = v1::SetConsistencyRequest { job: job.0, change: Some(change) };
-        let reply = self
-            .call_over("set the consistency", |channel| {
-                let request = request.clone();
-                async move { operator(channel).set_consistency(request).await }
-            })
-            .await?;
-        Ok(reply.version)
+        Ok(call!(self, "set the consistency", set_consistency(request))?.version)
     }
 }

@@ -306,14 +306,10 @@ mod tests {
         let mut fixture = Fixture::new();
         fixture.report(1000.0);
         let only = rebalance::Options { promotions_only: true, ..OPTIONS };
+        let Fixture { state, liveness, start, load_checks, .. } = &mut fixture;
         for second in 0..61 {
-            let now = fixture.start + Duration::from_secs(second);
-            let due = fixture.load_checks.due(
-                (Some(1), now),
-                fixture.state.cluster(),
-                &fixture.liveness,
-                only,
-            );
+            let now = *start + Duration::from_secs(second);
+            let due = load_checks.due((Some(1), now), state.cluster(), liveness, only);
             // A shard with one replica has no other replica to promote.
             assert_eq!(due, []);
         }

@@ -65,6 +65,15 @@ fn moving(servers: u32, replicas: u32) -> (Machine, Move) {
     (machine, moving)
 }
 
+/// Starts a move of the primary and runs its first `steps` steps, at most three.
+fn moving_after(steps: usize) -> (Machine, Move) {
+    let (mut machine, moving) = moving(3, 2);
+    let all = [Machine::reconcile, Machine::promote_learner, Machine::reconcile];
+    all[..steps].iter().for_each(|step| step(&mut machine));
+    assert!(steps < 3 || machine.route().primary == Some(moving.to));
+    (machine, moving)
+}
+
 #[test]
 fn primary_moves_in_four_committed_steps() {
     for replicas in [1, 2] {
@@ -198,17 +207,7 @@ fn primary_failure_during_transfer_requeues_the_move() {
 #[test]
 fn destination_restart_aborts_move_and_keeps_old_replica() {
     for steps in 0..4 {
-        let (mut machine, Move { from, to }) = moving(3, 2);
-        if steps > 0 {
-            machine.reconcile();
-        }
-        if steps > 1 {
-            machine.promote_learner();
-        }
-        if steps > 2 {
-            machine.reconcile();
-            assert_eq!(machine.route().primary, Some(to));
-        }
+        let (mut machine, Move { from, to }) = moving_after(steps);
         machine.restart(to);
         let route = machine.route();
         assert_eq!((route.moving, route.learner), (None, None), "{steps}: {route:?}");
@@ -220,16 +219,7 @@ fn destination_restart_aborts_move_and_keeps_old_replica() {
 #[test]
 fn source_restart_ends_move_and_shard_is_re_replicated() {
     for steps in 0..4 {
-        let (mut machine, Move { from, to }) = moving(3, 2);
-        if steps > 0 {
-            machine.reconcile();
-        }
-        if steps > 1 {
-            machine.promote_learner();
-        }
-        if steps > 2 {
-            machine.reconcile();
-        }
+        let (mut machine, Move { from, to }) = moving_after(steps);
         machine.restart(from);
         assert_eq!(machine.route().moving, None);
         machine.reconcile();
