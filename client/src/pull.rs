@@ -2,11 +2,11 @@
 
 mod plan;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use downpour_core::id::{Epoch, JobId, Lsn, ServerRef, ShardId, VariableId};
+use downpour_core::id::{Epoch, JobId, Lsn, ServerRef, VariableId};
 use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::v1::{self, pull_part_response::Result as PartResult};
 use futures::StreamExt;
@@ -19,7 +19,9 @@ use crate::Error;
 use crate::backoff::Backoff;
 use crate::control::state::JobState;
 use crate::control::watch::JobWatch;
+use crate::error::retry_reason;
 use crate::layout::dense::DenseCache;
+use crate::push::context::Pulled;
 use crate::transport::servers::Servers;
 use plan::{Message, Plan, Work};
 
@@ -32,26 +34,6 @@ pub struct TableRows<'a> {
     pub keys: &'a [u64],
     /// The output buffer of `keys.len() * dim` floats, filled in key order.
     pub values: &'a mut [f32],
-}
-
-/// The shard positions at which a pull read its values.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Pulled {
-    /// For each shard read, the LSN up to which the values include every record (the minimum over
-    /// several messages). If a later push gets LSN `x` in the same epoch, its staleness is the
-    /// number of records in between: `x.count() - lsn.count() - 1`.
-    pub lsns: BTreeMap<ShardId, Lsn>,
-    /// For each shard read, its clock (also the minimum): the most steps that any worker was known
-    /// to have finished.
-    pub clocks: BTreeMap<ShardId, u64>,
-}
-
-impl Pulled {
-    /// Returns the read position that a push reports to `shard`.
-    pub(crate) fn read(&self, shard: ShardId) -> Option<v1::Read> {
-        let (lsn, clock) = (self.lsns.get(&shard)?.0, *self.clocks.get(&shard)?);
-        Some(v1::Read { lsn, clock })
-    }
 }
 
 /// The timeout of one attempt, for a server that hangs with its connection open.
@@ -133,7 +115,7 @@ impl Puller {
                             {
                                 return Err(error);
                             }
-                            let problem = format!("{code:?}: {}", status.message());
+                            let problem = format!("{code}: {}", status.message());
                             let server = message.server;
                             Some((message.into_work(), format!("server {server}: {problem}")))
                         }
@@ -243,7 +225,7 @@ impl Puller {
                     redirects.push((shard, Epoch(redirect.epoch), primary));
                     format!("not the primary in epoch {}", part.epoch)
                 }
-                Some(PartResult::Retry(retry)) => format!("{:?}", retry.reason()),
+                Some(PartResult::Retry(retry)) => retry_reason(retry.reason()).into(),
                 None => return Err(protocol_error("response part has no result".into())),
             };
             let (work, last) = to_retry.get_or_insert_default();
@@ -275,7 +257,7 @@ mod tests {
     use super::*;
     use crate::control::state::tests::state;
     use crate::transport::servers::Transport;
-    use downpour_core::id::SessionId;
+    use downpour_core::id::{SessionId, ShardId};
     use downpour_core::model::init::Init;
     use downpour_core::model::optimizer::{OptimizerSpec, Sgd};
     use downpour_core::model::spec::{Shape, TableSpec, Variable, VariableSpec};

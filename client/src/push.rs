@@ -1,6 +1,7 @@
 //! The types for pushing gradients.
 
 pub(crate) mod buffers;
+pub(crate) mod context;
 pub(crate) mod encode;
 pub(crate) mod floats;
 pub(crate) mod outbox;
@@ -20,7 +21,9 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::{Error, Floats, Pulled, StepRound};
+use crate::Error;
+use context::{Pulled, StepRound};
+use floats::Floats;
 
 /// A range of acknowledged pushes that were lost because all replicas of a shard failed and it was
 /// restored from a checkpoint (docs/internals/protocol.md 8.5).
@@ -100,8 +103,8 @@ pub struct PushOutcome {
     /// The LSN that each shard assigned. For a duplicate part, this is at or after the original
     /// LSN.
     pub lsns: BTreeMap<ShardId, Lsn>,
-    /// The shards that permanently rejected their part, entirely or [partially](Refusal::partial),
-    /// with the reason. All other shards applied theirs.
+    /// The shards that permanently rejected their part, entirely or
+    /// [partially](Rejection::partial), with the reason. All other shards applied theirs.
     pub rejections: Vec<(ShardId, Rejection)>,
     /// The most that any shard's clock had advanced since [`PushBatch::read`], or `None` if no
     /// shard reported it.

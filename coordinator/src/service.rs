@@ -4,7 +4,6 @@
 mod cluster;
 mod membership_guard;
 mod operator;
-pub(crate) mod status;
 mod task_queue;
 pub mod watch;
 
@@ -13,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use downpour_checkpoint::Error as StoreError;
 use downpour_core::cluster::view::JobView;
-use downpour_core::id::{JobId, ServerRef, ShardId};
+use downpour_core::id::{JobId, ServerRef, ShardId, list};
 use downpour_core::model::spec::check_range;
 use downpour_node::failpoint;
 use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
@@ -30,12 +29,12 @@ use tracing::info;
 use crate::leader::checkpointer::{self, Failure};
 use crate::leader::liveness::Liveness;
 use crate::leader::placer::Placer;
-use crate::raft::Handle;
+use crate::raft::grpc_status::{self, mismatch};
 use crate::raft::peers::Group;
+use crate::raft::{self, Handle};
 use crate::state::command::{self, Body, COMMAND_BYTES_MAX, SessionList};
 use crate::state::{Cluster, Reply, ServerStatus};
 use membership_guard::MembershipGuard;
-use status::mismatch;
 
 /// Maximum number of rolled-back push ranges in one session renewal.
 const ROLLED_BACK_MAX: u64 = 64;
@@ -95,6 +94,10 @@ impl Service {
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let operator = InterceptedService::new(operator, guard.clone());
         (InterceptedService::new(coordinator, guard), operator)
+    }
+
+    fn status(&self, error: raft::Error) -> Status {
+        grpc_status::of(error, &self.handle.cluster(), &self.group)
     }
 
     async fn propose(&self, body: Body) -> Result<Reply, Status> {
@@ -302,7 +305,7 @@ impl Coordinator for Service {
         let reply = self.propose(change(request)).await?;
         failpoint::pass(committed).await;
         let Reply::InSync { changed, route } = reply else { return Err(mismatch(&reply)) };
-        info!(job, %shard, changed, epoch = %route.epoch, set = ?route.in_sync, "handled in-sync set change");
+        info!(job, %shard, changed, epoch = %route.epoch, in_sync = %list(&route.in_sync), "handled in-sync set change");
         // A commit after the request arrived confirms leadership, as a ReadIndex does.
         let cluster = self.handle.cluster();
         let alive = cluster.server_status(primary) == ServerStatus::Alive;

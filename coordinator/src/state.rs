@@ -251,7 +251,7 @@ impl State {
             Command::MarkDead(servers) => self.mark_dead(&servers),
             Command::Revive(server) => self.revive(server),
             Command::ReplacePrimary(change) => self.replace_primary(&change),
-            Command::AddLearners(joins) => self.add_learners(&joins),
+            Command::AddLearners(learners) => self.add_learners(&learners),
             Command::Place(placements) => self.place(placements),
             Command::Admit(node, admission) => self.admit(node, admission),
             Command::RemoveNode(node) => self.remove_node(node),
@@ -324,7 +324,7 @@ impl Cluster {
 
     /// Returns the servers that accept replicas, with their replica and primary counts after all
     /// moves finish.
-    fn candidates(&self) -> Vec<Candidate> {
+    pub(crate) fn candidates(&self) -> Vec<Candidate> {
         // (replicas, primaries) of each server.
         let mut counts: BTreeMap<ServerRef, (u64, u64)> = BTreeMap::new();
         for (_, _, _, route) in self.routes() {

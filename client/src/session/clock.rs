@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use downpour_core::cluster::view::JobView;
-use downpour_core::id::{Epoch, ServerRef, ShardId, VariableId};
+use downpour_core::id::{Epoch, ServerRef, ShardId};
 use downpour_core::protocol::consistency::{Consistency, Mode};
 use downpour_proto::transport::grpc;
 use downpour_proto::v1::advance_response::Result as AdvanceResult;
@@ -24,6 +24,8 @@ use tonic::transport::Channel;
 use crate::backoff::Backoff;
 use crate::control::state::JobState;
 use crate::control::watch::JobWatch;
+use crate::error::retry_reason;
+use crate::push::context::StepRound;
 use crate::{Error, Session};
 
 /// The shard that holds a job's clock table.
@@ -132,39 +134,6 @@ impl StepInfo {
         self.consistency
             .backup_workers()
             .map(|_| StepRound { number, variables: Arc::new(variables) })
-    }
-}
-
-/// The synchronous round of a step. Servers buffer the gradients of its variables until the round
-/// ends, then apply them together with those of the other workers.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StepRound {
-    /// The round number, starting at 1.
-    pub number: u64,
-    /// The variables that are updated synchronously.
-    pub variables: Arc<BTreeSet<VariableId>>,
-}
-
-impl StepRound {
-    /// Converts the gradient updates of synchronous variables into contributions to this round.
-    pub(crate) fn mark(&self, updates: &mut [v1::Update]) {
-        use v1::contribution::Body as Part;
-        use v1::update::Body;
-        for update in updates {
-            if !self.variables.contains(&VariableId(update.variable)) {
-                continue;
-            }
-            let body = match update.body.take() {
-                Some(Body::Rows(rows)) => Part::Rows(rows),
-                Some(Body::Gradients(blocks)) => Part::Gradients(blocks),
-                other => {
-                    update.body = other;
-                    continue;
-                }
-            };
-            let contribution = v1::Contribution { round: self.number, body: Some(body) };
-            update.body = Some(Body::Contribution(contribution));
-        }
     }
 }
 
@@ -342,7 +311,7 @@ impl Clock {
             Some(AdvanceResult::Grant(grant)) => Ok(grant),
             Some(AdvanceResult::Redirect(redirect)) => Err(self.on_redirect(CLOCK_SHARD, redirect)),
             Some(AdvanceResult::Retry(retry)) => {
-                Err(AttemptError::Retryable(format!("{:?}", retry.reason())))
+                Err(AttemptError::Retryable(retry_reason(retry.reason()).into()))
             }
             Some(AdvanceResult::SessionClosed(_)) => {
                 Err(AttemptError::Fatal(Error::SessionClosed(self.session.id())))
@@ -412,7 +381,7 @@ impl Clock {
                 Err(self.on_redirect(ShardId(part.shard), *redirect))
             }
             Some(RoundResult::Retry(retry)) => {
-                Err(AttemptError::Retryable(format!("{:?}", retry.reason())))
+                Err(AttemptError::Retryable(retry_reason(retry.reason()).into()))
             }
             Some(RoundResult::Done(false)) | None => {
                 Err(AttemptError::Retryable("response has no result".into()))
@@ -555,26 +524,5 @@ mod tests {
         };
         assert_eq!(reported(u64::MAX), [5, 6, 7]);
         assert_eq!(reported(6), [5, 6]);
-    }
-
-    #[test]
-    fn only_synchronous_gradients_become_contributions() {
-        let rows = |variable| v1::Update {
-            variable,
-            body: Some(v1::update::Body::Rows(v1::RowGradients::default())),
-        };
-        let values = v1::Update {
-            variable: 3,
-            body: Some(v1::update::Body::Values(v1::DenseBlocks::default())),
-        };
-        let mut updates = vec![rows(1), rows(2), values.clone()];
-        let variables = Arc::new([VariableId(2), VariableId(3)].into());
-        StepRound { number: 7, variables }.mark(&mut updates);
-        assert_eq!((&updates[0], &updates[2]), (&rows(1), &values));
-        let Some(v1::update::Body::Contribution(contribution)) = &updates[1].body else {
-            panic!("not a contribution: {:?}", updates[1]);
-        };
-        assert_eq!(contribution.round, 7);
-        assert!(matches!(contribution.body, Some(v1::contribution::Body::Rows(_))));
     }
 }

@@ -83,7 +83,7 @@ impl From<&TaskQueue> for v1::TaskQueueRecord {
             epoch,
             next,
             returned,
-            workers: holders,
+            workers,
             totals,
             finished_by,
         } = task_queue.to_parts();
@@ -101,7 +101,7 @@ impl From<&TaskQueue> for v1::TaskQueueRecord {
             epoch,
             next,
             returned: ranges(&returned),
-            holders: holders.into_iter().map(holder).collect(),
+            holders: workers.into_iter().map(holder).collect(),
             tasks_done: totals.tasks,
             samples: totals.samples,
             clock: totals.clock,

@@ -26,13 +26,8 @@ impl Machine {
         let mut placements = moves::promotions(&cluster);
         placements.extend(evacuations(&cluster, &BTreeMap::new()));
         self.apply(Command::Place(placements)).unwrap();
-        let joins = learners::plan(
-            self.state.cluster(),
-            &BTreeMap::new(),
-            LIMITS,
-            &mut ClusterHeadroom::default(),
-        );
-        self.apply(Command::AddLearners(joins)).unwrap();
+        let planned = planned_learners(self.state.cluster());
+        self.apply(Command::AddLearners(planned)).unwrap();
     }
 
     fn promote_learner(&mut self) {
@@ -67,6 +62,15 @@ fn moving(servers: u32, replicas: u32) -> (Machine, Move) {
     let (mut machine, replica_set) = Machine::with_job(servers, replicas);
     let moving = Move { from: replica_set[0], to: machine.free() };
     machine.place(PlacementAction::Move(moving));
+    (machine, moving)
+}
+
+/// Starts a move of the primary and runs its first `steps` steps, at most three.
+fn moving_after(steps: usize) -> (Machine, Move) {
+    let (mut machine, moving) = moving(3, 2);
+    let all = [Machine::reconcile, Machine::promote_learner, Machine::reconcile];
+    all[..steps].iter().for_each(|step| step(&mut machine));
+    assert!(steps < 3 || machine.route().primary == Some(moving.to));
     (machine, moving)
 }
 
@@ -203,17 +207,7 @@ fn primary_failure_during_transfer_requeues_the_move() {
 #[test]
 fn destination_restart_aborts_move_and_keeps_old_replica() {
     for steps in 0..4 {
-        let (mut machine, Move { from, to }) = moving(3, 2);
-        if steps > 0 {
-            machine.reconcile();
-        }
-        if steps > 1 {
-            machine.promote_learner();
-        }
-        if steps > 2 {
-            machine.reconcile();
-            assert_eq!(machine.route().primary, Some(to));
-        }
+        let (mut machine, Move { from, to }) = moving_after(steps);
         machine.restart(to);
         let route = machine.route();
         assert_eq!((route.moving, route.learner), (None, None), "{steps}: {route:?}");
@@ -225,16 +219,7 @@ fn destination_restart_aborts_move_and_keeps_old_replica() {
 #[test]
 fn source_restart_ends_move_and_shard_is_re_replicated() {
     for steps in 0..4 {
-        let (mut machine, Move { from, to }) = moving(3, 2);
-        if steps > 0 {
-            machine.reconcile();
-        }
-        if steps > 1 {
-            machine.promote_learner();
-        }
-        if steps > 2 {
-            machine.reconcile();
-        }
+        let (mut machine, Move { from, to }) = moving_after(steps);
         machine.restart(from);
         assert_eq!(machine.route().moving, None);
         machine.reconcile();
@@ -373,14 +358,9 @@ fn drained_server_is_emptied_and_removable_once_dead() {
         assert!(in_flight <= LIMITS.moves);
         for (shard, route) in routes {
             let change = InSyncChange {
-                job: JOB,
-                shard,
-                epoch: route.epoch,
-                set_version: route.set_version,
-                primary: route.primary.unwrap(),
                 add: route.learner.into_iter().collect(),
                 remove: route.leaving(2).into_iter().collect(),
-                diverged: false,
+                ..change_of(shard, &route)
             };
             machine.apply(Command::ChangeInSync(change)).unwrap();
         }
@@ -470,8 +450,8 @@ fn servers_exchanging_shards_send_and_receive_concurrently() {
     assert_eq!(machine.apply(Command::Place(exchanged.collect())), Ok(Reply::Placed(4)));
     let one_transfer = Limits { transfers_per_server: 1, moves: 4 };
     let cluster = machine.state.cluster();
-    let joins =
+    let planned =
         learners::plan(cluster, &BTreeMap::new(), one_transfer, &mut ClusterHeadroom::default());
-    let receivers: BTreeSet<_> = joins.iter().map(|join| join.server).collect();
-    assert_eq!((joins.len(), receivers), (2, BTreeSet::from(servers)), "{joins:?}");
+    let receivers: BTreeSet<_> = planned.iter().map(|one| one.server).collect();
+    assert_eq!((planned.len(), receivers), (2, BTreeSet::from(servers)), "{planned:?}");
 }
