@@ -1,6 +1,6 @@
 //! Downpour's parameter server, which stores model shards, applies pushes and serves pulls.
 //!
-//! **Push.** `service` (gRPC) or `frames` (plain TCP) receives the request, and `push` hands each
+//! **Push.** `rpc` receives the request over gRPC or plain TCP, and `rpc::push` hands each
 //! part to a [`shard::Shard`]. The shard validates it and appends a self-contained
 //! [`storage::record::Record`], which [`shard::state::ShardState`] applies to the rows of a `table`
 //! or the blocks of a `dense` variable. A replication stream sends the record to the backups, whose
@@ -13,7 +13,7 @@
 //!
 //! **Snapshot.** [`shard::Shard::open_snapshot`] copies the metadata, and
 //! [`shard::Shard::read_snapshot`] returns the rest in chunks while pushes continue
-//! ([`storage::snapshot`]). [`storage::snapshot::Loader`] rebuilds the state from the chunks.
+//! ([`storage::snapshot`]). [`shard::snapshot_loader::Loader`] rebuilds the state from them.
 //!
 //! **Adding a replica.** The coordinator names a learner. The primary sends it a snapshot and then
 //! the log. The state machine decides when to propose the learner for the in-sync set
@@ -33,6 +33,8 @@ mod rpc;
 mod server;
 pub mod shard;
 pub mod storage;
+#[cfg(test)]
+mod test_support;
 mod throttle;
 
 pub use bench_table::main as bench_table;

@@ -5,7 +5,7 @@ pub(crate) mod clock;
 pub(crate) mod decode_limits;
 pub(crate) mod frames;
 #[cfg(test)]
-pub(crate) mod malformed_input;
+mod malformed_input;
 pub(crate) mod pull;
 pub(crate) mod push;
 pub(crate) mod replica;

@@ -15,7 +15,7 @@ mod learner;
 pub(crate) mod log;
 mod promotion;
 mod replication;
-pub(crate) mod snapshot_loader;
+pub mod snapshot_loader;
 pub mod state;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -32,8 +32,7 @@ use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::v1::RetryReason;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 
-pub use crate::host::lease::Contact;
-pub use clocks::{AdvanceOutcome, CLOCK_SHARD, ClockReport, ClockStatus};
+pub use clocks::{AdvanceOutcome, ClockReport, ClockStatus};
 pub use learner::{Learner, Proposal, SnapshotTransfer};
 pub use promotion::{Diverged, FenceResult, Promotion};
 pub use replication::{Ack, Batch, BatchCapacity, DigestCheck, FetchRejected, IncomingBatch};
@@ -137,6 +136,18 @@ pub struct Effects {
     pub propose: bool,
     /// Sessions that are waiting for other workers may be able to proceed.
     pub clocks: bool,
+}
+
+/// The state of this server's contact with the coordinators.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Contact {
+    /// The lease is valid, so shards whose only replica is here will not be reassigned.
+    Leased,
+    /// The lease has expired. Only shards that have other replicas keep serving.
+    Late,
+    /// Contact was lost for so long that this server's shards may have been rolled back elsewhere.
+    /// The server acknowledges nothing.
+    Isolated,
 }
 
 /// The epoch and primary to which a request should be sent instead.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use downpour_core::protocol::clocks::CLOCK_SHARD;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{Epoch, ServerRef, ShardId, VariableId};
 use downpour_core::protocol::consistency::{Consistency, Mode};
@@ -26,8 +27,6 @@ use crate::control::state::JobState;
 use crate::control::watch::JobWatch;
 use crate::{Error, Session};
 
-/// The shard that holds a job's clock table.
-const CLOCK_SHARD: ShardId = ShardId(0);
 /// The duration of one long poll while waiting for other workers.
 const WAIT_MS: u32 = 5_000;
 /// The timeout of one attempt, on top of the long poll. After it the request is retried, possibly

@@ -13,10 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use thiserror::Error;
 
-use crate::id::SessionId;
+use crate::id::{SessionId, ShardId};
 use crate::protocol::consistency::Consistency;
 use crate::protocol::dedup::{ClosedSessions, TRACKED_SESSIONS_MAX};
 
+/// The shard that holds a job's clock table.
+pub const CLOCK_SHARD: ShardId = ShardId(0);
 /// Upper bound on a clock. No real job reaches it, and adding to it cannot overflow.
 pub const CLOCK_MAX: u64 = 1 << 56;
 /// Maximum number of pending mode changes. Beyond this, a new change replaces the last one.

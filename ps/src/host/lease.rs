@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use downpour_core::sim_bugs::{Bug, planted};
 
+use crate::shard::Contact;
+
 /// An instant on a monotonic clock that keeps running while the machine is suspended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BootTime(Duration);
@@ -21,18 +23,6 @@ impl BootTime {
         unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut now) };
         BootTime(Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec.unsigned_abs() as u32))
     }
-}
-
-/// The state of this server's contact with the coordinators.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Contact {
-    /// The lease is valid, so shards whose only replica is here will not be reassigned.
-    Leased,
-    /// The lease has expired. Only shards that have other replicas keep serving.
-    Late,
-    /// Contact was lost for so long that this server's shards may have been rolled back elsewhere.
-    /// The server acknowledges nothing.
-    Isolated,
 }
 
 /// This server's lease from the coordinators.

@@ -194,7 +194,7 @@ mod tests {
 
     #[tokio::test]
     async fn traffic_since_previous_report_is_reported_as_a_rate() {
-        let (server, _current) = crate::rpc::malformed_input::serving();
+        let (server, _current) = crate::test_support::serving();
         let mut now = Instant::now();
         let mut reporter = Reporter::new(now, &server.process.metrics);
         assert_eq!(reporter.due(&server, now), (Vec::new(), None), "not due yet");

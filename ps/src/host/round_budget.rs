@@ -67,7 +67,7 @@ mod tests {
     use downpour_core::protocol::dedup::ClosedSessions;
 
     use super::*;
-    use crate::rpc::malformed_input::serving_with;
+    use crate::test_support::serving_with;
     use crate::shard::tests::fixture::{COUNTS, changed, context, push_of, rows};
     use crate::shard::{Contact, PushOutcome};
 

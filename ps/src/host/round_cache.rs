@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use downpour_core::id::{Epoch, JobId};
-use downpour_core::protocol::clocks::Round;
+use downpour_core::protocol::clocks::{CLOCK_SHARD, Round};
 use downpour_proto::v1;
 use downpour_proto::v1::RetryReason;
 use parking_lot::Mutex;
@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::host::hosted::ShardKey;
 use crate::host::server_state::ServerState;
-use crate::shard::{CLOCK_SHARD, NotServed};
+use crate::shard::NotServed;
 
 /// Timeout for querying the primary of shard 0. The waiting client retries.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -748,7 +748,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::rpc::malformed_input::serving;
+    use crate::test_support::serving;
     use crate::shard::state::ShardIdentity;
     use crate::shard::tests::fixture::{route, view};
 

@@ -85,7 +85,7 @@ mod tests {
     use tokio::io::AsyncWriteExt;
 
     use super::*;
-    use crate::rpc::malformed_input::serving;
+    use crate::test_support::serving;
 
     const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 

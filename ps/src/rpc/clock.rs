@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use downpour_core::id::{Epoch, JobId, SessionId, ShardId};
-use downpour_core::protocol::clocks::Round;
+use downpour_core::protocol::clocks::{CLOCK_SHARD, Round};
 use downpour_proto::convert::clock::{advance_request, end_round_request};
 use downpour_proto::v1;
 use downpour_proto::v1::advance_response::Result as AdvanceResult;
@@ -21,7 +21,7 @@ use crate::host::membership::Current;
 use crate::host::server_state::ServerState;
 use crate::rpc::service::is_addressed_to;
 use crate::shard::{
-    AdvanceOutcome, CLOCK_SHARD, ClockReport, ClockStatus, NotServed, Redirect, Ticket,
+    AdvanceOutcome, ClockReport, ClockStatus, NotServed, Redirect, Ticket,
 };
 use crate::throttle::Throttle;
 
@@ -245,7 +245,7 @@ mod tests {
 
     #[tokio::test]
     async fn unknown_session_needs_the_coordinator_and_known_one_does_not() {
-        let (host, _) = crate::rpc::malformed_input::serving();
+        let (host, _) = crate::test_support::serving();
         let hosted = host.all().pop().expect("shard 0");
         let request = |session| v1::AdvanceRequest {
             job: hosted.key.job.0,
@@ -280,7 +280,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_shard_0_decides_the_end_of_a_round() {
-        let (host, current) = crate::rpc::malformed_input::serving();
+        let (host, current) = crate::test_support::serving();
         let service = Service { current, stop: CancellationToken::new() };
         let hosted = host.all().pop().expect("shard 0");
         let job = hosted.key.job;

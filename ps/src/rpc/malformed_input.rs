@@ -5,15 +5,12 @@
 mod frames;
 
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, LazyLock};
-use std::time::Duration;
+use std::sync::Arc;
 
-use arc_swap::ArcSwapOption;
 use bytes::BytesMut;
+use downpour_core::cluster::view::JobView;
 use downpour_core::id::{JobId, Lsn, ShardId};
 use downpour_core::model::spec::{DIM_MAX, SHARDS_MAX, Shape};
-use downpour_node::metrics::Registry;
-use downpour_node::shutdown::Shutdown;
 use downpour_proto::v1;
 use downpour_proto::v1::pull_part_response::Result as PullResult;
 use downpour_proto::v1::push_part_response::Result as PushResult;
@@ -22,49 +19,13 @@ use proptest::prelude::*;
 use prost::Message;
 use tonic::Code;
 
-use crate::config::Config;
-use crate::host::coordinators::Coordinators;
 use crate::host::hosted::ShardKey;
-use crate::host::lease::{BootTime, Lease};
-use crate::host::membership::Current;
 use crate::host::replication::install_snapshot;
-use crate::host::server_state::{Process, ServerState};
-use crate::host::threads::DataThreads;
-use crate::metrics::ServerMetrics;
+use crate::host::server_state::ServerState;
 use crate::rpc::{pull, push, replica};
 use crate::shard::tests::fixture::{COUNTS, DENSE, EMBEDDING, route, server, view};
 use crate::shard::{Contact, Role};
-use crate::storage::memory::Memory;
-
-/// Data threads shared by all test servers.
-static THREADS: LazyLock<DataThreads> =
-    LazyLock::new(|| DataThreads::start(2, &Shutdown::new(), Duration::ZERO).expect("threads"));
-
-/// Returns a server that is the only replica of a one-shard job.
-pub(crate) fn serving() -> (Arc<ServerState>, Current) {
-    serving_with(|_| ())
-}
-
-/// Like `serving`, with a modified configuration.
-pub(crate) fn serving_with(change: impl FnOnce(&mut Config)) -> (Arc<ServerState>, Current) {
-    let mut config = Config::default();
-    change(&mut config);
-    let process = Process {
-        config,
-        coordinators: Coordinators::new(vec!["127.0.0.1:1".into()]).expect("an address"),
-        metrics: ServerMetrics::new(&Registry::new()),
-        memory: Memory::unlimited(),
-        transfer_budget: crate::throttle::RateLimiter::new(0),
-        threads: THREADS.clone(),
-        shutdown: Shutdown::new(),
-    };
-    let host =
-        ServerState::new(server(1), Lease::new(BootTime::now(), Duration::ZERO), Arc::new(process));
-    host.lease.renew(BootTime::now(), Duration::from_secs(3600), 0);
-    host.on_view(downpour_core::cluster::view::JobView::clone(&view(1, route(1, 1, 1, &[1]))));
-    let current = Arc::new(ArcSwapOption::from(Some(Arc::clone(&host))));
-    (host, current)
-}
+use crate::test_support::serving;
 
 fn a_push() -> v1::PushRequest {
     let rows = v1::RowGradients {
@@ -199,7 +160,7 @@ proptest! {
             for changes in mutations {
                 let (host, _) = serving();
                 host.on_deleted(JobId(1));
-                host.on_view(downpour_core::cluster::view::JobView::clone(&backup));
+                host.on_view(JobView::clone(&backup));
                 if let Some(records) = mutated(&some_records(), &changes) {
                     let ack = replica::replicate(&host, server(2), Contact::Leased, records);
                     assert!(ack.not_ready || ack.last_lsn >> 40 <= ack.epoch, "{ack:?}");
@@ -246,7 +207,7 @@ fn learner() -> Arc<ServerState> {
     let (host, _) = serving();
     let mut learner = route(1, 2, 2, &[2]);
     learner.learner = Some(server(1));
-    host.on_view(downpour_core::cluster::view::JobView::clone(&view(2, learner)));
+    host.on_view(JobView::clone(&view(2, learner)));
     host
 }
 
@@ -307,10 +268,10 @@ async fn snapshot_creates_a_learner_that_only_a_newer_one_replaces() {
     assert!(host.hosted(KEY).is_none());
     // A snapshot never replaces an in-sync replica.
     assert!(install(&host, with(|header| header.attempt = 4)).await.is_ok());
-    host.on_view(downpour_core::cluster::view::JobView::clone(&view(3, route(1, 3, 2, &[1, 2]))));
+    host.on_view(JobView::clone(&view(3, route(1, 3, 2, &[1, 2]))));
     assert_eq!(install(&host, with(|header| header.attempt = 5)).await, Err(Code::AlreadyExists));
     // The replica left the set in epoch 2, so a snapshot from epoch 1 is stale.
-    host.on_view(downpour_core::cluster::view::JobView::clone(&view(4, route(2, 4, 2, &[2]))));
+    host.on_view(JobView::clone(&view(4, route(2, 4, 2, &[2]))));
     assert!(host.hosted(KEY).is_none());
     assert_eq!(install(&host, with(|header| header.attempt = 6)).await, Err(Code::Aborted));
 }
@@ -324,7 +285,7 @@ async fn snapshot_of_a_newer_epoch_replaces_an_older_one() {
     // This server misses the views between the two epochs.
     let mut next = route(2, 4, 3, &[3]);
     next.learner = Some(server(1));
-    host.on_view(downpour_core::cluster::view::JobView::clone(&view(3, next)));
+    host.on_view(JobView::clone(&view(3, next)));
     assert!(host.hosted(KEY).is_some());
     assert_eq!(install(&host, snapshot.clone()).await, Err(Code::AlreadyExists));
     snapshot[0].header.iter_mut().for_each(|header| {
@@ -336,7 +297,7 @@ async fn snapshot_of_a_newer_epoch_replaces_an_older_one() {
 #[tokio::test]
 async fn snapshot_fails_if_no_longer_wanted_on_completion() {
     let (host, _) = serving();
-    host.on_view(downpour_core::cluster::view::JobView::clone(&view(2, route(1, 3, 2, &[2]))));
+    host.on_view(JobView::clone(&view(2, route(1, 3, 2, &[2]))));
     assert_eq!(install(&host, a_snapshot().await).await, Err(Code::Aborted));
     assert!(host.hosted(KEY).is_none());
 }
@@ -344,7 +305,7 @@ async fn snapshot_fails_if_no_longer_wanted_on_completion() {
 #[tokio::test]
 async fn view_alone_does_not_recreate_a_dropped_replica() {
     let host = learner();
-    host.on_view(downpour_core::cluster::view::JobView::clone(&view(3, route(1, 3, 2, &[1, 2]))));
+    host.on_view(JobView::clone(&view(3, route(1, 3, 2, &[1, 2]))));
     assert!(host.hosted(KEY).is_none());
 }
 
@@ -382,7 +343,7 @@ async fn pull_with_oversized_response_is_rejected() {
 #[tokio::test]
 async fn pull_size_limit_includes_per_part_overhead() {
     let (host, _) = serving();
-    let mut wide = downpour_core::cluster::view::JobView::clone(&view(1, route(1, 1, 1, &[1])));
+    let mut wide = JobView::clone(&view(1, route(1, 1, 1, &[1])));
     (wide.job, wide.spec.shards) = (JobId(2), SHARDS_MAX);
     // All other shards are on another server, so each needs a redirect in the response.
     wide.shards.resize(SHARDS_MAX as usize, route(1 << 23, 1, 2, &[2]));
@@ -409,7 +370,7 @@ async fn pull_size_limit_includes_per_part_overhead() {
 #[tokio::test]
 async fn new_keys_are_rejected_if_a_backup_has_no_headroom() {
     let (host, current) = serving();
-    host.on_view(downpour_core::cluster::view::JobView::clone(&view(2, route(1, 2, 1, &[1, 2]))));
+    host.on_view(JobView::clone(&view(2, route(1, 2, 1, &[1, 2]))));
     let hosted = host.hosted(KEY).expect("the shard is hosted");
     let stream = host.stream(server(2));
     for (sequence, headroom, rows) in [(1, 0, 0), (2, 1 << 20, 2)] {

@@ -244,7 +244,7 @@ mod tests {
     use downpour_core::routing::shard_of;
 
     use super::*;
-    use crate::rpc::malformed_input::serving;
+    use crate::test_support::serving;
     use crate::shard::tests::fixture::{COUNTS, route, server, view};
 
     #[tokio::test]

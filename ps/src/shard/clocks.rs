@@ -1,16 +1,14 @@
 //! Clocks and rounds (docs/internals/protocol.md 7): clock reports to shard 0, the decisions that
 //! follow from them, and ending a round on every shard.
 
-use downpour_core::id::{Epoch, SessionId, ShardId};
-use downpour_core::protocol::clocks::{ModeChange, Round};
+use downpour_core::id::{Epoch, SessionId};
+use downpour_core::protocol::clocks::{CLOCK_SHARD, ModeChange, Round};
 use downpour_core::protocol::consistency::Consistency;
 use downpour_proto::v1::RetryReason;
 
 use super::{Contact, NotServed, Role, Shard, Ticket};
 use crate::storage::record::Body;
 
-/// The shard that keeps a job's clocks.
-pub const CLOCK_SHARD: ShardId = ShardId(0);
 
 /// A session's report of its progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

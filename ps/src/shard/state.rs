@@ -3,6 +3,7 @@
 //! The primary [resolves](ShardState::resolve) a push into a self-contained record, and both the
 //! primary and the backups [apply](ShardState::apply) it.
 
+mod digest;
 mod resolve;
 mod rounds;
 #[cfg(test)]
@@ -11,12 +12,12 @@ mod tests;
 use std::ops::Range;
 
 use bytes::BytesMut;
-use downpour_core::hash::{mix64, salt};
+use downpour_core::hash::salt;
 use downpour_core::id::{Epoch, Lsn, SessionId, ShardId, VariableId};
 use downpour_core::model::row_format::{RowFormat, all_finite_bf16};
 use downpour_core::model::spec::{Shape, Variable};
 use downpour_core::model::tensor_bytes::{FLOAT_BYTES, all_finite};
-use downpour_core::protocol::clocks::{ClockTable, Round};
+use downpour_core::protocol::clocks::{CLOCK_SHARD, ClockTable};
 use downpour_core::protocol::dedup::{
     ClosedSessions, DedupRestoreError, DedupTable, DedupVerdict, RejectionReason, SessionState,
 };
@@ -27,19 +28,14 @@ use downpour_proto::v1::snapshot_chunk::Chunk;
 use downpour_proto::{Invalid, v1};
 use thiserror::Error;
 
-use crate::shard::CLOCK_SHARD;
 use crate::storage::dense::{Dense, Partition};
 use crate::storage::record::{Body, Change, Push, Record, Update};
 use crate::storage::rounds::Contributions;
+use crate::shard::snapshot_loader::check_in_history;
 use crate::storage::snapshot::{
-    self, MetadataSource, SnapshotClosed, SnapshotId, Snapshots, check_in_history, rows_chunk,
+    self, MetadataSource, SnapshotClosed, SnapshotId, Snapshots, rows_chunk,
 };
 use crate::storage::table::{self, Access, RowHints, Table, TableConfig};
-
-/// Approximate number of rows, across all tables, in a sampled digest.
-const SAMPLED_ROWS: u64 = 4096;
-/// Approximate number of floats per dense variable in a sampled digest.
-const SAMPLED_FLOATS: usize = 1 << 15;
 
 /// The immutable properties of a shard, which are not stored in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,8 +101,8 @@ pub struct RejectedNewKeys {
     pub first: (VariableId, u64),
 }
 
-/// The error returned when a record cannot be applied. The state is unchanged, and a backup that
-/// gets this error can no longer follow its primary.
+/// The error returned when a record cannot be applied. Except after `Diverged`, the state is
+/// unchanged. A backup that gets this error can no longer follow its primary.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum ApplyError {
     /// The record does not follow the last applied one.
@@ -262,21 +258,17 @@ impl ShardState {
                 self.clock_table.roll_back();
                 ApplyStats::default()
             }
-            Body::ClockUpdate(session, participant) => {
+            Body::ClockUpdate(session, _) | Body::Leave(session, _)
                 if !self.clock_table.has_capacity(*session)
-                    || self.dedup_table.closed().contains(*session)
-                {
-                    return Err(ApplyError::Mismatch(lsn));
-                }
+                    || self.dedup_table.closed().contains(*session) =>
+            {
+                return Err(ApplyError::Mismatch(lsn));
+            }
+            Body::ClockUpdate(session, participant) => {
                 self.clock_table.apply_update(*session, *participant);
                 ApplyStats::default()
             }
             Body::Leave(session, participant) => {
-                if !self.clock_table.has_capacity(*session)
-                    || self.dedup_table.closed().contains(*session)
-                {
-                    return Err(ApplyError::Mismatch(lsn));
-                }
                 self.clock_table.leave(*session, *participant);
                 ApplyStats::default()
             }
@@ -545,97 +537,6 @@ impl ShardState {
         Ok(dense.newer_size(have, range))
     }
 
-    /// Writes the canonical encoding to `sink`, one word at a time. Replicas at the same LSN
-    /// produce identical words.
-    pub fn encode(&self, sink: &mut impl FnMut(u64)) {
-        sink(self.last().0);
-        sink(self.clock);
-        sink(self.rollback_epoch.0);
-        // The metadata is small, and its `Debug` output lists every field in a fixed order.
-        let metadata = format!("{:?} {:?} {:?}", self.dedup_table, self.lineage, self.clock_table);
-        sink(metadata.len() as u64);
-        metadata.bytes().for_each(|byte| sink(byte.into()));
-        self.contributions.encode(sink);
-        for VariableState { variable, steps, parameters, .. } in &self.variables {
-            sink(variable.id.0.into());
-            sink(*steps);
-            match parameters {
-                Parameters::Table(table) => table.encode(sink),
-                Parameters::Dense(dense) => dense.encode(sink),
-            }
-        }
-    }
-
-    /// Returns a hash of the canonical encoding, for comparing replicas at the same LSN.
-    #[must_use]
-    pub fn digest(&self) -> u64 {
-        let mut digest = 0u64;
-        self.encode(&mut |word| digest = mix(digest, word));
-        digest
-    }
-
-    /// Returns a cheap hash of a sample of the state: all metadata, a few thousand rows and some
-    /// blocks. The LSN determines the sample, so replicas at the same LSN choose the same one, and
-    /// over time every row and block is covered.
-    #[must_use]
-    pub fn sample_digest(&self) -> u64 {
-        let mut digest = 0u64;
-        let mut sink = |word: u64| digest = mix(digest, word);
-        sink(self.last().0);
-        sink(self.clock);
-        sink(self.rollback_epoch.0);
-        for (session, session_state) in self.dedup_table.after(SessionId(0)) {
-            let words = [
-                session.0,
-                session_state.last,
-                session_state.lsn.0,
-                session_state.rejections.len() as u64,
-            ];
-            words.into_iter().for_each(&mut sink);
-        }
-        for (epoch, previous) in self.lineage.starts() {
-            [epoch.0, previous.0].into_iter().for_each(&mut sink);
-        }
-        for (session, participant) in self.clock_table.participants() {
-            let words = [
-                session.0,
-                participant.participant_id,
-                participant.clock,
-                participant.contributed,
-                participant.counted,
-            ];
-            words.into_iter().for_each(&mut sink);
-        }
-        self.clock_table
-            .left()
-            .iter()
-            .for_each(|(session, participant)| sink(session.0 ^ participant << 32));
-        let Round { number, contributors } = self.clock_table.last_round();
-        [self.clock_table.min_clock(), *number].into_iter().for_each(&mut sink);
-        contributors.iter().for_each(|contributor| sink(contributor.0));
-        self.clock_table.mode_changes().iter().for_each(|mode_change| sink(mode_change.since));
-        self.contributions.sample(&mut sink);
-        let seed = mix64(self.last().0);
-        // Sample the same fraction of every table.
-        let part = ((1 << 32) / self.rows().div_ceil(SAMPLED_ROWS).max(1)).max(1);
-        let first = ((seed >> 32) * ((1 << 32) - part)) >> 32;
-        let range = first as u32..=(first + part - 1) as u32;
-        for VariableState { steps, parameters, .. } in &self.variables {
-            sink(*steps);
-            match parameters {
-                Parameters::Table(table) => {
-                    sink(table.rows());
-                    table.sample(range.clone(), &mut sink);
-                }
-                Parameters::Dense(dense) => {
-                    let first = (seed % u64::from(dense.count().max(1))) as u32;
-                    dense.sample(first, SAMPLED_FLOATS, &mut sink);
-                }
-            }
-        }
-        digest
-    }
-
     /// Prefetches the state of the given variables. Row accesses have evicted it from the cache
     /// since the last request, and the cache misses would otherwise be sequential.
     pub(crate) fn prefetch(&self, variables: impl Iterator<Item = VariableId>) {
@@ -801,10 +702,6 @@ impl ShardState {
 pub fn extends(new: &ClosedSessions, old: &ClosedSessions) -> bool {
     let reopens = |session| old.contains(session);
     new.high_water >= old.high_water && !new.open.iter().any(|&session| reopens(session))
-}
-
-fn mix(digest: u64, word: u64) -> u64 {
-    mix64(digest.rotate_left(1) ^ word).wrapping_add(word)
 }
 
 /// Gives a snapshot access to the shard's parameters.

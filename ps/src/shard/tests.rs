@@ -6,6 +6,7 @@ mod identity;
 mod learner;
 mod rollback;
 mod simulation;
+mod snapshot;
 
 use downpour_core::id::{Epoch, Lsn, SessionId, VariableId};
 use downpour_core::protocol::dedup::{

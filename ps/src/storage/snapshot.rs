@@ -5,14 +5,11 @@
 //! a write changes one that belongs to the snapshot and that the cursor has not passed, the old
 //! value is *saved* for the reader. After the write, its LSN is newer than the snapshot, so the
 //! cursor skips it. Each row and block is therefore returned exactly once, with its value at the
-//! snapshot's LSN. [`Loader`] rebuilds a state from the chunks.
+//! snapshot's LSN. The shard module's `Loader` rebuilds a state from the chunks.
 //!
 //! **Cost.** Without an open snapshot, a push pays one branch per batch. With one, it pays a
 //! comparison per row and a copy of each row that is written ahead of the cursor. Saved data is
 //! bounded like the shard's log; beyond that limit, pushes get a retryable error.
-
-#[cfg(test)]
-mod tests;
 
 use bytes::BytesMut;
 use downpour_core::id::{Epoch, Lsn, SessionId, VariableId};
@@ -27,9 +24,6 @@ use thiserror::Error;
 
 use crate::storage::arena::{Arena, HEADER_WORDS};
 use crate::storage::rounds::{self, Contributions};
-
-pub use crate::shard::snapshot_loader::Loader;
-pub(crate) use crate::shard::snapshot_loader::check_in_history;
 
 /// Maximum number of session states per chunk. Each has at most
 /// [`downpour_core::protocol::dedup::OUTCOME_WINDOW`] rejections.
@@ -312,7 +306,7 @@ impl Snapshots {
     }
 
     /// Returns the next chunk of about `bytes_max` bytes. Once the snapshot is exhausted, always
-    /// returns [`Piece::End`].
+    /// returns [`Chunk::End`].
     pub(crate) fn read(
         &mut self,
         id: SnapshotId,

@@ -25,7 +25,7 @@ use crate::host::hosted::ShardKey;
 use crate::host::server_state::ServerState;
 use crate::shard::state::{ShardIdentity, ShardState};
 use crate::storage::memory::Memory;
-use crate::storage::snapshot::Loader;
+use crate::shard::snapshot_loader::Loader;
 
 /// Delay before retrying a failed load.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -198,7 +198,7 @@ mod tests {
     use downpour_core::id::{Epoch, JobId, Lsn};
 
     use super::*;
-    use crate::rpc::malformed_input::serving;
+    use crate::test_support::serving;
     use crate::shard::tests::fixture::{cluster, counting, push, route, ticket, view};
 
     #[tokio::test]

@@ -365,7 +365,7 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::rpc::malformed_input::{serving, serving_with};
+    use crate::test_support::{serving, serving_with};
     use crate::shard::tests::fixture::{counting, push, route, ticket, view};
 
     #[tokio::test]

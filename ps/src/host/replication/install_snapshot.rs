@@ -13,7 +13,7 @@ use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::server_state::ServerState;
 use crate::shard::Shard;
 use crate::shard::state::ShardIdentity;
-use crate::storage::snapshot::Loader;
+use crate::shard::snapshot_loader::Loader;
 
 /// Receives a snapshot chunk by chunk and hosts the resulting replica.
 ///

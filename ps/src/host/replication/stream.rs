@@ -345,7 +345,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::rpc::malformed_input::serving;
+    use crate::test_support::serving;
     use crate::shard::tests::fixture::{
         changed, counting, promote, push, replica, route, server, ticket, view,
     };

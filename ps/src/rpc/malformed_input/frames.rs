@@ -1,6 +1,8 @@
 //! Malformed input tests for framed connections.
 // tidy: not simulated: tests.
 
+use std::time::Duration;
+
 use bytes::BytesMut;
 use downpour_proto::frame::vectored::{Gather, Segments};
 use downpour_proto::frame::{self, Frame, HEADER_BYTES, Kind};

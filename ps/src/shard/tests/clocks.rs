@@ -13,7 +13,7 @@ use super::rollback::snapshot_state;
 use super::*;
 use crate::shard::{AdvanceOutcome, ClockReport, ClockStatus};
 use crate::storage::record::{Change, Update};
-use crate::storage::snapshot::Loader;
+use crate::shard::snapshot_loader::Loader;
 use downpour_proto::v1;
 
 const SYNC: Mode = Mode::Sync { backup_workers: 0 };

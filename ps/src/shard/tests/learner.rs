@@ -5,7 +5,7 @@ use downpour_proto::v1::RetryReason;
 
 use super::*;
 use crate::shard::{Proposal, SnapshotTransfer};
-use crate::storage::snapshot::Loader;
+use crate::shard::snapshot_loader::Loader;
 
 fn with_learner(mut route: ShardRoute, node: u32) -> ShardRoute {
     route.learner = Some(server(node));

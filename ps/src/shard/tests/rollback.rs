@@ -8,7 +8,7 @@ use downpour_proto::v1::snapshot_chunk::Chunk;
 use super::fixture::*;
 use super::*;
 use crate::shard::PushContext;
-use crate::storage::snapshot::Loader;
+use crate::shard::snapshot_loader::Loader;
 
 /// Takes a snapshot of `shard` and loads it into a new state.
 pub(super) fn snapshot_state(shard: &mut Shard) -> ShardState {

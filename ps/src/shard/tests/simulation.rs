@@ -25,7 +25,7 @@ use crate::shard::{
     PushOutcome, Redirect, Role, Shard, SnapshotTransfer, Ticket,
 };
 use crate::storage::record::Record;
-use crate::storage::snapshot::Loader;
+use crate::shard::snapshot_loader::Loader;
 
 const SERVERS: u32 = 5;
 /// Matches the fixture job. The remaining servers are targets for moves.

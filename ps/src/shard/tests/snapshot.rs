@@ -9,7 +9,8 @@ use downpour_proto::v1::snapshot_chunk::Chunk;
 use proptest::prelude::*;
 use prost::Message;
 
-use super::{Loader, SnapshotClosed, SnapshotId};
+use crate::shard::snapshot_loader::Loader;
+use crate::storage::snapshot::{SnapshotClosed, SnapshotId};
 use crate::shard::state::ShardState;
 use crate::shard::tests::fixture::*;
 use crate::shard::{NotServed, PushOutcome, Shard};

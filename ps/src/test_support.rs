@@ -1,0 +1,51 @@
+//! A server without a network or coordinators, for the tests of `host` and `rpc`.
+
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use arc_swap::ArcSwapOption;
+use downpour_core::cluster::view::JobView;
+use downpour_node::metrics::Registry;
+use downpour_node::shutdown::Shutdown;
+
+use crate::config::Config;
+use crate::host::coordinators::Coordinators;
+use crate::host::lease::{BootTime, Lease};
+use crate::host::membership::Current;
+use crate::host::server_state::{Process, ServerState};
+use crate::host::threads::DataThreads;
+use crate::metrics::ServerMetrics;
+use crate::shard::tests::fixture::{route, server, view};
+use crate::storage::memory::Memory;
+use crate::throttle::RateLimiter;
+
+/// Data threads shared by all test servers.
+static THREADS: LazyLock<DataThreads> =
+    LazyLock::new(|| DataThreads::start(2, &Shutdown::new(), Duration::ZERO).expect("threads"));
+
+/// Returns a server that is the only replica of a one-shard job.
+pub(crate) fn serving() -> (Arc<ServerState>, Current) {
+    serving_with(|_| ())
+}
+
+/// Like `serving`, with a modified configuration.
+pub(crate) fn serving_with(change: impl FnOnce(&mut Config)) -> (Arc<ServerState>, Current) {
+    let mut config = Config::default();
+    change(&mut config);
+    let process = Process {
+        config,
+        coordinators: Coordinators::new(vec!["127.0.0.1:1".into()]).expect("an address"),
+        metrics: ServerMetrics::new(&Registry::new()),
+        memory: Memory::unlimited(),
+        transfer_budget: RateLimiter::new(0),
+        threads: THREADS.clone(),
+        shutdown: Shutdown::new(),
+    };
+    let host =
+        ServerState::new(server(1), Lease::new(BootTime::now(), Duration::ZERO), Arc::new(process));
+    host.lease.renew(BootTime::now(), Duration::from_secs(3600), 0);
+    host.on_view(JobView::clone(&view(1, route(1, 1, 1, &[1]))));
+    let current = Arc::new(ArcSwapOption::from(Some(Arc::clone(&host))));
+    (host, current)
+}
+
