@@ -1,6 +1,8 @@
 //! Checkpoints (docs/internals/protocol.md 8). [`take`] saves the shards for which this server is
 //! the primary, and [`restore`] loads shards from a checkpoint.
 
+pub(crate) mod failures;
+pub(crate) mod loads;
 pub(crate) mod restore;
 pub(crate) mod take;
 

@@ -1,6 +1,7 @@
 //! A shard replica on this server: its state machine, lock and waiters.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize};
+use std::fmt;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -9,6 +10,7 @@ use downpour_core::routing::ShardRoute;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::host::memory_usage::RoundBytes;
 use crate::metrics::staleness::StalenessMetrics;
 use crate::shard::{CommitStatus, Contact, NotServed, Role, Shard, Ticket};
 
@@ -20,6 +22,12 @@ const REMOVAL_GRACE: Duration = Duration::from_secs(5);
 pub(crate) struct ShardKey {
     pub(crate) job: JobId,
     pub(crate) shard: ShardId,
+}
+
+impl fmt::Display for ShardKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "job {} shard {}", self.job, self.shard)
+    }
 }
 
 /// A replica of a shard on this server. The lock is held for one synchronous call, never across an
@@ -55,11 +63,8 @@ pub(crate) struct Hosted {
     pub(crate) staleness: OnceLock<StalenessMetrics>,
     /// When this backup was first seen to be out of the in-sync set.
     pub(crate) removed_at: OnceLock<Instant>,
-    /// Bytes of contributions counted in the server's totals, for open and for closed sessions.
-    pub(crate) contributed: AtomicUsize,
-    pub(crate) contributed_closed: AtomicUsize,
-    /// Bytes reserved for the new rows that those contributions may create.
-    pub(crate) reserved: AtomicUsize,
+    /// This replica's share of the server's memory for rounds.
+    pub(crate) round_bytes: RoundBytes,
 }
 
 /// Counts attempts per (epoch, set version). A new learner has a new set version, so it starts at
@@ -107,9 +112,7 @@ impl Hosted {
             pulled_bytes: AtomicU64::new(0),
             staleness: OnceLock::new(),
             removed_at: OnceLock::new(),
-            contributed: AtomicUsize::new(0),
-            contributed_closed: AtomicUsize::new(0),
-            reserved: AtomicUsize::new(0),
+            round_bytes: RoundBytes::default(),
         })
     }
 

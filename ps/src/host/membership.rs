@@ -184,7 +184,7 @@ async fn heartbeats(host: &Arc<ServerState>, interval: Duration) {
     loop {
         beats.tick().await;
         let (reports, load) = reporter.due(host, Instant::now());
-        let file_failures = if load.is_some() { host.file_failures() } else { Vec::new() };
+        let file_failures = if load.is_some() { host.file_failures.current(|job| host.view(job)) } else { Vec::new() };
         let server = Some(host.me.into());
         notify_followers(host);
         let request = v1::HeartbeatRequest { server, reports, load, file_failures };
@@ -265,7 +265,7 @@ fn apply_event(host: &Arc<ServerState>, event: v1::WatchEvent) -> Result<(), Inv
     host.process.coordinators.update_members(event.coordinators, event.coordinators_version);
     // Apply nodes first, because role changes need their addresses.
     for node in event.nodes {
-        host.on_node(NodeView::try_from(node)?);
+        host.peers.on_node(NodeView::try_from(node)?);
     }
     let jobs = event.jobs.into_iter().map(JobView::try_from).collect::<Result<Vec<_>, _>>()?;
     if event.full {

@@ -2,7 +2,6 @@
 //! shard also enforces its own limit.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use downpour_core::id::JobId;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
@@ -35,24 +34,26 @@ impl ServerState {
         let bytes_max = self.process.config.contribution_bytes_max;
         // Workers that contribute and then exit during one long round must not fill the server. For
         // shards with a primary elsewhere, that primary drops their contributions.
-        if self.contributed_closed() > 0
-            && self.contributed(None) + self.contributed_closed() + bytes > bytes_max
+        if self.usage.rounds.closed() > 0
+            && self.usage.rounds.open() + self.usage.rounds.closed() + bytes > bytes_max
         {
             for hosted in self.all() {
-                if hosted.contributed_closed.load(Ordering::Relaxed) > 0 {
+                if hosted.round_bytes.closed() > 0 {
                     self.with(&hosted, Shard::drop_closed_contributions);
                 }
             }
         }
-        if self.contributed(None) + bytes <= bytes_max {
+        if self.usage.rounds.open() + bytes <= bytes_max {
             return RoundCapacity::Enough;
         }
-        if self.contributed(Some(job)) + bytes > bytes_max {
+        let replicas = self.all();
+        let of_job = replicas.iter().filter(|hosted| hosted.key.job == job);
+        if of_job.map(|hosted| hosted.round_bytes.open()).sum::<usize>() + bytes > bytes_max {
             let reason = RejectionReason::RoundTooLarge;
             return RoundCapacity::Never(Rejection { reason, variable: first.variable });
         }
         // Only wait for jobs with lower IDs, or two jobs could deadlock on each other's rounds.
-        if self.earlier_job_has_contributions(job) {
+        if replicas.iter().any(|hosted| hosted.key.job < job && hosted.round_bytes.open() > 0) {
             RoundCapacity::Later
         } else {
             RoundCapacity::Enough
@@ -119,14 +120,14 @@ mod tests {
             view.sessions = ClosedSessions { high_water: 1, open: [].into() };
         });
         server.on_view(JobView::clone(&ended));
-        assert!(server.contributed_closed() > 0, "the round may still include the contribution");
+        assert!(server.usage.rounds.closed() > 0, "the round may still include the contribution");
         assert_eq!(
             server.round_capacity(own, &contributes(99)),
             RoundCapacity::Enough,
             "one session has closed"
         );
-        assert_eq!(server.contributed_closed(), 0, "the closed session's contribution was dropped");
+        assert_eq!(server.usage.rounds.closed(), 0, "the closed session's contribution was dropped");
         server.with(&hosted, Shard::remove);
-        assert_eq!(server.contributed(None), 0, "a dropped replica no longer counts");
+        assert_eq!(server.usage.rounds.open(), 0, "a dropped replica no longer counts");
     }
 }

@@ -53,7 +53,7 @@ impl ServerState {
         if primary == self.me {
             return self.decided_here(job, route.epoch).await.ok();
         }
-        let mut client = self.replica(&self.address(primary)?).ok()?;
+        let mut client = self.peers.replica(&self.peers.address(primary).ok()?).ok()?;
         let incarnation = primary.incarnation.0;
         let request = v1::LastRoundRequest { job: job.0, incarnation, epoch: route.epoch.0 };
         let reply = timeout(QUERY_TIMEOUT, client.last_round(request)).await.ok()?.ok()?;

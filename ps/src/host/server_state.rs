@@ -6,31 +6,33 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use dashmap::{DashMap, Entry};
-use downpour_core::cluster::view::{Admission, JobView, NodeView};
-use downpour_core::id::{Epoch, JobId, NodeId, ServerRef, ShardId};
+use downpour_core::cluster::view::JobView;
+use downpour_core::id::{Epoch, JobId, ServerRef, ShardId};
 use downpour_core::model::optimizer::Staleness;
 use downpour_core::routing::ShardRoute;
 use downpour_core::simd::prefetch::Prefetcher;
 use downpour_node::failpoint;
 use downpour_node::shutdown::Shutdown;
-use downpour_proto::transport::grpc::{MESSAGE_BYTES_MAX, channel};
 use downpour_proto::transport::net::TcpStream;
 use downpour_proto::transport::threads;
 use downpour_proto::v1;
 use downpour_proto::v1::RetryReason;
-use downpour_proto::v1::replica_client::ReplicaClient;
 use foldhash::fast::FixedState;
 use parking_lot::RwLock;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::Channel;
+use tonic::Status;
 use tracing::{info, warn};
 
 use crate::config::Config;
 use crate::host::checkpoint::restore;
+use crate::host::checkpoint::failures::FileFailures;
+use crate::host::checkpoint::loads::Loads;
+use crate::host::memory_usage::MemoryUsage;
+use crate::host::peers::Peers;
 use crate::host::coordinators::Coordinators;
 use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::lease::{BootTime, Lease};
@@ -65,13 +67,10 @@ pub(crate) struct ServerState {
     pub(crate) me: ServerRef,
     pub(crate) process: Arc<Process>,
     pub(crate) lease: Lease,
-    /// Bytes of log records retained by all shards.
-    log_bytes: AtomicUsize,
-    /// Bytes of buffered round contributions in all shards, from open and from closed sessions.
-    contributed: AtomicUsize,
-    contributed_closed: AtomicUsize,
-    /// Bytes reserved for the new rows that those contributions may create.
-    reserved: AtomicUsize,
+    pub(crate) usage: MemoryUsage,
+    pub(crate) peers: Peers,
+    pub(crate) loads: Loads,
+    pub(crate) file_failures: FileFailures,
     /// The last round reported by each job's shard 0.
     pub(crate) rounds: RoundCache,
     /// Canceled when this incarnation ends.
@@ -84,23 +83,10 @@ pub(crate) struct ServerState {
     pub(crate) watch_synced: AtomicBool,
     /// True once the `--for-job` job has appeared in a view, however briefly.
     pub(crate) job_seen: AtomicBool,
-    nodes: RwLock<HashMap<NodeId, NodeView>>,
-    streams: DashMap<ServerRef, Arc<ReplicationStream>, FixedState>,
-    /// Connections to other servers, by address.
-    channels: DashMap<String, Channel>,
     /// Replicas that this incarnation dropped, with their epoch. Only a snapshot or a restore can
     /// bring them back.
     dropped: DashMap<ShardKey, Epoch>,
-    /// Shards that are being loaded from a checkpoint.
-    restoring: DashMap<(ShardKey, Epoch), ()>,
-    /// The most recent error for each shard that could not be loaded from or saved to a checkpoint.
-    file_failures: DashMap<(ShardKey, String), v1::FileFailure>,
-    /// Limits concurrent checkpoint loads.
-    pub(crate) loads: restore::LoadPermits,
 }
-
-/// Maximum number of file failures per heartbeat.
-const FILE_FAILURES_MAX: usize = 100;
 
 impl ServerState {
     pub(crate) fn new(me: ServerRef, lease: Lease, process: Arc<Process>) -> Arc<Self> {
@@ -109,23 +95,17 @@ impl ServerState {
             me,
             process,
             lease,
-            log_bytes: AtomicUsize::new(0),
-            contributed: AtomicUsize::new(0),
-            contributed_closed: AtomicUsize::new(0),
-            reserved: AtomicUsize::new(0),
+            usage: MemoryUsage::default(),
+            peers: Peers::default(),
+            loads: Loads::new(),
+            file_failures: FileFailures::default(),
             rounds: RoundCache::default(),
             token,
             shards: DashMap::default(),
             jobs: RwLock::default(),
             watch_synced: AtomicBool::new(false),
             job_seen: AtomicBool::new(false),
-            nodes: RwLock::default(),
-            streams: DashMap::default(),
-            channels: DashMap::new(),
             dropped: DashMap::new(),
-            restoring: DashMap::new(),
-            file_failures: DashMap::new(),
-            loads: restore::LoadPermits::new(),
         })
     }
 
@@ -152,31 +132,13 @@ impl ServerState {
 
     /// Returns the bytes available on this server for the new rows of one push.
     pub(crate) fn headroom(&self) -> u64 {
-        self.process.memory.headroom(self.reserved.load(Ordering::Relaxed) as u64)
+        self.process.memory.headroom(self.usage.rounds.reserved() as u64)
     }
 
     /// Returns true if the retained log has reached its byte limit.
     pub(crate) fn log_is_full(&self) -> bool {
-        let kept = self.log_bytes.load(Ordering::Relaxed);
+        let kept = self.usage.log_bytes();
         kept >= self.process.config.log_bytes_max || kept > self.process.memory.records_max()
-    }
-
-    /// Returns the bytes of contributions to open rounds, for one job or for all.
-    pub(crate) fn contributed(&self, job: Option<JobId>) -> usize {
-        let Some(job) = job else { return self.contributed.load(Ordering::Relaxed) };
-        let of_job = self.shards.iter().filter(|hosted| hosted.key.job == job);
-        of_job.map(|hosted| hosted.contributed.load(Ordering::Relaxed)).sum()
-    }
-
-    /// Returns the bytes that closed sessions contributed to open rounds.
-    pub(crate) fn contributed_closed(&self) -> usize {
-        self.contributed_closed.load(Ordering::Relaxed)
-    }
-
-    /// Returns true if a job with a lower ID has contributions buffered here.
-    pub(crate) fn earlier_job_has_contributions(&self, job: JobId) -> bool {
-        let keeps = |hosted: &Hosted| hosted.contributed.load(Ordering::Relaxed) > 0;
-        self.shards.iter().any(|hosted| hosted.key.job < job && keeps(&hosted))
     }
 
     /// Records the staleness of a push in its job's histograms.
@@ -191,7 +153,7 @@ impl ServerState {
     /// Returns true if the retained log uses at least `1 / parts` of its byte limit.
     pub(crate) fn log_exceeds_fraction(&self, parts: usize) -> bool {
         let max = self.process.config.log_bytes_max.min(self.process.memory.records_max());
-        self.log_bytes.load(Ordering::Relaxed) >= max / parts
+        self.usage.log_bytes() >= max / parts
     }
 
     /// Returns the redirect or retryable error for a shard that is not hosted here.
@@ -211,55 +173,6 @@ impl ServerState {
         let route = self.jobs.read().get(&key.job).and_then(|view| view.route(key.shard).cloned());
         let redirect = |route: ShardRoute| Redirect { epoch: route.epoch, primary: route.primary };
         route.map_or(Redirect::UNKNOWN, redirect)
-    }
-
-    /// Returns a server's address, or `None` if it is not its node's current incarnation.
-    pub(crate) fn address(&self, server: ServerRef) -> Option<String> {
-        let nodes = self.nodes.read();
-        let node = nodes.get(&server.node)?;
-        (node.server == server).then(|| node.address.clone())
-    }
-
-    /// Returns the admission state of `server`, or `None` unless that incarnation is alive.
-    pub(crate) fn admission(&self, server: ServerRef) -> Option<Admission> {
-        let nodes = self.nodes.read();
-        let node = nodes.get(&server.node)?;
-        (node.server == server && node.alive).then_some(node.admission)
-    }
-
-    /// Returns true if a newer incarnation of the server's node has registered.
-    pub(crate) fn replaced(&self, server: ServerRef) -> bool {
-        let newest = self.nodes.read().get(&server.node).map(|node| node.server.incarnation);
-        newest.is_some_and(|newest| newest > server.incarnation)
-    }
-
-    /// Returns true if the coordinator has marked this incarnation of a server dead.
-    pub(crate) fn marked_dead(&self, server: ServerRef) -> bool {
-        let nodes = self.nodes.read();
-        nodes.get(&server.node).is_some_and(|node| node.server == server && !node.alive)
-    }
-
-    /// Returns a client for the `Replica` service at `address`.
-    pub(crate) fn replica(&self, address: &str) -> Result<ReplicaClient<Channel>, tonic::Status> {
-        let channel = match self.channels.get(address).map(|channel| channel.clone()) {
-            Some(channel) => channel,
-            None => {
-                let channel = channel(address)?;
-                self.channels.insert(address.to_owned(), channel.clone());
-                channel
-            }
-        };
-        Ok(ReplicaClient::new(channel)
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX))
-    }
-
-    pub(crate) fn on_node(&self, node: NodeView) {
-        let mut nodes = self.nodes.write();
-        let known = nodes.get(&node.server.node).map(|node| node.server.incarnation);
-        if known.is_none_or(|known| known <= node.server.incarnation) {
-            nodes.insert(node.server.node, node);
-        }
     }
 
     /// Deletes every job that is not in `jobs`. Called when the watch delivers the full state.
@@ -328,49 +241,13 @@ impl ServerState {
 
     /// Returns true if the shard still needs to be loaded from a checkpoint on this server.
     pub(crate) fn needs_restore(&self, key: ShardKey, epoch: Epoch) -> bool {
-        let view = self.jobs.read().get(&key.job).map(Arc::clone);
+        let view = self.view(key.job);
         let spec = view.and_then(|view| restore::restore_spec(&view, key.shard, self.me));
         let wanted = spec.is_some_and(|spec| spec.epoch == epoch) && self.hosted(key).is_none();
         if !wanted {
-            self.restoring.remove(&(key, epoch));
+            self.loads.in_progress.remove(&(key, epoch));
         }
         wanted
-    }
-
-    /// Records a failure to load or save a shard. Heartbeats report it until the operation succeeds
-    /// or is no longer needed.
-    pub(crate) fn record_file_failure(
-        &self,
-        (key, epoch): (ShardKey, Epoch),
-        checkpoint: &str,
-        problem: &anyhow::Error,
-        damaged: bool,
-    ) {
-        let failure = v1::FileFailure {
-            job: key.job.0,
-            shard: key.shard.0,
-            epoch: epoch.0,
-            problem: format!("{problem:#}"),
-            damaged,
-        };
-        self.file_failures.insert((key, checkpoint.to_owned()), failure);
-    }
-
-    /// Clears the recorded failure after a successful load or save.
-    pub(crate) fn clear_file_failure(&self, key: ShardKey, checkpoint: &str) {
-        self.file_failures.remove(&(key, checkpoint.to_owned()));
-    }
-
-    /// Returns the current file failures, at most `FILE_FAILURES_MAX` to keep heartbeats small.
-    pub(crate) fn file_failures(&self) -> Vec<v1::FileFailure> {
-        self.file_failures.retain(|(key, checkpoint), _| {
-            let Some(view) = self.view(key.job) else { return false };
-            let saved = view.requests.checkpoint.as_ref().map(|spec| &spec.checkpoint);
-            let loaded = view.requests.restore_of(key.shard).map(|spec| spec.checkpoint);
-            saved == Some(checkpoint) || loaded.as_ref() == Some(checkpoint)
-        });
-        let failures = self.file_failures.iter().map(|entry| entry.value().clone());
-        failures.take(FILE_FAILURES_MAX).collect()
     }
 
     /// Starts serving a loaded shard, if this server is still its primary.
@@ -393,7 +270,7 @@ impl ServerState {
             }
         }
         drop(jobs);
-        self.restoring.remove(&(key, epoch));
+        self.loads.in_progress.remove(&(key, epoch));
         if let Some(hosted) = self.hosted(key) {
             self.with(&hosted, |_| ());
         }
@@ -404,7 +281,7 @@ impl ServerState {
         if let Some(spec) = restore::restore_spec(view, key.shard, self.me)
             && dropped.is_none_or(|dropped| dropped < spec.epoch)
         {
-            if self.restoring.insert((key, spec.epoch), ()).is_none() {
+            if self.loads.in_progress.insert((key, spec.epoch)) {
                 restore::start(self, key, view, spec);
             }
             return;
@@ -435,17 +312,7 @@ impl ServerState {
         let mut shard = hosted.shard.lock();
         let (_, kept) = shard.log_size();
         let result = call(&mut shard);
-        // The difference may wrap, but the sum never does.
-        let grown = shard.log_size().1.wrapping_sub(kept);
-        // Even adding zero would invalidate the counter's cache line on all other cores.
-        if grown != 0 {
-            self.log_bytes.fetch_add(grown, Ordering::Relaxed);
-        }
-        // Most shards never take part in a round.
-        let (contributed, contributed_closed) = shard.state().contributed();
-        count(&self.contributed, &hosted.contributed, contributed);
-        count(&self.contributed_closed, &hosted.contributed_closed, contributed_closed);
-        count(&self.reserved, &hosted.reserved, shard.state().reserved_bytes() as usize);
+        self.usage.update(&hosted.round_bytes, &shard, kept);
         let effects = shard.take_effects();
         let peers: Vec<ServerRef> = match shard.wait_set() {
             Some(_) if effects.send => shard.peers().map(|(peer, _)| peer).collect(),
@@ -490,7 +357,7 @@ impl ServerState {
 
     fn count_rejected_keys(&self, key: ShardKey, rejected: RejectedNewKeys) {
         let (variable, example) = rejected.first;
-        let view = self.jobs.read().get(&key.job).cloned();
+        let view = self.view(key.job);
         let variable = view.as_ref().and_then(|view| view.variables.get(variable.0 as usize - 1));
         let name = variable.map_or("", |variable| variable.spec.name.as_str());
         self.process.metrics.rejected_keys.inc_by(rejected.keys);
@@ -534,15 +401,15 @@ impl ServerState {
         key: ShardKey,
         epoch: Epoch,
         attempt: u64,
-    ) -> Result<(), tonic::Status> {
+    ) -> Result<(), Status> {
         if self.dropped.get(&key).is_some_and(|dropped| *dropped > epoch) {
-            return Err(tonic::Status::aborted(
+            return Err(Status::aborted(
                 "cannot install snapshot: this server has seen a later primary epoch",
             ));
         }
         let Some(hosted) = self.hosted(key) else { return Ok(()) };
         if !hosted.is_superseded_by(epoch, attempt) {
-            return Err(tonic::Status::already_exists(
+            return Err(Status::already_exists(
                 "cannot install snapshot: this server has an in-sync replica or a newer snapshot",
             ));
         }
@@ -560,12 +427,12 @@ impl ServerState {
         self: &Arc<Self>,
         hosted: Arc<Hosted>,
         (epoch, attempt): (Epoch, u64),
-    ) -> Result<(), tonic::Status> {
+    ) -> Result<(), Status> {
         let key = hosted.key;
         self.prepare_install(key, epoch, attempt)?;
         match self.shards.entry(key) {
             Entry::Occupied(_) => {
-                return Err(tonic::Status::aborted(
+                return Err(Status::aborted(
                     "cannot install snapshot: another snapshot was installed concurrently",
                 ));
             }
@@ -583,7 +450,7 @@ impl ServerState {
             None => self.with(&hosted, Shard::remove),
         }
         if matches!(hosted.shard.lock().role(), Role::Removed) {
-            return Err(tonic::Status::aborted(
+            return Err(Status::aborted(
                 "cannot install snapshot: this server is no longer the shard's learner",
             ));
         }
@@ -592,25 +459,7 @@ impl ServerState {
 
     /// Returns the replication stream to `peer`, starting it on first use.
     pub(crate) fn stream(self: &Arc<Self>, peer: ServerRef) -> Arc<ReplicationStream> {
-        if let Some(stream) = self.streams.get(&peer) {
-            return Arc::clone(&stream);
-        }
-        let entry = self.streams.entry(peer);
-        Arc::clone(&entry.or_insert_with(|| ReplicationStream::start(self, peer)))
-    }
-
-    /// Returns the bytes available for the new rows of one push on the shard's other replicas.
-    ///
-    /// Each replica reports a share of its free memory. In-flight records can still take it over
-    /// its limit, less the safety margin that it keeps.
-    pub(crate) fn peer_headroom(&self, shard: &Shard) -> u64 {
-        let streams = shard.peers().filter_map(|(peer, _)| self.streams.get(&peer));
-        streams.map(|stream| stream.headroom.load(Ordering::Relaxed)).min().unwrap_or(u64::MAX)
-    }
-
-    /// Removes an unused replication stream whose peer is gone.
-    pub(crate) fn remove_stream(&self, peer: ServerRef) {
-        self.streams.remove(&peer);
+        self.peers.stream(peer, || ReplicationStream::start(self, peer))
     }
 
     /// Asks the coordinator to remove a replica from a shard's in-sync set. Returns immediately.
@@ -636,7 +485,7 @@ impl ServerState {
         self: &Arc<Self>,
         hosted: &Arc<Hosted>,
         replica: ServerRef,
-    ) -> Result<(), tonic::Status> {
+    ) -> Result<(), Status> {
         let (mut request, last, is_in_sync) = {
             let shard = hosted.shard.lock();
             if !shard.involves(replica) {
@@ -658,7 +507,7 @@ impl ServerState {
             };
             (request, last, is_in_sync)
         };
-        if let Some(address) = self.address(replica).filter(|_| last) {
+        if last && let Ok(address) = self.peers.address(replica) {
             request.unreachable = unreachable(&address).await;
         }
         failpoint::pass("before-removal").await;
@@ -678,7 +527,7 @@ impl ServerState {
         self: &Arc<Self>,
         hosted: &Arc<Hosted>,
         request: v1::ChangeInSyncRequest,
-    ) -> Result<bool, tonic::Status> {
+    ) -> Result<bool, Status> {
         let sent = BootTime::now();
         let reply = (self.process.coordinators)
             .call(CHANGE_TIMEOUT, |mut client| {
@@ -691,7 +540,7 @@ impl ServerState {
         self.lease.renew(sent, Duration::from_millis(reply.lease_ms), reply.version);
         let route = reply
             .route
-            .ok_or_else(|| tonic::Status::internal("the ChangeInSync response has no route"))?;
+            .ok_or_else(|| Status::internal("the ChangeInSync response has no route"))?;
         let route = ShardRoute::try_from(route)?;
         self.with(hosted, |shard| shard.on_route(&route));
         Ok(reply.changed)
@@ -711,7 +560,7 @@ impl ServerState {
         for hosted in self.all() {
             self.with(&hosted, Shard::remove);
         }
-        self.streams.clear();
+        self.peers.clear_streams();
     }
 }
 
@@ -731,15 +580,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between attempts to change an in-sync set.
 const CHANGE_RETRY_DELAY: Duration = Duration::from_millis(50);
-
-/// Updates a shard's counter and the server-wide total. Call it with the shard locked.
-fn count(all: &AtomicUsize, of_shard: &AtomicUsize, now: usize) {
-    let before = of_shard.load(Ordering::Relaxed);
-    if now != before {
-        of_shard.store(now, Ordering::Relaxed);
-        all.fetch_add(now.wrapping_sub(before), Ordering::Relaxed);
-    }
-}
 
 #[cfg(test)]
 mod tests {

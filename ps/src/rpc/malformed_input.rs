@@ -382,7 +382,7 @@ async fn new_keys_are_rejected_if_a_backup_has_no_headroom() {
     }
     // In-flight records are not subtracted, because the backup reports only a share of its
     // headroom.
-    assert_eq!(host.peer_headroom(&hosted.shard.lock()), 1 << 20);
+    assert_eq!(host.peers.headroom(&hosted.shard.lock()), 1 << 20);
 }
 
 #[tokio::test]

@@ -172,7 +172,7 @@ impl Header {
             if hosted.frozen.load(Ordering::Relaxed) {
                 return PushOutcome::NotServed(NotServed::Retry(RetryReason::NotReady));
             }
-            let headroom = headroom.min(server.peer_headroom(shard));
+            let headroom = headroom.min(server.peers.headroom(shard));
             shard.push(basis, push, contact, headroom)
         });
         Ok(match pushed {

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use dashmap::DashMap;
 use downpour_checkpoint::catalog::chain_files;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
@@ -18,7 +17,7 @@ use downpour_core::cluster::checkpoint::RestoreSpec;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{ServerRef, ShardId};
 use downpour_proto::transport::threads;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::SemaphorePermit;
 use tracing::{info, warn};
 
 use crate::host::hosted::ShardKey;
@@ -29,33 +28,10 @@ use crate::shard::snapshot_loader::Loader;
 
 /// Delay before retrying a failed load.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// Maximum number of shards loaded concurrently.
-const LOADS_MAX: usize = 2;
 /// Time after which a store counts as stalled, in addition to the time allowed for the file's size.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Lowest expected load throughput, in bytes per second.
 const LOADED_BYTES_PER_S_MIN: u64 = 10 << 20;
-
-/// Limits concurrent loads, both overall and per location.
-///
-/// A stalled load releases its global permit, so that loads from other locations can proceed. It
-/// keeps its location permit, because every stalled load occupies a thread.
-#[derive(Debug)]
-pub(crate) struct LoadPermits {
-    all: Semaphore,
-    locations: DashMap<String, Arc<Semaphore>>,
-}
-
-impl LoadPermits {
-    pub(crate) fn new() -> Self {
-        LoadPermits { all: Semaphore::new(LOADS_MAX), locations: DashMap::new() }
-    }
-
-    fn for_location(&self, uri: &str) -> Arc<Semaphore> {
-        let location = self.locations.entry(uri.to_owned());
-        Arc::clone(&location.or_insert_with(|| Arc::new(Semaphore::new(LOADS_MAX))))
-    }
-}
 
 /// The error for an intact shard that does not fit in memory.
 #[derive(Debug, thiserror::Error)]
@@ -95,12 +71,12 @@ pub(crate) fn start(
                 Ok(state) => {
                     info!(job = %key.job, shard = %key.shard, checkpoint = restore_spec.checkpoint, lsn = %state.last(),
                         rows = state.rows(), seconds = started.elapsed().as_secs_f64(), "loaded shard from checkpoint");
-                    owner.clear_file_failure(key, &restore_spec.checkpoint);
+                    owner.file_failures.clear(key, &restore_spec.checkpoint);
                     return owner.restored(key, restore_spec.epoch, state);
                 }
                 Err(error) => {
                     let damaged = is_damaged(&error);
-                    owner.record_file_failure((key, restore_spec.epoch), &restore_spec.checkpoint, &error, damaged);
+                    owner.file_failures.record((key, restore_spec.epoch), &restore_spec.checkpoint, &error, damaged);
                     warn!(job = %key.job, shard = %key.shard, error = format!("{error:#}"),
                         "failed to load shard from checkpoint; retrying");
                     tokio::time::sleep(RETRY_DELAY).await;
@@ -198,6 +174,7 @@ mod tests {
     use downpour_core::id::{Epoch, JobId, Lsn};
 
     use super::*;
+    use crate::host::checkpoint::loads::LOADS_MAX;
     use crate::test_support::serving;
     use crate::shard::tests::fixture::{cluster, counting, push, route, ticket, view};
 
@@ -263,7 +240,7 @@ mod tests {
             server.on_view(view);
         }
         let waiting = async {
-            while server.file_failures().len() <= LOADS_MAX {
+            while server.file_failures.current(|job| server.view(job)).len() <= LOADS_MAX {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };

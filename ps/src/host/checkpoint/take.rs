@@ -132,7 +132,7 @@ async fn save_job(server: Arc<ServerState>, job: JobId, uri: String) -> (JobId, 
         let mut pause = POLL_INTERVAL;
         while let Some((saved, part)) = saves.next().await {
             let Err(error) = saved else {
-                server.clear_file_failure(part.0, &part.2);
+                server.file_failures.clear(part.0, &part.2);
                 done.insert(part);
                 continue;
             };
@@ -140,7 +140,7 @@ async fn save_job(server: Arc<ServerState>, job: JobId, uri: String) -> (JobId, 
             if has_ended(&server, job, &checkpoint) {
                 continue;
             }
-            server.record_file_failure((key, epoch), &checkpoint, &error, false);
+            server.file_failures.record((key, epoch), &checkpoint, &error, false);
             let ShardKey { job, shard } = key;
             warn!(%job, %shard, %epoch, checkpoint, error = format!("{error:#}"),
                 "failed to save shard; retrying");

@@ -56,7 +56,7 @@ fn check_replicas(
             if check_due(hosted.key.shard) {
                 shard.request_check();
             }
-            let lagging = lagging(&shard, |replica| host.marked_dead(replica));
+            let lagging = lagging(&shard, |replica| host.peers.marked_dead(replica));
             (lagging, replicas_with_stale_commit(&shard), shard.retiring())
         };
         if let Some(replica) = retiring {
@@ -146,7 +146,7 @@ impl Gauges {
             gauges.rows += shard.state().rows() as i64;
             gauges.parameter_bytes += shard.state().bytes() as i64;
         }
-        gauges.contributed_bytes = host.contributed(None) as i64;
+        gauges.contributed_bytes = host.usage.rounds.open() as i64;
         gauges
     }
 

@@ -139,8 +139,8 @@ impl Driver<'_> {
     }
 
     async fn send_fence(&self, epoch: Epoch, replica: ServerRef) -> FenceOutcome {
-        let Some(address) = self.server.address(replica) else {
-            return if self.server.replaced(replica) {
+        let Ok(address) = self.server.peers.address(replica) else {
+            return if self.server.peers.replaced(replica) {
                 FenceOutcome::Gone
             } else {
                 FenceOutcome::Unresponsive
@@ -154,7 +154,7 @@ impl Driver<'_> {
             incarnation: replica.incarnation.0,
         };
         let timeout = Duration::from_millis(self.server.process.config.backup_timeout_ms);
-        let request_future = async { self.server.replica(&address)?.fence(request).await };
+        let request_future = async { self.server.peers.replica(&address)?.fence(request).await };
         match tokio::time::timeout(timeout, request_future).await {
             Ok(Ok(reply)) => {
                 let v1::FenceResponse { epoch, last_lsn, not_ready } = reply.into_inner();
@@ -206,10 +206,7 @@ impl Driver<'_> {
         after: Lsn,
         time_limit: Duration,
     ) -> Result<(), Status> {
-        let address = self
-            .server
-            .address(from)
-            .ok_or_else(|| Status::unavailable("the replica's address is unknown"))?;
+        let address = self.server.peers.address(from)?;
         let request = v1::FetchLogRequest {
             job: self.hosted.key.job.0,
             shard: self.hosted.key.shard.0,
@@ -219,7 +216,7 @@ impl Driver<'_> {
         };
         let timed_out =
             |_| Status::deadline_exceeded("timed out fetching the log from the replica");
-        let request_future = async { self.server.replica(&address)?.fetch_log(request).await };
+        let request_future = async { self.server.peers.replica(&address)?.fetch_log(request).await };
         let mut replies = tokio::time::timeout(time_limit, request_future)
             .await
             .map_err(timed_out)??

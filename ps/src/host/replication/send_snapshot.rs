@@ -100,9 +100,8 @@ async fn send(
     hosted: &Hosted,
     transfer: &SnapshotTransfer,
 ) -> Result<(), Status> {
-    let unknown = || Status::unavailable("the learner's address is unknown");
-    let address = host.address(transfer.server).ok_or_else(unknown)?;
-    let mut client = host.replica(&address)?;
+    let address = host.peers.address(transfer.server)?;
+    let mut client = host.peers.replica(&address)?;
     let (chunks, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let header = v1::InstallSnapshotHeader {
         source: Some(host.me.into()),
@@ -231,7 +230,7 @@ mod tests {
         let hosted = host.all().pop().expect("one shard");
         *hosted.transfer_attempts.lock().for_set((Epoch(1), 1)) = ATTEMPTS_MAX;
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        host.on_node(NodeView {
+        host.peers.on_node(NodeView {
             name: "new".into(),
             server: server(2),
             address: listener.local_addr().expect("bound").to_string(),

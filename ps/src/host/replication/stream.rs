@@ -122,14 +122,14 @@ impl ReplicationStream {
             }
             let refused_too_long =
                 refused_since.is_some_and(|since: Instant| since.elapsed() >= PEER_GONE_TIMEOUT);
-            let replaced = host.replaced(self.peer) || ended.code() == Code::FailedPrecondition;
+            let replaced = host.peers.replaced(self.peer) || ended.code() == Code::FailedPrecondition;
             if (refused_too_long || replaced) && !self.gone.swap(true, Ordering::AcqRel) {
                 info!(peer = %self.peer, status = %ended.message(), "peer is gone");
             }
             // Also stop for a peer that is marked dead: if its name no longer resolves, connections
             // are never refused.
-            if (self.gone() || host.marked_dead(self.peer)) && !self.needed(&host) {
-                return host.remove_stream(self.peer);
+            if (self.gone() || host.peers.marked_dead(self.peer)) && !self.needed(&host) {
+                return host.peers.remove_stream(self.peer);
             }
             debug!(peer = %self.peer, status = %ended, "replication ended");
             tokio::time::sleep(RETRY_DELAY).await;
@@ -138,8 +138,9 @@ impl ReplicationStream {
 
     /// Replicates over one connection until it breaks or responses time out.
     async fn connect(&self, host: &Arc<ServerState>) -> Status {
-        let Some(address) = host.address(self.peer) else {
-            return Status::unavailable("the peer's address is unknown");
+        let address = match host.peers.address(self.peer) {
+            Ok(address) => address,
+            Err(status) => return status,
         };
         let timeout = Duration::from_millis(host.process.config.backup_timeout_ms);
         match tokio::time::timeout(timeout, self.open(host, &address)).await {
@@ -356,7 +357,7 @@ mod tests {
     async fn unanswered_records_are_resent_on_a_new_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let (host, _) = serving();
-        host.on_node(NodeView {
+        host.peers.on_node(NodeView {
             name: "backup".into(),
             server: server(2),
             address: listener.local_addr().expect("bound").to_string(),

@@ -1,0 +1,55 @@
+//! Failures to load or save checkpoint files, which heartbeats report to the coordinators.
+
+use std::sync::Arc;
+
+use dashmap::DashMap;
+use downpour_core::cluster::view::JobView;
+use downpour_core::id::{Epoch, JobId};
+use downpour_proto::v1;
+
+use crate::host::hosted::ShardKey;
+
+/// Maximum number of file failures per heartbeat.
+const FILE_FAILURES_MAX: usize = 100;
+
+/// The most recent error for each shard and checkpoint.
+#[derive(Debug, Default)]
+pub(crate) struct FileFailures(DashMap<(ShardKey, String), v1::FileFailure>);
+
+impl FileFailures {
+    /// Records a failure to load or save a shard. Heartbeats report it until the operation succeeds
+    /// or is no longer needed.
+    pub(crate) fn record(
+        &self,
+        (key, epoch): (ShardKey, Epoch),
+        checkpoint: &str,
+        problem: &anyhow::Error,
+        damaged: bool,
+    ) {
+        let failure = v1::FileFailure {
+            job: key.job.0,
+            shard: key.shard.0,
+            epoch: epoch.0,
+            problem: format!("{problem:#}"),
+            damaged,
+        };
+        self.0.insert((key, checkpoint.to_owned()), failure);
+    }
+
+    /// Clears the recorded failure after a successful load or save.
+    pub(crate) fn clear(&self, key: ShardKey, checkpoint: &str) {
+        self.0.remove(&(key, checkpoint.to_owned()));
+    }
+
+    /// Returns the current file failures, at most `FILE_FAILURES_MAX` to keep heartbeats small.
+    pub(crate) fn current(&self, view: impl Fn(JobId) -> Option<Arc<JobView>>) -> Vec<v1::FileFailure> {
+        self.0.retain(|(key, checkpoint), _| {
+            let Some(view) = view(key.job) else { return false };
+            let saved = view.requests.checkpoint.as_ref().map(|spec| &spec.checkpoint);
+            let loaded = view.requests.restore_of(key.shard).map(|spec| spec.checkpoint);
+            saved == Some(checkpoint) || loaded.as_ref() == Some(checkpoint)
+        });
+        let failures = self.0.iter().map(|entry| entry.value().clone());
+        failures.take(FILE_FAILURES_MAX).collect()
+    }
+}
