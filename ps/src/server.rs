@@ -91,7 +91,7 @@ pub async fn run(config: Config, listener: TcpListener, node: Node) -> anyhow::R
     let seen = Arc::clone(&current);
     node.readiness.check("shards", move || match seen.load_full() {
         None => Err("not registered".into()),
-        Some(life) => life.not_ready().map_or(Ok(()), Err),
+        Some(server) => server.not_ready().map_or(Ok(()), Err),
     });
     let seen = Arc::clone(&current);
     node.readiness.check("replication", move || {

@@ -12,7 +12,7 @@ Usage: cargo xtask sim [--seeds A..B | --seed N] [--crash all|PARTY@POINT] [--pl
   --seeds A..B         Run seeds A up to but excluding B, in parallel (default: 1..21, or 1..2 with --crash)
   --seed N             Run one seed; set RUST_LOG=debug to log events to stderr
   --crash all          Instead of random faults, crash each party of a shard move at each crash point
-  --crash PARTY@POINT  Crash one party at one point, for example new@after-cut
+  --crash PARTY@POINT  Crash one party at one point, for example new@after-snapshot
   --plant BUG          Enable a planted bug that the simulation must find (see docs/internals/simulation.md)
   --bugs               List the planted bugs, one per line
   --until-found        Stop at the first failing seed

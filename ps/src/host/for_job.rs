@@ -66,8 +66,8 @@ async fn cordon_and_check_free(server: &ServerState) -> Result<bool, Status> {
     let process = &server.process;
     membership::admit(process, server.me, v1::Admission::Cordoned).await?;
     let response =
-        process.coordinators.call(membership::REGISTER_TIMEOUT, |mut member| async move {
-            Ok(member.get_cluster(v1::GetClusterRequest {}).await?.into_inner())
+        process.coordinators.call(membership::REGISTER_TIMEOUT, |mut client| async move {
+            Ok(client.get_cluster(v1::GetClusterRequest {}).await?.into_inner())
         });
     Ok(is_free(&response.await?, server.me, &process.config.for_job))
 }

@@ -403,15 +403,12 @@ impl ServerState {
         attempt: u64,
     ) -> Result<(), Status> {
         if self.dropped.get(&key).is_some_and(|dropped| *dropped > epoch) {
-            return Err(Status::aborted(
-                "cannot install snapshot: this server has seen a later primary epoch",
-            ));
+            return Err(Status::aborted(format!("cannot install snapshot of {key}: this server has seen a later primary epoch")));
         }
         let Some(hosted) = self.hosted(key) else { return Ok(()) };
         if !hosted.is_superseded_by(epoch, attempt) {
-            return Err(Status::already_exists(
-                "cannot install snapshot: this server has an in-sync replica or a newer snapshot",
-            ));
+            return Err(Status::already_exists(format!("cannot install snapshot of {key}: this server has an in-sync replica or a newer \
+                 snapshot")));
         }
         self.with(&hosted, Shard::remove);
         Ok(())
@@ -432,9 +429,7 @@ impl ServerState {
         self.prepare_install(key, epoch, attempt)?;
         match self.shards.entry(key) {
             Entry::Occupied(_) => {
-                return Err(Status::aborted(
-                    "cannot install snapshot: another snapshot was installed concurrently",
-                ));
+                return Err(Status::aborted(format!("cannot install snapshot of {key}: another snapshot was installed concurrently")));
             }
             Entry::Vacant(entry) => {
                 // Clear the entry before publishing the replica, which another task may drop
@@ -450,9 +445,7 @@ impl ServerState {
             None => self.with(&hosted, Shard::remove),
         }
         if matches!(hosted.shard.lock().role(), Role::Removed) {
-            return Err(Status::aborted(
-                "cannot install snapshot: this server is no longer the shard's learner",
-            ));
+            return Err(Status::aborted(format!("cannot install snapshot of {key}: this server is no longer its learner")));
         }
         Ok(())
     }

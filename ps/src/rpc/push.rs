@@ -160,7 +160,7 @@ impl Header {
             RoundCapacity::Later => return not_served(NotServed::Retry(RetryReason::Overloaded)),
             RoundCapacity::Never(rejection) => push.rejection = Some(rejection),
         }
-        let basis = PushContext {
+        let context = PushContext {
             epoch: Epoch(part.epoch),
             rollback_epoch: Epoch(part.rollback_epoch),
             view_version: self.view_version,
@@ -173,7 +173,7 @@ impl Header {
                 return PushOutcome::NotServed(NotServed::Retry(RetryReason::NotReady));
             }
             let headroom = headroom.min(server.peers.headroom(shard));
-            shard.push(basis, push, contact, headroom)
+            shard.push(context, push, contact, headroom)
         });
         Ok(match pushed {
             PushOutcome::Logged(ticket) => {

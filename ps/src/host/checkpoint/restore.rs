@@ -125,7 +125,7 @@ async fn load(
     );
     let identity = ShardIdentity { shard, shards: view.spec.shards, seed: view.spec.seed };
     let mut loader = Loader::new(identity);
-    for (manifest, chain_link) in chain_files(&chain, shard)? {
+    for (manifest, file) in chain_files(&chain, shard)? {
         let loading = async {
             let reader = catalog.open_file(manifest, shard, &Scratch::default()).await?;
             let server = Arc::clone(server);
@@ -133,9 +133,9 @@ async fn load(
             let loaded = threads::blocking(filling).await;
             loaded
                 .context("load a checkpoint file")?
-                .with_context(|| chain_link.entry.object(shard))
+                .with_context(|| file.entry.object(shard))
         };
-        let transfer_time = Duration::from_secs(chain_link.entry.bytes / LOADED_BYTES_PER_S_MIN);
+        let transfer_time = Duration::from_secs(file.entry.bytes / LOADED_BYTES_PER_S_MIN);
         loader = release_if_stalled(permit, STALL_TIMEOUT + transfer_time, loading).await?;
     }
     Ok(loader.finish()?)

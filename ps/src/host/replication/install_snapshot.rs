@@ -51,9 +51,7 @@ pub(crate) async fn install_snapshot(
             break;
         }
         if server.process.memory.is_full() {
-            return Err(Status::resource_exhausted(
-                "cannot install snapshot: the server reached its --memory-limit",
-            ));
+            return Err(Status::resource_exhausted(format!("cannot install snapshot of {key}: the server reached its --memory-limit")));
         }
     }
     let state = loader.finish()?;
@@ -67,6 +65,6 @@ pub(crate) async fn install_snapshot(
     let attempt = (epoch, header.attempt);
     server.install(Hosted::from_snapshot(key, shard, attempt), attempt)?;
     info!(job = %key.job, shard = %key.shard, %epoch, %last, "snapshot installed; catching up as learner");
-    failpoint::pass("after-cut").await;
+    failpoint::pass("after-snapshot").await;
     Ok(last)
 }

@@ -97,7 +97,8 @@ impl Driver<'_> {
             ..Default::default()
         };
         let changed = self.server.change_in_sync(self.hosted, request).await;
-        warn!(job = %key.job, shard = %key.shard, %epoch, ?changed,
+        let error = changed.as_ref().err().map(Status::message);
+        warn!(job = %key.job, shard = %key.shard, %epoch, error,
             "replica diverged from the previous primary; asking the coordinator to promote \
              another");
         if !matches!(changed, Ok(true)) {
@@ -184,7 +185,8 @@ impl Driver<'_> {
                 self.waiting_since.remove(&from);
                 let diverged = self.hosted.shard.lock().diverged();
                 for divergence in diverged {
-                    warn!(%divergence, "removing a replica whose log diverged");
+                    warn!(job = %self.hosted.key.job, shard = %self.hosted.key.shard, %divergence,
+                        "removing a replica whose log diverged");
                     self.server.remove_replica(self.hosted, divergence.replica);
                 }
                 return true;

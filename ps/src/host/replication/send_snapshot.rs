@@ -65,7 +65,7 @@ async fn transfer_while_needed(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
         };
         let attempts = *hosted.transfer_attempts.lock().for_set(set);
         tokio::time::sleep(RETRY_DELAY * attempts.min(BACKOFF_FACTOR_MAX)).await;
-        failpoint::pass("before-cut").await;
+        failpoint::pass("before-snapshot").await;
         let Some(transfer) = host.with(hosted, Shard::start_transfer) else { return };
         let (job, shard, server) = (hosted.key.job, hosted.key.shard, transfer.server);
         let set = (transfer.epoch, transfer.set_version);

@@ -275,7 +275,7 @@ impl ReplicationStream {
             diverged: ack.diverged,
         };
         if ack.diverged && hosted.shard.lock().epoch() == ack.epoch {
-            error!(job = %key.job, shard = %key.shard, member = %self.peer, last = %ack.last,
+            error!(job = %key.job, shard = %key.shard, replica = %self.peer, last = %ack.last,
                 "removing a replica whose values diverged from the primary's");
             host.process.metrics.diverged_replicas.inc();
             host.remove_replica(&hosted, self.peer);
