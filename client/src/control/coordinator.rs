@@ -1,6 +1,5 @@
 //! RPCs to the coordinator group, with leader discovery and retries.
 
-use std::collections::HashMap;
 use std::future::Future;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
@@ -11,12 +10,9 @@ use downpour_core::cluster::view::JobView;
 use downpour_core::hash::mix64;
 use downpour_core::id::{JobId, SessionId, VariableId};
 use downpour_core::model::spec::{JobSpec, VariableSpec};
-use downpour_proto::transport::group::{Connection, MembershipVersion};
-use downpour_proto::transport::grpc::{self, LEADER_METADATA, MESSAGE_BYTES_MAX};
+use downpour_proto::transport::group::{Connection, Group, client, leader_hint};
 use downpour_proto::v1::{self, coordinator_client::CoordinatorClient};
-use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use crate::Error;
@@ -31,8 +27,6 @@ const DEADLINE_DEFAULT: Duration = Duration::from_secs(10);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(10), max: Duration::from_millis(500) };
-/// Maximum number of addresses learned from the group, in addition to those the caller gave.
-const HINTED_MAX: usize = 16;
 
 /// A client for the coordinator group. Clones are cheap, and share connections and the known
 /// leader.
@@ -47,24 +41,9 @@ pub struct Coordinators {
 }
 
 struct Shared {
-    addresses: Vec<String>,
+    group: Group,
     seed: u64,
     calls: AtomicU64,
-    members: Mutex<Members>,
-    /// The latest membership version seen. It is sent with every call, and members that are behind
-    /// it reject the call.
-    membership_version: MembershipVersion,
-}
-
-struct Members {
-    channels: HashMap<String, Channel>,
-    /// The address for the next attempt.
-    target: String,
-    /// The member addresses last reported by the group, followed by the remaining ones that the
-    /// caller gave.
-    addresses: Vec<String>,
-    /// The Raft log index of that report.
-    version: u64,
 }
 
 impl Coordinators {
@@ -74,25 +53,13 @@ impl Coordinators {
     /// # Errors
     /// Fails if `addresses` is empty.
     pub fn new<A: Into<String>>(addresses: impl IntoIterator<Item = A>) -> Result<Self, Error> {
-        let addresses: Vec<String> = addresses.into_iter().map(Into::into).collect();
-        let Some(target) = addresses.first().cloned() else {
+        let Some(group) = Group::new(addresses.into_iter().map(Into::into).collect()) else {
             return Err(Error::invalid("coordinators", "no address given; expected host:port"));
         };
         // Jitter only needs a seed that differs between processes and between clients.
         let seed = RandomState::new().hash_one(std::process::id());
-        let (channels, known) = (HashMap::new(), addresses.clone());
-        let members = Members { channels, target, addresses: known, version: 0 };
-        let members = Mutex::new(members);
-        let known = MembershipVersion::default();
-        let shared = Shared {
-            addresses,
-            seed,
-            calls: AtomicU64::new(0),
-            members,
-            membership_version: known,
-        };
         Ok(Coordinators {
-            shared: Arc::new(shared),
+            shared: Arc::new(Shared { group, seed, calls: AtomicU64::new(0) }),
             deadline: DEADLINE_DEFAULT,
             attempt_timeout: ATTEMPT_TIMEOUT,
         })
@@ -122,7 +89,7 @@ impl Coordinators {
     /// Returns the addresses that this client was created with.
     #[must_use]
     pub fn addresses(&self) -> &[String] {
-        &self.shared.addresses
+        self.shared.group.configured()
     }
 
     /// Makes one call to the Coordinator service, with retries, so the request may be sent more
@@ -135,7 +102,7 @@ impl Coordinators {
         F: Fn(Member) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        self.call_over(what, |connection| call(member(connection))).await
+        self.call_over(what, |connection| call(client(connection))).await
     }
 
     /// Like [`Coordinators::call`], but for any service of the coordinators.
@@ -151,8 +118,8 @@ impl Coordinators {
         let timed_out = |last| Error::Deadline { what, timeout: self.deadline, last };
         loop {
             let left = end.saturating_duration_since(Instant::now());
-            let address = self.shared.target();
-            let connection = self.shared.connection(&address)?;
+            let address = self.shared.group.leader();
+            let connection = self.shared.group.connection(&address)?;
             let status = match timeout(left.min(self.attempt_timeout), call(connection)).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) => status,
@@ -165,10 +132,14 @@ impl Coordinators {
             if let Some(error) = Error::permanent(what, &status) {
                 return Err(error);
             }
-            let hint = (status.code() == Code::Unavailable).then(|| leader(&status)).flatten();
-            let hinted = self.shared.fail_over(&address, hint);
+            let group = &self.shared.group;
+            let hint = leader_hint(&status).filter(|_| status.code() == Code::Unavailable);
+            let hinted = hint.is_some_and(|hint| hint != address && group.accept_hint(hint.into()));
+            if !hinted {
+                group.skip(&address);
+            }
             // Follow a hint immediately, but avoid a busy loop if two members point to each other.
-            if hinted && hints_followed <= self.shared.members.lock().addresses.len() {
+            if hinted && hints_followed <= group.addresses().len() {
                 hints_followed += 1;
                 continue;
             }
@@ -389,32 +360,15 @@ impl Coordinators {
     /// Returns the member to use for attempt `turn` at opening a stream, leader or not. Clients
     /// start at different members to spread the load.
     pub(crate) fn any_member(&self, turn: usize) -> Result<Member, Error> {
-        let address = {
-            let addresses = &self.shared.members.lock().addresses;
-            let at = (self.shared.seed as usize % addresses.len() + turn) % addresses.len();
-            addresses[at].clone()
-        };
-        Ok(member(self.shared.connection(&address)?))
+        let addresses = self.shared.group.addresses();
+        let at = (self.shared.seed as usize % addresses.len() + turn) % addresses.len();
+        Ok(client(self.shared.group.connection(&addresses[at])?))
     }
 
     /// Records the member addresses that the group reported at log index `version`. Ignores invalid
     /// addresses and stale reports.
     pub(crate) fn update_members(&self, addresses: Vec<String>, version: u64) {
-        let known = addresses.into_iter().filter(|address| grpc::channel(address).is_ok());
-        let mut addresses: Vec<String> = known.take(HINTED_MAX).collect();
-        let mut members = self.shared.members.lock();
-        if addresses.is_empty() || version < members.version {
-            return;
-        }
-        // Keep the caller's addresses as a last resort: they may still reach the group after all
-        // members were replaced.
-        let given = self.shared.addresses.iter().filter(|one| !addresses.contains(one)).cloned();
-        let given: Vec<String> = given.collect();
-        addresses.extend(given);
-        let Members { channels, target, .. } = &mut *members;
-        channels.retain(|address, _| addresses.contains(address) || address == target);
-        (members.addresses, members.version) = (addresses, version);
-        self.shared.membership_version.raise(version);
+        self.shared.group.update_members(addresses, version);
     }
 
     /// Returns the delay before consecutive reconnection `attempt` of a stream.
@@ -439,54 +393,9 @@ impl Coordinators {
 }
 
 impl Shared {
-    fn target(&self) -> String {
-        self.members.lock().target.clone()
-    }
-
-    fn connection(&self, address: &str) -> Result<Connection, Error> {
-        let mut members = self.members.lock();
-        let channel = match members.channels.get(address) {
-            Some(channel) => channel.clone(),
-            None => grpc::channel(address)?,
-        };
-        members.channels.insert(address.into(), channel.clone());
-        Ok(self.membership_version.intercept(channel))
-    }
-
-    /// Selects the next target after `failed` did not respond: the hinted leader, or else the next
-    /// member. Returns true if it follows the hint.
-    fn fail_over(&self, failed: &str, hint: Option<String>) -> bool {
-        let mut members = self.members.lock();
-        if let Some(hint) = hint.filter(|hint| hint != failed) {
-            let known = members.channels.contains_key(&hint) || members.addresses.contains(&hint);
-            let has_capacity = members.channels.len() < members.addresses.len() + HINTED_MAX;
-            if known || (has_capacity && grpc::channel(&hint).is_ok()) {
-                members.target = hint;
-                return true;
-            }
-        }
-        // A concurrent call may already have changed the target.
-        if members.target == failed {
-            let at = members.addresses.iter().position(|address| address == failed);
-            let next = at.map_or(0, |at| (at + 1) % members.addresses.len());
-            members.target = members.addresses[next].clone();
-        }
-        false
-    }
-
     fn next_seed(&self) -> u64 {
         mix64(self.seed ^ self.calls.fetch_add(1, Ordering::Relaxed))
     }
-}
-
-fn member(connection: Connection) -> Member {
-    CoordinatorClient::new(connection)
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX)
-}
-
-fn leader(status: &Status) -> Option<String> {
-    Some(status.metadata().get(LEADER_METADATA)?.to_str().ok()?.to_owned())
 }
 
 fn view(view: Option<v1::JobView>) -> Result<JobView, Error> {
@@ -513,31 +422,3 @@ pub(crate) fn job_mismatch(cluster: &JobSpec, wanted: &JobSpec) -> Option<Error>
     })
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn replaced_members_are_tried_last_and_stale_lists_ignored() {
-        let coordinators = Coordinators::parse("a:1,b:1").expect("addresses");
-        let known = || coordinators.shared.members.lock().addresses.clone();
-        coordinators.update_members(vec!["b:1".into(), "c:1".into(), "no address".into()], 7);
-        assert_eq!(known(), ["b:1", "c:1", "a:1"]);
-        coordinators.update_members(vec!["a:1".into(), "b:1".into()], 6);
-        coordinators.update_members(Vec::new(), 9);
-        assert_eq!(known(), ["b:1", "c:1", "a:1"], "stale and empty member lists are ignored");
-        coordinators.update_members(vec!["d:1".into()], 8);
-        assert_eq!(known(), ["d:1", "a:1", "b:1"]);
-        assert_eq!(
-            coordinators.shared.membership_version.get(),
-            8,
-            "the latest membership version is remembered"
-        );
-        // Failover cycles through the current members, then the addresses that the caller gave.
-        for next in ["b:1", "d:1", "a:1"] {
-            let failed = coordinators.shared.target();
-            coordinators.shared.fail_over(&failed, None);
-            assert_eq!(coordinators.shared.target(), next);
-        }
-    }
-}

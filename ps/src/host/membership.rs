@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
+use downpour_proto::transport::group;
 use downpour_core::cluster::view::{JobView, NodeView};
 use downpour_core::id::{JobId, ServerRef};
 use downpour_proto::v1::operator_client::OperatorClient;
@@ -230,7 +231,7 @@ fn notify_followers(host: &ServerState) {
 async fn watch(host: Arc<ServerState>) {
     let mut position = 0;
     loop {
-        let mut leader = host.process.coordinators.leader();
+        let mut leader = host.process.coordinators.group.watch_leader();
         let address = leader.borrow_and_update().clone();
         let followed = tokio::select! {
             followed = follow(&host, &address, &mut position) => followed,
@@ -239,13 +240,13 @@ async fn watch(host: Arc<ServerState>) {
         if let Err(status) = followed {
             warn!(coordinator = %address, %status, "watch failed; reconnecting");
         }
-        host.process.coordinators.skip(&address);
+        host.process.coordinators.group.skip(&address);
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 async fn follow(host: &Arc<ServerState>, address: &str, position: &mut u64) -> Result<(), Status> {
-    let mut client = host.process.coordinators.client(address)?;
+    let mut client = group::client(host.process.coordinators.group.connection(address)?);
     let mut events = client.watch(v1::WatchRequest { job: 0 }).await?.into_inner();
     while let Some(event) = events.message().await? {
         // Skip events that were already seen, which a lagging member may send.
@@ -262,7 +263,7 @@ async fn follow(host: &Arc<ServerState>, address: &str, position: &mut u64) -> R
 }
 
 fn apply_event(host: &Arc<ServerState>, event: v1::WatchEvent) -> Result<(), Invalid> {
-    host.process.coordinators.update_members(event.coordinators, event.coordinators_version);
+    host.process.coordinators.group.update_members(event.coordinators, event.coordinators_version);
     // Apply nodes first, because role changes need their addresses.
     for node in event.nodes {
         host.peers.on_node(NodeView::try_from(node)?);
