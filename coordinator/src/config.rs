@@ -7,6 +7,7 @@ use std::time::Duration;
 use downpour_core::cluster::rebalance;
 use downpour_core::model::spec::check_name;
 use downpour_node::config::{Common, Options, Problem, check_host_port};
+use downpour_node::metrics::Registry;
 use serde::{Deserialize, Serialize};
 
 use crate::leader::balance::AUTO_OPTIONS;
@@ -136,6 +137,8 @@ impl Default for Config {
 }
 
 impl Options for Config {
+    const METRICS: Option<fn(&Registry)> = Some(crate::metrics::register_all);
+
     fn problems(&self) -> Vec<Problem> {
         let mut problems = self.common.problems();
         let mut check = |field, wrong: bool, problem: &str| {

@@ -1,11 +1,16 @@
 //! The coordinator's Prometheus metrics, served at `/metrics`.
 
 use downpour_core::routing::ShardRoute;
-use downpour_node::metrics::{Histogram, IntCounter, IntGauge, IntGaugeVec, Metrics, Registry};
+use downpour_node::metrics::{Histogram, IntCounter, IntGauge, IntGaugeVec, Registry};
 
 use crate::raft::Status;
 use crate::state::lost::lost;
 use crate::state::{Cluster, ServerStatus};
+
+/// Registers every metric of the coordinator, for `--dump-metrics`.
+pub(crate) fn register_all(registry: &Registry) {
+    _ = (RaftMetrics::new(registry), ClusterMetrics::new(registry));
+}
 
 /// Metrics of the Raft driver.
 #[derive(Clone, Debug)]
@@ -23,10 +28,9 @@ pub struct RaftMetrics {
 }
 
 impl RaftMetrics {
-    /// Registers the metrics with `registry`.
+    /// Registers the metrics.
     #[must_use]
-    pub fn new(registry: &Registry) -> Self {
-        let metrics = Metrics::new(registry);
+    pub fn new(metrics: &Registry) -> Self {
         RaftMetrics {
             term: metrics.gauge("downpour_coordinator_raft_term", "Current Raft term"),
             is_leader: metrics.gauge(
@@ -87,10 +91,9 @@ pub struct ClusterMetrics {
 }
 
 impl ClusterMetrics {
-    /// Registers the metrics with `registry`.
+    /// Registers the metrics.
     #[must_use]
-    pub fn new(registry: &Registry) -> Self {
-        let metrics = Metrics::new(registry);
+    pub fn new(metrics: &Registry) -> Self {
         let gauge = |name, help| metrics.gauge(&format!("downpour_coordinator_{name}"), help);
         let counter = |name, help| metrics.counter(&format!("downpour_coordinator_{name}"), help);
         ClusterMetrics {

@@ -23,6 +23,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use toml::Table;
 
+use crate::metrics::Registry;
+
 mod common;
 #[cfg(test)]
 mod tests;
@@ -31,6 +33,9 @@ pub use common::{Common, LogFormat, check_host_port};
 
 /// The options struct of a binary.
 pub trait Options: clap::Args + Serialize + DeserializeOwned + Default {
+    /// Registers all metrics of the binary. If set, the binary has a `--dump-metrics` flag.
+    const METRICS: Option<fn(&Registry)> = None;
+
     /// Validates the options and returns all problems, not only the first.
     fn problems(&self) -> Vec<Problem>;
 }
@@ -95,14 +100,14 @@ pub enum Error {
 pub enum Outcome<C> {
     /// Run with these options.
     Run(C),
-    /// Print this TOML (`--dump-config`) and exit.
+    /// Print this text (`--dump-config`, `--dump-metrics`) and exit.
     Dump(String),
 }
 
 /// Loads the options of this process. Call it from `main`.
 ///
-/// Prints and exits with status 0 for `--help`, `--version` and `--dump-config`, and with status 2
-/// on errors.
+/// Prints and exits with status 0 for `--help`, `--version` and the `--dump-*` flags, and with
+/// status 2 on errors.
 pub fn load<C: Options>(program: Program) -> C {
     let outcome = parse(program, std::env::args_os(), |name| std::env::var_os(name));
     match outcome {
@@ -132,6 +137,11 @@ pub fn parse<C: Options>(
     let environment = |name: &str| environment(name).filter(|value| !value.is_empty());
     let fields = fields::<C>();
     let flags = command::<C>(program, &fields).try_get_matches_from(args)?;
+    if let Some(register) = C::METRICS.filter(|_| flags.get_flag("dump-metrics")) {
+        let registry = Registry::new();
+        register(&registry);
+        return Ok(Outcome::Dump(registry.describe()));
+    }
 
     let mut problems = Vec::new();
     let mut sources = BTreeMap::new();
@@ -200,7 +210,7 @@ fn table<C: Serialize>(options: &C) -> Table {
 }
 
 /// Builds the command line. It adds each field's environment variable and default to its help, and
-/// the `--config` and `--dump-config` flags.
+/// the `--config` and `--dump-*` flags.
 fn command<C: Options>(program: Program, fields: &[String]) -> Command {
     let defaults = table(&C::default());
     let mut command = C::augment_args_for_update(
@@ -243,6 +253,12 @@ fn command<C: Options>(program: Program, fields: &[String]) -> Command {
                 .action(ArgAction::SetTrue)
                 .help("Print the effective configuration as TOML and exit"),
         )
+        .args(C::METRICS.map(|_| {
+            Arg::new("dump-metrics")
+                .long("dump-metrics")
+                .action(ArgAction::SetTrue)
+                .help("Print the name, type, labels and description of every metric and exit")
+        }))
 }
 
 fn default_text(value: &toml::Value) -> String {

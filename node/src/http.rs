@@ -14,14 +14,13 @@ use axum::middleware::map_response;
 use axum::response::Response;
 use axum::routing::get;
 use axum::serve::Listener;
-use prometheus::Registry;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::metrics;
+use crate::metrics::{self, Registry};
 
 /// Name of the check that fails until the process has registered its own checks.
 const STARTED: &str = "started";
@@ -287,7 +286,7 @@ mod tests {
         let gate = readiness.gate("registered", "not registered yet");
         readiness.check("disk", || Err("full".into()));
         let registry = Registry::new();
-        crate::metrics::Metrics::new(&registry).counter("downpour_test_total", "Tests");
+        crate::metrics::registry.counter("downpour_test_total", "Tests");
         let stop = CancellationToken::new();
         let server = tokio::spawn(serve(listener, registry, readiness.clone(), stop.clone()));
 

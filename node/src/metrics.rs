@@ -4,9 +4,11 @@
 //! [`Node`](crate::process::Node) with the helpers below. A metric's name ends in its unit
 //! (`downpour_ps_push_seconds`), or in `_total` for a counter.
 
+use std::sync::{Arc, Mutex, PoisonError};
+
 use prometheus::core::{Collector, Metric as _};
 pub use prometheus::{
-    Gauge, Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Registry,
+    Gauge, Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec,
 };
 use prometheus::{HistogramOpts, Opts, TextEncoder};
 
@@ -19,15 +21,30 @@ pub const LATENCY_SECONDS: &[f64] = &[
 ];
 
 /// Creates and registers metrics. A duplicate or malformed name is a bug, and panics at startup.
-#[derive(Clone, Debug)]
-pub struct Metrics {
-    registry: Registry,
+#[derive(Clone, Debug, Default)]
+pub struct Registry {
+    collectors: prometheus::Registry,
+    /// One line per metric. `collectors` cannot list labeled metrics that have no series yet.
+    descriptions: Arc<Mutex<Vec<String>>>,
 }
 
-impl Metrics {
-    /// Creates a builder that registers its metrics in `registry`.
-    pub fn new(registry: &Registry) -> Self {
-        Self { registry: registry.clone() }
+impl Registry {
+    /// Creates an empty registry.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Returns the current values of all metrics.
+    pub fn gather(&self) -> Vec<prometheus::proto::MetricFamily> {
+        self.collectors.gather()
+    }
+
+    /// Returns one line per metric, sorted by name, with its tab-separated name, type, labels and
+    /// help text.
+    pub fn describe(&self) -> String {
+        let mut lines = self.descriptions.lock().unwrap_or_else(PoisonError::into_inner);
+        lines.sort();
+        lines.concat()
     }
 
     /// Registers a latency histogram, in seconds, with the buckets of [`LATENCY_SECONDS`].
@@ -69,12 +86,17 @@ impl Metrics {
         self.register(IntGaugeVec::new(Opts::new(name, help), labels))
     }
 
-    /// Registers a custom collector, for values that are computed at scrape time.
-    pub fn register<C: Collector + Clone + 'static>(&self, made: prometheus::Result<C>) -> C {
+    fn register<C: Collector + Clone + 'static>(&self, made: prometheus::Result<C>) -> C {
         let collector = made.expect("metric names, labels and buckets are valid constants");
-        self.registry
+        self.collectors
             .register(Box::new(collector.clone()))
             .expect("metric names are unique in a process");
+        for (desc, family) in collector.desc().into_iter().zip(collector.collect()) {
+            let kind = format!("{:?}", family.get_field_type()).to_lowercase();
+            let labels = desc.variable_labels.join(", ");
+            let line = format!("{}\t{kind}\t{labels}\t{}\n", desc.fq_name, desc.help);
+            self.descriptions.lock().unwrap_or_else(PoisonError::into_inner).push(line);
+        }
         collector
     }
 }
@@ -127,7 +149,7 @@ mod tests {
 
     #[test]
     fn quantile_covers_only_observations_between_two_counts() {
-        let latency = Metrics::new(&Registry::new()).latency("waited_seconds", "Waits");
+        let latency = Registry::new().latency("waited_seconds", "Waits");
         latency.observe(5.0);
         let before = cumulative(&latency);
         assert_eq!(latency_quantile(&before, &before, 0.5), None);
@@ -144,7 +166,7 @@ mod tests {
 
     #[test]
     fn quantile_is_clamped_to_the_last_bucket() {
-        let latency = Metrics::new(&Registry::new()).latency("waited_seconds", "Waits");
+        let latency = Registry::new().latency("waited_seconds", "Waits");
         latency.observe(20.0);
         let slow = cumulative(&latency);
         assert_eq!(latency_quantile(&[], &slow, 0.5), Some(10.0));
@@ -157,8 +179,7 @@ mod tests {
     #[test]
     fn sub_second_latencies_fall_into_different_buckets() {
         let registry = Registry::new();
-        let metrics = Metrics::new(&registry);
-        let seconds = metrics.latency("downpour_test_seconds", "Time of a test");
+        let seconds = registry.latency("downpour_test_seconds", "Time of a test");
         for value in [80e-6, 3e-3, 0.7] {
             seconds.observe(value);
         }
@@ -171,8 +192,8 @@ mod tests {
     #[test]
     fn registries_do_not_share_anything() {
         let (first, second) = (Registry::new(), Registry::new());
-        Metrics::new(&first).counter("downpour_test_total", "Tests").inc();
-        Metrics::new(&second).counter("downpour_test_total", "Tests");
+        first.counter("downpour_test_total", "Tests").inc();
+        second.counter("downpour_test_total", "Tests");
         assert!(render(&first).contains("downpour_test_total 1"));
         assert!(render(&second).contains("downpour_test_total 0"));
     }

@@ -5,11 +5,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use prometheus::Registry;
 use tracing::{error, info};
 
 use crate::config::Common;
 use crate::http::{self, Readiness};
+use crate::metrics::Registry;
 use crate::shutdown::Shutdown;
 use crate::{listen, telemetry};
 

@@ -2,7 +2,10 @@
 
 use clap::Args;
 use downpour_node::config::{Common, Options, Problem, check_host_port};
+use downpour_node::metrics::Registry;
 use serde::{Deserialize, Serialize};
+
+use crate::metrics::ServerMetrics;
 
 /// Lowest allowed memory limit. An empty server needs a few tens of MiB.
 const MEMORY_LIMIT_MIN: u64 = 128 << 20;
@@ -145,6 +148,8 @@ fn cores() -> usize {
 }
 
 impl Options for Config {
+    const METRICS: Option<fn(&Registry)> = Some(|registry| _ = ServerMetrics::new(registry));
+
     fn problems(&self) -> Vec<Problem> {
         let mut problems = self.common.problems();
         if let Err(invalid) = downpour_core::model::spec::check_name("name", &self.name) {

@@ -3,7 +3,7 @@
 pub(crate) mod staleness;
 
 use downpour_node::metrics::{
-    Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, Metrics, Registry,
+    Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, Registry,
 };
 
 /// The metrics of one process. Metric names end in their unit.
@@ -36,8 +36,7 @@ pub(crate) struct ServerMetrics {
 }
 
 impl ServerMetrics {
-    pub(crate) fn new(registry: &Registry) -> Self {
-        let metrics = Metrics::new(registry);
+    pub(crate) fn new(metrics: &Registry) -> Self {
         let (counter, gauge) =
             (|name, help| metrics.counter(name, help), |name, help| metrics.gauge(name, help));
         ServerMetrics {
@@ -137,12 +136,10 @@ mod tests {
     #[test]
     fn every_metric_is_named_with_its_unit() {
         let registry = Registry::new();
-        let metrics = ServerMetrics::new(&registry);
-        metrics.parts.with_label_values(&["applied"]).inc();
-        metrics.stale_clocks.with_label_values(&["ctr"]).observe(2.0);
-        metrics.stale_records.with_label_values(&["ctr"]).observe(2.0);
-        let names: Vec<String> =
-            registry.gather().iter().map(|family| family.name().to_owned()).collect();
+        ServerMetrics::new(&registry);
+        let dump = registry.describe();
+        assert!(dump.contains("_push_parts_total\tcounter\toutcome\tPush parts by outcome\n"));
+        let names: Vec<&str> = dump.lines().filter_map(|line| line.split('\t').next()).collect();
         let expected = [
             "downpour_ps_apply_seconds",
             "downpour_ps_backups",

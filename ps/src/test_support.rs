@@ -48,4 +48,3 @@ pub(crate) fn serving_with(change: impl FnOnce(&mut Config)) -> (Arc<ServerState
     let current = Arc::new(ArcSwapOption::from(Some(Arc::clone(&host))));
     (host, current)
 }
-

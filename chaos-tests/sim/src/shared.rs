@@ -4,8 +4,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use downpour_core::id::ShardId;
+use downpour_node::metrics::Registry;
 use downpour_probe::Tally;
-use prometheus::Registry;
 
 use crate::crash::{Crash, PlannedMove};
 use crate::monitor::Observations;

@@ -421,4 +421,3 @@ pub(crate) fn job_mismatch(cluster: &JobSpec, wanted: &JobSpec) -> Option<Error>
         wanted: wanted_value.to_string(),
     })
 }
-

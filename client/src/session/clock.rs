@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use downpour_core::protocol::clocks::CLOCK_SHARD;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{Epoch, ServerRef, ShardId, VariableId};
+use downpour_core::protocol::clocks::CLOCK_SHARD;
 use downpour_core::protocol::consistency::{Consistency, Mode};
 use downpour_proto::transport::grpc;
 use downpour_proto::v1::advance_response::Result as AdvanceResult;

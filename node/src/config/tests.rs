@@ -33,6 +33,9 @@ impl Default for Example {
 }
 
 impl Options for Example {
+    const METRICS: Option<fn(&Registry)> =
+        Some(|registry| _ = registry.gauge_by("rows", "Rows", &["job", "table"]));
+
     fn problems(&self) -> Vec<Problem> {
         let mut problems = self.common.problems();
         if self.heartbeat_ms == 0 {
@@ -181,4 +184,10 @@ fn addresses_are_host_and_port() {
     for bad in ["", ":80", "host", "host:", "host:x", "http://host:80", "::1:80", "host:65536"] {
         assert!(check_host_port("listen", bad).is_some(), "{bad}");
     }
+}
+
+#[test]
+fn dump_metrics_needs_no_valid_options_and_no_series() {
+    let dump = outcome(&["--dump-metrics", "--heartbeat-ms=0"], &[]);
+    assert!(matches!(dump, Ok(Outcome::Dump(text)) if text == "rows\tgauge\tjob, table\tRows\n"));
 }

@@ -25,7 +25,8 @@ impl Coordinators {
         for address in &addresses {
             channel(address)?;
         }
-        let group = Group::new(addresses).context("no coordinator address is configured; set --coordinators")?;
+        let group = Group::new(addresses)
+            .context("no coordinator address is configured; set --coordinators")?;
         Ok(Coordinators { group, answered: watch::Sender::default() })
     }
 
@@ -120,6 +121,4 @@ impl Coordinators {
             }
         }
     }
-
 }
-

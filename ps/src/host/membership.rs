@@ -6,9 +6,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
-use downpour_proto::transport::group;
 use downpour_core::cluster::view::{JobView, NodeView};
 use downpour_core::id::{JobId, ServerRef};
+use downpour_proto::transport::group;
 use downpour_proto::v1::operator_client::OperatorClient;
 use downpour_proto::{Invalid, convert, v1};
 use tokio::time::MissedTickBehavior;
@@ -185,7 +185,11 @@ async fn heartbeats(host: &Arc<ServerState>, interval: Duration) {
     loop {
         beats.tick().await;
         let (reports, load) = reporter.due(host, Instant::now());
-        let file_failures = if load.is_some() { host.file_failures.current(|job| host.view(job)) } else { Vec::new() };
+        let file_failures = if load.is_some() {
+            host.file_failures.current(|job| host.view(job))
+        } else {
+            Vec::new()
+        };
         let server = Some(host.me.into());
         notify_followers(host);
         let request = v1::HeartbeatRequest { server, reports, load, file_failures };

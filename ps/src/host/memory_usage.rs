@@ -68,4 +68,3 @@ fn count(all: &AtomicUsize, of_shard: &AtomicUsize, now: usize) {
         all.fetch_add(now.wrapping_sub(before), Ordering::Relaxed);
     }
 }
-

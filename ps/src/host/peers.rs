@@ -79,7 +79,11 @@ impl Peers {
     }
 
     /// Returns the replication stream to `peer`, calling `start` on first use.
-    pub(crate) fn stream(&self, peer: ServerRef, start: impl FnOnce() -> Arc<ReplicationStream>) -> Arc<ReplicationStream> {
+    pub(crate) fn stream(
+        &self,
+        peer: ServerRef,
+        start: impl FnOnce() -> Arc<ReplicationStream>,
+    ) -> Arc<ReplicationStream> {
         if let Some(stream) = self.streams.get(&peer) {
             return Arc::clone(&stream);
         }

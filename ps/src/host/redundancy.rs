@@ -38,7 +38,8 @@ pub(crate) fn check(server: &ServerState) -> Result<(), String> {
     let mut missing = 0;
     for view in server.views() {
         let lacks_replica = |route: &&ShardRoute| {
-            let live = route.in_sync.iter().filter(|&&other| server.peers.admission(other).is_some());
+            let live =
+                route.in_sync.iter().filter(|&&other| server.peers.admission(other).is_some());
             !route.lost()
                 && !route.in_sync.contains(&server.me)
                 && live.count() < view.spec.replicas as usize
@@ -74,7 +75,8 @@ pub(crate) async fn save_last_replicas(server: &Arc<ServerState>) -> anyhow::Res
 /// Stops pushes to the jobs that would lose updates if this server exited now, and returns them.
 fn freeze_jobs_at_risk(server: &ServerState) -> BTreeSet<JobId> {
     let survives = |&other: &ServerRef| {
-        other != server.me && server.peers.admission(other).is_some_and(|it| it != Admission::Draining)
+        other != server.me
+            && server.peers.admission(other).is_some_and(|it| it != Admission::Draining)
     };
     let (replicas, mut jobs) = (server.all(), BTreeSet::new());
     for replica in replicas.iter().filter(|replica| !replica.frozen.load(Ordering::Relaxed)) {

@@ -68,9 +68,9 @@ mod tests {
     use downpour_core::protocol::dedup::ClosedSessions;
 
     use super::*;
-    use crate::test_support::serving_with;
     use crate::shard::tests::fixture::{COUNTS, changed, context, push_of, rows};
     use crate::shard::{Contact, PushOutcome};
+    use crate::test_support::serving_with;
 
     #[tokio::test]
     async fn oversized_round_is_rejected_and_other_jobs_wait() {
@@ -126,7 +126,11 @@ mod tests {
             RoundCapacity::Enough,
             "one session has closed"
         );
-        assert_eq!(server.usage.rounds.closed(), 0, "the closed session's contribution was dropped");
+        assert_eq!(
+            server.usage.rounds.closed(),
+            0,
+            "the closed session's contribution was dropped"
+        );
         server.with(&hosted, Shard::remove);
         assert_eq!(server.usage.rounds.open(), 0, "a dropped replica no longer counts");
     }

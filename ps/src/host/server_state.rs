@@ -28,14 +28,14 @@ use tonic::Status;
 use tracing::{info, warn};
 
 use crate::config::Config;
-use crate::host::checkpoint::restore;
 use crate::host::checkpoint::failures::FileFailures;
 use crate::host::checkpoint::loads::Loads;
-use crate::host::memory_usage::MemoryUsage;
-use crate::host::peers::Peers;
+use crate::host::checkpoint::restore;
 use crate::host::coordinators::Coordinators;
 use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::lease::{BootTime, Lease};
+use crate::host::memory_usage::MemoryUsage;
+use crate::host::peers::Peers;
 use crate::host::replication::stream::ReplicationStream;
 use crate::host::replication::{promote, send_snapshot};
 use crate::host::round_cache::RoundCache;
@@ -403,12 +403,16 @@ impl ServerState {
         attempt: u64,
     ) -> Result<(), Status> {
         if self.dropped.get(&key).is_some_and(|dropped| *dropped > epoch) {
-            return Err(Status::aborted(format!("cannot install snapshot of {key}: this server has seen a later primary epoch")));
+            return Err(Status::aborted(format!(
+                "cannot install snapshot of {key}: this server has seen a later primary epoch"
+            )));
         }
         let Some(hosted) = self.hosted(key) else { return Ok(()) };
         if !hosted.is_superseded_by(epoch, attempt) {
-            return Err(Status::already_exists(format!("cannot install snapshot of {key}: this server has an in-sync replica or a newer \
-                 snapshot")));
+            return Err(Status::already_exists(format!(
+                "cannot install snapshot of {key}: this server has an in-sync replica or a newer \
+                 snapshot"
+            )));
         }
         self.with(&hosted, Shard::remove);
         Ok(())
@@ -429,7 +433,9 @@ impl ServerState {
         self.prepare_install(key, epoch, attempt)?;
         match self.shards.entry(key) {
             Entry::Occupied(_) => {
-                return Err(Status::aborted(format!("cannot install snapshot of {key}: another snapshot was installed concurrently")));
+                return Err(Status::aborted(format!(
+                    "cannot install snapshot of {key}: another snapshot was installed concurrently"
+                )));
             }
             Entry::Vacant(entry) => {
                 // Clear the entry before publishing the replica, which another task may drop
@@ -445,7 +451,9 @@ impl ServerState {
             None => self.with(&hosted, Shard::remove),
         }
         if matches!(hosted.shard.lock().role(), Role::Removed) {
-            return Err(Status::aborted(format!("cannot install snapshot of {key}: this server is no longer its learner")));
+            return Err(Status::aborted(format!(
+                "cannot install snapshot of {key}: this server is no longer its learner"
+            )));
         }
         Ok(())
     }
@@ -581,9 +589,9 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::test_support::serving;
     use crate::shard::state::ShardIdentity;
     use crate::shard::tests::fixture::{route, view};
+    use crate::test_support::serving;
 
     #[tokio::test]
     async fn repeated_load_does_not_replace_a_serving_replica() {

@@ -20,9 +20,7 @@ use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::membership::Current;
 use crate::host::server_state::ServerState;
 use crate::rpc::service::is_addressed_to;
-use crate::shard::{
-    AdvanceOutcome, ClockReport, ClockStatus, NotServed, Redirect, Ticket,
-};
+use crate::shard::{AdvanceOutcome, ClockReport, ClockStatus, NotServed, Redirect, Ticket};
 use crate::throttle::Throttle;
 
 /// Timeout per coordinator for checking whether a session exists.

@@ -4,8 +4,8 @@
 
 mod frames;
 
-use std::sync::atomic::Ordering;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
 use downpour_core::cluster::view::JobView;

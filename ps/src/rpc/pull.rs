@@ -244,8 +244,8 @@ mod tests {
     use downpour_core::routing::shard_of;
 
     use super::*;
-    use crate::test_support::serving;
     use crate::shard::tests::fixture::{COUNTS, route, server, view};
+    use crate::test_support::serving;
 
     #[tokio::test]
     async fn part_redirected_midway_leaves_no_rows_in_the_next_part() {

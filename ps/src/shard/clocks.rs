@@ -9,7 +9,6 @@ use downpour_proto::v1::RetryReason;
 use super::{Contact, NotServed, Role, Shard, Ticket};
 use crate::storage::record::Body;
 
-
 /// A session's report of its progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClockReport {

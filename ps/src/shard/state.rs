@@ -28,10 +28,10 @@ use downpour_proto::v1::snapshot_chunk::Chunk;
 use downpour_proto::{Invalid, v1};
 use thiserror::Error;
 
+use crate::shard::snapshot_loader::check_in_history;
 use crate::storage::dense::{Dense, Partition};
 use crate::storage::record::{Body, Change, Push, Record, Update};
 use crate::storage::rounds::Contributions;
-use crate::shard::snapshot_loader::check_in_history;
 use crate::storage::snapshot::{
     self, MetadataSource, SnapshotClosed, SnapshotId, Snapshots, rows_chunk,
 };

@@ -42,7 +42,10 @@ impl FileFailures {
     }
 
     /// Returns the current file failures, at most `FILE_FAILURES_MAX` to keep heartbeats small.
-    pub(crate) fn current(&self, view: impl Fn(JobId) -> Option<Arc<JobView>>) -> Vec<v1::FileFailure> {
+    pub(crate) fn current(
+        &self,
+        view: impl Fn(JobId) -> Option<Arc<JobView>>,
+    ) -> Vec<v1::FileFailure> {
         self.0.retain(|(key, checkpoint), _| {
             let Some(view) = view(key.job) else { return false };
             let saved = view.requests.checkpoint.as_ref().map(|spec| &spec.checkpoint);

@@ -25,7 +25,11 @@ pub(crate) struct Loads {
 
 impl Loads {
     pub(crate) fn new() -> Self {
-        Loads { in_progress: DashSet::new(), all: Semaphore::new(LOADS_MAX), locations: DashMap::new() }
+        Loads {
+            in_progress: DashSet::new(),
+            all: Semaphore::new(LOADS_MAX),
+            locations: DashMap::new(),
+        }
     }
 
     pub(super) fn for_location(&self, uri: &str) -> Arc<Semaphore> {

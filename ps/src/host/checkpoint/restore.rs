@@ -22,9 +22,9 @@ use tracing::{info, warn};
 
 use crate::host::hosted::ShardKey;
 use crate::host::server_state::ServerState;
+use crate::shard::snapshot_loader::Loader;
 use crate::shard::state::{ShardIdentity, ShardState};
 use crate::storage::memory::Memory;
-use crate::shard::snapshot_loader::Loader;
 
 /// Delay before retrying a failed load.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -131,9 +131,7 @@ async fn load(
             let server = Arc::clone(server);
             let filling = move || fill(loader, reader, &server.process.memory);
             let loaded = threads::blocking(filling).await;
-            loaded
-                .context("load a checkpoint file")?
-                .with_context(|| file.entry.object(shard))
+            loaded.context("load a checkpoint file")?.with_context(|| file.entry.object(shard))
         };
         let transfer_time = Duration::from_secs(file.entry.bytes / LOADED_BYTES_PER_S_MIN);
         loader = release_if_stalled(permit, STALL_TIMEOUT + transfer_time, loading).await?;
@@ -175,8 +173,8 @@ mod tests {
 
     use super::*;
     use crate::host::checkpoint::loads::LOADS_MAX;
-    use crate::test_support::serving;
     use crate::shard::tests::fixture::{cluster, counting, push, route, ticket, view};
+    use crate::test_support::serving;
 
     #[tokio::test]
     async fn stalled_load_releases_its_permit() {

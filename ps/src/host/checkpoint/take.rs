@@ -365,8 +365,8 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::test_support::{serving, serving_with};
     use crate::shard::tests::fixture::{counting, push, route, ticket, view};
+    use crate::test_support::{serving, serving_with};
 
     #[tokio::test]
     async fn shard_is_saved_after_many_earlier_attempts() {

@@ -12,8 +12,8 @@ use tracing::info;
 use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::server_state::ServerState;
 use crate::shard::Shard;
-use crate::shard::state::ShardIdentity;
 use crate::shard::snapshot_loader::Loader;
+use crate::shard::state::ShardIdentity;
 
 /// Receives a snapshot chunk by chunk and hosts the resulting replica.
 ///
@@ -51,7 +51,9 @@ pub(crate) async fn install_snapshot(
             break;
         }
         if server.process.memory.is_full() {
-            return Err(Status::resource_exhausted(format!("cannot install snapshot of {key}: the server reached its --memory-limit")));
+            return Err(Status::resource_exhausted(format!(
+                "cannot install snapshot of {key}: the server reached its --memory-limit"
+            )));
         }
     }
     let state = loader.finish()?;

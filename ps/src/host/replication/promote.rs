@@ -218,7 +218,8 @@ impl Driver<'_> {
         };
         let timed_out =
             |_| Status::deadline_exceeded("timed out fetching the log from the replica");
-        let request_future = async { self.server.peers.replica(&address)?.fetch_log(request).await };
+        let request_future =
+            async { self.server.peers.replica(&address)?.fetch_log(request).await };
         let mut replies = tokio::time::timeout(time_limit, request_future)
             .await
             .map_err(timed_out)??

@@ -221,8 +221,8 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::test_support::serving;
     use crate::shard::tests::fixture::{route, server, view};
+    use crate::test_support::serving;
 
     #[tokio::test]
     async fn new_learner_gets_a_snapshot_despite_earlier_failures() {

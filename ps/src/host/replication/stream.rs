@@ -122,7 +122,8 @@ impl ReplicationStream {
             }
             let refused_too_long =
                 refused_since.is_some_and(|since: Instant| since.elapsed() >= PEER_GONE_TIMEOUT);
-            let replaced = host.peers.replaced(self.peer) || ended.code() == Code::FailedPrecondition;
+            let replaced =
+                host.peers.replaced(self.peer) || ended.code() == Code::FailedPrecondition;
             if (refused_too_long || replaced) && !self.gone.swap(true, Ordering::AcqRel) {
                 info!(peer = %self.peer, status = %ended.message(), "peer is gone");
             }
@@ -346,10 +347,10 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::test_support::serving;
     use crate::shard::tests::fixture::{
         changed, counting, promote, push, replica, route, server, ticket, view,
     };
+    use crate::test_support::serving;
 
     const SHARDS: u32 = 3;
 

@@ -107,4 +107,3 @@ impl ShardState {
 fn mix(digest: u64, word: u64) -> u64 {
     mix64(digest.rotate_left(1) ^ word).wrapping_add(word)
 }
-

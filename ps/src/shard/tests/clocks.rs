@@ -11,9 +11,9 @@ use proptest::prelude::*;
 use super::fixture::*;
 use super::rollback::snapshot_state;
 use super::*;
+use crate::shard::snapshot_loader::Loader;
 use crate::shard::{AdvanceOutcome, ClockReport, ClockStatus};
 use crate::storage::record::{Change, Update};
-use crate::shard::snapshot_loader::Loader;
 use downpour_proto::v1;
 
 const SYNC: Mode = Mode::Sync { backup_workers: 0 };

@@ -4,8 +4,8 @@ use downpour_core::id::Lsn;
 use downpour_proto::v1::RetryReason;
 
 use super::*;
-use crate::shard::{Proposal, SnapshotTransfer};
 use crate::shard::snapshot_loader::Loader;
+use crate::shard::{Proposal, SnapshotTransfer};
 
 fn with_learner(mut route: ShardRoute, node: u32) -> ShardRoute {
     route.learner = Some(server(node));

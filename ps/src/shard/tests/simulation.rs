@@ -20,12 +20,12 @@ use downpour_core::id::{Epoch, Incarnation, Lsn, ServerRef, SessionId};
 use downpour_core::routing::{Move, MoveStep, ShardRoute};
 
 use super::fixture::*;
+use crate::shard::snapshot_loader::Loader;
 use crate::shard::{
     Ack, BatchCapacity, CommitStatus, Contact, FenceResult, IncomingBatch, Promotion, Proposal,
     PushOutcome, Redirect, Role, Shard, SnapshotTransfer, Ticket,
 };
 use crate::storage::record::Record;
-use crate::shard::snapshot_loader::Loader;
 
 const SERVERS: u32 = 5;
 /// Matches the fixture job. The remaining servers are targets for moves.

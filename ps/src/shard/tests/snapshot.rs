@@ -10,11 +10,11 @@ use proptest::prelude::*;
 use prost::Message;
 
 use crate::shard::snapshot_loader::Loader;
-use crate::storage::snapshot::{SnapshotClosed, SnapshotId};
 use crate::shard::state::ShardState;
 use crate::shard::tests::fixture::*;
 use crate::shard::{NotServed, PushOutcome, Shard};
 use crate::storage::record::Change;
+use crate::storage::snapshot::{SnapshotClosed, SnapshotId};
 
 fn words(state: &ShardState) -> Vec<u64> {
     let mut words = Vec::new();
