@@ -119,6 +119,17 @@ impl Replica for Service {
         Ok(Response::new(Box::pin(replies)))
     }
 
+    async fn ping(
+        &self,
+        request: Request<v1::PingRequest>,
+    ) -> Result<Response<v1::PingResponse>, Status> {
+        let server = self.server(request.into_inner().incarnation)?;
+        if server.process.shutdown.is_stopping() {
+            return Err(Status::unavailable(format!("server {} is stopping", server.me)));
+        }
+        Ok(Response::new(v1::PingResponse {}))
+    }
+
     async fn last_round(
         &self,
         request: Request<v1::LastRoundRequest>,

@@ -5,7 +5,7 @@
 //! a write changes one that belongs to the snapshot and that the cursor has not passed, the old
 //! value is *saved* for the reader. After the write, its LSN is newer than the snapshot, so the
 //! cursor skips it. Each row and block is therefore returned exactly once, with its value at the
-//! snapshot's LSN. The shard module's `Loader` rebuilds a state from the chunks.
+//! snapshot's LSN.
 //!
 //! **Cost.** Without an open snapshot, a push pays one branch per batch. With one, it pays a
 //! comparison per row and a copy of each row that is written ahead of the cursor. Saved data is
