@@ -286,7 +286,7 @@ mod tests {
         let gate = readiness.gate("registered", "not registered yet");
         readiness.check("disk", || Err("full".into()));
         let registry = Registry::new();
-        crate::metrics::registry.counter("downpour_test_total", "Tests");
+        registry.counter("downpour_test_total", "Tests");
         let stop = CancellationToken::new();
         let server = tokio::spawn(serve(listener, registry, readiness.clone(), stop.clone()));
 

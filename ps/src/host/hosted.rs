@@ -86,15 +86,7 @@ impl Attempts {
 }
 
 impl Hosted {
-    pub(crate) fn new(key: ShardKey, shard: Shard) -> Arc<Self> {
-        Hosted::with_attempt(key, shard, None)
-    }
-
-    pub(crate) fn from_snapshot(key: ShardKey, shard: Shard, attempt: (Epoch, u64)) -> Arc<Self> {
-        Hosted::with_attempt(key, shard, Some(attempt))
-    }
-
-    fn with_attempt(key: ShardKey, shard: Shard, attempt: Option<(Epoch, u64)>) -> Arc<Self> {
+    pub(crate) fn new(key: ShardKey, shard: Shard, attempt: Option<(Epoch, u64)>) -> Arc<Self> {
         Arc::new(Hosted {
             key,
             shard: Mutex::new(shard),

@@ -265,7 +265,7 @@ impl ServerState {
                 let log_bytes_max = self.process.config.shard_log_bytes_max;
                 let shard =
                     Shard::restored(self.me, key.shard, log_bytes_max, Arc::clone(view), state);
-                entry.insert(Hosted::new(key, shard));
+                entry.insert(Hosted::new(key, shard, None));
                 self.dropped.remove(&key);
             }
         }
@@ -294,7 +294,7 @@ impl ServerState {
         }
         let log_bytes_max = self.process.config.shard_log_bytes_max;
         let shard = Shard::new(self.me, key.shard, log_bytes_max, Arc::clone(view));
-        let hosted = Hosted::new(key, shard);
+        let hosted = Hosted::new(key, shard, None);
         // A snapshot may have been installed in the meantime. Never replace it with an empty
         // replica.
         if let Entry::Vacant(entry) = self.shards.entry(key) {

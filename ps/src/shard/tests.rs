@@ -20,6 +20,11 @@ use crate::shard::state::ApplyError;
 use crate::storage::dense::ALL_BLOCKS;
 use crate::storage::record::Change;
 
+/// Returns a batch from server 1 that commits nothing.
+fn uncommitted(epoch: Epoch, records: Vec<Record>) -> IncomingBatch {
+    IncomingBatch { epoch, source: server(1), commit: Lsn::ZERO, records, check: None }
+}
+
 fn retry(reason: RetryReason) -> PushOutcome {
     PushOutcome::NotServed(NotServed::Retry(reason))
 }
@@ -221,13 +226,7 @@ fn isolated_primary_or_backup_acknowledges_nothing() {
     let no_lease = NotServed::Retry(RetryReason::NoLease);
     let late = ticket(primary.push(context(epoch, 1), counting(1, &[5]), Contact::Late, u64::MAX));
     let batch = primary.batch(server(2), BatchCapacity::EmptyMessage(usize::MAX)).unwrap();
-    let incoming = |records: &[Arc<Record>]| IncomingBatch {
-        epoch,
-        source: server(1),
-        commit: Lsn::ZERO,
-        records: records.iter().map(|record| Record::clone(record)).collect(),
-        check: None,
-    };
+    let incoming = |records: &[Arc<Record>]| uncommitted(epoch, owned(records));
     let before = backup.last();
     let (ack, _) = backup.replicate(incoming(&batch.records), Contact::Isolated);
     assert!(ack.not_ready && backup.last() == before, "{ack:?}");
@@ -357,13 +356,7 @@ fn fenced_backup_rejects_the_old_epoch() {
         primary.batch(server(2), BatchCapacity::EmptyMessage(1000)).expect("something to send");
     let before = encoded(&backup);
     assert_eq!(backup.fence(Epoch(2), server(3)).epoch, Epoch(2));
-    let incoming = IncomingBatch {
-        epoch: batch.epoch,
-        source: server(1),
-        commit: batch.commit,
-        records: owned(&batch.records),
-        check: None,
-    };
+    let incoming = received(server(1), &batch);
     let (ack, _) = backup.replicate(incoming, Contact::Leased);
     assert_eq!(ack.epoch, Epoch(2));
     assert_eq!(encoded(&backup), before);
@@ -464,16 +457,7 @@ fn out_of_order_record_is_rejected() {
         .expect("something to send");
     let records = owned(&batch.records);
     let send = |backup: &mut Shard, records| {
-        backup.replicate(
-            IncomingBatch {
-                epoch: Epoch(1),
-                source: server(1),
-                commit: Lsn::ZERO,
-                records,
-                check: None,
-            },
-            Contact::Leased,
-        )
+        backup.replicate(uncommitted(Epoch(1), records), Contact::Leased)
     };
     let before = (backup.last(), encoded(&backup));
     let (ack, rejected) = send(&mut backup, vec![records[1].clone()]);
@@ -498,16 +482,7 @@ fn record_from_another_history_is_rejected_not_skipped() {
     let body = Body::Push(counting(2, &[5]));
     let record = Record { lsn: Lsn::new(Epoch(2), 1), previous, body };
     backup.on_view(view(3, route(4, 3, 1, &[1, 2])));
-    let (ack, rejected) = backup.replicate(
-        IncomingBatch {
-            epoch: Epoch(4),
-            source: server(1),
-            commit: Lsn::ZERO,
-            records: vec![record],
-            check: None,
-        },
-        Contact::Leased,
-    );
+    let (ack, rejected) = backup.replicate(uncommitted(Epoch(4), vec![record]), Contact::Leased);
     assert!(ack.not_ready && matches!(rejected, Err(ApplyError::OutOfOrder { .. })));
 }
 
@@ -541,13 +516,7 @@ fn invalid_record_changes_nothing_and_is_not_acknowledged() {
     let before = encoded(&backup);
     for push in corrupted {
         let record = Record { body: Body::Push(push), ..good.clone() };
-        let incoming = IncomingBatch {
-            epoch: Epoch(1),
-            source: server(1),
-            commit: Lsn::ZERO,
-            records: vec![record],
-            check: None,
-        };
+        let incoming = uncommitted(Epoch(1), vec![record]);
         let (ack, rejected) = backup.replicate(incoming, Contact::Leased);
         assert!(ack.not_ready && rejected.is_err());
         assert_eq!(encoded(&backup), before);
@@ -689,13 +658,7 @@ fn diverged_backup_stops_acknowledging_and_yields_promotion() {
         push.updates[0].scalars.learning_rate = -2.0;
     }
     let send = |primary: &mut Shard, backup: &mut Shard, batch: Batch, records| {
-        let incoming = IncomingBatch {
-            epoch: batch.epoch,
-            source: server(1),
-            commit: batch.commit,
-            check: batch.check,
-            records,
-        };
+        let incoming = IncomingBatch { records, ..received(server(1), &batch) };
         let (ack, _) = backup.replicate(incoming, Contact::Leased);
         primary.acked(server(2), ack).expect("the histories agree");
         ack

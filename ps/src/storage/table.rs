@@ -308,7 +308,7 @@ impl Table {
         InstructionSet::best().run(
             #[inline(always)]
             move || {
-                finder.index.lookup_hints(keys.iter().map(move |key| hash(key, finder.salt)), rows)
+                finder.index.lookup_hints(keys.iter().map(move |key| hash(key, finder.salt)), rows);
             },
         );
     }
@@ -426,7 +426,7 @@ impl Finder<'_> {
     ) -> bool {
         match prefetch_floats {
             Some(floats) => {
-                batch.locate_and_prefetch(rows, floats, |position| self.prefetch(keys, position))
+                batch.locate_and_prefetch(rows, floats, |position| self.prefetch(keys, position));
             }
             None => batch.locate(rows),
         }

@@ -172,13 +172,13 @@ mod tests {
     use downpour_core::id::{Epoch, JobId, Lsn};
 
     use super::*;
-    use crate::host::checkpoint::loads::LOADS_MAX;
+    use crate::host::checkpoint::loads::{LOADS_MAX, Loads};
     use crate::shard::tests::fixture::{cluster, counting, push, route, ticket, view};
     use crate::test_support::serving;
 
     #[tokio::test]
     async fn stalled_load_releases_its_permit() {
-        let permits = LoadPermits::new();
+        let permits = Loads::new();
         let mut permit = permits.all.try_acquire().ok();
         let hanging = release_if_stalled(&mut permit, Duration::ZERO, std::future::pending::<()>());
         let all = permits.all.acquire_many(LOADS_MAX as u32);

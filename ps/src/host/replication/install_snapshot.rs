@@ -65,7 +65,7 @@ pub(crate) async fn install_snapshot(
     let route_version = (epoch, header.set_version);
     let shard = Shard::new_learner(server.me, log_bytes_max, view, state, route_version);
     let attempt = (epoch, header.attempt);
-    server.install(Hosted::from_snapshot(key, shard, attempt), attempt)?;
+    server.install(Hosted::new(key, shard, Some(attempt)), attempt)?;
     info!(job = %key.job, shard = %key.shard, %epoch, %last, "snapshot installed; catching up as learner");
     failpoint::pass("after-snapshot").await;
     Ok(last)

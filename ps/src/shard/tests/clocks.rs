@@ -292,13 +292,7 @@ fn new_primary_closes_round_whose_last_clock_was_logged() {
         .batch(server(2), BatchCapacity::EmptyMessage(1))
         .expect("a clock update is pending");
     assert!(matches!(batch.records[0].body, Body::ClockUpdate(..)) && batch.more);
-    let incoming = IncomingBatch {
-        epoch: batch.epoch,
-        source: server(1),
-        commit: batch.commit,
-        records: owned(&batch.records),
-        check: None,
-    };
+    let incoming = received(server(1), &batch);
     pair[1].replicate(incoming, Contact::Leased).1.expect("applied");
     let [mut old, mut new] = pair;
     let view = changed(&old.view, |view| {

@@ -14,8 +14,8 @@ use downpour_core::protocol::dedup::ClosedSessions;
 use downpour_core::routing::ShardRoute;
 
 use crate::shard::{
-    BatchCapacity, CommitStatus, Contact, IncomingBatch, PushContext, PushOutcome, Role, Shard,
-    Ticket,
+    Batch, BatchCapacity, CommitStatus, Contact, IncomingBatch, PushContext, PushOutcome, Role,
+    Shard, Ticket,
 };
 use crate::storage::record::{Blocks, Change, Push, Record, Update};
 
@@ -128,16 +128,16 @@ pub(crate) fn owned(records: &[Arc<Record>]) -> Vec<Record> {
     records.iter().map(|record| Record::clone(record)).collect()
 }
 
+/// Returns `batch` as a replica receives it from `source`.
+pub(crate) fn received(source: ServerRef, batch: &Batch) -> IncomingBatch {
+    let Batch { epoch, commit, check, .. } = *batch;
+    IncomingBatch { epoch, source, commit, records: owned(&batch.records), check }
+}
+
 /// Sends all pending records to one replica and processes its acknowledgments.
 pub(crate) fn replicate(primary: &mut Shard, backup: &mut Shard) {
     while let Some(batch) = primary.batch(backup.me, BatchCapacity::EmptyMessage(300)) {
-        let incoming = IncomingBatch {
-            epoch: batch.epoch,
-            source: primary.me,
-            commit: batch.commit,
-            records: owned(&batch.records),
-            check: batch.check,
-        };
+        let incoming = received(primary.me, &batch);
         let (ack, followed) = backup.replicate(incoming, Contact::Leased);
         followed.expect("the backup can apply the records");
         primary.acked(backup.me, ack).expect("the histories agree");

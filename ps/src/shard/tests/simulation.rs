@@ -520,13 +520,7 @@ impl Simulation {
         let backups: Vec<_> = shard.peers().map(|(peer, _)| peer).collect();
         for backup in backups {
             if let Some(batch) = shard.batch(backup, BatchCapacity::EmptyMessage(bytes)) {
-                let incoming = IncomingBatch {
-                    epoch: batch.epoch,
-                    source: me,
-                    commit: batch.commit,
-                    records: owned(&batch.records),
-                    check: batch.check,
-                };
+                let incoming = received(me, &batch);
                 out.push((backup, Message::Replicate(incoming)));
             }
         }

@@ -224,8 +224,8 @@ mod sys {
         }
         let start = remainder.start;
         // SAFETY: the region has at least `bytes` bytes left.
-        *remainder =
-            Remainder { start: unsafe { start.add(bytes) }, bytes: remainder.bytes - bytes };
+        let end = unsafe { start.add(bytes) };
+        *remainder = Remainder { start: end, bytes: remainder.bytes - bytes };
         Some(start)
     }
 
