@@ -7,6 +7,20 @@ use crate::tensor::dense::floats;
 use crate::{Features, Job, Report, Result, Source, Step, engine, handle_signals};
 
 /// A builder for an evaluation, returned by [`Job::evaluation`].
+///
+/// # Example
+///
+/// ```no_run
+/// # use downpour::{Features, Job, Parquet, Result, Step};
+/// # fn test(job: &Job, features: Features, logits: impl Fn(&Step) -> tch::Tensor) -> Result<()> {
+/// let evaluation = job.evaluation(Parquet::glob("test/*.parquet"), features).batch_size(8192);
+/// let report = evaluation.run(|step| Ok(logits(step)))?;
+/// if let Some(auc) = report.auc {
+///     println!("AUC: {auc:.4}");
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[must_use = "call `run`"]
 pub struct EvaluateBuilder {
     inner: engine::EvaluateBuilder,
@@ -25,7 +39,7 @@ impl Job {
 forward!(EvaluateBuilder {
     setters {
         fn objective(objective: Objective);
-        fn batch_size(rows: usize);
+        fn batch_size(samples: usize);
     }
 });
 
@@ -53,7 +67,7 @@ impl EvaluateBuilder {
     ///
     /// # Errors
     /// Fails if a training step is still open, if reading or pulling fails, or with
-    /// [`Error::Stopped`] after a stop signal.
+    /// [`EngineError::Stopped`](crate::EngineError::Stopped) after a stop signal.
     pub fn for_each(self, mut each: impl FnMut(&Step) -> Result<()>) -> Result<()> {
         self.drive(|step, _| each(step)).map(drop)
     }

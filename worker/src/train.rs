@@ -10,6 +10,21 @@ use crate::{
 };
 
 /// A builder for a training loop, returned by [`Job::train`].
+///
+/// # Example
+///
+/// ```no_run
+/// # use downpour::{Features, Job, Parquet, Result, Step};
+/// # fn train(job: &Job, features: Features, loss: impl Fn(&Step) -> tch::Tensor) -> Result<()> {
+/// let data = Parquet::glob("train/*.parquet");
+/// let mut steps = job.train(data, features).batch_size(512).epochs(3).pipeline_depth(2).start()?;
+/// while let Some(step) = steps.next()? {
+///     let loss = loss(&step);
+///     step.backward(&loss)?.push()?;
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[must_use = "call `start`"]
 pub struct TrainBuilder {
     inner: engine::TrainBuilder,
@@ -28,7 +43,7 @@ impl Job {
 
 forward!(TrainBuilder {
     setters {
-        fn batch_size(rows: usize);
+        fn batch_size(samples: usize);
         fn epochs(epochs: u64);
         fn pipeline_depth(depth: usize);
         fn in_order(in_order: bool);
@@ -100,6 +115,9 @@ impl Steps {
 
     /// Ends the loop, even if data remains, and returns the final position. Waits until all pushes
     /// are acknowledged, and releases unfinished tasks to other workers.
+    ///
+    /// # Errors
+    /// Fails if a step is still open or a push failed.
     pub fn finish(&mut self) -> Result<Position> {
         Ok(self.inner.finish()?)
     }

@@ -45,7 +45,7 @@ pub(crate) enum Party {
 const PARTIES: [(&str, Party); 4] = [
     ("old", Party::Old),
     ("new", Party::New),
-    ("member", Party::Backup),
+    ("backup", Party::Backup),
     ("leader", Party::Leader),
 ];
 
@@ -68,8 +68,8 @@ impl Crash {
             let parties = PARTIES.map(|(name, _)| name).join(", ");
             let points = POINTS.map(|(step, point)| format!("{point} ({step})")).join(", ");
             format!(
-                "invalid crash {name}: expected PARTY@POINT; parties: {parties}; points (with \
-                 the step of the move): {points}"
+                "expected PARTY@POINT; parties: {parties}; points (with the step of the move): \
+                 {points}"
             )
         };
         Crash::all().find(|crash| crash.name() == name).ok_or_else(known)
