@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{Epoch, ServerRef, ShardId};
+use downpour_core::protocol::clocks::CLOCK_SHARD;
 use downpour_core::protocol::consistency::{Consistency, Mode};
 use downpour_proto::transport::grpc;
 use downpour_proto::v1::advance_response::Result as AdvanceResult;
@@ -28,8 +29,6 @@ use crate::error::retry_reason;
 use crate::push::context::StepRound;
 use crate::{Error, Session};
 
-/// The shard that holds a job's clock table.
-const CLOCK_SHARD: ShardId = ShardId(0);
 /// The duration of one long poll while waiting for other workers.
 const WAIT_MS: u32 = 5_000;
 /// The timeout of one attempt, on top of the long poll. After it the request is retried, possibly

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwapOption;
 use downpour_core::cluster::view::{JobView, NodeView};
 use downpour_core::id::{JobId, ServerRef};
+use downpour_proto::transport::group;
 use downpour_proto::v1::operator_client::OperatorClient;
 use downpour_proto::{Invalid, convert, v1};
 use tokio::time::MissedTickBehavior;
@@ -184,7 +185,11 @@ async fn heartbeats(host: &Arc<ServerState>, interval: Duration) {
     loop {
         beats.tick().await;
         let (reports, load) = reporter.due(host, Instant::now());
-        let file_failures = if load.is_some() { host.file_failures() } else { Vec::new() };
+        let file_failures = if load.is_some() {
+            host.file_failures.current(|job| host.view(job))
+        } else {
+            Vec::new()
+        };
         let server = Some(host.me.into());
         notify_followers(host);
         let request = v1::HeartbeatRequest { server, reports, load, file_failures };
@@ -230,7 +235,7 @@ fn notify_followers(host: &ServerState) {
 async fn watch(host: Arc<ServerState>) {
     let mut position = 0;
     loop {
-        let mut leader = host.process.coordinators.leader();
+        let mut leader = host.process.coordinators.group.watch_leader();
         let address = leader.borrow_and_update().clone();
         let followed = tokio::select! {
             followed = follow(&host, &address, &mut position) => followed,
@@ -239,13 +244,13 @@ async fn watch(host: Arc<ServerState>) {
         if let Err(status) = followed {
             warn!(coordinator = %address, %status, "watch failed; reconnecting");
         }
-        host.process.coordinators.skip(&address);
+        host.process.coordinators.group.skip(&address);
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 async fn follow(host: &Arc<ServerState>, address: &str, position: &mut u64) -> Result<(), Status> {
-    let mut client = host.process.coordinators.client(address)?;
+    let mut client = group::client(host.process.coordinators.group.connection(address)?);
     let mut events = client.watch(v1::WatchRequest { job: 0 }).await?.into_inner();
     while let Some(event) = events.message().await? {
         // Skip events that were already seen, which a lagging member may send.
@@ -262,10 +267,10 @@ async fn follow(host: &Arc<ServerState>, address: &str, position: &mut u64) -> R
 }
 
 fn apply_event(host: &Arc<ServerState>, event: v1::WatchEvent) -> Result<(), Invalid> {
-    host.process.coordinators.update_members(event.coordinators, event.coordinators_version);
+    host.process.coordinators.group.update_members(event.coordinators, event.coordinators_version);
     // Apply nodes first, because role changes need their addresses.
     for node in event.nodes {
-        host.on_node(NodeView::try_from(node)?);
+        host.peers.on_node(NodeView::try_from(node)?);
     }
     let jobs = event.jobs.into_iter().map(JobView::try_from).collect::<Result<Vec<_>, _>>()?;
     if event.full {

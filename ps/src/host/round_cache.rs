@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use downpour_core::id::{Epoch, JobId};
-use downpour_core::protocol::clocks::Round;
+use downpour_core::protocol::clocks::{CLOCK_SHARD, Round};
 use downpour_proto::v1;
 use downpour_proto::v1::RetryReason;
 use parking_lot::Mutex;
@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::host::hosted::ShardKey;
 use crate::host::server_state::ServerState;
-use crate::shard::{CLOCK_SHARD, NotServed};
+use crate::shard::NotServed;
 
 /// Timeout for querying the primary of shard 0. The waiting client retries.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,7 +53,7 @@ impl ServerState {
         if primary == self.me {
             return self.decided_here(job, route.epoch).await.ok();
         }
-        let mut client = self.replica(&self.address(primary)?).ok()?;
+        let mut client = self.peers.replica(&self.peers.address(primary).ok()?).ok()?;
         let incarnation = primary.incarnation.0;
         let request = v1::LastRoundRequest { job: job.0, incarnation, epoch: route.epoch.0 };
         let reply = timeout(QUERY_TIMEOUT, client.last_round(request)).await.ok()?.ok()?;

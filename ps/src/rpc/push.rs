@@ -160,7 +160,7 @@ impl Header {
             RoundCapacity::Later => return not_served(NotServed::Retry(RetryReason::Overloaded)),
             RoundCapacity::Never(rejection) => push.rejection = Some(rejection),
         }
-        let basis = PushContext {
+        let context = PushContext {
             epoch: Epoch(part.epoch),
             rollback_epoch: Epoch(part.rollback_epoch),
             view_version: self.view_version,
@@ -172,8 +172,8 @@ impl Header {
             if hosted.frozen.load(Ordering::Relaxed) {
                 return PushOutcome::NotServed(NotServed::Retry(RetryReason::NotReady));
             }
-            let headroom = headroom.min(server.peer_headroom(shard));
-            shard.push(basis, push, contact, headroom)
+            let headroom = headroom.min(server.peers.headroom(shard));
+            shard.push(context, push, contact, headroom)
         });
         Ok(match pushed {
             PushOutcome::Logged(ticket) => {

@@ -12,8 +12,8 @@ use tracing::info;
 use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::server_state::ServerState;
 use crate::shard::Shard;
+use crate::shard::snapshot_loader::Loader;
 use crate::shard::state::ShardIdentity;
-use crate::storage::snapshot::Loader;
 
 /// Receives a snapshot chunk by chunk and hosts the resulting replica.
 ///
@@ -51,9 +51,9 @@ pub(crate) async fn install_snapshot(
             break;
         }
         if server.process.memory.is_full() {
-            return Err(Status::resource_exhausted(
-                "cannot install snapshot: the server reached its --memory-limit",
-            ));
+            return Err(Status::resource_exhausted(format!(
+                "cannot install snapshot of {key}: the server reached its --memory-limit"
+            )));
         }
     }
     let state = loader.finish()?;
@@ -65,8 +65,8 @@ pub(crate) async fn install_snapshot(
     let route_version = (epoch, header.set_version);
     let shard = Shard::new_learner(server.me, log_bytes_max, view, state, route_version);
     let attempt = (epoch, header.attempt);
-    server.install(Hosted::from_snapshot(key, shard, attempt), attempt)?;
+    server.install(Hosted::new(key, shard, Some(attempt)), attempt)?;
     info!(job = %key.job, shard = %key.shard, %epoch, %last, "snapshot installed; catching up as learner");
-    failpoint::pass("after-cut").await;
+    failpoint::pass("after-snapshot").await;
     Ok(last)
 }

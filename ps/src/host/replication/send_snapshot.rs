@@ -65,7 +65,7 @@ async fn transfer_while_needed(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
         };
         let attempts = *hosted.transfer_attempts.lock().for_set(set);
         tokio::time::sleep(RETRY_DELAY * attempts.min(BACKOFF_FACTOR_MAX)).await;
-        failpoint::pass("before-cut").await;
+        failpoint::pass("before-snapshot").await;
         let Some(transfer) = host.with(hosted, Shard::start_transfer) else { return };
         let (job, shard, server) = (hosted.key.job, hosted.key.shard, transfer.server);
         let set = (transfer.epoch, transfer.set_version);
@@ -100,9 +100,8 @@ async fn send(
     hosted: &Hosted,
     transfer: &SnapshotTransfer,
 ) -> Result<(), Status> {
-    let unknown = || Status::unavailable("the learner's address is unknown");
-    let address = host.address(transfer.server).ok_or_else(unknown)?;
-    let mut client = host.replica(&address)?;
+    let address = host.peers.address(transfer.server)?;
+    let mut client = host.peers.replica(&address)?;
     let (chunks, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let header = v1::InstallSnapshotHeader {
         source: Some(host.me.into()),
@@ -222,8 +221,8 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::rpc::malformed_input::serving;
     use crate::shard::tests::fixture::{route, server, view};
+    use crate::test_support::serving;
 
     #[tokio::test]
     async fn new_learner_gets_a_snapshot_despite_earlier_failures() {
@@ -231,7 +230,7 @@ mod tests {
         let hosted = host.all().pop().expect("one shard");
         *hosted.transfer_attempts.lock().for_set((Epoch(1), 1)) = ATTEMPTS_MAX;
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        host.on_node(NodeView {
+        host.peers.on_node(NodeView {
             name: "new".into(),
             server: server(2),
             address: listener.local_addr().expect("bound").to_string(),

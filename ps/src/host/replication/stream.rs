@@ -122,14 +122,15 @@ impl ReplicationStream {
             }
             let refused_too_long =
                 refused_since.is_some_and(|since: Instant| since.elapsed() >= PEER_GONE_TIMEOUT);
-            let replaced = host.replaced(self.peer) || ended.code() == Code::FailedPrecondition;
+            let replaced =
+                host.peers.replaced(self.peer) || ended.code() == Code::FailedPrecondition;
             if (refused_too_long || replaced) && !self.gone.swap(true, Ordering::AcqRel) {
                 info!(peer = %self.peer, status = %ended.message(), "peer is gone");
             }
             // Also stop for a peer that is marked dead: if its name no longer resolves, connections
             // are never refused.
-            if (self.gone() || host.marked_dead(self.peer)) && !self.needed(&host) {
-                return host.remove_stream(self.peer);
+            if (self.gone() || host.peers.marked_dead(self.peer)) && !self.needed(&host) {
+                return host.peers.remove_stream(self.peer);
             }
             debug!(peer = %self.peer, status = %ended, "replication ended");
             tokio::time::sleep(RETRY_DELAY).await;
@@ -138,8 +139,9 @@ impl ReplicationStream {
 
     /// Replicates over one connection until it breaks or responses time out.
     async fn connect(&self, host: &Arc<ServerState>) -> Status {
-        let Some(address) = host.address(self.peer) else {
-            return Status::unavailable("the peer's address is unknown");
+        let address = match host.peers.address(self.peer) {
+            Ok(address) => address,
+            Err(status) => return status,
         };
         let timeout = Duration::from_millis(host.process.config.backup_timeout_ms);
         match tokio::time::timeout(timeout, self.open(host, &address)).await {
@@ -274,7 +276,7 @@ impl ReplicationStream {
             diverged: ack.diverged,
         };
         if ack.diverged && hosted.shard.lock().epoch() == ack.epoch {
-            error!(job = %key.job, shard = %key.shard, member = %self.peer, last = %ack.last,
+            error!(job = %key.job, shard = %key.shard, replica = %self.peer, last = %ack.last,
                 "removing a replica whose values diverged from the primary's");
             host.process.metrics.diverged_replicas.inc();
             host.remove_replica(&hosted, self.peer);
@@ -345,10 +347,10 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::rpc::malformed_input::serving;
     use crate::shard::tests::fixture::{
         changed, counting, promote, push, replica, route, server, ticket, view,
     };
+    use crate::test_support::serving;
 
     const SHARDS: u32 = 3;
 
@@ -356,7 +358,7 @@ mod tests {
     async fn unanswered_records_are_resent_on_a_new_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let (host, _) = serving();
-        host.on_node(NodeView {
+        host.peers.on_node(NodeView {
             name: "backup".into(),
             server: server(2),
             address: listener.local_addr().expect("bound").to_string(),

@@ -20,12 +20,12 @@ use downpour_core::id::{Epoch, Incarnation, Lsn, ServerRef, SessionId};
 use downpour_core::routing::{Move, MoveStep, ShardRoute};
 
 use super::fixture::*;
+use crate::shard::snapshot_loader::Loader;
 use crate::shard::{
     Ack, BatchCapacity, CommitStatus, Contact, FenceResult, IncomingBatch, Promotion, Proposal,
     PushOutcome, Redirect, Role, Shard, SnapshotTransfer, Ticket,
 };
 use crate::storage::record::Record;
-use crate::storage::snapshot::Loader;
 
 const SERVERS: u32 = 5;
 /// Matches the fixture job. The remaining servers are targets for moves.
@@ -520,13 +520,7 @@ impl Simulation {
         let backups: Vec<_> = shard.peers().map(|(peer, _)| peer).collect();
         for backup in backups {
             if let Some(batch) = shard.batch(backup, BatchCapacity::EmptyMessage(bytes)) {
-                let incoming = IncomingBatch {
-                    epoch: batch.epoch,
-                    source: me,
-                    commit: batch.commit,
-                    records: owned(&batch.records),
-                    check: batch.check,
-                };
+                let incoming = received(me, &batch);
                 out.push((backup, Message::Replicate(incoming)));
             }
         }

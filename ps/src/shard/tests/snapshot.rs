@@ -9,11 +9,12 @@ use downpour_proto::v1::snapshot_chunk::Chunk;
 use proptest::prelude::*;
 use prost::Message;
 
-use super::{Loader, SnapshotClosed, SnapshotId};
+use crate::shard::snapshot_loader::Loader;
 use crate::shard::state::ShardState;
 use crate::shard::tests::fixture::*;
 use crate::shard::{NotServed, PushOutcome, Shard};
 use crate::storage::record::Change;
+use crate::storage::snapshot::{SnapshotClosed, SnapshotId};
 
 fn words(state: &ShardState) -> Vec<u64> {
     let mut words = Vec::new();
