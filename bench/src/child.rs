@@ -53,7 +53,7 @@ impl Child {
     }
 
     /// Re-executes the current program in `role`. The program must dispatch [`CHILD_ARGS`] to
-    /// [`crate::child_main`]. Returns the child and its listen address, if it has one.
+    /// [`crate::worker::main`]. Returns the child and its listen address, if it has one.
     ///
     /// # Errors
     /// Fails if the child does not become ready.
@@ -139,7 +139,8 @@ impl Child {
 
     /// Returns the error for a response that does not match the command sent.
     pub(crate) fn unexpected(&self, response: &Response) -> anyhow::Error {
-        anyhow!("unexpected response from {}: {response:?}", self.name)
+        let line = serde_json::to_string(response).unwrap_or_default();
+        anyhow!("unexpected response from {}: {line}", self.name)
     }
 
     /// Closes the child's stdin and waits for it to exit.

@@ -4,13 +4,15 @@
 //! Every file is raw little-endian, row-major and has no header. Element `k` uses value `k` of
 //! [`normals`] or [`uniform`]:
 //!
-//! | file | shape | content |
-//! |---|---|---|
-//! | `e_train_ids.u32`, `e_test_ids.u32` | samples × 26 | (rank · 611953 + field · 38461 + 12345) mod rows, ranks of [`Zipf`] with seed 2000 (train) or 3000 (test) |
-//! | `e_train_x.f32`, `e_test_x.f32` | samples × 13 | normal, seed + 1 |
-//! | `e_train_y.f32`, `e_test_y.f32` | samples | 1 where uniform (seed + 2) < sigmoid(−1 + Σ w\[id\] + x · v), else 0; hidden w = 0.3 normal (seed 77), v = 0.3 normal (78) |
-//! | `e_emb_init.f32` | rows × 17 | 0.01 normal (95); column 16, the linear weight, is 0 |
-//! | `e_mlp_init.f32` | 143,106 | W1\[429\]\[256\] b1 W2\[256\]\[128\] b2 W3\[128\]\[1\] b3, bias: W = normal · √(2 / inputs) (90, 91, 92), b = 0 |
+//! - `e_train_ids.u32`, `e_test_ids.u32` (samples × 26): (rank · 611953 + field · 38461 + 12345)
+//!   mod rows, with ranks from [`Zipf`] and seed 2000 (train) or 3000 (test).
+//! - `e_train_x.f32`, `e_test_x.f32` (samples × 13): normal, with seed + 1.
+//! - `e_train_y.f32`, `e_test_y.f32` (samples): 1 where uniform (seed + 2) is below
+//!   sigmoid(−1 + Σ w\[id\] + x · v), else 0. The hidden weights w (seed 77) and v (seed 78) are
+//!   0.3 · normal.
+//! - `e_emb_init.f32` (rows × 17): 0.01 · normal (seed 95). Column 16, the linear weight, is 0.
+//! - `e_mlp_init.f32` (143,106): `W1[429][256] b1 W2[256][128] b2 W3[128][1] b3 bias`, with
+//!   W = normal · √(2 / inputs) (seeds 90, 91, 92) and b = 0.
 
 use std::fs::File;
 use std::io::{BufWriter, Write as _};

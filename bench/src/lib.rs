@@ -1,4 +1,4 @@
-//! Benchmarks: the workloads, the processes that run them, and a baseline server to compare with.
+//! Benchmarks: the workloads and the processes that run them.
 //!
 //! # Modules
 //!
@@ -6,39 +6,34 @@
 //!   [`random`] and are deduplicated by [`dedup`].
 //! - [`sparse`], [`dense`]: benchmark drivers and their reports. They run worker processes
 //!   ([`child`], [`protocol`]) against a [`System`].
-//! - [`train`]: the training benchmark (`E`), which runs `downpour-worker` on data from [`click`].
-//! - [`consistency`]: workers of different speeds under each consistency mode, charted by [`plot`].
-//! - [`baseline`]: the baseline, a minimal parameter server that gives an upper bound on
-//!   throughput.
+//! - [`train`]: the training benchmark (`E`), which runs `downpour-bench-worker` on data from
+//!   [`click`].
 //!
 //! In one repetition of the sparse benchmark, [`sparse::Run::repeat`] commands every worker to run
 //! its steps. `worker::sparse` deduplicates, pulls, pushes and waits in sequence, through a `peer`
 //! (a cluster client or a baseline client). The step timings return as a line of JSON, and
 //! [`statistics`] summarizes them.
 //!
-//! This crate does not start clusters; `psctl bench` does.
+//! This crate does not start clusters; `psctl bench` does. The baseline server, the table benchmark
+//! and the consistency study are in the `downpour-bench` binary (`bench/cli`), so that `psctl` does
+//! not link them.
 
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
 
-pub mod baseline;
 pub mod child;
 pub mod click;
 pub mod clock;
-pub mod consistency;
 pub mod dedup;
 pub mod dense;
-mod peer;
-pub mod plot;
+pub mod peer;
 pub mod protocol;
 pub mod random;
 pub mod sparse;
 pub mod statistics;
 pub mod train;
-mod worker;
+pub mod worker;
 pub mod workload;
-
-pub use worker::main as child_main;
 
 use protocol::Peer;
 

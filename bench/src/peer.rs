@@ -1,10 +1,8 @@
 //! Clients that a benchmark worker uses to reach the parameters, on a cluster or on the baseline
 //! server.
 
-mod baseline;
 mod cluster;
 
-pub(crate) use baseline::Baseline;
 pub(crate) use cluster::Cluster;
 
 use downpour_client::SharedFloats;
@@ -12,7 +10,7 @@ use downpour_client::SharedFloats;
 use crate::protocol::{Command, Inbox};
 
 /// Operations of the sparse workload. Every call blocks until it completes.
-pub(crate) trait SparsePeer: Worker {
+pub trait SparsePeer: Worker {
     /// Returns the key under which row `id` is stored.
     fn key(&self, id: u32) -> u64;
 
@@ -31,7 +29,7 @@ pub(crate) trait SparsePeer: Worker {
 }
 
 /// Operations of the dense workload. Every call blocks until it completes.
-pub(crate) trait DensePeer: Worker {
+pub trait DensePeer: Worker {
     /// Reads the tensor. The returned slice is either `buffer` or the peer's own cache.
     fn pull<'a>(&'a mut self, buffer: &'a mut [f32]) -> anyhow::Result<&'a [f32]>;
 
@@ -40,7 +38,7 @@ pub(crate) trait DensePeer: Worker {
 }
 
 /// Operations common to sparse and dense peers.
-pub(crate) trait Worker {
+pub trait Worker {
     /// Waits for the next command while the peer's background tasks keep running. Returns `None`
     /// once stdin is closed.
     fn next_command(&mut self, inbox: &mut Inbox) -> anyhow::Result<Option<Command>>;

@@ -32,7 +32,7 @@ pub enum Peer {
         /// Transport for pulls and pushes: `framed` or `grpc`.
         transport: String,
     },
-    /// A baseline server; see [`crate::baseline`].
+    /// A baseline server, which only the `downpour-bench` binary implements.
     Baseline {
         /// Server address, as `host:port`.
         address: String,
@@ -152,7 +152,7 @@ pub struct DenseSteps {
 }
 
 /// The child side of the protocol: the lines received on stdin.
-pub(crate) struct Inbox {
+pub struct Inbox {
     lines: mpsc::UnboundedReceiver<String>,
     closed: Arc<AtomicBool>,
 }
@@ -195,8 +195,8 @@ impl Inbox {
         self.lines.recv().await.map(|line| parse(&line)).transpose()
     }
 
-    /// Blocking version of [`next`](Self::next), for a child without an async runtime.
-    pub(crate) fn wait<T: for<'de> Deserialize<'de>>(&mut self) -> anyhow::Result<Option<T>> {
+    /// Blocks until the next message arrives. Returns `None` once stdin is closed.
+    pub fn wait<T: for<'de> Deserialize<'de>>(&mut self) -> anyhow::Result<Option<T>> {
         self.lines.blocking_recv().map(|line| parse(&line)).transpose()
     }
 
@@ -207,7 +207,7 @@ impl Inbox {
 }
 
 /// Writes a response to stdout as one line.
-pub(crate) fn respond(response: &Response) -> anyhow::Result<()> {
+pub fn respond(response: &Response) -> anyhow::Result<()> {
     let mut stdout = std::io::stdout().lock();
     writeln!(stdout, "{}", serde_json::to_string(response)?)?;
     stdout.flush()?;

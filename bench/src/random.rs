@@ -3,11 +3,15 @@
 
 use std::f64::consts::TAU;
 
-use downpour_core::hash::mix64;
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
+
+/// The amount by which each output advances the state of SplitMix64.
+const GAMMA: u64 = 0x9E37_79B9_7F4A_7C15;
 
 /// Returns the SplitMix64 output at zero-based `index` for `seed`.
 fn output(seed: u64, index: u64) -> u64 {
-    mix64(seed.wrapping_add((index + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15)))
+    SplitMix64::seed_from_u64(seed.wrapping_add(index.wrapping_mul(GAMMA))).next_u64()
 }
 
 /// Returns element `index` of a sequence that is uniform on [0, 1).

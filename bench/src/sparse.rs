@@ -197,9 +197,8 @@ pub struct Report {
 impl Report {
     /// Summarizes `repeats`, which must not be empty.
     fn new(workload: &Sparse, repeats: &[Repeat], check_err: f64) -> Self {
-        let spread = |of: &dyn Fn(&Repeat) -> f64| {
-            Spread::of(repeats.iter().map(of)).unwrap_or(Spread { median: 0.0, min: 0.0, max: 0.0 })
-        };
+        let spread =
+            |of: &dyn Fn(&Repeat) -> f64| Spread::of(repeats.iter().map(of)).unwrap_or_default();
         let (steps, rows) = (spread(&Repeat::steps_s), spread(&Repeat::rows_s));
         let all = || repeats.iter().flat_map(|repeat| &repeat.workers);
         let mut step_s: Vec<f64> = all().flat_map(|worker| &worker.step_s).copied().collect();

@@ -1,7 +1,7 @@
 //! Summary statistics for repeated measurements.
 
 /// Median, minimum and maximum of a set of values.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, serde::Serialize)]
 pub struct Spread {
     /// The median. For an even count, the mean of the two middle values.
     pub median: f64,

@@ -5,7 +5,8 @@
 //! ID `f` and `l_f` its 17th float, the model is:
 //!
 //! ```text
-//! logit = bias + Σ l_f + ½ Σ_k((Σ_f e_fk)² − Σ_f e_fk²) + MLP([e_1 … e_26, x]),  MLP 429-256-128-1 with ReLU
+//! logit = bias + Σ l_f + ½ Σ_k((Σ_f e_fk)² − Σ_f e_fk²) + MLP([e_1 … e_26, x])
+//! MLP: 429-256-128-1 with ReLU
 //! ```
 //!
 //! The loss is the mean binary cross-entropy over a batch of 1024. The server applies Adagrad
@@ -18,7 +19,9 @@
 //! # Worker interface
 //!
 //! ```text
-//! downpour-worker bench-click --coordinators HOST:PORT,... --job NAME --data DIR --worker W --workers 2 --tables fused|fused-apart|26|26-one-by-one --depth D --batches 500 --transport framed|grpc --shards 64 --replicas 1
+//! downpour-bench-worker bench-click --coordinators HOST:PORT,... --job NAME --data DIR \
+//!     --worker W --workers 2 --tables fused|fused-apart|26|26-one-by-one --pipeline-depth D \
+//!     --batches 500 --transport framed|grpc --shards 64 --replicas 1
 //! ```
 //!
 //! - `DIR` contains the files of [`crate::click`]. The size of `e_emb_init.f32` gives the row
@@ -50,7 +53,7 @@ use crate::{System, clock, progress};
 /// Configuration of the training benchmark.
 #[derive(Clone, Debug)]
 pub struct Training {
-    /// Path of the `downpour-worker` binary.
+    /// Path of the `downpour-bench-worker` binary.
     pub program: PathBuf,
     /// Directory that [`ClickDataset::write`] wrote the data to.
     pub data: PathBuf,

@@ -1,5 +1,39 @@
-//! Workload definitions and their expected results. `docs/benchmarks.md` describes the same
-//! workloads in prose.
+//! Workload definitions and their expected results, precise enough for another program to run the
+//! same benchmarks.
+//!
+//! # Sparse workload
+//!
+//! `S-{dim}` has one worker and `S2-{dim}` has two concurrent workers. The table has 1,000,000
+//! rows. Every element of row `i` starts at (i mod 1000) · 0.001, or at 0 with Adagrad. In a
+//! cluster, the key of ID `i` is `mix64(i)`.
+//!
+//! In each step, a worker deduplicates the step's 26,624 IDs (about 10,260 are unique), pulls their
+//! rows, pushes a gradient of 0.01 for every element and waits until it is applied (SGD, learning
+//! rate 0.1). These phases do not overlap. After 20 warm-up steps come 5 repetitions of 200 steps.
+//!
+//! A repetition lasts from the earliest start of a worker to the latest end. Throughputs are
+//! medians over the repetitions, and a row that is pulled and then pushed counts once. Step
+//! latencies cover all steps. At the end, every element must be within [`ERROR_MAX`] of its initial
+//! value − 0.001 · the number of steps that contained its ID. With Adagrad, the expected value
+//! follows that optimizer's update. [`crate::sparse::Report`] describes the reported fields.
+//!
+//! ## IDs
+//!
+//! 1. Worker `w` uses SplitMix64 with seed s = 1000 + w. Output `k` (from 0) is
+//!    mix(s + (k + 1) · 0x9E3779B97F4A7C15), and its uniform value is (output >> 11) · 2^-53.
+//! 2. Ranks 0 to 999,999 have P(r) proportional to (r + 1)^-1.05. The rank drawn is the first whose
+//!    cumulative probability, summed in `f64` from rank 0, exceeds the uniform value.
+//! 3. The ID is (r · 611953 + 12345) mod 1,000,000.
+//! 4. Output `k` gives ID number `k mod 26624` of step `k / 26624`.
+//!
+//! As little-endian `u32` values, the IDs have a SHA-256 hash that starts with `74673d0d14eea279`
+//! for worker 0 and `7617ba565c8b95a1` for worker 1. `psctl bench sparse --ids` reads such files.
+//!
+//! # Dense workload
+//!
+//! `D` has one tensor of 25,000,000 floats that start at 0. Each step pulls all of it into the
+//! worker's memory, pushes a gradient of 0.01 for every element and waits until it is applied. One
+//! warm-up step precedes 25 measured steps. Throughputs are medians, in 10^9 bytes per second.
 
 use std::fs;
 use std::path::PathBuf;

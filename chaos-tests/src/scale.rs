@@ -17,8 +17,8 @@ use downpour_probe::bulk::{self, Bulk};
 use downpour_probe::{Tally, job, wait_for};
 use downpour_proto::v1;
 use downpour_proto::v1::shard_placement::Placing;
-use downpour_psctl::estimate::TransferCost;
 use downpour_psctl::local::Interrupt;
+use downpour_psctl::plan::TransferCost;
 use tokio::runtime::Handle;
 
 use crate::cluster::{DEADLINE, Setup, TestCluster};

@@ -25,7 +25,6 @@
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
 
-mod bench_table;
 mod config;
 pub mod host;
 mod metrics;
@@ -35,7 +34,9 @@ pub mod shard;
 pub mod storage;
 mod throttle;
 
-pub use bench_table::main as bench_table;
 pub use config::Config;
 pub use server::run;
 pub use storage::allocator::Allocator;
+// For `downpour-bench table`.
+pub use storage::memory::resident_bytes;
+pub use storage::table::{RowHints, Table, TableConfig};

@@ -1,6 +1,6 @@
 //! Command implementations: one module per noun and one file per verb.
 
-pub(crate) mod bench;
+pub mod bench;
 pub(crate) mod checkpoint;
 pub(crate) mod completions;
 pub(crate) mod coordinator;

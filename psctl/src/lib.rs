@@ -1,5 +1,10 @@
-//! The reusable parts of `psctl`. [`local`] runs a cluster as child processes on this machine, and
-//! [`estimate`] estimates the cost of snapshot transfers.
+//! The implementation of `psctl`, the command-line tool for operators.
+//!
+//! Each leaf command is a file `commands/<noun>/<verb>.rs` with its arguments and a `run` function.
+//! Cluster responses are converted to the types in `view`, which [`output`] prints as JSON or as
+//! tables. Data goes to stdout and everything else to stderr.
+//!
+//! Tests and benchmarks use [`local`] to run a cluster as child processes on this machine:
 //!
 //! ```no_run
 //! use std::time::Duration;
@@ -14,8 +19,6 @@
 //!     cluster.servers[1].wait_ready(Duration::from_secs(30))
 //! }
 //! ```
-//!
-//! The commands are part of the binary, in `src/commands/<noun>/<verb>.rs`.
 
 #![deny(unsafe_code, clippy::print_stderr)]
 #![warn(missing_docs)]
@@ -23,12 +26,18 @@
 /// Prints a status line to stderr and ignores write errors. `eprintln!` panics if stderr is closed,
 /// which would stop a cluster that was started over a since-closed connection.
 #[macro_export]
-macro_rules! tell {
-    ($($what:tt)*) => {{
+macro_rules! print_status {
+    ($($args:tt)*) => {{
         use ::std::io::Write as _;
-        _ = ::std::writeln!(::std::io::stderr(), $($what)*);
+        _ = ::std::writeln!(::std::io::stderr(), $($args)*);
     }};
 }
 
-pub mod estimate;
+pub mod cli;
+mod commands;
 pub mod local;
+pub mod output;
+pub mod plan;
+mod view;
+
+pub use commands::bench;

@@ -196,7 +196,7 @@ impl LocalCluster {
         let name = format!("ps-{number}");
         let mut args = strings(&["--name", &name, "--coordinators", &self.coordinator_addresses()]);
         args.extend(self.server_args.iter().cloned());
-        // A local cluster is stopped as a whole, after its workers have saved what they want kept.
+        // All servers of a local cluster stop together, after the workers have saved their results.
         if !args.iter().any(|arg| arg == "--save-timeout-ms") {
             args.extend(strings(&["--save-timeout-ms", "0"]));
         }
@@ -464,7 +464,7 @@ impl Drop for LocalCluster {
         // Keep the logs of a failed test.
         if std::thread::panicking() {
             self.keep_dir();
-            tell!("cluster logs are in {}", self.log_dir().display());
+            print_status!("cluster logs are in {}", self.log_dir().display());
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Prints data to stdout as a table or as JSON.
 
+use std::fmt::Display;
 use std::io::{self, Write as _};
 
 use comfy_table::{CellAlignment, Table, presets};
@@ -7,7 +8,7 @@ use serde::Serialize;
 
 /// Output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Format {
+pub enum Format {
     /// Human-readable table
     #[default]
     Table,
@@ -16,13 +17,15 @@ pub(crate) enum Format {
 }
 
 /// A value that prints as one table row. Columns whose title starts with `>` are right-aligned.
-pub(crate) trait Row {
+pub trait Row {
+    /// The column titles.
     const TITLES: &'static [&'static str];
+    /// Returns one value per column.
     fn cells(&self) -> Vec<String>;
 }
 
 /// Prints a list as a table or as a JSON array.
-pub(crate) fn list<R: Row + Serialize>(format: Format, rows: &[R]) -> anyhow::Result<()> {
+pub fn list<R: Row + Serialize>(format: Format, rows: &[R]) -> anyhow::Result<()> {
     match format {
         Format::Json => json(&rows),
         Format::Table => line(&table(R::TITLES, rows.iter().map(Row::cells))),
@@ -30,7 +33,7 @@ pub(crate) fn list<R: Row + Serialize>(format: Format, rows: &[R]) -> anyhow::Re
 }
 
 /// Prints one value as a line per property or as a JSON object.
-pub(crate) fn properties<T: Serialize>(
+pub fn properties<T: Serialize>(
     format: Format,
     value: &T,
     properties: impl FnOnce(&T) -> Vec<(&str, String)>,
@@ -46,7 +49,7 @@ pub(crate) fn properties<T: Serialize>(
 }
 
 /// Renders a table as text.
-pub(crate) fn table(titles: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
+pub fn table(titles: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
     if !titles.is_empty() {
@@ -83,12 +86,13 @@ pub(crate) fn changed(format: Format, change: &Change) -> anyhow::Result<()> {
     }
 }
 
-pub(crate) fn json<T: Serialize>(value: &T) -> anyhow::Result<()> {
+/// Prints `value` as indented JSON.
+pub fn json<T: Serialize>(value: &T) -> anyhow::Result<()> {
     line(&serde_json::to_string_pretty(value)?)
 }
 
 /// Prints `text` and a newline.
-pub(crate) fn line(text: &str) -> anyhow::Result<()> {
+pub fn line(text: &str) -> anyhow::Result<()> {
     let mut stdout = io::stdout().lock();
     writeln!(stdout, "{text}")?;
     stdout.flush()?;
@@ -120,9 +124,20 @@ pub(crate) fn count(count: u64) -> String {
     indicatif::HumanCount(count).to_string()
 }
 
+/// Formats a count with a noun that has a regular plural, such as `1 server` or `2 servers`.
+pub fn plural(count: impl Display, noun: &str) -> String {
+    let count = count.to_string();
+    format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_one_is_singular() {
+        assert_eq!([0, 1, 2].map(|count| plural(count, "job")), ["0 jobs", "1 job", "2 jobs"]);
+    }
 
     #[test]
     fn table_is_borderless_and_right_aligns_numbers() {

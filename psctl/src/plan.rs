@@ -7,13 +7,12 @@ use std::time::Duration;
 use downpour_client::{Coordinators, Error};
 use downpour_proto::v1;
 use downpour_proto::v1::shard_placement::Placing;
-use downpour_psctl::estimate::TransferCost;
 use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cli::Exit;
-use crate::model::{Cluster, Shard};
-use crate::output::{self, Format, Row, bytes, count, table};
+use crate::cli::{Confirm, Exit};
+use crate::output::{self, Format, Row, bytes, count, plural, table};
+use crate::view::{Cluster, Shard};
 
 /// Interval between polls of the moves.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -31,16 +30,50 @@ const CONCURRENT_MOVES: f64 = 4.0;
 const DROP_S: f64 = 6.0;
 /// Maximum number of placements per request.
 const REQUEST_MAX: usize = 1000;
+/// Assumed transfer rate, in bytes per second, for a server without a rate limit.
+const DEFAULT_TRANSFER_RATE: u64 = 256 << 20;
+/// Push rate during a transfer, as a fraction of the rate before it. Transfers use CPU, which slows
+/// pushes down. Without this factor, plans overestimated the bytes moved by 7 to 10 % (see
+/// docs/benchmarks.md).
+const PUSH_RATE_FACTOR: f64 = 0.85;
+
+/// The estimated cost of one snapshot transfer.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct TransferCost {
+    /// Size of the snapshot, in bytes.
+    pub bytes: u64,
+    /// Log bytes written during the transfer, estimated from the current log rate.
+    pub log_bytes: u64,
+    /// Duration of the transfer, in seconds.
+    pub seconds: f64,
+}
+
+impl TransferCost {
+    /// Estimates the cost for `source` to transfer the shard that `report` describes.
+    #[must_use]
+    pub fn of(
+        cluster: &v1::GetClusterResponse,
+        source: v1::ServerRef,
+        report: &v1::ShardReport,
+    ) -> Self {
+        let seconds = report.replica_bytes as f64 / transfer_rate(cluster, source) as f64;
+        let log_bytes = (PUSH_RATE_FACTOR * report.log_bytes_per_s * seconds) as u64;
+        TransferCost { bytes: report.replica_bytes, log_bytes, seconds }
+    }
+}
+
+/// Returns a server's snapshot transfer rate, in bytes per second.
+fn transfer_rate(cluster: &v1::GetClusterResponse, server: v1::ServerRef) -> u64 {
+    let status = cluster.loads.iter().find(|status| status.server == Some(server));
+    let rate = status.and_then(|status| status.load).map_or(0, |load| load.transfer_bytes_per_s);
+    if rate == 0 { DEFAULT_TRANSFER_RATE } else { rate }
+}
 
 /// Options shared by the commands that move shards.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// Show the planned moves, with sizes, estimated time and reasons, without applying them
-    #[arg(long)]
-    pub(crate) dry_run: bool,
-    /// Do not prompt for confirmation
-    #[arg(long, short)]
-    pub(crate) yes: bool,
+    #[command(flatten)]
+    pub(crate) confirm: Confirm,
     /// How long to wait for the moves; they continue in the background afterwards
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = humantime::parse_duration)]
     pub(crate) wait: Duration,
@@ -229,7 +262,7 @@ impl Plan {
 
     /// Prints the plan to stderr before it is executed.
     pub(crate) fn announce(&self) {
-        tell!("{}", self.text());
+        print_status!("{}", self.text());
     }
 
     pub(crate) fn text(&self) -> String {
@@ -237,10 +270,11 @@ impl Plan {
         let moves = self.steps.iter().filter(|step| step.action == "move").count();
         let others = self.steps.len() - moves;
         let mut text = format!(
-            "{steps}\n\n{moves} replica moves ({}, about {:.0} s), {others} promotions or \
-             cancellations",
+            "{steps}\n\n{} ({}, about {:.0} s), {}",
+            plural(moves, "replica move"),
             bytes(self.bytes),
             self.seconds.ceil(),
+            plural(others, "other change"),
         );
         if !self.servers.is_empty() {
             let share = |share: &ServerLoad| {
@@ -255,7 +289,7 @@ impl Plan {
 
     /// Prompts for confirmation unless `--yes` was given.
     pub(crate) fn confirm(&self, options: &Options) -> anyhow::Result<()> {
-        if options.yes { Ok(()) } else { confirm_prompt("Go on?") }
+        if options.confirm.yes { Ok(()) } else { confirm_prompt("Continue?") }
     }
 
     /// Submits the plan to the coordinators and, unless `--no-wait` was given, waits for it to
@@ -270,7 +304,7 @@ impl Plan {
             problems.extend(coordinators.place_shards(chunk.to_vec()).await?);
         }
         let failed: Vec<_> = problems.iter().filter(|problem| !problem.is_empty()).collect();
-        failed.iter().for_each(|problem| tell!("skipped: {problem}"));
+        failed.iter().for_each(|problem| print_status!("skipped: {problem}"));
         if !options.no_wait {
             let started =
                 self.steps.iter().zip(&problems).filter(|(_, problem)| problem.is_empty());
@@ -303,7 +337,7 @@ async fn wait(
         };
         steps.iter().filter(in_flight).count()
     };
-    let label = format!("of {} changes", steps.len());
+    let label = format!("of {}", plural(steps.len(), "change"));
     let cluster = until_none(coordinators, wait_timeout, &label, in_flight).await?;
     let aborted = steps.iter().filter(|step| {
         !step.shard_in(&cluster).is_some_and(|shard| match step.action {
@@ -314,7 +348,7 @@ async fn wait(
     });
     match aborted.count() {
         0 => {
-            tell!("done");
+            print_status!("done");
             Ok(())
         }
         aborted => Err(Exit::Condition(format!(
@@ -346,7 +380,7 @@ async fn poll_cluster(
     match timeout(left, coordinators.cluster()).await {
         Ok(Ok(cluster)) => Ok(Some(cluster.into())),
         Ok(Err(error @ Error::Deadline { .. })) if Instant::now() < deadline => {
-            tell!("{error}; retrying");
+            print_status!("{error}; retrying");
             Ok(None)
         }
         Ok(Err(error)) => Err(error.into()),
@@ -375,7 +409,7 @@ async fn until_none(
         }
         if last_report.elapsed() >= PROGRESS_INTERVAL {
             last_report = Instant::now();
-            tell!("{left} {label} remaining");
+            print_status!("{left} {label} remaining");
         }
         if Instant::now() >= deadline {
             return Err(Exit::Condition(format!(
@@ -411,7 +445,7 @@ pub(crate) async fn wait_drained(
         let replicas = (hosted.len() as u64).max(reported.into());
         most = most.max(hosted.len() as u64);
         if replicas == 0 {
-            tell!("{name} is drained");
+            print_status!("{name} is drained");
             return Ok(());
         }
         let stuck = hosted.iter().filter(|shard| shard.moving.is_none());
@@ -419,12 +453,16 @@ pub(crate) async fn wait_drained(
         if last_report.is_none_or(|last_report| last_report.elapsed() >= PROGRESS_INTERVAL) {
             last_report = Some(Instant::now());
             match hosted.len() as u64 {
-                0 => tell!("all shards have moved off {name}; waiting for it to drop its replicas"),
-                left => tell!("{} of {} replicas remaining on {name}", count(left), count(most)),
+                0 => print_status!(
+                    "all shards have moved off {name}; waiting for it to drop its replicas"
+                ),
+                left => {
+                    print_status!("{} of {} replicas remaining on {name}", count(left), count(most));
+                }
             }
             if !stuck.is_empty() && Instant::now() + wait_timeout > deadline + PROGRESS_INTERVAL {
                 let jobs: Vec<_> = stuck.iter().copied().collect();
-                tell!(
+                print_status!(
                     "shards of {} are waiting for a destination: an open server with no replica \
                      of the same shard",
                     jobs.join(", ")
@@ -433,9 +471,10 @@ pub(crate) async fn wait_drained(
         }
         if Instant::now() >= deadline {
             return Err(Exit::Condition(format!(
-                "{replicas} replicas are still on {name} after {}; the drain continues in the \
+                "{name} still hosts {} after {}; the drain continues in the \
                  background. Check it with `psctl node describe {name}` or cancel it with `psctl \
                  node uncordon {name}`",
+                plural(replicas, "replica"),
                 humantime::format_duration(wait_timeout)
             ))
             .into());
@@ -468,4 +507,24 @@ pub(crate) fn input(question: &str) -> anyhow::Result<String> {
 
 fn job(cluster: &v1::GetClusterResponse, job: u64) -> Option<&v1::JobStatus> {
     cluster.jobs.iter().find(|status| status.view.as_ref().is_some_and(|view| view.job == job))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn estimate_discounts_the_log_rate_during_a_transfer() {
+        let source = v1::ServerRef { node: 1, incarnation: 7 };
+        let load = v1::NodeLoad { transfer_bytes_per_s: 100, ..v1::NodeLoad::default() };
+        let loads = vec![v1::NodeStatus { server: Some(source), load: Some(load) }];
+        let cluster = v1::GetClusterResponse { loads, ..v1::GetClusterResponse::default() };
+        let report = v1::ShardReport {
+            replica_bytes: 1000,
+            log_bytes_per_s: 20.0,
+            ..v1::ShardReport::default()
+        };
+        let expected = TransferCost { bytes: 1000, log_bytes: 170, seconds: 10.0 };
+        assert_eq!(TransferCost::of(&cluster, source, &report), expected);
+    }
 }

@@ -1,4 +1,5 @@
-//! Tests `psctl bench` with the real binaries. Build them first with `cargo build --bins`.
+//! Tests `psctl bench` with the real binaries, including the commands that run `downpour-bench`.
+//! Build the binaries first with `cargo build --bins`.
 
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -101,6 +102,19 @@ fn table_bench_runs_without_a_cluster() {
     let variants = report["variants"].as_array().expect("a list");
     assert_eq!(variants.len(), 1, "{report}");
     assert!(number(&variants[0], "lookup_share") > 0.0, "{report}");
+}
+
+#[test]
+fn missing_downpour_bench_is_named_in_the_error() {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("directory");
+    let alone = dir.path().join("psctl");
+    std::fs::hard_link(env!("CARGO_BIN_EXE_psctl"), &alone).expect("link");
+    for name in ["all", "baseline", "table", "consistency"] {
+        let output = Command::new(&alone).args(["bench", name]).output().expect("psctl starts");
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{error}");
+        assert!(error.contains("needs downpour-bench") && error.contains("cargo build"), "{error}");
+    }
 }
 
 /// Returns a directory with the real server binaries and the script `worker` as a fake worker.

@@ -21,7 +21,8 @@ fn delete_fails_if_missing_and_resumes_if_marked() {
     let (status, stderr) = psctl(dir.path(), &format!("{delete} nothere"));
     assert_eq!(status, Some(1), "{stderr}");
     assert!(
-        stderr.contains("checkpoint \"nothere\" not found; run `psctl checkpoint list`"),
+        stderr.contains("checkpoint \"nothere\" not found; run `psctl checkpoint list ")
+            && stderr.contains(&*dir.path().to_string_lossy()),
         "{stderr}"
     );
     assert_eq!(dir.path().read_dir().expect("list").count(), 0, "nothing is written");

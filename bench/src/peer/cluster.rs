@@ -63,7 +63,7 @@ impl Cluster {
 
     fn join(peer: &Peer, seed: u64, variable: &VariableSpec) -> anyhow::Result<Self> {
         let Peer::Cluster { coordinators, job, shards, replicas, transport } = peer else {
-            bail!("this benchmark needs a cluster, but the target is {peer:?}");
+            bail!("this benchmark needs a cluster, not the baseline server");
         };
         let (shards, replicas) = (*shards, *replicas);
         let spec = JobSpec { name: job.clone(), shards, replicas, min_in_sync: 1, seed };

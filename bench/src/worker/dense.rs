@@ -5,11 +5,8 @@ use crate::peer::DensePeer;
 use crate::protocol::{Command, DenseSteps, Inbox, Response, respond};
 use crate::workload::{Dense, GRADIENT, difference};
 
-pub(super) fn run(
-    mut peer: impl DensePeer,
-    workload: Dense,
-    inbox: &mut Inbox,
-) -> anyhow::Result<()> {
+/// Executes the commands of the dense benchmark against `peer` until stdin closes.
+pub fn run(mut peer: impl DensePeer, workload: Dense, inbox: &mut Inbox) -> anyhow::Result<()> {
     let gradient = vec![GRADIENT; workload.floats].into();
     let mut values = vec![0.0; workload.floats];
     respond(&Response::Ready { address: None })?;

@@ -10,7 +10,8 @@ use crate::workload::{GRADIENT, Sparse, difference};
 /// Rows per request when filling or verifying the table.
 const CHUNK_ROWS: usize = 20_000;
 
-pub(super) fn run(
+/// Executes the commands of the sparse benchmark against `peer` until stdin closes.
+pub fn run(
     mut peer: impl SparsePeer,
     workload: &Sparse,
     worker: usize,

@@ -25,8 +25,9 @@ use downpour_core::model::tensor_bytes::{FLOAT_BYTES, floats};
 use downpour_core::simd::instruction_set::InstructionSet;
 use downpour_proto::tensor::{KEY_BYTES, Keys, put_floats};
 
+pub(crate) use row_hints::Access;
 use row_hints::HINTED_KEYS_MAX;
-pub(crate) use row_hints::{Access, RowHints};
+pub use row_hints::RowHints;
 
 use crate::storage::arena::{Arena, ArenaRef, Batch, put_key, put_lsn};
 use crate::storage::index::{BATCH, Index, NONE};
@@ -39,7 +40,7 @@ const INDEX_ROW_BYTES: u64 = 8;
 
 /// The rows of one table on one shard.
 #[derive(Debug)]
-pub(crate) struct Table {
+pub struct Table {
     dim: usize,
     initializer: Initializer,
     optimizer: OptimizerSpec,
@@ -51,17 +52,22 @@ pub(crate) struct Table {
 }
 
 /// The dimension, initializer and optimizer of a table.
-pub(crate) struct TableConfig {
-    pub(crate) dim: usize,
-    pub(crate) init: Init,
-    pub(crate) optimizer: OptimizerSpec,
-    pub(crate) seed: u64,
+pub struct TableConfig {
+    /// Number of weights per row.
+    pub dim: usize,
+    /// Initializer of new rows.
+    pub init: Init,
+    /// Optimizer that pushes apply.
+    pub optimizer: OptimizerSpec,
+    /// Seed of the job.
+    pub seed: u64,
     /// Salt of the variable's name.
-    pub(crate) salt: u64,
+    pub salt: u64,
 }
 
 impl Table {
-    pub(crate) fn new(config: TableConfig) -> Self {
+    /// Creates an empty table.
+    pub fn new(config: TableConfig) -> Self {
         let TableConfig { dim, init, optimizer, seed, salt } = config;
         let arena = Arena::new(dim + optimizer.state_width(dim));
         Table {
@@ -97,7 +103,7 @@ impl Table {
 
     /// Appends the weights of `keys` to `out`. A key that was never pushed yields its initial
     /// values without creating a row. Returns true if every key has a row.
-    pub(crate) fn pull(&self, keys: Keys<'_>, hints: &mut RowHints, out: &mut BytesMut) -> bool {
+    pub fn pull(&self, keys: Keys<'_>, hints: &mut RowHints, out: &mut BytesMut) -> bool {
         out.reserve(keys.len() * self.dim * FLOAT_BYTES);
         if let Some((rows, samples)) = hints.take(keys) {
             return self.pull_batch::<HINTED_KEYS_MAX>(keys, rows, Some(samples), out);
@@ -170,7 +176,7 @@ impl Table {
 
     /// Applies one gradient to each of `keys`, which must be ascending. `gradients` holds `dim`
     /// floats per key. Returns the number of elements skipped because they would not be finite.
-    pub(crate) fn push(
+    pub fn push(
         &mut self,
         keys: Keys<'_>,
         hints: &mut RowHints,

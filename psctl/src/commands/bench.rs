@@ -1,16 +1,15 @@
 //! `psctl bench`: options and cluster setup for the benchmarks, which are implemented in
 //! `downpour_bench`.
 
+use downpour_bench::worker;
+
 use crate::output::Format;
 
-mod all;
-mod baseline;
-mod consistency;
-mod dense;
-mod sparse;
-mod table;
-mod target;
-mod train;
+pub mod dense;
+mod external;
+pub mod sparse;
+pub mod target;
+pub mod train;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
@@ -19,15 +18,18 @@ pub(crate) enum Command {
     /// Benchmark pulls and pushes of one large dense tensor
     Dense(dense::Args),
     /// Benchmark a server's embedding table in isolation, without networking
-    Table(table::Args),
+    Table(external::TableArgs),
     /// Benchmark training of a click model with two workers
     Train(train::Args),
     /// Compare consistency modes with workers of different speeds
-    Consistency(consistency::Args),
+    #[command(after_help = "Examples:\n  psctl bench consistency --local --stalls rotating")]
+    Consistency(external::Args),
     /// Benchmark the baseline, a minimal server that gives an upper bound on throughput
-    Baseline(baseline::Args),
+    #[command(after_help = "Examples:\n  psctl bench baseline S-16 D")]
+    Baseline(external::Args),
     /// Run the standard workloads and compare Downpour with the baseline
-    All(all::Args),
+    #[command(after_help = "Examples:\n  psctl bench all --local --quick")]
+    All(external::Args),
     /// Run as a child process of another benchmark (internal)
     #[command(
         hide = true,
@@ -45,12 +47,14 @@ impl Command {
         match self {
             Self::Sparse(args) => sparse::run(args, format),
             Self::Dense(args) => dense::run(&args, format),
-            Self::Table(args) => table::run(&args, format),
+            Self::Table(args) => {
+                external::run("table", &args.options, args.bin_dir.as_deref(), format)
+            }
             Self::Train(args) => train::run(&args, format),
-            Self::Consistency(args) => consistency::run(&args, format),
-            Self::Baseline(args) => baseline::run(&args, format),
-            Self::All(args) => all::run(&args, format),
-            Self::Child => match downpour_bench::child_main() {
+            Self::Consistency(args) => external::run("consistency", &args.options, None, format),
+            Self::Baseline(args) => external::run("baseline", &args.options, None, format),
+            Self::All(args) => external::run("all", &args.options, None, format),
+            Self::Child => match worker::main(worker::run_on_cluster) {
                 Ok(()) => Ok(()),
                 // The error has already been sent to the parent.
                 Err(_) => std::process::exit(1),
@@ -61,7 +65,7 @@ impl Command {
 
 /// Fails if verification found wrong values. Call this after printing the report, so that the
 /// output is still complete.
-fn require_correct(workload: &str, check_err: f64, is_correct: bool) -> anyhow::Result<()> {
+pub fn require_correct(workload: &str, check_err: f64, is_correct: bool) -> anyhow::Result<()> {
     anyhow::ensure!(
         is_correct,
         "{workload}: verification failed: values differ from the expected ones by up to \

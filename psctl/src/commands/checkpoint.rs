@@ -88,7 +88,7 @@ pub(super) async fn find(
         anyhow!("{error}; run `psctl checkpoint list {uri}` to see the available checkpoints")
     })?;
     for (name, problem) in &found.damaged {
-        tell!("skipping damaged checkpoint {name}: {problem}");
+        print_status!("skipping damaged checkpoint {name}: {problem}");
     }
     Ok((catalog, found))
 }
@@ -108,7 +108,7 @@ fn parse_name(name: &str) -> anyhow::Result<CheckpointName> {
 /// Prints an error that a server is retrying, unless it equals `last_reported`.
 fn report_retry(bar: &ProgressBar, last_reported: &mut String, problem: &str) {
     if last_reported != problem {
-        bar.suspend(|| tell!("{problem}; the server is retrying"));
+        bar.suspend(|| print_status!("{problem}; the server is retrying"));
         problem.clone_into(last_reported);
     }
 }
@@ -149,7 +149,7 @@ impl Row for Summary {
 
     fn cells(&self) -> Vec<String> {
         let kind = match self.chain.last() {
-            Some(base) => format!("on {base}"),
+            Some(base) => format!("incremental on {base}"),
             None => "full".into(),
         };
         vec![

@@ -94,7 +94,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let text = serde_json::to_string_pretty(&features)?;
     fs::write(args.to.join("features.json"), text + "\n").with_context(to)?;
     if !has_features {
-        tell!(
+        print_status!(
             "the job has no feature description (see `Job::describe`), so features.json lists \
              only the tables"
         );

@@ -3,8 +3,8 @@
 use anyhow::Context as _;
 
 use crate::cli::{TargetArgs, not_found};
-use crate::model::{Cluster, Job};
 use crate::output::Format;
+use crate::view::{Cluster, Job};
 
 pub(crate) mod delete;
 mod describe;

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use downpour_client::Coordinators;
-use downpour_psctl::local::control::Control;
-use downpour_psctl::local::{Error, Interrupt, LocalCluster, Options, Process, stop_all};
 use serde::Serialize;
 
-use crate::model::{Cluster, Node};
-use crate::output::{self, Format};
+use crate::local::control::Control;
+use crate::local::{Error, Interrupt, LocalCluster, Options, Process, stop_all};
+use crate::output::{self, Format, plural};
+use crate::view::{Cluster, Node};
 
 mod plan;
 mod progress;
@@ -55,7 +55,7 @@ pub(crate) struct Args {
     /// Number of workers
     #[arg(long, value_name = "COUNT", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub(crate) workers: u16,
-    /// Replicas per shard, including the primary
+    /// Replicas per shard, including the primary; reduced to --servers if that is lower
     #[arg(long, value_name = "COUNT", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=3))]
     pub(crate) replicas: u16,
     /// Directory for logs, metrics and data, kept after exit; must be empty or not exist [default:
@@ -92,9 +92,10 @@ pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
         interrupt: interrupt.clone(),
         ..Options::default()
     };
-    tell!("starting {} coordinators and {} servers", args.coordinators, args.servers);
-    if let Some(warning) = plan.as_ref().and_then(|plan| plan.replica_warning(args.servers)) {
-        tell!("{warning}");
+    let coordinators = plural(args.coordinators, "coordinator");
+    print_status!("starting {coordinators} and {}", plural(args.servers, "server"));
+    if let Some(warning) = plan.as_ref().and_then(|plan| plan.replica_warning.as_ref()) {
+        print_status!("{warning}");
     }
     let mut cluster = LocalCluster::start(options)?;
     let mut control = Control::open(&cluster, args.ready_timeout)?;
@@ -112,10 +113,10 @@ pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
         .is_err_and(|error| !matches!(error.downcast_ref(), Some(Error::Interrupted)));
     if args.keep || args.dir.is_some() || failed {
         cluster.keep_dir();
-        tell!("logs and metrics are in {}", cluster.dir().display());
+        print_status!("logs and metrics are in {}", cluster.dir().display());
     }
     for error in cluster.stop(STOP_TIMEOUT) {
-        tell!("psctl: {error}");
+        print_status!("psctl: {error}");
     }
     result
 }
@@ -129,7 +130,7 @@ fn train_and_report(
     interrupt: &Interrupt,
     format: Format,
 ) -> anyhow::Result<()> {
-    tell!("cluster directory: {}", cluster.dir().display());
+    print_status!("cluster directory: {}", cluster.dir().display());
     let trained = train(cluster, control, plan, interrupt)?;
     let evaluation = plan.evaluation.as_ref();
     let evaluation =
@@ -183,7 +184,7 @@ fn train(
     if let Err(error) = result {
         // Stop the workers first: without servers they would block.
         for stop_error in stop_all(workers.iter_mut(), STOP_TIMEOUT) {
-            tell!("psctl: {stop_error}");
+            print_status!("psctl: {stop_error}");
         }
         return Err(error.into());
     }
@@ -198,7 +199,7 @@ fn train(
 fn check_evicted(worker: &mut Process) -> Result<bool, Error> {
     match worker.check() {
         Err(Error::Crashed { status, .. }) if status.code() == Some(EVICTED) => {
-            tell!("{} was evicted and has exited", worker.name());
+            print_status!("{} was evicted and has exited", worker.name());
             // Clear the exit status, so that later checks do not report a crash.
             worker.stop(Duration::ZERO).map(|()| true)
         }
@@ -212,7 +213,7 @@ fn evaluate(
     args: &[String],
     interrupt: &Interrupt,
 ) -> anyhow::Result<Evaluation> {
-    tell!("evaluating");
+    print_status!("evaluating");
     let path = cluster.dir().join("report.json");
     let args = plan::evaluate_args(args, &cluster.coordinator_addresses(), &path);
     let mut process = [cluster.run("evaluate", plan::BINARY, args)?];
@@ -250,9 +251,9 @@ fn watch(
 /// Serves pending scale requests and drops processes that were removed or drained. Fails if any
 /// other process has exited.
 fn supervise(cluster: &mut LocalCluster, control: &mut Control) -> Result<(), Error> {
-    control.serve(cluster).iter().for_each(|message| tell!("{message}"));
+    control.serve(cluster).iter().for_each(|message| print_status!("{message}"));
     let forgotten = cluster.check_and_prune(is_member, is_empty_server)?;
-    forgotten.iter().for_each(|message| tell!("{message}"));
+    forgotten.iter().for_each(|message| print_status!("{message}"));
     Ok(())
 }
 
@@ -336,7 +337,7 @@ fn idle(
             ))?;
         }
     }
-    tell!("the cluster is running; press Ctrl-C to stop it");
+    print_status!("the cluster is running; press Ctrl-C to stop it");
     while !interrupt.is_set() {
         supervise(cluster, control)?;
         std::thread::sleep(POLL_INTERVAL);

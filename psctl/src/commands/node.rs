@@ -3,8 +3,8 @@
 use anyhow::Context as _;
 
 use crate::cli::{TargetArgs, not_found};
-use crate::model::{Cluster, Node};
 use crate::output::Format;
+use crate::view::{Cluster, Node};
 
 mod cordon;
 mod describe;

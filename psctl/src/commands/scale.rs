@@ -15,10 +15,10 @@ use downpour_core::id::NodeId;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use crate::cli::{Connection, Exit};
-use crate::model::Cluster;
-use crate::output::{self, Format, bytes};
+use crate::cli::{Confirm, Connection, Exit};
+use crate::output::{self, Format, bytes, plural};
 use crate::plan::{self, Options, Plan};
+use crate::view::Cluster;
 
 mod change;
 mod owner;
@@ -76,13 +76,8 @@ pub(crate) struct Args {
         default_value = "/var/run/secrets/kubernetes.io/serviceaccount"
     )]
     service_account: PathBuf,
-    /// Show the planned changes and moves, with sizes, estimated time and reasons, without applying
-    /// them
-    #[arg(long)]
-    dry_run: bool,
-    /// Do not prompt for confirmation
-    #[arg(long, short)]
-    yes: bool,
+    #[command(flatten)]
+    confirm: Confirm,
     /// Time limit for each phase: starting servers, stopping servers and moving replicas
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = humantime::parse_duration)]
     wait: Duration,
@@ -122,15 +117,18 @@ impl Command {
         let Self::Ps(args) = self;
         let (mut owner, desired, coordinators) = ProcessManager::find(&args).await?;
         let change = Change::new(&coordinators, &desired).await?;
-        if args.dry_run {
+        if args.confirm.dry_run {
             return change.print(format);
         }
         if change.is_empty() {
-            tell!("nothing to do: {} servers are already running", change.servers);
+            print_status!(
+                "nothing to do: the cluster already has {}",
+                plural(change.servers, "server")
+            );
         } else {
-            tell!("{}", change.text());
-            if !args.yes {
-                plan::confirm_prompt("Go on?")?;
+            print_status!("{}", change.text());
+            if !args.confirm.yes {
+                plan::confirm_prompt("Continue?")?;
             }
         }
         set_admission(&coordinators, &change.reopen, Admission::Open).await?;
@@ -212,7 +210,7 @@ async fn remove_servers(
             let Some(node) = cluster.nodes.iter().find(|node| node.name == *name) else { break };
             if is_removable(node) {
                 coordinators.remove_node(NodeId(node.node)).await?;
-                tell!("removed {name} from the cluster");
+                print_status!("removed {name} from the cluster");
                 break;
             }
             if Instant::now() >= deadline {
@@ -261,10 +259,11 @@ async fn rebalance(coordinators: &Coordinators, wait: Duration) -> anyhow::Resul
     let planned = coordinators.plan_placement(None).await?;
     let plan = Plan::new(&coordinators.cluster().await?, planned, &[]);
     if plan.is_empty() {
-        tell!("no moves needed: the load is already balanced");
+        print_status!("no moves needed: the load is already balanced");
     } else {
         plan.announce();
-        let options = Options { dry_run: false, yes: true, wait, no_wait: false };
+        let options =
+            Options { confirm: Confirm { dry_run: false, yes: true }, wait, no_wait: false };
         plan.execute(coordinators, &options).await?;
     }
     Ok(plan)

@@ -1,8 +1,8 @@
 //! `psctl status`
 
 use crate::cli::{Connection, Exit};
-use crate::model::Cluster;
 use crate::output::{self, Format, Row, table};
+use crate::view::Cluster;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

@@ -10,8 +10,8 @@ use tokio::time::MissedTickBehavior;
 
 use crate::cli::{Connection, Exit};
 use crate::commands::job;
-use crate::model::{Cluster, Load, Node, Shard, Staleness, Worker, total};
 use crate::output::{self, Format, Row, bytes, count, latency, table};
+use crate::view::{Cluster, Load, Node, Shard, Staleness, Worker, total};
 
 /// Terminal height to assume if the terminal does not report one.
 const DEFAULT_LINES: u16 = 24;
@@ -418,10 +418,7 @@ mod tests {
         let text = top.text();
         assert!(text.contains("1.2 ms") && text.contains("3.00 MiB"), "{text}");
         assert!(text.contains("1.0 clocks, 60.0 records"), "{text}");
-        assert!(
-            text.contains("! no leader") || text.contains("! the coordinators have no leader"),
-            "{text}"
-        );
+        assert!(text.contains("! the coordinators have no leader"), "{text}");
         let none = Top::new(cluster(), Some("another"), 2);
         assert!(none.shards.is_empty() && none.servers.len() == 3);
     }

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use anyhow::{Context as _, bail};
 use downpour_client::Coordinators;
 use downpour_probe::{Probe, Tally};
-use downpour_psctl::local::Interrupt;
 use serde::Serialize;
 
 use crate::cli::Connection;
 use crate::commands::job::delete;
-use crate::output::{self, Format};
+use crate::local::Interrupt;
+use crate::output::{self, Format, plural};
 
 /// Check that the cluster neither loses nor duplicates pushes.
 ///
@@ -94,13 +94,13 @@ fn show(verdict: &Verdict, format: Format) -> anyhow::Result<()> {
         ]
     })?;
     if verdict.lost + verdict.duplicated > 0 {
-        bail!("{} pushes were lost and {} were applied twice", verdict.lost, verdict.duplicated);
+        bail!("lost pushes: {}; pushes applied twice: {}", verdict.lost, verdict.duplicated);
     }
     // An incomplete check must not pass.
     if verdict.clients_stopped_early > 0 {
         bail!(
-            "the check is incomplete: {} client sessions ended early",
-            verdict.clients_stopped_early
+            "the check is incomplete: {} ended early",
+            plural(verdict.clients_stopped_early, "client session")
         );
     }
     if verdict.pushes_acked == 0 {

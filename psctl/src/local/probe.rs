@@ -1,36 +1,37 @@
-//! HTTP readiness probe.
+//! HTTP requests to the readiness and metrics endpoints of a process.
 
-use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-const TIMEOUT: Duration = Duration::from_secs(1);
-const RESPONSE_BYTES_MAX: u64 = 1 << 20;
+use anyhow::anyhow;
+use reqwest::{Client, StatusCode};
 
-/// Sends a readiness probe to `path`. The error holds the reasons that the process gave.
+/// Timeout for connecting and for each read.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Sends a readiness probe to `path`. The error contains the reasons that the process gave.
 pub(super) fn ready(http: &str, path: &str) -> Result<(), String> {
-    let response = get(http, path).map_err(|error| format!("{http}: {error}"))?;
-    let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
-    match head.split_whitespace().nth(1) {
-        Some("200") => Ok(()),
-        Some("503") => Err(body.trim().replace('\n', ", ")),
-        _ => Err(format!(
-            "unexpected response from {http}: {:?}",
-            head.lines().next().unwrap_or_default()
-        )),
+    match get(http, path).map_err(|error| format!("{http}: {}", error.root_cause()))? {
+        (StatusCode::OK, _) => Ok(()),
+        (StatusCode::SERVICE_UNAVAILABLE, body) => Err(body.trim().replace('\n', ", ")),
+        (status, _) => Err(format!("unexpected response from {http}: {status}")),
     }
 }
 
-/// Returns the raw response to `GET path`, including the headers.
-pub(super) fn get(http: &str, path: &str) -> std::io::Result<String> {
-    let address: SocketAddr = http.parse().map_err(std::io::Error::other)?;
-    let mut stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    stream.set_write_timeout(Some(TIMEOUT))?;
-    stream.write_all(
-        format!("GET {path} HTTP/1.1\r\nHost: {http}\r\nConnection: close\r\n\r\n").as_bytes(),
-    )?;
-    let mut response = Vec::new();
-    stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response)?;
-    Ok(String::from_utf8_lossy(&response).into_owned())
+/// Sends `GET path` and returns the status and the body. Blocks the calling thread.
+pub(super) fn get(http: &str, path: &str) -> anyhow::Result<(StatusCode, String)> {
+    // Building a client requires a crypto provider, even for plain HTTP. An error means that one is
+    // already installed.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let request = async {
+        // An empty list of certificates avoids loading those of the system.
+        let client = Client::builder().tls_certs_only([]).no_proxy();
+        let client = client.connect_timeout(TIMEOUT).read_timeout(TIMEOUT).build()?;
+        let response = client.get(format!("http://{http}{path}")).send().await?;
+        anyhow::Ok((response.status(), response.text().await?))
+    };
+    // The caller may be inside a tokio runtime, where another runtime cannot block.
+    let run =
+        || tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(request);
+    let result = std::thread::scope(|scope| scope.spawn(run).join());
+    result.unwrap_or_else(|_| Err(anyhow!("the request thread panicked")))
 }

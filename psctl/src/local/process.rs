@@ -312,7 +312,7 @@ impl Process {
     /// Returns the value of an unlabeled metric from `/metrics`, or `None` if it is unavailable.
     #[must_use]
     pub fn metric(&self, name: &str) -> Option<f64> {
-        let exposed = probe::get(&self.http, "/metrics").ok()?;
+        let (_, exposed) = probe::get(&self.http, "/metrics").ok()?;
         let mut lines = exposed.lines().filter_map(|line| line.split_once(' '));
         lines.find(|(exposed, _)| *exposed == name)?.1.trim().parse().ok()
     }

@@ -104,13 +104,13 @@ fn cpu_time_includes_exited_incarnations() {
 fn graceful_stop_sends_sigterm_once() {
     let dir = tempfile::tempdir().expect("directory");
     let script =
-        "trap 'echo asked; sleep 0.2; exit 0' TERM; echo ready; while :; do sleep 0.01; done";
+        "trap 'echo signaled; sleep 0.2; exit 0' TERM; echo ready; while :; do sleep 0.01; done";
     let mut process = shell(dir.path(), script);
     process.start().expect("starts");
     wait_for("the trap is set", || process.tail() == "ready");
     let errors = stop_all(std::iter::once(&mut process), DEADLINE);
     assert!(errors.is_empty(), "{errors:?}");
-    assert_eq!(process.tail(), "ready\nasked");
+    assert_eq!(process.tail(), "ready\nsignaled");
 }
 
 /// Re-executes this test as a parent process that starts a child, then kills that parent.
@@ -151,9 +151,9 @@ fn is_alive(path: &str) -> bool {
 fn drained_server_may_exit_during_a_check_of_another() {
     let dir = tempfile::tempdir().expect("directory");
     let mut cluster = empty(&dir.path().join("cluster"));
-    let asked = dir.path().join("asked");
-    let until_asked = format!("until [ -e '{}' ]; do sleep 0.01; done", asked.display());
-    let scripts = ["exit 0", until_asked.as_str(), "exec sleep 1000"];
+    let signaled = dir.path().join("signaled");
+    let until_signaled = format!("until [ -e '{}' ]; do sleep 0.01; done", signaled.display());
+    let scripts = ["exit 0", until_signaled.as_str(), "exec sleep 1000"];
     for (number, script) in scripts.into_iter().enumerate() {
         let mut server = named(&format!("ps-{number}"), "127.0.0.1:1", dir.path(), script);
         server.start().expect("starts");
@@ -164,7 +164,7 @@ fn drained_server_may_exit_during_a_check_of_another() {
     });
     wait_for("the first server exits", || !is_alive(&first));
     let drained = |_: &str, _: &str| {
-        std::fs::write(&asked, "").expect("write");
+        std::fs::write(&signaled, "").expect("write");
         wait_for("the second server exits", || !is_alive(&second));
         true
     };

@@ -4,10 +4,10 @@ use anyhow::Context as _;
 use downpour_bench::dense::{Report, Run};
 use downpour_bench::workload::Dense;
 use downpour_core::model::spec::{BLOCK_FLOATS_DEFAULT, BLOCK_FLOATS_MAX};
-use downpour_psctl::local::Interrupt;
 
 use super::target::Target;
 use super::{or_unknown, require_correct};
+use crate::local::Interrupt;
 use crate::output::{self, Format};
 
 /// Benchmark pulls and pushes of one large dense tensor.
@@ -48,7 +48,8 @@ pub(super) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
     })
 }
 
-pub(super) fn properties(report: &Report) -> Vec<(&str, String)> {
+/// Returns the labeled lines that present `report` as a table.
+pub fn properties(report: &Report) -> Vec<(&str, String)> {
     let rate = |median: f64, min: f64, max: f64| format!("{median:.3} GB/s ({min:.3} to {max:.3})");
     vec![
         ("Workload", report.workload.clone()),

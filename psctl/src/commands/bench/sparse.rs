@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use downpour_bench::sparse::{Report, Run};
 use downpour_bench::workload::{Optimizer, Sparse};
-use downpour_psctl::local::Interrupt;
 use serde::Serialize;
 
 use super::target::Target;
 use super::{or_unknown, require_correct};
 use crate::cli::Exit;
+use crate::local::Interrupt;
 use crate::output::{self, Format};
 
 /// Benchmark pulls and pushes of embedding rows.
@@ -118,7 +118,8 @@ fn print(format: Format, with: &ReportWithServers) -> anyhow::Result<()> {
     output::properties(format, with, |with| properties(&with.report))
 }
 
-pub(super) fn properties(report: &Report) -> Vec<(&str, String)> {
+/// Returns the labeled lines that present `report` as a table.
+pub fn properties(report: &Report) -> Vec<(&str, String)> {
     let range = |min: f64, max: f64, unit: f64| format!("({:.3} to {:.3})", min / unit, max / unit);
     vec![
         ("Workload", report.workload.clone()),

@@ -6,22 +6,24 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use downpour_bench::System;
 use downpour_bench::protocol::Peer;
 use downpour_client::Coordinators;
-use downpour_psctl::local::{Error, Interrupt, LocalCluster, Options, Process};
 
 use crate::cli::addresses;
 use crate::commands::job::delete;
+use crate::local::{Error, Interrupt, LocalCluster, Options, Process};
+use crate::output::plural;
 
 /// Time a process gets to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The cluster to benchmark: a running one, or one to start on this machine.
 #[derive(Clone, Debug, clap::Args)]
-pub(super) struct Target {
+pub struct Target {
     #[command(flatten)]
     source: ClusterSource,
     /// Number of servers, with --local [default: the value of --replicas]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64), conflicts_with = "coordinators")]
     servers: Option<u16>,
-    /// Directory with the Downpour binaries, with --local [default: the directory of psctl]
+    /// Directory with the Downpour binaries, with --local [default: the directory of this program]
     #[arg(long, value_name = "DIR", conflicts_with = "coordinators")]
     bin_dir: Option<PathBuf>,
     /// Number of shards
@@ -49,13 +51,13 @@ struct ClusterSource {
 impl Target {
     /// Returns a target that starts a local cluster, with binaries from `bin_dir` or the directory
     /// of psctl.
-    pub(super) fn local(bin_dir: Option<PathBuf>, transport: String, replicas: u16) -> Self {
+    pub fn local(bin_dir: Option<PathBuf>, transport: String, replicas: u16) -> Self {
         let source = ClusterSource { local: true, coordinators: None };
         Self { source, servers: None, bin_dir, shards: 64, replicas: replicas.into(), transport }
     }
 
     /// Runs `measure` on the cluster. A cluster that was started for the run is stopped afterwards.
-    pub(super) fn with_cluster<T>(
+    pub fn with_cluster<T>(
         &self,
         interrupt: &Interrupt,
         measure: impl FnOnce(&mut ClusterUnderTest) -> anyhow::Result<T>,
@@ -90,9 +92,9 @@ impl Target {
                 .is_err_and(|error| !matches!(error.downcast_ref(), Some(Error::Interrupted)));
             if failed {
                 cluster.keep_dir();
-                tell!("server logs are in {}", cluster.log_dir().display());
+                print_status!("server logs are in {}", cluster.log_dir().display());
             }
-            cluster.stop(STOP_TIMEOUT).iter().for_each(|error| tell!("psctl: {error}"));
+            cluster.stop(STOP_TIMEOUT).iter().for_each(|error| print_status!("{error}"));
         }
         result
     }
@@ -104,7 +106,7 @@ impl Target {
 
     fn start(&self, interrupt: &Interrupt) -> Result<LocalCluster, Error> {
         let servers = self.servers.map_or(self.replicas as usize, usize::from);
-        tell!("starting 1 coordinator and {servers} servers");
+        print_status!("starting 1 coordinator and {}", plural(servers, "server"));
         LocalCluster::start(Options {
             coordinators: 1,
             servers,
@@ -123,7 +125,7 @@ fn remove(peer: &Peer) -> anyhow::Result<()> {
 }
 
 /// The cluster under test.
-pub(super) struct ClusterUnderTest {
+pub struct ClusterUnderTest {
     peer: Peer,
     started: Option<LocalCluster>,
     interrupt: Interrupt,
@@ -154,6 +156,7 @@ impl System for ClusterUnderTest {
     }
 }
 
-pub(super) fn not_interrupted(interrupt: &Interrupt) -> anyhow::Result<()> {
+/// Fails with [`Error::Interrupted`] once the user has interrupted the run.
+pub fn not_interrupted(interrupt: &Interrupt) -> anyhow::Result<()> {
     if interrupt.is_set() { Err(Error::Interrupted.into()) } else { Ok(()) }
 }

@@ -5,16 +5,16 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use downpour_bench::click::ClickDataset;
 use downpour_bench::train::{Report, Training};
-use downpour_psctl::local::{Interrupt, binary};
 
 use super::or_unknown;
 use super::target::Target;
+use crate::local::{Interrupt, binary};
 use crate::output::{self, Format};
 
 /// Benchmark training of a DeepFM model on synthetic click data with two asynchronous workers.
 ///
-/// Starts two `downpour-worker` processes with one compute thread each. The data is generated first
-/// and is identical on every machine.
+/// Starts two `downpour-bench-worker` processes with one compute thread each. The data is generated
+/// first and is identical on every machine.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -25,7 +25,7 @@ pub(crate) struct Args {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
-    pub(super) model: Model,
+    model: Model,
     /// Directory for the generated data, created if missing [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
@@ -34,8 +34,9 @@ pub(crate) struct Args {
     repeats: u32,
 }
 
+/// The model and the amount of data to train on.
 #[derive(Clone, Debug, clap::Args)]
-pub(super) struct Model {
+pub struct Model {
     /// Table layout: one table with keys shared by all fields (fused), one table with separate keys
     /// per field (fused-apart), 26 tables (26), or 26 tables that the model stacks itself
     /// (26-one-by-one)
@@ -68,7 +69,7 @@ pub(super) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
 }
 
 /// Runs `repeats` one-epoch training runs. With `--local`, each run gets a new cluster.
-pub(super) fn measure(
+pub fn measure(
     target: &Target,
     model: &Model,
     data: Option<&Path>,
@@ -83,7 +84,7 @@ pub(super) fn measure(
     let shape = format!("{click:?}");
     let marker = data.join(MARKER_FILE);
     if !std::fs::read_to_string(&marker).is_ok_and(|found| found == shape) {
-        tell!("E: generating {} training batches", click.train_batches);
+        print_status!("E: generating {} training batches", click.train_batches);
         std::fs::create_dir_all(data)
             .with_context(|| format!("cannot create {}", data.display()))?;
         // Invalidate the marker first, in case writing the data is interrupted.
@@ -104,11 +105,12 @@ pub(super) fn measure(
     Report::new(&training, &epochs).context("no training run completed")
 }
 
-pub(super) fn properties(report: &Report) -> Vec<(&str, String)> {
+/// Returns the labeled lines that present `report` as a table.
+pub fn properties(report: &Report) -> Vec<(&str, String)> {
     vec![
         (
             "Workload",
-            format!("{} ({} tables, depth {})", report.workload, report.tables, report.depth),
+            format!("{} (tables: {}, depth {})", report.workload, report.tables, report.depth),
         ),
         (
             "Samples",

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::cli::{self, Connection, Exit};
 use crate::commands::job;
-use crate::output::{self, Format, bytes};
+use crate::output::{self, Format, bytes, plural};
 
 /// Default timeout for a checkpoint to complete.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -117,7 +117,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     output::properties(format, &created, |created| {
         let mut lines = vec![("Checkpoint", created.checkpoint.clone())];
         if created.builds_on > 0 {
-            lines.push(("Depends on", format!("{} checkpoints", created.builds_on)));
+            lines.push(("Depends on", plural(created.builds_on, "checkpoint")));
         }
         if let (Some(size), Some(seconds)) = (created.bytes, created.seconds) {
             lines.push(("Size", bytes(size)));

@@ -5,7 +5,7 @@ use downpour_checkpoint::Error;
 use downpour_checkpoint::name::CheckpointName;
 
 use super::{open, parse_name};
-use crate::cli::{Exit, not_found};
+use crate::cli::Exit;
 use crate::output::{self, Format};
 
 #[derive(Debug, clap::Args)]
@@ -46,7 +46,11 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         (Some(name), _) => {
             let name = parse_name(name)?;
             match catalog.delete(&args.job, &name).await {
-                Err(Error::Missing(_)) => bail!(not_found("checkpoint", name.as_str())),
+                Err(Error::Missing(_)) => bail!(
+                    "checkpoint \"{name}\" not found; run `psctl checkpoint list {}` to see \
+                     what exists",
+                    args.from
+                ),
                 deleted => deleted?,
             }
             vec![name]
@@ -56,7 +60,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
             catalog.prune(&args.job, keep, &[]).await?.deleted
         }
     };
-    deleted.iter().for_each(|name| tell!("deleted {name}"));
+    deleted.iter().for_each(|name| print_status!("deleted {name}"));
     match format {
         Format::Json => {
             output::json(&deleted.iter().map(CheckpointName::as_str).collect::<Vec<_>>())

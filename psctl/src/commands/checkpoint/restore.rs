@@ -102,7 +102,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     // Replacing a job is irreversible, so verify the entire checkpoint first.
     if replaced.is_some() {
         if !args.yes {
-            tell!(
+            print_status!(
                 "Job {job_name:?} already exists. Replacing it discards all training since \
                  checkpoint {checkpoint}."
             );
@@ -169,13 +169,16 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
             super::report_retry(bar, &mut last_reported, &problem);
         }
         if Instant::now() > deadline {
-            bail!("timed out with {loaded} of {shards} shards loaded after {:?}", args.within);
+            bail!(
+                "timed out with {loaded} of {shards} shards loaded after {}",
+                humantime::format_duration(args.within)
+            );
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     };
     let schedule = job.checkpoints.as_ref().and_then(|checkpoints| checkpoints.schedule.as_ref());
     if schedule.is_none_or(|schedule| !schedule.is_enabled()) {
-        tell!("the job has no checkpoint schedule; see `psctl checkpoint schedule --help`");
+        print_status!("the job has no checkpoint schedule; see `psctl checkpoint schedule --help`");
     }
     let restored = RestoreResult {
         job: args.name.unwrap_or(args.selector.job),

@@ -7,7 +7,7 @@ use downpour_proto::v1;
 
 use crate::cli::{self, Connection, Exit};
 use crate::commands::job;
-use crate::output::{self, Change, Format};
+use crate::output::{self, Change, Format, plural};
 
 #[derive(Debug, clap::Args)]
 #[command(arg = cli::noop_yes_flag(), after_help = "\
@@ -69,12 +69,12 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     } else if args.by_workers {
         "will use its workers' checkpoint schedule once the next worker starts".into()
     } else {
-        let time = args.every.map(|every| format!("{every:?}"));
-        let steps = args.every_steps.map(|steps| format!("{steps} steps"));
+        let time = args.every.map(|every| humantime::format_duration(every).to_string());
+        let steps = args.every_steps.map(|steps| plural(steps, "step"));
         let every: Vec<String> = time.into_iter().chain(steps).collect();
         format!("is checkpointed every {}", every.join(" or "))
     };
-    tell!("job {} {outcome}", args.job);
+    print_status!("job {} {outcome}", args.job);
     let change = Change {
         noun: "job",
         name: args.job,

@@ -36,7 +36,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     match format {
         Format::Json => output::json(&summary),
         Format::Table => {
-            tell!("the checkpoint is intact");
+            print_status!("the checkpoint is intact");
             output::line(&table(Summary::TITLES, std::iter::once(summary.cells())))
         }
     }

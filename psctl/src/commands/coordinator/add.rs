@@ -6,15 +6,15 @@ use downpour_client::Coordinators;
 use downpour_proto::v1;
 use tokio::time::{Instant, sleep};
 
-use crate::cli::{self, Connection, Exit};
-use crate::model::Cluster;
+use crate::cli::{self, Confirm, Connection, Exit};
 use crate::output::{self, Change, Format};
+use crate::view::Cluster;
 
 /// Interval between status polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, clap::Args)]
-#[command(arg = cli::noop_yes_flag(), after_help = "\
+#[command(after_help = "\
 Examples:
   psctl coordinator add 4=host-d:7070
   psctl coordinator add host-d:7070              # use the next free ID
@@ -31,9 +31,8 @@ pub(crate) struct Args {
     /// Address at which the other coordinators reach it, optionally with a never-used ID
     #[arg(value_name = "[ID=]HOST:PORT", value_parser = parse)]
     member: (u64, String),
-    /// Check whether the coordinator can be added without adding it
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    confirm: Confirm,
     /// How long to wait for the coordinator to become a voter
     #[arg(long, value_name = "TIME", default_value = "1m", value_parser = humantime::parse_duration)]
     wait: Duration,
@@ -58,9 +57,10 @@ fn parse(text: &str) -> Result<(u64, String), String> {
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let coordinators = args.connection.coordinators()?;
     let (id, address) = args.member;
-    let request = v1::AddCoordinatorRequest { id, address: address.clone(), dry_run: args.dry_run };
+    let request =
+        v1::AddCoordinatorRequest { id, address: address.clone(), dry_run: args.confirm.dry_run };
     let v1::AddCoordinatorResponse { id, added } = coordinators.add_coordinator(request).await?;
-    let text = match (added, args.dry_run) {
+    let text = match (added, args.confirm.dry_run) {
         (false, _) => format!("coordinator {id} is already a member at {address}"),
         (true, true) => format!("{address} would be added as coordinator {id}"),
         (true, false) => format!(
@@ -70,15 +70,21 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
             coordinators.addresses().join(",")
         ),
     };
-    tell!("{text}");
-    if !args.dry_run && !args.no_wait {
+    print_status!("{text}");
+    if !args.confirm.dry_run && !args.no_wait {
         wait(&coordinators, id, args.wait).await?;
-        tell!("coordinator {id} is now a voter");
+        print_status!("coordinator {id} is now a voter");
     }
     let name = id.to_string();
     output::changed(
         format,
-        &Change { noun: "coordinator", name, verb: "add", changed: added, dry_run: args.dry_run },
+        &Change {
+            noun: "coordinator",
+            name,
+            verb: "add",
+            changed: added,
+            dry_run: args.confirm.dry_run,
+        },
     )
 }
 

@@ -2,7 +2,7 @@
 
 use downpour_proto::v1;
 
-use crate::cli::Connection;
+use crate::cli::{Confirm, Connection};
 use crate::output::{self, Change, Format};
 use crate::plan;
 
@@ -19,25 +19,21 @@ pub(crate) struct Args {
     /// Coordinator ID
     #[arg(value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     id: u64,
-    /// Do not prompt for confirmation
-    #[arg(long, short)]
-    yes: bool,
-    /// Check whether the coordinator can be removed without removing it
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    confirm: Confirm,
     #[command(flatten)]
     connection: Connection,
 }
 
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let coordinators = args.connection.coordinators()?;
-    let Args { id, dry_run, yes, .. } = args;
+    let Args { id, confirm: Confirm { dry_run, yes }, .. } = args;
     if !dry_run && !yes {
         plan::confirm_prompt(&format!("Permanently remove coordinator {id}?"))?;
     }
     let request = v1::RemoveCoordinatorRequest { id, dry_run };
     let changed = coordinators.remove_coordinator(request).await?;
-    tell!(
+    print_status!(
         "coordinator {id} {}",
         match (changed, dry_run) {
             (false, _) => "was already removed",

@@ -2,12 +2,12 @@
 
 use anyhow::Context as _;
 
-use crate::cli::{self, Connection, Exit};
-use crate::model::Cluster;
+use crate::cli::{Confirm, Connection, Exit};
 use crate::output::{self, Change, Format};
+use crate::view::Cluster;
 
 #[derive(Debug, clap::Args)]
-#[command(arg = cli::noop_yes_flag(), after_help = "\
+#[command(after_help = "\
 Examples:
   psctl coordinator transfer-leader  # choose the most up-to-date voter
   psctl coordinator transfer-leader 2
@@ -18,9 +18,8 @@ pub(crate) struct Args {
     /// ID of the new leader [default: the most up-to-date voter]
     #[arg(value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
-    /// Show which coordinator would become the leader without transferring
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    confirm: Confirm,
     #[command(flatten)]
     connection: Connection,
 }
@@ -30,7 +29,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let cluster: Cluster = coordinators.cluster().await?.into();
     let leader = cluster.coordinators.iter().find(|member| member.leader);
     let from = leader.context("the coordinators have no leader")?.id;
-    let Args { to, dry_run, .. } = args;
+    let Args { to, confirm: Confirm { dry_run, .. }, .. } = args;
     let is_eligible = |id: &u64| {
         let mut members = cluster.coordinators.iter();
         members.any(|member| member.id == *id && !member.learner && member.reachable)
@@ -45,7 +44,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         output::changed(format, &change)
     };
     if to == Some(from) {
-        tell!("coordinator {from} is already the leader");
+        print_status!("coordinator {from} is already the leader");
         return print_change(from, false);
     }
     if dry_run {
@@ -54,11 +53,11 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         let next = others.max_by_key(|one| (one.matched, one.id)).map(|one| one.id);
         let next =
             to.or(next).context("cannot transfer leadership: no other voter is reachable")?;
-        tell!("coordinator {next} would replace coordinator {from} as the leader");
+        print_status!("coordinator {next} would replace coordinator {from} as the leader");
         return print_change(next, true);
     }
     let new_leader = coordinators.transfer_leader(from, to.unwrap_or(0)).await?;
-    tell!("coordinator {new_leader} is now the leader");
+    print_status!("coordinator {new_leader} is now the leader");
     print_change(new_leader, true)?;
     match to.filter(|&to| to != new_leader) {
         None => Ok(()),

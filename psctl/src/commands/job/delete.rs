@@ -4,10 +4,10 @@ use anyhow::Context as _;
 use downpour_client::{Coordinators, Error};
 use downpour_core::id::JobId;
 
-use crate::cli::Connection;
-use crate::model::Job;
-use crate::output::{self, Change, Format, count};
+use crate::cli::{Confirm, Connection};
+use crate::output::{self, Change, Format, count, plural};
 use crate::plan;
+use crate::view::Job;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -20,12 +20,8 @@ Exit status: 0 success, 1 failure, 2 usage error.")]
 pub(crate) struct Args {
     /// Job name
     name: String,
-    /// Do not prompt for confirmation
-    #[arg(long, short)]
-    yes: bool,
-    /// Show what would be deleted without deleting it
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    confirm: Confirm,
     #[command(flatten)]
     connection: Connection,
 }
@@ -34,15 +30,15 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let coordinators = args.connection.coordinators()?;
     let cluster = coordinators.cluster().await?.into();
     let job = super::find(&cluster, &args.name)?;
-    if args.dry_run {
+    if args.confirm.dry_run {
         return output::properties(format, job, |job| vec![("Would delete", describe(job))]);
     }
-    tell!("{}", describe(job));
-    if !args.yes {
+    print_status!("{}", describe(job));
+    if !args.confirm.yes {
         confirm(&job.name)?;
     }
     coordinators.delete_job(JobId(job.job)).await?;
-    tell!("deleted");
+    print_status!("deleted");
     let change =
         Change { noun: "job", name: args.name, verb: "delete", changed: true, dry_run: false };
     output::changed(format, &change)
@@ -68,17 +64,19 @@ pub(crate) fn with_cleanup<T>(
     if let (Err(_), Err(cleanup_error)) = (&result, &deleted) {
         // Only the first error is returned, so print this one: the user still has to delete the
         // job.
-        tell!("psctl: {cleanup_error:#}");
+        print_status!("psctl: {cleanup_error:#}");
     }
     result.and_then(|result| deleted.map(|()| result))
 }
 
 fn describe(job: &Job) -> String {
     let Job { name, shards, sessions, .. } = job;
-    let variables = job.variables.len();
     format!(
-        "job {name}: {shards} shards with {} rows, {variables} variables, {sessions} open sessions",
-        count(job.rows)
+        "job {name}: {} with {}, {}, {}",
+        plural(shards, "shard"),
+        plural(count(job.rows), "row"),
+        plural(job.variables.len(), "variable"),
+        plural(sessions, "open session")
     )
 }
 

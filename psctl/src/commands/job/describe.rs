@@ -1,8 +1,8 @@
 //! `psctl job describe`
 
 use crate::cli::Connection;
-use crate::model::{DataProgress, Job, Variable};
 use crate::output::{self, Format, Row, table};
+use crate::view::{DataProgress, Job, Variable};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

@@ -2,8 +2,8 @@
 
 use downpour_core::id::JobId;
 
-use crate::cli::TargetArgs;
-use crate::output::{self, Change, Format};
+use crate::cli::{Confirm, TargetArgs};
+use crate::output::{self, Change, Format, plural};
 
 pub(crate) const PAUSE_HELP: &str = "\
 Examples:
@@ -22,7 +22,7 @@ Examples:
 Exit status: 0 success or not paused, 1 failure, 2 usage error.";
 
 pub(crate) async fn run(args: TargetArgs, paused: bool, format: Format) -> anyhow::Result<()> {
-    let TargetArgs { name, dry_run, connection } = args;
+    let TargetArgs { name, confirm: Confirm { dry_run, .. }, connection } = args;
     let coordinators = connection.coordinators()?;
     let cluster = coordinators.cluster().await?.into();
     let job = super::find(&cluster, &name)?;
@@ -31,20 +31,18 @@ pub(crate) async fn run(args: TargetArgs, paused: bool, format: Format) -> anyho
         false => coordinators.pause_job(JobId(job.job), paused).await?,
     };
     let workers = cluster.workers.iter().filter(|one| one.job == name && one.kind == "worker");
-    let workers = workers.count();
-    tell!(
+    let workers = plural(workers.count(), "worker");
+    print_status!(
         "job {name} {}",
         match (changed, dry_run, paused) {
             (false, _, true) => "is already paused".to_owned(),
             (false, _, false) => "is not paused".to_owned(),
-            (true, true, true) => format!("would be paused ({workers} workers)"),
-            (true, true, false) => format!("would be resumed ({workers} workers)"),
+            (true, true, true) => format!("would be paused ({workers})"),
+            (true, true, false) => format!("would be resumed ({workers})"),
             (true, false, true) => {
-                format!(
-                    "is paused; {workers} workers will wait after finishing their in-flight steps"
-                )
+                format!("is paused; {workers} will wait once in-flight steps finish")
             }
-            (true, false, false) => format!("was resumed ({workers} workers)"),
+            (true, false, false) => format!("was resumed ({workers})"),
         }
     );
     let verb = if paused { "pause" } else { "resume" };

@@ -5,11 +5,11 @@ use downpour_core::id::{JobId, VariableId};
 use downpour_core::protocol::consistency::{Consistency, Mode};
 use serde::Serialize;
 
-use crate::cli::{self, Connection, Exit};
+use crate::cli::{Confirm, Connection, Exit};
 use crate::output::{self, Format};
 
 #[derive(Debug, clap::Args)]
-#[command(arg = cli::noop_yes_flag(), after_help = "\
+#[command(after_help = "\
 Examples:
   psctl job set-consistency ctr 'ssp(4)'               # at most 4 steps ahead of the slowest worker
   psctl job set-consistency ctr 'sync(1)'              # synchronous, with one backup worker
@@ -26,9 +26,8 @@ pub(crate) struct Args {
     /// Change the mode of this variable only
     #[arg(long, value_name = "NAME")]
     variable: Option<String>,
-    /// Show what would change without changing it
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    confirm: Confirm,
     #[command(flatten)]
     connection: Connection,
 }
@@ -78,7 +77,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         was: view.consistency.with_names(name),
         becomes: desired.with_names(name),
         changed: desired != view.consistency,
-        dry_run: args.dry_run,
+        dry_run: args.confirm.dry_run,
     };
     if change.changed && !change.dry_run {
         apply(&coordinators, view.job, &desired, args.variable.is_some(), &view.consistency)

@@ -8,6 +8,7 @@ use toml::{Table, Value};
 
 use super::Args;
 use crate::cli::Exit;
+use crate::output::plural;
 
 /// The binary that trains and evaluates.
 pub(super) const BINARY: &str = "downpour-worker";
@@ -23,6 +24,8 @@ pub(super) struct Plan {
     pub(super) model: String,
     /// Arguments for `evaluate`, if there is test data.
     pub(super) evaluation: Option<Vec<String>>,
+    /// A warning if the replica count was reduced to the number of servers.
+    pub(super) replica_warning: Option<String>,
     /// Arguments for `train`.
     train: Vec<String>,
     /// The `--config` file without its `test` key, which would make every worker evaluate. `None`
@@ -52,6 +55,20 @@ impl Plan {
         if train.value("--replicas")?.is_none() && !file.contains_key("replicas") {
             train.push("--replicas", &args.replicas.to_string());
         }
+        // The coordinators reject a job that has more replicas than there are servers.
+        let replicas = match train.value("--replicas")? {
+            Some(value) => value.parse().ok(),
+            None => file.get("replicas").and_then(Value::as_integer),
+        };
+        let excess = replicas.filter(|&replicas| replicas > i64::from(args.servers));
+        if excess.is_some() {
+            train.remove("--replicas")?;
+            train.push("--replicas", &args.servers.to_string());
+        }
+        let replica_warning = excess.map(|replicas| {
+            let actual = plural(args.servers, "replica");
+            format!("using {actual} per shard, because {replicas} replicas need {replicas} servers")
+        });
         let text = |name: &str| match file.get(name)? {
             Value::Array(all) => all.first()?.as_str().map(str::to_owned),
             value => value.as_str().map(str::to_owned),
@@ -74,20 +91,9 @@ impl Plan {
             dataset: dataset.unwrap_or_else(|| "unnamed".into()),
             model: model.unwrap_or_else(|| "default".into()),
             evaluation: evaluates.then_some(evaluation.0),
+            replica_warning,
             train: train.0,
             config: in_file.then_some(file),
-        })
-    }
-
-    /// Returns a warning if there are fewer servers than requested replicas.
-    pub(super) fn replica_warning(&self, servers: u16) -> Option<String> {
-        let replicas = ArgList(self.train.clone()).value("--replicas").ok()??;
-        let too_few_servers = replicas.parse::<u16>().ok()? > servers;
-        too_few_servers.then(|| {
-            format!(
-                "--replicas {replicas} needs {replicas} servers; with --servers {servers}, \
-                 shards stay under-replicated until more servers are added"
-            )
         })
     }
 
@@ -263,7 +269,23 @@ mod tests {
             ("-- train --replicas 3", true),
         ] {
             let plan = plan(line).expect("valid");
-            assert_eq!(plan.replica_warning(2).is_some(), too_few_servers, "{line}");
+            assert_eq!(plan.replica_warning.is_some(), too_few_servers, "{line}");
+        }
+    }
+
+    #[test]
+    fn replicas_are_reduced_to_the_number_of_servers() {
+        let config = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(&config, "replicas = 3").expect("written");
+        let from_file = format!("-- train --config {}", config.path().display());
+        for line in ["-- train", "--replicas 3 -- train", "-- train --replicas=2", &from_file] {
+            let plan = plan(&format!("--servers 1 {line} --test t.csv")).expect("valid");
+            for args in [&plan.train, plan.evaluation.as_ref().expect("test files")] {
+                let replicas = ArgList(args.clone()).value("--replicas").expect("valid");
+                assert_eq!(replicas.as_deref(), Some("1"), "{line}");
+            }
+            let warning = plan.replica_warning.expect("a warning");
+            assert!(warning.starts_with("using 1 replica per shard"), "{warning}");
         }
     }
 

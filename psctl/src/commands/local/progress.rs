@@ -107,7 +107,7 @@ impl Progress {
 
     fn print_lines(&mut self) {
         for worker in &self.workers {
-            tell!("{}  {}", worker.name, worker.message(self.samples_per_s()));
+            print_status!("{}  {}", worker.name, worker.message(self.samples_per_s()));
         }
         self.last_lines = Instant::now();
     }
@@ -160,7 +160,7 @@ impl Worker {
     /// Prints new startup messages and reads new metrics. Returns true if there was progress.
     fn read_new(&mut self) -> bool {
         for line in self.startup_messages() {
-            self.bar.suspend(|| tell!("{}  {line}", self.name));
+            self.bar.suspend(|| print_status!("{}  {line}", self.name));
         }
         let lines = self.metrics.lines();
         let latest = lines.lines().rev().find_map(|line| serde_json::from_str(line).ok());

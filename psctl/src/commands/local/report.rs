@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::TrainingTotals;
 use super::plan::Plan;
-use crate::output::{self, Format, count};
+use crate::output::{self, Format, count, plural};
 
 /// The output of `downpour-worker evaluate`: metric values by name.
 pub(super) type Evaluation = serde_json::Map<String, serde_json::Value>;
@@ -73,10 +73,10 @@ pub(super) fn print(format: Format, report: &Report) -> anyhow::Result<()> {
             (
                 "cluster",
                 format!(
-                    "{} workers ({}), {} servers",
-                    report.workers,
+                    "{} ({}), {}",
+                    plural(report.workers, "worker"),
                     report.mode.as_deref().unwrap_or("mode unknown"),
-                    report.servers
+                    plural(report.servers, "server")
                 ),
             ),
             ("samples", count(report.samples)),

@@ -3,7 +3,7 @@
 use downpour_core::cluster::view::Admission;
 use downpour_core::id::NodeId;
 
-use crate::cli::TargetArgs;
+use crate::cli::{Confirm, TargetArgs};
 use crate::output::{self, Change, Format};
 
 pub(crate) const CORDON_HELP: &str = "\
@@ -25,7 +25,7 @@ This also cancels a drain that is in progress.
 Exit status: 0 success or already open, 1 failure, 2 usage error.";
 
 pub(crate) async fn run(args: TargetArgs, cordon: bool, format: Format) -> anyhow::Result<()> {
-    let TargetArgs { name, dry_run, connection } = args;
+    let TargetArgs { name, confirm: Confirm { dry_run, .. }, connection } = args;
     let coordinators = connection.coordinators()?;
     let cluster = connection.cluster().await?;
     let node = super::find(&cluster, &name)?;
@@ -40,12 +40,12 @@ pub(crate) async fn run(args: TargetArgs, cordon: bool, format: Format) -> anyho
     };
     let changed = node.admission != state;
     if !changed {
-        tell!("{name} is already {state}");
+        print_status!("{name} is already {state}");
     } else if dry_run {
-        tell!("{name} would be {verb}ed");
+        print_status!("{name} would be {verb}ed");
     } else {
         coordinators.admit_node(NodeId(node.node), admission).await?;
-        tell!("{name} accepts {effect}");
+        print_status!("{name} accepts {effect}");
     }
     output::changed(format, &Change { noun: "node", name, verb, changed, dry_run })
 }

@@ -3,8 +3,8 @@
 use serde::Serialize;
 
 use crate::cli::Connection;
-use crate::model::{Node, Shard};
 use crate::output::{self, Format, Row, bytes, table};
+use crate::view::{Node, Shard};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

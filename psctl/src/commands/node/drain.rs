@@ -4,7 +4,7 @@ use downpour_core::cluster::view::Admission;
 use downpour_core::id::NodeId;
 
 use crate::cli::{Connection, Exit};
-use crate::output::{Format, count};
+use crate::output::{Format, count, plural};
 use crate::plan::{self, Options, Plan};
 
 #[derive(Debug, clap::Args)]
@@ -33,17 +33,17 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let plan = Plan::new(&coordinators.cluster().await?, planned, &[]).drained();
     let warning = (plan.stuck > 0).then(|| {
         format!(
-            "{} replicas cannot be moved yet: each needs an open server with free capacity and \
+            "{} cannot be moved yet: each needs an open server with free capacity and \
              no replica of the same shard",
-            count(plan.stuck.into())
+            plural(count(plan.stuck.into()), "replica")
         )
     });
-    if args.options.dry_run {
+    if args.options.confirm.dry_run {
         plan.print(format)?;
         return warning.map_or(Ok(()), |warning| Err(Exit::Condition(warning).into()));
     }
     plan.announce();
-    warning.iter().for_each(|warning| tell!("{warning}"));
+    warning.iter().for_each(|warning| print_status!("{warning}"));
     plan.confirm(&args.options)?;
     coordinators.admit_node(node, Admission::Draining).await?;
     if !args.options.no_wait {

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use downpour_client::{Error, RejectionKind};
 use downpour_core::id::NodeId;
 
-use crate::cli::Connection;
-use crate::output::{self, Change, Format};
+use crate::cli::{Confirm, Connection};
+use crate::output::{self, Change, Format, plural};
 use crate::plan;
 
 #[derive(Debug, clap::Args)]
@@ -21,12 +21,8 @@ Exit status: 0 success, 1 rejected or failed, 2 usage error.")]
 pub(crate) struct Args {
     /// Server name
     name: String,
-    /// Do not prompt for confirmation
-    #[arg(long, short)]
-    yes: bool,
-    /// Check whether the server can be removed without removing it
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    confirm: Confirm,
     #[command(flatten)]
     connection: Connection,
 }
@@ -39,12 +35,17 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let cluster = args.connection.cluster().await?;
     let node = super::find(&cluster, &args.name)?;
     let hosted = cluster.shards.iter().filter(|shard| shard.in_sync.contains(&args.name)).count();
-    if args.dry_run {
-        anyhow::ensure!(hosted == 0, "{} still hosts {hosted} replicas; drain it first", args.name);
+    if args.confirm.dry_run {
+        anyhow::ensure!(
+            hosted == 0,
+            "{} still hosts {}; drain it first",
+            args.name,
+            plural(hosted, "replica")
+        );
         anyhow::ensure!(!node.alive, "{} is still alive; stop its process first", args.name);
-        tell!("{} would be removed", args.name);
+        print_status!("{} would be removed", args.name);
     } else {
-        if !args.yes {
+        if !args.confirm.yes {
             plan::confirm_prompt(&format!("Remove {} from the cluster?", args.name))?;
         }
         let deadline = Instant::now() + DETECTION_TIMEOUT;
@@ -58,8 +59,8 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
                 removed => break removed?,
             }
         }
-        tell!("removed");
+        print_status!("removed");
     }
-    let Args { name, dry_run, .. } = args;
+    let Args { name, confirm: Confirm { dry_run, .. }, .. } = args;
     output::changed(format, &Change { noun: "node", name, verb: "remove", changed: true, dry_run })
 }

@@ -6,9 +6,9 @@ use downpour_proto::v1;
 use serde::Serialize;
 
 use crate::cli::Exit;
-use crate::model::{Cluster, Node};
-use crate::output::{self, Format, count};
+use crate::output::{self, Format, count, plural};
 use crate::plan::Plan;
+use crate::view::{Cluster, Node};
 
 /// The changes needed to reach the desired number of servers. The lists hold server names.
 #[derive(Debug, Default, Serialize)]
@@ -56,7 +56,7 @@ impl Change {
         };
         let stays = |node: &Node| current.contains(&node.name) && target.contains(&node.name);
         for name in named(&|node| node.admission == "cordoned" && stays(node)) {
-            tell!(
+            print_status!(
                 "{name} is cordoned and accepts no replicas; run `psctl node uncordon {name}` to \
                  change that"
             );
@@ -66,7 +66,7 @@ impl Change {
         for name in
             named(&|node| !desired.own_drains && node.admission == "draining" && stays(node))
         {
-            tell!(
+            print_status!(
                 "{name} is being drained; unless its pod is stopping, run `psctl node uncordon \
                  {name}` to cancel"
             );
@@ -112,9 +112,9 @@ impl Change {
         change.plan = if change.drain.is_empty() { plan } else { plan.drained() };
         if change.plan.stuck > 0 {
             return Err(Exit::Condition(format!(
-                "{} replicas cannot be placed: each needs a remaining open server with free \
+                "{} cannot be placed: each needs a remaining open server with free \
                  capacity and no replica of the same shard",
-                count(change.plan.stuck.into())
+                plural(count(change.plan.stuck.into()), "replica")
             ))
             .into());
         }
@@ -134,7 +134,8 @@ impl Change {
     }
 
     pub(super) fn text(&self) -> String {
-        let mut text = format!("scaling from {} to {} servers", self.servers, self.wanted);
+        let mut text =
+            format!("scaling from {} to {}", self.servers, plural(self.wanted, "server"));
         for (names, action) in [
             (&self.start, "will be started"),
             (&self.drain, "will be drained, stopped and removed"),

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use downpour_client::Coordinators;
-use downpour_psctl::local::control::ControlClient;
 
 use super::Args;
 use super::change::{Change, DesiredState};
 use super::stateful_set::StatefulSet;
 use crate::cli::Exit;
+use crate::local::control::ControlClient;
 
 /// Timeout for a response from `psctl local`. It exceeds the start and stop timeouts that
 /// `psctl local` enforces.
@@ -70,7 +70,7 @@ impl ProcessManager {
             Self::Local(client) => {
                 for name in &change.drain {
                     client.stop(name)?;
-                    tell!("stopped {name}");
+                    print_status!("stopped {name}");
                 }
                 for name in &change.start {
                     let started = client.start()?.name;
@@ -78,7 +78,7 @@ impl ProcessManager {
                         started == *name,
                         "expected to start {name}, but {started} was started"
                     );
-                    tell!("started {name}");
+                    print_status!("started {name}");
                 }
             }
             Self::StatefulSet(set) if change.servers != change.wanted => {

@@ -5,8 +5,8 @@ use downpour_core::id::Lsn;
 use serde::Serialize;
 
 use crate::cli::Connection;
-use crate::model::{LostPushes, Shard};
 use crate::output::{self, Format, bytes, count};
+use crate::view::{LostPushes, Shard};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

@@ -52,7 +52,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         Ok((cluster, placements))
     };
     let (mut cluster, mut placements) = fetch().await?;
-    if args.options.dry_run {
+    if args.options.confirm.dry_run {
         while let Err(error) = coordinators.check_placements(placements.clone()).await {
             // A move in progress may have advanced, so retry if the placement has changed.
             let before = std::mem::take(&mut placements);
@@ -64,7 +64,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     }
     let planned = v1::PlanPlacementResponse { placements, ..Default::default() };
     let plan = Plan::new(&cluster, planned, &[]);
-    if args.options.dry_run {
+    if args.options.confirm.dry_run {
         return plan.print(format);
     }
     if plan.is_empty() {
@@ -102,7 +102,7 @@ fn placement(
     };
     let placing = match &args.to {
         None if route.moving.is_none() => {
-            tell!("nothing to do: shard {} has no move in progress", args.shard);
+            print_status!("nothing to do: shard {} has no move in progress", args.shard);
             return Ok(None);
         }
         None => Placing::Cancel(true),
@@ -118,7 +118,7 @@ fn placement(
                 return Err(Exit::Condition(problem.into()).into());
             }
             if at_destination {
-                tell!("nothing to do: the replica is already on the destination server");
+                print_status!("nothing to do: the replica is already on the destination server");
                 return Ok(None);
             }
             if has_replica && from != primary {

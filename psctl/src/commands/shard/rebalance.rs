@@ -40,11 +40,11 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let planned = coordinators.plan_placement(job).await?;
     let cluster = coordinators.cluster().await?;
     let plan = Plan::new(&cluster, planned, &[]);
-    if args.options.dry_run {
+    if args.options.confirm.dry_run {
         return plan.print(format);
     }
     if plan.is_empty() {
-        tell!("nothing to do: the load is already balanced");
+        print_status!("nothing to do: the load is already balanced");
         return plan.print_result(format);
     }
     plan.announce();

@@ -2,10 +2,10 @@
 
 use downpour_core::id::{JobId, SessionId};
 
-use crate::cli::{Connection, Exit};
-use crate::model::{Cluster, Worker};
+use crate::cli::{Confirm, Connection, Exit};
 use crate::output::{self, Change, Format};
 use crate::plan;
+use crate::view::{Cluster, Worker};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -24,12 +24,8 @@ pub(crate) struct Args {
     /// Search only this job's sessions
     #[arg(long, value_name = "NAME")]
     job: Option<String>,
-    /// Do not prompt for confirmation
-    #[arg(long, short)]
-    yes: bool,
-    /// Show which session would be closed without closing it
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    confirm: Confirm,
     #[command(flatten)]
     connection: Connection,
 }
@@ -45,17 +41,17 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         name: session.to_string(),
         verb: "evict",
         changed,
-        dry_run: args.dry_run,
+        dry_run: args.confirm.dry_run,
     };
-    if args.dry_run {
-        tell!("{description} would be evicted");
+    if args.confirm.dry_run {
+        print_status!("{description} would be evicted");
         return output::changed(format, &change(true));
     }
-    if !args.yes {
+    if !args.confirm.yes {
         plan::confirm_prompt(&format!("Evict {description}?"))?;
     }
     let evicted = coordinators.evict_session(JobId(id), SessionId(*session)).await?;
-    tell!(
+    print_status!(
         "{description} {}",
         if evicted { "was evicted" } else { "had already closed its session" }
     );

@@ -3,12 +3,12 @@
 use std::io::Read as _;
 
 use anyhow::{Context as _, ensure};
+use downpour_bench::dedup::HashSet;
+use downpour_bench::peer::{DensePeer, SparsePeer, Worker};
+use downpour_bench::protocol::{Command, Inbox};
 use downpour_client::SharedFloats;
 
-use super::{DensePeer, SparsePeer, Worker};
-use crate::baseline::{Connection, PULL_DENSE, PULL_ROWS, PUSH_DENSE, PUSH_ROWS};
-use crate::dedup::HashSet;
-use crate::protocol::{Command, Inbox};
+use super::{Connection, PULL_DENSE, PULL_ROWS, PUSH_DENSE, PUSH_ROWS};
 
 /// One connection to the baseline server.
 pub(crate) struct Baseline {

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::AtomicU64;
 
-use crate::workload::{LEARNING_RATE, Optimizer};
+use downpour_bench::workload::{LEARNING_RATE, Optimizer};
 
 /// Prefetch distance, in rows.
 const PREFETCH_DISTANCE: usize = 16;

@@ -12,20 +12,21 @@
 //! for row operations and by the floats for pushes. The response is the floats for a pull, or one
 //! byte once a push is applied.
 
+mod client;
 mod server;
 mod table;
-
-pub(crate) use server::serve;
 
 use std::io::{IoSlice, Read as _, Write as _};
 use std::net::TcpStream;
 
 use anyhow::{Context as _, ensure};
+use downpour_bench::System;
+use downpour_bench::child::Child;
+use downpour_bench::clock;
+use downpour_bench::protocol::{BaselineConfig, Inbox, Peer, Role};
+use downpour_bench::worker;
 
-use crate::System;
-use crate::child::Child;
-use crate::clock;
-use crate::protocol::{BaselineConfig, Peer, Role};
+use client::Baseline;
 
 /// Reads rows.
 pub(crate) const PULL_ROWS: u32 = 0;
@@ -35,6 +36,21 @@ pub(crate) const PUSH_ROWS: u32 = 1;
 pub(crate) const PULL_DENSE: u32 = 2;
 /// Updates the dense tensor.
 pub(crate) const PUSH_DENSE: u32 = 3;
+
+/// Executes the role of a child process, including the roles that involve the baseline server.
+pub(crate) fn run_role(role: Role, inbox: &mut Inbox) -> anyhow::Result<()> {
+    match role {
+        Role::Baseline(config) => server::serve(config, inbox),
+        Role::Sparse { peer: Peer::Baseline { address }, workload, worker } => {
+            let peer = Baseline::connect(&address, workload.dim as usize)?;
+            worker::sparse::run(peer, &workload, worker, inbox)
+        }
+        Role::Dense { peer: Peer::Baseline { address }, workload } => {
+            worker::dense::run(Baseline::connect(&address, 0)?, workload, inbox)
+        }
+        role => worker::run_on_cluster(role, inbox),
+    }
+}
 
 /// The client side of a connection to a baseline server.
 pub(crate) struct Connection {
@@ -79,7 +95,7 @@ impl Connection {
 }
 
 /// A baseline server and its backups, running as child processes.
-pub struct Server {
+pub(crate) struct Server {
     /// The replication chain. Workers connect to the last process, and each process forwards to the
     /// one before it.
     children: Vec<Child>,
@@ -93,7 +109,7 @@ impl Server {
     ///
     /// # Errors
     /// Fails if the row dimension is not a multiple of 4 or a process does not start.
-    pub fn start(
+    pub(crate) fn start(
         config: BaselineConfig,
         backups: usize,
         check: impl FnMut() -> anyhow::Result<()> + 'static,

@@ -5,11 +5,11 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use anyhow::{Context as _, ensure};
+use downpour_bench::protocol::{BaselineConfig, Inbox, Response, respond};
+use downpour_bench::workload::LEARNING_RATE;
 
 use super::table::{QUAD, Table};
 use super::{Connection, PULL_DENSE, PULL_ROWS, PUSH_DENSE, PUSH_ROWS};
-use crate::protocol::{BaselineConfig, Inbox, Response, respond};
-use crate::workload::LEARNING_RATE;
 
 /// Number of dense gradient floats read from the socket at a time.
 const CHUNK_FLOATS: usize = 65_536;

@@ -6,17 +6,20 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use bytes::BytesMut;
+use downpour_bench::statistics::Spread;
 use downpour_core::hash::mix64;
 use downpour_core::routing::shard_of;
 use downpour_proto::tensor::{KEY_BYTES, Keys};
+use downpour_ps::resident_bytes;
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::baseline::Baseline;
-use super::report::{Measurement, Rate};
-use super::stores::{DashMapStore, Indexed, Inline, ProductionStore, Store, StoreConfig};
+use super::report::Measurement;
+use super::store::Store;
 use super::{Args, Ids, Variant};
-use crate::storage::arena::Arena;
-use crate::storage::memory::resident_bytes;
+use crate::value_name;
 
 /// The default shard count of a job.
 pub(super) const SHARDS: usize = 64;
@@ -24,32 +27,15 @@ pub(super) const SHARDS: usize = 64;
 const GROWTH_KEYS: usize = 256;
 const ROUTING_SALT: u64 = 7;
 
-/// Measures one variant in this process.
+/// Measures the variant that `args` selects.
 pub(super) fn measure(args: &Args) -> anyhow::Result<Measurement> {
-    let config = StoreConfig { dim: args.dim as usize, optimizer: args.optimizer() };
+    let (dim, optimizer) = (args.dim as usize, args.optimizer());
     if args.variant == Variant::WinnerSmallPages {
         rustix::thread::disable_transparent_huge_pages(true)
             .context("cannot disable transparent huge pages")?;
     }
-    match args.variant {
-        Variant::All | Variant::Winner | Variant::WinnerSmallPages => {
-            measure_store(args, config, &ProductionStore::new(config))
-        }
-        Variant::Dashmap => measure_store(args, config, &DashMapStore::new(config)),
-        Variant::Hashbrown => measure_store(args, config, &Indexed::<Inline, false>::new(config)),
-        Variant::HashbrownPrefetch => {
-            measure_store(args, config, &Indexed::<Inline, true>::new(config))
-        }
-        Variant::HashbrownPool => measure_store(args, config, &Indexed::<Arena, true>::new(config)),
-    }
-}
-
-fn measure_store(
-    args: &Args,
-    config: StoreConfig,
-    store: &dyn Store,
-) -> anyhow::Result<Measurement> {
-    let floats = config.dim + config.optimizer.state_width(config.dim);
+    let store = &Store::new(dim, optimizer);
+    let floats = dim + optimizer.state_width(dim);
     let before = resident_bytes()?;
     let growth = fill(args, store);
     let row_bytes = (resident_bytes()? as f64 - before as f64) / f64::from(args.rows);
@@ -63,11 +49,11 @@ fn measure_store(
     let mut rate = || {
         let seconds = samples.next().unwrap_or_default();
         let rows = f64::from(args.batch) * f64::from(args.batches);
-        Rate::from_samples(seconds.into_iter().map(|seconds| rows / seconds).collect())
+        Spread::of(seconds.into_iter().map(|seconds| rows / seconds)).unwrap_or_default()
     };
     let (gather, lookups, scatter, updates) = (rate(), rate(), rate(), rate());
     Ok(Measurement {
-        variant: args.variant.name(),
+        variant: value_name(&args.variant),
         lookup_share: lookups.median / gather.median,
         update_share: updates.median / scatter.median,
         gather_rows_s: gather,
@@ -100,7 +86,7 @@ struct Growth {
 }
 
 /// Creates all rows with single-shard pushes of [`GROWTH_KEYS`] keys, timing each push.
-fn fill(args: &Args, store: &dyn Store) -> Growth {
+fn fill(args: &Args, store: &Store) -> Growth {
     let gradients = gradients(GROWTH_KEYS * args.dim as usize);
     let mut waiting: Vec<Vec<u64>> = (0..SHARDS).map(|_| Vec::with_capacity(GROWTH_KEYS)).collect();
     let mut raw = Vec::with_capacity(GROWTH_KEYS * KEY_BYTES);
@@ -153,13 +139,13 @@ struct Batch {
 }
 
 impl Batch {
-    fn new(args: &Args, random: &mut impl FnMut() -> u64) -> Self {
+    fn new(args: &Args, random: &mut SplitMix64) -> Self {
         let rows = u64::from(args.rows);
         let mut ids = HashSet::with_capacity(args.batch as usize);
         while ids.len() < args.batch as usize {
-            let unit = (random() >> 11) as f64 / (1u64 << 53) as f64;
+            let unit = (random.next_u64() >> 11) as f64 / (1u64 << 53) as f64;
             ids.insert(match args.ids {
-                Ids::Uniform => random() % rows,
+                Ids::Uniform => random.next_u64() % rows,
                 Ids::Zipf => {
                     // Sample by inverting the integral of 1/x, then scatter the hot IDs across the
                     // rows.
@@ -191,7 +177,7 @@ impl Batch {
 
 /// Returns the CPU seconds of each repeat for gather, lookups, scatter and updates, averaged over
 /// the threads.
-fn run_threads(args: &Args, store: &dyn Store) -> Vec<Vec<f64>> {
+fn run_threads(args: &Args, store: &Store) -> Vec<Vec<f64>> {
     let barrier = Barrier::new(args.threads as usize);
     let per_thread: Vec<[Vec<f64>; 4]> = std::thread::scope(|scope| {
         let spawn = |thread| {
@@ -213,13 +199,9 @@ fn run_threads(args: &Args, store: &dyn Store) -> Vec<Vec<f64>> {
         .collect()
 }
 
-fn run_thread(args: &Args, store: &dyn Store, thread: u32, barrier: &Barrier) -> [Vec<f64>; 4] {
+fn run_thread(args: &Args, store: &Store, thread: u32, barrier: &Barrier) -> [Vec<f64>; 4] {
     let dim = args.dim as usize;
-    let mut state = mix64(args.seed ^ mix64(u64::from(thread) + 1));
-    let mut random = || {
-        state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        mix64(state)
-    };
+    let mut random = SplitMix64::seed_from_u64(mix64(args.seed ^ mix64(u64::from(thread) + 1)));
     let batches: Vec<Batch> = (0..args.batches).map(|_| Batch::new(args, &mut random)).collect();
     let mut baseline = Baseline::new(args.rows as usize, dim);
     let gradients = gradients(args.batch as usize * dim);

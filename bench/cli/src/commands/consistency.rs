@@ -1,4 +1,4 @@
-//! `psctl bench consistency`.
+//! `downpour-bench consistency`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,16 +6,17 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use downpour_bench::System as _;
-use downpour_bench::consistency::{self, Problem, Report, RunConfig, Stalls};
-use downpour_bench::plot::{Line, Plot};
 use downpour_core::model::optimizer::Scaling;
 use downpour_core::protocol::consistency::Consistency;
+use downpour_psctl::bench::target::{Target, not_interrupted};
+use downpour_psctl::cli::Exit;
 use downpour_psctl::local::Interrupt;
+use downpour_psctl::output::{self, Format, Row};
 use serde::Serialize;
 
-use super::target::{Target, not_interrupted};
-use crate::cli::Exit;
-use crate::output::{self, Format, Row};
+use crate::consistency::{self, Problem, Report, RunConfig, Stalls};
+use crate::plot::{Line, Plot};
+use crate::value_name;
 
 /// Compare consistency modes with workers of different speeds.
 ///
@@ -24,10 +25,10 @@ use crate::output::{self, Format, Row};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  psctl bench consistency --local                                   # no stragglers
-  psctl bench consistency --local --stalls rotating --duration 16s  # workers stall in turn
-  psctl bench consistency --local --stalls rotating --step 200ms --duration 24s --modes 'async,ssp(0),ssp(1),ssp(2),ssp(4),ssp(8),ssp(16),sync' --idle-svg docs/consistency/idle.svg
-  psctl bench consistency --local --problem clicks --svg docs/consistency")]
+  downpour-bench consistency --local                                   # no stragglers
+  downpour-bench consistency --local --stalls rotating --duration 16s  # workers stall in turn
+  downpour-bench consistency --local --stalls rotating --modes 'ssp(0),ssp(4)' --idle-svg idle.svg
+  downpour-bench consistency --local --problem clicks --svg charts")]
 pub(crate) struct Args {
     #[command(flatten)]
     target: Target,
@@ -128,7 +129,7 @@ impl Row for Mode {
     }
 }
 
-pub(super) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
+pub(crate) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
     for mode in &args.modes {
         mode.parse::<Consistency>().map_err(|error| Exit::Usage(error.to_string()))?;
     }
@@ -138,7 +139,7 @@ pub(super) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
         let mut reports = Vec::new();
         for mode in &args.modes {
             cluster.check()?;
-            tell!("{mode}: {:?}", args.duration);
+            print_status!("{mode}: training for {}", humantime::format_duration(args.duration));
             let training = runtime.block_on(async {
                 let (peer, config) = (cluster.peer(), args.run_config(mode));
                 tokio::select! {
@@ -155,7 +156,7 @@ pub(super) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
         draw(dir, args, &reports)?;
     }
     if let Some(path) = &args.idle_svg {
-        let pattern = format!("{:?}", args.stalls).to_lowercase();
+        let pattern = value_name(&args.stalls);
         save(path, &idle(&pattern, &reports))?;
     }
     output::list(format, &reports)
@@ -200,8 +201,8 @@ impl Args {
 /// Writes charts of the loss against time and against samples.
 fn draw(dir: &Path, args: &Args, modes: &[Mode]) -> anyhow::Result<()> {
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    let pattern = format!("{:?}", args.stalls).to_lowercase();
-    let problem = format!("{:?}", args.problem).to_lowercase();
+    let pattern = value_name(&args.stalls);
+    let problem = value_name(&args.problem);
     let lines = |x: fn(&consistency::Evaluation) -> f64| {
         let line = |mode: &Mode| Line {
             name: mode.0.mode.clone(),
@@ -231,8 +232,8 @@ fn draw(dir: &Path, args: &Args, modes: &[Mode]) -> anyhow::Result<()> {
 }
 
 fn save(path: &Path, plot: &Plot) -> anyhow::Result<()> {
-    fs::write(path, plot.svg()).with_context(|| format!("cannot write {}", path.display()))?;
-    tell!("wrote {}", path.display());
+    fs::write(path, plot.svg()?).with_context(|| format!("cannot write {}", path.display()))?;
+    print_status!("wrote {}", path.display());
     Ok(())
 }
 

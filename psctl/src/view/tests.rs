@@ -1,8 +1,11 @@
 use downpour_core::id::VariableId;
-use downpour_core::protocol::consistency::Mode;
+use downpour_core::protocol::consistency::{Consistency, Mode};
+use downpour_proto::v1;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::*;
+use crate::output::Row as _;
 
 fn server(node: u32) -> v1::ServerRef {
     v1::ServerRef { node, incarnation: u64::from(node) + 10 }

@@ -1,18 +1,18 @@
-//! `psctl bench all`.
+//! `downpour-bench all`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
 use downpour_bench::{System, dense, sparse};
+use downpour_psctl::bench::target::Target;
+use downpour_psctl::bench::{require_correct, train};
+use downpour_psctl::cli::Exit;
 use downpour_psctl::local::Interrupt;
+use downpour_psctl::output::{self, Format};
 use serde::Serialize;
 
 use super::baseline::{self, DENSE_STEPS, Report, StandardWorkload, Workload};
-use super::target::Target;
-use super::{require_correct, train};
-use crate::cli::Exit;
-use crate::output::{self, Format};
 
 /// Run the standard workloads and compare Downpour with the baseline.
 ///
@@ -21,10 +21,10 @@ use crate::output::{self, Format};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  psctl bench all --local
-  psctl bench all --local --quick -o json
-  psctl bench all --local --workload S-16 D --repeats 9
-  psctl bench all --local --workload S-16 S2-16 --replicas 2  # compare with a plain relay
+  downpour-bench all --local
+  downpour-bench all --local --quick -o json
+  downpour-bench all --local --workload S-16 D --repeats 9
+  downpour-bench all --local --workload S-16 S2-16 --replicas 2  # compare with a plain relay
 
 Exits with status 1 if Downpour returns a wrong value.")]
 pub(crate) struct Args {
@@ -32,13 +32,13 @@ pub(crate) struct Args {
     /// replica
     #[arg(long, required = true)]
     local: bool,
-    /// Directory with the Downpour binaries [default: the directory of psctl]
+    /// Directory with the Downpour binaries [default: the directory of this program]
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
     /// Workloads to run
     #[arg(long, value_enum, value_name = "NAME", num_args = 1.., default_values_t = Workload::ALL)]
     workload: Vec<Workload>,
-    /// Also run the training benchmark (workload E), which needs downpour-worker and has no
+    /// Also run the training benchmark (workload E), which needs downpour-bench-worker and has no
     /// baseline
     #[arg(long)]
     train: bool,
@@ -132,7 +132,7 @@ impl Comparison {
     }
 }
 
-pub(super) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
+pub(crate) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
     let interrupt = Interrupt::on_signals().context("cannot install signal handlers")?;
     let repeats = if args.quick { QUICK_REPEATS } else { args.repeats };
     if args.replicas > 1 && args.workload.contains(&Workload::D) {

@@ -1,15 +1,16 @@
-//! `psctl bench baseline`.
+//! `downpour-bench baseline`.
 
 use anyhow::Context as _;
 use downpour_bench::protocol::BaselineConfig;
 use downpour_bench::workload::{Dense, Sparse};
-use downpour_bench::{baseline, dense, sparse, train};
+use downpour_bench::{dense, sparse, train};
 use downpour_core::model::spec::BLOCK_FLOATS_DEFAULT;
+use downpour_psctl::bench::target::not_interrupted;
 use downpour_psctl::local::Interrupt;
+use downpour_psctl::output::{self, Format};
 use serde::Serialize;
 
-use super::target::not_interrupted;
-use crate::output::{self, Format};
+use crate::baseline;
 
 /// Tensor size of the standard dense workload, in megabytes.
 const DENSE_MB: u32 = 100;
@@ -24,8 +25,8 @@ pub(super) const DENSE_STEPS: usize = 5;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  psctl bench baseline
-  psctl bench baseline S-16 D --repeats 3 -o json")]
+  downpour-bench baseline
+  downpour-bench baseline S-16 D --repeats 3 -o json")]
 pub(crate) struct Args {
     /// Workloads to run
     #[arg(value_enum, value_name = "WORKLOAD", default_values_t = Workload::ALL)]
@@ -102,7 +103,7 @@ pub(super) enum Report {
     Train(train::Report),
 }
 
-pub(super) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
+pub(crate) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
     let interrupt = Interrupt::on_signals().context("cannot install signal handlers")?;
     let mut reports = Vec::new();
     for workload in &args.workloads {
@@ -127,9 +128,9 @@ pub(super) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
     }
     for report in &reports {
         output::properties(format, report, |report| match report {
-            Report::Sparse(report) => super::sparse::properties(report),
-            Report::Dense(report) => super::dense::properties(report),
-            Report::Train(report) => super::train::properties(report),
+            Report::Sparse(report) => downpour_psctl::bench::sparse::properties(report),
+            Report::Dense(report) => downpour_psctl::bench::dense::properties(report),
+            Report::Train(report) => downpour_psctl::bench::train::properties(report),
         })?;
         output::line("")?;
     }

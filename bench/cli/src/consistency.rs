@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use downpour_bench::protocol::Peer;
+use downpour_bench::random::{Zipf, normals, uniform};
 use downpour_client::{
     Clock, Coordinators, DenseCache, DenseTensor, Job, Pulled, PushBatch, RowGradients, Session,
     SessionOptions, TableRows,
@@ -25,9 +27,6 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::protocol::Peer;
-use crate::random::{Zipf, normals, uniform};
-
 /// Number of intervals between loss evaluations in one run.
 const EVALUATIONS: u32 = 40;
 /// Number of samples that each loss evaluation averages over.
@@ -36,7 +35,7 @@ const SAMPLES: u64 = 2_000;
 /// Straggler pattern: which workers are slow, and when.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Stalls {
+pub(crate) enum Stalls {
     /// No stragglers.
     None,
     /// The workers take turns being `factor` times slower.
@@ -89,7 +88,7 @@ impl Stalls {
 /// The learning problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Problem {
+pub(crate) enum Problem {
     /// Least squares. The target is a sum of embedding rows and weighted numeric features, plus
     /// noise. The optimal loss is known, so the distance to it can be reported.
     Squares,
@@ -230,69 +229,69 @@ fn sigmoid(x: f64) -> f64 {
 
 /// Configuration of one training run.
 #[derive(Clone, Debug)]
-pub struct RunConfig {
+pub(crate) struct RunConfig {
     /// The learning problem.
-    pub problem: Problem,
+    pub(crate) problem: Problem,
     /// Consistency mode, in the text format of [`Consistency`].
-    pub mode: String,
+    pub(crate) mode: String,
     /// Straggler pattern.
-    pub stalls: Stalls,
+    pub(crate) stalls: Stalls,
     /// Number of workers.
-    pub workers: usize,
+    pub(crate) workers: usize,
     /// Batch size, in samples.
-    pub batch: usize,
+    pub(crate) batch: usize,
     /// Simulated compute time per step.
-    pub step: Duration,
+    pub(crate) step: Duration,
     /// Duration of the run.
-    pub duration: Duration,
+    pub(crate) duration: Duration,
     /// Multiplier for the problem's default learning rate.
-    pub lr_multiplier: f32,
+    pub(crate) lr_multiplier: f32,
     /// How the learning rate is scaled by staleness.
-    pub scaling: Scaling,
+    pub(crate) scaling: Scaling,
 }
 
 /// Results of one training run.
 #[derive(Clone, Debug, Serialize)]
-pub struct Report {
+pub(crate) struct Report {
     /// The learning problem.
-    pub problem: Problem,
+    pub(crate) problem: Problem,
     /// Consistency mode.
-    pub mode: String,
+    pub(crate) mode: String,
     /// Straggler pattern.
-    pub stalls: Stalls,
+    pub(crate) stalls: Stalls,
     /// Completed steps per worker.
-    pub steps: Vec<u64>,
+    pub(crate) steps: Vec<u64>,
     /// Steps per worker that were dropped because they missed their round.
-    pub dropped: Vec<u64>,
+    pub(crate) dropped: Vec<u64>,
     /// Throughput in steps per second, excluding dropped steps.
-    pub steps_s: f64,
+    pub(crate) steps_s: f64,
     /// Upper bound on steps per second: no waiting, and no time spent in pulls or pushes.
-    pub steps_s_max: f64,
+    pub(crate) steps_s_max: f64,
     /// Fraction of time that workers spent waiting for each other.
-    pub idle: f64,
+    pub(crate) idle: f64,
     /// Mean number of steps by which a worker led the slowest worker when it started a step.
-    pub ahead_mean: f64,
+    pub(crate) ahead_mean: f64,
     /// Maximum number of steps by which a worker led the slowest worker.
-    pub ahead_max: u64,
+    pub(crate) ahead_max: u64,
     /// Mean staleness in clocks, as measured by the shards: how far the fastest worker advanced
     /// between the pull and the push of a step.
-    pub stale_clocks: f64,
+    pub(crate) stale_clocks: f64,
     /// Loss of the hidden model, the best that can be reached.
-    pub optimum: f64,
+    pub(crate) optimum: f64,
     /// Loss over time.
     #[serde(rename = "looks")]
-    pub evaluations: Vec<Evaluation>,
+    pub(crate) evaluations: Vec<Evaluation>,
 }
 
 /// The loss at one point of a run.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Evaluation {
+pub(crate) struct Evaluation {
     /// Seconds since the start of the run.
-    pub seconds: f64,
+    pub(crate) seconds: f64,
     /// Samples trained so far, excluding dropped steps.
-    pub samples: u64,
+    pub(crate) samples: u64,
     /// Mean loss on held-out samples.
-    pub loss: f64,
+    pub(crate) loss: f64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -310,9 +309,9 @@ struct WorkerStats {
 ///
 /// # Errors
 /// Fails if `peer` is not a cluster, the mode is invalid, or a cluster request fails.
-pub async fn train(peer: &Peer, config: &RunConfig) -> anyhow::Result<Report> {
+pub(crate) async fn train(peer: &Peer, config: &RunConfig) -> anyhow::Result<Report> {
     let Peer::Cluster { coordinators, job, shards, replicas, transport } = peer else {
-        bail!("this benchmark needs a cluster, but the target is {peer:?}");
+        bail!("this benchmark needs a cluster, not the baseline server");
     };
     let coordinators = Coordinators::parse(coordinators)?;
     let (shards, replicas) = (*shards, *replicas);
