@@ -8,12 +8,22 @@ use std::process::Command;
 use crate::cli::{Bench, Output};
 use crate::{Result, libtorch, process};
 
-/// The packages of a cluster. `psctl local` looks for the other binaries in its own directory.
-const PACKAGES: [&str; 3] = ["downpour-coordinator", "downpour-ps", "downpour-psctl"];
-/// The worker package, which needs LibTorch.
-const WORKER: &str = "downpour";
-const CHAOS: &str = "downpour-chaos-tests";
-const DATA: &str = "downpour-data";
+/// A package and one of its binaries.
+type Binary = (&'static str, &'static str);
+
+/// The binaries of a cluster. `psctl local` looks for the others in its own directory.
+const CLUSTER: [Binary; 3] = [
+    ("downpour-coordinator", "downpour-coordinator"),
+    ("downpour-ps", "downpour-ps"),
+    ("downpour-psctl", "psctl"),
+];
+/// The package that needs LibTorch.
+const TORCH_PACKAGE: &str = "downpour";
+const WORKER: Binary = (TORCH_PACKAGE, "downpour-worker");
+const BENCH_WORKER: Binary = (TORCH_PACKAGE, "downpour-bench-worker");
+const GENERATOR: Binary = ("downpour-data", "downpour-gen");
+const BENCH: Binary = ("downpour-bench-cli", "downpour-bench");
+const CHAOS: Binary = ("downpour-chaos-tests", "downpour-chaos");
 
 /// The `psctl` arguments of the demo. Paths are relative to the repository root.
 const DEMO: &str = "local --coordinators 3 --servers 2 --workers 2 --replicas 2 -- \
@@ -30,7 +40,7 @@ pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {
          \x20 disk      up to 3 GB in .cache/ and target/\n\
          \x20 time      on 2 cores, 6 to 13 min to compile (first run only) and 15 s to train"
     );
-    let mut psctl = psctl(root, "demo", true)?;
+    let mut psctl = build(root, "demo", &[WORKER, GENERATOR], "psctl")?;
     if output == Output::Json {
         psctl.args(["-o", "json"]);
     }
@@ -38,12 +48,13 @@ pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {
 }
 
 pub(crate) fn train(root: &Path, args: &[OsString]) -> Result<()> {
-    process::exec(psctl(root, "demo", true)?.arg("local").args(args))
+    process::exec(build(root, "demo", &[WORKER, GENERATOR], "psctl")?.arg("local").args(args))
 }
 
 /// Uses release binaries, because the results are published.
 pub(crate) fn bench(root: &Path, bench: Bench) -> Result<()> {
-    let mut psctl = psctl(root, "release", bench.train)?;
+    let binaries: &[Binary] = if bench.train { &[BENCH, BENCH_WORKER] } else { &[BENCH] };
+    let mut psctl = build(root, "release", binaries, "psctl")?;
     if bench.output == Output::Json {
         psctl.args(["-o", "json"]);
     }
@@ -55,33 +66,21 @@ pub(crate) fn bench(root: &Path, bench: Bench) -> Result<()> {
 /// Uses release binaries, so that timing matches production.
 pub(crate) fn chaos(root: &Path, args: &[OsString]) -> Result<()> {
     let needs_worker = args.iter().any(|arg| arg == "workers" || arg == "--scenario=workers");
-    if needs_worker {
-        libtorch::ensure(root)?;
-    }
-    let training = [DATA, WORKER].into_iter().filter(|_| needs_worker);
-    let packages = PACKAGES.iter().copied().chain([CHAOS]).chain(training);
-    process::exec(build(root, "release", packages, "downpour-chaos")?.args(args))
+    let binaries: &[Binary] =
+        if needs_worker { &[CHAOS, GENERATOR, BENCH_WORKER] } else { &[CHAOS] };
+    process::exec(build(root, "release", binaries, "downpour-chaos")?.args(args))
 }
 
-fn psctl(root: &Path, profile: &str, with_worker: bool) -> Result<Command> {
-    if with_worker {
+/// Builds the binaries of a cluster and `extra`, and returns a command that runs `program`.
+fn build(root: &Path, profile: &str, extra: &[Binary], program: &str) -> Result<Command> {
+    let (packages, names): (Vec<_>, Vec<_>) = CLUSTER.iter().chain(extra).copied().unzip();
+    if packages.contains(&TORCH_PACKAGE) {
         libtorch::ensure(root)?;
     }
-    let packages = PACKAGES.iter().copied().chain(with_worker.then_some(WORKER));
-    build(root, profile, packages, "psctl")
-}
-
-/// Builds `packages` and returns a command that runs `program`.
-fn build<'a>(
-    root: &Path,
-    profile: &str,
-    packages: impl Iterator<Item = &'a str>,
-    program: &str,
-) -> Result<Command> {
-    let packages: Vec<&str> = packages.collect();
-    eprintln!("Building {}", packages.join(", "));
-    let packages = packages.iter().flat_map(|package| ["--package", package]);
+    eprintln!("Building {}", names.join(", "));
     let mut cargo = process::cargo(root);
-    process::run(cargo.args(["build", "--locked", "--bins", "--profile", profile]).args(packages))?;
+    cargo.args(["build", "--locked", "--profile", profile]);
+    cargo.args(packages.iter().flat_map(|package| ["--package", package]));
+    process::run(cargo.args(names.iter().flat_map(|name| ["--bin", name])))?;
     Ok(process::command(root, process::binaries(profile)?.join(program)))
 }
