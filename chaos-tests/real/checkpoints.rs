@@ -144,8 +144,8 @@ fn job_saved_under_load_restores_on_a_resized_cluster() -> Result<()> {
     let damaged = ["checkpoint", "restore", &uri, NAME, "--as", "damaged", "--checkpoint", &last];
     let rejected = psctl(Some(&coordinators), &damaged)?;
     let error = String::from_utf8_lossy(&rejected.stderr);
-    ensure!(!rejected.status.success() && error.contains("its checksum is"), "{error}");
-    ensure!(error.contains(&last) && error.contains("takes an older one"), "{error}");
+    ensure!(!rejected.status.success() && error.contains("corrupt: checksum is"), "{error}");
+    ensure!(error.contains(&last) && error.contains("Restore an older checkpoint"), "{error}");
     check_fallback_is_reported(&uri, &file, &loaded)?;
 
     // After a new full checkpoint, nothing depends on the old ones.
@@ -179,7 +179,7 @@ fn check_base_is_retained(uri: &str, chain: [&str; 2]) -> Result<()> {
 
 #[test]
 fn new_cluster_restores_from_a_bucket() {
-    with_bucket("new_cluster_restores_from_a_bucket", || {
+    with_bucket("checkpoints::new_cluster_restores_from_a_bucket", || {
         through_a_bucket().expect("servers, coordinators and psctl can reach the bucket");
     });
 }

@@ -18,7 +18,15 @@ use crate::{
 /// network I/O.
 ///
 /// All calls in this crate block the calling thread. Calls from inside an async runtime fail with
-/// [`Error::InsideRuntime`].
+/// [`EngineError::InsideRuntime`](crate::EngineError::InsideRuntime).
+///
+/// # Example
+///
+/// ```no_run
+/// let cluster = downpour::Cluster::connect("10.0.0.1:7070,10.0.0.2:7070")?;
+/// let job = cluster.job("ctr").replicas(2).open()?;
+/// # Ok::<(), downpour::Error>(())
+/// ```
 #[derive(Clone)]
 pub struct Cluster {
     inner: engine::Cluster,
@@ -45,7 +53,10 @@ impl Cluster {
     ///
     /// Waits up to `timeout` for the coordinators and, when a job is created, for one live server
     /// per replica.
-    pub fn connect_within(coordinators: &str, timeout: Duration) -> Result<Self> {
+    ///
+    /// # Errors
+    /// Fails as [`Cluster::connect`] does.
+    pub fn connect_timeout(coordinators: &str, timeout: Duration) -> Result<Self> {
         Ok(Self { inner: engine::Cluster::connect_timeout(coordinators, timeout, STOP.clone())? })
     }
 
@@ -98,6 +109,23 @@ impl JobBuilder {
 
 /// A handle to a job that this process has joined. It is cheap to clone, and all clones share one
 /// session.
+///
+/// # Example
+///
+/// ```no_run
+/// use downpour::{Adam, Cluster, Table};
+/// use tch::{Device, nn};
+///
+/// let job = Cluster::connect("127.0.0.1:7070")?.job("ctr").open()?;
+/// let items = job.table("item", Table::dim(16))?;
+/// let vars = nn::VarStore::new(Device::Cpu);
+/// let net = nn::linear(vars.root(), 16, 1, Default::default());
+/// job.dense("net", &vars, Adam::lr(1e-3))?;
+///
+/// let embeddings = job.rows(&items, &[items.key("42"), items.key("43")])?; // [2, 16]
+/// job.finish()?;
+/// # Ok::<(), downpour::Error>(())
+/// ```
 #[derive(Clone)]
 pub struct Job {
     pub(crate) inner: engine::Job,
@@ -207,6 +235,9 @@ impl Job {
 
     /// Pulls the current embeddings of `keys` outside of a step. Returns a CPU tensor of shape
     /// `[keys.len(), dim]` that does not track gradients.
+    ///
+    /// # Errors
+    /// Fails if the pull does not complete within [`JobBuilder::deadline`].
     pub fn rows(&self, table: &TableHandle, keys: &[u64]) -> Result<tch::Tensor> {
         let (rows, gather) = self.inner.rows(table, keys)?;
         let leaf = Leaf::new(rows.keys, rows.values, table.dim(), tch::Device::Cpu, false)?;
