@@ -457,7 +457,11 @@ pub(crate) async fn wait_drained(
                     "all shards have moved off {name}; waiting for it to drop its replicas"
                 ),
                 left => {
-                    print_status!("{} of {} replicas remaining on {name}", count(left), count(most));
+                    print_status!(
+                        "{} of {} replicas remaining on {name}",
+                        count(left),
+                        count(most)
+                    );
                 }
             }
             if !stuck.is_empty() && Instant::now() + wait_timeout > deadline + PROGRESS_INTERVAL {

@@ -3,7 +3,7 @@
 
 #![deny(unsafe_code)]
 
-#[macro_use(tell)]
+#[macro_use(print_status)]
 extern crate downpour_psctl;
 
 use std::process::ExitCode;
