@@ -22,7 +22,7 @@ const HANG: &str = "hang";
 const ONE_EVICTED: &str = "one evicted";
 const ALL_EVICTED: &str = "all evicted";
 
-/// Not a test: the entry point of the fake binaries, run by the scripts that [`Fixture::new`] writes.
+/// Not a test: the entry point of the fake binaries, run by the scripts of [`Fixture::new`].
 #[test]
 #[ignore = "helper process for the other tests"]
 fn stand_in() {
