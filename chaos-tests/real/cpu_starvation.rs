@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use downpour_chaos_tests::cluster::{DEADLINE, TestCluster};
-use downpour_core::id::Epoch;
+use downpour_core::id::PrimaryEpoch;
 use downpour_probe::{Probe, Tally};
 
 const JOB: &str = "busy";
@@ -45,7 +45,7 @@ fn cpu_starved_servers_are_not_marked_dead() -> Result<()> {
 struct Liveness {
     /// The incarnation of each server, and whether it is considered alive.
     incarnations: Vec<(u64, bool)>,
-    epochs: Vec<Epoch>,
+    epochs: Vec<PrimaryEpoch>,
 }
 
 fn liveness(cluster: &TestCluster) -> Result<Liveness> {

@@ -4,6 +4,7 @@
 use anyhow::{Result, ensure};
 use downpour_chaos_tests::cluster::{DEADLINE, Setup, TestCluster};
 use downpour_probe::{Probe, wait_for};
+use downpour_psctl::local::{Process, stop_all};
 
 /// Nothing listens here. A proxy that forwards to it acts like a stale DNS answer.
 const STALE_ADDRESS: &str = "127.0.0.1:1";
@@ -55,6 +56,21 @@ fn rolling_restart_with_stale_addresses_loses_nothing() -> Result<()> {
         };
         cluster.runtime.block_on(wait_for("two replicas of every shard", DEADLINE, replicated))?;
         (0..2).try_for_each(|server| wait_for_readiness(cluster, server, "ready"))
+    })?;
+    cluster.verify_exactly_once(probe)?;
+    cluster.discard();
+    Ok(())
+}
+
+#[test]
+fn servers_that_stop_together_save_their_shards() -> Result<()> {
+    let store = tempfile::tempdir()?;
+    let (mut cluster, mut probe) =
+        start(2, &format!("file://{}", store.path().display()), "50000")?;
+    cluster.push_during(&mut probe, |cluster| {
+        let errors = stop_all(cluster.processes.servers.iter_mut(), DEADLINE);
+        ensure!(errors.is_empty(), "{errors:?}");
+        Ok(cluster.processes.servers.iter_mut().try_for_each(Process::start)?)
     })?;
     cluster.verify_exactly_once(probe)?;
     cluster.discard();

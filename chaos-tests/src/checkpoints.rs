@@ -98,7 +98,7 @@ mod tests {
 
     use downpour_checkpoint::manifest::ShardEntry;
     use downpour_checkpoint::name::CheckpointName;
-    use downpour_core::id::{Epoch, Lsn};
+    use downpour_core::id::{Lsn, PrimaryEpoch};
     use downpour_core::protocol::consistency::Consistency;
     use downpour_core::protocol::dedup::ClosedSessions;
 
@@ -110,7 +110,7 @@ mod tests {
         let uri = format!("file://{}", dir.path().display());
         let catalog = Catalog::new(Store::open(&uri, Access::Write).expect("open the store"));
         let file = ShardEntry {
-            lsn: Lsn::new(Epoch(1), 1),
+            lsn: Lsn::new(PrimaryEpoch(1), 1),
             newer_than: Lsn::ZERO,
             attempt: 1,
             bytes: 1,

@@ -192,7 +192,7 @@ fn busiest(view: &JobView, load: impl Fn(ShardId) -> f64) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use downpour_core::id::{Epoch, Incarnation, JobId, ServerRef};
+    use downpour_core::id::{Incarnation, JobId, PrimaryEpoch, ServerRef};
     use downpour_core::routing::ShardRoute;
 
     use super::*;
@@ -201,7 +201,7 @@ mod tests {
         let route = |node| {
             let primary = ServerRef { node: NodeId(node), incarnation: Incarnation(1) };
             ShardRoute {
-                epoch: Epoch(1),
+                epoch: PrimaryEpoch(1),
                 set_version: 1,
                 primary: Some(primary),
                 in_sync: vec![primary],

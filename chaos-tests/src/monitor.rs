@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use downpour_client::Coordinators;
 use downpour_core::cluster::view::JobView;
-use downpour_core::id::Epoch;
+use downpour_core::id::PrimaryEpoch;
 use downpour_core::routing::Move;
 use downpour_proto::v1;
 use tokio::task::JoinHandle;
@@ -19,7 +19,7 @@ const INTERVAL: Duration = Duration::from_millis(50);
 pub struct Observations {
     /// The coordinator leader of each Raft term that had one.
     leaders: BTreeMap<u64, u64>,
-    epochs: Vec<Epoch>,
+    epochs: Vec<PrimaryEpoch>,
     /// Number of primary changes.
     pub promotions: u64,
     /// Number of times a shard's primary epoch was lower than previously observed.
@@ -62,7 +62,7 @@ impl Observations {
     }
 
     fn observe_job(&mut self, view: &JobView) {
-        self.epochs.resize(view.shards.len(), Epoch(1));
+        self.epochs.resize(view.shards.len(), PrimaryEpoch(1));
         for (known, route) in self.epochs.iter_mut().zip(&view.shards) {
             self.promotions += route.epoch.0.saturating_sub(known.0);
             self.epochs_regressed += u64::from(route.epoch < *known);
@@ -145,7 +145,7 @@ mod tests {
 
     fn view(epochs: [u64; 2]) -> JobView {
         let route = |epoch| ShardRoute {
-            epoch: Epoch(epoch),
+            epoch: PrimaryEpoch(epoch),
             set_version: 1,
             primary: None,
             in_sync: Vec::new(),

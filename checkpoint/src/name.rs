@@ -134,7 +134,7 @@ pub fn shard_object(shard: ShardId, lsn: Lsn, attempt: u32) -> String {
 
 #[cfg(test)]
 mod tests {
-    use downpour_core::id::Epoch;
+    use downpour_core::id::PrimaryEpoch;
     use proptest::prelude::*;
 
     use super::*;
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn file_name_has_shard_epoch_position_and_attempt() {
-        let name = shard_object(ShardId(3), Lsn::new(Epoch(2), 157), 1);
+        let name = shard_object(ShardId(3), Lsn::new(PrimaryEpoch(2), 157), 1);
         assert_eq!(name, "shard-00003.e2.n157.a1.safetensors");
     }
 

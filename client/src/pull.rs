@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use downpour_core::id::{Epoch, JobId, Lsn, ServerRef, VariableId};
+use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, VariableId};
 use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::v1::{self, pull_part_response::Result as PartResult};
 use futures::StreamExt;
@@ -222,7 +222,7 @@ impl Puller {
                 Some(PartResult::Redirect(redirect)) => {
                     let primary = redirect.primary.map(ServerRef::try_from).transpose();
                     let primary = primary.map_err(|invalid| protocol_error(invalid.to_string()))?;
-                    redirects.push((shard, Epoch(redirect.epoch), primary));
+                    redirects.push((shard, PrimaryEpoch(redirect.epoch), primary));
                     format!("not the primary in epoch {}", part.epoch)
                 }
                 Some(PartResult::Retry(retry)) => retry_reason(retry.reason()).into(),
@@ -325,7 +325,7 @@ mod tests {
         assert_eq!(left_after(|_, _, _| {}), (0, vec![5.0; 64]));
         let left = left_after(|puller, message, _| {
             let part = &message.parts[0];
-            let higher = Epoch(part.epoch.0 + 1);
+            let higher = PrimaryEpoch(part.epoch.0 + 1);
             puller.watched.update(|state| state.apply_redirect(part.shard, higher, None));
         });
         assert_eq!(left, (2, vec![0.0; 64]));
@@ -340,7 +340,7 @@ mod tests {
             if shard == ShardId(1) {
                 reply.parts[0].result = Some(PartResult::Redirect(elsewhere));
             }
-            assert_eq!(puller.watched.current().route(shard).epoch, Epoch(1));
+            assert_eq!(puller.watched.current().route(shard).epoch, PrimaryEpoch(1));
         });
         assert_eq!(left.0, 1);
         assert!(left.1.contains(&5.0) && left.1.contains(&0.0));

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use downpour_core::id::{Epoch, Lsn, ShardId, VariableId};
+use downpour_core::id::{Lsn, PrimaryEpoch, ShardId, VariableId};
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -32,7 +32,7 @@ pub struct RolledBack {
     /// The shard that was rolled back.
     pub shard: ShardId,
     /// The primary epoch in which the shard resumed.
-    pub epoch: Epoch,
+    pub epoch: PrimaryEpoch,
     /// The sequence number of the session's first lost push to this shard.
     pub first: u64,
     /// The sequence number of the last lost push.

@@ -43,7 +43,7 @@ id!(
 );
 id!(
     /// The term of one primary of a shard, counted from 1.
-    Epoch(u64)
+    PrimaryEpoch(u64)
 );
 
 /// One incarnation of a server. Primaries and in-sync sets are expressed in these.
@@ -79,19 +79,19 @@ impl Lsn {
     /// The position before a shard's first record.
     pub const ZERO: Lsn = Lsn(0);
     /// The highest epoch that an LSN can encode.
-    pub const EPOCH_MAX: Epoch = Epoch((1 << (64 - LSN_COUNT_BITS)) - 1);
+    pub const EPOCH_MAX: PrimaryEpoch = PrimaryEpoch((1 << (64 - LSN_COUNT_BITS)) - 1);
 
     /// Returns the LSN of record `count` in `epoch`.
     #[must_use]
-    pub fn new(epoch: Epoch, count: u64) -> Lsn {
+    pub fn new(epoch: PrimaryEpoch, count: u64) -> Lsn {
         debug_assert!(epoch <= Lsn::EPOCH_MAX && count >> LSN_COUNT_BITS == 0);
         Lsn(epoch.0 << LSN_COUNT_BITS | count)
     }
 
     /// Returns the primary epoch of the record.
     #[must_use]
-    pub fn epoch(self) -> Epoch {
-        Epoch(self.0 >> LSN_COUNT_BITS)
+    pub fn epoch(self) -> PrimaryEpoch {
+        PrimaryEpoch(self.0 >> LSN_COUNT_BITS)
     }
 
     /// Returns the record's number within its epoch, from 1.
@@ -102,7 +102,7 @@ impl Lsn {
 
     /// Returns the LSN of the next record, if it is written in `epoch`.
     #[must_use]
-    pub fn next_in(self, epoch: Epoch) -> Lsn {
+    pub fn next_in(self, epoch: PrimaryEpoch) -> Lsn {
         if self.epoch() == epoch { Lsn(self.0 + 1) } else { Lsn::new(epoch, 1) }
     }
 }
@@ -119,11 +119,11 @@ mod tests {
 
     #[test]
     fn integer_order_is_log_order() {
-        let first = Lsn::ZERO.next_in(Epoch(1));
-        let second = first.next_in(Epoch(1));
-        let promoted = second.next_in(Epoch(2));
+        let first = Lsn::ZERO.next_in(PrimaryEpoch(1));
+        let second = first.next_in(PrimaryEpoch(1));
+        let promoted = second.next_in(PrimaryEpoch(2));
         assert!(Lsn::ZERO < first && first < second && second < promoted);
-        assert_eq!((promoted.epoch(), promoted.count()), (Epoch(2), 1));
+        assert_eq!((promoted.epoch(), promoted.count()), (PrimaryEpoch(2), 1));
         assert_eq!(promoted.to_string(), "2.1");
     }
 }

@@ -1,7 +1,7 @@
 //! Maps keys to shards, and describes where each shard is.
 
 use crate::hash::mix64;
-use crate::id::{Epoch, ServerRef, ShardId};
+use crate::id::{PrimaryEpoch, ServerRef, ShardId};
 use crate::model::tensor_bytes;
 use crate::simd::instruction_set::InstructionSet;
 
@@ -60,7 +60,7 @@ pub fn all_on(shard: ShardId, keys: &[u8], salt: u64, shards: u32) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardRoute {
     /// The current primary epoch.
-    pub epoch: Epoch,
+    pub epoch: PrimaryEpoch,
     /// Increases with every change to `in_sync`, `learner` or `moving`.
     pub set_version: u64,
     /// The primary, or `None` if the shard is lost.

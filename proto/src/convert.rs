@@ -11,7 +11,7 @@ use downpour_core::cluster::checkpoint::{
 };
 use downpour_core::cluster::view::{Admission, JobView, NodeView};
 use downpour_core::id::{
-    Epoch, Incarnation, JobId, Lsn, NodeId, ServerRef, SessionId, ShardId, VariableId,
+    Incarnation, JobId, Lsn, NodeId, PrimaryEpoch, ServerRef, SessionId, ShardId, VariableId,
 };
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::{
@@ -384,7 +384,7 @@ impl TryFrom<v1::ShardRoute> for ShardRoute {
     type Error = Invalid;
 
     fn try_from(route: v1::ShardRoute) -> Result<Self, Invalid> {
-        if route.epoch == 0 || Epoch(route.epoch) > Lsn::EPOCH_MAX {
+        if route.epoch == 0 || PrimaryEpoch(route.epoch) > Lsn::EPOCH_MAX {
             return Err(Invalid::new("route.epoch", "is out of range"));
         }
         if route.in_sync.len() > IN_SYNC_MAX {
@@ -422,7 +422,7 @@ impl TryFrom<v1::ShardRoute> for ShardRoute {
             ));
         }
         Ok(ShardRoute {
-            epoch: Epoch(route.epoch),
+            epoch: PrimaryEpoch(route.epoch),
             set_version: route.set_version,
             primary,
             in_sync,
@@ -550,15 +550,17 @@ impl From<&RestoreSpec> for v1::RestoreSpec {
 impl From<v1::RestoreSpec> for RestoreSpec {
     fn from(spec: v1::RestoreSpec) -> Self {
         let v1::RestoreSpec { uri, job, checkpoint, epoch } = spec;
-        RestoreSpec { uri, job, checkpoint, epoch: Epoch(epoch) }
+        RestoreSpec { uri, job, checkpoint, epoch: PrimaryEpoch(epoch) }
     }
 }
 
 impl From<&Rollback> for v1::Rollback {
     fn from(back: &Rollback) -> Self {
         let Rollback { uri, job, checkpoint, shards } = back.clone();
-        let shard =
-            |(shard, epoch): (ShardId, Epoch)| v1::RollbackShard { shard: shard.0, epoch: epoch.0 };
+        let shard = |(shard, epoch): (ShardId, PrimaryEpoch)| v1::RollbackShard {
+            shard: shard.0,
+            epoch: epoch.0,
+        };
         v1::Rollback { uri, job, checkpoint, shards: shards.into_iter().map(shard).collect() }
     }
 }
@@ -566,7 +568,8 @@ impl From<&Rollback> for v1::Rollback {
 impl From<v1::Rollback> for Rollback {
     fn from(back: v1::Rollback) -> Self {
         let v1::Rollback { uri, job, checkpoint, shards } = back;
-        let shards = shards.into_iter().map(|one| (ShardId(one.shard), Epoch(one.epoch))).collect();
+        let shards =
+            shards.into_iter().map(|one| (ShardId(one.shard), PrimaryEpoch(one.epoch))).collect();
         Rollback { uri, job, checkpoint, shards }
     }
 }
@@ -695,7 +698,7 @@ mod tests {
             shape: Shape::Dense(DenseSpec { shape: vec![3, 4], block_floats: 5 }),
         };
         let route = ShardRoute {
-            epoch: Epoch(3),
+            epoch: PrimaryEpoch(3),
             set_version: 4,
             primary: Some(server(2, 9)),
             in_sync: vec![server(1, 7), server(2, 9)],
@@ -703,7 +706,7 @@ mod tests {
             moving: Some(Move { from: server(1, 7), to: server(3, 8) }),
         };
         let lost = ShardRoute {
-            epoch: Epoch(5),
+            epoch: PrimaryEpoch(5),
             set_version: 6,
             primary: None,
             in_sync: vec![],

@@ -24,7 +24,7 @@ mod wait_set;
 use std::sync::Arc;
 
 use downpour_core::cluster::view::JobView;
-use downpour_core::id::{Epoch, Lsn, ServerRef, ShardId};
+use downpour_core::id::{Lsn, PrimaryEpoch, ServerRef, ShardId};
 use downpour_core::model::optimizer::Staleness;
 use downpour_core::protocol::dedup::{DedupVerdict, Rejection};
 use downpour_core::routing::ShardRoute;
@@ -59,7 +59,7 @@ pub struct Shard {
     log_bytes_max: usize,
     view: Arc<JobView>,
     /// The highest epoch seen. Lower epochs are rejected permanently.
-    epoch: Epoch,
+    epoch: PrimaryEpoch,
     /// Version of the in-sync set within `epoch`.
     set_version: u64,
     /// The primary of `epoch`, if known.
@@ -154,14 +154,14 @@ pub enum Contact {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Redirect {
     /// The highest epoch known to this replica.
-    pub epoch: Epoch,
+    pub epoch: PrimaryEpoch,
     /// The primary of that epoch, if known.
     pub primary: Option<ServerRef>,
 }
 
 impl Redirect {
     /// The redirect for a shard that this server knows nothing about.
-    pub const UNKNOWN: Redirect = Redirect { epoch: Epoch(0), primary: None };
+    pub const UNKNOWN: Redirect = Redirect { epoch: PrimaryEpoch(0), primary: None };
 }
 
 /// The reason why a request had no effect: a redirect or a retryable error.
@@ -177,9 +177,9 @@ pub enum NotServed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PushContext {
     /// The epoch whose primary the client is addressing.
-    pub epoch: Epoch,
+    pub epoch: PrimaryEpoch,
     /// The epoch of the shard's last rollback, to which the sequence number is relative.
-    pub rollback_epoch: Epoch,
+    pub rollback_epoch: PrimaryEpoch,
     /// Version of the job view that defines the push's variables.
     pub view_version: u64,
     /// The shard version that the gradients were computed from, if reported.
@@ -199,7 +199,7 @@ pub enum PushOutcome {
         /// The sequence number that the shard expects next.
         expected: u64,
         /// The shard's [`ShardState::rollback_epoch`].
-        rollback_epoch: Epoch,
+        rollback_epoch: PrimaryEpoch,
     },
     /// The session has ended, and the sequence number was not consumed.
     SessionClosed,
@@ -208,7 +208,7 @@ pub enum PushOutcome {
 /// A handle for a logged push that is waiting for replication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket {
-    epoch: Epoch,
+    epoch: PrimaryEpoch,
     /// The LSN that must be committed.
     pub lsn: Lsn,
     /// True if the push is a duplicate that was applied earlier.
@@ -254,7 +254,7 @@ impl Shard {
             id,
             log_bytes_max,
             view: Arc::clone(&view),
-            epoch: Epoch(0),
+            epoch: PrimaryEpoch(0),
             set_version: 0,
             primary: None,
             route_learner: None,
@@ -281,7 +281,7 @@ impl Shard {
 
     /// Returns the highest epoch seen.
     #[must_use]
-    pub fn epoch(&self) -> Epoch {
+    pub fn epoch(&self) -> PrimaryEpoch {
         self.epoch
     }
 
@@ -400,11 +400,11 @@ impl Shard {
         let already_primary = same_epoch && self.wait_set().is_some();
         if starts_with_rollback
             && !already_primary
-            && self.epoch != Epoch(0)
+            && self.epoch != PrimaryEpoch(0)
             && route.primary == Some(self.me)
         {
             // The state loaded next belongs to this epoch, so fence off only the earlier epochs.
-            self.epoch = self.epoch.min(Epoch(route.epoch.0 - 1));
+            self.epoch = self.epoch.min(PrimaryEpoch(route.epoch.0 - 1));
             return self.remove();
         }
         (self.epoch, self.set_version) = (route.epoch, route.set_version);
@@ -537,7 +537,7 @@ impl Shard {
     /// # Errors
     /// Fails if this replica does not serve that epoch, is the only replica and has no lease, or is
     /// isolated.
-    pub fn read(&self, epoch: Epoch, contact: Contact) -> Result<&ShardState, NotServed> {
+    pub fn read(&self, epoch: PrimaryEpoch, contact: Contact) -> Result<&ShardState, NotServed> {
         self.serving(epoch, contact).map(|_| &self.state)
     }
 
@@ -576,7 +576,7 @@ impl Shard {
     }
 
     /// Returns the wait set for a request addressed to `epoch`, if this replica serves that epoch.
-    fn serving(&self, epoch: Epoch, contact: Contact) -> Result<&WaitSet, NotServed> {
+    fn serving(&self, epoch: PrimaryEpoch, contact: Contact) -> Result<&WaitSet, NotServed> {
         if epoch > self.epoch {
             return Err(NotServed::Retry(RetryReason::NotReady));
         }
@@ -611,7 +611,7 @@ impl Shard {
 
     /// Adopts a higher epoch and rejects lower ones from then on. Ignores epochs that are too large
     /// for any coordinator to have issued.
-    fn adopt(&mut self, epoch: Epoch, primary: Option<ServerRef>) {
+    fn adopt(&mut self, epoch: PrimaryEpoch, primary: Option<ServerRef>) {
         if epoch > self.epoch && epoch <= Lsn::EPOCH_MAX {
             (self.epoch, self.set_version, self.primary) = (epoch, 0, primary);
             self.step_down();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use downpour_core::id::{Epoch, ShardId};
+use downpour_core::id::{PrimaryEpoch, ShardId};
 use downpour_core::routing::Move;
 use downpour_node::failpoint;
 use downpour_proto::transport::net;
@@ -59,7 +59,7 @@ enum Action {
     /// random delay.
     KillSuccessor {
         shard: usize,
-        after: Epoch,
+        after: PrimaryEpoch,
         until: Duration,
         once: bool,
     },

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use downpour_client::{Error, RejectionKind};
 use downpour_core::cluster::view::{JobView, NodeView};
-use downpour_core::id::{Epoch, JobId, ServerRef, ShardId};
+use downpour_core::id::{JobId, PrimaryEpoch, ServerRef, ShardId};
 use downpour_proto::v1;
 use downpour_proto::v1::shard_placement::Placing;
 use tokio::time::sleep;
@@ -39,7 +39,7 @@ pub(crate) struct Observations {
     /// Time at which the latest state was requested.
     pub(crate) requested_at: Duration,
     /// The primary of each job, shard and epoch.
-    pub(crate) primaries: BTreeMap<(JobId, usize, Epoch), ServerRef>,
+    pub(crate) primaries: BTreeMap<(JobId, usize, PrimaryEpoch), ServerRef>,
 }
 
 impl Observations {

@@ -14,7 +14,7 @@ use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_checkpoint::write::{Progress, Scratch, ShardFile, ShardWriter};
-use downpour_core::id::{Epoch, Lsn, ShardId, VariableId};
+use downpour_core::id::{Lsn, PrimaryEpoch, ShardId, VariableId};
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::Adam;
 use downpour_core::model::spec::{DenseSpec, JobSpec, Shape, TableSpec, Variable, VariableSpec};
@@ -48,7 +48,7 @@ pub fn variables() -> Vec<Variable> {
 
 /// Returns the LSN of a shard after `count` records.
 pub fn at(count: u64) -> Lsn {
-    Lsn::new(Epoch(2), count)
+    Lsn::new(PrimaryEpoch(2), count)
 }
 
 /// Returns a snapshot with `rows` rows in each table and all dense blocks. It is incremental unless

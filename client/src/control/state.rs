@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use downpour_core::cluster::view::{JobView, NodeView};
-use downpour_core::id::{Epoch, NodeId, ServerRef, ShardId};
+use downpour_core::id::{NodeId, PrimaryEpoch, ServerRef, ShardId};
 use downpour_core::model::spec::Variable;
 
 /// The known state of a job. It only moves forward: older views, server incarnations and redirects
@@ -20,14 +20,14 @@ pub struct JobState {
     /// Whether the job was deleted.
     pub deleted: bool,
     /// Redirects that are newer than the view.
-    hints: BTreeMap<ShardId, (Epoch, Option<ServerRef>)>,
+    hints: BTreeMap<ShardId, (PrimaryEpoch, Option<ServerRef>)>,
 }
 
 /// The current destination of requests for a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Route {
     /// The highest primary epoch seen.
-    pub epoch: Epoch,
+    pub epoch: PrimaryEpoch,
     /// The primary in that epoch, or `None` if it is unknown or the shard is lost.
     pub primary: Option<ServerRef>,
 }
@@ -44,9 +44,8 @@ impl JobState {
     #[must_use]
     pub fn route(&self, shard: ShardId) -> Route {
         let viewed = self.view.route(shard);
-        let viewed = viewed.map_or(Route { epoch: Epoch(0), primary: None }, |route| Route {
-            epoch: route.epoch,
-            primary: route.primary,
+        let viewed = viewed.map_or(Route { epoch: PrimaryEpoch(0), primary: None }, |route| {
+            Route { epoch: route.epoch, primary: route.primary }
         });
         match self.hints.get(&shard) {
             Some(&(epoch, primary)) if epoch > viewed.epoch => Route { epoch, primary },
@@ -109,7 +108,7 @@ impl JobState {
     pub(crate) fn apply_redirect(
         &mut self,
         shard: ShardId,
-        epoch: Epoch,
+        epoch: PrimaryEpoch,
         primary: Option<ServerRef>,
     ) -> bool {
         let known = self.route(shard);
@@ -150,7 +149,7 @@ pub(crate) mod tests {
     /// Returns a view with two shards in epoch 1, on servers 1@1 and 2@2.
     pub(crate) fn view(version: u64) -> JobView {
         let route = |primary| ShardRoute {
-            epoch: Epoch(1),
+            epoch: PrimaryEpoch(1),
             set_version: 1,
             primary: Some(primary),
             in_sync: vec![primary],
@@ -178,22 +177,25 @@ pub(crate) mod tests {
         let mut state = state();
         let shard = ShardId(0);
         assert!(
-            !state.apply_redirect(shard, Epoch(1), Some(server(2, 2))),
+            !state.apply_redirect(shard, PrimaryEpoch(1), Some(server(2, 2))),
             "not ahead of the view"
         );
-        assert!(state.apply_redirect(shard, Epoch(3), None));
-        assert_eq!(state.route(shard), Route { epoch: Epoch(3), primary: None });
-        assert!(state.apply_redirect(shard, Epoch(3), Some(server(2, 2))));
-        assert!(!state.apply_redirect(shard, Epoch(2), Some(server(1, 1))), "older than the hint");
+        assert!(state.apply_redirect(shard, PrimaryEpoch(3), None));
+        assert_eq!(state.route(shard), Route { epoch: PrimaryEpoch(3), primary: None });
+        assert!(state.apply_redirect(shard, PrimaryEpoch(3), Some(server(2, 2))));
+        assert!(
+            !state.apply_redirect(shard, PrimaryEpoch(2), Some(server(1, 1))),
+            "older than the hint"
+        );
         let mut newer = view(2);
-        newer.shards[0].epoch = Epoch(2);
+        newer.shards[0].epoch = PrimaryEpoch(2);
         assert!(state.apply_view(newer));
-        assert_eq!(state.route(shard).epoch, Epoch(3), "still ahead");
+        assert_eq!(state.route(shard).epoch, PrimaryEpoch(3), "still ahead");
         let mut newest = view(3);
-        newest.shards[0].epoch = Epoch(3);
+        newest.shards[0].epoch = PrimaryEpoch(3);
         assert!(state.apply_view(newest));
         assert_eq!(state.route(shard).primary, Some(server(1, 1)), "the committed route wins");
-        assert!(!state.apply_redirect(ShardId(9), Epoch(9), None), "no such shard");
+        assert!(!state.apply_redirect(ShardId(9), PrimaryEpoch(9), None), "no such shard");
     }
 
     #[test]

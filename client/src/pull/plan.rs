@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use downpour_core::cluster::view::JobView;
-use downpour_core::id::{Epoch, JobId, Lsn, ServerRef, ShardId};
+use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, ShardId};
 use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use downpour_proto::tensor::get_rows;
@@ -57,7 +57,7 @@ pub(crate) struct Message {
 impl Message {
     /// Adds as much of one shard's work as fits, and returns the rest. An empty message always
     /// accepts at least one item.
-    fn add<'a>(&mut self, epoch: Epoch, work: &'a [Work], bytes_max: usize) -> &'a [Work] {
+    fn add<'a>(&mut self, epoch: PrimaryEpoch, work: &'a [Work], bytes_max: usize) -> &'a [Work] {
         let mut count = 0;
         for item in work {
             let first = count == 0 && self.parts.is_empty();
@@ -81,7 +81,7 @@ impl Message {
 #[derive(Debug)]
 pub(crate) struct Part {
     pub(crate) shard: ShardId,
-    pub(crate) epoch: Epoch,
+    pub(crate) epoch: PrimaryEpoch,
     pub(crate) work: Vec<Work>,
 }
 
@@ -314,7 +314,7 @@ mod tests {
 
     fn route(shard: ShardId) -> Route {
         let node = shard.0 % 3;
-        Route { epoch: Epoch(4), primary: (node != 0).then(|| server(node, node.into())) }
+        Route { epoch: PrimaryEpoch(4), primary: (node != 0).then(|| server(node, node.into())) }
     }
 
     /// Returns the value that the fake server stores in a row.
@@ -367,7 +367,7 @@ mod tests {
             let (plan, mut work) = Plan::new(&job, &tables, Some(&cache), MESSAGE_BYTES).unwrap();
             let mut messages = Plan::messages(&mut work, MESSAGE_BYTES, 2, route);
             prop_assert!(work.iter().all(|work| work.shard.0.is_multiple_of(3)), "shards without a primary are deferred");
-            let anywhere = |_| Route { epoch: Epoch(5), primary: Some(server(9, 9)) };
+            let anywhere = |_| Route { epoch: PrimaryEpoch(5), primary: Some(server(9, 9)) };
             messages.extend(Plan::messages(&mut work, MESSAGE_BYTES, 2, anywhere));
             prop_assert!(work.is_empty());
             for message in &messages {
@@ -395,7 +395,7 @@ mod tests {
         // smaller messages.
         for (piece_bytes, message_bytes) in [(95, 95), (32, 95)] {
             let mut cache = cache(&job, piece_bytes);
-            let everywhere = |_| Route { epoch: Epoch(1), primary: Some(server(1, 1)) };
+            let everywhere = |_| Route { epoch: PrimaryEpoch(1), primary: Some(server(1, 1)) };
             let mut requested = Vec::new();
             for pull in 1u64..=2 {
                 let (plan, mut work) = Plan::new(&job, &[], Some(&cache), message_bytes).unwrap();
@@ -426,7 +426,7 @@ mod tests {
         let mut tables = [TableRows { variable: VariableId(1), keys: &[1], values: &mut values }];
         let mut cache = cache(&job, MESSAGE_BYTES);
         let (plan, mut work) = Plan::new(&job, &tables, Some(&cache), MESSAGE_BYTES).unwrap();
-        let everywhere = |_| Route { epoch: Epoch(1), primary: Some(server(1, 1)) };
+        let everywhere = |_| Route { epoch: PrimaryEpoch(1), primary: Some(server(1, 1)) };
         let message = Plan::messages(&mut work, MESSAGE_BYTES, 2, everywhere).remove(0);
         let request = plan.request(JobId(1), &message, &tables, Some(&cache));
         let good = respond(&request.parts[0], &cache);

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use downpour_core::id::{Epoch, JobId, Lsn, ServerRef, SessionId, ShardId};
+use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, SessionId, ShardId};
 use downpour_core::protocol::dedup::{OUTCOME_WINDOW, Rejection};
 use downpour_proto::v1::{self, push_part_response::Result as PartResult};
 
@@ -62,7 +62,7 @@ pub(crate) struct OutRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Redirected {
     pub(crate) shard: ShardId,
-    pub(crate) epoch: Epoch,
+    pub(crate) epoch: PrimaryEpoch,
     pub(crate) primary: Option<ServerRef>,
 }
 
@@ -112,9 +112,9 @@ pub(crate) struct Outbox {
 #[derive(Debug)]
 struct Queue {
     /// The epoch of the shard's last known rollback. Sequence numbers are relative to it.
-    rollback_epoch: Epoch,
+    rollback_epoch: PrimaryEpoch,
     /// The rollback epoch according to the latest view, which the shard may not have confirmed yet.
-    view_rollback_epoch: Epoch,
+    view_rollback_epoch: PrimaryEpoch,
     /// All sequence numbers up to this one are acknowledged. The front of `parts` has the next one.
     acknowledged: u64,
     clocks: ClockHistory,
@@ -160,7 +160,7 @@ struct PushStream {
 #[derive(Clone, Copy, Debug)]
 struct Sent {
     shard: ShardId,
-    rollback_epoch: Epoch,
+    rollback_epoch: PrimaryEpoch,
     sequence: u64,
     generation: u64,
 }
@@ -219,8 +219,8 @@ impl Outbox {
         routes: impl Iterator<Item = Route>,
     ) -> Self {
         let queue = |route| Queue {
-            rollback_epoch: Epoch(0),
-            view_rollback_epoch: Epoch(0),
+            rollback_epoch: PrimaryEpoch(0),
+            view_rollback_epoch: PrimaryEpoch(0),
             acknowledged: 0,
             clocks: ClockHistory::default(),
             parts: VecDeque::new(),
@@ -462,7 +462,10 @@ impl Outbox {
     }
 
     /// Records which shards were rolled back to a checkpoint, and in which epoch.
-    pub(crate) fn note_rollbacks(&mut self, rollback_epoch_of: impl Fn(ShardId) -> Option<Epoch>) {
+    pub(crate) fn note_rollbacks(
+        &mut self,
+        rollback_epoch_of: impl Fn(ShardId) -> Option<PrimaryEpoch>,
+    ) {
         for shard in (0..self.shards.len() as u32).map(ShardId) {
             if let Some(epoch) = rollback_epoch_of(shard) {
                 self.shards[shard.0 as usize].view_rollback_epoch = epoch;
@@ -573,7 +576,7 @@ impl Outbox {
         }
     }
 
-    fn gap(&mut self, sent: Sent, expected: u64, rollback_epoch: Epoch, now: Duration) {
+    fn gap(&mut self, sent: Sent, expected: u64, rollback_epoch: PrimaryEpoch, now: Duration) {
         let queue = &mut self.shards[sent.shard.0 as usize];
         if rollback_epoch > queue.rollback_epoch {
             if expected == 0 || expected > queue.acknowledged + 1 + queue.parts.len() as u64 {
@@ -611,9 +614,9 @@ impl Outbox {
 /// A validated [`PartResult`].
 enum PartResponse {
     Done(Done),
-    Redirect(Epoch, Option<ServerRef>),
+    Redirect(PrimaryEpoch, Option<ServerRef>),
     Retry(v1::RetryReason),
-    Gap(u64, Epoch),
+    Gap(u64, PrimaryEpoch),
     SessionClosed,
 }
 
@@ -636,10 +639,12 @@ impl PartResponse {
             PartResult::Redirect(redirect) => {
                 let primary = redirect.primary.map(ServerRef::try_from).transpose();
                 let primary = primary.map_err(|_| "redirect names an invalid server")?;
-                PartResponse::Redirect(Epoch(redirect.epoch), primary)
+                PartResponse::Redirect(PrimaryEpoch(redirect.epoch), primary)
             }
             PartResult::Retry(retry) => PartResponse::Retry(retry.reason()),
-            PartResult::Gap(gap) => PartResponse::Gap(gap.expected, Epoch(gap.rollback_epoch)),
+            PartResult::Gap(gap) => {
+                PartResponse::Gap(gap.expected, PrimaryEpoch(gap.rollback_epoch))
+            }
             PartResult::SessionClosed(_) => PartResponse::SessionClosed,
         })
     }
@@ -648,7 +653,7 @@ impl PartResponse {
 impl Queue {
     /// Handles a rollback of the shard to sequence number `expected - 1`. Returns the acknowledged
     /// pushes that were lost. Unacknowledged parts are renumbered from `expected` and resent.
-    fn roll_back(&mut self, shard: ShardId, expected: u64, epoch: Epoch) -> Vec<RolledBack> {
+    fn roll_back(&mut self, shard: ShardId, expected: u64, epoch: PrimaryEpoch) -> Vec<RolledBack> {
         let mut lost: Vec<RolledBack> = Vec::new();
         let mut lose = |sequence: u64, origin: Option<Origin>| {
             let clock = match origin {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use downpour_core::cluster::view::JobView;
-use downpour_core::id::{Epoch, ServerRef, ShardId};
+use downpour_core::id::{PrimaryEpoch, ServerRef, ShardId};
 use downpour_core::protocol::clocks::CLOCK_SHARD;
 use downpour_core::protocol::consistency::{Consistency, Mode};
 use downpour_proto::transport::grpc;
@@ -395,7 +395,7 @@ impl Clock {
         };
         let mut changed = false;
         self.session.watched().update(|state| {
-            changed = state.apply_redirect(shard, Epoch(redirect.epoch), primary);
+            changed = state.apply_redirect(shard, PrimaryEpoch(redirect.epoch), primary);
             changed
         });
         if changed {
@@ -410,7 +410,7 @@ impl Clock {
         &mut self,
         state: &JobState,
         shard: ShardId,
-    ) -> Result<(ServerRef, Epoch, ClockClient<Channel>), AttemptError> {
+    ) -> Result<(ServerRef, PrimaryEpoch, ClockClient<Channel>), AttemptError> {
         let route = state.route(shard);
         let no_primary = || AttemptError::Retryable(format!("shard {shard} has no known primary"));
         let server = route.primary.ok_or_else(no_primary)?;

@@ -665,7 +665,7 @@ pub(crate) async fn open(uri: &str, access: Access) -> Result<Store, StoreError>
 #[cfg(test)]
 mod tests {
     use downpour_core::cluster::checkpoint::RestoreSpec;
-    use downpour_core::id::Epoch;
+    use downpour_core::id::PrimaryEpoch;
 
     use super::*;
     use crate::state::tests::Machine;
@@ -767,7 +767,7 @@ mod tests {
         let mut restored_from = |checkpoint: &str| {
             let (uri, job_name) = ("file:///x".into(), "ctr".into());
             let checkpoint = checkpoint.into();
-            let epoch = Epoch(1);
+            let epoch = PrimaryEpoch(1);
             job.view.requests.restore = Some(RestoreSpec { uri, job: job_name, checkpoint, epoch });
             created_ms(&job, 50_000)
         };

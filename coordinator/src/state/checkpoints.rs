@@ -7,7 +7,7 @@ use downpour_checkpoint::manifest::{Manifest, ShardEntry};
 use downpour_checkpoint::name::CheckpointName;
 use downpour_core::cluster::checkpoint::{BarrierState, JobRequests};
 use downpour_core::cluster::view::JobView;
-use downpour_core::id::{Epoch, JobId, Lsn, SessionId, ShardId, VariableId};
+use downpour_core::id::{JobId, Lsn, PrimaryEpoch, SessionId, ShardId, VariableId};
 use downpour_core::model::spec::{Shape, Variable};
 use downpour_core::protocol::dedup::ClosedSessions;
 use downpour_core::protocol::task_queue::TaskQueue;
@@ -247,7 +247,7 @@ impl State {
 
 fn first_route() -> ShardRoute {
     ShardRoute {
-        epoch: Epoch(1),
+        epoch: PrimaryEpoch(1),
         set_version: 1,
         primary: None,
         in_sync: Vec::new(),
@@ -395,9 +395,9 @@ impl Job {
 /// Returns the first primary epoch of a restored job. It exceeds all epochs in the checkpoint, so
 /// that no LSN is reused.
 #[must_use]
-pub fn epoch_after(manifest: &Manifest) -> Epoch {
+pub fn epoch_after(manifest: &Manifest) -> PrimaryEpoch {
     let seen = manifest.files.iter().map(|file| file.lsn.epoch().0).max();
-    Epoch(seen.unwrap_or(0) + 1)
+    PrimaryEpoch(seen.unwrap_or(0) + 1)
 }
 
 /// Returns the shards that are not saved yet.

@@ -13,7 +13,9 @@ use downpour_checkpoint::manifest::CHAIN_MAX;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_core::cluster::checkpoint::{RestoreSpec, Rollback};
 use downpour_core::cluster::view::Admission;
-use downpour_core::id::{Epoch, JobId, Lsn, NodeId, ServerRef, SessionId, ShardId, VariableId};
+use downpour_core::id::{
+    JobId, Lsn, NodeId, PrimaryEpoch, ServerRef, SessionId, ShardId, VariableId,
+};
 use downpour_core::model::spec::{JobSpec, Variable, VariableSpec, check_name, check_range};
 use downpour_core::protocol::consistency::{Consistency, Mode};
 use downpour_core::protocol::task_queue::{Advance, Plan, TaskQueue};
@@ -182,7 +184,7 @@ impl TryFrom<LearnerEntry> for LearnerAssignment {
         Ok(LearnerAssignment {
             job: job(entry.job)?,
             shard: ShardId(entry.shard),
-            epoch: Epoch(entry.epoch),
+            epoch: PrimaryEpoch(entry.epoch),
             set_version: entry.set_version,
             server: convert::server("server", entry.server)?,
         })
@@ -282,7 +284,7 @@ impl TryFrom<ShardRecoveryEntry> for ShardRecovery {
 
     fn try_from(entry: ShardRecoveryEntry) -> Result<Self, Invalid> {
         let server = convert::server("server", entry.server)?;
-        let (shard, epoch) = (ShardId(entry.shard), Epoch(entry.epoch));
+        let (shard, epoch) = (ShardId(entry.shard), PrimaryEpoch(entry.epoch));
         Ok(ShardRecovery { shard, epoch, server, marked_dead_at: entry.marked_dead_at })
     }
 }
@@ -426,7 +428,7 @@ pub struct Registration {
 pub struct InSyncChange {
     pub job: JobId,
     pub shard: ShardId,
-    pub epoch: Epoch,
+    pub epoch: PrimaryEpoch,
     pub set_version: u64,
     pub primary: ServerRef,
     pub add: Vec<ServerRef>,
@@ -638,7 +640,7 @@ impl TryFrom<v1::ShardPlacement> for Placement {
         Ok(Placement {
             job: job(id)?,
             shard: ShardId(shard),
-            epoch: Epoch(epoch),
+            epoch: PrimaryEpoch(epoch),
             set_version,
             reason,
             action: match placing.ok_or_else(missing)? {
@@ -721,7 +723,7 @@ impl TryFrom<RollbackShards> for RollbackPlan {
         let shards = shards.into_iter().map(ShardRecovery::try_from).collect::<Result<_, _>>()?;
         let from = Rollback { uri, job: job_name, checkpoint, shards: BTreeMap::new() };
         let initialized = initialized.into_iter().map(VariableId).collect();
-        let (job, epoch_min) = (job(id)?, Epoch(epoch_min));
+        let (job, epoch_min) = (job(id)?, PrimaryEpoch(epoch_min));
         let task_queue = task_queue.map(TaskQueue::try_from).transpose()?;
         Ok(RollbackPlan { job, from, epoch_min, shards, labels, initialized, task_queue })
     }
@@ -757,7 +759,7 @@ impl TryFrom<v1::ChangeInSyncRequest> for InSyncChange {
         Ok(InSyncChange {
             job: job(request.job)?,
             shard: ShardId(request.shard),
-            epoch: Epoch(request.epoch),
+            epoch: PrimaryEpoch(request.epoch),
             set_version: request.set_version,
             primary: convert::server("primary", request.primary)?,
             add: servers(request.add)?,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use downpour_core::cluster::checkpoint::BarrierState;
 use downpour_core::cluster::view::JobView;
-use downpour_core::id::{Epoch, JobId, ServerRef, SessionId, VariableId};
+use downpour_core::id::{JobId, PrimaryEpoch, ServerRef, SessionId, VariableId};
 use downpour_core::model::spec::{JobSpec, Shape, Variable, VariableSpec};
 use downpour_core::protocol::dedup::ClosedSessions;
 use downpour_core::routing::ShardRoute;
@@ -286,7 +286,14 @@ fn first_route(servers: Vec<ServerRef>) -> ShardRoute {
     let primary = servers.first().copied();
     let mut in_sync = servers;
     in_sync.sort_unstable();
-    ShardRoute { epoch: Epoch(1), set_version: 1, primary, in_sync, learner: None, moving: None }
+    ShardRoute {
+        epoch: PrimaryEpoch(1),
+        set_version: 1,
+        primary,
+        in_sync,
+        learner: None,
+        moving: None,
+    }
 }
 
 fn difference(actual: &JobSpec, wanted: &JobSpec) -> String {

@@ -4,7 +4,7 @@
 //! to the in-sync set itself. If that fails, the assignment is dropped and a new one is planned. A
 //! queued move also starts with a learner.
 
-use downpour_core::id::{Epoch, JobId, ServerRef, ShardId};
+use downpour_core::id::{JobId, PrimaryEpoch, ServerRef, ShardId};
 use downpour_core::routing::ShardRoute;
 
 use super::{Outcome, Reply, ServerStatus, State};
@@ -15,7 +15,7 @@ use super::{Outcome, Reply, ServerStatus, State};
 pub struct LearnerAssignment {
     pub job: JobId,
     pub shard: ShardId,
-    pub epoch: Epoch,
+    pub epoch: PrimaryEpoch,
     pub set_version: u64,
     pub server: ServerRef,
 }

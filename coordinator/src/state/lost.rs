@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use downpour_core::cluster::checkpoint::Rollback;
 use downpour_core::cluster::placement::replacement;
-use downpour_core::id::{Epoch, JobId, ServerRef, ShardId, VariableId};
+use downpour_core::id::{JobId, PrimaryEpoch, ServerRef, ShardId, VariableId};
 use downpour_core::protocol::task_queue::TaskQueue;
 use downpour_core::routing::ShardRoute;
 
@@ -21,7 +21,7 @@ pub struct LostShard {
     pub job: JobId,
     pub shard: ShardId,
     /// The primary epoch in which the shard was lost.
-    pub epoch: Epoch,
+    pub epoch: PrimaryEpoch,
     /// The last replica, if it may only be unreachable. `None` if all replicas are known to be
     /// gone.
     pub last: Option<LastReplica>,
@@ -48,7 +48,7 @@ pub struct ShardRecovery {
     pub shard: ShardId,
     /// The primary epoch in which the shard was lost. The recovery is skipped if the epoch has
     /// changed.
-    pub epoch: Epoch,
+    pub epoch: PrimaryEpoch,
     pub server: ServerRef,
     /// See [`LastReplica::marked_dead_at`]. 0 if no replica was waited for.
     pub marked_dead_at: u64,
@@ -62,7 +62,7 @@ pub struct RollbackPlan {
     /// The checkpoint. Its per-shard epochs are filled in when the command is applied.
     pub from: Rollback,
     /// Lowest allowed new primary epoch. The checkpoint contains only lower epochs.
-    pub epoch_min: Epoch,
+    pub epoch_min: PrimaryEpoch,
     /// The shards to roll back, in ascending order.
     pub shards: Vec<ShardRecovery>,
     /// The job's labels when the checkpoint started.
@@ -185,7 +185,7 @@ impl State {
                 continue;
             }
             let new = ShardRoute {
-                epoch: Epoch(route.epoch.0 + 1).max(epoch_min),
+                epoch: PrimaryEpoch(route.epoch.0 + 1).max(epoch_min),
                 set_version: route.set_version + 1,
                 primary: Some(recovery.server),
                 in_sync: vec![recovery.server],

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use downpour_core::cluster::placement;
 use downpour_core::cluster::view::Admission;
-use downpour_core::id::{Epoch, JobId, NodeId, ServerRef, ShardId};
+use downpour_core::id::{JobId, NodeId, PrimaryEpoch, ServerRef, ShardId};
 use downpour_core::routing::{Move, MoveStep, ShardRoute};
 
 use super::{Cluster, Node, Outcome, Rejection, Reply, ServerStatus, State};
@@ -29,7 +29,7 @@ const LIST_MAX: usize = 1000;
 pub struct Placement {
     pub job: JobId,
     pub shard: ShardId,
-    pub epoch: Epoch,
+    pub epoch: PrimaryEpoch,
     pub set_version: u64,
     pub action: PlacementAction,
     /// The explanation shown in the event log.
@@ -301,7 +301,7 @@ impl Cluster {
                 if self.server_status(to) != ServerStatus::Alive {
                     return Err(format!("{} is not alive", name(to)));
                 }
-                next.epoch = Epoch(route.epoch.0 + 1);
+                next.epoch = PrimaryEpoch(route.epoch.0 + 1);
                 next.primary = Some(to);
                 next.learner = None;
             }

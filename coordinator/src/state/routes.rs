@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use downpour_core::id::{Epoch, JobId, ServerRef, ShardId};
+use downpour_core::id::{JobId, PrimaryEpoch, ServerRef, ShardId};
 use downpour_core::routing::{Move, ShardRoute};
 use downpour_core::sim_bugs::{Bug, planted};
 
@@ -55,7 +55,7 @@ pub fn reconcile(
         return None;
     }
     Some(ShardRoute {
-        epoch: Epoch(route.epoch.0 + u64::from(promoted)),
+        epoch: PrimaryEpoch(route.epoch.0 + u64::from(promoted)),
         set_version: route.set_version + 1,
         primary: successor,
         in_sync,
@@ -206,7 +206,7 @@ impl State {
         );
         self.record_event("failover", text);
         let route = ShardRoute {
-            epoch: Epoch(route.epoch.0 + 1),
+            epoch: PrimaryEpoch(route.epoch.0 + 1),
             set_version: route.set_version,
             primary: Some(successor),
             in_sync: route.others(change.primary).collect(),

@@ -12,7 +12,7 @@ use std::fmt::Display;
 use std::time::Instant;
 
 use downpour_core::cluster::placement::TooFewServers;
-use downpour_core::id::{Epoch, Incarnation, JobId, NodeId, ServerRef, SessionId, ShardId};
+use downpour_core::id::{Incarnation, JobId, NodeId, PrimaryEpoch, ServerRef, SessionId, ShardId};
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::{OptimizerSpec, Sgd};
 use downpour_core::model::spec::{DenseSpec, JobSpec, Shape, TableSpec, VariableSpec};
@@ -198,7 +198,7 @@ fn primary_restart_atomically_promotes_a_backup() {
     machine.restart(primary);
     let route = machine.route();
     assert_eq!((route.primary, route.in_sync), (Some(backup), vec![backup]));
-    assert_eq!((route.epoch, route.set_version), (Epoch(2), 2));
+    assert_eq!((route.epoch, route.set_version), (PrimaryEpoch(2), 2));
 }
 
 #[test]
@@ -207,7 +207,11 @@ fn backup_restart_shrinks_the_set_and_keeps_the_primary() {
     machine.restart(replica_set[1]);
     let route = machine.route();
     assert_eq!((route.primary, route.in_sync), (Some(replica_set[0]), vec![replica_set[0]]));
-    assert_eq!((route.epoch, route.set_version), (Epoch(1), 2), "the primary epoch is unchanged");
+    assert_eq!(
+        (route.epoch, route.set_version),
+        (PrimaryEpoch(1), 2),
+        "the primary epoch is unchanged"
+    );
 }
 
 #[test]
@@ -248,7 +252,7 @@ fn stale_in_sync_change_has_no_effect() {
     let (mut machine, replica_set) = Machine::with_job(3, 2);
     let right = machine.change(&[], &replica_set[1..]);
     let wrong = [
-        InSyncChange { epoch: Epoch(2), ..right.clone() },
+        InSyncChange { epoch: PrimaryEpoch(2), ..right.clone() },
         InSyncChange { set_version: 2, ..right.clone() },
         InSyncChange { primary: replica_set[1], ..right.clone() },
     ];
@@ -403,7 +407,7 @@ fn primary_that_removes_all_live_backups_is_replaced() {
     let all = machine.change(&[], &replica_set[2..]);
     machine.apply(Command::ReplacePrimary(all)).unwrap();
     let route = machine.route();
-    assert_eq!((route.primary, route.epoch), (Some(replica_set[2]), Epoch(2)));
+    assert_eq!((route.primary, route.epoch), (Some(replica_set[2]), PrimaryEpoch(2)));
     assert_eq!(route.in_sync, [replica_set[2]], "the old primary leaves the set");
     let event = machine.state.cluster().events.back().unwrap();
     assert_eq!(event.kind, "failover");
@@ -469,7 +473,7 @@ fn dead_backup_stays_in_set_and_dead_primary_is_replaced() {
     let route = machine.route();
     assert_eq!(
         (route.primary, route.epoch),
-        (Some(replica_set[1]), Epoch(2)),
+        (Some(replica_set[1]), PrimaryEpoch(2)),
         "a live backup is promoted"
     );
     assert!(!route.in_sync.contains(&replica_set[0]));
@@ -506,7 +510,7 @@ fn first_revived_replica_becomes_the_primary() {
         let (mut machine, replica_set) = Machine::with_job(2, 2);
         machine.mark_dead(replica_set[1]);
         machine.mark_dead(replica_set[0]);
-        assert_eq!(machine.route().epoch, Epoch(1), "no live replica to promote");
+        assert_eq!(machine.route().epoch, PrimaryEpoch(1), "no live replica to promote");
         machine.revive(replica_set[first]);
         assert_eq!(machine.route().primary, Some(replica_set[first]));
     }
@@ -533,7 +537,7 @@ fn unreachable_backup_is_promoted_if_primary_restarts() {
     machine.mark_dead(replica_set[1]);
     machine.restart(replica_set[0]);
     let route = machine.route();
-    assert_eq!((route.primary, route.epoch), (Some(replica_set[1]), Epoch(2)));
+    assert_eq!((route.primary, route.epoch), (Some(replica_set[1]), PrimaryEpoch(2)));
     machine.revive(replica_set[1]);
     assert_eq!(machine.route(), route);
 }

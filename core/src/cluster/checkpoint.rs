@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::id::{Epoch, Lsn, SessionId, ShardId};
+use crate::id::{Lsn, PrimaryEpoch, SessionId, ShardId};
 
 /// The coordinator's current requests to a job's primaries and workers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,7 +45,7 @@ impl JobRequests {
 
     /// Returns the primary epoch in which `shard` was last rolled back to a checkpoint, if ever.
     #[must_use]
-    pub fn rollback_epoch(&self, shard: ShardId) -> Option<Epoch> {
+    pub fn rollback_epoch(&self, shard: ShardId) -> Option<PrimaryEpoch> {
         self.rollbacks.iter().find_map(|rollback| rollback.shards.get(&shard).copied())
     }
 
@@ -73,7 +73,7 @@ pub struct Rollback {
     /// The checkpoint's name.
     pub checkpoint: String,
     /// The primary epoch in which each shard resumes.
-    pub shards: BTreeMap<ShardId, Epoch>,
+    pub shards: BTreeMap<ShardId, PrimaryEpoch>,
 }
 
 /// A checkpoint in progress.
@@ -114,5 +114,5 @@ pub struct RestoreSpec {
     pub checkpoint: String,
     /// The primary epoch in which the shard is loaded. Later primaries get the state through
     /// replication.
-    pub epoch: Epoch,
+    pub epoch: PrimaryEpoch,
 }

@@ -285,12 +285,12 @@ impl DedupTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::id::Epoch;
+    use crate::id::PrimaryEpoch;
 
     const SESSION: SessionId = SessionId(7);
 
     fn at(count: u64) -> Lsn {
-        Lsn::new(Epoch(1), count)
+        Lsn::new(PrimaryEpoch(1), count)
     }
 
     #[test]

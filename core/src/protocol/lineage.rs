@@ -1,6 +1,6 @@
 //! Tracks which LSNs belong to a shard's history.
 
-use crate::id::{Epoch, Lsn};
+use crate::id::{Lsn, PrimaryEpoch};
 
 /// The primary epochs of a shard's log, each with the last LSN before it.
 ///
@@ -9,7 +9,7 @@ use crate::id::{Epoch, Lsn};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lineage {
     /// Pairs of an epoch and the LSN before its first record, in ascending order.
-    starts: Vec<(Epoch, Lsn)>,
+    starts: Vec<(PrimaryEpoch, Lsn)>,
     last: Lsn,
 }
 
@@ -26,13 +26,13 @@ impl Lineage {
     /// Returns each epoch with the LSN before its first record, in the form that
     /// [`Lineage::restore`] takes.
     #[must_use]
-    pub fn starts(&self) -> &[(Epoch, Lsn)] {
+    pub fn starts(&self) -> &[(PrimaryEpoch, Lsn)] {
         &self.starts
     }
 
     /// Rebuilds a history that ends at `last`. Returns `None` if the parts are inconsistent.
     #[must_use]
-    pub fn restore(starts: Vec<(Epoch, Lsn)>, last: Lsn) -> Option<Lineage> {
+    pub fn restore(starts: Vec<(PrimaryEpoch, Lsn)>, last: Lsn) -> Option<Lineage> {
         let mut end = Lsn::ZERO;
         let ends = starts.iter().skip(1).map(|(_, previous)| *previous).chain([last]);
         for (&(epoch, previous), next) in starts.iter().zip(ends) {
@@ -88,20 +88,27 @@ mod tests {
     #[test]
     fn record_lost_with_its_primary_is_not_in_the_history() {
         let mut lineage = Lineage::default();
-        for lsn in [Lsn::new(Epoch(1), 1), Lsn::new(Epoch(1), 2), Lsn::new(Epoch(3), 1)] {
+        for lsn in [
+            Lsn::new(PrimaryEpoch(1), 1),
+            Lsn::new(PrimaryEpoch(1), 2),
+            Lsn::new(PrimaryEpoch(3), 1),
+        ] {
             lineage.advance(lsn);
         }
         assert!(lineage.contains(Lsn::ZERO));
-        assert!(lineage.contains(Lsn::new(Epoch(1), 2)));
-        assert!(lineage.contains(Lsn::new(Epoch(3), 1)));
-        assert!(!lineage.contains(Lsn::new(Epoch(1), 3)), "lost with the primary of epoch 1");
-        assert!(!lineage.contains(Lsn::new(Epoch(2), 1)), "nothing was logged in epoch 2");
-        assert!(!lineage.contains(Lsn::new(Epoch(3), 2)), "not logged yet");
+        assert!(lineage.contains(Lsn::new(PrimaryEpoch(1), 2)));
+        assert!(lineage.contains(Lsn::new(PrimaryEpoch(3), 1)));
+        assert!(
+            !lineage.contains(Lsn::new(PrimaryEpoch(1), 3)),
+            "lost with the primary of epoch 1"
+        );
+        assert!(!lineage.contains(Lsn::new(PrimaryEpoch(2), 1)), "nothing was logged in epoch 2");
+        assert!(!lineage.contains(Lsn::new(PrimaryEpoch(3), 2)), "not logged yet");
     }
 
     #[test]
     fn since_counts_records_across_epochs() {
-        let at = |epoch, count| Lsn::new(Epoch(epoch), count);
+        let at = |epoch, count| Lsn::new(PrimaryEpoch(epoch), count);
         let mut lineage = Lineage::default();
         assert_eq!(lineage.since(Lsn::ZERO), Some(0));
         for lsn in [at(1, 1), at(1, 2), at(3, 1), at(4, 1), at(4, 2), at(4, 3)] {
@@ -116,13 +123,13 @@ mod tests {
     fn restore_round_trips_and_rejects_invalid_histories() {
         let mut lineage = Lineage::default();
         assert_eq!(Lineage::restore(Vec::new(), Lsn::ZERO), Some(lineage.clone()));
-        let at = |epoch, count| Lsn::new(Epoch(epoch), count);
+        let at = |epoch, count| Lsn::new(PrimaryEpoch(epoch), count);
         for lsn in [at(1, 1), at(1, 2), at(3, 1), at(3, 2)] {
             lineage.advance(lsn);
         }
         let starts = lineage.starts().to_vec();
         assert_eq!(Lineage::restore(starts, at(3, 2)), Some(lineage));
-        let (first, third) = ((Epoch(1), Lsn::ZERO), (Epoch(3), at(1, 2)));
+        let (first, third) = ((PrimaryEpoch(1), Lsn::ZERO), (PrimaryEpoch(3), at(1, 2)));
         for (starts, last) in [
             (vec![], at(1, 1)),
             (vec![first], Lsn::ZERO),
@@ -130,8 +137,8 @@ mod tests {
             (vec![first], at(1, 0)),
             (vec![third], at(3, 1)),
             (vec![first, third], at(1, 2)),
-            (vec![first, (Epoch(1), at(1, 2))], at(1, 3)),
-            (vec![first, (Epoch(3), at(2, 2))], at(3, 3)),
+            (vec![first, (PrimaryEpoch(1), at(1, 2))], at(1, 3)),
+            (vec![first, (PrimaryEpoch(3), at(2, 2))], at(3, 3)),
         ] {
             assert_eq!(Lineage::restore(starts.clone(), last), None, "{starts:?} {last}");
         }

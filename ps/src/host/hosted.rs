@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use downpour_core::id::{Epoch, JobId, ServerRef, ShardId};
+use downpour_core::id::{JobId, PrimaryEpoch, ServerRef, ShardId};
 use downpour_core::routing::ShardRoute;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -53,7 +53,7 @@ pub(crate) struct Hosted {
     /// True while a task proposes adding the learner to the in-sync set.
     pub(crate) proposing: AtomicBool,
     /// Primary epoch and attempt number of the snapshot that created this replica, if any.
-    pub(crate) attempt: Option<(Epoch, u64)>,
+    pub(crate) attempt: Option<(PrimaryEpoch, u64)>,
     /// Number of checkpoint files started for this replica.
     pub(crate) saves: AtomicU32,
     /// Total rows requested by pulls, and total bytes returned.
@@ -71,13 +71,13 @@ pub(crate) struct Hosted {
 /// zero.
 #[derive(Debug, Default)]
 pub(crate) struct Attempts {
-    set: Option<(Epoch, u64)>,
+    set: Option<(PrimaryEpoch, u64)>,
     count: u32,
 }
 
 impl Attempts {
     /// Returns the counter for `set`, resetting it if the set has changed.
-    pub(crate) fn for_set(&mut self, set: (Epoch, u64)) -> &mut u32 {
+    pub(crate) fn for_set(&mut self, set: (PrimaryEpoch, u64)) -> &mut u32 {
         if self.set != Some(set) {
             *self = Attempts { set: Some(set), count: 0 };
         }
@@ -86,7 +86,11 @@ impl Attempts {
 }
 
 impl Hosted {
-    pub(crate) fn new(key: ShardKey, shard: Shard, attempt: Option<(Epoch, u64)>) -> Arc<Self> {
+    pub(crate) fn new(
+        key: ShardKey,
+        shard: Shard,
+        attempt: Option<(PrimaryEpoch, u64)>,
+    ) -> Arc<Self> {
         Arc::new(Hosted {
             key,
             shard: Mutex::new(shard),
@@ -122,7 +126,7 @@ impl Hosted {
     }
 
     /// Returns true if a snapshot with this epoch and attempt number may replace this replica.
-    pub(crate) fn is_superseded_by(&self, epoch: Epoch, attempt: u64) -> bool {
+    pub(crate) fn is_superseded_by(&self, epoch: PrimaryEpoch, attempt: u64) -> bool {
         let shard = self.shard.lock();
         let known = shard.epoch();
         match shard.role() {

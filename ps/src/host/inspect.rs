@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwapOption;
-use downpour_core::id::{Epoch, JobId, Lsn, ServerRef, ShardId};
+use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, ShardId};
 use parking_lot::Mutex;
 
 use crate::host::membership::Current;
@@ -25,7 +25,7 @@ pub struct Replica {
     /// The replica's shard.
     pub shard: ShardId,
     /// Highest primary epoch that the replica has seen.
-    pub epoch: Epoch,
+    pub epoch: PrimaryEpoch,
     /// True if the replica is the serving primary.
     pub serves: bool,
     /// LSN of the last record.
@@ -50,7 +50,7 @@ fn each(mut visit: impl FnMut(&ServerState, &crate::host::hosted::Hosted)) {
 
 /// Returns every serving primary, with its shard and epoch.
 #[must_use]
-pub fn serving() -> Vec<(JobId, ShardId, Epoch, ServerRef)> {
+pub fn serving() -> Vec<(JobId, ShardId, PrimaryEpoch, ServerRef)> {
     let mut serving = Vec::new();
     each(|host, hosted| {
         let shard = hosted.shard.lock();
@@ -63,7 +63,7 @@ pub fn serving() -> Vec<(JobId, ShardId, Epoch, ServerRef)> {
 
 /// Returns the primaries that consider themselves able to acknowledge replicated pushes.
 #[must_use]
-pub fn acknowledging() -> Vec<(JobId, ShardId, Epoch, ServerRef)> {
+pub fn acknowledging() -> Vec<(JobId, ShardId, PrimaryEpoch, ServerRef)> {
     let mut found = Vec::new();
     each(|host, hosted| {
         let shard = hosted.shard.lock();

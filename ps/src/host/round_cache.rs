@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use downpour_core::id::{Epoch, JobId};
+use downpour_core::id::{JobId, PrimaryEpoch};
 use downpour_core::protocol::clocks::{CLOCK_SHARD, Round};
 use downpour_proto::v1;
 use downpour_proto::v1::RetryReason;
@@ -62,7 +62,11 @@ impl ServerState {
 
     /// Returns the last round ended by the local primary of shard 0, once every in-sync replica has
     /// it.
-    pub(crate) async fn decided_here(&self, job: JobId, epoch: Epoch) -> Result<Round, NotServed> {
+    pub(crate) async fn decided_here(
+        &self,
+        job: JobId,
+        epoch: PrimaryEpoch,
+    ) -> Result<Round, NotServed> {
         let key = ShardKey { job, shard: CLOCK_SHARD };
         let hosted = self.hosted(key).ok_or_else(|| self.not_hosted(key))?;
         let (ticket, round) = hosted.shard.lock().decided(epoch, self.lease.contact())?;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use dashmap::{DashMap, Entry};
 use downpour_core::cluster::view::JobView;
-use downpour_core::id::{Epoch, JobId, ServerRef, ShardId};
+use downpour_core::id::{JobId, PrimaryEpoch, ServerRef, ShardId};
 use downpour_core::model::optimizer::Staleness;
 use downpour_core::routing::ShardRoute;
 use downpour_core::simd::prefetch::Prefetcher;
@@ -85,7 +85,7 @@ pub(crate) struct ServerState {
     pub(crate) job_seen: AtomicBool,
     /// Replicas that this incarnation dropped, with their epoch. Only a snapshot or a restore can
     /// bring them back.
-    dropped: DashMap<ShardKey, Epoch>,
+    dropped: DashMap<ShardKey, PrimaryEpoch>,
 }
 
 impl ServerState {
@@ -240,7 +240,7 @@ impl ServerState {
     }
 
     /// Returns true if the shard still needs to be loaded from a checkpoint on this server.
-    pub(crate) fn needs_restore(&self, key: ShardKey, epoch: Epoch) -> bool {
+    pub(crate) fn needs_restore(&self, key: ShardKey, epoch: PrimaryEpoch) -> bool {
         let view = self.view(key.job);
         let spec = view.and_then(|view| restore::restore_spec(&view, key.shard, self.me));
         let wanted = spec.is_some_and(|spec| spec.epoch == epoch) && self.hosted(key).is_none();
@@ -251,7 +251,12 @@ impl ServerState {
     }
 
     /// Starts serving a loaded shard, if this server is still its primary.
-    pub(crate) fn restored(self: &Arc<Self>, key: ShardKey, epoch: Epoch, state: ShardState) {
+    pub(crate) fn restored(
+        self: &Arc<Self>,
+        key: ShardKey,
+        epoch: PrimaryEpoch,
+        state: ShardState,
+    ) {
         // Hold the views lock, so that no view arrives between the check and the insertion.
         let jobs = self.jobs.read();
         let view = jobs.get(&key.job).filter(|_| !self.token.is_cancelled());
@@ -367,7 +372,7 @@ impl ServerState {
             .rejected(rejected.keys, || format!("key {example} of table {name:?} in job {job}"));
     }
 
-    fn drop_replica(self: &Arc<Self>, hosted: &Arc<Hosted>, epoch: Epoch) {
+    fn drop_replica(self: &Arc<Self>, hosted: &Arc<Hosted>, epoch: PrimaryEpoch) {
         let key = hosted.key;
         // A newer snapshot may have replaced this replica. The key must always be in `shards` or
         // `dropped`, or a concurrent view would create an empty replica.
@@ -399,7 +404,7 @@ impl ServerState {
     pub(crate) fn prepare_install(
         self: &Arc<Self>,
         key: ShardKey,
-        epoch: Epoch,
+        epoch: PrimaryEpoch,
         attempt: u64,
     ) -> Result<(), Status> {
         if self.dropped.get(&key).is_some_and(|dropped| *dropped > epoch) {
@@ -427,7 +432,7 @@ impl ServerState {
     pub(crate) fn install(
         self: &Arc<Self>,
         hosted: Arc<Hosted>,
-        (epoch, attempt): (Epoch, u64),
+        (epoch, attempt): (PrimaryEpoch, u64),
     ) -> Result<(), Status> {
         let key = hosted.key;
         self.prepare_install(key, epoch, attempt)?;
@@ -585,7 +590,7 @@ const CHANGE_RETRY_DELAY: Duration = Duration::from_millis(50);
 #[cfg(test)]
 mod tests {
     use downpour_core::cluster::checkpoint::RestoreSpec;
-    use downpour_core::id::Epoch;
+    use downpour_core::id::PrimaryEpoch;
     use tokio::net::TcpListener;
 
     use super::*;
@@ -601,14 +606,14 @@ mod tests {
             uri: "file:///x".into(),
             job: "job".into(),
             checkpoint: "a".into(),
-            epoch: Epoch(1),
+            epoch: PrimaryEpoch(1),
         };
         let mut restored = JobView::clone(&view(2, route(1, 1, 1, &[1])));
         restored.requests.restore = Some(spec);
         server.on_view(restored);
-        assert!(!server.needs_restore(hosted.key, Epoch(1)));
+        assert!(!server.needs_restore(hosted.key, PrimaryEpoch(1)));
         let identity = ShardIdentity { shard: hosted.key.shard, shards: 1, seed: 11 };
-        server.restored(hosted.key, Epoch(1), ShardState::new(identity));
+        server.restored(hosted.key, PrimaryEpoch(1), ShardState::new(identity));
         assert!(Arc::ptr_eq(&hosted, &server.hosted(hosted.key).expect("served")));
     }
 

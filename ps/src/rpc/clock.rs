@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use downpour_core::id::{Epoch, JobId, SessionId, ShardId};
+use downpour_core::id::{JobId, PrimaryEpoch, SessionId, ShardId};
 use downpour_core::protocol::clocks::{CLOCK_SHARD, Round};
 use downpour_proto::convert::clock::{advance_request, end_round_request};
 use downpour_proto::v1;
@@ -68,7 +68,7 @@ impl Clock for Service {
         let start = |part: &v1::RoundPart| {
             let key = ShardKey { job, shard: ShardId(part.shard) };
             let (host, hosted) = self.hosted(key, request.incarnation)?;
-            let ticket = end_round(&host, &hosted, Epoch(part.epoch), decided.clone()?)?;
+            let ticket = end_round(&host, &hosted, PrimaryEpoch(part.epoch), decided.clone()?)?;
             Ok((host, hosted, ticket))
         };
         // Apply all parts before waiting for any, so that their backups work in parallel.
@@ -158,7 +158,7 @@ async fn session_exists(
 fn end_round(
     host: &Arc<ServerState>,
     hosted: &Arc<Hosted>,
-    epoch: Epoch,
+    epoch: PrimaryEpoch,
     round: Round,
 ) -> Result<Ticket, NotServed> {
     let contact = host.lease.contact();
@@ -178,7 +178,7 @@ async fn advance(
         epoch, view_version, clock, contributes, leaves, participant_id, ..
     } = *request;
     let mut progress = Some(ClockReport { clock, contributes, leaves, participant_id });
-    let serves = hosted.shard.lock().poll_clock(Epoch(epoch), session, host.lease.contact());
+    let serves = hosted.shard.lock().poll_clock(PrimaryEpoch(epoch), session, host.lease.contact());
     match serves {
         AdvanceOutcome::NotServed(not_served) => return not_served_result(not_served),
         AdvanceOutcome::SessionClosed => return AdvanceResult::SessionClosed(v1::SessionClosed {}),
@@ -194,7 +194,7 @@ async fn advance(
     loop {
         others.mark_unchanged();
         let contact = host.lease.contact();
-        let basis = (Epoch(epoch), view_version);
+        let basis = (PrimaryEpoch(epoch), view_version);
         let advanced = host.with(hosted, |shard| match progress.take() {
             Some(progress) => shard.advance(basis, session, progress, contact),
             None => shard.poll_clock(basis.0, session, contact),
@@ -265,7 +265,7 @@ mod tests {
         assert!(clock_table.participants().is_empty() && clock_table.left().is_empty());
         let progress = ClockReport { participant_id: 1, ..ClockReport::default() };
         let contact = host.lease.contact();
-        host.with(&hosted, |shard| shard.advance((Epoch(1), 1), SESSION, progress, contact));
+        host.with(&hosted, |shard| shard.advance((PrimaryEpoch(1), 1), SESSION, progress, contact));
         let answer = advance(&host, &hosted, &request(SESSION.0)).await;
         assert!(matches!(answer, AdvanceResult::Grant(grant) if grant.may_start));
         let leaves = v1::AdvanceRequest { leaves: true, ..request(SESSION.0) };
@@ -302,7 +302,9 @@ mod tests {
                 ClockReport { clock, contributes: clock > 0, leaves: false, participant_id: 1 };
             let contact = host.lease.contact();
             let session = SessionId(session);
-            host.with(&hosted, |shard| shard.advance((Epoch(1), 1), session, progress, contact));
+            host.with(&hosted, |shard| {
+                shard.advance((PrimaryEpoch(1), 1), session, progress, contact)
+            });
         };
         [(3, 0), (4, 0), (3, 1), (4, 1)]
             .into_iter()

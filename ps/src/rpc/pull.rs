@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::{Bytes, BytesMut};
-use downpour_core::id::{Epoch, JobId, Lsn, ShardId, VariableId};
+use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ShardId, VariableId};
 use downpour_proto::convert::validate;
 use downpour_proto::tensor::{KEY_BYTES, Keys};
 use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
@@ -125,7 +125,7 @@ async fn pull_part(
     let hosted = host.hosted(key).ok_or_else(|| host.not_hosted(key))?;
     let read = |read: &mut dyn FnMut(&ShardState) -> Result<bool, PartError>| {
         let shard = hosted.shard.lock();
-        read(shard.read(Epoch(part.epoch), host.lease.contact())?)
+        read(shard.read(PrimaryEpoch(part.epoch), host.lease.contact())?)
     };
     let (mut pulled, mut rows) = (v1::PulledPart::default(), Rows::new(&part.rows));
     let remaining_before = *remaining;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use downpour_core::id::{Epoch, JobId, SessionId, ShardId};
+use downpour_core::id::{JobId, PrimaryEpoch, SessionId, ShardId};
 use downpour_proto::convert::validate;
 use downpour_proto::v1::RetryReason;
 use downpour_proto::v1::push_part_response::Result as PushResult;
@@ -161,8 +161,8 @@ impl Header {
             RoundCapacity::Never(rejection) => push.rejection = Some(rejection),
         }
         let context = PushContext {
-            epoch: Epoch(part.epoch),
-            rollback_epoch: Epoch(part.rollback_epoch),
+            epoch: PrimaryEpoch(part.epoch),
+            rollback_epoch: PrimaryEpoch(part.rollback_epoch),
             view_version: self.view_version,
             read: part.read.map(Into::into),
         };

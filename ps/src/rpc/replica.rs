@@ -4,7 +4,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use downpour_core::id::{Epoch, JobId, Lsn, ServerRef, ShardId};
+use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, ShardId};
 use downpour_node::failpoint;
 use downpour_proto::transport::grpc::MESSAGE_BYTES_TARGET;
 use downpour_proto::v1::replica_server::Replica;
@@ -184,7 +184,7 @@ pub(crate) fn replicate(
         not_ready: ack.not_ready,
         diverged: ack.diverged,
     };
-    let unknown = Ack { epoch: Epoch(0), last: Lsn::ZERO, not_ready: true, diverged: false };
+    let unknown = Ack { epoch: PrimaryEpoch(0), last: Lsn::ZERO, not_ready: true, diverged: false };
     let Some(hosted) = server.hosted(key) else { return ack(unknown) };
     let records = shard.records.into_iter().map(Record::try_from).collect::<Result<Vec<_>, _>>();
     let incoming = records.and_then(|records| {
@@ -207,9 +207,9 @@ pub(crate) fn replicate(
     ack(answer)
 }
 
-fn epoch(epoch: u64) -> Result<Epoch, Invalid> {
-    if epoch == 0 || Epoch(epoch) > Lsn::EPOCH_MAX {
+fn epoch(epoch: u64) -> Result<PrimaryEpoch, Invalid> {
+    if epoch == 0 || PrimaryEpoch(epoch) > Lsn::EPOCH_MAX {
         return Err(Invalid::new("epoch", "is out of range"));
     }
-    Ok(Epoch(epoch))
+    Ok(PrimaryEpoch(epoch))
 }

@@ -1,7 +1,7 @@
 //! Clocks and rounds (docs/internals/protocol.md 7): clock reports to shard 0, the decisions that
 //! follow from them, and ending a round on every shard.
 
-use downpour_core::id::{Epoch, SessionId};
+use downpour_core::id::{PrimaryEpoch, SessionId};
 use downpour_core::protocol::clocks::{CLOCK_SHARD, ModeChange, Round};
 use downpour_core::protocol::consistency::Consistency;
 use downpour_proto::v1::RetryReason;
@@ -56,7 +56,7 @@ impl Shard {
     /// Handles a session's clock report. Repeating a report changes nothing.
     pub fn advance(
         &mut self,
-        (epoch, view_version): (Epoch, u64),
+        (epoch, view_version): (PrimaryEpoch, u64),
         session: SessionId,
         report: ClockReport,
         contact: Contact,
@@ -93,7 +93,12 @@ impl Shard {
     /// Returns the status of a session that has reported its clock and is waiting. The report is
     /// not applied again, so an abandoned request cannot re-add a session that has left.
     #[must_use]
-    pub fn poll_clock(&self, epoch: Epoch, session: SessionId, contact: Contact) -> AdvanceOutcome {
+    pub fn poll_clock(
+        &self,
+        epoch: PrimaryEpoch,
+        session: SessionId,
+        contact: Contact,
+    ) -> AdvanceOutcome {
         match self.serving(epoch, contact) {
             Err(not_served) => AdvanceOutcome::NotServed(not_served),
             Ok(_) if self.ended(session) => AdvanceOutcome::SessionClosed,
@@ -101,13 +106,13 @@ impl Shard {
         }
     }
 
-    fn granted(&self, epoch: Epoch, session: SessionId) -> AdvanceOutcome {
+    fn granted(&self, epoch: PrimaryEpoch, session: SessionId) -> AdvanceOutcome {
         AdvanceOutcome::Granted(self.ticket(epoch), self.clock_status(session))
     }
 
     /// Returns a ticket for the last record, which every in-sync replica must have before the
     /// response is sent.
-    pub(crate) fn ticket(&self, epoch: Epoch) -> Ticket {
+    pub(crate) fn ticket(&self, epoch: PrimaryEpoch) -> Ticket {
         Ticket { epoch, lsn: self.last(), duplicate: false, rejection: None, staleness: None }
     }
 
@@ -115,7 +120,11 @@ impl Shard {
     ///
     /// # Errors
     /// Fails if this replica does not serve shard 0 in that epoch.
-    pub fn decided(&self, epoch: Epoch, contact: Contact) -> Result<(Ticket, Round), NotServed> {
+    pub fn decided(
+        &self,
+        epoch: PrimaryEpoch,
+        contact: Contact,
+    ) -> Result<(Ticket, Round), NotServed> {
         self.serving(epoch, contact)?;
         if self.id != CLOCK_SHARD {
             return Err(NotServed::Retry(RetryReason::NotReady));
@@ -134,7 +143,7 @@ impl Shard {
     /// Fails if the round cannot be applied here now.
     pub fn end_round(
         &mut self,
-        epoch: Epoch,
+        epoch: PrimaryEpoch,
         round: Round,
         contact: Contact,
     ) -> Result<Ticket, NotServed> {
@@ -173,7 +182,7 @@ impl Shard {
     }
 
     /// Checks that a record requested by a client can be logged now.
-    fn may_log(&self, epoch: Epoch, contact: Contact) -> Result<(), NotServed> {
+    fn may_log(&self, epoch: PrimaryEpoch, contact: Contact) -> Result<(), NotServed> {
         self.serving(epoch, contact)?;
         if self.too_few_in_sync() {
             return Err(NotServed::Retry(RetryReason::TooFewInSync));

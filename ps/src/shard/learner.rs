@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use downpour_core::cluster::view::JobView;
-use downpour_core::id::{Epoch, Lsn, ServerRef, ShardId};
+use downpour_core::id::{Lsn, PrimaryEpoch, ServerRef, ShardId};
 
 use super::wait_set::ReplicaProgress;
 use super::{Effects, Role, Shard};
@@ -56,7 +56,7 @@ pub struct SnapshotTransfer {
     /// The snapshot to send.
     pub snapshot: SnapshotId,
     /// The primary's epoch.
-    pub epoch: Epoch,
+    pub epoch: PrimaryEpoch,
     /// Version of the in-sync set whose route names the server as the learner.
     pub set_version: u64,
 }
@@ -66,7 +66,7 @@ pub struct SnapshotTransfer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Proposal {
     /// The primary's epoch.
-    pub epoch: Epoch,
+    pub epoch: PrimaryEpoch,
     /// Version of the in-sync set that the proposal is based on.
     pub set_version: u64,
     /// The server to add.
@@ -143,7 +143,7 @@ impl Shard {
         log_bytes_max: usize,
         view: Arc<JobView>,
         state: ShardState,
-        (epoch, set_version): (Epoch, u64),
+        (epoch, set_version): (PrimaryEpoch, u64),
     ) -> Self {
         let id: ShardId = state.identity().shard;
         let mut shard = Shard {

@@ -56,14 +56,14 @@ impl Log {
 
 #[cfg(test)]
 mod tests {
-    use downpour_core::id::Epoch;
+    use downpour_core::id::PrimaryEpoch;
     use downpour_core::protocol::dedup::ClosedSessions;
 
     use super::*;
     use crate::storage::record::Body;
 
     fn at(epoch: u64, count: u64) -> Lsn {
-        Lsn::new(Epoch(epoch), count)
+        Lsn::new(PrimaryEpoch(epoch), count)
     }
 
     fn log() -> Log {

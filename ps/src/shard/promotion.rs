@@ -1,7 +1,7 @@
 //! Promotion of a new primary: fence the other replicas, catch up, then serve
 //! (docs/internals/protocol.md 5).
 
-use downpour_core::id::{Epoch, Lsn, ServerRef};
+use downpour_core::id::{Lsn, PrimaryEpoch, ServerRef};
 use thiserror::Error;
 
 use super::{Role, Shard};
@@ -34,7 +34,7 @@ pub enum Promotion {
 pub struct FenceResult {
     /// The highest epoch that the replica has seen. If it exceeds the requested epoch, the
     /// candidate has been superseded.
-    pub epoch: Epoch,
+    pub epoch: PrimaryEpoch,
     /// The LSN up to which the replica has all records.
     pub last: Lsn,
     /// True if the replica cannot report its position yet.
@@ -55,7 +55,7 @@ pub struct Diverged {
 impl Shard {
     /// Handles a candidate's fence request: adopts `epoch`, rejects lower epochs permanently, and
     /// reports this replica's position.
-    pub fn fence(&mut self, epoch: Epoch, candidate: ServerRef) -> FenceResult {
+    pub fn fence(&mut self, epoch: PrimaryEpoch, candidate: ServerRef) -> FenceResult {
         self.adopt(epoch, Some(candidate));
         // Each epoch has one primary, so no other server can be the candidate of an epoch that this
         // replica leads.
@@ -98,7 +98,7 @@ impl Shard {
     /// Fails if the replica has diverged, so that it can neither supply records nor be caught up.
     pub fn fenced(
         &mut self,
-        epoch: Epoch,
+        epoch: PrimaryEpoch,
         replica: ServerRef,
         response: FenceResult,
     ) -> Result<(), Diverged> {
@@ -126,7 +126,7 @@ impl Shard {
     ///
     /// # Errors
     /// Fails if the records do not continue this replica's history.
-    pub fn fetched(&mut self, epoch: Epoch, records: Vec<Record>) -> Result<(), ApplyError> {
+    pub fn fetched(&mut self, epoch: PrimaryEpoch, records: Vec<Record>) -> Result<(), ApplyError> {
         if epoch == self.epoch && matches!(self.role, Role::Promoting(_)) {
             self.follow(records, None)?;
         }

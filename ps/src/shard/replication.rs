@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use downpour_core::id::{Epoch, Lsn, ServerRef};
+use downpour_core::id::{Lsn, PrimaryEpoch, ServerRef};
 use thiserror::Error;
 
 use super::{Contact, Diverged, Role, Shard, may_acknowledge};
@@ -14,7 +14,7 @@ use crate::storage::record::Record;
 #[derive(Clone, Debug)]
 pub struct Batch {
     /// The sender's epoch.
-    pub epoch: Epoch,
+    pub epoch: PrimaryEpoch,
     /// The commit LSN, up to which every in-sync replica has all records.
     pub commit: Lsn,
     /// Contiguous log records.
@@ -48,7 +48,7 @@ pub enum BatchCapacity {
 #[derive(Clone, Debug)]
 pub struct IncomingBatch {
     /// The sender's epoch.
-    pub epoch: Epoch,
+    pub epoch: PrimaryEpoch,
     /// The sending server.
     pub source: ServerRef,
     /// The commit LSN, up to which every in-sync replica has all records.
@@ -63,7 +63,7 @@ pub struct IncomingBatch {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ack {
     /// The highest epoch that the replica has seen.
-    pub epoch: Epoch,
+    pub epoch: PrimaryEpoch,
     /// The LSN up to which the replica has all records.
     pub last: Lsn,
     /// True if the replica acknowledges nothing.
@@ -77,7 +77,7 @@ pub struct Ack {
 pub enum FetchRejected {
     /// The candidate has been superseded.
     #[error("the replica is in epoch {0}")]
-    Epoch(Epoch),
+    Epoch(PrimaryEpoch),
     /// The LSN is not in this replica's history, or the records after it were trimmed.
     #[error("the replica does not have the records after LSN {0}")]
     Position(Lsn),
@@ -199,7 +199,7 @@ impl Shard {
     /// Fails if the candidate has been superseded or this replica does not have the records.
     pub fn fetch(
         &self,
-        epoch: Epoch,
+        epoch: PrimaryEpoch,
         after: Lsn,
         bytes_max: usize,
     ) -> Result<Vec<Arc<Record>>, FetchRejected> {

@@ -1,7 +1,7 @@
 //! Rebuilds a shard state from snapshot chunks. Chunks come from disk or the network, so they are
 //! checked for consistency.
 
-use downpour_core::id::{Epoch, Lsn, SessionId, VariableId};
+use downpour_core::id::{Lsn, PrimaryEpoch, SessionId, VariableId};
 use downpour_core::model::spec::Variable;
 use downpour_core::model::tensor_bytes::all_finite;
 use downpour_core::protocol::clocks::ClockTable;
@@ -90,7 +90,8 @@ impl Loader {
     }
 
     fn start(&mut self, metadata: v1::SnapshotMetadata) -> Result<(), Invalid> {
-        let epoch = |epoch: &v1::SnapshotEpoch| (Epoch(epoch.epoch), Lsn(epoch.previous_lsn));
+        let epoch =
+            |epoch: &v1::SnapshotEpoch| (PrimaryEpoch(epoch.epoch), Lsn(epoch.previous_lsn));
         let epochs = metadata.epochs.iter().map(epoch).collect();
         // An empty history is valid: a shard that was never written is transferred like any other.
         let lineage = Lineage::restore(epochs, Lsn(metadata.lsn))
@@ -117,7 +118,7 @@ impl Loader {
             variables.push((variable, steps));
         }
         let sessions = DedupTable::with_closed(closed);
-        if lineage.last().epoch() < Epoch(metadata.rollback_epoch) {
+        if lineage.last().epoch() < PrimaryEpoch(metadata.rollback_epoch) {
             return Err(Invalid::new(
                 "metadata.rollback_epoch",
                 "is later than the last epoch of the history",
@@ -125,7 +126,7 @@ impl Loader {
         }
         let clock_table =
             metadata.clock_table.map(ClockTable::try_from).transpose()?.unwrap_or_default();
-        let clock_state = (metadata.clock, Epoch(metadata.rollback_epoch), clock_table);
+        let clock_state = (metadata.clock, PrimaryEpoch(metadata.rollback_epoch), clock_table);
         if !self.state.restore_metadata(variables, sessions, lineage, clock_state) {
             return Err(Invalid::new("metadata.variables", "do not match the previous snapshot"));
         }

@@ -13,7 +13,7 @@ use std::ops::Range;
 
 use bytes::BytesMut;
 use downpour_core::hash::salt;
-use downpour_core::id::{Epoch, Lsn, SessionId, ShardId, VariableId};
+use downpour_core::id::{Lsn, PrimaryEpoch, SessionId, ShardId, VariableId};
 use downpour_core::model::row_format::{RowFormat, all_finite_bf16};
 use downpour_core::model::spec::{Shape, Variable};
 use downpour_core::model::tensor_bytes::{FLOAT_BYTES, all_finite};
@@ -60,7 +60,7 @@ pub struct ShardState {
     clock: u64,
     /// The epoch of the shard's last rollback to a checkpoint. Sequence numbers assigned before it
     /// are invalid.
-    rollback_epoch: Epoch,
+    rollback_epoch: PrimaryEpoch,
     /// The clocks, rounds and modes on shard 0. Other shards store only the last round.
     clock_table: ClockTable,
     /// The contributions to the open round.
@@ -150,7 +150,7 @@ impl ShardState {
             dedup_table: DedupTable::default(),
             lineage: Lineage::default(),
             clock: 0,
-            rollback_epoch: Epoch(0),
+            rollback_epoch: PrimaryEpoch(0),
             clock_table: ClockTable::default(),
             contributions: Contributions::default(),
             reserved_bytes: 0,
@@ -341,7 +341,7 @@ impl ShardState {
     /// Returns the epoch in which the shard was last rolled back to a checkpoint, or 0 if it never
     /// was.
     #[must_use]
-    pub fn rollback_epoch(&self) -> Epoch {
+    pub fn rollback_epoch(&self) -> PrimaryEpoch {
         self.rollback_epoch
     }
 
@@ -363,7 +363,7 @@ impl ShardState {
         variables: Vec<(Variable, u64)>,
         dedup_table: DedupTable,
         lineage: Lineage,
-        (clock, rollback_epoch, clock_table): (u64, Epoch, ClockTable),
+        (clock, rollback_epoch, clock_table): (u64, PrimaryEpoch, ClockTable),
     ) -> bool {
         let known = self.variables.iter().zip(&variables);
         let same = known.into_iter().all(|(local, (variable, _))| local.variable == *variable);

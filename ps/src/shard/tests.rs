@@ -8,7 +8,7 @@ mod rollback;
 mod simulation;
 mod snapshot;
 
-use downpour_core::id::{Epoch, Lsn, SessionId, VariableId};
+use downpour_core::id::{Lsn, PrimaryEpoch, SessionId, VariableId};
 use downpour_core::protocol::dedup::{
     ClosedSessions, Rejection, RejectionReason, TRACKED_SESSIONS_MAX,
 };
@@ -21,7 +21,7 @@ use crate::storage::dense::ALL_BLOCKS;
 use crate::storage::record::Change;
 
 /// Returns a batch from server 1 that commits nothing.
-fn uncommitted(epoch: Epoch, records: Vec<Record>) -> IncomingBatch {
+fn uncommitted(epoch: PrimaryEpoch, records: Vec<Record>) -> IncomingBatch {
     IncomingBatch { epoch, source: server(1), commit: Lsn::ZERO, records, check: None }
 }
 
@@ -30,7 +30,7 @@ fn retry(reason: RetryReason) -> PushOutcome {
 }
 
 fn redirect(epoch: u64, primary: u32) -> NotServed {
-    NotServed::Redirect(Redirect { epoch: Epoch(epoch), primary: Some(server(primary)) })
+    NotServed::Redirect(Redirect { epoch: PrimaryEpoch(epoch), primary: Some(server(primary)) })
 }
 
 #[test]
@@ -62,12 +62,12 @@ fn gap_is_rejected_with_the_expected_sequence_number() {
     let [mut primary] = cluster();
     assert_eq!(
         push(&mut primary, counting(2, &[5])),
-        PushOutcome::Gap { expected: 1, rollback_epoch: Epoch(0) }
+        PushOutcome::Gap { expected: 1, rollback_epoch: PrimaryEpoch(0) }
     );
     push(&mut primary, counting(1, &[5]));
     assert_eq!(
         push(&mut primary, counting(3, &[5])),
-        PushOutcome::Gap { expected: 2, rollback_epoch: Epoch(0) }
+        PushOutcome::Gap { expected: 2, rollback_epoch: PrimaryEpoch(0) }
     );
 }
 
@@ -76,7 +76,7 @@ fn memory_limit_rejects_only_new_keys_on_every_replica() {
     let [mut primary, mut backup] = cluster();
     push(&mut primary, counting(1, &[5, 9]));
     let push_with_headroom = |shard: &mut Shard, push, push_with_headroom| {
-        shard.push(context(Epoch(1), 1), push, Contact::Leased, push_with_headroom)
+        shard.push(context(PrimaryEpoch(1), 1), push, Contact::Leased, push_with_headroom)
     };
     // The headroom covers one of the four new keys, which goes to the first table.
     let embedding = rows(EMBEDDING, 3, &[5], 0.5);
@@ -244,8 +244,12 @@ fn isolated_primary_or_backup_acknowledges_nothing() {
 #[test]
 fn primary_with_a_backup_needs_no_lease() {
     let [mut primary, mut backup] = cluster();
-    let pushed =
-        ticket(primary.push(context(Epoch(1), 1), counting(1, &[5]), Contact::Late, u64::MAX));
+    let pushed = ticket(primary.push(
+        context(PrimaryEpoch(1), 1),
+        counting(1, &[5]),
+        Contact::Late,
+        u64::MAX,
+    ));
     replicate(&mut primary, &mut backup);
     assert_eq!(primary.settle(&pushed, Contact::Late), CommitStatus::Acknowledged);
 }
@@ -322,9 +326,11 @@ fn closed_session_stays_rejected_after_failover() {
 #[test]
 fn request_with_newer_view_or_epoch_is_retried() {
     let [mut primary] = cluster();
-    let ahead = primary.push(context(Epoch(1), 2), counting(1, &[5]), Contact::Leased, u64::MAX);
+    let ahead =
+        primary.push(context(PrimaryEpoch(1), 2), counting(1, &[5]), Contact::Leased, u64::MAX);
     assert_eq!(ahead, retry(RetryReason::NotReady));
-    let ahead = primary.push(context(Epoch(2), 1), counting(1, &[5]), Contact::Leased, u64::MAX);
+    let ahead =
+        primary.push(context(PrimaryEpoch(2), 1), counting(1, &[5]), Contact::Leased, u64::MAX);
     assert_eq!(ahead, retry(RetryReason::NotReady));
     assert!(matches!(push(&mut primary, counting(1, &[5])), PushOutcome::Logged(_)));
 }
@@ -335,13 +341,13 @@ fn candidate_does_not_serve_until_all_replicas_are_fenced() {
     let (mut candidate, mut backup) = (replica(server(1), &view), replica(server(2), &view));
     assert_eq!(candidate.promotion(), Promotion::Fence(vec![server(2)]));
     assert_eq!(push(&mut candidate, counting(1, &[5])), retry(RetryReason::NotReady));
-    assert!(candidate.read(Epoch(1), Contact::Leased).is_err());
+    assert!(candidate.read(PrimaryEpoch(1), Contact::Leased).is_err());
     assert!(
         candidate.batch(server(2), BatchCapacity::EmptyMessage(1000)).is_none(),
         "nothing is sent before the fence"
     );
-    let not_yet = FenceResult { epoch: Epoch(1), last: Lsn::ZERO, not_ready: true };
-    candidate.fenced(Epoch(1), server(2), not_yet).expect("the replica has not diverged");
+    let not_yet = FenceResult { epoch: PrimaryEpoch(1), last: Lsn::ZERO, not_ready: true };
+    candidate.fenced(PrimaryEpoch(1), server(2), not_yet).expect("the replica has not diverged");
     assert_eq!(candidate.promotion(), Promotion::Fence(vec![server(2)]));
     promote(&mut candidate, std::slice::from_mut(&mut backup));
     assert_eq!(candidate.promotion(), Promotion::Done);
@@ -355,14 +361,14 @@ fn fenced_backup_rejects_the_old_epoch() {
     let batch =
         primary.batch(server(2), BatchCapacity::EmptyMessage(1000)).expect("something to send");
     let before = encoded(&backup);
-    assert_eq!(backup.fence(Epoch(2), server(3)).epoch, Epoch(2));
+    assert_eq!(backup.fence(PrimaryEpoch(2), server(3)).epoch, PrimaryEpoch(2));
     let incoming = received(server(1), &batch);
     let (ack, _) = backup.replicate(incoming, Contact::Leased);
-    assert_eq!(ack.epoch, Epoch(2));
+    assert_eq!(ack.epoch, PrimaryEpoch(2));
     assert_eq!(encoded(&backup), before);
     assert_eq!(
-        backup.fence(Epoch(1), server(1)).epoch,
-        Epoch(2),
+        backup.fence(PrimaryEpoch(1), server(1)).epoch,
+        PrimaryEpoch(2),
         "the old candidate is rejected too"
     );
 }
@@ -371,11 +377,14 @@ fn fenced_backup_rejects_the_old_epoch() {
 fn old_primary_cannot_acknowledge_after_backup_is_fenced() {
     let [mut primary, mut backup] = cluster();
     let pushed = ticket(push(&mut primary, counting(1, &[5])));
-    backup.fence(Epoch(2), server(3));
+    backup.fence(PrimaryEpoch(2), server(3));
     replicate(&mut primary, &mut backup);
     assert_eq!(
         primary.settle(&pushed, Contact::Leased),
-        CommitStatus::NotServed(NotServed::Redirect(Redirect { epoch: Epoch(2), primary: None }))
+        CommitStatus::NotServed(NotServed::Redirect(Redirect {
+            epoch: PrimaryEpoch(2),
+            primary: None
+        }))
     );
     assert!(matches!(primary.role(), Role::Backup), "the primary learned of the higher epoch");
     assert!(matches!(push(&mut primary, counting(2, &[5])), PushOutcome::NotServed(_)));
@@ -385,9 +394,10 @@ fn old_primary_cannot_acknowledge_after_backup_is_fenced() {
 fn fenced_primary_redirects_clients_to_the_candidate() {
     let [mut primary, _] = cluster();
     let pushed = ticket(push(&mut primary, counting(1, &[5])));
-    primary.fence(Epoch(2), server(2));
+    primary.fence(PrimaryEpoch(2), server(2));
     assert_eq!(primary.settle(&pushed, Contact::Leased), CommitStatus::NotServed(redirect(2, 2)));
-    let late = primary.push(context(Epoch(1), 1), counting(2, &[5]), Contact::Leased, u64::MAX);
+    let late =
+        primary.push(context(PrimaryEpoch(1), 1), counting(2, &[5]), Contact::Leased, u64::MAX);
     assert_eq!(late, PushOutcome::NotServed(redirect(2, 2)));
 }
 
@@ -402,12 +412,13 @@ fn candidate_fetches_records_from_a_replica_that_is_ahead() {
     let next = view(2, route(2, 2, 2, &[2, 3]));
     second.on_view(next.clone());
     third.on_view(next);
-    let response = third.fence(Epoch(2), server(2));
-    second.fenced(Epoch(2), server(3), response).expect("the histories agree");
+    let response = third.fence(PrimaryEpoch(2), server(2));
+    second.fenced(PrimaryEpoch(2), server(3), response).expect("the histories agree");
     let after = second.last();
     assert_eq!(second.promotion(), Promotion::Fetch { from: server(3), after });
-    let records = third.fetch(Epoch(2), after, usize::MAX).expect("the records are retained");
-    second.fetched(Epoch(2), owned(&records)).expect("the histories agree");
+    let records =
+        third.fetch(PrimaryEpoch(2), after, usize::MAX).expect("the records are retained");
+    second.fetched(PrimaryEpoch(2), owned(&records)).expect("the histories agree");
     assert!(matches!(second.role(), Role::Primary(_)));
     assert_eq!(count(&second, 5), 3.0);
     let repeat = ticket(push(&mut second, counting(3, &[5])));
@@ -423,8 +434,8 @@ fn candidate_catches_up_a_lagging_replica_before_serving() {
     replicate(&mut primary, &mut second);
     let next = view(2, route(2, 2, 2, &[2, 3]));
     second.on_view(next);
-    let response = third.fence(Epoch(2), server(2));
-    second.fenced(Epoch(2), server(3), response).expect("the histories agree");
+    let response = third.fence(PrimaryEpoch(2), server(2));
+    second.fenced(PrimaryEpoch(2), server(3), response).expect("the histories agree");
     assert_eq!(second.promotion(), Promotion::CatchUp(vec![server(3)]));
     assert_eq!(push(&mut second, counting(2, &[5])), retry(RetryReason::NotReady));
     replicate(&mut second, &mut third);
@@ -441,7 +452,7 @@ fn planned_promotion_fences_old_primary_and_loses_nothing() {
     assert!(matches!(new.role(), Role::Primary(_)) && matches!(old.role(), Role::Backup));
     assert_eq!(count(&new, 5), 1.0);
     let pushed = ticket(push(&mut new, counting(2, &[5])));
-    assert_eq!(pushed.lsn, Lsn::new(Epoch(2), 1));
+    assert_eq!(pushed.lsn, Lsn::new(PrimaryEpoch(2), 1));
     replicate(&mut new, &mut old);
     assert!(acknowledged(&new, &pushed));
     assert_eq!(encoded(&new), encoded(&old));
@@ -457,7 +468,7 @@ fn out_of_order_record_is_rejected() {
         .expect("something to send");
     let records = owned(&batch.records);
     let send = |backup: &mut Shard, records| {
-        backup.replicate(uncommitted(Epoch(1), records), Contact::Leased)
+        backup.replicate(uncommitted(PrimaryEpoch(1), records), Contact::Leased)
     };
     let before = (backup.last(), encoded(&backup));
     let (ack, rejected) = send(&mut backup, vec![records[1].clone()]);
@@ -480,9 +491,10 @@ fn record_from_another_history_is_rejected_not_skipped() {
     // Epoch 2 is not in this history, and its record sorts before the last local one.
     let previous = primary.last();
     let body = Body::Push(counting(2, &[5]));
-    let record = Record { lsn: Lsn::new(Epoch(2), 1), previous, body };
+    let record = Record { lsn: Lsn::new(PrimaryEpoch(2), 1), previous, body };
     backup.on_view(view(3, route(4, 3, 1, &[1, 2])));
-    let (ack, rejected) = backup.replicate(uncommitted(Epoch(4), vec![record]), Contact::Leased);
+    let (ack, rejected) =
+        backup.replicate(uncommitted(PrimaryEpoch(4), vec![record]), Contact::Leased);
     assert!(ack.not_ready && matches!(rejected, Err(ApplyError::OutOfOrder { .. })));
 }
 
@@ -493,9 +505,10 @@ fn older_epoch_is_redirected_even_if_primary_is_unchanged() {
     primary.on_view(view(1, route(3, 2, 1, &[1])));
     let not_served = redirect(3, 1);
     assert_eq!(primary.settle(&pushed, Contact::Leased), CommitStatus::NotServed(not_served));
-    let late = primary.push(context(Epoch(1), 1), counting(2, &[5]), Contact::Leased, u64::MAX);
+    let late =
+        primary.push(context(PrimaryEpoch(1), 1), counting(2, &[5]), Contact::Leased, u64::MAX);
     assert_eq!(late, PushOutcome::NotServed(not_served));
-    assert_eq!(primary.read(Epoch(1), Contact::Leased).err(), Some(not_served));
+    assert_eq!(primary.read(PrimaryEpoch(1), Contact::Leased).err(), Some(not_served));
 }
 
 #[test]
@@ -516,7 +529,7 @@ fn invalid_record_changes_nothing_and_is_not_acknowledged() {
     let before = encoded(&backup);
     for push in corrupted {
         let record = Record { body: Body::Push(push), ..good.clone() };
-        let incoming = uncommitted(Epoch(1), vec![record]);
+        let incoming = uncommitted(PrimaryEpoch(1), vec![record]);
         let (ack, rejected) = backup.replicate(incoming, Contact::Leased);
         assert!(ack.not_ready && rejected.is_err());
         assert_eq!(encoded(&backup), before);
@@ -556,7 +569,7 @@ fn replica_missing_from_the_route_is_removed() {
     backup.take_effects();
     backup.on_route(&route(1, 2, 1, &[1]));
     assert!(matches!(backup.role(), Role::Removed) && backup.take_effects().removed);
-    assert!(backup.fence(Epoch(2), server(3)).not_ready);
+    assert!(backup.fence(PrimaryEpoch(2), server(3)).not_ready);
     primary.on_route(&route(2, 3, 2, &[2]));
     assert!(matches!(primary.settle(&pushed, Contact::Leased), CommitStatus::NotServed(_)));
     assert!(matches!(push(&mut primary, counting(2, &[5])), PushOutcome::NotServed(_)));
@@ -566,16 +579,19 @@ fn replica_missing_from_the_route_is_removed() {
 fn diverged_replica_does_not_count_toward_commit() {
     let [mut primary, _] = cluster();
     let pushed = ticket(push(&mut primary, counting(1, &[5])));
-    let ahead = Lsn::new(Epoch(1), 99);
-    let ack = Ack { epoch: Epoch(1), last: ahead, not_ready: false, diverged: false };
+    let ahead = Lsn::new(PrimaryEpoch(1), 99);
+    let ack = Ack { epoch: PrimaryEpoch(1), last: ahead, not_ready: false, diverged: false };
     let diverged = Diverged { replica: server(2), last: ahead };
     assert_eq!(primary.acked(server(2), ack), Err(diverged));
     assert_eq!(primary.settle(&pushed, Contact::Leased), CommitStatus::Pending);
     let mut candidate = replica(server(1), &view(1, route(3, 1, 1, &[1, 2])));
-    let ahead_result =
-        FenceResult { epoch: Epoch(3), last: Lsn::new(Epoch(1), 1), not_ready: false };
+    let ahead_result = FenceResult {
+        epoch: PrimaryEpoch(3),
+        last: Lsn::new(PrimaryEpoch(1), 1),
+        not_ready: false,
+    };
     candidate
-        .fenced(Epoch(3), server(2), ahead_result)
+        .fenced(PrimaryEpoch(3), server(2), ahead_result)
         .expect("the replica is ahead, so its records are fetched");
     assert!(matches!(candidate.promotion(), Promotion::Fetch { .. }));
 }
@@ -586,9 +602,9 @@ fn candidate_accepts_ack_from_a_replica_that_is_ahead() {
     push(&mut primary, counting(1, &[5]));
     replicate(&mut primary, &mut third);
     second.on_view(view(2, route(2, 2, 2, &[2, 3])));
-    let response = third.fence(Epoch(2), server(2));
-    second.fenced(Epoch(2), server(3), response).expect("the histories agree");
-    let ack = Ack { epoch: Epoch(2), last: third.last(), not_ready: false, diverged: false };
+    let response = third.fence(PrimaryEpoch(2), server(2));
+    second.fenced(PrimaryEpoch(2), server(3), response).expect("the histories agree");
+    let ack = Ack { epoch: PrimaryEpoch(2), last: third.last(), not_ready: false, diverged: false };
     second.acked(server(3), ack).expect("the replica is ahead, not diverged");
     assert!(matches!(second.promotion(), Promotion::Fetch { .. }));
 }
@@ -599,13 +615,13 @@ fn replica_removed_while_ahead_is_ignored() {
     push(&mut primary, counting(1, &[5]));
     replicate(&mut primary, &mut third);
     second.on_view(view(2, route(2, 2, 2, &[2, 3])));
-    let response = third.fence(Epoch(2), server(2));
+    let response = third.fence(PrimaryEpoch(2), server(2));
     // The response arrives too late: the replica was removed, and the candidate serves without its
     // records.
     second.on_route(&route(2, 3, 2, &[2]));
-    second.fenced(Epoch(2), server(3), response).expect("a removed replica is ignored");
+    second.fenced(PrimaryEpoch(2), server(3), response).expect("a removed replica is ignored");
     push(&mut second, counting(1, &[5]));
-    let ack = Ack { epoch: Epoch(2), last: third.last(), not_ready: false, diverged: false };
+    let ack = Ack { epoch: PrimaryEpoch(2), last: third.last(), not_ready: false, diverged: false };
     second.acked(server(3), ack).expect("a removed replica is ignored");
     assert_eq!(count(&second, 5), 1.0);
 }
@@ -613,10 +629,10 @@ fn replica_removed_while_ahead_is_ignored() {
 #[test]
 fn out_of_range_epoch_does_not_depose_the_primary() {
     let [mut primary, _] = cluster();
-    let absurd = Epoch(u64::MAX);
+    let absurd = PrimaryEpoch(u64::MAX);
     let ack = Ack { epoch: absurd, last: Lsn::ZERO, not_ready: false, diverged: false };
     primary.acked(server(2), ack).expect("ignored");
-    assert_eq!(primary.fence(absurd, server(2)).epoch, Epoch(1));
+    assert_eq!(primary.fence(absurd, server(2)).epoch, PrimaryEpoch(1));
     assert!(matches!(push(&mut primary, counting(1, &[5])), PushOutcome::Logged(_)));
 }
 
@@ -639,7 +655,8 @@ fn ack_from_an_older_epoch_is_ignored() {
     let [mut primary, mut backup] = cluster();
     push(&mut primary, counting(1, &[5]));
     replicate(&mut primary, &mut backup);
-    let stale = Ack { epoch: Epoch(1), last: primary.last(), not_ready: false, diverged: false };
+    let stale =
+        Ack { epoch: PrimaryEpoch(1), last: primary.last(), not_ready: false, diverged: false };
     primary.on_view(view(2, route(3, 2, 1, &[1, 2])));
     primary.acked(server(2), stale).expect("the replica has not diverged");
     assert_eq!(primary.promotion(), Promotion::Fence(vec![server(2)]));
@@ -679,7 +696,7 @@ fn diverged_backup_stops_acknowledging_and_yields_promotion() {
         primary.batch(server(2), BatchCapacity::EmptyMessage(1000)).expect("the batch is resent");
     let records = owned(&batch.records);
     assert!(send(&mut primary, &mut backup, batch, records).diverged, "the backup stays diverged");
-    assert!(backup.fence(Epoch(2), server(3)).not_ready);
+    assert!(backup.fence(PrimaryEpoch(2), server(3)).not_ready);
     // A diverged replica does not become the primary while another replica exists.
     backup.on_view(view(2, route(3, 2, 2, &[2, 3])));
     assert_eq!(backup.promotion(), Promotion::Yield(vec![server(3)]));

@@ -549,7 +549,7 @@ fn required<T>(field: &'static str, value: Option<T>) -> Result<T, Invalid> {
 
 #[cfg(test)]
 mod tests {
-    use downpour_core::id::Epoch;
+    use downpour_core::id::PrimaryEpoch;
 
     use super::*;
 
@@ -569,8 +569,8 @@ mod tests {
             updates: vec![update],
         };
         let record = Record {
-            lsn: Lsn::new(Epoch(2), 1),
-            previous: Lsn::new(Epoch(1), 8),
+            lsn: Lsn::new(PrimaryEpoch(2), 1),
+            previous: Lsn::new(PrimaryEpoch(1), 8),
             body: Body::Push(push),
         };
         let round_trips = |record: Record| {

@@ -12,7 +12,7 @@
 //! bounded like the shard's log; beyond that limit, pushes get a retryable error.
 
 use bytes::BytesMut;
-use downpour_core::id::{Epoch, Lsn, SessionId, VariableId};
+use downpour_core::id::{Lsn, PrimaryEpoch, SessionId, VariableId};
 use downpour_core::protocol::clocks::ClockTable;
 use downpour_core::protocol::dedup::{DedupTable, SessionState};
 use downpour_core::protocol::lineage::Lineage;
@@ -229,7 +229,7 @@ struct OpenSnapshot {
 pub(crate) struct MetadataSource<'a> {
     pub(crate) lineage: &'a Lineage,
     pub(crate) clock: u64,
-    pub(crate) rollback_epoch: Epoch,
+    pub(crate) rollback_epoch: PrimaryEpoch,
     pub(crate) variables: Vec<v1::SnapshotVariable>,
     pub(crate) dedup_table: &'a DedupTable,
     pub(crate) clock_table: &'a ClockTable,
@@ -272,7 +272,7 @@ impl Snapshots {
             contributions,
         } = state;
         let range = SnapshotRange { id: SnapshotId(self.last_id), at: lineage.last(), newer_than };
-        let epoch = |&(epoch, previous): &(Epoch, Lsn)| v1::SnapshotEpoch {
+        let epoch = |&(epoch, previous): &(PrimaryEpoch, Lsn)| v1::SnapshotEpoch {
             epoch: epoch.0,
             previous_lsn: previous.0,
         };

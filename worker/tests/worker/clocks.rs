@@ -11,23 +11,17 @@ use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant};
 
 use downpour::{Cluster, Features, Init, Job, Paths, Sgd, Steps, Table, TableHandle};
-use downpour_client::Coordinators;
 use downpour_core::id::JobId;
 use downpour_core::protocol::consistency::{Consistency, Mode};
-use downpour_proto::v1;
 use tch::nn::VarStore;
 use tch::{Device, Kind, Tensor};
 
-use crate::support::{TestCluster, floats};
+use crate::support::{TestCluster, floats, wait};
 
 const JOB: &str = "clocks";
 const DEADLINE: Duration = Duration::from_secs(120);
 const SYNC: Mode = Mode::Sync { backup_workers: 0 };
 const SSP: Mode = Mode::Ssp { bound: 1 };
-
-fn wait<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
-}
 
 fn until(what: &str, condition: impl Fn() -> bool) {
     let started = Instant::now();
@@ -38,19 +32,6 @@ fn until(what: &str, condition: impl Fn() -> bool) {
 }
 
 impl TestCluster {
-    fn coordinators(&self) -> Coordinators {
-        Coordinators::parse(&self.processes.coordinator_addresses()).unwrap()
-    }
-
-    fn status(&self) -> v1::JobStatus {
-        let reply = wait(self.coordinators().cluster()).unwrap();
-        { reply.jobs }.into_iter().next().unwrap_or_default()
-    }
-
-    fn tasks_done(&self) -> u64 {
-        self.status().task_queue.map_or(0, |task_queue| task_queue.tasks_done)
-    }
-
     fn job_id(&self) -> JobId {
         JobId(self.status().view.unwrap().job)
     }

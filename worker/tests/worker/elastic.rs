@@ -13,15 +13,13 @@ use downpour::{Cluster, Features, Init, Job, Paths, Sgd, Table, TableHandle};
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::store::{Access, Store};
-use downpour_client::Coordinators;
 use downpour_core::hash::mix64;
 use downpour_core::id::JobId;
 use downpour_data::{BatchReader, Dataset, Part, Task};
-use downpour_proto::v1;
 use serde_json::Value;
 use tch::Kind;
 
-use crate::support::{TestCluster, floats};
+use crate::support::{TestCluster, floats, wait};
 
 const DEADLINE: Duration = Duration::from_secs(120);
 const BATCH: usize = 8;
@@ -149,22 +147,6 @@ impl TestCluster {
         serde_json::from_slice(&output.stdout).unwrap_or_default()
     }
 
-    /// Returns the job's status from the coordinators.
-    fn status(&self) -> v1::JobStatus {
-        let coordinators = Coordinators::parse(&self.processes.coordinator_addresses()).unwrap();
-        let reply = wait(coordinators.cluster()).unwrap();
-        let is_our_job = |job: &v1::JobStatus| {
-            let spec = job.view.as_ref().and_then(|view| view.spec.as_ref());
-            spec.is_some_and(|spec| spec.name == JOB)
-        };
-        { reply.jobs }.into_iter().find(is_our_job).unwrap_or_default()
-    }
-
-    /// Returns the number of completed tasks across all epochs.
-    fn tasks_done(&self) -> u64 {
-        self.status().task_queue.map_or(0, |task_queue| task_queue.tasks_done)
-    }
-
     fn wait_for_tasks(&self, done: u64) {
         let started = Instant::now();
         while self.tasks_done() < done {
@@ -178,10 +160,6 @@ impl TestCluster {
         let leased = self.status().sessions.iter().map(|one| one.tasks_leased).max();
         leased.unwrap_or(0).into()
     }
-}
-
-fn wait<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
 fn cluster() -> TestCluster {
@@ -272,7 +250,7 @@ fn checkpoint_under_load_retrains_only_in_flight_tasks() {
     cluster.wait_for_tasks(30);
     let uri = format!("file://{}", cluster.path("checkpoints").display());
     // Request it in-process. Starting psctl would take long enough for training to move on.
-    let coordinators = Coordinators::parse(&cluster.processes.coordinator_addresses()).unwrap();
+    let coordinators = cluster.coordinators();
     let id = JobId(cluster.status().view.unwrap().job);
     let ended = wait(coordinators.take_checkpoint(id, &uri, false, DEADLINE)).unwrap();
     assert_eq!(ended.error, "");
@@ -326,7 +304,7 @@ fn repeated_cluster_loss_retrains_only_in_flight_tasks() {
         let before = cluster.tasks_done();
         let mut workers = start(&cluster);
         cluster.wait_for_tasks(before + 20 + mix64(death) % 30);
-        let coordinators = Coordinators::parse(&cluster.processes.coordinator_addresses()).unwrap();
+        let coordinators = cluster.coordinators();
         let id = JobId(cluster.status().view.unwrap().job);
         let ended = wait(coordinators.take_checkpoint(id, &uri, false, DEADLINE)).unwrap();
         assert_eq!(ended.error, "");

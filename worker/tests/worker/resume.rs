@@ -9,14 +9,13 @@ use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_checkpoint::write::Scratch;
-use downpour_client::Coordinators;
 use downpour_core::id::{JobId, ShardId};
 use downpour_proto::v1;
 use downpour_psctl::local::Process;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::support::{SCHEMA, TestCluster, clicks, write_parts};
+use crate::support::{SCHEMA, TestCluster, clicks, wait, write_parts};
 
 const ROWS: u64 = 6_000;
 const BATCH: u64 = 20;
@@ -80,7 +79,7 @@ impl Workspace {
 
     /// Returns the checkpoint that all shards were rolled back to after the job lost its servers.
     fn rollback_checkpoint(&self, cluster: &TestCluster) -> Manifest {
-        let view = cluster.job().view.unwrap();
+        let view = cluster.status().view.unwrap();
         let [back] = view.rollbacks.as_slice() else { panic!("{:?}", view.rollbacks) };
         let name = CheckpointName::new(back.checkpoint.as_str()).unwrap();
         let catalog = Catalog::new(Store::open(&self.uri(), Access::Read).unwrap());
@@ -135,23 +134,13 @@ impl Workspace {
 }
 
 impl TestCluster {
-    fn coordinators(&self) -> Coordinators {
-        Coordinators::parse(&self.processes.coordinator_addresses()).unwrap()
-    }
-
-    /// Returns the status of the only job.
-    fn job(&self) -> v1::JobStatus {
-        let cluster = wait(self.coordinators().cluster()).unwrap();
-        { cluster.jobs }.into_iter().next().unwrap_or_default()
-    }
-
     /// Returns the number of samples in completed tasks.
     fn samples(&self) -> u64 {
-        self.job().task_queue.map_or(0, |task_queue| task_queue.samples)
+        self.status().task_queue.map_or(0, |task_queue| task_queue.samples)
     }
 
     fn pause(&self, paused: bool) {
-        let job = JobId(self.job().view.unwrap().job);
+        let job = JobId(self.status().view.unwrap().job);
         wait(self.coordinators().pause_job(job, paused)).unwrap();
     }
 
@@ -160,10 +149,6 @@ impl TestCluster {
         self.processes.servers.iter_mut().for_each(|server| server.kill().unwrap());
         self.processes.servers.iter_mut().for_each(|server| server.start().unwrap());
     }
-}
-
-fn wait<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
 /// Returns the number of samples in the checkpoint's completed tasks.
@@ -344,7 +329,7 @@ fn running_worker_resumes_when_another_restores_the_job() {
     };
     let running = train(&cluster, "at-work", 0);
     workspace.wait_until_midway(&cluster);
-    let before = cluster.job().view.unwrap().job;
+    let before = cluster.status().view.unwrap().job;
     cluster.restart_servers();
     cluster.processes.servers.iter_mut().for_each(|server| server.wait_ready(DEADLINE).unwrap());
     let newcomer = train(&cluster, "comes", 1);
@@ -354,7 +339,7 @@ fn running_worker_resumes_when_another_restores_the_job() {
         start_line(&running_log).1 || start_line(&newcomer_log).1,
         "{running_log}{newcomer_log}"
     );
-    let after = cluster.job().view.unwrap();
+    let after = cluster.status().view.unwrap();
     assert!(after.job > before && after.rollbacks.is_empty(), "{after:?}");
     let last = workspace.checkpoint(|manifest| trained(manifest) == ALL);
     assert!(workspace.pushes(&last) * BATCH >= ALL);

@@ -6,6 +6,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use downpour::{Cluster, Pooling, TableHandle};
+use downpour_client::Coordinators;
+use downpour_proto::v1;
 use downpour_psctl::local::{LocalCluster, Options};
 use tch::Tensor;
 
@@ -71,6 +73,20 @@ impl TestCluster {
         }
     }
 
+    pub(crate) fn coordinators(&self) -> Coordinators {
+        Coordinators::parse(&self.processes.coordinator_addresses()).unwrap()
+    }
+
+    /// Returns the status of the oldest job.
+    pub(crate) fn status(&self) -> v1::JobStatus {
+        wait(self.coordinators().cluster()).unwrap().jobs.into_iter().next().unwrap_or_default()
+    }
+
+    /// Returns the number of completed tasks across all epochs.
+    pub(crate) fn tasks_done(&self) -> u64 {
+        self.status().task_queue.map_or(0, |task_queue| task_queue.tasks_done)
+    }
+
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
@@ -128,4 +144,8 @@ pub(crate) fn click_features(users: &TableHandle, items: &TableHandle) -> downpo
 
 pub(crate) fn floats(tensor: &Tensor) -> Vec<f32> {
     Vec::<f32>::try_from(tensor.contiguous().view(-1)).unwrap()
+}
+
+pub(crate) fn wait<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }

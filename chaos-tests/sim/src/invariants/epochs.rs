@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use downpour_core::cluster::view::JobView;
-use downpour_core::id::{Epoch, JobId, ServerRef};
+use downpour_core::id::{JobId, PrimaryEpoch, ServerRef};
 use downpour_ps::host::inspect;
 
 use crate::shared::Shared;
@@ -13,7 +13,7 @@ const INVARIANT: &str = "primary epochs increase and have one primary each";
 
 /// Checks a committed view against the previous view and the primaries seen so far.
 pub(crate) fn check_committed(
-    primaries: &mut BTreeMap<(JobId, usize, Epoch), ServerRef>,
+    primaries: &mut BTreeMap<(JobId, usize, PrimaryEpoch), ServerRef>,
     old: Option<&JobView>,
     view: &JobView,
     shared: &Shared,
@@ -42,7 +42,10 @@ pub(crate) fn check_committed(
 }
 
 /// Checks that no two servers ever serve a shard in the same epoch. May be called at any time.
-pub(crate) fn check_serving(seen: &mut BTreeMap<(JobId, u32, Epoch), ServerRef>, shared: &Shared) {
+pub(crate) fn check_serving(
+    seen: &mut BTreeMap<(JobId, u32, PrimaryEpoch), ServerRef>,
+    shared: &Shared,
+) {
     for (job, shard, epoch, server) in inspect::serving() {
         let known = *seen.entry((job, shard.0, epoch)).or_insert(server);
         if known != server {

@@ -106,7 +106,7 @@ fn step() -> impl Strategy<Value = Step> {
 impl World {
     fn new() -> Self {
         let route = |shard: u32| Route {
-            epoch: Epoch(1),
+            epoch: PrimaryEpoch(1),
             primary: Some(server(1 + shard % SERVERS, u64::from(1 + shard % SERVERS))),
         };
         let routes: Vec<Route> = (0..SHARDS).map(route).collect();
@@ -155,7 +155,7 @@ impl World {
             }
             Step::Move(shard, node) => {
                 let route = &mut self.routes[shard as usize];
-                route.epoch = Epoch(route.epoch.0 + 1);
+                route.epoch = PrimaryEpoch(route.epoch.0 + 1);
                 route.primary = Some(server(node, node.into()));
             }
             Step::Save(shard) => {
@@ -178,7 +178,7 @@ impl World {
                 self.reroute();
                 let rollback_epoch = |shard: ShardId| self.shards[shard.0 as usize].rollback_epoch;
                 let rollback_epoch_of =
-                    |shard| Some(Epoch(rollback_epoch(shard))).filter(|epoch| epoch.0 > 0);
+                    |shard| Some(PrimaryEpoch(rollback_epoch(shard))).filter(|epoch| epoch.0 > 0);
                 self.outbox.note_rollbacks(rollback_epoch_of);
             }
             Step::Wait(ms) => self.now += Duration::from_millis(ms),
@@ -323,7 +323,7 @@ impl World {
 }
 
 /// Models how a primary deduplicates and applies a part.
-fn take(shard: &mut Shard, part: &v1::PushPart, epoch: Epoch, reject: bool) -> PartResult {
+fn take(shard: &mut Shard, part: &v1::PushPart, epoch: PrimaryEpoch, reject: bool) -> PartResult {
     let rollback_epoch = shard.rollback_epoch;
     if part.rollback_epoch != rollback_epoch {
         let expected = shard.dedup.next(SESSION);
@@ -392,7 +392,7 @@ proptest! {
 }
 
 fn one_shard() -> Outbox {
-    let route = Route { epoch: Epoch(1), primary: Some(server(1, 1)) };
+    let route = Route { epoch: PrimaryEpoch(1), primary: Some(server(1, 1)) };
     Outbox::new(JobId(1), SESSION, MESSAGE_BYTES, 1, [route].into_iter())
 }
 
@@ -421,7 +421,7 @@ const LATER: Duration = Duration::from_secs(1);
 
 #[test]
 fn parts_for_one_server_are_batched_up_to_message_size() {
-    let route = Route { epoch: Epoch(1), primary: Some(server(1, 1)) };
+    let route = Route { epoch: PrimaryEpoch(1), primary: Some(server(1, 1)) };
     let mut outbox = Outbox::new(JobId(1), SESSION, MESSAGE_BYTES, 1, [route; 3].into_iter());
     let shards = || (0..3).map(ShardId);
     outbox.push(7, 3, shards().map(|shard| part(shard, 1, 100)).collect());
@@ -443,7 +443,7 @@ fn parts_for_one_server_are_batched_up_to_message_size() {
 
 #[test]
 fn shard_changes_lane_only_with_nothing_in_flight() {
-    let route = Route { epoch: Epoch(1), primary: Some(server(1, 1)) };
+    let route = Route { epoch: PrimaryEpoch(1), primary: Some(server(1, 1)) };
     let mut outbox = Outbox::new(JobId(1), SESSION, MESSAGE_BYTES, 2, [route; 2].into_iter());
     let push = |outbox: &mut Outbox, mark| {
         outbox.push(1, 1, vec![part(ShardId(1), mark, 100)]);
@@ -501,11 +501,11 @@ fn error_from_an_old_generation_causes_no_resend() {
 #[test]
 fn a_shard_without_a_primary_waits_for_its_route() {
     let mut outbox = one_shard();
-    outbox.reroute(|_| Route { epoch: Epoch(2), primary: None });
+    outbox.reroute(|_| Route { epoch: PrimaryEpoch(2), primary: None });
     outbox.push(1, 1, vec![part(ShardId(0), 1, 1)]);
     assert!(outbox.sends(LATER).is_empty());
     assert_eq!(outbox.next_wakeup(), None);
-    outbox.reroute(|_| Route { epoch: Epoch(3), primary: Some(server(2, 2)) });
+    outbox.reroute(|_| Route { epoch: PrimaryEpoch(3), primary: Some(server(2, 2)) });
     let sends = outbox.sends(LATER);
     assert_eq!((sends[0].server, sends[0].request.parts[0].epoch), (server(2, 2), 3));
 }
@@ -562,7 +562,7 @@ fn acknowledgment_from_the_previous_primary_counts() {
     let mut outbox = one_shard();
     let push = outbox.push(1, 1, vec![part(ShardId(0), 1, 1)]);
     let old = outbox.sends(START);
-    outbox.reroute(|_| Route { epoch: Epoch(2), primary: Some(server(2, 2)) });
+    outbox.reroute(|_| Route { epoch: PrimaryEpoch(2), primary: Some(server(2, 2)) });
     let new = outbox.sends(START);
     assert_eq!(sequences(&new), [1]);
     outbox.reply(old[0].stream, reply(&old[0], &done(5)), START).unwrap();
@@ -583,12 +583,12 @@ fn rollback_reports_lost_pushes_and_renumbers_the_rest() {
     for send in &sends[..4] {
         outbox.reply(send.stream, reply(send, &done(1)), START).unwrap();
     }
-    outbox.reroute(|_| Route { epoch: Epoch(2), primary: Some(server(2, 2)) });
+    outbox.reroute(|_| Route { epoch: PrimaryEpoch(2), primary: Some(server(2, 2)) });
     let probe = outbox.sends(START);
     assert_eq!(sequences(&probe), [5]);
     let gap = PartResult::Gap(v1::Gap { expected: 3, rollback_epoch: 2 });
     outbox.reply(probe[0].stream, reply(&probe[0], &gap), START).unwrap();
-    let (shard, epoch) = (ShardId(0), Epoch(2));
+    let (shard, epoch) = (ShardId(0), PrimaryEpoch(2));
     let lost = RolledBack { shard, epoch, first: 3, last: 4, clocks: Some((13, 14)) };
     assert_eq!(outbox.take_rolled_back(), [lost]);
     // The old primary's acknowledgment arrives late, when its sequence number refers to another
@@ -610,7 +610,7 @@ fn rollback_reports_lost_pushes_and_renumbers_the_rest() {
 
 #[test]
 fn part_carries_its_read_position_also_when_resent() {
-    let route = Route { epoch: Epoch(1), primary: Some(server(1, 1)) };
+    let route = Route { epoch: PrimaryEpoch(1), primary: Some(server(1, 1)) };
     let mut outbox = Outbox::new(JobId(1), SESSION, MESSAGE_BYTES, 1, [route; 2].into_iter());
     let read = Pulled { lsns: [(ShardId(1), Lsn(9))].into(), clocks: [(ShardId(1), 4)].into() };
     let parts = (0..2).map(|shard| part(ShardId(shard), 1, 1)).collect();

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use downpour_core::cluster::view::{JobView, NodeView};
 use downpour_core::hash::mix64;
-use downpour_core::id::{Epoch, Incarnation, JobId, Lsn, NodeId, ServerRef, SessionId};
+use downpour_core::id::{Incarnation, JobId, Lsn, NodeId, PrimaryEpoch, ServerRef, SessionId};
 use downpour_core::model::spec::{JobSpec, VariableSpec};
 use downpour_core::protocol::clocks::ClockTable;
 use downpour_core::protocol::dedup::{ClosedSessions, DedupTable};
@@ -235,7 +235,7 @@ impl State {
         let at = servers.iter().position(|server| Some(*server) == route.primary);
         let next = servers[at.map_or(0, |at| (at + 1) % servers.len())];
         *route = ShardRoute {
-            epoch: Epoch(route.epoch.0 + 1),
+            epoch: PrimaryEpoch(route.epoch.0 + 1),
             set_version: route.set_version + 1,
             primary: Some(next),
             in_sync: vec![next],
@@ -269,7 +269,7 @@ impl State {
             variables: Vec::new(),
             shards: (0..spec.shards as usize)
                 .map(|shard| ShardRoute {
-                    epoch: Epoch(1),
+                    epoch: PrimaryEpoch(1),
                     set_version: 1,
                     primary: Some(servers[shard % servers.len()]),
                     in_sync: vec![servers[shard % servers.len()]],

@@ -163,7 +163,7 @@ fn handle_part(
             if rejection.is_none() {
                 part.updates.iter().for_each(|update| apply(state, part.shard, update));
             }
-            let epoch = downpour_core::id::Epoch(part.epoch);
+            let epoch = downpour_core::id::PrimaryEpoch(part.epoch);
             let shard = &mut state.shards[part.shard as usize];
             shard.lsn = shard.lsn.next_in(epoch);
             shard.dedup.record(session, part.sequence, shard.lsn, rejection);

@@ -1,7 +1,7 @@
 //! Tests of starting, saving, ending, deleting and restoring checkpoints.
 
 use downpour_core::cluster::checkpoint::{BarrierState, CheckpointSpec, RestoreSpec};
-use downpour_core::id::{Epoch, Lsn, VariableId};
+use downpour_core::id::{Lsn, PrimaryEpoch, VariableId};
 use downpour_core::model::spec::Variable;
 use downpour_core::protocol::consistency::Consistency;
 use downpour_proto::v1;
@@ -103,7 +103,7 @@ fn only_first_report_of_current_primary_counts() {
     let (mut machine, replicas) = Machine::with_job(2, 2);
     machine.apply_ok(start("a"));
     machine.mark_dead(replicas[0]);
-    assert_eq!(machine.route().epoch, Epoch(2));
+    assert_eq!(machine.route().epoch, PrimaryEpoch(2));
     machine.apply_ok(saved("a", 1, 9));
     assert!(machine.job().manifest().is_none(), "the old primary's file is ignored");
     machine.apply_ok(saved("a", 2, 8));
@@ -121,8 +121,12 @@ pub(super) fn restore_command(name: &str, replace: bool) -> Command {
         optimizer: OptimizerSpec::Sgd(Sgd { learning_rate: 1.0 }),
         shape: Shape::Dense(DenseSpec { shape: vec![3], block_floats: 2 }),
     };
-    let request =
-        RestoreSpec { uri: URI.into(), job: "ctr".into(), checkpoint: "a".into(), epoch: Epoch(7) };
+    let request = RestoreSpec {
+        uri: URI.into(),
+        job: "ctr".into(),
+        checkpoint: "a".into(),
+        epoch: PrimaryEpoch(7),
+    };
     Command::RestoreJob(JobRestore {
         spec: job_spec(name, 1, 2),
         variables: vec![Variable { id: VariableId(1), spec }],
@@ -156,7 +160,7 @@ fn restored_job_starts_in_new_epoch_with_sessions_closed() {
     let restored = machine.state.cluster().job(job).unwrap();
     assert_eq!(restored.checkpoints.schedule, Some(schedule), "the schedule is inherited");
     let route = &restored.view.shards[0];
-    assert_eq!(route.epoch, Epoch(7));
+    assert_eq!(route.epoch, PrimaryEpoch(7));
     assert_eq!(
         route.in_sync,
         route.primary.into_iter().collect::<Vec<_>>(),

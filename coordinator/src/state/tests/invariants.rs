@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use downpour_core::cluster::checkpoint::{BarrierState, CheckpointSpec};
 use downpour_core::cluster::view::Admission;
-use downpour_core::id::{Epoch, JobId, ServerRef, SessionId, ShardId};
+use downpour_core::id::{JobId, PrimaryEpoch, ServerRef, SessionId, ShardId};
 use downpour_core::routing::{Move, ShardRoute};
 use downpour_proto::v1::ShardSaved;
 use proptest::prelude::*;
@@ -152,8 +152,9 @@ fn command(cluster: &Cluster, step: Step) -> Command {
             let job = any_job(cluster, &job);
             let routes = cluster.job(job).map_or(Vec::new(), |job| job.view.shards.clone());
             let shard = shard.index(routes.len().max(1));
-            let (epoch, set_version) =
-                routes.get(shard).map_or((Epoch(1), 1), |route| (route.epoch, route.set_version));
+            let (epoch, set_version) = routes
+                .get(shard)
+                .map_or((PrimaryEpoch(1), 1), |route| (route.epoch, route.set_version));
             let server = any_server(cluster, &server);
             let shard = ShardId(shard as u32);
             Command::AddLearners(vec![LearnerAssignment { job, shard, epoch, set_version, server }])
@@ -168,7 +169,7 @@ fn command(cluster: &Cluster, step: Step) -> Command {
             Command::ChangeInSync(InSyncChange {
                 job,
                 shard: ShardId(shard as u32),
-                epoch: route.as_ref().map_or(Epoch(1), |route| route.epoch),
+                epoch: route.as_ref().map_or(PrimaryEpoch(1), |route| route.epoch),
                 set_version: route.as_ref().map_or(1, |one| one.set_version - u64::from(stale)),
                 primary: route.and_then(|route| route.primary).unwrap_or(unknown),
                 // Usually add the current learner.
@@ -190,7 +191,7 @@ fn command(cluster: &Cluster, step: Step) -> Command {
             let routes = cluster.job(job).map_or(Vec::new(), |job| job.view.shards.clone());
             let shard = shard.index(routes.len().max(1));
             let (epoch, set_version, from) =
-                routes.get(shard).map_or((Epoch(1), 1, None), |route| {
+                routes.get(shard).map_or((PrimaryEpoch(1), 1, None), |route| {
                     let from =
                         if kind % 2 == 0 { route.primary } else { route.in_sync.last().copied() };
                     (route.epoch, route.set_version, from)

@@ -2,7 +2,7 @@
 
 use downpour_core::cluster::checkpoint::Rollback;
 use downpour_core::cluster::view::Admission;
-use downpour_core::id::{Epoch, VariableId};
+use downpour_core::id::{PrimaryEpoch, VariableId};
 
 use super::checkpoints::{ended, saved, start};
 use super::*;
@@ -21,7 +21,7 @@ fn rollback(epoch_min: u64, shards: Vec<ShardRecovery>) -> Command {
         shards: [].into(),
     };
     let labels = [("position".to_owned(), "7".to_owned())].into();
-    let (epoch_min, initialized) = (Epoch(epoch_min), Vec::new());
+    let (epoch_min, initialized) = (PrimaryEpoch(epoch_min), Vec::new());
     let task_queue = None;
     Command::Rollback(RollbackPlan {
         job: JOB,
@@ -82,7 +82,7 @@ fn lost_shard_restarts_elsewhere_in_a_higher_epoch() {
     let unreachable = LostShard {
         job: JOB,
         shard: ShardId(0),
-        epoch: Epoch(1),
+        epoch: PrimaryEpoch(1),
         last: Some(LastReplica { server: last, marked_dead_at, isolation_ms: 60_000 }),
     };
     assert_eq!(lost(machine.state.cluster()), [unreachable], "it may come back");
@@ -90,7 +90,11 @@ fn lost_shard_restarts_elsewhere_in_a_higher_epoch() {
     assert_ne!(recoveries[0].server, last);
     let on_old_server = ShardRecovery { server: last, ..recoveries[0] };
     machine.apply(rollback(1, vec![on_old_server])).unwrap();
-    assert_eq!(machine.route().epoch, Epoch(1), "a shard never restarts on its former replica");
+    assert_eq!(
+        machine.route().epoch,
+        PrimaryEpoch(1),
+        "a shard never restarts on its former replica"
+    );
 
     let restarted = machine.restart(last);
     assert_eq!(lost(machine.state.cluster()), [LostShard { last: None, ..unreachable }]);
@@ -99,9 +103,9 @@ fn lost_shard_restarts_elsewhere_in_a_higher_epoch() {
     machine.apply(rollback(5, recoveries.clone())).unwrap();
     let job = machine.state.cluster().job(JOB).unwrap();
     let route = &job.view.shards[0];
-    assert_eq!((route.epoch, route.primary), (Epoch(5), Some(recoveries[0].server)));
+    assert_eq!((route.epoch, route.primary), (PrimaryEpoch(5), Some(recoveries[0].server)));
     assert_eq!(route.in_sync, [recoveries[0].server], "the primary is the only replica");
-    assert_eq!(job.view.requests.rollback_epoch(ShardId(0)), Some(Epoch(5)));
+    assert_eq!(job.view.requests.rollback_epoch(ShardId(0)), Some(PrimaryEpoch(5)));
     assert_eq!(job.view.requests.restore_of(ShardId(0)).unwrap().checkpoint, A);
     assert_eq!(job.labels["position"], "7", "a full rollback restores the labels");
     assert!(
@@ -112,7 +116,7 @@ fn lost_shard_restarts_elsewhere_in_a_higher_epoch() {
 
     // A late or repeated command has no effect.
     machine.apply(rollback(5, recoveries)).unwrap();
-    assert_eq!(machine.route().epoch, Epoch(5));
+    assert_eq!(machine.route().epoch, PrimaryEpoch(5));
 }
 
 #[test]

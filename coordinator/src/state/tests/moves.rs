@@ -119,7 +119,7 @@ fn a_backup_moves_without_a_new_epoch() {
     machine.reconcile();
     machine.remove(from);
     let route = machine.route();
-    assert_eq!((route.primary, route.epoch), (Some(replica_set[0]), Epoch(1)));
+    assert_eq!((route.primary, route.epoch), (Some(replica_set[0]), PrimaryEpoch(1)));
     assert!(route.moving.is_none() && route.in_sync.contains(&to));
 }
 
@@ -171,7 +171,7 @@ fn impossible_placement_is_skipped() {
     let stale = Placement {
         job: JOB,
         shard: SHARD,
-        epoch: Epoch(1),
+        epoch: PrimaryEpoch(1),
         set_version: 1,
         action: PlacementAction::Cancel,
         reason: String::new(),
@@ -184,7 +184,7 @@ fn promotion_transfers_no_data() {
     let (mut machine, replica_set) = Machine::with_job(3, 2);
     machine.place(PlacementAction::Promote(replica_set[1]));
     let route = machine.route();
-    assert_eq!((route.primary, route.epoch), (Some(replica_set[1]), Epoch(2)));
+    assert_eq!((route.primary, route.epoch), (Some(replica_set[1]), PrimaryEpoch(2)));
     assert_eq!((route.in_sync.len(), route.learner, route.moving), (2, None, None));
 }
 

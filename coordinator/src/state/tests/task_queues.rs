@@ -143,7 +143,7 @@ fn rollback_and_restore_reset_tasks_to_the_checkpoint() {
     let rollback = RollbackPlan {
         job: JOB,
         from: Rollback { uri, job, checkpoint, shards: BTreeMap::new() },
-        epoch_min: Epoch(5),
+        epoch_min: PrimaryEpoch(5),
         shards,
         labels: BTreeMap::new(),
         initialized: Vec::new(),
@@ -200,7 +200,7 @@ fn tasks_roll_back_only_once_all_shards_have_rolled_back() {
         let rollback = RollbackPlan {
             job: JOB,
             from,
-            epoch_min: Epoch(5),
+            epoch_min: PrimaryEpoch(5),
             shards: place(machine.state.cluster(), &lost),
             labels: BTreeMap::new(),
             initialized: Vec::new(),

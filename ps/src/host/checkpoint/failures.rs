@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use dashmap::DashMap;
 use downpour_core::cluster::view::JobView;
-use downpour_core::id::{Epoch, JobId};
+use downpour_core::id::{JobId, PrimaryEpoch};
 use downpour_proto::v1;
 
 use crate::host::hosted::ShardKey;
@@ -21,7 +21,7 @@ impl FileFailures {
     /// or is no longer needed.
     pub(crate) fn record(
         &self,
-        (key, epoch): (ShardKey, Epoch),
+        (key, epoch): (ShardKey, PrimaryEpoch),
         checkpoint: &str,
         problem: &anyhow::Error,
         damaged: bool,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dashmap::{DashMap, DashSet};
-use downpour_core::id::Epoch;
+use downpour_core::id::PrimaryEpoch;
 use tokio::sync::Semaphore;
 
 use crate::host::hosted::ShardKey;
@@ -18,7 +18,7 @@ pub(super) const LOADS_MAX: usize = 2;
 #[derive(Debug)]
 pub(crate) struct Loads {
     /// The shards that have a load task, with the epoch that they are loaded for.
-    pub(crate) in_progress: DashSet<(ShardKey, Epoch)>,
+    pub(crate) in_progress: DashSet<(ShardKey, PrimaryEpoch)>,
     pub(super) all: Semaphore,
     locations: DashMap<String, Arc<Semaphore>>,
 }

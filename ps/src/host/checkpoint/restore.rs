@@ -169,7 +169,7 @@ mod tests {
 
     use downpour_checkpoint::head::ShardIdentity;
     use downpour_checkpoint::write::{Progress, ShardWriter};
-    use downpour_core::id::{Epoch, JobId, Lsn};
+    use downpour_core::id::{JobId, Lsn, PrimaryEpoch};
 
     use super::*;
     use crate::host::checkpoint::loads::{LOADS_MAX, Loads};
@@ -233,7 +233,7 @@ mod tests {
                 uri: "file:///not/mounted/here".into(),
                 job: "job".into(),
                 checkpoint: "a".into(),
-                epoch: Epoch(1),
+                epoch: PrimaryEpoch(1),
             });
             server.on_view(view);
         }

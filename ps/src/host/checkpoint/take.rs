@@ -23,7 +23,7 @@ use downpour_checkpoint::store::Access;
 use downpour_checkpoint::write::{Progress, Scratch, ShardFile, ShardWriter};
 use downpour_core::cluster::checkpoint::{BarrierState, CheckpointSpec};
 use downpour_core::cluster::view::JobView;
-use downpour_core::id::{Epoch, JobId, Lsn};
+use downpour_core::id::{JobId, Lsn, PrimaryEpoch};
 use downpour_proto::transport::threads;
 use downpour_proto::v1;
 use futures::StreamExt as _;
@@ -62,7 +62,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Identifies one shard's part of a checkpoint in one primary epoch.
-type Part = (ShardKey, Epoch, String);
+type Part = (ShardKey, PrimaryEpoch, String);
 
 /// Saves checkpoints until the incarnation ends. Each (job, location) pair runs independently, so a
 /// slow job or stalled store does not delay others.
@@ -177,7 +177,7 @@ async fn save(
     hosted: &Arc<Hosted>,
     view: &JobView,
     (spec, concurrency): (&CheckpointSpec, usize),
-    epoch: Epoch,
+    epoch: PrimaryEpoch,
 ) -> anyhow::Result<()> {
     let started = Instant::now();
     let shard = hosted.key.shard;
@@ -261,7 +261,7 @@ async fn stalled(mut chunk: watch::Receiver<()>) {
 struct SnapshotGuard<'a>(&'a Hosted, SnapshotId);
 
 impl<'a> SnapshotGuard<'a> {
-    fn new(hosted: &'a Hosted, epoch: Epoch, newer_than: Lsn) -> anyhow::Result<Self> {
+    fn new(hosted: &'a Hosted, epoch: PrimaryEpoch, newer_than: Lsn) -> anyhow::Result<Self> {
         let mut shard = hosted.shard.lock();
         let open = if shard.epoch() == epoch { shard.open_snapshot(newer_than) } else { None };
         Ok(SnapshotGuard(hosted, open.context("this server is no longer the shard's primary")?))
@@ -315,7 +315,7 @@ fn read(
 /// An epoch without records has the same LSN as the previous one, whose primary may still be
 /// writing, unaware that it was replaced. Each such epoch therefore gets its own range of numbers.
 /// They wrap after 65,536 attempts, when the old attempts have long finished.
-fn attempt(epoch: Epoch, lsn: Lsn, count: u32) -> u32 {
+fn attempt(epoch: PrimaryEpoch, lsn: Lsn, count: u32) -> u32 {
     let empty_epochs = epoch.0.saturating_sub(lsn.epoch().0) as u32;
     empty_epochs << u16::BITS | u32::from(count as u16)
 }
@@ -326,7 +326,7 @@ async fn store(
     job: &str,
     name: &CheckpointName,
     hosted: &Hosted,
-    epoch: Epoch,
+    epoch: PrimaryEpoch,
     file: ShardFile,
 ) -> anyhow::Result<ShardEntry> {
     // An interrupted attempt may have left its name taken, so each attempt uses a new one.
@@ -342,7 +342,7 @@ async fn store(
 }
 
 /// Waits until every in-sync replica has all records up to `lsn`.
-async fn committed(hosted: &Hosted, epoch: Epoch, lsn: Lsn) -> anyhow::Result<()> {
+async fn committed(hosted: &Hosted, epoch: PrimaryEpoch, lsn: Lsn) -> anyhow::Result<()> {
     let mut changed: watch::Receiver<()> = hosted.changed.subscribe();
     loop {
         {
@@ -374,7 +374,7 @@ mod tests {
         let hosted = server.all().pop().expect("one shard");
         hosted.saves.store(5000, std::sync::atomic::Ordering::Relaxed);
         let snapshot =
-            SnapshotGuard::new(&hosted, Epoch(1), Lsn::ZERO).expect("the shard is serving");
+            SnapshotGuard::new(&hosted, PrimaryEpoch(1), Lsn::ZERO).expect("the shard is serving");
         let owner =
             ShardIdentity { job: "job".into(), shard: hosted.key.shard, shards: 1, seed: 11 };
         let writer = ShardWriter::new(owner, Scratch::default());
@@ -385,7 +385,7 @@ mod tests {
         let uri = format!("file://{}", dir.path().display());
         let catalog = super::super::catalog(&uri, Access::Write).await.expect("open the store");
         let name = CheckpointName::at(1, 0);
-        let stored = store(&catalog, "job", &name, &hosted, Epoch(1), file).await;
+        let stored = store(&catalog, "job", &name, &hosted, PrimaryEpoch(1), file).await;
         assert_eq!(stored.expect("the file name is unused").attempt, 5001);
     }
 
@@ -420,10 +420,10 @@ mod tests {
 
     #[test]
     fn epoch_without_records_uses_distinct_attempt_numbers() {
-        let last = Lsn::new(Epoch(1), 157);
-        let attempts = [1, 2, 3].map(|epoch| attempt(Epoch(epoch), last, 1));
+        let last = Lsn::new(PrimaryEpoch(1), 157);
+        let attempts = [1, 2, 3].map(|epoch| attempt(PrimaryEpoch(epoch), last, 1));
         assert_eq!(attempts, [1, 0x1_0001, 0x2_0001]);
-        assert_eq!(attempt(Epoch(2), Lsn::new(Epoch(2), 1), 70_000), 70_000 - 65_536);
+        assert_eq!(attempt(PrimaryEpoch(2), Lsn::new(PrimaryEpoch(2), 1), 70_000), 70_000 - 65_536);
     }
 
     /// Returns the view of a one-shard job that has its primary here and a checkpoint in progress.
@@ -479,15 +479,15 @@ mod tests {
         let hosted = server.all().pop().expect("one shard");
         let pushed = ticket(push(&mut hosted.shard.lock(), counting(1, &[3])));
         let commit = hosted.shard.lock().commit();
-        assert!(matches!(committed(&hosted, Epoch(1), commit).now_or_never(), Some(Ok(()))));
-        assert!(committed(&hosted, Epoch(1), pushed.lsn).now_or_never().is_none());
+        assert!(matches!(committed(&hosted, PrimaryEpoch(1), commit).now_or_never(), Some(Ok(()))));
+        assert!(committed(&hosted, PrimaryEpoch(1), pushed.lsn).now_or_never().is_none());
         let spec = active_checkpoint(&view).expect("a checkpoint is in progress");
         let replaced = async {
             stored(directory.path(), 1).await;
             server.with(&hosted, |shard| shard.on_route(&route(2, 1, 2, &[1, 2])));
         };
         let (saved, ()) =
-            tokio::join!(save(&server, &hosted, &view, (spec, 1), Epoch(1)), replaced);
+            tokio::join!(save(&server, &hosted, &view, (spec, 1), PrimaryEpoch(1)), replaced);
         let error = saved.expect_err("the push may have been lost in the failover");
         assert_eq!(error.to_string(), "this server is no longer the shard's primary");
     }
@@ -499,7 +499,7 @@ mod tests {
         let hosted = server.all().pop().expect("one shard");
         let before = checkpoint_view(directory.path(), 1, &[1]);
         let spec = active_checkpoint(&before).expect("a checkpoint was in progress");
-        let saved = save(&server, &hosted, &before, (spec, 1), Epoch(1)).await;
+        let saved = save(&server, &hosted, &before, (spec, 1), PrimaryEpoch(1)).await;
         assert!(saved.is_err_and(|error| error.to_string().contains("has ended")));
         assert_eq!(directory.path().read_dir().expect("readable").count(), 0);
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use downpour_core::id::{Epoch, JobId, Lsn, ShardId};
+use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ShardId};
 use downpour_node::failpoint;
 use downpour_proto::{Invalid, convert, v1};
 use futures::{Stream, StreamExt};
@@ -26,10 +26,10 @@ pub(crate) async fn install_snapshot(
 ) -> Result<Lsn, Status> {
     let source = convert::server("header.source", header.source)?;
     let key = ShardKey { job: JobId(header.job), shard: ShardId(header.shard) };
-    if header.epoch == 0 || Epoch(header.epoch) > Lsn::EPOCH_MAX || header.set_version == 0 {
+    if header.epoch == 0 || PrimaryEpoch(header.epoch) > Lsn::EPOCH_MAX || header.set_version == 0 {
         return Err(Invalid::new("header.epoch", "is out of range, or set_version is 0").into());
     }
-    let epoch = Epoch(header.epoch);
+    let epoch = PrimaryEpoch(header.epoch);
     let unknown =
         || Status::unavailable(format!("job {} is not known on this server yet", key.job));
     let view = server.view(key.job).ok_or_else(unknown)?;

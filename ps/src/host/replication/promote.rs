@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use downpour_core::id::{Epoch, Lsn, ServerRef};
+use downpour_core::id::{Lsn, PrimaryEpoch, ServerRef};
 use downpour_node::failpoint;
 use downpour_proto::v1;
 use futures::future::join_all;
@@ -84,7 +84,7 @@ impl Driver<'_> {
     }
 
     /// Asks the coordinator to promote another replica instead. Returns true on success.
-    async fn yield_to(&self, epoch: Epoch, others: Vec<ServerRef>) -> bool {
+    async fn yield_to(&self, epoch: PrimaryEpoch, others: Vec<ServerRef>) -> bool {
         let key = self.hosted.key;
         let request = v1::ChangeInSyncRequest {
             job: key.job.0,
@@ -108,7 +108,7 @@ impl Driver<'_> {
     }
 
     /// Fences the given replicas. Returns true if any new one was fenced.
-    async fn fence(&mut self, epoch: Epoch, replicas: Vec<ServerRef>) -> bool {
+    async fn fence(&mut self, epoch: PrimaryEpoch, replicas: Vec<ServerRef>) -> bool {
         failpoint::pass("before-fence").await;
         let requests = replicas.iter().map(|&replica| self.send_fence(epoch, replica));
         let outcomes = join_all(requests).await;
@@ -139,7 +139,7 @@ impl Driver<'_> {
         progress
     }
 
-    async fn send_fence(&self, epoch: Epoch, replica: ServerRef) -> FenceOutcome {
+    async fn send_fence(&self, epoch: PrimaryEpoch, replica: ServerRef) -> FenceOutcome {
         let Ok(address) = self.server.peers.address(replica) else {
             return if self.server.peers.replaced(replica) {
                 FenceOutcome::Gone
@@ -160,7 +160,7 @@ impl Driver<'_> {
             Ok(Ok(reply)) => {
                 let v1::FenceResponse { epoch, last_lsn, not_ready } = reply.into_inner();
                 FenceOutcome::Fenced(FenceResult {
-                    epoch: Epoch(epoch),
+                    epoch: PrimaryEpoch(epoch),
                     last: Lsn(last_lsn),
                     not_ready,
                 })
@@ -176,7 +176,7 @@ impl Driver<'_> {
     }
 
     /// Fetches the missing records from another replica. Returns true on success.
-    async fn fetch(&mut self, epoch: Epoch, from: ServerRef, after: Lsn) -> bool {
+    async fn fetch(&mut self, epoch: PrimaryEpoch, from: ServerRef, after: Lsn) -> bool {
         let since = *self.waiting_since.entry(from).or_insert_with(Instant::now);
         let time_limit = Duration::from_millis(self.server.process.config.backup_timeout_ms);
         let fetched = self.fetch_log(epoch, from, after, time_limit).await;
@@ -203,7 +203,7 @@ impl Driver<'_> {
 
     async fn fetch_log(
         &self,
-        epoch: Epoch,
+        epoch: PrimaryEpoch,
         from: ServerRef,
         after: Lsn,
         time_limit: Duration,

@@ -217,7 +217,7 @@ async fn propose_while_due(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
 #[cfg(test)]
 mod tests {
     use downpour_core::cluster::view::{Admission, JobView, NodeView};
-    use downpour_core::id::Epoch;
+    use downpour_core::id::PrimaryEpoch;
     use tokio::net::TcpListener;
 
     use super::*;
@@ -228,7 +228,7 @@ mod tests {
     async fn new_learner_gets_a_snapshot_despite_earlier_failures() {
         let (host, _) = serving();
         let hosted = host.all().pop().expect("one shard");
-        *hosted.transfer_attempts.lock().for_set((Epoch(1), 1)) = ATTEMPTS_MAX;
+        *hosted.transfer_attempts.lock().for_set((PrimaryEpoch(1), 1)) = ATTEMPTS_MAX;
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         host.peers.on_node(NodeView {
             name: "new".into(),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use downpour_core::id::{Epoch, JobId, Lsn, ServerRef, ShardId};
+use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, ShardId};
 use downpour_proto::frame::connection::{Connection, failure};
 use downpour_proto::frame::{Frame, Hello, Kind, SERVER};
 use downpour_proto::v1;
@@ -270,7 +270,7 @@ impl ReplicationStream {
             not_ready.insert(key);
         }
         let ack = Ack {
-            epoch: Epoch(ack.epoch),
+            epoch: PrimaryEpoch(ack.epoch),
             last: Lsn(ack.last_lsn),
             not_ready: ack.not_ready,
             diverged: ack.diverged,

@@ -1,4 +1,4 @@
-use downpour_core::id::{Epoch, SessionId};
+use downpour_core::id::{PrimaryEpoch, SessionId};
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::{
     LrDecay, OptimizerSpec, Scaling, Schedule, Sgd, Staleness, StepScalars,
@@ -22,7 +22,7 @@ fn halving() -> ShardState {
 
 fn log(state: &mut ShardState, body: Body) {
     let previous = state.last();
-    let record = Record { lsn: previous.next_in(Epoch(1)), previous, body };
+    let record = Record { lsn: previous.next_in(PrimaryEpoch(1)), previous, body };
     state.apply(&record).expect("the next record");
 }
 
@@ -107,7 +107,7 @@ fn only_gradients_with_known_staleness_are_scaled_down() {
     };
     assert_eq!(rates(staleness), [0.25, 0.5, 1.0]);
     assert_eq!(rates(Staleness::default()), [1.0; 3]);
-    let elsewhere = ReadVersion { lsn: Lsn::new(Epoch(9), 1), clock: 99 };
+    let elsewhere = ReadVersion { lsn: Lsn::new(PrimaryEpoch(9), 1), clock: 99 };
     let unknown = state.staleness(elsewhere);
     assert_eq!(
         unknown,
@@ -193,7 +193,7 @@ fn key_of_another_shard_is_neither_read_nor_written() {
         "a primary rejects the push"
     );
     let (previous, body) = (state.last(), Body::Push(push(2, &[own, stray])));
-    let record = Record { lsn: previous.next_in(Epoch(1)), previous, body };
+    let record = Record { lsn: previous.next_in(PrimaryEpoch(1)), previous, body };
     assert_eq!(
         state.apply(&record),
         Err(ApplyError::Mismatch(record.lsn)),

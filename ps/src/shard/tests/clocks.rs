@@ -135,11 +135,11 @@ fn waiters_are_woken_only_when_the_round_ends() {
 fn only_shard_0_primary_accepts_clocks_of_open_sessions() {
     let report = ClockReport { participant_id: 1, ..ClockReport::default() };
     let [primary, backup] = &mut pair(0, &Consistency::all(SYNC));
-    let at = (Epoch(1), 1);
+    let at = (PrimaryEpoch(1), 1);
     let outcome = backup.advance(at, SESSION, report, Contact::Leased);
     assert_eq!(outcome, AdvanceOutcome::NotServed(redirect(1, 1)));
     let not_ready = AdvanceOutcome::NotServed(NotServed::Retry(RetryReason::NotReady));
-    assert_eq!(primary.advance((Epoch(1), 99), SESSION, report, Contact::Leased), not_ready);
+    assert_eq!(primary.advance((PrimaryEpoch(1), 99), SESSION, report, Contact::Leased), not_ready);
     let [other, _] = &mut pair(1, &Consistency::all(SYNC));
     assert_eq!(other.advance(at, SESSION, report, Contact::Leased), not_ready);
     status_after(primary, SESSION.0, 0, false);
@@ -201,7 +201,8 @@ fn contributions_are_buffered_then_applied_as_one_mean() {
     assert_eq!(encoded(&pair[0]), encoded(&pair[1]));
     // Session 5 was too slow.
     let round = Round { number: 1, contributors: [SessionId(3), SessionId(9)].into() };
-    let ended = pair[0].end_round(Epoch(1), round.clone(), Contact::Leased).expect("applied");
+    let ended =
+        pair[0].end_round(PrimaryEpoch(1), round.clone(), Contact::Leased).expect("applied");
     assert_eq!(pair[0].settle(&ended, Contact::Leased), CommitStatus::Pending);
     sync(&mut pair);
     assert!(acknowledged(&pair[0], &ended));
@@ -211,8 +212,9 @@ fn contributions_are_buffered_then_applied_as_one_mean() {
         assert_eq!(shard.state().contributed_bytes(), 0);
     }
     assert_eq!(encoded(&pair[0]), encoded(&pair[1]));
-    let again =
-        pair[0].end_round(Epoch(1), round, Contact::Leased).expect("the round has already ended");
+    let again = pair[0]
+        .end_round(PrimaryEpoch(1), round, Contact::Leased)
+        .expect("the round has already ended");
     assert_eq!(
         (again.lsn, pair[0].last()),
         (ended.lsn, ended.lsn),
@@ -310,7 +312,7 @@ fn new_primary_closes_round_whose_last_clock_was_logged() {
         "the old primary made the same decision"
     );
     assert!(status_after(&mut new, 1, 1, true).may_start);
-    old.fence(Epoch(2), server(2));
+    old.fence(PrimaryEpoch(2), server(2));
 }
 
 #[test]
@@ -347,7 +349,7 @@ fn snapshot_taken_mid_round_ends_the_round_identically() {
     let mut restored = snapshot_state(&mut primary);
     assert_eq!(restored.digest(), primary.state().digest());
     let round = Round { number: 4, contributors: [SessionId(1), SessionId(2)].into() };
-    primary.end_round(Epoch(1), round, Contact::Leased).expect("applied");
+    primary.end_round(PrimaryEpoch(1), round, Contact::Leased).expect("applied");
     let record = primary
         .log
         .after(restored.last())
@@ -416,7 +418,8 @@ fn snapshot_loads_dense_contributions_before_block_values() {
     let round = primary.state().clock_table().last_round().clone();
     let end = restored.resolve_round(round).expect("the round is open in the restored state");
     let previous = restored.last();
-    let record = Record { lsn: previous.next_in(Epoch(1)), previous, body: Body::EndRound(end) };
+    let record =
+        Record { lsn: previous.next_in(PrimaryEpoch(1)), previous, body: Body::EndRound(end) };
     restored.apply(&record).expect("the record continues the log");
     let floats = |state: &ShardState| {
         state.pull_dense(DENSE, Lsn::ZERO, &ALL_BLOCKS).expect("dense").values.into_contiguous()
@@ -435,7 +438,7 @@ fn round_numbers_may_restart_once_all_old_sessions_close() {
     let round =
         |number, contributor| Round { number, contributors: [SessionId(contributor)].into() };
     ticket(push(&mut pair[0], contributes(1, 50)));
-    pair[0].end_round(Epoch(1), round(50, 1), Contact::Leased).expect("applied");
+    pair[0].end_round(PrimaryEpoch(1), round(50, 1), Contact::Leased).expect("applied");
     assert_eq!(value(&pair[0], key), 1.0);
     let ended = changed(&pair[0].view, |view| {
         view.version += 1;
@@ -443,7 +446,7 @@ fn round_numbers_may_restart_once_all_old_sessions_close() {
     });
     pair[0].on_view(ended);
     assert_eq!(ticket(push(&mut pair[0], contributes(2, 11))).rejection, None);
-    pair[0].end_round(Epoch(1), round(50, 1), Contact::Leased).expect("a delayed duplicate");
+    pair[0].end_round(PrimaryEpoch(1), round(50, 1), Contact::Leased).expect("a delayed duplicate");
     assert_eq!(value(&pair[0], key), 1.0, "the old round has no contributions left");
     sync(&mut pair);
     assert_eq!(encoded(&pair[0]), encoded(&pair[1]));
@@ -460,7 +463,7 @@ fn late_session_can_contribute_once_old_sessions_close() {
     let round =
         |number, contributor| Round { number, contributors: [SessionId(contributor)].into() };
     ticket(push(&mut pair[0], contributes(1, 1, 50)));
-    pair[0].end_round(Epoch(1), round(50, 1), Contact::Leased).expect("applied");
+    pair[0].end_round(PrimaryEpoch(1), round(50, 1), Contact::Leased).expect("applied");
     // Shard 0 was rolled back, and the dead worker's session is still open.
     let late = ticket(push(&mut pair[0], contributes(2, 1, 11))).rejection;
     assert_eq!(late.map(|rejection| rejection.reason), Some(RejectionReason::RoundOver));
@@ -470,7 +473,7 @@ fn late_session_can_contribute_once_old_sessions_close() {
     });
     pair[0].on_view(ended);
     assert_eq!(ticket(push(&mut pair[0], contributes(2, 2, 12))).rejection, None);
-    pair[0].end_round(Epoch(1), round(12, 2), Contact::Leased).expect("applied");
+    pair[0].end_round(PrimaryEpoch(1), round(12, 2), Contact::Leased).expect("applied");
     assert_eq!(pair[0].state().reserved_bytes(), 0);
     assert_eq!(value(&pair[0], key), 2.0);
     sync(&mut pair);
@@ -544,8 +547,8 @@ fn waiting_request_does_not_readd_a_session_that_left() {
     (1..=2).for_each(|session| _ = status_after(primary, session, 0, false));
     assert!(!status_after(primary, 1, 1, false).may_start);
     let leaves = ClockReport { clock: 1, contributes: false, leaves: true, participant_id: 1 };
-    primary.advance((Epoch(1), 1), SessionId(1), leaves, Contact::Leased);
-    let polled = primary.poll_clock(Epoch(1), SessionId(1), Contact::Leased);
+    primary.advance((PrimaryEpoch(1), 1), SessionId(1), leaves, Contact::Leased);
+    let polled = primary.poll_clock(PrimaryEpoch(1), SessionId(1), Contact::Leased);
     assert!(matches!(polled, AdvanceOutcome::Granted(_, status) if !status.may_start));
     assert_eq!(primary.state().clock_table().participants().len(), 1);
     status_after(primary, 2, 1, false);
@@ -599,7 +602,7 @@ fn rolled_back_shard_0_does_not_wait_for_departed_session() {
         view.version += 1;
         view.shards = vec![alone.clone(), alone];
         let (uri, job, checkpoint) = ("file:///x".into(), "job".into(), "a".into());
-        let shards = [(ShardId(0), Epoch(3))].into();
+        let shards = [(ShardId(0), PrimaryEpoch(3))].into();
         view.requests.add_rollback(Rollback { uri, job, checkpoint, shards });
     });
     let mut shard = Shard::restored(server(2), ShardId(0), LOG_BYTES_MAX, view, checkpoint);
@@ -634,17 +637,18 @@ fn oversized_contribution_is_rejected_and_session_continues() {
 fn only_shard_0_primary_reports_the_decided_round() {
     let [zero, backup] = &mut pair(0, &Consistency::all(SYNC));
     (0..=1).for_each(|clock| _ = status_after(zero, 1, clock, clock > 0));
-    let (ticket, round) = zero.decided(Epoch(1), Contact::Leased).expect("the shard is serving");
+    let (ticket, round) =
+        zero.decided(PrimaryEpoch(1), Contact::Leased).expect("the shard is serving");
     assert_eq!(round, Round { number: 1, contributors: [SessionId(1)].into() });
     assert_eq!(
         zero.settle(&ticket, Contact::Leased),
         CommitStatus::Pending,
         "the backup lacks the record"
     );
-    assert_eq!(backup.decided(Epoch(1), Contact::Leased), Err(redirect(1, 1)));
+    assert_eq!(backup.decided(PrimaryEpoch(1), Contact::Leased), Err(redirect(1, 1)));
     let [other, _] = &mut pair(1, &Consistency::all(SYNC));
     let not_ready = NotServed::Retry(RetryReason::NotReady);
-    assert_eq!(other.decided(Epoch(1), Contact::Leased), Err(not_ready));
+    assert_eq!(other.decided(PrimaryEpoch(1), Contact::Leased), Err(not_ready));
 }
 
 #[test]

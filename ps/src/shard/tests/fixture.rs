@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{
-    Epoch, Incarnation, JobId, NodeId, ServerRef, SessionId, ShardId, VariableId,
+    Incarnation, JobId, NodeId, PrimaryEpoch, ServerRef, SessionId, ShardId, VariableId,
 };
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::{Adam, LrDecay, OptimizerSpec, Schedule, Sgd, StepScalars};
@@ -35,7 +35,7 @@ pub(crate) fn server(node: u32) -> ServerRef {
 
 pub(crate) fn route(epoch: u64, set_version: u64, primary: u32, in_sync: &[u32]) -> ShardRoute {
     ShardRoute {
-        epoch: Epoch(epoch),
+        epoch: PrimaryEpoch(epoch),
         set_version,
         primary: Some(server(primary)),
         in_sync: in_sync.iter().map(|&node| server(node)).collect(),
@@ -168,8 +168,8 @@ pub(crate) fn blocks(numbers: &[u32], len: usize, value: f32) -> Blocks {
     Blocks { numbers: numbers.to_vec(), floats }
 }
 
-pub(crate) fn context(epoch: Epoch, view_version: u64) -> PushContext {
-    PushContext { epoch, view_version, rollback_epoch: Epoch(0), read: None }
+pub(crate) fn context(epoch: PrimaryEpoch, view_version: u64) -> PushContext {
+    PushContext { epoch, view_version, rollback_epoch: PrimaryEpoch(0), read: None }
 }
 
 pub(crate) fn push_of(session: SessionId, sequence: u64, updates: Vec<Update>) -> Push {

@@ -58,7 +58,7 @@ fn with_loaded_learner() -> (Shard, Shard, Arc<JobView>) {
 }
 
 fn proposed() -> Option<Proposal> {
-    Some(Proposal { epoch: Epoch(1), set_version: 3, server: server(2) })
+    Some(Proposal { epoch: PrimaryEpoch(1), set_version: 3, server: server(2) })
 }
 
 #[test]
@@ -285,12 +285,12 @@ fn transfer_becomes_urgent_well_before_the_lag_limit() {
 fn learner_serves_neither_clients_nor_candidates() {
     let (_, mut learner, view) = with_loaded_learner();
     assert!(matches!(push(&mut learner, counting(21, &[5])), PushOutcome::NotServed(_)));
-    assert!(learner.read(Epoch(1), Contact::Leased).is_err());
-    assert!(learner.fence(Epoch(2), server(3)).not_ready);
-    assert!(learner.fetch(Epoch(2), Lsn::ZERO, 100).is_err());
+    assert!(learner.read(PrimaryEpoch(1), Contact::Leased).is_err());
+    assert!(learner.fence(PrimaryEpoch(2), server(3)).not_ready);
+    assert!(learner.fetch(PrimaryEpoch(2), Lsn::ZERO, 100).is_err());
     // The learner adopted the epoch, and takes the role that the epoch's committed set gives it.
     learner.on_view(view_of(&view, route(2, 4, 3, &[2, 3])));
-    assert!(!learner.fence(Epoch(2), server(3)).not_ready);
+    assert!(!learner.fence(PrimaryEpoch(2), server(3)).not_ready);
 }
 
 #[test]
@@ -305,12 +305,12 @@ fn only_a_newer_view_without_the_learner_removes_it() {
 #[test]
 fn transfer_ends_with_the_primary_epoch() {
     let (mut primary, learner, _) = with_loaded_learner();
-    primary.fence(Epoch(2), server(3));
+    primary.fence(PrimaryEpoch(2), server(3));
     assert!(primary.learner().is_none() && !primary.needs_transfer());
     assert!(matches!(learner.role(), Role::Learner));
     let (mut primary, _) = alone();
     let transfer = primary.start_transfer().expect("the route names a learner");
-    primary.fence(Epoch(2), server(3));
+    primary.fence(PrimaryEpoch(2), server(3));
     assert_eq!(
         primary.read_snapshot(transfer.snapshot, 100),
         Err(crate::storage::snapshot::SnapshotClosed)

@@ -2,7 +2,7 @@
 //! 8.5).
 
 use downpour_core::cluster::checkpoint::Rollback;
-use downpour_core::id::Epoch;
+use downpour_core::id::PrimaryEpoch;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 
 use super::fixture::*;
@@ -29,7 +29,7 @@ pub(super) fn snapshot_state(shard: &mut Shard) -> ShardState {
 fn rolled_back_to(node: u32) -> Arc<JobView> {
     changed(&view(2, route(3, 2, node, &[node])), |view| {
         let (uri, job, checkpoint) = ("file:///x".into(), "job".into(), "a".into());
-        let shards = [(ShardId(0), Epoch(3))].into();
+        let shards = [(ShardId(0), PrimaryEpoch(3))].into();
         view.requests.add_rollback(Rollback { uri, job, checkpoint, shards });
     })
 }
@@ -38,12 +38,15 @@ fn rolled_back_to(node: u32) -> Arc<JobView> {
 fn old_state_is_dropped_if_epoch_is_seen_before_rollback() {
     let [mut old] = cluster::<1>();
     ticket(push(&mut old, counting(1, &[5])));
-    let ack = Ack { epoch: Epoch(3), last: Lsn::ZERO, not_ready: true, diverged: false };
+    let ack = Ack { epoch: PrimaryEpoch(3), last: Lsn::ZERO, not_ready: true, diverged: false };
     old.acked(server(2), ack).expect("the ack reports no position");
-    assert_eq!(old.epoch(), Epoch(3));
+    assert_eq!(old.epoch(), PrimaryEpoch(3));
     old.on_view(rolled_back_to(1));
     assert!(matches!(old.role(), Role::Removed));
-    assert!(old.epoch() < Epoch(3), "otherwise the state loaded for that epoch would be rejected");
+    assert!(
+        old.epoch() < PrimaryEpoch(3),
+        "otherwise the state loaded for that epoch would be rejected"
+    );
 }
 
 #[test]
@@ -60,11 +63,15 @@ fn sequence_numbers_from_before_a_rollback_are_invalid() {
     let mut shard =
         Shard::restored(server(2), ShardId(0), LOG_BYTES_MAX, Arc::clone(&view), checkpoint);
     assert!(matches!(shard.role(), Role::Primary(_)));
-    assert_eq!(shard.state().rollback_epoch(), Epoch(3));
-    assert_eq!(shard.last(), Lsn::new(Epoch(3), 1), "the epoch's first record marks the rollback");
+    assert_eq!(shard.state().rollback_epoch(), PrimaryEpoch(3));
+    assert_eq!(
+        shard.last(),
+        Lsn::new(PrimaryEpoch(3), 1),
+        "the epoch's first record marks the rollback"
+    );
 
-    let (epoch, rollback_epoch) = (Epoch(3), Epoch(3));
-    let stale = PushContext { epoch, view_version: 1, rollback_epoch: Epoch(0), read: None };
+    let (epoch, rollback_epoch) = (PrimaryEpoch(3), PrimaryEpoch(3));
+    let stale = PushContext { epoch, view_version: 1, rollback_epoch: PrimaryEpoch(0), read: None };
     for sequence in [1, 3, 5] {
         let outcome = shard.push(stale, counting(sequence, &[5]), Contact::Leased, u64::MAX);
         assert_eq!(outcome, PushOutcome::Gap { expected: 3, rollback_epoch }, "{sequence}");
@@ -87,7 +94,11 @@ fn sequence_numbers_from_before_a_rollback_are_invalid() {
     // it gets the view.
     let read_back = named_again.shards[0].clone();
     old.on_route(&read_back);
-    assert_eq!(old.epoch(), Epoch(1), "the new epoch may be served only from the checkpoint");
+    assert_eq!(
+        old.epoch(),
+        PrimaryEpoch(1),
+        "the new epoch may be served only from the checkpoint"
+    );
     old.on_view(named_again);
     assert!(matches!(old.role(), Role::Removed));
 }

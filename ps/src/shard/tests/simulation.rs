@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use downpour_core::cluster::view::JobView;
 use downpour_core::hash::mix64;
-use downpour_core::id::{Epoch, Incarnation, Lsn, ServerRef, SessionId};
+use downpour_core::id::{Incarnation, Lsn, PrimaryEpoch, ServerRef, SessionId};
 use downpour_core::routing::{Move, MoveStep, ShardRoute};
 
 use super::fixture::*;
@@ -43,7 +43,7 @@ enum Message {
     Push {
         client: u64,
         sequence: u64,
-        epoch: Epoch,
+        epoch: PrimaryEpoch,
     },
     Replicate(IncomingBatch),
     Ack {
@@ -51,21 +51,21 @@ enum Message {
         ack: Ack,
     },
     Fence {
-        epoch: Epoch,
+        epoch: PrimaryEpoch,
         candidate: ServerRef,
     },
     Fenced {
-        epoch: Epoch,
+        epoch: PrimaryEpoch,
         from: ServerRef,
         response: FenceResult,
     },
     Fetch {
-        epoch: Epoch,
+        epoch: PrimaryEpoch,
         candidate: ServerRef,
         after: Lsn,
     },
     Fetched {
-        epoch: Epoch,
+        epoch: PrimaryEpoch,
         records: Vec<Record>,
     },
     /// The primary requests that the learner be added to the in-sync set.
@@ -75,7 +75,7 @@ enum Message {
     },
     /// The primary requests that a replica be removed.
     Remove {
-        epoch: Epoch,
+        epoch: PrimaryEpoch,
         set_version: u64,
         primary: ServerRef,
         backup: ServerRef,
@@ -99,7 +99,7 @@ struct InFlightTransfer {
 struct Client {
     session: SessionId,
     /// The epoch and primary that the client believes are current.
-    route: (Epoch, Option<ServerRef>),
+    route: (PrimaryEpoch, Option<ServerRef>),
     acknowledged: BTreeSet<u64>,
 }
 
@@ -113,7 +113,7 @@ struct Simulation {
     clients: Vec<Client>,
     network: Vec<(Option<ServerRef>, Message)>,
     /// The newest epoch that acknowledged a push, and its primary.
-    acknowledging: (Epoch, ServerRef),
+    acknowledging: (PrimaryEpoch, ServerRef),
     acknowledged: BTreeSet<Lsn>,
     digests: BTreeMap<Lsn, u64>,
     transfers: Vec<InFlightTransfer>,
@@ -144,7 +144,7 @@ impl Simulation {
         let idle = |node| Server { me: server(node), shard: None, waiting: Vec::new() };
         let client = |session| Client {
             session: SessionId(session),
-            route: (Epoch(1), Some(server(1))),
+            route: (PrimaryEpoch(1), Some(server(1))),
             acknowledged: BTreeSet::new(),
         };
         Simulation {
@@ -156,7 +156,7 @@ impl Simulation {
             servers: backups.into_iter().map(idle).collect(),
             clients: (1..=CLIENTS).map(client).collect(),
             network: Vec::new(),
-            acknowledging: (Epoch(0), server(1)),
+            acknowledging: (PrimaryEpoch(0), server(1)),
             acknowledged: BTreeSet::new(),
             digests: BTreeMap::new(),
             transfers: Vec::new(),

@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 
 use downpour_core::hash::mix64;
-use downpour_core::id::{Epoch, Lsn, SessionId};
+use downpour_core::id::{Lsn, PrimaryEpoch, SessionId};
 use downpour_core::protocol::dedup::ClosedSessions;
 use downpour_proto::v1;
 use downpour_proto::v1::RetryReason;
@@ -178,7 +178,7 @@ proptest! {
 fn incremental_snapshot_on_unknown_base_is_full() {
     let mut busy = BusyShard::new(5);
     (0..40).for_each(|_| busy.push());
-    let lost_lsn = Lsn::new(Epoch(1), 1 << 20);
+    let lost_lsn = Lsn::new(PrimaryEpoch(1), 1 << 20);
     let id = busy.shard.open_snapshot(lost_lsn).expect("the shard is serving");
     let loader = Loader::new(busy.shard.state().identity());
     let mut reader = SnapshotReader { id, expected: words(busy.shard.state()), loader };
@@ -310,7 +310,7 @@ fn snapshot_closes_when_the_primary_epoch_ends() {
     assert_eq!(backup.open_snapshot(Lsn::ZERO), None);
     let id = primary.open_snapshot(Lsn::ZERO).expect("the shard is serving");
     assert!(primary.read_snapshot(id, 100).is_ok());
-    primary.fence(Epoch(2), server(2));
+    primary.fence(PrimaryEpoch(2), server(2));
     assert_eq!(primary.read_snapshot(id, 100), Err(SnapshotClosed));
 }
 
