@@ -1,7 +1,7 @@
 //! The manifest, which lists the contents of a checkpoint.
 //!
 //! ```text
-//! {"crc32":"1f3c0a77","manifest":{"format":1,"checkpoint":"20261122T224110-123-0badcafe","job":{…},…}}
+//! {"crc32":"1f3c0a77","manifest":{"format":1,"checkpoint":"20261122T224110-…","job":{…},…}}
 //! ```
 //!
 //! The checksum covers the exact bytes of the `manifest` value.

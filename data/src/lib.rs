@@ -16,7 +16,7 @@
 //! let options = BatchOptions { batch_size: 1024, shuffle_rows: 16_384, seed: 7 };
 //! for batch in Batches::new(data, Encoder::new(schema), tasks, options) {
 //!     let batch = batch?;
-//!     println!("{} rows, {} keys of the first feature", batch.rows(), batch.features[0].keys.len());
+//!     println!("{} rows, {} keys in feature 0", batch.rows(), batch.features[0].keys.len());
 //! }
 //! # downpour_data::Result::Ok(())
 //! ```

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! stream = mix64(key ^ mix64(seed ^ mix64(variable_salt)))
-//! bits   = mix64(stream + (i + 1) * 0x9E3779B97F4A7C15)  // wrapping: SplitMix64 seeded with `stream`
+//! bits   = mix64(stream + (i + 1) * 0x9E3779B97F4A7C15)  // wrapping; SplitMix64 from `stream`
 //! ```
 //!
 //! - Uniform: `u = (bits >> 40) * 2^-24`, and the result is `low + (high - low) * u`.
