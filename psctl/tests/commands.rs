@@ -142,6 +142,8 @@ fn commands_support_dry_run_repeat_and_reject_unknown_names() {
     let before = operator.replicas("full 0");
     let to = names.into_iter().find(|name| *name != before.0).expect("others");
     operator.run_json(&format!("shard move full 0 --to {to} --yes --no-wait"));
+    // A cancellation that races with the start of the transfer is rejected as a concurrent change.
+    wait_for("a learner", || operator.run_json("shard describe full 0")["learner"].is_string());
     operator.assert_moves("shard move full 0 --cancel");
     assert_eq!(operator.replicas("full 0"), before);
 

@@ -105,6 +105,8 @@ async fn wiped_member_does_not_follow_a_leader_it_deposed() {
     network.crash(wiped).await;
     network.lose_disk(wiped);
     network.start(wiped);
+    // A message that the crashed leader sent to member 3 would make it step down.
+    network.drop_in_flight();
     network.isolated.clear();
     assert!(old.status().is_leader(), "the old leader has not stepped down");
     network.meet(wiped, 3).await;

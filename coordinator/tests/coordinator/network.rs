@@ -222,6 +222,11 @@ impl Network {
         members.into_iter().filter(|one| !one.learner).map(|one| one.id).collect()
     }
 
+    /// Discards the messages that were sent but not yet delivered.
+    pub fn drop_in_flight(&mut self) {
+        while self.receiver.try_recv().is_ok() {}
+    }
+
     /// Delivers messages until `done` returns true.
     pub async fn deliver_until(&mut self, mut done: impl FnMut(&Network) -> bool) {
         let deadline = tokio::time::Instant::now() + DEADLINE;
