@@ -15,7 +15,24 @@ const DEFAULT_SEEDS: &str = "1..5";
 const FULL_SEEDS: &str = "1..21";
 /// For each planted bug, a seed that is known to find it. A missing or outdated entry only costs
 /// time: the step then searches [`SEARCH_SEEDS`] and prints the seed to enter here.
-const KNOWN_SEEDS: &[(&str, u64)] = &[];
+const KNOWN_SEEDS: &[(&str, u64)] = &[
+    ("ack-before-backup", 2),
+    ("repeat-before-commit", 2),
+    ("skip-fence-and-catch-up", 1),
+    ("promote-outsider", 2),
+    ("keep-incarnation", 3),
+    ("drop-closed-mark", 1),
+    ("send-before-disk", 15),
+    ("stale-checkpoint", 1),
+    ("torn-snapshot-slots", 1),
+    ("forget-dedup-table", 1),
+    ("forget-isolation", 4),
+    ("ignore-min-in-sync", 5),
+    ("close-only-newest", 1),
+    ("reuse-session-numbers", 1),
+    ("retry-only-last-shard", 3),
+    ("roll-back-too-early", 4),
+];
 const SEARCH_SEEDS: &str = "1..101";
 /// The prefix of failures in which a process was killed or did not start. These do not count as
 /// invariant violations.
