@@ -34,7 +34,7 @@
 //!   2. After reading `go` from stdin and training until every push is acknowledged,
 //!      `{"start_s":…,"end_s":…,"samples":…,"wait_s":…}`: the start and end in Unix seconds, the
 //!      samples trained, and the time the compute thread waited for rows or acknowledgments.
-//!   3. On worker 0, after reading a second `go` and evaluating on the test set,
+//!   3. On the chief, after reading a second `go` and evaluating on the test set,
 //!      `{"auc":…,"logloss":…}`.
 //! - The worker exits promptly whenever its stdin closes.
 

@@ -403,7 +403,7 @@ fn scheduled_checkpoints_survive_server_loss_and_expire() -> Result<()> {
 fn incremental_of_1_percent_of_rows_is_at_most_3_percent() -> Result<()> {
     const ROWS: u64 = 200_000;
     const DIM: u32 = 16;
-    let dir = std::env::temp_dir().join(format!("downpour-increment-{}", std::process::id()));
+    let dir = std::env::temp_dir().join(format!("downpour-incremental-{}", std::process::id()));
     let dir = ScratchDir(dir);
     let uri = format!("file://{}", dir.0.display());
     let cluster = TestCluster::start(2)?;

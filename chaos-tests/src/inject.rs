@@ -240,7 +240,7 @@ impl<'a> Injector<'a> {
         let now = Instant::now();
         match fault.kind {
             Kind::KillServer => self.acks.outage(Outage::Reset, now),
-            kind if kind.can_lose_replica() => self.acks.outage(Outage::Silence, now),
+            kind if kind.can_lose_replica() => self.acks.outage(Outage::Unresponsive, now),
             _ => {}
         }
         let change = self.hit(&fault, victim)?;

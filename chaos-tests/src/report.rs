@@ -261,7 +261,7 @@ impl Report {
 
     pub(crate) fn with_recovery_times(self, acks: &Acks) -> Self {
         let recovery_ms = acks.recovery(Outage::Reset);
-        Report { recovery_ms, recovery_silence_ms: acks.recovery(Outage::Silence), ..self }
+        Report { recovery_ms, recovery_silence_ms: acks.recovery(Outage::Unresponsive), ..self }
     }
 
     pub(crate) fn with_logs(self, logs: &[String]) -> Self {
@@ -439,14 +439,14 @@ mod tests {
             recovery_silence_ms: Recovery { p50: 1200, max: 4001, n: 3 },
             ..report(Scenario::KillCoordinator, 60, &tally)
         };
-        let silence = "maximum recovery time after an unresponsive server (ms): 4001, expected at most \
+        let slowest = "maximum recovery time after an unresponsive server (ms): 4001, expected at most \
              4000";
         let median = "median recovery time after a server crash (ms): 20000, expected at most 1000";
         let gap = "longest gap between acknowledgments (ms): 5000, expected at most 250";
-        assert_eq!(late(20).missed_targets(), [silence, median, gap]);
-        assert_eq!(late(19).missed_targets(), [silence, gap]);
+        assert_eq!(late(20).missed_targets(), [slowest, median, gap]);
+        assert_eq!(late(19).missed_targets(), [slowest, gap]);
         let other = Report { scenario: Scenario::KillPs, ..late(19) };
-        assert_eq!(other.missed_targets(), [silence]);
+        assert_eq!(other.missed_targets(), [slowest]);
         assert!(other.passed(), "`passed` ignores the performance targets");
     }
 

@@ -520,7 +520,7 @@ impl Catalog {
             let mut others = listed.iter();
             match others.find(|(_, manifest)| manifest.as_ref().is_ok_and(builds_on)) {
                 None => self.erase(job, name).await?,
-                // Keep the marker: a concurrent deleter may have listed before the dependent
+                // Keep the marker: a concurrent deletion may have listed before the dependent
                 // existed, and may still delete this checkpoint.
                 Some((by, _)) => needed.push((name.clone(), by.clone())),
             }

@@ -275,7 +275,7 @@ async fn base_deletion_and_incremental_write_detect_each_other() {
     let catalog = Catalog::new(store_in(dir.path()));
     let full = checkpoint(&catalog, 1, &[], 400).await;
     let one = checkpoint(&catalog, 2, &[&full], 30).await;
-    // The deleter first listed before the incremental checkpoint existed, and lists again after
+    // The deletion first listed before the incremental checkpoint existed, and lists again after
     // marking.
     let base = std::slice::from_ref(&full.checkpoint);
     let needed = catalog.delete_all(JOB, base).await.unwrap();
@@ -283,8 +283,8 @@ async fn base_deletion_and_incremental_write_detect_each_other() {
     catalog.verify(one.clone(), &SCRATCH, |_| {}).await.expect("the base is retained");
 
     // The writer first checked before the marker existed, and checks again after writing its
-    // manifest. Another deleter may have listed before either incremental checkpoint existed, and
-    // will proceed.
+    // manifest. Another deletion may have listed before either incremental checkpoint existed,
+    // and will proceed.
     let two = Manifest {
         checkpoint: CheckpointName::at(3, 0),
         chain: vec![full.checkpoint.clone()],

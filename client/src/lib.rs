@@ -85,7 +85,7 @@ pub use error::{Error, RejectionKind, Retry};
 pub use layout::dense::DenseCache;
 pub use layout::partition::Arrangement;
 pub use pull::TableRows;
-pub use push::context::{Pulled, StepRound};
+pub use push::context::{PullPosition, StepRound};
 pub use push::floats::{Floats, SharedFloats};
 pub use push::{DenseTensor, PushBatch, PushOutcome, PushTicket, RolledBack, RowGradients};
 pub use session::barrier::WorkGuard;

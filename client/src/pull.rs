@@ -21,7 +21,7 @@ use crate::control::state::JobState;
 use crate::control::watch::JobWatch;
 use crate::error::retry_reason;
 use crate::layout::dense::DenseCache;
-use crate::push::context::Pulled;
+use crate::push::context::PullPosition;
 use crate::transport::servers::Servers;
 use plan::{Message, Plan, Work};
 
@@ -67,7 +67,7 @@ impl Puller {
         &self,
         tables: &mut [TableRows<'_>],
         mut dense: Option<&mut DenseCache>,
-    ) -> Result<Pulled, Error> {
+    ) -> Result<PullPosition, Error> {
         let mut changes = self.watched.subscribe();
         let mut ended = self.ended.subscribe();
         let (plan, mut work) = Plan::new(
@@ -78,7 +78,7 @@ impl Puller {
         )?;
         let deadline = sleep(self.deadline);
         tokio::pin!(deadline);
-        let mut pulled = Pulled::default();
+        let mut pulled = PullPosition::default();
         let mut queue: VecDeque<Message> = VecDeque::new();
         let mut in_flight = FuturesUnordered::new();
         let mut retry_at = Instant::now();
@@ -187,7 +187,7 @@ impl Puller {
         reply: v1::PullResponse,
         tables: &mut [TableRows<'_>],
         mut dense: Option<&mut DenseCache>,
-        pulled: &mut Pulled,
+        pulled: &mut PullPosition,
     ) -> Result<Option<(Vec<Work>, String)>, Error> {
         let server = message.server;
         let protocol_error =
@@ -313,7 +313,7 @@ mod tests {
                 reply,
                 &mut tables,
                 None,
-                &mut Pulled::default(),
+                &mut PullPosition::default(),
             );
             left += taken.expect("a valid response").map_or(0, |(work, _)| work.len());
         }

@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::Error;
-use context::{Pulled, StepRound};
+use context::{PullPosition, StepRound};
 use floats::Floats;
 
 /// A range of acknowledged pushes that were lost because all replicas of a shard failed and it was
@@ -73,7 +73,7 @@ pub struct PushBatch<'a> {
     pub round: Option<StepRound>,
     /// The pull that the gradients were computed from. If set, servers measure their staleness and
     /// scale staleness-aware learning rates.
-    pub read: Option<Arc<Pulled>>,
+    pub read: Option<Arc<PullPosition>>,
 }
 
 /// Gradients for rows of one table.

@@ -26,7 +26,7 @@ use crate::layout::dense::{DenseCache, Layouts};
 use crate::layout::partition::Arrangement;
 use crate::pull::{Puller, TableRows};
 use crate::push::buffers::BufferPool;
-use crate::push::context::Pulled;
+use crate::push::context::PullPosition;
 use crate::push::encode;
 use crate::push::encode::Encoder;
 use crate::push::outbox::Outbox;
@@ -499,7 +499,7 @@ impl Session {
         &self,
         tables: &mut [TableRows<'_>],
         dense: Option<&mut DenseCache>,
-    ) -> Result<Pulled, Error> {
+    ) -> Result<PullPosition, Error> {
         self.0.puller.pull(tables, dense).await
     }
 

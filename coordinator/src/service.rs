@@ -220,7 +220,7 @@ impl Coordinator for Service {
         self.check_name_is_free(&request).await?;
         (request.isolation_ms, request.lease_ms) = (self.timing.isolation_ms, self.timing.lease_ms);
         let reply = self.propose(Body::RegisterServer(request)).await?;
-        let Reply::Registered(server) = reply else { return Err(mismatch(&reply)) };
+        let Reply::Registered(server) = reply else { return Err(mismatch()) };
         // Use the committed value: this may be a retry of a request to a leader with other options.
         let cluster = self.handle.cluster();
         let node = cluster.nodes.get(&server.node).filter(|node| node.view.server == server);
@@ -304,7 +304,7 @@ impl Coordinator for Service {
         let committed = if request.add.is_empty() { "removal-committed" } else { "add-committed" };
         let reply = self.propose(change(request)).await?;
         failpoint::pass(committed).await;
-        let Reply::InSync { changed, route } = reply else { return Err(mismatch(&reply)) };
+        let Reply::InSync { changed, route } = reply else { return Err(mismatch()) };
         info!(job, %shard, changed, epoch = %route.epoch, in_sync = %list(&route.in_sync), "handled in-sync set change");
         // A commit after the request arrived confirms leadership, as a ReadIndex does.
         let cluster = self.handle.cluster();
@@ -322,7 +322,7 @@ impl Coordinator for Service {
         request: Request<v1::CreateJobRequest>,
     ) -> RpcResult<v1::CreateJobResponse> {
         let reply = self.propose(Body::CreateJob(request.into_inner())).await?;
-        let Reply::Created { job, created } = reply else { return Err(mismatch(&reply)) };
+        let Reply::Created { job, created } = reply else { return Err(mismatch()) };
         let (_, view) = self.view(job)?;
         info!(%job, name = view.spec.name, created, "job created or found");
         Ok(Response::new(v1::CreateJobResponse { view: Some((&view).into()), created }))
@@ -343,7 +343,7 @@ impl Coordinator for Service {
         request: Request<v1::DefineVariablesRequest>,
     ) -> RpcResult<v1::DefineVariablesResponse> {
         let reply = self.propose(Body::DefineVariables(request.into_inner())).await?;
-        let Reply::Defined { variables, version } = reply else { return Err(mismatch(&reply)) };
+        let Reply::Defined { variables, version } = reply else { return Err(mismatch()) };
         let variables = variables.iter().map(|defined| v1::DefinedVariable {
             variable: Some((&defined.variable).into()),
             initializer: defined.initializer.map_or(0, |session| session.0),
@@ -365,7 +365,7 @@ impl Coordinator for Service {
         request: Request<v1::LabelJobRequest>,
     ) -> RpcResult<v1::LabelJobResponse> {
         let reply = self.propose(Body::LabelJob(request.into_inner())).await?;
-        let Reply::Labeled { changed, value } = reply else { return Err(mismatch(&reply)) };
+        let Reply::Labeled { changed, value } = reply else { return Err(mismatch()) };
         Ok(Response::new(v1::LabelJobResponse { changed, value }))
     }
 
@@ -376,7 +376,7 @@ impl Coordinator for Service {
         let request = request.into_inner();
         let (job, name) = (JobId(request.job), request.name.clone());
         let reply = self.propose(Body::OpenSession(request)).await?;
-        let Reply::Opened(session) = reply else { return Err(mismatch(&reply)) };
+        let Reply::Opened(session) = reply else { return Err(mismatch()) };
         self.liveness.lock().renew(job, session, None, Instant::now());
         info!(%job, %session, name, "session opened");
         let (cluster, view) = self.view(job)?;
@@ -475,7 +475,7 @@ impl Coordinator for Service {
         let restoring = checkpointer::restore(&self.handle, request.into_inner()).await;
         let (restore, checkpoint) = restoring.map_err(|failure| self.failure(failure))?;
         let reply = self.propose(Body::RestoreJob(restore)).await?;
-        let Reply::Created { job, .. } = reply else { return Err(mismatch(&reply)) };
+        let Reply::Created { job, .. } = reply else { return Err(mismatch()) };
         info!(%job, %checkpoint, "restoring job from checkpoint");
         Ok(Response::new(v1::RestoreJobResponse { job: job.0, checkpoint: checkpoint.to_string() }))
     }

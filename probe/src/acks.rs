@@ -15,7 +15,7 @@ pub enum Outage {
     /// The server crashed, and its connections were reset.
     Reset,
     /// The server stopped responding.
-    Silence,
+    Unresponsive,
 }
 
 #[derive(Debug)]
@@ -138,7 +138,7 @@ mod tests {
         assert_eq!(acks.take_ended(), [Duration::from_millis(50)]);
         assert_eq!(acks.take_ended(), []);
         assert_eq!(acks.recovery(Outage::Reset), Recovery { p50: 50, max: 50, n: 1 });
-        assert_eq!(acks.recovery(Outage::Silence).n, 0);
+        assert_eq!(acks.recovery(Outage::Unresponsive).n, 0);
     }
 
     #[test]

@@ -26,11 +26,11 @@ const SHARDS: u32 = 2;
 /// Creates a two-shard job with a table that counts pushes. The first server is the primary of both
 /// shards.
 fn create_job(script: &Script, servers: &[&str]) {
-    let members: Vec<_> = servers.iter().map(|name| script.server(name).expect("known")).collect();
+    let replicas: Vec<_> = servers.iter().map(|name| script.server(name).expect("known")).collect();
     let spec = v1::JobSpec {
         name: "job".into(),
         shards: SHARDS,
-        replicas: members.len() as u32,
+        replicas: replicas.len() as u32,
         min_in_sync: 1,
         seed: 1,
     };
@@ -50,8 +50,8 @@ fn create_job(script: &Script, servers: &[&str]) {
         shard,
         epoch: 1,
         set_version: 1,
-        primary: Some(members[0]),
-        in_sync: members.clone(),
+        primary: Some(replicas[0]),
+        in_sync: replicas.clone(),
         lost: false,
         learner: None,
         moving: None,

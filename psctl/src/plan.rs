@@ -438,7 +438,7 @@ pub(crate) async fn wait_drained(
         let hosted: Vec<_> = cluster
             .shards
             .iter()
-            .filter(|shard| shard.in_sync.iter().any(|member| member == name))
+            .filter(|shard| shard.in_sync.iter().any(|replica| replica == name))
             .collect();
         let node = cluster.nodes.iter().find(|node| node.name == name && node.alive);
         let reported = node.map_or(0, |node| node.load.replicas.unwrap_or(1));

@@ -79,9 +79,9 @@ impl Operator {
     fn replicas(&self, shard: &str) -> (String, Vec<String>) {
         let shard = self.run_json(&format!("shard describe {shard}"));
         let primary = shard["primary"].as_str().expect("the shard has a primary").to_owned();
-        let members = shard["in_sync"].as_array().expect("a list").iter();
-        let members = members.map(|entry| entry.as_str().expect("a name").to_owned());
-        let others = members.filter(|entry| *entry != primary).collect();
+        let replicas = shard["in_sync"].as_array().expect("a list").iter();
+        let replicas = replicas.map(|entry| entry.as_str().expect("a name").to_owned());
+        let others = replicas.filter(|entry| *entry != primary).collect();
         (primary, others)
     }
 }

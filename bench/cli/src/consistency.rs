@@ -12,8 +12,8 @@ use anyhow::{Context as _, bail};
 use downpour_bench::protocol::Peer;
 use downpour_bench::random::{Zipf, normals, uniform};
 use downpour_client::{
-    Clock, Coordinators, DenseCache, DenseTensor, Job, Pulled, PushBatch, RowGradients, Session,
-    SessionOptions, TableRows,
+    Clock, Coordinators, DenseCache, DenseTensor, Job, PullPosition, PushBatch, RowGradients,
+    Session, SessionOptions, TableRows,
 };
 use downpour_core::id::VariableId;
 use downpour_core::model::init::Init;
@@ -415,7 +415,7 @@ impl Trainer {
     }
 
     /// Pulls the rows for `keys` and the dense weights.
-    async fn pull(&mut self, keys: &[u64], values: &mut [f32]) -> anyhow::Result<Pulled> {
+    async fn pull(&mut self, keys: &[u64], values: &mut [f32]) -> anyhow::Result<PullPosition> {
         let rows = TableRows { variable: self.rows, keys, values };
         Ok(self.session.pull(&mut [rows], Some(&mut self.cache)).await?)
     }
@@ -485,7 +485,7 @@ async fn work(
 /// Gradients of one batch.
 struct Gradients {
     /// The pull that the gradients were computed from.
-    read: Pulled,
+    read: PullPosition,
     keys: Vec<u64>,
     /// One gradient for each of `keys`.
     rows: Vec<f32>,

@@ -8,7 +8,7 @@ use downpour_proto::v1;
 
 /// The shard positions at which a pull read its values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Pulled {
+pub struct PullPosition {
     /// For each shard read, the LSN up to which the values include every record (the minimum over
     /// several messages). If a later push gets LSN `x` in the same epoch, its staleness is the
     /// number of records in between: `x.count() - lsn.count() - 1`.
@@ -18,7 +18,7 @@ pub struct Pulled {
     pub clocks: BTreeMap<ShardId, u64>,
 }
 
-impl Pulled {
+impl PullPosition {
     /// Returns the read position that a push reports to `shard`.
     pub(crate) fn read(&self, shard: ShardId) -> Option<v1::Read> {
         let (lsn, clock) = (self.lsns.get(&shard)?.0, *self.clocks.get(&shard)?);

@@ -25,7 +25,7 @@ use downpour_proto::v1::{self, push_part_response::Result as PartResult};
 use crate::Error;
 use crate::backoff::Backoff;
 use crate::control::state::Route;
-use crate::push::context::Pulled;
+use crate::push::context::PullPosition;
 use crate::push::{PushOutcome, RolledBack};
 
 const WINDOW: usize = OUTCOME_WINDOW as usize / 2;
@@ -145,7 +145,7 @@ struct Pending {
     clock: u64,
     view_version: u64,
     /// The pull that the gradients were computed from.
-    read: Option<Arc<Pulled>>,
+    read: Option<Arc<PullPosition>>,
     parts_left: usize,
     outcome: PushOutcome,
 }
@@ -266,7 +266,7 @@ impl Outbox {
         &mut self,
         clock: u64,
         view_version: u64,
-        read: Option<Arc<Pulled>>,
+        read: Option<Arc<PullPosition>>,
         parts: Vec<OutPart>,
     ) -> PushId {
         let push = PushId(self.next_push);

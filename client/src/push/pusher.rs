@@ -17,7 +17,7 @@ use crate::Error;
 use crate::control::state::JobState;
 use crate::control::watch::JobWatch;
 use crate::error::retry_reason;
-use crate::push::context::Pulled;
+use crate::push::context::PullPosition;
 use crate::push::outbox::{Cause, OutPart, OutRequest, Outbox, PushId, Stall, StreamId};
 use crate::push::{PushOutcome, RolledBack};
 use crate::transport::servers::Servers;
@@ -43,7 +43,7 @@ pub(crate) enum Input {
 pub(crate) struct Accepted {
     pub(crate) clock: u64,
     pub(crate) view_version: u64,
-    pub(crate) read: Option<Arc<Pulled>>,
+    pub(crate) read: Option<Arc<PullPosition>>,
     pub(crate) parts: Vec<OutPart>,
     /// The number of lanes that pulls use, so that a push is served by the thread that read its
     /// rows.

@@ -508,8 +508,8 @@ async fn contribution_dropped_by_one_shard_counts_nowhere() {
             .await
             .expect("the session is open");
         counted.push(step.counted);
-        let members = cluster.state.lock().clocks.last_round().contributors.len();
-        assert_eq!(members, usize::from(!late), "shard 0 drops its part too");
+        let contributors = cluster.state.lock().clocks.last_round().contributors.len();
+        assert_eq!(contributors, usize::from(!late), "shard 0 drops its part too");
     }
     assert_eq!(counted, [Some(true), Some(false), Some(true)]);
 }

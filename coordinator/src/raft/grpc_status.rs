@@ -6,7 +6,7 @@ use tonic::metadata::MetadataValue;
 
 use super::Error;
 use super::peers::Group;
-use crate::state::{Cluster, Rejection, Reply};
+use crate::state::{Cluster, Rejection};
 
 /// Converts an error to a gRPC status. A not-leader error carries the leader's address as metadata.
 pub(crate) fn of(error: Error, cluster: &Cluster, group: &Group) -> Status {
@@ -36,7 +36,9 @@ pub(crate) fn of(error: Error, cluster: &Cluster, group: &Group) -> Status {
 }
 
 /// Returns the status for a reply of the wrong type, which indicates a bug in the state machine.
-pub(crate) fn mismatch(reply: &Reply) -> Status {
-    tracing::error!(?reply, "the state machine returned a reply of the wrong type");
+#[track_caller]
+pub(crate) fn mismatch() -> Status {
+    let location = std::panic::Location::caller();
+    tracing::error!(%location, "the state machine returned a reply of the wrong type");
     Status::internal("the coordinator produced a reply of the wrong type; this is a bug")
 }

@@ -431,7 +431,7 @@ impl Raft for Receiver {
         let started = handle.propose(Body::StartMember(request)).await;
         let reply = started.map_err(|error| grpc_status::of(error, &handle.cluster(), group))?;
         let Reply::Member { id: member, .. } = reply else {
-            return Err(grpc_status::mismatch(&reply));
+            return Err(grpc_status::mismatch());
         };
         let members = group.current_members(&handle.cluster()).list.into_iter();
         let members = members.map(|(id, member)| v1::GroupMember { id, address: member.address });

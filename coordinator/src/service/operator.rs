@@ -33,9 +33,9 @@ impl Operator for Service {
         &self,
         request: Request<v1::PlanPlacementRequest>,
     ) -> RpcResult<v1::PlanPlacementResponse> {
-        let v1::PlanPlacementRequest { job, drain, open, extra_servers: more } =
-            request.into_inner();
-        check_range("more", more.into(), 0, EXTRA_SERVERS_MAX).map_err(Invalid::from)?;
+        let v1::PlanPlacementRequest { job, drain, open, extra_servers } = request.into_inner();
+        check_range("extra_servers", extra_servers.into(), 0, EXTRA_SERVERS_MAX)
+            .map_err(Invalid::from)?;
         let job = Some(job).filter(|job| *job != 0).map(JobId);
         let cluster = self.read().await?;
         if let Some(missing) = job.filter(|job| !cluster.jobs.contains_key(job)) {
@@ -49,7 +49,7 @@ impl Operator for Service {
         let liveness = Arc::clone(&self.liveness);
         let planning = threads::blocking(move || {
             if drain.is_empty() {
-                balance::plan(&cluster, &liveness, job, more, balance::MANUAL_OPTIONS)
+                balance::plan(&cluster, &liveness, job, extra_servers, balance::MANUAL_OPTIONS)
             } else {
                 balance::evacuations(&cluster, &liveness, &BTreeMap::new())
             }
@@ -141,7 +141,7 @@ impl Operator for Service {
         let request = request.into_inner();
         let job = request.job;
         let reply = self.propose(Body::SetConsistency(request)).await?;
-        let Reply::ViewVersion(version) = reply else { return Err(mismatch(&reply)) };
+        let Reply::ViewVersion(version) = reply else { return Err(mismatch()) };
         info!(job, version, "consistency mode set");
         Ok(Response::new(v1::SetConsistencyResponse { version }))
     }
@@ -172,7 +172,7 @@ impl Operator for Service {
         request: Request<v1::PauseJobRequest>,
     ) -> RpcResult<v1::PauseJobResponse> {
         let reply = self.propose(Body::PauseJob(request.into_inner())).await?;
-        let Reply::Changed(changed) = reply else { return Err(mismatch(&reply)) };
+        let Reply::Changed(changed) = reply else { return Err(mismatch()) };
         Ok(Response::new(v1::PauseJobResponse { changed }))
     }
 
@@ -181,7 +181,7 @@ impl Operator for Service {
         request: Request<v1::EvictSessionRequest>,
     ) -> RpcResult<v1::EvictSessionResponse> {
         let reply = self.propose(Body::EvictSession(request.into_inner())).await?;
-        let Reply::Changed(evicted) = reply else { return Err(mismatch(&reply)) };
+        let Reply::Changed(evicted) = reply else { return Err(mismatch()) };
         Ok(Response::new(v1::EvictSessionResponse { evicted }))
     }
 
@@ -194,7 +194,7 @@ impl Operator for Service {
         let mut raft_status = self.handle.watch_status();
         let reply = self.handle.transfer_leader(from, to).await;
         let reply = reply.map_err(|error| self.status(error))?;
-        let Reply::Member { id, changed } = reply else { return Err(mismatch(&reply)) };
+        let Reply::Member { id, changed } = reply else { return Err(mismatch()) };
         if !changed {
             return Ok(Response::new(v1::TransferLeaderResponse { leader: id }));
         }
@@ -237,7 +237,7 @@ impl Service {
         let reply = self.handle.change_members(MembershipRequest { kind, dry_run }).await;
         match reply.map_err(|error| self.status(error))? {
             Reply::Member { id, changed } => Ok((id, changed)),
-            reply => Err(mismatch(&reply)),
+            _ => Err(mismatch()),
         }
     }
 }

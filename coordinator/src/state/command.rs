@@ -563,10 +563,10 @@ impl TryFrom<Body> for Command {
                 check_checkpoint(&checkpoint_name)?;
                 Command::ReachBarrier(job(id)?, session(one)?, checkpoint_name)
             }
-            Body::StartMember(v1::JoinRequest { address, directory_id: birth, .. }) => {
+            Body::StartMember(v1::JoinRequest { address, directory_id, .. }) => {
                 check_address("address", &address)?;
-                check_range("birth", birth, 1, u64::MAX)?;
-                Command::StartMember(address, birth)
+                check_range("directory_id", directory_id, 1, u64::MAX)?;
+                Command::StartMember(address, directory_id)
             }
             Body::PauseJob(request) => Command::PauseJob(job(request.job)?, request.paused),
             Body::EvictSession(request) => {
@@ -717,7 +717,7 @@ impl TryFrom<RollbackShards> for RollbackPlan {
             task_queue,
         } = rollback;
         check_uri(&uri)?;
-        check_name("of", &job_name)?;
+        check_name("job_name", &job_name)?;
         check_checkpoint(&checkpoint)?;
         check_range("epoch_min", epoch_min, 1, Lsn::EPOCH_MAX.0 / 2)?;
         let shards = shards.into_iter().map(ShardRecovery::try_from).collect::<Result<_, _>>()?;

@@ -3,7 +3,7 @@
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: downpour-nobody
+  name: downpour-default-deny
 spec:
   podSelector:
     matchLabels:

@@ -296,9 +296,9 @@ pub(crate) async fn start_over(
                 if job.sessions.iter().any(|one| Some(&one.session.to_string()) == reset_session) {
                     return Ok(());
                 }
-                "worker 0 is training the existing job; omit --fresh to join it".into()
+                "the chief is training the existing job; omit --fresh to join it".into()
             }
-            (_, _) => "worker 0 has not started the job".into(),
+            (_, _) => "the chief has not started the job".into(),
         };
         if started.elapsed() > RESET_TIMEOUT {
             let what = "reset the job";

@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use downpour_client::{
-    Clock, DenseCache, DenseTensor, Pulled, PushBatch, PushOutcome, PushTicket, RowGradients,
+    Clock, DenseCache, DenseTensor, PullPosition, PushBatch, PushOutcome, PushTicket, RowGradients,
     Session, SharedFloats, StepRound, TableRows, WorkGuard,
 };
 use downpour_core::id::VariableId;
@@ -147,7 +147,7 @@ struct PendingBatch {
 /// A step that has been handed to the caller.
 struct OpenStep {
     /// The state of the shards at the time of the pull.
-    pulled: Arc<Pulled>,
+    pulled: Arc<PullPosition>,
     number: u64,
     batch: Batch,
     since: Instant,
@@ -325,7 +325,7 @@ impl TrainPipeline {
         &self,
         push: &Push,
         contribution: Option<&Contribution>,
-        pulled: Arc<Pulled>,
+        pulled: Arc<PullPosition>,
     ) -> Result<PushTicket> {
         let is_pushed = |variable: &VariableId| {
             contribution.is_none_or(|one| !one.retry || one.round.variables.contains(variable))
@@ -403,7 +403,7 @@ async fn acknowledged(
     Ok(AckedStep { number, batch, elapsed, stats, round, late, in_flight })
 }
 
-fn staleness(pulled: &Pulled, outcome: &PushOutcome) -> f64 {
+fn staleness(pulled: &PullPosition, outcome: &PushOutcome) -> f64 {
     let records_between = outcome.lsns.iter().filter_map(|(shard, lsn)| {
         let seen = pulled.lsns.get(shard)?;
         // Do not count the push's own record.

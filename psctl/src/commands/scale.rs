@@ -1,8 +1,8 @@
 //! `psctl scale`
 //!
-//! [`Owner`] manages the server processes and [`Change`] describes the work. Departing servers are
-//! drained together, processes are stopped and started, and then shards are rebalanced. If a
-//! command is interrupted, the next one completes its work or, for `psctl local`, reverts it.
+//! [`ProcessManager`] manages the server processes and [`Change`] describes the work. Departing
+//! servers are drained together, processes are stopped and started, and then shards are rebalanced.
+//! If a command is interrupted, the next one completes its work or, for `psctl local`, reverts it.
 
 use std::ffi::OsString;
 use std::path::PathBuf;

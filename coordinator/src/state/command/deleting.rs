@@ -43,7 +43,7 @@ impl TryFrom<CheckpointList> for Checkpoints {
     fn try_from(list: CheckpointList) -> Result<Self, Invalid> {
         let CheckpointList { uri, of, checkpoints } = list;
         check_uri(&uri)?;
-        check_name("of", &of)?;
+        check_name("job_name", &of)?;
         check_range("checkpoints", checkpoints.len() as u64, 1, CHECKPOINTS_MAX as u64)?;
         let checkpoint_ref = |name: String| {
             check_checkpoint(&name)?;

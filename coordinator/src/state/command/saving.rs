@@ -82,7 +82,7 @@ impl TryFrom<BeginCheckpoint> for CheckpointStart {
         check_checkpoint(&request.checkpoint)?;
         check_range("chain", chain.len() as u64, 0, CHAIN_MAX as u64)?;
         chain.iter().try_for_each(|name| check_checkpoint(name))?;
-        check_range("hold_ms", barrier_timeout_ms, 0, BARRIER_TIMEOUT_MS_MAX)?;
+        check_range("barrier_timeout_ms", barrier_timeout_ms, 0, BARRIER_TIMEOUT_MS_MAX)?;
         Ok(CheckpointStart { job: job(id)?, request, created_ms, chain, clock, barrier_timeout_ms })
     }
 }

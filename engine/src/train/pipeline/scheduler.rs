@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use downpour_client::{Pulled, StepInfo};
+use downpour_client::{PullPosition, StepInfo};
 
 use super::{AckedStep, Blocker, Contribution, OpenStep, PendingBatch};
 use crate::batch::PreparedBatch;
@@ -243,7 +243,7 @@ impl Scheduler {
 }
 
 /// Returns the clock after the highest one pushed to the pulled shards.
-fn clock_after(pulled: &Pulled) -> u64 {
+fn clock_after(pulled: &PullPosition) -> u64 {
     match pulled.clocks.values().max() {
         // A clock of 0 also means that nothing has been pushed.
         None | Some(0) => 0,
