@@ -439,8 +439,8 @@ mod tests {
             recovery_silence_ms: Recovery { p50: 1200, max: 4001, n: 3 },
             ..report(Scenario::KillCoordinator, 60, &tally)
         };
-        let slowest = "maximum recovery time after an unresponsive server (ms): 4001, expected at most \
-             4000";
+        let slowest = "maximum recovery time after an unresponsive server (ms): 4001, expected at \
+             most 4000";
         let median = "median recovery time after a server crash (ms): 20000, expected at most 1000";
         let gap = "longest gap between acknowledgments (ms): 5000, expected at most 250";
         assert_eq!(late(20).missed_targets(), [slowest, median, gap]);

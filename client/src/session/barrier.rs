@@ -136,6 +136,6 @@ struct BarrierTimer<'a> {
 impl Drop for BarrierTimer<'_> {
     fn drop(&mut self) {
         let BarrierTimer { checkpoint, since } = self;
-        tracing::info!(checkpoint, waited = ?since.elapsed(), "resuming after the checkpoint barrier");
+        tracing::info!(checkpoint, waited = ?since.elapsed(), "resuming after the barrier");
     }
 }

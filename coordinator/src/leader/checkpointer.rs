@@ -529,7 +529,7 @@ async fn mark_for_deletion(
     };
     for batch in surplus.chunks(CHECKPOINTS_MAX) {
         let checkpoints = batch.iter().map(entry).collect();
-        let list = CheckpointList { uri: uri.into(), of: job_name.into(), checkpoints };
+        let list = CheckpointList { uri: uri.into(), job_name: job_name.into(), checkpoints };
         handle.propose(Body::MarkForDeletion(list)).await?;
     }
     Ok(())

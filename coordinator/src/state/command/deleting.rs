@@ -19,7 +19,7 @@ pub struct CheckpointList {
     pub uri: String,
     /// Name of the job that the checkpoints were taken from.
     #[prost(string, tag = "2")]
-    pub of: String,
+    pub job_name: String,
     #[prost(message, repeated, tag = "3")]
     pub checkpoints: Vec<CheckpointEntry>,
 }
@@ -41,13 +41,13 @@ impl TryFrom<CheckpointList> for Checkpoints {
     type Error = Invalid;
 
     fn try_from(list: CheckpointList) -> Result<Self, Invalid> {
-        let CheckpointList { uri, of, checkpoints } = list;
+        let CheckpointList { uri, job_name, checkpoints } = list;
         check_uri(&uri)?;
-        check_name("job_name", &of)?;
+        check_name("job_name", &job_name)?;
         check_range("checkpoints", checkpoints.len() as u64, 1, CHECKPOINTS_MAX as u64)?;
         let checkpoint_ref = |name: String| {
             check_checkpoint(&name)?;
-            Ok(CheckpointRef::new(&uri, &of, name))
+            Ok(CheckpointRef::new(&uri, &job_name, name))
         };
         let entry = |CheckpointEntry { name, chain }| {
             check_range("checkpoints.chain", chain.len() as u64, 0, CHAIN_MAX as u64)?;
@@ -62,10 +62,10 @@ impl TryFrom<CheckpointList> for Checkpoints {
 
 impl CheckpointList {
     /// Creates a list of checkpoints without their base chains.
-    pub fn of(uri: &str, of: &str, names: impl IntoIterator<Item = impl ToString>) -> Self {
+    pub fn of(uri: &str, job_name: &str, names: impl IntoIterator<Item = impl ToString>) -> Self {
         let entry =
             |name: _| CheckpointEntry { name: ToString::to_string(&name), chain: Vec::new() };
         let checkpoints = names.into_iter().map(entry).collect();
-        CheckpointList { uri: uri.into(), of: of.into(), checkpoints }
+        CheckpointList { uri: uri.into(), job_name: job_name.into(), checkpoints }
     }
 }
