@@ -75,8 +75,8 @@ impl TestCluster {
         removed.map(drop).with_context(|| format!("remove member {id}"))
     }
 
-    /// Drops a coordinator that has been removed from the group and has exited. Its old address now
-    /// forwards to another coordinator.
+    /// Stops tracking a coordinator that has been removed from the group and has exited. The proxy
+    /// at its old address is redirected to another coordinator.
     pub(crate) fn forget_coordinator(&mut self, coordinator: usize) {
         let process = self.processes.detach_coordinator(coordinator);
         self.old_logs.push(process.log().to_owned());

@@ -368,8 +368,8 @@ impl Runner<'_> {
     }
 }
 
-/// The killed workers, each with the peak number of started tasks observed since it was paused. A
-/// request it sent before the pause may still be committed.
+/// The name of each killed worker and the highest number of started tasks reported for it. The
+/// number can still rise after the worker stops, because a request may be in flight.
 #[derive(Default)]
 struct KilledWorkers(Vec<(String, u64)>);
 

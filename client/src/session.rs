@@ -615,7 +615,7 @@ impl Session {
         }
     }
 
-    /// Waits until the job's view reaches `version`.
+    /// Waits until this client has received `version` or later of the job's metadata (its view).
     async fn wait_for_version(&self, version: u64) -> Result<(), Error> {
         let within = self.0.options.deadline;
         let mut watch = self.watch();
@@ -707,8 +707,8 @@ fn wire(lost: &RolledBack) -> v1::RolledBackPushes {
     }
 }
 
-/// Renews the session periodically. Only a response can end it: while the coordinators are
-/// unreachable, it may still be open.
+/// Renews the session periodically, until a coordinator responds that it is closed. Failed renewals
+/// are retried, because the session may still be open.
 async fn renew(
     coordinators: Coordinators,
     job: JobId,

@@ -27,8 +27,9 @@ const ELECTIONS_PER_LEASE: u64 = 3;
 #[derive(Clone, Debug, clap::Args, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Config {
-    /// ID of this member in --peers. If 0, use the --peers entry whose address equals --advertise
-    /// (so that all pods of a StatefulSet can share their options), or 1 without --peers
+    /// ID of this member in --peers. With 0, the ID is that of the --peers entry whose address
+    /// equals --advertise, so all pods of a StatefulSet can use the same options. Without --peers,
+    /// 0 means 1
     #[arg(long, value_name = "NUMBER")]
     pub id: u64,
     /// Founding members of the Raft group, including this one, as NUMBER=HOST:PORT. Use 1, 3 or 5
@@ -51,8 +52,8 @@ pub struct Config {
     #[arg(long, value_name = "MS")]
     pub heartbeat_ms: u64,
     /// Time without a heartbeat after which a server is marked dead and its shards fail over to
-    /// other in-sync replicas, in milliseconds. A server that is late and refuses connections is
-    /// marked dead sooner
+    /// other in-sync replicas, in milliseconds. A server whose heartbeat is overdue is marked dead
+    /// sooner if it also refuses connections
     #[arg(long, value_name = "MS")]
     pub failure_timeout_ms: u64,
     /// How long a server with the only replica of a shard may keep serving without a heartbeat
@@ -61,11 +62,11 @@ pub struct Config {
     /// lease ever granted
     #[arg(long, value_name = "MS")]
     pub lease_ms: u64,
-    /// How long to wait (plus one lease) for a dead but possibly only unreachable server with a
-    /// shard's last replica, before rolling the shard back to the job's newest checkpoint, in
-    /// milliseconds. 0 waits forever. Does not apply to replicas that are known to be gone. Servers
-    /// that register while this is set stop acknowledging pushes after losing contact with the
-    /// coordinators for this long, so no later push is acknowledged and then rolled back
+    /// Time in milliseconds to wait for an unreachable server that has the last replica of a shard.
+    /// After this time plus --lease-ms, the shard is restored from the job's latest checkpoint. 0
+    /// waits forever. There is no wait if the replica is known to be gone. A server that cannot
+    /// reach the coordinators for this long stops acknowledging pushes, because they would be
+    /// rolled back; this applies only to servers that register after the option is set
     #[arg(long, value_name = "MS")]
     pub restore_after_ms: u64,
     /// Time without a renewal after which a session is closed, in milliseconds

@@ -60,7 +60,8 @@ pub async fn run_on<D: Disk>(
     let (driver, handle) = Driver::new(options, log, queues.clone(), metrics)?;
     let peers = PeerTransport::start(&group, &queues, admission, &handle, &node.shutdown)?;
     // The driver blocks on disk I/O, so it needs its own thread.
-    let mut ended = threads::dedicated("raft", driver.run()).context("start the Raft thread")?;
+    let mut ended =
+        threads::dedicated("raft", driver.run()).context("cannot start the Raft thread")?;
 
     let status = handle.watch_status();
     node.readiness.check("raft", move || match status.borrow().ready {
@@ -121,7 +122,9 @@ pub async fn run_on<D: Disk>(
     };
     closed.cancel();
     match tokio::time::timeout(CLOSE_TIMEOUT, &mut serving).await {
-        Ok(served) => served.context("gRPC")?.context("serve gRPC")?,
+        Ok(served) => {
+            served.context("the gRPC server task failed")?.context("cannot serve gRPC")?
+        }
         Err(_) => {
             // A partitioned peer never acknowledges the shutdown.
             warn!("some connections did not close in time");
@@ -161,7 +164,7 @@ async fn open_log<D: Disk>(
 ) -> anyhow::Result<(Log<D>, Group)> {
     let own = match &config.common.advertise {
         Some(address) => address.clone(),
-        None => listener.local_addr().context("read the listen address")?.to_string(),
+        None => listener.local_addr().context("cannot read the listen address")?.to_string(),
     };
     let cluster = config.cluster.clone();
     if !config.joins()? {
@@ -174,11 +177,11 @@ async fn open_log<D: Disk>(
         // A single member need not catch up: no other member relies on what it may have lost.
         let fresh = Admission { directory_id: random(), joining: identity.voters.len() > 1 };
         let opening = threads::blocking(move || Log::open(open()?, &identity, fresh));
-        return Ok((opening.await.context("open the log")??, group));
+        return Ok((opening.await.context("cannot open the log")??, group));
     }
     let (name, random_id) = (cluster.clone(), random());
     let inspecting = threads::blocking(move || entry::inspect(open()?, &name, random_id));
-    let (disk, directory_id) = match inspecting.await.context("open the log")?? {
+    let (disk, directory_id) = match inspecting.await.context("cannot open the log")?? {
         Directory::Owned(log, Identity { member: me, voters: founders, .. }) => {
             // This member may have founded the group alone and added others since.
             let founder = founders.contains(&me).then(|| (me, own.clone()));
@@ -192,5 +195,5 @@ async fn open_log<D: Disk>(
     // The member ID is new, so there is no earlier state that it could have lost.
     let fresh = Admission { directory_id, joining: false };
     let opening = threads::blocking(move || Log::open(disk, &identity, fresh));
-    Ok((opening.await.context("open the log")??, group))
+    Ok((opening.await.context("cannot open the log")??, group))
 }

@@ -42,7 +42,7 @@ where
     let ended = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
-        .context("start the runtime")
+        .context("cannot start the runtime")
         .and_then(|runtime| {
             let ended = runtime.block_on(run_async(service, common, serve));
             // Without a timeout, shutdown would wait indefinitely for a thread that is reading a
@@ -86,7 +86,7 @@ where
     F: Future<Output = anyhow::Result<()>>,
 {
     let Node { shutdown, readiness, registry } = node.clone();
-    shutdown.on_signals().context("install signal handlers")?;
+    shutdown.on_signals().context("cannot install signal handlers")?;
     let seen = shutdown.clone();
     readiness.starting();
     readiness.check(

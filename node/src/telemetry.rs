@@ -29,7 +29,7 @@ pub struct Guard {
 /// Sets up logging, tracing and panic reporting for the process. Call it once, inside the runtime.
 /// `service` is the service name in traces.
 pub fn init(service: &'static str, config: &Common) -> anyhow::Result<Guard> {
-    let filter = config.log_level.parse::<EnvFilter>().context("parse log_level")?;
+    let filter = config.log_level.parse::<EnvFilter>().context("cannot parse log_level")?;
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
     let log = match config.log_format {
         LogFormat::Text => {
@@ -49,7 +49,7 @@ pub fn init(service: &'static str, config: &Common) -> anyhow::Result<Guard> {
         .with(log.with_filter(filter))
         .with(spans)
         .try_init()
-        .context("set up logging")?;
+        .context("cannot set up logging")?;
     report_panics();
     Ok(Guard { traces })
 }
@@ -61,7 +61,7 @@ fn exporter(service: &'static str, endpoint: &str) -> anyhow::Result<SdkTracerPr
         .with_endpoint(endpoint)
         .with_timeout(FLUSH_DEADLINE)
         .build()
-        .with_context(|| format!("export traces to {endpoint} (--otlp-endpoint)"))?;
+        .with_context(|| format!("cannot export traces to {endpoint} (--otlp-endpoint)"))?;
     let resource = Resource::builder()
         .with_service_name(service)
         .with_attribute(KeyValue::new("service.instance.id", std::process::id().to_string()))

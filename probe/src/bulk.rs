@@ -85,7 +85,7 @@ impl Bulk {
         for keys in self.chunks() {
             let values = &mut values[..keys.len() * DIM];
             let rows = TableRows { variable: self.variable, keys: &keys, values };
-            session.pull(&mut [rows], None).await.context("read the bulk table")?;
+            session.pull(&mut [rows], None).await.context("cannot read the bulk table")?;
             for (key, row) in keys.iter().zip(values.chunks_exact(DIM)) {
                 let (missing, surplus) = expected[*key as usize].deviation(row);
                 (lost, duplicated) = (lost.max(missing), duplicated.max(surplus));

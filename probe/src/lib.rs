@@ -136,9 +136,9 @@ impl Probe {
         let options = SessionOptions::worker(format!("probe-{index}"));
         let session = Session::open(coordinators, &Job::Create(job.clone()), options)
             .await
-            .context("open the probe's session")?;
+            .context("cannot open the probe's session")?;
         let tables = [counting_table(SERIALS), counting_table(COUNTERS)];
-        let defined = session.define(&tables).await.context("define the probe's tables")?;
+        let defined = session.define(&tables).await.context("cannot define the probe's tables")?;
         let first_serial = index * SERIALS_PER_CLIENT;
         Ok(Probe {
             coordinators: coordinators.clone(),
@@ -268,7 +268,7 @@ impl Probe {
         for keys in serials.chunks(65_536) {
             let mut values = vec![0.0; keys.len()];
             let rows = TableRows { variable: self.serials, keys, values: &mut values };
-            self.session.pull(&mut [rows], None).await.context("read the serials back")?;
+            self.session.pull(&mut [rows], None).await.context("cannot read the serials back")?;
             for (serial, value) in keys.iter().zip(values) {
                 let unknown = self.unknown_serials.contains(serial);
                 let lost = value < 1.0 && !unknown;
@@ -316,7 +316,7 @@ impl Probe {
         let keys = &self.counter_keys;
         let mut values = vec![0.0; keys.len()];
         let rows = TableRows { variable: self.counters, keys, values: &mut values };
-        self.session.pull(&mut [rows], None).await.context("read the counters back")?;
+        self.session.pull(&mut [rows], None).await.context("cannot read the counters back")?;
         let salt = counting_table(COUNTERS).routing_salt();
         let shards = keys.iter().map(|&key| shard_of(key, salt, self.job.shards));
         Ok(shards.zip(values).collect())

@@ -34,18 +34,19 @@ pub struct Config {
     /// that are drained whenever they stop
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = clap::ArgAction::Set, value_name = "BOOL")]
     pub uncordon: bool,
-    /// Assert that no earlier process with this name is still running, as a StatefulSet guarantees
-    /// unless a pod is force-deleted. Otherwise, if the previous process has the last replica of a
-    /// shard, the name can be reused only at the same address on the same boot of the same machine,
-    /// because an unreachable machine may come back
+    /// Declare that no earlier process with this name is still running. A StatefulSet guarantees
+    /// this unless a pod is force-deleted. Without this option, a server cannot take the name of an
+    /// unreachable server that has the last replica of a shard, unless it has the same address and
+    /// runs on the same machine with no reboot in between
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = clap::ArgAction::Set, value_name = "BOOL")]
     pub exclusive_name: bool,
     /// Time allowed after SIGTERM or SIGINT to checkpoint the jobs whose last replicas are on this
     /// server, in milliseconds. 0 stops without saving
     #[arg(long, value_name = "MS")]
     pub save_timeout_ms: u64,
-    /// Where to save such a job if it has no checkpoint location of its own (file:///directory or
-    /// s3://bucket/prefix). If empty, the job's shards are discarded with a warning
+    /// Checkpoint location (file:///directory or s3://bucket/prefix) for a job that has none of its
+    /// own, used if this server stops with the last replica of one of its shards. If empty, those
+    /// shards are discarded with a warning
     #[arg(long, value_name = "URI")]
     pub save_to: String,
     /// Exit with status 0 once the named job has been deleted and this server has no replicas of
@@ -71,8 +72,9 @@ pub struct Config {
     /// snapshot preserves
     #[arg(long, value_name = "BYTES")]
     pub shard_log_bytes_max: usize,
-    /// Maximum bytes of buffered gradients for synchronous rounds, across all shards. Comes on top
-    /// of --memory-limit if rows already use all of that. A round that needs more is rejected
+    /// Maximum bytes of buffered gradients for synchronous rounds, across all shards. A round that
+    /// needs more is rejected. If rows already fill --memory-limit, these buffers can exceed that
+    /// limit
     #[arg(long, value_name = "BYTES")]
     pub contribution_bytes_max: usize,
     /// Rate limit in bytes per second for all outgoing snapshot transfers, for both moves and

@@ -52,7 +52,7 @@ pub async fn run(config: Config, listener: TcpListener, node: Node) -> anyhow::R
     let address = match &config.common.advertise {
         Some(address) => address.clone(),
         None => {
-            let bound = listener.local_addr().context("read the listen address")?;
+            let bound = listener.local_addr().context("cannot read the listen address")?;
             ensure!(
                 !bound.ip().is_unspecified(),
                 "cannot advertise the wildcard address {bound}; set --advertise HOST:PORT to an \
@@ -69,7 +69,7 @@ pub async fn run(config: Config, listener: TcpListener, node: Node) -> anyhow::R
              another directory)"
         )
     })?;
-    let bound = listener.local_addr().context("read the listen address")?;
+    let bound = listener.local_addr().context("cannot read the listen address")?;
     let registration = Registration { address, origin: origin::of(bound) };
     let coordinators = Coordinators::new(config.coordinators.clone())?;
     let metrics = ServerMetrics::new(&node.registry);
@@ -130,7 +130,7 @@ pub async fn run(config: Config, listener: TcpListener, node: Node) -> anyhow::R
     let membership_task = membership::run(Arc::clone(&process), registration, current);
     node.shutdown.spawn_critical("membership", membership_task);
     tokio::select! {
-        served = serving => served.context("serve"),
+        served = serving => served.context("cannot serve requests"),
         // Do not wait for peers to close their replication streams. They lose no data.
         () = async { token.cancelled().await; tokio::time::sleep(DRAIN_TIMEOUT).await } => Ok(()),
     }

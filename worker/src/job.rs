@@ -269,7 +269,7 @@ fn trainable(prefix: &str, vars: &VarStore) -> Result<Vec<(String, tch::Tensor)>
     match tensors.windows(2).find(|pair| pair[0].0 == pair[1].0) {
         None => Ok(tensors),
         Some(pair) => Err(Error::usage(format!(
-            "two tensors of the VarStore map to the variable name {:?}",
+            "two tensors in the VarStore would both be stored as variable {:?}; rename one",
             pair[0].0
         ))),
     }

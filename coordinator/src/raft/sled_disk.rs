@@ -83,7 +83,7 @@ impl SledDisk {
     /// # Errors
     /// Fails if the directory cannot be read or written, or another process has locked it.
     pub fn open(directory: &Path) -> Result<Self, Error> {
-        let action = || format!("open the data directory {}", directory.display());
+        let action = || format!("cannot open the data directory {}", directory.display());
         std::fs::create_dir_all(directory).map_err(|error| Error::disk(action(), error))?;
         let path = directory.join("log");
         let config = sled::Config::new()
@@ -126,8 +126,10 @@ impl SledDisk {
     }
 
     fn get(&self, key: &[u8], record: &str) -> Result<Option<IVec>, Error> {
-        let value =
-            self.db.get(key).map_err(|error| Error::disk(format!("read {record}"), error))?;
+        let value = self
+            .db
+            .get(key)
+            .map_err(|error| Error::disk(format!("cannot read {record}"), error))?;
         value.map(|value| unseal(key, &value, record)).transpose()
     }
 
@@ -142,7 +144,7 @@ impl SledDisk {
         let mut witness = &self.witness;
         witness
             .read_to_end(&mut contents)
-            .map_err(|error| Error::disk("read the witness file", error))?;
+            .map_err(|error| Error::disk("cannot read the witness file", error))?;
         let durable = match contents.split_first_chunk() {
             // Nothing was synced yet, or the witness was lost in a power failure.
             None if contents.is_empty() => 0,
@@ -169,7 +171,7 @@ impl SledDisk {
         let mut bytes = Vec::new();
         let mut parts = 0;
         for item in self.db.scan_prefix(b"l") {
-            let (key, value) = item.map_err(|error| Error::disk("read the log", error))?;
+            let (key, value) = item.map_err(|error| Error::disk("cannot read the log", error))?;
             let (index, part) = parse_key(&key)?;
             let record = format!("entry {index}");
             if (index, part) != (expected, parts) {
@@ -205,21 +207,21 @@ impl SledDisk {
 
     fn remove(&self, batch: &mut Batch, removed: RangeInclusive<u64>) -> Result<(), Error> {
         for key in self.db.range(key(*removed.start(), 0)..=key(*removed.end(), u16::MAX)).keys() {
-            batch.remove(key.map_err(|error| Error::disk("read the log", error))?);
+            batch.remove(key.map_err(|error| Error::disk("cannot read the log", error))?);
         }
         Ok(())
     }
 
     /// Makes all previous writes durable and updates the witness file.
     fn sync(&self) -> Result<(), Error> {
-        self.db.flush().map_err(|error| Error::disk("flush the log", error))?;
-        self.file.sync_data().map_err(|error| Error::disk("sync the log", error))?;
+        self.db.flush().map_err(|error| Error::disk("cannot flush the log", error))?;
+        self.file.sync_data().map_err(|error| Error::disk("cannot sync the log", error))?;
         self.syncs.fetch_add(1, Ordering::Relaxed);
         let number = self.number.to_be_bytes();
         let record = [checksum(b"witness", &number).as_slice(), &number].concat();
         self.witness
             .write_all_at(&record, 0)
-            .map_err(|error| Error::disk("write the witness file", error))
+            .map_err(|error| Error::disk("cannot write the witness file", error))
     }
 }
 
@@ -291,7 +293,7 @@ impl Disk for SledDisk {
                 batch.insert(&key[..], seal(&key, &[&[more], bytes].concat()));
             }
         }
-        self.db.apply_batch(batch).map_err(|error| Error::disk("write the log", error))?;
+        self.db.apply_batch(batch).map_err(|error| Error::disk("cannot write the log", error))?;
         if change.sync {
             self.sync()?;
         }
@@ -307,7 +309,7 @@ fn is_lock(error: &sled::Error) -> bool {
 }
 
 fn encode(message: &impl protobuf::Message) -> Result<Vec<u8>, Error> {
-    message.write_to_bytes().map_err(|error| Error::disk("encode a record", error))
+    message.write_to_bytes().map_err(|error| Error::disk("cannot encode a record", error))
 }
 
 fn key(index: u64, part: u16) -> [u8; 11] {

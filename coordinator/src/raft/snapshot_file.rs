@@ -55,7 +55,7 @@ pub(super) fn write(directory: &Path, snapshot: &Snapshot) -> Result<SnapshotRec
         file.sync_all()?;
         fs::rename(&temporary, &path)
     });
-    written.map_err(|error| Error::disk(format!("write {}", path.display()), error))?;
+    written.map_err(|error| Error::disk(format!("cannot write {}", path.display()), error))?;
     sync_directory(directory)?;
     Ok(record)
 }
@@ -64,7 +64,8 @@ pub(super) fn write(directory: &Path, snapshot: &Snapshot) -> Result<SnapshotRec
 pub(super) fn read(directory: &Path, record: &SnapshotRecord) -> Result<Snapshot, Error> {
     let path = directory.join(record.file_name());
     let name = || format!("snapshot {}", path.display());
-    let data = fs::read(&path).map_err(|error| Error::disk(format!("read {}", name()), error))?;
+    let data =
+        fs::read(&path).map_err(|error| Error::disk(format!("cannot read {}", name()), error))?;
     if data.len() as u64 != record.bytes {
         let problem = format!("it has {} bytes, expected {}", data.len(), record.bytes);
         return Err(Error::corrupted(name(), problem));
@@ -93,11 +94,11 @@ pub(super) fn remove_others(directory: &Path, kept: &SnapshotRecord) -> Result<(
         }
         Ok(())
     };
-    remove().map_err(|error| Error::disk("remove old snapshots", error))
+    remove().map_err(|error| Error::disk("cannot remove old snapshots", error))
 }
 
 /// Makes a directory's entries durable.
 pub(super) fn sync_directory(directory: &Path) -> Result<(), Error> {
     let synced = File::open(directory).and_then(|directory| directory.sync_all());
-    synced.map_err(|error| Error::disk(format!("sync {}", directory.display()), error))
+    synced.map_err(|error| Error::disk(format!("cannot sync {}", directory.display()), error))
 }

@@ -136,7 +136,7 @@ pub enum Body {
 /// A list of sessions, possibly of different jobs.
 #[derive(Clone, PartialEq, Message)]
 pub struct SessionList {
-    /// The sessions, each with its job.
+    /// The job ID and session ID of each session.
     #[prost(message, repeated, tag = "1")]
     pub sessions: Vec<v1::CloseSessionRequest>,
 }
@@ -194,7 +194,7 @@ impl TryFrom<LearnerEntry> for LearnerAssignment {
 /// A list of server incarnations.
 #[derive(Clone, PartialEq, Message)]
 pub struct ServerList {
-    /// The incarnations, each with its node ID.
+    /// The node ID and incarnation of each server.
     #[prost(message, repeated, tag = "1")]
     pub servers: Vec<v1::ServerRef>,
 }

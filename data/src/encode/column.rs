@@ -140,7 +140,7 @@ impl<'a> Column<'a> {
         matches!(self.values, Values::AllNull) || self.nulls.is_some_and(|nulls| nulls.is_null(i))
     }
 
-    /// Returns `None` if `bytes` is empty or one of the missing-value markers.
+    /// Returns `bytes`, or `None` if it is empty or one of the missing-value markers.
     pub(crate) fn present<'b>(&self, bytes: &'b [u8]) -> Option<&'b [u8]> {
         let missing = bytes.is_empty() || self.missing.iter().any(|word| word.as_bytes() == bytes);
         (!missing).then_some(bytes)

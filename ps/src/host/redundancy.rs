@@ -183,7 +183,7 @@ async fn checkpoint(
         async move { client.create_checkpoint(request).await }
     });
     let created = created.await.map_err(|status| anyhow!("{}", status.message()));
-    let checkpoint = created.context("start a checkpoint")?.into_inner().checkpoint;
+    let checkpoint = created.context("cannot start a checkpoint")?.into_inner().checkpoint;
     while let Some((_, now)) = checkpoints(server, job).await? {
         if now.complete.is_some_and(|complete| complete.checkpoint == checkpoint) {
             info!(job = name, checkpoint, "saved the last replicas");
@@ -215,7 +215,7 @@ async fn checkpoints(
         client.get_cluster(v1::GetClusterRequest {}).await
     });
     let cluster = cluster.await.map_err(|status| anyhow!("{}", status.message()));
-    let mut jobs = cluster.context("reach a coordinator")?.into_inner().jobs.into_iter();
+    let mut jobs = cluster.context("cannot reach a coordinator")?.into_inner().jobs.into_iter();
     Ok(jobs.find_map(|status| {
         let spec = status.view.filter(|view| view.job == job.0)?.spec?;
         Some((spec.name, status.checkpoints.unwrap_or_default()))

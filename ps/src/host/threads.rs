@@ -139,7 +139,7 @@ impl DataThreads {
 #[cfg(not(downpour_sim))]
 fn start_one(number: usize, shutdown: &Shutdown, linger: Duration) -> anyhow::Result<Handle> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.context("create the runtime of a data thread")?;
+    let runtime = runtime.context("cannot create the runtime of a data thread")?;
     let handle = runtime.handle().clone();
     let token = shutdown.token();
     let run = move || {
@@ -150,7 +150,7 @@ fn start_one(number: usize, shutdown: &Shutdown, linger: Duration) -> anyhow::Re
         });
     };
     let named = std::thread::Builder::new().name(format!("data-{number}"));
-    named.spawn(run).context("start a data thread")?;
+    named.spawn(run).context("cannot start a data thread")?;
     Ok(handle)
 }
 
@@ -173,7 +173,7 @@ fn use_batch_scheduling() {
 /// Returns the current runtime, because a simulation has only one thread.
 #[cfg(downpour_sim)]
 fn start_one(_: usize, _: &Shutdown, _: Duration) -> anyhow::Result<Handle> {
-    Handle::try_current().context("get the simulation's runtime")
+    Handle::try_current().context("cannot get the simulation's runtime")
 }
 
 #[cfg(test)]

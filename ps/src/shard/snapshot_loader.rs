@@ -113,7 +113,7 @@ impl Loader {
             let missing = || Invalid::new("metadata.variables.variable", "is missing");
             let variable = Variable::try_from(variable.ok_or_else(missing)?)?;
             if variable.id != VariableId(wanted) {
-                return Err(Invalid::new("metadata.variables", "are not numbered in order from 1"));
+                return Err(Invalid::new("metadata.variables", "must be numbered in order from 1"));
             }
             variables.push((variable, steps));
         }
@@ -211,7 +211,7 @@ pub(crate) fn check_in_history(
 
 fn check_finite(field: &'static str, floats: &[u8]) -> Result<(), Invalid> {
     if !all_finite(floats) {
-        return Err(Invalid::new(field, "are not all finite"));
+        return Err(Invalid::new(field, "some values are not finite"));
     }
     Ok(())
 }

@@ -405,7 +405,7 @@ impl TryFrom<v1::EndRound> for EndRound {
         if !steps.is_sorted_by(|one, next| one.variable < next.variable) {
             return Err(Invalid::new(
                 "record.end_round.steps",
-                "are not in strictly increasing variable order",
+                "must be in strictly increasing variable order",
             ));
         }
         Ok(EndRound { round: required("record.end_round.round", end.round)?.try_into()?, steps })
@@ -495,14 +495,14 @@ impl TryFrom<v1::PushRecord> for Push {
 
     fn try_from(push: v1::PushRecord) -> Result<Self, Invalid> {
         if push.session == 0 || push.sequence == 0 {
-            return Err(Invalid::new("record.push.sequence", "or the session is missing"));
+            return Err(Invalid::new("record.push.sequence", "missing sequence or session"));
         }
         let updates =
             push.updates.into_iter().map(Update::try_from).collect::<Result<Vec<_>, _>>()?;
         if !updates.is_sorted_by(|a, b| a.variable < b.variable) {
             return Err(Invalid::new(
                 "record.push.updates",
-                "are not in strictly increasing variable order",
+                "must be in strictly increasing variable order",
             ));
         }
         let rejection = push.rejection.map(Rejection::try_from).transpose()?;
@@ -538,7 +538,7 @@ fn scalars(learning_rate: f32, beta1_power: f64, beta2_power: f64) -> Result<Ste
     if !learning_rate.is_finite()
         || ![beta1_power, beta2_power].iter().all(|power| power.is_finite())
     {
-        return Err(Invalid::new("record.learning_rate", "or a beta power is not finite"));
+        return Err(Invalid::new("record.learning_rate", "rate or beta power is not finite"));
     }
     Ok(StepScalars { learning_rate, beta1_power, beta2_power })
 }

@@ -153,7 +153,7 @@ impl Contributions {
         if session.0 == 0 || contribution.round == 0 || self.sessions.contains_key(&session) {
             return Err(Invalid::new(
                 "contribution.session",
-                "or its round is missing, or the session appears twice",
+                "the session or its round is missing, or the session appears twice",
             ));
         }
         self.bytes += contribution.bytes();

@@ -308,7 +308,8 @@ impl Table {
         }
     }
 
-    /// Writes the likely row of each of `keys`. Accepts at most [`BATCH`] keys.
+    /// Writes a row hint for each of `keys` to `rows`. A hint is a row number that the caller must
+    /// check against the key. Accepts at most [`BATCH`] keys.
     fn lookup_hints(&self, keys: Keys<'_>, rows: &mut [u32]) {
         let finder = self.finder();
         InstructionSet::best().run(

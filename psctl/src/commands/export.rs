@@ -36,7 +36,7 @@ Examples:
 
 Writes dense.safetensors, one safetensors file per table (`keys` in ascending order, and `rows`), and features.json, which describes the feature encoding and the initial values of untrained keys. See `docs/reference/export-format.md` for how to score with these files.
 
-The job's schedule may delete the checkpoint during a long export; run `psctl checkpoint schedule JOB --off` first to prevent this.")]
+The retention limit of scheduled checkpoints may delete the checkpoint during a long export; run `psctl checkpoint schedule JOB --off` first to prevent this.")]
 pub(crate) struct Args {
     /// Job name
     job: String,
@@ -46,7 +46,8 @@ pub(crate) struct Args {
     /// Checkpoint to export [default: the latest complete checkpoint]
     #[arg(long, value_name = "NAME", conflicts_with = "take")]
     checkpoint: Option<String>,
-    /// Create a checkpoint first, in --from or else in the location of the job's schedule
+    /// Create a new checkpoint and export it. It is written to --from, or by default to the
+    /// location of the job's scheduled checkpoints
     #[arg(long)]
     take: bool,
     /// Time limit for the checkpoint that --take creates

@@ -89,7 +89,8 @@ struct Python {
 }
 
 impl Python {
-    /// Returns `None` if neither torch nor the test packages are available.
+    /// Finds a Python environment. Returns `None` if neither torch nor the test packages are
+    /// available.
     fn find() -> Option<Python> {
         let program = std::env::var("DOWNPOUR_TEST_TORCH_PYTHON");
         let program = program.unwrap_or_else(|_| String::from("python3"));

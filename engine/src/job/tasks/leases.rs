@@ -41,7 +41,8 @@ pub(super) struct TaskLeases {
     slow: bool,
     /// The latest sequence number at the time the reader started waiting.
     waiting_since: Option<u64>,
-    /// True if the latest response had no task to read.
+    /// True if the coordinators' latest response to a lease request gave this worker no task to
+    /// read.
     none_available: bool,
 }
 

@@ -131,7 +131,9 @@ async fn load(
             let server = Arc::clone(server);
             let filling = move || fill(loader, reader, &server.process.memory);
             let loaded = threads::blocking(filling).await;
-            loaded.context("load a checkpoint file")?.with_context(|| file.entry.object(shard))
+            loaded
+                .context("cannot load a checkpoint file")?
+                .with_context(|| file.entry.object(shard))
         };
         let transfer_time = Duration::from_secs(file.entry.bytes / LOADED_BYTES_PER_S_MIN);
         loader = release_if_stalled(permit, STALL_TIMEOUT + transfer_time, loading).await?;

@@ -203,7 +203,7 @@ async fn save(
         read(&hosted, snapshot, writer, &progress, |took| sleep_time(barrier, took), stopped)
     });
     let file = tokio::select! {
-        file = reading => file.context("read the shard")??,
+        file = reading => file.context("cannot read the shard")??,
         () = stalled(chunk) => bail!("writing the temporary file made no progress for {STALL_TIMEOUT:?}"),
     };
     drop(snapshot);
@@ -225,7 +225,7 @@ async fn save(
         blocks,
     };
     let reported = report(server, hosted.key.job, &spec.checkpoint, vec![saved]).await;
-    reported.context("report the saved shard to the coordinator")?;
+    reported.context("cannot report the saved shard to the coordinator")?;
     info!(job = %hosted.key.job, %shard, checkpoint = spec.checkpoint, %lsn, bytes, rows,
         seconds = started.elapsed().as_secs_f64(), "saved shard to checkpoint");
     Ok(())

@@ -143,15 +143,15 @@ impl ShardState {
             .map_err(|reason| {
                 Invalid::new(
                     "contribution.updates",
-                    format!("are invalid for variable {variable}: {reason}"),
+                    format!("invalid update for variable {variable}: {reason}"),
                 )
             })?;
             if !matches!(change, Change::Rows { .. } | Change::Gradients(_)) {
-                return Err(Invalid::new("contribution.updates", "are not gradients"));
+                return Err(Invalid::new("contribution.updates", "only gradients are allowed"));
             }
         }
         if contribution.round <= self.clock_table.last_round().number {
-            return Err(Invalid::new("contribution.round", "has already ended"));
+            return Err(Invalid::new("contribution.round", "the round has already ended"));
         }
         for (variable, change) in &contribution.updates {
             self.reserved_bytes += self.growth(*variable, change);

@@ -99,8 +99,8 @@ impl RowHints {
     }
 }
 
-/// Writes the likely row of each key in its table and prefetches the row's slab descriptor. Accepts
-/// at most [`BATCH`] keys.
+/// Writes a row hint (an unverified row number) for each table and key to `rows`, and prefetches
+/// the row's slab descriptor. Accepts at most [`BATCH`] keys.
 #[inline(always)]
 fn lookup_hints(wanted: &[(&Table, u64)], rows: &mut [u32]) {
     index::lookup_hints_in_each(

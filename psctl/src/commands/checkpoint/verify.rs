@@ -17,7 +17,7 @@ Examples:
 
 Reads the checkpoint and all those it depends on, and checks sizes, checksums and every tensor, key, LSN and value. Without --checkpoint, the command also fails if a newer checkpoint is damaged.
 
-The job's schedule may delete the checkpoint during a long read; run `psctl checkpoint schedule JOB --off` first to prevent this.")]
+The retention limit of scheduled checkpoints may delete the checkpoint during a long read; run `psctl checkpoint schedule JOB --off` first to prevent this.")]
 pub(crate) struct Args {
     #[command(flatten)]
     selector: CheckpointSelector,

@@ -243,7 +243,7 @@ impl Model {
 
 fn print_json(value: &serde_json::Value) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
-    writeln!(out, "{value}").and_then(|()| out.flush()).context("write to stdout")
+    writeln!(out, "{value}").and_then(|()| out.flush()).context("cannot write to stdout")
 }
 
 /// The connection to the parent process, which signals when to continue. This process exits when

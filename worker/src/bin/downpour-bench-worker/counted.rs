@@ -77,7 +77,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     if evaluates {
         let report = job.evaluation(files("test.parquet"), features).run(forward)?;
         let report = serde_json::to_string(&report)?;
-        writeln!(std::io::stdout(), "{report}").context("write to stdout")?;
+        writeln!(std::io::stdout(), "{report}").context("cannot write to stdout")?;
         return Ok(job.finish()?);
     }
     let samples = Table::dim(1).optimizer(Sgd::lr(1.0)).init(Init::Zeros);

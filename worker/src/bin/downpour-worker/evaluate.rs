@@ -22,16 +22,17 @@ pub(crate) fn run(
     };
     let setup = Setup::new(options, Purpose::Evaluate, data)?;
     if let Some(path) = scores {
-        let file = File::create(path).with_context(|| format!("--scores {}", path.display()))?;
+        let file = File::create(path)
+            .with_context(|| format!("cannot write --scores {}", path.display()))?;
         setup.scores(data, BufWriter::new(file))?;
         return Ok(setup.job.finish()?);
     }
     let mut result = setup.evaluate(data)?;
     result["model"] = options.model.as_deref().unwrap_or("script").into();
-    writeln!(std::io::stdout(), "{result}").context("write to stdout")?;
+    writeln!(std::io::stdout(), "{result}").context("cannot write to stdout")?;
     if let Some(path) = report {
         std::fs::write(path, format!("{result}\n"))
-            .with_context(|| format!("--report {}", path.display()))?;
+            .with_context(|| format!("cannot write --report {}", path.display()))?;
     }
     setup.job.finish()?;
     Ok(())

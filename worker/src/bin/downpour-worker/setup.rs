@@ -164,7 +164,7 @@ impl Setup {
             }
             Ok(())
         })?;
-        written.and_then(|()| out.flush()).context("write the scores")
+        written.and_then(|()| out.flush()).context("cannot write the scores")
     }
 }
 

@@ -167,7 +167,7 @@ fn finish_training(setup: &Setup, options: &Options, trained: &TrainOutcome) -> 
     }
     if let (Some(test), false) = (&options.test, setup.job.stopping()) {
         let report = setup.evaluate(test)?;
-        writeln!(std::io::stdout(), "{report}").context("write to stdout")?;
+        writeln!(std::io::stdout(), "{report}").context("cannot write to stdout")?;
     }
     let stopped = setup.job.stopping();
     setup.job.finish()?;
@@ -195,7 +195,7 @@ fn print_start_position(options: &Options, start: &StartPosition) -> anyhow::Res
             epoch + 1
         ),
     };
-    writeln!(std::io::stderr(), "{line}").context("write to stderr")
+    writeln!(std::io::stderr(), "{line}").context("cannot write to stderr")
 }
 
 fn loss(setup: &Setup, step: &Step, l2: f64) -> Result<Tensor> {
@@ -273,7 +273,8 @@ impl PeriodicEvaluator {
         let path = out.join("evaluations.jsonl");
         let mut file = File::options();
         file.create(true).write(true).append(clock > 0).truncate(clock == 0);
-        self.file = Some(file.open(&path).with_context(|| format!("open {}", path.display()))?);
+        self.file =
+            Some(file.open(&path).with_context(|| format!("cannot open {}", path.display()))?);
         Ok(())
     }
 
@@ -296,7 +297,7 @@ impl PeriodicEvaluator {
         report["best"] = improved.into();
         tracing::info!(%report, "evaluated");
         if let Some(file) = &mut self.file {
-            writeln!(file, "{report}").context("write evaluations.jsonl")?;
+            writeln!(file, "{report}").context("cannot write evaluations.jsonl")?;
         }
         self.last = (clock, Instant::now());
         if self.patience.is_some_and(|patience| self.evals_without_improvement >= patience) {
