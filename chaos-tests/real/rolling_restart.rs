@@ -79,7 +79,10 @@ fn servers_that_stop_together_save_their_shards() -> Result<()> {
 
 #[test]
 fn stop_fails_if_last_replicas_cannot_be_saved() -> Result<()> {
-    let (mut cluster, probe) = start(1, "file:///dev/null/checkpoints", "1000")?;
+    let store = tempfile::tempdir()?;
+    let (mut cluster, probe) = start(1, &format!("file://{}", store.path().display()), "1000")?;
+    // A file takes the place of the job's checkpoint directory.
+    std::fs::write(store.path().join("restarted"), "")?;
     let server = &mut cluster.processes.servers[0];
     ensure!(server.stop(DEADLINE).is_err(), "the exit status must report the loss");
     ensure!(server.tail().contains("last replicas of job \"restarted\" unsaved"), server.tail());

@@ -123,7 +123,7 @@ pub async fn run_on<D: Disk>(
     closed.cancel();
     match tokio::time::timeout(CLOSE_TIMEOUT, &mut serving).await {
         Ok(served) => {
-            served.context("the gRPC server task failed")?.context("cannot serve gRPC")?
+            served.context("the gRPC server task failed")?.context("cannot serve gRPC")?;
         }
         Err(_) => {
             // A partitioned peer never acknowledges the shutdown.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use arc_swap::ArcSwapOption;
+use downpour_checkpoint::store::Access;
 use downpour_checkpoint::write::Scratch;
 use downpour_node::process::Node;
 use downpour_node::trace;
@@ -15,6 +16,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::config::Config;
+use crate::host::checkpoint;
 use crate::host::coordinators::Coordinators;
 use crate::host::membership::{self, Current, Registration};
 use crate::host::server_state::Process;
@@ -61,11 +63,15 @@ pub async fn run(config: Config, listener: TcpListener, node: Node) -> anyhow::R
             bound.to_string()
         }
     };
+    // Report a bad location now: at shutdown it would cost the data that it is meant to save.
+    if !config.save_to.is_empty() {
+        checkpoint::catalog(&config.save_to, Access::Write).await.context("invalid --save-to")?;
+    }
     let scratch = Scratch::default();
     scratch.check().with_context(|| {
         let directory = scratch.dir.display();
         format!(
-            "create a temporary file in {directory} for checkpoint data (set TMPDIR to use \
+            "cannot create a temporary file in {directory} for checkpoint data (set TMPDIR to use \
              another directory)"
         )
     })?;

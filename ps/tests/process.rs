@@ -19,6 +19,14 @@ fn finished(args: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
+fn invalid_save_location_is_rejected_at_startup() {
+    let (status, error) =
+        finished(&["--name", "ps-0", "--coordinators", "127.0.0.1:1", "--save-to", "/no/scheme"]);
+    assert_eq!(status, Some(1));
+    assert!(error.contains("--save-to") && error.contains("/no/scheme"), "{error}");
+}
+
+#[test]
 fn port_in_use_error_names_the_address_and_flag() {
     let taken = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = taken.local_addr().expect("bound").to_string();

@@ -278,7 +278,7 @@ impl PeerConnection {
                 }
             };
             if let Err(status) = ended {
-                debug!(member = self.target, %status, "stream to member failed");
+                debug!(member = self.target, error = status.message(), "stream to member failed");
                 if status.code() == Code::FailedPrecondition {
                     self.handle.report(Input::Removed).await;
                 }

@@ -12,7 +12,7 @@ use downpour_checkpoint::store::{Access, Store};
 use downpour_proto::transport::threads;
 
 /// Opens a checkpoint store on a blocking thread, because that reads the disk or certificates.
-async fn catalog(uri: &str, access: Access) -> Result<Catalog, Error> {
+pub(crate) async fn catalog(uri: &str, access: Access) -> Result<Catalog, Error> {
     let (location, uri) = (uri.to_owned(), uri.to_owned());
     let opened = threads::blocking(move || Store::open(&location, access)).await;
     let failed = |error| Error::Io { object: uri, source: std::io::Error::other(error) };

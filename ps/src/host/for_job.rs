@@ -56,7 +56,10 @@ pub(crate) async fn run(process: Arc<Process>, current: Current) {
                 job.cordoned = false;
                 info!(job = name, "server is still needed; accepting replicas again");
             }
-            Err(status) => warn!(%status, "failed to determine whether this server can shut down"),
+            Err(status) => warn!(
+                error = status.message(),
+                "failed to determine whether this server can shut down"
+            ),
         }
     }
 }

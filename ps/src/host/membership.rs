@@ -123,7 +123,7 @@ async fn register(process: &Process, registration: &Registration) -> anyhow::Res
                 );
             }
             Err(status) => {
-                warn!(%status, "failed to register with a coordinator; retrying");
+                warn!(error = status.message(), "failed to register with a coordinator; retrying");
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
@@ -159,7 +159,7 @@ async fn open(process: Arc<Process>, me: ServerRef) {
         loop {
             match admit(&process, me, v1::Admission::Open).await {
                 Ok(()) => return info!(%me, "uncordoned; accepting replicas"),
-                Err(status) => warn!(%status, "failed to uncordon; retrying"),
+                Err(status) => warn!(error = status.message(), "failed to uncordon; retrying"),
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -210,7 +210,7 @@ async fn heartbeats(host: &Arc<ServerState>, interval: Duration) {
                 time_limit = if quick { HEARTBEAT_TIMEOUT } else { HEARTBEAT_TIMEOUT_MAX };
             }
             Err(status) => {
-                warn!(%status, "heartbeat failed");
+                warn!(error = status.message(), "heartbeat failed");
                 if status.code() == Code::DeadlineExceeded {
                     time_limit = HEARTBEAT_TIMEOUT_MAX;
                 }
@@ -242,7 +242,7 @@ async fn watch(host: Arc<ServerState>) {
             _ = leader.changed() => continue,
         };
         if let Err(status) = followed {
-            warn!(coordinator = %address, %status, "watch failed; reconnecting");
+            warn!(coordinator = %address, error = status.message(), "watch failed; reconnecting");
         }
         host.process.coordinators.group.skip(&address);
         tokio::time::sleep(RETRY_DELAY).await;

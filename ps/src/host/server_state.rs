@@ -477,7 +477,8 @@ impl ServerState {
         let (server, hosted) = (Arc::clone(self), Arc::clone(hosted));
         self.spawn("change in-sync set", async move {
             if let Err(status) = server.remove_from_set(&hosted, replica).await {
-                warn!(job = %hosted.key.job, shard = %hosted.key.shard, %replica, %status,
+                warn!(job = %hosted.key.job, shard = %hosted.key.shard, %replica,
+                    error = status.message(),
                     "failed to change the in-sync set");
                 // The replica monitor will retry. Wait first, in case the coordinators are electing
                 // a leader.

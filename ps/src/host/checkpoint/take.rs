@@ -114,7 +114,8 @@ async fn save_job(server: Arc<ServerState>, job: JobId, uri: String) -> (JobId, 
             // A previous primary may already have stored these shards.
             let stored = report(&server, job, &spec.checkpoint, Vec::new()).await;
             let stored = stored.unwrap_or_else(|status| {
-                warn!(%job, %status, "failed to query which shards of the checkpoint are already stored");
+                warn!(%job, error = status.message(),
+                    "failed to query which shards of the checkpoint are already stored");
                 Vec::new()
             });
             let is_stored = |hosted: &Arc<Hosted>| stored.contains(&hosted.key.shard.0);

@@ -88,7 +88,7 @@ async fn transfer_while_needed(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
                 host.process.metrics.transferred_bytes.inc_by(logged as u64);
             }
             Err(status) => {
-                warn!(%job, %shard, %server, %status, "snapshot transfer failed");
+                warn!(%job, %shard, %server, error = status.message(), "snapshot transfer failed");
                 host.with(hosted, |shard| shard.abort_transfer(transfer.snapshot));
             }
         }
@@ -202,7 +202,8 @@ async fn propose_while_due(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
             }
             Ok(false) => {}
             Err(status) => {
-                warn!(%job, %shard, %server, %status, "failed to add the learner to the in-sync set");
+                warn!(%job, %shard, %server, error = status.message(),
+                    "failed to add the learner to the in-sync set");
                 if status.code() == Code::FailedPrecondition {
                     // The rejection is permanent. Removing the learner records that in a newer set
                     // version.
