@@ -168,7 +168,8 @@ pub(crate) struct Options {
     #[arg(long, value_name = "FILE", num_args = 1.., help_heading = "Data")]
     pub(crate) test: Option<Vec<String>>,
     /// Batch size, in samples [default: 1024]
-    #[arg(long, value_name = "ROWS", help_heading = "Data")]
+    #[arg(long, alias = "batch", value_name = "ROWS", help_heading = "Data")]
+    #[serde(alias = "batch")]
     pub(crate) batch_size: Option<usize>,
     /// Number of training epochs [default: 1]
     #[arg(long, help_heading = "Data")]
@@ -187,7 +188,8 @@ pub(crate) struct Options {
     pub(crate) worker_index: Option<usize>,
     /// Number of steps in flight. With 1, each step sees the previous step's update; 2 overlaps
     /// computation with communication [default: 1]
-    #[arg(long, help_heading = "Run")]
+    #[arg(long, alias = "depth", help_heading = "Run")]
+    #[serde(alias = "depth")]
     pub(crate) pipeline_depth: Option<usize>,
     /// Serialize pulls and pushes. Slower, but makes a seeded single-worker run reproducible at any
     /// pipeline depth, not only at depth 1 [default: false]
@@ -391,6 +393,13 @@ mod tests {
         let path = dir.path().join("run.toml");
         std::fs::write(&path, file).unwrap();
         Options { config: Some(path), ..flags }.with_file()
+    }
+
+    #[test]
+    fn config_file_accepts_the_short_key_names() {
+        let flags = Options { batch_size: Some(32), ..Options::default() };
+        let merged = merged("batch = 64\ndepth = 2\n", flags).unwrap();
+        assert_eq!((merged.batch_size, merged.pipeline_depth), (Some(32), Some(2)));
     }
 
     #[test]
