@@ -569,12 +569,24 @@ impl Job {
         Ok(self.cluster().block_on(coordinators.schedule_checkpoints(job, schedule))??)
     }
 
+    /// Checks that `schema` defines the same inputs as the one stored by [`Job::describe`], if any.
+    /// Call it before defining variables, so that a rejected schema leaves the job unchanged.
+    ///
+    /// # Errors
+    /// Fails with [`Error::Usage`], which names the difference, if the features, numbers or labels
+    /// differ in their names, order or options. Also fails if the coordinators are unreachable.
+    pub fn check_schema(&self, schema: &Schema) -> Result<()> {
+        let name = self.session().state().view.spec.name.clone();
+        self.cluster().block_on(describe::check(self.cluster().coordinators(), &name, schema))?
+    }
+
     /// Stores the model name and feature definitions with the job. `psctl export` writes them out
     /// so that raw rows can be scored elsewhere.
     ///
     /// # Errors
-    /// Fails if the coordinators are unreachable or reject the request.
+    /// Fails as [`Job::check_schema`] does, or if the coordinators reject the request.
     pub fn describe(&self, model: &str, schema: &Schema) -> Result<()> {
+        self.check_schema(schema)?;
         let (coordinators, session) = (self.cluster().coordinators(), self.session());
         let name = session.state().view.spec.name.clone();
         let write = describe::write(coordinators, (&name, session.job()), model, schema);

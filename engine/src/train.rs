@@ -166,8 +166,9 @@ impl TrainBuilder {
     /// Starts the reader and the pipeline, and returns the steps.
     ///
     /// # Errors
-    /// Fails if the features or options are invalid, if the data cannot be opened, or if the data
-    /// differs from that of the job's other workers.
+    /// Fails if the features or options are invalid, if the data cannot be opened, if the data
+    /// differs from that of the job's other workers, or if an epoch would start after every
+    /// learning rate has decayed to 0.
     pub fn start(self) -> Result<Steps> {
         let joined = match &self.opened {
             Ok((_, dataset)) if self.dynamic_sharding => {
@@ -195,6 +196,20 @@ impl TrainBuilder {
                 (None, StartPosition { clock, samples, ..StartPosition::default() })
             }
         };
+        let (optimizers, clock) = (self.job.optimizers(), start_position.clock);
+        let all_zero = |clock| optimizers.learning_rates(clock) == [0.0; 2];
+        if !start_position.done && all_zero(clock) && !all_zero(0) {
+            let problem = format!(
+                "the learning rate of every variable has decayed to 0 by step {clock}, so training \
+                 would not change the model; train a new job with a longer schedule or a minimum \
+                 learning rate above 0"
+            );
+            // A worker that rejoins in the middle of an epoch may finish it.
+            if start_position.tasks_done == 0 {
+                return Err(Error::usage(problem));
+            }
+            tracing::warn!("{problem}");
+        }
         // An existing metrics file is from another run and is overwritten, unless this loop
         // continues that run.
         let appends = if self.dynamic_sharding {
@@ -205,8 +220,8 @@ impl TrainBuilder {
         let metrics = MetricsLogger::new(
             (self.out.as_deref(), appends),
             self.log_every,
-            self.job.optimizers(),
-            (start_position.clock, start_position.samples),
+            optimizers,
+            (clock, start_position.samples),
             self.planned_samples(&start_position)?,
         )?;
         Steps::start(self, Some(metrics), start_position, tasks)

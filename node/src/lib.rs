@@ -11,7 +11,7 @@
 //! use downpour_node::config::{self, Common, Options, Problem, Program};
 //! use downpour_node::process::{self, Node};
 //!
-//! Each field is a TOML key, an environment variable (`DOWNPOUR_NAME`) and a flag (`--name`).
+//! /// Each field is a TOML key, an environment variable (`DOWNPOUR_NAME`) and a flag (`--name`).
 //! #[derive(Clone, Debug, Default, clap::Args, serde::Serialize, serde::Deserialize)]
 //! #[serde(default)]
 //! struct Config {

@@ -150,6 +150,7 @@ forward!(Job {
     fallible {
         fn table(name: &str, table: Table) -> TableHandle;
         fn existing_table(name: &str) -> TableHandle;
+        fn check_schema(schema: &Schema) -> ();
         fn describe(model: &str, schema: &Schema) -> ();
         fn set_objective(objective: Objective) -> ();
         fn objective() -> Option<Objective>;

@@ -50,6 +50,60 @@ pub(crate) async fn write(
     Ok(())
 }
 
+/// Fails if the job has a stored description whose inputs differ from `schema`.
+pub(crate) async fn check(coordinators: &Coordinators, name: &str, schema: &Schema) -> Result<()> {
+    let Some(job) = resume::status(coordinators, name).await? else { return Ok(()) };
+    let text: String = (0..).map_while(|n| job.labels.get(&key(n))).map(String::as_str).collect();
+    // The description is absent, or the chief has not written all its parts yet.
+    let Ok(stored) = serde_json::from_str(&text) else { return Ok(()) };
+    match difference(&stored, &describe("", schema)) {
+        None => Ok(()),
+        Some(difference) => Err(Error::usage(format!(
+            "the schema differs from the one that job {name:?} was trained with: {difference}; use \
+             the original schema, or train a new job"
+        ))),
+    }
+}
+
+/// Describes the first difference between the inputs of two descriptions.
+fn difference(stored: &Value, given: &Value) -> Option<String> {
+    for (section, kind) in [("features", "feature"), ("numbers", "number"), ("labels", "label")] {
+        let [old, new] =
+            [stored, given].map(|it| it[section].as_array().map_or(&[][..], Vec::as_slice));
+        let [old_names, new_names] = [old, new].map(|it| Vec::from_iter(it.iter().map(input_name)));
+        if let Some(name) = old_names.iter().find(|name| !new_names.contains(name)) {
+            return Some(format!("{kind} {name} is missing"));
+        }
+        if let Some(name) = new_names.iter().find(|name| !old_names.contains(name)) {
+            return Some(format!("{kind} {name} is new"));
+        }
+        if old_names != new_names {
+            let (old, new) = (old_names.join(", "), new_names.join(", "));
+            return Some(format!("the {section} are in the order {new}, but were {old}"));
+        }
+        for ((old, new), name) in old.iter().zip(new).zip(&old_names) {
+            let mut options = [old, new].into_iter().filter_map(Value::as_object).flatten();
+            if let Some((option, _)) = options.find(|(option, _)| old[option] != new[option]) {
+                let change = change(option, &old[option], &new[option]);
+                return Some(format!("in {kind} {name}, {change}"));
+            }
+        }
+    }
+    let [old, new] = [stored, given].map(|it| &it["missing"]);
+    (old != new).then(|| change("missing", old, new))
+}
+
+/// Returns the quoted name of a described feature, number or label.
+fn input_name(input: &Value) -> String {
+    input.get("name").or_else(|| input.get("column")).unwrap_or(input).to_string()
+}
+
+fn change(option: &str, old: &Value, new: &Value) -> String {
+    let [old, new] =
+        [old, new].map(|it| if it.is_null() { "unset".into() } else { it.to_string() });
+    format!("`{option}` is {new}, but was {old}")
+}
+
 fn key(n: usize) -> String {
     format!("features/{n}")
 }
@@ -128,6 +182,31 @@ fn feature(feature: &Feature) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn difference_names_what_changed() {
+        const SCHEMA: &str = "dim = 4\n[[key]]\ncolumns = ['a', 'b']\n[[bucket]]\ncolumn = 'x'\n\
+             boundaries = [1]\n[[number]]\ncolumns = ['x', 'z']\nmean = 0.1\n[[label]]\ncolumn = 'y'";
+        let described = |text: &str| describe("lr", &Schema::parse(text).unwrap());
+        let stored = serde_json::from_str(&described(SCHEMA).to_string()).unwrap();
+        assert_eq!(difference(&stored, &described(SCHEMA)), None);
+        for (old, new, expected) in [
+            ("'a', 'b'", "'a'", r#"feature "b" is missing"#),
+            ("'a', 'b'", "'a', 'b', 'c'", r#"feature "c" is new"#),
+            ("'a', 'b'", "'b', 'a'", r#"the features are in the order "b", "a""#),
+            ("'x', 'z'", "'z', 'x'", r#"the numbers are in the order "z", "x", but were "x", "z""#),
+            ("'b']", "'b']\nsalt = 'v2'", r#"in feature "a", `salt` is "v2", but was "a""#),
+            ("'b']", "'b']\nseparator = '|'", r#"`separator` is "|", but was unset"#),
+            ("'b']", "'b']\npool = 'mean'", r#"`pool` is "mean", but was "sum""#),
+            ("[1]", "[2]", r#"in feature "x_bucket", `bucket` is"#),
+            ("0.1", "0.5", r#"in number "x", `mean` is 0.5, but was 0.1"#),
+            ("'y'", "'w'", r#"label "y" is missing"#),
+            ("dim = 4", "dim = 4\nmissing = ['?']", r#"`missing` is ["?"]"#),
+        ] {
+            let found = difference(&stored, &described(&SCHEMA.replace(old, new)));
+            assert!(found.as_ref().is_some_and(|it| it.contains(expected)), "{new}: {found:?}");
+        }
+    }
 
     #[test]
     fn description_is_complete_and_splits_losslessly() {

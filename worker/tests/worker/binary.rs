@@ -376,6 +376,37 @@ fn errors_name_the_flag_file_and_column() {
 }
 
 #[test]
+fn changed_schema_is_rejected_and_changes_nothing() {
+    let cluster = TestCluster::with_clicks();
+    let job = "--coordinators @cluster --job skew --model lr";
+    let trained = format!("train {job} --schema @schema.toml --train @train.csv --test @test.csv");
+    let auc = report(&cluster.worker(&trained))["auc"].clone();
+    let before = cluster.status();
+    cluster.file("other.toml", &SCHEMA.replace("\"user\"", "\"user\"\ntable = \"people\""));
+    for command in ["train --train @train.csv --epochs 2", "evaluate --data @test.csv"] {
+        let error = error_line(&cluster.worker(&format!("{command} {job} --schema @other.toml")));
+        assert!(error.contains("feature \"user\"") && error.contains("\"people\""), "{error}");
+    }
+    let after = cluster.status();
+    assert_eq!(after.labels, before.labels);
+    assert_eq!(after.view.unwrap().variables, before.view.unwrap().variables);
+    let evaluated = format!("evaluate {job} --schema @schema.toml --data @test.csv");
+    assert_eq!(report(&cluster.worker(&evaluated))["auc"], auc);
+}
+
+#[test]
+fn training_after_the_schedule_has_ended_is_rejected() {
+    let cluster = TestCluster::with_clicks();
+    let train = "train --coordinators @cluster --job ended --model lr --schema @schema.toml \
+                 --batch-size 100 --lr-schedule cosine --lr-steps 20 --train";
+    for _ in 0..2 {
+        assert!(cluster.worker(&format!("{train} @train.csv")).status.success());
+    }
+    let error = error_line(&cluster.worker(&format!("{train} @test.csv")));
+    assert!(error.contains("has decayed to 0 by step 40"), "{error}");
+}
+
+#[test]
 fn custom_loop_example_learns() {
     let cluster = TestCluster::start();
     let example = std::path::Path::new(env!("CARGO_BIN_EXE_downpour-worker"))

@@ -101,6 +101,7 @@ impl Setup {
         purpose: Purpose,
     ) -> anyhow::Result<Self> {
         let LocalSetup { kind, schema, device, vars, predictor } = local;
+        job.check_schema(&schema)?;
         let tables = tables(job, &schema, kind, options, purpose)?;
         let builtin = match predictor {
             Some(model) => {
