@@ -230,7 +230,7 @@ fn check_fallback_is_reported(uri: &str, file: &Path, before: &str) -> Result<()
         let output = psctl(None, &["checkpoint", verb, uri, NAME])?;
         let printed = String::from_utf8([output.stdout, output.stderr].concat())?;
         ensure!(output.status.success() == success, "{verb}: {printed}");
-        let named = format!("{}: has 100 bytes", file.display());
+        let named = format!("{}: size is 100 bytes", file.display());
         ensure!(printed.contains(&named) && printed.contains(before), "{verb}: {printed}");
     }
     Ok(())

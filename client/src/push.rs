@@ -104,7 +104,7 @@ pub struct PushOutcome {
     /// LSN.
     pub lsns: BTreeMap<ShardId, Lsn>,
     /// The shards that permanently rejected their part, entirely or
-    /// [partially](Rejection::partial), with the reason. All other shards applied theirs.
+    /// [partially](Rejection::is_partial), with the reason. All other shards applied theirs.
     pub rejections: Vec<(ShardId, Rejection)>,
     /// The most that any shard's clock had advanced since [`PushBatch::read`], or `None` if no
     /// shard reported it.

@@ -1,6 +1,6 @@
 //! Commands of the Raft log and their encoding.
 //!
-//! A client's change is logged as the request that asked for it: [`Logged`] wraps the wire
+//! A client's change is logged as the request that asked for it: [`LoggedCommand`] wraps the wire
 //! messages, so the log follows the compatibility rules of the wire contract. [`Command`] is the
 //! validated form, which handlers check before proposing and the state machine applies.
 

@@ -339,7 +339,7 @@ fn errors_name_the_flag_file_and_column() {
         (usage, format!("train {base} --model what --schema @schema.toml --train @train.csv"), vec!["what", "deepfm"]),
         (failed, format!("train {base} --model lr --schema @schema.toml --train @none.csv"), vec!["none.csv"]),
         (failed, format!("train {base} --model lr --schema @schema.toml --train @nan.csv"), vec!["nan.csv", "3", "click"]),
-        (failed, format!("train {base} --model lr --schema @wrong.toml --train @train.csv"), vec!["usr", "user", "train.csv"]),
+        (failed, "train --coordinators @cluster --job typo --model lr --schema @wrong.toml --train @train.csv".into(), vec!["usr", "user", "train.csv"]),
         (usage, format!("train {base} --model lr --schema @schema.toml --train @train.csv --device cuda:x"), vec!["--device", "cuda:x"]),
         (usage, format!("train {base} --model lr --schema @schema.toml --train @train.csv --log-every often"), vec!["--log-every"]),
         (usage, format!("train {base} --model deepfm --schema @schema.toml --train @train.csv --hidden 8,0"), vec!["--hidden", "0"]),
