@@ -1,6 +1,7 @@
 //! Integration tests of the SDK and of `downpour-worker`, in one binary to save compile time.
 
 mod binary;
+mod cases;
 mod click;
 mod clocks;
 mod elastic;
