@@ -3,12 +3,14 @@
 mod cluster;
 mod describe;
 mod in_flight;
+mod model;
 mod resume;
 mod tasks;
+mod temporary;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use downpour_client::{
@@ -20,16 +22,15 @@ use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::model::spec::{
     BLOCK_FLOATS_DEFAULT, DenseSpec, JobSpec, Shape, Variable, VariableSpec,
 };
-use downpour_data::Schema;
 use downpour_proto::v1;
 use parking_lot::Mutex;
 
 use crate::batch::{Gather, Rows, lookup};
-use crate::metrics::Objective;
 use crate::spec::{Optimizers, Table, TableHandle};
 use crate::{Error, Result};
 pub use cluster::Cluster;
 pub(crate) use in_flight::{InFlight, InFlightGuard};
+pub use model::ModelSpec;
 pub use resume::Checkpoints;
 pub use tasks::StartPosition;
 pub(crate) use tasks::{NextTask, ReadOptions, Tasks};
@@ -66,9 +67,6 @@ const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One in this many scheduled checkpoints is full. The others are incremental.
 const FULL_EVERY: u32 = 10;
-
-/// The job label that stores the training objective.
-const OBJECTIVE_LABEL: &str = "objective";
 
 /// Default number of shards.
 const SHARDS_DEFAULT: u32 = 64;
@@ -187,6 +185,9 @@ impl JobBuilder {
     /// Fails if an option that was set conflicts with the existing job, if a restore fails, or if
     /// the cluster is unreachable.
     pub fn open(self) -> Result<Job> {
+        if let Some(Checkpoints { to, .. }) = &self.checkpoints {
+            temporary::check_uri(to)?;
+        }
         let (coordinators, options) = (self.cluster.coordinators(), self.session.clone());
         let opening = async {
             match (self.start_over, &self.checkpoints) {
@@ -194,7 +195,9 @@ impl JobBuilder {
                     // The chief will recreate the job. Validate first, so that an invalid spec does
                     // not delete anything.
                     if self.worker == 0 {
-                        self.spec(None).validate()?;
+                        let spec = self.spec(None);
+                        spec.validate()?;
+                        self.cluster.require_servers(spec.replicas).await?;
                     }
                     resume::start_over(coordinators, &self.name, self.worker).await?;
                 }
@@ -233,6 +236,8 @@ impl JobBuilder {
             cluster: self.cluster.clone(),
             session,
             checkpoints: self.checkpoints,
+            model: Mutex::default(),
+            temporary: OnceLock::new(),
             bindings: Mutex::default(),
             open_steps: Arc::default(),
             in_flight: InFlight::default(),
@@ -275,6 +280,10 @@ struct Inner {
     cluster: Cluster,
     session: Session,
     checkpoints: Option<Checkpoints>,
+    /// The stored model, as last seen.
+    model: Mutex<model::Stored>,
+    /// Set if the job exists only to evaluate a checkpoint.
+    temporary: OnceLock<temporary::TemporaryJob>,
     bindings: Mutex<Bindings>,
     /// Number of training steps that were handed out and have not finished.
     open_steps: Arc<AtomicUsize>,
@@ -567,52 +576,6 @@ impl Job {
         };
         let (coordinators, job) = (self.cluster().coordinators(), self.session().job());
         Ok(self.cluster().block_on(coordinators.schedule_checkpoints(job, schedule))??)
-    }
-
-    /// Checks that `schema` defines the same inputs as the one stored by [`Job::describe`], if any.
-    /// Call it before defining variables, so that a rejected schema leaves the job unchanged.
-    ///
-    /// # Errors
-    /// Fails with [`Error::Usage`], which names the difference, if the features, numbers or labels
-    /// differ in their names, order or options. Also fails if the coordinators are unreachable.
-    pub fn check_schema(&self, schema: &Schema) -> Result<()> {
-        let name = self.session().state().view.spec.name.clone();
-        self.cluster().block_on(describe::check(self.cluster().coordinators(), &name, schema))?
-    }
-
-    /// Stores the model name and feature definitions with the job. `psctl export` writes them out
-    /// so that raw rows can be scored elsewhere.
-    ///
-    /// # Errors
-    /// Fails as [`Job::check_schema`] does, or if the coordinators reject the request.
-    pub fn describe(&self, model: &str, schema: &Schema) -> Result<()> {
-        self.check_schema(schema)?;
-        let (coordinators, session) = (self.cluster().coordinators(), self.session());
-        let name = session.state().view.spec.name.clone();
-        let write = describe::write(coordinators, (&name, session.job()), model, schema);
-        self.cluster().block_on(write)?
-    }
-
-    /// Stores the training objective with the job, for [`Job::objective`].
-    ///
-    /// # Errors
-    /// Fails if the coordinators are unreachable or reject the request.
-    pub fn set_objective(&self, objective: Objective) -> Result<()> {
-        let (coordinators, job) = (self.cluster().coordinators(), self.session().job());
-        let stored = coordinators.label_job(job, OBJECTIVE_LABEL, objective.name(), None);
-        self.cluster().block_on(stored)??;
-        Ok(())
-    }
-
-    /// Returns the objective stored by [`Job::set_objective`], if any.
-    ///
-    /// # Errors
-    /// Fails if the coordinators are unreachable or reject the request.
-    pub fn objective(&self) -> Result<Option<Objective>> {
-        let name = self.session().state().view.spec.name.clone();
-        let status = resume::status(self.cluster().coordinators(), &name);
-        let status = self.cluster().block_on(status)??;
-        Ok(status.and_then(|job| Objective::named(job.labels.get(OBJECTIVE_LABEL)?)))
     }
 
     /// Takes a checkpoint in the [configured location](JobBuilder::checkpoints), waits until it is

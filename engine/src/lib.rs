@@ -68,7 +68,7 @@ pub use downpour_core::model::optimizer::{LrDecay, OptimizerSpec, Scaling, Sched
 pub use downpour_core::model::row_format::RowFormat;
 pub use downpour_data::{Dataset, Encoded, FileSpec, Pooling, Schema};
 pub use error::{Error, NonFinite, Result};
-pub use job::{Checkpoints, Cluster, Job, JobBuilder, StartPosition, variable_name};
+pub use job::{Checkpoints, Cluster, Job, JobBuilder, ModelSpec, StartPosition, variable_name};
 pub use spec::{
     Adagrad, Adam, AdamW, Feature, Features, Ftrl, Layout, Momentum, Parquet, Paths, RmsProp,
     RowwiseAdagrad, Sgd, Source, Table, TableHandle,

@@ -64,6 +64,7 @@ impl Job {
     /// Returns a builder for a training loop over `source`.
     pub fn train(&self, source: impl Source, features: Features) -> TrainBuilder {
         let opened = features.layout().and_then(|layout| {
+            self.check_layout(&layout)?;
             let dataset = source.open(&layout.schema)?;
             Ok((Arc::new(layout), dataset))
         });
@@ -209,6 +210,9 @@ impl TrainBuilder {
                 return Err(Error::usage(problem));
             }
             tracing::warn!("{problem}");
+        }
+        if let Ok((layout, _)) = &self.opened {
+            self.job.store_layout(layout)?;
         }
         // An existing metrics file is from another run and is overwritten, unless this loop
         // continues that run.

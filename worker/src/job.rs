@@ -5,13 +5,12 @@ use downpour_engine::VariableId;
 use parking_lot::Mutex;
 use tch::nn::VarStore;
 
-use crate::models::Objective;
 use crate::signals::STOP;
 use crate::tensor::dense::{DenseVariable, floats};
 use crate::tensor::rows::{Gather, Leaf};
 use crate::{
-    Checkpoints, Error, Features, OptimizerSpec, Report, Result, RolledBack, Schema, Source, Step,
-    Table, TableHandle, Transport, engine,
+    Checkpoints, Error, Features, ModelSpec, OptimizerSpec, Report, Result, RolledBack, Schema,
+    Source, Step, Table, TableHandle, Transport, engine,
 };
 
 /// A connection to a Downpour cluster. It is cheap to clone and owns the runtime that performs
@@ -105,6 +104,11 @@ impl JobBuilder {
     pub fn open(self) -> Result<Job> {
         Ok(Job { inner: self.inner.open()?, bindings: Arc::default() })
     }
+
+    /// See [`downpour_engine::JobBuilder::open_checkpoint`].
+    pub fn open_checkpoint(self, location: &str) -> Result<Job> {
+        Ok(Job { inner: self.inner.open_checkpoint(location)?, bindings: Arc::default() })
+    }
 }
 
 /// A handle to a job that this process has joined. It is cheap to clone, and all clones share one
@@ -146,14 +150,16 @@ forward!(Job {
         fn inherit_rolled_back(earlier: Vec<RolledBack>);
         fn was_recreated() -> bool;
         fn stopping() -> bool;
+        fn has_variables() -> bool;
+        fn checkpoint() -> Option<&str>;
     }
     fallible {
         fn table(name: &str, table: Table) -> TableHandle;
         fn existing_table(name: &str) -> TableHandle;
-        fn check_schema(schema: &Schema) -> ();
+        fn model() -> ModelSpec;
+        fn check_model(model: &ModelSpec) -> ();
+        fn store_model(model: &ModelSpec) -> ();
         fn describe(model: &str, schema: &Schema) -> ();
-        fn set_objective(objective: Objective) -> ();
-        fn objective() -> Option<Objective>;
         fn save() -> Option<String>;
         fn finish() -> ();
     }

@@ -72,7 +72,7 @@ mod train;
 pub use downpour_engine::metrics::{self, Report, Scores};
 pub use downpour_engine::{
     self as engine, Adagrad, Adam, AdamW, Checkpoints, Dataset, Encoded, Error as EngineError,
-    Every, Features, FileSpec, Ftrl, Init, LrDecay, Momentum, NonFinite, OnNonFinite,
+    Every, Features, FileSpec, Ftrl, Init, LrDecay, ModelSpec, Momentum, NonFinite, OnNonFinite,
     OptimizerSpec, Parquet, Paths, Pooling, Position, RmsProp, RolledBack, RowFormat,
     RowwiseAdagrad, Scaling, Schedule, Schema, Sgd, Source, Staleness, StartPosition, Table,
     TableHandle, Transport,

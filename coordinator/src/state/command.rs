@@ -45,8 +45,9 @@ const REQUEST_ID_BYTES_MAX: usize = 64;
 const TEXT_BYTES_MAX: usize = 256;
 /// Maximum length of a checkpoint location URI, in bytes.
 const URI_BYTES_MAX: usize = 1024;
-/// Maximum length of a label value, in bytes.
-const LABEL_VALUE_BYTES_MAX: usize = 4096;
+/// Maximum length of a label value, in bytes. A job's model description is one value, and a
+/// compare-and-set must fit two values into one command.
+const LABEL_VALUE_BYTES_MAX: usize = COMMAND_BYTES_MAX * 7 / 16;
 
 /// A command as stored in the Raft log.
 #[derive(Clone, PartialEq, Message)]

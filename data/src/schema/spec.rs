@@ -217,7 +217,7 @@ impl Columns {
     }
 
     /// Returns the column names with ranges expanded.
-    pub(crate) fn expand(&self) -> Result<Vec<String>> {
+    pub fn expand(&self) -> Result<Vec<String>> {
         let names = match self {
             Self::One(name) => std::slice::from_ref(name),
             Self::Many(names) => names,

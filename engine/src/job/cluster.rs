@@ -101,6 +101,28 @@ impl Cluster {
         Ok(())
     }
 
+    /// Fails unless the cluster has `replicas` live servers within the timeout. A job must not be
+    /// deleted if its replacement cannot be created.
+    pub(crate) async fn require_servers(
+        &self,
+        replicas: u32,
+    ) -> std::result::Result<(), ClientError> {
+        let timeout = self.inner.timeout;
+        let end = Instant::now() + timeout;
+        loop {
+            let nodes = self.coordinators().cluster().await?.nodes;
+            let alive = nodes.iter().filter(|node| node.alive).count();
+            if alive >= replicas as usize {
+                return Ok(());
+            }
+            if Instant::now() >= end {
+                let last = format!("{replicas} replicas need as many live servers, not {alive}");
+                return Err(ClientError::Deadline { what: "reset the job", timeout, last });
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     pub(crate) fn coordinators(&self) -> &Coordinators {
         &self.inner.coordinators
     }

@@ -82,12 +82,12 @@ fn id(status: &v1::JobStatus) -> JobId {
 }
 
 /// A corrupt checkpoint that prevents a job from being restored.
-struct CorruptCheckpoint {
+pub(super) struct CorruptCheckpoint {
     /// The version of the job's view.
     version: u64,
     checkpoint: String,
     /// The error message, which names the file.
-    problem: String,
+    pub(super) problem: String,
 }
 
 /// Restores a missing or fully lost job from the latest complete checkpoint, and waits until its
@@ -211,7 +211,7 @@ async fn wait_until_settled(
 }
 
 /// Waits until all shards of a restored job are loaded, or one of them turns out to be corrupt.
-async fn wait_until_loaded(
+pub(super) async fn wait_until_loaded(
     coordinators: &Coordinators,
     name: &str,
 ) -> Result<Option<CorruptCheckpoint>, Error> {

@@ -32,6 +32,7 @@ pub struct Features {
     tables: BTreeMap<String, TableHandle>,
     /// The name of a modifier that was called before any feature was added.
     misused: Option<&'static str>,
+    unchecked: bool,
 }
 
 impl Features {
@@ -45,7 +46,7 @@ impl Features {
     /// embedding dimensions come from `tables`, not from the schema.
     #[must_use]
     pub fn from_schema(schema: &Schema, tables: BTreeMap<String, TableHandle>) -> Self {
-        Self { spec: schema.spec().clone(), tables, misused: None }
+        Self { spec: schema.spec().clone(), tables, ..Self::default() }
     }
 
     /// Adds a single-valued categorical column. Its embedding has shape `[batch, dim]`.
@@ -140,6 +141,17 @@ impl Features {
         self
     }
 
+    /// Exempts these features from the comparison with the job's schema, for a loop that
+    /// deliberately uses other inputs, such as pre-training or scoring rows without labels.
+    ///
+    /// By default, the first training loop stores its schema with the job, and later training and
+    /// evaluation loops fail if theirs differs. See [`Job::model`](crate::Job::model).
+    #[must_use]
+    pub fn unchecked(mut self) -> Self {
+        self.unchecked = true;
+        self
+    }
+
     /// Validates the features and resolves the table of each.
     ///
     /// # Errors
@@ -172,7 +184,7 @@ impl Features {
                 max_len: feature.max_len.map_or(0, |len| len as usize),
             });
         }
-        Ok(Layout { schema: Arc::new(schema), tables, features })
+        Ok(Layout { schema: Arc::new(schema), tables, features, checked: !self.unchecked })
     }
 }
 
@@ -185,6 +197,8 @@ pub struct Layout {
     pub tables: Vec<TableHandle>,
     /// The features, in schema order.
     pub features: Vec<Feature>,
+    /// False if the schema is [not compared](Features::unchecked) with the job's.
+    pub checked: bool,
 }
 
 /// A sparse feature of a [`Layout`].

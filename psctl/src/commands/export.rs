@@ -146,8 +146,9 @@ fn feature_description(
     if text.is_empty() {
         return Ok(None);
     }
-    let feature_description = serde_json::from_str(&text);
-    feature_description.context("the job's features/N labels do not form a JSON object").map(Some)
+    // Parts that an older version wrote may follow a complete description.
+    let first = serde_json::Deserializer::from_str(&text).into_iter().next();
+    first.transpose().context("the job's features/N labels do not form a JSON object")
 }
 
 /// Builds the contents of `features.json`: the feature description plus table metadata.

@@ -17,10 +17,12 @@ use crate::local::{Error, Interrupt, LocalCluster, Options, Process, stop_all};
 use crate::output::{self, Format, plural};
 use crate::view::{Cluster, Node};
 
+mod evaluate;
 mod plan;
 mod progress;
 mod report;
 
+use evaluate::CheckpointEvaluation;
 use plan::Plan;
 use progress::Progress;
 use report::{Evaluation, Report};
@@ -41,6 +43,7 @@ Arguments after `--` are passed to `downpour-worker`. psctl adds the coordinator
 Examples:
   psctl local -- train --model deepfm --schema s.toml --train t.parquet --test e.parquet
   psctl local --servers 4 --workers 4 --dir run1 -- train --config run.toml
+  psctl local -- evaluate --checkpoint file:///tmp/checkpoints --data e.parquet
   psctl local  # print the cluster's addresses and run until Ctrl-C
   psctl local -o json > cluster.json
 
@@ -74,13 +77,15 @@ pub(crate) struct Args {
     /// How long to wait for each process to become ready
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = humantime::parse_duration)]
     pub(crate) ready_timeout: Duration,
-    /// Worker command: `train` and its arguments
-    #[arg(last = true, value_name = "train ARGS")]
+    /// Worker command: `train` or `evaluate`, and its arguments
+    #[arg(last = true, value_name = "COMMAND")]
     pub(crate) command: Vec<String>,
 }
 
 pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
-    let plan = (!args.command.is_empty()).then(|| Plan::new(&args)).transpose()?;
+    let evaluation = CheckpointEvaluation::parse(&args.command)?;
+    let trains = evaluation.is_none() && !args.command.is_empty();
+    let plan = trains.then(|| Plan::new(&args)).transpose()?;
     let started = Instant::now();
     let interrupt = Interrupt::on_signals().context("cannot install signal handlers")?;
     let options = Options {
@@ -103,7 +108,10 @@ pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
         Some(plan) => {
             train_and_report(&mut cluster, &mut control, plan, started, &interrupt, format)
         }
-        None => idle(&mut cluster, &mut control, &interrupt, format),
+        None => match evaluation {
+            Some(evaluation) => evaluation.run(&mut cluster, &mut control, &interrupt, format),
+            None => idle(&mut cluster, &mut control, &interrupt, format),
+        },
     };
     // Stop accepting scale requests, so that no more processes start.
     drop(control);

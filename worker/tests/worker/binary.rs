@@ -142,7 +142,7 @@ fn ftrl_l1_keeps_weights_zero_and_init_mismatch_is_reported() {
         "only the bias should contribute: {scores:?}"
     );
     let differs = error_line(&cluster.worker(&format!("{train} --init-std 0.01")));
-    assert!(differs.contains("--init-std") && differs.contains("user"), "{differs}");
+    assert!(differs.contains("`--init-std` was 0.0 and is 0.01"), "{differs}");
 }
 
 #[test]
@@ -151,12 +151,10 @@ fn evaluation_defaults_to_training_objective() {
     let common = "--coordinators @cluster --job m --model lr --schema @schema.toml";
     let train = format!("train {common} --train @train.csv --objective regression");
     assert!(cluster.worker(&train).status.success());
-    let auc = |more: &str| {
-        let evaluated = format!("evaluate {common} --data @test.csv {more}");
-        report(&cluster.worker(&evaluated))["auc"].as_f64()
-    };
-    assert_eq!(auc(""), None, "regression reports no AUC");
-    assert!(auc("--objective binary").is_some(), "the flag overrides the stored objective");
+    let evaluate = format!("evaluate {common} --data @test.csv");
+    assert_eq!(report(&cluster.worker(&evaluate))["auc"].as_f64(), None, "regression has no AUC");
+    let refused = error_line(&cluster.worker(&format!("{evaluate} --objective binary")));
+    assert!(refused.contains("`--objective` was regression and is binary"), "{refused}");
 }
 
 #[test]
@@ -385,7 +383,7 @@ fn changed_schema_is_rejected_and_changes_nothing() {
     cluster.file("other.toml", &SCHEMA.replace("\"user\"", "\"user\"\ntable = \"people\""));
     for command in ["train --train @train.csv --epochs 2", "evaluate --data @test.csv"] {
         let error = error_line(&cluster.worker(&format!("{command} {job} --schema @other.toml")));
-        assert!(error.contains("feature \"user\"") && error.contains("\"people\""), "{error}");
+        assert!(error.contains("feature `user`") && error.contains("\"people\""), "{error}");
     }
     let after = cluster.status();
     assert_eq!(after.labels, before.labels);

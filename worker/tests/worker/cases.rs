@@ -6,6 +6,7 @@
 #![allow(dead_code, reason = "each topic uses only some of the helpers")]
 
 mod local;
+mod schema;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};

@@ -4,6 +4,7 @@ mod binary;
 mod cases;
 mod click;
 mod clocks;
+mod docs;
 mod elastic;
 mod export;
 mod operators;

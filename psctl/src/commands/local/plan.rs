@@ -37,7 +37,9 @@ impl Plan {
     pub(super) fn new(args: &Args) -> Result<Self, Exit> {
         let Some((_, train)) = args.command.split_first().filter(|(verb, _)| *verb == "train")
         else {
-            return Err(Exit::Usage("the arguments after `--` must start with `train`".into()));
+            return Err(Exit::Usage(
+                "the arguments after `--` must start with `train` or `evaluate`".into(),
+            ));
         };
         let mut train = ArgList(train.to_vec());
         for reserved in ["--coordinators", "--worker-index", "--out"] {
@@ -139,7 +141,7 @@ fn dataset_of(data: &str) -> Option<String> {
 
 /// Raw command-line arguments, in the form `--name value ...` or `--name=value`.
 #[derive(Clone)]
-struct ArgList(Vec<String>);
+pub(super) struct ArgList(pub(super) Vec<String>);
 
 impl ArgList {
     /// Finds an option. Returns its position, its first value and the number of arguments it spans.
@@ -160,7 +162,7 @@ impl ArgList {
         Ok(None)
     }
 
-    fn value(&self, name: &str) -> Result<Option<String>, Exit> {
+    pub(super) fn value(&self, name: &str) -> Result<Option<String>, Exit> {
         Ok(self.find(name)?.map(|(_, value, _)| value))
     }
 
@@ -182,7 +184,7 @@ impl ArgList {
         Ok(found)
     }
 
-    fn push(&mut self, name: &str, value: &str) {
+    pub(super) fn push(&mut self, name: &str, value: &str) {
         self.0.extend([name.to_owned(), value.to_owned()]);
     }
 }

@@ -28,7 +28,10 @@ pub(crate) fn run(
         return Ok(setup.job.finish()?);
     }
     let mut result = setup.evaluate(data)?;
-    result["model"] = options.model.as_deref().unwrap_or("script").into();
+    result["model"] = setup.kind.name().into();
+    if let Some(checkpoint) = setup.job.checkpoint() {
+        result["checkpoint"] = checkpoint.into();
+    }
     writeln!(std::io::stdout(), "{result}").context("cannot write to stdout")?;
     if let Some(path) = report {
         std::fs::write(path, format!("{result}\n"))

@@ -7,6 +7,7 @@ mod evaluate;
 mod optimizers;
 mod options;
 mod setup;
+mod stored;
 mod train;
 
 use std::io::Write as _;
@@ -44,6 +45,10 @@ Exit status: 0 success, 1 failure, 2 usage error, 76 evicted by `psctl worker ev
     },
     /// Evaluate a trained model without modifying it
     #[command(mut_args = options::hide_unused_by_evaluate, after_help = "\
+Examples:
+  downpour-worker evaluate --coordinators 127.0.0.1:7070 --job ctr --data test.parquet
+  psctl local -- evaluate --checkpoint file:///var/lib/downpour/checkpoints --data test.parquet
+The model and schema are stored with the job. Model flags that are given must match them.
 Accepts all options of `train`, so both commands can share a --config file.
 Options that are not listed here are ignored.
 `mf-bpr` requires the --train files, to exclude each user's training items from the ranking.
@@ -52,6 +57,11 @@ Exit status: 0 success, 1 failure, 2 usage error, 143 stopped before the evaluat
         /// Files, directories or patterns to evaluate on [default: the value of --test]
         #[arg(long, value_name = "FILE", num_args = 1..)]
         data: Vec<String>,
+        /// Evaluate a checkpoint instead of the job: a location (file:///dir, s3://bucket/prefix or
+        /// a directory) for its latest checkpoint, or LOCATION/NAME. It is loaded into a temporary
+        /// job. --job is needed only if the location holds several jobs
+        #[arg(long, value_name = "URI[/NAME]")]
+        checkpoint: Option<String>,
         /// Also write the report to this file
         #[arg(long, value_name = "FILE")]
         report: Option<PathBuf>,
@@ -76,13 +86,18 @@ fn main() -> ExitCode {
             downpour::handle_signals()?;
             train::run(&options)
         }),
-        Command::Evaluate { data, report, scores, options } => {
+        Command::Evaluate { data, checkpoint, report, scores, options } => {
             // Unlike training, an evaluation cannot be resumed, so a stop leaves its output
             // incomplete.
             stopped = ExitCode::from(EXIT_STOPPED);
             options.with_file().and_then(|options| {
                 downpour::handle_signals()?;
-                evaluate::run(&options, &data, report.as_deref(), scores.as_deref())
+                evaluate::run(
+                    &Options { checkpoint, ..options },
+                    &data,
+                    report.as_deref(),
+                    scores.as_deref(),
+                )
             })
         }
         Command::Models => models(),

@@ -26,6 +26,10 @@ pub(crate) struct Options {
     #[arg(long, value_name = "FILE")]
     #[serde(skip)]
     pub(crate) config: Option<PathBuf>,
+    /// The `--checkpoint` of `evaluate`.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub(crate) checkpoint: Option<String>,
 
     /// Comma-separated coordinator addresses (host:port)
     #[arg(long, value_name = "LIST", help_heading = "Cluster")]
@@ -69,23 +73,23 @@ pub(crate) struct Options {
     #[serde(skip)]
     pub(crate) fresh: bool,
 
-    /// Model to use; see `downpour-worker models`
+    /// Model to use; see `downpour-worker models` [default: the job's model]
     #[arg(long, value_name = "NAME", help_heading = "Model")]
     pub(crate) model: Option<String>,
     /// TorchScript module with `forward(features: List[Tensor], dense: Tensor)`; implies `--model
     /// script`
     #[arg(long, value_name = "FILE", help_heading = "Model")]
     pub(crate) model_file: Option<PathBuf>,
-    /// Schema file (TOML) that maps columns to features and labels
+    /// Schema file (TOML) that maps columns to features and labels [default: the job's schema]
     #[arg(long, value_name = "FILE", help_heading = "Model")]
     pub(crate) schema: Option<PathBuf>,
-    /// Comma-separated sizes of the hidden layers [default: 256,128]
+    /// Comma-separated sizes of the hidden layers [default: the job's, or 256,128]
     #[arg(long, value_name = "LIST", value_delimiter = ',', help_heading = "Model")]
     pub(crate) hidden: Option<Vec<i64>>,
     /// Dropout probability of the hidden layers [default: 0]
     #[arg(long, value_name = "PROB", help_heading = "Model")]
     pub(crate) dropout: Option<f64>,
-    /// Training objective [default: binary; for `evaluate`, the objective used in training]
+    /// Training objective [default: the job's, or binary]
     #[arg(long, help_heading = "Model")]
     pub(crate) objective: Option<Objective>,
     /// L2 penalty on the embedding rows used in each step [default: 0]

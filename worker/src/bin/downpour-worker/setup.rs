@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use downpour::models::{self, Catalog, Inputs, Kind, MatrixFactorization, Model, Objective};
 use downpour::{
-    Cluster, EngineError, Error, Features, Init, Job, Paths, Result, RowFormat, Schema, Source,
-    Table, TableHandle, device,
+    Cluster, EngineError, Error, Features, Init, Job, ModelSpec, Paths, Result, RowFormat, Schema,
+    Source, Table, TableHandle, device,
 };
 use downpour_core::model::spec::{DenseSpec, Shape, VariableSpec};
 use tch::Device;
@@ -20,6 +20,7 @@ use crate::train::root_cause;
 /// The state shared by training and evaluation.
 pub(crate) struct Setup {
     pub(crate) job: Job,
+    pub(crate) kind: Kind,
     pub(crate) schema: Schema,
     pub(crate) tables: BTreeMap<String, TableHandle>,
     pub(crate) device: Device,
@@ -49,7 +50,8 @@ struct LocalSetup {
 }
 
 impl LocalSetup {
-    fn new(options: &Options, data: &[String]) -> anyhow::Result<Self> {
+    /// `stored` is the job's schema, which is used if the options name none.
+    fn new(options: &Options, stored: Option<&Schema>, data: &[String]) -> anyhow::Result<Self> {
         let kind = match (&options.model, &options.model_file) {
             (None, Some(_)) => Kind::Script,
             _ => Kind::named(required(&options.model, "--model")?).map_err(to_usage_error)?,
@@ -58,9 +60,10 @@ impl LocalSetup {
             options.model_file.is_none() || kind == Kind::Script,
             Usage(format!("--model-file requires --model script, but --model is {}", kind.name()))
         );
-        let schema = Schema::load(required(&options.schema, "--schema")?)?;
-        required(&options.job, "--job")?;
-        required(&options.coordinators, "--coordinators")?;
+        let schema = match (&options.schema, stored) {
+            (None, Some(stored)) => stored.clone(),
+            (path, _) => Schema::load(required(path, "--schema")?)?,
+        };
         Paths::new(data).open(&schema).map_err(Error::from)?;
         let device = parsed(&options.device, "--device", device::Choice::Cpu)?.device()?;
         tch::set_num_threads(options.threads.unwrap_or(1).max(1));
@@ -83,14 +86,32 @@ impl Setup {
         purpose: Purpose,
         data: &[String],
     ) -> anyhow::Result<Self> {
-        let local = LocalSetup::new(options, data)?;
-        if purpose == Purpose::Train {
-            check_definitions(&local, options)?;
-        }
+        let check = |options: &Options, stored| -> anyhow::Result<LocalSetup> {
+            let local = LocalSetup::new(options, stored, data)?;
+            if purpose == Purpose::Train {
+                check_definitions(&local, options)?;
+            }
+            Ok(local)
+        };
+        let name = match &options.checkpoint {
+            Some(_) => options.job.as_deref().unwrap_or_default(),
+            None => required(&options.job, "--job")?,
+        };
+        // Only these commands can create or delete a job. The others need an existing one.
+        let creates = purpose == Purpose::Train && (options.fresh || options.define_a_model());
+        let checked = creates.then(|| check(options, None)).transpose()?;
         let coordinators = required(&options.coordinators, "--coordinators")?;
         let timeout = Duration::from_secs(options.wait_s.unwrap_or(10));
         let cluster = Cluster::connect_timeout(coordinators, timeout).map_err(to_usage_error)?;
-        let job = open(&cluster, required(&options.job, "--job")?, options, purpose)?;
+        let job = open(&cluster, name, options, purpose, creates)?;
+        let stored = job.model().map_err(|error| root_cause(&job, error.into()))?;
+        let (given, options) = (options, &options.with_stored(&stored));
+        let local = match checked {
+            Some(local) if given.model_options(local.kind) == options.model_options(local.kind) => {
+                local
+            }
+            _ => check(options, stored.schema.as_ref())?,
+        };
         Self::on(&job, local, options, purpose).map_err(|error| root_cause(&job, error))
     }
 
@@ -101,27 +122,40 @@ impl Setup {
         purpose: Purpose,
     ) -> anyhow::Result<Self> {
         let LocalSetup { kind, schema, device, vars, predictor } = local;
-        job.check_schema(&schema)?;
+        let model = ModelSpec {
+            name: Some(kind.name().into()),
+            options: options.model_options(kind),
+            schema: Some(schema.clone()),
+        };
+        // Of two workers that start a job with different models, only one may define variables.
+        if purpose == Purpose::Train && !job.has_variables() {
+            job.store_model(&model)?;
+        }
+        job.check_model(&model)?;
+        let stored = job.model()?;
+        if purpose == Purpose::Train && stored.name.is_some() && stored.schema.is_none() {
+            // Older versions did not store the dimensions, so only the variables show them.
+            tables(job, &schema, kind, options, Purpose::Evaluate)?;
+            job.existing_dense(DENSE_PREFIX, &vars)?;
+        }
         let tables = tables(job, &schema, kind, options, purpose)?;
         let builtin = match predictor {
-            Some(model) => {
-                BuiltinModel::Predictor { model, objective: objective(job, options, purpose)? }
-            }
+            Some(model) => BuiltinModel::Predictor {
+                model,
+                objective: options.objective.map(Into::into).unwrap_or_default(),
+            },
             None => BuiltinModel::Ranker(Box::new(factorization(&schema, &tables, options)?)),
         };
         match purpose {
             Purpose::Train => {
                 job.dense(DENSE_PREFIX, &vars, options.dense_optimizer()?)?;
-                if options.worker_index.unwrap_or(0) == 0 {
-                    job.describe(kind.name(), &schema)?;
-                    if let BuiltinModel::Predictor { objective, .. } = &builtin {
-                        job.set_objective(*objective)?;
-                    }
+                if stored.name.is_none() || stored.schema.is_none() {
+                    job.store_model(&model)?;
                 }
             }
             Purpose::Evaluate => job.existing_dense(DENSE_PREFIX, &vars)?,
         }
-        Ok(Self { job: job.clone(), schema, tables, device, builtin })
+        Ok(Self { job: job.clone(), kind, schema, tables, device, builtin })
     }
 
     pub(crate) fn features(&self) -> Features {
@@ -193,27 +227,28 @@ fn predictor(
     options: &Options,
 ) -> Result<Box<dyn Model>> {
     let model_options = models::Options {
-        hidden: options.hidden.clone().unwrap_or_else(|| vec![256, 128]),
+        hidden: options.hidden(),
         dropout: options.dropout.unwrap_or(0.0),
         model_file: options.model_file.clone(),
     };
     models::build(kind, vars, &Inputs::new(kind, schema)?, &model_options)
 }
 
-/// Returns the objective. An evaluation without `--objective` uses the one recorded by training.
-fn objective(job: &Job, options: &Options, purpose: Purpose) -> Result<Objective> {
-    match (options.objective, purpose) {
-        (Some(explicit), _) => Ok(explicit.into()),
-        (None, Purpose::Train) => Ok(Objective::default()),
-        (None, Purpose::Evaluate) => Ok(job.objective()?.unwrap_or_default()),
-    }
-}
-
-fn open(cluster: &Cluster, name: &str, options: &Options, purpose: Purpose) -> anyhow::Result<Job> {
+fn open(
+    cluster: &Cluster,
+    name: &str,
+    options: &Options,
+    purpose: Purpose,
+    creates: bool,
+) -> anyhow::Result<Job> {
     let mut builder =
         cluster.job(name).deadline(Duration::from_secs(options.deadline_s.unwrap_or(60)));
     if purpose == Purpose::Evaluate {
-        return Ok(builder.existing().evaluator().worker_name("evaluate").open()?);
+        let builder = builder.worker_name("evaluate");
+        return Ok(match &options.checkpoint {
+            Some(location) => builder.open_checkpoint(location)?,
+            None => builder.existing().evaluator().open()?,
+        });
     }
     let worker = options.worker_index.unwrap_or(0);
     builder = builder.worker(worker);
@@ -232,12 +267,38 @@ fn open(cluster: &Cluster, name: &str, options: &Options, purpose: Purpose) -> a
     if let Some(min_in_sync) = options.min_in_sync {
         builder = builder.min_in_sync(min_in_sync);
     }
+    if !creates {
+        builder = builder.existing();
+    }
     // An existing job keeps its seed. A different `--seed` may still reorder the remaining data.
-    builder.seed_if_new(options.seed()).open().map_err(to_usage_error)
+    builder.seed_if_new(options.seed()).open().map_err(|error| match error {
+        Error::Engine(EngineError::Cluster(downpour_client::Error::NotFound { .. }))
+            if !creates =>
+        {
+            let message =
+                format!("job {name:?} does not exist; a new job needs --model and --schema");
+            Usage(message).into()
+        }
+        error => to_usage_error(error),
+    })
 }
 
 /// Validates the table and dense variable definitions locally, as the coordinator would.
 fn check_definitions(local: &LocalSetup, options: &Options) -> anyhow::Result<()> {
+    for (value, flag) in
+        [(options.batch_size, "--batch-size"), (options.pipeline_depth, "--pipeline-depth")]
+    {
+        ensure!(value != Some(0), Usage(format!("{flag} must be positive")));
+    }
+    ensure!(
+        local.kind != Kind::MatrixFactorization
+            || matches!(local.schema.features(), [user, item, ..] if user.dim == item.dim),
+        Usage("mf-bpr needs two key features with the same `dim`: the user, then the item".into())
+    );
+    if let Some(out) = &options.out {
+        std::fs::create_dir_all(out)
+            .with_context(|| format!("cannot create --out {}", out.display()))?;
+    }
     let table = table(local.kind, options)?;
     for (name, dim) in local.schema.tables()? {
         let definition = table(local.kind.table_dim(dim));
@@ -260,11 +321,7 @@ fn check_definitions(local: &LocalSetup, options: &Options) -> anyhow::Result<()
 
 /// Returns a function that builds a table definition from its dimension.
 fn table(kind: Kind, options: &Options) -> anyhow::Result<impl Fn(u32) -> Table + use<>> {
-    // The other models only use products of embeddings, whose gradient is zero at zero, so they
-    // would never learn.
-    let learns_from_zeros = matches!(kind, Kind::Logistic | Kind::WideDeep | Kind::DeepFm);
-    let std = if options.has_sparse_tables() && learns_from_zeros { 0.0 } else { 0.01 };
-    let init = Init::Normal { mean: 0.0, std: options.init_std.unwrap_or(std) };
+    let init = Init::Normal { mean: 0.0, std: options.init_std(kind) };
     let row_format = options.row_format.map_or(RowFormat::F32, Into::into);
     let optimizer = options.table_optimizer()?;
     Ok(move |dim| Table::dim(dim).optimizer(optimizer).init(init).row_format(row_format))
@@ -285,9 +342,9 @@ fn tables(
         let wanted = kind.table_dim(dim);
         if table.dim() != wanted {
             return Err(Error::usage(format!(
-                "table {name:?} has dimension {}, but this model and schema need {wanted}; use \
-                 the same model and schema as in training",
-                table.dim()
+                "for table `{name}`, `dim` was {} and is {dim}; use the same model and schema as \
+                 in training",
+                (table.dim() + dim).saturating_sub(wanted)
             )));
         }
         Ok((name.to_owned(), table))

@@ -1,0 +1,150 @@
+//! Opens a checkpoint as a temporary job, so that it can be evaluated without touching the job that
+//! wrote it.
+
+use downpour_checkpoint::Error as StoreError;
+use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::store::{Access, Store};
+use downpour_client::Error as ClientError;
+use downpour_proto::v1;
+
+use super::{Cluster, Job, JobBuilder, resume};
+use crate::{Error, Result};
+
+/// A job that is deleted when this value is dropped.
+pub(super) struct TemporaryJob {
+    cluster: Cluster,
+    name: String,
+    /// The checkpoint that the job was restored from.
+    pub(super) checkpoint: String,
+}
+
+impl Drop for TemporaryJob {
+    fn drop(&mut self) {
+        let coordinators = self.cluster.coordinators();
+        let delete =
+            async { coordinators.delete_job(coordinators.job(&self.name).await?.job).await };
+        match self.cluster.block_on(delete) {
+            Ok(Ok(()) | Err(ClientError::NotFound { .. })) => {}
+            _ => tracing::warn!(
+                "cannot delete a temporary job; run `psctl job delete {}`",
+                self.name
+            ),
+        }
+    }
+}
+
+impl JobBuilder {
+    /// Loads a checkpoint of this job into a temporary job and joins that as an evaluator. The job
+    /// itself is not touched and need not exist. The temporary job has one replica, and is deleted
+    /// when the last handle to it is dropped.
+    ///
+    /// `location` is a checkpoint location (`file:///dir`, `s3://bucket/prefix` or a directory),
+    /// optionally followed by `/<job>`, `/<checkpoint>` or both. The default is the latest complete
+    /// checkpoint. The builder's job name may be empty if the location identifies one job.
+    ///
+    /// # Errors
+    /// Fails if there is no such checkpoint, if it is damaged, or if the cluster is unreachable.
+    pub fn open_checkpoint(self, location: &str) -> Result<Job> {
+        let cluster = self.cluster.clone();
+        let coordinators = cluster.coordinators();
+        let found = cluster.block_on_interruptible(locate(location, &self.name))?;
+        let name = format!("evaluate-{}", coordinators.request_id());
+        let request = v1::RestoreJobRequest { name: name.clone(), replicas: 1, ..found };
+        cluster.block_on_interruptible(cluster.wait_for_servers(1))?;
+        // The request is not interrupted, because the job could then appear after its deletion.
+        let mut temporary = TemporaryJob {
+            cluster: cluster.clone(),
+            name: name.clone(),
+            checkpoint: String::new(),
+        };
+        temporary.checkpoint = cluster.block_on(coordinators.restore_job(&request))??.checkpoint;
+        let loaded = resume::wait_until_loaded(coordinators, &name);
+        if let Some(damaged) = cluster.block_on_interruptible(loaded)? {
+            let (checkpoint, problem) = (&temporary.checkpoint, damaged.problem);
+            return Err(Error::usage(format!(
+                "checkpoint {checkpoint} is damaged: {problem}; name an older one"
+            )));
+        }
+        let builder = JobBuilder { session: self.session, ..cluster.job(&name) };
+        let job = builder.existing().evaluator().open()?;
+        job.inner.temporary.get_or_init(|| temporary);
+        Ok(job)
+    }
+}
+
+impl Job {
+    /// Returns the name of the checkpoint, if the job came from [`JobBuilder::open_checkpoint`].
+    #[must_use]
+    pub fn checkpoint(&self) -> Option<&str> {
+        self.inner.temporary.get().map(|temporary| temporary.checkpoint.as_str())
+    }
+}
+
+/// Fails if `uri` is not a valid checkpoint location. The location need not exist.
+pub(super) fn check_uri(uri: &str) -> Result<()> {
+    match Store::open(uri, Access::Read) {
+        Err(error @ StoreError::Uri { .. }) => Err(Error::usage(error.to_string())),
+        _ => Ok(()),
+    }
+}
+
+/// Splits `location` into the store, job and checkpoint of a restore request. Only a listing shows
+/// which of its last segments are names.
+async fn locate(location: &str, job: &str) -> Result<v1::RestoreJobRequest> {
+    let absolute = match std::path::absolute(location) {
+        Ok(path) if !location.contains("://") => format!("file://{}", path.display()),
+        _ => location.to_owned(),
+    };
+    let uri = absolute.trim_end_matches('/');
+    check_uri(uri)?;
+    let (parent, last) = uri.rsplit_once('/').unwrap_or_default();
+    let (grandparent, before_last) = parent.rsplit_once('/').unwrap_or_default();
+    let request = |uri: &str, job: &str, checkpoint: &str| v1::RestoreJobRequest {
+        uri: uri.into(),
+        job: job.into(),
+        checkpoint: checkpoint.into(),
+        ..v1::RestoreJobRequest::default()
+    };
+    for (uri, named, checkpoint) in
+        [(uri, job, ""), (parent, last, ""), (parent, job, last), (grandparent, before_last, last)]
+    {
+        if !job.is_empty() && named != job {
+            continue;
+        }
+        match jobs_with(uri, named, checkpoint).await.unwrap_or_default().as_slice() {
+            [] => {}
+            [job] => return Ok(request(uri, job, checkpoint)),
+            jobs => {
+                return Err(Error::usage(format!(
+                    "{uri} has checkpoints of several jobs ({}); choose one with --job",
+                    jobs.join(", ")
+                )));
+            }
+        }
+    }
+    if job.is_empty() {
+        return Err(Error::usage(format!(
+            "found no checkpoint at {uri}; check it with `psctl checkpoint list`, or pass --job \
+             if only the servers can read the location"
+        )));
+    }
+    // The coordinators may have access that this process lacks. If not, they report the cause.
+    Ok(request(uri, job, ""))
+}
+
+/// Returns the jobs in a store that match `job` and have `checkpoint`. Empty names match any.
+async fn jobs_with(
+    uri: &str,
+    job: &str,
+    checkpoint: &str,
+) -> std::result::Result<Vec<String>, StoreError> {
+    let catalog = Catalog::new(Store::open(uri, Access::Read)?);
+    let mut found = Vec::new();
+    for job in if job.is_empty() { catalog.jobs().await? } else { vec![job.to_owned()] } {
+        let names = catalog.names(&job).await.unwrap_or_default();
+        if names.iter().any(|name| checkpoint.is_empty() || name.to_string() == checkpoint) {
+            found.push(job);
+        }
+    }
+    Ok(found)
+}

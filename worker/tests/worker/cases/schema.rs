@@ -1,0 +1,186 @@
+//! Cases for the model and schema that a job stores.
+
+use std::fs::File;
+use std::io::{BufRead as _, BufReader};
+use std::process::{Command, Stdio};
+
+use downpour::{Features, Paths, Table};
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::{Case, assert_contains};
+
+const TRAIN: &str = "downpour-worker train --config run.toml";
+
+/// Returns everything about the case's job that a refused command must not change.
+fn state(case: &Case) -> impl PartialEq + std::fmt::Debug + use<> {
+    let status = case.cluster().status();
+    let view = status.view.unwrap();
+    (view.job, view.variables, status.labels, status.task_queue)
+}
+
+#[test]
+fn schema_skew_is_refused_and_changes_nothing() {
+    let case = Case::start("schema-skew");
+    let trained = case.ok(&format!("{TRAIN} --train day1.csv --test test.csv")).json();
+    let before = state(&case);
+    for (flags, expected) in [
+        ("--schema reordered.toml", "numbers was `price`, `age` and is `age`, `price`"),
+        ("--schema salted.toml", r#"in feature `user`, `salt` was "user" and is "v2""#),
+        ("--schema unscaled.toml", "in number `price`, `mean` was 50.0 and is 0.0"),
+        ("--model wide-deep", "`--model` was deepfm and is wide-deep"),
+        ("--hidden 16", "`--hidden` was 8 and is 16"),
+    ] {
+        let evaluate = "downpour-worker evaluate --config run.toml --data test.csv";
+        for command in [evaluate, &format!("{TRAIN} --train day2.csv --worker-index 1")] {
+            assert_contains(&case.refused(&format!("{command} {flags}")), expected);
+        }
+    }
+    assert_eq!(state(&case), before);
+    let evaluated = case.ok("downpour-worker evaluate --job schema-skew --data test.csv").json();
+    assert_eq!((&evaluated["auc"], &evaluated["model"]), (&trained["auc"], &"deepfm".into()));
+}
+
+#[test]
+fn add_feature_is_refused_and_changes_nothing() {
+    let case = Case::start("add-feature");
+    case.ok(&format!("{TRAIN} --train day1.csv"));
+    let before = state(&case);
+    for (flags, expected) in [
+        ("--schema added.toml", "feature `site` is new"),
+        ("--schema added.toml --lr-table 0.01", "--warm-start"),
+        ("--schema dim8.toml", "`dim` was 4 and is 8"),
+        ("--batch-size 0", "--batch-size"),
+        ("--fresh --pipeline-depth 0", "--pipeline-depth"),
+        ("--fresh --out day1.csv", "--out"),
+        ("--fresh --replicas 3 --wait-s 1", "3 replicas"),
+        ("--fresh --checkpoint-to ftp://host/dir", "ftp"),
+    ] {
+        assert_contains(&case.refused(&format!("{TRAIN} --train day2.csv {flags}")), expected);
+        assert_eq!(state(&case), before, "{flags}");
+    }
+    assert_eq!(case.cluster().status().view.unwrap().variables.len(), 7);
+}
+
+#[test]
+fn training_continues_without_model_flags() {
+    let case = Case::start("add-feature");
+    case.ok(&format!("{TRAIN} --train day1.csv --init-std 0.02 --row-format bf16"));
+    let labels = case.cluster().status().labels;
+    let day2 = "downpour-worker train --job add-feature --train day2.csv --lr-dense 0.01";
+    assert_contains(&case.ok(day2).stderr, "samples=400");
+    assert_eq!(case.cluster().status().labels["features/0"], labels["features/0"]);
+}
+
+#[test]
+fn only_one_of_two_racing_schemas_starts() {
+    let case = Case::start("schema-skew");
+    let start = |flags| {
+        let mut command = case.command(&format!("{TRAIN} --train day1.csv {flags}"));
+        command.stderr(Stdio::piped()).spawn().unwrap()
+    };
+    let workers = ["--worker-index 1", "--worker-index 2 --schema reordered.toml"].map(start);
+    let mut outputs = workers.map(|worker| worker.wait_with_output().unwrap());
+    outputs.sort_by_key(|output| output.status.code());
+    assert_eq!(outputs.each_ref().map(|it| it.status.code()), [Some(0), Some(1)], "{outputs:?}");
+    assert_contains(&String::from_utf8_lossy(&outputs[1].stderr), "the order of the numbers");
+}
+
+#[test]
+fn checkpoint_is_evaluated_without_touching_the_job() {
+    let case = Case::start("schema-skew");
+    let train = format!("{TRAIN} --test test.csv --checkpoint-to file://$PWD/saved --train");
+    let day1 = case.ok(&format!("{train} day1.csv")).json();
+    let day2 = case.ok(&format!("{train} day2.csv")).json();
+    assert_ne!(day1["auc"], day2["auc"]);
+    let saved = std::fs::read_dir(case.path("saved/schema-skew")).unwrap();
+    let first = saved.map(|entry| entry.unwrap().file_name()).min().unwrap();
+    let first = first.to_str().unwrap();
+    let before = state(&case);
+    let evaluate = "downpour-worker evaluate --data test.csv --checkpoint";
+    for (location, expected) in [
+        ("file://$PWD/saved".to_owned(), &day2),
+        ("saved/schema-skew/".to_owned(), &day2),
+        (format!("file://$PWD/saved/{first} --config run.toml"), &day1),
+        (format!("saved/schema-skew/{first}"), &day1),
+    ] {
+        assert_eq!(case.ok(&format!("{evaluate} {location}")).json()["auc"], expected["auc"]);
+    }
+    for (location, expected) in [
+        ("saved --schema salted.toml", "`salt`"),
+        ("saved --data none.csv", "none.csv"),
+        ("saved/20260101T000000-000-00000000", "no checkpoint"),
+        ("saved --job other", "other"),
+    ] {
+        assert_contains(&case.refused(&format!("{evaluate} {location}")), expected);
+    }
+    let local =
+        "psctl local -o json --coordinators 1 -- evaluate --checkpoint saved --data test.csv";
+    assert_eq!(case.ok(local).json()["auc"], day2["auc"]);
+
+    // Opening a FIFO blocks the evaluation while its temporary job exists.
+    let jobs = || case.ok("psctl job list -o json").json().as_array().unwrap().len();
+    assert!(Command::new("mkfifo").arg(case.path("scores")).status().unwrap().success());
+    let mut stopped = case.command(&format!("{evaluate} saved --scores scores"));
+    let mut stopped = stopped.stderr(Stdio::piped()).spawn().unwrap();
+    while jobs() < 2 {
+        assert!(stopped.try_wait().unwrap().is_none());
+    }
+    kill_process(Pid::from_child(&stopped), Signal::INT).unwrap();
+    let mut log = BufReader::new(stopped.stderr.take().unwrap()).lines();
+    assert!(log.any(|line| line.unwrap().contains("stop requested")));
+    let _fifo = File::options().read(true).write(true).open(case.path("scores")).unwrap();
+    stopped.wait().unwrap();
+    assert_eq!(jobs(), 1, "every temporary job is deleted");
+    assert_eq!(state(&case), before);
+}
+
+#[test]
+fn checkpoint_from_an_older_version_is_checked_and_upgraded() {
+    let case = Case::start("common");
+    let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+    let fixture = format!("{root}/psctl/tests/fixtures/format-1/checkpoints");
+    let schema = "dim = 2\n[[key]]\ncolumns = ['education', 'occupation']\n[[number]]\n\
+        column = 'age'\nmean = 38.6\nstd = 13.7\n[[label]]\ncolumn = 'income'";
+    case.write("old.toml", schema);
+    case.write("dim8.toml", &schema.replace("dim = 2", "dim = 8"));
+    case.write("unscaled.toml", &schema.replace("38.6", "0"));
+    case.write("rows.csv", "education,occupation,age,income\nMasters,Sales,50,1\n9th,Sales,20,0\n");
+    case.ok(&format!("psctl checkpoint restore file://{fixture} adult"));
+    let before = state(&case);
+    let evaluate = "downpour-worker evaluate --job adult --data rows.csv";
+    assert_contains(&case.refused(evaluate), "--schema");
+    for (flags, expected) in [
+        ("--schema unscaled.toml --hidden 4", "`mean` was 38.6 and is 0.0"),
+        ("--schema dim8.toml --hidden 4", "`dim` was 2 and is 8"),
+        ("--schema old.toml --hidden 5", "net/deep.0"),
+    ] {
+        let train = format!("downpour-worker train --job adult --train rows.csv {flags}");
+        assert_contains(&case.refused(&train), expected);
+    }
+    assert_eq!(state(&case), before);
+    let flags = "--schema old.toml --hidden 4";
+    let expected = case.ok(&format!("{evaluate} {flags}")).json();
+    // The fixture is partway through other data, which is noticed only after the model is checked.
+    case.run(&format!("downpour-worker train --job adult --train rows.csv {flags}"));
+    assert_eq!(case.ok(evaluate).json(), expected);
+}
+
+#[test]
+fn sdk_loops_are_compared_with_the_first_training_loop() {
+    let case = Case::start("common");
+    let job = case.cluster().cluster.job("sdk").shards(2).open().unwrap();
+    let users = job.table("user", Table::dim(2)).unwrap();
+    let features =
+        |numbers: [&str; 2]| Features::new().one("user", &users).dense(numbers).label("click");
+    let data = || Paths::new(&[case.path("day1.csv").display().to_string()]);
+    drop(job.train(data(), features(["price", "age"])).start().unwrap());
+    let job = case.cluster().cluster.job("sdk").open().unwrap();
+    let swapped = features(["age", "price"]);
+    let trained = job.train(data(), swapped.clone()).start().map(drop);
+    let evaluate = |features| job.evaluation(data(), features).for_each(|_| Ok(()));
+    for result in [trained, evaluate(swapped.clone())] {
+        assert_contains(&result.unwrap_err().to_string(), "the order of the numbers");
+    }
+    evaluate(swapped.unchecked()).unwrap();
+    evaluate(features(["price", "age"])).unwrap();
+}
