@@ -14,7 +14,8 @@ use crate::job::describe;
 /// Top-level settings that may differ between runs.
 const MAY_CHANGE: [&str; 3] = ["file", "weight", "user"];
 /// Label settings that may differ between runs.
-const MAY_CHANGE_IN_LABEL: [&str; 2] = ["loss_weight", "class_weights"];
+const MAY_CHANGE_IN_LABEL: [&str; 4] =
+    ["loss_weight", "positive_weight", "negative_weight", "optional"];
 /// Top-level settings that are compared as part of the inputs.
 const INPUTS: [&str; 6] = ["dim", "key", "bucket", "cross", "number", "label"];
 
@@ -145,6 +146,9 @@ fn resolved(schema: &Schema) -> Value {
     let labels = spec.labels.iter().zip(schema.labels()).map(|(block, label)| {
         let mut settings = without(block, &MAY_CHANGE_IN_LABEL);
         settings["name"] = label.name.as_str().into();
+        if settings["objective"].is_null() {
+            settings["objective"] = "binary".into();
+        }
         for key in ["positive", "negative"] {
             settings[key] = set(&settings[key]);
         }
