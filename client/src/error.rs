@@ -81,7 +81,7 @@ pub enum Error {
     },
     /// A shard permanently rejected its part of a push; see [`crate::PushOutcome::applied`].
     #[error(
-        "shard {shard} rejected the gradients of variable {}: {}",
+        "shard {shard} rejected the update of variable {}: {}",
         rejection.variable,
         rejection.reason
     )]

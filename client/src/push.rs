@@ -1,5 +1,6 @@
 //! The types for pushing gradients.
 
+pub(crate) mod assignment;
 pub(crate) mod buffers;
 pub(crate) mod context;
 pub(crate) mod encode;
@@ -22,6 +23,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::Error;
+use assignment::Assignment;
 use context::{PullPosition, StepRound};
 use floats::Floats;
 
@@ -68,6 +70,8 @@ pub struct PushBatch<'a> {
     pub dense: Vec<DenseTensor<'a>>,
     /// Initial values of dense variables. A block that is already initialized keeps its value.
     pub values: Vec<DenseTensor<'a>>,
+    /// Values that overwrite rows or blocks. See also [`crate::Session::assign`].
+    pub assignments: Vec<Assignment<'a>>,
     /// If set, the gradients of the round's variables are applied when the round ends (see
     /// [`crate::Clock`]).
     pub round: Option<StepRound>,

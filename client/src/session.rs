@@ -1,6 +1,7 @@
 //! A session: one client's membership in a job.
 
 pub(crate) mod barrier;
+pub(crate) mod bulk;
 pub(crate) mod clock;
 pub(crate) mod initial_values;
 

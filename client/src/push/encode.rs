@@ -1,6 +1,7 @@
 //! Splits a push batch into one part per shard. Keys and gradients are copied once, from the
 //! caller's slices into the outgoing buffers, or not at all if the caller shares them.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -37,7 +38,10 @@ pub(crate) fn size(batch: &PushBatch<'_>) -> usize {
         .iter()
         .map(|rows| rows.keys.len() * KEY_BYTES + rows.gradients.len() * FLOAT_BYTES + PART_BYTES);
     let dense = batch.dense.iter().chain(&batch.values);
-    rows.chain(dense.map(|dense| dense.floats.len() * FLOAT_BYTES + PART_BYTES)).sum()
+    let dense = dense.map(|dense| dense.floats.len() * FLOAT_BYTES + PART_BYTES);
+    let assigned =
+        batch.assignments.iter().map(|one| size_of_val(one.keys) + size_of_val(one.values));
+    rows.chain(dense).chain(assigned).sum()
 }
 
 /// A batch that has been validated against the job's variables. Parts are encoded incrementally, so
@@ -75,6 +79,7 @@ enum Payload<'a> {
     },
     Gradients(Tensor<'a>),
     Values(Tensor<'a>),
+    Assignment(BTreeMap<ShardId, v1::Assignment>),
 }
 
 #[derive(Debug)]
@@ -121,6 +126,10 @@ impl<'a> Encoder<'a> {
         for dense in &batch.values {
             let payload = Payload::Values(tensor(dense)?);
             sources.push(Source { variable: dense.variable, payload });
+        }
+        for assignment in &batch.assignments {
+            let payload = Payload::Assignment(assignment.split(view)?);
+            sources.push(Source { variable: assignment.variable, payload });
         }
         sources.sort_unstable_by_key(|source| source.variable);
         if let Some(pair) = sources.windows(2).find(|pair| pair[0].variable == pair[1].variable) {
@@ -181,6 +190,7 @@ impl Source<'_> {
             Payload::Rows { zero_copy, .. }
             | Payload::Gradients(Tensor { zero_copy, .. })
             | Payload::Values(Tensor { zero_copy, .. }) => zero_copy.is_none(),
+            Payload::Assignment(_) => false,
         }
     }
 
@@ -194,6 +204,9 @@ impl Source<'_> {
             Payload::Gradients(Tensor { layout, .. }) | Payload::Values(Tensor { layout, .. }) => {
                 let blocks = layout.blocks_on(shard);
                 layout.floats_of(blocks) * FLOAT_BYTES + blocks.len() * NUMBER_BYTES_MAX
+            }
+            Payload::Assignment(parts) => {
+                parts.get(&shard).map_or(0, |part| part.keys.len() + part.values.len())
             }
         }
     }
@@ -220,6 +233,7 @@ impl Source<'_> {
             }
             Payload::Gradients(tensor) => Body::Gradients(tensor.blocks_on(shard, out)?),
             Payload::Values(tensor) => Body::Values(tensor.blocks_on(shard, out)?),
+            Payload::Assignment(parts) => Body::Assignment(parts.get(&shard)?.clone()),
         };
         Some(v1::Update { variable: self.variable.0, body: Some(body) })
     }
@@ -380,7 +394,7 @@ mod tests {
                             prop_assert!(floats(&values).eq(wanted));
                             blocks += own.len();
                         }
-                        Body::Contribution(_) => prop_assert!(false, "unexpected contribution"),
+                        Body::Contribution(_) | Body::Assignment(_) => prop_assert!(false, "unexpected update"),
                     }
                 }
             }

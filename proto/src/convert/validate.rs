@@ -65,6 +65,13 @@ pub fn update(update: &v1::Update) -> Result<(), Invalid> {
         Some(v1::update::Body::Rows(rows)) => row_gradients(rows),
         Some(v1::update::Body::Gradients(dense)) => blocks("updates.gradients", dense),
         Some(v1::update::Body::Values(dense)) => blocks("updates.values", dense),
+        Some(v1::update::Body::Assignment(assignment)) => {
+            if assignment.steps.is_some_and(|steps| steps > CLOCK_MAX) {
+                return Err(Invalid::new("updates.assignment.steps", "is out of range"));
+            }
+            let keys = Keys::new("updates.assignment.keys", &assignment.keys)?;
+            elements("updates.assignment.values", assignment.values.len(), FLOAT_BYTES, keys.len())
+        }
         Some(v1::update::Body::Contribution(contribution)) => {
             if contribution.round == 0 || contribution.round > CLOCK_MAX {
                 return Err(Invalid::new("updates.contribution.round", "is out of range"));

@@ -314,8 +314,21 @@ impl Gather for v1::Update {
             Some(update::Body::Rows(rows)) => out.message(2, rows),
             Some(update::Body::Gradients(blocks)) => out.message(3, blocks),
             Some(update::Body::Values(blocks)) => out.message(4, blocks),
+            Some(update::Body::Assignment(assignment)) => out.message(60, assignment),
             Some(update::Body::Contribution(contribution)) => out.message(70, contribution),
             None => {}
+        }
+    }
+}
+
+impl Gather for v1::Assignment {
+    fn gather(&self, out: &mut Segments) {
+        out.bytes(1, &self.keys);
+        out.bytes(2, &self.values);
+        out.uint(3, self.first_column);
+        if let Some(steps) = self.steps {
+            out.key(4, WireType::Varint);
+            out.varint(steps);
         }
     }
 }
@@ -437,6 +450,12 @@ mod tests {
             }),
             blocks().prop_map(|blocks| Some(update::Body::Gradients(blocks))),
             blocks().prop_map(|blocks| Some(update::Body::Values(blocks))),
+            (tensor(), tensor(), 0..3u32, proptest::option::of(0..300u64)).prop_map(
+                |(keys, values, first_column, steps)| {
+                    let assignment = v1::Assignment { keys, values, first_column, steps };
+                    Some(update::Body::Assignment(assignment))
+                }
+            ),
         ]
     }
 

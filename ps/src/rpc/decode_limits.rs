@@ -243,7 +243,7 @@ impl Methods for Service {
             "/downpour.v1.Shard/Push" => {
                 Box::pin(async move { Ok(grpc(PUSH).streaming(self, request).await) })
             }
-            // The generated server rejects unknown methods.
+            // A scan request has no lists, and the generated server rejects unknown methods.
             _ => ShardServer::new(self).call(request),
         }
     }

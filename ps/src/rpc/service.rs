@@ -4,15 +4,19 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use downpour_core::id::Incarnation;
+use downpour_core::id::{Incarnation, JobId, PrimaryEpoch, ShardId, VariableId};
 use downpour_proto::v1;
 use downpour_proto::v1::shard_server::Shard;
 use futures::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::host::hosted::ShardKey;
 use crate::host::membership::Current;
 use crate::host::server_state::Process;
 use crate::rpc::{pull, push};
+
+/// Approximate size of a scan's page, in bytes. Pushes to the shard wait while a page is read.
+const SCAN_PAGE_BYTES: usize = 512 << 10;
 
 /// Implements the `Shard` service.
 #[derive(Clone, Debug)]
@@ -43,6 +47,25 @@ impl Shard for Service {
         let requests = request.into_inner();
         let replies = push::serve(Arc::clone(&self.process), Arc::clone(&self.current), requests);
         Ok(Response::new(Box::pin(replies)))
+    }
+
+    async fn scan(
+        &self,
+        request: Request<v1::ScanRequest>,
+    ) -> Result<Response<v1::ScanResponse>, Status> {
+        let v1::ScanRequest { job, incarnation, shard, epoch, variable, cursor } =
+            request.into_inner();
+        let server = self.current.load_full();
+        let page = || {
+            let host = server.as_ref().filter(|_| is_addressed_to(server.as_ref(), incarnation))?;
+            let hosted = host.hosted(ShardKey { job: JobId(job), shard: ShardId(shard) })?;
+            let shard = hosted.shard.lock();
+            let state = shard.read(PrimaryEpoch(epoch), host.lease.contact()).ok()?;
+            state.scan(VariableId(variable), cursor, SCAN_PAGE_BYTES)
+        };
+        page().map(Response::new).ok_or_else(|| {
+            Status::unavailable(format!("variable {variable} is not served here in epoch {epoch}"))
+        })
     }
 }
 

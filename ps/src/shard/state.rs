@@ -3,6 +3,7 @@
 //! The primary [resolves](ShardState::resolve) a push into a self-contained record, and both the
 //! primary and the backups [apply](ShardState::apply) it.
 
+mod assignment;
 mod digest;
 mod resolve;
 mod rounds;
@@ -587,6 +588,7 @@ impl ShardState {
         let variable = self.variable(id).ok_or(RejectionReason::UnknownVariable)?;
         let format = variable.row_format();
         let change = match change {
+            Change::Assignment(assignment) => return variable.check_assignment(assignment, finite),
             Change::Contribution { gradients, .. } => gradients,
             change => change,
         };
@@ -650,7 +652,10 @@ impl ShardState {
                 continue;
             }
             let Some(variable) = self.variable_mut(update.variable) else { continue };
-            applied.skipped_elements += variable.apply(update, &mut hints, lsn);
+            match &update.change {
+                Change::Assignment(assignment) => variable.assign(assignment, lsn),
+                _ => applied.skipped_elements += variable.apply(update, &mut hints, lsn),
+            }
         }
         if push.rejection.is_none_or(|rejection| rejection.is_partial()) {
             self.clock = self.clock.max(push.clock);

@@ -1,5 +1,6 @@
 //! Each test is named after the rule in docs/internals/protocol.md that it checks.
 
+mod assignment;
 mod clocks;
 pub(crate) mod fixture;
 mod identity;

@@ -41,6 +41,15 @@ struct BlockSnapshot {
     saved: BTreeMap<u32, Block>,
 }
 
+impl BlockSnapshot {
+    /// Saves a block that is about to change, if the snapshot has yet to read it.
+    fn before_write(&mut self, number: u32, block: &Block) {
+        if self.next.is_some_and(|next| number >= next) && self.range.contains(block.lsn) {
+            self.saved.insert(number, block.clone());
+        }
+    }
+}
+
 /// A range that covers all blocks.
 #[cfg(test)]
 pub(crate) const ALL_BLOCKS: Range<u32> = 0..u32::MAX;
@@ -167,6 +176,55 @@ impl Dense {
         }
     }
 
+    /// Returns the size in bytes of an assignment to the blocks `numbers`, or `None` if the
+    /// variable has no such blocks.
+    pub(crate) fn assigned_bytes(&self, numbers: Keys<'_>, has_state: bool) -> Option<usize> {
+        let bytes = |number| {
+            let number = u32::try_from(number).ok().filter(|&one| one < self.spec.blocks())?;
+            Some(if has_state {
+                self.stored_len(number) * FLOAT_BYTES
+            } else {
+                self.block_bytes(number)
+            })
+        };
+        numbers.iter().map(bytes).sum()
+    }
+
+    /// Overwrites or creates blocks. Their optimizer state is reset unless `values` includes it.
+    pub(crate) fn assign(
+        &mut self,
+        numbers: Keys<'_>,
+        has_state: bool,
+        mut values: &[u8],
+        lsn: Lsn,
+    ) {
+        for number in numbers.iter().map(|number| number as u32) {
+            let mut slots = vec![0.0; self.optimizer.state_width(self.spec.block_len(number))];
+            self.optimizer.init_state(&mut slots);
+            let (weights, rest) = values.split_at(self.block_bytes(number));
+            let (state, rest) =
+                rest.split_at(if has_state { slots.len() * FLOAT_BYTES } else { 0 });
+            slots.iter_mut().zip(floats(state)).for_each(|(old, new)| *old = new);
+            values = rest;
+            if let Some(old) = self.blocks.insert(number, Block::new(lsn, weights, slots.into())) {
+                self.snapshots.iter_mut().for_each(|snapshot| snapshot.before_write(number, &old));
+            }
+        }
+    }
+
+    /// Returns the numbers and floats of about `bytes` bytes of blocks from `cursor` on, and the
+    /// number of the next block.
+    pub(crate) fn scan(&self, cursor: u32, bytes: usize) -> (Vec<u64>, BytesMut, Option<u32>) {
+        let (mut out, mut blocks) = (BlocksOut::default(), self.blocks.range(cursor..));
+        while out.floats.len() < bytes
+            && let Some((&number, block)) = blocks.next()
+        {
+            out.put(number, block);
+        }
+        let next = blocks.next().map(|(&number, _)| number);
+        (out.numbers.into_iter().map(u64::from).collect(), out.floats, next)
+    }
+
     /// Applies gradients. Returns the number of elements skipped because they would not be finite.
     pub(crate) fn push(
         &mut self,
@@ -182,13 +240,7 @@ impl Dense {
             let (gradient, rest) = gradients.split_at(len * FLOAT_BYTES);
             gradients = rest;
             let Some(block) = self.blocks.get_mut(number) else { continue };
-            for snapshot in &mut self.snapshots {
-                if snapshot.next.is_some_and(|next| *number >= next)
-                    && snapshot.range.contains(block.lsn)
-                {
-                    snapshot.saved.insert(*number, block.clone());
-                }
-            }
+            self.snapshots.iter_mut().for_each(|snapshot| snapshot.before_write(*number, block));
             let weights: &mut Vec<f32> = Arc::make_mut(&mut block.weights.0);
             skipped += u64::from(update.apply(weights, &mut block.slots, gradient));
             block.lsn = lsn;

@@ -126,6 +126,8 @@ pub enum Change {
     Gradients(Blocks),
     /// Initial values of dense blocks.
     Values(Blocks),
+    /// Values that overwrite rows or dense blocks.
+    Assignment(v1::Assignment),
     /// Gradients that are buffered until their round ends.
     Contribution {
         /// The round number.
@@ -234,7 +236,9 @@ impl Change {
     /// Returns the number of rows or blocks in the change.
     fn items(&self) -> usize {
         match self {
-            Change::Rows { keys, .. } => keys.len() / KEY_BYTES,
+            Change::Rows { keys, .. } | Change::Assignment(v1::Assignment { keys, .. }) => {
+                keys.len() / KEY_BYTES
+            }
             Change::Gradients(blocks) | Change::Values(blocks) => blocks.numbers.len(),
             Change::Contribution { gradients, .. } => gradients.items(),
         }
@@ -257,6 +261,11 @@ impl Change {
             }
             Change::Gradients(item) => Change::Gradients(blocks(item)),
             Change::Values(item) => Change::Values(blocks(item)),
+            Change::Assignment(item) => Change::Assignment(v1::Assignment {
+                keys: copy(&item.keys),
+                values: copy(&item.values),
+                ..*item
+            }),
             Change::Contribution { round, gradients } => {
                 Change::Contribution { round: *round, gradients: Box::new(gradients.detached()) }
             }
@@ -267,6 +276,7 @@ impl Change {
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Change::Rows { keys, gradients } => keys.len() + gradients.len(),
+            Change::Assignment(item) => item.keys.len() + item.values.len(),
             Change::Gradients(blocks) | Change::Values(blocks) => {
                 blocks.numbers.len() * size_of::<u32>() + blocks.floats.len()
             }
@@ -274,10 +284,11 @@ impl Change {
         }
     }
 
-    /// Returns the keys and gradients of a row update or row contribution.
+    /// Returns the keys and floats of a row update, a row contribution or an assignment.
     pub(crate) fn rows(&self) -> Option<(&Bytes, &Bytes)> {
         match self {
             Change::Rows { keys, gradients } => Some((keys, gradients)),
+            Change::Assignment(item) => Some((&item.keys, &item.values)),
             Change::Contribution { gradients, .. } => gradients.rows(),
             Change::Gradients(_) | Change::Values(_) => None,
         }
@@ -287,6 +298,7 @@ impl Change {
     pub(crate) fn rows_mut(&mut self) -> Option<(&mut Bytes, &mut Bytes)> {
         match self {
             Change::Rows { keys, gradients } => Some((keys, gradients)),
+            Change::Assignment(item) => Some((&mut item.keys, &mut item.values)),
             Change::Contribution { gradients, .. } => gradients.rows_mut(),
             Change::Gradients(_) | Change::Values(_) => None,
         }
@@ -306,6 +318,7 @@ impl Change {
                 bytes(&blocks.floats);
                 blocks.numbers.iter().for_each(|number| sink((*number).into()));
             }
+            Change::Assignment(item) => bytes(&item.encode_to_vec()),
             Change::Contribution { round, gradients } => {
                 sink(*round);
                 gradients.encode(sink);
@@ -335,6 +348,7 @@ impl TryFrom<v1::update::Body> for Change {
             v1::update::Body::Rows(rows) => rows.into(),
             v1::update::Body::Gradients(blocks) => Change::Gradients(blocks.into()),
             v1::update::Body::Values(blocks) => Change::Values(blocks.into()),
+            v1::update::Body::Assignment(assignment) => Change::Assignment(assignment),
             v1::update::Body::Contribution(v1::Contribution { round, body }) => {
                 let gradients = match required("updates.contribution.body", body)? {
                     v1::contribution::Body::Rows(rows) => rows.into(),
@@ -361,6 +375,7 @@ impl From<&Change> for v1::update::Body {
             }),
             Change::Gradients(blocks) => v1::update::Body::Gradients(blocks.into()),
             Change::Values(blocks) => v1::update::Body::Values(blocks.into()),
+            Change::Assignment(assignment) => v1::update::Body::Assignment(assignment.clone()),
             Change::Contribution { round, gradients } => {
                 let body = match v1::update::Body::from(&**gradients) {
                     v1::update::Body::Rows(rows) => Some(v1::contribution::Body::Rows(rows)),
@@ -369,7 +384,7 @@ impl From<&Change> for v1::update::Body {
                     }
                     // These are never nested in a contribution. The receiver would report the
                     // missing field.
-                    v1::update::Body::Values(_) | v1::update::Body::Contribution(_) => None,
+                    _ => None,
                 };
                 v1::update::Body::Contribution(v1::Contribution { round: *round, body })
             }

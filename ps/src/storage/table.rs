@@ -11,6 +11,7 @@
 //! **Cost.** Each row has 16 bytes of header and about 7 bytes of index in addition to its floats.
 //! Growth rehashes a few thousand rows at a time (0.1 ms), never the entire table.
 
+mod assignment;
 mod row_hints;
 
 use std::cell::RefCell;

@@ -27,6 +27,13 @@ pub(crate) struct Server {
 impl Shard for Server {
     type PushStream = Pin<Box<dyn Stream<Item = Result<PushResponse, Status>> + Send>>;
 
+    async fn scan(
+        &self,
+        _: Request<v1::ScanRequest>,
+    ) -> Result<Response<v1::ScanResponse>, Status> {
+        Err(Status::unimplemented("scans are tested against real servers"))
+    }
+
     async fn pull(&self, request: Request<PullRequest>) -> Result<Response<PullResponse>, Status> {
         let request = request.into_inner();
         validate::pull_request(&request)?;
@@ -183,7 +190,7 @@ fn rejection(state: &State, update: &Update) -> Option<Rejection> {
         update::Body::Gradients(dense) | update::Body::Values(dense) => {
             dense.values.clone().into_contiguous()
         }
-        update::Body::Contribution(_) => return None,
+        update::Body::Contribution(_) | update::Body::Assignment(_) => return None,
     };
     if all_finite(&tensor) { None } else { reject(RejectionReason::NotFinite) }
 }

@@ -48,7 +48,7 @@ impl ShardState {
             }
             // A contribution takes its optimizer step when the round ends.
             if let Some(variable) = self.variable(update.variable)
-                && !matches!(update.change, Change::Contribution { .. })
+                && !matches!(update.change, Change::Contribution { .. } | Change::Assignment(_))
             {
                 update.step = variable.steps + 1;
                 let optimizer = &variable.variable.spec.optimizer;

@@ -163,6 +163,18 @@ pub(crate) fn rows(variable: VariableId, dim: usize, keys: &[u64], gradient: f32
     update(variable, Change::Rows { keys: raw_keys(keys), gradients })
 }
 
+/// Returns an assignment from `first_column` on. `steps` is set if `values` has optimizer state.
+pub(crate) fn assignment(
+    variable: VariableId,
+    keys: &[u64],
+    values: &[f32],
+    (first_column, steps): (u32, Option<u64>),
+) -> Update {
+    let (keys, values) = (raw_keys(keys), raw_floats(values.iter().copied()));
+    let assignment = downpour_proto::v1::Assignment { keys, values, first_column, steps };
+    update(variable, Change::Assignment(assignment))
+}
+
 pub(crate) fn blocks(numbers: &[u32], len: usize, value: f32) -> Blocks {
     let floats = raw_floats(std::iter::repeat_n(value, len));
     Blocks { numbers: numbers.to_vec(), floats }

@@ -738,7 +738,15 @@ fn serial(session: SessionId, sequence: u64) -> u64 {
 }
 
 fn counting_of(session: SessionId, sequence: u64) -> crate::storage::record::Push {
-    push_of(session, sequence, vec![rows(COUNTS, 1, &[0, serial(session, sequence)], 1.0)])
+    let count = rows(COUNTS, 1, &[0, serial(session, sequence)], 1.0);
+    // Assignments and gradients do not commute, so replicas are equal only if their order is.
+    let (keys, value) = ([sequence % 5], (session.0 + sequence) as f32);
+    let other = match sequence % 3 {
+        0 => assignment(EMBEDDING, &keys, &[value; 9], (0, Some(sequence))),
+        1 => assignment(EMBEDDING, &keys, &[value; 2], (1, None)),
+        _ => rows(EMBEDDING, 3, &keys, value),
+    };
+    push_of(session, sequence, vec![count, other])
 }
 
 /// The steps of a move (docs/internals/protocol.md 5). A step is reached when the previous one has

@@ -46,7 +46,12 @@ impl BusyShard {
         let keys: BTreeSet<u64> = (0..1 + self.draw(20)).map(|_| self.draw(120)).collect();
         let keys: Vec<u64> = keys.into_iter().collect();
         let value = if self.draw(12) == 0 { f32::NAN } else { self.draw(9) as f32 - 4.0 };
-        let updates = match self.draw(8) {
+        let updates = match self.draw(11) {
+            8 => vec![assignment(DENSE, &[0, 2], &[value; 13], (0, None))],
+            9 => vec![assignment(EMBEDDING, &keys, &vec![value; keys.len()], (1, None))],
+            10 => {
+                vec![assignment(EMBEDDING, &keys, &vec![value.abs(); 9 * keys.len()], (0, Some(7)))]
+            }
             0 => vec![update(DENSE, Change::Values(blocks(&[0, 2], 13, value)))],
             1 => vec![update(DENSE, Change::Gradients(blocks(&[0], 8, value)))],
             2 => vec![update(DENSE, Change::Values(blocks(&[0, 1, 2], 21, value)))],

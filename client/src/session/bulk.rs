@@ -1,0 +1,176 @@
+//! Writes and reads many rows outside of training: assignments and scans.
+
+use std::collections::{HashMap, VecDeque};
+use std::time::Duration;
+
+use downpour_core::id::{ServerRef, ShardId, VariableId};
+use downpour_core::model::tensor_bytes::floats;
+use downpour_core::protocol::dedup::RejectionReason;
+use downpour_proto::tensor::Keys;
+use downpour_proto::transport::grpc::{self, MESSAGE_BYTES_MAX};
+use downpour_proto::v1::{self, shard_client::ShardClient};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::transport::Channel;
+
+use crate::push::assignment::Assignment;
+use crate::push::{PushBatch, PushTicket};
+use crate::session::Session;
+use crate::{Error, RejectionKind};
+
+/// Approximate number of floats in one push of an assignment.
+const PUSH_FLOATS: usize = 1 << 18;
+/// Maximum number of unacknowledged pushes of an assignment.
+const PUSHES_IN_FLIGHT_MAX: usize = 4;
+/// The timeout of one request for a page, for a server that hangs with its connection open.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause before a failed request for a page is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+impl Session {
+    /// Overwrites rows or blocks, and waits until every in-sync replica has them. An assignment of
+    /// any size is accepted, and is sent as several pushes.
+    ///
+    /// # Errors
+    /// Fails without sending anything if the assignment does not match the variable, repeats a key
+    /// or has a value that is not finite. If a server is at its memory limit, or the cluster fails,
+    /// some of the rows may have been assigned.
+    pub async fn assign(&self, assignment: Assignment<'_>) -> Result<(), Error> {
+        let stride = assignment.check(&self.state().view)?;
+        let count = (PUSH_FLOATS / stride).max(1);
+        let mut tickets = VecDeque::new();
+        for (keys, values) in
+            assignment.keys.chunks(count).zip(assignment.values.chunks(count * stride))
+        {
+            if tickets.len() == PUSHES_IN_FLIGHT_MAX
+                && let Some(ticket) = tickets.pop_front()
+            {
+                assigned(ticket).await?;
+            }
+            let assignments = vec![Assignment { keys, values, ..assignment }];
+            tickets.push_back(self.push(&PushBatch { assignments, ..PushBatch::default() }).await?);
+        }
+        for ticket in tickets {
+            assigned(ticket).await?;
+        }
+        Ok(())
+    }
+
+    /// Starts to list the rows of a table, or the blocks of a dense variable.
+    #[must_use]
+    pub fn scan(&self, variable: VariableId) -> Scan {
+        Scan { session: self.clone(), variable, shard: 0, cursor: 0, servers: HashMap::new() }
+    }
+}
+
+async fn assigned(ticket: PushTicket) -> Result<(), Error> {
+    match ticket.await?.applied() {
+        Err(Error::PushRejected { shard, rejection })
+            if rejection.reason == RejectionReason::MemoryLimit =>
+        {
+            let message = format!(
+                "a server of shard {shard} is at its memory limit, so only some of the rows were \
+                 stored; add servers or raise their memory limit, and try again"
+            );
+            Err(Error::Rejected { what: "assign rows", code: RejectionKind::Other, message })
+        }
+        applied => applied.map(drop),
+    }
+}
+
+/// Some rows or blocks of a variable, in `f32` whatever the row format.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Page {
+    /// The keys or block numbers.
+    pub keys: Vec<u64>,
+    /// The weights of each row or block, each followed by its optimizer state.
+    pub values: Vec<f32>,
+    /// The number of updates that the page's shard has applied to the variable.
+    pub steps: u64,
+}
+
+/// Lists a variable page by page. Created by [`Session::scan`].
+///
+/// Each row that exists when the scan starts is returned exactly once, also across failovers. A
+/// scan is not a snapshot: each page has the values at the time that it is read.
+pub struct Scan {
+    session: Session,
+    variable: VariableId,
+    shard: u32,
+    cursor: u32,
+    servers: HashMap<ServerRef, ShardClient<Channel>>,
+}
+
+impl Scan {
+    /// Returns the next page, which is not empty and has about 512 KiB, or `None` at the end.
+    ///
+    /// # Errors
+    /// Fails if the variable is unknown, the session has ended, or a shard does not respond within
+    /// the session's deadline.
+    pub async fn next(&mut self) -> Result<Option<Page>, Error> {
+        let state = self.session.state();
+        if state.view.variable(self.variable).is_none() {
+            return Err(Error::unknown_variable(&state.view.spec.name, self.variable));
+        }
+        while self.shard < state.view.spec.shards {
+            let v1::ScanResponse { page, next } = self.request_with_retries().await?;
+            (self.shard, self.cursor) = next.map_or((self.shard + 1, 0), |next| (self.shard, next));
+            let v1::Assignment { keys, values, steps, .. } = page.unwrap_or_default();
+            let keys: Vec<u64> = Keys::new("page.keys", &keys)?.iter().collect();
+            if !keys.is_empty() {
+                return Ok(Some(Page {
+                    keys,
+                    values: floats(&values).collect(),
+                    steps: steps.unwrap_or(0),
+                }));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn request_with_retries(&mut self) -> Result<v1::ScanResponse, Error> {
+        let (started, deadline) = (Instant::now(), self.session.deadline());
+        loop {
+            if let Some(ended) = self.session.ended() {
+                return Err(ended);
+            }
+            let problem = match timeout(ATTEMPT_TIMEOUT, self.request()).await {
+                Ok(Ok(response)) => return Ok(response),
+                Ok(Err(problem)) => problem,
+                Err(_) => "request timed out".into(),
+            };
+            if started.elapsed() > deadline {
+                let last = format!("shard {}: {problem}", self.shard);
+                return Err(Error::Deadline { what: "scan", timeout: deadline, last });
+            }
+            self.session.watched().refresh();
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn request(&mut self) -> Result<v1::ScanResponse, String> {
+        let state = self.session.state();
+        let route = state.route(ShardId(self.shard));
+        let server = route.primary.ok_or("no primary (see `psctl status`)")?;
+        let mut client = match self.servers.get(&server) {
+            Some(client) => client.clone(),
+            None => {
+                let address = state.address(server).ok_or("the server's address is unknown")?;
+                let channel = grpc::channel(address).map_err(|invalid| invalid.to_string())?;
+                let client = ShardClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+                self.servers.entry(server).or_insert(client).clone()
+            }
+        };
+        let request = v1::ScanRequest {
+            job: self.session.job().0,
+            incarnation: server.incarnation.0,
+            shard: self.shard,
+            epoch: route.epoch.0,
+            variable: self.variable.0,
+            cursor: self.cursor,
+        };
+        let response = client.scan(request).await;
+        Ok(response
+            .map_err(|status| format!("server {server}: {}", status.message()))?
+            .into_inner())
+    }
+}

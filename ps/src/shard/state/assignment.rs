@@ -1,0 +1,72 @@
+//! Assignments, which overwrite rows and blocks (docs/internals/protocol.md 2.10), and scans, which
+//! read them back in the same form.
+
+use downpour_core::id::{Lsn, VariableId};
+use downpour_core::model::tensor_bytes::{FLOAT_BYTES, all_finite};
+use downpour_core::protocol::dedup::RejectionReason;
+use downpour_proto::tensor::Keys;
+use downpour_proto::v1;
+
+use super::{FiniteCheck, Parameters, ShardState, VariableState};
+use crate::storage::table;
+
+impl ShardState {
+    /// Returns the page of a variable that starts at `cursor`, of about `bytes` bytes, or `None` if
+    /// the variable is not defined.
+    #[must_use]
+    pub fn scan(&self, id: VariableId, cursor: u32, bytes: usize) -> Option<v1::ScanResponse> {
+        let variable = self.variable(id)?;
+        let (keys, values, next) = match &variable.parameters {
+            Parameters::Table(table) => table.scan(cursor, bytes),
+            Parameters::Dense(dense) => dense.scan(cursor, bytes),
+        };
+        let keys = keys.into_iter().flat_map(u64::to_le_bytes).collect();
+        let steps = Some(variable.steps);
+        let page = v1::Assignment { keys, values: values.freeze(), first_column: 0, steps };
+        Some(v1::ScanResponse { page: Some(page), next })
+    }
+}
+
+impl VariableState {
+    pub(super) fn check_assignment(
+        &self,
+        assignment: &v1::Assignment,
+        finite: FiniteCheck,
+    ) -> Result<(), RejectionReason> {
+        let (keys, values) = (Keys::trusted(&assignment.keys), &assignment.values);
+        let (first_column, has_state) = (assignment.first_column, assignment.steps.is_some());
+        let fits = match &self.parameters {
+            Parameters::Table(table) => {
+                let width = values.len() / FLOAT_BYTES / keys.len().max(1);
+                let columns_fit = match has_state {
+                    true => first_column == 0 && width == table.width(),
+                    false => width > 0 && first_column as usize + width <= table.dim(),
+                };
+                columns_fit && table::fits(&assignment.keys, values, width * FLOAT_BYTES)
+            }
+            Parameters::Dense(dense) => {
+                first_column == 0 && dense.assigned_bytes(keys, has_state) == Some(values.len())
+            }
+        };
+        if !fits || !self.partition.contains_all(keys) {
+            return Err(RejectionReason::WrongShape);
+        }
+        if finite == FiniteCheck::Required && !all_finite(values) {
+            return Err(RejectionReason::NotFinite);
+        }
+        Ok(())
+    }
+
+    /// Applies a validated assignment.
+    pub(super) fn assign(&mut self, assignment: &v1::Assignment, lsn: Lsn) {
+        let (keys, values) = (Keys::trusted(&assignment.keys), &assignment.values);
+        match &mut self.parameters {
+            Parameters::Table(table) => {
+                table.assign(keys, assignment.first_column as usize, values, lsn);
+            }
+            Parameters::Dense(dense) => dense.assign(keys, assignment.steps.is_some(), values, lsn),
+        }
+        // Adam's bias correction must match the moments that it corrects.
+        self.steps = self.steps.max(assignment.steps.unwrap_or(0));
+    }
+}

@@ -1,0 +1,51 @@
+//! Overwrites and lists the rows of a table.
+
+use bytes::BytesMut;
+use downpour_core::id::Lsn;
+use downpour_core::model::tensor_bytes::{FLOAT_BYTES, floats};
+use downpour_proto::tensor::{Keys, put_floats};
+
+use super::{Table, hash};
+use crate::storage::arena::put_lsn;
+use crate::storage::index::{BATCH, NONE};
+
+impl Table {
+    /// Overwrites the floats from `first_column` on in the row of each of `keys`, which must be
+    /// unique and not empty. `values` has the same number of floats for each key. The optimizer
+    /// state is reset unless they cover it.
+    pub(crate) fn assign(&mut self, keys: Keys<'_>, first_column: usize, values: &[u8], lsn: Lsn) {
+        let width = values.len() / FLOAT_BYTES / keys.len();
+        let mut values = values.chunks_exact(width * FLOAT_BYTES);
+        let mut batch = [NONE; BATCH];
+        for keys in keys.chunks(BATCH) {
+            let rows = &mut batch[..keys.len()];
+            self.look_up(keys, rows, self.width());
+            let mut samples = self.presample(keys, rows);
+            self.prepare(keys, rows, &mut samples);
+            for (&row, values) in rows.iter().zip(&mut values) {
+                let (header, row) = self.arena.row_mut(row);
+                put_lsn(header, lsn);
+                self.optimizer.init_state(&mut row[self.dim..]);
+                row[first_column..]
+                    .iter_mut()
+                    .zip(floats(values))
+                    .for_each(|(old, new)| *old = new);
+            }
+        }
+    }
+
+    /// Returns the ascending keys and the floats of about `bytes` bytes of rows, and the cursor of
+    /// the next page. A page is a range of the hashes' low words, so cursors stay valid on another
+    /// replica and while the table grows.
+    pub(crate) fn scan(&self, cursor: u32, bytes: usize) -> (Vec<u64>, BytesMut, Option<u32>) {
+        let pages = self.snapshot_bytes().div_ceil(bytes as u64).max(1);
+        let range = cursor..=cursor.saturating_add((u64::from(u32::MAX) / pages) as u32);
+        let near = self.index.rows_near(range.clone()).map(|row| (self.arena.key(row), row));
+        let mut rows: Vec<(u64, u32)> =
+            near.filter(|&(key, _)| range.contains(&(hash(key, self.salt) as u32))).collect();
+        rows.sort_unstable();
+        let mut out = BytesMut::with_capacity(rows.len() * self.width() * FLOAT_BYTES);
+        rows.iter().for_each(|&(_, row)| put_floats(&mut out, self.arena.floats(row)));
+        (rows.into_iter().map(|(key, _)| key).collect(), out, range.end().checked_add(1))
+    }
+}
