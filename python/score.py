@@ -137,12 +137,16 @@ def pooled(f):
 
 
 def numbers(n):
-    x = [to_float(v) for v in column(n["column"])]
+    """Returns the inputs of one entry, with shape [rows, length]."""
+    length = n.get("length", 1)
+    rows = [[None] * length if v is None else v if "length" in n else [v] for v in column(n["column"])]
+    assert all(len(row) == length for row in rows), f"column {n['column']}: expected lists of {length} numbers"
+    x = [to_float(v) for row in rows for v in row]
     x = [
         n["default"] if v is None else ((np.sign(v) * np.log1p(abs(v)) if n["log"] else v) - n["mean"]) / n["std"]
         for v in x
     ]
-    return torch.tensor(x, dtype=torch.float64).float()
+    return torch.tensor(x, dtype=torch.float64).float().reshape(-1, length)
 
 
 def mlp(x):
@@ -156,7 +160,7 @@ def mlp(x):
 
 x, dense = (
     [pooled(f) for f in spec["features"]],
-    torch.stack([torch.zeros(len(table))] + [numbers(n) for n in spec["numbers"]], 1)[:, 1:],
+    torch.cat([torch.zeros(len(table), 0)] + [numbers(n) for n in spec["numbers"]], 1),
 )
 if spec["model"] == "lr":
     out = torch.cat([*x, dense * dense_weights.get("numbers", 1)], 1).sum(1) + dense_weights["bias"]

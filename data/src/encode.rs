@@ -167,10 +167,17 @@ impl<'a> Rows<'a> {
     fn numbers(&self, out: &mut Vec<f32>) -> Result<()> {
         let (start, width) = (out.len(), self.schema.numbers().len());
         out.resize(start + self.count() * width, 0.0);
+        let mut current = None;
         for (j, number) in self.schema.numbers().iter().enumerate() {
-            let column = self.column(&number.column)?;
+            // The elements of a list share one converted column.
+            let column: &Column = match (number.element, &mut current) {
+                (Some((1.., _)), Some(column)) => column,
+                (_, current) => current.insert(self.column(&number.column)?),
+            };
             for i in 0..self.count() {
-                let value = column.number(i).map_err(self.fault(i, &number.column))?;
+                let value =
+                    number.element.map_or_else(|| column.number(i), |at| column.element(i, at));
+                let value = value.map_err(self.fault(i, &number.column))?;
                 out[start + i * width + j] = match value {
                     None => number.default,
                     Some(x) => {
@@ -238,15 +245,6 @@ struct Bag<'a> {
 }
 
 impl Bag<'_> {
-    fn key(&self, values: &Column, i: usize) -> std::result::Result<Option<u64>, Fault> {
-        match self.hash {
-            Some(salt) => {
-                Ok(values.text(i, &mut itoa::Buffer::new())?.map(|value| salt.key(value)))
-            }
-            None => values.raw(i),
-        }
-    }
-
     /// Validates the weight of one key. An error names the weight column.
     fn weight(
         &self,
@@ -258,7 +256,7 @@ impl Bag<'_> {
     }
 
     fn one(&self, i: usize, out: &mut Keys) -> std::result::Result<(), Fault> {
-        if let Some(key) = self.key(&self.values, i)? {
+        if let Some(key) = self.values.key(i, self.hash)? {
             out.keys.push(key);
             if let Some(weights) = &self.weights {
                 out.weights.push(self.weight(weights.number(i))?);
@@ -284,7 +282,7 @@ impl Bag<'_> {
             if out.keys.len() == keys_max {
                 break;
             }
-            if let Some(key) = self.key(items, item)? {
+            if let Some(key) = items.key(item, self.hash)? {
                 out.keys.push(key);
                 if let Some((start, weights)) = weights {
                     out.weights.push(self.weight(weights.number(start + position))?);
@@ -328,7 +326,7 @@ fn same_count(keys: usize, weights: usize) -> std::result::Result<(), Fault> {
 }
 
 /// Converts to `f32`. Fails if the result is not finite.
-fn narrow(x: f64) -> std::result::Result<f32, Fault> {
+pub(crate) fn narrow(x: f64) -> std::result::Result<f32, Fault> {
     let narrow = x as f32;
     if narrow.is_finite() { Ok(narrow) } else { Err(format!("{x} is not a finite 32-bit float")) }
 }

@@ -31,6 +31,7 @@ mod error;
 pub mod generate;
 pub mod schema;
 mod source;
+mod vectors;
 
 pub use arrow_array::RecordBatch;
 pub use batches::{BatchOptions, Batches};
@@ -43,7 +44,9 @@ pub use schema::{
     LabelSpec, Number, NumberSpec, Pooling, Schema, Source, Spec, Transform,
 };
 pub use source::files::{Files, open};
+pub use source::safetensors::TensorFile;
 pub use source::task::{BatchReader, Chunk, Dataset, Part, Task};
+pub use vectors::{VectorFiles, VectorTarget, Vectors};
 
 /// Maximum number of rows in a [`Chunk`] from the built-in readers.
 const CHUNK_ROWS_MAX: usize = 1024;

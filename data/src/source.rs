@@ -5,4 +5,5 @@ pub(crate) mod files;
 pub(crate) mod libfm;
 pub(crate) mod lines;
 pub(crate) mod parquet;
+pub(crate) mod safetensors;
 pub(crate) mod task;

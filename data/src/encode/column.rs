@@ -10,6 +10,8 @@ use arrow_buffer::NullBuffer;
 use arrow_schema::DataType;
 use arrow_schema::TimeUnit::{Microsecond, Millisecond, Nanosecond, Second};
 
+use crate::Salt;
+
 /// Describes an invalid value. The caller adds the file, row and column.
 pub(crate) type Fault = String;
 
@@ -136,7 +138,7 @@ impl<'a> Column<'a> {
         matches!(self.values, Values::List { .. })
     }
 
-    fn is_null(&self, i: usize) -> bool {
+    pub(crate) fn is_null(&self, i: usize) -> bool {
         matches!(self.values, Values::AllNull) || self.nulls.is_some_and(|nulls| nulls.is_null(i))
     }
 
@@ -166,6 +168,32 @@ impl<'a> Column<'a> {
             Values::List { .. } => return Err(UNEXPECTED_LIST.into()),
             Values::AllNull => None,
         })
+    }
+
+    /// Returns the key of row `i`: its hash with `salt`, or without one the integer itself.
+    #[inline]
+    pub(crate) fn key(&self, i: usize, salt: Option<&Salt>) -> Result<Option<u64>, Fault> {
+        match salt {
+            Some(salt) => Ok(self.text(i, &mut itoa::Buffer::new())?.map(|value| salt.key(value))),
+            None => self.raw(i),
+        }
+    }
+
+    /// Returns element `index` of the list in row `i`, which must be null or have `length` elements.
+    pub(crate) fn element(
+        &self,
+        i: usize,
+        (index, length): (u32, u32),
+    ) -> Result<Option<f64>, Fault> {
+        if self.is_null(i) {
+            return Ok(None);
+        }
+        let expected = |found| format!("expected a list of {length} numbers, found {found}");
+        let (range, items) = self.list().ok_or_else(|| expected("a single value".into()))?;
+        match range(i) {
+            range if range.len() == length as usize => items.number(range.start + index as usize),
+            range => Err(expected(format!("{}; all lists must have the same length", range.len()))),
+        }
     }
 
     /// Returns row `i` as an unhashed key. Negative integers use two's complement.

@@ -1,5 +1,6 @@
 //! Maps columns to model inputs: the schema file ([`Spec`]) and its validated form ([`Schema`]).
 
+mod lengths;
 mod spec;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,6 +12,9 @@ pub use spec::{
 };
 
 use crate::{Error, Result, Salt};
+
+/// Maximum `length` of a number that is a list.
+const LENGTH_MAX: u32 = 16_384;
 
 /// A validated schema, with defaults applied and column ranges expanded.
 #[derive(Clone, Debug, PartialEq)]
@@ -77,6 +81,8 @@ pub struct Number {
     pub mean: f64,
     pub std: f64,
     pub default: f32,
+    /// For an element of a list, its index and the list's length.
+    pub element: Option<(u32, u32)>,
 }
 
 /// One column of the label matrix.
@@ -146,13 +152,27 @@ impl Schema {
                     number.columns.expand()?
                 )));
             }
-            numbers.extend(number.columns.expand()?.into_iter().map(|column| Number {
-                column,
-                transform: number.transform,
-                mean,
-                std,
-                default: number.default,
-            }));
+            for column in number.columns.expand()? {
+                let elements = match number.length {
+                    None => vec![None],
+                    Some(length @ 1..=LENGTH_MAX) => {
+                        (0..length).map(|index| Some((index, length))).collect()
+                    }
+                    Some(length) => {
+                        return Err(Error::schema(format!(
+                            "number {column:?}: length {length} must be between 1 and {LENGTH_MAX}"
+                        )));
+                    }
+                };
+                numbers.extend(elements.into_iter().map(|element| Number {
+                    column: column.clone(),
+                    transform: number.transform,
+                    mean,
+                    std,
+                    default: number.default,
+                    element,
+                }));
+            }
         }
         let labels = spec.labels.iter().map(label).collect::<Result<Vec<_>>>()?;
         unique("feature", features.iter().map(|feature| &feature.name))?;

@@ -175,6 +175,10 @@ pub struct NumberSpec {
     pub std: Option<f64>,
     /// The input for a missing value. It is neither transformed nor standardized. Default: 0.
     pub default: f32,
+    /// The length of each column's lists, whose elements become one input each. Default: the column
+    /// is not a list, unless [`crate::Schema::with_list_lengths`] finds one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub length: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -36,7 +36,7 @@ pub(crate) fn open(
     let names = if layout.text_columns.is_empty() { &header } else { &layout.text_columns };
     let mut builders: Vec<Option<usize>> = vec![None; names.len()];
     let mut fields = Vec::new();
-    for name in &layout.wanted {
+    for name in layout.select(names) {
         builders[column_index(name, names, &task.file)?] = Some(fields.len());
         fields.push(Field::new(name, DataType::Binary, false));
     }

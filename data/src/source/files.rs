@@ -28,13 +28,25 @@ const TASK_ROWS: (u64, u64) = (1024, 1 << 16);
 const TASK_BYTES: (u64, u64) = (64 << 10, 16 << 20);
 
 /// The parts of a schema that the readers need.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Layout {
     pub(crate) file: FileSpec,
     /// Column names for text files, if the schema lists them.
     pub(crate) text_columns: Vec<String>,
     /// The columns to read.
     pub(crate) wanted: BTreeSet<String>,
+    /// Whether to read every column of a Parquet or CSV file instead, in file order.
+    all_columns: bool,
+}
+
+impl Layout {
+    /// Returns the columns to read from a file that has the columns `present`.
+    pub(crate) fn select<'a>(&'a self, present: &'a [impl AsRef<str>]) -> Vec<&'a str> {
+        match self.all_columns {
+            true => present.iter().map(AsRef::as_ref).collect(),
+            false => self.wanted.iter().map(String::as_str).collect(),
+        }
+    }
 }
 
 /// Opens a dataset from files, directories and glob patterns (`train/*.parquet`).
@@ -44,9 +56,24 @@ pub(crate) struct Layout {
 /// # Errors
 /// Fails if a path matches no data, or if a file is compressed or has an unknown format.
 pub fn open<S: AsRef<str>>(paths: &[S], schema: &Schema) -> Result<Files> {
+    let layout = Layout {
+        file: schema.spec().file.clone(),
+        text_columns: schema.text_columns().to_vec(),
+        wanted: schema.columns().into_iter().map(String::from).collect(),
+        all_columns: false,
+    };
+    open_as(paths, layout)
+}
+
+/// Like [`open`], but without a schema.
+pub(crate) fn open_all_columns<S: AsRef<str>>(paths: &[S]) -> Result<Files> {
+    open_as(paths, Layout { all_columns: true, ..Layout::default() })
+}
+
+fn open_as<S: AsRef<str>>(paths: &[S], layout: Layout) -> Result<Files> {
     let mut files = BTreeSet::new();
     for path in paths {
-        files.extend(find(path.as_ref(), schema.spec().file.format)?);
+        files.extend(find(path.as_ref(), layout.file.format)?);
     }
     if files.is_empty() {
         return Err(Error::NoData {
@@ -57,11 +84,6 @@ pub fn open<S: AsRef<str>>(paths: &[S], schema: &Schema) -> Result<Files> {
     // Drop duplicates, such as a symlink `latest.csv` next to its target.
     let mut real = HashSet::new();
     files.retain(|file| real.insert(fs::canonicalize(file).unwrap_or_else(|_| file.into())));
-    let layout = Layout {
-        file: schema.spec().file.clone(),
-        text_columns: schema.text_columns().to_vec(),
-        wanted: schema.columns().into_iter().map(String::from).collect(),
-    };
     let files =
         Files { files: files.into_iter().collect(), layout: Arc::new(layout), task_max: None };
     files.files.iter().try_for_each(|file| files.format(file).map(drop))?;
@@ -73,6 +95,10 @@ impl Files {
     #[must_use]
     pub fn files(&self) -> &[String] {
         &self.files
+    }
+
+    pub(crate) fn parquet_files(&self) -> impl Iterator<Item = &String> {
+        self.files.iter().filter(|file| matches!(self.format(file), Ok(Format::Parquet)))
     }
 
     /// Limits each task to `rows_max` rows (Parquet) or `bytes_max` bytes (text).

@@ -42,7 +42,8 @@ pub(crate) fn open(task: &Task, layout: &Layout) -> Result<BatchReader> {
     let (file, metadata) = load(&task.file)?;
     let fields = metadata.parquet_schema().root_schema().get_fields();
     let present: Vec<&str> = fields.iter().map(|field| field.name()).collect();
-    let roots = layout.wanted.iter().map(|name| column_index(name, &present, &task.file));
+    let roots =
+        layout.select(&present).into_iter().map(|name| column_index(name, &present, &task.file));
     let roots = roots.collect::<Result<Vec<_>>>()?;
     let projection = ProjectionMask::roots(metadata.parquet_schema(), roots);
     let groups = metadata.metadata().row_groups();

@@ -9,6 +9,7 @@ mod malformed_input;
 mod parquet;
 mod samples;
 mod text;
+mod vectors;
 
 use std::path::PathBuf;
 use std::sync::Arc;

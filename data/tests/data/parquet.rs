@@ -16,7 +16,7 @@ use parquet::file::properties::WriterProperties;
 
 use crate::{TestDir, all, message, rows, schema};
 
-fn write(dir: &TestDir, columns: Vec<(&str, ArrayRef)>, group_rows: usize) -> String {
+pub(crate) fn write(dir: &TestDir, columns: Vec<(&str, ArrayRef)>, group_rows: usize) -> String {
     let columns = columns.into_iter().map(|(name, column)| (name, column, true));
     let batch = RecordBatch::try_from_iter_with_nullable(columns).expect("a batch");
     let file = File::create(dir.path("in.parquet")).expect("a file");
@@ -32,7 +32,7 @@ fn write(dir: &TestDir, columns: Vec<(&str, ArrayRef)>, group_rows: usize) -> St
     dir.name("in.parquet")
 }
 
-fn lists(rows: &[Option<&[i64]>]) -> ListArray {
+pub(crate) fn lists(rows: &[Option<&[i64]>]) -> ListArray {
     let mut lists = ListBuilder::new(Int64Builder::new());
     for row in rows {
         match row {

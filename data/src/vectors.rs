@@ -1,0 +1,277 @@
+//! Reads pre-trained vectors and their IDs from Parquet, CSV, TSV or safetensors files.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use arrow_array::{ArrayRef, BinaryArray};
+
+use crate::encode::column::{Column, Fault};
+use crate::encode::narrow;
+use crate::source::files;
+use crate::source::lines::Lines;
+use crate::{CHUNK_ROWS_MAX, Dataset as _, Error, Result, Salt, Task, TensorFile};
+
+/// Files with one ID and one vector per row. In a safetensors file, a tensor is a column.
+#[derive(Clone, Debug, Default)]
+pub struct VectorFiles {
+    /// Files, directories or patterns. A safetensors file must be named explicitly.
+    pub paths: Vec<String>,
+    /// The column of IDs. Default: the first of [`VectorTarget::id_columns`] that exists, or the
+    /// only column that is not a list.
+    pub id_column: Option<String>,
+    /// For a safetensors file, which cannot store strings: a text file with one ID per line.
+    pub id_file: Option<String>,
+    /// The columns that form the vector, in order. Default: the only list column, or else all
+    /// columns except the IDs.
+    pub columns: Vec<String>,
+}
+
+/// The table that the vectors are read for.
+#[derive(Clone, Debug, Default)]
+pub struct VectorTarget {
+    /// The salt that turns an ID into a key, or `None` if IDs are integer keys.
+    pub salt: Option<Salt>,
+    /// The strings that count as missing IDs.
+    pub missing: Vec<String>,
+    /// The usual names of the ID column, most specific first.
+    pub id_columns: Vec<String>,
+    /// The number of floats in a vector.
+    pub width: usize,
+}
+
+/// Consecutive rows of a file.
+#[derive(Debug)]
+pub struct Vectors<'a> {
+    /// The file's path.
+    pub file: &'a str,
+    /// The number of the first row, counted as in [`Error`].
+    pub first_row: u64,
+    /// The key of each row.
+    pub keys: Vec<u64>,
+    /// The vectors, row-major with shape `[keys.len(), width]`.
+    pub values: Vec<f32>,
+}
+
+/// A column's name and values.
+type Named<'a> = (&'a str, ArrayRef);
+
+impl VectorFiles {
+    /// Reads and validates all rows, and returns their number. Needs 8 bytes of memory per row.
+    /// `progress` receives the number of rows so far.
+    ///
+    /// # Errors
+    /// Fails if there are no rows, an ID is missing or repeated, or a vector has the wrong width or
+    /// a value that is missing or not finite. The error names the file and the row.
+    pub fn check(&self, target: &VectorTarget, mut progress: impl FnMut(u64)) -> Result<u64> {
+        let mut keys = Vec::new();
+        self.for_each(target, |rows| {
+            keys.extend(rows.keys);
+            progress(keys.len() as u64);
+            Ok::<_, Error>(())
+        })?;
+        if keys.is_empty() {
+            return Err(Error::NoData { path: self.paths.join(", "), reason: "no rows".into() });
+        }
+        keys.sort_unstable();
+        if let Some(repeated) = keys.windows(2).find(|pair| pair[0] == pair[1]) {
+            let mut first = HashMap::new();
+            self.for_each(target, |rows| {
+                let numbered = rows.keys.iter().zip(rows.first_row..);
+                for (key, row) in numbered.filter(|(key, _)| **key == repeated[0]) {
+                    if let Some((file, earlier)) = first.insert(*key, (rows.file.to_owned(), row)) {
+                        let reason = format!("duplicate ID, which is also in row {earlier} of {file}; keep one row per ID");
+                        return Err(Error::Row { file: rows.file.into(), row, reason });
+                    }
+                }
+                Ok(())
+            })?;
+        }
+        Ok(keys.len() as u64)
+    }
+
+    /// Passes all rows to `each`, about a thousand at a time.
+    ///
+    /// # Errors
+    /// Fails like [`VectorFiles::check`], but does not look for repeated IDs.
+    pub fn for_each<E: From<Error>>(
+        &self,
+        target: &VectorTarget,
+        mut each: impl FnMut(Vectors<'_>) -> std::result::Result<(), E>,
+    ) -> std::result::Result<(), E> {
+        let (tensors, tables): (Vec<_>, Vec<_>) =
+            self.paths.iter().partition(|path| path.ends_with(".safetensors"));
+        if let (Some(ids), false) = (&self.id_file, tensors.len() == 1 && tables.is_empty()) {
+            return Err(
+                Error::file(ids, "a file of IDs requires exactly one safetensors file").into()
+            );
+        }
+        for file in tensors {
+            self.read_tensors(file, target, &mut each)?;
+        }
+        if tables.is_empty() {
+            return Ok(());
+        }
+        let files = files::open_all_columns(&tables)?;
+        for file in files.files() {
+            for chunk in files.open(&Task::whole(file))? {
+                let chunk = chunk?;
+                let fields = chunk.batch.schema_ref().fields().iter();
+                let present: Vec<_> =
+                    fields.map(|it| (it.name().as_str(), it.data_type().is_nested())).collect();
+                let names: Vec<&str> = present.iter().map(|(name, _)| *name).collect();
+                let column = |name| {
+                    Ok((name, chunk.batch.column(files::column_index(name, &names, file)?).clone()))
+                };
+                let id = self.id_column(file, &present, target)?;
+                let columns = self
+                    .vector_columns(&present, id)
+                    .into_iter()
+                    .map(column)
+                    .collect::<Result<Vec<_>>>()?;
+                each(convert(file, chunk.first_row, &column(id)?, &columns, target)?)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn read_tensors<E: From<Error>>(
+        &self,
+        file: &str,
+        target: &VectorTarget,
+        each: &mut impl FnMut(Vectors<'_>) -> std::result::Result<(), E>,
+    ) -> std::result::Result<(), E> {
+        let tensors = TensorFile::open(file)?;
+        let present: Vec<_> =
+            tensors.shapes().map(|(name, shape)| (name, shape.len() > 1)).collect();
+        let mut lines =
+            self.id_file.as_ref().map(|ids| Lines::open(ids, 0, u64::MAX)).transpose()?;
+        let rows_of = |name| Ok::<_, Error>(tensors.shape(name)?.first().copied().unwrap_or(0));
+        let (id, rows) = match &self.id_file {
+            Some(ids) => {
+                let (mut lines, mut count) = (Lines::open(ids, 0, u64::MAX)?, 0);
+                while lines.next()?.is_some() {
+                    count += 1;
+                }
+                (ids.as_str(), count)
+            }
+            None => self.id_column(file, &present, target).and_then(|id| Ok((id, rows_of(id)?)))?,
+        };
+        let names = self.vector_columns(&present, id);
+        for &name in &names {
+            if rows_of(name)? != rows {
+                let reason = format!(
+                    "tensor {name:?} has {} rows, but {id:?} has {rows} IDs",
+                    rows_of(name)?
+                );
+                return Err(Error::file(file, reason).into());
+            }
+        }
+        for start in (0..rows).step_by(CHUNK_ROWS_MAX) {
+            let range = start..rows.min(start + CHUNK_ROWS_MAX as u64);
+            let column = |name| Ok((name, tensors.column(name, range.clone())?));
+            let ids = match &mut lines {
+                Some(lines) => {
+                    let ids = range.clone().map(|_| Ok(lines.next()?.map(<[u8]>::to_vec)));
+                    (id, Arc::new(ids.collect::<Result<BinaryArray>>()?) as ArrayRef)
+                }
+                None => column(id)?,
+            };
+            let columns = names.iter().copied().map(column).collect::<Result<Vec<_>>>()?;
+            each(convert(file, start + 1, &ids, &columns, target)?)?;
+        }
+        Ok(())
+    }
+
+    /// Chooses the ID column. `present` has each column's name, and whether it is a list.
+    fn id_column<'a>(
+        &'a self,
+        file: &str,
+        present: &[(&'a str, bool)],
+        target: &VectorTarget,
+    ) -> Result<&'a str> {
+        let scalars: Vec<&str> = present
+            .iter()
+            .filter(|(name, is_list)| !is_list && !is_index(name))
+            .map(|it| it.0)
+            .collect();
+        let usual =
+            target.id_columns.iter().find_map(|usual| scalars.iter().find(|name| *name == usual));
+        // The `keys` of an export are hashed already, so hashing them again must be a choice.
+        let only = scalars.first().filter(|&&name| scalars.len() == 1 && name != "keys");
+        self.id_column.as_deref().or_else(|| usual.or(only).copied()).ok_or_else(|| {
+            let names: Vec<&str> = present.iter().take(10).map(|it| it.0).collect();
+            let reason = format!(
+                "cannot tell which column has the IDs (columns: {}); pass --id-column, or --ids for \
+                 a safetensors file without IDs, or --keys for the table file of an export",
+                names.join(", ")
+            );
+            Error::file(file, reason)
+        })
+    }
+
+    fn vector_columns<'a>(&'a self, present: &[(&'a str, bool)], id: &str) -> Vec<&'a str> {
+        if !self.columns.is_empty() {
+            return self.columns.iter().map(String::as_str).collect();
+        }
+        let has_list = present.iter().any(|(_, is_list)| *is_list);
+        let others = present
+            .iter()
+            .filter(|(name, is_list)| *name != id && !is_index(name) && *is_list == has_list);
+        others.map(|(name, _)| *name).collect()
+    }
+}
+
+/// Returns true for the names under which pandas writes an unnamed index.
+fn is_index(column: &str) -> bool {
+    column.is_empty() || column.starts_with("__index_level_")
+}
+
+fn convert<'a>(
+    file: &'a str,
+    first_row: u64,
+    ids: &Named,
+    columns: &[Named],
+    target: &VectorTarget,
+) -> Result<Vectors<'a>> {
+    let unsupported =
+        |name: &str, reason| Error::Column { file: file.into(), column: name.into(), reason };
+    let id_values =
+        Column::new(&ids.1, &target.missing).map_err(|reason| unsupported(ids.0, reason))?;
+    let mut readers = Vec::new();
+    for (name, array) in columns {
+        readers.push((*name, Column::new(array, &[]).map_err(|reason| unsupported(name, reason))?));
+    }
+    let (mut keys, mut values) = (Vec::new(), Vec::new());
+    for (i, row) in (0..ids.1.len()).zip(first_row..) {
+        let fault = |column: &str, reason| Error::Value {
+            file: file.into(),
+            row,
+            column: column.into(),
+            reason,
+        };
+        let key = id_values.key(i, target.salt.as_ref());
+        let key = key.and_then(|key| key.ok_or_else(|| "the ID is missing; remove the row".into()));
+        keys.push(key.map_err(|reason| fault(ids.0, reason))?);
+        for (name, column) in &readers {
+            let (range, items) =
+                column.list().map_or((i..i + 1, column), |(range, items)| (range(i), items));
+            for item in range {
+                values.push(value(items, item).map_err(|reason| fault(name, reason))?);
+            }
+        }
+        let width = values.len() - i * target.width;
+        if width != target.width {
+            let reason = format!(
+                "the vector has {width} values, but the table takes {}; choose its columns with \
+                 --columns, or change `dim` in the schema",
+                target.width
+            );
+            return Err(Error::Row { file: file.into(), row, reason });
+        }
+    }
+    Ok(Vectors { file, first_row, keys, values })
+}
+
+fn value(column: &Column, i: usize) -> std::result::Result<f32, Fault> {
+    narrow(column.number(i)?.ok_or("a value is missing or NaN; replace it or remove the row")?)
+}
