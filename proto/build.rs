@@ -1,7 +1,7 @@
 //! Compiles the `.proto` files without an installed `protoc`.
 
 /// Messages that checkpoints store as JSON: variable definitions and snapshot metadata.
-const IN_CHECKPOINTS: [&str; 39] = [
+const IN_CHECKPOINTS: [&str; 42] = [
     "JobSpec",
     "Variable",
     "VariableSpec",
@@ -33,6 +33,9 @@ const IN_CHECKPOINTS: [&str; 39] = [
     "TaskQueuePlan",
     "TaskQueueHolder",
     "PositionRange",
+    "Validation",
+    "ValidationSchedule",
+    "BestCheckpoint",
     "ClockTable",
     "ClockUpdate",
     "ParticipantLeft",
@@ -99,6 +102,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         let rename = format!("#[serde(rename = \"{stored}\")]");
         builder = builder.field_attribute(format!(".downpour.v1.{field}"), rename);
     }
+    // Earlier versions can still read the checkpoints of jobs that do not validate.
+    let optional = "#[serde(skip_serializing_if = \"Option::is_none\")]";
+    builder = builder.field_attribute(".downpour.v1.TaskQueueRecord.validation", optional);
     builder.compile_fds(descriptors)?;
     Ok(())
 }

@@ -45,8 +45,7 @@ impl ScheduledCheckpoints {
             every_ms: every.as_millis() as u64,
             keep: KEPT,
             full_every: FULL_EVERY,
-            every_steps: 0,
-            by_operator: false,
+            ..v1::CheckpointSchedule::default()
         };
         let job = coordinators.job(&self.job).await?.job;
         coordinators.schedule_checkpoints(job, schedule).await.context("schedule checkpoints")

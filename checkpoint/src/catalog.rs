@@ -444,8 +444,8 @@ impl Catalog {
         }
     }
 
-    /// Determines which of a job's checkpoints to retain: the newest `count`, those in `used`, and
-    /// their bases. All others are surplus.
+    /// Determines which of a job's checkpoints to retain: the newest `count`, those in `used`, the
+    /// best one, and their bases. All others are surplus.
     ///
     /// # Errors
     /// Fails if the store cannot be read.
@@ -461,7 +461,8 @@ impl Catalog {
             .filter_map(|(name, manifest)| Some((name, manifest.ok()?)))
             .collect();
         let newest = complete.values().rev().take(count);
-        let used = used.iter().filter_map(|name| complete.get(name));
+        let best = complete.values().next_back().and_then(Manifest::best);
+        let used = used.iter().chain(&best).filter_map(|name| complete.get(name));
         let needed: BTreeSet<CheckpointName> = newest
             .chain(used)
             .flat_map(|manifest| manifest.chain.iter().chain([&manifest.checkpoint]))

@@ -125,6 +125,13 @@ struct ShardEntryJson {
 }
 
 impl Manifest {
+    /// Returns the checkpoint that had the best validation score when this one started.
+    #[must_use]
+    pub fn best(&self) -> Option<CheckpointName> {
+        let best = self.task_queue.as_ref()?.validation().best.as_ref()?;
+        CheckpointName::new(best.checkpoint.as_str()).ok()
+    }
+
     /// Serializes the manifest to its stored form.
     #[must_use]
     pub fn to_json(&self) -> Vec<u8> {

@@ -1,7 +1,9 @@
 //! A job and this process's session in it: variables, task leases, checkpoints and resume.
 
+mod best;
 mod cluster;
 mod describe;
+mod every;
 mod in_flight;
 mod model;
 mod resume;
@@ -28,12 +30,14 @@ use parking_lot::Mutex;
 use crate::batch::{Gather, Rows, lookup};
 use crate::spec::{Optimizers, Table, TableHandle};
 use crate::{Error, Result};
+use best::Sessions;
 pub use cluster::Cluster;
+pub use every::Every;
 pub(crate) use in_flight::{InFlight, InFlightGuard};
 pub use model::ModelSpec;
 pub use resume::Checkpoints;
 pub use tasks::StartPosition;
-pub(crate) use tasks::{NextTask, ReadOptions, Tasks};
+pub(crate) use tasks::{NextTask, ReadOptions, Tasks, ValidationPlan};
 
 /// A builder that joins a job, or creates it if it does not exist. Returned by [`Cluster::job`].
 #[must_use = "call `open`"]
@@ -207,6 +211,10 @@ impl JobBuilder {
                 }
                 (false, None) => {}
             }
+            if options.kind == SessionKind::Worker {
+                // The previous run may have been interrupted before it restored its best model.
+                best::restore_if_due(coordinators, &self.name, false).await?;
+            }
             let known = match coordinators.job(&self.name).await {
                 Ok(view) => Some(view.spec),
                 Err(downpour_client::Error::NotFound { .. }) if !self.must_exist => None,
@@ -234,7 +242,8 @@ impl JobBuilder {
         let session = self.cluster.block_on_interruptible(opening)?;
         let inner = Inner {
             cluster: self.cluster.clone(),
-            session,
+            sessions: Sessions::new(session),
+            session_options: self.session,
             checkpoints: self.checkpoints,
             model: Mutex::default(),
             temporary: OnceLock::new(),
@@ -278,7 +287,8 @@ pub struct Job {
 
 struct Inner {
     cluster: Cluster,
-    session: Session,
+    sessions: Sessions,
+    session_options: SessionOptions,
     checkpoints: Option<Checkpoints>,
     /// The stored model, as last seen.
     model: Mutex<model::Stored>,
@@ -303,11 +313,12 @@ impl Drop for Inner {
     /// Closes the session if [`Job::finish`] was not called, usually after an error, so that its
     /// tasks can be reassigned immediately.
     fn drop(&mut self) {
-        if self.session.ended().is_none() {
+        let session = self.sessions.current();
+        if session.ended().is_none() {
             // If this fails, the session expires because it is no longer renewed.
-            _ = self.cluster.block_on(async {
-                tokio::time::timeout(CLOSE_TIMEOUT, self.session.close()).await
-            });
+            _ = self
+                .cluster
+                .block_on(async { tokio::time::timeout(CLOSE_TIMEOUT, session.close()).await });
         }
     }
 }
@@ -559,21 +570,29 @@ impl Job {
     }
 
     pub(crate) fn session(&self) -> &Session {
-        &self.inner.session
+        self.inner.sessions.current()
     }
 
     /// Schedules periodic checkpoints, if configured. An identical existing schedule is left
     /// unchanged.
     pub(crate) fn schedule_checkpoints(&self) -> Result<()> {
-        let Some(Checkpoints { to, every, keep }) = &self.inner.checkpoints else { return Ok(()) };
-        let schedule = v1::CheckpointSchedule {
+        self.inner.checkpoints.as_ref().map_or(Ok(()), |checkpoints| self.set_schedule(checkpoints))
+    }
+
+    fn set_schedule(&self, Checkpoints { to, every, keep }: &Checkpoints) -> Result<()> {
+        let mut schedule = v1::CheckpointSchedule {
             uri: to.clone(),
-            every_ms: every.as_millis().clamp(1, u64::MAX.into()) as u64,
             keep: *keep,
             full_every: FULL_EVERY,
-            every_steps: 0,
-            by_operator: false,
+            ..v1::CheckpointSchedule::default()
         };
+        match *every {
+            Every::Steps(steps) => schedule.every_steps = steps.max(1),
+            Every::Epochs(epochs) => schedule.every_epochs = epochs.max(1),
+            Every::Time(time) => {
+                schedule.every_ms = time.as_millis().clamp(1, u64::MAX.into()) as u64;
+            }
+        }
         let (coordinators, job) = (self.cluster().coordinators(), self.session().job());
         Ok(self.cluster().block_on(coordinators.schedule_checkpoints(job, schedule))??)
     }

@@ -68,15 +68,18 @@ pub use downpour_core::model::optimizer::{LrDecay, OptimizerSpec, Scaling, Sched
 pub use downpour_core::model::row_format::RowFormat;
 pub use downpour_data::{Dataset, Encoded, FileSpec, Pooling, Schema};
 pub use error::{Error, NonFinite, Result};
-pub use job::{Checkpoints, Cluster, Job, JobBuilder, ModelSpec, StartPosition, variable_name};
+pub use job::{
+    Checkpoints, Cluster, Every, Job, JobBuilder, ModelSpec, StartPosition, variable_name,
+};
 pub use spec::{
     Adagrad, Adam, AdamW, Feature, Features, Ftrl, Layout, Momentum, Parquet, Paths, RmsProp,
     RowwiseAdagrad, Sgd, Source, Table, TableHandle,
 };
 pub use tokio_util::sync::CancellationToken;
 pub use train::{
-    DenseWeights, EvaluateBuilder, Evaluation, Every, GradientStats, OnNonFinite, Position,
-    Staleness, Step, Steps, TrainBuilder,
+    BestScore, DenseWeights, EvaluateBuilder, Evaluation, Event, GradientStats, Monitor,
+    OnNonFinite, Plateau, Position, Staleness, Step, Steps, TrainBuilder, Validation,
+    ValidationSummary,
 };
 
 // Bindings move these types between threads. PyO3 classes must also be `Sync`.

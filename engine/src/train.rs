@@ -3,13 +3,14 @@
 //! `reader` turns rows into batches on its own thread, `pipeline` pulls their parameters and pushes
 //! gradients on the network thread, and [`Steps::next`] hands each batch to the caller.
 
+mod early_stopping;
 mod evaluate;
-mod every;
 mod metrics_log;
 mod pipeline;
 mod progress;
 mod reader;
 mod step;
+mod validation;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,11 +22,11 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-use crate::job::{Job, ReadOptions, StartPosition, Tasks, TrainProgress};
+use crate::job::{Every, Job, ReadOptions, StartPosition, Tasks, TrainProgress};
 use crate::spec::{Features, Layout, Source};
 use crate::{Error, NonFinite, Result};
+pub use early_stopping::{BestScore, Monitor, Plateau, Validation};
 pub use evaluate::{EvaluateBuilder, Evaluation};
-pub use every::Every;
 use metrics_log::MetricsLogger;
 pub use metrics_log::{GradientStats, Staleness};
 use pipeline::{Blocker, Command, LoadedBatch, PushStats, TrainPipeline};
@@ -33,6 +34,8 @@ pub use progress::Position;
 use progress::Progress;
 use step::Context;
 pub use step::{DenseWeights, Step};
+use validation::Validator;
+pub use validation::{Event, ValidationSummary};
 
 /// A builder for a training loop, returned by [`Job::train`].
 #[must_use = "call `start`"]
@@ -46,6 +49,7 @@ pub struct TrainBuilder {
     out: Option<PathBuf>,
     log_every: Every,
     dynamic_sharding: bool,
+    validation: Option<Validation>,
 }
 
 /// The action to take when a loss or gradient is NaN or infinite. In both cases, the first 10 such
@@ -80,6 +84,7 @@ impl Job {
             out: None,
             log_every: Every::Steps(100),
             dynamic_sharding: false,
+            validation: None,
         }
     }
 }
@@ -171,6 +176,7 @@ impl TrainBuilder {
     /// differs from that of the job's other workers, or if an epoch would start after every
     /// learning rate has decayed to 0.
     pub fn start(self) -> Result<Steps> {
+        let validation = self.validation_plan()?;
         let joined = match &self.opened {
             Ok((_, dataset)) if self.dynamic_sharding => {
                 let (cluster, session) = (self.job.cluster(), self.job.session());
@@ -181,6 +187,7 @@ impl TrainBuilder {
                     &self.read_options,
                     dataset.as_ref(),
                     request_seq,
+                    validation,
                 );
                 let joined = cluster.block_on(joined)??;
                 self.job.schedule_checkpoints()?;
@@ -285,6 +292,8 @@ pub struct Steps {
     /// The job's tasks and their lease loop, if dynamic sharding is enabled.
     tasks: Option<(Arc<Tasks>, JoinHandle<Result<()>>)>,
     finished_by_us: bool,
+    /// Set if dynamic sharding is enabled.
+    validator: Option<Validator>,
     start_position: StartPosition,
     blocker: watch::Receiver<Blocker>,
     context: Arc<Context>,
@@ -310,6 +319,7 @@ impl Steps {
             in_order,
             on_nonfinite,
             out,
+            validation,
             ..
         } = builder;
         let (layout, dataset) = opened?;
@@ -329,6 +339,9 @@ impl Steps {
             skipped: Mutex::default(),
             in_flight: job.in_flight().clone(),
         });
+        let log = (out.as_deref(), start_position.clock > 0);
+        let validator = tasks.clone().map(|tasks| Validator::new(validation, tasks, log));
+        let validator = validator.transpose()?;
         let prepared = reader::start(dataset, layout, read_options, tasks.clone(), depth + 1)?;
         let (ready_send, ready) = mpsc::channel(depth);
         // Capacity for the end of every open step, plus one lookup. Lookups block, so there is at
@@ -372,6 +385,7 @@ impl Steps {
             position_rx,
             tasks,
             finished_by_us: false,
+            validator,
             blocker,
             context,
             depth,
@@ -382,17 +396,9 @@ impl Steps {
         })
     }
 
-    /// Waits for the next batch and its parameters. Returns `None` at the end of the data, or once
-    /// the token passed to [`Cluster::connect`](crate::Cluster::connect) has been canceled.
-    ///
-    /// # Errors
-    /// Fails if reading, pulling or an earlier push failed, or with [`Error::Usage`] if the
-    /// pipeline cannot continue until an open step is pushed or dropped.
-    #[allow(
-        clippy::should_implement_trait,
-        reason = "a fallible iterator that returns `Result<Option<_>>` for use with `?`"
-    )]
-    pub fn next(&mut self) -> Result<Option<Step>> {
+    /// Waits for the next step. Returns [`Event::Validate`] for any change of the job's validation
+    /// state.
+    fn wait_for_event(&mut self) -> Result<Option<Event>> {
         if self.open() >= self.depth {
             return Err(Error::usage(format!(
                 "{} steps are open and the pipeline depth is {}; push or drop a step before \
@@ -421,15 +427,24 @@ impl Steps {
         let (ready, stop, blocker) =
             (&mut self.ready, self.job.cluster().stop(), &mut self.blocker);
         let wait_start = Instant::now();
+        let (validator, mut validates) = (self.validator.as_ref(), false);
         let loaded = self.job.cluster().block_on(async {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => Ok(None),
                 loaded = ready.recv() => Ok(loaded),
+                () = validation::changed(validator) => {
+                    validates = true;
+                    Ok(None)
+                }
                 // The next step depends on an open one, so waiting would deadlock.
                 Ok(blocker) = blocker.wait_for(|blocker| *blocker != Blocker::None), if open => Err(open_step_error(*blocker)),
             }
         })??;
+        if validates {
+            self.waited += wait_start.elapsed();
+            return Ok(Some(Event::Validate));
+        }
         let ended = if loaded.is_none() { self.shut_down() } else { Ok(()) };
         self.waited += wait_start.elapsed();
         ended?;
@@ -442,8 +457,9 @@ impl Steps {
             self.context.metrics.lock().set_start_clock(loaded.clock);
         }
         self.context.metrics.lock().acknowledged(&loaded.finished);
+        self.context.metrics.lock().start_step(self.job.session(), loaded.prepared.epoch)?;
         self.clock += 1;
-        Ok(Some(Step::new(loaded, &self.caches, commands, self.context.clone())))
+        Ok(Some(Event::Step(Step::new(loaded, &self.caches, commands, self.context.clone()))))
     }
 
     /// Returns the number of steps that are neither pushed nor dropped.

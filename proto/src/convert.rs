@@ -3,6 +3,7 @@
 pub mod clock;
 mod task_queue;
 pub mod validate;
+mod validation;
 
 use std::collections::BTreeSet;
 
@@ -38,7 +39,7 @@ impl v1::CheckpointSchedule {
     /// Returns true if the schedule starts checkpoints. An operator's schedule may disable them.
     #[must_use]
     pub fn is_enabled(&self) -> bool {
-        self.every_ms > 0 || self.every_steps > 0
+        self.every_ms > 0 || self.every_steps > 0 || self.every_epochs > 0
     }
 }
 

@@ -8,6 +8,7 @@ mod job;
 mod node;
 mod overdue;
 mod shard;
+mod validation;
 mod worker;
 
 pub(crate) use cluster::Cluster;
@@ -15,6 +16,7 @@ pub(crate) use coordinator::Coordinator;
 pub(crate) use job::{DataProgress, Job, Variable};
 pub(crate) use node::{Load, Node};
 pub(crate) use shard::{Shard, Staleness};
+pub(crate) use validation::{Checkpoint, Validation};
 pub(crate) use worker::{LostPushes, Worker};
 
 /// Sums rates. Returns 0 for an empty iterator, where `sum` would return -0.

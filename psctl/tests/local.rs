@@ -28,6 +28,9 @@ const ALL_EVICTED: &str = "all evicted";
 fn stand_in() {
     let Ok(line) = std::env::var("STAND_IN_ARGS") else { return };
     let args: Vec<&str> = line.split_whitespace().collect();
+    if args.contains(&"--check-options") {
+        return;
+    }
     let value = |name: &str| {
         let at = args.iter().position(|arg| *arg == name)?;
         args.get(at + 1).copied()

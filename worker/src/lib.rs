@@ -71,11 +71,11 @@ mod train;
 
 pub use downpour_engine::metrics::{self, Report, Scores};
 pub use downpour_engine::{
-    self as engine, Adagrad, Adam, AdamW, Checkpoints, Dataset, Encoded, Error as EngineError,
-    Every, Features, FileSpec, Ftrl, Init, LrDecay, ModelSpec, Momentum, NonFinite, OnNonFinite,
-    OptimizerSpec, Parquet, Paths, Pooling, Position, RmsProp, RolledBack, RowFormat,
-    RowwiseAdagrad, Scaling, Schedule, Schema, Sgd, Source, Staleness, StartPosition, Table,
-    TableHandle, Transport,
+    self as engine, Adagrad, Adam, AdamW, BestScore, Checkpoints, Dataset, Encoded,
+    Error as EngineError, Event, Every, Features, FileSpec, Ftrl, Init, LrDecay, ModelSpec,
+    Momentum, Monitor, NonFinite, OnNonFinite, OptimizerSpec, Parquet, Paths, Plateau, Pooling,
+    Position, RmsProp, RolledBack, RowFormat, RowwiseAdagrad, Scaling, Schedule, Schema, Sgd,
+    Source, Staleness, StartPosition, Table, TableHandle, Transport, Validation, ValidationSummary,
 };
 pub use error::{Error, Result};
 pub use evaluate::EvaluateBuilder;

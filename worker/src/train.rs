@@ -5,8 +5,8 @@ use tch::Device;
 
 use crate::step::Context;
 use crate::{
-    Every, Features, Job, OnNonFinite, Position, Result, Source, Staleness, StartPosition, Step,
-    engine, handle_signals,
+    Event, Every, Features, Job, OnNonFinite, Position, Result, Source, Staleness, StartPosition,
+    Step, Validation, ValidationSummary, engine, handle_signals,
 };
 
 /// A builder for a training loop, returned by [`Job::train`].
@@ -53,6 +53,7 @@ forward!(TrainBuilder {
         fn out(dir: impl Into<PathBuf>);
         fn log_every(every: Every);
         fn dynamic_sharding();
+        fn validation(validation: Validation);
     }
 });
 
@@ -91,6 +92,7 @@ forward!(Steps {
         fn position() -> Position;
         fn finished_the_job() -> bool;
         fn waited() -> Duration;
+        fn validation_summary() -> ValidationSummary;
         fn staleness() -> Staleness;
     }
 });
@@ -111,6 +113,29 @@ impl Steps {
     )]
     pub fn next(&mut self) -> Result<Option<Step>> {
         self.inner.next()?.map(|step| Step::new(step, &self.context)).transpose()
+    }
+
+    /// Like [`Steps::next`], but also returns when this worker must validate the model. See
+    /// [`TrainBuilder::validation`].
+    ///
+    /// # Errors
+    /// Fails as [`Steps::next`] does, or if the best checkpoint cannot be restored.
+    pub fn next_event(&mut self) -> Result<Option<Event<Step>>> {
+        Ok(match self.inner.next_event()? {
+            Some(Event::Step(step)) => Some(Event::Step(Step::new(step, &self.context)?)),
+            Some(Event::Validate) => Some(Event::Validate),
+            None => None,
+        })
+    }
+
+    /// Answers [`Event::Validate`] with a [`Report`](crate::Report) or another map from names to
+    /// numbers. See [`downpour_engine::Steps::validated`].
+    ///
+    /// # Errors
+    /// Fails if no validation is due, if `metrics` lacks the monitored metric, or if the checkpoint
+    /// fails.
+    pub fn validated(&mut self, metrics: &impl serde::Serialize) -> Result<()> {
+        Ok(self.inner.validated(metrics)?)
     }
 
     /// Ends the loop, even if data remains, and returns the final position. Waits until all pushes

@@ -208,6 +208,7 @@ fn due(
     }
     let schedule = checkpoints.schedule.as_ref().filter(|schedule| schedule.is_enabled())?;
     let due = is_due(checkpoints, schedule, (now_ms, known.complete), clock)
+        || is_epoch_checkpoint_due(job, task_queue, schedule.every_epochs, now_ms)
         || is_final_checkpoint_due(job, task_queue, now_ms);
     let begin = Action::Start { incremental: schedule.full_every > 1 };
     (due && !job.view.variables.is_empty()).then_some(begin)
@@ -301,6 +302,15 @@ fn is_due(
 fn failed_recently(checkpoints: &v1::JobCheckpoints, now_ms: u64) -> bool {
     let failed_ms = checkpoints.failed.as_ref().map_or(0, |failed| failed.ended_ms);
     now_ms.abs_diff(failed_ms) < FAILURE_BACKOFF.as_millis() as u64
+}
+
+/// Returns true if a multiple of `every` epochs has ended since the last checkpoint started.
+fn is_epoch_checkpoint_due(job: &Job, queue: Option<&TaskQueue>, every: u64, now_ms: u64) -> bool {
+    let saved = job.checkpoints.complete.as_ref().map_or(0, |complete| complete.tasks_done);
+    queue.is_some_and(|queue| {
+        let tasks = every.saturating_mul(queue.plan().tasks.into());
+        queue.totals().tasks.checked_div(tasks) > saved.checked_div(tasks)
+    }) && !failed_recently(&job.checkpoints, now_ms)
 }
 
 /// Returns true if training has finished, the last checkpoint misses some of it, and no worker is
@@ -571,6 +581,7 @@ pub async fn restore(
         replace,
         replicas,
         if_version,
+        keep_task_queue,
     } = request;
     let named =
         |name: String| CheckpointName::new(name).map_err(|bad| Failure::Invalid(bad.to_string()));
@@ -619,6 +630,14 @@ pub async fn restore(
         spec.replicas = replicas;
         spec.min_in_sync = spec.min_in_sync.min(replicas);
     }
+    let task_queue = if keep_task_queue {
+        let cluster = handle.read().await?;
+        let replaced = cluster.jobs.values().find(|job| job.view.spec.name == spec.name);
+        let task_queue = replaced.and_then(|job| cluster.task_queues.get(&job.view.job));
+        task_queue.map(|task_queue| task_queue.with_best_restored())
+    } else {
+        manifest.task_queue.clone()
+    };
     let checkpoint_spec = v1::RestoreSpec {
         uri,
         job,
@@ -634,7 +653,7 @@ pub async fn restore(
         request: Some(checkpoint_spec),
         replace,
         if_version,
-        task_queue: manifest.task_queue.as_ref().map(Into::into),
+        task_queue: task_queue.as_ref().map(Into::into),
         consistency: Some((&manifest.consistency).into()),
     };
     Ok((command, manifest.checkpoint.clone()))

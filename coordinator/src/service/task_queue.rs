@@ -76,7 +76,7 @@ enum Update {
     /// The request would change the task queue, or the session is closed, which applying the
     /// command reports.
     Commit,
-    /// All tasks are done, or the worker refers to another generation of the task queue.
+    /// All tasks are done, or the worker refers to another generation or validation phase.
     Respond,
 }
 
@@ -101,6 +101,9 @@ impl TaskRequest {
                 Update::Commit
             }
             Some(task_queue) if task_queue.is_finished() => Update::Respond,
+            Some(task_queue) if task_queue.validation().phase != self.advance.validation.phase => {
+                Update::Respond
+            }
             Some(_) => Update::None,
         }
     }

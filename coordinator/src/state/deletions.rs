@@ -92,7 +92,7 @@ impl Deletions {
 
 impl Cluster {
     /// Returns the checkpoints that must be kept: those that shards load from or would be rolled
-    /// back to, the bases of open checkpoints, and pinned checkpoints.
+    /// back to, the bases of open checkpoints, best checkpoints and pinned checkpoints.
     #[must_use]
     pub fn checkpoints_in_use(&self) -> BTreeSet<CheckpointRef> {
         let used = self.jobs.values().flat_map(|job| {
@@ -108,6 +108,8 @@ impl Cluster {
             });
             restored_from.chain(rollbacks).chain(bases).chain(job.newest_checkpoint())
         });
+        let best = self.task_queues.values().filter_map(|one| one.validation().best.as_ref());
+        let used = used.chain(best.map(|best| (&*best.uri, &*best.job, &*best.checkpoint)));
         let used = used.map(|(uri, job, checkpoint)| CheckpointRef::new(uri, job, checkpoint));
         used.chain(self.deletions.pins.iter().map(|(checkpoint_ref, _)| checkpoint_ref.clone()))
             .collect()

@@ -82,7 +82,7 @@ impl State {
                 .cluster
                 .task_queues
                 .values()
-                .map(|one| task_queue_bytes(one.plan()))
+                .map(|one| task_queue_bytes(one.plan()) + one.validation().text_bytes())
                 .sum::<usize>()
     }
 

@@ -14,6 +14,7 @@
 mod order;
 #[cfg(test)]
 mod tests;
+mod validation;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,6 +22,10 @@ use crate::id::SessionId;
 use crate::model::spec::{InvalidSpec, check_range};
 
 pub use order::TaskOrder;
+pub use validation::{
+    BestCheckpoint, STATE_BYTES_MAX, Validation, ValidationRequest, ValidationResult,
+    ValidationSchedule,
+};
 
 /// Maximum number of tasks in a dataset.
 pub const TASKS_MAX: u32 = 1 << 24;
@@ -66,6 +71,8 @@ pub struct WorkerLeases {
     pub ahead: BTreeSet<u32>,
     /// The number of tasks that the session has completed, over all epochs.
     pub done: u64,
+    /// Set if the session can validate the model.
+    pub validates: Option<ValidationSchedule>,
 }
 
 impl WorkerLeases {
@@ -102,6 +109,7 @@ pub struct TaskQueue {
     totals: Totals,
     /// The session that completed the last task of the last epoch.
     finished_by: Option<SessionId>,
+    validation: Validation,
 }
 
 /// The fields of a task queue, for serialization. [`TaskQueue::from_parts`] validates them.
@@ -116,6 +124,7 @@ pub struct TaskQueueParts {
     pub workers: BTreeMap<SessionId, WorkerLeases>,
     pub totals: Totals,
     pub finished_by: Option<SessionId>,
+    pub validation: Validation,
 }
 
 /// A worker's progress report and request for tasks. `turn` increases with each request, so
@@ -138,6 +147,8 @@ pub struct Advance {
     pub step_us: u64,
     /// Whether the worker returns all its tasks and wants no more.
     pub leave: bool,
+    /// The worker's part in validating the model.
+    pub validation: ValidationRequest,
 }
 
 /// A completed task.
@@ -204,6 +215,7 @@ impl TaskQueue {
             workers: BTreeMap::new(),
             totals: Totals::default(),
             finished_by: None,
+            validation: Validation::default(),
         }
     }
 
@@ -232,10 +244,15 @@ impl TaskQueue {
         self.epoch
     }
 
-    /// Returns true if every task of every epoch is done.
+    /// Returns true if training has ended, including its last validation.
     #[must_use]
     pub fn is_finished(&self) -> bool {
-        self.epoch >= self.plan.epochs
+        self.is_exhausted() && !self.validation.is_held()
+    }
+
+    /// Returns true if every task of every epoch is done, or training was stopped early.
+    fn is_exhausted(&self) -> bool {
+        self.epoch >= self.plan.epochs || self.validation.stopped
     }
 
     /// Returns the totals over all epochs.
@@ -259,7 +276,7 @@ impl TaskQueue {
     /// Returns the numbers of leased and of pending tasks in the current epoch.
     #[must_use]
     pub fn leased_and_pending(&self) -> (u32, u32) {
-        if self.is_finished() {
+        if self.is_exhausted() {
             return (0, 0);
         }
         let leased: usize = self.workers.values().map(WorkerLeases::leased).sum();
@@ -279,11 +296,12 @@ impl TaskQueue {
         self.totals.tasks == 0 && self.workers.values().all(|leases| leases.leased() == 0)
     }
 
-    /// Raises the number of epochs. A smaller number has no effect.
+    /// Raises the number of epochs. A smaller number has no effect, and an early stop remains.
     pub fn extend(&mut self, epochs: u64) {
         if epochs > self.plan.epochs {
             self.plan.epochs = epochs;
             self.finished_by = None;
+            self.validation.restore_due &= self.validation.stopped;
         }
     }
 
@@ -295,6 +313,7 @@ impl TaskQueue {
             return;
         }
         (leases.turn, leases.step_us) = (request.turn, request.step_us);
+        leases.validates = request.validation.schedule.filter(|_| !request.leave);
         // A report for an earlier epoch is a duplicate, because an epoch ends only when all its
         // tasks are done.
         if request.epoch == self.epoch {
@@ -316,11 +335,13 @@ impl TaskQueue {
             self.returned.append(&mut leases.started);
             self.returned.append(&mut leases.ahead);
         }
-        if !self.is_finished() && self.leased_and_pending() == (0, 0) {
+        if !self.is_exhausted() && self.leased_and_pending() == (0, 0) {
             (self.epoch, self.next) = (self.epoch + 1, 0);
-            self.finished_by = self.is_finished().then_some(session);
+            self.finished_by = self.is_exhausted().then_some(session);
+            self.hold_after_epoch();
         }
-        if !request.leave && !self.is_finished() {
+        self.advance_validation(session, request);
+        if !request.leave && !self.is_exhausted() {
             self.grant(session, request.started.min(LEASED_MAX), request.ahead.min(LEASED_MAX));
         }
     }
@@ -338,7 +359,9 @@ impl TaskQueue {
         // Leaving counts even without tasks: it must prevent the session's delayed requests from
         // leasing any.
         let leaves = request.leave && request.turn > now.turn;
-        !same || leases_after.done != now.done || after.epoch != self.epoch || leaves
+        let validates =
+            after.validation != self.validation || leases_after.validates != now.validates;
+        !same || leases_after.done != now.done || after.epoch != self.epoch || leaves || validates
     }
 
     fn grant(&mut self, session: SessionId, started: u32, ahead: u32) {
@@ -403,6 +426,7 @@ impl TaskQueue {
 
     /// Releases the tasks of a session that has ended, so that others can lease them.
     pub fn release(&mut self, session: SessionId) {
+        self.validation.forget(session);
         if let Some(mut leases) = self.workers.remove(&session) {
             self.returned.append(&mut leases.started);
             self.returned.append(&mut leases.ahead);
@@ -422,9 +446,28 @@ impl TaskQueue {
     /// Returns the queue's fields for serialization.
     #[must_use]
     pub fn to_parts(&self) -> TaskQueueParts {
-        let TaskQueue { plan, generation, epoch, next, returned, workers, totals, finished_by } =
-            self.clone();
-        TaskQueueParts { plan, generation, epoch, next, returned, workers, totals, finished_by }
+        let TaskQueue {
+            plan,
+            generation,
+            epoch,
+            next,
+            returned,
+            workers,
+            totals,
+            finished_by,
+            validation,
+        } = self.clone();
+        TaskQueueParts {
+            plan,
+            generation,
+            epoch,
+            next,
+            returned,
+            workers,
+            totals,
+            finished_by,
+            validation,
+        }
     }
 
     /// Rebuilds a queue from its serialized fields.
@@ -441,6 +484,7 @@ impl TaskQueue {
             workers,
             totals,
             finished_by,
+            validation,
         } = parts;
         plan.validate()?;
         check_range("epoch", epoch, 0, plan.epochs)?;
@@ -458,6 +502,16 @@ impl TaskQueue {
             return Err(InvalidSpec::new("returned", problem));
         }
         check_range("returned", count as u64, 0, OUTSTANDING_MAX as u64)?;
-        Ok(TaskQueue { plan, generation, epoch, next, returned, workers, totals, finished_by })
+        Ok(TaskQueue {
+            plan,
+            generation,
+            epoch,
+            next,
+            returned,
+            workers,
+            totals,
+            finished_by,
+            validation,
+        })
     }
 }

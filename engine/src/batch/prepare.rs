@@ -20,6 +20,8 @@ pub(crate) struct LastRow {
 pub(crate) struct PreparedBatch {
     pub(crate) layout: Arc<Layout>,
     pub(crate) encoded: Encoded,
+    /// The epoch that the rows belong to, counted from 0.
+    pub(crate) epoch: u64,
     /// The tasks that have no rows after this batch.
     pub(crate) last_rows: Vec<LastRow>,
     /// The unique keys of each table in the layout.
@@ -47,6 +49,6 @@ impl PreparedBatch {
                 JaggedIndices::new(feature.pooling, positions, &keys.offsets, &keys.weights)
             })
             .collect();
-        Self { layout: layout.clone(), encoded, last_rows, keys, bags }
+        Self { layout: layout.clone(), encoded, epoch: 0, last_rows, keys, bags }
     }
 }

@@ -8,14 +8,17 @@ use downpour_core::id::{JobId, SessionId};
 use downpour_proto::v1;
 use tokio::time::sleep;
 
+use super::Every;
+
 /// The checkpoint location, schedule and retention of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checkpoints {
     /// The checkpoint location: `file:///dir` or `s3://bucket/prefix`. Servers and coordinators
     /// must be able to access it.
     pub to: String,
-    /// Interval between the starts of consecutive checkpoints.
-    pub every: Duration,
+    /// Interval between the starts of consecutive checkpoints. Steps are those of the fastest
+    /// worker, which the servers report every two seconds.
+    pub every: Every,
     /// Number of most recent checkpoints to keep. 0 keeps all.
     pub keep: u32,
 }
@@ -73,11 +76,11 @@ fn is_lost(status: &v1::JobStatus) -> bool {
     !shards.is_empty() && shards.iter().all(|route| route.lost)
 }
 
-fn version(status: &v1::JobStatus) -> u64 {
+pub(super) fn version(status: &v1::JobStatus) -> u64 {
     status.view.as_ref().map_or(0, |view| view.version)
 }
 
-fn id(status: &v1::JobStatus) -> JobId {
+pub(super) fn id(status: &v1::JobStatus) -> JobId {
     JobId(status.view.as_ref().map_or(0, |view| view.job))
 }
 
@@ -347,7 +350,20 @@ pub(crate) async fn save(
     job: JobId,
     uri: &str,
 ) -> Result<String, Error> {
-    let ended = coordinators.take_checkpoint(job, uri, true, SAVE_TIMEOUT).await?;
+    completed(coordinators.take_checkpoint(job, uri, true, SAVE_TIMEOUT).await?)
+}
+
+/// Like [`save`], but fails with a conflict if another checkpoint is in progress.
+pub(super) async fn save_once(
+    coordinators: &Coordinators,
+    job: JobId,
+    uri: &str,
+) -> Result<(), Error> {
+    let name = coordinators.create_checkpoint(job, uri, true).await?.checkpoint;
+    completed(coordinators.wait_for_checkpoint(job, &name, SAVE_TIMEOUT, |_| ()).await?).map(drop)
+}
+
+fn completed(ended: v1::EndedCheckpoint) -> Result<String, Error> {
     if ended.error.is_empty() {
         return Ok(ended.checkpoint);
     }
@@ -356,7 +372,7 @@ pub(crate) async fn save(
 }
 
 /// Returns the names of the job's worker sessions.
-fn workers(job: &v1::JobStatus) -> impl Iterator<Item = &str> {
+pub(super) fn workers(job: &v1::JobStatus) -> impl Iterator<Item = &str> {
     let worker = v1::SessionKind::Worker;
     job.sessions.iter().filter(move |one| one.kind() == worker).map(|one| one.name.as_str())
 }

@@ -9,6 +9,7 @@
 //! ones it has taken are trained and recorded before the session reaches the barrier. The rows then
 //! contain nothing else (8.8).
 
+mod hold;
 mod leases;
 
 use std::collections::HashSet;
@@ -27,6 +28,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{resume, with_session_error};
 use crate::{Error, Result};
+use hold::Hold;
+pub(crate) use hold::ValidationPlan;
 use leases::{Grant, TaskLeases};
 
 /// Interval for reporting completed tasks when no other request is due.
@@ -68,8 +71,8 @@ pub struct StartPosition {
     pub clock: u64,
     /// The name and URI of the checkpoint that the job was restored from, if any.
     pub checkpoint: Option<(String, String)>,
-    /// True if all tasks of all epochs are complete. Increasing the number of epochs continues the
-    /// training.
+    /// True if all tasks of all epochs are complete, in which case increasing the number of epochs
+    /// continues the training, or if the job was stopped early.
     pub done: bool,
 }
 
@@ -83,10 +86,13 @@ pub(crate) struct Tasks {
     wake_lease_loop: Notify,
     /// Notified when a response arrives.
     response_received: Notify,
+    /// Wakes the caller of the training loop.
+    wake_caller: Notify,
 }
 
 struct State {
     leases: TaskLeases,
+    hold: Hold,
     /// True if no more tasks are wanted or available.
     closed: bool,
     /// True while no new task may be taken, so that a checkpoint barrier contains only complete
@@ -116,6 +122,7 @@ impl Tasks {
         read_options: &ReadOptions,
         dataset: &dyn Dataset,
         request_seq: &Arc<AtomicU64>,
+        validation: Option<ValidationPlan>,
     ) -> Result<(Arc<Self>, StartPosition)> {
         let name = session.state().view.spec.name.clone();
         let status = resume::status(coordinators, &name).await?;
@@ -146,6 +153,7 @@ impl Tasks {
         };
         let state = State {
             leases,
+            hold: Hold::new(validation, session.id().0, &view),
             closed: false,
             suspended: true,
             step_us: 0,
@@ -158,6 +166,7 @@ impl Tasks {
             granted: Condvar::new(),
             wake_lease_loop: Notify::new(),
             response_received: Notify::new(),
+            wake_caller: Notify::new(),
         };
         Ok((Arc::new(tasks), start))
     }
@@ -342,10 +351,11 @@ impl Tasks {
             return Pause::Leave;
         }
         Pause::Until(match () {
+            () if state.hold.is_parked() || state.hold.has_news() => Duration::ZERO,
             () if leases.is_reader_waiting() && !state.suspended => Duration::ZERO,
             // Report immediately, because other workers are already waiting at the barrier.
             () if leases.has_unreported() && state.suspended => Duration::ZERO,
-            () if leases.is_running_low() => REQUEST_INTERVAL,
+            () if leases.is_running_low() || state.hold.is_unpredictable() => REQUEST_INTERVAL,
             () if leases.has_unreported() => REPORT_INTERVAL,
             () => POLL_INTERVAL,
         })
@@ -353,8 +363,11 @@ impl Tasks {
 
     fn request(&self, leave: bool) -> (v1::AdvanceTaskQueueRequest, bool) {
         let mut state = self.state();
-        let (idle, step_us) = (state.leases.is_idle(), state.step_us);
-        (state.leases.request(step_us, leave), idle)
+        let parked = state.hold.is_parked() && !state.leases.has_unreported();
+        let (idle, step_us) = (state.leases.is_idle() || parked, state.step_us);
+        let mut request = state.leases.request(step_us, leave);
+        request.validation = Some(state.hold.request());
+        (request, idle)
     }
 
     fn apply_response(&self, response: &v1::AdvanceTaskQueueResponse) -> Result<()> {
@@ -363,18 +376,22 @@ impl Tasks {
             (state.finished_by, state.samples) = (view.finished_by, view.samples);
         }
         let applied = state.leases.apply_response(response);
+        if let (Ok(()), Some(view)) = (applied, &response.task_queue) {
+            state.hold.apply_response(view);
+        }
         drop(state);
+        self.wake_caller.notify_one();
         self.response_received.notify_one();
         self.granted.notify_all();
         applied.map_err(|_| Error::JobRolledBack)
     }
 
     /// Returns when the current request should be abandoned: on close, which must not wait for a
-    /// leader, or when an idle worker has completed tasks that others may be waiting for.
+    /// leader, or when an idle worker has something to report that others may be waiting for.
     async fn interrupted(&self, idle: bool) {
         let keep_waiting = || {
             let state = self.state();
-            !(state.closed || idle && state.leases.has_unreported())
+            !(state.closed || idle && (state.leases.has_unreported() || state.hold.has_news()))
         };
         while keep_waiting() {
             self.wake_lease_loop.notified().await;

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use downpour_client::{Progress, Session};
 use serde::Serialize;
 
-use super::Every;
 use super::pipeline::PushStats;
+use crate::job::Every;
 use crate::metrics::Mean;
 use crate::spec::Optimizers;
 use crate::{Error, NonFinite, Result};
@@ -101,6 +101,8 @@ struct MetricsLine {
 pub(crate) struct MetricsLogger {
     file: Option<(PathBuf, File)>,
     every: Every,
+    /// The epoch of the latest step, counted from 0.
+    epoch: u64,
     optimizers: Optimizers,
     started: Instant,
     window: Window,
@@ -225,6 +227,7 @@ impl MetricsLogger {
         Self {
             file: None,
             every: Every::Steps(u64::MAX),
+            epoch: 0,
             optimizers: Optimizers::default(),
             started: Instant::now(),
             window: Window::new(0),
@@ -303,6 +306,17 @@ impl MetricsLogger {
         self.window.skipped += 1;
         self.skipped_in_a_row += 1;
         self.skipped_in_a_row
+    }
+
+    /// Writes a line if the next step, which belongs to `epoch`, starts a new interval of epochs.
+    pub(crate) fn start_step(&mut self, session: &Session, epoch: u64) -> Result<()> {
+        let before = std::mem::replace(&mut self.epoch, epoch);
+        match self.every {
+            Every::Epochs(every) if epoch.checked_div(every) > before.checked_div(every) => {
+                self.write_due(session, true)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Writes a line if one is due, or if `last` is set and steps are pending. Also reports

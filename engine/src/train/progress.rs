@@ -86,6 +86,10 @@ impl Progress {
         while let Some(batch) = self.ahead.remove(&self.clock()) {
             self.position.batches += 1;
             self.position.samples += batch.samples;
+            // A validation that is due must be requested before the last task ends the job.
+            if let Some(tasks) = &self.tasks {
+                tasks.set_completed(self.position.batches);
+            }
             self.finish_tasks(&batch.last_rows);
             if let Some(rest) = self.after.remove(&self.clock()) {
                 self.finish_tasks(&rest);

@@ -101,7 +101,7 @@ impl Reader {
             let task = |position| tasks[order.task(position) as usize].clone();
             let ordered: Vec<Task> = (0..tasks.len() as u32).map(task).collect();
             for encoded in self.batches(epoch, ordered) {
-                self.batch(encoded?, Vec::new())?;
+                self.batch(epoch, encoded?, Vec::new())?;
             }
         }
         Ok(())
@@ -137,7 +137,11 @@ impl Reader {
                         rest.extend(last_rows);
                     } else {
                         let last_rows = last_rows.collect();
-                        self.batch(encoded, last_rows)?;
+                        // If the receiver is gone, the next send fails as well.
+                        if !shared.admit_batch(|| _ = self.send(ReaderEvent::Pause(Vec::new()))) {
+                            return Ok(());
+                        }
+                        self.batch(epoch, encoded, last_rows)?;
                     }
                 }
                 self.send(ReaderEvent::Pause(rest))?;
@@ -163,13 +167,15 @@ impl Reader {
 
     fn batch(
         &self,
+        epoch: u64,
         encoded: Encoded,
         last_rows: Vec<LastRow>,
     ) -> std::result::Result<(), ReaderExit> {
         if encoded.rows() == 0 {
             return Ok(());
         }
-        self.send(ReaderEvent::Batch(PreparedBatch::new(&self.layout, encoded, last_rows)))
+        let batch = PreparedBatch::new(&self.layout, encoded, last_rows);
+        self.send(ReaderEvent::Batch(PreparedBatch { epoch, ..batch }))
     }
 
     fn send(&self, read: ReaderEvent) -> std::result::Result<(), ReaderExit> {

@@ -7,7 +7,7 @@ use downpour_core::protocol::task_queue::{
     TaskQueueParts, Totals, WorkerLeases,
 };
 
-use super::required;
+use super::{required, validation};
 use crate::{Invalid, v1};
 
 /// Maximum long-poll time that a worker may request, in milliseconds.
@@ -52,6 +52,7 @@ impl TryFrom<v1::AdvanceTaskQueueRequest> for Advance {
             ahead: request.ahead,
             step_us: request.step_us,
             leave: request.leave,
+            validation: request.validation.unwrap_or_default().try_into()?,
         })
     }
 }
@@ -71,6 +72,7 @@ impl From<&TaskQueue> for v1::TaskQueueView {
             samples,
             clock,
             finished_by: task_queue.finished_by().map_or(0, |session| session.0),
+            validation: validation::to_wire(task_queue.validation()),
         }
     }
 }
@@ -86,6 +88,7 @@ impl From<&TaskQueue> for v1::TaskQueueRecord {
             workers,
             totals,
             finished_by,
+            validation,
         } = task_queue.to_parts();
         let holder = |(session, holder): (SessionId, WorkerLeases)| v1::TaskQueueHolder {
             session: session.0,
@@ -94,6 +97,7 @@ impl From<&TaskQueue> for v1::TaskQueueRecord {
             started: ranges(&holder.started),
             ahead: ranges(&holder.ahead),
             done: holder.done,
+            validates: holder.validates.map(Into::into),
         };
         v1::TaskQueueRecord {
             plan: Some((&plan).into()),
@@ -106,6 +110,7 @@ impl From<&TaskQueue> for v1::TaskQueueRecord {
             samples: totals.samples,
             clock: totals.clock,
             finished_by: finished_by.map_or(0, |session| session.0),
+            validation: validation::to_wire(&validation),
         }
     }
 }
@@ -116,10 +121,18 @@ impl TryFrom<v1::TaskQueueRecord> for TaskQueue {
     fn try_from(record: v1::TaskQueueRecord) -> Result<Self, Invalid> {
         let mut holders = BTreeMap::new();
         for holder in record.holders {
-            let v1::TaskQueueHolder { session, sequence: turn, step_us, started, ahead, done } =
-                holder;
+            let v1::TaskQueueHolder {
+                session,
+                sequence: turn,
+                step_us,
+                started,
+                ahead,
+                done,
+                validates,
+            } = holder;
             let (started, ahead) = (positions("started", started)?, positions("ahead", ahead)?);
-            let holder = WorkerLeases { turn, step_us, started, ahead, done };
+            let validates = validates.map(Into::into);
+            let holder = WorkerLeases { turn, step_us, started, ahead, done, validates };
             if holders.insert(SessionId(session), holder).is_some() {
                 return Err(Invalid::new("holders", format!("lists session {session} twice")));
             }
@@ -135,6 +148,7 @@ impl TryFrom<v1::TaskQueueRecord> for TaskQueue {
             workers: holders,
             totals,
             finished_by: Some(record.finished_by).filter(|&session| session > 0).map(SessionId),
+            validation: record.validation.unwrap_or_default().try_into()?,
         })?)
     }
 }

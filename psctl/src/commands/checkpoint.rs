@@ -1,6 +1,6 @@
 //! `psctl checkpoint`
 
-use anyhow::anyhow;
+use anyhow::{anyhow, bail};
 use downpour_checkpoint::catalog::{Catalog, Latest};
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
@@ -60,7 +60,8 @@ struct CheckpointSelector {
     from: String,
     /// Name of the job that the checkpoint belongs to
     job: String,
-    /// Checkpoint name [default: the latest complete checkpoint]
+    /// Checkpoint name, or `best` for the one with the best validation score [default: the latest
+    /// complete checkpoint]
     #[arg(long, value_name = "NAME")]
     checkpoint: Option<String>,
 }
@@ -81,6 +82,11 @@ pub(super) async fn find(
     let catalog = open(uri)?;
     let named = |manifest| Latest { manifest, damaged: Vec::new() };
     let found = match name {
+        Some("best") => match catalog.latest(job).await.map(|latest| latest.manifest.best()) {
+            Ok(Some(best)) => catalog.manifest(job, &best).await.map(named),
+            Ok(None) => bail!("job {job:?} has no best checkpoint; train it with --keep-best"),
+            Err(error) => Err(error),
+        },
         Some(name) => catalog.manifest(job, &parse_name(name)?).await.map(named),
         None => catalog.latest(job).await,
     };
@@ -124,6 +130,9 @@ struct Summary {
     bytes: u64,
     /// The checkpoints that this one depends on, starting with the full checkpoint.
     chain: Vec<String>,
+    /// Whether the checkpoint has the best validation score. Set only in listings, because a later
+    /// checkpoint records it.
+    best: bool,
     /// The reason the checkpoint is unusable, if any.
     problem: Option<String>,
 }
@@ -138,6 +147,7 @@ impl Summary {
             rows: manifest.rows(),
             bytes: manifest.bytes(),
             chain: manifest.chain.iter().map(ToString::to_string).collect(),
+            best: false,
             problem: None,
         }
     }
@@ -155,7 +165,7 @@ impl Row for Summary {
         vec![
             self.job.clone(),
             self.checkpoint.clone(),
-            kind,
+            if self.best { format!("{kind} (best)") } else { kind },
             self.shards.to_string(),
             count(self.rows),
             bytes(self.bytes),

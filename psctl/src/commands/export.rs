@@ -43,7 +43,8 @@ pub(crate) struct Args {
     /// Checkpoint location: file:///directory or s3://bucket/prefix
     #[arg(long, value_name = "URI", required_unless_present = "take")]
     from: Option<String>,
-    /// Checkpoint to export [default: the latest complete checkpoint]
+    /// Checkpoint to export, or `best` for the one with the best validation score [default: the
+    /// latest complete checkpoint]
     #[arg(long, value_name = "NAME", conflicts_with = "take")]
     checkpoint: Option<String>,
     /// Create a new checkpoint and export it. It is written to --from, or by default to the

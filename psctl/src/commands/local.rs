@@ -21,11 +21,13 @@ mod evaluate;
 mod plan;
 mod progress;
 mod report;
+mod validations;
 
 use evaluate::CheckpointEvaluation;
 use plan::Plan;
 use progress::Progress;
 use report::{Evaluation, Report};
+use validations::Validations;
 
 /// Interval between checks of the processes and their progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -86,6 +88,9 @@ pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let evaluation = CheckpointEvaluation::parse(&args.command)?;
     let trains = evaluation.is_none() && !args.command.is_empty();
     let plan = trains.then(|| Plan::new(&args)).transpose()?;
+    if trains {
+        Plan::check_options(&args)?;
+    }
     let started = Instant::now();
     let interrupt = Interrupt::on_signals().context("cannot install signal handlers")?;
     let options = Options {
@@ -104,10 +109,16 @@ pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
     }
     let mut cluster = LocalCluster::start(options)?;
     let mut control = Control::open(&cluster, args.ready_timeout)?;
+    let keeps_dir = args.keep || args.dir.is_some();
     let result = match &plan {
-        Some(plan) => {
-            train_and_report(&mut cluster, &mut control, plan, started, &interrupt, format)
-        }
+        Some(plan) => train_and_report(
+            &mut cluster,
+            &mut control,
+            (plan, keeps_dir),
+            started,
+            &interrupt,
+            format,
+        ),
         None => match evaluation {
             Some(evaluation) => evaluation.run(&mut cluster, &mut control, &interrupt, format),
             None => idle(&mut cluster, &mut control, &interrupt, format),
@@ -119,7 +130,7 @@ pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let failed = result
         .as_ref()
         .is_err_and(|error| !matches!(error.downcast_ref(), Some(Error::Interrupted)));
-    if args.keep || args.dir.is_some() || failed {
+    if keeps_dir || failed {
         cluster.keep_dir();
         print_status!("logs and metrics are in {}", cluster.dir().display());
     }
@@ -133,7 +144,7 @@ pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
 fn train_and_report(
     cluster: &mut LocalCluster,
     control: &mut Control,
-    plan: &Plan,
+    (plan, keeps_dir): (&Plan, bool),
     started: Instant,
     interrupt: &Interrupt,
     format: Format,
@@ -146,11 +157,12 @@ fn train_and_report(
     let wall = started.elapsed();
     let state = poll(&cluster.coordinator_addresses());
     let job = state.and_then(|state| state.jobs.into_iter().find(|job| job.name == plan.job));
-    let mode = job.map(|job| job.consistency);
-    report::print(
-        format,
-        &Report::new(plan, mode, cluster.servers.len(), &trained, evaluation, wall),
-    )
+    let mode = job.as_ref().map(|job| job.consistency.clone());
+    let mut report = Report::new(plan, mode, cluster.servers.len(), &trained, evaluation, wall);
+    if let Some(job) = job {
+        report.add_model(job, Some(cluster.dir()).filter(|_| !keeps_dir));
+    }
+    report::print(format, &report)
 }
 
 /// Totals of a training run.
@@ -159,6 +171,7 @@ struct TrainingTotals {
     wall: Duration,
     /// CPU time of all processes.
     cpu: Duration,
+    validations: Vec<serde_json::Value>,
 }
 
 fn train(
@@ -171,6 +184,7 @@ fn train(
     let cpu_before = cluster.cpu();
     let mut workers = Vec::new();
     let mut progress = Progress::new();
+    let mut validations = Validations::default();
     for index in 0..plan.workers {
         let out = cluster.subdir(&format!("workers/{index}"))?;
         plan.write_config(&out)?;
@@ -178,6 +192,7 @@ fn train(
         let name = format!("worker-{index}");
         let worker = cluster.run(&name, plan::BINARY, args)?;
         progress.add(&name, out.join("metrics.jsonl"), worker.log().to_owned());
+        validations.add(out.join("evaluations.jsonl"));
         workers.push(worker);
     }
     let mut evicted = 0;
@@ -185,9 +200,11 @@ fn train(
         for worker in workers {
             evicted += usize::from(check_evicted(worker)?);
         }
+        progress.print(&validations.read_new());
         progress.show();
         Ok(())
     });
+    progress.print(&validations.read_new());
     progress.finish();
     if let Err(error) = result {
         // Stop the workers first: without servers they would block.
@@ -199,7 +216,12 @@ fn train(
     // Any worker that exited normally has seen all tasks complete.
     anyhow::ensure!(evicted < workers.len(), "training is incomplete: every worker was evicted");
     let cpu = cluster.cpu() - cpu_before + workers.iter().map(Process::cpu).sum::<Duration>();
-    Ok(TrainingTotals { samples: progress.samples(), wall: started.elapsed(), cpu })
+    Ok(TrainingTotals {
+        samples: progress.samples(),
+        validations: validations.into_results(),
+        wall: started.elapsed(),
+        cpu,
+    })
 }
 
 /// Like [`Process::check`], but an eviction is not a crash, because other workers take over the

@@ -8,7 +8,7 @@ use downpour_proto::v1;
 use serde::Serialize;
 
 use super::overdue::overdue_warning;
-use super::{Shard, Staleness, yes_no};
+use super::{Checkpoint, Shard, Staleness, Validation, yes_no};
 use crate::output::{Row, bytes, count};
 
 /// A job and its totals.
@@ -40,6 +40,10 @@ pub(crate) struct Job {
     pub(crate) variables: Vec<Variable>,
     /// Progress through the data, if the job uses dynamic sharding.
     pub(crate) data: Option<DataProgress>,
+    /// The state of early stopping, if the model has been validated on the current data.
+    pub(crate) validation: Option<Validation>,
+    /// The latest complete checkpoint, or else the one that the job was restored from.
+    pub(crate) latest_checkpoint: Option<Checkpoint>,
     /// A warning if scheduled checkpoints are overdue or failing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) unsaved: Option<String>,
@@ -74,7 +78,7 @@ impl DataProgress {
             leased: view.leased,
             pending: view.pending,
             samples: view.samples,
-            over: view.epoch >= plan.epochs,
+            over: view.is_finished(),
         })
     }
 }
@@ -121,9 +125,19 @@ impl Job {
             labels: status.labels.clone().into_iter().collect(),
             variables: view.variables.iter().filter_map(Variable::new).collect(),
             data: status.task_queue.as_ref().and_then(DataProgress::new),
+            validation: status.task_queue.as_ref().and_then(Validation::new),
+            latest_checkpoint: latest_checkpoint(status),
             unsaved: status.checkpoints.as_ref().and_then(overdue_warning),
         })
     }
+}
+
+fn latest_checkpoint(status: &v1::JobStatus) -> Option<Checkpoint> {
+    let (uri, checkpoint) = match status.checkpoints.as_ref().and_then(|all| all.complete.clone()) {
+        Some(complete) => (complete.uri, complete.checkpoint),
+        None => status.view.as_ref()?.restore.clone().map(|from| (from.uri, from.checkpoint))?,
+    };
+    Some(Checkpoint { uri, checkpoint })
 }
 
 /// Formats a job's consistency modes, with variable names in place of IDs.

@@ -11,6 +11,7 @@ use crate::support::{SCHEMA, TestCluster, clicks};
 impl TestCluster {
     fn worker(&self, arguments: &str) -> Output {
         let mut command = Command::new(env!("CARGO_BIN_EXE_downpour-worker"));
+        command.env("XDG_STATE_HOME", self.path("state"));
         command.args(self.arguments(arguments)).output().expect("the binary runs")
     }
 

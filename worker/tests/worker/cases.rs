@@ -5,6 +5,7 @@
 
 #![allow(dead_code, reason = "each topic uses only some of the helpers")]
 
+mod early_stop;
 mod local;
 mod schema;
 
@@ -79,6 +80,7 @@ impl Case {
         let program = Path::new(env!("CARGO_BIN_EXE_downpour-worker")).with_file_name(&words[0]);
         let mut command = Command::new(program);
         command.args(&words[1..]).current_dir(&dir).stdin(Stdio::null());
+        command.env("XDG_STATE_HOME", self.path("state"));
         if let (Some(cluster), false) = (&self.cluster, line.starts_with("psctl local")) {
             command.args(["--coordinators", &cluster.processes.coordinator_addresses()]);
         }

@@ -19,7 +19,7 @@ const LEASED_AHEAD: u32 = 2;
 pub(super) struct TaskLeases {
     generation: u64,
     epoch: u64,
-    epochs: u64,
+    finished: bool,
     /// The sequence number of the session's latest request, across all loops.
     request_seq: Arc<AtomicU64>,
     /// The sequence number of this loop's latest request. `answered` is that of the latest answered
@@ -72,7 +72,7 @@ impl TaskLeases {
             request_seq: request_seq.clone(),
             generation: view.generation,
             epoch: view.epoch,
-            epochs: view.plan.as_ref().map_or(0, |plan| plan.epochs),
+            finished: view.is_finished(),
             sequence,
             answered: sequence,
             queue: BTreeSet::new(),
@@ -88,7 +88,7 @@ impl TaskLeases {
     }
 
     pub(super) fn is_finished(&self) -> bool {
-        self.epoch >= self.epochs
+        self.finished
     }
 
     /// Returns the next task for the reader. If there is none, the next request asks for one.
@@ -196,7 +196,7 @@ impl TaskLeases {
             self.done.clear();
         }
         self.epoch = view.epoch;
-        self.epochs = view.plan.as_ref().map_or(0, |plan| plan.epochs);
+        self.finished = view.is_finished();
         let untrained = |position: &u32| {
             !self.open.contains(position) && self.done.iter().all(|done| done.position != *position)
         };

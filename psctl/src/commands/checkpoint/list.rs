@@ -1,6 +1,7 @@
 //! `psctl checkpoint list`
 
 use anyhow::bail;
+use downpour_checkpoint::manifest::Manifest;
 
 use super::{Summary, open};
 use crate::output::{self, Format};
@@ -30,9 +31,12 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     };
     let mut rows = Vec::new();
     for job in jobs {
-        for (name, manifest) in catalog.list(&job).await? {
+        let listed = catalog.list(&job).await?;
+        let latest = listed.iter().rev().find_map(|(_, manifest)| manifest.as_ref().ok());
+        let best = latest.and_then(Manifest::best);
+        for (name, manifest) in listed {
             rows.push(match manifest {
-                Ok(manifest) => Summary::of(&manifest),
+                Ok(manifest) => Summary { best: best == Some(name), ..Summary::of(&manifest) },
                 Err(error) => Summary {
                     job: job.clone(),
                     checkpoint: name.to_string(),
@@ -41,6 +45,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
                     rows: 0,
                     bytes: 0,
                     chain: Vec::new(),
+                    best: false,
                     problem: Some(error.to_string()),
                 },
             });

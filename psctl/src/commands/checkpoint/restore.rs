@@ -123,6 +123,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         replace: replaced.is_some(),
         replicas: args.replicas.unwrap_or(0),
         if_version: 0,
+        keep_task_queue: false,
     };
     let retry_deadline = Instant::now() + CONFLICT_RETRY_TIMEOUT;
     let response = loop {

@@ -62,6 +62,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         keep: if args.off { 0 } else { args.keep },
         full_every: args.full_every,
         by_operator: true,
+        every_epochs: 0,
     };
     coordinators.schedule_checkpoints(id, Some(schedule).filter(|_| !args.by_workers)).await?;
     let outcome = if args.off {

@@ -32,6 +32,8 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
                      leased; {samples} samples trained"
                 )
             });
+            let validation = job.validation.as_ref().map(|validation| format!("\n{validation}"));
+            let data = data + &validation.unwrap_or_default();
             let Job { consistency, staleness, .. } = job;
             output::line(&format!(
                 "{head}\n\nmode: {consistency}\nstaleness: {staleness}\n\n{variables}{data}{}{}",

@@ -99,6 +99,22 @@ impl Plan {
         })
     }
 
+    /// Lets a worker check its options, which is much faster than starting the cluster.
+    pub(super) fn check_options(args: &Args) -> anyhow::Result<()> {
+        let binary = crate::local::binary(BINARY, args.bin_dir.as_deref())?;
+        let mut command = std::process::Command::new(binary);
+        command.args(["train", "--check-options"]).args(args.command.iter().skip(1));
+        // Any other failure is reported when the workers start.
+        match command.output() {
+            Ok(output) if output.status.code() == Some(2) => {
+                let error = String::from_utf8_lossy(&output.stderr);
+                let error = error.split("\n\nUsage:").next().unwrap_or_default().trim();
+                Err(Exit::Usage(error.trim_start_matches("error: ").into()).into())
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Writes the modified config file, if there is one, to a worker's directory.
     pub(super) fn write_config(&self, out: &Path) -> anyhow::Result<()> {
         let Some(config) = &self.config else { return Ok(()) };

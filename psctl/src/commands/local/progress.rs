@@ -46,7 +46,7 @@ struct Worker {
 }
 
 /// Follows a file that another process appends to.
-struct Tail {
+pub(super) struct Tail {
     path: PathBuf,
     read: u64,
     /// An incomplete last line.
@@ -93,6 +93,15 @@ impl Progress {
         }
     }
 
+    /// Prints lines above the progress display.
+    pub(super) fn print(&self, lines: &[String]) {
+        let print = || lines.iter().for_each(|line| print_status!("{line}"));
+        match &self.bars {
+            Some(bars) if !lines.is_empty() => bars.suspend(print),
+            _ => print(),
+        }
+    }
+
     /// Shows the final metrics and stops updating.
     pub(super) fn finish(&mut self) {
         let all_per_s = self.samples_per_s();
@@ -128,12 +137,12 @@ impl Progress {
 }
 
 impl Tail {
-    fn of(path: PathBuf) -> Self {
+    pub(super) fn of(path: PathBuf) -> Self {
         Self { path, read: 0, rest: Vec::new() }
     }
 
     /// Returns the complete lines added since the last call. A missing or unreadable file has none.
-    fn lines(&mut self) -> String {
+    pub(super) fn lines(&mut self) -> String {
         let read = File::open(&self.path).and_then(|mut file| {
             file.seek(SeekFrom::Start(self.read))?;
             file.read_to_end(&mut self.rest)

@@ -1,5 +1,6 @@
 //! The final report of `psctl local`.
 
+use std::path::Path;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -7,6 +8,7 @@ use serde::Serialize;
 use super::TrainingTotals;
 use super::plan::Plan;
 use crate::output::{self, Format, count, plural};
+use crate::view::{Checkpoint, Job, Validation};
 
 /// The output of `downpour-worker evaluate`: metric values by name.
 pub(super) type Evaluation = serde_json::Map<String, serde_json::Value>;
@@ -31,6 +33,12 @@ pub(super) struct Report {
     cpu_s_per_msample: Option<f64>,
     /// Seconds from the start of the first process to the end of the evaluation.
     wall_s: f64,
+    /// The results of this run's validations, as in `evaluations.jsonl`.
+    validations: Vec<serde_json::Value>,
+    /// The job's best score and whether it stopped early. `None` if it was never validated.
+    validation: Option<Validation>,
+    /// The checkpoint with the final model. `None` if the model was discarded with the cluster.
+    saved: Option<Checkpoint>,
     /// All evaluation metrics. Shown in table output only.
     #[serde(skip)]
     evaluation: Evaluation,
@@ -60,7 +68,25 @@ impl Report {
             test_logloss: number("logloss"),
             cpu_s_per_msample: (samples > 0.0).then(|| trained.cpu.as_secs_f64() / samples * 1e6),
             wall_s: wall.as_secs_f64(),
+            validations: trained.validations.clone(),
+            validation: None,
+            saved: None,
             evaluation,
+        }
+    }
+
+    /// Adds the job's best score and the location of its model. Checkpoints in `deleted_dir` do not
+    /// outlast the cluster.
+    pub(super) fn add_model(&mut self, job: Job, deleted_dir: Option<&Path>) {
+        let deleted_dir = deleted_dir.and_then(|dir| dir.canonicalize().ok());
+        let is_deleted = |checkpoint: &mut Checkpoint| {
+            let path = checkpoint.uri.strip_prefix("file://").map(Path::new);
+            path.zip(deleted_dir.as_ref()).is_some_and(|(path, dir)| path.starts_with(dir))
+        };
+        (self.saved, self.validation) = (job.latest_checkpoint, job.validation);
+        self.saved.take_if(is_deleted);
+        if let Some(validation) = &mut self.validation {
+            validation.best_checkpoint.take_if(is_deleted);
         }
     }
 }
@@ -90,9 +116,23 @@ pub(super) fn print(format: Format, report: &Report) -> anyhow::Result<()> {
             if let Some(value) = value.as_f64() {
                 let is_integer = value.fract() == 0.0;
                 let value = if is_integer { count(value as u64) } else { format!("{value:.5}") };
+                let name = if name == "samples" { "test samples" } else { name };
                 lines.push((name, format!("{value} (test)")));
             }
         }
+        if let Some(Validation { best: Some(best), stopped_early, .. }) = &report.validation {
+            let stopped = if *stopped_early { "; stopped early" } else { "" };
+            lines.push(("best", format!("{best} (validation){stopped}")));
+        }
+        let saved = match &report.saved {
+            Some(Checkpoint { uri, checkpoint }) => format!("checkpoint {checkpoint} in {uri}"),
+            None => {
+                "no, the model was discarded; to keep it, add --checkpoint-to file://$PWD/model \
+                     after `train`"
+                    .into()
+            }
+        };
+        lines.push(("saved", saved));
         lines
     })
 }

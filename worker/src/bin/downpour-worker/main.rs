@@ -9,6 +9,7 @@ mod options;
 mod setup;
 mod stored;
 mod train;
+mod validation;
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -40,6 +41,9 @@ enum Command {
 Exit status: 0 success, 1 failure, 2 usage error, 76 evicted by `psctl worker evict`,
 143 aborted by a second signal. After a graceful stop, the value of --stopped-status.")]
     Train {
+        /// Only check the options. `psctl local` does this before it starts a cluster
+        #[arg(long, hide = true)]
+        check_options: bool,
         #[command(flatten)]
         options: Box<Options>,
     },
@@ -81,7 +85,10 @@ fn main() -> ExitCode {
     common::init();
     let mut stopped = ExitCode::SUCCESS;
     let outcome = match Cli::parse().command {
-        Command::Train { options } => options.with_file().and_then(|options| {
+        Command::Train { check_options, options } => options.with_file().and_then(|options| {
+            if check_options {
+                return options.validation().and_then(|_| options.checkpoints()).map(drop);
+            }
             stopped = options.stopped_status.map_or(stopped, ExitCode::from);
             downpour::handle_signals()?;
             train::run(&options)

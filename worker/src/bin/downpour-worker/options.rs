@@ -60,7 +60,8 @@ pub(crate) struct Options {
     /// there [default: none]
     #[arg(long, value_name = "URI", help_heading = "Checkpoints")]
     pub(crate) checkpoint_to: Option<String>,
-    /// Interval between the starts of consecutive checkpoints [default: 60s]
+    /// Interval between the starts of consecutive checkpoints, such as 10m, 5000steps or 1epoch
+    /// [default: 60s]
     #[arg(long, value_name = "INTERVAL", help_heading = "Checkpoints")]
     pub(crate) checkpoint_every: Option<String>,
     /// Number of most recent checkpoints to keep, along with their base checkpoints; 0 keeps all
@@ -185,9 +186,8 @@ pub(crate) struct Options {
     #[arg(long, help_heading = "Data")]
     pub(crate) seed: Option<u64>,
 
-    /// Unique index of this worker, from 0. Worker 0 is the chief: it runs periodic evaluation and
-    /// resets the job if --fresh is set. Data is shared dynamically among any number of workers
-    /// [default: 0]
+    /// Unique index of this worker, from 0. Worker 0 is the chief: it resets the job if --fresh is
+    /// set. Data is shared dynamically among any number of workers [default: 0]
     #[arg(long, value_name = "INDEX", help_heading = "Run")]
     pub(crate) worker_index: Option<usize>,
     /// Number of steps in flight. With 1, each step sees the previous step's update; 2 overlaps
@@ -209,7 +209,8 @@ pub(crate) struct Options {
     /// [default: none]
     #[arg(long, value_name = "DIR", help_heading = "Run")]
     pub(crate) out: Option<PathBuf>,
-    /// Interval between entries of metrics.jsonl, such as 100steps or 10s [default: 100steps]
+    /// Interval between entries of metrics.jsonl, such as 100steps, 10s or 1epoch [default:
+    /// 100steps]
     #[arg(long, value_name = "INTERVAL", help_heading = "Run")]
     pub(crate) log_every: Option<String>,
     /// Action to take on a non-finite loss or gradient [default: stop]
@@ -221,16 +222,40 @@ pub(crate) struct Options {
     #[arg(long, value_name = "STATUS", help_heading = "Run")]
     pub(crate) stopped_status: Option<u8>,
 
-    /// Evaluate during training at this interval, such as 2000steps or 60s. Runs on the chief only
+    /// Validate the model at this interval, such as 1epoch, 2000steps or 60s. One worker validates
+    /// while the others wait
     #[arg(long, value_name = "INTERVAL", help_heading = "Evaluation")]
     pub(crate) eval_every: Option<String>,
     /// Validation data for --eval-every
     #[arg(long, value_name = "FILE", num_args = 1.., help_heading = "Evaluation")]
     pub(crate) eval_data: Option<Vec<String>>,
-    /// Stop this worker early after this many consecutive evaluations without improvement [default:
-    /// never]
+    /// Stop the job after this many consecutive validations without improvement; implies
+    /// --keep-best [default: never]
     #[arg(long, value_name = "COUNT", help_heading = "Evaluation")]
     pub(crate) patience: Option<NonZeroU32>,
+    /// Metric that decides which model is best: auc, user_auc, accuracy, logloss, rmse, ndcg@K,
+    /// hr@K or recall@K. With several labels, use LABEL.METRIC or mean.METRIC [default: auc,
+    /// ndcg@10 or rmse; with several labels, the mean]
+    #[arg(long, value_name = "METRIC", help_heading = "Evaluation")]
+    pub(crate) monitor: Option<String>,
+    /// A score is an improvement only if it beats the best one by more than this [default: 0]
+    #[arg(long, value_name = "DELTA", help_heading = "Evaluation")]
+    pub(crate) min_delta: Option<f64>,
+    /// Save the model after each improvement, and restore the best one when training ends. Without
+    /// --checkpoint-to, a local cluster saves it under --out or ~/.local/state/downpour [default:
+    /// false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", help_heading = "Evaluation")]
+    pub(crate) keep_best: Option<bool>,
+    /// Lower all learning rates after more than this many validations without improvement [default:
+    /// never; 10 with --plateau-factor]
+    #[arg(long, value_name = "COUNT", help_heading = "Evaluation")]
+    pub(crate) plateau_patience: Option<u32>,
+    /// Factor by which a plateau lowers the learning rates [default: 0.1]
+    #[arg(long, value_name = "FACTOR", help_heading = "Evaluation")]
+    pub(crate) plateau_factor: Option<f64>,
+    /// Lowest rate that plateaus lead to, as a fraction of the configured rate [default: 0]
+    #[arg(long, value_name = "FRACTION", help_heading = "Evaluation")]
+    pub(crate) plateau_floor: Option<f64>,
 }
 
 /// The training options that `evaluate` uses.
@@ -353,11 +378,6 @@ impl Options {
     pub(crate) fn checkpoints(&self) -> anyhow::Result<Option<Checkpoints>> {
         let every = Every::Time(Duration::from_secs(60));
         let every = parsed(&self.checkpoint_every, "--checkpoint-every", every)?;
-        let Every::Time(every) = every else {
-            bail!(Usage(format!(
-                "--checkpoint-every: {every} is not a duration; use a value like 60s, 5m or 1h"
-            )));
-        };
         if self.checkpoint_to.is_none()
             && (self.checkpoint_every.is_some() || self.checkpoint_keep.is_some())
         {

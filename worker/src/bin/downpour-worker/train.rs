@@ -1,19 +1,19 @@
 //! The training loop for the built-in models.
 
-use std::fs::File;
 use std::io::Write as _;
-use std::num::{NonZeroU32, NonZeroU64};
-use std::time::Instant;
+use std::num::NonZeroU64;
 
 use anyhow::{Context as _, ensure};
 use downpour::models::Loss as _;
 use downpour::{
-    EngineError, Error, Every, Job, Paths, Result, RolledBack, StartPosition, Step, Steps,
+    EngineError, Error, Event, Every, Job, Paths, Result, RolledBack, StartPosition, Step, Steps,
+    Validation,
 };
 use tch::{Kind, Tensor};
 
 use crate::options::{Options, Usage, parsed, required};
 use crate::setup::{BuiltinModel, Purpose, Setup};
+use crate::validation;
 
 /// The pushes of this process that have been rolled back so far.
 #[derive(Default)]
@@ -57,14 +57,14 @@ fn train(options: &Options, lost: &mut LostPushes) -> anyhow::Result<()> {
             Usage(format!("--clip-norm is {norm}, but must be positive"))
         );
     }
-    let evaluator = PeriodicEvaluator::new(options)?;
+    let validation = options.validation()?;
     // Check the evaluation files now. Otherwise a missing file would only be noticed after
     // training.
     let test = options.test.as_deref().unwrap_or_default();
-    let data = [train.as_slice(), test, evaluator.data.as_slice()].concat();
+    let data = [train.as_slice(), test, options.eval_data.as_deref().unwrap_or_default()].concat();
     let setup = Setup::new(options, Purpose::Train, &data)?;
     setup.job.inherit_rolled_back(std::mem::take(&mut lost.rolled_back));
-    let trained = train_on(&setup, options, (train, log_every), evaluator);
+    let trained = train_on(&setup, options, (train, log_every), validation);
     lost.unreported = trained.is_err();
     let ended = trained.and_then(|trained| finish_training(&setup, options, &trained));
     lost.rolled_back = setup.job.rolled_back();
@@ -85,19 +85,12 @@ pub(crate) fn root_cause(job: &Job, error: anyhow::Error) -> anyhow::Error {
     }
 }
 
-/// The result of a training loop that finished without error.
-struct TrainOutcome {
-    steps: Steps,
-    /// True if early stopping ended the loop.
-    stopped_early: bool,
-}
-
 fn train_on(
     setup: &Setup,
     options: &Options,
     (train, log_every): (&[String], Every),
-    mut evaluator: PeriodicEvaluator,
-) -> anyhow::Result<TrainOutcome> {
+    validation: Option<Validation>,
+) -> anyhow::Result<Steps> {
     let mut builder = setup
         .job
         .train(Paths::new(train), setup.features())
@@ -113,37 +106,36 @@ fn train_on(
     if let Some(out) = &options.out {
         builder = builder.out(out);
     }
+    if let Some(validation) = validation {
+        builder = builder.validation(validation);
+    }
     let l2 = options.l2.unwrap_or(0.0);
     let mut steps = builder.dynamic_sharding().start()?;
     let start = steps.start_position().clone();
-    print_start_position(options, &start)?;
-    let mut clock = start.clock;
-    evaluator.open(options, clock)?;
+    print_start_position(options, &start, steps.validation_summary().stopped_early)?;
+    let clock = start.clock;
     if clock > 0 {
         // Reseed so that a resumed run does not repeat earlier dropout masks.
         tch::manual_seed(options.seed().wrapping_add(clock) as i64);
     }
-    let mut stopped_early = false;
-    while let Some(step) = steps.next()? {
+    while let Some(event) = steps.next_event()? {
+        let Event::Step(step) = event else {
+            steps.validated(&setup.evaluate(options.eval_data.as_deref().unwrap_or_default())?)?;
+            continue;
+        };
         let loss = loss(setup, &step, l2)?;
         let mut grads = step.backward(&loss)?;
         if let Some(norm) = options.clip_norm {
             grads.clip_norm(norm);
         }
         grads.push()?;
-        clock += 1;
-        stopped_early = evaluator.due(clock) && evaluator.evaluate(setup, clock)? == Verdict::Stop;
-        if stopped_early {
-            break;
-        }
     }
     steps.finish()?;
-    Ok(TrainOutcome { steps, stopped_early })
+    Ok(steps)
 }
 
 /// Logs a summary, saves a checkpoint and runs the final evaluation.
-fn finish_training(setup: &Setup, options: &Options, trained: &TrainOutcome) -> anyhow::Result<()> {
-    let TrainOutcome { steps, stopped_early } = trained;
+fn finish_training(setup: &Setup, options: &Options, steps: &Steps) -> anyhow::Result<()> {
     let worker = options.worker_index.unwrap_or(0);
     let rolled_back = setup.job.rolled_back();
     let (end, stale) = (steps.position(), steps.staleness());
@@ -158,8 +150,13 @@ fn finish_training(setup: &Setup, options: &Options, trained: &TrainOutcome) -> 
         "trained"
     );
     rolled_back.iter().for_each(|lost| tracing::warn!(worker, "{lost}"));
+    let summary = steps.validation_summary();
+    if !setup.job.stopping() {
+        validation::print_summary(&summary)?;
+    }
     // Save first, so that the checkpoint holds the model that is evaluated.
-    if (steps.finished_the_job() || *stopped_early)
+    if steps.finished_the_job()
+        && (summary.checkpoint.is_none() || !options.keeps_best())
         && !setup.job.stopping()
         && let Some(name) = setup.job.save()?
     {
@@ -175,7 +172,11 @@ fn finish_training(setup: &Setup, options: &Options, trained: &TrainOutcome) -> 
 }
 
 /// Prints where training starts, except for a new job without checkpoints.
-fn print_start_position(options: &Options, start: &StartPosition) -> anyhow::Result<()> {
+fn print_start_position(
+    options: &Options,
+    start: &StartPosition,
+    stopped_early: bool,
+) -> anyhow::Result<()> {
     let job = required(&options.job, "--job")?;
     let StartPosition { epoch, epochs, tasks_done, tasks, samples, checkpoint, done, .. } = start;
     let from = match checkpoint {
@@ -183,6 +184,10 @@ fn print_start_position(options: &Options, start: &StartPosition) -> anyhow::Res
         None => format!("job {job:?}"),
     };
     let line = match (done, samples, &options.checkpoint_to) {
+        (true, ..) if stopped_early => format!(
+            "{from}: training on this data has already stopped early; train on new data, or use \
+             --fresh to start over"
+        ),
         (true, ..) => format!(
             "{from}: all {epochs} epochs over {tasks} tasks are already trained ({samples} \
              samples); increase --epochs to continue, or use --fresh to start over"
@@ -214,105 +219,4 @@ fn loss(setup: &Setup, step: &Step, l2: f64) -> Result<Tensor> {
     let penalty =
         Tensor::f_stack(&squares, 0)?.f_sum(Kind::Float)?.f_mul_scalar(l2 / step.len() as f64)?;
     Ok(loss.f_add(&penalty)?)
-}
-
-/// Periodic evaluation and early stopping during training.
-struct PeriodicEvaluator {
-    every: Option<Every>,
-    data: Vec<String>,
-    patience: Option<u32>,
-    file: Option<File>,
-    last: (u64, Instant),
-    best: Option<f64>,
-    evals_without_improvement: u32,
-}
-
-#[derive(PartialEq, Eq)]
-enum Verdict {
-    Continue,
-    Stop,
-}
-
-impl PeriodicEvaluator {
-    fn new(options: &Options) -> anyhow::Result<Self> {
-        for (is_set, flag) in [
-            (options.patience.is_some(), "--eval-every (for --patience)"),
-            (options.eval_data.is_some(), "--eval-every (for --eval-data)"),
-        ] {
-            if is_set {
-                required(&options.eval_every, flag)?;
-            }
-        }
-        let is_chief = options.worker_index.unwrap_or(0) == 0;
-        let every = match &options.eval_every {
-            Some(text) if is_chief => {
-                Some(text.parse().map_err(|error| Usage(format!("--eval-every: {error}")))?)
-            }
-            _ => None,
-        };
-        let data = match every {
-            Some(_) => required(&options.eval_data, "--eval-data (for --eval-every)")?.clone(),
-            None => Vec::new(),
-        };
-        Ok(Self {
-            every,
-            data,
-            patience: options.patience.map(NonZeroU32::get),
-            file: None,
-            last: (0, Instant::now()),
-            best: None,
-            evals_without_improvement: 0,
-        })
-    }
-
-    /// Opens `evaluations.jsonl` for a run that starts at `clock`. A resumed run appends, as with
-    /// `metrics.jsonl`.
-    fn open(&mut self, options: &Options, clock: u64) -> anyhow::Result<()> {
-        self.last.0 = clock;
-        let (Some(out), Some(_)) = (&options.out, self.every) else { return Ok(()) };
-        let path = out.join("evaluations.jsonl");
-        let mut file = File::options();
-        file.create(true).write(true).append(clock > 0).truncate(clock == 0);
-        self.file =
-            Some(file.open(&path).with_context(|| format!("cannot open {}", path.display()))?);
-        Ok(())
-    }
-
-    fn due(&self, clock: u64) -> bool {
-        self.every.is_some_and(|every| every.due(clock - self.last.0, self.last.1.elapsed()))
-    }
-
-    fn evaluate(&mut self, setup: &Setup, clock: u64) -> anyhow::Result<Verdict> {
-        let mut report = setup.evaluate(&self.data)?;
-        let improved = match quality(&report) {
-            Some(quality) if self.best.is_none_or(|best| quality > best) => {
-                self.best = Some(quality);
-                true
-            }
-            _ => false,
-        };
-        self.evals_without_improvement =
-            if improved { 0 } else { self.evals_without_improvement + 1 };
-        report["clock"] = clock.into();
-        report["best"] = improved.into();
-        tracing::info!(%report, "evaluated");
-        if let Some(file) = &mut self.file {
-            writeln!(file, "{report}").context("cannot write evaluations.jsonl")?;
-        }
-        self.last = (clock, Instant::now());
-        if self.patience.is_some_and(|patience| self.evals_without_improvement >= patience) {
-            tracing::info!(
-                evaluations = self.evals_without_improvement,
-                "stopping early: no improvement"
-            );
-            return Ok(Verdict::Stop);
-        }
-        Ok(Verdict::Continue)
-    }
-}
-
-/// Returns a metric for which higher is better: AUC, NDCG@10 or negated RMSE.
-fn quality(report: &serde_json::Value) -> Option<f64> {
-    let value = |name: &str| report.get(name).and_then(serde_json::Value::as_f64);
-    value("auc").or_else(|| value("ndcg@10")).or_else(|| value("rmse").map(|error| -error))
 }

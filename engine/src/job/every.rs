@@ -2,21 +2,26 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// An interval in steps (`2000steps`) or time (`250ms`, `60s`, `5m`, `1h`, `2d`).
+/// An interval in steps (`2000steps`), epochs (`1epoch`, `2epochs`) or time (`250ms`, `60s`, `5m`,
+/// `1h`, `2d`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Every {
     /// A number of this worker's steps.
     Steps(u64),
+    /// A number of epochs.
+    Epochs(u64),
     /// A duration.
     Time(Duration),
 }
 
 impl Every {
-    /// Returns true if the interval has ended, given the steps and time since it started.
+    /// Returns true if the interval has ended, given the steps and time since it started. Epochs
+    /// are not counted here.
     #[must_use]
     pub fn due(self, steps: u64, elapsed: Duration) -> bool {
         match self {
             Every::Steps(every) => steps >= every,
+            Every::Epochs(_) => false,
             Every::Time(every) => elapsed >= every,
         }
     }
@@ -28,7 +33,7 @@ impl FromStr for Every {
     fn from_str(text: &str) -> Result<Self, String> {
         let invalid = || {
             format!(
-                "invalid interval {text:?}; use a value like 2000steps, 250ms, 60s, 5m, 1h or 2d"
+                "invalid interval {text:?}; use a value like 2000steps, 1epoch, 250ms, 60s, 5m or 1h"
             )
         };
         let text_end = text.find(|c: char| !c.is_ascii_digit()).ok_or_else(invalid)?;
@@ -37,6 +42,7 @@ impl FromStr for Every {
         let seconds = |each: u64| Every::Time(Duration::from_secs(count.saturating_mul(each)));
         match unit.trim() {
             "steps" | "step" => Ok(Every::Steps(count)),
+            "epochs" | "epoch" => Ok(Every::Epochs(count)),
             "ms" => Ok(Every::Time(Duration::from_millis(count))),
             "s" => Ok(seconds(1)),
             "m" => Ok(seconds(60)),
@@ -51,6 +57,7 @@ impl fmt::Display for Every {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Every::Steps(count) => write!(f, "{count}steps"),
+            Every::Epochs(count) => write!(f, "{count}epochs"),
             Every::Time(time) => write!(f, "{}ms", time.as_millis()),
         }
     }
@@ -62,7 +69,8 @@ mod tests {
 
     #[test]
     fn interval_parses_and_round_trips() {
-        for every in [Every::Steps(2000), Every::Time(Duration::from_millis(250))] {
+        for every in [Every::Steps(2000), Every::Epochs(2), Every::Time(Duration::from_millis(250))]
+        {
             assert_eq!(every.to_string().parse(), Ok(every));
         }
         for (text, seconds) in [("60s", 60), ("5m", 300), ("1h", 3600), ("2d", 172_800)] {

@@ -1,0 +1,288 @@
+//! Holds a task queue while one worker validates the model (docs/internals/protocol.md 7.9).
+//!
+//! A hold starts at the end of an epoch or at a worker's request. The workers that have started
+//! tasks then *park*: they start no step and wait for their pushes. One worker becomes the
+//! validator, and its result ends the hold. Nobody pushes in between, so the score belongs to the
+//! model that the validator saves.
+
+use std::collections::BTreeSet;
+
+use super::{Advance, TaskQueue};
+use crate::id::SessionId;
+
+/// Maximum length of [`Validation::state`] in bytes.
+pub const STATE_BYTES_MAX: usize = 32 << 10;
+
+/// The validation state of a task queue. New data gets a new queue, and with it a new state.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Validation {
+    /// Increases when a hold starts and when it ends, so it is odd during a hold.
+    pub phase: u64,
+    /// The sessions that must still park.
+    pub awaited: BTreeSet<SessionId>,
+    /// The session that validates. If it ends, another one takes over.
+    pub validator: Option<SessionId>,
+    /// The highest clock at which a worker has parked.
+    pub clock: u64,
+    /// The scores and counters of early stopping, as the latest validator stored them.
+    pub state: String,
+    /// The checkpoint with the best score.
+    pub best: Option<BestCheckpoint>,
+    /// Whether training was stopped early.
+    pub stopped: bool,
+    /// Whether training has finished and the job has yet to be restored from `best`.
+    pub restore_due: bool,
+}
+
+/// The checkpoint with the best validation score.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct BestCheckpoint {
+    /// The URI of the checkpoint store.
+    pub uri: String,
+    /// The name of the job that the checkpoint belongs to.
+    pub job: String,
+    /// The checkpoint's name.
+    pub checkpoint: String,
+}
+
+/// The holds that a validating worker needs, besides those that it requests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct ValidationSchedule {
+    /// The interval in epochs, or 0 for none.
+    pub every_epochs: u64,
+    /// Whether to validate after the last epoch.
+    pub at_end: bool,
+}
+
+/// The part of a worker's request that concerns validation.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ValidationRequest {
+    /// Set if the worker can validate.
+    pub schedule: Option<ValidationSchedule>,
+    /// The latest phase that the worker knows of.
+    pub phase: u64,
+    /// The worker's clock, if it is parked. Outside a hold, this starts one.
+    pub parked_at: Option<u64>,
+    /// The validator's result.
+    pub result: Option<ValidationResult>,
+}
+
+/// The outcome of a validation.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ValidationResult {
+    /// The new [`Validation::state`].
+    pub state: String,
+    /// A checkpoint of the validated model, if that is the best so far.
+    pub best: Option<BestCheckpoint>,
+    /// Whether to stop training.
+    pub stop: bool,
+    /// Whether to restore the best checkpoint if training ends here.
+    pub keep_best: bool,
+}
+
+impl Validation {
+    /// Returns true while no worker may train.
+    #[must_use]
+    pub fn is_held(&self) -> bool {
+        self.phase % 2 == 1
+    }
+
+    /// Returns the length of the state's strings, in bytes.
+    #[must_use]
+    pub fn text_bytes(&self) -> usize {
+        let best = |best: &BestCheckpoint| best.uri.len() + best.job.len() + best.checkpoint.len();
+        self.state.len() + self.best.as_ref().map_or(0, best)
+    }
+
+    /// Stops waiting for a session that has left.
+    pub(super) fn forget(&mut self, session: SessionId) {
+        self.awaited.remove(&session);
+        self.validator.take_if(|validator| *validator == session);
+    }
+}
+
+impl TaskQueue {
+    /// Returns the validation state.
+    #[must_use]
+    pub fn validation(&self) -> &Validation {
+        &self.validation
+    }
+
+    /// Returns a copy for the job that is restored from the best checkpoint.
+    #[must_use]
+    pub fn with_best_restored(&self) -> TaskQueue {
+        let mut queue = self.without_leases(0);
+        queue.validation.restore_due = false;
+        queue
+    }
+
+    /// Starts a hold if a worker validates after the epoch that has just ended.
+    pub(super) fn hold_after_epoch(&mut self) {
+        let is_due = |schedule: ValidationSchedule| {
+            self.epoch.is_multiple_of(schedule.every_epochs)
+                || (schedule.at_end && self.is_exhausted())
+        };
+        if self.workers.values().filter_map(|leases| leases.validates).any(is_due) {
+            self.hold();
+        }
+    }
+
+    fn hold(&mut self) {
+        if !self.validation.is_held() {
+            let training = self.workers.iter().filter(|(_, leases)| !leases.started.is_empty());
+            self.validation.awaited = training.map(|(session, _)| *session).collect();
+            self.validation.phase += 1;
+        }
+    }
+
+    pub(super) fn advance_validation(&mut self, session: SessionId, request: &Advance) {
+        let ValidationRequest { schedule, phase, parked_at, result } = &request.validation;
+        if let Some(clock) = parked_at {
+            if *phase == self.validation.phase {
+                self.hold();
+            }
+            if (phase | 1) == self.validation.phase {
+                self.validation.awaited.remove(&session);
+                self.validation.clock = self.validation.clock.max(*clock);
+            }
+        }
+        if let Some(result) = result
+            && (*phase, Some(session)) == (self.validation.phase, self.validation.validator)
+        {
+            self.end_hold(result.clone());
+        }
+        if request.leave {
+            self.validation.forget(session);
+        }
+        let validation = &mut self.validation;
+        if validation.is_held() && !request.leave && validation.awaited.is_empty() {
+            if schedule.is_some() {
+                validation.validator.get_or_insert(session);
+            } else if self.workers.values().all(|leases| leases.validates.is_none()) {
+                // No worker can validate, so the others must not wait.
+                (validation.phase, validation.validator) = (validation.phase + 1, None);
+            }
+        }
+    }
+
+    fn end_hold(&mut self, ValidationResult { state, best, stop, keep_best }: ValidationResult) {
+        let (validator, is_best) = (self.validation.validator.take(), best.is_some());
+        self.validation.phase += 1;
+        self.validation.state = state;
+        self.validation.best = best.or_else(|| self.validation.best.take());
+        if stop && !self.is_exhausted() {
+            self.validation.stopped = true;
+            self.totals.clock = self.totals.clock.max(self.validation.clock);
+            for leases in self.workers.values_mut() {
+                leases.started.clear();
+                leases.ahead.clear();
+            }
+        }
+        if self.is_exhausted() {
+            self.finished_by = validator;
+            self.validation.restore_due = keep_best && !is_best && self.validation.best.is_some();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{CompletedTask, Plan};
+    use super::*;
+
+    const EVERY_EPOCH: Option<ValidationSchedule> =
+        Some(ValidationSchedule { every_epochs: 1, at_end: true });
+
+    /// Returns a queue of two tasks, of which sessions 1 and 2 have started one each.
+    fn started(epochs: u64) -> TaskQueue {
+        let plan = Plan { data: "d".into(), tasks: 2, epochs, seed: 0, shuffled: false };
+        let mut queue = TaskQueue::new(plan, 1);
+        send(&mut queue, 1, |_| ());
+        send(&mut queue, 2, |_| ());
+        queue
+    }
+
+    fn send(queue: &mut TaskQueue, session: u64, change: impl FnOnce(&mut Advance)) {
+        let session = SessionId(session);
+        let turn = queue.leases(session).map_or(0, |leases| leases.turn) + 1;
+        let phase = queue.validation.phase;
+        let validation = ValidationRequest { schedule: EVERY_EPOCH, phase, ..Default::default() };
+        let mut request =
+            Advance { turn, epoch: queue.epoch, started: 1, validation, ..Advance::default() };
+        change(&mut request);
+        if queue.would_change(session, &request) {
+            queue.advance(session, &request);
+        }
+    }
+
+    fn finish_epoch(queue: &mut TaskQueue) {
+        for session in [1, 2] {
+            let done = [0, 1].map(|position| CompletedTask { position, clock: 3, rows: 1 });
+            send(queue, session, |request| request.done = done.into());
+        }
+    }
+
+    fn result(best: bool, stop: bool) -> impl FnOnce(&mut Advance) {
+        let best = best.then(|| BestCheckpoint {
+            uri: "file:///c".into(),
+            job: "j".into(),
+            checkpoint: "1".into(),
+        });
+        let result = ValidationResult { state: "s".into(), best, stop, keep_best: true };
+        move |request| request.validation.result = Some(result)
+    }
+
+    #[test]
+    fn validation_starts_once_every_training_worker_is_parked() {
+        let mut queue = started(1);
+        send(&mut queue, 1, |request| request.validation.parked_at = Some(7));
+        assert_eq!((queue.validation.is_held(), queue.validation.validator), (true, None));
+        send(&mut queue, 1, result(false, true));
+        assert!(queue.validation.is_held(), "only the validator ends a hold");
+        send(&mut queue, 2, |request| request.validation.parked_at = Some(5));
+        assert_eq!((queue.validation.validator, queue.validation.clock), (Some(SessionId(2)), 7));
+        send(&mut queue, 2, result(false, false));
+        send(&mut queue, 1, |request| {
+            (request.validation.phase, request.validation.parked_at) = (1, Some(7));
+        });
+        assert!(!queue.validation.is_held(), "a late report does not start another hold");
+    }
+
+    #[test]
+    fn another_worker_takes_over_from_a_lost_validator() {
+        let mut queue = started(2);
+        finish_epoch(&mut queue);
+        assert_eq!(queue.validation.validator, Some(SessionId(2)));
+        queue.release(SessionId(2));
+        send(&mut queue, 1, |_| ());
+        assert_eq!(queue.validation.validator, Some(SessionId(1)));
+        queue.release(SessionId(1));
+        send(&mut queue, 3, |request| request.validation.schedule = None);
+        assert!(!queue.validation.is_held(), "no worker can validate");
+    }
+
+    #[test]
+    fn stop_finishes_the_queue_and_survives_a_checkpoint() {
+        let mut queue = started(9);
+        finish_epoch(&mut queue);
+        send(&mut queue, 2, result(true, false));
+        send(&mut queue, 1, |_| ());
+        finish_epoch(&mut queue);
+        send(&mut queue, 2, result(false, true));
+        assert!(queue.is_finished() && queue.validation.restore_due);
+        let mut restored = TaskQueue::from_parts(queue.with_best_restored().to_parts()).unwrap();
+        restored.extend(20);
+        send(&mut restored, 3, |_| ());
+        assert!(restored.is_finished() && !restored.validation.restore_due);
+        assert!(restored.leases(SessionId(3)).is_none_or(|leases| leases.started.is_empty()));
+    }
+
+    #[test]
+    fn last_epoch_is_validated_before_the_queue_finishes() {
+        let mut queue = started(1);
+        finish_epoch(&mut queue);
+        assert!(!queue.is_finished());
+        send(&mut queue, 2, result(true, false));
+        assert!(queue.is_finished() && !queue.validation.restore_due, "the last model is the best");
+    }
+}

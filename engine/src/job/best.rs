@@ -1,0 +1,189 @@
+//! Saves the model with the best validation score, and restores it when training has ended.
+//!
+//! A restore replaces the job, which ends its sessions. Each worker therefore leaves the job first,
+//! and joins its replacement afterward.
+
+use std::net::ToSocketAddrs as _;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+use downpour_client::{
+    Coordinators, Error as ClientError, Job as ClientJob, RejectionKind, Session,
+};
+use downpour_proto::v1;
+use tokio::time::sleep;
+
+use super::{Checkpoints, Every, Job, resume};
+use crate::{Error, Result};
+
+/// Interval between status checks.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Time allowed for the other workers to leave before the job is replaced. A killed worker's
+/// session lasts longer than this.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The sessions that a process has had in a job, oldest first. The list only grows, so references
+/// to a session stay valid.
+pub(super) struct Sessions {
+    session: Session,
+    next: OnceLock<Box<Sessions>>,
+}
+
+impl Sessions {
+    pub(super) fn new(session: Session) -> Self {
+        Self { session, next: OnceLock::new() }
+    }
+
+    pub(super) fn current(&self) -> &Session {
+        self.next.get().map_or(&self.session, |next| next.current())
+    }
+
+    fn push(&self, session: Session) {
+        match self.next.get() {
+            Some(next) => next.push(session),
+            None => _ = self.next.set(Box::new(Self::new(session))),
+        }
+    }
+}
+
+impl Job {
+    /// Makes sure that the job has a checkpoint location for its best model. On a local cluster,
+    /// the default is a directory in `out`, or else in the user's state directory.
+    pub(crate) fn require_checkpoint_location(&self, out: Option<&Path>) -> Result<()> {
+        if self.inner.checkpoints.is_some() || self.scheduled_location()?.is_some() {
+            return Ok(());
+        }
+        let Some(dir) = default_dir(self.cluster().coordinators().addresses(), out) else {
+            return Err(Error::usage(
+                "keeping the best model requires a checkpoint location that the servers can \
+                 reach; pass --checkpoint-to (in the SDK, call `JobBuilder::checkpoints`)",
+            ));
+        };
+        let created = std::fs::create_dir_all(&dir).and_then(|()| dir.canonicalize());
+        let dir = created.map_err(|error| Error::write(&dir, error))?;
+        let to = format!("file://{}", dir.display());
+        tracing::info!(
+            "saving the best model in {to}; pass --checkpoint-to to choose the location"
+        );
+        // The schedule is never due, but its retention deletes the earlier best checkpoints.
+        self.set_schedule(&Checkpoints { to, every: Every::Epochs(u64::MAX), keep: 1 })
+    }
+
+    fn scheduled_location(&self) -> Result<Option<String>> {
+        let checkpoints = self.cluster().coordinators().checkpoints(self.session().job());
+        let schedule = self.cluster().block_on(checkpoints)??.0.schedule;
+        Ok(schedule.map(|schedule| schedule.uri).filter(|uri| !uri.is_empty()))
+    }
+
+    /// Takes a checkpoint of the current model and returns its location and name.
+    pub(crate) fn save_best(&self) -> Result<v1::BestCheckpoint> {
+        let uri = match &self.inner.checkpoints {
+            Some(checkpoints) => checkpoints.to.clone(),
+            None => self.scheduled_location()?.unwrap_or_default(),
+        };
+        let saved = resume::save(self.cluster().coordinators(), self.session().job(), &uri);
+        let checkpoint = self.cluster().block_on_interruptible(saved)?;
+        let job = self.session().state().view.spec.name.clone();
+        Ok(v1::BestCheckpoint { uri, job, checkpoint })
+    }
+
+    /// Leaves the job, waits until it holds the best model again, and joins it.
+    pub(crate) fn return_to_best(&self) -> Result<()> {
+        let (coordinators, before) = (self.cluster().coordinators(), self.session());
+        let name = before.state().view.spec.name.clone();
+        let session = self.cluster().block_on_interruptible(async {
+            before.close().await?;
+            restore_if_due(coordinators, &name, true).await?;
+            let job = ClientJob::Create(coordinators.job(&name).await?.spec);
+            Session::open(coordinators, &job, self.inner.session_options.clone()).await
+        })?;
+        session.inherit_rolled_back(before.rolled_back());
+        self.inner.sessions.push(session);
+        Ok(())
+    }
+}
+
+/// Restores the best checkpoint if training has ended with a worse model, and then takes a
+/// checkpoint, so that the latest one also has the best model. All workers call this at once.
+/// `was_due` is true if the caller knows that some worker has to do it.
+pub(super) async fn restore_if_due(
+    coordinators: &Coordinators,
+    name: &str,
+    mut was_due: bool,
+) -> std::result::Result<(), ClientError> {
+    let started = Instant::now();
+    loop {
+        let Some(job) = resume::status(coordinators, name).await? else { return Ok(()) };
+        let validation = job.task_queue.as_ref().and_then(|view| view.validation.as_ref());
+        let Some(v1::Validation { best: Some(best), restore_due, .. }) = validation else {
+            return Ok(());
+        };
+        let requested = if *restore_due {
+            was_due = true;
+            if resume::workers(&job).next().is_some() && started.elapsed() < LEAVE_TIMEOUT {
+                sleep(POLL_INTERVAL).await;
+                continue;
+            }
+            let request = v1::RestoreJobRequest {
+                uri: best.uri.clone(),
+                job: best.job.clone(),
+                checkpoint: best.checkpoint.clone(),
+                name: name.into(),
+                replace: true,
+                if_version: resume::version(&job),
+                keep_task_queue: true,
+                ..v1::RestoreJobRequest::default()
+            };
+            coordinators.restore_job(&request).await.map(drop)
+        } else if !was_due || job.checkpoints.as_ref().is_some_and(|all| all.complete.is_some()) {
+            return Ok(());
+        } else {
+            if let Some(damaged) = resume::wait_until_loaded(coordinators, name).await? {
+                let (what, code) = ("restore the best checkpoint", RejectionKind::Other);
+                return Err(ClientError::Rejected { what, code, message: damaged.problem });
+            }
+            resume::save_once(coordinators, resume::id(&job), &best.uri).await
+        };
+        match requested {
+            // Another worker was faster.
+            Err(ClientError::Rejected { code: RejectionKind::Conflict, .. }) => {
+                sleep(POLL_INTERVAL).await;
+            }
+            requested => requested?,
+        }
+    }
+}
+
+/// Returns the default directory for the best model, or `None` if the cluster is on other machines.
+fn default_dir(coordinators: &[String], out: Option<&Path>) -> Option<PathBuf> {
+    let is_local = |address: &String| {
+        address.to_socket_addrs().is_ok_and(|mut all| all.all(|one| one.ip().is_loopback()))
+    };
+    if !coordinators.iter().all(is_local) {
+        return None;
+    }
+    if let Some(out) = out {
+        return Some(out.join("best-model"));
+    }
+    let state = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from);
+    let state = state.filter(|dir| dir.is_absolute());
+    let state = state.or_else(|| Some(std::env::home_dir()?.join(".local/state")))?;
+    // Clusters that run at the same time may use the same job names.
+    let cluster = coordinators.iter().min()?.replace(|c: char| !c.is_alphanumeric(), "-");
+    Some(state.join("downpour/checkpoints").join(cluster))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_local_cluster_has_a_default_directory() {
+        let dir = |second: &str| {
+            default_dir(&["127.0.0.1:7070".into(), second.into()], Some(Path::new("run")))
+        };
+        assert_eq!(dir("[::1]:7071"), Some("run/best-model".into()));
+        assert_eq!(dir("10.0.0.2:7070"), None);
+    }
+}

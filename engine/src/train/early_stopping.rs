@@ -1,0 +1,337 @@
+//! Decides from validation metrics whether to keep the model, lower the learning rate or stop. A
+//! pure state machine: no I/O, no time.
+
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::job::Every;
+use crate::{Error, Result};
+
+/// Periodic validation, with optional early stopping and learning rate reduction.
+///
+/// # Example
+///
+/// ```
+/// use downpour_engine::{Every, Plateau, Validation};
+///
+/// let validation = Validation {
+///     patience: Some(3),
+///     plateau: Some(Plateau { patience: 0, ..Plateau::default() }),
+///     ..Validation::every(Every::Epochs(1))
+/// };
+/// ```
+#[derive(Clone, Debug, PartialEq)]
+pub struct Validation {
+    /// The interval between validations. Steps are those of the fastest worker.
+    pub every: Every,
+    /// The metric that decides which model is best. Default: `auc` for a binary label, `ndcg@10`
+    /// for ranking, and otherwise `rmse`. With several labels, `mean.auc` if any of them is binary,
+    /// and otherwise `mean.rmse`.
+    pub monitor: Option<Monitor>,
+    /// A score is an improvement only if it beats the best one by more than this. Default: 0.
+    pub min_delta: f64,
+    /// Stops the job after this many consecutive validations without improvement. Implies
+    /// `keep_best`. Default: never.
+    pub patience: Option<u32>,
+    /// Lowers the learning rate when the score stops improving. Default: never.
+    pub plateau: Option<Plateau>,
+    /// Takes a checkpoint after each improvement, validates once more after the last epoch, and
+    /// restores the best checkpoint when training ends. Default: false.
+    pub keep_best: bool,
+}
+
+/// Lowers all learning rates when the score stops improving, as
+/// `torch.optim.lr_scheduler.ReduceLROnPlateau` does with `threshold_mode="abs"` and
+/// [`Validation::min_delta`] as the threshold.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Plateau {
+    /// The factor of each reduction, between 0 and 1. Default: 0.1.
+    pub factor: f64,
+    /// The number of validations without improvement that are tolerated. The next one lowers the
+    /// rate. Default: 10.
+    pub patience: u32,
+    /// The lowest rate, as a fraction of the configured rate. Default: 0.
+    pub floor: f64,
+}
+
+impl Default for Plateau {
+    fn default() -> Self {
+        Self { factor: 0.1, patience: 10, floor: 0.0 }
+    }
+}
+
+/// A metric and the direction in which it improves, parsed from `METRIC[:max|:min]`.
+///
+/// `LABEL.METRIC` selects one of several labels, and `mean.METRIC` the mean over the labels for
+/// which the metric is defined. The direction is optional for built-in metrics.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Monitor {
+    /// The name of the metric.
+    pub metric: String,
+    /// True if higher values are better.
+    pub maximize: bool,
+}
+
+impl FromStr for Monitor {
+    type Err = String;
+
+    fn from_str(text: &str) -> std::result::Result<Self, String> {
+        let (metric, maximize) = match text.rsplit_once(':') {
+            Some((metric, "max")) => (metric, true),
+            Some((metric, "min")) => (metric, false),
+            _ => match text.rsplit('.').next().and_then(|name| name.split('@').next()) {
+                Some("auc" | "user_auc" | "accuracy" | "ndcg" | "hr" | "recall") => (text, true),
+                Some("logloss" | "rmse" | "loss") => (text, false),
+                _ => {
+                    return Err(format!(
+                        "unknown metric {text:?}; use auc, user_auc, accuracy, logloss, rmse, \
+                         ndcg@K, hr@K or recall@K, or add :max or :min to another name"
+                    ));
+                }
+            },
+        };
+        Ok(Self { metric: metric.into(), maximize })
+    }
+}
+
+impl Monitor {
+    fn default_for(metrics: &Value) -> Self {
+        let labels = labels(metrics);
+        // Accuracy is defined for a binary label even if the AUC is not.
+        let is_binary =
+            |scores: &Value| scores["auc"].is_number() || scores["accuracy"].is_number();
+        let (metric, maximize) = match () {
+            () if labels.clone().any(is_binary) => ("mean.auc", true),
+            () if labels.count() > 0 => ("mean.rmse", false),
+            () if metrics.get("ndcg@10").is_some() => ("ndcg@10", true),
+            () if !is_binary(metrics) && metrics["rmse"].is_number() => ("rmse", false),
+            () => ("auc", true),
+        };
+        Self { metric: metric.into(), maximize }
+    }
+
+    /// Returns the metric's value, or `None` if it is undefined.
+    fn value(&self, metrics: &Value) -> Result<Option<f64>> {
+        let found: Vec<&Value> = match (metrics.get(&self.metric), self.metric.rsplit_once('.')) {
+            (Some(value), _) => vec![value],
+            (None, Some((label, name))) if metrics["labels"].get(label).is_some() => {
+                metrics["labels"][label].get(name).into_iter().collect()
+            }
+            (None, Some(("mean", name))) => {
+                labels(metrics).filter_map(|scores| scores.get(name)).collect()
+            }
+            _ => Vec::new(),
+        };
+        if found.is_empty() {
+            return Err(Error::usage(format!(
+                "the validation result has no metric {:?}; pass --monitor (in the SDK, set \
+                 `Validation::monitor`) with one of those in {metrics}",
+                self.metric
+            )));
+        }
+        let values: Vec<f64> = found.into_iter().filter_map(Value::as_f64).collect();
+        Ok((!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64))
+    }
+}
+
+fn labels(metrics: &Value) -> impl Iterator<Item = &Value> + Clone {
+    metrics["labels"].as_object().into_iter().flat_map(|labels| labels.values())
+}
+
+/// The best validation score of a job on its current data.
+#[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
+pub struct BestScore {
+    /// The monitored metric.
+    #[serde(flatten)]
+    pub monitor: Monitor,
+    /// The metric's value.
+    pub value: f64,
+    /// The number of steps that had been trained.
+    pub clock: u64,
+    /// The number of epochs that had been completed.
+    pub epoch: u64,
+    /// Whether a checkpoint has this model.
+    pub saved: bool,
+}
+
+/// The state that the coordinators store for the job. Checkpoints contain it as JSON.
+#[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct State {
+    /// The number of validations so far.
+    pub(super) validations: u64,
+    pub(super) best: Option<BestScore>,
+    /// Consecutive validations without improvement.
+    without_improvement: u32,
+    /// The same count, but since the last reduction of the learning rate.
+    on_plateau: u32,
+    /// The multiplier of all learning rates.
+    pub(super) lr_scale: f64,
+    /// The latest line of `evaluations.jsonl`.
+    pub(super) last: Value,
+}
+
+impl Default for State {
+    fn default() -> Self {
+        let (best, last) = (None, Value::Null);
+        Self { validations: 0, best, without_improvement: 0, on_plateau: 0, lr_scale: 1.0, last }
+    }
+}
+
+/// The consequences of one validation.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Decision {
+    pub(super) metric: String,
+    /// `None` if the metric is undefined.
+    pub(super) value: Option<f64>,
+    pub(super) improved: bool,
+    pub(super) stop: bool,
+}
+
+impl Validation {
+    /// Returns options that only validate, at the given interval.
+    #[must_use]
+    pub fn every(every: Every) -> Self {
+        Self {
+            every,
+            monitor: None,
+            min_delta: 0.0,
+            patience: None,
+            plateau: None,
+            keep_best: false,
+        }
+    }
+
+    /// Checks that all options are within their ranges.
+    ///
+    /// # Errors
+    /// Fails with [`Error::Usage`], which names the option.
+    pub fn check(&self) -> Result<()> {
+        let Plateau { factor, floor, .. } = self.plateau.unwrap_or_default();
+        let problem = match () {
+            () if !(self.min_delta >= 0.0 && self.min_delta.is_finite()) => {
+                format!("the minimum delta is {}, but must be 0 or more", self.min_delta)
+            }
+            () if self.patience == Some(0) => "the patience must be at least 1".into(),
+            () if !(factor > 0.0 && factor < 1.0) => {
+                format!("the plateau factor is {factor}, but must be above 0 and below 1")
+            }
+            () if !(0.0..=1.0).contains(&floor) => {
+                format!("the plateau floor is {floor}, but must be between 0 and 1")
+            }
+            () => return Ok(()),
+        };
+        Err(Error::usage(problem))
+    }
+
+    pub(super) fn keeps_best(&self) -> bool {
+        self.keep_best || self.patience.is_some()
+    }
+}
+
+impl State {
+    /// Records the metrics of the model after `clock` steps and `epoch` epochs.
+    pub(super) fn observe(
+        &mut self,
+        options: &Validation,
+        metrics: &Value,
+        (clock, epoch): (u64, u64),
+    ) -> Result<Decision> {
+        let monitor = options.monitor.clone().unwrap_or_else(|| Monitor::default_for(metrics));
+        let decides =
+            options.keeps_best() || options.plateau.is_some() || options.monitor.is_some();
+        let value =
+            monitor.value(metrics).or_else(|error| if decides { Err(error) } else { Ok(None) })?;
+        let mut decision =
+            Decision { metric: monitor.metric.clone(), value, improved: false, stop: false };
+        self.validations += 1;
+        let Some(value) = value else { return Ok(decision) };
+        // An earlier run may have monitored another metric, or may not have saved its best model.
+        let saved = options.keeps_best();
+        let best = self.best.as_ref().filter(|best| best.monitor == monitor && best.saved >= saved);
+        decision.improved = best.is_none_or(|best| match monitor.maximize {
+            true => value > best.value + options.min_delta,
+            false => value < best.value - options.min_delta,
+        });
+        if decision.improved {
+            self.best = Some(BestScore { monitor, value, clock, epoch, saved });
+            (self.without_improvement, self.on_plateau) = (0, 0);
+            return Ok(decision);
+        }
+        self.without_improvement += 1;
+        self.on_plateau += 1;
+        if let Some(plateau) = options.plateau.filter(|plateau| self.on_plateau > plateau.patience)
+        {
+            // A scale that rounds to 0 as an `f32` would train nothing.
+            let floor = plateau.floor.max(f32::MIN_POSITIVE.into());
+            self.lr_scale = (self.lr_scale * plateau.factor).max(floor).min(self.lr_scale);
+            self.on_plateau = 0;
+        }
+        decision.stop = options.patience.is_some_and(|limit| self.without_improvement >= limit);
+        Ok(decision)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn options() -> Validation {
+        Validation::every(Every::Epochs(1))
+    }
+
+    /// Returns the decision and the learning rate scale after each AUC.
+    fn run(options: &Validation, scores: &[f64]) -> Vec<(Decision, f64)> {
+        let mut state = State::default();
+        let observe = |auc: &f64| {
+            let metrics = json!({"auc": auc, "accuracy": 0.5, "rmse": 0.5});
+            let decision = state.observe(options, &metrics, (0, 0)).unwrap();
+            state = serde_json::from_str(&serde_json::to_string(&state).unwrap()).unwrap();
+            (decision, state.lr_scale)
+        };
+        scores.iter().map(observe).collect()
+    }
+
+    #[test]
+    fn undefined_metric_uses_no_patience() {
+        let options = Validation { patience: Some(2), ..options() };
+        let decisions = run(&options, &[f64::NAN, 0.7, 0.6, f64::NAN, f64::NAN, 0.7]);
+        let stops: Vec<bool> = decisions.iter().map(|(decision, _)| decision.stop).collect();
+        assert_eq!(stops, [false, false, false, false, false, true]);
+    }
+
+    #[test]
+    fn plateau_lowers_the_rate_down_to_its_floor() {
+        let plateau = Some(Plateau { factor: 0.5, patience: 1, floor: 0.2 });
+        let options = Validation { plateau, min_delta: 0.01, ..options() };
+        let scores = [0.5, 0.505, 0.4, 0.6, 0.6, 0.6, 0.6, 0.6, 0.6, 0.6];
+        let scales: Vec<f64> = run(&options, &scores).iter().map(|(_, scale)| *scale).collect();
+        assert_eq!(scales, [1.0, 1.0, 0.5, 0.5, 0.5, 0.25, 0.25, 0.2, 0.2, 0.2]);
+    }
+
+    #[test]
+    fn monitor_selects_a_label_or_the_mean() {
+        let labels = json!({"a": {"auc": 0.5}, "b": {"auc": 1.0}, "c": {"auc": null, "rmse": 2.0}});
+        let metrics = json!({"auc": 0.5, "gain": 3, "labels": labels});
+        let value = |text: &str| text.parse::<Monitor>().unwrap().value(&metrics);
+        assert_eq!(Monitor::default_for(&metrics).value(&metrics).unwrap(), Some(0.75));
+        assert_eq!(value("b.auc").unwrap(), Some(1.0));
+        assert_eq!(value("c.auc").unwrap(), None);
+        assert_eq!(value("gain:max").unwrap(), Some(3.0));
+        assert!(value("d.auc").is_err() && "gain".parse::<Monitor>().is_err());
+        assert!(!"c.rmse".parse::<Monitor>().unwrap().maximize);
+    }
+
+    #[test]
+    fn score_of_another_metric_is_not_compared() {
+        let (mut state, metrics) = (State::default(), json!({"auc": 0.5, "logloss": 0.6}));
+        assert!(state.observe(&options(), &metrics, (1, 1)).unwrap().improved);
+        let options = Validation { monitor: "logloss".parse().ok(), ..options() };
+        assert!(state.observe(&options, &metrics, (2, 2)).unwrap().improved);
+        assert!(!state.observe(&options, &metrics, (3, 3)).unwrap().improved);
+    }
+}

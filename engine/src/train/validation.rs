@@ -1,0 +1,256 @@
+//! Validation during training: tells the caller when it is due, and applies the result to the job.
+
+use std::fs::File;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use downpour_core::protocol::task_queue::STATE_BYTES_MAX;
+use downpour_proto::v1;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::early_stopping::{BestScore, Decision, State, Validation};
+use super::{Step, Steps, TrainBuilder};
+use crate::job::{Job, Tasks, ValidationPlan};
+use crate::{Error, Result};
+
+/// What a training loop must do next. Returned by [`Steps::next_event`].
+pub enum Event<S = Step> {
+    /// Train on this step.
+    Step(S),
+    /// Evaluate the model on the validation data, and pass the metrics to [`Steps::validated`]. No
+    /// worker trains until then.
+    Validate,
+}
+
+/// The outcome of a job's validations on its current data.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ValidationSummary {
+    /// The best score, unless no validation had a defined one.
+    pub best: Option<BestScore>,
+    /// The name and URI of the checkpoint with the best score, if it was saved.
+    pub checkpoint: Option<(String, String)>,
+    /// True if the job was stopped early.
+    pub stopped_early: bool,
+}
+
+/// A loop's view of the job's validations. Workers that do not validate also follow them.
+pub(super) struct Validator {
+    options: Option<Validation>,
+    tasks: Arc<Tasks>,
+    view: v1::Validation,
+    state: State,
+    log: Option<(PathBuf, File)>,
+    /// True once the work at the end of training is done.
+    concluded: bool,
+}
+
+impl TrainBuilder {
+    /// Validates the model during training. Default: never.
+    ///
+    /// Requires [dynamic sharding](TrainBuilder::dynamic_sharding) and a loop that calls
+    /// [`Steps::next_event`]. The scores, the learning rate reduction and the decision to stop
+    /// belong to the job: they apply to all workers, are stored in checkpoints, and are reset when
+    /// the job starts on other data. Each result is appended to `evaluations.jsonl` in
+    /// [`TrainBuilder::out`].
+    ///
+    /// The best model is saved in the job's [checkpoint location](crate::JobBuilder::checkpoints).
+    /// If there is none and the cluster is on this machine, it is saved in `best-model` under
+    /// [`TrainBuilder::out`], or else under `~/.local/state/downpour`.
+    pub fn validation(mut self, validation: Validation) -> Self {
+        self.validation = Some(validation);
+        self
+    }
+
+    /// Checks the validation options before the loop joins the task queue.
+    pub(super) fn validation_plan(&self) -> Result<Option<ValidationPlan>> {
+        let Some(validation) = &self.validation else { return Ok(None) };
+        validation.check()?;
+        if !self.dynamic_sharding {
+            return Err(Error::usage("validation requires a loop with `dynamic_sharding`"));
+        }
+        if validation.keeps_best() {
+            self.job.require_checkpoint_location(self.out.as_deref())?;
+        }
+        Ok(Some(ValidationPlan { every: validation.every, at_end: validation.keeps_best() }))
+    }
+}
+
+impl Validator {
+    /// Starts following the job's validations. The log in `out` is truncated unless `appends`.
+    pub(super) fn new(
+        options: Option<Validation>,
+        tasks: Arc<Tasks>,
+        (out, appends): (Option<&Path>, bool),
+    ) -> Result<Self> {
+        let log = out.filter(|_| options.is_some()).map(|dir| {
+            let (path, mut file) = (dir.join("evaluations.jsonl"), File::options());
+            let file = file.create(true).write(true).append(appends).truncate(!appends).open(&path);
+            file.map_err(|error| Error::write(&path, error)).map(|file| (path, file))
+        });
+        let view = tasks.validation_since(None).unwrap_or_default();
+        let state = parse(&view)?;
+        Ok(Self { options, tasks, view, state, log: log.transpose()?, concluded: false })
+    }
+
+    /// Logs the latest result if it is new, and applies its learning rate.
+    fn follow(&mut self, job: &Job) -> Result<()> {
+        if let Some(view) = self.tasks.validation_since(Some(self.view.phase)) {
+            let state = parse(&view)?;
+            if state.validations > self.state.validations {
+                tracing::info!(report = %state.last, "evaluated");
+                if let Some((path, file)) = &mut self.log {
+                    let line = format!("{}\n", state.last);
+                    file.write_all(line.as_bytes()).map_err(|error| Error::write(path, error))?;
+                }
+            }
+            (self.view, self.state) = (view, state);
+        }
+        _ = job; // TODO: apply `state.lr_scale` once pushes carry a multiplier.
+        Ok(())
+    }
+}
+
+fn parse(view: &v1::Validation) -> Result<State> {
+    if view.state.is_empty() {
+        return Ok(State::default());
+    }
+    serde_json::from_str(&view.state)
+        .map_err(|error| Error::usage(format!("cannot read the job's validation state: {error}")))
+}
+
+impl Steps {
+    /// Waits for the next batch and its parameters. Returns `None` at the end of the data, or once
+    /// the token passed to [`Cluster::connect`](crate::Cluster::connect) has been canceled.
+    ///
+    /// # Errors
+    /// Fails if reading, pulling or an earlier push failed, or with [`Error::Usage`] if the
+    /// pipeline cannot continue until an open step is pushed or dropped. A loop with
+    /// [validation](TrainBuilder::validation) must call [`Steps::next_event`] instead.
+    #[allow(
+        clippy::should_implement_trait,
+        reason = "a fallible iterator that returns `Result<Option<_>>` for use with `?`"
+    )]
+    pub fn next(&mut self) -> Result<Option<Step>> {
+        match self.next_event()? {
+            Some(Event::Step(step)) => Ok(Some(step)),
+            Some(Event::Validate) => {
+                Err(Error::usage("a validation is due; call `next_event` instead of `next`"))
+            }
+            None => Ok(None),
+        }
+    }
+
+    /// Like [`Steps::next`], but also returns when this worker must validate the model.
+    ///
+    /// If the job [keeps its best model](Validation::keep_best), it holds that model again by the
+    /// time this returns `None` at the end of training.
+    ///
+    /// # Errors
+    /// Fails as [`Steps::next`] does, or if the best checkpoint cannot be restored.
+    pub fn next_event(&mut self) -> Result<Option<Event>> {
+        let (event, validator) = loop {
+            let event = self.wait_for_event()?;
+            let Some(validator) = &mut self.validator else { return Ok(event) };
+            validator.follow(&self.job)?;
+            if !matches!(event, Some(Event::Validate)) || validator.tasks.is_validator() {
+                break (event, validator);
+            }
+        };
+        if event.is_none() && !self.job.stopping() && !validator.concluded {
+            validator.concluded = true;
+            if validator.view.restore_due {
+                self.job.return_to_best()?;
+            } else if self.finished_by_us
+                && validator.options.as_ref().is_some_and(Validation::keeps_best)
+            {
+                // The best checkpoint was taken before its score was recorded.
+                self.job.save_best()?;
+            }
+        }
+        Ok(event)
+    }
+
+    /// Answers [`Event::Validate`] and lets the job continue or stop.
+    ///
+    /// `metrics` is a [`Report`](crate::metrics::Report), or any other map from names to numbers. A
+    /// metric that is `None` or NaN is undefined: it logs a warning and uses up no patience. If the
+    /// job keeps its best model and this is it, the call blocks until it is saved.
+    ///
+    /// # Errors
+    /// Fails if no validation is due, if `metrics` lacks the monitored metric, or if the checkpoint
+    /// fails.
+    pub fn validated(&mut self, metrics: &impl Serialize) -> Result<()> {
+        let Some(Validator { options: Some(options), tasks, state, .. }) = &self.validator else {
+            return Err(Error::usage("the loop was started without `validation`"));
+        };
+        let view = tasks.validation_since(None).unwrap_or_default();
+        if tasks.is_closed() {
+            // Another worker takes over. If the lease loop failed, `next_event` returns the error.
+            return Ok(());
+        }
+        if !tasks.is_validator() {
+            return Err(Error::usage("no validation is due; wait for `Event::Validate`"));
+        }
+        let Ok(Value::Object(mut line)) = serde_json::to_value(metrics) else {
+            return Err(Error::usage("validation metrics must be a map from names to numbers"));
+        };
+        let (mut state, clock, epoch) = (state.clone(), view.clock, tasks.epochs_done());
+        let Decision { metric, value, improved, stop } =
+            state.observe(options, &line.clone().into(), (clock, epoch))?;
+        if value.is_none() {
+            tracing::warn!(
+                clock,
+                "{metric} is undefined on the validation data, so this validation uses no \
+                 patience and keeps no model"
+            );
+        }
+        if json!(line).to_string().len() > STATE_BYTES_MAX / 2 {
+            tracing::warn!("the validation result is too large to log in full");
+            line.clear();
+        }
+        state.last = line.into();
+        for (name, value) in [
+            ("validation", json!(state.validations)),
+            ("clock", json!(clock)),
+            ("epoch", json!(epoch)),
+            ("monitor", json!(metric)),
+            ("value", json!(value)),
+            ("best", json!(improved)),
+            ("lr_scale", json!(state.lr_scale)),
+            ("stop", json!(stop)),
+        ] {
+            state.last[name] = value;
+        }
+        let best = (improved && options.keeps_best()).then(|| self.job.save_best()).transpose()?;
+        let keep_best = options.keeps_best() && state.best.as_ref().is_some_and(|best| best.saved);
+        let state = json!(state).to_string();
+        tasks.set_result(v1::ValidationResult { state, best, stop, keep_best });
+        Ok(())
+    }
+
+    /// Returns the outcome of the job's validations so far, including those of earlier runs on the
+    /// same data.
+    #[must_use]
+    pub fn validation_summary(&self) -> ValidationSummary {
+        let Some(Validator { view, state, .. }) = &self.validator else {
+            return ValidationSummary::default();
+        };
+        let saved =
+            view.best.clone().filter(|_| state.best.as_ref().is_some_and(|best| best.saved));
+        ValidationSummary {
+            best: state.best.clone(),
+            checkpoint: saved.map(|best| (best.checkpoint, best.uri)),
+            stopped_early: view.stopped,
+        }
+    }
+}
+
+/// Waits until this worker must validate the model, or another worker may have done so.
+pub(super) async fn changed(validator: Option<&Validator>) {
+    match validator {
+        Some(Validator { tasks, view, .. }) => tasks.validation_changed(view.phase).await,
+        None => std::future::pending().await,
+    }
+}
