@@ -1,7 +1,7 @@
 //! Compiles the `.proto` files without an installed `protoc`.
 
 /// Messages that checkpoints store as JSON: variable definitions and snapshot metadata.
-const IN_CHECKPOINTS: [&str; 42] = [
+const IN_CHECKPOINTS: [&str; 43] = [
     "JobSpec",
     "Variable",
     "VariableSpec",
@@ -22,6 +22,7 @@ const IN_CHECKPOINTS: [&str; 42] = [
     "Momentum",
     "RmsProp",
     "Ftrl",
+    "Average",
     "ClosedSessions",
     "SnapshotMetadata",
     "SnapshotVariable",

@@ -351,6 +351,13 @@ pub(crate) struct DenseVariable {
     optimizer: Option<OptimizerSpec>,
 }
 
+impl DenseVariable {
+    /// Returns true if pushes carry observed values instead of gradients.
+    pub(crate) fn is_statistic(&self) -> bool {
+        self.optimizer.is_some_and(|optimizer| !optimizer.is_trainable())
+    }
+}
+
 impl Job {
     /// Defines an embedding table, or returns the existing table of this name.
     ///
@@ -376,6 +383,9 @@ impl Job {
     /// `shapes` has the name and shape of each variable, and `initial` its row-major initial
     /// values. Only the first worker's initial values are used. Returns the ID and current values
     /// of each variable, in order. Later values arrive in [`Step::weights`](crate::Step::weights).
+    ///
+    /// For running statistics, pass [`Average`](crate::Average) as the optimizer, and push the
+    /// result of [`Average::observed`](crate::Average::observed) in place of a gradient.
     ///
     /// # Errors
     /// Fails if a definition is invalid or differs from that of the existing variable.

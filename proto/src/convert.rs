@@ -16,8 +16,8 @@ use downpour_core::id::{
 };
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::{
-    Adagrad, Adam, AdamW, Ftrl, LrDecay, Momentum, OptimizerSpec, RmsProp, RowwiseAdagrad, Rule,
-    Scaling, Schedule, Sgd,
+    Adagrad, Adam, AdamW, Average, Ftrl, LrDecay, Momentum, OptimizerSpec, RmsProp, RowwiseAdagrad,
+    Rule, Scaling, Schedule, Sgd,
 };
 use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::spec::{
@@ -170,6 +170,7 @@ impl From<&Rule> for v1::optimizer::Kind {
             Rule::Ftrl(Ftrl { learning_rate, beta, l1, l2 }) => {
                 Self::Ftrl(v1::Ftrl { learning_rate, beta, l1, l2 })
             }
+            Rule::Average(Average { momentum }) => Self::Average(v1::Average { momentum }),
         }
     }
 }
@@ -200,6 +201,7 @@ impl From<v1::optimizer::Kind> for Rule {
             Kind::Ftrl(v1::Ftrl { learning_rate, beta, l1, l2 }) => {
                 Self::Ftrl(Ftrl { learning_rate, beta, l1, l2 })
             }
+            Kind::Average(v1::Average { momentum }) => Self::Average(Average { momentum }),
         }
     }
 }

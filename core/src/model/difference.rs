@@ -47,6 +47,7 @@ fn fields(spec: &VariableSpec) -> Vec<(&'static str, String)> {
         "adam" => Adam { learning_rate, beta1, beta2, epsilon }
         "adam_w" => AdamW { learning_rate, beta1, beta2, epsilon, weight_decay }
         "ftrl" => Ftrl { learning_rate, beta, l1, l2 }
+        "average" => Average { momentum }
     };
     let decay = match schedule.then {
         LrDecay::Constant => "constant".into(),

@@ -31,6 +31,7 @@
 mod adagrad;
 mod adam;
 mod adam_w;
+mod average;
 mod ftrl;
 mod momentum;
 mod rms_prop;
@@ -45,6 +46,7 @@ mod tests;
 pub use adagrad::Adagrad;
 pub use adam::Adam;
 pub use adam_w::AdamW;
+pub use average::Average;
 pub use ftrl::Ftrl;
 pub use momentum::Momentum;
 pub use rms_prop::RmsProp;
@@ -100,6 +102,8 @@ pub enum Rule {
     AdamW(AdamW),
     /// FTRL (follow the regularized leader), which produces sparse weights.
     Ftrl(Ftrl),
+    /// A moving average of the pushed values, for running statistics. It is not an optimizer.
+    Average(Average),
 }
 
 macro_rules! rules {
@@ -126,7 +130,7 @@ macro_rules! rules {
     };
 }
 
-rules!(Sgd, Momentum, Adagrad, RowwiseAdagrad, RmsProp, Adam, AdamW, Ftrl);
+rules!(Sgd, Momentum, Adagrad, RowwiseAdagrad, RmsProp, Adam, AdamW, Ftrl, Average);
 
 /// An optimizer slot: state that is stored alongside the parameters of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -192,7 +196,12 @@ impl OptimizerSpec {
             Rule::Adam(adam) => adam.validate(),
             Rule::AdamW(adam) => adam.validate(),
             Rule::Ftrl(ftrl) => ftrl.validate(),
+            Rule::Average(average) => average.validate(),
         }?;
+        if let Rule::Average(Average { momentum }) = self.rule {
+            let plain = "used without a schedule, staleness scaling, clipping or decay";
+            require(*self == Self::new(self.rule), "average.momentum", momentum, plain)?;
+        }
         self.schedule.validate()?;
         self.staleness.validate()?;
         if let Some(norm) = self.clip_row_norm {
@@ -208,11 +217,18 @@ impl OptimizerSpec {
             .map_or(Ok(()), |rule| require(self.l2_decay == 0.0, "l2_decay", self.l2_decay, rule))
     }
 
+    /// Returns false if pushes carry observed values instead of gradients (see [`Average`]).
+    /// Learning rates, clipping and gradient statistics do not apply to such a variable.
+    #[must_use]
+    pub const fn is_trainable(&self) -> bool {
+        !matches!(self.rule, Rule::Average(_))
+    }
+
     /// Returns the optimizer slots in the order in which a row's state stores them.
     #[must_use]
     pub const fn slots(&self) -> &'static [OptimizerSlot] {
         match &self.rule {
-            Rule::Sgd(_) => &[],
+            Rule::Sgd(_) | Rule::Average(_) => &[],
             Rule::Momentum(_) => &Momentum::SLOTS,
             Rule::Adagrad(_) => &Adagrad::SLOTS,
             Rule::RowwiseAdagrad(_) => &RowwiseAdagrad::SLOTS,
@@ -239,7 +255,7 @@ impl OptimizerSpec {
         });
     }
 
-    /// Returns the learning rate at `clock`.
+    /// Returns the learning rate at `clock`, or 0 if the variable is not trainable.
     #[must_use]
     pub fn learning_rate(&self, clock: u64) -> f32 {
         let base = match &self.rule {
@@ -251,6 +267,7 @@ impl OptimizerSpec {
             Rule::Adam(adam) => adam.learning_rate,
             Rule::AdamW(adam) => adam.learning_rate,
             Rule::Ftrl(ftrl) => ftrl.learning_rate,
+            Rule::Average(_) => 0.0,
         };
         self.schedule.learning_rate(base, clock)
     }
@@ -300,6 +317,7 @@ impl OptimizerSpec {
             Rule::Adam(adam) => Kernel::Adam(adam.kernel(scalars)),
             Rule::AdamW(adam) => Kernel::Adam(adam.kernel(scalars)),
             Rule::Ftrl(ftrl) => Kernel::Ftrl(ftrl.kernel(scalars)),
+            Rule::Average(average) => Kernel::Average(*average),
         };
         let modified = self.clip_row_norm.is_some() || self.l2_decay != 0.0;
         let modified = modified.then_some(Modified {
@@ -339,6 +357,7 @@ enum Kernel {
     RmsProp(rms_prop::Kernel),
     Adam(adam::Kernel),
     Ftrl(ftrl::Kernel),
+    Average(Average),
 }
 
 impl Update {
@@ -392,6 +411,7 @@ impl Update {
             Kernel::RmsProp(kernel) => self.run_kernel(kernel, rows),
             Kernel::Adam(kernel) => self.run_kernel(kernel, rows),
             Kernel::Ftrl(kernel) => self.run_kernel(kernel, rows),
+            Kernel::Average(kernel) => self.run_kernel(kernel, rows),
         }
     }
 

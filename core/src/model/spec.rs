@@ -194,6 +194,10 @@ impl VariableSpec {
         check_name("name", &self.name)?;
         self.optimizer.validate()?;
         match &self.shape {
+            Shape::Table(_) if !self.optimizer.is_trainable() => {
+                let problem = "average applies only to dense variables, not to tables";
+                Err(InvalidSpec::new("optimizer", problem))
+            }
             Shape::Table(table) => {
                 check_range("table.dim", table.dim.into(), 1, DIM_MAX.into())?;
                 check_name("table.group", &table.group)?;

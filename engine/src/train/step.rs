@@ -153,7 +153,8 @@ impl Step {
     ///
     /// `loss` is only logged. Each table may appear once in `table_gradients`: combine the
     /// gradients of lookups with [`TableGradient::merge`]. Each dense gradient is row-major and has
-    /// the shape of its variable. Variables without a gradient are not updated.
+    /// the shape of its variable. Variables without a gradient are not updated. For running
+    /// statistics, `dense_gradients` holds the [observed value](crate::Average::observed).
     ///
     /// # Errors
     /// Fails for a step of an evaluation. If the loss or a gradient is not finite, the loop's
@@ -180,8 +181,13 @@ impl Step {
             push.rows.push((table.id(), keys, gradient.into()));
         }
         for (id, gradient) in dense_gradients {
-            if dense.add(&gradient) > 0 {
-                let variable = self.guard.context.dense.iter().find(|variable| variable.id == id);
+            let variable = self.guard.context.dense.iter().find(|variable| variable.id == id);
+            let is_finite = if variable.is_some_and(DenseVariable::is_statistic) {
+                gradient.iter().all(|value| value.is_finite())
+            } else {
+                dense.add(&gradient) == 0
+            };
+            if !is_finite {
                 not_finite.get_or_insert_with(|| {
                     variable.map_or_else(|| id.to_string(), |v| v.name.clone())
                 });

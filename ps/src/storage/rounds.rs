@@ -198,8 +198,8 @@ pub(crate) fn to_proto(
 /// An accumulator for gradients that cover different sets of rows or blocks.
 #[derive(Debug, Default)]
 pub(crate) struct GradientSum {
-    /// The range in `floats` of each row or block.
-    ranges: BTreeMap<u64, Range<usize>>,
+    /// The range in `floats` of each row or block, and the number of terms in its sum.
+    ranges: BTreeMap<u64, (Range<usize>, usize)>,
     floats: Vec<f32>,
 }
 
@@ -224,8 +224,9 @@ impl GradientSum {
 
     fn add(&mut self, id: u64, gradient: &[u8]) {
         let start = self.floats.len();
-        let range =
-            self.ranges.entry(id).or_insert(start..start + gradient.len() / size_of::<f32>());
+        let (range, terms) =
+            self.ranges.entry(id).or_insert((start..start + gradient.len() / size_of::<f32>(), 0));
+        *terms += 1;
         if range.start == start {
             self.floats.resize(range.end, 0.0);
         }
@@ -234,12 +235,13 @@ impl GradientSum {
     }
 
     /// Returns the keys or block numbers in ascending order, and the raw bytes of their sums
-    /// divided by `contributors`.
-    pub(crate) fn mean(self, contributors: usize) -> (Vec<u64>, Vec<u8>) {
+    /// divided by `contributors`, or by their own number of terms if that is `None`.
+    pub(crate) fn mean(self, contributors: Option<usize>) -> (Vec<u64>, Vec<u8>) {
         let mut raw = Vec::with_capacity(self.floats.len() * size_of::<f32>());
-        for range in self.ranges.values() {
+        for (range, terms) in self.ranges.values() {
+            let divisor = contributors.unwrap_or(*terms) as f32;
             for sum in &self.floats[range.clone()] {
-                raw.extend_from_slice(&(sum / contributors as f32).to_le_bytes());
+                raw.extend_from_slice(&(sum / divisor).to_le_bytes());
             }
         }
         (self.ranges.into_keys().collect(), raw)
@@ -264,9 +266,18 @@ mod tests {
         sum.add_rows(Keys::trusted(&keys(&[3, 9])), &raw(&[1.0, 2.0, 3.0, 4.0]));
         sum.add_rows(Keys::trusted(&keys(&[1, 9])), &raw(&[8.0, 8.0, 5.0, 6.0]));
         sum.add_rows(Keys::trusted(&[]), &[]);
-        let (ids, means) = sum.mean(4);
+        let (ids, means) = sum.mean(Some(4));
         assert_eq!(ids, [1, 3, 9]);
         assert_eq!(means, raw(&[2.0, 2.0, 0.25, 0.5, 2.0, 2.5]));
+    }
+
+    #[test]
+    fn mean_of_observations_counts_only_those_that_were_pushed() {
+        let mut sum = GradientSum::default();
+        sum.add(0, &raw(&[1.0]));
+        sum.add(1, &raw(&[3.0]));
+        sum.add(1, &raw(&[5.0]));
+        assert_eq!(sum.mean(None), (vec![0, 1], raw(&[1.0, 4.0])));
     }
 
     #[test]
@@ -290,7 +301,7 @@ mod tests {
         let mut sum = GradientSum::default();
         sum.add_blocks(&blocks(&[0, 2], &[1.0, 2.0, 3.0]), bytes);
         sum.add_blocks(&blocks(&[2], &[5.0]), bytes);
-        assert_eq!(sum.mean(2), (vec![0, 2], raw(&[0.5, 1.0, 4.0])));
+        assert_eq!(sum.mean(Some(2)), (vec![0, 2], raw(&[0.5, 1.0, 4.0])));
     }
 
     #[test]

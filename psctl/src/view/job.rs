@@ -170,10 +170,12 @@ impl Variable {
             Kind::Adam(adam) => ("adam", adam.learning_rate),
             Kind::AdamW(adam) => ("adam_w", adam.learning_rate),
             Kind::Ftrl(ftrl) => ("ftrl", ftrl.learning_rate),
+            Kind::Average(average) => ("average", average.momentum),
         };
         let scaling = optimizer.staleness.and_then(|scaling| Scaling::try_from(scaling).ok());
         let scaling = scaling.map(|scaling| format!(", staleness scaling {scaling}"));
-        let optimizer = format!("{name}(lr {learning_rate}{})", scaling.unwrap_or_default());
+        let rate = if name == "average" { "momentum" } else { "lr" };
+        let optimizer = format!("{name}({rate} {learning_rate}{})", scaling.unwrap_or_default());
         Some(Self { id: variable.id, name: spec.name.clone(), kind, shape, group, optimizer })
     }
 }

@@ -335,6 +335,7 @@ fn apply_by_definition(
         let (g, w) = (gradient[i], weights[i]);
         weights[i] = match spec.rule {
             Rule::Sgd(_) => w - lr * g,
+            Rule::Average(Average { momentum }) => (1.0 - momentum) * w + momentum * g,
             Rule::Momentum(Momentum { momentum, nesterov, .. }) => {
                 state[i] = momentum * state[i] + g;
                 w - lr * if nesterov { g + momentum * state[i] } else { state[i] }

@@ -207,7 +207,9 @@ impl VariableState {
                 _ => return None,
             }
         }
-        let (items, floats) = sum.mean(contributors);
+        // An absent gradient is zero, but an absent observation is not.
+        let is_trainable = self.variable.spec.optimizer.is_trainable();
+        let (items, floats) = sum.mean(is_trainable.then_some(contributors));
         Some(match self.parameters {
             Parameters::Table(_) => Change::Rows {
                 keys: items.iter().flat_map(|key| key.to_le_bytes()).collect(),
