@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""Scores a Parquet file with an exported model and prints one line of logits per row.
+"""Scores a Parquet file with an exported model and prints one line per row, with one value per label.
 
-    score.py EXPORT_DIRECTORY FILE [MODULE.pt]
+    score.py [--predictions] EXPORT_DIRECTORY FILE [MODULE.pt]
 
+The values are the model's raw outputs. With --predictions, the logits of binary labels become probabilities.
 MODULE.pt is required for TorchScript models. See docs/reference/export-format.md for the format.
 """
 
@@ -10,7 +11,7 @@ import bisect, functools, json, sys
 import numpy as np, pyarrow as pa, pyarrow.parquet as pq, torch
 from safetensors.numpy import load_file
 
-directory, file = sys.argv[1:3]
+directory, file, *module_file = (argument for argument in sys.argv[1:] if argument != "--predictions")
 spec = json.load(open(f"{directory}/features.json"))
 dense_weights = {name[4:]: torch.from_numpy(x) for name, x in load_file(f"{directory}/dense.safetensors").items()}
 table, MASK64 = pq.read_table(file), (1 << 64) - 1
@@ -149,15 +150,26 @@ def numbers(n):
     return torch.tensor(x, dtype=torch.float64).float().reshape(-1, length)
 
 
-def mlp(x):
-    layers = sum(name.startswith("deep.") for name in dense_weights) // 2
-    for i in range(layers):
-        x = torch.nn.functional.linear(
-            x if i == 0 else x.relu(), dense_weights[f"deep.{i}.weight"], dense_weights[f"deep.{i}.bias"]
-        )
-    return x
+def normalize(x, name):
+    """Applies a layer's batch or layer normalization, if it has one."""
+    if f"{name}.weight" not in dense_weights:
+        return x
+    if f"{name}.running_mean" in dense_weights:
+        mean, variance = dense_weights[f"{name}.running_mean"], dense_weights[f"{name}.running_var"]
+    else:
+        mean = x.sum(1, True) / x.shape[1]
+        variance = (x - mean).square().sum(1, True) / x.shape[1]
+    return (x - mean) / (variance + 1e-5).sqrt() * dense_weights[f"{name}.weight"] + dense_weights[f"{name}.bias"]
 
 
+def mlp(x, i=0):
+    x = torch.nn.functional.linear(x, dense_weights[f"deep.{i}.weight"], dense_weights[f"deep.{i}.bias"])
+    return mlp(normalize(x, f"deep.{i}.norm").relu(), i + 1) if f"deep.{i + 1}.weight" in dense_weights else x
+
+
+# If the objectives differ, only the binary labels receive the linear and pairwise terms of the keys.
+binary = [objective == "binary" for objective in spec.get("objectives", [])]
+shared = torch.tensor(binary, dtype=torch.float) if len(set(binary)) > 1 else 1
 x, dense = (
     [pooled(f) for f in spec["features"]],
     torch.cat([torch.zeros(len(table), 0)] + [numbers(n) for n in spec["numbers"]], 1),
@@ -165,22 +177,26 @@ x, dense = (
 if spec["model"] == "lr":
     out = torch.cat([*x, dense * dense_weights.get("numbers", 1)], 1).sum(1) + dense_weights["bias"]
 elif spec["model"] == "wide-deep":
-    out = mlp(torch.cat([v[:, 1:] for v in x] + [dense], 1)) + sum(v[:, :1] for v in x)
+    out = mlp(torch.cat([v[:, 1:] for v in x] + [dense], 1)) + sum(v[:, :1] for v in x) * shared
 elif spec["model"] == "deepfm":
     v = torch.stack(x, 1)
     pairs = (v[:, :, 1:].sum(1).square() - v[:, :, 1:].square().sum(1)).sum(1, True) / 2
     out = (
         mlp(torch.cat([v[:, :, 1:].flatten(1), dense], 1))
-        + v[:, :, 0].sum(1, True)
-        + pairs
+        + (v[:, :, 0].sum(1, True) + pairs) * shared
         + (dense @ dense_weights["numbers"] if "numbers" in dense_weights else 0)
     )
 elif spec["model"] == "mf-bpr":
     out = (x[0] * x[1]).sum(1)
 else:
-    module = torch.jit.load(sys.argv[3]).eval()
+    module = torch.jit.load(module_file[0]).eval()
     for name, weight in module.named_parameters():
         weight.data.copy_(dense_weights[name.replace(".", "_")])
     out = module(x, dense)
-for row in out.detach().reshape(len(table), -1).tolist():
+out = out.detach().reshape(len(table), -1).numpy()
+if "--predictions" in sys.argv and spec["model"] != "mf-bpr":
+    if not binary:
+        sys.exit(f"{directory}/features.json has no objectives; export the model again, or omit --predictions")
+    out = np.where(binary, np.exp(-np.logaddexp(0, -out)), out)
+for row in out.tolist():
     print(*row)

@@ -14,6 +14,9 @@ use crate::{
     Task, Transform,
 };
 
+const MISSING_LABEL: &str =
+    "the label is missing or NaN; to allow that, set `optional = true` for the [[label]]";
+
 /// Converts Arrow rows into model inputs according to a [`Schema`].
 #[derive(Clone, Debug)]
 pub struct Encoder {
@@ -201,8 +204,24 @@ impl<'a> Rows<'a> {
             let column = self.column(&label.column)?;
             for i in 0..self.count() {
                 let value = label_of(label, &column, i).map_err(self.fault(i, &label.column))?;
-                out[start + i * width + j] = value;
+                if value.is_none() && label.optional == Some(false) {
+                    return Err(self.fault(i, &label.column)(MISSING_LABEL.into()));
+                }
+                out[start + i * width + j] = value.unwrap_or(f32::NAN);
             }
+        }
+        if let Some(label) = self.schema.labels().iter().find(|label| label.optional != Some(true))
+            && let Some(i) =
+                out[start..].chunks(width).position(|row| row.iter().all(|y| y.is_nan()))
+        {
+            let reason = match width {
+                1 => MISSING_LABEL,
+                _ => {
+                    "all labels are missing or NaN; to ignore such rows, set `optional = true` for \
+                     every [[label]]"
+                }
+            };
+            return Err(self.fault(i, &label.column)(reason.into()));
         }
         Ok(())
     }
@@ -339,19 +358,18 @@ fn bucket_of(
     Ok(numbers.number(i)?.map(|x| bucket.index(x)))
 }
 
-fn label_of(label: &Label, column: &Column, i: usize) -> std::result::Result<f32, Fault> {
-    let number = |i| column.number(i)?.ok_or_else(|| String::from("the label is missing or NaN"));
+fn label_of(label: &Label, column: &Column, i: usize) -> std::result::Result<Option<f32>, Fault> {
     match &label.rule {
-        LabelRule::Number => narrow(number(i)?),
-        LabelRule::Above(threshold) => Ok(f32::from(number(i)? > *threshold)),
+        LabelRule::Number => column.number(i)?.map(narrow).transpose(),
+        LabelRule::Above(threshold) => Ok(column.number(i)?.map(|x| f32::from(x > *threshold))),
         LabelRule::OneOf { positive, negative } => {
             let mut digits = itoa::Buffer::new();
-            let text = column.text(i, &mut digits)?.ok_or("the label is missing")?;
+            let Some(text) = column.text(i, &mut digits)? else { return Ok(None) };
             let is_in = |words: &[String]| words.iter().any(|word| word.as_bytes() == text);
             if is_in(positive) {
-                Ok(1.0)
+                Ok(Some(1.0))
             } else if negative.is_empty() || is_in(negative) {
-                Ok(0.0)
+                Ok(Some(0.0))
             } else {
                 Err(format!("{} is neither a positive nor a negative label", column::show(text)))
             }

@@ -41,7 +41,7 @@ pub use encode::hash::Salt;
 pub use error::{Error, Result};
 pub use schema::{
     Bucket, BucketSpec, Columns, CrossSpec, Feature, FileSpec, Format, KeySpec, Label, LabelRule,
-    LabelSpec, Number, NumberSpec, Pooling, Schema, Source, Spec, Transform,
+    LabelSpec, Number, NumberSpec, Objective, Pooling, Schema, Source, Spec, Transform,
 };
 pub use source::files::{Files, open};
 pub use source::safetensors::TensorFile;

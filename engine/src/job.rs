@@ -478,6 +478,15 @@ impl Job {
         }
     }
 
+    /// Returns the rule of a dense variable that is a running statistic, and otherwise `None`.
+    #[must_use]
+    pub fn average(&self, variable: VariableId) -> Option<crate::Average> {
+        match self.session().state().view.variable(variable)?.spec.optimizer.rule {
+            downpour_core::model::optimizer::Rule::Average(average) => Some(average),
+            _ => None,
+        }
+    }
+
     /// Pulls the values of the dense variables `ids`, in that order.
     async fn pull_dense(&self, ids: &[VariableId]) -> Result<Vec<(VariableId, Vec<f32>)>> {
         let mut cache = self.session().dense_cache(ids)?;

@@ -9,6 +9,7 @@
 //!
 //! - `spec`: definitions of tables, optimizers, features and data sources.
 //! - [`batch`]: key deduplication, pooling, and the gradient of pooling.
+//! - `loss`: the targets and weights of the loss, from the labels of a batch.
 //! - [`metrics`]: AUC, log loss, ranking metrics and evaluation reports.
 //! - `job`: the cluster connection, variables, task leasing, checkpoints and resume.
 //! - `train`: the reader thread, the pull and push pipeline, and the training and evaluation loops.
@@ -57,6 +58,7 @@
 pub mod batch;
 mod error;
 mod job;
+mod loss;
 pub mod metrics;
 mod spec;
 mod train;
@@ -71,6 +73,7 @@ pub use error::{Error, NonFinite, Result};
 pub use job::{
     Checkpoints, Cluster, Every, Job, JobBuilder, ModelSpec, StartPosition, variable_name,
 };
+pub use loss::Targets;
 pub use spec::{
     Adagrad, Adam, AdamW, Feature, Features, Ftrl, Layout, Momentum, Parquet, Paths, RmsProp,
     RowwiseAdagrad, Sgd, Source, Table, TableHandle,

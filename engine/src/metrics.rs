@@ -5,14 +5,17 @@
 //! compute exact ranks, so their memory grows with the number of samples.
 
 mod auc;
+mod coverage;
 mod pointwise;
 mod ranking;
 mod report;
 
 pub use auc::{Auc, UserAuc};
+pub use coverage::Coverage;
+pub use downpour_data::Objective;
 pub use pointwise::{Accuracy, LogLoss, Rmse, log_loss_of_logit};
 pub use ranking::{Ranking, RankingAt, rank_of};
-pub use report::{Objective, Report, Scorer, Scores};
+pub use report::{Report, Scorer, Scores};
 
 /// A running weighted mean.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

@@ -18,6 +18,8 @@ pub struct Grads {
 struct StepGradients {
     tables: Vec<TableGradient>,
     dense: Vec<(String, VariableId, Tensor)>,
+    /// The values that running statistics observed. They are pushed unscaled.
+    observed: Vec<(VariableId, Vec<f32>)>,
     loss: f64,
 }
 
@@ -37,10 +39,11 @@ impl Grads {
     pub(crate) fn new(
         tables: Vec<TableGradient>,
         dense: Vec<(String, VariableId, Tensor)>,
+        observed: Vec<(VariableId, Vec<f32>)>,
         loss: f64,
         inner: engine::Step,
     ) -> Self {
-        Self { inner, step: Some(StepGradients { tables, dense, loss }) }
+        Self { inner, step: Some(StepGradients { tables, dense, observed, loss }) }
     }
 
     pub(crate) fn skipped(inner: engine::Step) -> Self {
@@ -112,6 +115,7 @@ impl Grads {
     pub fn push(self) -> Result<()> {
         let Some(step) = self.step else { return Ok(()) };
         let dense = step.dense.into_iter().map(|(_, id, gradient)| Ok((id, floats(&gradient)?)));
+        let dense = dense.chain(step.observed.into_iter().map(Ok));
         Ok(self.inner.push(step.loss, step.tables, dense.collect::<Result<_>>()?)?)
     }
 }

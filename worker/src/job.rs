@@ -1,17 +1,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use downpour_engine::VariableId;
+use downpour_engine::{Average, VariableId};
 use parking_lot::Mutex;
 use tch::nn::VarStore;
 
 use crate::signals::STOP;
-use crate::tensor::dense::{DenseVariable, floats};
+use crate::tensor::dense::{DenseVariable, Statistic, floats};
 use crate::tensor::rows::{Gather, Leaf};
 use crate::{
     Checkpoints, Error, Features, ModelSpec, OptimizerSpec, Report, Result, RolledBack, Schema,
     Source, Step, Table, TableHandle, Transport, engine,
 };
+
+/// The default momentum of batch normalization in PyTorch and tch.
+pub(crate) const BATCH_NORM_MOMENTUM: f32 = 0.1;
 
 /// A connection to a Downpour cluster. It is cheap to clone and owns the runtime that performs
 /// network I/O.
@@ -169,8 +172,11 @@ impl Job {
     /// Binds each trainable tensor of a `VarStore` to a dense variable named `prefix/name`.
     ///
     /// The first worker's values initialize the variables. On all other workers, the tensors are
-    /// overwritten with the current values before this returns. Frozen tensors and buffers, such as
-    /// running means, stay local.
+    /// overwritten with the current values before this returns.
+    ///
+    /// The running statistics of batch normalization (`running_mean` and `running_var`) are shared
+    /// too, with momentum 0.1; see [`Job::dense_with_momentum`]. Other tensors that are not
+    /// trainable stay local.
     ///
     /// New values are pulled with each step and written to the tensors only in
     /// [`Steps::next`](crate::Steps::next).
@@ -183,12 +189,35 @@ impl Job {
         vars: &VarStore,
         optimizer: impl Into<OptimizerSpec>,
     ) -> Result<()> {
-        let tensors = trainable(prefix, vars)?;
-        let initial_values: Vec<Vec<f32>> =
-            tensors.iter().map(|(_, tensor)| floats(tensor)).collect::<Result<_>>()?;
-        let initial_values: Vec<&[f32]> = initial_values.iter().map(Vec::as_slice).collect();
-        let values = self.inner.dense(&shapes(&tensors), &initial_values, optimizer)?;
-        self.bind(tensors, values)
+        self.dense_with_momentum(prefix, vars, optimizer, BATCH_NORM_MOMENTUM)
+    }
+
+    /// Like [`Job::dense`], for batch normalization layers with the given momentum. Each step
+    /// pushes the statistics of its batch, and the servers keep their moving average.
+    ///
+    /// # Errors
+    /// Fails as [`Job::dense`] does, or if `momentum` is not above 0 and at most 1.
+    pub fn dense_with_momentum(
+        &self,
+        prefix: &str,
+        vars: &VarStore,
+        optimizer: impl Into<OptimizerSpec>,
+        momentum: f32,
+    ) -> Result<()> {
+        let (weights, statistics): (Vec<_>, Vec<_>) =
+            shared(prefix, vars)?.into_iter().partition(|(_, tensor)| tensor.requires_grad());
+        let define = |tensors: Vec<(String, tch::Tensor)>, optimizer: OptimizerSpec| {
+            let initial: Vec<Vec<f32>> =
+                tensors.iter().map(|(_, tensor)| floats(tensor)).collect::<Result<_>>()?;
+            let initial: Vec<&[f32]> = initial.iter().map(Vec::as_slice).collect();
+            let values = self.inner.dense(&shapes(&tensors), &initial, optimizer)?;
+            self.bind(tensors, values)
+        };
+        define(weights, optimizer.into())?;
+        if statistics.is_empty() {
+            return Ok(());
+        }
+        define(statistics, Average { momentum }.into())
     }
 
     /// Like [`Job::dense`], but binds to existing variables regardless of their optimizer. Intended
@@ -197,7 +226,7 @@ impl Job {
     /// # Errors
     /// Fails if a variable does not exist or has a different shape.
     pub fn existing_dense(&self, prefix: &str, vars: &VarStore) -> Result<()> {
-        let tensors = trainable(prefix, vars)?;
+        let tensors = shared(prefix, vars)?;
         let values = self.inner.existing_dense(&shapes(&tensors))?;
         self.bind(tensors, values)
     }
@@ -209,7 +238,9 @@ impl Job {
     ) -> Result<()> {
         let mut bindings = self.bindings.lock();
         for ((name, tensor), (id, values)) in tensors.into_iter().zip(values) {
-            let variable = DenseVariable { name, id, tensor };
+            let average = self.inner.average(id);
+            let statistic = average.map(|average| Statistic { average, before: Arc::default() });
+            let variable = DenseVariable { name, id, tensor, statistic };
             variable.write(&values)?;
             bindings.dense.retain(|other| other.id != id);
             bindings.dense.push(variable);
@@ -264,11 +295,13 @@ impl Job {
     }
 }
 
-/// Returns the trainable tensors of a `VarStore` with their variable names, sorted by name.
-fn trainable(prefix: &str, vars: &VarStore) -> Result<Vec<(String, tch::Tensor)>> {
+/// Returns the trainable tensors and running statistics of a `VarStore` with their variable names,
+/// sorted by name.
+fn shared(prefix: &str, vars: &VarStore) -> Result<Vec<(String, tch::Tensor)>> {
     let mut tensors: Vec<(String, tch::Tensor)> = Vec::new();
     for (name, tensor) in vars.variables() {
-        if tensor.requires_grad() {
+        let is_statistic = matches!(name.rsplit('.').next(), Some("running_mean" | "running_var"));
+        if tensor.requires_grad() || is_statistic {
             tensors.push((engine::variable_name(prefix, &name)?, tensor));
         }
     }

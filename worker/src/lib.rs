@@ -75,7 +75,8 @@ pub use downpour_engine::{
     Error as EngineError, Event, Every, Features, FileSpec, Ftrl, Init, LrDecay, ModelSpec,
     Momentum, Monitor, NonFinite, OnNonFinite, OptimizerSpec, Parquet, Paths, Plateau, Pooling,
     Position, RmsProp, RolledBack, RowFormat, RowwiseAdagrad, Scaling, Schedule, Schema, Sgd,
-    Source, Staleness, StartPosition, Table, TableHandle, Transport, Validation, ValidationSummary,
+    Source, Staleness, StartPosition, Table, TableHandle, Targets, Transport, Validation,
+    ValidationSummary,
 };
 pub use error::{Error, Result};
 pub use evaluate::EvaluateBuilder;

@@ -14,7 +14,7 @@ use crate::grads::Grads;
 use crate::tensor::dense::DenseVariable;
 use crate::tensor::rows::{Gather, Leaf};
 use crate::tensor::stack::{Layer, Stack, stack_on_device};
-use crate::{Error, Job, Result, TableHandle, engine};
+use crate::{Error, Job, Result, Schema, TableHandle, engine};
 
 /// One batch together with its embeddings. [`Step::backward`] consumes it, so no state leaks into
 /// the next step.
@@ -104,6 +104,12 @@ impl Step {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
+    }
+
+    /// Returns the schema that the batch was encoded with.
+    #[must_use]
+    pub fn schema(&self) -> &Schema {
+        &self.inner.layout().schema
     }
 
     /// Returns the feature names, as accepted by [`Step::embedding`].
@@ -250,7 +256,8 @@ impl Step {
         self.tensor(self.inner.dense()).view([self.len() as i64, -1])
     }
 
-    /// Returns the labels, with shape `[batch]`, or `[batch, labels]` if there are several.
+    /// Returns the labels, with shape `[batch]`, or `[batch, labels]` if there are several. A
+    /// missing label is NaN, which [`models::loss`](crate::models::loss()) masks.
     pub fn labels(&self) -> Tensor {
         let labels = self.tensor(&self.batch().labels);
         match self.inner.layout().schema.labels().len() {
@@ -307,13 +314,15 @@ impl Step {
         let Step { inner, leaves, gathers, by_key, stacks, lookups, context } = self;
         let layout = inner.layout();
         let lookups = lookups.into_inner();
+        let observed = context.dense.iter().filter_map(|one| one.take_observed().transpose());
+        let observed = observed.collect::<Result<Vec<_>>>()?;
         if !loss.requires_grad() {
             let mut leaves =
                 leaves.iter().chain(lookups.iter().map(|(_, leaf, _)| leaf)).peekable();
             if leaves.peek().is_some() && leaves.all(|leaf| leaf.keys.is_empty()) {
                 // All keys in this batch are missing, so there is nothing to train.
                 let (tables, dense) = (Vec::new(), Vec::new());
-                return Ok(Grads::new(tables, dense, value, inner));
+                return Ok(Grads::new(tables, dense, observed, value, inner));
             }
             return Err(Error::usage(
                 "the loss depends on no variable, so there is nothing to train",
@@ -362,7 +371,7 @@ impl Step {
             })
             .collect();
         let tables = TableGradient::merge(tables.collect());
-        Ok(Grads::new(tables, dense, value, inner))
+        Ok(Grads::new(tables, dense, observed, value, inner))
     }
 }
 

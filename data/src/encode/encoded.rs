@@ -10,7 +10,7 @@ pub struct Encoded {
     pub features: Vec<Keys>,
     /// Numeric features, row-major with shape `[rows, schema.numbers().len()]`.
     pub numbers: Vec<f32>,
-    /// Labels, row-major with shape `[rows, schema.labels().len()]`.
+    /// Labels, row-major with shape `[rows, schema.labels().len()]`. A missing label is NaN.
     pub labels: Vec<f32>,
     /// Sample weights, one per row. Empty if the schema has no weight column, in which case every
     /// weight is 1.

@@ -1,11 +1,13 @@
 //! Maps columns to model inputs: the schema file ([`Spec`]) and its validated form ([`Schema`]).
 
+mod label;
 mod lengths;
 mod spec;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+pub use label::{Label, LabelRule, Objective};
 pub use spec::{
     BucketSpec, Columns, CrossSpec, FileSpec, Format, KeySpec, LabelSpec, NumberSpec, Pooling,
     Spec, Transform,
@@ -85,26 +87,6 @@ pub struct Number {
     pub element: Option<(u32, u32)>,
 }
 
-/// One column of the label matrix.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Label {
-    pub name: String,
-    pub column: String,
-    pub rule: LabelRule,
-}
-
-/// The rule that converts a value into a label.
-#[derive(Clone, Debug, PartialEq)]
-pub enum LabelRule {
-    /// Uses the number unchanged.
-    Number,
-    /// 1 if the value is above the threshold, otherwise 0.
-    Above(f64),
-    /// 1 if the value is in `positive`, otherwise 0. If `negative` is not empty, a value in neither
-    /// list is an error.
-    OneOf { positive: Vec<String>, negative: Vec<String> },
-}
-
 impl Bucket {
     /// Returns the bucket index of `x`: the number of boundaries that are at most `x`.
     #[must_use]
@@ -174,13 +156,28 @@ impl Schema {
                 }));
             }
         }
-        let labels = spec.labels.iter().map(label).collect::<Result<Vec<_>>>()?;
+        let labels = spec.labels.iter().map(Label::new).collect::<Result<Vec<_>>>()?;
+        if labels.iter().map(|label| label.loss_weight).reduce(f32::max) == Some(0.0) {
+            return Err(Error::schema("the `loss_weight` of at least one label must be above 0"));
+        }
         unique("feature", features.iter().map(|feature| &feature.name))?;
         unique("label", labels.iter().map(|label| &label.name))?;
         let schema = Self { spec, text_columns, features, numbers, labels };
         schema.check_columns()?;
         schema.tables()?;
         Ok(schema)
+    }
+
+    /// Returns the schema with `objective` set for each label that names none.
+    ///
+    /// # Errors
+    /// Fails if a label with class weights would become a regression.
+    pub fn with_default_objective(&self, objective: Objective) -> Result<Self> {
+        let mut spec = self.spec.clone();
+        for label in &mut spec.labels {
+            label.objective.get_or_insert(objective);
+        }
+        Self::new(spec)
     }
 
     /// Returns the embedding features: keys, then buckets, then crosses, each in file order.
@@ -385,24 +382,6 @@ fn features(spec: &Spec) -> Result<Vec<Feature>> {
         });
     }
     Ok(features)
-}
-
-fn label(spec: &LabelSpec) -> Result<Label> {
-    let name = spec.name.clone().unwrap_or_else(|| spec.column.clone());
-    let rule = match (spec.threshold, spec.positive.is_empty()) {
-        (Some(threshold), true) if threshold.is_finite() => LabelRule::Above(threshold),
-        (None, false) => {
-            LabelRule::OneOf { positive: spec.positive.clone(), negative: spec.negative.clone() }
-        }
-        (None, true) if spec.negative.is_empty() => LabelRule::Number,
-        _ => {
-            return Err(Error::schema(format!(
-                "label {name:?}: set either a finite `threshold`, or `positive` (and optionally \
-                 `negative`), or neither"
-            )));
-        }
-    };
-    Ok(Label { name, column: spec.column.clone(), rule })
 }
 
 fn unique<'a>(kind: &str, names: impl IntoIterator<Item = &'a String>) -> Result<()> {

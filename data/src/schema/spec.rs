@@ -1,6 +1,6 @@
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, Result};
+use crate::{Error, Objective, Result};
 
 /// The contents of a schema file. See `docs/reference/schema.md` for each key.
 ///
@@ -207,6 +207,22 @@ pub struct LabelSpec {
     /// Numbers above this threshold map to 1, and all others to 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub threshold: Option<f64>,
+    /// The loss function. Default: the value of `--objective`, or else binary.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub objective: Option<Objective>,
+    /// The factor of this label's loss in the total loss. Default: 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub loss_weight: Option<f32>,
+    /// The loss factor of the positive class, like `pos_weight` in PyTorch. Default: 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub positive_weight: Option<f32>,
+    /// The loss factor of the negative class. Default: 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub negative_weight: Option<f32>,
+    /// Whether the label may be missing. By default, it may be missing in rows that have another
+    /// label. A row may lack all labels only if all are optional.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub optional: Option<bool>,
 }
 
 impl Default for Columns {

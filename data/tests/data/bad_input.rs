@@ -29,9 +29,40 @@ fn duplicate_column_is_rejected_only_if_used() {
 
 #[test]
 fn missing_or_nan_label_is_reported() {
-    let expected = "in.csv: row 3, column \"y\": the label is missing or NaN";
+    let expected = "in.csv: row 3, column \"y\": the label is missing or NaN; to allow that, set \
+         `optional = true` for the [[label]]";
     assert_eq!(csv("age,job,y,w\n1,a,1,1\n1,a,NaN,1\n"), expected);
     assert_eq!(csv("age,job,y,w\n1,a,1,1\n1,a,,1\n"), expected);
+}
+
+#[test]
+fn label_may_be_missing_if_the_row_has_another_or_the_schema_allows_it() {
+    let read = |rows: &str, a: &str, b: &str| {
+        let schema = format!(
+            "[[label]]\ncolumn = 'a'\n{a}\n[[label]]\ncolumn = 'b'\npositive = ['yes']\n{b}"
+        );
+        let batch = text("in.csv", &format!("a,b\n{rows}"), &schema);
+        batch.map_or_else(|error| error.to_string(), |batch| format!("{:?}", batch.labels))
+    };
+    let (optional, required) = ("optional = true", "optional = false");
+    assert_eq!(read("1,\n,yes\n", "", ""), "[1.0, NaN, NaN, 1.0]");
+    assert_eq!(read(",\n", optional, optional), "[NaN, NaN]");
+    assert!(read("1,\n", "", required).contains("row 2, column \"b\": the label is missing"));
+    assert!(read("1,\n,\n", optional, "").contains("row 3, column \"b\": all labels are missing"));
+}
+
+#[test]
+fn invalid_label_weights_are_rejected() {
+    for options in [
+        "loss_weight = -1",
+        "loss_weight = 0",
+        "positive_weight = 0",
+        "negative_weight = nan",
+        "positive_weight = 2\nobjective = 'regression'",
+    ] {
+        let parsed = downpour_data::Schema::parse(&format!("[[label]]\ncolumn = 'y'\n{options}"));
+        assert!(parsed.is_err_and(|error| error.to_string().contains("_weight`")), "{options}");
+    }
 }
 
 #[test]

@@ -230,7 +230,8 @@ fn missing_column_and_nan_label_are_reported() {
     let file = write(&dir, columns, 1000);
     assert_eq!(
         message(all(&[&file], schema("[[label]]\ncolumn = \"label\""))),
-        "in.parquet: row 2346, column \"label\": the label is missing or NaN"
+        "in.parquet: row 2346, column \"label\": the label is missing or NaN; to allow that, set \
+         `optional = true` for the [[label]]"
     );
     assert_eq!(
         message(all(&[&file], schema("[[label]]\ncolumn = \"lable\""))),

@@ -19,6 +19,7 @@ pub(super) fn describe(model: &str, schema: &Schema) -> Value {
         "features": schema.features().iter().map(feature).collect::<Vec<_>>(),
         "numbers": numbers.collect::<Vec<_>>(),
         "labels": schema.labels().iter().map(|label| &label.name).collect::<Vec<_>>(),
+        "objectives": schema.labels().iter().map(|label| label.objective.unwrap_or_default()).collect::<Vec<_>>(),
     })
 }
 

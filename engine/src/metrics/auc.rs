@@ -1,4 +1,4 @@
-use super::Mean;
+use super::{Coverage, Mean};
 
 /// Area under the ROC curve: the probability that a positive sample scores higher than a negative
 /// one, with ties counting as one half.
@@ -45,16 +45,31 @@ impl UserAuc {
     /// Returns the mean AUC, or `None` if no user has both classes.
     #[must_use]
     pub fn value(&self) -> Option<f64> {
+        self.evaluate().0
+    }
+
+    /// Returns [`UserAuc::value`] and the users that it covers.
+    #[must_use]
+    pub fn evaluate(&self) -> (Option<f64>, Coverage) {
+        let mut coverage = Coverage::of("users");
         let mut samples = self.samples.clone();
         samples.sort_unstable_by(|a, b| a.0.cmp(&b.0).then(a.1.order(&b.1)));
         let mut mean = Mean::default();
         for of_user in samples.chunk_by(|a, b| a.0 == b.0) {
             let mut scored: Vec<Scored> = of_user.iter().map(|(_, scored)| *scored).collect();
-            if let Some(area) = area(&mut scored) {
-                mean.add(area, scored.iter().map(|s| f64::from(s.weight)).sum());
+            let area = area(&mut scored);
+            let weight = scored.iter().map(|s| f64::from(s.weight)).sum();
+            match area {
+                Some(area) => {
+                    mean.add(area, weight);
+                    coverage.covered += 1;
+                }
+                None if weight > 0.0 => coverage.leave_out("one_class"),
+                None => coverage.leave_out("no_covered_rows"),
             }
         }
-        mean.value()
+        coverage.undefined = (coverage.covered == 0).then_some("no user has both classes");
+        (mean.value(), coverage)
     }
 }
 
@@ -161,6 +176,10 @@ mod tests {
             auc.add(user, score, label, 1.0);
         }
         assert_eq!(auc.value(), Some((1.0 * 2.0 + 0.5 * 3.0) / 5.0));
+        auc.add(3, 0.5, 1.0, 0.0);
+        let Coverage { covered, left_out, reasons, .. } = auc.evaluate().1;
+        assert_eq!((covered, left_out), (2, 2));
+        assert_eq!(reasons, [("one_class", 1), ("no_covered_rows", 1)].into());
         assert_eq!(UserAuc::default().value(), None);
     }
 }

@@ -1,4 +1,4 @@
-use super::Mean;
+use super::{Coverage, Mean};
 
 /// Top-k ranking metrics over a full catalog: HR@k, NDCG@k and Recall@k.
 ///
@@ -13,6 +13,7 @@ use super::Mean;
 #[derive(Clone, Debug)]
 pub struct Ranking {
     at: Vec<(usize, [Mean; 3])>,
+    users: Coverage,
 }
 
 /// The ranking metrics at one cutoff `k`.
@@ -32,15 +33,22 @@ impl Ranking {
     /// Creates metrics for the cutoffs `ks`.
     #[must_use]
     pub fn at(ks: &[usize]) -> Self {
-        Self { at: ks.iter().map(|&k| (k, [Mean::default(); 3])).collect() }
+        Self {
+            at: ks.iter().map(|&k| (k, [Mean::default(); 3])).collect(),
+            users: Coverage::of("users"),
+        }
     }
 
     /// Adds a user. `ranks` holds the rank of each relevant item in the full catalog, where 0 is
     /// best.
     pub fn add(&mut self, ranks: &[usize], weight: f32) {
         if ranks.is_empty() {
-            return;
+            return self.users.leave_out("no_relevant_item");
         }
+        if weight == 0.0 {
+            return self.users.leave_out("zero_weight");
+        }
+        self.users.covered += 1;
         for (k, [hit_rate, ndcg, recall]) in &mut self.at {
             let hits: Vec<usize> = ranks.iter().copied().filter(|rank| rank < k).collect();
             let gain: f64 = hits.iter().map(|&rank| gain(rank)).sum();
@@ -49,6 +57,13 @@ impl Ranking {
             ndcg.add(gain / ideal, weight.into());
             recall.add(hits.len() as f64 / ranks.len() as f64, weight.into());
         }
+    }
+
+    /// Returns the users that the metrics cover.
+    #[must_use]
+    pub fn coverage(&self) -> Coverage {
+        let undefined = (self.users.covered == 0).then_some("no user has a relevant item");
+        Coverage { undefined, ..self.users.clone() }
     }
 
     /// Returns the metrics for each cutoff, or `None` if no user has been added.
@@ -93,6 +108,8 @@ mod tests {
         ranking.add(&[5], 1.0);
         ranking.add(&[], 1.0);
         let value = ranking.value().unwrap();
+        let Coverage { covered, reasons, .. } = ranking.coverage();
+        assert_eq!((covered, reasons), (2, [("no_relevant_item", 1)].into()));
         let (second, third, fourth) = (1.0, 1.0 / 3f64.log2(), 0.5);
         assert_eq!(
             value[0],

@@ -5,40 +5,13 @@ use std::collections::BTreeMap;
 use downpour_data::{Encoded, Schema};
 use serde::Serialize;
 
-use super::{Accuracy, Auc, LogLoss, Rmse, UserAuc};
+use super::{Accuracy, Auc, Coverage, LogLoss, Objective, Rmse, UserAuc};
 use crate::{Error, Result};
-
-/// The loss function.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Objective {
-    /// Binary cross-entropy with logits. Labels must be in [0, 1].
-    #[default]
-    Binary,
-    /// Mean squared error.
-    Regression,
-}
-
-impl Objective {
-    /// Returns the name used by `--objective`.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Objective::Binary => "binary",
-            Objective::Regression => "regression",
-        }
-    }
-
-    /// Looks up an objective by name.
-    #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
-        [Objective::Binary, Objective::Regression].into_iter().find(|known| known.name() == name)
-    }
-}
 
 /// The result of an evaluation. All metrics are weighted by the sample weights, if there are any.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Report {
-    /// Number of evaluated samples.
+    /// Number of evaluated samples, including those that a metric left out.
     pub samples: u64,
     /// The metrics of the first label.
     #[serde(flatten)]
@@ -49,7 +22,7 @@ pub struct Report {
 }
 
 /// The metrics of one label. A metric is `None` where it is undefined, such as the AUC if only one
-/// class occurs, or the log loss for labels outside [0, 1].
+/// class occurs, and its entry in `coverage` then gives the reason.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Scores {
     /// Area under the ROC curve.
@@ -63,6 +36,8 @@ pub struct Scores {
     /// Root mean squared error of the predicted probability for binary labels, or of the raw
     /// prediction for regression.
     pub rmse: Option<f64>,
+    /// The rows or users that each metric covers and leaves out, by the metric's name.
+    pub coverage: BTreeMap<&'static str, Coverage>,
 }
 
 impl std::ops::Deref for Report {
@@ -76,18 +51,19 @@ impl std::ops::Deref for Report {
 /// Accumulates the metrics of every label, batch by batch.
 pub struct Scorer {
     labels: Vec<(String, Accumulator)>,
-    objective: Option<Objective>,
     samples: u64,
 }
 
 impl Scorer {
-    /// Creates a scorer for the labels of `schema`. Without an objective, it infers one from the
-    /// label values.
+    /// Creates a scorer for the labels of `schema`. `default` is the objective of labels that name
+    /// none. Without it, their objective is inferred from their values.
     #[must_use]
-    pub fn new(schema: &Schema, objective: Option<Objective>) -> Self {
-        let labels =
-            schema.labels().iter().map(|label| (label.name.clone(), Accumulator::default()));
-        Self { labels: labels.collect(), objective, samples: 0 }
+    pub fn new(schema: &Schema, default: Option<Objective>) -> Self {
+        let labels = schema.labels().iter().map(|label| {
+            let objective = label.objective.or(default);
+            (label.name.clone(), Accumulator { objective, ..Accumulator::default() })
+        });
+        Self { labels: labels.collect(), samples: 0 }
     }
 
     /// Adds the model's output for `batch`, a row-major `[samples, labels]` matrix of logits or
@@ -113,9 +89,7 @@ impl Scorer {
     /// Returns the metrics of all batches added so far.
     #[must_use]
     pub fn report(&self) -> Report {
-        let score = |(name, metrics): &(String, Accumulator)| {
-            (name.clone(), metrics.scores(self.objective))
-        };
+        let score = |(name, metrics): &(String, Accumulator)| (name.clone(), metrics.scores());
         let labels: Vec<(String, Scores)> = self.labels.iter().map(score).collect();
         let scores = labels.first().map(|(_, scores)| scores.clone()).unwrap_or_default();
         let labels = if labels.len() < 2 { BTreeMap::new() } else { labels.into_iter().collect() };
@@ -125,6 +99,8 @@ impl Scorer {
 
 #[derive(Default)]
 struct Accumulator {
+    objective: Option<Objective>,
+    rows: Coverage,
     auc: Auc,
     user_auc: UserAuc,
     log_loss: LogLoss,
@@ -149,6 +125,15 @@ impl Accumulator {
                 )));
             }
             let weight = batch.weights.get(i).copied().unwrap_or(1.0);
+            if let Some(&user) = batch.users.get(i) {
+                // Adding a row that is left out with weight 0 still counts its user.
+                self.user_auc.add(user, logit, target, if target.is_nan() { 0.0 } else { weight });
+            }
+            if target.is_nan() || weight == 0.0 {
+                self.rows.leave_out(if target.is_nan() { "missing_label" } else { "zero_weight" });
+                continue;
+            }
+            self.rows.covered += 1;
             let probability = 1.0 / (1.0 + (-logit).exp());
             self.has_soft_labels |= target > 0.0 && target < 1.0;
             self.has_out_of_range_labels |= !(0.0..=1.0).contains(&target);
@@ -157,33 +142,48 @@ impl Accumulator {
             self.accuracy.add(logit, target, weight);
             self.rmse_of_probability.add(probability, target, weight);
             self.rmse.add(logit, target, weight);
-            if let Some(&user) = batch.users.get(i) {
-                self.user_auc.add(user, logit, target, weight);
-            }
         }
         Ok(())
     }
 
-    fn scores(&self, objective: Option<Objective>) -> Scores {
-        let is_regression = match objective {
-            Some(Objective::Regression) => true,
-            Some(Objective::Binary) => self.has_out_of_range_labels,
+    fn scores(&self) -> Scores {
+        let is_regression = match self.objective {
+            Some(objective) => objective == Objective::Regression,
             None => self.has_out_of_range_labels || self.has_soft_labels,
         };
-        if is_regression {
-            return Scores { rmse: self.rmse.value(), ..Scores::default() };
-        }
-        if self.has_soft_labels {
-            // Soft labels have no class, so AUC and accuracy are undefined.
-            let (logloss, rmse) = (self.log_loss.value(), self.rmse_of_probability.value());
-            return Scores { logloss, rmse, ..Scores::default() };
-        }
+        // The reasons for which there are no valid labels, no probabilities and no classes.
+        let invalid = match self.rows.covered {
+            0 => Some("no row has the label and a positive weight"),
+            _ => (!is_regression && self.has_out_of_range_labels)
+                .then_some("the objective is binary, but some labels are outside [0, 1]"),
+        };
+        let regression = is_regression.then_some("the label is a regression");
+        let no_probabilities = regression.or(invalid);
+        let no_classes =
+            no_probabilities.or(self.has_soft_labels.then_some("some labels are between 0 and 1"));
+
+        let mut coverage = BTreeMap::new();
+        let mut metric =
+            |name, value: Option<f64>, counts: &Coverage, undefined: Option<&'static str>| {
+                let undefined = undefined.or(counts.undefined);
+                coverage.insert(name, Coverage { undefined, ..counts.clone() });
+                value.filter(|_| undefined.is_none())
+            };
+        // Classification metrics do not apply to a regression, so they count nothing.
+        let rows = if is_regression { &Coverage::of("rows") } else { &self.rows };
+        let auc = self.auc.value();
+        let one_class = auc.is_none().then_some("only one class occurs");
+        let (user_auc, users) =
+            if is_regression { (None, Coverage::of("users")) } else { self.user_auc.evaluate() };
+        let no_users = (users.covered + users.left_out == 0).then_some("the schema sets no `user`");
+        let rmse = if is_regression { &self.rmse } else { &self.rmse_of_probability };
         Scores {
-            auc: self.auc.value(),
-            logloss: self.log_loss.value(),
-            accuracy: self.accuracy.value(),
-            user_auc: self.user_auc.value(),
-            rmse: self.rmse_of_probability.value(),
+            auc: metric("auc", auc, rows, no_classes.or(one_class)),
+            logloss: metric("logloss", self.log_loss.value(), rows, no_probabilities),
+            accuracy: metric("accuracy", self.accuracy.value(), rows, no_classes),
+            user_auc: metric("user_auc", user_auc, &users, no_classes.or(no_users)),
+            rmse: metric("rmse", rmse.value(), &self.rows, invalid),
+            coverage,
         }
     }
 }

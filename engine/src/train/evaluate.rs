@@ -36,8 +36,8 @@ impl Job {
 }
 
 impl EvaluateBuilder {
-    /// Sets how the model's outputs are interpreted. By default they are logits if all labels are 0
-    /// or 1, and regression predictions otherwise.
+    /// Sets the objective of labels that name none in the schema. By default, the model's outputs
+    /// for such a label are logits if all its values are 0 or 1, and predictions otherwise.
     pub fn objective(self, objective: Objective) -> Self {
         Self(self.0, Some(objective))
     }

@@ -18,6 +18,7 @@ use crate::output::{self, Format, plural};
 use crate::view::{Cluster, Node};
 
 mod evaluate;
+mod metrics;
 mod plan;
 mod progress;
 mod report;

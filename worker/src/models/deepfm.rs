@@ -2,7 +2,7 @@ use tch::nn::Path;
 use tch::{Kind, Tensor};
 
 use super::mlp::Mlp;
-use super::{Inputs, Model, Options, as_labels, common_dim};
+use super::{Inputs, Model, Options, SharedTerms, as_labels, common_dim};
 use crate::{Result, Step};
 
 /// DeepFM (Guo et al., 2017, <https://arxiv.org/abs/1703.04247>): the sum of a linear model,
@@ -16,6 +16,7 @@ pub struct DeepFm {
     dim: usize,
     numbers: Option<Tensor>,
     deep: Mlp,
+    shared: SharedTerms,
 }
 
 impl DeepFm {
@@ -28,9 +29,13 @@ impl DeepFm {
         let width = dim * inputs.dims.len() as i64 + inputs.numbers;
         let numbers =
             (inputs.numbers > 0).then(|| path.zeros("numbers", &[inputs.numbers, inputs.labels]));
-        let deep =
-            Mlp::new(&(path / "deep"), width, &options.hidden, inputs.labels, options.dropout);
-        Ok(Self { dim: dim as usize, numbers, deep })
+        let deep = Mlp::new(&(path / "deep"), width, inputs, options);
+        Ok(Self {
+            dim: dim as usize,
+            numbers,
+            deep,
+            shared: SharedTerms::new(inputs, path.device()),
+        })
     }
 }
 
@@ -45,8 +50,8 @@ impl Model for DeepFm {
             square_of_sum.f_sub(&sum_of_squares)?.f_sum_dim_intlist(1, true, Kind::Float)?;
         let dense = step.dense();
         let deep = Tensor::f_cat(&[vectors.f_flatten(1, 2)?, dense.shallow_clone()], 1)?;
-        let mut logits =
-            self.deep.forward(&deep, train)?.f_add(&linear)?.f_add(&pairs.f_mul_scalar(0.5)?)?;
+        let logits = self.shared.add(&self.deep.forward(&deep, train)?, &linear)?;
+        let mut logits = self.shared.add(&logits, &pairs.f_mul_scalar(0.5)?)?;
         if let Some(numbers) = &self.numbers {
             logits = logits.f_add(&dense.f_matmul(numbers)?)?;
         }

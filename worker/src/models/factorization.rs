@@ -7,7 +7,7 @@ use serde::Serialize;
 use tch::{Kind, Tensor};
 
 use super::{Catalog, weighted_mean};
-use crate::metrics::{Ranking, rank_of};
+use crate::metrics::{Coverage, Ranking, rank_of};
 use crate::{Error, Job, Result, Step, TableHandle};
 
 /// Matrix factorization trained with Bayesian Personalized Ranking (Rendle et al., 2009,
@@ -33,9 +33,15 @@ pub struct RankingReport {
     pub users: u64,
     /// Number of items in the catalog.
     pub items: u64,
-    /// The metrics by name: `hr@k`, `ndcg@k` and `recall@k`.
+    /// Number of test users that are not in the training data. They are ranked too, with their
+    /// initial embeddings.
+    pub unknown_users: u64,
+    /// The metrics by name: `hr@k`, `ndcg@k` and `recall@k`. `None` if no user is covered.
     #[serde(flatten)]
-    pub values: BTreeMap<String, f64>,
+    pub values: BTreeMap<String, Option<f64>>,
+    /// The users that each metric covers. A user whose test items all occur with that user in the
+    /// training data is left out.
+    pub coverage: BTreeMap<String, Coverage>,
 }
 
 impl MatrixFactorization {
@@ -147,12 +153,19 @@ impl MatrixFactorization {
             }
         }
         let mut values = BTreeMap::new();
-        for at in ranking.value().unwrap_or_default() {
-            values.insert(format!("hr@{}", at.k), at.hit_rate);
-            values.insert(format!("ndcg@{}", at.k), at.ndcg);
-            values.insert(format!("recall@{}", at.k), at.recall);
+        let all = ranking.value().unwrap_or_default();
+        for (i, k) in ks.iter().enumerate() {
+            values.insert(format!("hr@{k}"), all.get(i).map(|at| at.hit_rate));
+            values.insert(format!("ndcg@{k}"), all.get(i).map(|at| at.ndcg));
+            values.insert(format!("recall@{k}"), all.get(i).map(|at| at.recall));
         }
-        Ok(RankingReport { users: users.len() as u64, items: catalog.len() as u64, values })
+        Ok(RankingReport {
+            users: users.len() as u64,
+            items: catalog.len() as u64,
+            unknown_users: users.iter().filter(|(user, _)| !seen.contains_key(user)).count() as u64,
+            coverage: values.keys().map(|name| (name.clone(), ranking.coverage())).collect(),
+            values,
+        })
     }
 }
 

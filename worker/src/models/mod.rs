@@ -8,6 +8,7 @@ mod catalog;
 mod deepfm;
 mod factorization;
 mod logistic;
+mod loss;
 mod mlp;
 mod script;
 mod wide_deep;
@@ -15,15 +16,16 @@ mod wide_deep;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use downpour_data::Encoded;
 use tch::nn::VarStore;
-use tch::{Kind as TensorKind, Reduction, Tensor};
+use tch::{Kind as TensorKind, Tensor};
 
 pub use catalog::Catalog;
 pub use deepfm::DeepFm;
 pub use downpour_engine::metrics::Objective;
 pub use factorization::{MatrixFactorization, RankingReport};
 pub use logistic::Logistic;
+pub use loss::loss;
+pub use mlp::Norm;
 pub use script::Script;
 pub use wide_deep::WideDeep;
 
@@ -33,7 +35,7 @@ use crate::{Error, Job, Result, Schema, Step, Table, TableHandle};
 /// A model that outputs one logit or prediction per sample and label.
 pub trait Model {
     /// Returns a tensor of shape `[batch]`, or `[batch, labels]` if there are several labels.
-    /// `train` enables dropout.
+    /// `train` enables dropout and makes batch normalization use the statistics of the batch.
     ///
     /// # Panics
     ///
@@ -122,6 +124,8 @@ pub struct Options {
     pub hidden: Vec<i64>,
     /// Dropout probability of the hidden layers.
     pub dropout: f64,
+    /// Normalization of the hidden layers.
+    pub norm: Norm,
     /// The TorchScript file for [`Kind::Script`].
     pub model_file: Option<PathBuf>,
 }
@@ -138,6 +142,8 @@ pub struct Inputs {
     pub numbers: i64,
     /// Number of labels.
     pub labels: i64,
+    /// The objective of each label.
+    pub objectives: Vec<Objective>,
 }
 
 impl Inputs {
@@ -153,6 +159,11 @@ impl Inputs {
             dims: dims.collect(),
             numbers: schema.numbers().len() as i64,
             labels: schema.labels().len() as i64,
+            objectives: schema
+                .labels()
+                .iter()
+                .map(|label| label.objective.unwrap_or_default())
+                .collect(),
         })
     }
 }
@@ -173,6 +184,12 @@ pub fn build(
             "--hidden: layer size {width} must be between 1 and {HIDDEN_MAX}"
         )));
     }
+    let has_hidden = matches!(kind, Kind::WideDeep | Kind::DeepFm) && !options.hidden.is_empty();
+    if options.norm != Norm::None && !has_hidden {
+        return Err(Error::usage(
+            "--norm applies to the hidden layers of wide-deep and deepfm; remove it for this model",
+        ));
+    }
     let root = vars.root();
     Ok(match kind {
         Kind::Logistic => Box::new(Logistic::new(&root, inputs)?),
@@ -185,38 +202,6 @@ pub fn build(
     })
 }
 
-/// Computes the training loss of an [`Objective`] with LibTorch.
-pub trait Loss {
-    /// Returns the scalar loss, averaged over the batch with the sample weights. `predictions` must
-    /// have the shape of [`Step::labels`].
-    ///
-    /// # Errors
-    /// With [`Objective::Binary`], fails if a label is outside [0, 1].
-    fn loss(self, predictions: &Tensor, step: &Step) -> Result<Tensor>;
-}
-
-impl Loss for Objective {
-    fn loss(self, predictions: &Tensor, step: &Step) -> Result<Tensor> {
-        if self == Objective::Binary {
-            check_binary(step.batch())?;
-        }
-        let (labels, mut weights) = (step.labels(), step.weights());
-        if labels.dim() > 1 {
-            weights = weights.f_unsqueeze(1)?.f_expand_as(&labels)?;
-        }
-        let losses = match self {
-            Objective::Binary => predictions.f_binary_cross_entropy_with_logits::<Tensor>(
-                &labels,
-                None,
-                None,
-                Reduction::None,
-            )?,
-            Objective::Regression => predictions.f_mse_loss(&labels, Reduction::None)?,
-        };
-        weighted_mean(&losses, &weights)
-    }
-}
-
 fn weighted_mean(losses: &Tensor, weights: &Tensor) -> Result<Tensor> {
     // Avoid 0/0 if all sample weights are zero. The loss is then 0.
     let total_weight =
@@ -224,21 +209,28 @@ fn weighted_mean(losses: &Tensor, weights: &Tensor) -> Result<Tensor> {
     Ok(losses.f_mul(weights)?.f_sum(TensorKind::Float)?.f_div(&total_weight)?)
 }
 
-/// Rejects labels outside [0, 1], for which the cross-entropy is unbounded below and training would
-/// diverge.
-fn check_binary(batch: &Encoded) -> Result<()> {
-    let labels = &batch.labels;
-    let Some(at) = labels.iter().position(|label| !(0.0..=1.0).contains(label)) else {
-        return Ok(());
-    };
-    let origin = &batch.origins[at * batch.rows() / labels.len()];
-    let reason = format!(
-        "label {} is outside [0, 1]; set `threshold` or `positive` for the [[label]] in the \
-         schema, or train with --objective regression",
-        labels[at]
-    );
-    let (file, row) = (origin.task.file.clone(), origin.task.row_in_file(origin.row));
-    Err(downpour_data::Error::Row { file, row, reason }.into())
+/// Selects the labels that receive a model's shared terms, such as the linear weights of the keys.
+///
+/// One term cannot be both a logit and a quantity such as seconds. If the labels have different
+/// objectives, only the binary ones receive it.
+#[derive(Debug)]
+struct SharedTerms(Option<Tensor>);
+
+impl SharedTerms {
+    fn new(inputs: &Inputs, device: tch::Device) -> Self {
+        let mask: Vec<f32> =
+            inputs.objectives.iter().map(|&it| f32::from(it == Objective::Binary)).collect();
+        let is_mixed = mask.contains(&0.0) && mask.contains(&1.0);
+        Self(is_mixed.then(|| Tensor::from_slice(&mask).to_device(device)))
+    }
+
+    /// Adds a term of shape `[batch, 1]` to outputs of shape `[batch, labels]`.
+    fn add(&self, outputs: &Tensor, term: &Tensor) -> Result<Tensor> {
+        Ok(match &self.0 {
+            Some(mask) => outputs.f_add(&term.f_mul(mask)?)?,
+            None => outputs.f_add(term)?,
+        })
+    }
 }
 
 /// Returns the `[batch, dim]` embedding of every feature. Padded features are summed.

@@ -2,7 +2,7 @@ use tch::Tensor;
 use tch::nn::Path;
 
 use super::mlp::Mlp;
-use super::{Inputs, Model, Options, as_labels, pooled};
+use super::{Inputs, Model, Options, SharedTerms, as_labels, pooled};
 use crate::{Error, Result, Step};
 
 /// Wide & Deep (Cheng et al., 2016, <https://arxiv.org/abs/1606.07792>): a linear model over keys
@@ -12,6 +12,7 @@ use crate::{Error, Result, Step};
 #[derive(Debug)]
 pub struct WideDeep {
     deep: Mlp,
+    shared: SharedTerms,
 }
 
 impl WideDeep {
@@ -26,9 +27,8 @@ impl WideDeep {
             ));
         }
         let width = inputs.dims.iter().map(|dim| dim - 1).sum::<i64>() + inputs.numbers;
-        let deep =
-            Mlp::new(&(path / "deep"), width, &options.hidden, inputs.labels, options.dropout);
-        Ok(Self { deep })
+        let deep = Mlp::new(&(path / "deep"), width, inputs, options);
+        Ok(Self { deep, shared: SharedTerms::new(inputs, path.device()) })
     }
 }
 
@@ -42,6 +42,6 @@ impl Model for WideDeep {
         }
         deep.push(step.dense());
         let wide = Tensor::f_cat(&wide, 1)?.f_sum_dim_intlist(1, true, tch::Kind::Float)?;
-        as_labels(&self.deep.forward(&Tensor::f_cat(&deep, 1)?, train)?.f_add(&wide)?)
+        as_labels(&self.shared.add(&self.deep.forward(&Tensor::f_cat(&deep, 1)?, train)?, &wide)?)
     }
 }

@@ -182,6 +182,13 @@ fn mf_bpr_learns_user_preferences() {
     );
     let trained = report(&trained);
     assert_eq!(trained["users"], 80);
+    assert_eq!(trained["coverage"]["hr@10"]["covered"], 80);
+    let repeated = report(&cluster.worker(
+        "evaluate --coordinators @cluster --job rank --model mf-bpr --schema @schema.toml --train \
+         @train.csv --data @train.csv",
+    ));
+    assert_eq!(repeated.get("hr@10"), Some(&serde_json::Value::Null), "{repeated}");
+    assert_eq!(repeated["coverage"]["hr@10"]["reasons"]["no_relevant_item"], 80);
     // A random ranking scores 10/151 = 0.07. Ranking the 31 remaining liked items first scores
     // 10/31 = 0.32.
     assert!(trained["hr@10"].as_f64().unwrap() > 0.2, "{trained}");
@@ -452,7 +459,7 @@ fn binary_objective_rejects_out_of_range_labels() {
     cluster.file("train.libsvm", "+1 1:1\n-1 2:1\n");
     let train = "train --coordinators @cluster --model lr --schema @schema.toml --train @train.libsvm --shards 4";
     let rejected = error_line(&cluster.worker(&format!("{train} --job binary")));
-    assert!(rejected.contains("train.libsvm: row 2: label -1 "), "{rejected}");
+    assert!(rejected.contains("train.libsvm: row 2, column \"label\": label -1 "), "{rejected}");
     let trained = cluster.worker(&format!("{train} --job regression --objective regression"));
     assert!(trained.status.success(), "{}", String::from_utf8_lossy(&trained.stderr));
 }

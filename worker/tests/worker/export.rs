@@ -32,6 +32,7 @@ for name, rows, users in [("train", 3000, 60), ("test", 700, 120)]:
         "age": pa.array([some(float(r.randrange(90))) for _ in user], pa.float64()),
         "price": pa.array([some(r.expovariate(0.01) - 20) for _ in user], pa.float32()),
         "click": clicks,
+        "watch": [3.0 + u % 3 if click else None for u, click in zip(user, clicks)],
     }), f"{sys.argv[1]}/{name}.parquet", row_group_size=1000)
 "#;
 
@@ -142,6 +143,8 @@ fn exported_model_scores_match_the_worker() {
     let dir = cluster.dir.path().display().to_string();
     succeed(python.command().args(["-c", DATA, &dir]));
     cluster.file("schema.toml", SCHEMA);
+    let watch = "[[label]]\ncolumn = 'watch'\nobjective = 'regression'";
+    cluster.file("mixed.toml", &format!("{SCHEMA}{watch}"));
     cluster.file("ranking.toml", RANKING);
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR"));
     let module = manifest.join("testdata/two_towers.pt").display().to_string();
@@ -153,6 +156,8 @@ fn exported_model_scores_match_the_worker() {
         ("lr", "schema", "--lr-table 0.1"),
         ("wide-deep", "schema", "--hidden 16,8"),
         ("deepfm", "schema", "--hidden 16 --row-format bf16"),
+        ("deepfm", "mixed", "--hidden 16,8 --norm batch"),
+        ("wide-deep", "mixed", "--hidden 16,8 --norm layer"),
         ("script", "script", "--model-file"),
         ("mf-bpr", "ranking", ""),
     ];
@@ -160,9 +165,10 @@ fn exported_model_scores_match_the_worker() {
         if model == "script" && !python.torch {
             continue;
         }
+        let job = &format!("{model}-{schema}");
         let common = |verb: &str| {
             let mut command = Command::new(env!("CARGO_BIN_EXE_downpour-worker"));
-            command.args([verb, "--coordinators", &coordinators, "--job", model, "--model", model]);
+            command.args([verb, "--coordinators", &coordinators, "--job", job, "--model", model]);
             command.args(["--schema", &format!("{dir}/{schema}.toml"), "--init-std", "0.3"]);
             command.args(["--train", &format!("{dir}/train.parquet"), "--seed", "11"]);
             command.args(more.split_whitespace());
@@ -174,12 +180,12 @@ fn exported_model_scores_match_the_worker() {
         let to = format!("file://{dir}/checkpoints");
         let mut train = common("train");
         succeed(train.args(["--shards", "5", "--batch-size", "100", "--checkpoint-to", &to]));
-        let scores = format!("{dir}/{model}.scores");
+        let scores = format!("{dir}/{job}.scores");
         let test = format!("{dir}/test.parquet");
         succeed(common("evaluate").args(["--data", &test, "--scores", &scores]));
-        let export = format!("{dir}/{model}");
+        let export = format!("{dir}/{job}");
         let mut exporting = Command::new(&psctl);
-        exporting.args(["export", model, "--to", &export, "-o", "json"]);
+        exporting.args(["export", job, "--to", &export, "-o", "json"]);
         // Export one model from the live job, and the others from their final checkpoints.
         match model {
             "lr" => exporting.args(["--take", "--coordinators", &coordinators]),
@@ -195,7 +201,13 @@ fn exported_model_scores_match_the_worker() {
         }
         let theirs = numbers(&succeed(&mut score));
         let ours = numbers(&std::fs::read_to_string(&scores).unwrap());
-        assert_eq!((ours.len(), theirs.len()), (700, 700), "{model}");
+        let count = if schema == "mixed" { 1400 } else { 700 };
+        assert_eq!((ours.len(), theirs.len()), (count, count), "{job}");
+        if schema == "mixed" {
+            let predictions = numbers(&succeed(score.arg("--predictions")));
+            assert!((predictions[0] - 1.0 / (1.0 + (-theirs[0]).exp())).abs() < 1e-6, "{job}");
+            assert_eq!(predictions[1], theirs[1], "{job}");
+        }
         let furthest = ours.iter().zip(&theirs).map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
         assert!(furthest <= 1e-5, "{model}: {furthest}");
         let spread = ours.iter().copied().fold(f32::MIN, f32::max)

@@ -7,6 +7,7 @@ mod clocks;
 mod docs;
 mod elastic;
 mod export;
+mod models;
 mod operators;
 mod overlap;
 mod resume;

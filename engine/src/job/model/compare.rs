@@ -146,6 +146,7 @@ fn resolved(schema: &Schema) -> Value {
     let labels = spec.labels.iter().zip(schema.labels()).map(|(block, label)| {
         let mut settings = without(block, &MAY_CHANGE_IN_LABEL);
         settings["name"] = label.name.as_str().into();
+        settings["objective"] = label.objective.unwrap_or_default().name().into();
         if settings["objective"].is_null() {
             settings["objective"] = "binary".into();
         }

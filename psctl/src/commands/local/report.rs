@@ -39,8 +39,8 @@ pub(super) struct Report {
     validation: Option<Validation>,
     /// The checkpoint with the final model. `None` if the model was discarded with the cluster.
     saved: Option<Checkpoint>,
-    /// All evaluation metrics. Shown in table output only.
-    #[serde(skip)]
+    /// The whole evaluation report, with every label and what each metric covers.
+    #[serde(rename = "test")]
     evaluation: Evaluation,
 }
 
@@ -112,14 +112,7 @@ pub(super) fn print(format: Format, report: &Report) -> anyhow::Result<()> {
             report.cpu_s_per_msample.map(|cpu| ("cpu", format!("{cpu:.1} s per million samples"))),
         );
         lines.push(("time", format!("{:.1} s", report.wall_s)));
-        for (name, value) in &report.evaluation {
-            if let Some(value) = value.as_f64() {
-                let is_integer = value.fract() == 0.0;
-                let value = if is_integer { count(value as u64) } else { format!("{value:.5}") };
-                let name = if name == "samples" { "test samples" } else { name };
-                lines.push((name, format!("{value} (test)")));
-            }
-        }
+        lines.extend(super::metrics::lines(&report.evaluation, "test"));
         if let Some(Validation { best: Some(best), stopped_early, .. }) = &report.validation {
             let stopped = if *stopped_early { "; stopped early" } else { "" };
             lines.push(("best", format!("{best} (validation){stopped}")));

@@ -90,7 +90,10 @@ pub(crate) struct Options {
     /// Dropout probability of the hidden layers [default: 0]
     #[arg(long, value_name = "PROB", help_heading = "Model")]
     pub(crate) dropout: Option<f64>,
-    /// Training objective [default: the job's, or binary]
+    /// Normalization of the hidden layers, before the activation [default: the job's, or none]
+    #[arg(long, help_heading = "Model")]
+    pub(crate) norm: Option<Norm>,
+    /// Objective of labels that name none in the schema [default: the job's, or binary]
     #[arg(long, help_heading = "Model")]
     pub(crate) objective: Option<Objective>,
     /// L2 penalty on the embedding rows used in each step [default: 0]
@@ -259,7 +262,7 @@ pub(crate) struct Options {
 }
 
 /// The training options that `evaluate` uses.
-const EVALUATE_OPTIONS: [&str; 12] = [
+const EVALUATE_OPTIONS: [&str; 13] = [
     "coordinators",
     "wait-s",
     "job",
@@ -268,6 +271,7 @@ const EVALUATE_OPTIONS: [&str; 12] = [
     "model-file",
     "schema",
     "hidden",
+    "norm",
     "objective",
     "train",
     "device",
@@ -307,6 +311,14 @@ impl From<RowFormatArg> for RowFormat {
 pub(crate) enum Objective {
     Binary,
     Regression,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Norm {
+    None,
+    Batch,
+    Layer,
 }
 
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize, ValueEnum)]
@@ -395,6 +407,16 @@ impl From<Objective> for downpour::models::Objective {
         match objective {
             Objective::Binary => Self::Binary,
             Objective::Regression => Self::Regression,
+        }
+    }
+}
+
+impl From<Norm> for downpour::models::Norm {
+    fn from(norm: Norm) -> Self {
+        match norm {
+            Norm::None => Self::None,
+            Norm::Batch => Self::Batch,
+            Norm::Layer => Self::Layer,
         }
     }
 }

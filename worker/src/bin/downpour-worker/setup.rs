@@ -64,6 +64,10 @@ impl LocalSetup {
             (None, Some(stored)) => stored.clone(),
             (path, _) => Schema::load(required(path, "--schema")?)?,
         };
+        let schema = match options.objective {
+            Some(objective) => schema.with_default_objective(objective.into())?,
+            None => schema,
+        };
         Paths::new(data).open(&schema).map_err(Error::from)?;
         let device = parsed(&options.device, "--device", device::Choice::Cpu)?.device()?;
         tch::set_num_threads(options.threads.unwrap_or(1).max(1));
@@ -100,6 +104,10 @@ impl Setup {
         // Only these commands can create or delete a job. The others need an existing one.
         let creates = purpose == Purpose::Train && (options.fresh || options.define_a_model());
         let checked = creates.then(|| check(options, None)).transpose()?;
+        // Without --fresh, the labels are checked later, because the job may supply the objective.
+        if let (Some(local), true) = (&checked, options.fresh) {
+            check_labels(local, options)?;
+        }
         let coordinators = required(&options.coordinators, "--coordinators")?;
         let timeout = Duration::from_secs(options.wait_s.unwrap_or(10));
         let cluster = Cluster::connect_timeout(coordinators, timeout).map_err(to_usage_error)?;
@@ -112,6 +120,9 @@ impl Setup {
             }
             _ => check(options, stored.schema.as_ref())?,
         };
+        if purpose == Purpose::Train && !options.fresh {
+            check_labels(&local, options)?;
+        }
         Self::on(&job, local, options, purpose).map_err(|error| root_cause(&job, error))
     }
 
@@ -229,6 +240,7 @@ fn predictor(
     let model_options = models::Options {
         hidden: options.hidden(),
         dropout: options.dropout.unwrap_or(0.0),
+        norm: options.norm.map(Into::into).unwrap_or_default(),
         model_file: options.model_file.clone(),
     };
     models::build(kind, vars, &Inputs::new(kind, schema)?, &model_options)
@@ -315,6 +327,15 @@ fn check_definitions(local: &LocalSetup, options: &Options) -> anyhow::Result<()
         let shape = Shape::Dense(DenseSpec { shape: Vec::new(), block_floats: 1 });
         let spec = VariableSpec { name: DENSE_PREFIX.into(), optimizer, shape };
         spec.validate().map_err(|wrong| Usage(format!("dense weights: {wrong}")))?;
+    }
+    Ok(())
+}
+
+/// Checks the first training rows, and that every label occurs.
+fn check_labels(local: &LocalSetup, options: &Options) -> anyhow::Result<()> {
+    if local.predictor.is_some() {
+        let train = Paths::new(required(&options.train, "--train")?);
+        downpour::Targets::check(&local.schema, train).map_err(Error::from)?;
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use downpour::models::Kind;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use crate::options::{Objective, Options, RowFormatArg};
+use crate::options::{Norm, Objective, Options, RowFormatArg};
 
 impl Options {
     /// Returns true if the options name both a model and a schema.
@@ -19,6 +19,7 @@ impl Options {
         let mut set = |name: &str, value: Value| options.insert(name.into(), value);
         if matches!(kind, Kind::WideDeep | Kind::DeepFm) {
             set("hidden", json!(self.hidden()));
+            set("norm", json!(self.norm.unwrap_or(Norm::None)));
         }
         if kind != Kind::MatrixFactorization {
             set("objective", json!(self.objective.unwrap_or(Objective::Binary)));
@@ -39,6 +40,7 @@ impl Options {
             options.model.clone_from(&stored.name);
         }
         fill(&mut options.hidden, stored.options.get("hidden"));
+        fill(&mut options.norm, stored.options.get("norm"));
         fill(&mut options.objective, stored.options.get("objective"));
         fill(&mut options.init_std, stored.options.get("init_std"));
         fill(&mut options.row_format, stored.options.get("row_format"));

@@ -4,7 +4,6 @@ use std::io::Write as _;
 use std::num::NonZeroU64;
 
 use anyhow::{Context as _, ensure};
-use downpour::models::Loss as _;
 use downpour::{
     EngineError, Error, Event, Every, Job, Paths, Result, RolledBack, StartPosition, Step, Steps,
     Validation,
@@ -204,11 +203,11 @@ fn print_start_position(
 }
 
 fn loss(setup: &Setup, step: &Step, l2: f64) -> Result<Tensor> {
-    let (model, objective) = match &setup.builtin {
+    let model = match &setup.builtin {
         BuiltinModel::Ranker(model) => return model.loss(step),
-        BuiltinModel::Predictor { model, objective } => (model, objective),
+        BuiltinModel::Predictor { model, .. } => model,
     };
-    let loss = objective.loss(&model.forward(step, true)?, step)?;
+    let loss = downpour::models::loss(&model.forward(step, true)?, step)?;
     if l2 == 0.0 {
         return Ok(loss);
     }

@@ -1,0 +1,107 @@
+//! The labels of a schema: how they are read, and how each contributes to the loss.
+
+use serde::{Deserialize, Serialize};
+
+use super::LabelSpec;
+use crate::{Error, Result};
+
+/// One column of the label matrix.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Label {
+    pub name: String,
+    pub column: String,
+    pub rule: LabelRule,
+    /// The objective, if the schema names one.
+    pub objective: Option<Objective>,
+    /// The factor of this label's loss in the total loss.
+    pub loss_weight: f32,
+    /// The loss factor of the positive class.
+    pub positive_weight: f32,
+    /// The loss factor of the negative class.
+    pub negative_weight: f32,
+    /// See [`LabelSpec::optional`].
+    pub optional: Option<bool>,
+}
+
+/// The rule that converts a value into a label.
+#[derive(Clone, Debug, PartialEq)]
+pub enum LabelRule {
+    /// Uses the number unchanged.
+    Number,
+    /// 1 if the value is above the threshold, otherwise 0.
+    Above(f64),
+    /// 1 if the value is in `positive`, otherwise 0. If `negative` is not empty, a value in neither
+    /// list is an error.
+    OneOf { positive: Vec<String>, negative: Vec<String> },
+}
+
+/// The loss function of a label.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Objective {
+    /// Binary cross-entropy with logits. Labels must be in [0, 1].
+    #[default]
+    Binary,
+    /// Mean squared error.
+    Regression,
+}
+
+impl Objective {
+    /// Returns the name used in schemas and by `--objective`.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Objective::Binary => "binary",
+            Objective::Regression => "regression",
+        }
+    }
+
+    /// Looks up an objective by name.
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        [Objective::Binary, Objective::Regression].into_iter().find(|known| known.name() == name)
+    }
+}
+
+impl Label {
+    pub(super) fn new(spec: &LabelSpec) -> Result<Self> {
+        let name = spec.name.clone().unwrap_or_else(|| spec.column.clone());
+        let invalid = |problem: &str| Error::schema(format!("label {name:?}: {problem}"));
+        let rule = match (spec.threshold, spec.positive.is_empty()) {
+            (Some(threshold), true) if threshold.is_finite() => LabelRule::Above(threshold),
+            (None, false) => LabelRule::OneOf {
+                positive: spec.positive.clone(),
+                negative: spec.negative.clone(),
+            },
+            (None, true) if spec.negative.is_empty() => LabelRule::Number,
+            _ => {
+                return Err(invalid(
+                    "set either a finite `threshold`, or `positive` (and optionally `negative`), \
+                     or neither",
+                ));
+            }
+        };
+        let loss_weight = spec.loss_weight.unwrap_or(1.0);
+        if !(loss_weight.is_finite() && loss_weight >= 0.0) {
+            return Err(invalid("`loss_weight` must be finite and at least 0"));
+        }
+        let class_weight = |option: &str, weight: Option<f32>| match weight {
+            None => Ok(1.0),
+            Some(_) if spec.objective == Some(Objective::Regression) => Err(invalid(&format!(
+                "a regression has no classes; remove `{option}`, or set `objective = \"binary\"`"
+            ))),
+            Some(weight) if weight.is_finite() && weight > 0.0 => Ok(weight),
+            Some(_) => Err(invalid(&format!("`{option}` must be finite and above 0"))),
+        };
+        Ok(Self {
+            positive_weight: class_weight("positive_weight", spec.positive_weight)?,
+            negative_weight: class_weight("negative_weight", spec.negative_weight)?,
+            name,
+            column: spec.column.clone(),
+            rule,
+            objective: spec.objective,
+            loss_weight,
+            optional: spec.optional,
+        })
+    }
+}

@@ -1,0 +1,100 @@
+//! The loss of a schema's labels, independent of any tensor library.
+
+use downpour_data::{BatchOptions, Batches, Encoded, Encoder, Label, Objective, Schema};
+
+use crate::spec::Source;
+use crate::{Error, Result};
+
+/// The targets and weights that define the loss of a batch: `Σ weights[i] · ℓ(outputs[i],
+/// values[i])`, where ℓ is the elementwise loss of the label's [`Objective`].
+///
+/// This equals the sum over the labels of `loss_weight` times the label's mean loss. The mean
+/// covers the rows that have the label, and is weighted by the sample weights. Class weights scale
+/// the losses but not the divisor, like `pos_weight` in `torch.nn.BCEWithLogitsLoss`.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Targets {
+    /// The targets, as a row-major `[samples, labels]` matrix. All are finite.
+    pub values: Vec<f32>,
+    /// The weight of each target. It is 0 for a missing label.
+    pub weights: Vec<f32>,
+}
+
+impl Targets {
+    /// Computes the targets of a batch that was encoded with `schema`. A label that names no
+    /// objective is binary.
+    ///
+    /// # Errors
+    /// Fails if a binary label is outside [0, 1], where the cross-entropy is unbounded below.
+    pub fn new(schema: &Schema, batch: &Encoded) -> Result<Self> {
+        let mut values = vec![0.0; batch.labels.len()];
+        let mut weights = values.clone();
+        let width = schema.labels().len();
+        for (column, label) in schema.labels().iter().enumerate() {
+            let rows = (0..batch.rows()).filter(|row| !batch.labels[row * width + column].is_nan());
+            let sample_weight = |row: usize| batch.weights.get(row).map_or(1.0, |&w| f64::from(w));
+            let total = rows.clone().map(sample_weight).sum::<f64>().max(f64::MIN_POSITIVE);
+            for row in rows {
+                let at = row * width + column;
+                let (value, class_weight) = match (label.objective, batch.labels[at]) {
+                    (Some(Objective::Regression), value) => (value, 1.0),
+                    // a·y·ln p + b·(1 − y)·ln(1 − p) is a scaled cross-entropy of another target.
+                    (_, y @ 0.0..=1.0) => {
+                        let positive = label.positive_weight * y;
+                        let sum = positive + label.negative_weight * (1.0 - y);
+                        (positive / sum, sum)
+                    }
+                    (_, value) => return Err(out_of_range(label, value, batch, row)),
+                };
+                values[at] = value;
+                weights[at] =
+                    (sample_weight(row) / total) as f32 * class_weight * label.loss_weight;
+            }
+        }
+        Ok(Self { values, weights })
+    }
+
+    /// Reads training data until every label has had a value, which is usually in the first batch.
+    /// Call it before training, since a label without values would stay untrained.
+    ///
+    /// # Errors
+    /// Fails if a label is missing in every row, unless it is `optional` and another label has
+    /// values. Also fails if the rows that were read are invalid.
+    pub fn check(schema: &Schema, source: impl Source) -> Result<()> {
+        let dataset = source.open(schema)?;
+        let tasks = dataset.tasks()?;
+        let options = BatchOptions { batch_size: 1024, shuffle_rows: 0, seed: 0 };
+        let width = schema.labels().len();
+        let mut unseen: Vec<(usize, &Label)> = schema.labels().iter().enumerate().collect();
+        let mut rows = 0;
+        for batch in Batches::new(dataset, Encoder::new(schema.clone()), tasks, options) {
+            let batch = batch?;
+            Self::new(schema, &batch)?;
+            rows += batch.rows();
+            unseen.retain(|(at, _)| batch.labels.chunks(width).all(|row| row[*at].is_nan()));
+            if unseen.is_empty() {
+                break;
+            }
+        }
+        for (_, Label { name, column, optional, .. }) in unseen.iter().filter(|_| rows > 0) {
+            let problem = format!("label {name:?} is missing in all {rows} training rows");
+            if *optional != Some(true) || unseen.len() == width {
+                return Err(Error::usage(format!(
+                    "{problem}; check column {column:?}, or set `optional = true` for this \
+                     [[label]] to train only the other labels"
+                )));
+            }
+            tracing::warn!("{problem}, so it is not trained");
+        }
+        Ok(())
+    }
+}
+
+fn out_of_range(label: &Label, value: f32, batch: &Encoded, row: usize) -> Error {
+    let origin = &batch.origins[row];
+    let reason = format!(
+        "label {value} is outside [0, 1]; for this [[label]] in the schema, set `objective = \
+         \"regression\"` to predict the number, or `threshold` to make it binary"
+    );
+    let (file, row) = (origin.task.file.clone(), origin.task.row_in_file(origin.row));
+    downpour_data::Error::Value { file, row, column: label.column.clone(), reason }.into()
+}

@@ -1,0 +1,47 @@
+use downpour_engine::Targets;
+use tch::{Kind, Reduction, Tensor};
+
+use super::Objective;
+use crate::{Error, Result, Step};
+
+/// Returns the scalar loss that the step's schema defines: the sum of each label's mean loss times
+/// its `loss_weight`, with sample and class weights, and with missing labels masked (see
+/// [`Targets`]). A label that names no objective is binary.
+///
+/// `outputs` holds logits for binary labels and predictions for regressions.
+///
+/// # Errors
+/// Fails if `outputs` does not have the shape of [`Step::labels`], or if a binary label is outside
+/// [0, 1].
+pub fn loss(outputs: &Tensor, step: &Step) -> Result<Tensor> {
+    let labels = step.schema().labels();
+    let mut shape = vec![step.len() as i64];
+    shape.extend((labels.len() != 1).then_some(labels.len() as i64));
+    if outputs.size() != shape {
+        return Err(Error::usage(format!(
+            "the model returned shape {:?}, but the labels have shape {shape:?}; return one value \
+             per sample and label",
+            outputs.size()
+        )));
+    }
+    let targets = Targets::new(step.schema(), step.batch())?;
+    let tensor = |values: &[f32]| {
+        Tensor::f_from_slice(values)?.f_view(shape.as_slice())?.f_to_device(outputs.device())
+    };
+    let values = tensor(&targets.values)?;
+    let squared_error = || outputs.f_mse_loss(&values, Reduction::None);
+    let cross_entropy = || {
+        outputs.f_binary_cross_entropy_with_logits::<Tensor>(&values, None, None, Reduction::None)
+    };
+    let is_binary: Vec<bool> =
+        labels.iter().map(|label| label.objective != Some(Objective::Regression)).collect();
+    let losses = match (is_binary.contains(&true), is_binary.contains(&false)) {
+        (_, false) => cross_entropy()?,
+        (false, true) => squared_error()?,
+        (true, true) => {
+            let is_binary = Tensor::f_from_slice(&is_binary)?.f_to_device(outputs.device())?;
+            cross_entropy()?.f_where_self(&is_binary, &squared_error()?)?
+        }
+    };
+    Ok(losses.f_mul(&tensor(&targets.weights)?)?.f_sum(Kind::Float)?)
+}
