@@ -1,7 +1,7 @@
 //! Compiles the `.proto` files without an installed `protoc`.
 
 /// Messages that checkpoints store as JSON: variable definitions and snapshot metadata.
-const IN_CHECKPOINTS: [&str; 43] = [
+const IN_CHECKPOINTS: [&str; 44] = [
     "JobSpec",
     "Variable",
     "VariableSpec",
@@ -11,6 +11,7 @@ const IN_CHECKPOINTS: [&str; 43] = [
     "UniformInit",
     "NormalInit",
     "Optimizer",
+    "OptimizerHistory",
     "Schedule",
     "StepSchedule",
     "StalenessScaling",
@@ -64,6 +65,15 @@ const STORED_NAMES: [(&str, &str); 13] = [
     ("SnapshotRejection.rejection", "refusal"),
 ];
 
+/// Fields that were added after the checkpoint format was fixed. They are stored only if set.
+const OMITTED_IF_UNSET: [&str; 5] = [
+    "TaskQueueRecord.validation",
+    "Variable.history",
+    "Optimizer.frozen",
+    "Schedule.warm_up_epochs",
+    "Schedule.decay_epochs",
+];
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
         "types",
@@ -103,9 +113,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         let rename = format!("#[serde(rename = \"{stored}\")]");
         builder = builder.field_attribute(format!(".downpour.v1.{field}"), rename);
     }
-    // Earlier versions can still read the checkpoints of jobs that do not validate.
-    let optional = "#[serde(skip_serializing_if = \"Option::is_none\")]";
-    builder = builder.field_attribute(".downpour.v1.TaskQueueRecord.validation", optional);
+    for field in OMITTED_IF_UNSET {
+        let omit = "#[serde(skip_serializing_if = \"crate::convert::is_default\")]";
+        builder = builder.field_attribute(format!(".downpour.v1.{field}"), omit);
+    }
     builder.compile_fds(descriptors)?;
     Ok(())
 }

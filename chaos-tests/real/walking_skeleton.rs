@@ -39,6 +39,7 @@ fn acked_push_survives_failover_and_retry_is_deduplicated() -> Result<()> {
             keys: KEY.to_le_bytes().to_vec().into(),
             gradients: (-1f32).to_le_bytes().to_vec().into(),
         })),
+        ..Default::default()
     };
     let push = |epoch: u64, incarnation: u64, view: &JobView| v1::PushRequest {
         request: 1,

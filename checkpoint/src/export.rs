@@ -107,7 +107,7 @@ impl Model {
             dense: BTreeMap::new(),
         };
         let mut tables = Vec::new();
-        for Variable { id, spec } in variables {
+        for Variable { id, spec, .. } in variables {
             match &spec.shape {
                 Shape::Table(table) => tables.push((id.0, table.dim as usize * FLOAT_BYTES)),
                 Shape::Dense(_) => {
@@ -170,7 +170,7 @@ impl Model {
 
     fn write(mut self) -> Result<Vec<ExportedTable>, Error> {
         let mut dense = Vec::new();
-        for Variable { id, spec } in &self.variables {
+        for Variable { id, spec, .. } in &self.variables {
             let (Shape::Dense(shape), Some(values)) = (&spec.shape, self.dense.remove(&id.0))
             else {
                 continue;
@@ -204,7 +204,7 @@ impl Model {
         let spilled = self.tables.values_mut().try_for_each(Sorter::spill);
         spilled.map_err(|error| self.io_error(error))?;
         let mut tables = Vec::new();
-        for Variable { id, spec } in &self.variables {
+        for Variable { id, spec, .. } in &self.variables {
             let (Shape::Table(table), Some(sorter)) = (&spec.shape, self.tables.remove(&id.0))
             else {
                 continue;
@@ -261,7 +261,7 @@ mod tests {
             let shape = Shape::Table(TableSpec::new(1, Init::Zeros, "g"));
             let optimizer = OptimizerSpec::from(Sgd { learning_rate: 0.1 });
             let spec = VariableSpec { name: format!("t{id}"), optimizer, shape };
-            Variable { id: VariableId(id), spec }
+            Variable { id: VariableId(id), spec, history: Default::default() }
         };
         let manifest = Manifest {
             checkpoint: CheckpointName::at(1, 0),

@@ -240,6 +240,11 @@ impl Manifest {
         let entry = self.files.get(shard.0 as usize);
         let entry = entry.ok_or_else(|| Malformed::new("shard", "is not in the manifest"))?;
         let (owner, variables) = (&head.owner, head.variables());
+        let same_variables = variables.len() <= self.variables.len()
+            && self.variables.iter().zip(variables).all(|(now, saved)| {
+                now.is_same_variable(saved)
+                    && (saved == now || saved.history.revision < now.history.revision)
+            });
         let same = [
             ("job", owner.job == self.job.name),
             ("shards", owner.shards == self.job.shards),
@@ -247,8 +252,9 @@ impl Manifest {
             ("seed", owner.seed == self.job.seed),
             ("lsn", head.lsn() == entry.lsn),
             ("newer_than", head.newer_than() == entry.newer_than),
-            // More variables may have been defined after the shard's snapshot was taken.
-            ("variables", self.variables.starts_with(variables)),
+            // More variables may have been defined, and optimizers changed, after the shard's
+            // snapshot was taken.
+            ("variables", same_variables),
         ];
         match same.into_iter().find(|(_, same)| !same) {
             Some((field, _)) => Err(Malformed::new(field, "does not match the manifest")),

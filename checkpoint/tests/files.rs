@@ -382,7 +382,7 @@ async fn export_does_not_allocate_sizes_claimed_by_manifest() {
     for id in 4..1004 {
         let name = format!("huge-{id}");
         let spec = VariableSpec { name, shape: huge.clone(), ..manifest.variables[1].spec.clone() };
-        manifest.variables.push(Variable { id: VariableId(id), spec });
+        manifest.variables.push(Variable { id: VariableId(id), spec, history: Default::default() });
     }
     let (rejected, _) = exported(&manifest, "wrong").await;
     assert!(rejected.unwrap_err().to_string().contains("huge-4"));

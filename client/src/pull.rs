@@ -271,7 +271,7 @@ mod tests {
         let shape = Shape::Table(TableSpec::new(1, Init::Zeros, "t"));
         let optimizer = OptimizerSpec::Sgd(Sgd { learning_rate: 1.0 });
         let spec = VariableSpec { name: "t".into(), optimizer, shape };
-        state.view.variables.push(Variable { id: TABLE, spec });
+        state.view.variables.push(Variable { id: TABLE, spec, history: Default::default() });
         Puller {
             job: JobId(1),
             watched: JobWatch::new(state),

@@ -17,6 +17,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use downpour_core::id::{Lsn, PrimaryEpoch, ShardId, VariableId};
+use downpour_core::model::optimizer::PushRate;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -78,6 +79,19 @@ pub struct PushBatch<'a> {
     /// The pull that the gradients were computed from. If set, servers measure their staleness and
     /// scale staleness-aware learning rates.
     pub read: Option<Arc<PullPosition>>,
+    /// Multipliers of the variables' learning rates, for this push only. Each must be finite and at
+    /// least 0. Default: 1.
+    pub lr_scales: BTreeMap<VariableId, f32>,
+    /// Progress through the current data, in epochs. It drives the schedules that are given in
+    /// epochs.
+    pub epoch: f32,
+}
+
+impl PushBatch<'_> {
+    /// Returns the learning rate inputs of a variable.
+    pub(crate) fn rate(&self, variable: VariableId) -> PushRate {
+        PushRate { scale: self.lr_scales.get(&variable).copied().unwrap_or(1.0), epoch: self.epoch }
+    }
 }
 
 /// Gradients for rows of one table.

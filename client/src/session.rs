@@ -4,6 +4,7 @@ pub(crate) mod barrier;
 pub(crate) mod bulk;
 pub(crate) mod clock;
 pub(crate) mod initial_values;
+mod optimizers;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -71,6 +72,9 @@ pub struct SessionOptions {
     pub in_flight_bytes_max: usize,
     /// The transport for pulls and pushes. Default: [`Transport::Framed`].
     pub transport: Transport,
+    /// If true, [`Session::define`] leaves the optimizers of existing variables alone, so that the
+    /// caller can change them later with [`Session::change_optimizers`]. Default: false.
+    pub defer_optimizers: bool,
 }
 
 impl SessionOptions {
@@ -83,6 +87,7 @@ impl SessionOptions {
             deadline: Duration::from_secs(30),
             in_flight_bytes_max: 64 << 20,
             transport: Transport::default(),
+            defer_optimizers: false,
         }
     }
 }
@@ -400,8 +405,11 @@ impl Session {
     /// one. Call this again to learn whether dense variables are initialized, or whether this
     /// session has become their initializer.
     ///
+    /// If an existing variable was last defined with another optimizer, the settings that differ
+    /// are applied (see [`Variable::declare`]).
+    ///
     /// # Errors
-    /// Returns [`Error::VariableMismatch`] if a variable exists with a different spec.
+    /// Returns [`Error::VariableMismatch`] if a variable exists with another shape or initializer.
     pub async fn define(&self, variables: &[VariableSpec]) -> Result<Vec<Defined>, Error> {
         variables.iter().try_for_each(VariableSpec::validate)?;
         let inner = &*self.0;
@@ -429,8 +437,23 @@ impl Session {
                 initialized: defined.initialized,
             })
         });
-        let defined = defined.collect::<Result<Vec<_>, Error>>()?;
+        let mut defined = defined.collect::<Result<Vec<_>, Error>>()?;
         self.wait_for_version(reply.version).await?;
+        let differs =
+            |(one, wanted): (&Defined, &VariableSpec)| one.variable.declared() != wanted.optimizer;
+        if !inner.options.defer_optimizers && defined.iter().zip(variables).any(differs) {
+            let declare = |variable: &mut Variable, now| {
+                if let Some(wanted) = variables.iter().find(|it| it.name == variable.spec.name) {
+                    variable.declare(wanted.optimizer, now);
+                }
+                Ok::<_, Error>(())
+            };
+            self.change_optimizers(declare).await?;
+            let state = self.state();
+            for Defined { variable, .. } in &mut defined {
+                *variable = state.view.variable(variable.id).unwrap_or(variable).clone();
+            }
+        }
         Ok(defined)
     }
 

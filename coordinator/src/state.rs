@@ -32,6 +32,7 @@ pub mod lost;
 pub mod members;
 pub mod moves;
 mod nodes;
+mod optimizers;
 mod requests;
 pub mod routes;
 mod sessions;
@@ -286,6 +287,7 @@ impl State {
                 self.advance_task_queue(job, session, generation, &advance)
             }
             Command::SetConsistency(job, change) => self.set_consistency(job, change),
+            Command::SetOptimizers(job, variables) => self.set_optimizers(job, variables),
             Command::MarkForDeletion(checkpoints) => self.mark_for_deletion(checkpoints),
             Command::Pin(checkpoint) => self.pin(checkpoint),
             Command::ConfirmDeleted(checkpoints) => self.confirm_deleted(&checkpoints),

@@ -1,9 +1,11 @@
 //! Model definitions: variables, initial values, optimizers and row formats.
 
 pub mod difference;
+pub mod history;
 pub mod init;
 pub mod optimizer;
 pub mod parameter;
+pub mod pattern;
 pub mod row_format;
 pub mod spec;
 pub mod tensor_bytes;

@@ -6,6 +6,7 @@ mod describe;
 mod every;
 mod in_flight;
 mod model;
+mod optimizers;
 mod resume;
 mod tasks;
 mod temporary;
@@ -28,13 +29,14 @@ use downpour_proto::v1;
 use parking_lot::Mutex;
 
 use crate::batch::{Gather, Rows, lookup};
-use crate::spec::{Optimizers, Table, TableHandle};
+use crate::spec::{Table, TableHandle};
 use crate::{Error, Result};
 use best::Sessions;
 pub use cluster::Cluster;
 pub use every::Every;
 pub(crate) use in_flight::{InFlight, InFlightGuard};
 pub use model::ModelSpec;
+pub(crate) use optimizers::{LrScales, Optimizers, RunStart};
 pub use resume::Checkpoints;
 pub use tasks::StartPosition;
 pub(crate) use tasks::{NextTask, ReadOptions, Tasks, ValidationPlan};
@@ -77,7 +79,8 @@ const SHARDS_DEFAULT: u32 = 64;
 
 impl JobBuilder {
     pub(crate) fn new(cluster: Cluster, name: &str) -> Self {
-        let session = SessionOptions::worker(format!("{}:{}", host_name(), std::process::id()));
+        let worker = SessionOptions::worker(format!("{}:{}", host_name(), std::process::id()));
+        let session = SessionOptions { defer_optimizers: true, ..worker };
         Self {
             cluster,
             name: name.into(),
@@ -248,6 +251,7 @@ impl JobBuilder {
             model: Mutex::default(),
             temporary: OnceLock::new(),
             bindings: Mutex::default(),
+            optimizers: Optimizers::default(),
             open_steps: Arc::default(),
             in_flight: InFlight::default(),
             tasks: Mutex::default(),
@@ -295,6 +299,7 @@ struct Inner {
     /// Set if the job exists only to evaluate a checkpoint.
     temporary: OnceLock<temporary::TemporaryJob>,
     bindings: Mutex<Bindings>,
+    optimizers: Optimizers,
     /// Number of training steps that were handed out and have not finished.
     open_steps: Arc<AtomicUsize>,
     /// Pushes of finished steps that have not taken effect yet.
@@ -338,8 +343,6 @@ pub(crate) struct TrainProgress {
 #[derive(Default)]
 struct Bindings {
     dense: Vec<DenseVariable>,
-    /// The distinct optimizers of the tables.
-    optimizers: Vec<OptimizerSpec>,
 }
 
 /// A dense variable that this process pulls with each step.
@@ -361,8 +364,12 @@ impl DenseVariable {
 impl Job {
     /// Defines an embedding table, or returns the existing table of this name.
     ///
+    /// If the table was last defined with another optimizer, the settings that differ take effect
+    /// when a training loop starts. The same holds for dense variables.
+    ///
     /// # Errors
-    /// Fails if the definition is invalid or differs from that of the existing table.
+    /// Fails if the definition is invalid or the existing table has another shape or
+    /// initializer.
     pub fn table(&self, name: &str, table: Table) -> Result<TableHandle> {
         let spec = table.spec(name);
         let (dim, optimizer) = (dim_of(&spec), spec.optimizer);
@@ -370,11 +377,8 @@ impl Job {
         let [defined] = defined.as_slice() else {
             return Err(Error::usage("the cluster returned an unexpected number of variables"));
         };
-        let mut bindings = self.inner.bindings.lock();
-        if !bindings.optimizers.contains(&optimizer) {
-            bindings.optimizers.push(optimizer);
-        }
         let id = defined.variable.id;
+        self.optimizers().declare(id, optimizer);
         Ok(TableHandle::new(name, dim, id, self.session().arrangement(id)?))
     }
 
@@ -388,7 +392,7 @@ impl Job {
     /// result of [`Average::observed`](crate::Average::observed) in place of a gradient.
     ///
     /// # Errors
-    /// Fails if a definition is invalid or differs from that of the existing variable.
+    /// Fails if a definition is invalid or the existing variable has another shape.
     pub fn dense(
         &self,
         shapes: &[(String, Vec<u64>)],
@@ -423,7 +427,7 @@ impl Job {
     pub fn existing_table(&self, name: &str) -> Result<TableHandle> {
         let state = self.session().state();
         match state.variable_named(name) {
-            Some(Variable { id, spec }) if dim_of(spec) > 0 => {
+            Some(Variable { id, spec, .. }) if dim_of(spec) > 0 => {
                 Ok(TableHandle::new(name, dim_of(spec), *id, self.session().arrangement(*id)?))
             }
             _ => Err(Error::usage(format!(
@@ -446,9 +450,11 @@ impl Job {
         let mut ids = Vec::new();
         for (name, shape) in shapes {
             match state.variable_named(name) {
-                Some(Variable { id, spec: VariableSpec { shape: Shape::Dense(dense), .. } })
-                    if dense.shape == *shape =>
-                {
+                Some(Variable {
+                    id,
+                    spec: VariableSpec { shape: Shape::Dense(dense), .. },
+                    ..
+                }) if dense.shape == *shape => {
                     ids.push(*id);
                 }
                 _ => {
@@ -475,6 +481,9 @@ impl Job {
         for ((name, _), &(id, _)) in shapes.iter().zip(values) {
             bindings.dense.retain(|other| other.id != id);
             bindings.dense.push(DenseVariable { name: name.clone(), id, optimizer });
+            if let Some(optimizer) = optimizer {
+                self.optimizers().declare(id, optimizer);
+            }
         }
     }
 
@@ -678,10 +687,8 @@ impl Job {
         dense
     }
 
-    pub(crate) fn optimizers(&self) -> Optimizers {
-        let bindings = self.inner.bindings.lock();
-        let dense = bindings.dense.iter().filter_map(|variable| variable.optimizer).collect();
-        Optimizers { tables: bindings.optimizers.clone(), dense }
+    pub(crate) fn optimizers(&self) -> &Optimizers {
+        &self.inner.optimizers
     }
 }
 

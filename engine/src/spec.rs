@@ -6,7 +6,6 @@ mod source;
 mod table;
 
 pub use features::{Feature, Features, Layout};
-pub(crate) use optimizer::Optimizers;
 pub use optimizer::{Adagrad, Adam, AdamW, Ftrl, Momentum, RmsProp, RowwiseAdagrad, Sgd};
 pub use source::{Parquet, Paths, Source};
 pub use table::{Table, TableHandle};

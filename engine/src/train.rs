@@ -4,6 +4,7 @@
 //! gradients on the network thread, and [`Steps::next`] hands each batch to the caller.
 
 mod early_stopping;
+mod epoch_progress;
 mod evaluate;
 mod metrics_log;
 mod pipeline;
@@ -18,14 +19,16 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use downpour_client::DenseCache;
+use downpour_core::cluster::view::JobView;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-use crate::job::{Every, Job, ReadOptions, StartPosition, Tasks, TrainProgress};
+use crate::job::{Every, Job, ReadOptions, RunStart, StartPosition, Tasks, TrainProgress};
 use crate::spec::{Features, Layout, Source};
 use crate::{Error, NonFinite, Result};
 pub use early_stopping::{BestScore, Monitor, Plateau, Validation};
+use epoch_progress::EpochProgress;
 pub use evaluate::{EvaluateBuilder, Evaluation};
 use metrics_log::MetricsLogger;
 pub use metrics_log::{GradientStats, Staleness};
@@ -50,6 +53,7 @@ pub struct TrainBuilder {
     log_every: Every,
     dynamic_sharding: bool,
     validation: Option<Validation>,
+    restart_schedule: bool,
 }
 
 /// The action to take when a loss or gradient is NaN or infinite. In both cases, the first 10 such
@@ -85,6 +89,7 @@ impl Job {
             log_every: Every::Steps(100),
             dynamic_sharding: false,
             validation: None,
+            restart_schedule: false,
         }
     }
 }
@@ -169,14 +174,25 @@ impl TrainBuilder {
         self
     }
 
+    /// Restarts the learning rate schedules when the loop starts. Default: false, so a schedule in
+    /// steps continues from the previous run.
+    ///
+    /// With [dynamic sharding](TrainBuilder::dynamic_sharding), this happens once for the same data
+    /// and number of epochs, however many workers join or restart.
+    pub fn restart_schedule(mut self, restart: bool) -> Self {
+        self.restart_schedule = restart;
+        self
+    }
+
     /// Starts the reader and the pipeline, and returns the steps.
     ///
     /// # Errors
     /// Fails if the features or options are invalid, if the data cannot be opened, if the data
-    /// differs from that of the job's other workers, or if an epoch would start after every
-    /// learning rate has decayed to 0.
+    /// differs from that of the job's other workers, or if every variable is frozen or has a
+    /// learning rate of 0. The job is then unchanged.
     pub fn start(self) -> Result<Steps> {
         let validation = self.validation_plan()?;
+        let (optimizers, restart_schedule) = (self.job.optimizers().clone(), self.restart_schedule);
         let joined = match &self.opened {
             Ok((_, dataset)) if self.dynamic_sharding => {
                 let (cluster, session) = (self.job.cluster(), self.job.session());
@@ -188,6 +204,7 @@ impl TrainBuilder {
                     dataset.as_ref(),
                     request_seq,
                     validation,
+                    |status, plan| optimizers.check_join(status, plan, restart_schedule),
                 );
                 let joined = cluster.block_on(joined)??;
                 self.job.schedule_checkpoints()?;
@@ -204,19 +221,17 @@ impl TrainBuilder {
                 (None, StartPosition { clock, samples, ..StartPosition::default() })
             }
         };
-        let (optimizers, clock) = (self.job.optimizers(), start_position.clock);
-        let all_zero = |clock| optimizers.learning_rates(clock) == [0.0; 2];
-        if !start_position.done && all_zero(clock) && !all_zero(0) {
-            let problem = format!(
-                "the learning rate of every variable has decayed to 0 by step {clock}, so training \
-                 would not change the model; train a new job with a longer schedule or a minimum \
-                 learning rate above 0"
-            );
-            // A worker that rejoins in the middle of an epoch may finish it.
-            if start_position.tasks_done == 0 {
-                return Err(Error::usage(problem));
+        let clock = start_position.clock;
+        let run = RunStart {
+            restart_schedule,
+            shared_epochs: tasks.as_ref().map(|_| start_position.epochs),
+        };
+        if self.opened.is_ok() && !start_position.done {
+            if tasks.is_none() {
+                let view = JobView::clone(&self.job.session().state().view);
+                optimizers.check_start(view, run, clock.into())?;
             }
-            tracing::warn!("{problem}");
+            self.job.start_optimizers(run)?;
         }
         if let Ok((layout, _)) = &self.opened {
             self.job.store_layout(layout)?;
@@ -335,6 +350,7 @@ impl Steps {
             on_nonfinite,
             metrics: Mutex::new(metrics.unwrap_or_else(MetricsLogger::disabled)),
             dense: job.dense_variables(),
+            optimizers: job.optimizers().clone(),
             open,
             skipped: Mutex::default(),
             in_flight: job.in_flight().clone(),
@@ -342,7 +358,9 @@ impl Steps {
         let log = (out.as_deref(), start_position.clock > 0);
         let validator = tasks.clone().map(|tasks| Validator::new(validation, tasks, log));
         let validator = validator.transpose()?;
-        let prepared = reader::start(dataset, layout, read_options, tasks.clone(), depth + 1)?;
+        let progress = EpochProgress::new(context.trains.then(|| job.session().clone()));
+        let prepared =
+            reader::start(dataset, layout, read_options, tasks.clone(), depth + 1, progress)?;
         let (ready_send, ready) = mpsc::channel(depth);
         // Capacity for the end of every open step, plus one lookup. Lookups block, so there is at
         // most one.
@@ -458,6 +476,13 @@ impl Steps {
         }
         self.context.metrics.lock().acknowledged(&loaded.finished);
         self.context.metrics.lock().start_step(self.job.session(), loaded.prepared.epoch)?;
+        if self.context.trains {
+            self.context.metrics.lock().warn_if_idle(
+                self.job.session(),
+                loaded.clock,
+                loaded.prepared.progress,
+            );
+        }
         self.clock += 1;
         Ok(Some(Event::Step(Step::new(loaded, &self.caches, commands, self.context.clone()))))
     }

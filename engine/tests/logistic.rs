@@ -3,7 +3,9 @@
 use std::process::Command;
 
 use downpour_engine::batch::{Spacing, TableGradient};
-use downpour_engine::{CancellationToken, Cluster, Error, Features, Paths, Sgd, Step, Table};
+use downpour_engine::{
+    CancellationToken, Cluster, Error, Features, OptimizerSpec, Paths, Sgd, Step, Table,
+};
 use downpour_psctl::local::{LocalCluster, Options, binary};
 
 fn logits(step: &Step, bias: f32) -> Vec<f32> {
@@ -12,15 +14,19 @@ fn logits(step: &Step, bias: f32) -> Vec<f32> {
     weights.iter().map(|weight| weight + bias).collect()
 }
 
-#[test]
-fn logistic_model_trains_evaluates_and_stops() -> Result<(), Box<dyn std::error::Error>> {
+fn start_cluster() -> Result<LocalCluster, Box<dyn std::error::Error>> {
     // Cargo does not build the binaries of other packages for `cargo test -p downpour-engine`.
     for name in ["downpour-coordinator", "downpour-ps"] {
         if binary(name, None).is_err() {
             assert!(Command::new(env!("CARGO")).args(["build", "-p", name]).status()?.success());
         }
     }
-    let processes = LocalCluster::start(Options { coordinators: 1, ..Options::default() })?;
+    Ok(LocalCluster::start(Options { coordinators: 1, ..Options::default() })?)
+}
+
+#[test]
+fn logistic_model_trains_evaluates_and_stops() -> Result<(), Box<dyn std::error::Error>> {
+    let processes = start_cluster()?;
     let file = tempfile::NamedTempFile::with_suffix(".csv")?;
     let lines: String = (0..400).map(|i| format!("{},{}\n", i % 20, u8::from(i % 4 > 0))).collect();
     std::fs::write(&file, format!("user,click\n{lines}"))?;
@@ -68,5 +74,37 @@ fn logistic_model_trains_evaluates_and_stops() -> Result<(), Box<dyn std::error:
     stop.cancel();
     assert!(job.train(data(), features()).start()?.next()?.is_none());
     assert!(matches!(job.evaluation(data(), features()).start()?.next(), Err(Error::Stopped)));
+    Ok(job.finish()?)
+}
+
+#[test]
+fn scales_and_optimizer_changes_apply_from_the_next_push() -> Result<(), Box<dyn std::error::Error>>
+{
+    let processes = start_cluster()?;
+    let file = tempfile::NamedTempFile::with_suffix(".csv")?;
+    std::fs::write(&file, format!("user,click\n{}", "1,0\n".repeat(6)))?;
+    let cluster = Cluster::connect(&processes.coordinator_addresses(), CancellationToken::new())?;
+    let job = cluster.job("rates").shards(2).open()?;
+    let features = Features::new().one("user", &job.table("user", Table::dim(1))?).label("click");
+    let sum = job.dense(&[("sum".into(), vec![1])], &[&[0.0]], Sgd::lr(1.0))?[0].0;
+    assert!(job.set_lr_scale("sum", -1.0).is_err() && job.set_lr_scale("other", 1.0).is_err());
+
+    let data = Paths::new([file.path().display().to_string()]);
+    let mut steps = job.train(data, features).batch_size(1).start()?;
+    let mut sums = Vec::new();
+    while let Some(step) = steps.next()? {
+        sums.push(step.weights.as_ref().and_then(|weights| weights.values(sum)).unwrap()[0]);
+        match step.clock() {
+            1 => job.set_lr_scale("s*", 0.5)?,
+            2 => job.set_optimizer("sum", |old| old.with_base_rate(8.0))?,
+            3 | 4 => {
+                job.set_optimizer("sum", |old| OptimizerSpec { frozen: !old.frozen, ..old })?
+            }
+            _ => {}
+        }
+        step.push(0.0, Vec::new(), vec![(sum, vec![-1.0])])?;
+    }
+    assert_eq!(sums, [0.0, 1.0, 1.5, 5.5, 5.5, 9.5]);
+    assert_eq!(job.optimizer("sum")?, Sgd::lr(8.0).into());
     Ok(job.finish()?)
 }

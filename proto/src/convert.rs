@@ -4,6 +4,7 @@ pub mod clock;
 mod task_queue;
 pub mod validate;
 mod validation;
+mod variable;
 
 use std::collections::BTreeSet;
 
@@ -16,8 +17,8 @@ use downpour_core::id::{
 };
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::{
-    Adagrad, Adam, AdamW, Average, Ftrl, LrDecay, Momentum, OptimizerSpec, RmsProp, RowwiseAdagrad,
-    Rule, Scaling, Schedule, Sgd,
+    Adagrad, Adam, AdamW, Average, Ftrl, Momentum, OptimizerSpec, RmsProp, RowwiseAdagrad, Rule,
+    Scaling, Schedule, Sgd,
 };
 use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::spec::{
@@ -33,6 +34,10 @@ const IN_SYNC_MAX: usize = 16;
 
 fn required<T>(field: &'static str, value: Option<T>) -> Result<T, Invalid> {
     value.ok_or_else(|| Invalid::new(field, "is required"))
+}
+
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 impl v1::CheckpointSchedule {
@@ -115,12 +120,14 @@ impl TryFrom<v1::Init> for Init {
 
 impl From<&OptimizerSpec> for v1::Optimizer {
     fn from(optimizer: &OptimizerSpec) -> Self {
-        let &OptimizerSpec { ref rule, schedule, staleness, clip_row_norm, l2_decay } = optimizer;
+        let &OptimizerSpec { ref rule, schedule, staleness, clip_row_norm, l2_decay, frozen } =
+            optimizer;
         v1::Optimizer {
             kind: Some(rule.into()),
             schedule: (schedule != Schedule::default()).then(|| schedule.into()),
             clip_row_norm,
             l2_decay,
+            frozen,
             staleness: scaling(staleness),
         }
     }
@@ -130,13 +137,15 @@ impl TryFrom<v1::Optimizer> for OptimizerSpec {
     type Error = Invalid;
 
     fn try_from(optimizer: v1::Optimizer) -> Result<Self, Invalid> {
-        let v1::Optimizer { kind, schedule, clip_row_norm, l2_decay, staleness } = optimizer;
+        let v1::Optimizer { kind, schedule, clip_row_norm, l2_decay, staleness, frozen } =
+            optimizer;
         let optimizer = OptimizerSpec {
             rule: required("optimizer", kind)?.into(),
             schedule: schedule.map(Schedule::from).unwrap_or_default(),
             staleness: staleness.map_or(Ok(Scaling::None), Scaling::try_from)?,
             clip_row_norm,
             l2_decay,
+            frozen,
         };
         optimizer.validate().map_err(InvalidSpec::from)?;
         Ok(optimizer)
@@ -228,34 +237,6 @@ impl TryFrom<v1::StalenessScaling> for Scaling {
     }
 }
 
-impl From<Schedule> for v1::Schedule {
-    fn from(schedule: Schedule) -> Self {
-        use v1::schedule::Then;
-        let then = match schedule.then {
-            LrDecay::Constant => None,
-            LrDecay::Step { every, factor } => Some(Then::Step(v1::StepSchedule { every, factor })),
-            LrDecay::Cosine { steps, floor } => {
-                Some(Then::Cosine(v1::CosineSchedule { steps, floor }))
-            }
-        };
-        v1::Schedule { warm_up_steps: schedule.warm_up_steps, then }
-    }
-}
-
-impl From<v1::Schedule> for Schedule {
-    fn from(schedule: v1::Schedule) -> Self {
-        use v1::schedule::Then;
-        let then = match schedule.then {
-            None => LrDecay::Constant,
-            Some(Then::Step(v1::StepSchedule { every, factor })) => LrDecay::Step { every, factor },
-            Some(Then::Cosine(v1::CosineSchedule { steps, floor })) => {
-                LrDecay::Cosine { steps, floor }
-            }
-        };
-        Schedule { warm_up_steps: schedule.warm_up_steps, then }
-    }
-}
-
 impl From<&JobSpec> for v1::JobSpec {
     fn from(spec: &JobSpec) -> Self {
         v1::JobSpec {
@@ -329,24 +310,6 @@ impl TryFrom<v1::VariableSpec> for VariableSpec {
         let spec = VariableSpec { name: spec.name, optimizer, shape };
         spec.validate()?;
         Ok(spec)
-    }
-}
-
-impl From<&Variable> for v1::Variable {
-    fn from(variable: &Variable) -> Self {
-        v1::Variable { id: variable.id.0, spec: Some((&variable.spec).into()) }
-    }
-}
-
-impl TryFrom<v1::Variable> for Variable {
-    type Error = Invalid;
-
-    fn try_from(variable: v1::Variable) -> Result<Self, Invalid> {
-        if variable.id == 0 {
-            return Err(Invalid::new("variable.id", "is required"));
-        }
-        let spec = required("variable.spec", variable.spec)?.try_into()?;
-        Ok(Variable { id: VariableId(variable.id), spec })
     }
 }
 
@@ -669,6 +632,7 @@ mod tests {
     use prost::Message;
 
     use super::*;
+    use downpour_core::model::optimizer::{Length, LrDecay};
     use downpour_core::protocol::consistency::{Consistency, Mode};
 
     fn view() -> JobView {
@@ -680,8 +644,8 @@ mod tests {
             name: "user".into(),
             optimizer: OptimizerSpec {
                 schedule: Schedule {
-                    warm_up_steps: 10,
-                    then: LrDecay::Cosine { steps: 100, floor: 0.01 },
+                    warm_up: 10.into(),
+                    then: LrDecay::Cosine { steps: 100.into(), floor: 0.01 },
                 },
                 staleness: Scaling::Records { per: 3.0 },
                 clip_row_norm: Some(1.5),
@@ -721,8 +685,8 @@ mod tests {
             spec: JobSpec { name: "ctr".into(), shards: 2, replicas: 2, min_in_sync: 1, seed: 7 },
             version: 11,
             variables: vec![
-                Variable { id: VariableId(1), spec: table },
-                Variable { id: VariableId(2), spec: dense },
+                Variable { id: VariableId(1), spec: table, history: Default::default() },
+                Variable { id: VariableId(2), spec: dense, history: Default::default() },
             ],
             shards: vec![route, lost],
             sessions: ClosedSessions { high_water: 9, open: [SessionId(4)].into() },
@@ -767,8 +731,9 @@ mod tests {
         ];
         let decays = [
             LrDecay::Constant,
-            LrDecay::Step { every: 3, factor: 0.5 },
-            LrDecay::Cosine { steps: 4, floor: 0.25 },
+            LrDecay::Step { every: 3.into(), factor: 0.5 },
+            LrDecay::Cosine { steps: 4.into(), floor: 0.25 },
+            LrDecay::Cosine { steps: Length::Epochs(0.5), floor: 0.25 },
         ];
         for (spec, then) in optimizers.iter().flat_map(|spec| decays.map(|then| (spec, then))) {
             for (warm_up_steps, clip_row_norm, staleness) in [
@@ -776,7 +741,7 @@ mod tests {
                 (7, Some(2.0), Scaling::Clocks { per: 2.0 }),
                 (7, None, Scaling::Records { per: 0.5 }),
             ] {
-                let schedule = Schedule { warm_up_steps, then };
+                let schedule = Schedule { warm_up: Length::Steps(warm_up_steps), then };
                 let spec = OptimizerSpec { schedule, staleness, clip_row_norm, ..*spec };
                 let wire = v1::Optimizer::from(&spec).encode_to_vec();
                 let back = v1::Optimizer::decode(wire.as_slice()).unwrap();
@@ -830,7 +795,7 @@ mod tests {
             rejected(|spec| {
                 let step = v1::StepSchedule { every: 0, factor: 0.5 };
                 let then = Some(v1::schedule::Then::Step(step));
-                optimizer(spec).schedule = Some(v1::Schedule { warm_up_steps: 0, then });
+                optimizer(spec).schedule = Some(v1::Schedule { then, ..Default::default() });
             }),
             "schedule.step.every"
         );

@@ -688,8 +688,8 @@ impl Shard {
         self.learner_progress();
     }
 
-    /// Logs the variables and closed sessions that are in the view but not yet in the log. This
-    /// keeps records self-contained, so backups need no configuration.
+    /// Logs the variables, optimizers and closed sessions that are in the view but not yet in the
+    /// log. This keeps records self-contained, so backups need no configuration.
     fn log_view(&mut self) {
         let view = Arc::clone(&self.view);
         // The rollback record must be the first of its epoch, because followers and clients learn
@@ -700,10 +700,17 @@ impl Shard {
         {
             self.append(Body::RolledBack);
         }
-        while let Role::Primary(_) = self.role
-            && let Some(variable) = view.variables.get(self.state.variable_count() as usize)
-        {
-            self.append(Body::Define(variable.clone()));
+        for variable in &view.variables {
+            if matches!(self.role, Role::Primary(_)) && self.state.lacks(variable) {
+                self.append(Body::Define(Box::new(variable.clone())));
+                // Resetting an optimizer closes the snapshot of a transfer that is in progress.
+                let transfer = self.learner().filter(|one| one.position().acked.is_none());
+                if let Some(id) =
+                    transfer.map(Learner::snapshot).filter(|id| !self.state.is_open(*id))
+                {
+                    self.abort_transfer(id);
+                }
+            }
         }
         let closed = self.state.dedup_table().closed();
         if let Role::Primary(_) = self.role

@@ -61,7 +61,7 @@ fn create_job(script: &Script, servers: &[&str]) {
             job: 1,
             spec: Some(spec),
             version: 1,
-            variables: vec![v1::Variable { id: 1, spec: Some(spec_of_table) }],
+            variables: vec![v1::Variable { id: 1, spec: Some(spec_of_table), history: None }],
             shards: shards.collect(),
             sessions: Some(v1::ClosedSessions::default()),
             ..v1::JobView::default()
@@ -104,7 +104,11 @@ impl Client<'_> {
                 keys: key_of(shard).to_le_bytes().to_vec().into(),
                 gradients: 1f32.to_le_bytes().to_vec().into(),
             };
-            let update = v1::Update { variable: 1, body: Some(v1::update::Body::Rows(rows)) };
+            let update = v1::Update {
+                variable: 1,
+                body: Some(v1::update::Body::Rows(rows)),
+                ..Default::default()
+            };
             v1::PushPart {
                 shard,
                 epoch: self.epoch(),
@@ -431,7 +435,8 @@ fn records(shard: u32, variable: v1::Variable) -> v1::ShardRecords {
         keys: key_of(shard).to_le_bytes().to_vec().into(),
         gradients: 1f32.to_le_bytes().to_vec().into(),
     };
-    let update = v1::Update { variable: 1, body: Some(v1::update::Body::Rows(rows)) };
+    let update =
+        v1::Update { variable: 1, body: Some(v1::update::Body::Rows(rows)), ..Default::default() };
     let push = v1::PushRecord {
         session: 1,
         sequence: 1,

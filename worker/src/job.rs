@@ -163,6 +163,11 @@ forward!(Job {
         fn check_model(model: &ModelSpec) -> ();
         fn store_model(model: &ModelSpec) -> ();
         fn describe(model: &str, schema: &Schema) -> ();
+        fn set_lr_scale(variables: &str, scale: f32) -> ();
+        fn optimizer(variable: &str) -> OptimizerSpec;
+        fn set_optimizer(variables: &str, change: impl Fn(OptimizerSpec) -> OptimizerSpec) -> ();
+        fn declare_optimizer(variables: &str, change: impl Fn(OptimizerSpec) -> OptimizerSpec) -> ();
+        fn restart_schedule(variables: &str) -> ();
         fn save() -> Option<String>;
         fn finish() -> ();
     }

@@ -72,7 +72,7 @@ mod train;
 pub use downpour_engine::metrics::{self, Report, Scores};
 pub use downpour_engine::{
     self as engine, Adagrad, Adam, AdamW, BestScore, Checkpoints, Dataset, Encoded,
-    Error as EngineError, Event, Every, Features, FileSpec, Ftrl, Init, LrDecay, ModelSpec,
+    Error as EngineError, Event, Every, Features, FileSpec, Ftrl, Init, Length, LrDecay, ModelSpec,
     Momentum, Monitor, NonFinite, OnNonFinite, OptimizerSpec, Parquet, Paths, Plateau, Pooling,
     Position, RmsProp, RolledBack, RowFormat, RowwiseAdagrad, Scaling, Schedule, Schema, Sgd,
     Source, Staleness, StartPosition, Table, TableHandle, Targets, Transport, Validation,

@@ -54,6 +54,7 @@ forward!(TrainBuilder {
         fn log_every(every: Every);
         fn dynamic_sharding();
         fn validation(validation: Validation);
+        fn restart_schedule(restart: bool);
     }
 });
 

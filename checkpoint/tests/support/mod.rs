@@ -37,6 +37,7 @@ pub fn variables() -> Vec<Variable> {
     let variable = |id, name: &str, shape| Variable {
         id: VariableId(id),
         spec: VariableSpec { name: name.into(), optimizer: adam.into(), shape },
+        history: Default::default(),
     };
     // These names resemble paths or another variable's tensors.
     vec![

@@ -202,6 +202,17 @@ impl Coordinators {
             .await
     }
 
+    /// Replaces the settings of variables that are still at the revisions given. Returns the
+    /// version of the job's view that includes the change.
+    pub(crate) async fn set_optimizers(
+        &self,
+        job: JobId,
+        variables: Vec<v1::Variable>,
+    ) -> Result<u64, Error> {
+        let request = v1::SetOptimizersRequest { job: job.0, variables };
+        Ok(call!(self, "change the optimizers", set_optimizers(request))?.version)
+    }
+
     async fn change_consistency(
         &self,
         job: JobId,

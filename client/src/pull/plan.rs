@@ -301,6 +301,7 @@ mod tests {
         let variables = (1..).map(VariableId).zip(shapes).map(|(id, (name, shape))| Variable {
             id,
             spec: VariableSpec { name: name.into(), optimizer, shape },
+            history: Default::default(),
         });
         let mut view = view(1);
         view.spec.shards = shards;

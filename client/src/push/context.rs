@@ -68,10 +68,12 @@ mod tests {
         let rows = |variable| v1::Update {
             variable,
             body: Some(v1::update::Body::Rows(v1::RowGradients::default())),
+            ..Default::default()
         };
         let values = v1::Update {
             variable: 3,
             body: Some(v1::update::Body::Values(v1::DenseBlocks::default())),
+            ..Default::default()
         };
         let mut updates = vec![rows(1), rows(2), values.clone()];
         let variables = Arc::new([VariableId(2), VariableId(3)].into());

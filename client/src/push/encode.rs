@@ -8,8 +8,9 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{ShardId, VariableId};
+use downpour_core::model::optimizer::PushRate;
 use downpour_core::model::row_format::RowFormat;
-use downpour_core::model::spec::Shape;
+use downpour_core::model::spec::{InvalidSpec, Shape};
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use downpour_proto::frame::vectored::OWN_BUFFER_BYTES;
 use downpour_proto::tensor::{KEY_BYTES, RowSelection, put_floats, put_rows};
@@ -65,6 +66,7 @@ struct PartSize {
 #[derive(Debug)]
 struct Source<'a> {
     variable: VariableId,
+    rate: PushRate,
     payload: Payload<'a>,
 }
 
@@ -117,20 +119,37 @@ impl<'a> Encoder<'a> {
             let wire_compatible = partition.arranged() && columns.format == RowFormat::F32;
             let zero_copy = rows.gradients.bytes().filter(|_| wire_compatible);
             let payload = Payload::Rows { rows, columns, partition, zero_copy };
-            sources.push(Source { variable: rows.variable, payload });
+            sources.push(Source {
+                variable: rows.variable,
+                rate: batch.rate(rows.variable),
+                payload,
+            });
         }
         for dense in &batch.dense {
             let payload = Payload::Gradients(tensor(dense)?);
-            sources.push(Source { variable: dense.variable, payload });
+            sources.push(Source {
+                variable: dense.variable,
+                rate: batch.rate(dense.variable),
+                payload,
+            });
         }
         for dense in &batch.values {
             let payload = Payload::Values(tensor(dense)?);
-            sources.push(Source { variable: dense.variable, payload });
+            sources.push(Source {
+                variable: dense.variable,
+                rate: batch.rate(dense.variable),
+                payload,
+            });
         }
         for assignment in &batch.assignments {
             let payload = Payload::Assignment(assignment.split(view)?);
-            sources.push(Source { variable: assignment.variable, payload });
+            sources.push(Source {
+                variable: assignment.variable,
+                rate: PushRate::default(),
+                payload,
+            });
         }
+        sources.iter().try_for_each(|source| source.rate.validate()).map_err(InvalidSpec::from)?;
         sources.sort_unstable_by_key(|source| source.variable);
         if let Some(pair) = sources.windows(2).find(|pair| pair[0].variable == pair[1].variable) {
             let problem = format!("variable {} appears twice in one push", pair[0].variable);
@@ -235,7 +254,10 @@ impl Source<'_> {
             Payload::Values(tensor) => Body::Values(tensor.blocks_on(shard, out)?),
             Payload::Assignment(parts) => Body::Assignment(parts.get(&shard)?.clone()),
         };
-        Some(v1::Update { variable: self.variable.0, body: Some(body) })
+        let mut update =
+            v1::Update { variable: self.variable.0, body: Some(body), ..Default::default() };
+        update.set_rate(self.rate);
+        Some(update)
     }
 }
 
@@ -336,6 +358,7 @@ mod tests {
         let variables = (1..).map(VariableId).zip(shapes).map(|(id, (name, shape))| Variable {
             id,
             spec: VariableSpec { name: name.into(), optimizer, shape },
+            history: Default::default(),
         });
         JobView { variables: variables.collect(), ..view(1) }
     }

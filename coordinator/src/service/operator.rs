@@ -146,6 +146,15 @@ impl Operator for Service {
         Ok(Response::new(v1::SetConsistencyResponse { version }))
     }
 
+    async fn set_optimizers(
+        &self,
+        request: Request<v1::SetOptimizersRequest>,
+    ) -> RpcResult<v1::SetOptimizersResponse> {
+        let reply = self.propose(Body::SetOptimizers(request.into_inner())).await?;
+        let Reply::ViewVersion(version) = reply else { return Err(mismatch()) };
+        Ok(Response::new(v1::SetOptimizersResponse { version }))
+    }
+
     async fn add_coordinator(
         &self,
         request: Request<v1::AddCoordinatorRequest>,

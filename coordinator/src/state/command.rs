@@ -55,7 +55,7 @@ pub struct LoggedCommand {
     /// The command.
     #[prost(
         oneof = "Body",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, 23, 24, 25, 26, 60, 61, 70, 80, 81, 82, 101, 102, 103"
+        tags = "120, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, 23, 24, 25, 26, 60, 61, 70, 80, 81, 82, 101, 102, 103"
     )]
     pub body: Option<Body>,
     /// The proposer's wall-clock time, in milliseconds since the Unix epoch. Shown in the event
@@ -126,6 +126,8 @@ pub enum Body {
     AdvanceTaskQueue(v1::AdvanceTaskQueueRequest),
     #[prost(message, tag = "70")]
     SetConsistency(v1::SetConsistencyRequest),
+    #[prost(message, tag = "120")]
+    SetOptimizers(v1::SetOptimizersRequest),
     #[prost(message, tag = "101")]
     MarkForDeletion(CheckpointList),
     #[prost(message, tag = "102")]
@@ -376,6 +378,8 @@ pub enum Command {
     AdvanceTaskQueue(JobId, SessionId, u64, Advance),
     /// Changes the consistency modes of a job.
     SetConsistency(JobId, ConsistencyChange),
+    /// Changes the optimizers of variables.
+    SetOptimizers(JobId, Vec<Variable>),
     /// Marks checkpoints for deletion unless they are in use.
     MarkForDeletion(Checkpoints),
     /// Protects a checkpoint from deletion while a job is restored from it.
@@ -598,6 +602,10 @@ impl TryFrom<Body> for Command {
                     }
                 };
                 Command::SetConsistency(id, change)
+            }
+            Body::SetOptimizers(request) => {
+                let variables = request.variables.into_iter().map(TryInto::try_into);
+                Command::SetOptimizers(job(request.job)?, variables.collect::<Result<_, _>>()?)
             }
             Body::MarkForDeletion(list) => Command::MarkForDeletion(list.try_into()?),
             Body::Pin(list) => match Checkpoints::try_from(list)?.pop() {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use downpour_core::cluster::checkpoint::BarrierState;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{JobId, PrimaryEpoch, ServerRef, SessionId, VariableId};
+use downpour_core::model::history::OptimizerHistory;
 use downpour_core::model::spec::{JobSpec, Shape, Variable, VariableSpec};
 use downpour_core::protocol::dedup::ClosedSessions;
 use downpour_core::routing::ShardRoute;
@@ -123,11 +124,15 @@ impl State {
         check_open(job, session)?;
         let name = &job.view.spec.name;
         let mut variables = job.view.variables.clone();
+        // The schedule of a variable that is added to a trained model starts now.
+        let clock = self.cluster.task_queues.get(&id).map_or(0, |queue| queue.totals().clock);
+        let history = OptimizerHistory { schedule_start: clock.into(), ..Default::default() };
         let mut numbers = Vec::with_capacity(specs.len());
         for spec in specs {
             let known = variables.iter().find(|variable| variable.spec.name == spec.name);
             numbers.push(match known {
-                Some(variable) if variable.spec == spec => variable.id,
+                // The optimizer is not part of a variable's identity. See `set_optimizers`.
+                Some(variable) if variable.spec.shape == spec.shape => variable.id,
                 Some(variable) => {
                     let difference = variable.spec.difference(&spec).map(|one| {
                         format!(": {} is {}, not {}", one.field, one.existing, one.wanted)
@@ -146,7 +151,7 @@ impl State {
                 }
                 None => {
                     let variable = VariableId(variables.len() as u32 + 1);
-                    variables.push(Variable { id: variable, spec });
+                    variables.push(Variable { id: variable, spec, history });
                     variable
                 }
             });
@@ -160,13 +165,8 @@ impl State {
                 job.view.spec.name
             )));
         }
-        let bytes = |variable: &Variable| v1::Variable::from(variable).encoded_len();
-        if more > 0 && variables.iter().map(bytes).sum::<usize>() > VARIABLES_BYTES_MAX {
-            return Err(Rejection::FailedPrecondition(format!(
-                "the variable definitions of job {:?} would exceed {VARIABLES_BYTES_MAX} bytes, \
-                 so the job could not be restored; use shorter names",
-                job.view.spec.name
-            )));
+        if more > 0 {
+            check_variable_bytes(name, &variables)?;
         }
         self.check_size_limit(more * VARIABLE_BYTES)?;
         let job = self.job_mut(id);
@@ -237,6 +237,18 @@ impl State {
         }
         Ok(Reply::Labeled { changed: true, value: change.value })
     }
+}
+
+/// Checks that a restore could fit the definitions into one command.
+pub(super) fn check_variable_bytes(job: &str, variables: &[Variable]) -> Result<(), Rejection> {
+    let bytes = |variable: &Variable| v1::Variable::from(variable).encoded_len();
+    if variables.iter().map(bytes).sum::<usize>() > VARIABLES_BYTES_MAX {
+        return Err(Rejection::FailedPrecondition(format!(
+            "the variable definitions of job {job:?} would exceed {VARIABLES_BYTES_MAX} bytes, \
+             so the job could not be restored; use shorter names"
+        )));
+    }
+    Ok(())
 }
 
 fn blocks(spec: &VariableSpec) -> u64 {

@@ -18,7 +18,7 @@ pub(super) const JOB_BYTES: usize = 2048;
 pub(super) const SHARD_BYTES: usize = 96;
 /// Extra bytes of a moving shard: the move and one more replica.
 const MOVE_BYTES: usize = 72;
-pub(super) const VARIABLE_BYTES: usize = 640;
+pub(super) const VARIABLE_BYTES: usize = 800;
 pub(super) const SESSION_BYTES: usize = 320;
 const REQUEST_BYTES: usize = 320;
 const LABEL_BYTES: usize = 16;

@@ -41,6 +41,7 @@ impl State {
         // Keep the clock, so that learning rate schedules continue.
         let clock = self.cluster.task_queues.get(&id).map_or(0, |before| before.totals().clock);
         self.set_task_queue(id, Some(TaskQueue::new(plan, 0).starting_at_clock(clock)));
+        self.start_new_data(id);
         // No checkpoint contains any task of the new queue.
         if let Some(complete) = &mut self.job_mut(id).checkpoints.complete {
             complete.tasks_done = 0;

@@ -34,10 +34,13 @@ mod adam_w;
 mod average;
 mod ftrl;
 mod momentum;
+mod options;
+mod push_rate;
 mod rms_prop;
 mod row;
 mod rowwise_adagrad;
 mod schedule;
+mod settings;
 mod sgd;
 mod staleness;
 #[cfg(test)]
@@ -49,9 +52,11 @@ pub use adam_w::AdamW;
 pub use average::Average;
 pub use ftrl::Ftrl;
 pub use momentum::Momentum;
+pub use options::{OptimizerKind, OptimizerOptions, ScheduleKind};
+pub use push_rate::PushRate;
 pub use rms_prop::RmsProp;
 pub use rowwise_adagrad::RowwiseAdagrad;
-pub use schedule::{LrDecay, Schedule};
+pub use schedule::{Length, LrDecay, Schedule, ScheduleTime};
 pub use sgd::Sgd;
 pub use staleness::{Scaling, Staleness, UnknownScaling};
 
@@ -80,6 +85,8 @@ pub struct OptimizerSpec {
     /// PyTorch optimizers other than AdamW. Rows that are not pushed do not decay. [`AdamW`] and
     /// [`Ftrl`] have their own decay parameters instead.
     pub l2_decay: f32,
+    /// If true, gradients are ignored and create no rows. The optimizer state is kept.
+    pub frozen: bool,
 }
 
 /// An optimizer algorithm with its hyperparameters.
@@ -181,8 +188,15 @@ impl OptimizerSpec {
     /// Creates a spec with a constant learning rate and no clipping or decay.
     #[must_use]
     pub const fn new(rule: Rule) -> Self {
-        let schedule = Schedule { warm_up_steps: 0, then: LrDecay::Constant };
-        Self { rule, schedule, staleness: Scaling::None, clip_row_norm: None, l2_decay: 0.0 }
+        let schedule = Schedule { warm_up: Length::Steps(0), then: LrDecay::Constant };
+        Self {
+            rule,
+            schedule,
+            staleness: Scaling::None,
+            clip_row_norm: None,
+            l2_decay: 0.0,
+            frozen: false,
+        }
     }
 
     /// Rejects invalid hyperparameters. The error names the invalid field.
@@ -200,7 +214,12 @@ impl OptimizerSpec {
         }?;
         if let Rule::Average(Average { momentum }) = self.rule {
             let plain = "used without a schedule, staleness scaling, clipping or decay";
-            require(*self == Self::new(self.rule), "average.momentum", momentum, plain)?;
+            require(
+                *self == Self { frozen: self.frozen, ..Self::new(self.rule) },
+                "average.momentum",
+                momentum,
+                plain,
+            )?;
         }
         self.schedule.validate()?;
         self.staleness.validate()?;
@@ -255,37 +274,27 @@ impl OptimizerSpec {
         });
     }
 
-    /// Returns the learning rate at `clock`, or 0 if the variable is not trainable.
+    /// Returns the learning rate at `time` since the start of the schedule, or 0 if the variable is
+    /// not trainable.
     #[must_use]
-    pub fn learning_rate(&self, clock: u64) -> f32 {
-        let base = match &self.rule {
-            Rule::Sgd(sgd) => sgd.learning_rate,
-            Rule::Momentum(momentum) => momentum.learning_rate,
-            Rule::Adagrad(adagrad) => adagrad.learning_rate,
-            Rule::RowwiseAdagrad(adagrad) => adagrad.learning_rate,
-            Rule::RmsProp(rms_prop) => rms_prop.learning_rate,
-            Rule::Adam(adam) => adam.learning_rate,
-            Rule::AdamW(adam) => adam.learning_rate,
-            Rule::Ftrl(ftrl) => ftrl.learning_rate,
-            Rule::Average(_) => 0.0,
-        };
-        self.schedule.learning_rate(base, clock)
+    pub fn learning_rate(&self, time: impl Into<ScheduleTime>) -> f32 {
+        self.schedule.learning_rate(self.base_rate(), time)
     }
 
-    /// Returns the scalars for update number `step` of this variable on this shard, at the job's
-    /// `clock`.
+    /// Returns the scalars for update number `step` of this variable on this shard, at `time`
+    /// since the start of the schedule.
     ///
     /// `step` counts the pushes that this shard has applied to the variable, including this one. It
     /// starts at 1, and 0 is treated as 1. See [`Adam`] for the effect on individual rows.
     #[must_use]
-    pub fn scalars(&self, step: u64, clock: u64) -> StepScalars {
+    pub fn scalars(&self, step: u64, time: impl Into<ScheduleTime>) -> StepScalars {
         let (beta1_power, beta2_power) = match &self.rule {
             Rule::Adam(Adam { beta1, beta2, .. }) | Rule::AdamW(AdamW { beta1, beta2, .. }) => {
                 (power(*beta1, step.max(1)), power(*beta2, step.max(1)))
             }
             _ => (0.0, 0.0),
         };
-        StepScalars { learning_rate: self.learning_rate(clock), beta1_power, beta2_power }
+        StepScalars { learning_rate: self.learning_rate(time), beta1_power, beta2_power }
     }
 
     /// Like [`OptimizerSpec::scalars`], but scales the learning rate for the given staleness.
@@ -293,10 +302,10 @@ impl OptimizerSpec {
     pub fn scalars_with_staleness(
         &self,
         step: u64,
-        clock: u64,
+        time: impl Into<ScheduleTime>,
         staleness: Staleness,
     ) -> StepScalars {
-        let scalars = self.scalars(step, clock);
+        let scalars = self.scalars(step, time);
         let learning_rate = self.staleness.learning_rate(scalars.learning_rate, staleness);
         StepScalars { learning_rate, ..scalars }
     }

@@ -4,6 +4,7 @@ use thiserror::Error;
 
 use crate::hash::salt;
 use crate::id::{ShardId, VariableId};
+use crate::model::history::OptimizerHistory;
 use crate::model::init::Init;
 use crate::model::optimizer::{OptimizerSpec, Rule};
 use crate::model::parameter::InvalidParameter;
@@ -246,8 +247,10 @@ impl VariableSpec {
 pub struct Variable {
     /// The variable's id, assigned from 1 in order of definition.
     pub id: VariableId,
-    /// The variable's definition.
+    /// The variable's definition, with its current optimizer.
     pub spec: VariableSpec,
+    /// How the optimizer has changed since the variable was defined.
+    pub history: OptimizerHistory,
 }
 
 /// Returns the ids of a dense variable's blocks on `shard`, in ascending order.

@@ -24,6 +24,8 @@ pub(crate) struct PreparedBatch {
     pub(crate) epoch: u64,
     /// The tasks that have no rows after this batch.
     pub(crate) last_rows: Vec<LastRow>,
+    /// The job's progress through its data before this batch, in epochs.
+    pub(crate) progress: f32,
     /// The unique keys of each table in the layout.
     pub(crate) keys: Vec<UniqueKeys>,
     /// The pooling indices of each feature.
@@ -49,6 +51,6 @@ impl PreparedBatch {
                 JaggedIndices::new(feature.pooling, positions, &keys.offsets, &keys.weights)
             })
             .collect();
-        Self { layout: layout.clone(), encoded, epoch: 0, last_rows, keys, bags }
+        Self { layout: layout.clone(), encoded, epoch: 0, last_rows, progress: 0.0, keys, bags }
     }
 }

@@ -115,7 +115,7 @@ pub(crate) struct NextTask {
 
 impl Tasks {
     /// Defines or joins the job's task queue and returns the job's position in it. `request_seq`
-    /// numbers the session's requests.
+    /// numbers the session's requests. `check` may refuse the plan before anything changes.
     pub(crate) async fn join(
         coordinators: &Coordinators,
         session: &Session,
@@ -123,11 +123,13 @@ impl Tasks {
         dataset: &dyn Dataset,
         request_seq: &Arc<AtomicU64>,
         validation: Option<ValidationPlan>,
+        check: impl FnOnce(&v1::JobStatus, &Plan) -> Result<()>,
     ) -> Result<(Arc<Self>, StartPosition)> {
         let name = session.state().view.spec.name.clone();
         let status = resume::status(coordinators, &name).await?;
         let known = status.as_ref().and_then(|status| status.task_queue.as_ref());
         let plan = with_legacy_data_id(plan(read_options, dataset)?, known);
+        status.as_ref().map_or(Ok(()), |status| check(status, &plan))?;
         let defined = coordinators.define_task_queue(session.job(), session.id(), &plan).await;
         let defined = defined.map_err(|error| match error {
             ClientError::Rejected { code: RejectionKind::AlreadyExists, message, .. } => Error::usage(format!(
@@ -228,6 +230,12 @@ impl Tasks {
     /// Returns true while taking tasks is suspended for a checkpoint barrier.
     pub(crate) fn is_suspended(&self) -> bool {
         self.state().suspended
+    }
+
+    /// Estimates how many tasks of `epoch` the other workers have trained, given that this worker
+    /// has read `own` tasks. Both numbers include fractions of tasks.
+    pub(crate) fn trained_by_others(&self, epoch: u64, own: f64) -> f64 {
+        self.state().leases.trained_by_others(epoch, own)
     }
 
     /// Records the 95th percentile of recent step times.

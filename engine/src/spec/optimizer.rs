@@ -2,7 +2,7 @@
 //! The optimizers run on the servers.
 
 use downpour_core::model::optimizer as core;
-use downpour_core::model::optimizer::{LrDecay, OptimizerSpec, Rule, Scaling, Schedule};
+use downpour_core::model::optimizer::{Length, LrDecay, OptimizerSpec, Rule, Scaling, Schedule};
 
 /// Options shared by all optimizers.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -11,6 +11,7 @@ struct CommonOptions {
     staleness: Scaling,
     clip_row_norm: Option<f32>,
     l2_decay: f32,
+    frozen: bool,
 }
 
 macro_rules! optimizer {
@@ -39,27 +40,27 @@ macro_rules! optimizer {
                 }
             )*
 
-            /// Raises the learning rate linearly over the job's first `steps` steps. Any decay
-            /// schedule starts afterwards. Default: 0.
+            /// Raises the learning rate linearly over `length`: a number of steps or
+            /// [`Length::Epochs`]. Any decay schedule starts afterwards. Default: 0.
             #[must_use]
-            pub fn warm_up(mut self, steps: u64) -> Self {
-                self.common.schedule.warm_up_steps = steps;
+            pub fn warm_up(mut self, length: impl Into<Length>) -> Self {
+                self.common.schedule.warm_up = length.into();
                 self
             }
 
-            /// Multiplies the learning rate by `factor` (between 0 and 1) every `every` steps, like
-            /// PyTorch's `StepLR`.
+            /// Multiplies the learning rate by `factor` (between 0 and 1) every `every` steps or
+            /// [`Length::Epochs`], like PyTorch's `StepLR`.
             #[must_use]
-            pub fn step(mut self, every: u64, factor: f64) -> Self {
-                self.common.schedule.then = LrDecay::Step { every, factor };
+            pub fn step(mut self, every: impl Into<Length>, factor: f64) -> Self {
+                self.common.schedule.then = LrDecay::Step { every: every.into(), factor };
                 self
             }
 
-            /// Anneals the learning rate to `min_lr` along a half cosine over `steps` steps, then
-            /// keeps it there.
+            /// Anneals the learning rate to `min_lr` along a half cosine over `length`, a number of
+            /// steps or [`Length::Epochs`], then keeps it there.
             #[must_use]
-            pub fn cosine(mut self, steps: u64, min_lr: f32) -> Self {
-                self.common.schedule.then = LrDecay::Cosine { steps, floor: min_lr };
+            pub fn cosine(mut self, length: impl Into<Length>, min_lr: f32) -> Self {
+                self.common.schedule.then = LrDecay::Cosine { steps: length.into(), floor: min_lr };
                 self
             }
 
@@ -69,6 +70,13 @@ macro_rules! optimizer {
             #[must_use]
             pub fn by_staleness(mut self, scaling: Scaling) -> Self {
                 self.common.staleness = scaling;
+                self
+            }
+
+            /// Freezes the variable: it is pulled but never updated. Default: false.
+            #[must_use]
+            pub fn frozen(mut self, frozen: bool) -> Self {
+                self.common.frozen = frozen;
                 self
             }
 
@@ -83,9 +91,9 @@ macro_rules! optimizer {
 
         impl From<$name> for OptimizerSpec {
             fn from(optimizer: $name) -> Self {
-                let CommonOptions { schedule, staleness, clip_row_norm, l2_decay } = optimizer.common;
+                let CommonOptions { schedule, staleness, clip_row_norm, l2_decay, frozen } = optimizer.common;
                 let rule = Rule::$name(optimizer.rule);
-                Self { rule, schedule, staleness, clip_row_norm, l2_decay }
+                Self { rule, schedule, staleness, clip_row_norm, l2_decay, frozen }
             }
         }
     };
@@ -221,23 +229,6 @@ optimizer!(
 
 l2_decay!(Sgd, Momentum, Adagrad, RowwiseAdagrad, RmsProp, Adam);
 
-/// The optimizers of a job's variables, used to report learning rates.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Optimizers {
-    pub(crate) tables: Vec<OptimizerSpec>,
-    pub(crate) dense: Vec<OptimizerSpec>,
-}
-
-impl Optimizers {
-    /// Returns the highest learning rate at `clock` for the tables and for the dense variables.
-    pub(crate) fn learning_rates(&self, clock: u64) -> [f32; 2] {
-        [&self.tables, &self.dense].map(|optimizers| {
-            let rates = optimizers.iter().map(|optimizer| optimizer.learning_rate(clock));
-            rates.fold(0.0, f32::max)
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -253,20 +244,23 @@ mod tests {
             .decay(0.1)
             .into();
         let rule = core::Adam { learning_rate: 0.5, beta1: 0.8, beta2: 0.9, epsilon: 1e-8 };
-        let schedule =
-            Schedule { warm_up_steps: 10, then: LrDecay::Cosine { steps: 90, floor: 0.25 } };
+        let schedule = Schedule {
+            warm_up: 10.into(),
+            then: LrDecay::Cosine { steps: 90.into(), floor: 0.25 },
+        };
         let expected = OptimizerSpec {
             rule: Rule::Adam(rule),
             schedule,
             staleness: Scaling::Clocks { per: 4.0 },
             clip_row_norm: Some(2.0),
             l2_decay: 0.1,
+            frozen: false,
         };
         assert_eq!(spec, expected);
         let decoupled: OptimizerSpec = AdamW::lr(0.5).decay(0.2).step(3, 0.5).into();
         assert_eq!(decoupled.l2_decay, 0.0);
         assert!(matches!(decoupled.rule, Rule::AdamW(core::AdamW { weight_decay: 0.2, .. })));
-        assert_eq!(decoupled.schedule.then, LrDecay::Step { every: 3, factor: 0.5 });
+        assert_eq!(decoupled.schedule.then, LrDecay::Step { every: 3.into(), factor: 0.5 });
     }
 
     #[test]
@@ -282,8 +276,6 @@ mod tests {
             Ftrl::lr(0.1).into(),
         ];
         assert!(all.iter().all(|spec| spec.validate().is_ok()));
-        let optimizers =
-            Optimizers { tables: all.to_vec(), dense: vec![Sgd::lr(1.0).warm_up(4).into()] };
-        assert_eq!(optimizers.learning_rates(1), [0.1, 0.5]);
+        assert_eq!(OptimizerSpec::from(Sgd::lr(1.0).warm_up(4)).learning_rate(1), 0.5);
     }
 }

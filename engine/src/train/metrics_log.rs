@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use downpour_client::{Progress, Session};
+use downpour_core::model::optimizer::ScheduleTime;
 use serde::Serialize;
 
 use super::pipeline::PushStats;
-use crate::job::Every;
+use crate::job::{Every, LrScales, Optimizers};
 use crate::metrics::Mean;
-use crate::spec::Optimizers;
 use crate::{Error, NonFinite, Result};
 
 /// Statistics of the pushed gradients of either tables or dense variables.
@@ -104,6 +104,11 @@ pub(crate) struct MetricsLogger {
     /// The epoch of the latest step, counted from 0.
     epoch: u64,
     optimizers: Optimizers,
+    /// The progress in epochs and the learning rate multipliers of the last step.
+    rate_inputs: (f32, LrScales),
+    /// The number of steps so far, and how many of them did not change the model. `None` once a
+    /// warning has been logged about them.
+    idle_steps: Option<(u64, u64)>,
     started: Instant,
     window: Window,
     clock: u64,
@@ -229,6 +234,8 @@ impl MetricsLogger {
             every: Every::Steps(u64::MAX),
             epoch: 0,
             optimizers: Optimizers::default(),
+            rate_inputs: Default::default(),
+            idle_steps: Some((0, 0)),
             started: Instant::now(),
             window: Window::new(0),
             clock: 0,
@@ -269,6 +276,25 @@ impl MetricsLogger {
             window.gradients.zeros += kind.zeros;
             window.gradients.not_finite += kind.not_finite;
             window.gradients.count += kind.count;
+        }
+    }
+
+    /// Records what the learning rates of the last step depend on, besides its clock.
+    pub(crate) fn set_rate_inputs(&mut self, epoch: f32, scales: &LrScales) {
+        self.rate_inputs = (epoch, scales.clone());
+    }
+
+    /// Warns once if the learning rates are 0 for a step that is about to be trained. The last 1%
+    /// of a run is exempt, because a schedule that fits the run ends there.
+    pub(crate) fn warn_if_idle(&mut self, session: &Session, clock: u64, epoch: f32) {
+        let Some((steps, idle)) = &mut self.idle_steps else { return };
+        *steps += 1;
+        let now = ScheduleTime { clock, epoch: epoch.into() };
+        let Some(problem) = self.optimizers.why_idle(&session.state().view, now) else { return };
+        *idle += 1;
+        if *idle * 100 > *steps {
+            tracing::warn!("data remains, but {problem}");
+            self.idle_steps = None;
         }
     }
 
@@ -340,7 +366,9 @@ impl MetricsLogger {
             return Ok(());
         }
         let share = |count: u64| count as f64 / window.gradients.count.max(1) as f64;
-        let [lr_table, lr_dense] = self.optimizers.learning_rates(self.clock.saturating_sub(1));
+        let (clock, (epoch, scales)) = (self.clock.saturating_sub(1), &self.rate_inputs);
+        let [lr_table, lr_dense] =
+            self.optimizers.learning_rates(&session.state().view, clock, *epoch, scales);
         let line = MetricsLine {
             clock: self.clock,
             samples: window.samples,

@@ -42,7 +42,7 @@ use super::progress::{Batch, Progress};
 use super::reader::ReaderEvent;
 use crate::Result;
 use crate::batch::{PreparedBatch, UniqueKeys, lookup};
-use crate::job::{InFlightGuard, with_session_error};
+use crate::job::{InFlightGuard, LrScales, with_session_error};
 use crate::spec::TableHandle;
 use scheduler::{Conditions, Scheduler};
 
@@ -97,6 +97,9 @@ pub(crate) struct Push {
     pub(crate) clock: u64,
     pub(crate) rows: Vec<(VariableId, UniqueKeys, SharedFloats)>,
     pub(crate) dense: Vec<(VariableId, SharedFloats)>,
+    pub(crate) lr_scales: LrScales,
+    /// Progress through the data before the step, in epochs.
+    pub(crate) epoch: f32,
 }
 
 /// Drives the pulls and pushes of one training loop or evaluation.
@@ -327,8 +330,11 @@ impl TrainPipeline {
         contribution: Option<&Contribution>,
         pulled: Arc<PullPosition>,
     ) -> Result<PushTicket> {
+        let state = self.session.state();
         let is_pushed = |variable: &VariableId| {
-            contribution.is_none_or(|one| !one.retry || one.round.variables.contains(variable))
+            !state.view.variable(*variable).is_some_and(|it| it.spec.optimizer.frozen)
+                && contribution
+                    .is_none_or(|one| !one.retry || one.round.variables.contains(variable))
         };
         let rows = push.rows.iter().filter(|(variable, ..)| is_pushed(variable));
         let rows = rows.map(|(variable, keys, gradients)| RowGradients {
@@ -349,6 +355,8 @@ impl TrainPipeline {
             values: Vec::new(),
             round,
             read: Some(pulled),
+            lr_scales: push.lr_scales.clone(),
+            epoch: push.epoch,
         };
         Ok(self.session.push(&batch).await?)
     }

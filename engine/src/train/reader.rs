@@ -5,6 +5,7 @@
 //! epoch or because other workers hold the rest, the buffered rows are flushed as a shorter batch
 //! so that other workers do not wait for them.
 
+use std::cell::RefCell;
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use downpour_core::protocol::task_queue::TaskOrder;
 use downpour_data::{BatchOptions, Batches, Dataset, Encoded, Encoder, Task};
 use tokio::sync::mpsc;
 
+use super::epoch_progress::EpochProgress;
 use crate::batch::{LastRow, PreparedBatch};
 use crate::job::{NextTask, ReadOptions, Tasks};
 use crate::spec::Layout;
@@ -48,9 +50,10 @@ pub(crate) fn start(
     read_options: ReadOptions,
     shared: Option<Arc<Tasks>>,
     ahead: usize,
+    progress: EpochProgress,
 ) -> Result<mpsc::Receiver<Result<ReaderEvent>>> {
     let (send, receive) = mpsc::channel(ahead);
-    let reader = Reader { dataset, layout, read_options, send };
+    let reader = Reader { dataset, layout, read_options, send, progress: progress.into() };
     let read = move || {
         let read = || match shared {
             Some(tasks) => reader.read_shared(&tasks),
@@ -89,6 +92,7 @@ struct Reader {
     layout: Arc<Layout>,
     read_options: ReadOptions,
     send: mpsc::Sender<Result<ReaderEvent>>,
+    progress: RefCell<EpochProgress>,
 }
 
 impl Reader {
@@ -101,7 +105,7 @@ impl Reader {
             let task = |position| tasks[order.task(position) as usize].clone();
             let ordered: Vec<Task> = (0..tasks.len() as u32).map(task).collect();
             for encoded in self.batches(epoch, ordered) {
-                self.batch(epoch, encoded?, Vec::new())?;
+                self.batch(epoch, encoded?, Vec::new(), None)?;
             }
         }
         Ok(())
@@ -141,7 +145,7 @@ impl Reader {
                         if !shared.admit_batch(|| _ = self.send(ReaderEvent::Pause(Vec::new()))) {
                             return Ok(());
                         }
-                        self.batch(epoch, encoded, last_rows)?;
+                        self.batch(epoch, encoded, last_rows, Some(shared))?;
                     }
                 }
                 self.send(ReaderEvent::Pause(rest))?;
@@ -170,12 +174,15 @@ impl Reader {
         epoch: u64,
         encoded: Encoded,
         last_rows: Vec<LastRow>,
+        shared: Option<&Tasks>,
     ) -> std::result::Result<(), ReaderExit> {
         if encoded.rows() == 0 {
             return Ok(());
         }
-        let batch = PreparedBatch::new(&self.layout, encoded, last_rows);
-        self.send(ReaderEvent::Batch(PreparedBatch { epoch, ..batch }))
+        let progress =
+            self.progress.borrow_mut().advance((epoch, encoded.rows()), &*self.dataset, shared)?;
+        let prepared = PreparedBatch::new(&self.layout, encoded, last_rows);
+        self.send(ReaderEvent::Batch(PreparedBatch { epoch, progress, ..prepared }))
     }
 
     fn send(&self, read: ReaderEvent) -> std::result::Result<(), ReaderExit> {

@@ -13,7 +13,7 @@ use super::OnNonFinite;
 use super::metrics_log::{GradientStats, MetricsLogger, StepRecord};
 use super::pipeline::{Command, LoadedBatch, Push};
 use crate::batch::{Gather, PreparedBatch, Rows, TableGradient};
-use crate::job::{DenseVariable, InFlight};
+use crate::job::{DenseVariable, InFlight, Optimizers};
 use crate::spec::{Layout, TableHandle};
 use crate::{Error, NonFinite, Result};
 
@@ -30,6 +30,8 @@ pub struct Step {
     pub weights: Option<DenseWeights>,
     layout: Arc<Layout>,
     batch: Encoded,
+    /// The progress through the data before this step, in epochs.
+    progress: f32,
     guard: StepGuard,
 }
 
@@ -48,6 +50,7 @@ pub(crate) struct Context {
     pub(crate) on_nonfinite: OnNonFinite,
     pub(crate) metrics: Mutex<MetricsLogger>,
     pub(crate) dense: Vec<DenseVariable>,
+    pub(crate) optimizers: Optimizers,
     /// Number of open steps.
     pub(crate) open: Arc<AtomicUsize>,
     /// Clocks of dropped steps. They count as skipped only if the loop continues, so that after an
@@ -74,7 +77,7 @@ impl Step {
     ) -> Self {
         context.open.fetch_add(1, Ordering::Relaxed);
         let guard = StepGuard { commands, context, clock: loaded.clock, pushed: false };
-        let PreparedBatch { layout, encoded: batch, keys, bags, .. } = loaded.prepared;
+        let PreparedBatch { layout, encoded: batch, progress, keys, bags, .. } = loaded.prepared;
         let rows = (layout.tables.iter().zip(keys).zip(loaded.rows))
             .map(|((table, keys), values)| Rows { table: table.clone(), keys, values })
             .collect();
@@ -86,7 +89,7 @@ impl Step {
             .collect();
         let weights =
             loaded.dense.map(|cache| DenseWeights { cache: Some(cache), caches: caches.clone() });
-        Self { rows, gathers, weights, layout, batch, guard }
+        Self { rows, gathers, weights, layout, batch, progress, guard }
     }
 
     /// Returns the number of steps that this worker finished before this one. If the loop joined a
@@ -171,7 +174,9 @@ impl Step {
         if !self.check_loss(loss)? {
             return Ok(());
         }
-        let mut push = Push { clock: self.clock(), ..Push::default() };
+        let lr_scales = self.guard.context.optimizers.scales();
+        let mut push =
+            Push { clock: self.clock(), lr_scales, epoch: self.progress, ..Push::default() };
         let (mut tables, mut dense) = <(GradientStats, GradientStats)>::default();
         let mut not_finite = None;
         for TableGradient { table, keys, gradient } in table_gradients {
@@ -198,6 +203,7 @@ impl Step {
         let samples = if not_finite.is_none() { self.batch.rows() as u64 } else { 0 };
         let record = StepRecord { clock: push.clock, samples, loss, tables, dense };
         self.guard.context.metrics.lock().step(&record);
+        self.guard.context.metrics.lock().set_rate_inputs(push.epoch, &push.lr_scales);
         if let Some(name) = not_finite {
             return self.reject(&name, loss);
         }

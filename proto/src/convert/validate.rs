@@ -4,6 +4,8 @@
 //! tensors contain no partial elements. The shard checks whether an update matches its variable,
 //! because that outcome is logged.
 
+use downpour_core::model::optimizer::PushRate;
+use downpour_core::model::spec::InvalidSpec;
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use downpour_core::protocol::clocks::CLOCK_MAX;
 
@@ -61,6 +63,7 @@ pub fn updates_in_order(updates: &[v1::Update]) -> Result<(), Invalid> {
 /// Returns an error naming the first invalid field.
 pub fn update(update: &v1::Update) -> Result<(), Invalid> {
     required("updates.variable", update.variable)?;
+    PushRate::from(update).validate().map_err(InvalidSpec::from)?;
     match &update.body {
         Some(v1::update::Body::Rows(rows)) => row_gradients(rows),
         Some(v1::update::Body::Gradients(dense)) => blocks("updates.gradients", dense),
@@ -85,6 +88,19 @@ pub fn update(update: &v1::Update) -> Result<(), Invalid> {
             }
         }
         None => Err(Invalid::new("updates.body", "is required")),
+    }
+}
+
+impl From<&v1::Update> for PushRate {
+    fn from(update: &v1::Update) -> Self {
+        PushRate { scale: update.lr_scale.unwrap_or(1.0), epoch: update.epoch }
+    }
+}
+
+impl v1::Update {
+    /// Sets the fields that the primary needs to compute the update's learning rate.
+    pub fn set_rate(&mut self, rate: PushRate) {
+        (self.lr_scale, self.epoch) = ((rate.scale != 1.0).then_some(rate.scale), rate.epoch);
     }
 }
 
@@ -191,7 +207,11 @@ mod tests {
             keys: [1u64, 2].iter().flat_map(|key| key.to_le_bytes()).collect::<Vec<_>>().into(),
             gradients: vec![0; 16].into(),
         };
-        let update = v1::Update { variable: 1, body: Some(v1::update::Body::Rows(rows)) };
+        let update = v1::Update {
+            variable: 1,
+            body: Some(v1::update::Body::Rows(rows)),
+            ..Default::default()
+        };
         let updates = vec![update];
         let part = v1::PushPart {
             shard: 0,
@@ -228,6 +248,10 @@ mod tests {
     fn invalid_push_error_names_the_field() {
         assert_eq!(push_request(&push()), Ok(()));
         assert_eq!(rejected(|push| push.session = 0), "session");
+        for bad in [-1.0, f32::NAN, f32::INFINITY] {
+            assert_eq!(rejected(|push| push.parts[0].updates[0].lr_scale = Some(bad)), "lr_scale");
+            assert_eq!(rejected(|push| push.parts[0].updates[0].epoch = bad), "epoch");
+        }
         assert_eq!(rejected(|push| push.incarnation = 0), "incarnation");
         assert_eq!(rejected(|push| push.clock = CLOCK_MAX + 1), "clock");
         assert_eq!(rejected(|push| push.parts[0].sequence = 0), "parts.sequence");

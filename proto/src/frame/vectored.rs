@@ -318,6 +318,10 @@ impl Gather for v1::Update {
             Some(update::Body::Contribution(contribution)) => out.message(70, contribution),
             None => {}
         }
+        if let Some(scale) = self.lr_scale {
+            prost::encoding::float::encode(120, &scale, &mut out.open);
+        }
+        out.float(121, self.epoch);
     }
 }
 
@@ -522,7 +526,7 @@ mod tests {
             shard: u32,
         ) {
             let [request, job, session, incarnation, view_version, clock] = numbers;
-            let updates = updates.into_iter().map(|(variable, body)| v1::Update { variable, body });
+            let updates = updates.into_iter().map(|(variable, body)| v1::Update { variable, body, lr_scale: (shard % 2 == 0).then_some(0.0), epoch: (shard % 3) as f32 });
             let part = v1::PushPart { shard, epoch: clock, sequence: job, updates: updates.collect(), rollback_epoch: job, read: Some(v1::Read { lsn: clock, clock: job }) };
             let parts = vec![part, v1::PushPart::default()];
             assert_same_encoding(&v1::PushRequest { request, job, session, incarnation, view_version, clock, parts })?;
@@ -556,7 +560,7 @@ mod tests {
             let [lsn, previous_lsn, session, clock] = numbers;
             let (learning_rate, beta1_power, beta2_power) = powers;
             let updates = updates.into_iter().map(|(variable, body)| {
-                let update = Some(v1::Update { variable, body });
+                let update = Some(v1::Update { variable, body, lr_scale: Some(0.5), epoch: 1.5 });
                 v1::ResolvedUpdate { update, learning_rate, step: clock, beta1_power, beta2_power }
             });
             let rejection = rejected.then_some(v1::Rejection { reason: 3, variable: 1 });

@@ -35,8 +35,16 @@ fn a_push() -> v1::PushRequest {
     let values =
         v1::DenseBlocks { blocks: vec![0, 2], values: bytes::Bytes::from(vec![0; 13 * 4]).into() };
     let updates = vec![
-        v1::Update { variable: COUNTS.0, body: Some(v1::update::Body::Rows(rows)) },
-        v1::Update { variable: DENSE.0, body: Some(v1::update::Body::Values(values)) },
+        v1::Update {
+            variable: COUNTS.0,
+            body: Some(v1::update::Body::Rows(rows)),
+            ..Default::default()
+        },
+        v1::Update {
+            variable: DENSE.0,
+            body: Some(v1::update::Body::Values(values)),
+            ..Default::default()
+        },
     ];
     v1::PushRequest {
         request: 1,

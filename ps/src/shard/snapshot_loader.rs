@@ -159,8 +159,9 @@ impl Loader {
                 .ok_or_else(|| Invalid::new("contribution.updates.body", "is missing"))?;
             Ok((VariableId(update.variable), body.try_into()?))
         };
+        let rates = one.updates.iter().map(|one| (VariableId(one.variable), one.into())).collect();
         let updates = one.updates.into_iter().map(update).collect::<Result<_, Invalid>>()?;
-        let contribution = Contribution { round: one.round, updates };
+        let contribution = Contribution { round: one.round, updates, rates };
         self.state.restore_contribution(SessionId(one.session), contribution)
     }
 

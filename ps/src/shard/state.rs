@@ -5,6 +5,7 @@
 
 mod assignment;
 mod digest;
+mod redefine;
 mod resolve;
 mod rounds;
 #[cfg(test)]
@@ -358,7 +359,7 @@ impl ShardState {
     }
 
     /// Restores a snapshot's metadata. Returns false unless `variables` starts with the variables
-    /// that are already defined.
+    /// that are already defined, at the same or later revisions.
     pub(crate) fn restore_metadata(
         &mut self,
         variables: Vec<(Variable, u64)>,
@@ -367,7 +368,9 @@ impl ShardState {
         (clock, rollback_epoch, clock_table): (u64, PrimaryEpoch, ClockTable),
     ) -> bool {
         let known = self.variables.iter().zip(&variables);
-        let same = known.into_iter().all(|(local, (variable, _))| local.variable == *variable);
+        let same = known.into_iter().all(|(local, (variable, _))| {
+            local.variable == *variable || redefine::is_revision(&local.variable, variable)
+        });
         if !same || variables.len() < self.variables.len() {
             return false;
         }
@@ -375,7 +378,16 @@ impl ShardState {
             if at == self.variables.len() {
                 self.variables.push(VariableState::new(&variable, self.identity));
             }
-            self.variables[at].steps = steps;
+            let state = &mut self.variables[at];
+            if state.variable.is_reset_by(&variable) {
+                // The reset rewrote every row and block, so this snapshot contains them all.
+                *state = VariableState::new(&variable, self.identity);
+            }
+            match &mut state.parameters {
+                Parameters::Table(table) => table.set_optimizer(variable.spec.optimizer, None),
+                Parameters::Dense(dense) => dense.set_optimizer(variable.spec.optimizer, None),
+            }
+            (state.variable, state.steps) = (variable, steps);
         }
         (self.dedup_table, self.lineage) = (dedup_table, lineage);
         (self.clock, self.rollback_epoch, self.clock_table) = (clock, rollback_epoch, clock_table);
@@ -649,6 +661,7 @@ impl ShardState {
         for update in &push.updates {
             if let Change::Contribution { round, gradients } = &update.change {
                 self.contribute(push.session, *round, update.variable, gradients.detached());
+                self.contributions.set_rate(push.session, *round, update.variable, update.rate);
                 continue;
             }
             let Some(variable) = self.variable_mut(update.variable) else { continue };
@@ -666,7 +679,7 @@ impl ShardState {
 
     fn define(&mut self, variable: &Variable, lsn: Lsn) -> Result<ApplyStats, ApplyError> {
         if variable.id.0 != self.variable_count() + 1 {
-            return Err(ApplyError::Mismatch(lsn));
+            return self.redefine(variable, lsn);
         }
         self.variables.push(VariableState::new(variable, self.identity));
         Ok(ApplyStats::default())

@@ -5,6 +5,7 @@ mod clocks;
 pub(crate) mod fixture;
 mod identity;
 mod learner;
+mod optimizers;
 mod rollback;
 mod simulation;
 mod snapshot;

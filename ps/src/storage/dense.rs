@@ -130,6 +130,17 @@ impl Dense {
         Dense { spec, optimizer, partition, owned, blocks: BTreeMap::new(), snapshots: Vec::new() }
     }
 
+    /// Replaces the optimizer, like [`Table::set_optimizer`](super::table::Table::set_optimizer).
+    pub(crate) fn set_optimizer(&mut self, optimizer: OptimizerSpec, reset_at: Option<Lsn>) {
+        self.optimizer = optimizer;
+        let Some(lsn) = reset_at else { return };
+        for block in self.blocks.values_mut() {
+            let mut slots = vec![0.0; optimizer.state_width(block.weights.0.len())];
+            optimizer.init_state(&mut slots);
+            (block.slots, block.lsn) = (slots.into(), lsn);
+        }
+    }
+
     /// Returns the total size of the blocks, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.blocks.values().map(|block| (block.len() * FLOAT_BYTES) as u64).sum()

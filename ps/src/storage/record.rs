@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use downpour_core::id::{Lsn, SessionId, VariableId};
-use downpour_core::model::optimizer::StepScalars;
+use downpour_core::model::optimizer::{PushRate, StepScalars};
 use downpour_core::model::spec::Variable;
 use downpour_core::protocol::clocks::{ModeChange, Participant, Round};
 use downpour_core::protocol::dedup::{ClosedSessions, Rejection};
@@ -29,8 +29,8 @@ pub struct Record {
 pub enum Body {
     /// Consumes a session's sequence number and applies its updates.
     Push(Push),
-    /// Defines a variable on the shard.
-    Define(Variable),
+    /// Defines a variable on the shard, or changes the optimizer of an existing one.
+    Define(Box<Variable>),
     /// Sets the sessions that are closed from this record onward.
     Close(ClosedSessions),
     /// Marks a rollback to a checkpoint, which restarts the sequence numbering of pushes.
@@ -105,6 +105,9 @@ pub struct Update {
     pub variable: VariableId,
     /// The gradients or values to apply.
     pub change: Change,
+    /// The worker's inputs to the learning rate. Only a contribution needs them after it is
+    /// resolved, because its round ends later.
+    pub rate: PushRate,
     /// Number of updates to the variable on this shard, including this one. Setting initial values
     /// does not count.
     pub step: u64,
@@ -221,6 +224,7 @@ impl Update {
     pub fn unresolved(update: v1::Update) -> Result<Self, Invalid> {
         Ok(Update {
             variable: VariableId(update.variable),
+            rate: PushRate::from(&update),
             change: required("updates.body", update.body)?.try_into()?,
             step: 0,
             scalars: StepScalars { learning_rate: 0.0, beta1_power: 0.0, beta2_power: 0.0 },
@@ -233,6 +237,14 @@ impl Update {
 }
 
 impl Change {
+    /// Returns the change as a client would send it.
+    pub(crate) fn to_proto(&self, variable: VariableId, rate: PushRate) -> v1::Update {
+        let body = Some(self.into());
+        let mut update = v1::Update { variable: variable.0, body, ..Default::default() };
+        update.set_rate(rate);
+        update
+    }
+
     /// Returns the number of rows or blocks in the change.
     fn items(&self) -> usize {
         match self {
@@ -242,6 +254,11 @@ impl Change {
             Change::Gradients(blocks) | Change::Values(blocks) => blocks.numbers.len(),
             Change::Contribution { gradients, .. } => gradients.items(),
         }
+    }
+
+    /// Returns true if the change goes through the optimizer.
+    pub(crate) fn is_gradient(&self) -> bool {
+        matches!(self, Change::Rows { .. } | Change::Gradients(_) | Change::Contribution { .. })
     }
 
     /// Returns true if the change has no rows or blocks.
@@ -431,7 +448,7 @@ impl From<&Record> for v1::Record {
     fn from(record: &Record) -> Self {
         let body = match &record.body {
             Body::Push(push) => v1::record::Body::Push(push.into()),
-            Body::Define(variable) => v1::record::Body::Define(variable.into()),
+            Body::Define(variable) => v1::record::Body::Define((&**variable).into()),
             Body::Close(closed) => v1::record::Body::Close(closed.into()),
             Body::RolledBack => v1::record::Body::RolledBack(v1::RolledBack {}),
             Body::ClockUpdate(session, participant) => {
@@ -463,10 +480,7 @@ impl From<&Push> for v1::PushRecord {
 impl From<&Update> for v1::ResolvedUpdate {
     fn from(update: &Update) -> Self {
         v1::ResolvedUpdate {
-            update: Some(v1::Update {
-                variable: update.variable.0,
-                body: Some((&update.change).into()),
-            }),
+            update: Some(update.change.to_proto(update.variable, update.rate)),
             learning_rate: update.scalars.learning_rate,
             step: update.step,
             beta1_power: update.scalars.beta1_power,
@@ -481,7 +495,7 @@ impl TryFrom<v1::Record> for Record {
     fn try_from(record: v1::Record) -> Result<Self, Invalid> {
         let body = match required("record.body", record.body)? {
             v1::record::Body::Push(push) => Body::Push(push.try_into()?),
-            v1::record::Body::Define(variable) => Body::Define(variable.try_into()?),
+            v1::record::Body::Define(variable) => Body::Define(Box::new(variable.try_into()?)),
             v1::record::Body::Close(closed) => Body::Close(closed.try_into()?),
             v1::record::Body::RolledBack(_) => Body::RolledBack,
             v1::record::Body::ClockUpdate(clock_update) => {
@@ -542,6 +556,7 @@ impl TryFrom<v1::ResolvedUpdate> for Update {
         validate::update(&update)?;
         Ok(Update {
             variable: VariableId(update.variable),
+            rate: PushRate::from(&update),
             change: required("record.update.body", update.body)?.try_into()?,
             step: resolved.step,
             scalars: scalars(resolved.learning_rate, resolved.beta1_power, resolved.beta2_power)?,
@@ -575,7 +590,13 @@ mod tests {
             keys: Bytes::copy_from_slice(&7u64.to_le_bytes()),
             gradients: Bytes::copy_from_slice(&1f32.to_le_bytes()),
         };
-        let update = Update { variable: VariableId(3), change, step: 9, scalars };
+        let update = Update {
+            variable: VariableId(3),
+            change,
+            rate: PushRate { scale: 0.5, epoch: 1.5 },
+            step: 9,
+            scalars,
+        };
         let push = Push {
             session: SessionId(4),
             sequence: 5,
@@ -602,7 +623,13 @@ mod tests {
         let blocks = Blocks { numbers: vec![4], floats: vec![2; 4].into() };
         let gradients = Box::new(Change::Gradients(blocks));
         let contributed = [rows(3), Change::Contribution { round: 3, gradients }];
-        let update = |(variable, change)| Update { variable, change, step: 0, scalars };
+        let update = |(variable, change)| Update {
+            variable,
+            change,
+            rate: Default::default(),
+            step: 0,
+            scalars,
+        };
         let push = Push {
             session: SessionId(4),
             sequence: 6,
@@ -634,7 +661,11 @@ mod tests {
                 v1::DenseBlocks { blocks: vec![0], values: Bytes::from(vec![0; bytes]).into() };
             let body = Some(v1::update::Body::Values(blocks));
             (0..count)
-                .map(|at| v1::Update { variable: u32::MAX - at, body: body.clone() })
+                .map(|at| v1::Update {
+                    variable: u32::MAX - at,
+                    body: body.clone(),
+                    ..Default::default()
+                })
                 .collect()
         };
         for updates in [updates(0, 0), updates(1, 0), updates(300, 4), updates(2, 1 << 22)] {

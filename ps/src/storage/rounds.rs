@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
 
 use downpour_core::id::{SessionId, VariableId};
+use downpour_core::model::optimizer::PushRate;
 use downpour_core::model::tensor_bytes::floats;
 use downpour_core::protocol::clocks::Round;
 use downpour_core::protocol::dedup::ClosedSessions;
@@ -39,6 +40,8 @@ pub(crate) struct Contribution {
     pub(crate) round: u64,
     /// The updates, in arrival order.
     pub(crate) updates: Vec<(VariableId, Change)>,
+    /// The latest learning rate inputs for each variable in `updates`.
+    pub(crate) rates: BTreeMap<VariableId, PushRate>,
 }
 
 impl Contribution {
@@ -95,13 +98,36 @@ impl Contributions {
         if buffered.round < round {
             // A session that contributes to a round knows that earlier rounds have ended.
             self.bytes -= buffered.bytes();
-            *buffered = Contribution { round, updates: Vec::new() };
+            *buffered = Contribution { round, ..Contribution::default() };
         }
         if buffered.round == round && !change.is_empty() {
             self.bytes += cost(&change);
             buffered.updates.push((variable, change));
         }
         drops
+    }
+
+    /// Records the learning rate inputs of the gradients that were just inserted, unless they were
+    /// dropped.
+    pub(crate) fn set_rate(
+        &mut self,
+        session: SessionId,
+        round: u64,
+        variable: VariableId,
+        rate: PushRate,
+    ) {
+        if let Some(buffered) = self.sessions.get_mut(&session)
+            && buffered.round == round
+            && buffered.updates.last().is_some_and(|(last, _)| *last == variable)
+        {
+            buffered.rates.insert(variable, rate);
+        }
+    }
+
+    /// Returns the mean of the learning rate inputs that the round's contributors sent for a
+    /// variable.
+    pub(crate) fn rate(&self, round: &Round, variable: VariableId) -> PushRate {
+        PushRate::mean(self.of_round(round).filter_map(|one| one.rates.get(&variable).copied()))
     }
 
     /// Iterates over all buffered updates.
@@ -124,11 +150,13 @@ impl Contributions {
     }
 
     fn round_updates(&self, round: &Round) -> impl Iterator<Item = &(VariableId, Change)> {
+        self.of_round(round).flat_map(|buffered| &buffered.updates)
+    }
+
+    fn of_round(&self, round: &Round) -> impl Iterator<Item = &Contribution> {
         let buffered =
             round.contributors.iter().filter_map(|contributor| self.sessions.get(contributor));
-        buffered
-            .filter(|buffered| buffered.round == round.number)
-            .flat_map(|buffered| &buffered.updates)
+        buffered.filter(|buffered| buffered.round == round.number)
     }
 
     /// Drops the contributions to rounds up to `number` and those of closed sessions.
@@ -163,7 +191,9 @@ impl Contributions {
 
     /// Writes the canonical encoding to `sink`, one word at a time.
     pub(crate) fn encode(&self, sink: &mut impl FnMut(u64)) {
-        for (session, Contribution { round, updates }) in &self.sessions {
+        for (session, Contribution { round, updates, rates }) in &self.sessions {
+            let bits = rates.values().flat_map(|rate| [rate.scale, rate.epoch].map(f32::to_bits));
+            bits.for_each(|bits| sink(bits.into()));
             [session.0, *round, updates.len() as u64].into_iter().for_each(&mut *sink);
             for (variable, change) in updates {
                 sink(variable.0.into());
@@ -184,9 +214,8 @@ pub(crate) fn to_proto(
     session: SessionId,
     contribution: &Contribution,
 ) -> v1::SnapshotContribution {
-    let update = |(variable, change): &(VariableId, Change)| v1::Update {
-        variable: variable.0,
-        body: Some(change.into()),
+    let update = |(variable, change): &(VariableId, Change)| {
+        change.to_proto(*variable, contribution.rates.get(variable).copied().unwrap_or_default())
     };
     v1::SnapshotContribution {
         session: session.0,
@@ -284,7 +313,7 @@ mod tests {
     fn iteration_ends_after_the_highest_session_id() {
         let mut buffered = Contributions::default();
         for session in [1, u64::MAX] {
-            let contribution = Contribution { round: 1, updates: Vec::new() };
+            let contribution = Contribution { round: 1, ..Contribution::default() };
             buffered.restore(SessionId(session), contribution).expect("the session is new");
         }
         let after = |session| buffered.after(SessionId(session)).map(|(session, _)| session.0);

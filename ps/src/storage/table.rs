@@ -83,6 +83,25 @@ impl Table {
         }
     }
 
+    /// Replaces the optimizer. Unless `reset_at` is set, it must have the same slots. A reset keeps
+    /// the weights, initializes the slots and gives every row that LSN, so that the next
+    /// incremental checkpoint contains all rows. Open snapshots must be closed afterwards.
+    pub(crate) fn set_optimizer(&mut self, optimizer: OptimizerSpec, reset_at: Option<Lsn>) {
+        self.optimizer = optimizer;
+        let Some(lsn) = reset_at else { return };
+        let dim = self.dim;
+        let old = std::mem::replace(&mut self.arena, Arena::new(dim + optimizer.state_width(dim)));
+        (self.index, self.pull_cache) = Default::default();
+        for from in old.numbers() {
+            let row = self.add(old.key(from));
+            let (header, floats) = self.arena.row_mut(row);
+            put_lsn(header, lsn);
+            let (weights, state) = floats.split_at_mut(dim);
+            weights.copy_from_slice(&old.floats(from)[..dim]);
+            optimizer.init_state(state);
+        }
+    }
+
     /// Returns the number of weights per row.
     pub(crate) fn dim(&self) -> usize {
         self.dim

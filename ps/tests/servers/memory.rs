@@ -87,7 +87,7 @@ fn create_job_with(script: &Script, servers: &[v1::ServerRef], optimizer: v1::op
             job: 1,
             spec: Some(job),
             version: 1,
-            variables: vec![v1::Variable { id: 1, spec: Some(spec) }],
+            variables: vec![v1::Variable { id: 1, spec: Some(spec), history: None }],
             shards: vec![route],
             sessions: Some(v1::ClosedSessions::default()),
             ..v1::JobView::default()
@@ -141,7 +141,7 @@ impl Client {
                 v1::update::Body::Contribution(v1::Contribution { round, body })
             }
         };
-        let update = v1::Update { variable: 1, body: Some(body) };
+        let update = v1::Update { variable: 1, body: Some(body), ..Default::default() };
         loop {
             let part = v1::PushPart {
                 shard: 0,

@@ -58,7 +58,7 @@ impl Rounds {
             };
             let body = Some(v1::contribution::Body::Rows(rows));
             let body = v1::update::Body::Contribution(v1::Contribution { round: 1, body });
-            let update = v1::Update { variable: 1, body: Some(body) };
+            let update = v1::Update { variable: 1, body: Some(body), ..Default::default() };
             let server = &self.servers[shard as usize];
             loop {
                 let part = v1::PushPart {

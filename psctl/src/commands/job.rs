@@ -10,6 +10,7 @@ pub(crate) mod delete;
 mod describe;
 mod list;
 mod pause;
+mod set;
 mod set_consistency;
 
 #[derive(Debug, clap::Subcommand)]
@@ -26,6 +27,8 @@ pub(crate) enum Command {
     Resume(TargetArgs),
     /// Delete a job and all its parameters
     Delete(delete::Args),
+    /// Change learning rates and other optimizer settings, even during training
+    Set(Box<set::Args>),
     /// Change a job's consistency mode
     SetConsistency(set_consistency::Args),
 }
@@ -38,6 +41,7 @@ impl Command {
             Self::Pause(args) => pause::run(args, true, format).await,
             Self::Resume(args) => pause::run(args, false, format).await,
             Self::Delete(args) => delete::run(args, format).await,
+            Self::Set(args) => set::run(*args, format).await,
             Self::SetConsistency(args) => set_consistency::run(args, format).await,
         }
     }

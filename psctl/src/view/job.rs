@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use downpour_core::model::optimizer::Scaling;
+use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::protocol::consistency::Consistency;
 use downpour_proto::v1;
 use serde::Serialize;
@@ -153,29 +153,14 @@ fn consistency(view: &v1::JobView) -> String {
 
 impl Variable {
     fn new(variable: &v1::Variable) -> Option<Self> {
-        use v1::optimizer::Kind;
         use v1::variable_spec::Shape;
         let spec = variable.spec.as_ref()?;
         let (kind, shape, group) = match spec.shape.as_ref()? {
             Shape::Table(table) => ("table", vec![u64::from(table.dim)], Some(table.group.clone())),
             Shape::Dense(dense) => ("dense", dense.shape.clone(), None),
         };
-        let optimizer = spec.optimizer.as_ref()?;
-        let (name, learning_rate) = match optimizer.kind.as_ref()? {
-            Kind::Sgd(sgd) => ("sgd", sgd.learning_rate),
-            Kind::Momentum(momentum) => ("momentum", momentum.learning_rate),
-            Kind::Adagrad(adagrad) => ("adagrad", adagrad.learning_rate),
-            Kind::RowwiseAdagrad(adagrad) => ("rowwise_adagrad", adagrad.learning_rate),
-            Kind::RmsProp(rms_prop) => ("rms_prop", rms_prop.learning_rate),
-            Kind::Adam(adam) => ("adam", adam.learning_rate),
-            Kind::AdamW(adam) => ("adam_w", adam.learning_rate),
-            Kind::Ftrl(ftrl) => ("ftrl", ftrl.learning_rate),
-            Kind::Average(average) => ("average", average.momentum),
-        };
-        let scaling = optimizer.staleness.and_then(|scaling| Scaling::try_from(scaling).ok());
-        let scaling = scaling.map(|scaling| format!(", staleness scaling {scaling}"));
-        let rate = if name == "average" { "momentum" } else { "lr" };
-        let optimizer = format!("{name}({rate} {learning_rate}{})", scaling.unwrap_or_default());
+        let optimizer = spec.optimizer.and_then(|wire| OptimizerSpec::try_from(wire).ok());
+        let optimizer = optimizer.map_or_else(|| "unknown".into(), |spec| spec.to_string());
         Some(Self { id: variable.id, name: spec.name.clone(), kind, shape, group, optimizer })
     }
 }

@@ -61,7 +61,7 @@ fn response() -> v1::GetClusterResponse {
         job: 1,
         spec: Some(spec),
         version: 9,
-        variables: vec![v1::Variable { id: 1, spec: Some(item) }],
+        variables: vec![v1::Variable { id: 1, spec: Some(item), history: None }],
         shards: vec![route(0, Some(1), &[1, 2]), route(1, Some(2), &[2]), route(2, Some(3), &[3])],
         sessions: None,
         consistency: Some((&modes).into()),

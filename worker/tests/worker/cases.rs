@@ -8,6 +8,7 @@
 mod early_stop;
 mod labels;
 mod local;
+mod optimizers;
 mod schema;
 
 use std::path::{Path, PathBuf};

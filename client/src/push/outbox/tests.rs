@@ -360,7 +360,11 @@ fn take(shard: &mut Shard, part: &v1::PushPart, epoch: PrimaryEpoch, reject: boo
 /// Returns a part identified by `mark`.
 fn part(shard: ShardId, mark: u32, bytes: usize) -> OutPart {
     let body = v1::update::Body::Values(v1::DenseBlocks::default());
-    OutPart { shard, updates: vec![v1::Update { variable: mark, body: Some(body) }], bytes }
+    OutPart {
+        shard,
+        updates: vec![v1::Update { variable: mark, body: Some(body), ..Default::default() }],
+        bytes,
+    }
 }
 
 proptest! {

@@ -130,7 +130,7 @@ impl Coordinator for Member {
                     Some(_) => return Err(Status::already_exists(spec.name)),
                     None => {
                         let id = VariableId(view.variables.len() as u32 + 1);
-                        view.variables.push(Variable { id, spec });
+                        view.variables.push(Variable { id, spec, history: Default::default() });
                         view.variables[id.0 as usize - 1].clone()
                     }
                 };

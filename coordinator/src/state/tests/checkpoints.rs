@@ -129,7 +129,7 @@ pub(super) fn restore_command(name: &str, replace: bool) -> Command {
     };
     Command::RestoreJob(JobRestore {
         spec: job_spec(name, 1, 2),
-        variables: vec![Variable { id: VariableId(1), spec }],
+        variables: vec![Variable { id: VariableId(1), spec, history: Default::default() }],
         initialized: vec![VariableId(1)],
         labels: [("k".into(), "v".into())].into(),
         high_water: 40,

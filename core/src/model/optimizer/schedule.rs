@@ -1,9 +1,14 @@
-//! Learning rate schedules, driven by the job's clock.
+//! Learning rate schedules, driven by the job's clock or by its progress through the data.
 
 use std::f64::consts::PI;
+use std::fmt;
+use std::str::FromStr;
 
 use super::{power, require_non_negative};
 use crate::model::parameter::{InvalidParameter, require};
+
+/// The fraction of the learning rate with which a warm-up in epochs starts.
+const WARM_UP_FRACTION_MIN: f64 = 1e-3;
 
 /// A learning rate schedule: a linear warm-up followed by a decay.
 ///
@@ -13,11 +18,30 @@ use crate::model::parameter::{InvalidParameter, require};
 /// cosines, which applying a record may not.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Schedule {
-    /// Length of the linear warm-up, in steps. Step `t` (from 0) uses `(t + 1) / warm_up_steps` of
-    /// the learning rate. 0 disables the warm-up.
-    pub warm_up_steps: u64,
-    /// The decay after the warm-up. Its steps are counted from the end of the warm-up.
+    /// Length of the linear warm-up. Of `n` steps, step `t` (from 0) uses `(t + 1) / n` of the
+    /// learning rate. 0 disables the warm-up.
+    pub warm_up: Length,
+    /// The decay after the warm-up. It counts from the end of the warm-up if both have the same
+    /// unit, and otherwise from the start of the schedule.
     pub then: LrDecay,
+}
+
+/// The length of a part of a schedule, written as `1000`, `1000steps` or `0.5epochs`.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Length {
+    /// Steps of the fastest worker.
+    Steps(u64),
+    /// Passes of all workers together over the current data.
+    Epochs(f64),
+}
+
+/// A point in a job's training, or the time since such a point.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct ScheduleTime {
+    /// Steps of the fastest worker.
+    pub clock: u64,
+    /// Progress through the current data, in epochs.
+    pub epoch: f64,
 }
 
 /// How the learning rate decays after the warm-up.
@@ -26,19 +50,19 @@ pub enum LrDecay {
     /// The learning rate stays constant.
     #[default]
     Constant,
-    /// Multiplies the learning rate by `factor` every `every` steps, like
+    /// Multiplies the learning rate by `factor` after each interval, like
     /// `torch.optim.lr_scheduler.StepLR`.
     Step {
-        /// Number of steps between decays.
-        every: u64,
+        /// The interval between decays.
+        every: Length,
         /// The decay factor, from 0 to 1.
         factor: f64,
     },
-    /// Decays along half a cosine to `floor` over `steps` steps and then stays there, like
+    /// Decays along half a cosine to `floor` over `steps` and then stays there, like
     /// `CosineAnnealingLR` up to `T_max`.
     Cosine {
-        /// Number of steps until the minimum learning rate is reached.
-        steps: u64,
+        /// The time until the minimum learning rate is reached.
+        steps: Length,
         /// The minimum learning rate (`eta_min` in PyTorch).
         floor: f32,
     },
@@ -46,37 +70,199 @@ pub enum LrDecay {
 
 impl Schedule {
     pub(super) fn validate(&self) -> Result<(), InvalidParameter> {
-        let count = |field, steps| require(steps > 0, field, steps as f64, "at least 1");
+        let positive = |field, length: Length| {
+            let value = length.value();
+            require(value.is_finite() && value > 0.0, field, value, "finite and above 0")
+        };
+        if self.warm_up != Length::Steps(0) {
+            positive("schedule.warm_up", self.warm_up)?;
+        }
         match self.then {
             LrDecay::Constant => Ok(()),
             LrDecay::Step { every, factor } => {
-                count("schedule.step.every", every)?;
+                positive("schedule.step.every", every)?;
                 let fraction = (0.0..=1.0).contains(&factor);
                 require(fraction, "schedule.step.factor", factor, "from 0 to 1")
             }
             LrDecay::Cosine { steps, floor } => {
-                count("schedule.cosine.steps", steps)?;
+                positive("schedule.cosine.steps", steps)?;
                 require_non_negative("schedule.cosine.floor", floor)
             }
         }
     }
 
-    /// Returns the learning rate at `clock` for the base rate `base`.
+    /// Returns true if any part of the schedule is given in epochs.
     #[must_use]
-    pub fn learning_rate(&self, base: f32, clock: u64) -> f32 {
-        let base = f64::from(base);
-        let Some(time) = clock.checked_sub(self.warm_up_steps) else {
-            return (base * (clock + 1) as f64 / self.warm_up_steps as f64) as f32;
-        };
+    pub fn counts_epochs(&self) -> bool {
+        [Some(self.warm_up), self.then.length()]
+            .iter()
+            .any(|it| matches!(it, Some(Length::Epochs(_))))
+    }
+
+    /// Returns true if both schedules are equal, apart from a final rate, which follows the base
+    /// rate.
+    #[must_use]
+    pub fn has_same_course(&self, other: &Schedule) -> bool {
+        self.warm_up == other.warm_up
+            && match (self.then, other.then) {
+                (LrDecay::Cosine { steps, .. }, LrDecay::Cosine { steps: other, .. }) => {
+                    steps == other
+                }
+                (then, other) => then == other,
+            }
+    }
+
+    /// Returns the learning rate for the base rate `base`, at `time` since the schedule's start.
+    #[must_use]
+    pub fn learning_rate(&self, base: f32, time: impl Into<ScheduleTime>) -> f32 {
+        let (base, mut time) = (f64::from(base), time.into());
+        match self.warm_up {
+            Length::Steps(steps) if time.clock < steps => {
+                return (base * (time.clock + 1) as f64 / steps as f64) as f32;
+            }
+            Length::Epochs(epochs) if time.epoch < epochs => {
+                return (base * (time.epoch / epochs).max(WARM_UP_FRACTION_MIN)) as f32;
+            }
+            Length::Steps(steps) => time.clock -= steps,
+            Length::Epochs(epochs) => time.epoch -= epochs,
+        }
         let rate = match self.then {
             LrDecay::Constant => base,
-            LrDecay::Step { every, factor } => base * power(factor, time / every.max(1)),
+            LrDecay::Step { every, factor } => {
+                base * power(factor, every.multiples_in(time) as u64)
+            }
             LrDecay::Cosine { steps, floor } => {
                 let floor = f64::from(floor);
-                let fraction = time.min(steps) as f64 / steps.max(1) as f64;
+                let fraction = steps.multiples_in(time).min(1.0);
                 floor + (base - floor) * (1.0 + (PI * fraction).cos()) / 2.0
             }
         };
         rate as f32
+    }
+}
+
+impl LrDecay {
+    /// Returns the interval of a step decay or the length of a cosine decay.
+    #[must_use]
+    pub fn length(self) -> Option<Length> {
+        match self {
+            LrDecay::Constant => None,
+            LrDecay::Step { every: length, .. } | LrDecay::Cosine { steps: length, .. } => {
+                Some(length)
+            }
+        }
+    }
+}
+
+impl fmt::Display for LrDecay {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            LrDecay::Constant => f.write_str("constant"),
+            LrDecay::Step { every, factor } => write!(f, "decay by {factor} every {every}"),
+            LrDecay::Cosine { steps, floor } => write!(f, "cosine over {steps} to {floor}"),
+        }
+    }
+}
+
+impl Length {
+    fn value(self) -> f64 {
+        match self {
+            Length::Steps(steps) => steps as f64,
+            Length::Epochs(epochs) => epochs,
+        }
+    }
+
+    /// Returns how many times this length fits into `time`, including a fraction.
+    fn multiples_in(self, time: ScheduleTime) -> f64 {
+        match self {
+            Length::Steps(steps) => time.clock as f64 / steps.max(1) as f64,
+            Length::Epochs(epochs) => time.epoch / epochs,
+        }
+    }
+}
+
+impl Default for Length {
+    fn default() -> Self {
+        Length::Steps(0)
+    }
+}
+
+impl From<u64> for Length {
+    fn from(steps: u64) -> Self {
+        Length::Steps(steps)
+    }
+}
+
+impl FromStr for Length {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let number =
+            |unit| text.strip_suffix('s').unwrap_or(text).strip_suffix(unit).map(str::trim);
+        let length = match number("epoch").map(str::parse::<f64>) {
+            Some(Ok(0.0)) => Some(Length::Steps(0)),
+            Some(epochs) => {
+                epochs.ok().filter(|it| it.is_finite() && *it > 0.0).map(Length::Epochs)
+            }
+            None => number("step").unwrap_or(text).parse().ok().map(Length::Steps),
+        };
+        length.ok_or_else(|| {
+            format!(
+                "invalid length {text:?}; use a value like 2000, 2000steps, 5epochs or 0.5epochs"
+            )
+        })
+    }
+}
+
+impl fmt::Display for Length {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Length::Steps(steps) => write!(f, "{steps} steps"),
+            Length::Epochs(epochs) => write!(f, "{epochs} epochs"),
+        }
+    }
+}
+
+impl ScheduleTime {
+    /// Returns the time since `start`, or 0 in each unit in which `start` is later.
+    #[must_use]
+    pub fn since(self, start: ScheduleTime) -> ScheduleTime {
+        let clock = self.clock.saturating_sub(start.clock);
+        ScheduleTime { clock, epoch: (self.epoch - start.epoch).max(0.0) }
+    }
+}
+
+impl From<u64> for ScheduleTime {
+    fn from(clock: u64) -> Self {
+        ScheduleTime { clock, epoch: 0.0 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn length_parses_and_round_trips() {
+        for (text, length) in [
+            ("20", Length::Steps(20)),
+            ("20steps", Length::Steps(20)),
+            ("1epoch", Length::Epochs(1.0)),
+            ("0.5epochs", Length::Epochs(0.5)),
+            ("0epochs", Length::Steps(0)),
+        ] {
+            assert_eq!((text.parse(), length.to_string().parse()), (Ok(length), Ok(length)));
+        }
+        for invalid in ["", "0.5", "5s", "-1epochs", "infepochs", "epochs"] {
+            assert!(invalid.parse::<Length>().is_err(), "{invalid:?}");
+        }
+    }
+
+    #[test]
+    fn schedule_in_epochs_ignores_the_clock() {
+        let then = LrDecay::Cosine { steps: Length::Epochs(2.0), floor: 0.0 };
+        let schedule = Schedule { warm_up: Length::Epochs(0.5), then };
+        let at = |epoch| schedule.learning_rate(1.0, ScheduleTime { clock: 999, epoch });
+        assert_eq!([0.0, 0.25, 0.5, 1.5, 2.5, 9.0].map(at), [0.001, 0.5, 1.0, 0.5, 0.0, 0.0]);
     }
 }

@@ -103,7 +103,7 @@ fn validate_names_the_invalid_hyperparameter() {
         AdamW { learning_rate: 0.1, beta1: 0.9, beta2: 0.999, epsilon: 1e-8, weight_decay: 0.1 };
     let ftrl = Ftrl { learning_rate: 0.1, beta: 1.0, l1: 0.0, l2: 0.0 };
     let scheduled = |then| OptimizerSpec {
-        schedule: Schedule { warm_up_steps: 0, then },
+        schedule: Schedule { warm_up: 0.into(), then },
         ..Sgd { learning_rate: 0.1 }.into()
     };
     let stale = |staleness| OptimizerSpec { staleness, ..Sgd { learning_rate: 0.1 }.into() };
@@ -143,10 +143,10 @@ fn validate_names_the_invalid_hyperparameter() {
         (OptimizerSpec { l2_decay: 0.1, ..ftrl.into() }, "l2_decay"),
         (stale(Scaling::Clocks { per: 0.0 }), "staleness.clocks"),
         (stale(Scaling::Records { per: f32::NAN }), "staleness.records"),
-        (scheduled(LrDecay::Step { every: 0, factor: 0.5 }), "schedule.step.every"),
-        (scheduled(LrDecay::Step { every: 1, factor: 1.5 }), "schedule.step.factor"),
-        (scheduled(LrDecay::Cosine { steps: 0, floor: 0.0 }), "schedule.cosine.steps"),
-        (scheduled(LrDecay::Cosine { steps: 1, floor: f32::NAN }), "schedule.cosine.floor"),
+        (scheduled(LrDecay::Step { every: 0.into(), factor: 0.5 }), "schedule.step.every"),
+        (scheduled(LrDecay::Step { every: 1.into(), factor: 1.5 }), "schedule.step.factor"),
+        (scheduled(LrDecay::Cosine { steps: 0.into(), floor: 0.0 }), "schedule.cosine.steps"),
+        (scheduled(LrDecay::Cosine { steps: 1.into(), floor: f32::NAN }), "schedule.cosine.floor"),
     ];
     for (spec, field) in rejected {
         assert_eq!(spec.validate().map_err(|error| error.field), Err(field), "{spec:?}");
@@ -217,11 +217,12 @@ fn overflowing_element_keeps_its_weight_and_state() {
 #[test]
 fn schedule_stays_at_its_minimum_learning_rate() {
     let base = 0.5;
-    let at =
-        |warm_up_steps, then, clock| Schedule { warm_up_steps, then }.learning_rate(base, clock);
-    let cosine = LrDecay::Cosine { steps: 100, floor: 0.01 };
+    let at = |warm_up_steps, then, clock| {
+        Schedule { warm_up: Length::Steps(warm_up_steps), then }.learning_rate(base, clock)
+    };
+    let cosine = LrDecay::Cosine { steps: 100.into(), floor: 0.01 };
     assert_eq!([at(10, cosine, 110), at(10, cosine, u64::MAX)], [0.01, 0.01]);
-    assert_eq!(at(0, LrDecay::Step { every: 1, factor: 0.5 }, u64::MAX), 0.0);
+    assert_eq!(at(0, LrDecay::Step { every: 1.into(), factor: 0.5 }, u64::MAX), 0.0);
     assert_eq!(at(u64::MAX, LrDecay::Constant, u64::MAX - 1), base);
     assert_eq!([at(4, cosine, 0), at(4, cosine, 3), at(4, cosine, 4)], [base / 4.0, base, base]);
 }

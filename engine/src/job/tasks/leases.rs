@@ -44,6 +44,16 @@ pub(super) struct TaskLeases {
     /// True if the coordinators' latest response to a lease request gave this worker no task to
     /// read.
     none_available: bool,
+    /// This loop's share of the current epoch's tasks, as of the latest response.
+    own: TaskCounts,
+    /// The share of all workers.
+    all: TaskCounts,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct TaskCounts {
+    done: f64,
+    leased: f64,
 }
 
 /// The result of the reader's request for a task.
@@ -84,6 +94,8 @@ impl TaskLeases {
             slow: false,
             waiting_since: None,
             none_available: false,
+            own: TaskCounts::default(),
+            all: TaskCounts { done: view.done.into(), leased: 0.0 },
         }
     }
 
@@ -130,6 +142,17 @@ impl TaskLeases {
     /// Returns true if the reader is waiting for a task.
     pub(super) fn is_reader_waiting(&self) -> bool {
         self.waiting_since.is_some()
+    }
+
+    /// See [`Tasks::trained_by_others`](super::Tasks::trained_by_others). The others are assumed to
+    /// be as far through their leased tasks as this worker is through its own.
+    pub(super) fn trained_by_others(&self, epoch: u64, own: f64) -> f64 {
+        if epoch != self.epoch {
+            return 0.0;
+        }
+        let share = ((own - self.own.done) / self.own.leased.max(1.0)).clamp(0.0, 1.0);
+        (self.all.done - self.own.done).max(0.0)
+            + (self.all.leased - self.own.leased).max(0.0) * share
     }
 
     /// Returns the current epoch.
@@ -188,6 +211,11 @@ impl TaskLeases {
     ) -> Result<(), TaskQueueChanged> {
         let view = response.task_queue.as_ref().filter(|view| view.generation == self.generation);
         let view = view.ok_or(TaskQueueChanged)?;
+        let done =
+            if view.epoch == self.epoch { self.own.done + self.reported as f64 } else { 0.0 };
+        self.own =
+            TaskCounts { done, leased: (response.started.len() + response.ahead.len()) as f64 };
+        self.all = TaskCounts { done: view.done.into(), leased: view.leased.into() };
         self.done.drain(..self.reported);
         (self.reported, self.answered) = (0, self.sequence);
         if view.epoch != self.epoch {

@@ -25,6 +25,7 @@ impl ShardState {
         self.contributions.encode(sink);
         for VariableState { variable, steps, parameters, .. } in &self.variables {
             sink(variable.id.0.into());
+            sink(variable.history.revision);
             sink(*steps);
             match parameters {
                 Parameters::Table(table) => table.encode(sink),
@@ -87,7 +88,8 @@ impl ShardState {
         let part = ((1 << 32) / self.rows().div_ceil(SAMPLED_ROWS).max(1)).max(1);
         let first = ((seed >> 32) * ((1 << 32) - part)) >> 32;
         let range = first as u32..=(first + part - 1) as u32;
-        for VariableState { steps, parameters, .. } in &self.variables {
+        for VariableState { variable, steps, parameters, .. } in &self.variables {
+            sink(variable.history.revision);
             sink(*steps);
             match parameters {
                 Parameters::Table(table) => {

@@ -41,6 +41,8 @@ impl ShardState {
         }
         push.clock = push.clock.min(self.clock.saturating_add(CLOCK_JUMP_MAX));
         let clock = self.clock.max(push.clock);
+        push.updates
+            .retain(|update| !(update.change.is_gradient() && self.is_frozen(update.variable)));
         for update in &mut push.updates {
             let variable = update.variable;
             if let Err(reason) = self.check(variable, &update.change, FiniteCheck::Required) {
@@ -51,8 +53,8 @@ impl ShardState {
                 && !matches!(update.change, Change::Contribution { .. } | Change::Assignment(_))
             {
                 update.step = variable.steps + 1;
-                let optimizer = &variable.variable.spec.optimizer;
-                update.scalars = optimizer.scalars_with_staleness(update.step, clock, staleness);
+                update.scalars =
+                    variable.variable.scalars(update.step, clock, update.rate, staleness);
             }
         }
         let late = self.drop_late(&mut push);

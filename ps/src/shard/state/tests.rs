@@ -11,12 +11,16 @@ use crate::storage::record::ReadVersion;
 
 /// Returns a shard with one table whose learning rate starts at 1 and halves every 10 steps.
 fn halving() -> ShardState {
-    let schedule = Schedule { warm_up_steps: 0, then: LrDecay::Step { every: 10, factor: 0.5 } };
+    let schedule =
+        Schedule { warm_up: 0.into(), then: LrDecay::Step { every: 10.into(), factor: 0.5 } };
     let optimizer = OptimizerSpec { schedule, ..Sgd { learning_rate: 1.0 }.into() };
     let table = TableSpec::new(1, Init::Zeros, "t");
     let spec = VariableSpec { name: "t".into(), optimizer, shape: Shape::Table(table) };
     let mut state = ShardState::new(ShardIdentity { shard: ShardId(0), shards: 1, seed: 1 });
-    log(&mut state, Body::Define(Variable { id: VariableId(1), spec }));
+    log(
+        &mut state,
+        Body::Define(Box::new(Variable { id: VariableId(1), spec, history: Default::default() })),
+    );
     state
 }
 
@@ -36,7 +40,8 @@ fn push(state: &mut ShardState, session: u64, clock: u64, gradient: f32) -> Opti
     let gradients = gradient.to_le_bytes().to_vec().into();
     let update = v1::RowGradients { keys, gradients };
     let body = Some(v1::update::Body::Rows(update));
-    let update = Update::unresolved(v1::Update { variable: 1, body }).expect("a body");
+    let update =
+        Update::unresolved(v1::Update { variable: 1, body, ..Default::default() }).expect("a body");
     let push = Push { session, sequence, clock, rejection: None, updates: vec![update] };
     let (push, _) = state.resolve(push, Staleness::default(), u64::MAX);
     let learning_rate = push.updates.first().map(|update| update.scalars.learning_rate);
@@ -75,7 +80,14 @@ fn only_gradients_with_known_staleness_are_scaled_down() {
         let optimizer = OptimizerSpec { staleness, ..Sgd { learning_rate: 1.0 }.into() };
         let table = TableSpec::new(1, Init::Zeros, "t");
         let spec = VariableSpec { name: format!("t{id}"), optimizer, shape: Shape::Table(table) };
-        log(state, Body::Define(Variable { id: VariableId(id), spec }));
+        log(
+            state,
+            Body::Define(Box::new(Variable {
+                id: VariableId(id),
+                spec,
+                history: Default::default(),
+            })),
+        );
     };
     let mut state = ShardState::new(ShardIdentity { shard: ShardId(0), shards: 1, seed: 1 });
     define(&mut state, 1, Scaling::Clocks { per: 1.0 });
@@ -92,7 +104,7 @@ fn only_gradients_with_known_staleness_are_scaled_down() {
             gradients: 1f32.to_le_bytes().to_vec().into(),
         };
         let scalars = StepScalars { learning_rate: 0.0, beta1_power: 0.0, beta2_power: 0.0 };
-        Update { variable: VariableId(id), change, step: 0, scalars }
+        Update { variable: VariableId(id), change, rate: Default::default(), step: 0, scalars }
     };
     let slow = Push {
         session: SessionId(9),
@@ -133,12 +145,12 @@ fn bf16_rows_use_two_bytes_on_the_wire_and_four_in_memory() {
     let spec = VariableSpec { name: "t".into(), optimizer, shape: Shape::Table(table) };
     let mut state = ShardState::new(ShardIdentity { shard: ShardId(0), shards: 1, seed: 1 });
     let id = VariableId(1);
-    log(&mut state, Body::Define(Variable { id, spec }));
+    log(&mut state, Body::Define(Box::new(Variable { id, spec, history: Default::default() })));
     let push = |sequence, gradients: Vec<u8>| {
         let keys = 5u64.to_le_bytes().to_vec().into();
         let change = Change::Rows { keys, gradients: gradients.into() };
         let scalars = StepScalars { learning_rate: 0.0, beta1_power: 0.0, beta2_power: 0.0 };
-        let update = Update { variable: id, change, step: 0, scalars };
+        let update = Update { variable: id, change, rate: Default::default(), step: 0, scalars };
         let session = SessionId(1);
         Push { session, sequence, clock: 0, rejection: None, updates: vec![update] }
     };
@@ -169,7 +181,7 @@ fn bf16_rows_use_two_bytes_on_the_wire_and_four_in_memory() {
 fn key_of_another_shard_is_neither_read_nor_written() {
     let variable = halving().variables.remove(0).variable;
     let mut state = ShardState::new(ShardIdentity { shard: ShardId(0), shards: 2, seed: 1 });
-    log(&mut state, Body::Define(variable));
+    log(&mut state, Body::Define(Box::new(variable)));
     let (id, partition) = (VariableId(1), state.variables[0].partition);
     let own = (0..).find(|&key| partition.contains(key)).expect("half of the keys are local");
     let stray = (own..).find(|&key| !partition.contains(key)).expect("half of the keys are remote");
@@ -177,7 +189,11 @@ fn key_of_another_shard_is_neither_read_nor_written() {
     let push = |sequence, keys: &[u64]| {
         let gradients = vec![0; keys.len() * FLOAT_BYTES].into();
         let rows = v1::RowGradients { keys: raw(keys).into(), gradients };
-        let update = v1::Update { variable: 1, body: Some(v1::update::Body::Rows(rows)) };
+        let update = v1::Update {
+            variable: 1,
+            body: Some(v1::update::Body::Rows(rows)),
+            ..Default::default()
+        };
         let updates = vec![Update::unresolved(update).expect("a body")];
         Push { session: SessionId(1), sequence, clock: 0, rejection: None, updates }
     };
@@ -221,7 +237,10 @@ fn tables_give_the_same_values_batched_or_one_by_one() {
             let shape = Shape::Table(TableSpec { row_format, ..TableSpec::new(dim, init, "t") });
             let optimizer = Sgd { learning_rate: 1.0 }.into();
             let spec = VariableSpec { name: format!("t{id}"), optimizer, shape };
-            log(&mut state, Body::Define(Variable { id, spec }));
+            log(
+                &mut state,
+                Body::Define(Box::new(Variable { id, spec, history: Default::default() })),
+            );
         }
         let (mut out, session) = (BytesMut::new(), SessionId(1));
         // The key strides are chosen so that first all keys are new, then some, then none.
@@ -233,7 +252,8 @@ fn tables_give_the_same_values_batched_or_one_by_one() {
                 let keys = (0..count).flat_map(|key| (key * stride).to_le_bytes()).collect();
                 let gradients = vec![0x3F; count as usize * format.row_bytes(dim as usize)].into();
                 let body = Some(v1::update::Body::Rows(v1::RowGradients { keys, gradients }));
-                Update::unresolved(v1::Update { variable: id.0, body }).expect("a body")
+                Update::unresolved(v1::Update { variable: id.0, body, ..Default::default() })
+                    .expect("a body")
             });
             let updates: Vec<Update> = updates.collect();
             let wanted = updates

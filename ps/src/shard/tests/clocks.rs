@@ -370,6 +370,7 @@ fn snapshot_taken_mid_round_ends_the_round_identically() {
             updates: vec![v1::Update {
                 variable: COUNTS.0,
                 body: Some((&rows(COUNTS, 1, &[key], 1.0).change).into()),
+                ..Default::default()
             }],
         };
         change(&mut one);

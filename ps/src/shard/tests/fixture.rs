@@ -47,7 +47,8 @@ pub(crate) fn route(epoch: u64, set_version: u64, primary: u32, in_sync: &[u32])
 fn variables() -> Vec<Variable> {
     let adam =
         OptimizerSpec::Adam(Adam { learning_rate: 0.01, beta1: 0.9, beta2: 0.999, epsilon: 1e-8 });
-    let schedule = Schedule { warm_up_steps: 2, then: LrDecay::Cosine { steps: 5, floor: 0.001 } };
+    let schedule =
+        Schedule { warm_up: 2.into(), then: LrDecay::Cosine { steps: 5.into(), floor: 0.001 } };
     let modified = OptimizerSpec { schedule, clip_row_norm: Some(0.5), l2_decay: 0.1, ..adam };
     let table = |name: &str, dim, init, optimizer| VariableSpec {
         name: name.into(),
@@ -65,7 +66,11 @@ fn variables() -> Vec<Variable> {
         dense,
         table("embedding", 3, Init::Normal { mean: 0.0, std: 0.1 }, modified),
     ];
-    (1..).map(VariableId).zip(specs).map(|(id, spec)| Variable { id, spec }).collect()
+    (1..)
+        .map(VariableId)
+        .zip(specs)
+        .map(|(id, spec)| Variable { id, spec, history: Default::default() })
+        .collect()
 }
 
 /// Returns the view of a job with one shard and the three variables above.
@@ -154,7 +159,7 @@ pub(crate) fn raw_floats(values: impl IntoIterator<Item = f32>) -> Bytes {
 
 pub(crate) fn update(variable: VariableId, change: Change) -> Update {
     let scalars = StepScalars { learning_rate: 0.0, beta1_power: 0.0, beta2_power: 0.0 };
-    Update { variable, change, step: 0, scalars }
+    Update { variable, change, rate: Default::default(), step: 0, scalars }
 }
 
 /// Returns a table update in which every gradient element has the same value.
@@ -223,4 +228,31 @@ pub(crate) fn encoded(shard: &Shard) -> Vec<u64> {
     let mut words = Vec::new();
     shard.state().encode(&mut |word| words.push(word));
     words
+}
+
+/// Returns the next version of the view, in which a variable has the optimizer that `change`
+/// returns.
+pub(crate) fn with_optimizer(
+    view: &Arc<JobView>,
+    id: VariableId,
+    change: impl FnOnce(OptimizerSpec) -> OptimizerSpec,
+) -> Arc<JobView> {
+    changed(view, |view| {
+        view.version += 1;
+        let variable = &mut view.variables[id.0 as usize - 1];
+        let mut new = variable.clone();
+        new.set_optimizer(change(new.spec.optimizer), view.version.into());
+        *variable = variable.revised(new);
+    })
+}
+
+/// Returns the next version of the view, with a change to the optimizer of [`DENSE`] or
+/// [`EMBEDDING`] that is determined by `draw`. Below 10, the number of slots stays the same.
+pub(crate) fn with_random_optimizer(view: &Arc<JobView>, draw: usize) -> Arc<JobView> {
+    use downpour_core::model::optimizer::OptimizerKind::{Adagrad, Adam, AdamW, Sgd};
+    with_optimizer(view, [EMBEDDING, DENSE][draw % 2], |old| match draw / 2 % 7 {
+        0 => OptimizerSpec { frozen: !old.frozen, ..old },
+        1 | 2 => old.with_base_rate(old.base_rate() / 2.0),
+        other => OptimizerSpec::new([Adam, AdamW, Sgd, Adagrad][other - 3].rule(0.1)),
+    })
 }

@@ -1,39 +1,85 @@
 //! Builds optimizer specs from command-line options.
 
+use std::collections::BTreeMap;
+
 use anyhow::ensure;
-use clap::ValueEnum;
-use downpour::{
-    Adagrad, Adam, AdamW, Ftrl, LrDecay, Momentum, OptimizerSpec, RmsProp, RowwiseAdagrad, Scaling,
-    Schedule, Sgd,
+use downpour::{Job, OptimizerSpec, Scaling};
+use downpour_core::model::optimizer::OptimizerOptions;
+pub(crate) use downpour_core::model::optimizer::{
+    OptimizerKind as Optimizer, ScheduleKind as LrSchedule,
 };
-use serde::{Deserialize, Serialize};
+use downpour_core::model::pattern;
 
-use crate::options::{Options, Usage, required};
+use crate::options::{Options, Usage};
 
-#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize, ValueEnum)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum Optimizer {
-    Sgd,
-    Momentum,
-    Nesterov,
-    Adagrad,
-    RowwiseAdagrad,
-    RmsProp,
-    Adam,
-    AdamW,
-    Ftrl,
+/// A setting for the variables that match a pattern.
+struct Override<'a> {
+    flag: &'static str,
+    pattern: &'a str,
+    /// The learning rate, or `None` to freeze the variables.
+    rate: Option<f32>,
 }
 
-/// The learning rate schedule after warm-up.
-#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize, ValueEnum)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum LrSchedule {
-    Constant,
-    Step,
-    Cosine,
+impl Override<'_> {
+    fn apply(&self, spec: OptimizerSpec) -> OptimizerSpec {
+        self.rate.map_or(OptimizerSpec { frozen: true, ..spec }, |rate| spec.with_base_rate(rate))
+    }
 }
 
 impl Options {
+    fn overrides(&self) -> anyhow::Result<Vec<Override<'_>>> {
+        let mut overrides = Vec::new();
+        for text in self.lr.iter().flatten() {
+            let parsed =
+                text.split_once('=').and_then(|(name, rate)| Some((name, rate.parse().ok()?)));
+            let (pattern, rate) = parsed.ok_or_else(|| {
+                Usage(format!(
+                    "--lr {text}: expected NAME=RATE, such as item=0.01; use --lr-table and \
+                     --lr-dense for all variables"
+                ))
+            })?;
+            overrides.push(Override { flag: "--lr", pattern, rate: Some(rate) });
+        }
+        let frozen = self.freeze.iter().flatten();
+        overrides.extend(frozen.map(|pattern| Override { flag: "--freeze", pattern, rate: None }));
+        Ok(overrides)
+    }
+
+    /// Checks `--lr` and `--freeze` against the model's variables, and that training would change
+    /// at least one of them.
+    pub(crate) fn check_overrides(
+        &self,
+        mut variables: BTreeMap<String, OptimizerSpec>,
+    ) -> anyhow::Result<()> {
+        for one in self.overrides()? {
+            let usage = |problem| Usage(format!("{}: {problem}", one.flag));
+            pattern::require_match(one.pattern, variables.keys().map(String::as_str))
+                .map_err(usage)?;
+            for (name, spec) in
+                variables.iter_mut().filter(|it| pattern::matches(one.pattern, it.0))
+            {
+                *spec = one.apply(*spec);
+                spec.validate()
+                    .map_err(|invalid| usage(format!("variable {name:?}: {invalid}")))?;
+            }
+        }
+        let learns =
+            |spec: &OptimizerSpec| spec.is_trainable() && !spec.frozen && spec.base_rate() != 0.0;
+        let problem = "every variable is frozen or has a learning rate of 0, so training does not \
+             change the model; set a rate with --lr-table, --lr-dense or --lr, or use --freeze for \
+             fewer variables";
+        ensure!(variables.is_empty() || variables.values().any(learns), Usage(problem.into()));
+        Ok(())
+    }
+
+    /// Applies `--lr` and `--freeze` to the variables that this worker has defined.
+    pub(crate) fn declare_overrides(&self, job: &Job) -> anyhow::Result<()> {
+        for one in self.overrides()? {
+            job.declare_optimizer(one.pattern, |spec| one.apply(spec))?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn table_optimizer(&self) -> anyhow::Result<OptimizerSpec> {
         let optimizer = self.optimizer_table.unwrap_or(Optimizer::Adagrad);
         let spec = self.optimizer(optimizer, self.lr_table.unwrap_or(0.05), self.decay_table)?;
@@ -57,63 +103,33 @@ impl Options {
         rate: f32,
         decay: Option<f32>,
     ) -> anyhow::Result<OptimizerSpec> {
-        let initial = self.initial_accumulator.unwrap_or(0.0);
-        let l2 = decay.unwrap_or(0.0);
-        let momentum = Momentum::lr(rate).momentum(self.momentum.unwrap_or(0.9)).decay(l2);
-        let spec: OptimizerSpec = match optimizer {
-            Optimizer::Sgd => Sgd::lr(rate).decay(l2).into(),
-            Optimizer::Momentum => momentum.into(),
-            Optimizer::Nesterov => momentum.nesterov(true).into(),
-            Optimizer::Adagrad => Adagrad::lr(rate).initial_accumulator(initial).decay(l2).into(),
-            Optimizer::RowwiseAdagrad => {
-                RowwiseAdagrad::lr(rate).initial_accumulator(initial).decay(l2).into()
-            }
-            Optimizer::RmsProp => {
-                RmsProp::lr(rate).momentum(self.momentum.unwrap_or(0.0)).decay(l2).into()
-            }
-            Optimizer::Adam => Adam::lr(rate).decay(l2).into(),
-            Optimizer::AdamW => AdamW::lr(rate).decay(decay.unwrap_or(0.01)).into(),
-            Optimizer::Ftrl => Ftrl::lr(rate)
-                .beta(self.ftrl_beta.unwrap_or(1.0))
-                .l1(self.ftrl_l1.unwrap_or(0.0))
-                .l2(l2)
-                .into(),
+        let options = OptimizerOptions {
+            initial_accumulator: self.initial_accumulator,
+            momentum: self.momentum,
+            decay,
+            ftrl_beta: self.ftrl_beta,
+            ftrl_l1: self.ftrl_l1,
+            warm_up: self.warm_up,
+            lr_schedule: self.lr_schedule,
+            lr_steps: self.lr_steps,
+            lr_factor: self.lr_factor,
+            lr_floor: self.lr_floor,
+            ..OptimizerOptions::default()
         };
-        let (schedule, staleness) = (self.schedule(rate)?, self.staleness()?);
-        Ok(OptimizerSpec { schedule, staleness, ..spec })
+        let spec = options.apply(OptimizerSpec::new(optimizer.rule(rate))).map_err(Usage)?;
+        Ok(OptimizerSpec { staleness: self.staleness()?, ..spec })
     }
 
     fn staleness(&self) -> anyhow::Result<Scaling> {
         let scaling = self.lr_staleness.as_deref().unwrap_or("none").parse();
         scaling.map_err(|error| Usage(format!("--lr-staleness: {error}")).into())
     }
-
-    fn schedule(&self, rate: f32) -> anyhow::Result<Schedule> {
-        let steps = || required(&self.lr_steps, "--lr-steps").copied();
-        let factor = self.lr_factor.unwrap_or(0.1);
-        let schedule = self.lr_schedule.unwrap_or(LrSchedule::Constant);
-        let (step, cosine) = (schedule == LrSchedule::Step, schedule == LrSchedule::Cosine);
-        for (flag, is_set, is_used, by) in [
-            ("--lr-steps", self.lr_steps.is_some(), step || cosine, "step or cosine"),
-            ("--lr-factor", self.lr_factor.is_some(), step, "step"),
-            ("--lr-floor", self.lr_floor.is_some(), cosine, "cosine"),
-        ] {
-            ensure!(is_used || !is_set, Usage(format!("{flag} requires --lr-schedule {by}")));
-        }
-        let then = match schedule {
-            LrSchedule::Constant => LrDecay::Constant,
-            LrSchedule::Step => LrDecay::Step { every: steps()?, factor },
-            LrSchedule::Cosine => LrDecay::Cosine {
-                steps: steps()?,
-                floor: (f64::from(rate) * self.lr_floor.unwrap_or(0.0)) as f32,
-            },
-        };
-        Ok(Schedule { warm_up_steps: self.warm_up.unwrap_or(0), then })
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use downpour::{Ftrl, Momentum};
+
     use super::*;
 
     #[test]
@@ -125,9 +141,9 @@ mod tests {
             clip_row_norm: Some(2.0),
             optimizer_dense: Some(Optimizer::Nesterov),
             lr_dense: Some(0.1),
-            warm_up: Some(10),
+            warm_up: Some(10.into()),
             lr_schedule: Some(LrSchedule::Cosine),
-            lr_steps: Some(100),
+            lr_steps: Some(100.into()),
             lr_floor: Some(0.5),
             lr_staleness: Some("records:4".into()),
             ..Options::default()
@@ -167,7 +183,7 @@ mod tests {
     fn flags_unused_by_the_schedule_are_rejected() {
         let plain = Options::default;
         for (options, flag) in [
-            (Options { lr_steps: Some(5), ..plain() }, "--lr-steps"),
+            (Options { lr_steps: Some(5.into()), ..plain() }, "--lr-steps"),
             (Options { lr_factor: Some(0.5), ..plain() }, "--lr-factor"),
             (Options { lr_floor: Some(0.5), ..plain() }, "--lr-floor"),
             (

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::bail;
 use clap::{Arg, Args, ValueEnum};
 use downpour::models::Kind;
-use downpour::{Checkpoints, Every, RowFormat};
+use downpour::{Checkpoints, Every, Length, RowFormat};
 use serde::{Deserialize, Serialize};
 
 use crate::optimizers::{LrSchedule, Optimizer};
@@ -120,6 +120,12 @@ pub(crate) struct Options {
     /// Learning rate for the dense weights [default: 0.001]
     #[arg(long, value_name = "RATE", help_heading = "Optimizers")]
     pub(crate) lr_dense: Option<f32>,
+    /// Learning rates of single tables or dense variables, such as item=0.01 or 'net/*bias=0.1'
+    #[arg(long, value_name = "NAME=RATE", num_args = 1.., help_heading = "Optimizers")]
+    pub(crate) lr: Option<Vec<String>>,
+    /// Tables or dense variables to leave unchanged, by name or by a pattern such as 'net/*'
+    #[arg(long, value_name = "NAME", num_args = 1.., help_heading = "Optimizers")]
+    pub(crate) freeze: Option<Vec<String>>,
     /// Initial value of Adagrad's sum of squared gradients [default: 0]
     #[arg(long, value_name = "SUM", help_heading = "Optimizers")]
     pub(crate) initial_accumulator: Option<f32>,
@@ -141,15 +147,20 @@ pub(crate) struct Options {
     /// accumulated gradient exceeds it [default: 0]
     #[arg(long, value_name = "L1", help_heading = "Optimizers")]
     pub(crate) ftrl_l1: Option<f32>,
-    /// Number of learning rate warm-up steps [default: 0]
-    #[arg(long, value_name = "STEPS", help_heading = "Optimizers")]
-    pub(crate) warm_up: Option<u64>,
+    /// Length of the learning rate warm-up, in steps (1000) or epochs (0.5epochs) [default: 0]
+    #[arg(long, value_name = "LENGTH", help_heading = "Optimizers")]
+    pub(crate) warm_up: Option<Length>,
     /// Learning rate schedule after warm-up [default: constant]
     #[arg(long, value_name = "NAME", help_heading = "Optimizers")]
     pub(crate) lr_schedule: Option<LrSchedule>,
-    /// Number of steps between decays (step), or until the minimum rate is reached (cosine)
-    #[arg(long, value_name = "STEPS", help_heading = "Optimizers")]
-    pub(crate) lr_steps: Option<u64>,
+    /// Time between decays (step), or until the minimum rate is reached (cosine), in steps (1000)
+    /// or epochs (5epochs)
+    #[arg(long, value_name = "LENGTH", help_heading = "Optimizers")]
+    pub(crate) lr_steps: Option<Length>,
+    /// Start the schedule again for this run, once for all its workers. Otherwise a schedule in
+    /// steps continues from the previous run [default: false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", help_heading = "Optimizers")]
+    pub(crate) restart_schedule: Option<bool>,
     /// Decay factor of the `step` schedule [default: 0.1]
     #[arg(long, value_name = "FACTOR", help_heading = "Optimizers")]
     pub(crate) lr_factor: Option<f64>,
@@ -473,7 +484,7 @@ mod tests {
         assert_eq!((constant.lr_steps, constant.lr_floor), (None, None));
         assert_eq!(
             with(LrSchedule::Cosine).lr_steps,
-            Some(100),
+            Some(100.into()),
             "the same schedule keeps its options"
         );
     }

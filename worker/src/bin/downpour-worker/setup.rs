@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use downpour::models::{self, Catalog, Inputs, Kind, MatrixFactorization, Model, Objective};
 use downpour::{
-    Cluster, EngineError, Error, Features, Init, Job, ModelSpec, Paths, Result, RowFormat, Schema,
-    Source, Table, TableHandle, device,
+    Cluster, EngineError, Error, Features, Init, Job, ModelSpec, OptimizerSpec, Paths, Result,
+    RowFormat, Schema, Source, Table, TableHandle, device,
 };
 use downpour_core::model::spec::{DenseSpec, Shape, VariableSpec};
 use tch::Device;
@@ -160,6 +160,7 @@ impl Setup {
         match purpose {
             Purpose::Train => {
                 job.dense(DENSE_PREFIX, &vars, options.dense_optimizer()?)?;
+                options.declare_overrides(job)?;
                 if stored.name.is_none() || stored.schema.is_none() {
                     job.store_model(&model)?;
                 }
@@ -328,7 +329,15 @@ fn check_definitions(local: &LocalSetup, options: &Options) -> anyhow::Result<()
         let spec = VariableSpec { name: DENSE_PREFIX.into(), optimizer, shape };
         spec.validate().map_err(|wrong| Usage(format!("dense weights: {wrong}")))?;
     }
-    Ok(())
+    let mut variables = BTreeMap::new();
+    for (name, _) in local.schema.tables()? {
+        variables.insert(name.to_owned(), options.table_optimizer()?);
+    }
+    for (name, tensor) in local.vars.variables() {
+        let optimizer = OptimizerSpec { frozen: !tensor.requires_grad(), ..optimizer };
+        variables.insert(downpour::engine::variable_name(DENSE_PREFIX, &name)?, optimizer);
+    }
+    options.check_overrides(variables)
 }
 
 /// Checks the first training rows, and that every label occurs.

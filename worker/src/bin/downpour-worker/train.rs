@@ -101,6 +101,7 @@ fn train_on(
         .in_order(options.in_order.unwrap_or(false))
         .device(setup.device)
         .log_every(log_every)
+        .restart_schedule(options.restart_schedule.unwrap_or(false))
         .on_nonfinite(options.on_nonfinite.map(Into::into).unwrap_or_default());
     if let Some(out) = &options.out {
         builder = builder.out(out);

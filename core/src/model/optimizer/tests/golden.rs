@@ -187,11 +187,15 @@ fn schedules_equal_those_of_torch() {
     for case in golden["cases"].as_array().unwrap() {
         let count = |field: &str| case[field].as_u64().unwrap();
         let then = match case["then"].as_str().unwrap() {
-            "step" => LrDecay::Step { every: count("every"), factor: number(case, "factor") },
-            "cosine" => LrDecay::Cosine { steps: count("steps"), floor: float(case, "floor") },
+            "step" => {
+                LrDecay::Step { every: count("every").into(), factor: number(case, "factor") }
+            }
+            "cosine" => {
+                LrDecay::Cosine { steps: count("steps").into(), floor: float(case, "floor") }
+            }
             _ => LrDecay::Constant,
         };
-        let schedule = Schedule { warm_up_steps: count("warm_up_steps"), then };
+        let schedule = Schedule { warm_up: count("warm_up_steps").into(), then };
         for (clock, expected) in (0..).zip(case["expected"].as_array().unwrap()) {
             let rate = f64::from(schedule.learning_rate(float(case, "learning_rate"), clock));
             let relative = rate / expected.as_f64().unwrap() - 1.0;
@@ -220,7 +224,8 @@ fn staleness_scaling_gives_pinned_learning_rates() {
         f32::from_bits(rate(halved, u64::MAX, None)) > 0.0,
         "the learning rate never reaches 0"
     );
-    let falling = Schedule { warm_up_steps: 0, then: LrDecay::Step { every: 10, factor: 0.5 } };
+    let falling =
+        Schedule { warm_up: 0.into(), then: LrDecay::Step { every: 10.into(), factor: 0.5 } };
     let both = OptimizerSpec { schedule: falling, staleness: halved, ..sgd };
     let staleness = Staleness { clocks: 1, records: None };
     assert_eq!(both.scalars_with_staleness(1, 10, staleness).learning_rate.to_bits(), bits(0.025));

@@ -1,0 +1,178 @@
+//! Changes the optimizers of existing variables (docs/internals/protocol.md 2.9).
+
+use std::time::Duration;
+
+use downpour_core::cluster::view::JobView;
+use downpour_core::id::ShardId;
+use downpour_core::model::optimizer::ScheduleTime;
+use downpour_core::model::spec::{Shape, Variable};
+use downpour_proto::v1;
+use tokio::time::timeout;
+
+use crate::session::Session;
+use crate::{Error, RejectionKind, TableRows};
+
+/// Maximum number of attempts while others change the same variables.
+const ATTEMPTS_MAX: u32 = 10;
+/// Time allowed for reading the clock from the servers.
+const CLOCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of keys that are pulled to read the clocks of the shards that they fall on.
+const CLOCK_KEYS: u64 = 64;
+/// The size of a row's key, LSN and index entry, in floats.
+const ROW_OVERHEAD_FLOATS: usize = 6;
+/// Stands for the current time until a change turns out to need it.
+const UNKNOWN_TIME: ScheduleTime = ScheduleTime { clock: u64::MAX, epoch: 0.0 };
+
+impl Session {
+    /// Changes the optimizers of any number of variables atomically, and returns each changed
+    /// variable as it was and as it is now. The change applies to all later pushes of this session,
+    /// and to other sessions as soon as the servers learn of it.
+    ///
+    /// `change` is called with each variable and the job's current time, and edits it with methods
+    /// such as [`Variable::set_optimizer`]. It may be called more than once.
+    ///
+    /// # Errors
+    /// Fails without changing anything if `change` fails, a resulting definition is invalid, or
+    /// more optimizer state might exceed the memory limit of a server.
+    pub async fn change_optimizers<E: From<Error>>(
+        &self,
+        change: impl Fn(&mut Variable, ScheduleTime) -> Result<(), E>,
+    ) -> Result<Vec<(Variable, Variable)>, E> {
+        let mut attempts = 0;
+        loop {
+            let changes = self.preview_optimizers(&change).await?;
+            if changes.is_empty() {
+                return Ok(changes);
+            }
+            attempts += 1;
+            let variables = changes.iter().map(|(_, new)| new.into()).collect();
+            match self.0.coordinators.set_optimizers(self.job(), variables).await {
+                Err(Error::Rejected { code: RejectionKind::Conflict, .. })
+                    if attempts < ATTEMPTS_MAX => {}
+                version => {
+                    self.wait_for_version(version?).await?;
+                    return Ok(changes);
+                }
+            }
+        }
+    }
+
+    /// Returns what [`Session::change_optimizers`] would change.
+    ///
+    /// # Errors
+    /// Fails as [`Session::change_optimizers`] does.
+    pub async fn preview_optimizers<E: From<Error>>(
+        &self,
+        change: impl Fn(&mut Variable, ScheduleTime) -> Result<(), E>,
+    ) -> Result<Vec<(Variable, Variable)>, E> {
+        let (view, status, loads) = self.committed().await?;
+        self.wait_for_version(view.version).await?;
+        let mut changes = changes_at(&view, UNKNOWN_TIME, &change)?;
+        if changes.iter().any(|(_, new)| new.history.schedule_start.clock == UNKNOWN_TIME.clock) {
+            let now = self.now(&view, status.task_queue.clone().unwrap_or_default()).await;
+            changes = changes_at(&view, now, &change)?;
+        }
+        check_memory(&changes, (&view, &status.reports), &loads)?;
+        Ok(changes)
+    }
+
+    /// Reads the job's view, its status and the servers' loads from the leader.
+    async fn committed(&self) -> Result<(JobView, v1::JobStatus, Vec<v1::NodeStatus>), Error> {
+        let v1::GetClusterResponse { jobs, loads, .. } = self.0.coordinators.cluster().await?;
+        let is_ours =
+            |job: &v1::JobStatus| job.view.as_ref().is_some_and(|view| view.job == self.job().0);
+        let mut status = jobs.into_iter().find(is_ours).ok_or(Error::JobDeleted)?;
+        Ok((JobView::try_from(status.view.take().unwrap_or_default())?, status, loads))
+    }
+
+    /// Returns the job's current time. The task queue knows only the clock of the last completed
+    /// task, so the servers are asked too, unless they are unavailable.
+    async fn now(&self, view: &JobView, task_queue: v1::TaskQueueView) -> ScheduleTime {
+        let served = timeout(CLOCK_TIMEOUT, self.shard_clock(view)).await;
+        let clock = task_queue.clock.max(served.ok().and_then(Result::ok).unwrap_or(0));
+        let in_epoch = match task_queue.plan {
+            Some(plan) if task_queue.epoch < plan.epochs => {
+                f64::from(task_queue.done) / f64::from(plan.tasks.max(1))
+            }
+            _ => 0.0,
+        };
+        ScheduleTime { clock, epoch: task_queue.epoch as f64 + in_epoch }
+    }
+
+    /// Returns the highest clock of some of the job's shards.
+    async fn shard_clock(&self, view: &JobView) -> Result<u64, Error> {
+        let table = view.variables.iter().find_map(|variable| match &variable.spec.shape {
+            Shape::Table(table) => Some((variable.id, table.dim as usize)),
+            Shape::Dense(_) => None,
+        });
+        let position = if let Some((variable, dim)) = table {
+            let keys = Vec::from_iter(0..CLOCK_KEYS);
+            let values = &mut vec![0.0; keys.len() * dim];
+            self.pull(&mut [TableRows { variable, keys: &keys, values }], None).await?
+        } else {
+            let first = Vec::from_iter(view.variables.first().map(|variable| variable.id));
+            self.pull(&mut [], Some(&mut self.dense_cache(&first)?)).await?
+        };
+        Ok(position.clocks.into_values().max().unwrap_or(0))
+    }
+}
+
+/// Returns the variables that `change` changes, before and after.
+fn changes_at<E: From<Error>>(
+    view: &JobView,
+    now: ScheduleTime,
+    change: impl Fn(&mut Variable, ScheduleTime) -> Result<(), E>,
+) -> Result<Vec<(Variable, Variable)>, E> {
+    let mut changes = Vec::new();
+    for old in &view.variables {
+        let mut new = old.clone();
+        change(&mut new, now)?;
+        if new != *old {
+            let invalid = |invalid| {
+                Error::invalid("optimizer", format!("variable {:?}: {invalid}", old.spec.name))
+            };
+            new.spec.validate().map_err(invalid)?;
+            changes.push((old.clone(), new));
+        }
+    }
+    Ok(changes)
+}
+
+/// Fails if larger rows might exceed the memory limit of a server, which cannot refuse the change.
+/// Servers report only the size of entire shards, so all rows are assumed to grow alike.
+fn check_memory(
+    changes: &[(Variable, Variable)],
+    (view, reports): (&JobView, &[v1::ShardReport]),
+    loads: &[v1::NodeStatus],
+) -> Result<(), Error> {
+    let row_floats = |variable: &Variable| match &variable.spec.shape {
+        Shape::Table(table) => {
+            let dim = table.dim as usize;
+            (ROW_OVERHEAD_FLOATS + dim + variable.spec.optimizer.state_width(dim)) as f64
+        }
+        Shape::Dense(_) => 1.0,
+    };
+    let growth = changes
+        .iter()
+        .map(|(old, new)| row_floats(new) / row_floats(old) - 1.0)
+        .fold(0.0, f64::max);
+    for v1::NodeStatus { server, load } in loads {
+        let (Some(server), Some(load)) = (server, load) else { continue };
+        let is_hosted = |report: &&v1::ShardReport| {
+            let route = view.route(ShardId(report.shard));
+            route.is_some_and(|route| route.in_sync.iter().any(|one| one.node.0 == server.node))
+        };
+        let hosted: u64 = reports.iter().filter(is_hosted).map(|report| report.bytes).sum();
+        let more = (hosted as f64 * growth) as u64;
+        if load.memory_limit > 0 && more > load.memory_limit.saturating_sub(load.memory_bytes) {
+            let problem = format!(
+                "the new optimizer state needs up to {} MiB more on node {}, which would exceed its \
+                 memory limit; add servers, or choose an optimizer with less state",
+                more.div_ceil(1 << 20),
+                server.node
+            );
+            return Err(Error::invalid("optimizer", problem));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,53 @@
+//! Changes to the optimizers of existing variables (docs/internals/protocol.md 2.9).
+
+use downpour_core::id::JobId;
+use downpour_core::model::history::describe_changes;
+use downpour_core::model::spec::Variable;
+
+use super::jobs::check_variable_bytes;
+use super::{Outcome, Rejection, Reply, State};
+
+impl State {
+    /// Replaces the settings of the given variables, provided that none has changed since the
+    /// caller read it.
+    pub(super) fn set_optimizers(&mut self, id: JobId, changed: Vec<Variable>) -> Outcome {
+        let version = self.cluster.version;
+        let view = &self.job(id)?.view;
+        let (name, mut variables) = (view.spec.name.clone(), view.variables.clone());
+        let mut changes = Vec::new();
+        for new in changed {
+            let known = variables.get_mut((new.id.0 as usize).wrapping_sub(1));
+            let Some(known) = known.filter(|known| known.is_same_variable(&new)) else {
+                let problem = format!("job {name:?} has no such variable as {:?}", new.spec.name);
+                return Err(Rejection::NotFound(problem));
+            };
+            if known.history.revision != new.history.revision {
+                let problem =
+                    format!("variable {:?} was changed concurrently; retry", new.spec.name);
+                return Err(Rejection::Conflict(problem));
+            }
+            let new = known.revised(new);
+            changes.push((std::mem::replace(known, new.clone()), new));
+        }
+        check_variable_bytes(&name, &variables)?;
+        for line in describe_changes(&changes) {
+            self.record_event("optimizer", format!("job {name}: {line}"));
+        }
+        let view = &mut self.job_mut(id).view;
+        (view.variables, view.version) = (variables, version);
+        Ok(Reply::ViewVersion(version))
+    }
+
+    /// Makes the schedules that are given in epochs start again, because the job has new data.
+    pub(super) fn start_new_data(&mut self, id: JobId) {
+        let version = self.cluster.version;
+        let view = &mut self.job_mut(id).view;
+        for variable in &mut view.variables {
+            let mut new = variable.clone();
+            new.start_new_data();
+            if new != *variable {
+                (*variable, view.version) = (variable.revised(new), version);
+            }
+        }
+    }
+}

@@ -1,0 +1,319 @@
+//! The optimizers of the variables that this process trains.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use downpour_core::cluster::view::JobView;
+use downpour_core::id::VariableId;
+use downpour_core::model::history::describe_changes;
+use downpour_core::model::optimizer::{OptimizerSpec, PushRate, ScheduleTime, Staleness};
+use downpour_core::model::pattern;
+use downpour_core::model::spec::{InvalidSpec, Shape, Variable};
+use downpour_core::protocol::task_queue::Plan;
+use downpour_proto::v1;
+use parking_lot::Mutex;
+
+use super::{Job, with_session_error};
+use crate::{Error, Result};
+
+/// Learning rate multipliers, by variable.
+pub(crate) type LrScales = BTreeMap<VariableId, f32>;
+
+/// What this process has specified about its variables' optimizers. Clones share the state.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Optimizers(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// The variables that this process trains, and the optimizers that it defined them with.
+    declared: BTreeMap<VariableId, OptimizerSpec>,
+    scales: LrScales,
+}
+
+/// How a training loop starts.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RunStart {
+    pub(crate) restart_schedule: bool,
+    /// The total number of epochs on the current data, or `None` if the loop does not share it.
+    pub(crate) shared_epochs: Option<u64>,
+}
+
+impl Optimizers {
+    /// Records that this process trains a variable.
+    pub(crate) fn declare(&self, variable: VariableId, optimizer: OptimizerSpec) {
+        self.0.lock().declared.insert(variable, optimizer);
+    }
+
+    /// Returns the multipliers that are in force.
+    pub(crate) fn scales(&self) -> LrScales {
+        self.0.lock().scales.clone()
+    }
+
+    /// Returns the variables of `view` that this process trains.
+    fn trained<'a>(&self, view: &'a JobView) -> Vec<&'a Variable> {
+        let state = self.0.lock();
+        let declared = state.declared.keys().filter_map(|&id| view.variable(id));
+        declared.filter(|variable| variable.spec.optimizer.is_trainable()).collect()
+    }
+
+    /// Applies this process's definition of a variable, if it has one.
+    fn redeclare(&self, variable: &mut Variable, now: ScheduleTime) {
+        if let Some(declared) = self.0.lock().declared.get(&variable.id) {
+            variable.declare(*declared, now);
+        }
+    }
+
+    /// Makes the changes to a variable that take effect when a loop starts.
+    fn start(&self, variable: &mut Variable, run: RunStart, mut now: ScheduleTime) {
+        if !self.0.lock().declared.contains_key(&variable.id) {
+            return;
+        }
+        if run.shared_epochs.is_none() {
+            variable.start_new_data();
+            now.epoch = 0.0;
+        }
+        self.redeclare(variable, now);
+        let restarted = run.shared_epochs == Some(variable.history.restarted_for_epochs);
+        if run.restart_schedule && !restarted {
+            variable.restart_schedule(now);
+            variable.history.restarted_for_epochs = run.shared_epochs.unwrap_or(0);
+        }
+    }
+
+    /// Explains why a step at `now` would not change the model, and how to fix that. Returns `None`
+    /// if it would.
+    pub(crate) fn why_idle(&self, view: &JobView, now: ScheduleTime) -> Option<String> {
+        let (trained, job) = (self.trained(view), &view.spec.name);
+        let unfrozen = Vec::from_iter(trained.iter().filter(|one| !one.spec.optimizer.frozen));
+        if trained.is_empty() || !unfrozen.iter().all(|variable| variable.has_decayed(now)) {
+            return None;
+        }
+        let every = if unfrozen.len() < trained.len() { "every unfrozen" } else { "every" };
+        let (cause, fix) = if unfrozen.is_empty() {
+            let fix = format!(
+                "use --freeze for fewer variables, or run `psctl job set {job} --unfreeze`"
+            );
+            ("every variable is frozen".into(), fix)
+        } else if unfrozen.iter().all(|variable| variable.spec.optimizer.base_rate() == 0.0) {
+            let fix = format!(
+                "set a rate with --lr-table, --lr-dense or `psctl job set {job} --lr RATE`"
+            );
+            (format!("the learning rate of {every} variable is 0"), fix)
+        } else {
+            let fix = format!(
+                "restart the schedule with --restart-schedule or `psctl job set {job} \
+                 --restart-schedule`, or replace it, for example with --lr-schedule constant"
+            );
+            let clock = now.clock;
+            (format!("the learning rate of {every} variable has decayed to 0 by step {clock}"), fix)
+        };
+        Some(format!("{cause}, so training does not change the model; {fix}"))
+    }
+
+    /// Fails if a loop that starts at `now` would not change the model. `view` is the job before
+    /// the loop's changes.
+    pub(crate) fn check_start(
+        &self,
+        mut view: JobView,
+        run: RunStart,
+        now: ScheduleTime,
+    ) -> Result<()> {
+        view.variables.iter_mut().for_each(|variable| self.start(variable, run, now));
+        self.why_idle(&view, now).map_or(Ok(()), |problem| Err(Error::usage(problem)))
+    }
+
+    /// Like [`Optimizers::check_start`], for a loop that is about to share the data of `plan`.
+    pub(crate) fn check_join(
+        &self,
+        status: &v1::JobStatus,
+        plan: &Plan,
+        restart_schedule: bool,
+    ) -> Result<()> {
+        let view = JobView::try_from(status.view.clone().unwrap_or_default());
+        let mut view = view.map_err(downpour_client::Error::from)?;
+        let queue = status.task_queue.clone().unwrap_or_default();
+        let known = queue.plan.and_then(|known| Plan::try_from(known).ok());
+        let (mut now, mut epochs) = (ScheduleTime::from(queue.clock), plan.epochs);
+        if let Some(known) = known.filter(|known| known.differences(plan).is_empty()) {
+            (now.epoch, epochs) = (queue.epoch as f64, epochs.max(known.epochs));
+            // A worker that rejoins a run in the middle of an epoch may finish it, with a warning.
+            let in_progress = queue.epoch < known.epochs && queue.done + queue.leased > 0;
+            if queue.epoch >= epochs || (in_progress && self.is_declared(&view)) {
+                return Ok(());
+            }
+        } else {
+            view.variables.iter_mut().for_each(Variable::start_new_data);
+        }
+        self.check_start(view, RunStart { restart_schedule, shared_epochs: Some(epochs) }, now)
+    }
+
+    /// Returns true if the job already has this process's definitions.
+    fn is_declared(&self, view: &JobView) -> bool {
+        let state = self.0.lock();
+        state
+            .declared
+            .iter()
+            .all(|(&id, wanted)| view.variable(id).is_some_and(|it| it.declared() == *wanted))
+    }
+
+    /// Returns the highest learning rate of a step, for the tables and for the dense variables.
+    pub(crate) fn learning_rates(
+        &self,
+        view: &JobView,
+        clock: u64,
+        epoch: f32,
+        scales: &LrScales,
+    ) -> [f32; 2] {
+        let mut highest = [0f32; 2];
+        for variable in self.trained(view).into_iter().filter(|one| !one.spec.optimizer.frozen) {
+            let rate = PushRate { scale: scales.get(&variable.id).copied().unwrap_or(1.0), epoch };
+            let rate = variable.scalars(1, clock, rate, Staleness::default()).learning_rate;
+            let kind = usize::from(matches!(variable.spec.shape, Shape::Dense(_)));
+            highest[kind] = highest[kind].max(rate);
+        }
+        highest
+    }
+}
+
+impl Job {
+    /// Multiplies the learning rate of the matching variables by `scale` in this process's pushes,
+    /// starting with the next call of [`Step::push`](crate::Step::push). Default: 1.
+    ///
+    /// `variables` is a name or a pattern such as `net/*`; `*` selects all variables that are
+    /// defined so far. The scale replaces the previous one and applies on top of the schedule. It
+    /// travels with each push, so a scheduler can set it at every step at no cost. It does not
+    /// affect other workers and is not stored in checkpoints.
+    ///
+    /// # Errors
+    /// Fails if `scale` is negative or not finite, or if no variable matches.
+    pub fn set_lr_scale(&self, variables: &str, scale: f32) -> Result<()> {
+        let valid = PushRate { scale, epoch: 0.0 }.validate();
+        valid.map_err(|invalid| Error::usage(InvalidSpec::from(invalid).to_string()))?;
+        let selected = self.select(variables)?;
+        self.optimizers().0.lock().scales.extend(selected.into_iter().map(|id| (id, scale)));
+        Ok(())
+    }
+
+    /// Returns the optimizer that a variable is trained with, including any changes that were made
+    /// with [`Job::set_optimizer`] or `psctl job set`.
+    ///
+    /// # Errors
+    /// Fails if the job has no variable of this name.
+    pub fn optimizer(&self, variable: &str) -> Result<OptimizerSpec> {
+        let state = self.session().state();
+        let missing = || Error::usage(format!("the job has no variable {variable:?}"));
+        let mut variable = state.variable_named(variable).ok_or_else(missing)?.clone();
+        self.optimizers().redeclare(&mut variable, ScheduleTime::default());
+        Ok(variable.spec.optimizer)
+    }
+
+    /// Changes the optimizer of the matching variables for all workers, atomically and durably.
+    ///
+    /// `variables` is a name or a pattern such as `net/*`. `change` maps each current optimizer to
+    /// the new one, which applies from this process's next step. Another rule keeps the weights and
+    /// resets the optimizer state, and another schedule starts now. Running statistics can only be
+    /// frozen and unfrozen. This takes a round trip to the coordinators: to change the learning
+    /// rate at every step, use [`Job::set_lr_scale`].
+    ///
+    /// # Errors
+    /// Fails without changing anything if no variable matches or a new optimizer is invalid.
+    pub fn set_optimizer(
+        &self,
+        variables: &str,
+        change: impl Fn(OptimizerSpec) -> OptimizerSpec,
+    ) -> Result<()> {
+        self.change_selected(variables, |variable, now| {
+            variable.set_optimizer(changed(variable.spec.optimizer, &change), now);
+        })
+    }
+
+    /// Makes the learning rate schedule of the matching variables start again, for all workers.
+    /// See also [`TrainBuilder::restart_schedule`](crate::TrainBuilder::restart_schedule).
+    ///
+    /// # Errors
+    /// Fails if no variable matches or the coordinators are unreachable.
+    pub fn restart_schedule(&self, variables: &str) -> Result<()> {
+        self.change_selected(variables, Variable::restart_schedule)
+    }
+
+    /// Amends the optimizer that this process defined the matching variables with, as if it had
+    /// been passed to [`Job::table`] or [`Job::dense`]. Use it to give single variables their own
+    /// settings. Unlike with [`Job::set_optimizer`], a later run that omits the call undoes it.
+    ///
+    /// # Errors
+    /// Fails if no variable matches.
+    pub fn declare_optimizer(
+        &self,
+        variables: &str,
+        change: impl Fn(OptimizerSpec) -> OptimizerSpec,
+    ) -> Result<()> {
+        for id in self.select(variables)? {
+            let declared = self.optimizers().0.lock().declared.get(&id).copied();
+            if let Some(declared) = declared {
+                self.optimizers().declare(id, changed(declared, &change));
+            }
+        }
+        Ok(())
+    }
+
+    fn change_selected(
+        &self,
+        variables: &str,
+        change: impl Fn(&mut Variable, ScheduleTime),
+    ) -> Result<()> {
+        let selected = self.select(variables)?;
+        // Steps that have been pushed keep the settings that they were pushed with. In rounds they
+        // may be waiting for other workers, and the round uses the settings at its end.
+        if self.session().state().view.consistency.backup_workers().is_none() {
+            self.wait_for_pushes()?;
+        }
+        self.change_optimizers(|variable, now| {
+            if selected.contains(&variable.id) {
+                self.optimizers().redeclare(variable, now);
+                change(variable, now);
+            }
+        })
+    }
+
+    /// Applies this process's definitions when a loop starts.
+    pub(crate) fn start_optimizers(&self, run: RunStart) -> Result<()> {
+        self.change_optimizers(|variable, now| self.optimizers().start(variable, run, now))?;
+        let state = self.session().state();
+        let kept = self.optimizers().trained(&state.view).into_iter().map(|variable| {
+            let mut declared = variable.clone();
+            declared.spec.optimizer = variable.declared();
+            (declared, variable.clone())
+        });
+        for line in describe_changes(&Vec::from_iter(kept)) {
+            tracing::info!("keeping an earlier change to {line}");
+        }
+        Ok(())
+    }
+
+    fn change_optimizers(&self, change: impl Fn(&mut Variable, ScheduleTime)) -> Result<()> {
+        let changes = self.session().change_optimizers(|variable, now| {
+            change(variable, now);
+            Ok::<_, Error>(())
+        });
+        let changes = async { with_session_error(self.session(), changes.await).await };
+        for line in describe_changes(&self.cluster().block_on(changes)??) {
+            tracing::info!("changed {line}");
+        }
+        Ok(())
+    }
+
+    /// Returns the variables whose names match `pattern`, of which there must be at least one.
+    fn select(&self, pattern: &str) -> Result<Vec<VariableId>> {
+        let state = self.session().state();
+        let all = state.view.variables.iter();
+        let names = all.clone().map(|variable| variable.spec.name.as_str());
+        pattern::require_match(pattern, names).map_err(Error::usage)?;
+        Ok(all.filter(|one| pattern::matches(pattern, &one.spec.name)).map(|one| one.id).collect())
+    }
+}
+
+/// Applies `change` to an optimizer. Running statistics can only be frozen and unfrozen.
+fn changed(old: OptimizerSpec, change: impl Fn(OptimizerSpec) -> OptimizerSpec) -> OptimizerSpec {
+    let new = change(old);
+    if old.is_trainable() { new } else { OptimizerSpec { frozen: new.frozen, ..old } }
+}

@@ -1,0 +1,73 @@
+//! Measures the progress through the data, for learning rate schedules that are given in epochs.
+
+use downpour_client::Session;
+use downpour_data::{Dataset, Part, Task};
+
+use crate::job::Tasks;
+
+/// The highest fraction of an epoch that an estimate may reach before the epoch has ended.
+const FRACTION_MAX: f64 = 0.999;
+
+/// Counts the rows that a reader has put into batches.
+pub(crate) struct EpochProgress {
+    /// The session of a training loop. An evaluation does not need the progress.
+    session: Option<Session>,
+    /// The number of rows and of tasks in the data, once a schedule needs them.
+    size: Option<(f64, f64)>,
+    epoch: u64,
+    rows: u64,
+    fraction: f64,
+}
+
+impl EpochProgress {
+    pub(crate) fn new(session: Option<Session>) -> Self {
+        Self { session, size: None, epoch: 0, rows: 0, fraction: 0.0 }
+    }
+
+    /// Counts a batch of `rows` rows, and returns the progress of all workers before it, in epochs.
+    pub(crate) fn advance(
+        &mut self,
+        (epoch, rows): (u64, usize),
+        dataset: &dyn Dataset,
+        shared: Option<&Tasks>,
+    ) -> downpour_data::Result<f32> {
+        if epoch != self.epoch {
+            (self.epoch, self.rows, self.fraction) = (epoch, 0, 0.0);
+        }
+        if self.size.is_none() && self.is_needed() {
+            self.size = Some(size(dataset)?);
+        }
+        if let Some((all_rows, tasks)) = self.size {
+            let own = self.rows as f64 / all_rows;
+            let others = shared.map_or(0.0, |shared| shared.trained_by_others(epoch, own * tasks));
+            self.fraction = self.fraction.max(own + others / tasks).min(FRACTION_MAX);
+        }
+        self.rows += rows as u64;
+        Ok((epoch as f64 + self.fraction) as f32)
+    }
+
+    fn is_needed(&self) -> bool {
+        self.session.as_ref().is_some_and(|session| {
+            let state = session.state();
+            state.view.variables.iter().any(|one| one.spec.optimizer.schedule.counts_epochs())
+        })
+    }
+}
+
+/// Returns the number of rows and of tasks. Without row counts, the largest task is read, and the
+/// others are assumed to have as many rows per byte.
+fn size(dataset: &dyn Dataset) -> downpour_data::Result<(f64, f64)> {
+    let tasks = dataset.tasks()?;
+    let bytes = |task: &Task| match task.part {
+        Part::Bytes { start, end } => end.saturating_sub(start).max(1),
+        _ => std::fs::metadata(&task.file).map_or(1, |file| file.len().max(1)),
+    };
+    let mut rows = tasks.iter().filter_map(|task| task.rows).sum::<u64>() as f64;
+    let uncounted = || tasks.iter().filter(|task| task.rows.is_none());
+    if let Some(largest) = uncounted().max_by_key(|task| bytes(task)) {
+        let chunks = dataset.open(largest)?.map(|chunk| chunk.map(|chunk| chunk.batch.num_rows()));
+        let counted = chunks.sum::<downpour_data::Result<usize>>()? as f64;
+        rows += counted * uncounted().map(bytes).sum::<u64>() as f64 / bytes(largest) as f64;
+    }
+    Ok((rows.max(1.0), tasks.len().max(1) as f64))
+}

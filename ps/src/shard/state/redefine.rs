@@ -1,0 +1,53 @@
+//! Changes the optimizer of an existing variable (docs/internals/protocol.md 2.9).
+
+use downpour_core::id::{Lsn, VariableId};
+use downpour_core::model::spec::Variable;
+
+use super::{ApplyError, ApplyStats, Parameters, ShardState};
+use crate::storage::snapshot::SnapshotId;
+
+impl ShardState {
+    /// Returns true if this shard does not have `variable` yet, or has an earlier revision of it.
+    pub(crate) fn lacks(&self, variable: &Variable) -> bool {
+        self.variable(variable.id).is_none_or(|known| is_revision(&known.variable, variable))
+    }
+
+    /// Returns true if the snapshot has not been closed.
+    pub(crate) fn is_open(&self, snapshot: SnapshotId) -> bool {
+        self.snapshots.ids().any(|id| id == snapshot)
+    }
+
+    pub(super) fn is_frozen(&self, id: VariableId) -> bool {
+        self.variable(id).is_some_and(|state| state.variable.spec.optimizer.frozen)
+    }
+
+    /// Gives an existing variable a later revision of its optimizer.
+    pub(super) fn redefine(
+        &mut self,
+        variable: &Variable,
+        lsn: Lsn,
+    ) -> Result<ApplyStats, ApplyError> {
+        let state =
+            self.variable_mut(variable.id).filter(|state| is_revision(&state.variable, variable));
+        let state = state.ok_or(ApplyError::Mismatch(lsn))?;
+        let (optimizer, resets) = (variable.spec.optimizer, state.variable.is_reset_by(variable));
+        let reset_at = resets.then_some(lsn);
+        match &mut state.parameters {
+            Parameters::Table(table) => table.set_optimizer(optimizer, reset_at),
+            Parameters::Dense(dense) => dense.set_optimizer(optimizer, reset_at),
+        }
+        state.variable = variable.clone();
+        if resets {
+            state.steps = 0;
+            // An open snapshot has announced the previous slots. Its reader starts again.
+            self.close_snapshots();
+            self.recount_reserved_bytes();
+        }
+        Ok(ApplyStats::default())
+    }
+}
+
+/// Returns true if `later` is a later revision of `known`.
+pub(super) fn is_revision(known: &Variable, later: &Variable) -> bool {
+    known.history.revision < later.history.revision && known.is_same_variable(later)
+}

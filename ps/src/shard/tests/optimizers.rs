@@ -1,0 +1,109 @@
+//! Changes to optimizers, and learning rate scales (docs/internals/protocol.md 2.9).
+
+use downpour_core::id::{Lsn, SessionId};
+use downpour_core::model::optimizer::{OptimizerKind, OptimizerSpec, PushRate};
+use downpour_core::protocol::clocks::Round;
+use downpour_proto::tensor::Keys;
+
+use super::fixture::*;
+use crate::shard::Shard;
+use crate::shard::snapshot_loader::Loader;
+use crate::storage::record::{Change, Update};
+
+fn rule(kind: OptimizerKind) -> impl Fn(OptimizerSpec) -> OptimizerSpec {
+    move |_| OptimizerSpec::new(kind.rule(0.5))
+}
+
+fn weights(shard: &Shard, key: u64) -> Vec<f32> {
+    let (mut out, keys) = (bytes::BytesMut::new(), raw_keys(&[key]));
+    shard.state().pull_rows(&[(EMBEDDING, Keys::trusted(&keys))], &mut out).expect("a table");
+    downpour_core::model::tensor_bytes::floats(&out).collect()
+}
+
+fn train(shard: &mut Shard, sequence: u64, keys: &[u64], gradient: f32) {
+    let updates = vec![rows(EMBEDDING, 3, keys, gradient)];
+    assert_eq!(ticket(push(shard, push_of(SESSION, sequence, updates))).rejection, None);
+}
+
+fn save(shard: &mut Shard, newer_than: Lsn, loader: &mut Loader) {
+    let snapshot = shard.open_snapshot(newer_than).expect("the shard is serving");
+    while !loader.load(shard.read_snapshot(snapshot, 64).expect("open")).expect("consistent") {}
+    shard.close_snapshot(snapshot);
+}
+
+#[test]
+fn another_rule_keeps_the_weights_and_resets_the_state_on_every_replica() {
+    let [mut primary, mut backup] = cluster();
+    train(&mut primary, 1, &[5], -3.0);
+    let before = weights(&primary, 5);
+    // The shard never sees the revision in between.
+    let view = with_optimizer(&primary.view, EMBEDDING, rule(OptimizerKind::Sgd));
+    primary.on_view(with_optimizer(&view, EMBEDDING, rule(OptimizerKind::Adam)));
+    assert_eq!(weights(&primary, 5), before);
+    // Only the first step of Adam moves a weight by the entire learning rate.
+    train(&mut primary, 2, &[5], 2.0);
+    assert!((before[0] - weights(&primary, 5)[0] - 0.5).abs() < 1e-5);
+    replicate(&mut primary, &mut backup);
+    assert_eq!(encoded(&backup), encoded(&primary));
+}
+
+#[test]
+fn frozen_table_ignores_gradients_and_creates_no_rows() {
+    let [mut shard] = cluster();
+    train(&mut shard, 1, &[5], 1.0);
+    let before = weights(&shard, 5);
+    shard.on_view(with_optimizer(&shard.view, EMBEDDING, |old| OptimizerSpec {
+        frozen: true,
+        ..old
+    }));
+    train(&mut shard, 2, &[5, 6], 1.0);
+    assert_eq!((weights(&shard, 5), shard.state().rows()), (before, 1));
+}
+
+#[test]
+fn incremental_snapshot_follows_a_base_with_other_optimizers() {
+    for draw in 0..14 {
+        let [mut shard] = cluster();
+        let values = update(DENSE, Change::Values(blocks(&[0, 1, 2], 21, 1.0)));
+        ticket(push(&mut shard, push_of(SESSION, 1, vec![values])));
+        train(&mut shard, 2, &[5, 6, 7], 1.0);
+        let mut loader = Loader::new(shard.state().identity());
+        save(&mut shard, Lsn::ZERO, &mut loader);
+        shard.on_view(with_random_optimizer(&shard.view, draw));
+        train(&mut shard, 3, &[6, 8], 1.0);
+        save(&mut shard, loader.at(), &mut loader);
+        assert_eq!(loader.finish().expect("complete").digest(), shard.state().digest(), "{draw}");
+    }
+}
+
+#[test]
+fn only_a_reset_closes_open_snapshots() {
+    let [mut shard] = cluster();
+    let snapshot = shard.open_snapshot(Lsn::ZERO).expect("the shard is serving");
+    shard.on_view(with_optimizer(&shard.view, EMBEDDING, |old| old.with_base_rate(0.5)));
+    assert!(shard.read_snapshot(snapshot, 64).is_ok());
+    shard.on_view(with_optimizer(&shard.view, EMBEDDING, rule(OptimizerKind::Sgd)));
+    assert!(shard.read_snapshot(snapshot, 64).is_err());
+}
+
+#[test]
+fn scale_applies_to_one_push_and_a_round_uses_the_mean() {
+    let [mut shard] = cluster();
+    let scaled =
+        |scale| Update { rate: PushRate { scale, epoch: 0.0 }, ..rows(COUNTS, 1, &[5], 1.0) };
+    ticket(push(&mut shard, push_of(SESSION, 1, vec![scaled(0.25)])));
+    ticket(push(&mut shard, counting(2, &[5])));
+    assert_eq!(count(&shard, 5), 1.25);
+    let sessions = [SessionId(8), SessionId(9)];
+    for (session, one) in sessions.into_iter().zip([scaled(2.0), scaled(4.0)]) {
+        let change = Change::Contribution { round: 1, gradients: Box::new(one.change.clone()) };
+        ticket(push(&mut shard, push_of(session, 1, vec![Update { change, ..one }])));
+    }
+    // A learner must get the scales with the open round.
+    let mut loader = Loader::new(shard.state().identity());
+    save(&mut shard, Lsn::ZERO, &mut loader);
+    for state in [shard.state(), loader.state()] {
+        let end = state.resolve_round(Round { number: 1, contributors: sessions.into() });
+        assert_eq!(end.expect("the round is open").steps[0].scalars.learning_rate, -3.0);
+    }
+}
