@@ -22,6 +22,9 @@ pub enum Error {
     /// The data could not be read.
     #[error(transparent)]
     Data(#[from] downpour_data::Error),
+    /// A checkpoint could not be read.
+    #[error(transparent)]
+    Checkpoint(#[from] downpour_checkpoint::Error),
     /// An argument is invalid, or the API was used incorrectly.
     #[error("{0}")]
     Usage(String),

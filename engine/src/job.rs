@@ -4,12 +4,15 @@ mod best;
 mod cluster;
 mod describe;
 mod every;
+mod import;
 mod in_flight;
 mod model;
 mod optimizers;
 mod resume;
+mod saved;
 mod tasks;
 mod temporary;
+mod warm_start;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
@@ -34,12 +37,15 @@ use crate::{Error, Result};
 use best::Sessions;
 pub use cluster::Cluster;
 pub use every::Every;
+pub use import::{Import, ImportOptions};
 pub(crate) use in_flight::{InFlight, InFlightGuard};
 pub use model::ModelSpec;
 pub(crate) use optimizers::{LrScales, Optimizers, RunStart};
 pub use resume::Checkpoints;
+pub use saved::{Piece, SavedModel, SavedVariable, VariableShape};
 pub use tasks::StartPosition;
 pub(crate) use tasks::{NextTask, ReadOptions, Tasks, ValidationPlan};
+pub use warm_start::WarmStart;
 
 /// A builder that joins a job, or creates it if it does not exist. Returned by [`Cluster::job`].
 #[must_use = "call `open`"]
@@ -54,6 +60,7 @@ pub struct JobBuilder {
     must_exist: bool,
     checkpoints: Option<Checkpoints>,
     start_over: bool,
+    warm_start: Option<WarmStart>,
     worker: usize,
     session: SessionOptions,
 }
@@ -92,6 +99,7 @@ impl JobBuilder {
             must_exist: false,
             checkpoints: None,
             start_over: false,
+            warm_start: None,
             worker: 0,
             session,
         }
@@ -195,6 +203,7 @@ impl JobBuilder {
         if let Some(Checkpoints { to, .. }) = &self.checkpoints {
             temporary::check_uri(to)?;
         }
+        self.check_warm_start()?;
         let (coordinators, options) = (self.cluster.coordinators(), self.session.clone());
         let opening = async {
             match (self.start_over, &self.checkpoints) {
@@ -248,6 +257,7 @@ impl JobBuilder {
             sessions: Sessions::new(session),
             session_options: self.session,
             checkpoints: self.checkpoints,
+            warm_start: self.warm_start,
             model: Mutex::default(),
             temporary: OnceLock::new(),
             bindings: Mutex::default(),
@@ -259,7 +269,9 @@ impl JobBuilder {
             progress: Mutex::default(),
             request_seq: Arc::default(),
         };
-        Ok(Job { inner: Arc::new(inner) })
+        let job = Job { inner: Arc::new(inner) };
+        job.announce_warm_start()?;
+        Ok(job)
     }
 
     /// Builds the job spec. Options that were not set come from the existing job, or else from the
@@ -294,6 +306,7 @@ struct Inner {
     sessions: Sessions,
     session_options: SessionOptions,
     checkpoints: Option<Checkpoints>,
+    warm_start: Option<WarmStart>,
     /// The stored model, as last seen.
     model: Mutex<model::Stored>,
     /// Set if the job exists only to evaluate a checkpoint.

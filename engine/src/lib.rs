@@ -70,11 +70,12 @@ pub use downpour_core::model::optimizer::{
     Average, Length, LrDecay, OptimizerSpec, Scaling, Schedule,
 };
 pub use downpour_core::model::row_format::RowFormat;
-pub use downpour_data::{Dataset, Encoded, FileSpec, Pooling, Schema};
+pub use downpour_data::{Dataset, Encoded, FileSpec, Pooling, Schema, VectorFiles};
 pub use error::{Error, NonFinite, Result};
 pub use job::{
     Checkpoints, Cluster, Every, Job, JobBuilder, ModelSpec, StartPosition, variable_name,
 };
+pub use job::{Import, ImportOptions, Piece, SavedModel, SavedVariable, VariableShape, WarmStart};
 pub use loss::Targets;
 pub use spec::{
     Adagrad, Adam, AdamW, Feature, Features, Ftrl, Layout, Momentum, Parquet, Paths, RmsProp,

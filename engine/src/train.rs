@@ -235,6 +235,7 @@ impl TrainBuilder {
         }
         if let Ok((layout, _)) = &self.opened {
             self.job.store_layout(layout)?;
+            self.job.finish_warm_start()?;
         }
         // An existing metrics file is from another run and is overwritten, unless this loop
         // continues that run.

@@ -8,7 +8,7 @@ use downpour_client::Coordinators;
 
 use crate::commands::{
     bench, checkpoint, completions, coordinator, events, export, job, local, node, scale, shard,
-    status, top, verify, worker,
+    status, table, top, verify, worker,
 };
 use crate::output::{self, Format};
 use crate::view::Cluster;
@@ -55,7 +55,7 @@ pub(crate) struct Connection {
         value_parser = addresses,
         help_heading = "Connection"
     )]
-    coordinators: String,
+    pub(crate) coordinators: String,
     /// Timeout for each request, including retries
     #[arg(
         long,
@@ -131,6 +131,9 @@ enum Command {
     /// Manage training jobs
     #[command(subcommand)]
     Job(job::Command),
+    /// Load rows into embedding tables
+    #[command(subcommand)]
+    Table(table::Command),
     /// List and evict workers
     #[command(subcommand)]
     Worker(worker::Command),
@@ -206,6 +209,7 @@ impl Cli {
                 Command::Scale(command) => command.run(format).await,
                 Command::Shard(command) => command.run(format).await,
                 Command::Job(command) => command.run(format).await,
+                Command::Table(command) => command.run(format).await,
                 Command::Worker(command) => command.run(format).await,
                 Command::Checkpoint(command) => command.run(format).await,
                 Command::Top(args) => top::run(args, format).await,

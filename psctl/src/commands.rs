@@ -12,6 +12,7 @@ pub(crate) mod node;
 pub(crate) mod scale;
 pub(crate) mod shard;
 pub(crate) mod status;
+pub(crate) mod table;
 pub(crate) mod top;
 pub(crate) mod verify;
 pub(crate) mod worker;

@@ -94,6 +94,7 @@ forward!(JobBuilder {
         fn evaluator();
         fn checkpoints(checkpoints: Checkpoints);
         fn start_over();
+        fn warm_start(warm_start: crate::WarmStart);
         fn worker(index: usize);
     }
 });
@@ -168,6 +169,10 @@ forward!(Job {
         fn set_optimizer(variables: &str, change: impl Fn(OptimizerSpec) -> OptimizerSpec) -> ();
         fn declare_optimizer(variables: &str, change: impl Fn(OptimizerSpec) -> OptimizerSpec) -> ();
         fn restart_schedule(variables: &str) -> ();
+        fn finish_warm_start() -> ();
+        fn import(table: &str, options: engine::ImportOptions, progress: impl FnMut(u64)) -> engine::Import;
+        fn assign_rows(table: &TableHandle, keys: &[u64], values: &[f32]) -> ();
+        fn scan_rows(table: &TableHandle, each: impl FnMut(&[u64], &[f32])) -> ();
         fn save() -> Option<String>;
         fn finish() -> ();
     }

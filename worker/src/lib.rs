@@ -76,7 +76,7 @@ pub use downpour_engine::{
     Momentum, Monitor, NonFinite, OnNonFinite, OptimizerSpec, Parquet, Paths, Plateau, Pooling,
     Position, RmsProp, RolledBack, RowFormat, RowwiseAdagrad, Scaling, Schedule, Schema, Sgd,
     Source, Staleness, StartPosition, Table, TableHandle, Targets, Transport, Validation,
-    ValidationSummary,
+    ValidationSummary, WarmStart,
 };
 pub use error::{Error, Result};
 pub use evaluate::EvaluateBuilder;

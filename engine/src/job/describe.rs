@@ -8,9 +8,15 @@ use downpour_data::{Bucket, Feature, Pooling, Salt, Schema, Source, Transform};
 use serde_json::{Value, json};
 
 pub(super) fn describe(model: &str, schema: &Schema) -> Value {
-    let numbers = schema.numbers().iter().map(|number| {
+    let numbers =
+        schema.numbers().iter().filter(|number| matches!(number.element, None | Some((0, _))));
+    let numbers = numbers.map(|number| {
         let log = matches!(number.transform, Transform::Log);
-        json!({"column": number.column, "log": log, "mean": number.mean, "std": number.std, "default": number.default})
+        let mut described = json!({"column": number.column, "log": log, "mean": number.mean, "std": number.std, "default": number.default});
+        if let Some((_, length)) = number.element {
+            described["length"] = length.into();
+        }
+        described
     });
     json!({
         "model": model,

@@ -103,6 +103,13 @@ impl ModelSpec {
         Ok(Stored::read(get)?.model)
     }
 
+    /// Like [`ModelSpec::from_labels`], but also returns the description, or null without one.
+    pub(super) fn with_description<'a>(
+        get: impl Fn(&str) -> Option<&'a str>,
+    ) -> Result<(Self, Value)> {
+        Stored::read(get).map(|stored| (stored.model, stored.description))
+    }
+
     /// Lists how `given` differs from this model, such as "feature `site` is new". Inputs are
     /// matched by name. Settings that may change between runs are ignored
     /// (`docs/reference/schema.md`).

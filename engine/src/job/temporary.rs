@@ -88,9 +88,30 @@ pub(super) fn check_uri(uri: &str) -> Result<()> {
     }
 }
 
-/// Splits `location` into the store, job and checkpoint of a restore request. Only a listing shows
-/// which of its last segments are names.
+/// Returns the restore request for the one checkpoint that `location` names.
 async fn locate(location: &str, job: &str) -> Result<v1::RestoreJobRequest> {
+    let (uri, found) = find(location, job).await?;
+    match found.as_slice() {
+        [one] => Ok(one.clone()),
+        [] if job.is_empty() => Err(Error::usage(format!(
+            "found no checkpoint at {uri}; check it with `psctl checkpoint list`, or pass --job \
+             if only the servers can read the location"
+        ))),
+        // The coordinators may have access that this process lacks. If not, they report the cause.
+        [] => Ok(v1::RestoreJobRequest { uri, job: job.into(), ..Default::default() }),
+        several => Err(Error::usage(format!(
+            "{uri} has checkpoints of several jobs ({}); choose one with --job",
+            Vec::from_iter(several.iter().map(|one| one.job.as_str())).join(", ")
+        ))),
+    }
+}
+
+/// Returns `location` as a URI, and a store, job and checkpoint for each job that it can mean. Only
+/// a listing shows which of its last segments are names.
+pub(super) async fn find(
+    location: &str,
+    job: &str,
+) -> Result<(String, Vec<v1::RestoreJobRequest>)> {
     let absolute = match std::path::absolute(location) {
         Ok(path) if !location.contains("://") => format!("file://{}", path.display()),
         _ => location.to_owned(),
@@ -105,31 +126,20 @@ async fn locate(location: &str, job: &str) -> Result<v1::RestoreJobRequest> {
         checkpoint: checkpoint.into(),
         ..v1::RestoreJobRequest::default()
     };
+    let mut found = Vec::new();
     for (uri, named, checkpoint) in
         [(uri, job, ""), (parent, last, ""), (parent, job, last), (grandparent, before_last, last)]
     {
         if !job.is_empty() && named != job {
             continue;
         }
-        match jobs_with(uri, named, checkpoint).await.unwrap_or_default().as_slice() {
-            [] => {}
-            [job] => return Ok(request(uri, job, checkpoint)),
-            jobs => {
-                return Err(Error::usage(format!(
-                    "{uri} has checkpoints of several jobs ({}); choose one with --job",
-                    jobs.join(", ")
-                )));
-            }
+        let jobs = jobs_with(uri, named, checkpoint).await.unwrap_or_default();
+        found = jobs.iter().map(|job| request(uri, job, checkpoint)).collect();
+        if !found.is_empty() {
+            break;
         }
     }
-    if job.is_empty() {
-        return Err(Error::usage(format!(
-            "found no checkpoint at {uri}; check it with `psctl checkpoint list`, or pass --job \
-             if only the servers can read the location"
-        )));
-    }
-    // The coordinators may have access that this process lacks. If not, they report the cause.
-    Ok(request(uri, job, ""))
+    Ok((uri.into(), found))
 }
 
 /// Returns the jobs in a store that match `job` and have `checkpoint`. Empty names match any.

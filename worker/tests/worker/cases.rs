@@ -10,6 +10,7 @@ mod labels;
 mod local;
 mod optimizers;
 mod schema;
+mod warm_start;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};

@@ -19,6 +19,7 @@ const SLOW: [&str; 7] = [
     "docs/guides/elastic-workers.md",
     "docs/guides/resume.md",
     "docs/guides/tuning.md",
+    "docs/guides/warm-start.md",
     "docs/operations/",
 ];
 const PAGE_TIMEOUT: Duration = Duration::from_secs(300);

@@ -31,6 +31,7 @@ for name, rows, users in [("train", 3000, 60), ("test", 700, 120)]:
         "tilt": ["0.1|0.6|-0.7" if len(t) == 3 else "|".join("2" * len(t)) for t in tags],
         "age": pa.array([some(float(r.randrange(90))) for _ in user], pa.float64()),
         "price": pa.array([some(r.expovariate(0.01) - 20) for _ in user], pa.float32()),
+        "text": pa.array([some([u / 60, some(-1.0), r.random()]) for u in user], pa.list_(pa.float32())),
         "click": clicks,
         "watch": [3.0 + u % 3 if click else None for u, click in zip(user, clicks)],
     }), f"{sys.argv[1]}/{name}.parquet", row_group_size=1000)
@@ -75,7 +76,7 @@ mean = 2.0
 std = 1.5
 default = -0.25
 [[number]]
-column = "age"
+columns = ["text", "age"]
 [[label]]
 column = "click"
 "#;

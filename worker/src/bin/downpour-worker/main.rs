@@ -47,6 +47,17 @@ Exit status: 0 success, 1 failure, 2 usage error, 76 evicted by `psctl worker ev
         #[command(flatten)]
         options: Box<Options>,
     },
+    /// Create a job and its variables without training it
+    #[command(after_help = "Example:
+  downpour-worker init --config ctr.toml
+  psctl table import ctr item --from items.parquet
+  downpour-worker train --config ctr.toml
+Accepts all options of `train`. --train is needed only to find the length of list columns.
+Exit status: 0 success, 1 failure, 2 usage error.")]
+    Init {
+        #[command(flatten)]
+        options: Box<Options>,
+    },
     /// Evaluate a trained model without modifying it
     #[command(mut_args = options::hide_unused_by_evaluate, after_help = "\
 Examples:
@@ -107,6 +118,7 @@ fn main() -> ExitCode {
                 )
             })
         }
+        Command::Init { options } => options.with_file().and_then(|options| init(&options)),
         Command::Models => models(),
     };
     let misused = outcome.as_ref().is_err_and(anyhow::Error::is::<Usage>);
@@ -118,6 +130,15 @@ const EXIT_USAGE: u8 = 2;
 
 /// Exit status after a signal: 128 + SIGTERM, following shell convention.
 const EXIT_STOPPED: u8 = 143;
+
+fn init(options: &Options) -> anyhow::Result<()> {
+    let data = options.train.as_deref().unwrap_or_default();
+    let setup = setup::Setup::new(options, setup::Purpose::Train, data)?;
+    setup.job.finish()?;
+    let (job, tables) =
+        (options::required(&options.job, "--job")?, Vec::from_iter(setup.tables.into_keys()));
+    Ok(writeln!(std::io::stderr(), "job {job:?} is ready; its tables are: {}", tables.join(", "))?)
+}
 
 fn models() -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();

@@ -74,6 +74,20 @@ pub(crate) struct Options {
     #[serde(skip)]
     pub(crate) fresh: bool,
 
+    /// Start a new job from the variables of another model: job:NAME, a checkpoint
+    /// (LOCATION/JOB or LOCATION/JOB/CHECKPOINT) or the directory of an export. Applied once per
+    /// job [default: none]
+    #[arg(long, value_name = "SOURCE", help_heading = "Warm start")]
+    pub(crate) warm_start: Option<String>,
+    /// Variables to take, such as `item` or 'net/*'. A leading ! excludes [default: all whose name
+    /// and shape match]
+    #[arg(long, value_name = "PATTERN", num_args = 1.., value_delimiter = ',', help_heading = "Warm start")]
+    pub(crate) warm_start_variables: Option<Vec<String>>,
+    /// Also take tables and layers of another size, by copying the part that both have [default:
+    /// false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", help_heading = "Warm start")]
+    pub(crate) warm_start_overlap: Option<bool>,
+
     /// Model to use; see `downpour-worker models` [default: the job's model]
     #[arg(long, value_name = "NAME", help_heading = "Model")]
     pub(crate) model: Option<String>,

@@ -5,10 +5,11 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use downpour::engine::{VariableShape, variable_name};
 use downpour::models::{self, Catalog, Inputs, Kind, MatrixFactorization, Model, Objective};
 use downpour::{
     Cluster, EngineError, Error, Features, Init, Job, ModelSpec, OptimizerSpec, Paths, Result,
-    RowFormat, Schema, Source, Table, TableHandle, device,
+    RowFormat, Schema, Table, TableHandle, device,
 };
 use downpour_core::model::spec::{DenseSpec, Shape, VariableSpec};
 use tch::Device;
@@ -64,11 +65,15 @@ impl LocalSetup {
             (None, Some(stored)) => stored.clone(),
             (path, _) => Schema::load(required(path, "--schema")?)?,
         };
-        let schema = match options.objective {
+        let mut schema = match options.objective {
             Some(objective) => schema.with_default_objective(objective.into())?,
             None => schema,
         };
-        Paths::new(data).open(&schema).map_err(Error::from)?;
+        // Only `init` can do without data. This also checks that the files exist.
+        if !data.is_empty() {
+            schema =
+                schema.with_list_lengths(data).map_err(EngineError::from).map_err(Error::from)?;
+        }
         let device = parsed(&options.device, "--device", device::Choice::Cpu)?.device()?;
         tch::set_num_threads(options.threads.unwrap_or(1).max(1));
         // Seeds the initial dense weights and dropout.
@@ -79,6 +84,20 @@ impl LocalSetup {
             _ => Some(predictor(kind, &vars, &schema, options).map_err(to_usage_error)?),
         };
         Ok(Self { kind, schema, device, vars, predictor })
+    }
+
+    /// Returns the model and the shapes of the variables that training will define.
+    fn expected(&self) -> anyhow::Result<(ModelSpec, BTreeMap<String, VariableShape>)> {
+        let mut shapes = BTreeMap::new();
+        for (name, dim) in self.schema.tables()? {
+            shapes.insert(name.into(), VariableShape::Table(self.kind.table_dim(dim)));
+        }
+        for (name, tensor) in self.vars.variables() {
+            let shape = tensor.size().into_iter().map(|size| size as u64).collect();
+            shapes.insert(variable_name(DENSE_PREFIX, &name)?, VariableShape::Dense(shape));
+        }
+        let (name, schema) = (Some(self.kind.name().into()), Some(self.schema.clone()));
+        Ok((ModelSpec { name, schema, ..ModelSpec::default() }, shapes))
     }
 }
 
@@ -111,7 +130,7 @@ impl Setup {
         let coordinators = required(&options.coordinators, "--coordinators")?;
         let timeout = Duration::from_secs(options.wait_s.unwrap_or(10));
         let cluster = Cluster::connect_timeout(coordinators, timeout).map_err(to_usage_error)?;
-        let job = open(&cluster, name, options, purpose, creates)?;
+        let job = open(&cluster, name, options, purpose, checked.as_ref())?;
         let stored = job.model().map_err(|error| root_cause(&job, error.into()))?;
         let (given, options) = (options, &options.with_stored(&stored));
         let local = match checked {
@@ -167,6 +186,7 @@ impl Setup {
             }
             Purpose::Evaluate => job.existing_dense(DENSE_PREFIX, &vars)?,
         }
+        job.finish_warm_start()?;
         Ok(Self { job: job.clone(), kind, schema, tables, device, builtin })
     }
 
@@ -252,8 +272,9 @@ fn open(
     name: &str,
     options: &Options,
     purpose: Purpose,
-    creates: bool,
+    new: Option<&LocalSetup>,
 ) -> anyhow::Result<Job> {
+    let creates = new.is_some();
     let mut builder =
         cluster.job(name).deadline(Duration::from_secs(options.deadline_s.unwrap_or(60)));
     if purpose == Purpose::Evaluate {
@@ -270,6 +291,15 @@ fn open(
     }
     if options.fresh {
         builder = builder.start_over();
+    }
+    let (variables, overlap) = (options.warm_start_variables.clone(), options.warm_start_overlap);
+    if options.warm_start.is_some() || variables.is_some() || overlap == Some(true) {
+        builder = builder.warm_start(downpour::WarmStart {
+            source: required(&options.warm_start, "--warm-start")?.clone(),
+            variables: variables.unwrap_or_default(),
+            overlap: overlap.unwrap_or(false),
+            expected: new.map(LocalSetup::expected).transpose()?,
+        });
     }
     if let Some(shards) = options.shards {
         builder = builder.shards(shards);

@@ -1,0 +1,202 @@
+//! Writes and lists the rows of a table outside of training.
+
+use downpour_client::{Assignment, Content};
+use downpour_data::{Columns, Source, VectorFiles, VectorTarget};
+
+use super::{Job, ModelSpec};
+use crate::spec::TableHandle;
+use crate::{Error, Result};
+
+/// Number of floats that an import collects before it sends them.
+const BATCH_FLOATS: usize = 1 << 20;
+
+/// The vectors to load into a table. See [`Job::import`].
+#[derive(Clone, Debug, Default)]
+pub struct ImportOptions {
+    /// The files and their columns.
+    pub files: VectorFiles,
+    /// The feature whose hashing applies, if the table's features differ in that.
+    pub feature: Option<String>,
+    /// Whether the IDs are the table's keys already, and are not hashed.
+    pub keys: bool,
+    /// Whether a vector is an entire row, including a built-in model's linear weights.
+    pub whole_rows: bool,
+}
+
+/// An import whose files are valid. Returned by [`Job::import`].
+#[must_use = "call `run`"]
+pub struct Import {
+    job: Job,
+    table: TableHandle,
+    files: VectorFiles,
+    target: VectorTarget,
+    /// The number of rows in the files.
+    pub rows: u64,
+    /// The columns of the table's rows that the vectors replace.
+    pub columns: std::ops::Range<u32>,
+}
+
+impl ModelSpec {
+    /// Returns the number of linear weights at the start of a table's rows of `width` floats, and
+    /// the dimension of the embedding after them. Returns `None` if the model is unknown.
+    pub(super) fn row_layout(&self, table: &str, width: u32) -> Option<(u32, u32)> {
+        let dim = match self.name.as_deref()? {
+            "lr" => 0,
+            "deepfm" | "wide-deep" => match &self.schema {
+                Some(schema) => *schema.tables().ok()?.get(table)?,
+                None => width - 1,
+            },
+            _ => width,
+        };
+        Some((width.checked_sub(dim)?, dim))
+    }
+}
+
+impl Job {
+    /// Overwrites the rows of `keys`, which must be unique, and resets their optimizer state.
+    /// `values` is row-major with shape `[keys.len(), table.dim()]`. Returns when every in-sync
+    /// replica has the rows.
+    ///
+    /// # Errors
+    /// Fails without changing anything if a key is repeated, a value is not finite or the shape is
+    /// wrong. If a server is at its memory limit, some of the rows may have been stored.
+    pub fn assign_rows(&self, table: &TableHandle, keys: &[u64], values: &[f32]) -> Result<()> {
+        self.assign(table, keys, values, Content::Weights)
+    }
+
+    /// Passes all stored rows of a table to `each`, about 512 KiB at a time: their keys, and their
+    /// weights with shape `[keys.len(), table.dim()]`. Rows that were never written are not listed.
+    ///
+    /// # Errors
+    /// Fails if a shard does not respond within [`JobBuilder::deadline`](crate::JobBuilder::deadline).
+    pub fn scan_rows(
+        &self,
+        table: &TableHandle,
+        mut each: impl FnMut(&[u64], &[f32]),
+    ) -> Result<()> {
+        let mut scan = self.session().scan(table.id());
+        while let Some(page) = self.cluster().block_on_interruptible(scan.next())? {
+            let piece = super::Piece { keys: page.keys, values: page.values, steps: None };
+            let piece = piece.without_state(table.dim() as usize);
+            each(&piece.keys, &piece.values);
+        }
+        Ok(())
+    }
+
+    /// Validates pre-trained vectors for a table, and changes nothing. IDs become keys as in
+    /// training, by the job's stored schema. `progress` receives the number of rows checked so far.
+    ///
+    /// # Errors
+    /// Fails if the job has no such table or does not say how its IDs are hashed, and as
+    /// [`VectorFiles::check`] does.
+    pub fn import(
+        &self,
+        table: &str,
+        mut options: ImportOptions,
+        progress: impl FnMut(u64),
+    ) -> Result<Import> {
+        let state = self.session().state();
+        let handle = self.existing_table(table).map_err(|_| {
+            let tables = state.view.variables.iter().filter(|it| super::dim_of(&it.spec) > 0);
+            let tables: Vec<&str> = tables.map(|it| it.spec.name.as_str()).collect();
+            Error::usage(format!(
+                "job {:?} has no table {table:?}; its tables are: {}",
+                state.view.spec.name,
+                tables.join(", ")
+            ))
+        })?;
+        // A warm start that ends later would overwrite the imported rows.
+        self.finish_warm_start()?;
+        let model = self.model()?;
+        let layout = model
+            .row_layout(table, handle.dim())
+            .filter(|&(_, dim)| dim > 0 && !options.whole_rows);
+        let columns = layout.map_or(0, |(linear, _)| linear)..handle.dim();
+        let mut target = match options.keys {
+            true => VectorTarget {
+                id_columns: vec!["keys".into(), "key".into()],
+                ..VectorTarget::default()
+            },
+            false => hashing(&model, table, options.feature.as_deref())?,
+        };
+        target.id_columns.extend([table, "id", "ids"].map(String::from));
+        target.width = columns.len();
+        options.files.columns = Columns::Many(options.files.columns).expand()?;
+        let rows = options.files.check(&target, progress)?;
+        Ok(Import { job: self.clone(), table: handle, files: options.files, target, rows, columns })
+    }
+
+    fn assign(
+        &self,
+        table: &TableHandle,
+        keys: &[u64],
+        values: &[f32],
+        content: Content,
+    ) -> Result<()> {
+        let assignment = Assignment { variable: table.id(), keys, values, content };
+        self.cluster().block_on_interruptible(self.session().assign(assignment))
+    }
+}
+
+/// Returns how training turns IDs into the keys of a table.
+fn hashing(model: &ModelSpec, table: &str, feature: Option<&str>) -> Result<VectorTarget> {
+    let refuse = |problem: &str| {
+        Error::usage(format!("cannot turn IDs into keys of table {table:?}: {problem}"))
+    };
+    let schema = model.schema.as_ref().ok_or_else(|| {
+        refuse("the job has no stored schema; run `downpour-worker init` with its schema, or import keys with --keys")
+    })?;
+    let features = schema
+        .features()
+        .iter()
+        .filter(|it| it.table == table && feature.is_none_or(|name| it.name == name));
+    let (id_columns, salts): (Vec<String>, Vec<_>) = features
+        .filter_map(|feature| match &feature.source {
+            Source::Column { column, hash, .. } => Some((column.clone(), hash.clone())),
+            Source::Bucket { .. } | Source::Cross { .. } => None,
+        })
+        .unzip();
+    match salts.first() {
+        None => Err(refuse("no such [[key]] feature uses it; import keys with --keys")),
+        Some(salt) if salts.iter().all(|other| other == salt) => Ok(VectorTarget {
+            salt: salt.clone(),
+            missing: schema.spec().missing.clone(),
+            id_columns,
+            width: 0,
+        }),
+        Some(_) => Err(refuse("its features hash IDs differently; choose one with --feature")),
+    }
+}
+
+impl Import {
+    /// Writes the vectors to the table and resets the optimizer state of their rows. `progress`
+    /// receives the number of rows written so far.
+    ///
+    /// # Errors
+    /// Fails if a server is at its memory limit or the cluster fails. Some rows may then have been
+    /// written, and the import can be repeated.
+    pub fn run(&self, mut progress: impl FnMut(u64)) -> Result<()> {
+        let content =
+            Content::Columns { first: self.columns.start, count: self.columns.len() as u32 };
+        let (mut keys, mut values, mut read) = (Vec::new(), Vec::new(), 0);
+        self.files.for_each(&self.target, |rows| {
+            read += rows.keys.len() as u64;
+            keys.extend(rows.keys);
+            values.extend(rows.values);
+            if values.len() >= BATCH_FLOATS || read == self.rows {
+                self.job.assign(
+                    &self.table,
+                    &std::mem::take(&mut keys),
+                    &std::mem::take(&mut values),
+                    content,
+                )?;
+                progress(read);
+            }
+            Ok::<_, Error>(())
+        })?;
+        match read == self.rows {
+            true => Ok(()),
+            false => Err(Error::usage("the files changed during the import; run it again")),
+        }
+    }
+}

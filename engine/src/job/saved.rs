@@ -1,0 +1,334 @@
+//! Reads the variables of a model from a running job, a checkpoint or an export.
+
+mod locate;
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use downpour_checkpoint::catalog::{Catalog, chain_files};
+use downpour_checkpoint::export::DENSE_FILE;
+use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::write::Scratch;
+use downpour_client::Session;
+use downpour_core::id::ShardId;
+use downpour_core::model::optimizer::OptimizerSpec;
+use downpour_core::model::spec::{DenseSpec, Shape, Variable, VariableSpec};
+use downpour_core::model::tensor_bytes::floats;
+use downpour_data::TensorFile;
+use downpour_proto::tensor::Keys;
+use downpour_proto::v1::snapshot_chunk::Chunk;
+use serde_json::Value;
+
+use super::{Cluster, ModelSpec};
+use crate::{Error, Result};
+
+/// Approximate number of floats in a page of an export's table.
+const PAGE_FLOATS: u64 = 1 << 18;
+
+/// The kind and size of a variable.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum VariableShape {
+    /// A table with this many floats per row.
+    Table(u32),
+    /// A dense tensor of this shape.
+    Dense(Vec<u64>),
+}
+
+impl From<&Shape> for VariableShape {
+    fn from(shape: &Shape) -> Self {
+        match shape {
+            Shape::Table(table) => Self::Table(table.dim),
+            Shape::Dense(dense) => Self::Dense(dense.shape.clone()),
+        }
+    }
+}
+
+impl fmt::Display for VariableShape {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Table(dim) => write!(f, "rows of {dim} floats"),
+            Self::Dense(shape) => write!(f, "shape {shape:?}"),
+        }
+    }
+}
+
+/// A variable of a [`SavedModel`].
+#[derive(Clone, Debug, PartialEq)]
+pub struct SavedVariable {
+    /// The variable's kind and size.
+    pub shape: VariableShape,
+    /// The optimizer whose state is stored. An export has none.
+    pub optimizer: Option<OptimizerSpec>,
+}
+
+/// Some rows of a table, or an entire dense variable.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Piece {
+    /// The keys of the rows. A dense variable is one row, with key 0.
+    pub keys: Vec<u64>,
+    /// For each row, its weights and then the slots of its optimizer state, if any.
+    pub values: Vec<f32>,
+    /// If `values` has the state of [`SavedVariable::optimizer`], the number of updates behind it.
+    pub steps: Option<u64>,
+}
+
+impl Piece {
+    /// Drops the optimizer state, given the number of weights per row.
+    #[must_use]
+    pub fn without_state(self, weights: usize) -> Self {
+        let rows = self.values.chunks((self.values.len() / self.keys.len().max(1)).max(1));
+        let values = rows.flat_map(|row| row.iter().take(weights)).copied().collect();
+        Self { keys: self.keys, values, steps: None }
+    }
+}
+
+/// A model in a running job, a checkpoint or an export. Opened by [`Cluster::saved_model`].
+pub struct SavedModel {
+    cluster: Cluster,
+    name: String,
+    model: ModelSpec,
+    /// The description of the inputs (`docs/reference/export-format.md`), or null.
+    description: Value,
+    variables: BTreeMap<String, SavedVariable>,
+    storage: Storage,
+}
+
+enum Storage {
+    Job(Session),
+    /// The checkpoint is the last of the chain.
+    Checkpoint(Catalog, Vec<Manifest>),
+    /// The directory.
+    Export(String),
+}
+
+impl SavedModel {
+    /// Returns a description of the source for messages, such as `job "ctr"`.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the model's name, options and schema, as far as they are stored.
+    #[must_use]
+    pub fn model(&self) -> &ModelSpec {
+        &self.model
+    }
+
+    /// Returns the variables by name.
+    #[must_use]
+    pub fn variables(&self) -> &BTreeMap<String, SavedVariable> {
+        &self.variables
+    }
+
+    pub(super) fn is_job(&self, name: &str) -> bool {
+        matches!(&self.storage, Storage::Job(session) if session.state().view.spec.name == name)
+    }
+
+    pub(super) fn description(&self) -> &Value {
+        &self.description
+    }
+
+    /// Passes the contents of the variables that `wanted` accepts to `each`, with their names.
+    ///
+    /// Tables are streamed in pieces of about 1 MiB, and only dense variables are held in memory.
+    /// An incremental checkpoint may yield a key again, and then the later row is the current one.
+    /// A job that is training is read as it changes.
+    ///
+    /// # Errors
+    /// Fails if the source cannot be read, a dense variable has no values, or `each` fails.
+    pub fn read(
+        &self,
+        wanted: impl Fn(&str) -> bool,
+        mut each: impl FnMut(&str, Piece) -> Result<()>,
+    ) -> Result<()> {
+        let mut dense: BTreeMap<String, Blocks> = BTreeMap::new();
+        let mut add = |spec: &VariableSpec, piece: Piece| {
+            // The optimizer may have changed while the source was being written or read.
+            let listed = self.variables.get(&spec.name).and_then(|variable| variable.optimizer);
+            let has_state = listed.is_some_and(|listed| same_state(&listed, &spec.optimizer));
+            match &spec.shape {
+                Shape::Table(_) if has_state => each(&spec.name, piece),
+                Shape::Table(table) => each(&spec.name, piece.without_state(table.dim as usize)),
+                Shape::Dense(shape) => {
+                    dense.entry(spec.name.clone()).or_default().add(
+                        shape,
+                        &spec.optimizer,
+                        has_state,
+                        &piece,
+                    );
+                    Ok(())
+                }
+            }
+        };
+        let variables = match &self.storage {
+            Storage::Export(dir) => return self.read_export(dir, wanted, each),
+            Storage::Checkpoint(catalog, chain) => {
+                self.read_checkpoint(catalog, chain, &wanted, &mut add)?;
+                chain.last().map(|manifest| manifest.variables.clone()).unwrap_or_default()
+            }
+            Storage::Job(session) => {
+                let variables = session.state().view.variables.clone();
+                for Variable { id, spec, .. } in variables.iter().filter(|it| wanted(&it.spec.name))
+                {
+                    let mut scan = session.scan(*id);
+                    while let Some(page) = self.cluster.block_on_interruptible(scan.next())? {
+                        add(
+                            spec,
+                            Piece { keys: page.keys, values: page.values, steps: Some(page.steps) },
+                        )?;
+                    }
+                }
+                variables
+            }
+        };
+        for Variable { spec, .. } in variables.iter().filter(|it| wanted(&it.spec.name)) {
+            let Shape::Dense(shape) = &spec.shape else { continue };
+            let piece =
+                dense.remove(&spec.name).unwrap_or_default().join(shape).ok_or_else(|| {
+                    Error::usage(format!(
+                        "{}: variable {:?} has no values yet",
+                        self.name, spec.name
+                    ))
+                })?;
+            each(&spec.name, piece)?;
+        }
+        Ok(())
+    }
+
+    fn read_checkpoint(
+        &self,
+        catalog: &Catalog,
+        chain: &[Manifest],
+        wanted: impl Fn(&str) -> bool,
+        mut add: impl FnMut(&VariableSpec, Piece) -> Result<()>,
+    ) -> Result<()> {
+        let scratch = Scratch::default();
+        for shard in (0..chain.last().map_or(0, |manifest| manifest.job.shards)).map(ShardId) {
+            for (manifest, _) in
+                chain_files(chain, shard).map_err(|bad| bad.in_object(&self.name))?
+            {
+                let mut file = self
+                    .cluster
+                    .block_on_interruptible(catalog.open_file(manifest, shard, &scratch))?;
+                while let Some(chunk) = file.next_piece()? {
+                    let (id, keys, values) = match chunk {
+                        Chunk::Rows(rows) => {
+                            (rows.variable, Keys::trusted(&rows.keys).iter().collect(), rows.floats)
+                        }
+                        Chunk::Blocks(it) => {
+                            (it.variable, it.blocks.into_iter().map(u64::from).collect(), it.floats)
+                        }
+                        _ => continue,
+                    };
+                    let mut variables =
+                        file.header().variables().iter().zip(&file.header().metadata.variables);
+                    if let Some((variable, stored)) =
+                        variables.find(|(variable, _)| variable.id.0 == id)
+                        && wanted(&variable.spec.name)
+                    {
+                        add(
+                            &variable.spec,
+                            Piece {
+                                keys,
+                                values: floats(&values).collect(),
+                                steps: Some(stored.steps),
+                            },
+                        )?;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn read_export(
+        &self,
+        dir: &str,
+        wanted: impl Fn(&str) -> bool,
+        mut each: impl FnMut(&str, Piece) -> Result<()>,
+    ) -> Result<()> {
+        let dense = TensorFile::open(&format!("{dir}/{DENSE_FILE}"))?;
+        for (name, variable) in self.variables.iter().filter(|(name, _)| wanted(name)) {
+            match &variable.shape {
+                VariableShape::Dense(shape) => {
+                    let values = dense.floats(name, 0..shape.iter().product())?;
+                    each(name, Piece { keys: vec![0], values, steps: None })?;
+                }
+                VariableShape::Table(dim) => {
+                    let (file, rows, _) =
+                        locate::exported_table(dir, &self.description["tables"][name])?;
+                    let dim = u64::from(*dim);
+                    let count = PAGE_FLOATS.div_ceil(dim);
+                    for start in (0..rows).step_by(count as usize) {
+                        let end = rows.min(start + count);
+                        let (keys, values) = (
+                            file.keys("keys", start..end)?,
+                            file.floats("rows", start * dim..end * dim)?,
+                        );
+                        each(name, Piece { keys, values, steps: None })?;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for SavedModel {
+    fn drop(&mut self) {
+        if let Storage::Job(session) = &self.storage {
+            // If this fails, the session expires because it is no longer renewed.
+            _ = self.cluster.block_on(async {
+                tokio::time::timeout(super::CLOSE_TIMEOUT, session.close()).await
+            });
+        }
+    }
+}
+
+/// Returns true if one optimizer can continue from the other's state.
+pub(super) fn same_state(one: &OptimizerSpec, other: &OptimizerSpec) -> bool {
+    std::mem::discriminant(&one.rule) == std::mem::discriminant(&other.rule)
+        && one.slots().len() == other.slots().len()
+}
+
+/// The blocks of a dense variable that have been read so far.
+#[derive(Default)]
+struct Blocks {
+    /// The weights and any optimizer slots of each block.
+    floats: BTreeMap<u32, Vec<f32>>,
+    steps: u64,
+}
+
+impl Blocks {
+    fn add(
+        &mut self,
+        shape: &DenseSpec,
+        optimizer: &OptimizerSpec,
+        has_state: bool,
+        piece: &Piece,
+    ) {
+        let stored = |weights| weights + optimizer.state_width(weights);
+        let blocks = piece.values.chunks(stored(shape.block_floats as usize));
+        for (block, floats) in piece.keys.iter().map(|&block| block as u32).zip(blocks) {
+            let kept = if has_state { floats.len() } else { shape.block_len(block) };
+            self.floats.insert(block, floats.iter().take(kept).copied().collect());
+        }
+        self.steps = self.steps.max(piece.steps.unwrap_or(0));
+    }
+
+    /// Joins the blocks' weights, and then each of their slots. Returns `None` if one is missing.
+    fn join(self, shape: &DenseSpec) -> Option<Piece> {
+        if !self.floats.keys().copied().eq(0..shape.blocks()) {
+            return None;
+        }
+        let parts =
+            || self.floats.iter().map(|(&block, floats)| floats.chunks(shape.block_len(block)));
+        let count = parts().map(|parts| parts.len()).min()?;
+        let values = (0..count).flat_map(|part| parts().filter_map(move |mut all| all.nth(part)));
+        Some(Piece {
+            keys: vec![0],
+            values: values.flatten().copied().collect(),
+            steps: (count > 1).then_some(self.steps),
+        })
+    }
+}

@@ -1,0 +1,157 @@
+//! Finds the job, checkpoint or export that a source names.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::export::DENSE_FILE;
+use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::store::{Access, Store};
+use downpour_client::{Job, Session, SessionKind, SessionOptions};
+use downpour_core::model::spec::{DIM_MAX, Variable};
+use downpour_data::TensorFile;
+use downpour_proto::v1;
+use serde_json::Value;
+
+use super::{SavedModel, SavedVariable, Storage, VariableShape};
+use crate::job::{Cluster, ModelSpec, resume, temporary, warm_start};
+use crate::{Error, Result};
+
+impl Cluster {
+    /// Opens a model for reading. `source` is one of:
+    ///
+    /// - `LOCATION/JOB/CHECKPOINT`, where `LOCATION` is `file:///dir`, `s3://bucket/prefix` or a
+    ///   directory. This process must be able to read it.
+    /// - `LOCATION/JOB`, or `LOCATION` if it holds one job, for the latest complete checkpoint.
+    /// - `LOCATION/JOB/best` for the checkpoint with the best validation score.
+    /// - The directory of an export.
+    /// - `job:NAME`, or `NAME` if it is none of the above, for a job in this cluster.
+    ///
+    /// # Errors
+    /// Fails if there is no such model, or it cannot be read.
+    pub fn saved_model(&self, source: &str) -> Result<SavedModel> {
+        self.block_on_interruptible(async {
+            let path = source.strip_prefix("file://").unwrap_or(source);
+            if Path::new(path).join("features.json").is_file() {
+                return self.exported(path);
+            }
+            let best_of = source.strip_suffix("/best").filter(|_| !Path::new(path).is_dir());
+            let location = best_of.unwrap_or(source);
+            let is_location = location.contains("://") || Path::new(location).is_dir();
+            if is_location
+                && let Some(found) = self.checkpointed(location, best_of.is_some()).await?
+            {
+                return Ok(found);
+            }
+            self.running(source.strip_prefix("job:").unwrap_or(source)).await?.ok_or_else(|| {
+                Error::usage(format!(
+                    "{source:?} is not a job, a checkpoint or an export; see `psctl job list` and \
+                     `psctl checkpoint list`"
+                ))
+            })
+        })
+    }
+
+    async fn running(&self, job: &str) -> Result<Option<SavedModel>> {
+        let Some(status) = resume::status(self.coordinators(), job).await? else { return Ok(None) };
+        let options =
+            SessionOptions { kind: SessionKind::Evaluator, ..SessionOptions::worker("reader") };
+        let session =
+            Session::open(self.coordinators(), &Job::Existing(job.into()), options).await?;
+        let variables = listed(&session.state().view.variables);
+        let labels = status.labels.into_iter().collect();
+        self.saved(format!("job {job:?}"), &labels, variables, Storage::Job(session)).map(Some)
+    }
+
+    async fn checkpointed(&self, source: &str, best: bool) -> Result<Option<SavedModel>> {
+        let (uri, found) = temporary::find(source, "").await?;
+        let v1::RestoreJobRequest { uri: location, job, checkpoint, .. } = match found.as_slice() {
+            // A listing shows whether the cause is a missing directory or a lack of access.
+            [] => return Ok(Store::open(&uri, Access::Read)?.list_dirs("").await.map(|_| None)?),
+            [one] => one,
+            several => {
+                let jobs: Vec<&str> = several.iter().map(|one| one.job.as_str()).collect();
+                return Err(Error::usage(format!(
+                    "{uri} has checkpoints of several jobs ({}); name one, as in {uri}/{}",
+                    jobs.join(", "),
+                    jobs[0]
+                )));
+            }
+        };
+        let catalog = Catalog::new(Store::open(location, Access::Read)?);
+        let mut manifest = match CheckpointName::new(checkpoint) {
+            Ok(name) => catalog.manifest(job, &name).await?,
+            Err(_) => catalog.latest(job).await?.manifest,
+        };
+        if best {
+            let none = || Error::usage(format!("job {job:?} has no best checkpoint in {location}"));
+            manifest = catalog.manifest(job, &manifest.best().ok_or_else(none)?).await?;
+        }
+        catalog.check_files(&manifest).await?;
+        let name = format!("checkpoint {} of job {job:?} in {location}", manifest.checkpoint);
+        let chain = catalog.chain(manifest.clone()).await?;
+        let variables = listed(&manifest.variables);
+        self.saved(name, &manifest.labels, variables, Storage::Checkpoint(catalog, chain)).map(Some)
+    }
+
+    fn exported(&self, dir: &str) -> Result<SavedModel> {
+        let path = format!("{dir}/features.json");
+        let invalid = |problem: String| Error::usage(format!("{path}: {problem}"));
+        let text = std::fs::read_to_string(&path).map_err(|error| invalid(error.to_string()))?;
+        let description: Value =
+            serde_json::from_str(&text).map_err(|error| invalid(error.to_string()))?;
+        let mut shapes = Vec::new();
+        for (name, table) in description["tables"].as_object().into_iter().flatten() {
+            shapes.push((name.clone(), VariableShape::Table(exported_table(dir, table)?.2)));
+        }
+        let dense = TensorFile::open(&format!("{dir}/{DENSE_FILE}"))?;
+        shapes.extend(
+            dense.shapes().map(|(name, shape)| (name.into(), VariableShape::Dense(shape.into()))),
+        );
+        let variables = shapes
+            .into_iter()
+            .map(|(name, shape)| (name, SavedVariable { shape, optimizer: None }));
+        let labels = BTreeMap::from([("features/0".to_owned(), text)]);
+        self.saved(
+            format!("the export in {dir}"),
+            &labels,
+            variables.collect(),
+            Storage::Export(dir.into()),
+        )
+    }
+
+    fn saved(
+        &self,
+        name: String,
+        labels: &BTreeMap<String, String>,
+        variables: BTreeMap<String, SavedVariable>,
+        storage: Storage,
+    ) -> Result<SavedModel> {
+        let label = |key: &str| labels.get(key).map(String::as_str);
+        warm_start::require_finished(&name, label)?;
+        let (model, description) = ModelSpec::with_description(label)?;
+        Ok(SavedModel { cluster: self.clone(), name, model, description, variables, storage })
+    }
+}
+
+fn listed(variables: &[Variable]) -> BTreeMap<String, SavedVariable> {
+    let listed = variables.iter().map(|Variable { spec, .. }| {
+        (
+            spec.name.clone(),
+            SavedVariable { shape: (&spec.shape).into(), optimizer: Some(spec.optimizer) },
+        )
+    });
+    listed.collect()
+}
+
+/// Opens the file of a table in `features.json`, and returns it with its row count and width.
+pub(super) fn exported_table(dir: &str, table: &Value) -> Result<(TensorFile, u64, u32)> {
+    let path = format!("{dir}/{}", table["file"].as_str().unwrap_or_default());
+    let file = TensorFile::open(&path)?;
+    match (file.shape("keys")?, file.shape("rows")?) {
+        (&[keys], &[rows, dim]) if keys == rows && (1..=DIM_MAX.into()).contains(&dim) => {
+            Ok((file, rows, dim as u32))
+        }
+        _ => Err(Error::usage(format!("{path}: the shapes of `keys` and `rows` do not match"))),
+    }
+}

@@ -1,0 +1,141 @@
+//! `psctl table`
+
+use downpour_engine::{CancellationToken, Cluster, ImportOptions, OptimizerSpec, VectorFiles};
+use indicatif::ProgressBar;
+use serde::Serialize;
+
+use super::job;
+use crate::cli::{Connection, noop_yes_flag};
+use crate::output::{self, Format, count};
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Command {
+    /// Load pre-trained vectors into a table, by ID
+    Import(ImportArgs),
+}
+
+#[derive(Debug, clap::Args)]
+#[command(arg = noop_yes_flag(), after_help = "\
+Examples:
+  psctl table import ctr item --from items.parquet --freeze
+  psctl table import ctr item --from items.csv --id-column sku --columns v0..v15
+  psctl table import ctr word --from words.safetensors --ids vocabulary.txt
+
+IDs are hashed as in training, with the job's stored schema. Each vector must have the `dim` of the schema. With deepfm and wide-deep, a row's linear weight is kept. The optimizer state of the imported rows is reset, and other rows do not change. All files are checked first, so invalid input imports nothing.
+
+To import before any training, create the job with `downpour-worker init`.
+
+Exit status: 0 success, 1 failure, 2 usage error.")]
+pub(crate) struct ImportArgs {
+    /// Job name
+    job: String,
+    /// Table name
+    table: String,
+    /// Parquet, CSV or TSV files, directories or patterns, or safetensors files
+    #[arg(long, value_name = "FILE", num_args = 1.., required = true)]
+    from: Vec<String>,
+    /// Column or tensor with the IDs [default: the one named like the feature's column or the
+    /// table, `id` or `ids`]
+    #[arg(long, value_name = "NAME")]
+    id_column: Option<String>,
+    /// Text file with one ID per line, for a safetensors file without IDs
+    #[arg(long, value_name = "FILE", conflicts_with = "id_column")]
+    ids: Option<String>,
+    /// Comma-separated columns, ranges such as v0..v15, or tensors that form the vector [default:
+    /// the list column or matrix, or else all other columns]
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    columns: Vec<String>,
+    /// Feature whose hashing applies, if the table's features have different salts
+    #[arg(long, value_name = "NAME", conflicts_with = "keys")]
+    feature: Option<String>,
+    /// Use the IDs as 64-bit keys without hashing them, as for the table file of an export
+    #[arg(long)]
+    keys: bool,
+    /// Replace entire rows: the vectors start with the linear weight of deepfm or wide-deep
+    #[arg(long)]
+    whole_rows: bool,
+    /// Freeze the table, so that training does not change it
+    #[arg(long)]
+    freeze: bool,
+    /// Check the files without changing the job
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+#[derive(Serialize)]
+struct Imported {
+    job: String,
+    table: String,
+    rows: u64,
+    /// The number of floats in a vector.
+    dim: usize,
+    /// The position of the vector in a row.
+    first_column: u32,
+    frozen: bool,
+    dry_run: bool,
+}
+
+impl Command {
+    pub(crate) async fn run(self, format: Format) -> anyhow::Result<()> {
+        let Self::Import(args) = self;
+        job::find(&args.connection.cluster().await?, &args.job).inspect_err(|_| {
+            print_status!("`downpour-worker init` creates a job without training it")
+        })?;
+        // The engine blocks, and has a runtime of its own.
+        let imported = std::thread::spawn(|| import(args)).join();
+        let imported = imported.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        output::properties(format, &imported, |imported| {
+            let rows = if imported.dry_run { "Rows to import" } else { "Rows imported" };
+            vec![
+                ("Job", imported.job.clone()),
+                ("Table", imported.table.clone()),
+                (rows, count(imported.rows)),
+                ("Dimension", imported.dim.to_string()),
+                ("Frozen", if imported.frozen { "yes" } else { "no" }.into()),
+            ]
+        })
+    }
+}
+
+fn import(args: ImportArgs) -> anyhow::Result<Imported> {
+    let ImportArgs { job: name, table, connection, dry_run, .. } = args;
+    let cluster = Cluster::connect_timeout(
+        &connection.coordinators,
+        connection.timeout,
+        CancellationToken::new(),
+    )?;
+    let job = cluster.job(&name).existing().evaluator().worker_name("import").open()?;
+    let files = VectorFiles {
+        paths: args.from,
+        id_column: args.id_column,
+        id_file: args.ids,
+        columns: args.columns,
+    };
+    let options = ImportOptions {
+        files,
+        feature: args.feature,
+        keys: args.keys,
+        whole_rows: args.whole_rows,
+    };
+    let bar = ProgressBar::new_spinner();
+    let import = job
+        .import(&table, options, |rows| bar.set_message(format!("checked {} rows", count(rows))));
+    bar.finish_and_clear();
+    let import = import?;
+    if !dry_run {
+        // Freeze first, so that running workers cannot change the imported rows.
+        if args.freeze {
+            job.set_optimizer(&table, |optimizer| OptimizerSpec { frozen: true, ..optimizer })?;
+        }
+        let bar = ProgressBar::new(import.rows);
+        let imported = import.run(|rows| bar.set_position(rows));
+        bar.finish_and_clear();
+        imported?;
+    }
+    let frozen = job.optimizer(&table)?.frozen;
+    job.finish()?;
+    let (rows, dim, first_column) = (import.rows, import.columns.len(), import.columns.start);
+    Ok(Imported { job: name, table, rows, dim, first_column, frozen, dry_run })
+}

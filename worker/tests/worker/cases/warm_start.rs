@@ -1,0 +1,179 @@
+//! Cases for warm starts and imports.
+
+use std::collections::BTreeMap;
+
+use downpour::engine::{self, CancellationToken};
+use downpour::{Table, WarmStart};
+use downpour_data::Salt;
+
+use super::{Case, assert_contains};
+use crate::support::TestCluster;
+
+const TRAIN: &str = "downpour-worker train --config run.toml --epochs 1";
+const INIT: &str = "downpour-worker init --config run.toml";
+
+/// The bits of each row, with any optimizer state, by variable and key.
+type Rows = BTreeMap<String, BTreeMap<u64, Vec<u32>>>;
+
+fn rows(case: &Case, source: &str) -> Rows {
+    let coordinators = case.cluster().processes.coordinator_addresses();
+    let cluster = engine::Cluster::connect(&coordinators, CancellationToken::new()).unwrap();
+    let mut rows = Rows::new();
+    let add = |name: &str, piece: engine::Piece| {
+        let bits = piece.values.chunks(piece.values.len() / piece.keys.len());
+        let bits = bits.map(|row| row.iter().map(|value| value.to_bits()).collect());
+        rows.entry(name.into()).or_default().extend(piece.keys.iter().copied().zip(bits));
+        Ok(())
+    };
+    cluster.saved_model(source).unwrap().read(|_| true, add).unwrap();
+    rows
+}
+
+fn jobs(case: &Case) -> usize {
+    case.ok("psctl job list -o json").json().as_array().unwrap().len()
+}
+
+#[test]
+fn add_feature_takes_rows_bit_for_bit_from_every_source() {
+    let case = Case::start("add-feature");
+    // The second checkpoint is incremental.
+    case.ok(&format!("{TRAIN} --train day1.csv --checkpoint-to file://$PWD/ckpt"));
+    case.ok(&format!("{TRAIN} --train day2.csv --checkpoint-to file://$PWD/ckpt"));
+    case.ok("psctl export add-feature --from file://$PWD/ckpt --to export");
+    let old = rows(&case, "add-feature");
+    assert_eq!(old["user"].len() + old["item"].len(), 35);
+    for (job, source) in [
+        ("a", "add-feature"),
+        ("b", "file://$PWD/ckpt/add-feature"),
+        ("c", "ckpt"),
+        ("d", "export"),
+    ] {
+        let log = case.ok(&format!(
+            "{INIT} --job {job} --shards 3 --schema added.toml --warm-start {source}"
+        ));
+        assert_contains(&log.stderr, "`site` starts fresh");
+        assert_contains(&log.stderr, "`net/deep.0.weight` starts fresh");
+        let new = rows(&case, job);
+        assert!(!new.contains_key("site"));
+        for (name, weights) in [("user", 5), ("item", 5), ("net/deep.1.weight", 8)] {
+            let mut expected = old[name].clone();
+            if source == "export" {
+                expected.values_mut().for_each(|row| row[weights..].fill(0));
+            }
+            assert_eq!(new[name], expected, "{name} from {source}");
+        }
+    }
+
+    let log = case.ok(&format!("{INIT} --job wide --schema added.toml --hidden 12 --warm-start add-feature --warm-start-overlap"));
+    assert_contains(&log.stderr, "the overlapping part of `net/deep.0.weight`");
+    let (old_layer, new_layer) =
+        (&old["net/deep.0.weight"][&0], &rows(&case, "wide")["net/deep.0.weight"][&0]);
+    assert_eq!((&new_layer[14..22], &new_layer[26..28]), (&old_layer[10..18], &old_layer[18..20]));
+    case.ok(&format!(
+        "{INIT} --job dim8 --schema dim8.toml --warm-start add-feature --warm-start-overlap"
+    ));
+    let wider = rows(&case, "dim8");
+    assert!(old["item"].iter().all(|(key, row)| wider["item"][key][..5] == row[..5]));
+}
+
+#[test]
+fn refused_warm_start_creates_no_job() {
+    let case = Case::start("add-feature");
+    case.ok(&format!("{TRAIN} --train day1.csv"));
+    let before = rows(&case, "add-feature");
+    case.write("salted.toml", &case.read("schema.toml").replace("[[key]]", "[[key]]\nsalt = 'v2'"));
+    for (flags, expected) in [
+        ("--job new --warm-start-variables usr", "`usr` matches none"),
+        (
+            "--job new --schema added.toml --warm-start-variables site",
+            "the source does not have it",
+        ),
+        ("--job new --schema dim8.toml --warm-start-variables item", "`dim` was 4 and is 8"),
+        ("--job new --schema salted.toml", r#"`salt` was "item" and is "v2""#),
+        ("--schema added.toml", "already has weights"),
+        ("--schema added.toml --fresh", "cannot be warm-started from itself"),
+    ] {
+        assert_contains(
+            &case.refused(&format!("{TRAIN} --train day2.csv --warm-start add-feature {flags}")),
+            expected,
+        );
+    }
+    assert_contains(&case.refused(&format!("{INIT} --fresh --warm-start typo")), "is not a job");
+    assert_eq!((jobs(&case), rows(&case, "add-feature")), (1, before));
+}
+
+#[test]
+fn warm_start_under_the_same_name_happens_once() {
+    let case = Case::start("add-feature");
+    let saved = "--checkpoint-to file://$PWD/ckpt";
+    case.ok(&format!("{TRAIN} {saved} --train day1.csv"));
+    let warm =
+        format!("{saved} --train day2.csv --schema added.toml --warm-start ckpt/add-feature");
+    assert_contains(&case.refused(&format!("{TRAIN} {warm}")), "add --fresh");
+    assert_contains(&case.ok(&format!("{TRAIN} {warm} --fresh")).stderr, "took 15 rows of `item`");
+    let trained = rows(&case, "add-feature");
+    case.ok("psctl job delete add-feature --yes");
+    let log = case.ok(&format!("{TRAIN} {warm}")).stderr;
+    assert_contains(&log, "has finished its warm start");
+    assert!(!log.contains("warm start: took"), "{log}");
+    assert_eq!(rows(&case, "add-feature"), trained);
+}
+
+#[test]
+fn interrupted_warm_start_is_redone_while_others_wait() {
+    let test = TestCluster::start();
+    let keys: Vec<u64> = (0..40_000).collect();
+    let values: Vec<f32> = (0..keys.len() * 8).map(|n| n as f32).collect();
+    let old = test.cluster.job("old").shards(1).open().unwrap();
+    let table = old.table("t", Table::dim(8)).unwrap();
+    assert!(old.assign_rows(&table, &[1], &[f32::NAN; 8]).is_err());
+    old.assign_rows(&table, &keys, &values).unwrap();
+
+    // The first worker claims the copy and fails, because it lacks the table.
+    let open =
+        || test.cluster.job("new").shards(3).warm_start(WarmStart::new("job:old")).open().unwrap();
+    let first = open();
+    assert!(first.finish_warm_start().is_err());
+    std::thread::scope(|scope| {
+        let join = || {
+            let job = open();
+            let table = job.table("t", Table::dim(8)).unwrap();
+            job.finish_warm_start().unwrap();
+            let mut rows = BTreeMap::new();
+            job.scan_rows(&table, |keys, values| {
+                rows.extend(keys.iter().copied().zip(values.chunks(8).map(<[f32]>::to_vec)))
+            })
+            .unwrap();
+            assert!(
+                rows.keys().eq(&keys) && rows.into_values().flatten().eq(values.iter().copied())
+            );
+        };
+        scope.spawn(join);
+        scope.spawn(join);
+        first.finish().unwrap();
+    });
+}
+
+#[test]
+fn pretrained_vectors_are_imported_and_stay_frozen() {
+    let case = Case::start("pretrained-vectors");
+    let import = "psctl table import pretrained-vectors item --from";
+    assert_contains(&case.refused(&format!("{import} items.csv")), "downpour-worker init");
+    case.ok(&format!("{INIT} --train train.parquet"));
+    case.write("bad.csv", &(case.read("items.csv") + "i4,1,1,1,1\n"));
+    assert_contains(
+        &case.refused(&format!("{import} bad.csv --freeze")),
+        "bad.csv: row 17: duplicate ID",
+    );
+    assert!(!rows(&case, "pretrained-vectors").contains_key("item"));
+
+    let imported = case.ok(&format!("{import} items.csv --freeze -o json")).json();
+    assert_eq!((&imported["rows"], &imported["frozen"]), (&15.into(), &true.into()));
+    assert_contains(&case.ok(&format!("{TRAIN} --train train.parquet")).stderr, "samples=50");
+    case.ok("psctl export pretrained-vectors --take --from file://$PWD/ckpt --to export");
+    let exported = rows(&case, case.path("export").to_str().unwrap());
+    let i4 = &exported["item"][&Salt::new("item").key(b"i4")];
+    assert_eq!(i4[1..], [0.5f32, 0.5, -0.25, 1.0].map(f32::to_bits));
+    assert_eq!(exported["net/numbers"][&0].len(), 4);
+    assert!(!exported["user"].is_empty());
+}
