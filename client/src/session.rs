@@ -134,6 +134,12 @@ pub struct StepTimes {
 #[derive(Clone)]
 pub struct Session(Arc<Inner>);
 
+impl std::fmt::Debug for Session {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Session").field(&self.id()).finish()
+    }
+}
+
 struct Inner {
     coordinators: Coordinators,
     id: SessionId,

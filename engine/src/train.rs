@@ -8,6 +8,8 @@ mod epoch_progress;
 mod evaluate;
 mod metrics_log;
 mod pipeline;
+mod predictor;
+mod prefetch;
 mod progress;
 mod reader;
 mod step;
@@ -33,6 +35,8 @@ pub use evaluate::{EvaluateBuilder, Evaluation};
 use metrics_log::MetricsLogger;
 pub use metrics_log::{GradientStats, Staleness};
 use pipeline::{Blocker, Command, LoadedBatch, PushStats, TrainPipeline};
+use predictor::Predictor;
+use prefetch::Prefetch;
 pub use progress::Position;
 use progress::Progress;
 use step::Context;
@@ -112,6 +116,10 @@ impl TrainBuilder {
     /// Step t sees at least this worker's pushes up to step t − `depth`. With 1, each step sees the
     /// previous step's update. With 2, communication overlaps with computation. Jobs that train in
     /// rounds (`sync` and `hybrid`) allow only one open step at any depth.
+    ///
+    /// Above 1, the loop pulls only as far ahead as the measured latency requires. It also adds the
+    /// predicted effect of this worker's later pushes to the pulled rows and dense weights, so that
+    /// a single worker trains almost as it does at depth 1.
     pub fn pipeline_depth(mut self, depth: usize) -> Self {
         self.pipeline_depth = depth;
         self
@@ -314,6 +322,11 @@ pub struct Steps {
     blocker: watch::Receiver<Blocker>,
     context: Arc<Context>,
     depth: usize,
+    prefetch: Prefetch,
+    /// Tells the pipeline how many steps to have pulled, including those that the caller has.
+    window: watch::Sender<usize>,
+    /// The time at which the caller got its last step, and the latency of that step's pull.
+    last_step: Option<(Instant, Duration)>,
     clock: u64,
     out: Option<PathBuf>,
     waited: Duration,
@@ -346,7 +359,10 @@ impl Steps {
             return Err(Error::usage(problem));
         }
         let open = if metrics.is_some() { job.open_steps().clone() } else { Arc::default() };
+        let adapts = metrics.is_some() && depth > 1 && !in_order;
         let context = Arc::new(Context {
+            session: job.session().clone(),
+            predictor: adapts.then(|| Mutex::new(Predictor::new(layout.tables.len()))),
             trains: metrics.is_some(),
             on_nonfinite,
             metrics: Mutex::new(metrics.unwrap_or_else(MetricsLogger::disabled)),
@@ -369,7 +385,9 @@ impl Steps {
         let (caches, caches_receive) = mpsc::unbounded_channel();
         let (position_tx, position_rx) = watch::channel(Position::default());
         let (blocker_tx, blocker) = watch::channel(Blocker::default());
+        let (window, window_rx) = watch::channel(depth);
         let pipeline = TrainPipeline {
+            window: window_rx,
             session: job.session().clone(),
             dense: context.dense.iter().map(|variable| variable.id).collect(),
             dense_once: !context.trains,
@@ -408,6 +426,9 @@ impl Steps {
             blocker,
             context,
             depth,
+            prefetch: Prefetch::default(),
+            window,
+            last_step: None,
             clock: start_position.clock,
             start_position,
             out,
@@ -442,6 +463,7 @@ impl Steps {
             self.context.metrics.lock().set_job_samples(tasks.samples());
         }
         self.context.metrics.lock().write_due(self.job.session(), false)?;
+        self.resize_window();
         let open = self.open() > 0;
         let (ready, stop, blocker) =
             (&mut self.ready, self.job.cluster().stop(), &mut self.blocker);
@@ -484,8 +506,25 @@ impl Steps {
                 loaded.prepared.progress,
             );
         }
+        let depth = if self.is_in_rounds() { 1 } else { *self.window.borrow() };
+        self.context.metrics.lock().started(depth);
         self.clock += 1;
+        self.last_step = Some((Instant::now(), loaded.latency));
         Ok(Some(Event::Step(Step::new(loaded, &self.caches, commands, self.context.clone()))))
+    }
+
+    /// Limits the pipeline to the steps that the caller has, the one that it is requesting, and as
+    /// many more as hide the latency of a pull.
+    fn resize_window(&mut self) {
+        if self.context.predictor.is_none() {
+            return;
+        }
+        if let Some((since, latency)) = self.last_step.take() {
+            self.prefetch.observe(latency, since.elapsed());
+        }
+        let ahead = self.prefetch.batches().unwrap_or(self.depth);
+        let window = ahead.saturating_add(self.open() + 1).min(self.depth);
+        self.window.send_if_modified(|current| std::mem::replace(current, window) != window);
     }
 
     /// Returns the number of steps that are neither pushed nor dropped.

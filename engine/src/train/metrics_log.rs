@@ -69,8 +69,8 @@ pub(crate) struct StepRecord {
     pub(crate) dense: GradientStats,
 }
 
-/// One line of `metrics.jsonl`. With a single worker and a fixed seed, all fields except `wall_s`
-/// and `samples_per_s` are deterministic.
+/// One line of `metrics.jsonl`. In a reproducible run, all fields except `wall_s` and
+/// `samples_per_s` are deterministic.
 #[derive(Debug, Serialize)]
 struct MetricsLine {
     clock: u64,
@@ -92,6 +92,8 @@ struct MetricsLine {
     stale_clocks: Option<f64>,
     stale_clocks_max: Option<u64>,
     ahead: Option<f64>,
+    run_stale_steps: f64,
+    run_pipeline_depth: f64,
     samples_per_s: f64,
     wall_s: f64,
 }
@@ -124,6 +126,10 @@ pub(crate) struct MetricsLogger {
     skipped_in_a_row: u64,
     /// Staleness over all steps.
     staleness: StalenessMeans,
+    /// The number of this worker's pushes that were added to each step's parameters locally.
+    predicted: Mean,
+    /// The pipeline depth in effect at each step.
+    depth: Mean,
 }
 
 /// Maximum number of non-finite batches to dump. The first few suffice for debugging, and more
@@ -135,6 +141,14 @@ const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Gradient staleness: how far the model advanced between the pull and the push of a step.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Staleness {
+    /// Mean number of steps, of all workers together, whose updates were missing from the
+    /// parameters that a gradient was computed from. Synchronous rounds count as 0.
+    pub steps: f64,
+    /// Mean number of this worker's updates that a pull missed and that were predicted locally.
+    /// They count toward `records` and `clocks`, but not toward `steps`.
+    pub predicted: f64,
+    /// Mean pipeline depth in effect, which is at most the configured one.
+    pub depth: f64,
     /// Mean number of records that a shard applied in between.
     pub records: f64,
     /// Mean number of steps that the fastest worker advanced in between.
@@ -143,9 +157,16 @@ pub struct Staleness {
     pub clocks_max: u64,
 }
 
+impl Staleness {
+    /// The number of [`steps`](Self::steps) above which staleness often lowers model quality.
+    pub const HIGH_STEPS: f64 = 4.0;
+}
+
 /// Running staleness statistics.
 #[derive(Clone, Copy, Debug, Default)]
 struct StalenessMeans {
+    /// Like `records`, but 0 in rounds, where the records in between are not applied yet.
+    updates: Mean,
     records: Mean,
     clocks: Mean,
     clocks_max: Option<u64>,
@@ -155,6 +176,7 @@ struct StalenessMeans {
 impl StalenessMeans {
     fn add(&mut self, step: &PushStats) {
         self.records.add(step.staleness, 1.0);
+        self.updates.add(if step.in_round { 0.0 } else { step.staleness }, 1.0);
         self.ahead.add(step.ahead as f64, 1.0);
         if let Some(clocks) = step.stale_clocks {
             self.clocks.add(clocks as f64, 1.0);
@@ -245,6 +267,8 @@ impl MetricsLogger {
             planned_samples: None,
             saved: 0,
             skipped_in_a_row: 0,
+            predicted: Mean::default(),
+            depth: Mean::default(),
             staleness: StalenessMeans::default(),
         }
     }
@@ -257,6 +281,16 @@ impl MetricsLogger {
     /// Sets the number of samples trained by all workers of the job.
     pub(crate) fn set_job_samples(&mut self, samples: u64) {
         self.job_samples = samples;
+    }
+
+    /// Records the start of a step at this pipeline depth.
+    pub(crate) fn started(&mut self, depth: usize) {
+        self.depth.add(depth as f64, 1.0);
+    }
+
+    /// Records the number of pushes that were added to a step's parameters locally.
+    pub(crate) fn predicted(&mut self, pushes: f64) {
+        self.predicted.add(pushes, 1.0);
     }
 
     /// Records a step whose gradients have been computed.
@@ -319,10 +353,13 @@ impl MetricsLogger {
 
     /// Returns the staleness over all steps so far.
     pub(crate) fn staleness(&self) -> Staleness {
-        let StalenessMeans { records, clocks, clocks_max, .. } = self.staleness;
+        let StalenessMeans { updates, records, clocks, clocks_max, .. } = self.staleness;
         let mean = |mean: Mean| mean.value().unwrap_or_default();
         let clocks_max = clocks_max.unwrap_or_default();
-        Staleness { records: mean(records), clocks: mean(clocks), clocks_max }
+        let (predicted, depth) = (mean(self.predicted), mean(self.depth));
+        let steps = (mean(updates) - predicted).max(0.0);
+        let (records, clocks) = (mean(records), mean(clocks));
+        Staleness { steps, predicted, depth, records, clocks, clocks_max }
     }
 
     /// Records a step skipped for a non-finite value. Returns the number of consecutive skipped
@@ -388,6 +425,8 @@ impl MetricsLogger {
             stale_clocks: window.staleness.clocks.value(),
             stale_clocks_max: window.staleness.clocks_max,
             ahead: window.staleness.ahead.value(),
+            run_stale_steps: self.staleness().steps,
+            run_pipeline_depth: self.staleness().depth,
             samples_per_s,
             wall_s: self.started.elapsed().as_secs_f64(),
         };

@@ -6,6 +6,10 @@
 //! sees **at least** this worker's pushes up to t − depth, and possibly later ones. With depth 1, a
 //! step sees all of this worker's earlier pushes.
 //!
+//! `depth` is an upper bound. A training loop pulls only as far ahead as the latency requires
+//! (`prefetch`), and adds the pushes that a pull missed to its values (`predictor`). Neither
+//! applies to evaluations or in-order mode.
+//!
 //! In *in-order* mode, operations are serialized: `depth` pulls, then for each step its push, the
 //! acknowledgment and the next pull. Step t then sees **exactly** the pushes up to t − depth
 //! regardless of network timing, so a single worker produces byte-identical results on every run,
@@ -38,6 +42,7 @@ use futures::stream::{FuturesOrdered, FuturesUnordered};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
+use super::predictor::Receipt;
 use super::progress::{Batch, Progress};
 use super::reader::ReaderEvent;
 use crate::Result;
@@ -60,6 +65,12 @@ pub(crate) struct LoadedBatch {
     pub(crate) rows: Vec<Vec<f32>>,
     /// The dense variables. The caller returns the cache for reuse.
     pub(crate) dense: Option<DenseCache>,
+    /// The state of the shards at the time of the pull.
+    pub(crate) pulled: Arc<PullPosition>,
+    /// The start of the pull.
+    pub(crate) started: Instant,
+    /// The time that the batch waited for other workers and for its pull.
+    pub(crate) latency: Duration,
     /// The outcomes of pushes acknowledged since the previous batch.
     pub(crate) finished: Vec<PushStats>,
 }
@@ -76,6 +87,8 @@ pub(crate) struct PushStats {
     /// This worker's lead over the slowest worker when the step started, in steps. 0 without
     /// clocks.
     pub(crate) ahead: u64,
+    /// True if the step contributed to a synchronous round.
+    pub(crate) in_round: bool,
     /// Set if a server rejected some new keys because of its memory limit.
     pub(crate) rejected: Option<Rejection>,
 }
@@ -100,6 +113,7 @@ pub(crate) struct Push {
     pub(crate) lr_scales: LrScales,
     /// Progress through the data before the step, in epochs.
     pub(crate) epoch: f32,
+    pub(crate) receipt: Arc<Receipt>,
 }
 
 /// Drives the pulls and pushes of one training loop or evaluation.
@@ -110,6 +124,8 @@ pub(crate) struct TrainPipeline {
     /// If true, the dense variables are pulled only with the first batch, as in an evaluation.
     pub(crate) dense_once: bool,
     pub(crate) depth: usize,
+    /// The current limit on steps that are being pulled, are queued or are with the caller.
+    pub(crate) window: watch::Receiver<usize>,
     pub(crate) in_order: bool,
     pub(crate) prepared: mpsc::Receiver<Result<ReaderEvent>>,
     /// Delivers loaded batches to the caller. `None` once there are no more.
@@ -204,6 +220,7 @@ impl TrainPipeline {
         let mut lookups = FuturesUnordered::new();
         let mut finished = Vec::new();
         let mut busy: Option<WorkGuard> = None;
+        let mut batch_read = Instant::now();
         loop {
             // An evaluation does not train, so it ignores clocks.
             let ignores_clocks = self.dense_once || clocks.is_idle();
@@ -215,6 +232,7 @@ impl TrainPipeline {
                 tasks_suspended: self.progress.is_suspended(),
                 busy: busy.is_some(),
                 lookups: lookups.len(),
+                window: *self.window.borrow_and_update(),
             });
             self.blocker.send_if_modified(|current| {
                 std::mem::replace(current, plan.blocker) != plan.blocker
@@ -236,7 +254,8 @@ impl TrainPipeline {
             if let Some((work, grant)) = plan.pull {
                 let round = grant.round(&self.session.state().view);
                 let cache = self.cache()?;
-                pulls.push_back(load(self.session.clone(), work, (grant.ahead, round), cache));
+                let session = self.session.clone();
+                pulls.push_back(load(session, work, batch_read, (grant.ahead, round), cache));
                 continue;
             }
             tokio::select! {
@@ -246,10 +265,14 @@ impl TrainPipeline {
                     finished.extend(counted.map(|step| self.complete_step(step)));
                 }
                 read = self.prepared.recv(), if plan.poll_reader => match read.transpose()? {
-                    Some(ReaderEvent::Batch(prepared)) => scheduler.on_batch(prepared),
+                    Some(ReaderEvent::Batch(prepared)) => {
+                        batch_read = Instant::now();
+                        scheduler.on_batch(prepared);
+                    }
                     Some(ReaderEvent::Pause(tasks)) => self.progress.ended_before(scheduler.on_pause(), tasks),
                     None => scheduler.on_end(),
                 },
+                Ok(()) = self.window.changed(), if plan.more_batches => {}
                 () = self.session.resumed(), if plan.blocked => {}
                 // React to a barrier request even while waiting for the next batch.
                 () = self.session.wait_for_barrier_request(), if step_barriers && busy.is_some() && !at_barrier => {}
@@ -277,7 +300,8 @@ impl TrainPipeline {
                         let Some(step) = scheduler.on_push(push.clock) else { continue };
                         // Submit pushes one at a time to keep them in step order.
                         let ticket = self.push(&push, step.round.as_ref(), step.pulled.clone()).await?;
-                        pushes.push(acknowledged(ticket, step, in_flight));
+                        _ = push.receipt.sent.set(Instant::now());
+                        pushes.push(acknowledged(ticket, step, push.receipt, in_flight));
                     }
                     Some(Command::Lookup { table, keys, reply }) => {
                         let session = self.session.clone();
@@ -373,9 +397,11 @@ async fn closed(ready: Option<&mpsc::Sender<LoadedBatch>>) {
 async fn load(
     session: Session,
     PendingBatch { number, mut prepared, retry }: PendingBatch,
+    batch_read: Instant,
     (ahead, round): (u64, Option<StepRound>),
     mut dense: Option<DenseCache>,
 ) -> Result<(LoadedBatch, OpenStep)> {
+    let started = Instant::now();
     let round = round.map(|round| Contribution { round, prepared: prepared.clone(), retry });
     let samples = prepared.encoded.rows() as u64;
     let batch = Batch { samples, last_rows: std::mem::take(&mut prepared.last_rows) };
@@ -389,14 +415,16 @@ async fn load(
         .collect();
     let pulled = session.pull(&mut requests, dense.as_mut()).await?;
     let (pulled, since) = (Arc::new(pulled), Instant::now());
-    let step = OpenStep { pulled, number, batch, since, ahead, round };
-    Ok((LoadedBatch { clock: 0, prepared, rows, dense, finished: Vec::new() }, step))
+    let step = OpenStep { pulled: pulled.clone(), number, batch, since, ahead, round };
+    let (latency, finished) = (since - batch_read, Vec::new());
+    Ok((LoadedBatch { clock: 0, prepared, rows, dense, pulled, started, latency, finished }, step))
 }
 
 /// Waits until the push of `step` is acknowledged.
 async fn acknowledged(
     ticket: PushTicket,
     step: OpenStep,
+    receipt: Arc<Receipt>,
     in_flight: InFlightGuard,
 ) -> Result<AckedStep> {
     let outcome = ticket.await?.applied_to_known_keys()?;
@@ -406,7 +434,8 @@ async fn acknowledged(
     let OpenStep { pulled, number, batch, since, ahead, round } = step;
     let staleness = staleness(&pulled, &outcome);
     let (stale_clocks, late) = (outcome.stale_clocks, outcome.late());
-    let stats = PushStats { staleness, stale_clocks, ahead, rejected };
+    let stats = PushStats { staleness, stale_clocks, ahead, in_round: round.is_some(), rejected };
+    _ = receipt.acknowledged.set((Instant::now(), outcome.lsns));
     let elapsed = since.elapsed();
     Ok(AckedStep { number, batch, elapsed, stats, round, late, in_flight })
 }

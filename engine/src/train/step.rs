@@ -1,9 +1,10 @@
 //! One step of a loop: parameter buffers in, gradient buffers out.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use downpour_client::DenseCache;
+use downpour_client::{DenseCache, Session};
 use downpour_core::id::VariableId;
 use downpour_data::{Encoded, Pooling};
 use parking_lot::Mutex;
@@ -12,6 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::OnNonFinite;
 use super::metrics_log::{GradientStats, MetricsLogger, StepRecord};
 use super::pipeline::{Command, LoadedBatch, Push};
+use super::predictor::Predictor;
 use crate::batch::{Gather, PreparedBatch, Rows, TableGradient};
 use crate::job::{DenseVariable, InFlight, Optimizers};
 use crate::spec::{Layout, TableHandle};
@@ -39,6 +41,9 @@ pub struct Step {
 #[derive(Debug)]
 pub struct DenseWeights {
     cache: Option<DenseCache>,
+    /// The values with the worker's recent updates added. The cache must keep the pulled values,
+    /// because the next pull replaces only the blocks that changed.
+    refreshed: BTreeMap<VariableId, Vec<f32>>,
     caches: mpsc::UnboundedSender<DenseCache>,
 }
 
@@ -57,6 +62,9 @@ pub(crate) struct Context {
     /// error or panic their rows are not marked as trained.
     pub(crate) skipped: Mutex<Vec<u64>>,
     pub(crate) in_flight: InFlight,
+    pub(crate) session: Session,
+    /// `None` if steps use exactly the pulled values: at depth 1, in order, and in an evaluation.
+    pub(crate) predictor: Option<Mutex<Predictor>>,
 }
 
 /// A guard that reports the end of a step to the pipeline exactly once.
@@ -68,14 +76,36 @@ struct StepGuard {
     pushed: bool,
 }
 
+impl Context {
+    /// Adds the worker's pushes that the pull missed to the rows of `loaded`, and returns the dense
+    /// weights with those pushes added.
+    fn refresh(&self, loaded: &mut LoadedBatch) -> BTreeMap<VariableId, Vec<f32>> {
+        let Some(predictor) = &self.predictor else { return BTreeMap::new() };
+        let (mut predictor, state) = (predictor.lock(), self.session.state());
+        let LoadedBatch { clock, prepared, rows, dense, pulled, started, .. } = loaded;
+        let missed = predictor.start_step(&state.view, pulled, *started);
+        self.metrics.lock().predicted(missed);
+        for ((table, keys), values) in prepared.layout.tables.iter().zip(&prepared.keys).zip(rows) {
+            predictor.refresh(&state.view, *clock, table.id(), Some(keys), values);
+        }
+        let dense = self.dense.iter().filter_map(|variable| {
+            let mut values = dense.as_ref()?.values(variable.id)?.to_vec();
+            predictor.refresh(&state.view, *clock, variable.id, None, &mut values);
+            Some((variable.id, values))
+        });
+        dense.collect()
+    }
+}
+
 impl Step {
     pub(crate) fn new(
-        loaded: LoadedBatch,
+        mut loaded: LoadedBatch,
         caches: &mpsc::UnboundedSender<DenseCache>,
         commands: mpsc::Sender<Command>,
         context: Arc<Context>,
     ) -> Self {
         context.open.fetch_add(1, Ordering::Relaxed);
+        let refreshed = context.refresh(&mut loaded);
         let guard = StepGuard { commands, context, clock: loaded.clock, pushed: false };
         let PreparedBatch { layout, encoded: batch, progress, keys, bags, .. } = loaded.prepared;
         let rows = (layout.tables.iter().zip(keys).zip(loaded.rows))
@@ -87,8 +117,11 @@ impl Step {
                 width: (feature.pooling == Pooling::Padded).then_some(feature.max_len),
             })
             .collect();
-        let weights =
-            loaded.dense.map(|cache| DenseWeights { cache: Some(cache), caches: caches.clone() });
+        let weights = loaded.dense.map(|cache| DenseWeights {
+            cache: Some(cache),
+            refreshed,
+            caches: caches.clone(),
+        });
         Self { rows, gathers, weights, layout, batch, progress, guard }
     }
 
@@ -216,7 +249,8 @@ impl DenseWeights {
     /// Returns the row-major values of a variable, or `None` if the loop does not pull it.
     #[must_use]
     pub fn values(&self, variable: VariableId) -> Option<&[f32]> {
-        self.cache.as_ref()?.values(variable)
+        let refreshed = self.refreshed.get(&variable).map(Vec::as_slice);
+        refreshed.or_else(|| self.cache.as_ref()?.values(variable))
     }
 }
 
@@ -232,6 +266,9 @@ impl Drop for DenseWeights {
 impl StepGuard {
     /// Ends the step by queueing `push`.
     fn push(mut self, push: Push) {
+        if let Some(predictor) = &self.context.predictor {
+            predictor.lock().record(&self.context.session.state().view, &push);
+        }
         self.pushed = true;
         self.context.open.fetch_sub(1, Ordering::Relaxed);
         // The channel has capacity for every open step, so it is never full. If it is closed, the

@@ -173,6 +173,8 @@ struct TrainingTotals {
     /// CPU time of all processes.
     cpu: Duration,
     validations: Vec<serde_json::Value>,
+    /// The mean staleness in steps, and the mean pipeline depth in effect.
+    staleness: Option<(f64, f64)>,
 }
 
 fn train(
@@ -222,6 +224,7 @@ fn train(
         validations: validations.into_results(),
         wall: started.elapsed(),
         cpu,
+        staleness: progress.staleness(),
     })
 }
 

@@ -13,4 +13,5 @@ mod overlap;
 mod resume;
 mod sdk;
 mod size;
+mod staleness;
 mod support;

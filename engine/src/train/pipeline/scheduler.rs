@@ -25,6 +25,8 @@ pub(super) struct Conditions {
     pub(super) busy: bool,
     /// The number of lookups in flight.
     pub(super) lookups: usize,
+    /// The limit on steps between the start of their pull and the start of their push.
+    pub(super) window: usize,
 }
 
 /// The driver's next actions, and the events that it may wait for.
@@ -122,7 +124,8 @@ impl Scheduler {
         let all_delivered = if self.rounds { drained } else { self.pulls == 0 };
         let quiescent = self.pulls + self.pushes + now.lookups == 0;
         let depth = if self.rounds { 1 } else { self.depth };
-        let has_capacity = more_batches && self.open() < depth && (quiescent || !self.in_order);
+        let has_room = self.open() < depth && self.pulls + self.open_steps.len() < now.window;
+        let has_capacity = more_batches && has_room && (quiescent || !self.in_order);
         let blocked = has_capacity && (now.job_paused || now.at_barrier);
         if std::mem::replace(&mut self.was_blocked, blocked) != blocked {
             let clock = self.clock;

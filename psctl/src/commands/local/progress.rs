@@ -28,6 +28,12 @@ struct Metrics {
     loss: Option<f64>,
     #[serde(default)]
     samples_per_s: f64,
+    /// Mean staleness of this run, in steps of all workers.
+    #[serde(default)]
+    run_stale_steps: Option<f64>,
+    /// Mean pipeline depth in effect in this run.
+    #[serde(default)]
+    run_pipeline_depth: Option<f64>,
 }
 
 /// Progress display on stderr: live lines on a terminal, and periodic lines otherwise.
@@ -126,6 +132,19 @@ impl Progress {
         self.workers.iter().filter_map(|worker| worker.latest).map(|one| one.samples_per_s).sum()
     }
 
+    /// Returns the staleness in steps and the pipeline depth, as means over all samples of this
+    /// run. Returns `None` if nothing was trained.
+    pub(super) fn staleness(&self) -> Option<(f64, f64)> {
+        let (mut samples, mut steps, mut depth) = (0.0, 0.0, 0.0);
+        for latest in self.workers.iter().filter_map(|worker| worker.latest) {
+            let weight = latest.run_samples? as f64;
+            samples += weight;
+            steps += weight * latest.run_stale_steps?;
+            depth += weight * latest.run_pipeline_depth?;
+        }
+        (samples > 0.0).then(|| (steps / samples, depth / samples))
+    }
+
     /// Returns the samples trained by all workers in this run.
     pub(super) fn samples(&self) -> u64 {
         self.workers
@@ -155,13 +174,14 @@ impl Tail {
 }
 
 impl Worker {
-    /// Returns new log lines that say where training resumes or why a checkpoint was skipped. They
-    /// are shown because the log may be deleted at exit.
+    /// Returns new log lines that say where training resumes, why a checkpoint was skipped or that
+    /// staleness is high. They are shown because the log may be deleted at exit.
     fn startup_messages(&mut self) -> Vec<String> {
         let is_startup_message = |line: &&str| {
             line.starts_with("resuming ")
                 || line.starts_with("job ")
                 || line.contains("a checkpoint is damaged")
+                || line.contains("staleness is high")
         };
         self.log.lines().lines().filter(is_startup_message).map(str::to_owned).collect()
     }

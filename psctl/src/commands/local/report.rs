@@ -26,6 +26,11 @@ pub(super) struct Report {
     samples: u64,
     /// Throughput of all workers, from the start of the first to the exit of the last.
     samples_per_s: f64,
+    /// Mean number of steps, of all workers together, whose updates a gradient missed. `None` if no
+    /// samples were trained.
+    stale_steps: Option<f64>,
+    /// Mean pipeline depth in effect, which is at most `--pipeline-depth`.
+    pipeline_depth: Option<f64>,
     test_auc: Option<f64>,
     test_logloss: Option<f64>,
     /// CPU seconds of coordinators, servers and workers per million samples. `None` if no samples
@@ -64,6 +69,8 @@ impl Report {
             servers,
             samples: trained.samples,
             samples_per_s: samples / trained.wall.as_secs_f64().max(1e-9),
+            stale_steps: trained.staleness.map(|(steps, _)| steps),
+            pipeline_depth: trained.staleness.map(|(_, depth)| depth),
             test_auc: number("auc"),
             test_logloss: number("logloss"),
             cpu_s_per_msample: (samples > 0.0).then(|| trained.cpu.as_secs_f64() / samples * 1e6),
@@ -111,6 +118,9 @@ pub(super) fn print(format: Format, report: &Report) -> anyhow::Result<()> {
         lines.extend(
             report.cpu_s_per_msample.map(|cpu| ("cpu", format!("{cpu:.1} s per million samples"))),
         );
+        if let (Some(steps), Some(depth)) = (report.stale_steps, report.pipeline_depth) {
+            lines.push(("staleness", format!("{steps:.1} steps, at pipeline depth {depth:.1}")));
+        }
         lines.push(("time", format!("{:.1} s", report.wall_s)));
         lines.extend(super::metrics::lines(&report.evaluation, "test"));
         if let Some(Validation { best: Some(best), stopped_early, .. }) = &report.validation {

@@ -218,8 +218,9 @@ pub(crate) struct Options {
     /// set. Data is shared dynamically among any number of workers [default: 0]
     #[arg(long, value_name = "INDEX", help_heading = "Run")]
     pub(crate) worker_index: Option<usize>,
-    /// Number of steps in flight. With 1, each step sees the previous step's update; 2 overlaps
-    /// computation with communication [default: 1]
+    /// Maximum number of steps in flight. With 1, each step sees the previous step's update. Above
+    /// 1, communication overlaps computation, and the worker prefetches only as far as the network
+    /// latency requires [default: 1]
     #[arg(long, alias = "depth", help_heading = "Run")]
     #[serde(alias = "depth")]
     pub(crate) pipeline_depth: Option<usize>,
