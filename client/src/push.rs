@@ -76,8 +76,7 @@ pub struct PushBatch<'a> {
     /// If set, the gradients of the round's variables are applied when the round ends (see
     /// [`crate::Clock`]).
     pub round: Option<StepRound>,
-    /// The pull that the gradients were computed from. If set, servers measure their staleness and
-    /// scale staleness-aware learning rates.
+    /// The pull that the gradients were computed from. If set, servers measure their staleness.
     pub read: Option<Arc<PullPosition>>,
     /// Multipliers of the variables' learning rates, for this push only. Each must be finite and at
     /// least 0. Default: 1.

@@ -66,9 +66,7 @@ mod train;
 pub use downpour_client::{RolledBack, Transport};
 pub use downpour_core::id::VariableId;
 pub use downpour_core::model::init::Init;
-pub use downpour_core::model::optimizer::{
-    Average, Length, LrDecay, OptimizerSpec, Scaling, Schedule,
-};
+pub use downpour_core::model::optimizer::{Average, Length, LrDecay, OptimizerSpec, Schedule};
 pub use downpour_core::model::row_format::RowFormat;
 pub use downpour_data::{Dataset, Encoded, FileSpec, Pooling, Schema, VectorFiles};
 pub use error::{Error, NonFinite, Result};

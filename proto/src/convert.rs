@@ -18,7 +18,7 @@ use downpour_core::id::{
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::{
     Adagrad, Adam, AdamW, Average, Ftrl, Momentum, OptimizerSpec, RmsProp, RowwiseAdagrad, Rule,
-    Scaling, Schedule, Sgd,
+    Schedule, Sgd,
 };
 use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::spec::{
@@ -120,15 +120,14 @@ impl TryFrom<v1::Init> for Init {
 
 impl From<&OptimizerSpec> for v1::Optimizer {
     fn from(optimizer: &OptimizerSpec) -> Self {
-        let &OptimizerSpec { ref rule, schedule, staleness, clip_row_norm, l2_decay, frozen } =
-            optimizer;
+        let &OptimizerSpec { ref rule, schedule, clip_row_norm, l2_decay, frozen } = optimizer;
         v1::Optimizer {
             kind: Some(rule.into()),
             schedule: (schedule != Schedule::default()).then(|| schedule.into()),
             clip_row_norm,
             l2_decay,
             frozen,
-            staleness: scaling(staleness),
+            staleness: None,
         }
     }
 }
@@ -137,12 +136,11 @@ impl TryFrom<v1::Optimizer> for OptimizerSpec {
     type Error = Invalid;
 
     fn try_from(optimizer: v1::Optimizer) -> Result<Self, Invalid> {
-        let v1::Optimizer { kind, schedule, clip_row_norm, l2_decay, staleness, frozen } =
+        let v1::Optimizer { kind, schedule, clip_row_norm, l2_decay, staleness: _, frozen } =
             optimizer;
         let optimizer = OptimizerSpec {
             rule: required("optimizer", kind)?.into(),
             schedule: schedule.map(Schedule::from).unwrap_or_default(),
-            staleness: staleness.map_or(Ok(Scaling::None), Scaling::try_from)?,
             clip_row_norm,
             l2_decay,
             frozen,
@@ -212,28 +210,6 @@ impl From<v1::optimizer::Kind> for Rule {
             }
             Kind::Average(v1::Average { momentum }) => Self::Average(Average { momentum }),
         }
-    }
-}
-
-fn scaling(scaling: Scaling) -> Option<v1::StalenessScaling> {
-    use v1::staleness_scaling::Counted;
-    let counted = match scaling {
-        Scaling::None => return None,
-        Scaling::Clocks { per } => Counted::Clocks(per),
-        Scaling::Records { per } => Counted::Records(per),
-    };
-    Some(v1::StalenessScaling { counted: Some(counted) })
-}
-
-impl TryFrom<v1::StalenessScaling> for Scaling {
-    type Error = Invalid;
-
-    fn try_from(scaling: v1::StalenessScaling) -> Result<Self, Invalid> {
-        use v1::staleness_scaling::Counted;
-        Ok(match required("staleness", scaling.counted)? {
-            Counted::Clocks(per) => Scaling::Clocks { per },
-            Counted::Records(per) => Scaling::Records { per },
-        })
     }
 }
 
@@ -647,7 +623,6 @@ mod tests {
                     warm_up: 10.into(),
                     then: LrDecay::Cosine { steps: 100.into(), floor: 0.01 },
                 },
-                staleness: Scaling::Records { per: 3.0 },
                 clip_row_norm: Some(1.5),
                 l2_decay: 0.001,
                 ..Adam { learning_rate: 0.1, beta1: 0.9, beta2: 0.999, epsilon: 1e-8 }.into()
@@ -736,15 +711,14 @@ mod tests {
             LrDecay::Cosine { steps: Length::Epochs(0.5), floor: 0.25 },
         ];
         for (spec, then) in optimizers.iter().flat_map(|spec| decays.map(|then| (spec, then))) {
-            for (warm_up_steps, clip_row_norm, staleness) in [
-                (0, None, Scaling::None),
-                (7, Some(2.0), Scaling::Clocks { per: 2.0 }),
-                (7, None, Scaling::Records { per: 0.5 }),
-            ] {
+            for (warm_up_steps, clip_row_norm) in [(0, None), (7, Some(2.0))] {
                 let schedule = Schedule { warm_up: Length::Steps(warm_up_steps), then };
-                let spec = OptimizerSpec { schedule, staleness, clip_row_norm, ..*spec };
+                let spec = OptimizerSpec { schedule, clip_row_norm, ..*spec };
                 let wire = v1::Optimizer::from(&spec).encode_to_vec();
-                let back = v1::Optimizer::decode(wire.as_slice()).unwrap();
+                let mut back = v1::Optimizer::decode(wire.as_slice()).unwrap();
+                // Earlier versions stored this setting.
+                let counted = Some(v1::staleness_scaling::Counted::Clocks(2.0));
+                back.staleness = Some(v1::StalenessScaling { counted });
                 assert_eq!(OptimizerSpec::try_from(back), Ok(spec));
             }
         }
@@ -782,15 +756,6 @@ mod tests {
         assert_eq!(rejected(|spec| optimizer(spec).kind = None), "optimizer");
         assert_eq!(rejected(|spec| optimizer(spec).clip_row_norm = Some(0.0)), "clip_row_norm");
         assert_eq!(rejected(|spec| optimizer(spec).l2_decay = f32::NAN), "l2_decay");
-        let uncounted = |spec: &mut v1::VariableSpec| {
-            optimizer(spec).staleness = Some(v1::StalenessScaling::default());
-        };
-        assert_eq!(rejected(uncounted), "staleness");
-        let zero_scale = |spec: &mut v1::VariableSpec| {
-            let counted = Some(v1::staleness_scaling::Counted::Clocks(0.0));
-            optimizer(spec).staleness = Some(v1::StalenessScaling { counted });
-        };
-        assert_eq!(rejected(zero_scale), "staleness.clocks");
         assert_eq!(
             rejected(|spec| {
                 let step = v1::StepSchedule { every: 0, factor: 0.5 };

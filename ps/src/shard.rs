@@ -25,7 +25,6 @@ use std::sync::Arc;
 
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{Lsn, PrimaryEpoch, ServerRef, ShardId};
-use downpour_core::model::optimizer::Staleness;
 use downpour_core::protocol::dedup::{DedupVerdict, Rejection};
 use downpour_core::routing::ShardRoute;
 use downpour_core::sim_bugs::{Bug, planted};
@@ -39,7 +38,7 @@ pub use replication::{Ack, Batch, BatchCapacity, DigestCheck, FetchRejected, Inc
 pub use wait_set::{ReplicaProgress, WaitSet};
 
 use crate::shard::log::Log;
-use crate::shard::state::{RejectedNewKeys, ShardIdentity, ShardState, extends};
+use crate::shard::state::{RejectedNewKeys, ShardIdentity, ShardState, Staleness, extends};
 use crate::storage::record::{Body, Push, ReadVersion, Record};
 use crate::storage::snapshot::{SnapshotClosed, SnapshotId};
 
@@ -498,8 +497,7 @@ impl Shard {
             return PushOutcome::NotServed(NotServed::Retry(RetryReason::Overloaded));
         }
         let staleness = context.read.map(|read| self.state.staleness(read));
-        let (push, rejected_keys) =
-            self.state.resolve(push, staleness.unwrap_or_default(), headroom);
+        let (push, rejected_keys) = self.state.resolve(push, headroom);
         self.effects.rejected_keys = rejected_keys;
         let rejection = push.rejection;
         if let Some(Staleness { clocks, records }) = staleness {

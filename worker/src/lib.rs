@@ -74,8 +74,8 @@ pub use downpour_engine::{
     self as engine, Adagrad, Adam, AdamW, BestScore, Checkpoints, Dataset, Encoded,
     Error as EngineError, Event, Every, Features, FileSpec, Ftrl, Init, Length, LrDecay, ModelSpec,
     Momentum, Monitor, NonFinite, OnNonFinite, OptimizerSpec, Parquet, Paths, Plateau, Pooling,
-    Position, RmsProp, RolledBack, RowFormat, RowwiseAdagrad, Scaling, Schedule, Schema, Sgd,
-    Source, Staleness, StartPosition, Table, TableHandle, Targets, Transport, Validation,
+    Position, RmsProp, RolledBack, RowFormat, RowwiseAdagrad, Schedule, Schema, Sgd, Source,
+    Staleness, StartPosition, Table, TableHandle, Targets, Transport, Validation,
     ValidationSummary, WarmStart,
 };
 pub use error::{Error, Result};

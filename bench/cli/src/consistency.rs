@@ -17,7 +17,7 @@ use downpour_client::{
 };
 use downpour_core::id::VariableId;
 use downpour_core::model::init::Init;
-use downpour_core::model::optimizer::{OptimizerSpec, Scaling, Sgd};
+use downpour_core::model::optimizer::{OptimizerSpec, Sgd};
 use downpour_core::model::spec::{
     BLOCK_FLOATS_DEFAULT, DenseSpec, JobSpec, Shape, TableSpec, VariableSpec,
 };
@@ -246,8 +246,6 @@ pub(crate) struct RunConfig {
     pub(crate) duration: Duration,
     /// Multiplier for the problem's default learning rate.
     pub(crate) lr_multiplier: f32,
-    /// How the learning rate is scaled by staleness.
-    pub(crate) scaling: Scaling,
 }
 
 /// Results of one training run.
@@ -397,8 +395,7 @@ struct Trainer {
 impl Trainer {
     async fn join(session: Session, config: &RunConfig) -> anyhow::Result<Self> {
         let learning_rate = config.problem.learning_rate() * config.lr_multiplier;
-        let sgd = OptimizerSpec::Sgd(Sgd { learning_rate });
-        let optimizer = OptimizerSpec { staleness: config.scaling, ..sgd };
+        let optimizer = OptimizerSpec::Sgd(Sgd { learning_rate });
         let variable = |name: &str, shape| VariableSpec { name: name.into(), optimizer, shape };
         let table = Shape::Table(TableSpec::new(1, Init::Zeros, "rows"));
         let dense =

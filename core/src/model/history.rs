@@ -1,8 +1,6 @@
 //! Changes to the optimizer of an existing variable (docs/internals/protocol.md 2.9).
 
-use crate::model::optimizer::{
-    OptimizerSpec, PushRate, Schedule, ScheduleTime, Staleness, StepScalars,
-};
+use crate::model::optimizer::{OptimizerSpec, PushRate, Schedule, ScheduleTime, StepScalars};
 use crate::model::spec::Variable;
 
 /// A schedule has decayed to 0 once the rate is at most this fraction of the base rate. A step
@@ -115,11 +113,11 @@ impl Variable {
     /// Returns the scalars for update number `step` of this variable on a shard, at the job's
     /// `clock`.
     #[must_use]
-    pub fn scalars(&self, step: u64, clock: u64, rate: PushRate, stale: Staleness) -> StepScalars {
+    pub fn scalars(&self, step: u64, clock: u64, rate: PushRate) -> StepScalars {
         let optimizer = &self.spec.optimizer;
         let time =
             ScheduleTime { clock, epoch: rate.epoch.into() }.since(self.history.schedule_start);
-        let scalars = optimizer.scalars_with_staleness(step, time, stale);
+        let scalars = optimizer.scalars(step, time);
         // Backups reject a record whose rate is not finite.
         let learning_rate = (scalars.learning_rate * rate.scale).clamp(f32::MIN, f32::MAX);
         StepScalars { learning_rate, ..scalars }
@@ -197,7 +195,7 @@ mod tests {
     fn replaced_schedule_starts_now() {
         let mut item = variable(OptimizerSpec { schedule: Schedule::default(), ..cosine(1.0) });
         item.declare(cosine(1.0), 100.into());
-        let rate = |clock| item.scalars(1, clock, PushRate::default(), Staleness::default());
+        let rate = |clock| item.scalars(1, clock, PushRate::default());
         assert_eq!([90, 100, 110].map(|clock| rate(clock).learning_rate), [1.0, 1.0, 0.25]);
     }
 

@@ -42,7 +42,6 @@ mod rowwise_adagrad;
 mod schedule;
 mod settings;
 mod sgd;
-mod staleness;
 #[cfg(test)]
 mod tests;
 
@@ -58,7 +57,6 @@ pub use rms_prop::RmsProp;
 pub use rowwise_adagrad::RowwiseAdagrad;
 pub use schedule::{Length, LrDecay, Schedule, ScheduleTime};
 pub use sgd::Sgd;
-pub use staleness::{Scaling, Staleness, UnknownScaling};
 
 use crate::model::parameter::{InvalidParameter, require};
 use crate::model::tensor_bytes::FLOAT_BYTES;
@@ -76,8 +74,6 @@ pub struct OptimizerSpec {
     pub rule: Rule,
     /// The learning rate schedule, driven by the job's clock.
     pub schedule: Schedule,
-    /// How the learning rate is scaled down for stale gradients.
-    pub staleness: Scaling,
     /// Maximum Euclidean norm of a row's gradient, for tables. A larger gradient is scaled down to
     /// this norm before any other processing.
     pub clip_row_norm: Option<f32>,
@@ -176,7 +172,7 @@ impl OptimizerSlot {
 /// applying the record needs no clock, schedule or exponentiation.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct StepScalars {
-    /// Learning rate of this update, after the schedule and staleness scaling.
+    /// Learning rate of this update, after the schedule and the push's multiplier.
     pub learning_rate: f32,
     /// `beta1^step`; 0 for optimizers without betas.
     pub beta1_power: f64,
@@ -189,14 +185,7 @@ impl OptimizerSpec {
     #[must_use]
     pub const fn new(rule: Rule) -> Self {
         let schedule = Schedule { warm_up: Length::Steps(0), then: LrDecay::Constant };
-        Self {
-            rule,
-            schedule,
-            staleness: Scaling::None,
-            clip_row_norm: None,
-            l2_decay: 0.0,
-            frozen: false,
-        }
+        Self { rule, schedule, clip_row_norm: None, l2_decay: 0.0, frozen: false }
     }
 
     /// Rejects invalid hyperparameters. The error names the invalid field.
@@ -213,7 +202,7 @@ impl OptimizerSpec {
             Rule::Average(average) => average.validate(),
         }?;
         if let Rule::Average(Average { momentum }) = self.rule {
-            let plain = "used without a schedule, staleness scaling, clipping or decay";
+            let plain = "used without a schedule, clipping or decay";
             require(
                 *self == Self { frozen: self.frozen, ..Self::new(self.rule) },
                 "average.momentum",
@@ -222,7 +211,6 @@ impl OptimizerSpec {
             )?;
         }
         self.schedule.validate()?;
-        self.staleness.validate()?;
         if let Some(norm) = self.clip_row_norm {
             require_positive("clip_row_norm", norm)?;
         }
@@ -295,19 +283,6 @@ impl OptimizerSpec {
             _ => (0.0, 0.0),
         };
         StepScalars { learning_rate: self.learning_rate(time), beta1_power, beta2_power }
-    }
-
-    /// Like [`OptimizerSpec::scalars`], but scales the learning rate for the given staleness.
-    #[must_use]
-    pub fn scalars_with_staleness(
-        &self,
-        step: u64,
-        time: impl Into<ScheduleTime>,
-        staleness: Staleness,
-    ) -> StepScalars {
-        let scalars = self.scalars(step, time);
-        let learning_rate = self.staleness.learning_rate(scalars.learning_rate, staleness);
-        StepScalars { learning_rate, ..scalars }
     }
 
     /// Builds the kernel that applies one update to all of its rows.

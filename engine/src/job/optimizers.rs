@@ -6,7 +6,7 @@ use std::sync::Arc;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::VariableId;
 use downpour_core::model::history::describe_changes;
-use downpour_core::model::optimizer::{OptimizerSpec, PushRate, ScheduleTime, Staleness};
+use downpour_core::model::optimizer::{OptimizerSpec, PushRate, ScheduleTime};
 use downpour_core::model::pattern;
 use downpour_core::model::spec::{InvalidSpec, Shape, Variable};
 use downpour_core::protocol::task_queue::Plan;
@@ -167,7 +167,7 @@ impl Optimizers {
         let mut highest = [0f32; 2];
         for variable in self.trained(view).into_iter().filter(|one| !one.spec.optimizer.frozen) {
             let rate = PushRate { scale: scales.get(&variable.id).copied().unwrap_or(1.0), epoch };
-            let rate = variable.scalars(1, clock, rate, Staleness::default()).learning_rate;
+            let rate = variable.scalars(1, clock, rate).learning_rate;
             let kind = usize::from(matches!(variable.spec.shape, Shape::Dense(_)));
             highest[kind] = highest[kind].max(rate);
         }

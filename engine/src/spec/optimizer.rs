@@ -2,13 +2,12 @@
 //! The optimizers run on the servers.
 
 use downpour_core::model::optimizer as core;
-use downpour_core::model::optimizer::{Length, LrDecay, OptimizerSpec, Rule, Scaling, Schedule};
+use downpour_core::model::optimizer::{Length, LrDecay, OptimizerSpec, Rule, Schedule};
 
 /// Options shared by all optimizers.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct CommonOptions {
     schedule: Schedule,
-    staleness: Scaling,
     clip_row_norm: Option<f32>,
     l2_decay: f32,
     frozen: bool,
@@ -64,15 +63,6 @@ macro_rules! optimizer {
                 self
             }
 
-            /// Takes smaller steps for stale gradients: the servers divide each push's learning
-            /// rate by 1 + staleness (see [`Scaling`]). Synchronous rounds are not affected.
-            /// Default: no scaling.
-            #[must_use]
-            pub fn by_staleness(mut self, scaling: Scaling) -> Self {
-                self.common.staleness = scaling;
-                self
-            }
-
             /// Freezes the variable: it is pulled but never updated. Default: false.
             #[must_use]
             pub fn frozen(mut self, frozen: bool) -> Self {
@@ -91,9 +81,9 @@ macro_rules! optimizer {
 
         impl From<$name> for OptimizerSpec {
             fn from(optimizer: $name) -> Self {
-                let CommonOptions { schedule, staleness, clip_row_norm, l2_decay, frozen } = optimizer.common;
+                let CommonOptions { schedule, clip_row_norm, l2_decay, frozen } = optimizer.common;
                 let rule = Rule::$name(optimizer.rule);
-                Self { rule, schedule, staleness, clip_row_norm, l2_decay, frozen }
+                Self { rule, schedule, clip_row_norm, l2_decay, frozen }
             }
         }
     };
@@ -240,7 +230,6 @@ mod tests {
             .warm_up(10)
             .cosine(90, 0.25)
             .clip_row_norm(2.0)
-            .by_staleness(Scaling::Clocks { per: 4.0 })
             .decay(0.1)
             .into();
         let rule = core::Adam { learning_rate: 0.5, beta1: 0.8, beta2: 0.9, epsilon: 1e-8 };
@@ -251,7 +240,6 @@ mod tests {
         let expected = OptimizerSpec {
             rule: Rule::Adam(rule),
             schedule,
-            staleness: Scaling::Clocks { per: 4.0 },
             clip_row_norm: Some(2.0),
             l2_decay: 0.1,
             frozen: false,

@@ -24,7 +24,7 @@ use std::time::Instant;
 use downpour_client::PullPosition;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{Lsn, ShardId, VariableId};
-use downpour_core::model::optimizer::{OptimizerSpec, PushRate, Staleness, StepScalars};
+use downpour_core::model::optimizer::{OptimizerSpec, PushRate, StepScalars};
 use downpour_core::model::spec::{Shape, VariableSpec};
 use downpour_core::routing::shard_of;
 
@@ -147,7 +147,7 @@ impl Predictor {
             let optimizer = &variable.spec.optimizer;
             let scale = push.lr_scales.get(id).copied().unwrap_or(1.0);
             let rate = PushRate { scale, epoch: push.epoch };
-            let scalars = |step| variable.scalars(step, push.clock, rate, Staleness::default());
+            let scalars = |step| variable.scalars(step, push.clock, rate);
             let shadow = self.variables.get_mut(id).filter(|shadow| shadow.matches(optimizer))?;
             Some((*id, shadow.apply(optimizer, scalars, keys, gradient)?))
         });

@@ -1,9 +1,9 @@
 //! Per-job histograms of push staleness, observed once per part rather than per row.
 
-use downpour_core::model::optimizer::Staleness;
 use downpour_node::metrics::Histogram;
 
 use crate::metrics::ServerMetrics;
+use crate::shard::state::Staleness;
 
 /// Bucket upper bounds, in steps of the fastest worker.
 pub(crate) const CLOCKS: &[f64] =

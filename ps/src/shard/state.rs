@@ -30,6 +30,7 @@ use downpour_proto::v1::snapshot_chunk::Chunk;
 use downpour_proto::{Invalid, v1};
 use thiserror::Error;
 
+pub use self::resolve::Staleness;
 use crate::shard::snapshot_loader::check_in_history;
 use crate::storage::dense::{Dense, Partition};
 use crate::storage::record::{Body, Change, Push, Record, Update};

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use downpour_bench::System as _;
-use downpour_core::model::optimizer::Scaling;
 use downpour_core::protocol::consistency::Consistency;
 use downpour_psctl::bench::target::{Target, not_interrupted};
 use downpour_psctl::cli::Exit;
@@ -70,10 +69,6 @@ pub(crate) struct Args {
     /// Multiplier for the problem's default learning rate
     #[arg(long, value_name = "FACTOR", default_value_t = 1.0)]
     lr_multiplier: f32,
-    /// Divide each push's learning rate by 1 + staleness / PER, with staleness in clocks or log
-    /// records
-    #[arg(long, value_name = "UNIT[:PER]", default_value = "none")]
-    lr_staleness: Scaling,
     /// Write loss curves as SVG files to this directory
     #[arg(long, value_name = "DIR")]
     svg: Option<PathBuf>,
@@ -193,7 +188,6 @@ impl Args {
             step: self.step,
             duration: self.duration,
             lr_multiplier: self.lr_multiplier,
-            scaling: self.lr_staleness,
         }
     }
 }

@@ -57,7 +57,6 @@ impl OptimizerSpec {
             if old == new { current } else { new }
         }
         let mut merged = Self {
-            staleness: pick(self.staleness, old.staleness, new.staleness),
             clip_row_norm: pick(self.clip_row_norm, old.clip_row_norm, new.clip_row_norm),
             l2_decay: pick(self.l2_decay, old.l2_decay, new.l2_decay),
             frozen: pick(self.frozen, old.frozen, new.frozen),
@@ -107,7 +106,7 @@ impl OptimizerSpec {
 
     /// Returns the name and value of every setting, starting with the optimizer and its rate.
     fn settings(&self) -> Vec<(&'static str, String)> {
-        let Self { rule, schedule, staleness, clip_row_norm, l2_decay, frozen } = self;
+        let Self { rule, schedule, clip_row_norm, l2_decay, frozen } = self;
         macro_rules! rules {
             ($($name:literal => $rule:ident { $($field:ident),* })*) => {
                 match rule {
@@ -134,7 +133,6 @@ impl OptimizerSpec {
         settings.extend([
             ("warm-up", schedule.warm_up.to_string()),
             ("schedule", schedule.then.to_string()),
-            ("staleness scaling", staleness.to_string()),
             ("clip_row_norm", clip_row_norm.map_or("none".into(), |norm| norm.to_string())),
             ("decay", l2_decay.to_string()),
             ("frozen", if *frozen { "yes" } else { "no" }.into()),

@@ -106,7 +106,6 @@ fn validate_names_the_invalid_hyperparameter() {
         schedule: Schedule { warm_up: 0.into(), then },
         ..Sgd { learning_rate: 0.1 }.into()
     };
-    let stale = |staleness| OptimizerSpec { staleness, ..Sgd { learning_rate: 0.1 }.into() };
     let rejected = [
         (OptimizerSpec::Sgd(Sgd { learning_rate: f32::NAN }), "sgd.learning_rate"),
         (OptimizerSpec::Adagrad(base), "adagrad.epsilon"),
@@ -141,8 +140,6 @@ fn validate_names_the_invalid_hyperparameter() {
         (OptimizerSpec { clip_row_norm: Some(0.0), ..good.into() }, "clip_row_norm"),
         (OptimizerSpec { l2_decay: -1.0, ..good.into() }, "l2_decay"),
         (OptimizerSpec { l2_decay: 0.1, ..ftrl.into() }, "l2_decay"),
-        (stale(Scaling::Clocks { per: 0.0 }), "staleness.clocks"),
-        (stale(Scaling::Records { per: f32::NAN }), "staleness.records"),
         (scheduled(LrDecay::Step { every: 0.into(), factor: 0.5 }), "schedule.step.every"),
         (scheduled(LrDecay::Step { every: 1.into(), factor: 1.5 }), "schedule.step.factor"),
         (scheduled(LrDecay::Cosine { steps: 0.into(), floor: 0.0 }), "schedule.cosine.steps"),

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use downpour_core::id::VariableId;
-use downpour_core::model::optimizer::Staleness;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
 use downpour_proto::tensor::{KEY_BYTES, Keys};
 
@@ -14,6 +13,16 @@ use crate::storage::record::{Change, Push, ReadVersion, Update};
 /// schedule to its end.
 const CLOCK_JUMP_MAX: u64 = 1 << 16;
 
+/// How far a shard advanced between the pull that a gradient was computed from and its push.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Staleness {
+    /// Number of steps by which the most advanced worker moved on.
+    pub clocks: u64,
+    /// Number of records appended to the shard's log, or `None` if the pulled state is not part of
+    /// the shard's history.
+    pub records: Option<u64>,
+}
+
 impl ShardState {
     /// Returns the staleness of gradients that were computed from the shard version `read`.
     #[must_use]
@@ -24,18 +33,13 @@ impl ShardState {
         }
     }
 
-    /// Resolves a push with the given staleness, without changing the state.
+    /// Resolves a push without changing the state.
     ///
     /// The push is either rejected entirely (the server may have marked it so already), or each
     /// update gets its learning rate, step count and powers of beta. New keys are admitted as long
     /// as they fit into `headroom`, the bytes that new rows may use.
     #[must_use]
-    pub fn resolve(
-        &self,
-        mut push: Push,
-        staleness: Staleness,
-        headroom: u64,
-    ) -> (Push, Option<RejectedNewKeys>) {
+    pub fn resolve(&self, mut push: Push, headroom: u64) -> (Push, Option<RejectedNewKeys>) {
         if let Some(Rejection { reason, variable }) = push.rejection {
             return rejected(push, reason, variable);
         }
@@ -53,8 +57,7 @@ impl ShardState {
                 && !matches!(update.change, Change::Contribution { .. } | Change::Assignment(_))
             {
                 update.step = variable.steps + 1;
-                update.scalars =
-                    variable.variable.scalars(update.step, clock, update.rate, staleness);
+                update.scalars = variable.variable.scalars(update.step, clock, update.rate);
             }
         }
         let late = self.drop_late(&mut push);

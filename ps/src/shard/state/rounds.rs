@@ -2,7 +2,7 @@
 //! ends (docs/internals/protocol.md 7).
 
 use downpour_core::id::{Lsn, SessionId, VariableId};
-use downpour_core::model::optimizer::{Staleness, StepScalars};
+use downpour_core::model::optimizer::StepScalars;
 use downpour_core::model::row_format::RowFormat;
 use downpour_core::protocol::clocks::Round;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
@@ -103,7 +103,7 @@ impl ShardState {
             let variable = self.variable(id).filter(|_| !self.is_frozen(id))?;
             let step = variable.steps + 1;
             let rate = self.contributions.rate(&round, id);
-            let scalars = variable.variable.scalars(step, self.clock, rate, Staleness::default());
+            let scalars = variable.variable.scalars(step, self.clock, rate);
             Some(RoundStep { variable: id, step, scalars })
         };
         Some(EndRound { steps: variables.into_iter().filter_map(step).collect(), round })

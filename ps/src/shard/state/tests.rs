@@ -1,8 +1,6 @@
 use downpour_core::id::{PrimaryEpoch, SessionId};
 use downpour_core::model::init::Init;
-use downpour_core::model::optimizer::{
-    LrDecay, OptimizerSpec, Scaling, Schedule, Sgd, Staleness, StepScalars,
-};
+use downpour_core::model::optimizer::{LrDecay, OptimizerSpec, Schedule, Sgd, StepScalars};
 use downpour_core::model::spec::{TableSpec, VariableSpec};
 use downpour_proto::v1;
 
@@ -43,7 +41,7 @@ fn push(state: &mut ShardState, session: u64, clock: u64, gradient: f32) -> Opti
     let update =
         Update::unresolved(v1::Update { variable: 1, body, ..Default::default() }).expect("a body");
     let push = Push { session, sequence, clock, rejection: None, updates: vec![update] };
-    let (push, _) = state.resolve(push, Staleness::default(), u64::MAX);
+    let (push, _) = state.resolve(push, u64::MAX);
     let learning_rate = push.updates.first().map(|update| update.scalars.learning_rate);
     log(state, Body::Push(push));
     learning_rate
@@ -75,50 +73,13 @@ fn clock_advance_per_push_is_bounded() {
 }
 
 #[test]
-fn only_gradients_with_known_staleness_are_scaled_down() {
-    let define = |state: &mut ShardState, id, staleness| {
-        let optimizer = OptimizerSpec { staleness, ..Sgd { learning_rate: 1.0 }.into() };
-        let table = TableSpec::new(1, Init::Zeros, "t");
-        let spec = VariableSpec { name: format!("t{id}"), optimizer, shape: Shape::Table(table) };
-        log(
-            state,
-            Body::Define(Box::new(Variable {
-                id: VariableId(id),
-                spec,
-                history: Default::default(),
-            })),
-        );
-    };
-    let mut state = ShardState::new(ShardIdentity { shard: ShardId(0), shards: 1, seed: 1 });
-    define(&mut state, 1, Scaling::Clocks { per: 1.0 });
-    define(&mut state, 2, Scaling::Records { per: 2.0 });
-    define(&mut state, 3, Scaling::None);
+fn staleness_is_measured_from_the_read_position() {
+    let mut state = halving();
     let read = ReadVersion { lsn: state.last(), clock: state.clock() };
     // Two other sessions push first.
     (1..=2).for_each(|session| _ = push(&mut state, session, 3, 1.0));
     let staleness = state.staleness(read);
     assert_eq!(staleness, Staleness { clocks: 3, records: Some(2) });
-    let rows = |id| {
-        let change = Change::Rows {
-            keys: 5u64.to_le_bytes().to_vec().into(),
-            gradients: 1f32.to_le_bytes().to_vec().into(),
-        };
-        let scalars = StepScalars { learning_rate: 0.0, beta1_power: 0.0, beta2_power: 0.0 };
-        Update { variable: VariableId(id), change, rate: Default::default(), step: 0, scalars }
-    };
-    let slow = Push {
-        session: SessionId(9),
-        sequence: 1,
-        clock: 1,
-        rejection: None,
-        updates: (1..=3).map(rows).collect(),
-    };
-    let rates = |staleness| {
-        let (resolved, _) = state.resolve(slow.clone(), staleness, u64::MAX);
-        resolved.updates.iter().map(|update| update.scalars.learning_rate).collect::<Vec<_>>()
-    };
-    assert_eq!(rates(staleness), [0.25, 0.5, 1.0]);
-    assert_eq!(rates(Staleness::default()), [1.0; 3]);
     let elsewhere = ReadVersion { lsn: Lsn::new(PrimaryEpoch(9), 1), clock: 99 };
     let unknown = state.staleness(elsewhere);
     assert_eq!(
@@ -126,7 +87,6 @@ fn only_gradients_with_known_staleness_are_scaled_down() {
         Staleness { clocks: 0, records: None },
         "the read is from another history and ahead of the shard"
     );
-    assert_eq!(rates(unknown), [1.0; 3]);
 }
 
 #[test]
@@ -157,8 +117,7 @@ fn bf16_rows_use_two_bytes_on_the_wire_and_four_in_memory() {
     // 1 and 2⁻⁹, whose sum needs more precision than bfloat16 has.
     for (sequence, bits) in [(1, 0x3F80u16), (2, 0x3B00)] {
         let gradients = [bits, bits].into_iter().flat_map(u16::to_le_bytes).collect();
-        let (resolved, _) =
-            state.resolve(push(sequence, gradients), Staleness::default(), u64::MAX);
+        let (resolved, _) = state.resolve(push(sequence, gradients), u64::MAX);
         assert_eq!(resolved.rejection, None);
         log(&mut state, Body::Push(resolved));
     }
@@ -170,7 +129,7 @@ fn bf16_rows_use_two_bytes_on_the_wire_and_four_in_memory() {
     assert_eq!((&rows[..], state.row_bytes(id)), (&[0x80, 0x3F, 0x80, 0x3F][..], Ok(4)));
 
     let rejected = |gradients| {
-        let (resolved, _) = state.resolve(push(3, gradients), Staleness::default(), u64::MAX);
+        let (resolved, _) = state.resolve(push(3, gradients), u64::MAX);
         resolved.rejection.map(|rejection| rejection.reason)
     };
     assert_eq!(rejected(vec![0; 8]), Some(RejectionReason::WrongShape), "f32 rows are rejected");
@@ -203,7 +162,7 @@ fn key_of_another_shard_is_neither_read_nor_written() {
     let pulled = state.pull_rows(&[(id, Keys::trusted(&raw(&[own, stray])))], &mut out);
     assert_eq!((pulled, out.len()), (Err(PullError::Mismatch(id)), 0));
 
-    let (resolved, _) = state.resolve(push(2, &[own, stray]), Staleness::default(), u64::MAX);
+    let (resolved, _) = state.resolve(push(2, &[own, stray]), u64::MAX);
     assert!(
         resolved.rejection.is_some() && resolved.updates.is_empty(),
         "a primary rejects the push"
@@ -267,7 +226,7 @@ fn tables_give_the_same_values_batched_or_one_by_one() {
                 rejection: None,
                 updates,
             };
-            let (push, _) = state.resolve(push, Staleness::default(), u64::MAX);
+            let (push, _) = state.resolve(push, u64::MAX);
             assert_eq!(push.rejection, None);
             log(&mut state, Body::Push(push));
         }

@@ -653,35 +653,18 @@ fn only_shard_0_primary_reports_the_decided_round() {
 }
 
 #[test]
-fn stale_push_record_carries_the_scaled_learning_rate() {
+fn ticket_of_a_stale_push_reports_its_staleness() {
     let mut pair = pair(0, &Consistency::default());
-    let staleness = downpour_core::model::optimizer::Scaling::Clocks { per: 1.0 };
-    let view = changed(&pair[0].view, |view| {
-        view.version += 1;
-        let mut last = view.variables[0].clone();
-        last.id = VariableId(view.variables.len() as u32 + 1);
-        last.spec.name = "slowed".into();
-        last.spec.optimizer.staleness = staleness;
-        view.variables.push(last);
-    });
-    pair.iter_mut().for_each(|shard| shard.on_view(Arc::clone(&view)));
-    let (id, key) = (view.variables.last().expect("defined").id, key_on(0, "counts", 3));
+    let (id, key) = (pair[0].view.variables[0].id, key_on(0, "counts", 3));
     let read = ReadVersion { lsn: pair[0].last(), clock: pair[0].state().clock() };
     ticket(push(&mut pair[0], Push { clock: 3, ..counting(1, &[key]) }));
     let slow = push_of(SessionId(9), 1, vec![rows(id, 1, &[key], 1.0)]);
     let basis = PushContext { read: Some(read), ..context(pair[0].epoch(), 1) };
     let ticket = ticket(pair[0].push(basis, slow, Contact::Leased, u64::MAX));
-    let staleness = downpour_core::model::optimizer::Staleness { clocks: 3, records: Some(1) };
+    let staleness = Staleness { clocks: 3, records: Some(1) };
     assert_eq!(ticket.staleness, Some(staleness));
     sync(&mut pair);
     assert_eq!(encoded(&pair[0]), encoded(&pair[1]));
-    let mut out = bytes::BytesMut::new();
-    let keys = raw_keys(&[key]);
-    let keys = downpour_proto::tensor::Keys::trusted(&keys);
-    pair[1].state().pull_rows(&[(id, keys)], &mut out).expect("defined");
-    let unscaled = count(&pair[1], key);
-    let slowed = downpour_core::model::tensor_bytes::floats(&out).next().expect("a float");
-    assert_eq!(slowed, unscaled / 4.0);
 }
 
 #[test]

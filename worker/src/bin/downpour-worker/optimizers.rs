@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::ensure;
-use downpour::{Job, OptimizerSpec, Scaling};
+use downpour::{Job, OptimizerSpec};
 use downpour_core::model::optimizer::OptimizerOptions;
 pub(crate) use downpour_core::model::optimizer::{
     OptimizerKind as Optimizer, ScheduleKind as LrSchedule,
@@ -116,13 +116,7 @@ impl Options {
             lr_floor: self.lr_floor,
             ..OptimizerOptions::default()
         };
-        let spec = options.apply(OptimizerSpec::new(optimizer.rule(rate))).map_err(Usage)?;
-        Ok(OptimizerSpec { staleness: self.staleness()?, ..spec })
-    }
-
-    fn staleness(&self) -> anyhow::Result<Scaling> {
-        let scaling = self.lr_staleness.as_deref().unwrap_or("none").parse();
-        scaling.map_err(|error| Usage(format!("--lr-staleness: {error}")).into())
+        Ok(options.apply(OptimizerSpec::new(optimizer.rule(rate))).map_err(Usage)?)
     }
 }
 
@@ -145,7 +139,6 @@ mod tests {
             lr_schedule: Some(LrSchedule::Cosine),
             lr_steps: Some(100.into()),
             lr_floor: Some(0.5),
-            lr_staleness: Some("records:4".into()),
             ..Options::default()
         };
         let table = options.table_optimizer().unwrap();
@@ -155,22 +148,10 @@ mod tests {
             .clip_row_norm(2.0)
             .warm_up(10)
             .cosine(100, 0.025)
-            .by_staleness(Scaling::Records { per: 4.0 })
             .into();
         assert_eq!(table, ftrl);
         let dense = Momentum::lr(0.1).nesterov(true).warm_up(10).cosine(100, 0.05);
-        let dense = dense.by_staleness(Scaling::Records { per: 4.0 });
         assert_eq!(options.dense_optimizer().unwrap(), dense.into());
-    }
-
-    #[test]
-    fn lr_staleness_is_parsed_or_rejected() {
-        let of = |text: &str| {
-            Options { lr_staleness: Some(text.into()), ..Options::default() }.staleness()
-        };
-        assert_eq!(Options::default().staleness().unwrap(), Scaling::None);
-        assert_eq!(of("records:0.5").unwrap(), Scaling::Records { per: 0.5 });
-        assert!(of("steps").unwrap_err().to_string().contains("--lr-staleness"));
     }
 
     #[test]

@@ -181,11 +181,6 @@ pub(crate) struct Options {
     /// Final rate of the `cosine` schedule, as a fraction of the base rate [default: 0]
     #[arg(long, value_name = "FRACTION", help_heading = "Optimizers")]
     pub(crate) lr_floor: Option<f64>,
-    /// Divide each push's learning rate by 1 + staleness, measured in steps of the fastest worker
-    /// (clocks) or in shard log records (records). For example, clocks:4 divides by 1 + staleness /
-    /// 4 [default: none]
-    #[arg(long, value_name = "UNIT[:PER]", help_heading = "Optimizers")]
-    pub(crate) lr_staleness: Option<String>,
     /// Clip the gradient of each embedding row to this norm, on the servers [default: none]
     #[arg(long, value_name = "NORM", help_heading = "Optimizers")]
     pub(crate) clip_row_norm: Option<f32>,
