@@ -28,6 +28,8 @@ struct State {
     /// The variables that this process trains, and the optimizers that it defined them with.
     declared: BTreeMap<VariableId, OptimizerSpec>,
     scales: LrScales,
+    /// The job's multiplier of all learning rates, if a plateau has lowered it.
+    plateau_scale: Option<f32>,
 }
 
 /// How a training loop starts.
@@ -46,7 +48,19 @@ impl Optimizers {
 
     /// Returns the multipliers that are in force.
     pub(crate) fn scales(&self) -> LrScales {
-        self.0.lock().scales.clone()
+        let state = self.0.lock();
+        let mut scales = state.scales.clone();
+        if let Some(plateau) = state.plateau_scale {
+            for (&id, _) in state.declared.iter().filter(|(_, spec)| spec.is_trainable()) {
+                *scales.entry(id).or_insert(1.0) *= plateau;
+            }
+        }
+        scales
+    }
+
+    /// Sets the multiplier that applies to all trainable variables, on top of their own.
+    pub(crate) fn set_plateau_scale(&self, scale: f32) {
+        self.0.lock().plateau_scale = (scale < 1.0).then_some(scale);
     }
 
     /// Returns the variables of `view` that this process trains.
@@ -132,13 +146,14 @@ impl Optimizers {
         let view = JobView::try_from(status.view.clone().unwrap_or_default());
         let mut view = view.map_err(downpour_client::Error::from)?;
         let queue = status.task_queue.clone().unwrap_or_default();
+        let stopped = queue.validation.as_ref().is_some_and(|validation| validation.stopped);
         let known = queue.plan.and_then(|known| Plan::try_from(known).ok());
         let (mut now, mut epochs) = (ScheduleTime::from(queue.clock), plan.epochs);
         if let Some(known) = known.filter(|known| known.differences(plan).is_empty()) {
             (now.epoch, epochs) = (queue.epoch as f64, epochs.max(known.epochs));
             // A worker that rejoins a run in the middle of an epoch may finish it, with a warning.
             let in_progress = queue.epoch < known.epochs && queue.done + queue.leased > 0;
-            if queue.epoch >= epochs || (in_progress && self.is_declared(&view)) {
+            if stopped || queue.epoch >= epochs || (in_progress && self.is_declared(&view)) {
                 return Ok(());
             }
         } else {

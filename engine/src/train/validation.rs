@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::early_stopping::{BestScore, Decision, State, Validation};
 use super::{Step, Steps, TrainBuilder};
-use crate::job::{Job, Tasks, ValidationPlan};
+use crate::job::{Tasks, ValidationPlan};
 use crate::{Error, Result};
 
 /// What a training loop must do next. Returned by [`Steps::next_event`].
@@ -94,8 +94,8 @@ impl Validator {
         Ok(Self { options, tasks, view, state, log: log.transpose()?, concluded: false })
     }
 
-    /// Logs the latest result if it is new, and applies its learning rate.
-    fn follow(&mut self, job: &Job) -> Result<()> {
+    /// Logs the latest result if it is new.
+    fn follow(&mut self) -> Result<()> {
         if let Some(view) = self.tasks.validation_since(Some(self.view.phase)) {
             let state = parse(&view)?;
             if state.validations > self.state.validations {
@@ -107,7 +107,6 @@ impl Validator {
             }
             (self.view, self.state) = (view, state);
         }
-        _ = job; // TODO: apply `state.lr_scale` once pushes carry a multiplier.
         Ok(())
     }
 }
@@ -152,8 +151,15 @@ impl Steps {
     pub fn next_event(&mut self) -> Result<Option<Event>> {
         let (event, validator) = loop {
             let event = self.wait_for_event()?;
-            let Some(validator) = &mut self.validator else { return Ok(event) };
-            validator.follow(&self.job)?;
+            let Some(validator) = &mut self.validator else {
+                // An evaluation must leave the scale of the loop around it unchanged.
+                if self.context.trains {
+                    self.job.optimizers().set_plateau_scale(1.0);
+                }
+                return Ok(event);
+            };
+            validator.follow()?;
+            self.job.optimizers().set_plateau_scale(validator.state.lr_scale as f32);
             if !matches!(event, Some(Event::Validate)) || validator.tasks.is_validator() {
                 break (event, validator);
             }
