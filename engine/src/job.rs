@@ -384,15 +384,26 @@ impl Job {
     /// Fails if the definition is invalid or the existing table has another shape or
     /// initializer.
     pub fn table(&self, name: &str, table: Table) -> Result<TableHandle> {
-        let spec = table.spec(name);
-        let (dim, optimizer) = (dim_of(&spec), spec.optimizer);
-        let defined = self.cluster().block_on_interruptible(self.session().define(&[spec]))?;
-        let [defined] = defined.as_slice() else {
-            return Err(Error::usage("the cluster returned an unexpected number of variables"));
-        };
-        let id = defined.variable.id;
-        self.optimizers().declare(id, optimizer);
-        Ok(TableHandle::new(name, dim, id, self.session().arrangement(id)?))
+        let defined = self.tables(vec![(name, table)])?.pop();
+        defined.ok_or_else(|| Error::usage("the cluster did not return the table"))
+    }
+
+    /// Like [`Job::table`], but defines several tables in one atomic request.
+    ///
+    /// # Errors
+    /// Fails as [`Job::table`] does, in which case no table is defined.
+    pub fn tables(&self, tables: Vec<(&str, Table)>) -> Result<Vec<TableHandle>> {
+        if tables.is_empty() {
+            return Ok(Vec::new());
+        }
+        let specs: Vec<_> = tables.into_iter().map(|(name, table)| table.spec(name)).collect();
+        let defined = self.cluster().block_on_interruptible(self.session().define(&specs))?;
+        let handles = specs.iter().zip(defined).map(|(spec, defined)| {
+            let id = defined.variable.id;
+            self.optimizers().declare(id, spec.optimizer);
+            Ok(TableHandle::new(&spec.name, dim_of(spec), id, self.session().arrangement(id)?))
+        });
+        handles.collect()
     }
 
     /// Defines dense variables, or binds to the existing variables of these names.

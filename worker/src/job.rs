@@ -159,6 +159,7 @@ forward!(Job {
     }
     fallible {
         fn table(name: &str, table: Table) -> TableHandle;
+        fn tables(tables: Vec<(&str, Table)>) -> Vec<TableHandle>;
         fn existing_table(name: &str) -> TableHandle;
         fn model() -> ModelSpec;
         fn check_model(model: &ModelSpec) -> ();

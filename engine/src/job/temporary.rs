@@ -40,7 +40,8 @@ impl JobBuilder {
     ///
     /// `location` is a checkpoint location (`file:///dir`, `s3://bucket/prefix` or a directory),
     /// optionally followed by `/<job>`, `/<checkpoint>` or both. The default is the latest complete
-    /// checkpoint. The builder's job name may be empty if the location identifies one job.
+    /// checkpoint, and `best` is the one with the best validation score. The builder's job name may
+    /// be empty if the location identifies one job.
     ///
     /// # Errors
     /// Fails if there is no such checkpoint, if it is damaged, or if the cluster is unreachable.
@@ -90,7 +91,20 @@ pub(super) fn check_uri(uri: &str) -> Result<()> {
 
 /// Returns the restore request for the one checkpoint that `location` names.
 async fn locate(location: &str, job: &str) -> Result<v1::RestoreJobRequest> {
-    let (uri, found) = find(location, job).await?;
+    let (mut uri, mut found) = find(location, job).await?;
+    let best_of = uri.strip_suffix("/best").filter(|_| found.is_empty()).map(str::to_owned);
+    if let Some(location) = best_of {
+        (uri, found) = find(&location, job).await?;
+        let [one] = found.as_mut_slice() else {
+            return Err(Error::usage(format!(
+                "{uri} does not hold the checkpoints of exactly one job; check it with `psctl \
+                 checkpoint list`, and choose a job with --job"
+            )));
+        };
+        let latest = Catalog::new(Store::open(&one.uri, Access::Read)?).latest(&one.job).await?;
+        let none = || Error::usage(format!("job {:?} has no best checkpoint in {uri}", one.job));
+        one.checkpoint = latest.manifest.best().ok_or_else(none)?.to_string();
+    }
     match found.as_slice() {
         [one] => Ok(one.clone()),
         [] if job.is_empty() => Err(Error::usage(format!(

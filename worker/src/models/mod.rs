@@ -110,10 +110,9 @@ impl Kind {
         schema: &Schema,
         table: impl Fn(u32) -> Table,
     ) -> Result<BTreeMap<String, TableHandle>> {
-        let define = |(name, dim): (&str, u32)| {
-            Ok((name.to_owned(), job.table(name, table(self.table_dim(dim)))?))
-        };
-        schema.tables()?.into_iter().map(define).collect()
+        let define = |(name, dim)| (name, table(self.table_dim(dim)));
+        let handles = job.tables(schema.tables()?.into_iter().map(define).collect())?;
+        Ok(handles.into_iter().map(|handle| (handle.name().to_owned(), handle)).collect())
     }
 }
 

@@ -73,8 +73,8 @@ Exit status: 0 success, 1 failure, 2 usage error, 143 stopped before the evaluat
         #[arg(long, value_name = "FILE", num_args = 1..)]
         data: Vec<String>,
         /// Evaluate a checkpoint instead of the job: a location (file:///dir, s3://bucket/prefix or
-        /// a directory) for its latest checkpoint, or LOCATION/NAME. It is loaded into a temporary
-        /// job. --job is needed only if the location holds several jobs
+        /// a directory) for its latest checkpoint, LOCATION/NAME or LOCATION/best. It is loaded
+        /// into a temporary job. --job is needed only if the location holds several jobs
         #[arg(long, value_name = "URI[/NAME]")]
         checkpoint: Option<String>,
         /// Also write the report to this file

@@ -123,25 +123,31 @@ impl Setup {
         // Only these commands can create or delete a job. The others need an existing one.
         let creates = purpose == Purpose::Train && (options.fresh || options.define_a_model());
         let checked = creates.then(|| check(options, None)).transpose()?;
-        // Without --fresh, the labels are checked later, because the job may supply the objective.
-        if let (Some(local), true) = (&checked, options.fresh) {
-            check_labels(local, options)?;
-        }
+        // Labels that do not suit a new job may suit the objective of an existing one.
+        let (checked, bad_labels) = match checked.as_ref().map(|it| check_labels(it, options)) {
+            Some(Err(error)) if options.fresh => return Err(error),
+            Some(Err(error)) => (None, Some(error)),
+            _ => (checked, None),
+        };
         let coordinators = required(&options.coordinators, "--coordinators")?;
         let timeout = Duration::from_secs(options.wait_s.unwrap_or(10));
         let cluster = Cluster::connect_timeout(coordinators, timeout).map_err(to_usage_error)?;
-        let job = open(&cluster, name, options, purpose, checked.as_ref())?;
+        let job = open(&cluster, name, options, purpose, checked.as_ref())
+            .map_err(|error| bad_labels.unwrap_or(error))?;
         let stored = job.model().map_err(|error| root_cause(&job, error.into()))?;
         let (given, options) = (options, &options.with_stored(&stored));
         let local = match checked {
             Some(local) if given.model_options(local.kind) == options.model_options(local.kind) => {
                 local
             }
-            _ => check(options, stored.schema.as_ref())?,
+            _ => {
+                let local = check(options, stored.schema.as_ref())?;
+                if purpose == Purpose::Train {
+                    check_labels(&local, options)?;
+                }
+                local
+            }
         };
-        if purpose == Purpose::Train && !options.fresh {
-            check_labels(&local, options)?;
-        }
         Self::on(&job, local, options, purpose).map_err(|error| root_cause(&job, error))
     }
 
@@ -372,9 +378,9 @@ fn check_definitions(local: &LocalSetup, options: &Options) -> anyhow::Result<()
 
 /// Checks the first training rows, and that every label occurs.
 fn check_labels(local: &LocalSetup, options: &Options) -> anyhow::Result<()> {
-    if local.predictor.is_some() {
-        let train = Paths::new(required(&options.train, "--train")?);
-        downpour::Targets::check(&local.schema, train).map_err(Error::from)?;
+    // Only `init` can do without data.
+    if let (Some(_), Some(train)) = (&local.predictor, &options.train) {
+        downpour::Targets::check(&local.schema, Paths::new(train)).map_err(Error::from)?;
     }
     Ok(())
 }

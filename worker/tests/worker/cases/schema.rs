@@ -28,6 +28,7 @@ fn schema_skew_is_refused_and_changes_nothing() {
         ("--schema salted.toml", r#"in feature `user`, `salt` was "user" and is "v2""#),
         ("--schema unscaled.toml", "in number `price`, `mean` was 50.0 and is 0.0"),
         ("--model wide-deep", "`--model` was deepfm and is wide-deep"),
+        ("--norm layer", "`--norm` was none and is layer"),
         ("--hidden 16", "`--hidden` was 8 and is 16"),
     ] {
         let evaluate = "downpour-worker evaluate --config run.toml --data test.csv";
@@ -88,13 +89,15 @@ fn only_one_of_two_racing_schemas_starts() {
 #[test]
 fn checkpoint_is_evaluated_without_touching_the_job() {
     let case = Case::start("schema-skew");
-    let train = format!("{TRAIN} --test test.csv --checkpoint-to file://$PWD/saved --train");
+    let train = format!(
+        "{TRAIN} --test test.csv --checkpoint-keep 0 --checkpoint-to file://$PWD/saved --train"
+    );
     let day1 = case.ok(&format!("{train} day1.csv")).json();
+    let saved = std::fs::read_dir(case.path("saved/schema-skew")).unwrap();
+    let first = saved.map(|entry| entry.unwrap().file_name()).max().unwrap();
+    let first = first.to_str().unwrap();
     let day2 = case.ok(&format!("{train} day2.csv")).json();
     assert_ne!(day1["auc"], day2["auc"]);
-    let saved = std::fs::read_dir(case.path("saved/schema-skew")).unwrap();
-    let first = saved.map(|entry| entry.unwrap().file_name()).min().unwrap();
-    let first = first.to_str().unwrap();
     let before = state(&case);
     let evaluate = "downpour-worker evaluate --data test.csv --checkpoint";
     for (location, expected) in [
@@ -109,6 +112,7 @@ fn checkpoint_is_evaluated_without_touching_the_job() {
         ("saved --schema salted.toml", "`salt`"),
         ("saved --data none.csv", "none.csv"),
         ("saved/20260101T000000-000-00000000", "no checkpoint"),
+        ("saved/best", "no best checkpoint"),
         ("saved --job other", "other"),
     ] {
         assert_contains(&case.refused(&format!("{evaluate} {location}")), expected);
@@ -183,4 +187,15 @@ fn sdk_loops_are_compared_with_the_first_training_loop() {
     }
     evaluate(swapped.unchecked()).unwrap();
     evaluate(features(["price", "age"])).unwrap();
+}
+
+#[test]
+fn refused_first_command_creates_no_job() {
+    let case = Case::start("add-feature");
+    case.write("price.toml", &case.read("schema.toml").replace("\"click\"", "\"price\""));
+    assert_contains(
+        &case.refused(&format!("{TRAIN} --train day1.csv --schema price.toml")),
+        "price",
+    );
+    assert_eq!(case.cluster().status().view, None);
 }
