@@ -377,6 +377,7 @@ impl TrainPipeline {
             rows: rows.collect(),
             dense: dense.collect(),
             values: Vec::new(),
+            assignments: Vec::new(),
             round,
             read: Some(pulled),
             lr_scales: push.lr_scales.clone(),
