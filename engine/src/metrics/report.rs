@@ -159,8 +159,8 @@ impl Accumulator {
         };
         let regression = is_regression.then_some("the label is a regression");
         let no_probabilities = regression.or(invalid);
-        let no_classes =
-            no_probabilities.or(self.has_soft_labels.then_some("some labels are between 0 and 1"));
+        let soft = self.has_soft_labels.then_some("some labels are between 0 and 1");
+        let no_classes = no_probabilities.or(soft);
 
         let mut coverage = BTreeMap::new();
         let mut metric =
