@@ -98,7 +98,7 @@ fn scales_and_optimizer_changes_apply_from_the_next_push() -> Result<(), Box<dyn
             1 => job.set_lr_scale("s*", 0.5)?,
             2 => job.set_optimizer("sum", |old| old.with_base_rate(8.0))?,
             3 | 4 => {
-                job.set_optimizer("sum", |old| OptimizerSpec { frozen: !old.frozen, ..old })?
+                job.set_optimizer("sum", |old| OptimizerSpec { frozen: !old.frozen, ..old })?;
             }
             _ => {}
         }
