@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 const DIRECTORIES: [&str; 3] = ["docs/getting-started", "docs/guides", "docs/operations"];
 /// Pages that run only in the full tier, by prefix.
-const SLOW: [&str; 7] = [
+const SLOW: [&str; 8] = [
     "docs/getting-started/installation.md",
     "docs/getting-started/your-own-data.md",
     "docs/guides/early-stopping.md",
