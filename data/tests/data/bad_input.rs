@@ -36,7 +36,7 @@ fn missing_or_nan_label_is_reported() {
 }
 
 #[test]
-fn label_may_be_missing_if_the_row_has_another_or_the_schema_allows_it() {
+fn label_may_be_missing_beside_another_or_if_optional() {
     let read = |rows: &str, a: &str, b: &str| {
         let schema = format!(
             "[[label]]\ncolumn = 'a'\n{a}\n[[label]]\ncolumn = 'b'\npositive = ['yes']\n{b}"

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metric_lines_show_what_was_left_out_and_why_a_metric_is_undefined() {
+    fn lines_show_coverage_and_why_a_metric_is_undefined() {
         let report = json!({"samples": 5, "rmse": 1.0, "labels": {"buy": {
             "auc": null, "rmse": 1.0, "user_auc": null,
             "coverage": {
