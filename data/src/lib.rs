@@ -29,6 +29,7 @@ mod batches;
 pub mod encode;
 mod error;
 pub mod generate;
+mod list_lengths;
 pub mod schema;
 mod source;
 mod vectors;

@@ -179,7 +179,7 @@ impl<'a> Column<'a> {
         }
     }
 
-    /// Returns element `index` of the list in row `i`, which must be null or have `length` elements.
+    /// Returns element `index` of the list in row `i`, which must be null or of that `length`.
     pub(crate) fn element(
         &self,
         i: usize,

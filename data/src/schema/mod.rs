@@ -1,7 +1,6 @@
 //! Maps columns to model inputs: the schema file ([`Spec`]) and its validated form ([`Schema`]).
 
 mod label;
-mod lengths;
 mod spec;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -68,7 +68,7 @@ impl Job {
     /// weights with shape `[keys.len(), table.dim()]`. Rows that were never written are not listed.
     ///
     /// # Errors
-    /// Fails if a shard does not respond within [`JobBuilder::deadline`](crate::JobBuilder::deadline).
+    /// Fails if a shard does not respond within the job's [deadline](crate::JobBuilder::deadline).
     pub fn scan_rows(
         &self,
         table: &TableHandle,

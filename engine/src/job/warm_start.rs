@@ -1,9 +1,9 @@
 //! Starts a new job from the variables of another model (`docs/guides/warm-start.md`).
 //!
 //! A job label records the progress. It is set before the job has variables, one session claims it
-//! by compare-and-set and copies, and the others wait. If that session ends, another starts the copy
-//! again, which is safe because nothing trains in the meantime. Checkpoints contain the label, so a
-//! restored job is not started again.
+//! by compare-and-set and copies, and the others wait. If that session ends, another starts the
+//! copy again, which is safe because nothing trains in the meantime. Checkpoints contain the label,
+//! so a restored job is not started again.
 
 mod overlap;
 mod plan;
@@ -122,9 +122,9 @@ impl JobBuilder {
     /// Starts a new job from the variables of another model, with their optimizer state if the
     /// source has it and the optimizer is the same.
     ///
-    /// The variables are copied once per job, by [`Job::finish_warm_start`]. A job that has finished
-    /// this warm start is joined without reading the source. For a job that has other weights,
-    /// [`JobBuilder::open`] fails unless [`JobBuilder::start_over`] is set.
+    /// The variables are copied once per job, by [`Job::finish_warm_start`]. A job that has
+    /// finished this warm start is joined without reading the source. For a job that has other
+    /// weights, [`JobBuilder::open`] fails unless [`JobBuilder::start_over`] is set.
     pub fn warm_start(mut self, warm_start: WarmStart) -> Self {
         self.warm_start = Some(warm_start);
         self

@@ -2,10 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{NumberSpec, Schema, Spec};
 use crate::encode::column::Column;
 use crate::source::files;
-use crate::{Dataset as _, Error, Result, Task};
+use crate::{Dataset as _, Error, NumberSpec, Result, Schema, Spec, Task};
 
 impl Schema {
     /// Returns this schema with a `length` for each `[[number]]` column that has none and is a list
@@ -14,7 +13,7 @@ impl Schema {
     /// # Errors
     /// Fails if the files cannot be read, or if that list is empty.
     pub fn with_list_lengths<S: AsRef<str>>(self, paths: &[S]) -> Result<Self> {
-        let scalars = self.numbers.iter().filter(|number| number.element.is_none());
+        let scalars = self.numbers().iter().filter(|number| number.element.is_none());
         let mut unknown: BTreeSet<&str> = scalars.map(|number| number.column.as_str()).collect();
         let mut lengths = BTreeMap::new();
         let data = files::open(paths, &self)?;
@@ -45,7 +44,7 @@ impl Schema {
             return Err(Error::Value { file: file.clone(), row, column: column.into(), reason });
         }
         let mut numbers = Vec::new();
-        for number in &self.spec.numbers {
+        for number in &self.spec().numbers {
             let columns = number.columns.expand()?;
             if number.length.is_some()
                 || !columns.iter().any(|name| lengths.contains_key(name.as_str()))
@@ -59,6 +58,6 @@ impl Schema {
                 ..number.clone()
             }));
         }
-        Self::new(Spec { numbers, ..self.spec.clone() })
+        Self::new(Spec { numbers, ..self.spec().clone() })
     }
 }
