@@ -7,21 +7,28 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use parquet::arrow::ArrowWriter;
+use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 const DIRECTORIES: [&str; 3] = ["docs/getting-started", "docs/guides", "docs/operations"];
 /// Pages that run only in the full tier, by prefix.
-const SLOW: [&str; 8] = [
+const SLOW: &[&str] = &[
     "docs/getting-started/installation.md",
     "docs/getting-started/your-own-data.md",
     "docs/guides/early-stopping.md",
-    "docs/guides/elastic-workers.md",
+    ELASTIC,
     "docs/guides/resume.md",
     "docs/guides/tuning.md",
     "docs/guides/warm-start.md",
     "docs/operations/",
 ];
+/// Rows kept of each bundled dataset, because the test build trains slowly.
+const ROWS: usize = 1000;
+/// This page replaces a worker during training, so its data must last longer.
+const ELASTIC: &str = "docs/guides/elastic-workers.md";
+const ELASTIC_ROWS: usize = 10_000;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A comment with this start and a reason exempts the next block.
@@ -31,8 +38,12 @@ const SKIP_PAGE: &str = "<!-- page not tested: ";
 /// Blocks after a link to this section run on the cluster that the section starts.
 const CLUSTER_LINK: &str = "cluster.md#start-a-cluster";
 
-/// Stops at the first failure, and replaces the `cargo` commands that would build the programs.
+/// Stops at the first failure, replaces the `cargo` commands that would build the programs, and
+/// generates a tenth of the rows.
 const PRELUDE: &str = r#"
+# Standard input closes if the test is killed. Stop the page's processes then.
+exec 3<&0 < /dev/null
+( (read -r <&3; kill -KILL 0) & )
 set -euxo pipefail
 cargo() {
     case "$*" in
@@ -42,6 +53,9 @@ cargo() {
         "run --profile demo -p downpour --example "*) "target/demo/examples/$7" "${@:9}" ;;
         *) echo "worker/tests/worker/docs.rs has no replacement for: cargo $*"; return 1 ;;
     esac
+}
+downpour-gen() {
+    command downpour-gen $(sed -E 's/(--rows [0-9]+)0\b/\1/' <<< "$*")
 }
 "#;
 
@@ -82,19 +96,42 @@ fn demo_arguments() -> String {
     rest.split_once('"').unwrap().0.replace('\\', "")
 }
 
+/// Copies a directory, keeping only the first `rows` rows of each Parquet file.
+fn copy_samples(from: &Path, to: &Path, rows: usize) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap() {
+        let name = entry.unwrap().file_name();
+        let (from, to) = (from.join(&name), to.join(&name));
+        if from.is_dir() {
+            copy_samples(&from, &to, rows);
+        } else if from.extension().is_some_and(|extension| extension == "parquet") {
+            let reader = ParquetRecordBatchReaderBuilder::try_new(File::open(from).unwrap());
+            let mut reader = reader.unwrap().with_batch_size(rows).build().unwrap();
+            let batch = reader.next().unwrap().unwrap();
+            let file = File::create(to).unwrap();
+            let mut writer = ArrowWriter::try_new(file, batch.schema(), None).unwrap();
+            writer.write(&batch).unwrap();
+            writer.close().unwrap();
+        } else {
+            fs::copy(from, to).unwrap();
+        }
+    }
+}
+
 /// Runs a script in a temporary directory that looks like the repository. Returns the end of its
 /// output if it fails.
-fn run(script: &str, number: usize) -> Result<(), String> {
+fn run(script: &str, number: usize, rows: usize) -> Result<(), String> {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
     let binaries = Path::new(env!("CARGO_BIN_EXE_downpour-worker")).parent().unwrap();
-    for name in ["tmp", "target", "data"] {
+    for name in ["tmp", "target"] {
         fs::create_dir(at(name)).unwrap();
     }
     symlink(binaries, at("target/demo")).unwrap();
-    for name in ["data/datasets", "python", "worker"] {
+    for name in ["python", "worker"] {
         symlink(Path::new(ROOT).join(name), at(name)).unwrap();
     }
+    copy_samples(&Path::new(ROOT).join("data/datasets"), &at("data/datasets"), rows);
     // Each page has its own loopback address, so its fixed ports collide with nothing.
     let [.., high, low] = std::process::id().to_be_bytes();
     let host = format!("127.{}.{high}.{low}:", number + 1);
@@ -109,7 +146,7 @@ fn run(script: &str, number: usize) -> Result<(), String> {
         .env("TMPDIR", &tmp)
         .env("DEMO", demo_arguments())
         .env("DOWNPOUR_COORDINATORS", format!("{host}7070"))
-        .stdin(Stdio::null())
+        .stdin(Stdio::piped())
         .stdout(log.try_clone().unwrap())
         .stderr(log)
         .process_group(0)
@@ -148,7 +185,11 @@ fn run_pages(slow: bool) {
     let mut failures = Vec::new();
     for (number, page) in pages.iter().enumerate() {
         let started = Instant::now();
-        let result = run(&commands(&read(page), &start_cluster), number);
+        let script = commands(&read(page), &start_cluster);
+        if script.is_empty() {
+            continue;
+        }
+        let result = run(&script, number, if page == ELASTIC { ELASTIC_ROWS } else { ROWS });
         eprintln!("{page}: {:.1?}", started.elapsed());
         failures.extend(result.err().map(|failure| format!("{page}: {failure}")));
     }
@@ -171,6 +212,6 @@ fn every_unmarked_block_runs_and_a_failure_is_reported() {
         [link](cluster.md#start-a-cluster)\n  ```sh\n  d\n  ```\n```sh\ne\n```\n\
         <!-- page not tested: needs Kubernetes -->\n```sh\nf\n```";
     assert_eq!(commands(page, "start\n"), "a\nstart\nd\ne\n");
-    let failure = run("psctl no-such-command | cat\ntrue\n", 0).unwrap_err();
+    let failure = run("psctl no-such-command | cat\ntrue\n", 0, 1).unwrap_err();
     assert!(failure.contains("no-such-command"), "{failure}");
 }
