@@ -27,14 +27,18 @@ use downpour_core::id::{Lsn, ShardId, VariableId};
 use downpour_core::model::optimizer::{OptimizerSpec, PushRate, StepScalars};
 use downpour_core::model::spec::{Shape, VariableSpec};
 use downpour_core::routing::shard_of;
+use downpour_core::simd::prefetch::Prefetcher;
 
 use super::pipeline::Push;
 
 /// Memory for the rows of all tables, in bytes. Each table gets an equal share, and tracks the
-/// first keys that it sees. Frequent keys are among those.
-const TABLE_BYTES_MAX: usize = 64 << 20;
+/// first keys that it sees. Frequent keys are among those, and rare keys would cost cache misses
+/// for little benefit.
+const TABLE_BYTES_MAX: usize = 16 << 20;
 /// Approximate memory per row for its [`Slot`] and its index entry, in bytes.
 const ROW_OVERHEAD_BYTES: usize = 48;
+/// The approximate number of values per variable and step that the gain is estimated from.
+const GAIN_SAMPLES: usize = 8192;
 /// The weight of the past in the gain, per step.
 const GAIN_DECAY: f64 = 0.9;
 
@@ -223,11 +227,24 @@ impl Shadow {
         2 * self.dim + self.optimizer.state_width(self.dim)
     }
 
-    /// Returns the slot of `key`. A new key starts with `values`, unless the table is full.
-    fn slot(&mut self, key: u64, values: &[f32]) -> Option<u32> {
-        let known = self.index.get(&key).copied();
-        if known.is_some() || self.slots.len() >= self.rows_max {
-            return known;
+    /// Returns the slot of each tracked row among the `floats` values of `keys`.
+    fn find(&self, keys: Option<&[u64]>, floats: usize) -> Vec<Option<u32>> {
+        let (stride, prefetcher) = (self.stride(), Prefetcher::best());
+        let slots = (0..floats.div_ceil(self.dim)).map(|position| {
+            let slot = *self.index.get(&key_at(keys, position))?;
+            if keys.is_some() {
+                prefetcher.line(&raw const self.slots[slot as usize]);
+                prefetcher.range(&raw const self.rows[slot as usize * stride], stride);
+            }
+            Some(slot)
+        });
+        slots.collect()
+    }
+
+    /// Starts tracking a row with these `values`, unless the table is full.
+    fn insert(&mut self, key: u64, values: &[f32]) -> Option<u32> {
+        if self.slots.len() >= self.rows_max {
+            return None;
         }
         let (slot, start) = (self.slots.len() as u32, self.rows.len());
         let shard = shard_of(key, self.salt, self.shards).0;
@@ -248,13 +265,13 @@ impl Shadow {
     ) {
         let (dim, stride) = (self.dim, self.stride());
         self.steps += 1;
-        let slots = (values.chunks(dim).enumerate())
-            .map(|(position, row)| {
-                let slot = self.slot(key_at(keys, position), row)? as usize;
-                (self.slots[slot].step, self.slots[slot].position) = (self.steps, position as u32);
-                Some(slot)
-            })
-            .collect::<Vec<_>>();
+        let mut slots = self.find(keys, values.len());
+        for (position, (slot, row)) in slots.iter_mut().zip(values.chunks(dim)).enumerate() {
+            *slot = slot.or_else(|| self.insert(key_at(keys, position), row));
+            if let Some(slot) = slot.map(|slot| &mut self.slots[slot as usize]) {
+                (slot.step, slot.position) = (self.steps, position as u32);
+            }
+        }
         let mut missing = vec![0.0; values.len()];
         for (changes, missed) in pending.filter(|(_, missed)| missed.contains(&true)) {
             for (slot, change) in changes.slots.iter().zip(changes.values.chunks(dim)) {
@@ -264,12 +281,16 @@ impl Shadow {
                 }
             }
         }
+        // The first rows are a random sample, because keys are ordered by shard.
+        let mut samples = 0;
         for ((slot, row), missing) in slots.iter().zip(values.chunks(dim)).zip(missing.chunks(dim))
         {
             let Some(slot) = slot else { continue };
-            let (pulled, rest) = self.rows[slot * stride..].split_at_mut(dim);
+            let (pulled, rest) = self.rows[*slot as usize * stride..].split_at_mut(dim);
             let (pulled, was_missing) = (&mut pulled[..row.len()], &mut rest[..row.len()]);
-            self.gain.observe([row, pulled], [was_missing, missing]);
+            if samples < GAIN_SAMPLES {
+                samples += self.gain.observe([row, pulled], [was_missing, missing]);
+            }
             pulled.copy_from_slice(row);
             was_missing.copy_from_slice(missing);
         }
@@ -297,18 +318,17 @@ impl Shadow {
         self.pushes += 1;
         let update = optimizer.update(&scalars(self.pushes));
         let mut changes = Changes { slots: Vec::new(), values: Vec::with_capacity(floats) };
-        let (gain, mut bytes) = (self.gain.value, Vec::new());
-        for (position, gradient) in gradient.chunks(dim).enumerate() {
-            let Some(&slot) = self.index.get(&key_at(keys, position)) else { continue };
+        let gain = self.gain.value;
+        let bytes: Vec<[u8; 4]> = gradient.iter().map(|value| value.to_le_bytes()).collect();
+        for (slot, gradient) in self.find(keys, floats).into_iter().zip(bytes.chunks(dim)) {
+            let Some(slot) = slot else { continue };
             let (pulled, rest) = self.rows[slot as usize * stride..].split_at_mut(dim);
             let (missing, state) = rest.split_at_mut(dim);
             let (len, start) = (gradient.len(), changes.values.len());
             let before = pulled[..len].iter().zip(&*missing);
             changes.values.extend(before.map(|(pulled, missing)| pulled + gain * missing));
             let change = &mut changes.values[start..];
-            bytes.clear();
-            bytes.extend(gradient.iter().flat_map(|value| value.to_le_bytes()));
-            update.apply(change, &mut state[..optimizer.state_width(len)], &bytes);
+            update.apply(change, &mut state[..optimizer.state_width(len)], gradient.as_flattened());
             for ((change, pulled), missing) in change.iter_mut().zip(&*pulled).zip(missing) {
                 *change -= pulled + gain * *missing;
                 *missing += *change;
@@ -339,14 +359,16 @@ struct Gain {
 
 impl Gain {
     /// Compares the change of a row between two pulls with the prediction. Each is given as a
-    /// difference of two rows.
-    fn observe(&mut self, [new, old]: [&[f32]; 2], [was_missing, missing]: [&[f32]; 2]) {
+    /// difference of two rows. Returns the number of values compared.
+    fn observe(&mut self, [new, old]: [&[f32]; 2], [was_missing, missing]: [&[f32]; 2]) -> usize {
         // A sample of a dense block is enough, and these sums do not vectorize.
-        for at in (0..new.len()).step_by(1 + new.len() / 256) {
+        let samples = (0..new.len()).step_by(1 + new.len() / 256);
+        for at in samples.clone() {
             let predicted = f64::from(was_missing[at] - missing[at]);
             self.products += predicted * f64::from(new[at] - old[at]);
             self.squares += predicted * predicted;
         }
+        samples.len()
     }
 
     /// Ends a step and returns the gain.
