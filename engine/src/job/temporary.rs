@@ -91,20 +91,7 @@ pub(super) fn check_uri(uri: &str) -> Result<()> {
 
 /// Returns the restore request for the one checkpoint that `location` names.
 async fn locate(location: &str, job: &str) -> Result<v1::RestoreJobRequest> {
-    let (mut uri, mut found) = find(location, job).await?;
-    let best_of = uri.strip_suffix("/best").filter(|_| found.is_empty()).map(str::to_owned);
-    if let Some(location) = best_of {
-        (uri, found) = find(&location, job).await?;
-        let [one] = found.as_mut_slice() else {
-            return Err(Error::usage(format!(
-                "{uri} does not hold the checkpoints of exactly one job; check it with `psctl \
-                 checkpoint list`, and choose a job with --job"
-            )));
-        };
-        let latest = Catalog::new(Store::open(&one.uri, Access::Read)?).latest(&one.job).await?;
-        let none = || Error::usage(format!("job {:?} has no best checkpoint in {uri}", one.job));
-        one.checkpoint = latest.manifest.best().ok_or_else(none)?.to_string();
-    }
+    let (uri, found) = find(location, job).await?;
     match found.as_slice() {
         [one] => Ok(one.clone()),
         [] if job.is_empty() => Err(Error::usage(format!(
@@ -126,6 +113,25 @@ pub(super) async fn find(
     location: &str,
     job: &str,
 ) -> Result<(String, Vec<v1::RestoreJobRequest>)> {
+    let (mut uri, mut found) = find_named(location, job).await?;
+    let best_of = uri.strip_suffix("/best").filter(|_| found.is_empty()).map(str::to_owned);
+    if let Some(location) = best_of {
+        (uri, found) = find_named(&location, job).await?;
+        let [one] = found.as_mut_slice() else {
+            return Err(Error::usage(format!(
+                "{uri} does not hold the checkpoints of exactly one job; check it with `psctl \
+                 checkpoint list`, and choose a job with --job"
+            )));
+        };
+        let latest = Catalog::new(Store::open(&one.uri, Access::Read)?).latest(&one.job).await?;
+        let none = || Error::usage(format!("job {:?} has no best checkpoint in {uri}", one.job));
+        one.checkpoint = latest.manifest.best().ok_or_else(none)?.to_string();
+    }
+    Ok((uri, found))
+}
+
+/// Like [`find`], but does not resolve `best`.
+async fn find_named(location: &str, job: &str) -> Result<(String, Vec<v1::RestoreJobRequest>)> {
     let absolute = match std::path::absolute(location) {
         Ok(path) if !location.contains("://") => format!("file://{}", path.display()),
         _ => location.to_owned(),

@@ -81,7 +81,7 @@ impl Command {
     pub(crate) async fn run(self, format: Format) -> anyhow::Result<()> {
         let Self::Import(args) = self;
         job::find(&args.connection.cluster().await?, &args.job).inspect_err(|_| {
-            print_status!("`downpour-worker init` creates a job without training it")
+            print_status!("`downpour-worker init` creates a job without training it");
         })?;
         // The engine blocks, and has a runtime of its own.
         let imported = std::thread::spawn(|| import(args)).join();

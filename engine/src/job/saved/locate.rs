@@ -35,12 +35,9 @@ impl Cluster {
             if Path::new(path).join("features.json").is_file() {
                 return self.exported(path);
             }
-            let best_of = source.strip_suffix("/best").filter(|_| !Path::new(path).is_dir());
-            let location = best_of.unwrap_or(source);
+            let location = source.strip_suffix("/best").unwrap_or(source);
             let is_location = location.contains("://") || Path::new(location).is_dir();
-            if is_location
-                && let Some(found) = self.checkpointed(location, best_of.is_some()).await?
-            {
+            if is_location && let Some(found) = self.checkpointed(source).await? {
                 return Ok(found);
             }
             self.running(source.strip_prefix("job:").unwrap_or(source)).await?.ok_or_else(|| {
@@ -63,7 +60,7 @@ impl Cluster {
         self.saved(format!("job {job:?}"), &labels, variables, Storage::Job(session)).map(Some)
     }
 
-    async fn checkpointed(&self, source: &str, best: bool) -> Result<Option<SavedModel>> {
+    async fn checkpointed(&self, source: &str) -> Result<Option<SavedModel>> {
         let (uri, found) = temporary::find(source, "").await?;
         let v1::RestoreJobRequest { uri: location, job, checkpoint, .. } = match found.as_slice() {
             // A listing shows whether the cause is a missing directory or a lack of access.
@@ -79,14 +76,10 @@ impl Cluster {
             }
         };
         let catalog = Catalog::new(Store::open(location, Access::Read)?);
-        let mut manifest = match CheckpointName::new(checkpoint) {
+        let manifest = match CheckpointName::new(checkpoint) {
             Ok(name) => catalog.manifest(job, &name).await?,
             Err(_) => catalog.latest(job).await?.manifest,
         };
-        if best {
-            let none = || Error::usage(format!("job {job:?} has no best checkpoint in {location}"));
-            manifest = catalog.manifest(job, &manifest.best().ok_or_else(none)?).await?;
-        }
         catalog.check_files(&manifest).await?;
         let name = format!("checkpoint {} of job {job:?} in {location}", manifest.checkpoint);
         let chain = catalog.chain(manifest.clone()).await?;

@@ -141,7 +141,7 @@ fn interrupted_warm_start_is_redone_while_others_wait() {
             job.finish_warm_start().unwrap();
             let mut rows = BTreeMap::new();
             job.scan_rows(&table, |keys, values| {
-                rows.extend(keys.iter().copied().zip(values.chunks(8).map(<[f32]>::to_vec)))
+                rows.extend(keys.iter().copied().zip(values.chunks(8).map(<[f32]>::to_vec)));
             })
             .unwrap();
             assert!(
