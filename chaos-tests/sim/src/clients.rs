@@ -24,7 +24,7 @@ use crate::rng::Rng;
 use crate::shared::{DenseReadback, Phase, Shared, increment};
 
 /// Delay between attempts to join the job.
-const RETRY_DELAY: Duration = Duration::from_millis(200);
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum number of pushes in one burst.
 const BURST_MAX: u64 = 16;
 /// Number of rows the trainer updates. It is small so that pushes hit rows that a snapshot is

@@ -41,6 +41,8 @@ mod shared;
 #[cfg(downpour_sim)]
 mod system;
 #[cfg(downpour_sim)]
+mod tuner;
+#[cfg(downpour_sim)]
 mod zombie;
 
 #[cfg(downpour_sim)]

@@ -21,7 +21,7 @@ use crate::invariants::{
 use crate::options::{Format, Run};
 use crate::report::{self, Events, Outcome};
 use crate::shared::{Phase, Shared};
-use crate::{clients, monitor, system, zombie};
+use crate::{clients, monitor, system, tuner, zombie};
 
 /// Simulated time per step, in which every host runs once. Halving it makes a seed take about 25%
 /// more real time.
@@ -97,6 +97,7 @@ fn simulate(run: Run) -> Outcome {
         sim.client(name, clients::probe(Rc::clone(&shared), index));
     }
     sim.client("trainer", clients::trainer(Rc::clone(&shared)));
+    sim.client("tuner", tuner::run(Rc::clone(&shared)));
     sim.client("zombie", zombie::run(Rc::clone(&shared)));
     sim.client("monitor", monitor::watch(Rc::clone(&shared)));
 
@@ -165,7 +166,8 @@ fn drive(sim: &mut Sim<'_>, shared: &Shared, injector: &mut Injector) -> turmoil
                 && settled
                 && observed.requested_at > phase_start + IDLE_TIME
         };
-        let clients = PROBES.len() as u32 + 1;
+        // The probes, the trainer and the tuner.
+        let clients = PROBES.len() as u32 + 2;
         let next = match phase {
             Phase::Start if full && shared.joined.get() == clients => {
                 injector.start(now);
