@@ -1,10 +1,12 @@
 //! Trains a logistic model with hand-written gradients through the buffer API, on a real cluster.
 
+use std::collections::BTreeMap;
 use std::process::Command;
 
 use downpour_engine::batch::{Spacing, TableGradient};
 use downpour_engine::{
-    CancellationToken, Cluster, Error, Features, OptimizerSpec, Paths, Sgd, Step, Table,
+    CancellationToken, Cluster, Error, Event, Every, Features, OptimizerSpec, Paths, Plateau, Sgd,
+    Step, Table, Validation,
 };
 use downpour_psctl::local::{LocalCluster, Options, binary};
 
@@ -106,5 +108,43 @@ fn scales_and_optimizer_changes_apply_from_the_next_push() -> Result<(), Box<dyn
     }
     assert_eq!(sums, [0.0, 1.0, 1.5, 5.5, 5.5, 9.5]);
     assert_eq!(job.optimizer("sum")?, Sgd::lr(8.0).into());
+    Ok(job.finish()?)
+}
+
+#[test]
+fn custom_metric_lowers_the_rate_and_restores_the_best() -> Result<(), Box<dyn std::error::Error>> {
+    let (processes, dir) = (start_cluster()?, tempfile::tempdir()?);
+    let file = dir.path().join("train.csv");
+    std::fs::write(&file, "user,click\n1,1\n")?;
+    let cluster = Cluster::connect(&processes.coordinator_addresses(), CancellationToken::new())?;
+    let job = cluster.job("custom").shards(2).open()?;
+    let users = job.table("user", Table::dim(1))?;
+    let shapes = [("sum".into(), vec![1])];
+    let sum = job.dense(&shapes, &[&[0.0]], Sgd::lr(1.0))?[0].0;
+    let current = || job.existing_dense(&shapes).map(|values| values[0].1[0]);
+    job.set_lr_scale("sum", 0.5)?;
+
+    let validation = Validation {
+        monitor: Some("gain:max".parse()?),
+        patience: Some(2),
+        plateau: Some(Plateau { factor: 0.5, patience: 0, floor: 0.0 }),
+        ..Validation::every(Every::Epochs(1))
+    };
+    let features = Features::new().one("user", &users).label("click");
+    let builder = job.train(Paths::new([file.display().to_string()]), features).out(dir.path());
+    let mut steps = builder.epochs(9).dynamic_sharding().validation(validation).start()?;
+    let (gains, mut validated) = ([1.0, 2.0, f64::NAN, 0.0, 0.0], Vec::new());
+    while let Some(event) = steps.next_event()? {
+        match event {
+            Event::Step(step) => step.push(0.0, Vec::new(), vec![(sum, vec![-1.0])])?,
+            Event::Validate => {
+                let gain = gains[validated.len()];
+                validated.push(current()?);
+                steps.validated(&BTreeMap::from([("gain", gain)]))?;
+            }
+        }
+    }
+    assert_eq!(validated, [0.5, 1.0, 1.5, 2.0, 2.25]);
+    assert_eq!((current()?, steps.validation_summary().stopped_early), (1.0, true));
     Ok(job.finish()?)
 }

@@ -27,6 +27,9 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
                 job.labels.iter().map(|(key, value)| format!("\n{key}={value}")).collect();
             let data = job.data.as_ref().map_or_else(String::new, |data| {
                 let DataProgress { epoch, epochs, tasks, done, leased, samples, .. } = data;
+                if job.validation.as_ref().is_some_and(|validation| validation.stopped_early) {
+                    return format!("\n\ndata: stopped early; {samples} samples in finished tasks");
+                }
                 format!(
                     "\n\ndata: epoch {epoch} of {epochs}, {done} of {tasks} tasks done, {leased} \
                      leased; {samples} samples trained"

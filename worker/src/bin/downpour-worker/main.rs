@@ -38,6 +38,8 @@ enum Command {
   downpour-worker train --coordinators 127.0.0.1:7070 --job ctr --model deepfm --schema ctr.toml \\
       --train 'data/train/*.parquet' --epochs 2 --out runs/ctr
   downpour-worker train --config ctr.toml --lr-dense 0.0005
+  downpour-worker train --config ctr.toml --epochs 50 --eval-every 1epoch --eval-data valid.csv \\
+      --patience 3 --plateau-patience 1 --checkpoint-to file:///var/lib/downpour/checkpoints
 Exit status: 0 success, 1 failure, 2 usage error, 76 evicted by `psctl worker evict`,
 143 aborted by a second signal. After a graceful stop, the value of --stopped-status.")]
     Train {
