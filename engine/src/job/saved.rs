@@ -2,7 +2,7 @@
 
 mod locate;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 
 use downpour_checkpoint::catalog::{Catalog, chain_files};
@@ -130,9 +130,8 @@ impl SavedModel {
 
     /// Passes the contents of the variables that `wanted` accepts to `each`, with their names.
     ///
-    /// Tables are streamed in pieces of about 1 MiB, and only dense variables are held in memory.
-    /// An incremental checkpoint may yield a key again, and then the later row is the current one.
-    /// A job that is training is read as it changes.
+    /// Each row is passed once, in pieces of about 1 MiB. Only the dense variables, and the keys of
+    /// one shard of a checkpoint, are held in memory. A job that is training is read as it changes.
     ///
     /// # Errors
     /// Fails if the source cannot be read, a dense variable has no values, or `each` fails.
@@ -204,14 +203,15 @@ impl SavedModel {
     ) -> Result<()> {
         let scratch = Scratch::default();
         for shard in (0..chain.last().map_or(0, |manifest| manifest.job.shards)).map(ShardId) {
-            for (manifest, _) in
-                chain_files(chain, shard).map_err(|bad| bad.in_object(&self.name))?
-            {
+            let files = chain_files(chain, shard).map_err(|bad| bad.in_object(&self.name))?;
+            // Files are read from the newest to the oldest, and the first version of a row counts.
+            let mut seen = HashSet::new();
+            for (position, (manifest, _)) in files.into_iter().enumerate().rev() {
                 let mut file = self
                     .cluster
                     .block_on_interruptible(catalog.open_file(manifest, shard, &scratch))?;
                 while let Some(chunk) = file.next_piece()? {
-                    let (id, keys, values) = match chunk {
+                    let (id, keys, values): (_, Vec<u64>, _) = match chunk {
                         Chunk::Rows(rows) => {
                             (rows.variable, Keys::trusted(&rows.keys).iter().collect(), rows.floats)
                         }
@@ -220,20 +220,25 @@ impl SavedModel {
                         }
                         _ => continue,
                     };
-                    let mut variables =
-                        file.header().variables().iter().zip(&file.header().metadata.variables);
-                    if let Some((variable, stored)) =
-                        variables.find(|(variable, _)| variable.id.0 == id)
-                        && wanted(&variable.spec.name)
-                    {
-                        add(
-                            &variable.spec,
-                            Piece {
-                                keys,
-                                values: floats(&values).collect(),
-                                steps: Some(stored.steps),
-                            },
-                        )?;
+                    let header = file.header();
+                    let mut variables = header.variables().iter().zip(&header.metadata.variables);
+                    let found = variables.find(|(it, _)| it.id.0 == id && wanted(&it.spec.name));
+                    let Some((variable, stored)) = found else { continue };
+                    let mut piece = Piece { steps: Some(stored.steps), ..Piece::default() };
+                    // A chunk has rows of equal size, or one block.
+                    for (&key, row) in keys.iter().zip(values.chunks(values.len() / keys.len())) {
+                        let is_newest = if position == 0 {
+                            !seen.contains(&(id, key))
+                        } else {
+                            seen.insert((id, key))
+                        };
+                        if is_newest {
+                            piece.keys.push(key);
+                            piece.values.extend(floats(row));
+                        }
+                    }
+                    if !piece.keys.is_empty() {
+                        add(&variable.spec, piece)?;
                     }
                 }
             }

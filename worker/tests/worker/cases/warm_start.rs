@@ -36,9 +36,10 @@ fn jobs(case: &Case) -> usize {
 #[test]
 fn add_feature_takes_rows_bit_for_bit_from_every_source() {
     let case = Case::start("add-feature");
-    // The second checkpoint is incremental.
+    // The last checkpoint is incremental, and has only some of the rows.
+    case.write("part.csv", &Vec::from_iter(case.read("day1.csv").lines().take(6)).join("\n"));
     case.ok(&format!("{TRAIN} --train day1.csv --checkpoint-to file://$PWD/ckpt"));
-    case.ok(&format!("{TRAIN} --train day2.csv --checkpoint-to file://$PWD/ckpt"));
+    case.ok(&format!("{TRAIN} --train part.csv --checkpoint-to file://$PWD/ckpt"));
     case.ok("psctl export add-feature --from file://$PWD/ckpt --to export");
     let old = rows(&case, "add-feature");
     assert_eq!(old["user"].len() + old["item"].len(), 35);
@@ -51,6 +52,7 @@ fn add_feature_takes_rows_bit_for_bit_from_every_source() {
         let log = case.ok(&format!(
             "{INIT} --job {job} --shards 3 --schema added.toml --warm-start {source}"
         ));
+        assert_contains(&log.stderr, "took 20 rows of `user`");
         assert_contains(&log.stderr, "`site` starts fresh");
         assert_contains(&log.stderr, "`net/deep.0.weight` starts fresh");
         let new = rows(&case, job);
