@@ -65,9 +65,10 @@ impl LocalSetup {
             (None, Some(stored)) => stored.clone(),
             (path, _) => Schema::load(required(path, "--schema")?)?,
         };
-        let mut schema = match options.objective {
-            Some(objective) => schema.with_default_objective(objective.into())?,
-            None => schema,
+        let mut schema = match options.objective.map(Objective::from) {
+            // This is the default already. Writing it out would change the stored schema.
+            None | Some(Objective::Binary) => schema,
+            Some(objective) => schema.with_default_objective(objective)?,
         };
         // Only `init` can do without data. This also checks that the files exist.
         if !data.is_empty() {
