@@ -32,7 +32,7 @@ fn save(shard: &mut Shard, newer_than: Lsn, loader: &mut Loader) {
 }
 
 #[test]
-fn another_rule_keeps_the_weights_and_resets_the_state_on_every_replica() {
+fn another_rule_keeps_the_weights_and_resets_the_state() {
     let [mut primary, mut backup] = cluster();
     train(&mut primary, 1, &[5], -3.0);
     let before = weights(&primary, 5);
