@@ -39,11 +39,13 @@ pub enum Bug {
     /// A shard that may only be unreachable is rolled back while its primary can still acknowledge
     /// pushes.
     RollBackTooEarly,
+    /// A primary does not log a change of hyper-parameters that keeps the optimizer state.
+    SkipRateChange,
 }
 
 impl Bug {
     /// All bugs, with their command-line names.
-    pub const ALL: [(&'static str, Bug); 16] = [
+    pub const ALL: [(&'static str, Bug); 17] = [
         ("ack-before-backup", Bug::AckBeforeBackup),
         ("repeat-before-commit", Bug::RepeatBeforeCommit),
         ("skip-fence-and-catch-up", Bug::SkipFenceAndCatchUp),
@@ -60,6 +62,7 @@ impl Bug {
         ("reuse-session-numbers", Bug::ReuseSessionNumbers),
         ("retry-only-last-shard", Bug::RetryOnlyLastShard),
         ("roll-back-too-early", Bug::RollBackTooEarly),
+        ("skip-rate-change", Bug::SkipRateChange),
     ];
 }
 

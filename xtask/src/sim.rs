@@ -32,6 +32,7 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("reuse-session-numbers", 1),
     ("retry-only-last-shard", 3),
     ("roll-back-too-early", 4),
+    ("skip-rate-change", 1),
 ];
 const SEARCH_SEEDS: &str = "1..101";
 /// The prefix of failures in which a process was killed or did not start. These do not count as

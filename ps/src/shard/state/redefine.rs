@@ -2,6 +2,7 @@
 
 use downpour_core::id::{Lsn, VariableId};
 use downpour_core::model::spec::Variable;
+use downpour_core::sim_bugs::{Bug, planted};
 
 use super::{ApplyError, ApplyStats, Parameters, ShardState};
 use crate::storage::snapshot::SnapshotId;
@@ -9,7 +10,10 @@ use crate::storage::snapshot::SnapshotId;
 impl ShardState {
     /// Returns true if this shard does not have `variable` yet, or has an earlier revision of it.
     pub(crate) fn lacks(&self, variable: &Variable) -> bool {
-        self.variable(variable.id).is_none_or(|known| is_revision(&known.variable, variable))
+        self.variable(variable.id).is_none_or(|known| {
+            let skipped = planted(Bug::SkipRateChange) && !known.variable.is_reset_by(variable);
+            is_revision(&known.variable, variable) && !skipped
+        })
     }
 
     /// Returns true if the snapshot has not been closed.
