@@ -9,6 +9,14 @@ ROOT = pathlib.Path(__file__).resolve().parent.parent
 torch.set_num_threads(1)
 
 
+def linear_layer(inputs, outputs, batch_norm=False):
+    """Returns a layer that is initialized as in the built-in models."""
+    layer = nn.Linear(inputs, outputs)
+    if not batch_norm:
+        nn.init.kaiming_uniform_(layer.weight)
+    return layer
+
+
 class DeepFM(nn.Module):
     """The built-in `deepfm` model for categorical features. Column 0 of a row is its linear weight."""
 
@@ -18,9 +26,10 @@ class DeepFM(nn.Module):
         nn.init.normal_(self.table.weight, std=0.01)
         layers, width = [], fields * dim
         for size in hidden:
-            layers += [nn.Linear(width, size), *[nn.BatchNorm1d(size)] * batch_norm, nn.ReLU(), nn.Dropout(dropout)]
+            norm = nn.BatchNorm1d(size) if batch_norm else nn.Identity()
+            layers += [linear_layer(width, size, batch_norm), norm, nn.ReLU(), nn.Dropout(dropout)]
             width = size
-        self.deep = nn.Sequential(*layers, nn.Linear(width, 1))
+        self.deep = nn.Sequential(*layers, linear_layer(width, 1, batch_norm))
 
     def forward(self, ids):
         rows = self.table(ids)

@@ -10,7 +10,7 @@ JSON object with the test AUC after each day. Requires torch, pyarrow and scikit
 
 import argparse, json, pathlib, subprocess, tempfile
 import pyarrow.parquet as pq, torch
-from reference import ROOT, DeepFM, downpour, encode, write_schema
+from reference import ROOT, DeepFM, downpour, encode, linear_layer, write_schema
 
 FIELDS, DIM, HIDDEN, BATCH_SIZE, DAY_ROWS = [f"C{n}" for n in range(1, 7)], 8, 32, 256, 30_000
 
@@ -29,7 +29,7 @@ def pytorch(days, test):
         fields, tables.param_groups[0]["lr"], dense.param_groups[0]["lr"] = settings(day)
         if day == 3:
             # The first layer has another shape, so its weights start fresh.
-            weight = model.deep[0].weight = torch.nn.Linear(len(fields) * DIM, HIDDEN).weight
+            weight = model.deep[0].weight = linear_layer(len(fields) * DIM, HIDDEN).weight
             dense.param_groups[0]["params"][0] = weight
         for batch in torch.randperm(len(labels)).split(BATCH_SIZE):
             model.zero_grad()
