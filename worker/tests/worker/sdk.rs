@@ -362,9 +362,13 @@ fn first_worker_initializes_dense_values() {
         assert_eq!(floats(&tensor), [1.0; 6], "the worker with initial value {value}");
         job
     });
-    let (vars, _) = weights(3.0);
-    let other = jobs[0].dense("net", &vars, Adam::lr(0.2)).unwrap_err().to_string();
-    assert!(other.contains("net/w") && other.contains("optimizer"), "{other}");
+    let (vars, tensor) = weights(3.0);
+    jobs[0].dense("net", &vars, Adam::lr(0.2)).unwrap();
+    assert_eq!(floats(&tensor), [1.0; 6], "another learning rate keeps the weights");
+    let vars = VarStore::new(Device::Cpu);
+    _ = vars.root().zeros("w", &[3, 3]);
+    let other = jobs[0].dense("net", &vars, Adam::lr(0.1)).unwrap_err().to_string();
+    assert!(other.contains("net/w") && other.contains("shape"), "{other}");
     let (vars, tensor) = weights(4.0);
     jobs[1].existing_dense("net", &vars).unwrap();
     assert_eq!(floats(&tensor), [1.0; 6]);
@@ -411,7 +415,7 @@ fn misuse_returns_actionable_errors() {
     let none = cluster.cluster.job("none").existing().open().map(drop).unwrap_err().to_string();
     assert!(none.contains("none"), "{none}");
     let table = job.table("t", Table::dim(3)).unwrap_err().to_string();
-    assert!(table.contains('t') && table.contains("optimizer"), "{table}");
+    assert!(table.contains("\"t\"") && table.contains("dim"), "{table}");
     let missing = Features::new().one("nothing", &counting(&job, "t")).label("y");
     let mut steps = job.train(Paths::new([&data]), missing).start().unwrap();
     let missing = steps.next().unwrap_err().to_string();
