@@ -44,7 +44,7 @@ pub(crate) use optimizers::{LrScales, Optimizers, RunStart};
 pub use resume::Checkpoints;
 pub use saved::{Piece, SavedModel, SavedVariable, VariableShape};
 pub use tasks::StartPosition;
-pub(crate) use tasks::{NextTask, ReadOptions, Tasks, ValidationPlan};
+pub(crate) use tasks::{NextTask, ReadOptions, Tasks, ValidationPlan, data_id};
 pub use warm_start::WarmStart;
 
 /// A builder that joins a job, or creates it if it does not exist. Returned by [`Cluster::job`].

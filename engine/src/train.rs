@@ -200,6 +200,10 @@ impl TrainBuilder {
     /// learning rate of 0. The job is then unchanged.
     pub fn start(self) -> Result<Steps> {
         let validation = self.validation_plan()?;
+        let best_location = match self.validation.as_ref().is_some_and(Validation::keeps_best) {
+            true => self.job.missing_best_location(self.out.as_deref())?,
+            false => None,
+        };
         let (optimizers, restart_schedule) = (self.job.optimizers().clone(), self.restart_schedule);
         let joined = match &self.opened {
             Ok((_, dataset)) if self.dynamic_sharding => {
@@ -216,6 +220,9 @@ impl TrainBuilder {
                 );
                 let joined = cluster.block_on(joined)??;
                 self.job.schedule_checkpoints()?;
+                if let (Some(to), false) = (best_location, joined.1.done) {
+                    self.job.set_best_location(to, &joined.0)?;
+                }
                 Some(joined)
             }
             _ => None,
@@ -373,7 +380,7 @@ impl Steps {
             in_flight: job.in_flight().clone(),
         });
         let log = (out.as_deref(), start_position.clock > 0);
-        let validator = tasks.clone().map(|tasks| Validator::new(validation, tasks, log));
+        let validator = tasks.clone().map(|tasks| Validator::new(&job, validation, tasks, log));
         let validator = validator.transpose()?;
         let progress = EpochProgress::new(context.trains.then(|| job.session().clone()));
         let prepared =

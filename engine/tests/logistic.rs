@@ -140,11 +140,21 @@ fn custom_metric_lowers_the_rate_and_restores_the_best() -> Result<(), Box<dyn s
             Event::Validate => {
                 let gain = gains[validated.len()];
                 validated.push(current()?);
+                if validated.len() == 3 {
+                    // The latest checkpoint was taken before its own score was recorded.
+                    let best = format!("file://{}/best-model/custom/best", dir.path().display());
+                    let best = cluster.job("custom").open_checkpoint(&best)?;
+                    assert_eq!(best.existing_dense(&shapes)?[0].1, [1.0]);
+                    best.finish()?;
+                } else if validated.len() == 5 {
+                    job.set_optimizer("sum", |old| old.with_base_rate(4.0))?;
+                }
                 steps.validated(&BTreeMap::from([("gain", gain)]))?;
             }
         }
     }
     assert_eq!(validated, [0.5, 1.0, 1.5, 2.0, 2.25]);
     assert_eq!((current()?, steps.validation_summary().stopped_early), (1.0, true));
+    assert_eq!(job.optimizer("sum")?, Sgd::lr(4.0).into(), "the restore keeps the change");
     Ok(job.finish()?)
 }

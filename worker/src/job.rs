@@ -67,6 +67,11 @@ impl Cluster {
         JobBuilder { inner: self.inner.job(name) }
     }
 
+    /// See [`downpour_engine::Cluster::default_best_location`].
+    pub fn default_best_location(&self, out: Option<&std::path::Path>) -> Result<String> {
+        Ok(self.inner.default_best_location(out)?)
+    }
+
     /// Returns true once the process has received SIGTERM or Ctrl-C.
     #[must_use]
     pub fn stopping(&self) -> bool {

@@ -630,9 +630,22 @@ pub async fn restore(
         spec.replicas = replicas;
         spec.min_in_sync = spec.min_in_sync.min(replicas);
     }
+    let (mut variables, mut consistency) =
+        (manifest.variables.clone(), manifest.consistency.clone());
     let task_queue = if keep_task_queue {
         let cluster = handle.read().await?;
         let replaced = cluster.jobs.values().find(|job| job.view.spec.name == spec.name);
+        if let Some(view) = replaced.map(|job| &job.view) {
+            // Returning to the best weights must not undo later changes of the settings.
+            for (saved, now) in variables.iter_mut().zip(&view.variables) {
+                if saved.is_same_variable(now) && saved.history.revision < now.history.revision {
+                    saved.clone_from(now);
+                }
+            }
+            if view.variables.len() == variables.len() {
+                consistency = view.consistency.clone();
+            }
+        }
         let task_queue = replaced.and_then(|job| cluster.task_queues.get(&job.view.job));
         task_queue.map(|task_queue| task_queue.with_best_restored())
     } else {
@@ -646,7 +659,7 @@ pub async fn restore(
     };
     let command = RestoreJob {
         spec: Some((&spec).into()),
-        variables: manifest.variables.iter().map(Into::into).collect(),
+        variables: variables.iter().map(Into::into).collect(),
         initialized: manifest.initialized.iter().map(|variable| variable.0).collect(),
         labels: manifest.labels.clone(),
         high_water: manifest.sessions.high_water,
@@ -654,7 +667,7 @@ pub async fn restore(
         replace,
         if_version,
         task_queue: task_queue.as_ref().map(Into::into),
-        consistency: Some((&manifest.consistency).into()),
+        consistency: Some((&consistency).into()),
     };
     Ok((command, manifest.checkpoint.clone()))
 }

@@ -6,15 +6,16 @@
 use std::net::ToSocketAddrs as _;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
+use downpour_checkpoint::manifest::{BEST_LABEL, validation_id};
 use downpour_client::{
     Coordinators, Error as ClientError, Job as ClientJob, RejectionKind, Session,
 };
 use downpour_proto::v1;
 use tokio::time::sleep;
 
-use super::{Checkpoints, Every, Job, resume};
+use super::{Checkpoints, Cluster, Every, Job, Tasks, resume};
 use crate::{Error, Result};
 
 /// Interval between status checks.
@@ -22,6 +23,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time allowed for the other workers to leave before the job is replaced. A killed worker's
 /// session lasts longer than this.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The job label that changes with every import.
+const IMPORT_LABEL: &str = "last-import";
+/// The interval of the schedule for the default location. It is never due, but its retention
+/// deletes the earlier best checkpoints.
+const NEVER_EPOCHS: u64 = u64::MAX;
 
 /// The sessions that a process has had in a job, oldest first. The list only grows, so references
 /// to a session stay valid.
@@ -47,14 +53,15 @@ impl Sessions {
     }
 }
 
-impl Job {
-    /// Makes sure that the job has a checkpoint location for its best model. On a local cluster,
-    /// the default is a directory in `out`, or else in the user's state directory.
-    pub(crate) fn require_checkpoint_location(&self, out: Option<&Path>) -> Result<()> {
-        if self.inner.checkpoints.is_some() || self.scheduled_location()?.is_some() {
-            return Ok(());
-        }
-        let Some(dir) = default_dir(self.cluster().coordinators().addresses(), out) else {
+impl Cluster {
+    /// Creates the directory in which a job without [checkpoints](crate::JobBuilder::checkpoints)
+    /// keeps its best model, and returns its URI. It is in `out`, or else in the user's state
+    /// directory. Call this before [`start_over`](crate::JobBuilder::start_over) deletes a job.
+    ///
+    /// # Errors
+    /// Fails if the cluster is on other machines or the directory cannot be created.
+    pub fn default_best_location(&self, out: Option<&Path>) -> Result<String> {
+        let Some(dir) = default_dir(self.coordinators().addresses(), out) else {
             return Err(Error::usage(
                 "keeping the best model requires a checkpoint location that the servers can \
                  reach; pass --checkpoint-to (in the SDK, call `JobBuilder::checkpoints`)",
@@ -62,25 +69,86 @@ impl Job {
         };
         let created = std::fs::create_dir_all(&dir).and_then(|()| dir.canonicalize());
         let dir = created.map_err(|error| Error::write(&dir, error))?;
-        let to = format!("file://{}", dir.display());
+        Ok(format!("file://{}", dir.display()))
+    }
+}
+
+impl Job {
+    /// Returns the default location of the best model, or `None` if the job has a location that
+    /// was chosen for it. The default of an earlier run does not count.
+    pub(crate) fn missing_best_location(&self, out: Option<&Path>) -> Result<Option<String>> {
+        if self.inner.checkpoints.is_some() {
+            return Ok(None);
+        }
+        let default = || self.cluster().default_best_location(out);
+        match self.schedule()? {
+            None => default().map(Some),
+            Some(earlier) if earlier.every_epochs == NEVER_EPOCHS => Ok(default().ok()),
+            Some(_) => Ok(None),
+        }
+    }
+
+    /// Makes the result of [`Job::missing_best_location`] the job's checkpoint location. Once the
+    /// current data has a best checkpoint, the location stays, because later manifests refer to it.
+    pub(crate) fn set_best_location(&self, to: String, tasks: &Tasks) -> Result<()> {
+        let has_best = tasks.validation_since(None).is_some_and(|view| view.best.is_some());
+        if has_best && self.schedule()?.is_some() {
+            return Ok(());
+        }
         tracing::info!(
             "saving the best model in {to}; pass --checkpoint-to to choose the location"
         );
-        // The schedule is never due, but its retention deletes the earlier best checkpoints.
-        self.set_schedule(&Checkpoints { to, every: Every::Epochs(u64::MAX), keep: 1 })
+        self.set_schedule(&Checkpoints { to, every: Every::Epochs(NEVER_EPOCHS), keep: 1 })
     }
 
-    fn scheduled_location(&self) -> Result<Option<String>> {
+    fn schedule(&self) -> Result<Option<v1::CheckpointSchedule>> {
         let checkpoints = self.cluster().coordinators().checkpoints(self.session().job());
         let schedule = self.cluster().block_on(checkpoints)??.0.schedule;
-        Ok(schedule.map(|schedule| schedule.uri).filter(|uri| !uri.is_empty()))
+        Ok(schedule.filter(|schedule| !schedule.uri.is_empty()))
+    }
+
+    fn set_label(&self, key: &str, value: &str) -> Result<()> {
+        let set = self.cluster().coordinators().label_job(self.session().job(), key, value, None);
+        self.cluster().block_on(set)??;
+        Ok(())
+    }
+
+    fn current_status(&self) -> Result<v1::JobStatus> {
+        let name = self.session().state().view.spec.name.clone();
+        let status = resume::status(self.cluster().coordinators(), &name);
+        Ok(self.cluster().block_on(status)??.unwrap_or_default())
+    }
+
+    /// Returns a value that changes with every import.
+    pub(crate) fn last_import(&self) -> Result<String> {
+        Ok(self.current_status()?.labels.remove(IMPORT_LABEL).unwrap_or_default())
+    }
+
+    /// Makes the next validation forget the best model, which lacks the imported rows.
+    pub(super) fn record_import(&self) -> Result<()> {
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        self.set_label(IMPORT_LABEL, &now.as_micros().to_string())?;
+        let validation = self.current_status()?.task_queue.and_then(|queue| queue.validation);
+        if validation.is_some_and(|validation| validation.restore_due) {
+            return Err(Error::usage(
+                "training has ended and the job is returning to its best model, which discards \
+                 the imported rows; let the training command finish or run it again, and then \
+                 repeat the import",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Marks the checkpoints that start during this validation phase as the best.
+    pub(crate) fn mark_best(&self, data: &str, phase: u64) -> Result<()> {
+        self.set_label(BEST_LABEL, &validation_id(data, phase))
     }
 
     /// Takes a checkpoint of the current model and returns its location and name.
     pub(crate) fn save_best(&self) -> Result<v1::BestCheckpoint> {
         let uri = match &self.inner.checkpoints {
             Some(checkpoints) => checkpoints.to.clone(),
-            None => self.scheduled_location()?.unwrap_or_default(),
+            None => self.schedule()?.unwrap_or_default().uri,
         };
         let saved = resume::save(self.cluster().coordinators(), self.session().job(), &uri);
         let checkpoint = self.cluster().block_on_interruptible(saved)?;

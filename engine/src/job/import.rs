@@ -170,7 +170,8 @@ fn hashing(model: &ModelSpec, table: &str, feature: Option<&str>) -> Result<Vect
 
 impl Import {
     /// Writes the vectors to the table and resets the optimizer state of their rows. `progress`
-    /// receives the number of rows written so far.
+    /// receives the number of rows written so far. The job's next validation forgets the
+    /// [best model](crate::Validation::keep_best), which lacks these rows.
     ///
     /// # Errors
     /// Fails if a server is at its memory limit or the cluster fails. Some rows may then have been
@@ -195,7 +196,7 @@ impl Import {
             Ok::<_, Error>(())
         })?;
         match read == self.rows {
-            true => Ok(()),
+            true => self.job.record_import(),
             false => Err(Error::usage("the files changed during the import; run it again")),
         }
     }

@@ -417,6 +417,18 @@ enum Pause {
     Until(Duration),
 }
 
+/// Returns a hash that distinguishes `dataset` from other data.
+pub(crate) fn data_id(dataset: &dyn Dataset) -> Result<String> {
+    let sum = dataset.tasks()?.iter().fold(0, |sum, task| {
+        // Ignore the directory, which may differ between machines.
+        let file = task.file.rsplit('/').next().unwrap_or_default();
+        // Checkpoints store this hash, so the `Debug` output of `Part` must not change.
+        let text = format!("{file}\n{:?}\n{:?}", task.part, task.rows);
+        text.bytes().fold(sum, |sum, byte| mix64(sum ^ u64::from(byte)))
+    });
+    Ok(format!("{sum:016x}{:016x}", dataset.fingerprint()?))
+}
+
 /// Builds the training plan, which must be identical for all workers of a job.
 fn plan(read_options: &ReadOptions, dataset: &dyn Dataset) -> Result<Plan> {
     let tasks = dataset.tasks()?;
@@ -424,15 +436,8 @@ fn plan(read_options: &ReadOptions, dataset: &dyn Dataset) -> Result<Plan> {
     if let Some(twice) = tasks.iter().find(|task| !seen.insert(*task)) {
         return Err(Error::usage(format!("the training data lists the task {twice} twice")));
     }
-    let sum = tasks.iter().fold(0, |sum, task| {
-        // Ignore the directory, which may differ between machines.
-        let file = task.file.rsplit('/').next().unwrap_or_default();
-        // Checkpoints store this hash, so the `Debug` output of `Part` must not change.
-        let text = format!("{file}\n{:?}\n{:?}", task.part, task.rows);
-        text.bytes().fold(sum, |sum, byte| mix64(sum ^ u64::from(byte)))
-    });
     let plan = Plan {
-        data: format!("{sum:016x}{:016x}", dataset.fingerprint()?),
+        data: data_id(dataset)?,
         tasks: tasks.len().try_into().unwrap_or(u32::MAX),
         epochs: read_options.epochs.min(EPOCHS_MAX),
         seed: read_options.seed,

@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use downpour_data::{Dataset, Schema};
+use downpour_data::{BatchOptions, Batches, Dataset, Encoder, Schema};
 
 use crate::Result;
 
@@ -12,6 +12,25 @@ pub trait Source {
     /// # Errors
     /// Fails if a path matches no file or a file cannot be read.
     fn open(self, schema: &Schema) -> Result<Arc<dyn Dataset>>;
+
+    /// Reads the first row of every file, to find unsuitable data before it is needed.
+    ///
+    /// # Errors
+    /// Fails as [`Source::open`] does, or if a file lacks a column or its first rows are invalid.
+    fn check_columns(self, schema: &Schema) -> Result<()>
+    where
+        Self: Sized,
+    {
+        let dataset = self.open(schema)?;
+        let mut tasks = dataset.tasks()?;
+        tasks.dedup_by(|next, first| next.file == first.file);
+        for task in tasks {
+            let options = BatchOptions { batch_size: 1, shuffle_rows: 0, seed: 0 };
+            let encoder = Encoder::new(schema.clone());
+            Batches::new(dataset.clone(), encoder, [task], options).next().transpose()?;
+        }
+        Ok(())
+    }
 }
 
 /// A list of files, directories and glob patterns (`train/*.parquet`). A file's format is inferred

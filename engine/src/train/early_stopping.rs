@@ -9,6 +9,9 @@ use serde_json::Value;
 use crate::job::Every;
 use crate::{Error, Result};
 
+/// A plateau does not lower a learning rate by this much or less. This is PyTorch's default `eps`.
+const REDUCTION_MIN: f64 = 1e-8;
+
 /// Periodic validation, with optional early stopping and learning rate reduction.
 ///
 /// # Example
@@ -40,11 +43,16 @@ pub struct Validation {
     /// Takes a checkpoint after each improvement, validates once more after the last epoch, and
     /// restores the best checkpoint when training ends. Default: false.
     pub keep_best: bool,
+    /// Identifies the validation data. If it differs from that of the previous validation, the best
+    /// score and the patience start afresh. See [`Validation::with_data`]. Default: empty.
+    pub data: String,
 }
 
 /// Lowers all learning rates when the score stops improving, as
 /// `torch.optim.lr_scheduler.ReduceLROnPlateau` does with `threshold_mode="abs"` and
-/// [`Validation::min_delta`] as the threshold.
+/// [`Validation::min_delta`] as the threshold. Reductions stop once they would lower the highest
+/// rate by at most 1e-8. A loop that declares other rates or restarts the schedules starts without
+/// the earlier reductions.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Plateau {
     /// The factor of each reduction, between 0 and 1. Default: 0.1.
@@ -112,8 +120,25 @@ impl Monitor {
         Self { metric: metric.into(), maximize }
     }
 
+    /// Checks that results with the same names as `metrics` have this metric. The values may be
+    /// undefined.
+    ///
+    /// # Errors
+    /// Fails with [`Error::Usage`] if the metric is missing or ambiguous.
+    pub fn check(&self, metrics: &Value) -> Result<()> {
+        self.value(metrics).map(drop)
+    }
+
     /// Returns the metric's value, or `None` if it is undefined.
     fn value(&self, metrics: &Value) -> Result<Option<f64>> {
+        let metric = &self.metric;
+        if labels(metrics).any(|scores| scores.get(metric).is_some()) {
+            return Err(Error::usage(format!(
+                "the model has several labels, so the monitored metric {metric:?} is ambiguous; \
+                 use mean.{metric} or LABEL.{metric}, where LABEL is one of: {}",
+                names(&metrics["labels"], Value::is_object).join(", ")
+            )));
+        }
         let found: Vec<&Value> = match (metrics.get(&self.metric), self.metric.rsplit_once('.')) {
             (Some(value), _) => vec![value],
             (None, Some((label, name))) if metrics["labels"].get(label).is_some() => {
@@ -125,15 +150,25 @@ impl Monitor {
             _ => Vec::new(),
         };
         if found.is_empty() {
+            let known = names(metrics, |value| value.is_number() || value.is_null()).join(", ");
+            let labels = match names(&metrics["labels"], Value::is_object).join(", ") {
+                labels if labels.is_empty() => labels,
+                labels => format!("; prefix it with `mean.` or `LABEL.` for one of: {labels}"),
+            };
             return Err(Error::usage(format!(
-                "the validation result has no metric {:?}; pass --monitor (in the SDK, set \
-                 `Validation::monitor`) with one of those in {metrics}",
-                self.metric
+                "the validation result has no metric {metric:?}; pass --monitor (in the SDK, set \
+                 `Validation::monitor`) with one of: {known}{labels}"
             )));
         }
         let values: Vec<f64> = found.into_iter().filter_map(Value::as_f64).collect();
         Ok((!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64))
     }
+}
+
+/// Returns the keys of `object` whose values are `wanted`.
+fn names(object: &Value, wanted: fn(&Value) -> bool) -> Vec<&str> {
+    let entries = object.as_object().into_iter().flatten();
+    entries.filter(|(_, value)| wanted(value)).map(|(name, _)| name.as_str()).collect()
 }
 
 fn labels(metrics: &Value) -> impl Iterator<Item = &Value> + Clone {
@@ -171,12 +206,46 @@ pub(super) struct State {
     pub(super) lr_scale: f64,
     /// The latest line of `evaluations.jsonl`.
     pub(super) last: Value,
+    /// The [`Validation::data`] of the latest validation.
+    data: String,
+    /// The [`Observed::import`] of the latest validation.
+    import: String,
+    /// The [`Rates::id`] that `lr_scale` applies to.
+    rates: u64,
+}
+
+/// The learning rates that the training programs have declared.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Rates {
+    /// Changes with any declared rate, and when a run restarts the schedules.
+    pub(super) id: u64,
+    /// The highest base rate.
+    pub(super) highest: f64,
+}
+
+/// The job at the time of a validation.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Observed {
+    pub(super) clock: u64,
+    pub(super) epoch: u64,
+    /// Changes with every import.
+    pub(super) import: String,
+    pub(super) rates: Rates,
 }
 
 impl Default for State {
     fn default() -> Self {
-        let (best, last) = (None, Value::Null);
-        Self { validations: 0, best, without_improvement: 0, on_plateau: 0, lr_scale: 1.0, last }
+        Self {
+            validations: 0,
+            best: None,
+            without_improvement: 0,
+            on_plateau: 0,
+            lr_scale: 1.0,
+            last: Value::Null,
+            data: String::new(),
+            import: String::new(),
+            rates: 0,
+        }
     }
 }
 
@@ -188,6 +257,10 @@ pub(super) struct Decision {
     pub(super) value: Option<f64>,
     pub(super) improved: bool,
     pub(super) stop: bool,
+    /// The reason why the earlier best score was forgotten, if it was.
+    pub(super) forgot_best: Option<&'static str>,
+    /// True if the learning rate has just become too small for another reduction.
+    pub(super) rate_exhausted: bool,
 }
 
 impl Validation {
@@ -201,6 +274,7 @@ impl Validation {
             patience: None,
             plateau: None,
             keep_best: false,
+            data: String::new(),
         }
     }
 
@@ -232,25 +306,48 @@ impl Validation {
 }
 
 impl State {
-    /// Records the metrics of the model after `clock` steps and `epoch` epochs.
+    /// Drops the learning rate reductions, unless `options` ask for them and they were made for
+    /// these rates.
+    pub(super) fn adopt_rates(&mut self, options: Option<&Validation>, rates: Rates) {
+        if options.is_none_or(|options| options.plateau.is_none()) || self.rates != rates.id {
+            (self.lr_scale, self.on_plateau, self.rates) = (1.0, 0, rates.id);
+        }
+    }
+
+    /// Records the metrics of the model.
     pub(super) fn observe(
         &mut self,
         options: &Validation,
         metrics: &Value,
-        (clock, epoch): (u64, u64),
+        Observed { clock, epoch, import, rates }: Observed,
     ) -> Result<Decision> {
         let monitor = options.monitor.clone().unwrap_or_else(|| Monitor::default_for(metrics));
         let decides =
             options.keeps_best() || options.plateau.is_some() || options.monitor.is_some();
         let value =
             monitor.value(metrics).or_else(|error| if decides { Err(error) } else { Ok(None) })?;
-        let mut decision =
-            Decision { metric: monitor.metric.clone(), value, improved: false, stop: false };
+        self.adopt_rates(Some(options), rates);
+        let forgot_best = self.best.as_ref().and_then(|best| match () {
+            () if best.monitor != monitor => Some("the monitored metric has changed"),
+            () if self.data != options.data => Some("the validation data has changed"),
+            () if self.import != import => Some("rows have been imported since"),
+            () => None,
+        });
+        self.best.take_if(|_| forgot_best.is_some());
+        (self.data, self.import) = (options.data.clone(), import);
+        let mut decision = Decision {
+            metric: monitor.metric.clone(),
+            value,
+            improved: false,
+            stop: false,
+            forgot_best,
+            rate_exhausted: false,
+        };
         self.validations += 1;
         let Some(value) = value else { return Ok(decision) };
-        // An earlier run may have monitored another metric, or may not have saved its best model.
+        // An earlier run may not have saved its best model.
         let saved = options.keeps_best();
-        let best = self.best.as_ref().filter(|best| best.monitor == monitor && best.saved >= saved);
+        let best = self.best.as_ref().filter(|best| best.saved >= saved);
         decision.improved = best.is_none_or(|best| match monitor.maximize {
             true => value > best.value + options.min_delta,
             false => value < best.value - options.min_delta,
@@ -266,7 +363,12 @@ impl State {
         {
             // A scale that rounds to 0 as an `f32` would train nothing.
             let floor = plateau.floor.max(f32::MIN_POSITIVE.into());
-            self.lr_scale = (self.lr_scale * plateau.factor).max(floor).min(self.lr_scale);
+            let is_tiny =
+                |scale: f64| rates.highest * scale * (1.0 - plateau.factor) <= REDUCTION_MIN;
+            if !is_tiny(self.lr_scale) {
+                self.lr_scale = (self.lr_scale * plateau.factor).max(floor).min(self.lr_scale);
+                decision.rate_exhausted = is_tiny(self.lr_scale);
+            }
             self.on_plateau = 0;
         }
         decision.stop = options.patience.is_some_and(|limit| self.without_improvement >= limit);
@@ -284,12 +386,16 @@ mod tests {
         Validation::every(Every::Epochs(1))
     }
 
+    fn observed() -> Observed {
+        Observed { rates: Rates { id: 1, highest: 0.2 }, ..Observed::default() }
+    }
+
     /// Returns the decision and the learning rate scale after each AUC.
     fn run(options: &Validation, scores: &[f64]) -> Vec<(Decision, f64)> {
         let mut state = State::default();
         let observe = |auc: &f64| {
             let metrics = json!({"auc": auc, "accuracy": 0.5, "rmse": 0.5});
-            let decision = state.observe(options, &metrics, (0, 0)).unwrap();
+            let decision = state.observe(options, &metrics, observed()).unwrap();
             state = serde_json::from_str(&serde_json::to_string(&state).unwrap()).unwrap();
             (decision, state.lr_scale)
         };
@@ -314,6 +420,26 @@ mod tests {
     }
 
     #[test]
+    fn plateau_stops_at_a_tiny_rate_and_says_so_once() {
+        let plateau = Some(Plateau { patience: 0, ..Plateau::default() });
+        let results = run(&Validation { plateau, ..options() }, &[0.5; 20]);
+        assert!((results[19].1 / 1e-8 - 1.0).abs() < 1e-9, "{results:?}");
+        assert_eq!(results.iter().filter(|(decision, _)| decision.rate_exhausted).count(), 1);
+    }
+
+    #[test]
+    fn reductions_apply_only_to_the_same_rates_with_a_plateau() {
+        let reducing = Validation { plateau: Some(Plateau::default()), ..options() };
+        let scale = |options: Option<&Validation>, id| {
+            let mut state = State { lr_scale: 0.5, rates: 1, ..State::default() };
+            state.adopt_rates(options, Rates { id, highest: 0.2 });
+            state.lr_scale
+        };
+        assert_eq!([scale(Some(&reducing), 1), scale(Some(&reducing), 2)], [0.5, 1.0]);
+        assert_eq!([scale(Some(&options()), 1), scale(None, 1)], [1.0, 1.0]);
+    }
+
+    #[test]
     fn monitor_selects_a_label_or_the_mean() {
         let labels = json!({"a": {"auc": 0.5}, "b": {"auc": 1.0}, "c": {"auc": null, "rmse": 2.0}});
         let metrics = json!({"auc": 0.5, "gain": 3, "labels": labels});
@@ -323,15 +449,23 @@ mod tests {
         assert_eq!(value("c.auc").unwrap(), None);
         assert_eq!(value("gain:max").unwrap(), Some(3.0));
         assert!(value("d.auc").is_err() && "gain".parse::<Monitor>().is_err());
+        assert!(value("auc").is_err(), "it names none of the labels");
         assert!(!"c.rmse".parse::<Monitor>().unwrap().maximize);
     }
 
     #[test]
-    fn score_of_another_metric_is_not_compared() {
+    fn score_of_another_metric_or_data_or_before_an_import_is_not_compared() {
         let (mut state, metrics) = (State::default(), json!({"auc": 0.5, "logloss": 0.6}));
-        assert!(state.observe(&options(), &metrics, (1, 1)).unwrap().improved);
+        assert!(state.observe(&options(), &metrics, observed()).unwrap().improved);
         let options = Validation { monitor: "logloss".parse().ok(), ..options() };
-        assert!(state.observe(&options, &metrics, (2, 2)).unwrap().improved);
-        assert!(!state.observe(&options, &metrics, (3, 3)).unwrap().improved);
+        assert!(state.observe(&options, &metrics, observed()).unwrap().improved);
+        assert!(!state.observe(&options, &metrics, observed()).unwrap().improved);
+        let options = Validation { data: "other".into(), ..options };
+        assert!(state.observe(&options, &metrics, observed()).unwrap().improved);
+        let imported = Observed { import: "1".into(), ..observed() };
+        assert!(state.observe(&options, &metrics, imported.clone()).unwrap().improved);
+        assert!(!state.observe(&options, &metrics, imported).unwrap().improved);
+        state.observe(&options, &json!({"logloss": null}), observed()).unwrap();
+        assert_eq!(state.best, None, "an undefined score also forgets the best model");
     }
 }

@@ -5,14 +5,17 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use downpour_core::hash::mix64;
 use downpour_core::protocol::task_queue::STATE_BYTES_MAX;
+use downpour_data::Schema;
 use downpour_proto::v1;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::early_stopping::{BestScore, Decision, State, Validation};
+use super::early_stopping::{BestScore, Decision, Observed, Rates, State, Validation};
 use super::{Step, Steps, TrainBuilder};
-use crate::job::{Tasks, ValidationPlan};
+use crate::job::{Job, Tasks, ValidationPlan, data_id};
+use crate::spec::Source;
 use crate::{Error, Result};
 
 /// What a training loop must do next. Returned by [`Steps::next_event`].
@@ -46,6 +49,17 @@ pub(super) struct Validator {
     concluded: bool,
 }
 
+impl Validation {
+    /// Sets [`Validation::data`] to a hash of `source`, so that its scores are not compared with
+    /// those of other data. All workers of a job must validate on the same data.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be opened.
+    pub fn with_data(self, source: impl Source, schema: &Schema) -> Result<Self> {
+        Ok(Self { data: data_id(source.open(schema)?.as_ref())?, ..self })
+    }
+}
+
 impl TrainBuilder {
     /// Validates the model during training. Default: never.
     ///
@@ -70,9 +84,6 @@ impl TrainBuilder {
         if !self.dynamic_sharding {
             return Err(Error::usage("validation requires a loop with `dynamic_sharding`"));
         }
-        if validation.keeps_best() {
-            self.job.require_checkpoint_location(self.out.as_deref())?;
-        }
         Ok(Some(ValidationPlan { every: validation.every, at_end: validation.keeps_best() }))
     }
 }
@@ -80,6 +91,7 @@ impl TrainBuilder {
 impl Validator {
     /// Starts following the job's validations. The log in `out` is truncated unless `appends`.
     pub(super) fn new(
+        job: &Job,
         options: Option<Validation>,
         tasks: Arc<Tasks>,
         (out, appends): (Option<&Path>, bool),
@@ -90,7 +102,15 @@ impl Validator {
             file.map_err(|error| Error::write(&path, error)).map(|file| (path, file))
         });
         let view = tasks.validation_since(None).unwrap_or_default();
-        let state = parse(&view)?;
+        let mut state = parse(&view)?;
+        state.adopt_rates(options.as_ref(), rates(job));
+        if state.lr_scale < 1.0 && !view.stopped && tasks.epochs_done() < tasks.plan().epochs {
+            tracing::warn!(
+                "earlier plateaus have multiplied the learning rates by {:e}; to undo that, pass \
+                 --restart-schedule or another learning rate",
+                state.lr_scale as f32
+            );
+        }
         Ok(Self { options, tasks, view, state, log: log.transpose()?, concluded: false })
     }
 
@@ -104,11 +124,23 @@ impl Validator {
                     let line = format!("{}\n", state.last);
                     file.write_all(line.as_bytes()).map_err(|error| Error::write(path, error))?;
                 }
+                self.state = state;
             }
-            (self.view, self.state) = (view, state);
+            self.view = view;
         }
         Ok(())
     }
+}
+
+fn rates(job: &Job) -> Rates {
+    let mut rates = Rates::default();
+    let state = job.session().state();
+    for variable in &state.view.variables {
+        let declared = u64::from(variable.declared().base_rate().to_bits());
+        rates.id = mix64(mix64(rates.id ^ declared) ^ variable.history.restarted_for_epochs);
+        rates.highest = rates.highest.max(variable.spec.optimizer.base_rate().abs().into());
+    }
+    rates
 }
 
 fn parse(view: &v1::Validation) -> Result<State> {
@@ -203,8 +235,21 @@ impl Steps {
             return Err(Error::usage("validation metrics must be a map from names to numbers"));
         };
         let (mut state, clock, epoch) = (state.clone(), view.clock, tasks.epochs_done());
-        let Decision { metric, value, improved, stop } =
-            state.observe(options, &line.clone().into(), (clock, epoch))?;
+        let observed =
+            Observed { clock, epoch, import: self.job.last_import()?, rates: rates(&self.job) };
+        let Decision { metric, value, improved, stop, forgot_best, rate_exhausted } =
+            state.observe(options, &line.clone().into(), observed)?;
+        if let Some(reason) = forgot_best {
+            tracing::warn!(clock, "forgetting the earlier best score, because {reason}");
+        }
+        if rate_exhausted {
+            tracing::warn!(
+                clock,
+                "plateaus have multiplied the learning rates by {:e}, so training hardly changes \
+                 the model; stop earlier with --patience, or set --plateau-floor",
+                state.lr_scale as f32
+            );
+        }
         if value.is_none() {
             tracing::warn!(
                 clock,
@@ -229,7 +274,11 @@ impl Steps {
         ] {
             state.last[name] = value;
         }
-        let best = (improved && options.keeps_best()).then(|| self.job.save_best()).transpose()?;
+        let mut best = None;
+        if improved && options.keeps_best() {
+            self.job.mark_best(&tasks.plan().data, view.phase)?;
+            best = Some(self.job.save_best()?);
+        }
         let keep_best = options.keeps_best() && state.best.as_ref().is_some_and(|best| best.saved);
         let state = json!(state).to_string();
         tasks.set_result(v1::ValidationResult { state, best, stop, keep_best });

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use downpour::engine::{VariableShape, variable_name};
+use downpour::metrics::Scorer;
 use downpour::models::{self, Catalog, Inputs, Kind, MatrixFactorization, Model, Objective};
 use downpour::{
     Cluster, EngineError, Error, Features, Init, Job, ModelSpec, OptimizerSpec, Paths, Result,
-    RowFormat, Schema, Table, TableHandle, device,
+    RowFormat, Schema, Source as _, Table, TableHandle, Validation, device,
 };
 use downpour_core::model::spec::{DenseSpec, Shape, VariableSpec};
 use tch::Device;
@@ -110,6 +111,21 @@ impl Setup {
         purpose: Purpose,
         data: &[String],
     ) -> anyhow::Result<Self> {
+        Self::with_validation(options, purpose, data, None)
+    }
+
+    /// Like [`Setup::new`], but also checks that `validation` suits the model and the cluster.
+    pub(crate) fn with_validation(
+        options: &Options,
+        purpose: Purpose,
+        data: &[String],
+        validation: Option<&Validation>,
+    ) -> anyhow::Result<Self> {
+        let check_data = |local: &LocalSetup, options: &Options| -> anyhow::Result<()> {
+            check_labels(local, options)?;
+            check_columns(local, options, data)?;
+            check_monitor(local, validation)
+        };
         let check = |options: &Options, stored| -> anyhow::Result<LocalSetup> {
             let local = LocalSetup::new(options, stored, data)?;
             if purpose == Purpose::Train {
@@ -125,7 +141,7 @@ impl Setup {
         let creates = purpose == Purpose::Train && (options.fresh || options.define_a_model());
         let checked = creates.then(|| check(options, None)).transpose()?;
         // Labels that do not suit a new job may suit the objective of an existing one.
-        let (checked, bad_labels) = match checked.as_ref().map(|it| check_labels(it, options)) {
+        let (checked, bad_labels) = match checked.as_ref().map(|it| check_data(it, options)) {
             Some(Err(error)) if options.fresh => return Err(error),
             Some(Err(error)) => (None, Some(error)),
             _ => (checked, None),
@@ -133,6 +149,13 @@ impl Setup {
         let coordinators = required(&options.coordinators, "--coordinators")?;
         let timeout = Duration::from_secs(options.wait_s.unwrap_or(10));
         let cluster = Cluster::connect_timeout(coordinators, timeout).map_err(to_usage_error)?;
+        // A job that starts over loses the checkpoint location that it had.
+        if options.fresh
+            && options.checkpoint_to.is_none()
+            && validation.is_some_and(|validation| validation.keep_best)
+        {
+            cluster.default_best_location(options.out.as_deref()).map_err(to_usage_error)?;
+        }
         let job = open(&cluster, name, options, purpose, checked.as_ref())
             .map_err(|error| bad_labels.unwrap_or(error))?;
         let stored = job.model().map_err(|error| root_cause(&job, error.into()))?;
@@ -144,7 +167,7 @@ impl Setup {
             _ => {
                 let local = check(options, stored.schema.as_ref())?;
                 if purpose == Purpose::Train {
-                    check_labels(&local, options)?;
+                    check_data(&local, options)?;
                 }
                 local
             }
@@ -384,6 +407,29 @@ fn check_labels(local: &LocalSetup, options: &Options) -> anyhow::Result<()> {
         downpour::Targets::check(&local.schema, Paths::new(train)).map_err(Error::from)?;
     }
     Ok(())
+}
+
+/// Checks the columns of the files that are read only after the model has changed: the evaluation
+/// data, and with `--fresh` also the training data.
+fn check_columns(local: &LocalSetup, options: &Options, data: &[String]) -> anyhow::Result<()> {
+    let train = options.train.as_deref().unwrap_or_default();
+    let late = Vec::from_iter(data.iter().filter(|path| options.fresh || !train.contains(path)));
+    if !late.is_empty() {
+        Paths::new(late).check_columns(&local.schema).map_err(Error::from)?;
+    }
+    Ok(())
+}
+
+/// Checks that the model's reports will have the monitored metric.
+fn check_monitor(local: &LocalSetup, validation: Option<&Validation>) -> anyhow::Result<()> {
+    let Some(monitor) = validation.and_then(|it| it.monitor.as_ref()) else { return Ok(()) };
+    let empty_report = if local.predictor.is_some() {
+        serde_json::to_value(Scorer::new(&local.schema, None).report())?
+    } else {
+        let names = RANKING_CUTOFFS.map(|k| ["hr", "ndcg", "recall"].map(|it| format!("{it}@{k}")));
+        names.into_iter().flatten().map(|name| (name, serde_json::Value::Null)).collect()
+    };
+    monitor.check(&empty_report).map_err(|error| Usage(error.to_string()).into())
 }
 
 /// Returns a function that builds a table definition from its dimension.

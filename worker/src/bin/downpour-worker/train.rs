@@ -61,7 +61,7 @@ fn train(options: &Options, lost: &mut LostPushes) -> anyhow::Result<()> {
     // training.
     let test = options.test.as_deref().unwrap_or_default();
     let data = [train.as_slice(), test, options.eval_data.as_deref().unwrap_or_default()].concat();
-    let setup = Setup::new(options, Purpose::Train, &data)?;
+    let setup = Setup::with_validation(options, Purpose::Train, &data, validation.as_ref())?;
     setup.job.inherit_rolled_back(std::mem::take(&mut lost.rolled_back));
     let trained = train_on(&setup, options, (train, log_every), validation);
     lost.unreported = trained.is_err();
@@ -107,6 +107,8 @@ fn train_on(
         builder = builder.out(out);
     }
     if let Some(validation) = validation {
+        let data = Paths::new(options.eval_data.as_deref().unwrap_or_default());
+        let validation = validation.with_data(data, &setup.schema).map_err(Error::from)?;
         builder = builder.validation(validation);
     }
     let l2 = options.l2.unwrap_or(0.0);

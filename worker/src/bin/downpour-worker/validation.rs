@@ -47,6 +47,7 @@ impl Options {
                 floor: self.plateau_floor.unwrap_or(default.floor),
             }),
             keep_best: self.keeps_best(),
+            data: String::new(),
         };
         validation.check().map_err(|error| Usage(error.to_string()))?;
         Ok(Some(validation))

@@ -28,6 +28,17 @@ fn early_stop_keeps_the_best_model_and_is_remembered() {
     let first = case.ok(TRAIN);
     assert_best(&first.json()["auc"]);
     assert_contains(&first.stderr, "samples=2400");
+
+    // The next run shows that these commands leave the model as it is.
+    case.write("no-item.csv", "click,user,price,age\n1,u5,19,48\n");
+    let fresh = "downpour-worker train --config run.toml --train day2.csv --fresh";
+    for (flags, expected) in [
+        ("--eval-data no-item.csv", "no column \"item\""),
+        ("--test no-item.csv", "no column \"item\""),
+        ("--monitor buy.auc", "no metric \"buy.auc\""),
+    ] {
+        assert_contains(&case.refused(&format!("{fresh} {flags}")), expected);
+    }
     let second = case.ok(TRAIN);
     assert_best(&second.json()["auc"]);
     assert_contains(&second.stderr, "samples=0");
@@ -51,6 +62,7 @@ fn early_stop_keeps_the_best_model_and_is_remembered() {
     case.ok("downpour-worker train --config run.toml --train day2.csv --epochs 1 --out day2");
     let next_day = &lines(&case, "day2/evaluations.jsonl")[0];
     assert_eq!((&next_day["validation"], &next_day["best"]), (&1.into(), &true.into()));
+    assert!(case.path("day2/best-model/early-stop").is_dir());
 }
 
 #[test]
@@ -109,6 +121,9 @@ fn plateau_lowers_the_rate_from_the_next_epoch() {
     assert_eq!(rates, [(13, 0.2), (26, 0.2), (39, 0.1), (52, 0.05)]);
     assert_eq!(lines(&case, "out/evaluations.jsonl").len(), 4);
     assert_best(&case.ok(TRAIN.replace("train --", "evaluate --").as_str()).json()["auc"]);
+
+    case.ok(&format!("{TRAIN} --epochs 5 --log-every 1epoch --out plain"));
+    assert_eq!(rate(&lines(&case, "plain/metrics.jsonl")[0]).1, 0.2, "it has no plateau flags");
 }
 
 #[test]
