@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn score_of_another_metric_or_data_or_before_an_import_is_not_compared() {
+    fn other_metric_other_data_or_import_forgets_the_best_score() {
         let (mut state, metrics) = (State::default(), json!({"auc": 0.5, "logloss": 0.6}));
         assert!(state.observe(&options(), &metrics, observed()).unwrap().improved);
         let options = Validation { monitor: "logloss".parse().ok(), ..options() };
