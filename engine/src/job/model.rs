@@ -4,7 +4,7 @@
 //! The description is one JSON object in one job label. It changes only by compare-and-set, so no
 //! worker sees half of it, and of two workers with different models only one can start.
 
-mod compare;
+pub(super) mod compare;
 
 use downpour_data::Schema;
 use serde_json::{Map, Value};

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::saved::{Piece, SavedModel, VariableShape, same_state};
 use super::{Job, JobBuilder, ModelSpec, resume};
 use crate::{Error, Result};
+use overlap::Mapping;
 use plan::Plan;
 
 /// The job label that holds the [`Progress`].
@@ -36,9 +37,10 @@ pub struct WarmStart {
     /// A job, checkpoint or export, as for [`Cluster::saved_model`](crate::Cluster::saved_model).
     pub source: String,
     /// The variables to take: names in which `*` matches any text. A pattern that starts with `!`
-    /// excludes variables. Default: every variable whose name and shape match.
+    /// excludes variables. Default: every variable whose name, shape and meaning match.
     pub variables: Vec<String>,
-    /// Whether to also take variables of another size, by copying the part that both have.
+    /// Whether to also take variables of another size, or with other inputs or labels, by copying
+    /// the part that both have.
     pub overlap: bool,
     /// The new job's model and variables, if they are known in advance. The warm start is then
     /// checked before the job is created.
@@ -241,12 +243,13 @@ impl Job {
         tracing::info!("warm start from {}", source.name());
         let (mut copied, mut logged) = (BTreeMap::<String, (usize, bool)>::new(), Instant::now());
         source.read(
-            |name| plan.taken.contains(name),
+            |name| plan.taken.contains_key(name),
             |name, piece| {
-                let Some(variable) = state.variable_named(name) else { return Ok(()) };
+                let found = state.variable_named(name).zip(plan.taken.get(name));
+                let Some((variable, mapping)) = found else { return Ok(()) };
                 let (rows, has_state) = copied.entry(name.into()).or_default();
                 *rows += piece.keys.len();
-                *has_state = self.copy_piece(&source, &model, variable, piece)?;
+                *has_state = self.copy_piece(&source, mapping, variable, piece)?;
                 if logged.elapsed() > LOG_INTERVAL {
                     tracing::info!(
                         "warm start: copied {} rows",
@@ -269,11 +272,21 @@ impl Job {
             } else {
                 String::new()
             };
-            let is_whole =
-                source.variables().get(name).is_some_and(|it| it.shape == (&spec.shape).into());
+            let Some(mapping) = plan.taken.get(name) else { continue };
+            let is_whole = mapping.is_identity()
+                && source.variables().get(name).is_some_and(|it| it.shape == (&spec.shape).into());
             let part = if is_whole { "" } else { "the overlapping part of " };
             let state = if has_state { "with" } else { "without" };
-            tracing::info!("warm start: took {part}{rows}`{name}`, {state} optimizer state");
+            let changes: String =
+                mapping.changes.iter().flat_map(|it| ["; ", it.as_str()]).collect();
+            tracing::info!(
+                "warm start: took {part}{rows}`{name}`, {state} optimizer state{changes}"
+            );
+        }
+        if let Some(change) = &plan.other_labels {
+            tracing::warn!(
+                "the warm start took weights that were trained for other labels: {change}"
+            );
         }
         Ok(())
     }
@@ -282,7 +295,7 @@ impl Job {
     fn copy_piece(
         &self,
         source: &SavedModel,
-        model: &ModelSpec,
+        mapping: &Mapping,
         variable: &Variable,
         piece: Piece,
     ) -> Result<bool> {
@@ -303,9 +316,7 @@ impl Job {
                 let Piece { keys, values, .. } = piece.without_state(count as usize);
                 (keys, values, Content::Columns { first: 0, count })
             }
-            (VariableShape::Dense(old), Shape::Dense(dense)) => {
-                let mapping =
-                    overlap::Mapping::new(&spec.name, (source.model(), old), (model, &dense.shape));
+            (VariableShape::Dense(_), Shape::Dense(dense)) => {
                 let floats = dense.floats() as usize;
                 let (values, content) = if mapping.is_identity() {
                     (

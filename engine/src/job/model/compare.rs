@@ -9,7 +9,7 @@ use downpour_data::{Columns, Schema};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::job::describe;
+use crate::job::{ModelSpec, describe};
 
 /// Top-level settings that may differ between runs.
 const MAY_CHANGE: [&str; 3] = ["file", "weight", "user"];
@@ -38,14 +38,40 @@ pub(super) fn schemas(old: &Schema, new: &Schema) -> Vec<String> {
     inputs(&resolved(old), &resolved(new))
 }
 
+/// Returns the inputs of an old and a new model in the form that [`inputs`] compares, or nulls if
+/// those of either are unknown. `description` is the old model's stored description.
+pub(crate) fn comparable(old: &ModelSpec, description: &Value, new: &ModelSpec) -> [Value; 2] {
+    match (&old.schema, &new.schema) {
+        (Some(old), Some(new)) => [resolved(old), resolved(new)],
+        // Older versions stored only what an export needs, and one objective for all labels.
+        (None, Some(new)) if description["features"].is_array() => {
+            [description.clone(), describe::describe("", new)].map(|mut it| {
+                let label = |(index, name): (usize, &Value)| {
+                    let objective = it["objectives"].get(index).or(old.options.get("objective"));
+                    json!({"name": name, "objective": objective.unwrap_or(&json!("binary"))})
+                };
+                let names = it["labels"].as_array().into_iter().flatten();
+                let labels = names.enumerate().map(label).collect();
+                it["labels"] = labels;
+                it
+            })
+        }
+        _ => [Value::Null, Value::Null],
+    }
+}
+
+/// The kinds of a schema's inputs.
+pub(crate) const KINDS: [&str; 3] = ["feature", "number", "label"];
+
+/// Like [`inputs`], but only for the inputs of these [`KINDS`].
+pub(crate) fn inputs_of(kinds: &[&str], old: &Value, new: &Value) -> Vec<String> {
+    kinds.iter().flat_map(|kind| section(kind, &named(old, kind), &named(new, kind))).collect()
+}
+
 /// Lists the differences between two objects with `features`, `numbers`, `labels`, `missing` and
 /// optional further `settings`.
 pub(super) fn inputs(old: &Value, new: &Value) -> Vec<String> {
-    let mut found = Vec::new();
-    for kind in ["feature", "number", "label"] {
-        let [old, new] = [old, new].map(|it| named(&it[format!("{kind}s")]));
-        found.extend(section(kind, &old, &new));
-    }
+    let mut found = inputs_of(&KINDS, old, new);
     let [old_missing, new_missing] = [old, new].map(|it| json!({"missing": set(&it["missing"])}));
     found.extend(changes(&old_missing, &new_missing));
     found.extend(changes(&old["settings"], &new["settings"]));
@@ -53,11 +79,12 @@ pub(super) fn inputs(old: &Value, new: &Value) -> Vec<String> {
 }
 
 /// An input's name in backticks, and its settings.
-type Input<'a> = (String, &'a Value);
+pub(crate) type Input<'a> = (String, &'a Value);
 
-fn named(inputs: &Value) -> Vec<Input<'_>> {
+/// Returns the inputs of one of the [`KINDS`], in order.
+pub(crate) fn named<'a>(all: &'a Value, kind: &str) -> Vec<Input<'a>> {
     let mut seen = BTreeMap::new();
-    let inputs = inputs.as_array().into_iter().flatten();
+    let inputs = all[format!("{kind}s")].as_array().into_iter().flatten();
     let named = inputs.map(|input| {
         let name = input.get("name").or_else(|| input.get("column")).unwrap_or(input);
         let name = name.as_str().unwrap_or_default();
@@ -104,7 +131,7 @@ fn section(kind: &str, old: &[Input<'_>], new: &[Input<'_>]) -> Vec<String> {
 }
 
 /// Describes each setting that differs between two objects.
-fn changes(old: &Value, new: &Value) -> Vec<String> {
+pub(crate) fn changes(old: &Value, new: &Value) -> Vec<String> {
     let keys = [old, new].into_iter().filter_map(Value::as_object).flat_map(|it| it.keys());
     let keys: BTreeSet<&String> = keys.collect();
     let text = |value: &Value| if value.is_null() { "unset".into() } else { value.to_string() };
@@ -164,7 +191,8 @@ fn resolved(schema: &Schema) -> Value {
     })
 }
 
-fn without(object: impl Serialize, keys: &[&str]) -> Value {
+/// Serializes `object` and removes `keys` from it.
+pub(crate) fn without(object: impl Serialize, keys: &[&str]) -> Value {
     let mut value = json!(object);
     if let Some(object) = value.as_object_mut() {
         object.retain(|key, _| !keys.contains(&key.as_str()));

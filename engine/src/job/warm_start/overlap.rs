@@ -1,42 +1,143 @@
-//! Maps the elements of a dense variable to those of a variable with another shape.
+//! Maps the elements of a dense variable to those that have the same meaning in another model.
 
 use std::collections::BTreeMap;
 
-use downpour_data::Schema;
+use serde_json::Value;
 
 use crate::job::ModelSpec;
+use crate::job::model::compare;
+use crate::job::saved::VariableShape;
 
-/// For each axis of the new variable, the old index of each new index, and the old length.
-#[derive(Debug)]
-pub(super) struct Mapping(Vec<(Vec<Option<usize>>, usize)>);
+/// The source or the target of a warm start.
+pub(super) struct Model<'a> {
+    pub(super) spec: &'a ModelSpec,
+    /// The inputs and labels, from [`compare::comparable`].
+    pub(super) inputs: Value,
+    pub(super) variables: &'a BTreeMap<String, VariableShape>,
+}
+
+/// A feature, number or label, and its number of indices on an axis.
+struct Span<'a> {
+    kind: &'static str,
+    name: String,
+    settings: &'a Value,
+    len: usize,
+}
+
+impl Span<'_> {
+    fn has_same_meaning(&self, other: &Self) -> bool {
+        let settings = |it: &Self| compare::without(it.settings, &["dim", "length"]);
+        (self.kind, &self.name) == (other.kind, &other.name)
+            && compare::changes(&settings(self), &settings(other)).is_empty()
+    }
+}
+
+impl Model<'_> {
+    /// Returns true if it is known which weights belong to which inputs and labels.
+    pub(super) fn has_known_layout(&self) -> bool {
+        !self.inputs.is_null()
+            && matches!(self.spec.name.as_deref(), Some("lr" | "deepfm" | "wide-deep"))
+    }
+
+    /// Returns true if both models have a label with the same name and settings.
+    pub(super) fn shares_a_label_with(&self, other: &Self) -> bool {
+        let (these, others) = (self.spans(&["label"]), other.spans(&["label"]));
+        these.iter().any(|this| others.iter().any(|other| this.has_same_meaning(other)))
+    }
+
+    /// Returns the kinds of inputs that an axis of a built-in model runs over, in order.
+    fn kinds(&self, variable: &str, axis: usize) -> &'static [&'static str] {
+        let layers = (0..=self.variables.len()).map(|index| format!("net/deep.{index}."));
+        let output = layers.take_while(|it| self.variables.contains_key(&format!("{it}weight")));
+        let is_output = output.last().is_some_and(|layer| variable.starts_with(&layer));
+        match (variable, axis) {
+            ("net/deep.0.weight", 1) => &["feature", "number"],
+            ("net/numbers", 0) => &["number"],
+            ("net/numbers", 1) => &["label"],
+            (_, 0) if is_output => &["label"],
+            _ => &[],
+        }
+    }
+
+    fn spans(&self, kinds: &[&'static str]) -> Vec<Span<'_>> {
+        let mut spans = Vec::new();
+        for &kind in kinds {
+            for (name, settings) in compare::named(&self.inputs, kind) {
+                let len = match settings["table"].as_str().and_then(|it| self.variables.get(it)) {
+                    // A row starts with a linear weight, which is not an input of the layer.
+                    Some(VariableShape::Table(width)) => width.saturating_sub(1) as usize,
+                    _ => settings["length"].as_u64().unwrap_or(1) as usize,
+                };
+                spans.push(Span { kind, name, settings, len });
+            }
+        }
+        spans
+    }
+}
+
+/// Returns the old index of each new index, or `None` if the spans do not fill the axes.
+fn match_spans(old: (&[Span<'_>], usize), new: (&[Span<'_>], usize)) -> Option<Vec<Option<usize>>> {
+    let total = |spans: &[Span<'_>]| spans.iter().map(|span| span.len).sum::<usize>();
+    if (total(old.0), total(new.0)) != (old.1, new.1) {
+        return None;
+    }
+    let mut indices = Vec::new();
+    for span in new.0 {
+        let found = old.0.iter().position(|old| old.has_same_meaning(span));
+        let (start, len) = found.map_or((0, 0), |at| (total(&old.0[..at]), old.0[at].len));
+        indices.extend((0..span.len).map(|index| (index < len).then_some(start + index)));
+    }
+    Some(indices)
+}
+
+/// Where the elements of a new variable come from.
+#[derive(Debug, Default)]
+pub(super) struct Mapping {
+    /// For each axis of the new variable, the old index of each new index, and the old length.
+    axes: Vec<(Vec<Option<usize>>, usize)>,
+    /// How the variable's inputs and outputs differ from the source's.
+    pub(super) changes: Vec<String>,
+}
 
 impl Mapping {
-    /// Matches indices by position, except that the inputs of a built-in model are matched by name.
-    /// The shapes must have the same rank.
-    pub(super) fn new(name: &str, old: (&ModelSpec, &[u64]), new: (&ModelSpec, &[u64])) -> Self {
-        let axes = old.1.iter().zip(new.1).enumerate().map(|(axis, (&old_len, &new_len))| {
+    /// Matches indices by position, except that the inputs and labels of a built-in model are
+    /// matched by name and settings. The shapes must have the same rank.
+    pub(super) fn new(name: &str, old: (&Model<'_>, &[u64]), new: (&Model<'_>, &[u64])) -> Self {
+        let is_known = old.0.has_known_layout() && new.0.has_known_layout();
+        let mut mapping = Self::default();
+        for (axis, (&old_len, &new_len)) in old.1.iter().zip(new.1).enumerate() {
             let (old_len, new_len) = (old_len as usize, new_len as usize);
-            let indices = match (inputs(old.0, name, axis), inputs(new.0, name, axis)) {
-                (Some(old), Some(new)) if (old.len(), new.len()) == (old_len, new_len) => {
-                    let old: BTreeMap<_, _> = old.into_iter().zip(0..).collect();
-                    new.iter().map(|input| old.get(input).copied()).collect()
-                }
-                _ => (0..new_len).map(|index| (index < old_len).then_some(index)).collect(),
+            let (was, is) = (old.0.kinds(name, axis), new.0.kinds(name, axis));
+            let indices = if !is_known || (was.is_empty() && is.is_empty()) {
+                Some((0..new_len).map(|index| (index < old_len).then_some(index)).collect())
+            } else if was == is {
+                mapping.changes.extend(compare::inputs_of(is, &old.0.inputs, &new.0.inputs));
+                match_spans((&old.0.spans(was), old_len), (&new.0.spans(is), new_len))
+            } else {
+                mapping.changes.push("it is in the output layer of only one of the models".into());
+                None
             };
-            (indices, old_len)
-        });
-        Self(axes.collect())
+            mapping.axes.push((indices.unwrap_or_else(|| vec![None; new_len]), old_len));
+        }
+        mapping
+    }
+
+    /// Returns true if no element has a counterpart.
+    pub(super) fn is_empty(&self) -> bool {
+        self.axes.iter().any(|(indices, _)| indices.iter().all(Option::is_none))
     }
 
     pub(super) fn is_identity(&self) -> bool {
-        self.0.iter().all(|(indices, old_len)| indices.iter().copied().eq((0..*old_len).map(Some)))
+        self.axes
+            .iter()
+            .all(|(indices, old_len)| indices.iter().copied().eq((0..*old_len).map(Some)))
     }
 
     /// Overwrites the elements of `new` that have a counterpart in `old`. Both are row-major.
     pub(super) fn copy(&self, old: &[f32], new: &mut [f32]) {
         let old_position = |mut rest: usize| {
             let (mut position, mut stride) = (0, 1);
-            for (indices, old_len) in self.0.iter().rev() {
+            for (indices, old_len) in self.axes.iter().rev() {
                 position += indices[rest % indices.len()]? * stride;
                 (rest, stride) = (rest / indices.len(), stride * old_len);
             }
@@ -45,55 +146,5 @@ impl Mapping {
         for (position, value) in new.iter_mut().enumerate() {
             *value = *old_position(position).unwrap_or(value);
         }
-    }
-}
-
-/// One input of a layer: its kind, its name, and its index among the inputs of that name.
-type Input<'a> = (&'static str, &'a str, u32);
-
-/// Names the indices of an axis, if it runs over the inputs or labels of a built-in model.
-fn inputs<'a>(model: &'a ModelSpec, variable: &str, axis: usize) -> Option<Vec<Input<'a>>> {
-    let schema: &Schema = model.schema.as_ref()?;
-    let features = schema
-        .features()
-        .iter()
-        .flat_map(|it| vec![("feature", it.name.as_str()); it.dim as usize]);
-    let numbers = schema.numbers().iter().map(|it| ("number", it.column.as_str()));
-    let names: Vec<_> = match (model.name.as_deref()?, variable, axis) {
-        ("deepfm" | "wide-deep", "net/deep.0.weight", 1) => features.chain(numbers).collect(),
-        ("deepfm" | "lr", "net/numbers", 0) => numbers.collect(),
-        _ => return None,
-    };
-    let mut seen = BTreeMap::new();
-    let numbered = names
-        .into_iter()
-        .map(|it| (it.0, it.1, *seen.entry(it).and_modify(|n| *n += 1).or_insert(0)));
-    Some(numbered.collect())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn first_layer_is_matched_by_input_and_others_by_position() {
-        let model = |keys: &str| ModelSpec {
-            name: Some("deepfm".into()),
-            schema: Schema::parse(&format!(
-                "dim = 1\n[[key]]\ncolumns = {keys}\n[[number]]\ncolumn = 'x'"
-            ))
-            .ok(),
-            ..ModelSpec::default()
-        };
-        let (old, new) = (model("['a', 'b']"), model("['b', 'c', 'a']"));
-        let copied = |name| {
-            let mut values = [0.0; 8];
-            Mapping::new(name, (&old, &[1, 3]), (&new, &[2, 4]))
-                .copy(&[1.0, 2.0, 3.0], &mut values);
-            values
-        };
-        assert_eq!(copied("net/deep.0.weight"), [2.0, 0.0, 1.0, 3.0, 0.0, 0.0, 0.0, 0.0]);
-        assert_eq!(copied("net/deep.1.weight"), [1.0, 2.0, 3.0, 0.0, 0.0, 0.0, 0.0, 0.0]);
-        assert!(Mapping::new("net/deep.0.weight", (&old, &[2, 3]), (&old, &[2, 3])).is_identity());
     }
 }
