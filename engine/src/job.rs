@@ -40,6 +40,7 @@ pub use every::Every;
 pub use import::{Import, ImportOptions};
 pub(crate) use in_flight::{InFlight, InFlightGuard};
 pub use model::ModelSpec;
+pub use optimizers::why_untrainable;
 pub(crate) use optimizers::{LrScales, Optimizers, RunStart};
 pub use resume::Checkpoints;
 pub use saved::{Piece, SavedModel, SavedVariable, VariableShape};

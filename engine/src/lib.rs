@@ -72,6 +72,7 @@ pub use downpour_data::{Dataset, Encoded, FileSpec, Pooling, Schema, VectorFiles
 pub use error::{Error, NonFinite, Result};
 pub use job::{
     Checkpoints, Cluster, Every, Job, JobBuilder, ModelSpec, StartPosition, variable_name,
+    why_untrainable,
 };
 pub use job::{Import, ImportOptions, Piece, SavedModel, SavedVariable, VariableShape, WarmStart};
 pub use loss::Targets;

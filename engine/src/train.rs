@@ -241,7 +241,8 @@ impl TrainBuilder {
             restart_schedule,
             shared_epochs: tasks.as_ref().map(|_| start_position.epochs),
         };
-        if self.opened.is_ok() && !start_position.done {
+        // Changed settings also apply if no data is left to train.
+        if self.opened.is_ok() {
             if tasks.is_none() {
                 let view = JobView::clone(&self.job.session().state().view);
                 optimizers.check_start(view, run, clock.into())?;
@@ -589,6 +590,7 @@ impl Steps {
     /// Fails if a step is still open or a push failed.
     pub fn finish(&mut self) -> Result<Position> {
         self.report_skipped();
+        self.context.metrics.lock().report_idle();
         self.shut_down()?;
         Ok(self.position())
     }

@@ -102,26 +102,32 @@ impl Optimizers {
         if trained.is_empty() || !unfrozen.iter().all(|variable| variable.has_decayed(now)) {
             return None;
         }
-        let every = if unfrozen.len() < trained.len() { "every unfrozen" } else { "every" };
-        let (cause, fix) = if unfrozen.is_empty() {
-            let fix = format!(
-                "use --freeze for fewer variables, or run `psctl job set {job} --unfreeze`"
-            );
-            ("every variable is frozen".into(), fix)
-        } else if unfrozen.iter().all(|variable| variable.spec.optimizer.base_rate() == 0.0) {
-            let fix = format!(
-                "set a rate with --lr-table, --lr-dense or `psctl job set {job} --lr RATE`"
-            );
-            (format!("the learning rate of {every} variable is 0"), fix)
-        } else {
-            let fix = format!(
-                "restart the schedule with --restart-schedule or `psctl job set {job} \
-                 --restart-schedule`, or replace it, for example with --lr-schedule constant"
-            );
-            let clock = now.clock;
-            (format!("the learning rate of {every} variable has decayed to 0 by step {clock}"), fix)
-        };
-        Some(format!("{cause}, so training does not change the model; {fix}"))
+        why_untrainable(job, trained.iter().map(|one| one.spec.optimizer)).or_else(|| {
+            let every = if unfrozen.len() < trained.len() { "every unfrozen" } else { "every" };
+            Some(format!(
+                "the learning rate of {every} variable has decayed to 0 by step {}, so training \
+                 does not change the model; {}",
+                now.clock,
+                restart_hint(job)
+            ))
+        })
+    }
+
+    /// Fails if a loop on new data would continue schedules that are about to reach 0. A schedule
+    /// that was meant to end with the previous data rarely ends at exactly its last step.
+    fn check_inherited(&self, mut view: JobView, run: RunStart, now: ScheduleTime) -> Result<()> {
+        view.variables.iter_mut().for_each(|variable| self.start(variable, run, now));
+        let mut unfrozen = self.trained(&view);
+        unfrozen.retain(|variable| !variable.spec.optimizer.frozen);
+        if unfrozen.is_empty() || !unfrozen.iter().all(|variable| is_about_to_end(variable, now)) {
+            return Ok(());
+        }
+        Err(Error::usage(format!(
+            "the learning rate schedule of the previous data is almost over at step {}, so \
+             training on the new data would hardly change the model; {}",
+            now.clock,
+            restart_hint(&view.spec.name)
+        )))
     }
 
     /// Fails if a loop that starts at `now` would not change the model. `view` is the job before
@@ -149,7 +155,9 @@ impl Optimizers {
         let stopped = queue.validation.as_ref().is_some_and(|validation| validation.stopped);
         let known = queue.plan.and_then(|known| Plan::try_from(known).ok());
         let (mut now, mut epochs) = (ScheduleTime::from(queue.clock), plan.epochs);
-        if let Some(known) = known.filter(|known| known.differences(plan).is_empty()) {
+        let known = known.filter(|known| known.differences(plan).is_empty());
+        let is_new_data = known.is_none();
+        if let Some(known) = known {
             (now.epoch, epochs) = (queue.epoch as f64, epochs.max(known.epochs));
             // A worker that rejoins a run in the middle of an epoch may finish it, with a warning.
             let in_progress = queue.epoch < known.epochs && queue.done + queue.leased > 0;
@@ -159,7 +167,9 @@ impl Optimizers {
         } else {
             view.variables.iter_mut().for_each(Variable::start_new_data);
         }
-        self.check_start(view, RunStart { restart_schedule, shared_epochs: Some(epochs) }, now)
+        let run = RunStart { restart_schedule, shared_epochs: Some(epochs) };
+        self.check_start(view.clone(), run, now)?;
+        if is_new_data { self.check_inherited(view, run, now) } else { Ok(()) }
     }
 
     /// Returns true if the job already has this process's definitions.
@@ -325,6 +335,46 @@ impl Job {
         pattern::require_match(pattern, names).map_err(Error::usage)?;
         Ok(all.filter(|one| pattern::matches(pattern, &one.spec.name)).map(|one| one.id).collect())
     }
+}
+
+/// Explains why training `job` with these optimizers would not change the model at any step, and
+/// how to fix that. Returns `None` if it would, or if there are no optimizers.
+///
+/// Training loops check this when they start. Call it to fail before a job is created or replaced.
+pub fn why_untrainable(
+    job: &str,
+    optimizers: impl IntoIterator<Item = OptimizerSpec>,
+) -> Option<String> {
+    let (frozen, unfrozen): (Vec<_>, Vec<_>) =
+        optimizers.into_iter().filter(|it| it.is_trainable()).partition(|it| it.frozen);
+    let (cause, fix) = match (frozen.is_empty(), unfrozen.is_empty()) {
+        (true, true) => return None,
+        _ if unfrozen.iter().any(|it| it.base_rate() != 0.0) => return None,
+        (false, true) => (
+            "every variable is frozen",
+            format!("use --freeze for fewer variables, or run `psctl job set {job} --unfreeze`"),
+        ),
+        (_, false) => (
+            "the learning rate of every unfrozen variable is 0",
+            format!("set a rate with --lr-table, --lr-dense or `psctl job set {job} --lr RATE`"),
+        ),
+    };
+    Some(format!("{cause}, so training does not change the model; {fix}"))
+}
+
+/// Returns true if at most 1/16 of a schedule remains before it reaches 0. A cosine schedule is
+/// then at about 1% of its base rate.
+fn is_about_to_end(variable: &Variable, now: ScheduleTime) -> bool {
+    let elapsed = now.since(variable.history.schedule_start).clock;
+    let clock = now.clock.saturating_add(elapsed.div_ceil(15));
+    variable.has_decayed(ScheduleTime { clock, ..now })
+}
+
+fn restart_hint(job: &str) -> String {
+    format!(
+        "restart the schedule with --restart-schedule or `psctl job set {job} \
+         --restart-schedule`, or replace it, for example with --lr-schedule constant"
+    )
 }
 
 /// Applies `change` to an optimizer. Running statistics can only be frozen and unfrozen.

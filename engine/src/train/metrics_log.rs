@@ -108,9 +108,9 @@ pub(crate) struct MetricsLogger {
     optimizers: Optimizers,
     /// The progress in epochs and the learning rate multipliers of the last step.
     rate_inputs: (f32, LrScales),
-    /// The number of steps so far, and how many of them did not change the model. `None` once a
-    /// warning has been logged about them.
-    idle_steps: Option<(u64, u64)>,
+    /// The number of steps so far, and how many of them did not change the model.
+    idle_steps: (u64, u64),
+    warned_of_idle_steps: bool,
     started: Instant,
     window: Window,
     clock: u64,
@@ -257,7 +257,8 @@ impl MetricsLogger {
             epoch: 0,
             optimizers: Optimizers::default(),
             rate_inputs: Default::default(),
-            idle_steps: Some((0, 0)),
+            idle_steps: (0, 0),
+            warned_of_idle_steps: false,
             started: Instant::now(),
             window: Window::new(0),
             clock: 0,
@@ -321,14 +322,25 @@ impl MetricsLogger {
     /// Warns once if the learning rates are 0 for a step that is about to be trained. The last 1%
     /// of a run is exempt, because a schedule that fits the run ends there.
     pub(crate) fn warn_if_idle(&mut self, session: &Session, clock: u64, epoch: f32) {
-        let Some((steps, idle)) = &mut self.idle_steps else { return };
+        let (steps, idle) = &mut self.idle_steps;
         *steps += 1;
         let now = ScheduleTime { clock, epoch: epoch.into() };
         let Some(problem) = self.optimizers.why_idle(&session.state().view, now) else { return };
         *idle += 1;
-        if *idle * 100 > *steps {
+        if *idle * 100 > *steps && !std::mem::replace(&mut self.warned_of_idle_steps, true) {
             tracing::warn!("data remains, but {problem}");
-            self.idle_steps = None;
+        }
+    }
+
+    /// Warns at the end of a loop if more than 1% of its steps did not change the model.
+    pub(crate) fn report_idle(&mut self) {
+        let (steps, idle) = std::mem::take(&mut self.idle_steps);
+        if idle * 100 > steps {
+            tracing::warn!(
+                "{}% of the steps ({idle} of {steps}) did not change the model, because every \
+                 variable was frozen or had a learning rate of 0",
+                idle * 100 / steps
+            );
         }
     }
 

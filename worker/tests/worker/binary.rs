@@ -377,8 +377,9 @@ fn errors_name_the_flag_file_and_column() {
     let rejected = cluster.worker(&format!("{differs} --fresh --replicas 4"));
     let text = String::from_utf8_lossy(&rejected.stderr);
     assert!(rejected.status.code() == Some(usage) && text.contains("replicas"), "{text}");
-    let differs = error_line(&cluster.worker(&format!("{differs} --lr-table 0.9")));
-    assert!(differs.contains("optimizer") && differs.contains("0.9"), "{differs}");
+    let changed = cluster.worker(&format!("{differs} --lr-table 0.9"));
+    let text = String::from_utf8_lossy(&changed.stderr);
+    assert!(text.contains("already trained") && text.contains("lr 0.05 → 0.9"), "{text}");
 }
 
 #[test]

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::ensure;
 use downpour::{Job, OptimizerSpec};
 use downpour_core::model::optimizer::OptimizerOptions;
 pub(crate) use downpour_core::model::optimizer::{
@@ -63,13 +62,9 @@ impl Options {
                     .map_err(|invalid| usage(format!("variable {name:?}: {invalid}")))?;
             }
         }
-        let learns =
-            |spec: &OptimizerSpec| spec.is_trainable() && !spec.frozen && spec.base_rate() != 0.0;
-        let problem = "every variable is frozen or has a learning rate of 0, so training does not \
-             change the model; set a rate with --lr-table, --lr-dense or --lr, or use --freeze for \
-             fewer variables";
-        ensure!(variables.is_empty() || variables.values().any(learns), Usage(problem.into()));
-        Ok(())
+        let job = self.job.as_deref().unwrap_or_default();
+        let problem = downpour::engine::why_untrainable(job, variables.into_values());
+        problem.map_or(Ok(()), |problem| Err(Usage(problem).into()))
     }
 
     /// Applies `--lr` and `--freeze` to the variables that this worker has defined.

@@ -44,6 +44,10 @@ fn change_rate() {
     assert_contains(&day3.stderr, "optimizer adam → sgd");
     let (variables, _) = state(&case, "change-rate");
     assert_eq!(variables[0]["optimizer"], "adam(lr 0.01)", "the operator's change stays");
+
+    let done = case.ok(&format!("{TRAIN} --train day1.csv --lr-table 0.01"));
+    assert_contains(&done.stderr, "already trained");
+    assert_contains(&done.stderr, "optimizer sgd → adam");
 }
 
 #[test]
@@ -51,6 +55,7 @@ fn rate_zero_next_day() {
     let case = Case::start("rate-zero-next-day");
     let day1 = case.ok(&format!("{TRAIN} --train day1.csv"));
     assert_eq!(day1.stderr.matches("data remains").count(), 1, "{}", day1.stderr);
+    assert_contains(&day1.stderr, "(5 of 65) did not change the model");
     let (before, first_auc) = (state(&case, "rate-zero-next-day"), auc(&case));
     let error = case.refused(&format!("{TRAIN} --train day2.csv --optimizer-dense sgd"));
     assert_contains(&error, "--restart-schedule");
@@ -58,6 +63,11 @@ fn rate_zero_next_day() {
 
     case.ok(&format!("{TRAIN} --train day2.csv --lr-schedule constant"));
     assert!(auc(&case) > first_auc + 0.1);
+
+    // The first day has 13 steps, so it leaves one step of the schedule.
+    let almost = format!("{TRAIN} --job almost --epochs 1 --lr-steps 14 --train");
+    case.ok(&format!("{almost} day1.csv"));
+    assert_contains(&case.refused(&format!("{almost} day2.csv")), "almost over at step 13");
 }
 
 #[test]
