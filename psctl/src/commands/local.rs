@@ -5,7 +5,7 @@
 //! evaluates the model, and [`report`] prints the results. A crash or Ctrl-C stops every process.
 //! During the run, `psctl scale ps` can change the number of servers through [`Control`].
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -18,6 +18,7 @@ use crate::output::{self, Format, plural};
 use crate::view::{Cluster, Node};
 
 mod evaluate;
+mod messages;
 mod metrics;
 mod plan;
 mod progress;
@@ -25,6 +26,7 @@ mod report;
 mod validations;
 
 use evaluate::CheckpointEvaluation;
+use messages::Messages;
 use plan::Plan;
 use progress::Progress;
 use report::{Evaluation, Report};
@@ -173,6 +175,7 @@ struct TrainingTotals {
     /// CPU time of all processes.
     cpu: Duration,
     validations: Vec<serde_json::Value>,
+    warnings: Vec<String>,
     /// The mean staleness in steps, and the mean pipeline depth in effect.
     staleness: Option<(f64, f64)>,
 }
@@ -188,13 +191,15 @@ fn train(
     let mut workers = Vec::new();
     let mut progress = Progress::new();
     let mut validations = Validations::default();
+    let mut messages = Messages::default();
     for index in 0..plan.workers {
         let out = cluster.subdir(&format!("workers/{index}"))?;
         plan.write_config(&out)?;
         let args = plan.worker_args(&cluster.coordinator_addresses(), index, &out);
         let name = format!("worker-{index}");
         let worker = cluster.run(&name, plan::BINARY, args)?;
-        progress.add(&name, out.join("metrics.jsonl"), worker.log().to_owned());
+        progress.add(&name, out.join("metrics.jsonl"));
+        messages.add(&name, worker.log().to_owned());
         validations.add(out.join("evaluations.jsonl"));
         workers.push(worker);
     }
@@ -203,11 +208,11 @@ fn train(
         for worker in workers {
             evicted += usize::from(check_evicted(worker)?);
         }
-        progress.print(&validations.read_new());
+        progress.print(&[messages.read_new(), validations.read_new()].concat());
         progress.show();
         Ok(())
     });
-    progress.print(&validations.read_new());
+    progress.print(&[messages.read_new(), validations.read_new()].concat());
     progress.finish();
     if let Err(error) = result {
         // Stop the workers first: without servers they would block.
@@ -222,6 +227,7 @@ fn train(
     Ok(TrainingTotals {
         samples: progress.samples(),
         validations: validations.into_results(),
+        warnings: messages.into_warnings(),
         wall: started.elapsed(),
         cpu,
         staleness: progress.staleness(),
@@ -247,15 +253,33 @@ fn evaluate(
     args: &[String],
     interrupt: &Interrupt,
 ) -> anyhow::Result<Evaluation> {
-    print_status!("evaluating");
     let path = cluster.dir().join("report.json");
     let args = plan::evaluate_args(args, &cluster.coordinator_addresses(), &path);
+    run_evaluator(cluster, control, args, interrupt)?;
+    read_evaluation(&path)
+}
+
+/// Runs `downpour-worker` with the arguments of an evaluation, and shows its warnings.
+fn run_evaluator(
+    cluster: &mut LocalCluster,
+    control: &mut Control,
+    args: Vec<String>,
+    interrupt: &Interrupt,
+) -> anyhow::Result<()> {
+    print_status!("evaluating");
     let mut process = [cluster.run("evaluate", plan::BINARY, args)?];
-    watch(cluster, control, &mut process, interrupt, |process| {
-        process.iter_mut().try_for_each(Process::check)
-    })?;
-    let text = std::fs::read_to_string(&path)
-        .with_context(|| format!("cannot read {}", path.display()))?;
+    let mut messages = Messages::default();
+    messages.add("evaluate", process[0].log().to_owned());
+    Ok(watch(cluster, control, &mut process, interrupt, |process| {
+        let checked = process.iter_mut().try_for_each(Process::check);
+        messages.read_new().iter().for_each(|line| print_status!("{line}"));
+        checked
+    })?)
+}
+
+fn read_evaluation(path: &Path) -> anyhow::Result<Evaluation> {
+    let text =
+        std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     serde_json::from_str(&text).with_context(|| format!("cannot parse {}", path.display()))
 }
 

@@ -2,14 +2,11 @@
 
 use std::path::PathBuf;
 
-use anyhow::Context as _;
-use serde_json::{Map, Value};
-
-use super::plan::{ArgList, BINARY};
-use super::watch;
+use super::plan::ArgList;
+use super::{metrics, read_evaluation, run_evaluator};
 use crate::cli::Exit;
 use crate::local::control::Control;
-use crate::local::{Interrupt, LocalCluster, Process};
+use crate::local::{Interrupt, LocalCluster};
 use crate::output::{self, Format};
 
 /// A validated `evaluate` command line.
@@ -55,28 +52,13 @@ impl CheckpointEvaluation {
         if report.is_none() && scores.is_none() {
             args.push("--report", &path.to_string_lossy());
         }
-        print_status!("evaluating");
-        let mut process = [cluster.run("evaluate", BINARY, args.0)?];
-        watch(cluster, control, &mut process, interrupt, |process| {
-            process.iter_mut().try_for_each(Process::check)
-        })?;
-        let report: Map<String, Value> = match scores {
-            Some(scores) => Map::from_iter([("scores".into(), scores.into())]),
-            None => std::fs::read_to_string(&path)
-                .and_then(|text| Ok(serde_json::from_str(&text)?))
-                .with_context(|| format!("cannot read {}", path.display()))?,
-        };
-        if format == Format::Json {
-            return output::json(&report);
+        run_evaluator(cluster, control, args.0, interrupt)?;
+        if let Some(scores) = scores {
+            let report = serde_json::json!({"scores": scores});
+            return output::properties(format, &report, |_| vec![("scores", scores.clone())]);
         }
-        let rows = report.iter().filter(|(_, value)| !value.is_null()).map(|(name, value)| {
-            let text = match value {
-                Value::String(text) => text.clone(),
-                Value::Number(n) if n.is_f64() => format!("{:.5}", n.as_f64().unwrap_or_default()),
-                other => other.to_string(),
-            };
-            vec![name.clone(), text]
-        });
-        output::line(&output::table(&["NAME", "VALUE"], rows))
+        output::properties(format, &read_evaluation(&path)?, |report| {
+            metrics::lines(report, "test")
+        })
     }
 }

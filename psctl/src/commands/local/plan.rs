@@ -21,7 +21,8 @@ pub(super) struct Plan {
     pub(super) workers: usize,
     pub(super) job: String,
     pub(super) dataset: String,
-    pub(super) model: String,
+    /// `None` if the run uses the model that is stored with the job.
+    pub(super) model: Option<String>,
     /// Arguments for `evaluate`, if there is test data.
     pub(super) evaluation: Option<Vec<String>>,
     /// A warning if the replica count was reduced to the number of servers.
@@ -91,7 +92,7 @@ impl Plan {
             workers: args.workers.into(),
             job: job.unwrap_or_default(),
             dataset: dataset.unwrap_or_else(|| "unnamed".into()),
-            model: model.unwrap_or_else(|| "default".into()),
+            model,
             evaluation: evaluates.then_some(evaluation.0),
             replica_warning,
             train: train.0,
@@ -232,7 +233,7 @@ mod tests {
             "train --coordinators a:1,b:2 --worker-index 1 --out out \
              --model lr --train data/census/train.parquet --epochs 2 --job local --replicas 2"
         );
-        assert_eq!((plan.dataset.as_str(), plan.model.as_str()), ("census", "lr"));
+        assert_eq!((plan.dataset.as_str(), plan.model.as_deref()), ("census", Some("lr")));
         assert_eq!((plan.job.as_str(), plan.evaluation), ("local", None));
     }
 
@@ -265,7 +266,7 @@ mod tests {
         let out = dir.path();
         let args = plan.worker_args("a:1", 0, out)[7..].join(" ");
         assert_eq!(args, format!("--config {} --replicas 2", out.join(CONFIG).display()));
-        assert_eq!((plan.dataset.as_str(), plan.model.as_str()), ("census", "lr"));
+        assert_eq!((plan.dataset.as_str(), plan.model.as_deref()), ("census", Some("lr")));
         assert_eq!(plan.job, "exp-a");
         // Only the evaluation gets the test files.
         plan.write_config(out).expect("written");

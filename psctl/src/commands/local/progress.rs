@@ -46,7 +46,6 @@ pub(super) struct Progress {
 struct Worker {
     name: String,
     metrics: Tail,
-    log: Tail,
     latest: Option<Metrics>,
     bar: ProgressBar,
 }
@@ -65,7 +64,7 @@ impl Progress {
         Self { workers: Vec::new(), bars, last_lines: Instant::now() }
     }
 
-    pub(super) fn add(&mut self, name: &str, metrics: PathBuf, log: PathBuf) {
+    pub(super) fn add(&mut self, name: &str, metrics: PathBuf) {
         let bar = match &self.bars {
             Some(bars) => bars.add(ProgressBar::no_length()),
             None => ProgressBar::hidden(),
@@ -76,13 +75,7 @@ impl Progress {
         bar.set_prefix(name.to_owned());
         bar.set_message("starting");
         let name = name.to_owned();
-        self.workers.push(Worker {
-            name,
-            metrics: Tail::of(metrics),
-            log: Tail::of(log),
-            latest: None,
-            bar,
-        });
+        self.workers.push(Worker { name, metrics: Tail::of(metrics), latest: None, bar });
     }
 
     /// Reads new metrics and updates the display.
@@ -174,23 +167,8 @@ impl Tail {
 }
 
 impl Worker {
-    /// Returns new log lines that say where training resumes, why a checkpoint was skipped or that
-    /// staleness is high. They are shown because the log may be deleted at exit.
-    fn startup_messages(&mut self) -> Vec<String> {
-        let is_startup_message = |line: &&str| {
-            line.starts_with("resuming ")
-                || line.starts_with("job ")
-                || line.contains("a checkpoint is damaged")
-                || line.contains("staleness is high")
-        };
-        self.log.lines().lines().filter(is_startup_message).map(str::to_owned).collect()
-    }
-
-    /// Prints new startup messages and reads new metrics. Returns true if there was progress.
+    /// Reads new metrics. Returns true if there was progress.
     fn read_new(&mut self) -> bool {
-        for line in self.startup_messages() {
-            self.bar.suspend(|| print_status!("{}  {line}", self.name));
-        }
         let lines = self.metrics.lines();
         let latest = lines.lines().rev().find_map(|line| serde_json::from_str(line).ok());
         self.latest = latest.or(self.latest);
@@ -237,7 +215,7 @@ mod tests {
     fn worker(pieces: &[&str]) -> Worker {
         let mut metrics = tempfile::NamedTempFile::new().expect("a file");
         let mut progress = Progress::new();
-        progress.add("worker-0", metrics.path().into(), PathBuf::new());
+        progress.add("worker-0", metrics.path().into());
         let mut worker = progress.workers.remove(0);
         for piece in pieces {
             metrics.write_all(piece.as_bytes()).expect("written");
@@ -266,22 +244,6 @@ mod tests {
             .workers
             .push(worker(&["{\"clock\":9,\"total_samples\":900,\"run_samples\":200}\n"]));
         assert_eq!(progress.samples(), 200);
-    }
-
-    #[test]
-    fn startup_messages_are_shown_once() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let log = dir.path().join("worker.log");
-        let mut progress = Progress::new();
-        progress.add("worker-0", PathBuf::new(), log.clone());
-        let worker = &mut progress.workers[0];
-        assert_eq!(worker.startup_messages(), [""; 0], "no log yet");
-        let damaged = "WARN a checkpoint is damaged: the one before it is taken";
-        std::fs::write(&log, format!("{damaged}\nresuming job")).expect("a file");
-        assert_eq!(worker.startup_messages(), [damaged], "incomplete lines are not returned");
-        std::fs::write(&log, format!("{damaged}\nresuming job \"a\"\nmore\n")).expect("a file");
-        assert_eq!(worker.startup_messages(), ["resuming job \"a\""]);
-        assert_eq!(worker.startup_messages(), [""; 0]);
     }
 
     #[test]

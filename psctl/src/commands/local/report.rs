@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use downpour_engine::ModelSpec;
 use serde::Serialize;
 
 use super::TrainingTotals;
@@ -17,7 +18,8 @@ pub(super) type Evaluation = serde_json::Map<String, serde_json::Value>;
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     dataset: String,
-    model: String,
+    /// `None` if the flags name no model and no coordinator responded.
+    model: Option<String>,
     /// The final consistency mode, in the syntax of `psctl job set-consistency`. `None` if no
     /// coordinator responded.
     mode: Option<String>,
@@ -44,6 +46,8 @@ pub(super) struct Report {
     validation: Option<Validation>,
     /// The checkpoint with the final model. `None` if the model was discarded with the cluster.
     saved: Option<Checkpoint>,
+    /// The distinct warnings of the workers.
+    warnings: Vec<String>,
     /// The whole evaluation report, with every label and what each metric covers.
     #[serde(rename = "test")]
     evaluation: Evaluation,
@@ -78,6 +82,7 @@ impl Report {
             validations: trained.validations.clone(),
             validation: None,
             saved: None,
+            warnings: trained.warnings.clone(),
             evaluation,
         }
     }
@@ -90,6 +95,8 @@ impl Report {
             let path = checkpoint.uri.strip_prefix("file://").map(Path::new);
             path.zip(deleted_dir.as_ref()).is_some_and(|(path, dir)| path.starts_with(dir))
         };
+        let stored = ModelSpec::from_labels(|key| job.labels.get(key).map(String::as_str));
+        self.model = self.model.take().or(stored.ok().and_then(|model| model.name));
         (self.saved, self.validation) = (job.latest_checkpoint, job.validation);
         self.saved.take_if(is_deleted);
         if let Some(validation) = &mut self.validation {
@@ -102,7 +109,7 @@ pub(super) fn print(format: Format, report: &Report) -> anyhow::Result<()> {
     output::properties(format, report, |report| {
         let mut lines: Vec<(&str, String)> = vec![
             ("dataset", report.dataset.clone()),
-            ("model", report.model.clone()),
+            ("model", report.model.as_deref().unwrap_or("unknown").into()),
             (
                 "cluster",
                 format!(
@@ -136,6 +143,7 @@ pub(super) fn print(format: Format, report: &Report) -> anyhow::Result<()> {
             }
         };
         lines.push(("saved", saved));
+        lines.extend(report.warnings.iter().map(|warning| ("warning", warning.clone())));
         lines
     })
 }

@@ -30,10 +30,17 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         match train(&options, &mut lost) {
             Err(error) if is_rollback(&error) => tracing::warn!("{error}; restarting from there"),
             ended => {
-                if lost.unreported {
+                let is_refused = ended.as_ref().is_err_and(|error| {
+                    matches!(error.downcast_ref(), Some(Error::Engine(EngineError::Usage(_))))
+                });
+                if lost.unreported && !(is_refused && lost.rolled_back.is_empty()) {
                     let worker = options.worker_index.unwrap_or(0);
                     let rolled_back = &lost.rolled_back;
-                    tracing::info!(worker, rolled_back_pushes = pushes(rolled_back), "ended early");
+                    tracing::info!(
+                        worker,
+                        rolled_back_pushes = pushes(rolled_back),
+                        "training did not finish"
+                    );
                     rolled_back.iter().for_each(|one| tracing::warn!(worker, "{one}"));
                 }
                 return ended;
