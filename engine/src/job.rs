@@ -627,8 +627,11 @@ impl Job {
     }
 
     /// Schedules periodic checkpoints, if configured. An identical existing schedule is left
-    /// unchanged.
-    pub(crate) fn schedule_checkpoints(&self) -> Result<()> {
+    /// unchanged. Training loops with dynamic sharding call this when they start.
+    ///
+    /// # Errors
+    /// Fails if the coordinators reject the schedule.
+    pub fn schedule_checkpoints(&self) -> Result<()> {
         self.inner.checkpoints.as_ref().map_or(Ok(()), |checkpoints| self.set_schedule(checkpoints))
     }
 

@@ -180,6 +180,7 @@ forward!(Job {
         fn assign_rows(table: &TableHandle, keys: &[u64], values: &[f32]) -> ();
         fn scan_rows(table: &TableHandle, each: impl FnMut(&[u64], &[f32])) -> ();
         fn save() -> Option<String>;
+        fn schedule_checkpoints() -> ();
         fn finish() -> ();
     }
 });

@@ -27,7 +27,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 const IMPORT_LABEL: &str = "last-import";
 /// The interval of the schedule for the default location. It is never due, but its retention
 /// deletes the earlier best checkpoints.
-const NEVER_EPOCHS: u64 = u64::MAX;
+pub(super) const NEVER_EPOCHS: u64 = u64::MAX;
 
 /// The sessions that a process has had in a job, oldest first. The list only grows, so references
 /// to a session stay valid.
@@ -101,7 +101,7 @@ impl Job {
         self.set_schedule(&Checkpoints { to, every: Every::Epochs(NEVER_EPOCHS), keep: 1 })
     }
 
-    fn schedule(&self) -> Result<Option<v1::CheckpointSchedule>> {
+    pub(super) fn schedule(&self) -> Result<Option<v1::CheckpointSchedule>> {
         let checkpoints = self.cluster().coordinators().checkpoints(self.session().job());
         let schedule = self.cluster().block_on(checkpoints)??.0.schedule;
         Ok(schedule.filter(|schedule| !schedule.uri.is_empty()))

@@ -3,7 +3,7 @@
 use downpour_client::{Assignment, Content};
 use downpour_data::{Columns, Source, VectorFiles, VectorTarget};
 
-use super::{Job, ModelSpec};
+use super::{Job, ModelSpec, best, resume};
 use crate::spec::TableHandle;
 use crate::{Error, Result};
 
@@ -169,6 +169,18 @@ fn hashing(model: &ModelSpec, table: &str, feature: Option<&str>) -> Result<Vect
 }
 
 impl Import {
+    /// Takes a checkpoint if the job has periodic ones, because no worker may be running to take
+    /// the next. Returns the checkpoint's name.
+    ///
+    /// # Errors
+    /// Fails as [`Job::save`] does.
+    pub fn save(&self) -> Result<Option<String>> {
+        let periodic = self.job.schedule()?.filter(|it| it.every_epochs != best::NEVER_EPOCHS);
+        let Some(schedule) = periodic else { return Ok(None) };
+        let (cluster, job) = (self.job.cluster(), self.job.session().job());
+        Ok(Some(cluster.block_on(resume::save(cluster.coordinators(), job, &schedule.uri))??))
+    }
+
     /// Writes the vectors to the table and resets the optimizer state of their rows. `progress`
     /// receives the number of rows written so far. The job's next validation forgets the
     /// [best model](crate::Validation::keep_best), which lacks these rows.

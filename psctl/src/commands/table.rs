@@ -1,5 +1,6 @@
 //! `psctl table`
 
+use anyhow::Context as _;
 use downpour_engine::{CancellationToken, Cluster, ImportOptions, OptimizerSpec, VectorFiles};
 use indicatif::ProgressBar;
 use serde::Serialize;
@@ -133,6 +134,10 @@ fn import(args: ImportArgs) -> anyhow::Result<Imported> {
         let imported = import.run(|rows| bar.set_position(rows));
         bar.finish_and_clear();
         imported?;
+        let saved = import.save().context("the rows are imported, but not yet in a checkpoint")?;
+        if let Some(checkpoint) = saved {
+            print_status!("saved checkpoint {checkpoint}");
+        }
     }
     let frozen = job.optimizer(&table)?.frozen;
     job.finish()?;

@@ -136,6 +136,8 @@ const EXIT_STOPPED: u8 = 143;
 fn init(options: &Options) -> anyhow::Result<()> {
     let data = options.train.as_deref().unwrap_or_default();
     let setup = setup::Setup::new(options, setup::Purpose::Train, data)?;
+    setup.job.save()?;
+    setup.job.schedule_checkpoints()?;
     setup.job.finish()?;
     let (job, tables) =
         (options::required(&options.job, "--job")?, Vec::from_iter(setup.tables.into_keys()));

@@ -161,7 +161,8 @@ fn pretrained_vectors_are_imported_and_stay_frozen() {
     let case = Case::start("pretrained-vectors");
     let import = "psctl table import pretrained-vectors item --from";
     assert_contains(&case.refused(&format!("{import} items.csv")), "downpour-worker init");
-    case.ok(&format!("{INIT} --train train.parquet"));
+    let flags = "--train train.parquet --checkpoint-to file://$PWD/ckpt";
+    case.ok(&format!("{INIT} {flags}"));
     case.write("bad.csv", &(case.read("items.csv") + "i4,1,1,1,1\n"));
     assert_contains(
         &case.refused(&format!("{import} bad.csv --freeze")),
@@ -171,7 +172,8 @@ fn pretrained_vectors_are_imported_and_stay_frozen() {
 
     let imported = case.ok(&format!("{import} items.csv --freeze -o json")).json();
     assert_eq!((&imported["rows"], &imported["frozen"]), (&15.into(), &true.into()));
-    assert_contains(&case.ok(&format!("{TRAIN} --train train.parquet")).stderr, "samples=50");
+    case.ok("psctl job delete pretrained-vectors --yes");
+    assert_contains(&case.ok(&format!("{TRAIN} {flags}")).stderr, "samples=50");
     case.ok("psctl export pretrained-vectors --take --from file://$PWD/ckpt --to export");
     let exported = rows(&case, case.path("export").to_str().unwrap());
     let i4 = &exported["item"][&Salt::new("item").key(b"i4")];
