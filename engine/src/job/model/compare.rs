@@ -45,10 +45,11 @@ pub(crate) fn comparable(old: &ModelSpec, description: &Value, new: &ModelSpec) 
         (Some(old), Some(new)) => [resolved(old), resolved(new)],
         // Older versions stored only what an export needs, and one objective for all labels.
         (None, Some(new)) if description["features"].is_array() => {
+            let objective = old.options.get("objective");
             [description.clone(), describe::describe("", new)].map(|mut it| {
                 let label = |(index, name): (usize, &Value)| {
-                    let objective = it["objectives"].get(index).or(old.options.get("objective"));
-                    json!({"name": name, "objective": objective.unwrap_or(&json!("binary"))})
+                    let objective = it["objectives"].get(index).or(objective);
+                    json!({"name": name, "objective": objective.and_then(Value::as_str).unwrap_or("binary")})
                 };
                 let names = it["labels"].as_array().into_iter().flatten();
                 let labels = names.enumerate().map(label).collect();

@@ -87,9 +87,9 @@ impl Plan {
             };
             // Every weight of a linear model belongs to its label. In a custom model, any dense
             // variable may belong to an input or label, and only the user knows which.
+            let is_dense = matches!(shape, VariableShape::Dense(_));
             let doubt = plan.other_labels.as_ref().filter(|_| is_linear);
-            let doubt = doubt
-                .or(other_inputs.as_ref().filter(|_| matches!(shape, VariableShape::Dense(_))));
+            let doubt = doubt.or_else(|| other_inputs.as_ref().filter(|_| is_dense));
             if let Some(change) = doubt.filter(|_| included.is_empty()) {
                 let reason = format!("{change} (--warm-start-variables can select it anyway)");
                 plan.fresh.insert(name.clone(), reason);
