@@ -346,7 +346,7 @@ pub fn why_untrainable(
     optimizers: impl IntoIterator<Item = OptimizerSpec>,
 ) -> Option<String> {
     let (frozen, unfrozen): (Vec<_>, Vec<_>) =
-        optimizers.into_iter().filter(|it| it.is_trainable()).partition(|it| it.frozen);
+        optimizers.into_iter().filter(OptimizerSpec::is_trainable).partition(|it| it.frozen);
     let (cause, fix) = match (frozen.is_empty(), unfrozen.is_empty()) {
         (true, true) => return None,
         _ if unfrozen.iter().any(|it| it.base_rate() != 0.0) => return None,
