@@ -96,7 +96,7 @@ impl Report {
             path.zip(deleted_dir.as_ref()).is_some_and(|(path, dir)| path.starts_with(dir))
         };
         let stored = ModelSpec::from_labels(|key| job.labels.get(key).map(String::as_str));
-        self.model = self.model.take().or(stored.ok().and_then(|model| model.name));
+        self.model = self.model.take().or_else(|| stored.ok()?.name);
         (self.saved, self.validation) = (job.latest_checkpoint, job.validation);
         self.saved.take_if(is_deleted);
         if let Some(validation) = &mut self.validation {
