@@ -64,7 +64,7 @@ fn weights_of_changed_inputs_and_labels_start_fresh() {
 }
 
 #[test]
-fn overlap_matches_inputs_and_labels_by_meaning_and_units_by_position() {
+fn overlap_matches_inputs_and_labels_by_meaning() {
     let overlap = WarmStart { overlap: true, ..WarmStart::default() };
     let source = model("deepfm", SCHEMA, &[1]);
     let schema = SCHEMA.replace(SWAP_LABELS.0, SWAP_LABELS.1).replace("'a', 'b'", "'b', 'c', 'a'");
