@@ -35,7 +35,7 @@ pub use evaluate::{EvaluateBuilder, Evaluation};
 use metrics_log::MetricsLogger;
 pub use metrics_log::{GradientStats, Staleness};
 use pipeline::{Blocker, Command, LoadedBatch, PushStats, TrainPipeline};
-use predictor::Predictor;
+use predictor::UpdatePredictor;
 use prefetch::Prefetch;
 pub use progress::Position;
 use progress::Progress;
@@ -370,7 +370,7 @@ impl Steps {
         let adapts = metrics.is_some() && depth > 1 && !in_order;
         let context = Arc::new(Context {
             session: job.session().clone(),
-            predictor: adapts.then(|| Mutex::new(Predictor::new(layout.tables.len()))),
+            predictor: adapts.then(|| Mutex::new(UpdatePredictor::new(layout.tables.len()))),
             trains: metrics.is_some(),
             on_nonfinite,
             metrics: Mutex::new(metrics.unwrap_or_else(MetricsLogger::disabled)),

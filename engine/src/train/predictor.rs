@@ -68,7 +68,7 @@ impl Receipt {
 
 /// Predicts the effect of a worker's pushes on the parameters that it has prefetched.
 #[derive(Debug)]
-pub(crate) struct Predictor {
+pub(crate) struct UpdatePredictor {
     /// The number of tables that share [`TABLE_BYTES_MAX`].
     tables: usize,
     variables: BTreeMap<VariableId, Shadow>,
@@ -92,7 +92,7 @@ struct Changes {
     values: Vec<f32>,
 }
 
-impl Predictor {
+impl UpdatePredictor {
     pub(super) fn new(tables: usize) -> Self {
         Self { tables, variables: BTreeMap::new(), pending: Vec::new() }
     }

@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::OnNonFinite;
 use super::metrics_log::{GradientStats, MetricsLogger, StepRecord};
 use super::pipeline::{Command, LoadedBatch, Push};
-use super::predictor::Predictor;
+use super::predictor::UpdatePredictor;
 use crate::batch::{Gather, PreparedBatch, Rows, TableGradient};
 use crate::job::{DenseVariable, InFlight, Optimizers};
 use crate::spec::{Layout, TableHandle};
@@ -64,7 +64,7 @@ pub(crate) struct Context {
     pub(crate) in_flight: InFlight,
     pub(crate) session: Session,
     /// `None` if steps use exactly the pulled values: at depth 1, in order, and in an evaluation.
-    pub(crate) predictor: Option<Mutex<Predictor>>,
+    pub(crate) predictor: Option<Mutex<UpdatePredictor>>,
 }
 
 /// A guard that reports the end of a step to the pipeline exactly once.
