@@ -162,7 +162,10 @@ columns = "C1..C26"
 fn documented_schemas_are_valid() {
     let manual = include_str!("../../../docs/reference/schema.md");
     let blocks = manual.split("```toml\n").skip(1).filter_map(|block| block.split("```").next());
-    assert_eq!(blocks.map(|block| schema(block).columns().len()).collect::<Vec<_>>(), [40, 3, 2]);
+    assert_eq!(
+        blocks.map(|block| schema(block).columns().len()).collect::<Vec<_>>(),
+        [40, 3, 2, 2]
+    );
 }
 
 #[test]

@@ -377,7 +377,7 @@ fn errors_name_the_flag_file_and_column() {
     let rejected = cluster.worker(&format!("{differs} --fresh --replicas 4"));
     let text = String::from_utf8_lossy(&rejected.stderr);
     assert!(rejected.status.code() == Some(usage) && text.contains("replicas"), "{text}");
-    let changed = cluster.worker(&format!("{differs} --lr-table 0.9"));
+    let changed = cluster.worker(&format!("{differs} --seed 2 --lr-table 0.9"));
     let text = String::from_utf8_lossy(&changed.stderr);
     assert!(text.contains("already trained") && text.contains("lr 0.05 → 0.9"), "{text}");
 }

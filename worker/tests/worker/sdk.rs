@@ -416,8 +416,10 @@ fn misuse_returns_actionable_errors() {
     assert!(none.contains("none"), "{none}");
     let table = job.table("t", Table::dim(3)).unwrap_err().to_string();
     assert!(table.contains("\"t\"") && table.contains("dim"), "{table}");
-    let missing = Features::new().one("nothing", &counting(&job, "t")).label("y");
-    let mut steps = job.train(Paths::new([&data]), missing).start().unwrap();
+    let missing = || Features::new().one("nothing", &counting(&job, "t")).label("y");
+    let other = job.train(Paths::new([&data]), missing()).start().map(drop).unwrap_err();
+    assert!(other.to_string().contains("feature `nothing` is new"), "{other}");
+    let mut steps = job.train(Paths::new([&data]), missing().unchecked()).start().unwrap();
     let missing = steps.next().unwrap_err().to_string();
     assert!(missing.contains("nothing") && missing.contains("keys.csv"), "{missing}");
     job.finish().unwrap();
