@@ -249,7 +249,8 @@ impl TrainBuilder {
             }
             self.job.start_optimizers(run)?;
         }
-        if let Ok((layout, _)) = &self.opened {
+        // After a stop signal, the loop has no steps and nothing to wait for.
+        if let (Ok((layout, _)), false) = (&self.opened, self.job.stopping()) {
             self.job.store_layout(layout)?;
             self.job.finish_warm_start()?;
         }

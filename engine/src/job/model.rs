@@ -227,7 +227,7 @@ impl Job {
         }
         let name = self.session().state().view.spec.name.clone();
         let status = resume::status(self.cluster().coordinators(), &name);
-        let labels = self.cluster().block_on(status)??.unwrap_or_default().labels;
+        let labels = self.cluster().block_on_interruptible(status)?.unwrap_or_default().labels;
         let stored = Stored::read(|key| labels.get(key).map(String::as_str))?;
         *self.inner.model.lock() = stored.clone();
         Ok(stored)
