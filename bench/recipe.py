@@ -66,7 +66,9 @@ def pytorch(tables, fields, seed):
     model = DeepFM(rows, len(fields), DIM, HIDDEN, batch_norm=True, dropout=DROPOUT)
     groups = [{"params": model.table.parameters(), "weight_decay": PENALTY}, {"params": model.deep.parameters()}]
     optimizer = torch.optim.Adam(groups, lr=RATE)
-    plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, "max", patience=0, threshold=1e-5, threshold_mode="abs")
+    plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(
+        optimizer, "max", patience=0, threshold=1e-5, threshold_mode="abs"
+    )
     best, best_epoch = 0, 0
     for epoch in range(EPOCHS):
         for batch in torch.randperm(len(labels)).split(BATCH_SIZE):

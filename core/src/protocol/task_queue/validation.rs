@@ -2,8 +2,8 @@
 //!
 //! A hold starts at the end of an epoch or at a worker's request. The workers that have started
 //! tasks then *park*: they start no step and wait for their pushes. One worker becomes the
-//! validator, and its result ends the hold. Nobody pushes in between, so the score belongs to the
-//! model that the validator saves.
+//! validator, and its result ends the hold. No worker pushes during the hold, so the validator
+//! scores and saves the same model.
 
 use std::collections::BTreeSet;
 

@@ -15,7 +15,8 @@ const NOTABLE: [&str; 6] = [
     "keeping an earlier change",
 ];
 
-/// The warnings and notable messages of some workers. Each is shown once, whoever logs it.
+/// Collects warnings and notable messages from worker logs. A message that several workers log is
+/// shown once.
 #[derive(Default)]
 pub(super) struct Messages {
     logs: Vec<(String, Tail)>,
