@@ -607,7 +607,7 @@ impl Job {
     pub fn was_recreated(&self) -> bool {
         let (coordinators, session) = (self.cluster().coordinators(), self.session());
         let coordinators = coordinators.clone().with_deadline(DIAGNOSE_TIMEOUT);
-        let name = session.state().view.spec.name.clone();
+        let name = self.job_name();
         let check = resume::was_recreated(&coordinators, &name, session.job());
         matches!(self.cluster().block_on(check), Ok(Ok(true)))
     }

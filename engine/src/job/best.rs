@@ -114,7 +114,7 @@ impl Job {
     }
 
     fn current_status(&self) -> Result<v1::JobStatus> {
-        let name = self.session().state().view.spec.name.clone();
+        let name = self.job_name();
         let status = resume::status(self.cluster().coordinators(), &name);
         Ok(self.cluster().block_on(status)??.unwrap_or_default())
     }
@@ -152,14 +152,13 @@ impl Job {
         };
         let saved = resume::save(self.cluster().coordinators(), self.session().job(), &uri);
         let checkpoint = self.cluster().block_on_interruptible(saved)?;
-        let job = self.session().state().view.spec.name.clone();
-        Ok(v1::BestCheckpoint { uri, job, checkpoint })
+        Ok(v1::BestCheckpoint { uri, job: self.job_name(), checkpoint })
     }
 
     /// Leaves the job, waits until it holds the best model again, and joins it.
     pub(crate) fn return_to_best(&self) -> Result<()> {
         let (coordinators, before) = (self.cluster().coordinators(), self.session());
-        let name = before.state().view.spec.name.clone();
+        let name = self.job_name();
         let session = self.cluster().block_on_interruptible(async {
             before.close().await?;
             restore_if_due(coordinators, &name, true).await?;

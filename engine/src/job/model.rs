@@ -225,7 +225,7 @@ impl Job {
         if !cached.label.is_empty() {
             return Ok(cached);
         }
-        let name = self.session().state().view.spec.name.clone();
+        let name = self.job_name();
         let status = resume::status(self.cluster().coordinators(), &name);
         let labels = self.cluster().block_on_interruptible(status)?.unwrap_or_default().labels;
         let stored = Stored::read(|key| labels.get(key).map(String::as_str))?;

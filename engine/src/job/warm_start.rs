@@ -230,7 +230,7 @@ impl Job {
         }
     }
 
-    fn job_name(&self) -> String {
+    pub(super) fn job_name(&self) -> String {
         self.session().state().view.spec.name.clone()
     }
 
