@@ -105,12 +105,12 @@ pub enum Outcome<C> {
     Dump(String),
 }
 
-/// Loads the options of this process. Call it from `main`.
+/// Loads the options of this process. Call it from `main`. `args` starts with the program name.
 ///
 /// Prints and exits with status 0 for `--help`, `--version` and the `--dump-*` flags, and with
 /// status 2 on errors.
-pub fn load<C: Options>(program: Program) -> C {
-    let outcome = parse(program, std::env::args_os(), |name| std::env::var_os(name));
+pub fn load<C: Options>(program: Program, args: impl IntoIterator<Item = OsString>) -> C {
+    let outcome = parse(program, args, |name| std::env::var_os(name));
     match outcome {
         Ok(Outcome::Run(options)) => options,
         Ok(Outcome::Dump(text)) => {

@@ -43,7 +43,7 @@
 //!
 //! fn main() -> std::process::ExitCode {
 //!     let program = Program { name: "downpour-example", about: "An example" };
-//!     let config: Config = config::load(program);
+//!     let config: Config = config::load(program, std::env::args_os());
 //!     let common = config.common.clone();
 //!     process::run("downpour-example", &common, move |node| serve(config, node))
 //! }

@@ -1,0 +1,26 @@
+//! The entry point of `downpour-ps`, for its binary and the Python package.
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use downpour_node::config::{self, Program};
+use downpour_node::{listen, process};
+
+use crate::config::Config;
+use crate::server::run;
+
+const PROGRAM: Program = Program {
+    name: "downpour-ps",
+    about: "Downpour parameter server: stores shards, applies pushes and serves pulls",
+};
+
+/// Runs a server until it is told to stop. `args` starts with the program name.
+pub fn main(args: Vec<OsString>) -> ExitCode {
+    let config: Config = config::load(PROGRAM, args);
+    let common = config.common.clone();
+    process::run(PROGRAM.name, &common, move |node| async move {
+        let listener =
+            listen::bind("listen", &config.common.listen, config.common.insecure).await?;
+        run(config, listener, node).await
+    })
+}
