@@ -1,5 +1,6 @@
 //! The command tree and the arguments that commands share.
 
+use std::ffi::OsString;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -171,9 +172,10 @@ pub(crate) fn not_found(noun: &str, name: &str) -> String {
     format!("{noun} {name:?} not found; run `psctl {noun} list` to see what exists")
 }
 
-/// Runs `psctl` with the arguments of this process.
-pub fn main() -> ExitCode {
-    exit_code("psctl", Cli::parse().run())
+/// Runs `psctl`. `args` starts with the program name. Exits the process for `--help`, `--version`
+/// and arguments that cannot be parsed.
+pub fn main(args: Vec<OsString>) -> ExitCode {
+    exit_code("psctl", Cli::parse_from(args).run())
 }
 
 /// Prints the error, if any, and returns the exit status: 0 for success, 1 for failure, 2 for a

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
+mod binaries;
 pub mod control;
 mod error;
 mod ports;
@@ -23,6 +24,8 @@ mod spawner;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use binaries::is_embedded;
+pub use binaries::{binary, set_launcher};
 pub use error::Error;
 use ports::Port;
 use process::Program;
@@ -36,7 +39,8 @@ pub struct Options {
     pub coordinators: usize,
     /// Number of parameter servers. Default: 2.
     pub servers: usize,
-    /// Directory with the binaries. Default: the directory of the current executable.
+    /// Directory with the binaries. Default: the [launcher](set_launcher) if there is one, or
+    /// else the directory of the current executable.
     pub bin_dir: Option<PathBuf>,
     /// Directory for logs and data, which must be empty or not exist. Default: a temporary
     /// directory that is removed at the end unless something failed.
@@ -88,7 +92,7 @@ pub struct LocalCluster {
     /// CPU time of the processes that were removed.
     removed_cpu: Duration,
     spawner: Spawner,
-    bin_dir: PathBuf,
+    bin_dir: Option<PathBuf>,
     interrupt: Interrupt,
     /// Port reservations of all current and former processes.
     ports: Vec<Port>,
@@ -107,10 +111,6 @@ impl LocalCluster {
     /// Prepares the directory, ports and command lines without starting any process. Call
     /// [`start_all`](Self::start_all) next.
     pub fn prepare(options: &Options) -> Result<Self, Error> {
-        let bin_dir = match &options.bin_dir {
-            Some(dir) => dir.clone(),
-            None => executable_dir()?,
-        };
         let dir = Directory::new(options.dir.as_deref())?;
         let mut cluster = Self {
             coordinators: Vec::new(),
@@ -121,7 +121,7 @@ impl LocalCluster {
             server_args: [data_thread_args(options.servers), options.server_args.clone()].concat(),
             removed_cpu: Duration::ZERO,
             spawner: Spawner::new().map_err(Error::io("cannot start the spawner thread"))?,
-            bin_dir,
+            bin_dir: options.bin_dir.clone(),
             interrupt: options.interrupt.clone(),
             ports: Vec::new(),
             dir,
@@ -357,9 +357,10 @@ impl LocalCluster {
     }
 
     fn program(&self, name: String, binary: &str, args: Vec<String>) -> Result<Program, Error> {
-        let path = self::binary(binary, Some(&self.bin_dir))?;
+        let (path, mut all) = binaries::command(binary, self.bin_dir.as_deref())?;
+        all.extend(args.into_iter().map(Into::into));
         let log = self.log_dir().join(format!("{name}.log"));
-        Ok(Program { name, path, args, log })
+        Ok(Program { name, path, args: all, log })
     }
 
     /// Starts all processes and waits until they are ready.
@@ -482,22 +483,6 @@ pub fn stop_all<'a>(
     let left = || end.saturating_duration_since(Instant::now());
     let ended = processes.iter_mut().map(|process| process.wait_stopped(left()));
     signaled.into_iter().chain(ended).filter_map(Result::err).collect()
-}
-
-/// Returns the path of a Downpour binary in `dir`, or next to the current executable.
-pub fn binary(name: &str, dir: Option<&Path>) -> Result<PathBuf, Error> {
-    let dir = dir.map_or_else(executable_dir, |dir| Ok(dir.to_owned()))?;
-    let path = dir.join(name);
-    if path.is_file() { Ok(path) } else { Err(Error::NoBinary { binary: name.to_owned(), dir }) }
-}
-
-/// Returns the directory of the current executable, or its parent for a test binary in Cargo's
-/// `deps` directory.
-fn executable_dir() -> Result<PathBuf, Error> {
-    let executable =
-        std::env::current_exe().map_err(Error::io("cannot locate the current executable"))?;
-    let dir = executable.parent().unwrap_or_else(|| Path::new("."));
-    Ok(if dir.ends_with("deps") { dir.join("..") } else { dir.to_owned() })
 }
 
 /// Returns arguments that give each of `servers` an equal share of this machine's cores. With one

@@ -10,5 +10,5 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    downpour_psctl::cli::main()
+    downpour_psctl::cli::main(std::env::args_os().collect())
 }

@@ -3,6 +3,7 @@
 
 use downpour_bench::worker;
 
+use crate::local::is_embedded;
 use crate::output::Format;
 
 pub mod dense;
@@ -45,6 +46,12 @@ Examples:
 impl Command {
     pub(crate) fn run(self, format: Format) -> anyhow::Result<()> {
         match self {
+            // These benchmarks start copies of the current executable.
+            Self::Sparse(_) | Self::Dense(_) if is_embedded() => anyhow::bail!(
+                "the psctl of the Python package cannot run this benchmark; build psctl in a clone \
+                 of the Downpour repository with `cargo build --release` and run \
+                 target/release/psctl"
+            ),
             Self::Sparse(args) => sparse::run(args, format),
             Self::Dense(args) => dense::run(&args, format),
             Self::Table(args) => {

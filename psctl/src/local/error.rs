@@ -66,6 +66,16 @@ pub enum Error {
         /// The directory that was searched.
         dir: PathBuf,
     },
+    /// A required binary is neither in the Python package nor on `PATH`.
+    #[error(
+        "{binary} not found on PATH, and the Python package does not include it; build it in a \
+         clone of the Downpour repository with `cargo xtask libtorch && cargo build --release \
+         --workspace` and add target/release to PATH"
+    )]
+    NotInPackage {
+        /// File name of the binary.
+        binary: String,
+    },
     /// The cluster directory is not empty.
     #[error("{} is not empty; a cluster needs an empty or new directory", .dir.display())]
     DirectoryInUse {

@@ -1,5 +1,6 @@
 //! A child process that can be restarted.
 
+use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -78,7 +79,7 @@ const NON_INHERITED_ENV: [&str; 9] = [
 pub(super) struct Program {
     pub(super) name: String,
     pub(super) path: PathBuf,
-    pub(super) args: Vec<String>,
+    pub(super) args: Vec<OsString>,
     pub(super) log: PathBuf,
 }
 

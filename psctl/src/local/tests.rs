@@ -14,7 +14,7 @@ fn named(name: &str, http: &str, dir: &Path, script: &str) -> Process {
     let program = Program {
         name: name.into(),
         path: "/bin/sh".into(),
-        args: strings(&["-c", script]),
+        args: vec!["-c".into(), script.into()],
         log: dir.join("log"),
     };
     let spawner = Spawner::new().expect("a thread");
