@@ -36,6 +36,7 @@ pub(crate) struct Cli {
 const EXAMPLES: &str = "\
 Examples:
   psctl local -- train --model deepfm --schema s.toml --train t.parquet  # train on this machine
+  psctl local --workers 4 -- python train.py                             # run a Python script
   psctl status --coordinators 127.0.0.1:7070,127.0.0.1:7071              # show cluster status
   psctl shard list --job ctr -o json                                     # list shards as JSON
   psctl bench sparse --local                                             # benchmark this machine

@@ -8,6 +8,7 @@
 //! them if this process dies without running destructors ([`spawner`]). This costs one thread for
 //! the lifetime of the cluster.
 
+use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -17,6 +18,7 @@ use tempfile::TempDir;
 mod binaries;
 pub mod control;
 mod error;
+mod group;
 mod ports;
 mod probe;
 mod process;
@@ -24,10 +26,11 @@ mod spawner;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use binaries::is_embedded;
 pub use binaries::{binary, set_launcher};
+pub(crate) use binaries::{find_executable, is_embedded};
 pub use error::Error;
 use ports::Port;
+pub(crate) use ports::free_port;
 use process::Program;
 pub use process::{Interrupt, Process};
 use spawner::Spawner;
@@ -360,7 +363,7 @@ impl LocalCluster {
         let (path, mut all) = binaries::command(binary, self.bin_dir.as_deref())?;
         all.extend(args.into_iter().map(Into::into));
         let log = self.log_dir().join(format!("{name}.log"));
-        Ok(Program { name, path, args: all, log })
+        Ok(Program { name, path, args: all, log, user_env: None })
     }
 
     /// Starts all processes and waits until they are ready.
@@ -391,7 +394,23 @@ impl LocalCluster {
     /// Starts another binary from the same directory, such as a worker. Its log goes to the
     /// cluster's log directory.
     pub fn run(&self, name: &str, binary: &str, args: Vec<String>) -> Result<Process, Error> {
-        let program = self.program(name.to_owned(), binary, args)?;
+        self.start_program(self.program(name.to_owned(), binary, args)?)
+    }
+
+    /// Starts a user's program with the additional variables `env`. It writes to the stdout and
+    /// stderr of this process, and its own children are stopped when it exits.
+    pub(crate) fn run_user_program(
+        &self,
+        name: String,
+        path: PathBuf,
+        args: &[String],
+        env: Vec<(&'static str, OsString)>,
+    ) -> Result<Process, Error> {
+        let args = args.iter().map(Into::into).collect();
+        self.start_program(Program { name, path, args, log: PathBuf::new(), user_env: Some(env) })
+    }
+
+    fn start_program(&self, program: Program) -> Result<Process, Error> {
         let mut process = Process::new(
             program,
             String::new(),
@@ -488,8 +507,13 @@ pub fn stop_all<'a>(
 /// Returns arguments that give each of `servers` an equal share of this machine's cores. With one
 /// thread per core each, four servers on two cores handle an eighth fewer pushes.
 fn data_thread_args(servers: usize) -> Vec<String> {
+    strings(&["--data-threads", &core_share(servers).to_string()])
+}
+
+/// Returns the number of this machine's cores per process, which is at least 1.
+pub(crate) fn core_share(processes: usize) -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    strings(&["--data-threads", &(cores / servers.max(1)).max(1).to_string()])
+    (cores / processes.max(1)).max(1)
 }
 
 fn strings(args: &[&str]) -> Vec<String> {

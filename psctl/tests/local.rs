@@ -4,6 +4,7 @@
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -84,12 +85,13 @@ struct Fixture {
     bin: TempDir,
     temporary: TempDir,
     pids: TempDir,
+    work: TempDir,
 }
 
 impl Fixture {
     fn new() -> Self {
         let new = || tempfile::tempdir().expect("directory");
-        let fixture = Self { bin: new(), temporary: new(), pids: new() };
+        let fixture = Self { bin: new(), temporary: new(), pids: new(), work: new() };
         let this = std::env::current_exe().expect("this program");
         for name in ["downpour-coordinator", "downpour-ps", "downpour-worker"] {
             let this = this.display();
@@ -107,18 +109,37 @@ impl Fixture {
     /// Starts `psctl local` with one coordinator, one server and two workers, followed by
     /// `command`.
     fn psctl(&self, worker_behavior: &str, command: &str) -> Child {
-        Command::new(env!("CARGO_BIN_EXE_psctl"))
+        let mut psctl = self.command(command);
+        psctl.env("STAND_IN_WORKER", worker_behavior).spawn().expect("psctl starts")
+    }
+
+    /// Starts `psctl local` with `sh -c SCRIPT` as the user's program. The script runs in a
+    /// directory of its own, and `track PID` adds a process to [`started`](Self::started).
+    fn script(&self, options: &str, script: &str) -> Child {
+        let track = r#"track() { : > "$STAND_IN_PIDS/$1"; }; track $$"#;
+        let mut psctl = self.command(options);
+        psctl.args(["--", "sh", "-c", &format!("{track}\n{script}")]).current_dir(self.work.path());
+        psctl.spawn().expect("psctl starts")
+    }
+
+    /// Waits until the scripts have created all of these files.
+    fn wait_for_files(&self, names: &[&str]) {
+        wait_for("the files exist", || names.iter().all(|it| self.work.path().join(it).exists()));
+    }
+
+    fn command(&self, command: &str) -> Command {
+        let mut psctl = Command::new(env!("CARGO_BIN_EXE_psctl"));
+        psctl
             .args(["-o", "json", "local", "--coordinators", "1", "--servers", "1", "--bin-dir"])
             .arg(self.bin.path())
             .args(command.split_whitespace())
             .env("TMPDIR", self.temporary.path())
             .env("STAND_IN_PIDS", self.pids.path())
-            .env("STAND_IN_WORKER", worker_behavior)
+            .env_remove("OMP_NUM_THREADS")
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .expect("psctl starts")
+            .stderr(Stdio::piped());
+        psctl
     }
 
     /// Returns the PID and command line of every fake process started so far.
@@ -264,4 +285,131 @@ fn exit_status_distinguishes_usage_errors_from_failures() {
     let failed = psctl("node list --coordinators 127.0.0.1:1 --timeout 300ms");
     assert_eq!((failed.status.code(), failed.stdout.len()), (Some(1), 0));
     assert!(String::from_utf8_lossy(&failed.stderr).contains("127.0.0.1:1"), "{failed:?}");
+}
+
+#[test]
+fn program_gets_its_arguments_and_environment() {
+    let fixture = Fixture::new();
+    let script = r#"test -S "$DOWNPOUR_LOCAL/control.sock" || exit 1
+        echo "$DOWNPOUR_WORKER $RANK $LOCAL_RANK $DOWNPOUR_WORKERS $WORLD_SIZE $LOCAL_WORLD_SIZE" \
+            "$DOWNPOUR_REPLICAS $PYTHONUNBUFFERED $OMP_NUM_THREADS $MASTER_ADDR" \
+            "${DOWNPOUR_COORDINATORS%:*} $MASTER_PORT"
+        echo "stderr of $RANK" >&2"#;
+    let (status, stdout, stderr) = output(fixture.script("--workers 3", script));
+    assert_eq!(status, Some(0), "{stderr}");
+    let mut lines = Vec::from_iter(stdout.lines());
+    lines.sort_unstable();
+    let port: u16 = stdout.split_whitespace().last().expect("output").parse().expect("a port");
+    let threads = (std::thread::available_parallelism().expect("cores").get() / 3).max(1);
+    let line = |i| format!("{i} {i} {i} 3 3 3 1 1 {threads} 127.0.0.1 127.0.0.1 {port}");
+    assert_eq!(lines, [0, 1, 2].map(line));
+    assert!(stderr.contains("stderr of 2"), "{stderr}");
+    assert_eq!((fixture.left_in_temporary(), fixture.alive()), (0, vec![]));
+
+    let mut psctl = fixture.command("--workers 1 -- sh -c");
+    psctl.args([r#"echo "$OMP_NUM_THREADS|$1|$2""#, "sh", "--workers", "a b"]);
+    let (_, stdout, stderr) = output(psctl.env("OMP_NUM_THREADS", "77").spawn().expect("starts"));
+    assert_eq!(stdout, "77|--workers|a b\n", "{stderr}");
+}
+
+#[test]
+fn unknown_program_is_reported_before_a_cluster_starts() {
+    let fixture = Fixture::new();
+    fs::write(fixture.work.path().join("train.py"), "").expect("write");
+    for (command, hint) in [
+        ("-- trian --model lr", "`train`"),
+        ("-- --model lr", "`train`"),
+        ("-- train.py", "python train.py"),
+        ("-- ./train.py", "python ./train.py"),
+    ] {
+        let psctl = fixture.command(command).current_dir(fixture.work.path()).spawn();
+        let (status, _, stderr) = output(psctl.expect("starts"));
+        assert!(status == Some(2) && stderr.contains(hint), "{command}: {stderr}");
+    }
+    assert_eq!(fixture.started(), []);
+}
+
+#[test]
+fn failed_program_stops_the_others_and_their_children() {
+    let fixture = Fixture::new();
+    let script = "sleep 1000 & track $!
+        if [ $RANK = 0 ]; then touch ready; wait; fi
+        until [ -e ready ]; do sleep 0.01; done; exit 3";
+    let (status, _, stderr) = output(fixture.script("", script));
+    assert_eq!(status, Some(1), "{stderr}");
+    assert!(stderr.contains("worker-1 failed (exit status: 3)"), "{stderr}");
+    assert!(!stderr.contains("worker-0"), "{stderr}");
+    assert_eq!((fixture.started().len(), fixture.alive()), (6, vec![]));
+}
+
+#[test]
+fn child_that_ignores_sigterm_is_killed_after_its_parent() {
+    let fixture = Fixture::new();
+    let (status, _, stderr) = output(fixture.script("", "trap '' TERM; sleep 1000 & track $!"));
+    assert_eq!(status, Some(0), "{stderr}");
+    wait_for("all of them are gone", || fixture.alive().is_empty());
+}
+
+#[test]
+fn killed_program_is_restarted_up_to_the_limit() {
+    let script = "echo >> runs-$RANK; echo $RANK; sleep 1000 & track $!
+        if [ $RANK = 1 ] && [ $(wc -l < runs-1) -le 2 ]; then kill -KILL $$; fi";
+    let fixture = Fixture::new();
+    let (status, stdout, stderr) = output(fixture.script("--max-restarts 2", script));
+    assert_eq!(status, Some(0), "{stderr}");
+    assert_eq!((stdout.matches('0').count(), stdout.matches('1').count()), (1, 3));
+    assert!(stderr.contains("worker-1 was killed") && stderr.contains("(2 of 2)"), "{stderr}");
+    assert_eq!(fixture.alive(), []);
+
+    let fixture = Fixture::new();
+    let (status, stdout, stderr) = output(fixture.script("--max-restarts 1", script));
+    assert_eq!((status, stdout.matches('1').count()), (Some(1), 2), "{stderr}");
+    assert!(stderr.contains("no restarts left (--max-restarts 1)"), "{stderr}");
+    assert_eq!(fixture.alive(), []);
+}
+
+#[test]
+fn program_survives_eviction_unless_all_are_evicted() {
+    let fixture = Fixture::new();
+    let (status, _, stderr) = output(fixture.script("", "exit $((RANK * 76))"));
+    assert_eq!(status, Some(0), "{stderr}");
+    assert_eq!(stderr.matches("worker-1 was evicted").count(), 1, "{stderr}");
+    let (status, _, stderr) = output(fixture.script("", "exit 76"));
+    assert!(status == Some(1) && stderr.contains("every worker was evicted"), "{stderr}");
+}
+
+#[test]
+fn interrupt_lets_programs_stop_while_the_cluster_runs() {
+    // Worker 1 runs under a wrapper that does not forward signals.
+    let script = r#"program='
+            ps=$(grep -l "name ps-0" "$STAND_IN_PIDS"/*)
+            trap "sleep 0.2; kill -0 ${ps##*/} && echo stopped; exit" TERM
+            touch ready-$RANK; while :; do sleep 0.01; done'
+        if [ $RANK = 0 ]; then exec sh -c "$program"; fi
+        sh -c "$program" & track $!; wait"#;
+    for signal in [Signal::INT, Signal::TERM] {
+        let fixture = Fixture::new();
+        let child = fixture.script("", script);
+        fixture.wait_for_files(&["ready-0", "ready-1"]);
+        kill_process(Pid::from_child(&child), signal).expect("signal");
+        let (status, stdout, stderr) = output(child);
+        assert_eq!((status, stdout.as_str()), (Some(1), "stopped\nstopped\n"), "{stderr}");
+        assert!(stderr.contains("psctl: interrupted") && !stderr.contains("worker-"), "{stderr}");
+        assert_eq!((fixture.left_in_temporary(), fixture.alive()), (0, vec![]));
+    }
+}
+
+#[test]
+fn programs_and_their_children_die_when_psctl_is_killed() {
+    let fixture = Fixture::new();
+    // psctl serves the control socket only after it has started all workers.
+    let mut child = fixture.script("--dir cluster", "sleep 1000 & track $!; touch $RANK; wait");
+    fixture.wait_for_files(&["0", "1"]);
+    let mut socket = UnixStream::connect(fixture.work.path().join("cluster/control.sock"))
+        .expect("psctl listens");
+    socket.write_all(b"{\"do\":\"show\"}\n").expect("write");
+    socket.read_exact(&mut [0]).expect("a response");
+    child.kill().expect("killed");
+    child.wait().expect("reaped");
+    wait_for("all of them are gone", || fixture.alive().is_empty());
 }

@@ -4,6 +4,7 @@
 //! then starts the workers and shows their [`progress`] until all have exited. A final process
 //! evaluates the model, and [`report`] prints the results. A crash or Ctrl-C stops every process.
 //! During the run, `psctl scale ps` can change the number of servers through [`Control`].
+//! A command other than `train` or `evaluate` is a user's [`program`].
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -21,6 +22,7 @@ mod evaluate;
 mod messages;
 mod metrics;
 mod plan;
+mod program;
 mod progress;
 mod report;
 mod validations;
@@ -28,6 +30,7 @@ mod validations;
 use evaluate::CheckpointEvaluation;
 use messages::Messages;
 use plan::Plan;
+use program::UserProgram;
 use progress::Progress;
 use report::{Evaluation, Report};
 use validations::Validations;
@@ -43,9 +46,22 @@ const EVICTED: i32 = 76;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Arguments after `--` are passed to `downpour-worker`. psctl adds the coordinator addresses, the worker index and the output directory. If they include --test FILE, the model is evaluated once, after all workers have finished.
+If the command after `--` is `train` or `evaluate`, it is passed to `downpour-worker`. psctl adds the coordinator addresses, the worker index and the output directory. With --test FILE, the model is evaluated once, after all workers have finished.
+
+Any other command is your own program, such as a Python script. psctl runs one copy per worker, shows its output and sets these variables:
+  DOWNPOUR_COORDINATORS, DOWNPOUR_LOCAL    the cluster's addresses and its directory
+  DOWNPOUR_WORKER, RANK, LOCAL_RANK        the worker's index, from 0
+  DOWNPOUR_WORKERS, WORLD_SIZE, LOCAL_WORLD_SIZE
+                                           the number of workers
+  DOWNPOUR_REPLICAS                        --replicas, the default for new jobs
+  MASTER_ADDR, MASTER_PORT                 a free loopback port for torch.distributed
+  OMP_NUM_THREADS                          cores per worker, unless it is already set
+  PYTHONUNBUFFERED                         1
+A copy that is killed by a signal is restarted. A copy that exits with a nonzero status stops the run, except with status 76, which means that it was evicted.
 
 Examples:
+  psctl local --workers 4 -- python train.py --epochs 3
+  psctl local --workers 2 --max-restarts 0 -- python train_ddp.py
   psctl local -- train --model deepfm --schema s.toml --train t.parquet --test e.parquet
   psctl local --servers 4 --workers 4 --dir run1 -- train --config run.toml
   psctl local -- evaluate --checkpoint file:///tmp/checkpoints --data e.parquet
@@ -82,14 +98,18 @@ pub(crate) struct Args {
     /// How long to wait for each process to become ready
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = humantime::parse_duration)]
     pub(crate) ready_timeout: Duration,
-    /// Worker command: `train` or `evaluate`, and its arguments
+    /// How many times to restart each copy of your own program after a signal kills it
+    #[arg(long, value_name = "COUNT", default_value_t = 3)]
+    pub(crate) max_restarts: u32,
+    /// Worker command and its arguments: `train`, `evaluate` or your own program
     #[arg(last = true, value_name = "COMMAND")]
     pub(crate) command: Vec<String>,
 }
 
 pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let evaluation = CheckpointEvaluation::parse(&args.command)?;
-    let trains = evaluation.is_none() && !args.command.is_empty();
+    let program = UserProgram::parse(&args)?;
+    let trains = args.command.first().is_some_and(|verb| verb == "train");
     let plan = trains.then(|| Plan::new(&args)).transpose()?;
     if trains {
         Plan::check_options(&args)?;
@@ -113,19 +133,14 @@ pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let mut cluster = LocalCluster::start(options)?;
     let mut control = Control::open(&cluster, args.ready_timeout)?;
     let keeps_dir = args.keep || args.dir.is_some();
-    let result = match &plan {
-        Some(plan) => train_and_report(
-            &mut cluster,
-            &mut control,
-            (plan, keeps_dir),
-            started,
-            &interrupt,
-            format,
-        ),
-        None => match evaluation {
-            Some(evaluation) => evaluation.run(&mut cluster, &mut control, &interrupt, format),
-            None => idle(&mut cluster, &mut control, &interrupt, format),
-        },
+    let result = if let Some(plan) = &plan {
+        train_and_report(&mut cluster, &mut control, (plan, keeps_dir), started, &interrupt, format)
+    } else if let Some(evaluation) = evaluation {
+        evaluation.run(&mut cluster, &mut control, &interrupt, format)
+    } else if let Some(program) = program {
+        program.run(&mut cluster, &mut control, &interrupt)
+    } else {
+        idle(&mut cluster, &mut control, &interrupt, format)
     };
     // Stop accepting scale requests, so that no more processes start.
     drop(control);

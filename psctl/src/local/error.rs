@@ -20,6 +20,26 @@ pub enum Error {
         /// Last lines of the log.
         tail: String,
     },
+    /// A user's program exited with a nonzero status.
+    #[error("{name} failed ({status}); its output is above")]
+    ProgramFailed {
+        /// Process name.
+        name: String,
+        /// Exit status.
+        status: ExitStatus,
+    },
+    /// A signal killed a user's program more often than it may be restarted.
+    #[error(
+        "{name} was killed ({status}) and has no restarts left (--max-restarts {max_restarts})"
+    )]
+    NoRestartsLeft {
+        /// Process name.
+        name: String,
+        /// Exit status.
+        status: ExitStatus,
+        /// The number of restarts that were allowed.
+        max_restarts: u32,
+    },
     /// The dynamic loader could not find LibTorch.
     #[error(
         "{name} could not load LibTorch; install it with `cargo xtask libtorch` or add its \

@@ -56,6 +56,11 @@ pub(super) fn free(count: usize) -> Result<Vec<Port>, Error> {
     Ok(ports)
 }
 
+/// Returns a free port without keeping it reserved, for a program that may not set `SO_REUSEADDR`.
+pub(crate) fn free_port() -> Result<u16, Error> {
+    Ok(free(1)?[0].number)
+}
+
 fn first_ephemeral() -> Option<u16> {
     let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").ok()?;
     range.split_whitespace().next()?.parse().ok()

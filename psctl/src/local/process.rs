@@ -14,6 +14,7 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::flag;
 
+use super::group::Group;
 use super::spawner::Spawner;
 use super::{Error, probe};
 
@@ -80,7 +81,11 @@ pub(super) struct Program {
     pub(super) name: String,
     pub(super) path: PathBuf,
     pub(super) args: Vec<OsString>,
+    /// Empty for a user's program.
     pub(super) log: PathBuf,
+    /// Set for a user's program, which gets these variables, inherits stdout and stderr, and may
+    /// have children of its own.
+    pub(super) user_env: Option<Vec<(&'static str, OsString)>>,
 }
 
 /// A program with a fixed address that can be killed and restarted. Dropping it kills the process.
@@ -92,6 +97,8 @@ pub struct Process {
     spawner: Spawner,
     interrupt: Interrupt,
     child: Option<Child>,
+    /// The process group of a running user's program.
+    group: Option<Group>,
     /// Exit status of the last incarnation.
     status: Option<ExitStatus>,
     /// CPU time of the incarnations that have exited.
@@ -113,6 +120,7 @@ impl Process {
             spawner,
             interrupt,
             child: None,
+            group: None,
             status: None,
             cpu: Duration::ZERO,
         }
@@ -153,18 +161,25 @@ impl Process {
         if self.poll()?.is_none() && self.is_running() {
             return Ok(());
         }
-        let Program { name, path, args, log } = &self.program;
-        let open = OpenOptions::new().create(true).append(true).open(log);
-        let output = open.map_err(Error::io(format!("cannot open {}", log.display())))?;
-        let errors =
-            output.try_clone().map_err(Error::io(format!("cannot open {}", log.display())))?;
+        let Program { name, path, args, log, user_env } = &self.program;
         let mut command = Command::new(path);
-        command.args(args).stdin(Stdio::null()).stdout(output).stderr(errors);
+        command.args(args).stdin(Stdio::null());
         NON_INHERITED_ENV.iter().for_each(|name| _ = command.env_remove(name));
+        if let Some(env) = user_env {
+            command.envs(env.iter().cloned());
+        } else {
+            let open = OpenOptions::new().create(true).append(true).open(log);
+            let both = open.and_then(|file| Ok((file.try_clone()?, file)));
+            let (output, errors) =
+                both.map_err(Error::io(format!("cannot open {}", log.display())))?;
+            command.stdout(output).stderr(errors);
+        }
         let child = self.spawner.spawn(command);
-        self.child =
-            Some(child.map_err(Error::io(format!("cannot start {name} ({})", path.display())))?);
-        self.status = None;
+        let child =
+            child.map_err(Error::io(format!("cannot start {name} ({})", path.display())))?;
+        let group = user_env.as_ref().map(|_| Group::of(&child)).transpose();
+        (self.child, self.status) = (Some(child), None);
+        self.group = group.map_err(Error::io(format!("cannot start /bin/sh to watch {name}")))?;
         Ok(())
     }
 
@@ -200,14 +215,16 @@ impl Process {
     }
 
     /// Returns the exit status of the last incarnation, or `None` if the process is running or was
-    /// never started.
+    /// never started. A user's program counts as running until its children have been stopped.
     pub fn poll(&mut self) -> Result<Option<ExitStatus>, Error> {
         if let Some(child) = &mut self.child {
             let pid = Pid::from_child(child);
             // Do not reap the process yet, so that its CPU time can still be read.
             let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
             let action = || format!("cannot wait for {}", self.program.name);
-            if waitid(WaitId::Pid(pid), options).map_err(Error::io(action()))?.is_some() {
+            let exited = waitid(WaitId::Pid(pid), options).map_err(Error::io(action()))?.is_some();
+            if exited && self.group.as_mut().is_none_or(Group::poll_stop) {
+                self.group = None;
                 self.cpu += cpu_of(child.id());
                 self.status = Some(child.wait().map_err(Error::io(action()))?);
                 self.child = None;
@@ -264,6 +281,7 @@ impl Process {
     pub fn kill(&mut self) -> Result<(), Error> {
         let Some(child) = &mut self.child else { return Ok(()) };
         let action = format!("cannot kill {}", self.program.name);
+        self.group = None;
         child.kill().map_err(Error::io(&action))?;
         waitid(WaitId::Pid(Pid::from_child(child)), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)
             .map_err(Error::io(&action))?;

@@ -16,6 +16,7 @@ fn named(name: &str, http: &str, dir: &Path, script: &str) -> Process {
         path: "/bin/sh".into(),
         args: vec!["-c".into(), script.into()],
         log: dir.join("log"),
+        user_env: None,
     };
     let spawner = Spawner::new().expect("a thread");
     Process::new(program, String::new(), http.into(), spawner, Interrupt::default())

@@ -35,14 +35,9 @@ pub(super) struct Plan {
 }
 
 impl Plan {
+    /// Plans a run of `args.command`, which starts with `train`.
     pub(super) fn new(args: &Args) -> Result<Self, Exit> {
-        let Some((_, train)) = args.command.split_first().filter(|(verb, _)| *verb == "train")
-        else {
-            return Err(Exit::Usage(
-                "the arguments after `--` must start with `train` or `evaluate`".into(),
-            ));
-        };
-        let mut train = ArgList(train.to_vec());
+        let mut train = ArgList(args.command.iter().skip(1).cloned().collect());
         for reserved in ["--coordinators", "--worker-index", "--out"] {
             if train.value(reserved)?.is_some() {
                 return Err(Exit::Usage(format!(
@@ -63,15 +58,11 @@ impl Plan {
             Some(value) => value.parse().ok(),
             None => file.get("replicas").and_then(Value::as_integer),
         };
-        let excess = replicas.filter(|&replicas| replicas > i64::from(args.servers));
-        if excess.is_some() {
+        let replica_warning = replicas.and_then(|count| replica_warning(count, args.servers));
+        if replica_warning.is_some() {
             train.remove("--replicas")?;
             train.push("--replicas", &args.servers.to_string());
         }
-        let replica_warning = excess.map(|replicas| {
-            let actual = plural(args.servers, "replica");
-            format!("using {actual} per shard, because {replicas} replicas need {replicas} servers")
-        });
         let text = |name: &str| match file.get(name)? {
             Value::Array(all) => all.first()?.as_str().map(str::to_owned),
             value => value.as_str().map(str::to_owned),
@@ -79,8 +70,7 @@ impl Plan {
         let job = train.value("--job")?.or_else(|| text("job"));
         let data = train.value("--train")?.or_else(|| text("train"));
         let dataset = args.dataset.clone().or_else(|| dataset_of(&data?));
-        let model = train.value("--model-file")?.or(train.value("--model")?);
-        let model = model.or_else(|| text("model_file")).or_else(|| text("model"));
+        let model = train.value("--model")?.or_else(|| text("model"));
         // `evaluate` accepts all arguments of `train` and evaluates on the `--test` files.
         let evaluation = train.clone();
         let in_file = file.remove("test").is_some();
@@ -135,6 +125,14 @@ impl Plan {
         args.0.extend(self.train.iter().cloned());
         args.0
     }
+}
+
+/// Returns a warning if `replicas` must be reduced to the number of servers.
+pub(super) fn replica_warning(replicas: i64, servers: u16) -> Option<String> {
+    (replicas > i64::from(servers)).then(|| {
+        let actual = plural(servers, "replica");
+        format!("using {actual} per shard, because {replicas} replicas need {replicas} servers")
+    })
 }
 
 pub(super) fn evaluate_args(
@@ -320,12 +318,8 @@ mod tests {
 
     #[test]
     fn reserved_and_invalid_worker_arguments_are_rejected() {
-        for line in [
-            "-- evaluate",
-            "-- train --worker-index 2",
-            "-- train --coordinators=a:1",
-            "-- train --test",
-        ] {
+        for line in ["-- train --worker-index 2", "-- train --coordinators=a:1", "-- train --test"]
+        {
             assert!(matches!(plan(line), Err(Exit::Usage(_))), "{line}");
         }
     }

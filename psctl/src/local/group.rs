@@ -1,0 +1,67 @@
+//! Stops the processes that a user's program leaves behind, such as data loader workers.
+
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use rustix::process::{Pid, Signal, kill_process_group};
+
+/// Time the rest of a group gets to exit after SIGTERM.
+const GRACE: Duration = Duration::from_secs(5);
+/// Kills its own process group when its stdin closes.
+const WATCHDOG: &str = "trap '' TERM; read -r line; kill -KILL 0";
+
+/// The process group of a child. Dropping it kills every member, and so does the death of this
+/// process.
+#[derive(Debug)]
+pub(super) struct Group {
+    id: Pid,
+    /// A member that reads a pipe from this process. The parent-death signal would reach only the
+    /// leader. Until the watchdog is reaped, the group's ID cannot be reused.
+    watchdog: Child,
+    /// The end of the grace period, once SIGTERM has been sent.
+    deadline: Option<Instant>,
+}
+
+impl Group {
+    /// Takes charge of the group of `leader`, which must not have been reaped.
+    pub(super) fn of(leader: &Child) -> io::Result<Self> {
+        let id = Pid::from_child(leader);
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", WATCHDOG]).process_group(id.as_raw_nonzero().get());
+        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+        Ok(Self { id, watchdog: command.spawn()?, deadline: None })
+    }
+
+    /// Sends SIGTERM to the group on the first call, so that a program under a wrapper script can
+    /// stop gracefully. Returns true once all members have exited or the grace period is over.
+    pub(super) fn poll_stop(&mut self) -> bool {
+        let deadline = *self.deadline.get_or_insert_with(|| {
+            // This fails only if no member is left.
+            let _ = kill_process_group(self.id, Signal::TERM);
+            Instant::now() + GRACE
+        });
+        Instant::now() >= deadline || !self.has_members()
+    }
+
+    /// Returns true if the group has a member other than zombies and the watchdog; see
+    /// proc_pid_stat(5).
+    fn has_members(&self) -> bool {
+        let (id, watchdog) = (self.id.as_raw_nonzero().to_string(), self.watchdog.id().to_string());
+        let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+        processes.filter(|process| process.file_name() != *watchdog).any(|process| {
+            let stat = fs::read_to_string(process.path().join("stat")).unwrap_or_default();
+            let fields = Vec::from_iter(stat.rsplit(") ").next().unwrap_or_default().split(' '));
+            matches!(fields[..], [state, _parent, group, ..] if state != "Z" && group == id)
+        })
+    }
+}
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        // These calls fail only if the processes are already gone.
+        let _ = kill_process_group(self.id, Signal::KILL);
+        let _ = self.watchdog.wait();
+    }
+}
