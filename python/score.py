@@ -1,18 +1,20 @@
 #!/usr/bin/env python3
 """Scores a Parquet file with an exported model and prints one line per row, with one value per label.
 
-    score.py [--predictions] EXPORT_DIRECTORY FILE [MODULE.pt]
+    score.py [--predictions] EXPORT_DIRECTORY FILE
 
 The values are the model's raw outputs. With --predictions, the logits of binary labels become probabilities.
-MODULE.pt is required for TorchScript models. See docs/reference/export-format.md for the format.
+See docs/reference/export-format.md for the format.
 """
 
 import bisect, functools, json, sys
 import numpy as np, pyarrow as pa, pyarrow.parquet as pq, torch
 from safetensors.numpy import load_file
 
-directory, file, *module_file = (argument for argument in sys.argv[1:] if argument != "--predictions")
+directory, file = (argument for argument in sys.argv[1:] if argument != "--predictions")
 spec = json.load(open(f"{directory}/features.json"))
+if spec.get("model") not in ("lr", "wide-deep", "deepfm", "mf-bpr"):
+    sys.exit(f"{directory} is not a built-in model; for your own PyTorch model, see docs/guides/python-sdk.md")
 dense_weights = {name[4:]: torch.from_numpy(x) for name, x in load_file(f"{directory}/dense.safetensors").items()}
 table, MASK64 = pq.read_table(file), (1 << 64) - 1
 offset, prime, (m1, m2), stream_increment = (spec["hash"][x] for x in ("offset", "prime", "mix", "stream"))
@@ -186,13 +188,8 @@ elif spec["model"] == "deepfm":
         + (v[:, :, 0].sum(1, True) + pairs) * shared
         + (dense @ dense_weights["numbers"] if "numbers" in dense_weights else 0)
     )
-elif spec["model"] == "mf-bpr":
+else:  # mf-bpr
     out = (x[0] * x[1]).sum(1)
-else:
-    module = torch.jit.load(module_file[0]).eval()
-    for name, weight in module.named_parameters():
-        weight.data.copy_(dense_weights[name.replace(".", "_")])
-    out = module(x, dense)
 out = out.detach().reshape(len(table), -1).numpy()
 if "--predictions" in sys.argv and spec["model"] != "mf-bpr":
     if not binary:

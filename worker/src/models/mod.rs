@@ -10,11 +10,9 @@ mod factorization;
 mod logistic;
 mod loss;
 mod mlp;
-mod script;
 mod wide_deep;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 
 use tch::nn::VarStore;
 use tch::{Kind as TensorKind, Tensor};
@@ -26,7 +24,6 @@ pub use factorization::{MatrixFactorization, RankingReport};
 pub use logistic::Logistic;
 pub use loss::loss;
 pub use mlp::Norm;
-pub use script::Script;
 pub use wide_deep::WideDeep;
 
 use crate::tensor::stack::summed;
@@ -54,13 +51,11 @@ pub enum Kind {
     DeepFm,
     /// User and item embeddings trained with BPR. See [`MatrixFactorization`].
     MatrixFactorization,
-    /// A TorchScript module. See [`Script`].
-    Script,
 }
 
 impl Kind {
     /// All models, with their names and one-line descriptions.
-    pub const ALL: [(Kind, &'static str, &'static str); 5] = [
+    pub const ALL: [(Kind, &'static str, &'static str); 4] = [
         (Kind::Logistic, "lr", "logistic regression: one weight per key and per dense feature"),
         (
             Kind::WideDeep,
@@ -74,7 +69,6 @@ impl Kind {
             "matrix factorization with BPR: the schema's first feature is the user, the second \
              the item",
         ),
-        (Kind::Script, "script", "the TorchScript module in --model-file"),
     ];
 
     /// Looks up a model by name. Fails if the name is unknown.
@@ -98,7 +92,7 @@ impl Kind {
         match self {
             Kind::Logistic => 1,
             Kind::WideDeep | Kind::DeepFm => dim + 1,
-            Kind::MatrixFactorization | Kind::Script => dim,
+            Kind::MatrixFactorization => dim,
         }
     }
 
@@ -125,8 +119,6 @@ pub struct Options {
     pub dropout: f64,
     /// Normalization of the hidden layers.
     pub norm: Norm,
-    /// The TorchScript file for [`Kind::Script`].
-    pub model_file: Option<PathBuf>,
 }
 
 /// Maximum size of a hidden layer.
@@ -194,7 +186,6 @@ pub fn build(
         Kind::Logistic => Box::new(Logistic::new(&root, inputs)?),
         Kind::WideDeep => Box::new(WideDeep::new(&root, inputs, options)?),
         Kind::DeepFm => Box::new(DeepFm::new(&root, inputs, options)?),
-        Kind::Script => Box::new(Script::load(&root, options.model_file.as_deref())?),
         Kind::MatrixFactorization => {
             return Err(Error::usage("mf-bpr ranks items and does not predict labels"));
         }

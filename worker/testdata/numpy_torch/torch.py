@@ -1,4 +1,4 @@
-"""A NumPy stand-in for the parts of torch that python/score.py uses, except TorchScript.
+"""A NumPy stand-in for the parts of torch that python/score.py uses.
 
 Tests use it when torch is not installed.
 """

@@ -1,9 +1,11 @@
 //! End-to-end tests of the worker binary on a real cluster: training, evaluation, stopping and
 //! error messages.
 
+use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
+use downpour::{Checkpoints, Every, Schema, Table};
 use downpour_psctl::local::{Error, Process};
 
 use crate::support::{SCHEMA, TestCluster, clicks};
@@ -95,16 +97,38 @@ fn evaluate_matches_final_training_report_for_every_model() {
 }
 
 #[test]
-fn torchscript_module_trains() {
+fn torchscript_jobs_point_to_python_and_still_export() {
     let cluster = TestCluster::with_clicks();
-    let module = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/two_towers.pt");
-    let trained = cluster.worker(&format!(
-        "train --coordinators @cluster --job script --model-file {module} --schema @schema.toml \
-         --train @train.csv --test @test.csv --batch-size 100 --epochs 3 --lr-dense 0.01 \
-         --lr-table 0.1 --shards 8"
-    ));
-    let trained = report(&trained);
-    assert!(trained["auc"].as_f64().unwrap() > 0.75, "{trained}");
+    let to = format!("file://{}", cluster.path("checkpoints").display());
+    let every = Every::Time(Duration::from_secs(3600));
+    let checkpoints = Checkpoints { to: to.clone(), every, keep: 1 };
+    let job = cluster.cluster.job("old").shards(2).checkpoints(checkpoints).open().unwrap();
+    for table in ["user", "items"] {
+        job.table(table, Table::dim(4)).unwrap();
+    }
+    job.describe("script", &Schema::load(cluster.path("schema.toml")).unwrap()).unwrap();
+    job.save().unwrap();
+    job.finish().unwrap();
+
+    cluster.file("run.toml", "model_file = 'model.pt'");
+    let old = "--coordinators @cluster --job old";
+    for arguments in [
+        "train --model-file model.pt".into(),
+        "train --check-options --config @run.toml".into(),
+        "init --model script".into(),
+        format!("train {old} --train @train.csv"),
+        format!("train {old} --train @train.csv --model lr --schema @schema.toml"),
+        format!("evaluate {old} --data @test.csv"),
+        format!("evaluate --coordinators @cluster --checkpoint {to} --data @test.csv"),
+    ] {
+        let output = cluster.worker(&arguments);
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{arguments}: {text}");
+        assert!(text.contains("docs/guides/python-sdk.md"), "{arguments}: {text}");
+    }
+    let psctl = Path::new(env!("CARGO_BIN_EXE_downpour-worker")).with_file_name("psctl");
+    let export = cluster.arguments(&format!("export old --from {to} --to @export -o json"));
+    assert_eq!(report(&Command::new(psctl).args(export).output().unwrap())["features"], true);
 }
 
 #[test]
@@ -351,8 +375,6 @@ fn errors_name_the_flag_file_and_column() {
         (usage, format!("train {base} --model deepfm --schema @schema.toml --train @train.csv --hidden 8,0"), vec!["--hidden", "0"]),
         (usage, format!("train {base} --model lr --schema @schema.toml --train @train.csv --config @schema.toml"), vec!["--config", "dim"]),
         (failed, "evaluate --coordinators @cluster --job none --model lr --schema @schema.toml --data @test.csv".into(), vec!["none"]),
-        (usage, format!("train {base} --model script --model-file @schema.toml --schema @schema.toml --train @train.csv"), vec!["--model-file"]),
-        (usage, format!("train {base} --model deepfm --model-file @schema.toml --schema @schema.toml --train @train.csv"), vec!["--model-file", "deepfm"]),
         (usage, format!("train {base} --model lr --schema @schema.toml --train @train.csv --patience 2"), vec!["--eval-every", "--patience"]),
         // These must fail before training or --fresh touches the cluster, whose address is
         // unreachable.

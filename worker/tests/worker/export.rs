@@ -3,7 +3,7 @@
 //!
 //! The program uses torch if `python3`, or the Python named by `DOWNPOUR_TEST_TORCH_PYTHON`, has
 //! it. Since torch is a very large install, it otherwise falls back to the NumPy stand-in in
-//! `testdata/numpy_torch`. The test then skips the TorchScript model and prints a notice.
+//! `testdata/numpy_torch`.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -105,10 +105,7 @@ impl Python {
             return None;
         }
         if !torch {
-            eprintln!(
-                "{program} has no torch; using the numpy stand-in and skipping the TorchScript \
-                 model"
-            );
+            eprintln!("{program} has no torch; using the numpy stand-in");
         }
         Some(Python { program, torch })
     }
@@ -148,9 +145,6 @@ fn exported_model_scores_match_the_worker() {
     cluster.file("mixed.toml", &format!("{SCHEMA}{watch}"));
     cluster.file("ranking.toml", RANKING);
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let module = manifest.join("testdata/two_towers.pt").display().to_string();
-    let script_schema = "dim = 4\n[[key]]\ncolumn = \"user\"\n[[key]]\ncolumn = \"tags\"\npool = \"mean\"\n[[number]]\ncolumn = \"age\"\n[[label]]\ncolumn = \"click\"\n";
-    cluster.file("script.toml", script_schema);
     let psctl = Path::new(env!("CARGO_BIN_EXE_downpour-worker")).with_file_name("psctl");
     let coordinators = cluster.processes.coordinator_addresses();
     let models = [
@@ -159,13 +153,9 @@ fn exported_model_scores_match_the_worker() {
         ("deepfm", "schema", "--hidden 16 --row-format bf16"),
         ("deepfm", "mixed", "--hidden 16,8 --norm batch"),
         ("wide-deep", "mixed", "--hidden 16,8 --norm layer"),
-        ("script", "script", "--model-file"),
         ("mf-bpr", "ranking", ""),
     ];
     for (model, schema, more) in models {
-        if model == "script" && !python.torch {
-            continue;
-        }
         let job = &format!("{model}-{schema}");
         let common = |verb: &str| {
             let mut command = Command::new(env!("CARGO_BIN_EXE_downpour-worker"));
@@ -173,9 +163,6 @@ fn exported_model_scores_match_the_worker() {
             command.args(["--schema", &format!("{dir}/{schema}.toml"), "--init-std", "0.3"]);
             command.args(["--train", &format!("{dir}/train.parquet"), "--seed", "11"]);
             command.args(more.split_whitespace());
-            if model == "script" {
-                command.arg(&module);
-            }
             command
         };
         let to = format!("file://{dir}/checkpoints");
@@ -197,9 +184,6 @@ fn exported_model_scores_match_the_worker() {
         assert!(exported["rows"].as_u64().unwrap() > 60, "{exported}");
         let mut score = python.command();
         score.arg(manifest.join("../python/score.py")).args([&export, &test]);
-        if model == "script" {
-            score.arg(&module);
-        }
         let theirs = numbers(&succeed(&mut score));
         let ours = numbers(&std::fs::read_to_string(&scores).unwrap());
         let count = if schema == "mixed" { 1400 } else { 700 };

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use anyhow::bail;
 use clap::{Arg, Args, ValueEnum};
-use downpour::models::Kind;
 use downpour::{Checkpoints, Every, Length, RowFormat};
 use serde::{Deserialize, Serialize};
 
@@ -91,9 +90,8 @@ pub(crate) struct Options {
     /// Model to use; see `downpour-worker models` [default: the job's model]
     #[arg(long, value_name = "NAME", help_heading = "Model")]
     pub(crate) model: Option<String>,
-    /// TorchScript module with `forward(features: List[Tensor], dense: Tensor)`; implies `--model
-    /// script`
-    #[arg(long, value_name = "FILE", help_heading = "Model")]
+    /// No longer supported; accepted only to explain what replaces it
+    #[arg(long, hide = true, value_name = "FILE", help_heading = "Model")]
     pub(crate) model_file: Option<PathBuf>,
     /// Schema file (TOML) that maps columns to features and labels [default: the job's schema]
     #[arg(long, value_name = "FILE", help_heading = "Model")]
@@ -283,13 +281,12 @@ pub(crate) struct Options {
 }
 
 /// The training options that `evaluate` uses.
-const EVALUATE_OPTIONS: [&str; 13] = [
+const EVALUATE_OPTIONS: [&str; 12] = [
     "coordinators",
     "wait-s",
     "job",
     "deadline-s",
     "model",
-    "model-file",
     "schema",
     "hidden",
     "norm",
@@ -350,26 +347,26 @@ pub(crate) enum OnNonFinite {
 }
 
 impl Options {
-    /// Fills the options that no flag has set from the `--config` file.
+    /// Fills the options that no flag has set from the `--config` file, and rejects those that are
+    /// no longer supported.
     pub(crate) fn with_file(self) -> anyhow::Result<Self> {
+        let options = self.merge_file()?;
+        reject_torchscript(options.model_file.is_some(), options.model.as_deref())?;
+        Ok(options)
+    }
+
+    fn merge_file(self) -> anyhow::Result<Self> {
         let Some(path) = &self.config else { return Ok(self) };
         let config_error = |error: String| Usage(format!("--config {}: {error}", path.display()));
         let text =
             std::fs::read_to_string(path).map_err(|error| config_error(error.to_string()))?;
         let mut file: Options =
             toml::from_str(&text).map_err(|error| config_error(error.to_string()))?;
-        // If a flag selects a different schedule or model, drop the file's options for the one it
-        // replaces.
+        // If a flag selects a different schedule, drop the file's options for the one it replaces.
         if let (Some(flag), Some(other)) = (self.lr_schedule, file.lr_schedule)
             && flag != other
         {
             (file.lr_steps, file.lr_factor, file.lr_floor) = (None, None, None);
-        }
-        match (&self.model, &self.model_file) {
-            (Some(model), _) if model != Kind::Script.name() => file.model_file = None,
-            // The flag implies `--model script`.
-            (None, Some(_)) => file.model = None,
-            _ => {}
         }
         let mut merged = serde_json::to_value(file)?;
         let flags = serde_json::to_value(&self)?;
@@ -384,6 +381,16 @@ impl Options {
     pub(crate) fn seed(&self) -> u64 {
         self.seed.unwrap_or(0)
     }
+}
+
+/// Fails for `--model-file` and for the model `script`, which earlier versions stored with jobs.
+pub(crate) fn reject_torchscript(has_file: bool, model: Option<&str>) -> Result<(), Usage> {
+    if has_file || model == Some("script") {
+        let message = "TorchScript models (--model-file, --model script) are no longer supported; \
+             train and evaluate PyTorch models with the Python SDK (docs/guides/python-sdk.md)";
+        return Err(Usage(message.into()));
+    }
+    Ok(())
 }
 
 /// Returns the value of a required option, or a usage error that names `flag`.
@@ -497,21 +504,5 @@ mod tests {
             Some(100.into()),
             "the same schedule keeps its options"
         );
-    }
-
-    #[test]
-    fn model_flag_drops_model_options_from_file() {
-        let with = |model: Option<&str>, model_file: Option<&str>| {
-            let flags = Options {
-                model: model.map(String::from),
-                model_file: model_file.map(PathBuf::from),
-                ..Options::default()
-            };
-            let merged = merged("model = \"script\"\nmodel_file = \"file.pt\"\n", flags).unwrap();
-            (merged.model, merged.model_file)
-        };
-        assert_eq!(with(Some("lr"), None), (Some("lr".into()), None));
-        assert_eq!(with(Some("script"), None), (Some("script".into()), Some("file.pt".into())));
-        assert_eq!(with(None, Some("flag.pt")), (None, Some("flag.pt".into())));
     }
 }

@@ -16,7 +16,7 @@ use downpour_core::model::spec::{DenseSpec, Shape, VariableSpec};
 use tch::Device;
 use tch::nn::VarStore;
 
-use crate::options::{Options, Usage, parsed, required};
+use crate::options::{Options, Usage, parsed, reject_torchscript, required};
 use crate::train::root_cause;
 
 /// The state shared by training and evaluation.
@@ -54,14 +54,7 @@ struct LocalSetup {
 impl LocalSetup {
     /// `stored` is the job's schema, which is used if the options name none.
     fn new(options: &Options, stored: Option<&Schema>, data: &[String]) -> anyhow::Result<Self> {
-        let kind = match (&options.model, &options.model_file) {
-            (None, Some(_)) => Kind::Script,
-            _ => Kind::named(required(&options.model, "--model")?).map_err(to_usage_error)?,
-        };
-        ensure!(
-            options.model_file.is_none() || kind == Kind::Script,
-            Usage(format!("--model-file requires --model script, but --model is {}", kind.name()))
-        );
+        let kind = Kind::named(required(&options.model, "--model")?).map_err(to_usage_error)?;
         let schema = match (&options.schema, stored) {
             (None, Some(stored)) => stored.clone(),
             (path, _) => Schema::load(required(path, "--schema")?)?,
@@ -159,6 +152,7 @@ impl Setup {
         let job = open(&cluster, name, options, purpose, checked.as_ref())
             .map_err(|error| bad_labels.unwrap_or(error))?;
         let stored = job.model().map_err(|error| root_cause(&job, error.into()))?;
+        reject_torchscript(false, stored.name.as_deref())?;
         let (given, options) = (options, &options.with_stored(&stored));
         let local = match checked {
             Some(local) if given.model_options(local.kind) == options.model_options(local.kind) => {
@@ -292,7 +286,6 @@ fn predictor(
         hidden: options.hidden(),
         dropout: options.dropout.unwrap_or(0.0),
         norm: options.norm.map(Into::into).unwrap_or_default(),
-        model_file: options.model_file.clone(),
     };
     models::build(kind, vars, &Inputs::new(kind, schema)?, &model_options)
 }

@@ -10,7 +10,7 @@ use crate::options::{Norm, Objective, Options, RowFormatArg};
 impl Options {
     /// Returns true if the options name both a model and a schema.
     pub(crate) fn define_a_model(&self) -> bool {
-        self.schema.is_some() && (self.model.is_some() || self.model_file.is_some())
+        self.schema.is_some() && self.model.is_some()
     }
 
     /// Returns the options that are stored for a model of this kind, with defaults applied.
@@ -36,7 +36,7 @@ impl Options {
             *option = option.take().or_else(|| T::deserialize(stored?).ok());
         }
         let mut options = self.clone();
-        if options.model.is_none() && options.model_file.is_none() {
+        if options.model.is_none() {
             options.model.clone_from(&stored.name);
         }
         fill(&mut options.hidden, stored.options.get("hidden"));
