@@ -3,15 +3,17 @@
 //! Each key is pulled once per step ([`Rows`]). A [`Gather`] pools those rows into the value of a
 //! feature, and scatters the gradient of that value back into a [`TableGradient`].
 
+mod cache;
 mod gather;
 mod gradient;
 mod keys;
 mod lookup;
 mod prepare;
 
+pub use cache::{PADDING_KEY, RowCache, Selection};
 pub use gather::{Gather, Spacing};
 pub use gradient::TableGradient;
 pub use keys::{JaggedIndices, UniqueKeys, unique};
 pub use lookup::Rows;
-pub(crate) use lookup::lookup;
+pub(crate) use lookup::{lookup, pull};
 pub(crate) use prepare::{LastRow, PreparedBatch};

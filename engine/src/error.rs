@@ -60,11 +60,12 @@ pub type Result<T> = std::result::Result<T, Error>;
 pub struct NonFinite {
     /// The non-finite quantity: `loss`, or the name of a variable.
     pub name: String,
-    /// The loss of the step.
+    /// The loss of the step, or NaN if the caller did not report it.
     pub loss: f64,
     /// The step's clock.
     pub clock: u64,
-    /// The batch. [`Encoded::describe_rows`] lists its files and row numbers.
+    /// The batch. [`Encoded::describe_rows`] lists its files and row numbers. It is empty in a
+    /// [`ManualLoop`](crate::ManualLoop).
     pub batch: Encoded,
 }
 
@@ -73,9 +74,14 @@ impl fmt::Display for NonFinite {
         let (name, loss, clock) = (&self.name, self.loss, self.clock);
         let subject = match name.as_str() {
             "loss" => format!("the loss is {loss}"),
+            variable if loss.is_nan() => format!("the gradient of {variable} is not finite"),
             variable => format!("the gradient of {variable} is not finite (loss {loss})"),
         };
-        write!(f, "step {clock}: {subject}; the batch is {}", self.batch.describe_rows())
+        write!(f, "step {clock}: {subject}")?;
+        match self.batch.rows() {
+            0 => Ok(()),
+            _ => write!(f, "; the batch is {}", self.batch.describe_rows()),
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! A job and this process's session in it: variables, task leases, checkpoints and resume.
 
+mod admin;
 mod best;
 mod cluster;
 mod describe;
@@ -31,7 +32,7 @@ use downpour_core::model::spec::{
 use downpour_proto::v1;
 use parking_lot::Mutex;
 
-use crate::batch::{Gather, Rows, lookup};
+use crate::batch::{Gather, Rows, lookup, pull};
 use crate::spec::{Table, TableHandle};
 use crate::{Error, Result};
 use best::Sessions;
@@ -550,6 +551,27 @@ impl Job {
         })
     }
 
+    /// Pulls the current rows of several tables in one round trip, outside of any step. Returns a
+    /// row-major `[keys, dim]` matrix for each. A table may appear once, and its keys are unique.
+    ///
+    /// # Errors
+    /// Fails if the pull does not complete within [`JobBuilder::deadline`].
+    pub fn pull(&self, tables: &[(&TableHandle, &[u64])]) -> Result<Vec<Vec<f32>>> {
+        let pulled = async {
+            with_session_error(self.session(), pull(self.session(), tables, None).await).await
+        };
+        Ok(self.cluster().block_on_interruptible(pulled)?.0)
+    }
+
+    /// Waits for this process's pushes, then pulls the row-major values of dense variables.
+    ///
+    /// # Errors
+    /// Fails as [`Job::pull`] does.
+    pub fn dense_values(&self, ids: &[VariableId]) -> Result<Vec<(VariableId, Vec<f32>)>> {
+        self.wait_for_pushes()?;
+        self.cluster().block_on_interruptible(self.pull_dense(ids))
+    }
+
     /// Waits until all pushes are acknowledged, then leaves the job. The job and its model remain
     /// in the cluster.
     ///
@@ -659,11 +681,18 @@ impl Job {
     /// # Errors
     /// Fails if the checkpoint cannot be written or does not complete within 15 minutes.
     pub fn save(&self) -> Result<Option<String>> {
-        let Some(Checkpoints { to, .. }) = &self.inner.checkpoints else { return Ok(None) };
+        self.inner.checkpoints.as_ref().map(|checkpoints| self.save_to(&checkpoints.to)).transpose()
+    }
+
+    /// Like [`Job::save`], but writes to the location `to`.
+    ///
+    /// # Errors
+    /// Fails as [`Job::save`] does.
+    pub fn save_to(&self, to: &str) -> Result<String> {
+        temporary::check_uri(to)?;
         self.wait_for_pushes()?;
         let (coordinators, session) = (self.cluster().coordinators(), self.session());
-        let saved = self.cluster().block_on(resume::save(coordinators, session.job(), to))??;
-        Ok(Some(saved))
+        Ok(self.cluster().block_on(resume::save(coordinators, session.job(), to))??)
     }
 
     pub(crate) fn open_steps(&self) -> &Arc<AtomicUsize> {

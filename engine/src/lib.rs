@@ -82,8 +82,8 @@ pub use spec::{
 };
 pub use tokio_util::sync::CancellationToken;
 pub use train::{
-    BestScore, DenseWeights, EvaluateBuilder, Evaluation, Event, GradientStats, Monitor,
-    OnNonFinite, Plateau, Position, Staleness, Step, Steps, TrainBuilder, Validation,
+    BestScore, DenseWeights, EvaluateBuilder, Evaluation, Event, GradientStats, ManualLoop,
+    Monitor, OnNonFinite, Plateau, Position, Staleness, Step, Steps, TrainBuilder, Validation,
     ValidationSummary,
 };
 
@@ -91,5 +91,5 @@ pub use train::{
 const _: () = {
     const fn assert_thread_safe<T: Send + Sync>() {}
     assert_thread_safe::<(Cluster, JobBuilder, Job, TrainBuilder, Steps, Step)>();
-    assert_thread_safe::<(EvaluateBuilder, Evaluation, Features, Error)>();
+    assert_thread_safe::<(EvaluateBuilder, Evaluation, ManualLoop, Features, Error)>();
 };

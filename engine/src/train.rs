@@ -2,10 +2,12 @@
 //!
 //! `reader` turns rows into batches on its own thread, `pipeline` pulls their parameters and pushes
 //! gradients on the network thread, and [`Steps::next`] hands each batch to the caller.
+//! [`ManualLoop`] is for callers that read their own data.
 
 mod early_stopping;
 mod epoch_progress;
 mod evaluate;
+mod manual;
 mod metrics_log;
 mod pipeline;
 mod predictor;
@@ -32,6 +34,7 @@ use crate::{Error, NonFinite, Result};
 pub use early_stopping::{BestScore, Monitor, Plateau, Validation};
 use epoch_progress::EpochProgress;
 pub use evaluate::{EvaluateBuilder, Evaluation};
+pub use manual::ManualLoop;
 use metrics_log::MetricsLogger;
 pub use metrics_log::{GradientStats, Staleness};
 use pipeline::{Blocker, Command, LoadedBatch, PushStats, TrainPipeline};
@@ -367,19 +370,10 @@ impl Steps {
                 format!("batch size ({batch}) and pipeline depth ({depth}) must be positive");
             return Err(Error::usage(problem));
         }
-        let open = if metrics.is_some() { job.open_steps().clone() } else { Arc::default() };
         let adapts = metrics.is_some() && depth > 1 && !in_order;
         let context = Arc::new(Context {
-            session: job.session().clone(),
             predictor: adapts.then(|| Mutex::new(UpdatePredictor::new(layout.tables.len()))),
-            trains: metrics.is_some(),
-            on_nonfinite,
-            metrics: Mutex::new(metrics.unwrap_or_else(MetricsLogger::disabled)),
-            dense: job.dense_variables(),
-            optimizers: job.optimizers().clone(),
-            open,
-            skipped: Mutex::default(),
-            in_flight: job.in_flight().clone(),
+            ..Context::new(&job, metrics, on_nonfinite)
         });
         let log = (out.as_deref(), start_position.clock > 0);
         let validator = tasks.clone().map(|tasks| Validator::new(&job, validation, tasks, log));
@@ -562,6 +556,13 @@ impl Steps {
     #[must_use]
     pub fn position(&self) -> Position {
         *self.position_rx.borrow()
+    }
+
+    /// Returns a lower bound of the samples that all workers have trained, and the total at the end
+    /// of training if the files have row counts.
+    #[must_use]
+    pub fn job_samples(&self) -> (u64, Option<u64>) {
+        self.context.metrics.lock().job_samples()
     }
 
     /// Returns true if all tasks of the job are done and this worker completed the last one. Use it

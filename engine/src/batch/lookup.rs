@@ -1,6 +1,6 @@
 //! Rows pulled from a table.
 
-use downpour_client::{Session, TableRows};
+use downpour_client::{DenseCache, PullPosition, Session, TableRows};
 
 use super::{Gather, JaggedIndices, UniqueKeys, unique};
 use crate::Result;
@@ -37,8 +37,21 @@ pub(crate) async fn lookup(
     table: &TableHandle,
     keys: &[u64],
 ) -> Result<Vec<f32>> {
-    let mut values = vec![0.0; keys.len() * table.dim() as usize];
-    let request = TableRows { variable: table.id(), keys, values: &mut values };
-    session.pull(&mut [request], None).await?;
-    Ok(values)
+    Ok(pull(session, &[(table, keys)], None).await?.0.remove(0))
+}
+
+/// Pulls the rows of several tables, and the changed blocks of `dense`, in one round trip.
+pub(crate) async fn pull(
+    session: &Session,
+    tables: &[(&TableHandle, &[u64])],
+    dense: Option<&mut DenseCache>,
+) -> Result<(Vec<Vec<f32>>, PullPosition)> {
+    let zeros = tables.iter().map(|(table, keys)| vec![0.0; keys.len() * table.dim() as usize]);
+    let mut rows: Vec<Vec<f32>> = zeros.collect();
+    let mut requests: Vec<TableRows> = (tables.iter().zip(&mut rows))
+        .filter(|((_, keys), _)| !keys.is_empty())
+        .map(|((table, keys), values)| TableRows { variable: table.id(), keys, values })
+        .collect();
+    let pulled = session.pull(&mut requests, dense).await?;
+    Ok((rows, pulled))
 }

@@ -281,6 +281,14 @@ impl Job {
         Ok(())
     }
 
+    /// Applies this process's definitions now, instead of when the next training loop starts.
+    ///
+    /// # Errors
+    /// Fails if an optimizer is invalid or the coordinators are unreachable.
+    pub fn apply_optimizers(&self) -> Result<()> {
+        self.change_selected("*", |_, _| {})
+    }
+
     fn change_selected(
         &self,
         variables: &str,

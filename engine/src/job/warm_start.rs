@@ -230,10 +230,6 @@ impl Job {
         }
     }
 
-    pub(super) fn job_name(&self) -> String {
-        self.session().state().view.spec.name.clone()
-    }
-
     fn copy(&self, warm_start: &WarmStart) -> Result<()> {
         let source = self.cluster().saved_model(&warm_start.source)?;
         let (state, model) = (self.session().state(), self.model()?);

@@ -64,7 +64,7 @@ pub(crate) struct StepRecord {
     pub(crate) clock: u64,
     /// Number of samples, or 0 if the step is not pushed.
     pub(crate) samples: u64,
-    pub(crate) loss: f64,
+    pub(crate) loss: Option<f64>,
     pub(crate) tables: GradientStats,
     pub(crate) dense: GradientStats,
 }
@@ -303,7 +303,9 @@ impl MetricsLogger {
         self.total_samples += step.samples;
         let window = &mut self.window;
         window.samples += step.samples;
-        window.loss.add(step.loss, step.samples as f64);
+        if let Some(loss) = step.loss {
+            window.loss.add(loss, step.samples as f64);
+        }
         for (mean, kind) in window.norms.iter_mut().zip([&step.tables, &step.dense]) {
             if kind.count > 0 {
                 mean.add(kind.squares.sqrt(), 1.0);
@@ -347,6 +349,11 @@ impl MetricsLogger {
     /// Returns the number of trained samples, including those before this run.
     pub(crate) fn total_samples(&self) -> u64 {
         self.total_samples
+    }
+
+    /// Returns the samples that all workers are known to have trained, and the planned total.
+    pub(crate) fn job_samples(&self) -> (u64, Option<u64>) {
+        (self.job_samples.max(self.total_samples), self.planned_samples)
     }
 
     /// Records acknowledged pushes.

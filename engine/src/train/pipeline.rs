@@ -33,7 +33,7 @@ use std::time::{Duration, Instant};
 
 use downpour_client::{
     Clock, DenseCache, DenseTensor, PullPosition, PushBatch, PushOutcome, PushTicket, RowGradients,
-    Session, SharedFloats, StepRound, TableRows, WorkGuard,
+    Session, SharedFloats, StepRound, WorkGuard,
 };
 use downpour_core::id::VariableId;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
@@ -46,9 +46,10 @@ use super::predictor::Receipt;
 use super::progress::{Batch, Progress};
 use super::reader::ReaderEvent;
 use crate::Result;
-use crate::batch::{PreparedBatch, UniqueKeys, lookup};
+use crate::batch::{PreparedBatch, UniqueKeys, lookup, pull};
 use crate::job::{InFlightGuard, LrScales, with_session_error};
 use crate::spec::TableHandle;
+pub(super) use scheduler::clock_after;
 use scheduler::{Conditions, Scheduler};
 
 /// Time allowed for a failed loop to leave the clock table, so that other workers stop waiting for
@@ -299,7 +300,8 @@ impl TrainPipeline {
                     Some(Command::Push(push, in_flight)) => {
                         let Some(step) = scheduler.on_push(push.clock) else { continue };
                         // Submit pushes one at a time to keep them in step order.
-                        let ticket = self.push(&push, step.round.as_ref(), step.pulled.clone()).await?;
+                        let round = step.round.as_ref().map_or((None, false), |it| (Some(&it.round), it.retry));
+                        let ticket = push.send(&self.session, round, step.pulled.clone()).await?;
                         _ = push.receipt.sent.set(Instant::now());
                         pushes.push(acknowledged(ticket, step, push.receipt, in_flight));
                     }
@@ -347,43 +349,59 @@ impl TrainPipeline {
         }
         Ok(Some(cache))
     }
+}
 
-    async fn push(
+impl Push {
+    /// Queues the gradients of the variables that are not frozen. A `retry` includes only those of
+    /// `round`, because the others were already applied.
+    pub(super) async fn send(
         &self,
-        push: &Push,
-        contribution: Option<&Contribution>,
+        session: &Session,
+        (round, retry): (Option<&StepRound>, bool),
         pulled: Arc<PullPosition>,
     ) -> Result<PushTicket> {
-        let state = self.session.state();
+        let state = session.state();
         let is_pushed = |variable: &VariableId| {
             !state.view.variable(*variable).is_some_and(|it| it.spec.optimizer.frozen)
-                && contribution
-                    .is_none_or(|one| !one.retry || one.round.variables.contains(variable))
+                && round.is_none_or(|round| !retry || round.variables.contains(variable))
         };
-        let rows = push.rows.iter().filter(|(variable, ..)| is_pushed(variable));
+        let rows = self.rows.iter().filter(|(variable, ..)| is_pushed(variable));
         let rows = rows.map(|(variable, keys, gradients)| RowGradients {
             variable: *variable,
             keys,
             gradients: gradients.into(),
         });
-        let dense = push.dense.iter().filter(|(variable, _)| is_pushed(variable));
+        let dense = self.dense.iter().filter(|(variable, _)| is_pushed(variable));
         let dense = dense.map(|(variable, gradients)| DenseTensor {
             variable: *variable,
             floats: gradients.into(),
         });
-        let round = contribution.map(|one| one.round.clone());
         let batch = PushBatch {
-            clock: push.clock,
+            clock: self.clock,
             rows: rows.collect(),
             dense: dense.collect(),
             values: Vec::new(),
             assignments: Vec::new(),
-            round,
+            round: round.cloned(),
             read: Some(pulled),
-            lr_scales: push.lr_scales.clone(),
-            epoch: push.epoch,
+            lr_scales: self.lr_scales.clone(),
+            epoch: self.epoch,
         };
-        Ok(self.session.push(&batch).await?)
+        Ok(session.push(&batch).await?)
+    }
+}
+
+impl PushStats {
+    pub(super) fn new(
+        pulled: &PullPosition,
+        outcome: &PushOutcome,
+        ahead: u64,
+        in_round: bool,
+    ) -> Self {
+        let full = |rejection: &Rejection| rejection.reason == RejectionReason::MemoryLimit;
+        let rejected = outcome.rejections.iter().map(|(_, rejection)| *rejection).find(full);
+        let (staleness, stale_clocks) = (staleness(pulled, outcome), outcome.stale_clocks);
+        Self { staleness, stale_clocks, ahead, in_round, rejected }
     }
 }
 
@@ -406,15 +424,8 @@ async fn load(
     let round = round.map(|round| Contribution { round, prepared: prepared.clone(), retry });
     let samples = prepared.encoded.rows() as u64;
     let batch = Batch { samples, last_rows: std::mem::take(&mut prepared.last_rows) };
-    let tables = prepared.layout.tables.iter().zip(&prepared.keys);
-    let mut rows: Vec<Vec<f32>> =
-        tables.map(|(table, keys)| vec![0.0; keys.len() * table.dim() as usize]).collect();
-    let mut requests: Vec<TableRows> = (prepared.layout.tables.iter().zip(&prepared.keys))
-        .zip(&mut rows)
-        .filter(|((_, keys), _)| !keys.is_empty())
-        .map(|((table, keys), values)| TableRows { variable: table.id(), keys, values })
-        .collect();
-    let pulled = session.pull(&mut requests, dense.as_mut()).await?;
+    let tables = prepared.layout.tables.iter().zip(prepared.keys.iter().map(Vec::as_slice));
+    let (rows, pulled) = pull(&session, &Vec::from_iter(tables), dense.as_mut()).await?;
     let (pulled, since) = (Arc::new(pulled), Instant::now());
     let step = OpenStep { pulled: pulled.clone(), number, batch, since, ahead, round };
     let (latency, finished) = (since - batch_read, Vec::new());
@@ -429,13 +440,8 @@ async fn acknowledged(
     in_flight: InFlightGuard,
 ) -> Result<AckedStep> {
     let outcome = ticket.await?.applied_to_known_keys()?;
-    let full = |rejection: &Rejection| rejection.reason == RejectionReason::MemoryLimit;
-    let mut rejections = outcome.rejections.iter().map(|(_, rejection)| *rejection);
-    let rejected = rejections.find(full);
     let OpenStep { pulled, number, batch, since, ahead, round } = step;
-    let staleness = staleness(&pulled, &outcome);
-    let (stale_clocks, late) = (outcome.stale_clocks, outcome.late());
-    let stats = PushStats { staleness, stale_clocks, ahead, in_round: round.is_some(), rejected };
+    let (stats, late) = (PushStats::new(&pulled, &outcome, ahead, round.is_some()), outcome.late());
     _ = receipt.acknowledged.set((Instant::now(), outcome.lsns));
     let elapsed = since.elapsed();
     Ok(AckedStep { number, batch, elapsed, stats, round, late, in_flight })

@@ -15,7 +15,7 @@ use super::metrics_log::{GradientStats, MetricsLogger, StepRecord};
 use super::pipeline::{Command, LoadedBatch, Push};
 use super::predictor::UpdatePredictor;
 use crate::batch::{Gather, PreparedBatch, Rows, TableGradient};
-use crate::job::{DenseVariable, InFlight, Optimizers};
+use crate::job::{DenseVariable, InFlight, Job, Optimizers};
 use crate::spec::{Layout, TableHandle};
 use crate::{Error, NonFinite, Result};
 
@@ -32,6 +32,7 @@ pub struct Step {
     pub weights: Option<DenseWeights>,
     layout: Arc<Layout>,
     batch: Encoded,
+    epoch: u64,
     /// The progress through the data before this step, in epochs.
     progress: f32,
     guard: StepGuard,
@@ -76,7 +77,95 @@ struct StepGuard {
     pushed: bool,
 }
 
+/// The step that gradients come from.
+#[derive(Clone, Copy)]
+pub(super) struct GradientSource<'a> {
+    pub(super) clock: u64,
+    /// The progress through the data before the step, in epochs.
+    pub(super) progress: f32,
+    pub(super) samples: u64,
+    /// Empty if the caller supplied the data.
+    pub(super) batch: &'a Encoded,
+}
+
 impl Context {
+    /// Creates the context of a loop. A loop without `metrics` is an evaluation.
+    pub(super) fn new(job: &Job, metrics: Option<MetricsLogger>, policy: OnNonFinite) -> Self {
+        Self {
+            session: job.session().clone(),
+            predictor: None,
+            trains: metrics.is_some(),
+            on_nonfinite: policy,
+            open: if metrics.is_some() { job.open_steps().clone() } else { Arc::default() },
+            metrics: Mutex::new(metrics.unwrap_or_else(MetricsLogger::disabled)),
+            dense: job.dense_variables(),
+            optimizers: job.optimizers().clone(),
+            skipped: Mutex::default(),
+            in_flight: job.in_flight().clone(),
+        }
+    }
+
+    fn check_loss(&self, source: GradientSource, loss: f64) -> Result<bool> {
+        if !loss.is_finite() {
+            self.reject(source, "loss", loss)?;
+        }
+        Ok(loss.is_finite())
+    }
+
+    fn reject(&self, source: GradientSource, name: &str, loss: f64) -> Result<()> {
+        let fault =
+            NonFinite { name: name.into(), loss, clock: source.clock, batch: source.batch.clone() };
+        self.on_nonfinite.decide(fault, &self.metrics)
+    }
+
+    /// Records the metrics of a step and returns its push, or `None` if the step is skipped because
+    /// a value is not finite.
+    pub(super) fn check(
+        &self,
+        source: GradientSource,
+        loss: Option<f64>,
+        table_gradients: Vec<TableGradient>,
+        dense_gradients: Vec<(VariableId, Vec<f32>)>,
+    ) -> Result<Option<Push>> {
+        if !loss.map_or(Ok(true), |loss| self.check_loss(source, loss))? {
+            return Ok(None);
+        }
+        let lr_scales = self.optimizers.scales();
+        let mut push =
+            Push { clock: source.clock, lr_scales, epoch: source.progress, ..Push::default() };
+        let (mut tables, mut dense) = <(GradientStats, GradientStats)>::default();
+        let mut not_finite = None;
+        for TableGradient { table, keys, gradient } in table_gradients {
+            if tables.add(&gradient) > 0 {
+                not_finite.get_or_insert_with(|| table.name().to_owned());
+            }
+            push.rows.push((table.id(), keys, gradient.into()));
+        }
+        for (id, gradient) in dense_gradients {
+            let variable = self.dense.iter().find(|variable| variable.id == id);
+            let is_finite = if variable.is_some_and(DenseVariable::is_statistic) {
+                gradient.iter().all(|value| value.is_finite())
+            } else {
+                dense.add(&gradient) == 0
+            };
+            if !is_finite {
+                not_finite.get_or_insert_with(|| {
+                    variable.map_or_else(|| id.to_string(), |v| v.name.clone())
+                });
+            }
+            push.dense.push((id, gradient.into()));
+        }
+        // The samples of a step that is not pushed do not count as trained.
+        let samples = if not_finite.is_none() { source.samples } else { 0 };
+        let record = StepRecord { clock: push.clock, samples, loss, tables, dense };
+        self.metrics.lock().step(&record);
+        self.metrics.lock().set_rate_inputs(push.epoch, &push.lr_scales);
+        match not_finite {
+            Some(name) => self.reject(source, &name, loss.unwrap_or(f64::NAN)).map(|()| None),
+            None => Ok(Some(push)),
+        }
+    }
+
     /// Adds the worker's pushes that the pull missed to the rows of `loaded`, and returns the dense
     /// weights with those pushes added.
     fn refresh(&self, loaded: &mut LoadedBatch) -> BTreeMap<VariableId, Vec<f32>> {
@@ -107,7 +196,8 @@ impl Step {
         context.open.fetch_add(1, Ordering::Relaxed);
         let refreshed = context.refresh(&mut loaded);
         let guard = StepGuard { commands, context, clock: loaded.clock, pushed: false };
-        let PreparedBatch { layout, encoded: batch, progress, keys, bags, .. } = loaded.prepared;
+        let PreparedBatch { layout, encoded: batch, epoch, progress, keys, bags, .. } =
+            loaded.prepared;
         let rows = (layout.tables.iter().zip(keys).zip(loaded.rows))
             .map(|((table, keys), values)| Rows { table: table.clone(), keys, values })
             .collect();
@@ -122,7 +212,7 @@ impl Step {
             refreshed,
             caches: caches.clone(),
         });
-        Self { rows, gathers, weights, layout, batch, progress, guard }
+        Self { rows, gathers, weights, layout, batch, epoch, progress, guard }
     }
 
     /// Returns the number of steps that this worker finished before this one. If the loop joined a
@@ -130,6 +220,12 @@ impl Step {
     #[must_use]
     pub fn clock(&self) -> u64 {
         self.guard.clock
+    }
+
+    /// Returns the epoch that the batch belongs to, counted from 0.
+    #[must_use]
+    pub fn epoch(&self) -> u64 {
+        self.epoch
     }
 
     /// Returns the encoded batch: keys, numbers, labels and the origin of each row.
@@ -172,75 +268,40 @@ impl Step {
     /// A non-finite loss is handled by the loop's [`OnNonFinite`] policy: this either fails with
     /// [`Error::NonFinite`] or returns false, in which case the step must be dropped.
     pub fn check_loss(&self, loss: f64) -> Result<bool> {
-        if !loss.is_finite() {
-            self.reject("loss", loss)?;
-        }
-        Ok(loss.is_finite())
+        self.guard.context.check_loss(self.source(), loss)
     }
 
-    fn reject(&self, name: &str, loss: f64) -> Result<()> {
-        let fault =
-            NonFinite { name: name.into(), loss, clock: self.clock(), batch: self.batch.clone() };
-        self.guard.context.on_nonfinite.decide(fault, &self.guard.context.metrics)
+    fn source(&self) -> GradientSource<'_> {
+        let (clock, samples) = (self.clock(), self.batch.rows() as u64);
+        GradientSource { clock, progress: self.progress, samples, batch: &self.batch }
     }
 
     /// Finishes the step and pushes its gradients in the background, without copying them.
     /// [`Steps::next`](super::Steps::next) reports a failed push.
     ///
-    /// `loss` is only logged. Each table may appear once in `table_gradients`: combine the
-    /// gradients of lookups with [`TableGradient::merge`]. Each dense gradient is row-major and has
-    /// the shape of its variable. Variables without a gradient are not updated. For running
-    /// statistics, `dense_gradients` holds the [observed value](crate::Average::observed).
+    /// `loss` is only logged, and may be `None`. Each table may appear once in `table_gradients`:
+    /// combine the gradients of lookups with [`TableGradient::merge`]. Each dense gradient is
+    /// row-major and has the shape of its variable. Variables without a gradient are not updated.
+    /// For running statistics, `dense_gradients` holds the
+    /// [observed value](crate::Average::observed).
     ///
     /// # Errors
     /// Fails for a step of an evaluation. If the loss or a gradient is not finite, the loop's
     /// [`OnNonFinite`] policy applies.
     pub fn push(
         self,
-        loss: f64,
+        loss: impl Into<Option<f64>>,
         table_gradients: Vec<TableGradient>,
         dense_gradients: Vec<(VariableId, Vec<f32>)>,
     ) -> Result<()> {
-        if !self.guard.context.trains {
+        let context = &self.guard.context;
+        if !context.trains {
             return Err(Error::usage("cannot push a step of an evaluation: drop it instead"));
         }
-        if !self.check_loss(loss)? {
-            return Ok(());
+        let push = context.check(self.source(), loss.into(), table_gradients, dense_gradients)?;
+        if let Some(push) = push {
+            self.guard.push(push);
         }
-        let lr_scales = self.guard.context.optimizers.scales();
-        let mut push =
-            Push { clock: self.clock(), lr_scales, epoch: self.progress, ..Push::default() };
-        let (mut tables, mut dense) = <(GradientStats, GradientStats)>::default();
-        let mut not_finite = None;
-        for TableGradient { table, keys, gradient } in table_gradients {
-            if tables.add(&gradient) > 0 {
-                not_finite.get_or_insert_with(|| table.name().to_owned());
-            }
-            push.rows.push((table.id(), keys, gradient.into()));
-        }
-        for (id, gradient) in dense_gradients {
-            let variable = self.guard.context.dense.iter().find(|variable| variable.id == id);
-            let is_finite = if variable.is_some_and(DenseVariable::is_statistic) {
-                gradient.iter().all(|value| value.is_finite())
-            } else {
-                dense.add(&gradient) == 0
-            };
-            if !is_finite {
-                not_finite.get_or_insert_with(|| {
-                    variable.map_or_else(|| id.to_string(), |v| v.name.clone())
-                });
-            }
-            push.dense.push((id, gradient.into()));
-        }
-        // The samples of a step that is not pushed do not count as trained.
-        let samples = if not_finite.is_none() { self.batch.rows() as u64 } else { 0 };
-        let record = StepRecord { clock: push.clock, samples, loss, tables, dense };
-        self.guard.context.metrics.lock().step(&record);
-        self.guard.context.metrics.lock().set_rate_inputs(push.epoch, &push.lr_scales);
-        if let Some(name) = not_finite {
-            return self.reject(&name, loss);
-        }
-        self.guard.push(push);
         Ok(())
     }
 }

@@ -246,7 +246,7 @@ impl Scheduler {
 }
 
 /// Returns the clock after the highest one pushed to the pulled shards.
-fn clock_after(pulled: &PullPosition) -> u64 {
+pub(crate) fn clock_after(pulled: &PullPosition) -> u64 {
     match pulled.clocks.values().max() {
         // A clock of 0 also means that nothing has been pushed.
         None | Some(0) => 0,

@@ -1,0 +1,136 @@
+//! The rows that a step has pulled, for bindings whose models choose keys in the forward pass.
+//! Does no I/O.
+
+use foldhash::HashMap;
+
+use super::{Rows, UniqueKeys, unique};
+use crate::spec::TableHandle;
+
+/// The key that marks a missing value in a fixed-size array of keys. It embeds to zeros and has no
+/// row. The value is arbitrary, and avoids likely IDs such as 0, −1 and the limits of `i64`.
+pub const PADDING_KEY: u64 = 0xD0E5_9AD0_1E55_0001;
+
+/// The pulled rows of one table. Repeated lookups of a key in one step read the same row.
+#[derive(Debug)]
+pub struct RowCache {
+    rows: Rows,
+    /// The position of each key in `rows`.
+    index: HashMap<u64, u32>,
+}
+
+/// The distinct rows that lookups need, from tables of the same dimension.
+#[derive(Debug, Default, PartialEq)]
+pub struct Selection {
+    /// The key of each row.
+    pub keys: Vec<u64>,
+    /// The rows, as a row-major `[keys, dim]` matrix.
+    pub values: Vec<f32>,
+}
+
+impl From<Rows> for RowCache {
+    fn from(rows: Rows) -> Self {
+        Self { index: rows.keys.iter().copied().zip(0..).collect(), rows }
+    }
+}
+
+impl RowCache {
+    /// The position of a padding key.
+    pub const PADDING: u32 = u32::MAX;
+
+    /// Creates an empty cache.
+    #[must_use]
+    pub fn new(table: TableHandle) -> Self {
+        Rows { table, keys: Vec::new(), values: Vec::new() }.into()
+    }
+
+    /// Returns the cached rows.
+    #[must_use]
+    pub fn rows(&self) -> &Rows {
+        &self.rows
+    }
+
+    /// Returns the position of every key, and the distinct keys that must be pulled. Their
+    /// positions become valid once they are passed to [`RowCache::extend`]. [`PADDING_KEY`] and
+    /// `padding` have the position [`RowCache::PADDING`].
+    #[must_use]
+    pub fn locate(&self, keys: &[u64], padding: Option<u64>) -> (Vec<u32>, UniqueKeys) {
+        let (mut missing, mut places) = (Vec::new(), Vec::new());
+        let position = |(place, &key): (usize, &u64)| match self.index.get(&key) {
+            _ if key == PADDING_KEY || Some(key) == padding => Self::PADDING,
+            Some(&position) => position,
+            None => {
+                missing.push(key);
+                places.push(place);
+                0
+            }
+        };
+        let mut positions: Vec<u32> = keys.iter().enumerate().map(position).collect();
+        let (missing, ranks) = unique(self.rows.table.arrangement(), &[&missing]);
+        for (place, rank) in places.into_iter().zip(ranks.into_iter().flatten()) {
+            positions[place] = self.rows.keys.len() as u32 + rank;
+        }
+        (positions, missing)
+    }
+
+    /// Adds the rows of keys that are not cached yet.
+    pub fn extend(&mut self, keys: &[u64], values: &[f32]) {
+        self.index.extend(keys.iter().copied().zip(self.rows.keys.len() as u32..));
+        self.rows.keys.extend_from_slice(keys);
+        self.rows.values.extend_from_slice(values);
+    }
+
+    /// Keeps only the first `len` rows.
+    pub fn truncate(&mut self, len: usize) {
+        for key in self.rows.keys.drain(len.min(self.rows.keys.len())..) {
+            self.index.remove(&key);
+        }
+        self.rows.values.truncate(len * self.rows.table.dim() as usize);
+    }
+
+    /// Appends the rows at `positions` to `selection`, once each, and changes `positions` to point
+    /// there. Rows that no lookup needs are left out, because pushing a gradient of zero would
+    /// create them and apply weight decay.
+    pub fn select(&self, positions: &mut [u32], selection: &mut Selection) {
+        let Rows { table, keys, values } = &self.rows;
+        let mut ranks = vec![Self::PADDING; keys.len()];
+        for &position in positions.iter().filter(|&&position| position != Self::PADDING) {
+            ranks[position as usize] = 0;
+        }
+        selection.values.reserve(values.len().min(positions.len() * table.dim() as usize));
+        let rows = keys.iter().zip(values.chunks_exact(table.dim() as usize));
+        for (rank, (&key, row)) in ranks.iter_mut().zip(rows).filter(|(rank, _)| **rank == 0) {
+            *rank = selection.keys.len() as u32;
+            selection.keys.push(key);
+            selection.values.extend_from_slice(row);
+        }
+        for position in positions.iter_mut().filter(|position| **position != Self::PADDING) {
+            *position = ranks[*position as usize];
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use downpour_client::Arrangement;
+    use downpour_core::id::VariableId;
+
+    use super::*;
+
+    #[test]
+    fn lookups_share_rows_and_select_only_their_own() {
+        let table = TableHandle::new("t", 1, VariableId(1), Arrangement { salt: 0, shards: 1 });
+        let mut cache = RowCache::from(Rows { table, keys: vec![5, 7], values: vec![0.5, 0.7] });
+        let (mut positions, missing) = cache.locate(&[9, 7, 0, 9, PADDING_KEY, 8], Some(0));
+        assert_eq!(missing, [8, 9]);
+        cache.extend(&missing, &[0.8, 0.9]);
+
+        let mut selection = Selection { keys: vec![1], values: vec![0.1] };
+        cache.select(&mut positions, &mut selection);
+        assert_eq!(positions, [3, 1, RowCache::PADDING, 3, RowCache::PADDING, 2]);
+        let expected = Selection { keys: vec![1, 7, 8, 9], values: vec![0.1, 0.7, 0.8, 0.9] };
+        assert_eq!(selection, expected);
+
+        cache.truncate(2);
+        assert_eq!(cache.locate(&[7, 9], None), (vec![1, 2], vec![9]));
+    }
+}

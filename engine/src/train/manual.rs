@@ -1,0 +1,172 @@
+//! A training loop for callers that read their own data, and so cannot prefetch.
+
+use std::sync::Arc;
+
+use downpour_client::{Clock, DenseCache, PullPosition, StepInfo};
+use downpour_core::id::VariableId;
+use downpour_data::Encoded;
+
+use super::OnNonFinite;
+use super::metrics_log::MetricsLogger;
+use super::pipeline::{Push, PushStats, clock_after};
+use super::step::{Context, GradientSource};
+use crate::Result;
+use crate::batch::{TableGradient, pull};
+use crate::job::{Every, Job, TrainProgress, with_session_error};
+use crate::spec::TableHandle;
+
+/// A loop of [`pull`](ManualLoop::pull) and [`push`](ManualLoop::push) calls, returned by
+/// [`Job::manual_loop`]. Each step sees all of this worker's earlier pushes.
+///
+/// The loop follows the job's consistency mode, pauses and checkpoint barriers. In a synchronous
+/// round with backup workers, a contribution that arrives late is dropped.
+pub struct ManualLoop {
+    job: Job,
+    context: Context,
+    clocks: Clock,
+    /// The permission for the current step. `None` while other workers do not wait for this one.
+    grant: Option<StepInfo>,
+    clock: u64,
+    /// True until the first push.
+    adopt_job_clock: bool,
+    dense: DenseCache,
+    /// The state of the shards at the time of the last pull.
+    pulled: Arc<PullPosition>,
+}
+
+impl Job {
+    /// Starts a loop that trains the variables defined so far on data that the caller supplies.
+    ///
+    /// # Errors
+    /// Fails if the cluster is unreachable.
+    pub fn manual_loop(&self, on_nonfinite: OnNonFinite) -> Result<ManualLoop> {
+        self.finish_warm_start()?;
+        self.apply_optimizers()?;
+        self.schedule_checkpoints()?;
+        self.optimizers().set_plateau_scale(1.0);
+        let TrainProgress { clock, samples, .. } = self.progress();
+        let (every, optimizers) = (Every::Steps(100), self.optimizers().clone());
+        let metrics = MetricsLogger::new((None, false), every, optimizers, (clock, samples), None)?;
+        let context = Context::new(self, Some(metrics), on_nonfinite);
+        let dense: Vec<VariableId> = context.dense.iter().map(|variable| variable.id).collect();
+        Ok(ManualLoop {
+            job: self.clone(),
+            context,
+            clocks: Clock::new(self.session()),
+            grant: None,
+            clock,
+            adopt_job_clock: true,
+            dense: self.session().dense_cache(&dense)?,
+            pulled: Arc::default(),
+        })
+    }
+}
+
+impl ManualLoop {
+    /// Pulls rows for the current step, like [`Job::pull`]. The first call of a step may wait for
+    /// other workers.
+    ///
+    /// # Errors
+    /// Fails if the pull fails or the session has ended.
+    pub fn pull(&mut self, tables: &[(&TableHandle, &[u64])]) -> Result<Vec<Vec<f32>>> {
+        self.run(async |this| {
+            this.start_step().await?;
+            let (rows, pulled) = pull(&this.context.session, tables, None).await?;
+            this.pulled = Arc::new(pulled);
+            Ok(rows)
+        })
+    }
+
+    /// Ends the step: pushes its gradients, waits until they take effect and the next step may
+    /// start, and pulls the [dense weights](ManualLoop::weights). `samples` is only logged. The
+    /// other arguments are those of [`Step::push`](super::Step::push).
+    ///
+    /// # Errors
+    /// Fails if the push or the pull fails. If the loss or a gradient is not finite, the loop's
+    /// [`OnNonFinite`] policy applies.
+    pub fn push(
+        &mut self,
+        samples: u64,
+        loss: Option<f64>,
+        table_gradients: Vec<TableGradient>,
+        dense_gradients: Vec<(VariableId, Vec<f32>)>,
+    ) -> Result<()> {
+        let grant = self.run(Self::start_step)?;
+        // Schedules follow the highest clock of any push, so a late joiner starts at the job's.
+        if std::mem::take(&mut self.adopt_job_clock) {
+            self.clock = self.clock.max(clock_after(&self.pulled));
+            self.context.metrics.lock().set_start_clock(self.clock);
+        }
+        let batch = &Encoded::default();
+        let source = GradientSource { clock: self.clock, progress: 0.0, samples, batch };
+        if let Some(push) = self.context.check(source, loss, table_gradients, dense_gradients)? {
+            self.send(&push, &grant)?;
+        }
+        self.clock += 1;
+        let samples = self.context.metrics.lock().total_samples();
+        self.job.set_progress(TrainProgress { clock: self.clock, samples, out: None });
+        self.context.metrics.lock().write_due(&self.context.session, false)?;
+        self.run(async |this| {
+            this.start_step().await?;
+            this.pulled =
+                Arc::new(this.context.session.pull(&mut [], Some(&mut this.dense)).await?);
+            Ok(())
+        })
+    }
+
+    /// Returns the row-major values of a dense variable as of the last [`ManualLoop::push`].
+    #[must_use]
+    pub fn weights(&self, variable: VariableId) -> Option<&[f32]> {
+        self.dense.values(variable)
+    }
+
+    /// Lets other workers continue without this one until its next pull or push. Call this before
+    /// a long break, such as an evaluation, and at the end of training.
+    ///
+    /// # Errors
+    /// Fails if the servers are unreachable.
+    pub fn pause(&mut self) -> Result<()> {
+        self.grant = None;
+        self.run(async |this| Ok(this.clocks.leave().await?))
+    }
+
+    fn send(&mut self, push: &Push, grant: &StepInfo) -> Result<()> {
+        let session = self.context.session.clone();
+        let round = grant.round(&session.state().view);
+        // A stop signal must not interrupt this call, or only some shards would get the push.
+        let sent = push.send(&session, (round.as_ref(), false), self.pulled.clone());
+        let ticket = self.job.cluster().block_on(sent)?;
+        self.grant = None;
+        let outcome = self.run(async |_| Ok(ticket?.await?.applied_to_known_keys()?))?;
+        self.clocks.finish_step(round.as_ref().map(|round| round.number), outcome.late());
+        let stats = PushStats::new(&self.pulled, &outcome, grant.ahead, round.is_some());
+        self.context.metrics.lock().acknowledged(&[stats]);
+        Ok(())
+    }
+
+    /// Waits until the current step may start, unless it already has.
+    async fn start_step(&mut self) -> Result<StepInfo> {
+        if let Some(grant) = &self.grant {
+            return Ok(grant.clone());
+        }
+        let session = &self.context.session;
+        let mut grant = self.clocks.start_step().await?;
+        if grant.counted == Some(false) {
+            tracing::debug!(clock = self.clock, "dropped a contribution that missed its round");
+        }
+        if session.paused() || session.barrier_requested() {
+            self.clocks.leave().await?;
+            session.resumed().await;
+            grant = self.clocks.start_step().await?;
+        }
+        Ok(self.grant.insert(grant).clone())
+    }
+
+    /// Runs a cancel-safe operation until it completes or a stop signal arrives.
+    fn run<T>(&mut self, operation: impl AsyncFnOnce(&mut Self) -> Result<T>) -> Result<T> {
+        let job = self.job.clone();
+        job.cluster().block_on_interruptible(async {
+            with_session_error(job.session(), operation(self).await).await
+        })
+    }
+}
