@@ -1,0 +1,167 @@
+"""The batches of `Job.loader` and `Dataset`."""
+
+import copy
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from downpour import _native
+from downpour._schema import Schema
+
+
+class Bags(NamedTuple):
+    """The arguments of `EmbeddingBag.forward`: `[ids]`, `[batch]`, and `[ids]` or `None`."""
+
+    input: Tensor
+    offsets: Tensor
+    per_sample_weights: Tensor | None
+
+
+@dataclass
+class SparseFeatures:
+    """All sparse features of a batch, with the accessors of TorchRec's `KeyedJaggedTensor`."""
+
+    _keys: list[str]
+    _values: Tensor
+    _lengths: Tensor
+    _weights: Tensor | None
+
+    def keys(self) -> list[str]:
+        """Returns the names of the features."""
+        return self._keys
+
+    def values(self) -> Tensor:
+        """Returns the keys of the first feature for all samples, then those of the second, etc."""
+        return self._values
+
+    def lengths(self) -> Tensor:
+        """Returns the number of keys in each bag, with shape `[features * batch]`."""
+        return self._lengths
+
+    def weights_or_none(self) -> Tensor | None:
+        """Returns one weight per value, or `None` if no feature has weights."""
+        return self._weights
+
+
+class Batch:
+    """A batch of samples as CPU tensors. `len(batch)` is the number of samples.
+
+    Sparse features hold `int64` keys, which the schema has already hashed. Pass them to the
+    modules of `downpour.nn`: `batch[name]` and `batch.ids()` to an `Embedding`, `*batch.bags(name)`
+    to an `EmbeddingBag`, and `batch.sparse` to an `EmbeddingBagCollection`.
+
+    Attributes:
+        sparse: All sparse features.
+        numbers: The numeric features, with shape `[batch, numbers]`.
+        labels: Shape `[batch]` for one label, and otherwise `[batch, labels]`. A missing label is
+            NaN.
+        weights: The sample weights with shape `[batch]`, if the schema has a `weight` column.
+        users: The hashed user IDs with shape `[batch]`, if the schema has a `user` column.
+        epoch: The epoch that the samples belong to, counted from 0.
+    """
+
+    def __init__(self, schema: Schema, arrays: dict[str, Any]) -> None:
+        def optional(name: str) -> Tensor | None:
+            return torch.from_numpy(arrays[name]) if arrays[name].size else None
+
+        size = arrays["size"]
+        self._features = schema.features
+        values, weights = torch.from_numpy(arrays["values"]), optional("value_weights")
+        if weights is None and any(feature.weighted for feature in schema.features):
+            weights = torch.ones(len(values))
+        names = [feature.name for feature in schema.features]
+        self.sparse = SparseFeatures(names, values, torch.from_numpy(arrays["lengths"]), weights)
+        self.numbers = torch.from_numpy(arrays["numbers"].reshape(size, len(schema.numbers)))
+        labels = torch.from_numpy(arrays["labels"].reshape(size, len(schema.labels)))
+        self.labels = labels[:, 0] if len(schema.labels) == 1 else labels
+        self.weights = optional("weights")
+        self.users = optional("users")
+        self.epoch: int = arrays["epoch"]
+        lengths = arrays["lengths"].reshape(len(names), size)
+        self._starts: list[int] = [0, *lengths.sum(1).cumsum().tolist()]
+        self._longest: list[int] = lengths.max(1).tolist()
+
+    def __len__(self) -> int:
+        return len(self.numbers)
+
+    def __iter__(self) -> Any:
+        raise TypeError("a Batch cannot be unpacked; use batch[name], .numbers and .labels")
+
+    def __repr__(self) -> str:
+        return f"<downpour.Batch: {len(self)} samples, features {self.sparse.keys()}>"
+
+    def _find(self, name: str) -> tuple[int, slice, Tensor]:
+        """Returns a feature's index, its range in the values, and its lengths."""
+        names = self.sparse.keys()
+        if name not in names:
+            raise KeyError(f"the schema has no feature {name!r}; it has {', '.join(names)}")
+        index = names.index(name)
+        lengths = self.sparse.lengths().view(len(names), len(self))[index]
+        return index, slice(*self._starts[index : index + 2]), lengths
+
+    def __getitem__(self, name: str) -> Tensor:
+        """Returns the keys of a feature, with `downpour.PADDING` for missing values.
+
+        The shape is `[batch, max_len]` if the feature has `pool = "padded"`, and otherwise
+        `[batch]`.
+
+        Raises:
+            KeyError: There is no such feature.
+            ValueError: A sample has several values, and the feature is not padded.
+        """
+        index, span, lengths = self._find(name)
+        feature, values = self._features[index], self.sparse.values()[span]
+        is_padded = feature.pooling == "padded"
+        if not is_padded and self._longest[index] > 1:
+            raise ValueError(
+                f"feature {name!r} has several values per sample; use batch.bags({name!r}), or "
+                'set `pool = "padded"` and `max_len` in the schema'
+            )
+        if feature.weighted:
+            raise ValueError(f"feature {name!r} has weights; use batch.bags({name!r})")
+        if not is_padded and len(values) == len(self):
+            return values
+        width = (is_padded and feature.max_len) or 1
+        present = torch.arange(width, device=values.device) < lengths[:, None]
+        keys = values.new_full((len(self), width), _native.PADDING).masked_scatter_(present, values)
+        return keys if is_padded else keys[:, 0]
+
+    def ids(self, names: Sequence[str] | None = None) -> Tensor:
+        """Stacks `batch[name]` of single-valued features into shape `[batch, features]`.
+
+        Args:
+            names: The features. Default: all, in the order of the schema.
+        """
+        values, count = self.sparse.values(), len(self._features)
+        plain = all(not one.weighted and one.pooling != "padded" for one in self._features)
+        if names is None and plain and set(self._longest) == {1}:  # noqa: SIM102
+            if len(values) == count * len(self):
+                return values.view(count, len(self)).t()
+        return torch.stack([self[name] for name in names or self.sparse.keys()], 1)
+
+    def bags(self, name: str) -> Bags:
+        """Returns a feature with any number of values per sample, for an `EmbeddingBag`."""
+        index, span, lengths = self._find(name)
+        weights = self.sparse.weights_or_none() if self._features[index].weighted else None
+        weights = None if weights is None else weights[span]
+        return Bags(self.sparse.values()[span], lengths.cumsum(0) - lengths, weights)
+
+    def to(self, device: torch.device | str | int, non_blocking: bool = False) -> "Batch":
+        """Returns a copy whose tensors are on `device`."""
+        device = torch.device(device)
+        return self._map(lambda tensor: tensor.to(device, non_blocking=non_blocking))
+
+    def pin_memory(self) -> "Batch":
+        """Returns a copy in page-locked memory. A `DataLoader` calls this for `pin_memory=True`."""
+        return self._map(Tensor.pin_memory)
+
+    def _map(self, change: Callable[[Tensor], Tensor]) -> "Batch":
+        batch = copy.copy(self)
+        batch.sparse = copy.copy(self.sparse)
+        for owner in (batch, batch.sparse):
+            tensors = {name: it for name, it in vars(owner).items() if isinstance(it, Tensor)}
+            vars(owner).update({name: change(tensor) for name, tensor in tensors.items()})
+        return batch

@@ -1,0 +1,68 @@
+"""Checks of arguments. Every error names the argument."""
+
+import math
+import numbers
+import os
+from collections.abc import Iterable
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+Path = str | os.PathLike[str]
+
+
+def instance(name: str, value: object, kind: type[T], expected: str | None = None) -> T:
+    if not isinstance(value, kind):
+        expected = expected or f"a {kind.__name__}"
+        raise TypeError(f"{name} must be {expected}, got {type(value).__name__}")
+    return value
+
+
+def integer(name: str, value: Any, low: int = 0, high: int = 2**31 - 1) -> int:
+    if isinstance(value, bool) or not isinstance(value, numbers.Integral):
+        raise TypeError(f"{name} must be an integer, got {type(value).__name__}")
+    if not low <= int(value) <= high:
+        raise ValueError(f"{name} must be between {low} and {high}, got {value}")
+    return int(value)
+
+
+def number(name: str, value: Any, low: float = -math.inf, high: float = math.inf) -> float:
+    """Accepts a finite number, or a tensor or array that has one element."""
+    try:
+        if isinstance(value, str | bytes | bool):
+            raise TypeError
+        result = float(value)
+    except (TypeError, ValueError, RuntimeError):
+        raise TypeError(f"{name} must be a number, got {type(value).__name__}") from None
+    if not math.isfinite(result):
+        raise ValueError(f"{name} must be finite, got {result}")
+    if not low <= result <= high:
+        bound = f"at least {low}" if result < low else f"at most {high}"
+        raise ValueError(f"{name} must be {bound}, got {result}")
+    return result
+
+
+def choice(name: str, value: object, options: tuple[str, ...]) -> str:
+    if not isinstance(value, str) or value not in options:
+        raise ValueError(f"{name} must be one of {', '.join(map(repr, options))}, got {value!r}")
+    return value
+
+
+def path(name: str, value: object) -> str:
+    if not isinstance(value, str | os.PathLike):
+        raise TypeError(f"{name} must be a path, got {type(value).__name__}")
+    return os.fspath(value)
+
+
+def paths(name: str, value: object) -> list[str]:
+    several = isinstance(value, Iterable) and not isinstance(value, str)
+    found = [path(name, one) for one in value] if several else [path(name, value)]  # type: ignore[attr-defined]
+    if not found:
+        raise ValueError(f"{name} must name at least one file, directory or glob pattern")
+    return found
+
+
+def location(name: str, value: object) -> str:
+    """Returns the URI of a checkpoint location, which may be given as a local directory."""
+    text = path(name, value)
+    return text if "://" in text else f"file://{os.path.abspath(os.path.expanduser(text))}"

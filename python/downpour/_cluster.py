@@ -1,0 +1,262 @@
+"""Connections to a cluster."""
+
+import atexit
+import os
+import signal
+import sys
+import threading
+import traceback
+from collections.abc import Sequence
+from contextlib import ExitStack
+from typing import Any
+
+from downpour import _check, _environment, _native, _torchrun
+from downpour._job import Job, is_failure
+from downpour._programs import LAUNCHER
+from downpour.errors import ClosedError
+
+
+def connect(
+    address: str | Sequence[str] | None = None, *, timeout: float = 30.0, servers: int = 1
+) -> "Cluster":
+    """Connects to a cluster, or starts one on this machine.
+
+    A local cluster ends when the connection is closed or the program ends, even by SIGKILL. Its
+    models end with it, unless they are exported or have checkpoints.
+
+    Unless the program handles SIGTERM itself, that signal raises `SystemExit` from now on, so that
+    a worker hands its data back to the others before it exits.
+
+    Args:
+        address: The coordinators as `host:port`, in a list or separated by commas. Default: the
+            environment variable `DOWNPOUR_COORDINATORS`, and without it a new local cluster.
+        timeout: The seconds to wait for the coordinators, and for servers when a job is created.
+        servers: The number of parameter servers, if a local cluster is started.
+
+    Raises:
+        ClusterTimeoutError: No coordinator responded in time.
+    """
+    timeout = _check.number("timeout", timeout, 0.001, 1e9)
+    servers = _check.integer("servers", servers, 1, 64)
+    if isinstance(address, list | tuple):
+        address = ",".join(_check.instance("address", one, str) for one in address)
+    if address is None:
+        address = os.environ.get("DOWNPOUR_COORDINATORS") or None
+    with ExitStack() as resources:
+
+        def start() -> str:
+            local = _native.LocalCluster(LAUNCHER, servers)
+            resources.callback(local.stop)
+            return local.address
+
+        if address is None:
+            address = _torchrun.shared_local_cluster(start, resources, timeout)
+        native = _native.Cluster(_check.instance("address", address, str), timeout)
+        return Cluster(native, address, resources.pop_all())
+
+
+class Cluster:
+    """A connection to a cluster. Returned by `connect`. Threads may share it.
+
+    It is closed by a `with` block, by `close`, or when the program ends.
+
+    Attributes:
+        address: The coordinators, in the format of `connect` and `psctl --coordinators`.
+    """
+
+    def __init__(self, native: _native.Cluster, address: str, resources: ExitStack) -> None:
+        self._handle: _native.Cluster | None = native
+        self._resources = resources
+        self._jobs: list[Job] = []
+        self._lock = threading.Lock()
+        self._process = os.getpid()
+        self.address = address
+        atexit.register(self._close_at_exit)
+        is_main = threading.current_thread() is threading.main_thread()
+        if is_main and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+            signal.signal(signal.SIGTERM, _Terminate())
+
+    @property
+    def _native(self) -> _native.Cluster:
+        if self._handle is None:
+            raise ClosedError("the connection is closed; call downpour.connect() again")
+        return self._handle
+
+    def job(
+        self,
+        name: str,
+        *,
+        checkpoints: _check.Path | None = None,
+        checkpoint_every: str = "10m",
+        keep_checkpoints: int = 3,
+        fresh: bool = False,
+        warm_start: _check.Path | None = None,
+        warm_start_variables: Sequence[str] = (),
+        consistency: str | None = None,
+        replicas: int | None = None,
+        shards: int | None = None,
+        seed: int | None = None,
+        worker: int | None = None,
+        timeout: float = 30.0,
+    ) -> Job:
+        """Joins a job as a worker. Restores it from its checkpoints or creates it if necessary.
+
+        Args:
+            name: The job's name, from the characters `A-Z a-z 0-9 . _ - /`.
+            checkpoints: A directory or an `s3://` URI that servers and coordinators can write to.
+            checkpoint_every: The interval, such as "10m", "5000steps", or with a loader "1epoch".
+            keep_checkpoints: The number of checkpoints to keep. 0 keeps all.
+            fresh: Whether to delete an existing job of this name and ignore its checkpoints. Do not
+                use it for workers that are restarted after a failure.
+            warm_start: A job, checkpoint location or export whose matching variables initialize a
+                new job (docs/guides/warm-start.md).
+            warm_start_variables: Patterns of the variables to take. Tables have their own names,
+                and dense weights are `model/` and their name in the state dict. Default: all.
+            consistency: See `Job.consistency`. Default: unchanged.
+            replicas: The copies of each shard. A job survives the loss of one server with 2.
+                Default for a new job: `DOWNPOUR_REPLICAS`, or 1.
+            shards: The number of parts that every variable is split into. Default: 64.
+            seed: The seed of the rows' initial values. Default: 0.
+            worker: The index of this worker. Default: `worker_index()`.
+            timeout: The seconds that a pull or a push may take, including any failover.
+
+        Raises:
+            UsageError: `replicas`, `shards` or `seed` differs from that of the existing job.
+        """
+
+        def optional(argument: str, value: int | None, low: int, high: int = 2**31) -> int | None:
+            return None if value is None else _check.integer(argument, value, low, high)
+
+        worker = _environment.worker_index() if worker is None else worker
+        location = None if checkpoints is None else _check.location("checkpoints", checkpoints)
+        every = _check.instance("checkpoint_every", checkpoint_every, str)
+        keep = _check.integer("keep_checkpoints", keep_checkpoints)
+        if isinstance(warm_start_variables, str):
+            warm_start_variables = [warm_start_variables]
+        patterns = [_check.instance("warm_start_variables", it, str) for it in warm_start_variables]
+        source = None if warm_start is None else _check.path("warm_start", warm_start)
+        if consistency is not None:
+            _native.check_consistency(_check.instance("consistency", consistency, str))
+        options = {
+            "worker": _check.integer("worker", worker),
+            "shards": optional("shards", shards, 1),
+            "replicas": optional("replicas", replicas, 1),
+            "replicas_if_new": _environment.integer("DOWNPOUR_REPLICAS"),
+            "seed": optional("seed", seed, 0, 2**64 - 1),
+            "fresh": bool(fresh),
+            "checkpoints": location and (location, every, keep),
+            "warm_start": source and (source, patterns),
+        }
+        # A notebook cell that runs again must not wait for its own earlier session.
+        for job in list(self._jobs):
+            if (job.name, job.worker) == (name, worker) and fresh:
+                job._abort()
+        job = self._open(name, timeout, options, location)
+        if consistency is not None:
+            job.consistency = consistency
+        return job
+
+    def open(
+        self, name: str, *, checkpoint: _check.Path | None = None, timeout: float = 30.0
+    ) -> Job:
+        """Opens a trained job for `Job.attach`, `Job.table` and `Job.export`, not as a worker.
+
+        Args:
+            name: The job's name.
+            checkpoint: A checkpoint location, optionally followed by `/best` or the name of a
+                checkpoint. It is loaded into a temporary job that ends when it is closed. Default:
+                the running job.
+            timeout: The seconds that a pull may take.
+
+        Raises:
+            NotFoundError: There is no such job.
+        """
+        source = None if checkpoint is None else _check.location("checkpoint", checkpoint)
+        return self._open(name, timeout, {"evaluator": True, "from_checkpoint": source}, None)
+
+    def _open(self, name: str, timeout: float, given: dict[str, Any], location: str | None) -> Job:
+        unset = "shards replicas replicas_if_new seed checkpoints warm_start from_checkpoint"
+        options = {
+            **dict.fromkeys(unset.split()),
+            "name": _check.instance("name", name, str),
+            "timeout": _check.number("timeout", timeout, 0.001, 1e9),
+            "worker": 0,
+            "fresh": False,
+            "evaluator": False,
+            **given,
+        }
+        job = Job(self._native.open(options), self, name, options["worker"], location)
+        with self._lock:
+            self._jobs = [one for one in self._jobs if not one.closed] + [job]
+        return job
+
+    def jobs(self) -> list[str]:
+        """Returns the names of all jobs on the cluster."""
+        return self._native.jobs()
+
+    def delete_job(self, name: str) -> None:
+        """Deletes a job and frees its memory on the servers. Its checkpoints are kept.
+
+        Raises:
+            NotFoundError: There is no such job.
+        """
+        _check.instance("name", name, str)
+        for job in list(self._jobs):
+            if job.name == name:
+                job._abort()
+        self._native.delete_job(name)
+
+    def close(self) -> None:
+        """Closes all jobs of this connection, and stops the cluster if it is a local one."""
+        self.__exit__(None, None, None)
+
+    def _is_on_this_machine(self) -> bool:
+        hosts = (one.strip().removeprefix("http://") for one in self.address.split(","))
+        return all(host.startswith(("127.", "localhost:", "[::1]")) for host in hosts)
+
+    def _close_at_exit(self) -> None:
+        handler = signal.getsignal(signal.SIGTERM)
+        error = handler.error if isinstance(handler, _Terminate) else None
+        if not hasattr(sys, "ps1"):
+            error = error or getattr(sys, "last_value", None)
+        try:
+            self.__exit__(None, error, None)
+        except Exception:
+            # Python ignores an exception here, but a lost push or checkpoint is a failure.
+            traceback.print_exc()
+            sys.stdout.flush()
+            os._exit(1)
+
+    def __enter__(self) -> "Cluster":
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if self._handle is None or self._process != os.getpid():
+            return
+        self._handle = None
+        atexit.unregister(self._close_at_exit)
+        for job in self._jobs:
+            self._resources.push(job)
+        failure = error if is_failure(error) else None
+        self._resources.__exit__(failure and type(failure), failure, None)  # type: ignore[arg-type]
+
+    def __reduce__(self) -> Any:
+        raise TypeError("a Cluster cannot be pickled; pass cluster.address to downpour.connect()")
+
+    def __repr__(self) -> str:
+        return f"<downpour.Cluster {self.address}{', closed' * (self._handle is None)}>"
+
+
+class _Terminate:
+    """Turns the first SIGTERM into `SystemExit`. A second one ends the process at once."""
+
+    def __init__(self) -> None:
+        self._process = os.getpid()
+        self.error: SystemExit | None = None
+
+    def __call__(self, number: int, frame: object) -> None:
+        if self.error is not None or os.getpid() != self._process:
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+        self.error = SystemExit(128 + number)
+        raise self.error

@@ -1,0 +1,69 @@
+"""Reads data files without a cluster."""
+
+from collections.abc import Iterable, Iterator
+
+import torch.utils.data
+
+from downpour import _check, _native
+from downpour._batch import Batch
+from downpour._environment import worker_count, worker_index
+from downpour._schema import Schema, SchemaSource
+
+
+class Dataset(torch.utils.data.IterableDataset[Batch]):
+    """Reads Parquet, CSV, TSV or libFM files as `Batch` objects, with the readers of `Job.loader`.
+
+    It has no connection, so it can be pickled and used in
+    `DataLoader(dataset, batch_size=None, num_workers=4)`. Each `DataLoader` worker reads its own
+    share. Unlike `Job.loader`, it prefetches no rows, does not resume, and has fixed shares, which
+    may differ in size.
+
+    Args:
+        data: Files, directories or glob patterns.
+        schema: A `Schema`, or its path or dictionary.
+        batch_size: Samples per batch. The last batch of a share may be smaller.
+        shuffle: Whether to shuffle the order of the files' parts, and rows within a buffer of
+            65,536. Call `set_epoch` to get another order.
+        seed: The shuffle seed, which must be the same on all workers.
+        shard: Whether each training worker reads only its share (see `worker_index`). Pass `False`
+            to evaluate all of the data on one worker.
+
+    Raises:
+        DataError: During iteration, if a file is missing or does not match the schema.
+    """
+
+    def __init__(
+        self,
+        data: _check.Path | Iterable[_check.Path],
+        schema: SchemaSource,
+        batch_size: int = 1024,
+        *,
+        shuffle: bool = False,
+        seed: int = 0,
+        shard: bool = True,
+    ) -> None:
+        self.schema = Schema(schema)
+        self._paths = _check.paths("data", data)
+        self._batch_size = _check.integer("batch_size", batch_size, 1)
+        self._shuffle_rows = 1 << 16 if shuffle else 0
+        self._seed = _check.integer("seed", seed, 0, 2**64 - 1)
+        self._share = (worker_index(), worker_count()) if shard else (0, 1)
+        if self._share[0] >= self._share[1]:
+            raise ValueError(
+                f"shard: this is worker {self._share[0]} of {self._share[1]}; set DOWNPOUR_WORKERS "
+                "to the number of workers"
+            )
+        self._epoch = 0
+
+    def set_epoch(self, epoch: int) -> None:
+        """Selects the order of the next iteration, like `DistributedSampler.set_epoch`."""
+        self._epoch = _check.integer("epoch", epoch)
+
+    def __iter__(self) -> Iterator[Batch]:
+        index, count = self._share
+        if child := torch.utils.data.get_worker_info():
+            index, count = index + count * child.id, count * child.num_workers
+        options = (self._batch_size, self._shuffle_rows, self._seed, self._epoch)
+        reader = _native.Reader(self._paths, self.schema._native, options, (index, count))
+        while arrays := reader.next():
+            yield Batch(self.schema, arrays)

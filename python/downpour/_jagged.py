@@ -1,0 +1,177 @@
+"""Validates bags of IDs, and holds the pooled results of several features."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from downpour._keys import Keys, to_keys
+
+
+class KeyedTensor:
+    """The pooled embeddings of several features, with the accessors of TorchRec's `KeyedTensor`."""
+
+    def __init__(self, keys: list[str], length_per_key: list[int], values: Tensor) -> None:
+        self._keys, self._lengths, self._values = keys, length_per_key, values
+
+    def keys(self) -> list[str]:
+        """Returns the names of the features."""
+        return self._keys
+
+    def length_per_key(self) -> list[int]:
+        """Returns the dimension of each feature."""
+        return self._lengths
+
+    def key_dim(self) -> int:
+        """Returns 1, the axis along which the features are concatenated."""
+        return 1
+
+    def values(self) -> Tensor:
+        """Returns all features side by side, with shape `[batch, sum(length_per_key())]`."""
+        return self._values
+
+    def to_dict(self) -> dict[str, Tensor]:
+        """Returns the `[batch, dim]` embedding of each feature, by name."""
+        return dict(zip(self._keys, self._values.split(self._lengths, 1), strict=True))
+
+    def __getitem__(self, key: str) -> Tensor:
+        """Returns the `[batch, dim]` embedding of one feature."""
+        if key not in self._keys:
+            raise KeyError(f"there is no feature {key!r}; the features are {', '.join(self._keys)}")
+        index = self._keys.index(key)
+        return self._values.narrow(1, sum(self._lengths[:index]), self._lengths[index])
+
+
+def _integers(name: str, values: Any, device: torch.device | None = None) -> NDArray[np.int64]:
+    if isinstance(values, Tensor):
+        if values.is_meta or device not in (None, values.device):
+            raise ValueError(f"{name} is on device {values.device}, but the IDs are on {device}")
+        if values.is_floating_point():
+            raise TypeError(f"{name} must hold integers, got dtype {values.dtype}")
+        values = values.cpu()
+    array = np.asarray(values)
+    if array.dtype.kind not in "iu" and array.size:
+        raise TypeError(f"{name} must hold integers, got dtype {array.dtype}")
+    if array.ndim != 1:
+        raise ValueError(f"{name} must have 1 dimension, got shape {list(array.shape)}")
+    return array.astype(np.int64)
+
+
+def check_offsets(offsets: Any, count: int, has_last: bool, device: torch.device) -> Tensor:
+    """Returns the start of each bag among `count` IDs."""
+    starts = _integers("offsets", offsets, device)
+    if has_last:
+        if len(starts) == 0 or starts[-1] != count:
+            raise ValueError(f"offsets must end with the number of IDs, {count}")
+        starts = starts[:-1]
+    if (starts[0] if len(starts) else count) != 0:
+        raise ValueError("offsets must start with 0")
+    if (np.diff(starts, append=count) < 0).any():
+        raise ValueError(f"offsets must not decrease, nor exceed the number of IDs, {count}")
+    return torch.from_numpy(starts).to(device)
+
+
+def check_weights(name: str, weights: Any, shape: Sequence[int], device: torch.device) -> None:
+    if not isinstance(weights, Tensor) or not weights.is_floating_point():
+        got = getattr(weights, "dtype", type(weights).__name__)
+        raise TypeError(f"{name} must be a floating-point tensor, got {got}")
+    if weights.shape != tuple(shape):
+        raise ValueError(f"{name} must have shape {list(shape)}, got {list(weights.shape)}")
+    if weights.device != device:
+        raise ValueError(f"{name} is on device {weights.device}, but the IDs are on {device}")
+
+
+def _field(features: Any, name: str) -> Any:
+    field = getattr(features, name, None)
+    return field() if callable(field) else field
+
+
+class Jagged:
+    """A read-only view of a `KeyedJaggedTensor`, whose values are ordered by feature."""
+
+    def __init__(self, features: Any, is_weighted: bool) -> None:
+        if not all(hasattr(features, name) for name in ("keys", "values", "lengths")):
+            raise TypeError(
+                "features must have keys, values and lengths, as batch.sparse and a "
+                f"KeyedJaggedTensor do; got {type(features).__name__}"
+            )
+        if _field(features, "variable_stride_per_key"):
+            raise ValueError("features must have the same batch size for every key")
+        self._index = {name: index for index, name in enumerate(_field(features, "keys"))}
+        self.values = _field(features, "values")
+        lengths = _integers("features.lengths", _field(features, "lengths"))
+        if not self._index or len(lengths) % len(self._index):
+            raise ValueError(
+                f"features.lengths has {len(lengths)} entries, which is not a multiple of the "
+                f"{len(self._index)} distinct keys"
+            )
+        self.batch_size = len(lengths) // len(self._index)
+        self._lengths = lengths.reshape(len(self._index), self.batch_size)
+        self._starts = [0, *self._lengths.sum(1).cumsum().tolist()]
+        # Integers are converted once. Strings are hashed later, because the table salts the hash.
+        self._ids = self.values
+        if isinstance(self.values, Tensor):
+            self._ids = to_keys(self.values, "", "features.values")
+        if getattr(self._ids, "ndim", 1) != 1:
+            raise ValueError("features.values must have 1 dimension")
+        if (lengths < 0).any() or self._starts[-1] != len(self._ids):
+            raise ValueError(
+                "features.lengths must not be negative, and must add up to the number of values, "
+                f"{len(self._ids)}"
+            )
+        name = "weights_or_none" if hasattr(features, "weights_or_none") else "weights"
+        self._weights: Tensor | None = _field(features, name)
+        if is_weighted != (self._weights is not None):
+            has = "no weights" if is_weighted else "weights"
+            raise ValueError(f"features has {has}, but the module has is_weighted={is_weighted}")
+
+    def _position(self, name: str) -> int:
+        if name not in self._index:
+            raise ValueError(f"features has no key {name!r}; it has {', '.join(self._index)}")
+        return self._index[name]
+
+    def _spans(self, names: Sequence[str]) -> list[slice]:
+        return [slice(*self._starts[at : at + 2]) for at in map(self._position, names)]
+
+    def keys(self, table: str, names: Sequence[str]) -> Keys:
+        """Returns the keys of these features, one feature after the other."""
+        parts = [to_keys(self._ids[span], table, "features.values") for span in self._spans(names)]
+        return parts[0] if len(parts) == 1 else np.concatenate(parts)
+
+    def lengths(self, names: Sequence[str]) -> NDArray[np.int64]:
+        """Returns the number of IDs in each bag, with shape `[features, batch]`."""
+        return self._lengths[[self._position(name) for name in names]]
+
+    def coefficients(
+        self, names: Sequence[str], poolings: Sequence[str], device: torch.device
+    ) -> Tensor | None:
+        """Returns the factor of each key in the sum of its bag, or `None` if all are 1."""
+        lengths = self.lengths(names)
+        if self._weights is not None:
+            check_weights("features.weights", self._weights, [self._starts[-1]], device)
+            weights = torch.cat([self._weights[span] for span in self._spans(names)])
+        elif set(poolings) == {"sum"} or lengths.max(initial=0) <= 1:
+            return None
+        else:
+            weights = torch.ones(int(lengths.sum()), device=device)
+        if set(poolings) == {"sum"}:
+            return weights
+        bags = torch.from_numpy(np.repeat(np.arange(lengths.size), lengths.ravel())).to(device)
+
+        def per_bag(values: Tensor) -> Tensor:
+            return values.new_zeros(lengths.size).index_add(0, bags, values)
+
+        def uses(pooling: str) -> Tensor:
+            return torch.from_numpy(np.repeat(np.array(poolings) == pooling, self.batch_size)).to(
+                device
+            )
+
+        norms = per_bag(weights.square()).clamp(min=torch.finfo(weights.dtype).tiny).sqrt()
+        divisors = torch.where(uses("mean"), per_bag(weights), norms)
+        # Weights that cancel out pool to zeros, like an empty bag and as in the built-in models.
+        cancels = divisors.abs() <= 1e-6 * per_bag(weights.abs())
+        factors = torch.where(cancels, 0, 1 / torch.where(cancels, 1, divisors))
+        return weights * torch.where(uses("sum"), 1, factors)[bags]

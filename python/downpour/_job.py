@@ -1,0 +1,369 @@
+"""A job: one model on the cluster, and this process's part in training it."""
+
+import os
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import closing
+from typing import Any, Literal
+
+import torch
+
+from downpour import _check, _export, _native
+from downpour._batch import Batch
+from downpour._keys import KeyKinds
+from downpour._loader import Loader, Validation
+from downpour._model import AttachedModel
+from downpour._optimizer import Optimizer
+from downpour._schema import Schema, SchemaSource
+from downpour._table import Table
+from downpour.errors import ClosedError, UsageError
+from downpour.optim import Adagrad, Adam, Rule
+
+_Paths = _check.Path | Iterable[_check.Path]
+
+_SPARSE_DEFAULT = Adagrad(lr=0.05)
+_DENSE_DEFAULT = Adam(lr=1e-3)
+
+
+class Job:
+    """A model on the cluster, which any number of workers train. Returned by `Cluster.job`.
+
+    Use it from one thread at a time. It is closed with its cluster, or by a `with` block of its
+    own.
+
+    Attributes:
+        name: The job's name.
+        worker: The index of this worker.
+        checkpoints: The URI of the job's checkpoint location, if it has one.
+    """
+
+    def __init__(
+        self, native: _native.Job, cluster: Any, name: str, worker: int, checkpoints: str | None
+    ) -> None:
+        self._handle: _native.Job | None = native
+        self._cluster = cluster
+        self._process = os.getpid()
+        self.name, self.worker, self.checkpoints = name, worker, checkpoints
+        self._model: AttachedModel | None = None
+        self._loop: _native.Loop | None = None
+        #: The data of the last training loader, and the epochs that loaders have finished on it.
+        self._epochs_done: tuple[list[str], int] = ([], 0)
+        self._last_loss: float | None = None
+        self._key_kinds = KeyKinds()
+        for feature in schema.features if (schema := self.schema) else ():
+            if feature.hashed:
+                self._key_kinds.add_hashed(feature.table)
+
+    @property
+    def _native(self) -> _native.Job:
+        if self._handle is None:
+            raise ClosedError(
+                f"job {self.name!r} is closed; use its model inside the `with` block, or open the "
+                "job again and call job.attach(model)"
+            )
+        return self._handle
+
+    @property
+    def closed(self) -> bool:
+        """Whether this process has left the job."""
+        return self._handle is None
+
+    @property
+    def is_chief(self) -> bool:
+        """Whether this is worker 0, which should do the work that must happen only once."""
+        return self.worker == 0
+
+    @property
+    def schema(self) -> Schema | None:
+        """The schema that the job was trained with, or `None` if no loader has trained it."""
+        native = self._native.schema()
+        return None if native is None else Schema(native)
+
+    @property
+    def consistency(self) -> str:
+        """How workers wait for each other. Assigning it changes the mode for all of them.
+
+        The modes are "async" (the default), "ssp(STEPS)", "sync", "sync(BACKUP_WORKERS)" and
+        "hybrid" (docs/concepts/consistency.md).
+        """
+        return self._native.consistency()
+
+    @consistency.setter
+    def consistency(self, mode: str) -> None:
+        self._native.set_consistency(_check.instance("consistency", mode, str))
+
+    def optimizer(
+        self,
+        model: torch.nn.Module,
+        sparse: Rule = _SPARSE_DEFAULT,
+        dense: Rule | None = _DENSE_DEFAULT,
+        *,
+        groups: Iterable[Mapping[str, Any]] = (),
+        on_nonfinite: Literal["raise", "skip"] = "raise",
+    ) -> Optimizer:
+        """Attaches a model to the job, and returns the optimizer that trains it.
+
+        The first worker's dense weights initialize a new job. On all other workers, and in a job
+        that exists, the model receives the job's weights. Floating-point buffers, such as the
+        statistics of BatchNorm, are averaged by the servers. A job has one model at a time.
+
+        Args:
+            model: A module that may contain modules of `downpour.nn`.
+            sparse: The rule for embedding tables. Default: `Adagrad(lr=0.05)`.
+            dense: The rule for all other parameters. Default: `Adam(lr=1e-3)`. With `None`, they
+                stay in this process for your own optimizer and `DistributedDataParallel`, and are
+                not in the job's checkpoints or exports.
+            groups: Parameter groups, as in `torch.optim`. `params` holds parameters or table names.
+                Other keys override options of the rule, or replace it if the key is `rule`.
+            on_nonfinite: Whether `step()` raises `NonFiniteError` for a NaN or infinite gradient,
+                or skips the step with a warning. The 100th skip in a row raises too.
+
+        Raises:
+            UsageError: The job has a variable of the same name with another shape or initializer.
+        """
+        skip = _check.choice("on_nonfinite", on_nonfinite, ("raise", "skip")) == "skip"
+        attached = AttachedModel(self, model, trains=True, shares_dense=dense is not None)
+        self._close_loop()
+        return Optimizer(attached, sparse, dense, groups, skip)
+
+    def attach(self, model: torch.nn.Module, *, dense: bool = True) -> None:
+        """Attaches a model to a trained job for predictions, and loads its dense weights.
+
+        Args:
+            model: A module with the same tables and parameter names as the trained one.
+            dense: Pass `False` if the job was trained with `dense=None`.
+
+        Raises:
+            UsageError: The job lacks one of the model's tables or parameters.
+        """
+        attached = AttachedModel(self, model, trains=False, shares_dense=dense)
+        for name, rows in attached.tables.items():
+            if (dim := self.table(name).dim) != rows.table.dim:
+                raise UsageError(f"model: the embedding_dim of table {name!r} must be {dim}")
+        self._close_loop()
+        attached.attach(None, False)
+
+    def refresh(self) -> None:
+        """Waits for this worker's pushes, and loads the current dense weights into the model.
+
+        `model.eval()` and the end of a loader do this too. Until its next step, other workers do
+        not wait for this one. Do not call it between a forward pass and its backward pass.
+        """
+        model = self._attached()
+        model.native.forget_rows()
+        model.refresh()
+
+    def loader(
+        self,
+        data: _Paths,
+        schema: SchemaSource | None = None,
+        batch_size: int = 1024,
+        *,
+        epochs: int = 1,
+        train: bool = True,
+        shuffle: bool = True,
+        seed: int = 0,
+        pipeline_depth: int = 2,
+        validation: Validation | None = None,
+        check_schema: bool = True,
+        log_dir: _check.Path | None = None,
+        progress: bool | None = None,
+    ) -> Loader:
+        """Returns an iterable of batches whose rows and dense weights are pulled in advance.
+
+        All workers of the job share the data, and may join or fail at any time. The job records
+        which parts are done, so a restarted program resumes. Each complete iteration trains
+        `epochs` more epochs. Call `optimizer.step()` at most once per batch.
+
+        Args:
+            data: Files, directories or glob patterns of Parquet, CSV, TSV or libFM data.
+            schema: A `Schema`, or its path or dictionary. Default: the job's own.
+            batch_size: Samples per batch. A batch may be smaller at the end of an epoch.
+            epochs: The number of passes over the data, by all workers together.
+            train: With `False`, this worker reads all of the data once, in order, for predictions.
+            shuffle: Whether to shuffle the files' parts, and rows within a buffer of 65,536.
+            seed: The shuffle seed, which must be the same on all workers.
+            pipeline_depth: The most steps in flight. With 1, a step waits for the previous update.
+                Above 1, communication overlaps with computation.
+            validation: When and how to validate, keep the best model and stop early.
+            check_schema: Whether the schema must match the one that the job was trained with. Pass
+                `False` to predict rows that have no label column.
+            log_dir: A directory of this worker for `metrics.jsonl` and `evaluations.jsonl`.
+            progress: Whether to draw a progress bar. Default: on the chief, if it has a terminal.
+
+        Raises:
+            DataError: During iteration, if a file is missing or does not match the schema.
+            UsageError: During iteration, if the job is partway through other data.
+        """
+        resolved = self.schema if schema is None else Schema(schema)
+        if resolved is None:
+            raise ValueError(f"schema is required, because job {self.name!r} has none yet")
+        if validation is not None:
+            _check.instance("validation", validation, Validation, "a downpour.Validation")
+        if not train and (validation is not None or epochs != 1):
+            raise ValueError("validation and epochs apply only with train=True")
+        options = {
+            "paths": _check.paths("data", data),
+            "train": bool(train),
+            "batch_size": _check.integer("batch_size", batch_size, 1),
+            "epochs": _check.integer("epochs", epochs, 1),
+            "shuffle_rows": 1 << 16 if shuffle else 0,
+            "seed": _check.integer("seed", seed, 0, 2**64 - 1),
+            "pipeline_depth": _check.integer("pipeline_depth", pipeline_depth, 1, 1024),
+            "check_schema": bool(check_schema),
+            "log_dir": None if log_dir is None else _check.path("log_dir", log_dir),
+            "validation": None if validation is None else validation._options(),
+        }
+        return Loader(self, resolved, options, validation, progress)
+
+    def evaluate(
+        self,
+        data: _Paths,
+        schema: SchemaSource | None = None,
+        predict: Callable[[Batch], torch.Tensor] | None = None,
+        *,
+        batch_size: int = 4096,
+        progress: bool | None = None,
+    ) -> dict[str, Any]:
+        """Scores the model on all of `data`, in evaluation mode and without creating rows.
+
+        Args:
+            predict: Returns logits for binary labels and predictions otherwise, in the shape of
+                `batch.labels`. Default: the attached model, called with the batch.
+
+        The other arguments are those of `loader`.
+
+        Returns:
+            `samples`, `auc`, `logloss`, `accuracy`, `user_auc` and `rmse` of the first label. A
+            metric that is undefined is `None`, and `coverage` gives the reason. With several
+            labels, `labels` has the metrics of each.
+        """
+        module = self._attached().module
+        loader = self.loader(data, schema, batch_size, train=False, progress=progress)
+        modes = [(one, one.training) for one in module.modules()]
+        module.eval()
+        try:
+            with torch.no_grad(), closing(iter(loader)) as batches:
+                for batch in batches:
+                    loader._score(batch, (module if predict is None else predict)(batch))
+        finally:
+            for one, mode in modes:
+                one.training = mode
+        return loader._report
+
+    def table(self, name: str) -> Table:
+        """Returns an embedding table, to read or write its rows as NumPy arrays.
+
+        Raises:
+            UsageError: The job has no such table. `optimizer` creates those of a model.
+        """
+        return Table(self, _check.instance("name", name, str))
+
+    def save(self, location: _check.Path | None = None) -> str:
+        """Takes a checkpoint, waits until it is complete, and returns its name.
+
+        It has the rows, the dense weights, the optimizer state and the loader's position.
+
+        Args:
+            location: A directory or an `s3://` URI that the servers can write to. Default: the
+                job's `checkpoints`.
+        """
+        if location is None and self.checkpoints is None:
+            raise ValueError("location is required, unless cluster.job() was given `checkpoints`")
+        return self._native.save(_check.location("location", location or self.checkpoints))
+
+    def export(self, directory: _check.Path, example: Any = None) -> None:
+        """Writes the current model to an empty local directory (docs/reference/export-format.md).
+
+        The export is made from a new checkpoint. A job on a local cluster needs no checkpoint
+        location for that.
+
+        Args:
+            directory: Receives one safetensors file per table, `dense.safetensors` and
+                `features.json`.
+            example: The arguments of the model for a batch of at least 2 samples, as a tuple or a
+                `Batch`. If given, the dense part is also written to `dense.onnx`, with the outputs
+                of the embedding modules as inputs. Requires the `onnx` extra.
+
+        Raises:
+            CheckpointError: The checkpoint cannot be read, or the files cannot be written.
+        """
+        _export.export(self, _check.path("directory", directory), example)
+
+    def wait_for_workers(self, timeout: float | None = None) -> None:
+        """Waits until all other workers have left the job, then loads the final dense weights.
+
+        Call it on the chief before it evaluates a model that was trained without `loader`. It does
+        not wait for workers that have not joined yet.
+
+        Raises:
+            TimeoutError: Workers remain after `timeout` seconds.
+        """
+        if not self.is_chief:
+            raise UsageError("only the chief may wait for other workers; check job.is_chief first")
+        limit = float("inf") if timeout is None else _check.number("timeout", timeout, 0)
+        started = time.monotonic()
+        self.refresh()
+        while others := self._native.other_workers():
+            if time.monotonic() - started > limit:
+                raise TimeoutError(f"job {self.name!r} still has the workers {', '.join(others)}")
+            time.sleep(0.1)
+        self.refresh()
+
+    def close(self) -> None:
+        """Waits until this worker's pushes are applied, and leaves the job.
+
+        The model stays on the cluster. If the job has `checkpoints`, the last worker to leave takes
+        a final one.
+        """
+        if not self._is_usable():
+            return
+        native = self._native
+        try:
+            self._close_loop()
+            native.finish()
+            trained = self._model is not None and self._model.trains
+            if trained and self.checkpoints and not native.other_workers():
+                native.save(self.checkpoints)
+        except BaseException:
+            self._abort()
+            raise
+        self._handle = None
+
+    def _abort(self) -> None:
+        """Leaves the job within seconds, even if the cluster does not respond."""
+        if self._is_usable():
+            native, self._handle, self._loop = self._native, None, None
+            native.abort()
+
+    def _is_usable(self) -> bool:
+        return not self.closed and self._process == os.getpid()
+
+    def _attached(self) -> AttachedModel:
+        if self._model is None:
+            raise UsageError("the job has no model yet; call job.optimizer() or job.attach() first")
+        return self._model
+
+    def _close_loop(self) -> None:
+        loop, self._loop = self._loop, None
+        if loop is not None:
+            loop.close()
+
+    def __enter__(self) -> "Job":
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if is_failure(error):
+            self._abort()
+        else:
+            self.close()
+
+    def __reduce__(self) -> Any:
+        raise TypeError("a Job cannot be pickled; call downpour.connect() in the other process")
+
+    def __repr__(self) -> str:
+        return f"<downpour.Job {self.name!r}, worker {self.worker}{', closed' * self.closed}>"
+
+
+def is_failure(error: BaseException | None) -> bool:
+    return error is not None and not (isinstance(error, SystemExit) and not error.code)

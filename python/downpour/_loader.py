@@ -1,0 +1,210 @@
+"""Iterates over the engine's training and evaluation loops."""
+
+import json
+import logging
+import math
+from collections.abc import Callable, Generator, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import torch
+from tqdm.auto import tqdm
+
+from downpour import _check, _native
+from downpour._batch import Batch
+from downpour._model import AttachedModel
+from downpour._schema import Schema
+
+if TYPE_CHECKING:
+    from downpour._job import Job
+
+_log = logging.getLogger("downpour")
+
+
+@dataclass(frozen=True)
+class Validation:
+    """Periodic validation for `Job.loader`, with optional early stopping.
+
+    One worker validates while the others wait. The scores and the decision to stop belong to the
+    job, and survive restarts (docs/guides/early-stopping.md).
+
+    Attributes:
+        evaluate: Returns a dictionary of metrics, for example `lambda: job.evaluate(path, schema)`.
+        every: The interval, such as "1epoch", "2000steps" or "10m".
+        monitor: The metric that decides which model is best. Add ":max" or ":min" to a name that
+            `Job.evaluate` does not report. Default: "auc", or "rmse" for a regression.
+        min_delta: The margin by which a score must beat the best one.
+        patience: Stops training after this many validations without improvement. Implies
+            `keep_best`.
+        keep_best: Whether to checkpoint each best model, and to restore it when training ends.
+        plateau_factor: If set, multiplies all learning rates by this factor when more than
+            `plateau_patience` validations in a row bring no improvement.
+    """
+
+    evaluate: Callable[[], Mapping[str, Any]]
+    every: str = "1epoch"
+    monitor: str | None = None
+    min_delta: float = 0.0
+    patience: int | None = None
+    keep_best: bool = False
+    plateau_factor: float | None = None
+    plateau_patience: int = 10
+
+    def _options(self) -> dict[str, Any]:
+        if not callable(self.evaluate):
+            raise TypeError("evaluate must be a function that returns a dictionary of metrics")
+        plateau = None
+        if self.plateau_factor is not None:
+            factor = _check.number("plateau_factor", self.plateau_factor, 0, 1)
+            plateau = (factor, _check.integer("plateau_patience", self.plateau_patience))
+        return {
+            "every": _check.instance("every", self.every, str),
+            "monitor": self.monitor and _check.instance("monitor", self.monitor, str),
+            "min_delta": _check.number("min_delta", self.min_delta, 0),
+            "patience": self.patience and _check.integer("patience", self.patience),
+            "keep_best": bool(self.keep_best),
+            "plateau": plateau,
+        }
+
+
+def _plain(value: Any) -> Any:
+    """Converts metrics to what JSON can hold. A number that is not finite becomes undefined."""
+    if isinstance(value, Mapping):
+        return {str(name): _plain(item) for name, item in value.items()}
+    if hasattr(value, "item"):
+        value = value.item()
+    return None if isinstance(value, float) and not math.isfinite(value) else value
+
+
+class Loader:
+    """An iterable of `Batch` objects whose rows are prefetched. Returned by `Job.loader`.
+
+    Attributes:
+        schema: The schema of the batches.
+        best: After training with validation, the best score: a dictionary with the keys `metric`,
+            `value`, `epoch` and `clock`. Otherwise `None`.
+        stopped_early: Whether validation has stopped the job.
+    """
+
+    def __init__(
+        self,
+        job: "Job",
+        schema: Schema,
+        options: dict[str, Any],
+        validation: Validation | None,
+        progress: bool | None,
+    ) -> None:
+        self._job, self._options, self._validation = job, options, validation
+        self._progress = progress
+        self._loop: _native.Loop | None = None
+        self._report: dict[str, Any] = {}
+        self.schema = schema
+        self.best: dict[str, Any] | None = None
+        self.stopped_early = False
+
+    def __reduce__(self) -> Any:
+        raise TypeError("a Loader cannot be pickled; give a DataLoader a downpour.Dataset instead")
+
+    def _start(self, model: AttachedModel) -> _native.Loop:
+        job, options = self._job, self._options
+        for feature in self.schema.features:
+            if feature.table not in model.tables:
+                raise ValueError(
+                    f"schema: feature {feature.name!r} uses table {feature.table!r}, but the "
+                    f"model's tables are {list(model.tables)}; set `table` in the schema"
+                )
+            if feature.hashed:
+                job._key_kinds.add_hashed(feature.table)
+        if options["train"]:
+            if not model.trains:
+                raise ValueError("train must be False, unless job.optimizer() was called first")
+            job._close_loop()
+            if job._epochs_done[0] != options["paths"]:
+                job._epochs_done = (options["paths"], 0)
+            options = {**options, "epochs": job._epochs_done[1] + options["epochs"]}
+        loop = _native.Loop(model.native, self.schema._native, options)
+        if options["train"]:
+            job._loop, job._last_loss = loop, None
+        return loop
+
+    def __iter__(self) -> Generator[Batch, None, None]:
+        job, trains = self._job, self._options["train"]
+        model = job._attached()
+        loop = self._loop = self._start(model)
+        # By default, only the chief draws a bar, and only on a terminal or in a notebook.
+        hidden = None if job.is_chief else True
+        bar = tqdm(
+            desc=job.name if trains else "evaluating",
+            unit=" samples",
+            unit_scale=True,
+            leave=trains,
+            disable=hidden if self._progress is None else not self._progress,
+        )
+        try:
+            while (arrays := loop.next()) is not None:
+                if not arrays:
+                    self._validate(loop, model)
+                    continue
+                # Gradients that accumulate over several batches refer to the same dense weights.
+                if not (trains and model.in_step):
+                    model.load(arrays["dense"])
+                if not bar.disable:
+                    _advance(bar, arrays, job._last_loss if trains else None)
+                yield Batch(self.schema, arrays)
+            self._report = json.loads(loop.report())
+            bar.update(max((bar.total or 0) - bar.n, 0) * (not self._report.get("stopped_early")))
+        except (KeyboardInterrupt, SystemExit):
+            # Closing would wait for the interrupted call. The loop ends when that call returns.
+            self._loop = None
+            job._loop = None if job._loop is loop else job._loop
+            raise
+        finally:
+            bar.close()
+            if self._loop is not None and job._is_usable():
+                loop.close()
+            del loop
+        if trains:
+            self._finish(model)
+
+    def _validate(self, loop: _native.Loop, model: AttachedModel) -> None:
+        assert self._validation is not None
+        model.refresh()
+        metrics = self._validation.evaluate()
+        _check.instance("the result of evaluate", metrics, Mapping, "a dictionary of metrics")  # type: ignore[type-abstract]
+        loop.validated(json.dumps(_plain(metrics)))
+
+    def _finish(self, model: AttachedModel) -> None:
+        job, report = self._job, self._report
+        self.best, self.stopped_early = report["best"], report["stopped_early"]
+        paths, before = job._epochs_done
+        if report["already_done"] and before == 0:
+            state = "stopped early" if self.stopped_early else f"done {report['epochs']} epochs"
+            _log.warning(
+                "job %r has already %s on this data, so the loader yields nothing; to train "
+                "again, raise `epochs` or pass fresh=True to cluster.job()",
+                job.name,
+                state,
+            )
+        job._epochs_done = (paths, before + self._options["epochs"])
+        model.refresh()
+
+    def _score(self, batch: Batch, outputs: Any) -> None:
+        assert self._loop is not None
+        _check.instance("the result of predict", outputs, torch.Tensor)
+        shape = [len(batch), len(self.schema.labels)]
+        if list(outputs.shape) not in (shape, list(batch.labels.shape)):
+            raise ValueError(
+                f"predict must return shape {list(batch.labels.shape)}, got {list(outputs.shape)}"
+            )
+        self._loop.score(outputs.to("cpu", torch.float32).numpy().ravel())
+
+
+def _advance(bar: Any, arrays: dict[str, Any], loss: float | None) -> None:
+    # The job's count covers all workers, but lags behind this worker's own.
+    done, bar.total = arrays["samples"] or (0, None)
+    if bar.n == 0:
+        bar.n = bar.initial = bar.last_print_n = done
+    if loss is not None:
+        bar.set_postfix_str(f"loss={loss:.4f}", refresh=False)
+    position = min(max(done, bar.n + arrays["size"]), bar.total or math.inf)
+    bar.update(position - bar.n)

@@ -1,0 +1,247 @@
+"""Mirrors a model's dense weights and buffers in the variables of a job."""
+
+import os
+import re
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from downpour import _check, _native
+from downpour._rows import EmbeddingModule, TableRows
+from downpour.errors import UsageError
+
+if TYPE_CHECKING:
+    from downpour._job import Job
+
+Floats = NDArray[np.float32]
+Definition = tuple[str, dict[str, float]]
+
+
+def floats(tensor: Tensor) -> Floats:
+    """Returns the elements of a tensor on any device, as a flat array."""
+    tensor = tensor.detach().to_dense() if tensor.is_sparse else tensor.detach()
+    return tensor.to("cpu", torch.float32).numpy().ravel()
+
+
+class Variable:
+    """A dense parameter or a buffer, and the variable that it mirrors."""
+
+    def __init__(self, path: str, module: nn.Module, attribute: str) -> None:
+        # torch.compile adds this component to the names of a model.
+        self.path = path.replace("_orig_mod.", "")
+        self.name = "model/" + re.sub(r"[^A-Za-z0-9._/-]", "_", self.path)
+        self.module, self.attribute = module, attribute
+        #: The tensor's version counter after the last write, which reveals other changes.
+        self.version = 0
+        #: For a buffer, the weight of a new observation, and the values of the last write.
+        self.momentum: float | None = None
+        self.written: Floats | None = None
+
+    @property
+    def tensor(self) -> Tensor:
+        # `Module.to` replaces buffers, so the tensor cannot be kept.
+        tensor: Tensor = getattr(self.module, self.attribute)
+        return tensor
+
+    def observed(self) -> Floats | None:
+        """Returns the value whose moving average repeats the buffer's change since the write."""
+        before, after = self.written, floats(self.tensor)
+        if before is None or self.momentum is None or np.array_equal(before, after):
+            return None
+        return (before + (after.astype(np.float64) - before) / self.momentum).astype(np.float32)
+
+
+class AttachedModel:
+    """A model whose embedding modules read from a job.
+
+    Attributes:
+        trains: Whether an optimizer pushes the model's gradients.
+        shares_dense: Whether the dense weights and buffers live on the servers.
+        in_step: Whether a forward pass has begun a step that has not ended. The dense weights must
+            not change until then.
+    """
+
+    def __init__(self, job: "Job", module: nn.Module, trains: bool, shares_dense: bool) -> None:
+        _check.instance("model", module, nn.Module, "a torch.nn.Module")
+        self.job, self.module, self.trains, self.shares_dense = job, module, trains, shares_dense
+        self.in_step = False
+        self.samples: Counter[int] = Counter()
+        self.embeddings = [it for it in module.modules() if isinstance(it, EmbeddingModule)]
+        self.tables: dict[str, TableRows] = {}
+        #: The table of each embedding module's parameter, by the parameter's `id`.
+        self.table_of: dict[int, TableRows] = {}
+        self.parameters: list[Variable] = []
+        self.buffers: list[Variable] = []
+        #: The parameters and buffers, in the order of the native module's arrays.
+        self.variables: list[Variable] = []
+        self._hooks: list[Any] = []
+        self._process = os.getpid()
+        self._find_tables()
+        if shares_dense:
+            self._find_dense()
+        if not self.tables and not self.parameters:
+            raise ValueError("model has no downpour.nn module and no dense weights to share")
+
+    @property
+    def native(self) -> _native.Job:
+        if self.job._model is not self and not self.job.closed:
+            raise UsageError(
+                "the job has been attached to another model or optimizer; a job has one at a "
+                "time, so combine several models with torch.nn.ModuleList"
+            )
+        return self.job._native
+
+    def _find_tables(self) -> None:
+        for module in self.embeddings:
+            for attribute, table in module._tables.items():
+                own = module.get_parameter(attribute)
+                # The user's own optimizer must not see the rows, so they get another parameter.
+                shown = own if self.shares_dense else nn.Parameter(own.data, own.requires_grad)
+                rows = self.tables.setdefault(table.name, TableRows(table, shown))
+                if (rows.table, rows.parameter.requires_grad) != (table, own.requires_grad):
+                    raise ValueError(
+                        f"model has two modules for table {table.name!r} that differ in "
+                        "embedding_dim, init or requires_grad; make them equal or rename one"
+                    )
+                self.table_of[id(own)] = rows
+
+    def _find_dense(self) -> None:
+        seen = set(self.table_of)
+        for prefix, module in self.module.named_modules():
+            if isinstance(module, nn.parallel.DistributedDataParallel):
+                raise ValueError(
+                    "dense must be None for a DistributedDataParallel model, which keeps its own "
+                    "dense weights in step"
+                )
+            tensors = [
+                *module.named_parameters(prefix, False),
+                *module.named_buffers(prefix, False),
+            ]
+            for path, tensor in tensors:
+                variable = Variable(path, module, path.rpartition(".")[2])
+                if nn.parameter.is_lazy(tensor) or tensor.is_meta:
+                    raise ValueError(f"model: {path} has no values yet; initialize it first")
+                if id(tensor) in seen or tensor.numel() == 0:
+                    continue
+                seen.add(id(tensor))
+                if isinstance(tensor, nn.Parameter):
+                    if not tensor.is_floating_point():
+                        raise TypeError(f"model: {path} must be a float, got {tensor.dtype}")
+                    self.parameters.append(variable)
+                elif _is_statistic(tensor, variable):
+                    is_norm = variable.attribute in ("running_mean", "running_var")
+                    variable.momentum = (is_norm and getattr(module, "momentum", None)) or 0.1
+                    self.buffers.append(variable)
+        names = Counter(variable.name for variable in self.parameters + self.buffers)
+        for name in (name for name, count in names.items() if count > 1):
+            raise ValueError(f"model has two tensors that would be stored as {name!r}; rename one")
+
+    def attach(
+        self, rule_of: Callable[[TableRows | Variable], Definition] | None, skip: bool
+    ) -> None:
+        """Defines the variables, or finds them without `rule_of`, and loads the dense values."""
+        groups: dict[str, tuple[list[Variable], Definition | None]] = {}
+        for variable in self.parameters + self.buffers:
+            rule = None
+            if rule_of is not None:
+                momentum = variable.momentum
+                rule = ("Average", {"momentum": momentum}) if momentum else rule_of(variable)
+            groups.setdefault(repr(rule), ([], rule))[0].append(variable)
+        dense = [
+            (
+                [(it.name, it.tensor.shape) for it in group],
+                [floats(it.tensor) for it in group],
+                rule,
+            )
+            for group, rule in groups.values()
+        ]
+        tables = [(rows.table, rule_of(rows) if rule_of else None) for rows in self.tables.values()]
+        values = self.job._native.define(tables, dense, skip)
+        for previous in {self.job._model, *(module._model for module in self.embeddings)}:
+            if previous is not None:
+                previous.detach()
+        self.job._model = self
+        self.variables = [variable for group, _ in groups.values() for variable in group]
+        for module in self.embeddings:
+            module._model = self
+            for attribute, table in module._tables.items():
+                if self.shares_dense:
+                    setattr(module, attribute, self.tables[table.name].parameter)
+        for rows in self.tables.values():
+            if rows.parameter.requires_grad:
+                self._hooks.append(rows.parameter.register_hook(_reject_direct_use))
+        self._write(values)
+
+    def detach(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+        self.end_step()
+        if self.job._model is self:
+            self.job._model = None
+
+    def count_samples(self, module: nn.Module, samples: int) -> None:
+        self.samples[id(module)] += samples
+
+    def end_step(self) -> None:
+        self.in_step = False
+        self.samples.clear()
+        for rows in self.tables.values():
+            rows.release()
+            rows.expects_gradient = False
+
+    def on_mode_change(self, module: nn.Module) -> None:
+        """Brings the dense weights up to date, once per call of `model.eval()` or `train()`."""
+        is_live = self.job._model is self and self._process == os.getpid()
+        if is_live and not self.job.closed and not self.in_step and module is self.embeddings[0]:
+            self.refresh()
+
+    def refresh(self) -> None:
+        self.load(self.native.refresh())
+
+    def check_unchanged(self) -> None:
+        """Fails if a parameter was changed locally, because the next load would undo that."""
+        changed = [it for it in self.parameters if it.tensor._version != it.version]
+        for variable in changed:
+            variable.version = variable.tensor._version
+        if changed:
+            raise UsageError(
+                f"parameter {changed[0].path} was changed in place, but its value lives on the "
+                "servers, so the change would be lost. Load or initialize weights before "
+                "job.optimizer() on a new job, or pass dense=None to use your own optimizer"
+            )
+
+    def load(self, values: Sequence[Floats] | None) -> None:
+        if values is not None:
+            self.check_unchanged()
+            self._write(values)
+
+    @torch.no_grad()
+    def _write(self, values: Sequence[Floats]) -> None:
+        for variable, array in zip(self.variables, values, strict=True):
+            if variable.attribute == "running_var":
+                # Steps of several forward passes can overshoot when workers overlap.
+                array = array.clip(min=0)
+            tensor = variable.tensor
+            tensor.copy_(torch.from_numpy(array).view(tensor.shape))
+            variable.version = tensor._version
+            if variable.momentum:
+                variable.written = floats(tensor).copy()
+
+
+def _is_statistic(buffer: Tensor, variable: Variable) -> bool:
+    """Counters, masks with infinities and buffers outside the state dict stay local."""
+    is_saved = variable.attribute not in variable.module._non_persistent_buffers_set
+    is_floats = buffer.is_floating_point() and buffer.layout == torch.strided
+    return is_saved and is_floats and bool(buffer.isfinite().all())
+
+
+def _reject_direct_use(_: Tensor) -> None:
+    raise UsageError(
+        "the loss uses a table's entry in model.parameters(), which holds no rows during the "
+        "forward pass; regularize the embeddings that the module returns, or set weight_decay"
+    )

@@ -1,0 +1,230 @@
+"""The optimizer that pushes gradients to the servers."""
+
+import logging
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from downpour import _check
+from downpour._model import AttachedModel, Definition, Variable, floats
+from downpour._rows import TableRows
+from downpour.errors import UsageError
+from downpour.optim import Rule
+
+_log = logging.getLogger("downpour")
+
+_Member = TableRows | Variable
+
+
+class _Group:
+    """The variables of a parameter group, and the settings that the servers have for them."""
+
+    def __init__(self, members: list[_Member], rule: Rule, name: Any = None) -> None:
+        is_dense = isinstance(members[0], Variable)
+        if is_dense and (rule._tables_only or "clip_row_norm" in rule.options):
+            what = type(rule).__name__ if rule._tables_only else "clip_row_norm"
+            raise ValueError(f"dense: {what} applies only to tables")
+        self.members, self.rule, self.scale = members, rule, 1.0
+        self.changes = 0
+        self.names = [it.name if isinstance(it, Variable) else it.table.name for it in members]
+        params = [it.tensor if isinstance(it, Variable) else it.parameter for it in members]
+        self.entry = {"params": params, **rule.options, **({} if name is None else {"name": name})}
+
+    def apply(self, entry: dict[str, Any], model: AttachedModel, force: bool = False) -> None:
+        """Sends the changes that a scheduler or the user has made to the group's `entry`."""
+        options = {name: entry[name] for name in self.rule.options if name != "lr"}
+        if any(value != self.rule.options[name] for name, value in options.items()):
+            rule = self.rule._with(options)
+            model.native.set_optimizer(self.names, rule._definition())
+            self.rule, self.changes = rule, self.changes + 1
+            if self.changes == 10:
+                _log.warning(
+                    "changing options other than lr takes a request to the coordinators, which "
+                    "slows down every step; for a cyclic scheduler, pass cycle_momentum=False"
+                )
+        for name in entry.keys() & _OPTIONS - self.rule.options.keys():
+            if entry[name]:
+                raise ValueError(f"param_groups: {self.rule} does not apply {name}; remove it")
+        scale = _check.number("lr", entry["lr"], 0) / (float(self.rule.options["lr"]) or 1.0)
+        if force or scale != self.scale:
+            model.native.set_lr_scale(self.names, scale)
+            self.scale = scale
+
+
+# Options that would have no effect in a group whose rule lacks them.
+_OPTIONS = {"amsgrad", "betas", "clip_row_norm", "lr_decay", "maximize", "momentum", "weight_decay"}
+
+
+def _rule(argument: str, rule: object) -> Rule:
+    return _check.instance(argument, rule, Rule, "a rule such as downpour.optim.Adam(lr=1e-3)")
+
+
+def _groups(
+    model: AttachedModel, sparse: Rule, dense: Rule | None, given: Iterable[Mapping[str, Any]]
+) -> list[_Group]:
+    """Returns the given groups, and then one each for the other tables and dense weights."""
+    known: dict[object, _Member] = {}
+    known.update(model.tables.items())
+    known.update(model.table_of.items())
+    known.update((id(variable.tensor), variable) for variable in model.parameters)
+    unused: dict[_Member, None] = dict.fromkeys(known.values())
+    groups = []
+
+    def add(members: list[_Member], options: dict[str, Any]) -> None:
+        name, own = options.pop("name", None), options.pop("rule", None)
+        for kind, rule in ((TableRows, sparse), (Variable, dense)):
+            if (of_kind := [it for it in members if isinstance(it, kind)]) and rule:
+                rule = rule if own is None else _rule("groups: rule", own)
+                groups.append(_Group(of_kind, rule._with(options), name))
+
+    for group in _check.instance("groups", given, Iterable, "a list of dictionaries"):  # type: ignore[type-abstract]
+        if not isinstance(group, Mapping) or "params" not in group:
+            raise TypeError("groups must be a list of dictionaries with the key 'params'")
+        options = dict(group)
+        params = options.pop("params")
+        members: dict[_Member, None] = {}
+        for param in [params] if isinstance(params, Tensor | str) else params:
+            member = known.get(param if isinstance(param, str) else id(param))
+            if member is None:
+                what = repr(param) if isinstance(param, str) else f"a {type(param).__name__}"
+                raise ValueError(
+                    f"groups: {what} is not a table or a shared parameter of the model"
+                )
+            if member not in unused and member not in members:
+                raise ValueError("groups: a table or a parameter appears in more than one group")
+            unused.pop(member, None)
+            members[member] = None
+        add(list(members), options)
+    add(list(unused), {})
+    return groups
+
+
+class Optimizer(torch.optim.Optimizer):
+    """Pushes gradients to the servers, which update the model. Returned by `Job.optimizer`.
+
+    `param_groups` holds the groups that were passed, then one group with the other tables, and one
+    with the other dense parameters. A change of `lr` applies to this worker's next step at no cost.
+    A change of another option applies to all workers.
+
+    Between `backward()` and `step()`, a table's parameter has one row for each distinct ID of the
+    step, with shape `[ids, dim]`. The optimizer's state is on the servers and in the job's
+    checkpoints, so `state_dict()` has only the groups.
+    """
+
+    def __init__(
+        self,
+        model: AttachedModel,
+        sparse: Rule,
+        dense: Rule | None,
+        groups: Iterable[Mapping[str, Any]],
+        skip_nonfinite: bool,
+    ) -> None:
+        self._model = model
+        dense = None if dense is None else _rule("dense", dense)
+        self._groups = _groups(model, _rule("sparse", sparse), dense, groups)
+        # Schedulers look here for the options that they may set in every group.
+        first, *others = (group.rule.options for group in self._groups)
+        defaults = {key: value for key, value in first.items() if all(key in it for it in others)}
+        self._is_built = False
+        super().__init__([group.entry for group in self._groups], defaults)
+        self._is_built = True
+        rules: dict[_Member, Definition] = {}
+        for group in self._groups:
+            rules.update(dict.fromkeys(group.members, group.rule._definition()))
+        model.attach(rules.__getitem__, skip_nonfinite)
+        for group in self._groups:
+            group.apply(group.entry, model, force=True)
+
+    def parameters(self) -> Iterator[nn.Parameter]:
+        """Yields the parameters of all groups, for example for `clip_grad_norm_`."""
+        for group in self.param_groups:
+            yield from group["params"]
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """Raises `UsageError`: pass `groups` to `Job.optimizer` instead."""
+        if self._is_built:
+            raise UsageError("param_group cannot be added later; pass `groups` to job.optimizer()")
+        super().add_param_group(param_group)
+
+    @torch.compiler.disable
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Discards the gradients. Those of tables are always set to `None`."""
+        model = self._model
+        if any(rows.parameter.grad is not None for rows in model.tables.values()):
+            # The step was abandoned, as a gradient scaler does after an overflow.
+            model.end_step()
+            model.native.forget_rows()
+        super().zero_grad(set_to_none)
+
+    @torch.compiler.disable
+    def step(self, closure: Callable[[], Any] | None = None, *, loss: Any = None) -> Any:
+        """Pushes the gradients. The servers apply them exactly once.
+
+        With `Job.loader`, the push continues in the background, and the next batch brings the new
+        dense weights. Otherwise the call waits for the update and then loads them.
+
+        Args:
+            closure: A function that computes the gradients and returns the loss.
+            loss: The loss of the step, for the progress bar and `psctl top`.
+
+        Returns:
+            The result of `closure`.
+
+        Raises:
+            NonFiniteError: The loss or a gradient is not finite. Nothing is pushed.
+            ClusterError: This or an earlier push failed.
+        """
+        result = None
+        if closure is not None:
+            with torch.enable_grad():
+                result = closure()
+        loss = result if loss is None else loss
+        if isinstance(loss, Tensor):
+            if loss.numel() != 1:
+                raise ValueError(f"loss must have one element, got shape {list(loss.shape)}")
+            loss = loss.item()
+        elif loss is not None and not isinstance(loss, float):
+            loss = _check.number("loss", loss)
+        model = self._model
+        native = model.native
+        model.check_unchanged()
+        for group, entry in zip(self._groups, self.param_groups, strict=True):
+            group.apply(entry, model)
+        self._warn_of_missing_gradients()
+        tables = [
+            (name, rows.keys, floats(rows.parameter.grad))
+            for name, rows in model.tables.items()
+            if rows.parameter.grad is not None and len(rows.keys)
+        ]
+        dense = []
+        for index, variable in enumerate(model.variables):
+            gradient = None if variable.momentum else variable.tensor.grad
+            values = variable.observed() if gradient is None else floats(gradient)
+            if values is not None:
+                dense.append((index, values))
+        samples = min(model.samples.values(), default=1)
+        model.end_step()
+        model.job._last_loss = loss
+        model.load(native.push(tables, dense, samples, loss))
+        return result
+
+    def _warn_of_missing_gradients(self) -> None:
+        trainable = [rows for rows in self._model.tables.values() if rows.parameter.requires_grad]
+        missing = [rows for rows in trainable if rows.parameter.grad is None]
+        if len(missing) < len(trainable):
+            missing = [rows for rows in missing if rows.expects_gradient]
+        if missing:
+            warnings.warn(
+                f"the rows of {', '.join(repr(rows.table.name) for rows in missing)} got no "
+                "gradient in this step and are not trained; check that the model is in training "
+                "mode, that backward() ran after zero_grad(), and that activation checkpointing "
+                "uses use_reentrant=False",
+                RuntimeWarning,
+                stacklevel=2,
+            )
+
+    def __reduce__(self) -> Any:
+        raise TypeError("a downpour.Optimizer cannot be pickled or copied; save its state_dict()")

@@ -1,0 +1,82 @@
+"""Reads and writes the rows of a table outside of a model."""
+
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from downpour import _native
+from downpour._keys import Ids, Keys, to_keys
+
+if TYPE_CHECKING:
+    from downpour._job import Job
+
+
+class Table:
+    """An embedding table of a job, as NumPy arrays. Returned by `Job.table`.
+
+    Attributes:
+        name: The table's name.
+        dim: The number of floats in a row.
+    """
+
+    def __init__(self, job: "Job", name: str) -> None:
+        self._job = job
+        self.name = name
+        self.dim = job._native.table_dim(name)
+
+    def __repr__(self) -> str:
+        return f"<downpour.Table {self.name!r}, dim {self.dim}>"
+
+    def _keys(self, ids: Ids) -> Keys:
+        keys = to_keys(ids, self.name, "ids")
+        self._job._key_kinds.check(self.name, keys, "ids")
+        return keys
+
+    def read(self, ids: Ids) -> NDArray[np.float32]:
+        """Returns the rows of `ids`, with shape `[*ids.shape, dim]`. Creates no rows.
+
+        An ID that was never trained or written has its initial value.
+        """
+        keys = self._keys(ids)
+        request = [(self.name, keys.ravel(), None)]
+        [(_, _, rows, positions)] = self._job._native.lookup([request], False)
+        return rows.reshape(-1, self.dim)[positions].reshape(*keys.shape, self.dim)
+
+    def write(self, ids: Ids, rows: Any) -> None:
+        """Overwrites rows and resets their optimizer state. Returns once all replicas have them.
+
+        Args:
+            ids: Distinct integers or strings, with shape `[n]`.
+            rows: A tensor or an array of finite numbers, with shape `[n, dim]`.
+
+        Raises:
+            ValueError: An ID is repeated, or `rows` is invalid. Nothing is written.
+        """
+        keys = self._keys(ids)
+        if isinstance(rows, torch.Tensor):
+            rows = rows.detach().to("cpu", torch.float32)
+        try:
+            rows = np.asarray(rows, dtype=np.float32)
+        except (TypeError, ValueError):
+            raise TypeError("rows must be a tensor or an array of numbers") from None
+        if keys.ndim != 1:
+            raise ValueError(f"ids must have one dimension, got shape {list(keys.shape)}")
+        if rows.shape != (len(keys), self.dim):
+            raise ValueError(f"rows must have shape {[len(keys), self.dim]}, got {[*rows.shape]}")
+        if not np.isfinite(rows).all():
+            raise ValueError("rows has a value that is not finite")
+        if len(np.unique(keys)) < len(keys) or (keys == _native.PADDING).any():
+            raise ValueError("ids has a repeated or missing value")
+        self._job._native.write_rows(self.name, keys, rows.ravel())
+
+    def to_numpy(self) -> tuple[Keys, NDArray[np.float32]]:
+        """Returns all stored rows: `int64` keys `[n]` in ascending order, and rows `[n, dim]`.
+
+        The key of a string is its hash (see `hash_ids`). The table must fit in this process's
+        memory twice; `Job.export` has no such limit.
+        """
+        keys, rows = self._job._native.scan_rows(self.name)
+        order = keys.argsort()
+        return keys[order], rows.reshape(-1, self.dim)[order]

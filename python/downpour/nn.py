@@ -1,0 +1,355 @@
+"""Embedding modules whose rows live on the parameter servers.
+
+A table has a name in place of a size. Any 64-bit integer is an ID, as `int64` or as `uint64` with
+the same bits, and so is any string. `downpour.PADDING`, `None` among strings and the empty string
+embed to zeros. Modules with the same table name share their rows.
+
+A row is created by the first push that has a gradient for it, so `model.eval()` and
+`torch.no_grad()` create none. Results are on the device of the IDs, or for strings on the device of
+the module. `torch.compile` leaves these modules out of its graphs, so it needs `fullgraph=False`.
+
+The modules work once the model has been passed to `Job.optimizer` or `Job.attach`.
+"""
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from downpour import _check
+from downpour._jagged import Jagged, KeyedTensor, check_offsets, check_weights
+from downpour._keys import Ids, to_keys
+from downpour._rows import EmbeddingModule, Found, Request, TableDefinition
+from downpour._schema import Schema, SchemaSource
+from downpour.init import Initializer, Uniform
+
+__all__ = [
+    "Embedding",
+    "EmbeddingBag",
+    "EmbeddingBagCollection",
+    "EmbeddingBagConfig",
+    "KeyedTensor",
+]
+
+
+class _SingleTable(EmbeddingModule):
+    def __init__(
+        self,
+        table: TableDefinition,
+        padding_idx: int | str | None,
+        max_norm: float | None,
+        weight: Tensor | None,
+        device: Any,
+        dtype: Any,
+    ) -> None:
+        if max_norm is not None:
+            raise ValueError("max_norm is not supported; normalize the module's output instead")
+        if weight is not None:
+            raise ValueError("_weight is not supported; use job.table(name).write(ids, rows)")
+        super().__init__([table], device, dtype)
+        self.name, self.embedding_dim, self.padding_idx = table.name, table.dim, padding_idx
+        self._padding = None
+        if padding_idx is not None:
+            self._padding = int(to_keys([padding_idx], self.name, "padding_idx")[0])
+
+    def _find(self, input: Ids) -> Found:
+        """Looks up IDs of any shape. The positions have the same shape."""
+        keys = to_keys(input, self.name, "input")
+        request = Request(self.name, keys.ravel(), self._padding)
+        [found] = self._lookup([[request]], self._device_of(input), "input")
+        return found._replace(positions=found.positions.view(keys.shape))
+
+    def extra_repr(self) -> str:
+        padding = "" if self.padding_idx is None else f", padding_idx={self.padding_idx!r}"
+        return f"{self.name!r}, {self.embedding_dim}{padding}"
+
+
+class Embedding(_SingleTable):
+    """Looks up one row per ID, like `torch.nn.Embedding`.
+
+    Args:
+        name: The table's name, from the characters `A-Z a-z 0-9 . _ - /`.
+        embedding_dim: The number of floats in a row.
+        padding_idx: An ID that embeds to zeros and gets no gradient. A negative number is an ID
+            like any other, since a table has no end to count from.
+        max_norm: Must be `None`. `norm_type` is therefore unused.
+        scale_grad_by_freq: Whether to divide a row's gradient by its frequency in the call.
+        sparse: Has no effect: updates are always sparse.
+        dtype: The type of the results. The servers store `float32`.
+        init: The initial values. Default: `downpour.init.Normal(std=0.01)`, whereas PyTorch uses a
+            standard deviation of 1.
+
+    Shape:
+        - Input: `[*]`, integers or strings.
+        - Output: `[*, embedding_dim]`.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        embedding_dim: int,
+        padding_idx: int | str | None = None,
+        max_norm: float | None = None,
+        norm_type: float = 2.0,
+        scale_grad_by_freq: bool = False,
+        sparse: bool = False,
+        _weight: Tensor | None = None,
+        _freeze: bool = False,
+        device: Any = None,
+        dtype: torch.dtype | None = None,
+        *,
+        init: Initializer | None = None,
+    ) -> None:
+        table = TableDefinition.checked(name, embedding_dim, init)
+        super().__init__(table, padding_idx, max_norm, _weight, device, dtype)
+        self.scale_grad_by_freq = scale_grad_by_freq
+        self.requires_grad_(not _freeze)
+
+    @torch.compiler.disable
+    def forward(self, input: Ids) -> Tensor:
+        rows, positions, _ = self._find(input)
+        self._count_samples(len(positions) if positions.ndim else 1)
+        if self.scale_grad_by_freq:
+            return F.embedding(positions, rows, scale_grad_by_freq=True)
+        return rows.index_select(0, positions.flatten()).view(*positions.shape, self.embedding_dim)
+
+
+class EmbeddingBag(_SingleTable):
+    """Pools the rows of each bag of IDs, like `torch.nn.EmbeddingBag`.
+
+    Args:
+        mode: "mean" (the default, as in PyTorch), "sum" or "max". An empty bag gives zeros, and
+            padding does not count toward a mean.
+        include_last_offset: Whether `offsets` ends with the number of IDs.
+
+    The other arguments are those of `Embedding`.
+
+    Shape:
+        - `input`: `[ids]` with `offsets`, or `[batch, length]` without. Without `offsets`, it may
+          also be a list of lists of different lengths.
+        - `offsets`: `[batch]`, the start of each bag in `input`.
+        - `per_sample_weights`: the shape of `input`. Requires `mode="sum"`.
+        - Output: `[batch, embedding_dim]`.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        embedding_dim: int,
+        max_norm: float | None = None,
+        norm_type: float = 2.0,
+        scale_grad_by_freq: bool = False,
+        mode: str = "mean",
+        sparse: bool = False,
+        _weight: Tensor | None = None,
+        include_last_offset: bool = False,
+        padding_idx: int | str | None = None,
+        device: Any = None,
+        dtype: torch.dtype | None = None,
+        *,
+        init: Initializer | None = None,
+    ) -> None:
+        table = TableDefinition.checked(name, embedding_dim, init)
+        if scale_grad_by_freq:
+            raise ValueError("scale_grad_by_freq is not supported by EmbeddingBag")
+        super().__init__(table, padding_idx, max_norm, _weight, device, dtype)
+        self.mode = _check.choice("mode", mode, ("sum", "mean", "max"))
+        self.include_last_offset = include_last_offset
+
+    @torch.compiler.disable
+    def forward(
+        self, input: Ids, offsets: Any = None, per_sample_weights: Tensor | None = None
+    ) -> Tensor:
+        device, has_last = self._device_of(input), self.include_last_offset
+        is_nested = isinstance(input, list | tuple) and all(
+            isinstance(bag, list | tuple) for bag in input
+        )
+        if offsets is None and is_nested and len({len(bag) for bag in input}) != 1:
+            offsets, has_last = np.cumsum([0, *map(len, input)]), True
+            input = [item for bag in input for item in bag]
+        keys = to_keys(input, self.name, "input")
+        if keys.ndim not in (1, 2):
+            raise ValueError(f"input must have 1 or 2 dimensions, got shape {list(keys.shape)}")
+        if (keys.ndim == 2) != (offsets is None):
+            raise ValueError("offsets must be given if input has 1 dimension, and only then")
+        if offsets is None:
+            offsets, has_last = np.arange(len(keys)) * keys.shape[1], False
+        starts = check_offsets(offsets, keys.size, has_last, device)
+        weights = per_sample_weights
+        if weights is not None:
+            check_weights("per_sample_weights", weights, keys.shape, device)
+            if self.mode != "sum":
+                raise ValueError(f"per_sample_weights requires mode='sum', not {self.mode!r}")
+        request = Request(self.name, keys.ravel(), self._padding)
+        [found] = self._lookup([[request]], device, "input")
+        self._count_samples(len(starts))
+        return _pool(found, starts, self.mode, None if weights is None else weights.flatten())
+
+    def extra_repr(self) -> str:
+        return f"{super().extra_repr()}, mode={self.mode!r}"
+
+
+def _pool(found: Found, starts: Tensor, mode: str, weights: Tensor | None) -> Tensor:
+    rows, positions, padding = found
+    if len(positions) == 0:
+        # The sum keeps the result in the graph, so that the table counts as having a gradient.
+        return rows.sum(0).expand(len(starts), -1).contiguous()
+    weights = None if weights is None else weights.to(rows.dtype)
+    return F.embedding_bag(
+        positions, rows, starts, mode=mode, per_sample_weights=weights, padding_idx=padding
+    )
+
+
+@dataclass
+class EmbeddingBagConfig:
+    """A table of an `EmbeddingBagCollection`, like TorchRec's class of this name.
+
+    Attributes:
+        name: The table's name.
+        embedding_dim: The number of floats in a row.
+        feature_names: The features that use the table. Default: the table's name.
+        pooling: "sum" (the default, as in TorchRec), "mean" or "sqrtn". With weights, "mean"
+            divides by their sum and "sqrtn" by the root of the sum of their squares.
+        init: The initial values. Default: `downpour.init.Normal(std=0.01)`.
+    """
+
+    name: str
+    embedding_dim: int
+    feature_names: Sequence[str] = ()
+    pooling: str = "sum"
+    init: Initializer | None = None
+
+
+def _from_torchrec(config: Any, is_weighted: bool) -> EmbeddingBagConfig:
+    if not all(hasattr(config, name) for name in ("name", "embedding_dim", "feature_names")):
+        raise TypeError(f"tables must hold EmbeddingBagConfig objects, got {type(config).__name__}")
+    pooling = str(getattr(config, "pooling", "sum")).rpartition(".")[2].lower()
+    if is_weighted and pooling == "mean":
+        raise ValueError(
+            f"tables: TorchRec divides the weighted mean of {config.name!r} by the number of IDs, "
+            "and Downpour by the sum of the weights; use SUM pooling with weights that are "
+            "divided by the length, or downpour.nn.EmbeddingBagConfig"
+        )
+    init = None
+    if size := getattr(config, "num_embeddings", None):
+        low, high = (getattr(config, f"weight_init_{end}", None) for end in ("min", "max"))
+        bound = math.sqrt(1 / size)
+        init = Uniform(-bound if low is None else low, bound if high is None else high)
+    return EmbeddingBagConfig(
+        config.name, config.embedding_dim, config.feature_names, pooling, init
+    )
+
+
+class EmbeddingBagCollection(EmbeddingModule):
+    """Pools many features from many tables in one round trip, like TorchRec's class of this name.
+
+    Args:
+        tables: `EmbeddingBagConfig` objects. TorchRec's own are accepted too. Their rows start in
+            TorchRec's uniform range, but `num_embeddings` does not limit the IDs, and `init_fn` and
+            `data_type` are not used.
+        is_weighted: Whether the input has one weight per ID.
+
+    Attributes:
+        output_dim: The sum of the dimensions of all features.
+
+    Shape:
+        - Input: `Batch.sparse`, a TorchRec `KeyedJaggedTensor`, or any other object with its
+          `keys`, `values`, `lengths` and optionally `weights`. Features of no table are ignored.
+        - Output: a `KeyedTensor`, whose `values()` has shape `[batch, output_dim]`. A feature that
+          several tables use is named `feature@table`.
+    """
+
+    def __init__(
+        self,
+        tables: Iterable[Any],
+        is_weighted: bool = False,
+        device: Any = None,
+        dtype: torch.dtype | None = None,
+    ) -> None:
+        self._configs = configs = [
+            it if isinstance(it, EmbeddingBagConfig) else _from_torchrec(it, is_weighted)
+            for it in _check.instance("tables", tables, Iterable, "a list")  # type: ignore[type-abstract]
+        ]
+        checked = [TableDefinition.checked(it.name, it.embedding_dim, it.init) for it in configs]
+        distinct = {table.name: table for table in checked}
+        if not checked or set(checked) != set(distinct.values()):
+            raise ValueError(
+                "tables must not be empty, nor give one name two different definitions"
+            )
+        super().__init__(list(distinct.values()), device, dtype)
+        self._is_weighted = is_weighted
+        uses = []
+        for config in configs:
+            pooling = _check.choice("pooling", config.pooling, ("sum", "mean", "sqrtn"))
+            if isinstance(config.feature_names, str):
+                raise TypeError("feature_names must be a list of strings, got one string")
+            uses += [(name, config, pooling) for name in config.feature_names or [config.name]]
+        features = [name for name, _, _ in uses]
+        self._dims = [config.embedding_dim for _, config, _ in uses]
+        self._names = [f"{f}@{it.name}" if features.count(f) > 1 else f for f, it, _ in uses]
+        self.output_dim = sum(self._dims)
+        #: The output index, feature and pooling of each use, by dimension and table.
+        self._groups: dict[int, dict[str, list[tuple[int, str, str]]]] = {}
+        for index, (feature, config, pooling) in enumerate(uses):
+            group = self._groups.setdefault(config.embedding_dim, {})
+            group.setdefault(config.name, []).append((index, feature, pooling))
+
+    @classmethod
+    def from_schema(
+        cls, schema: SchemaSource, init: Initializer | None = None
+    ) -> "EmbeddingBagCollection":
+        """Creates the tables of a schema's features, except those with `pool = "padded"`."""
+        features = Schema(schema).features
+        pooled = [feature for feature in features if feature.pooling != "padded"]
+        configs = [
+            EmbeddingBagConfig(it.table, it.dim, [it.name], it.pooling, init) for it in pooled
+        ]
+        return cls(configs, is_weighted=any(feature.weighted for feature in features))
+
+    def embedding_bag_configs(self) -> list[EmbeddingBagConfig]:
+        """Returns the configuration of each table."""
+        return self._configs
+
+    def is_weighted(self) -> bool:
+        """Returns whether the input has one weight per ID."""
+        return self._is_weighted
+
+    @torch.compiler.disable
+    def forward(self, features: Any) -> KeyedTensor:
+        jagged = Jagged(features, self._is_weighted)
+        device = self._device_of(jagged.values)
+        requests = [
+            [
+                Request(table, jagged.keys(table, [feature for _, feature, _ in uses]))
+                for table, uses in group.items()
+            ]
+            for group in self._groups.values()
+        ]
+        results = self._lookup(requests, device, "features")
+        self._count_samples(jagged.batch_size)
+        parts: dict[int, Tensor] = {}
+        for (dim, group), found in zip(self._groups.items(), results, strict=True):
+            indices, names, poolings = zip(*(it for uses in group.values() for it in uses))  # noqa: B905
+            lengths = jagged.lengths(names)
+            weights = jagged.coefficients(names, poolings, device)
+            if weights is None and (lengths == 1).all():
+                positions = found.positions.view(lengths.shape).t().flatten()
+                pooled = found.rows.index_select(0, positions)
+            else:
+                starts = torch.from_numpy(lengths.cumsum() - lengths.ravel()).to(device)
+                pooled = _pool(found, starts, "sum", weights).view(*lengths.shape, dim)
+                pooled = pooled.transpose(0, 1)
+            pooled = pooled.reshape(jagged.batch_size, len(names) * dim)
+            if list(indices) == list(range(len(self._names))):
+                return KeyedTensor(self._names, self._dims, pooled)
+            parts.update(zip(indices, pooled.split(dim, 1), strict=True))
+        values = torch.cat([parts[index] for index in range(len(parts))], 1)
+        return KeyedTensor(self._names, self._dims, values)
+
+    def extra_repr(self) -> str:
+        return ", ".join(f"{table.name!r}: {table.dim}" for table in self._tables.values())

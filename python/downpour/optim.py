@@ -1,0 +1,175 @@
+"""The update rules that the servers apply. Pass them to `Job.optimizer`.
+
+Names and defaults are those of `torch.optim`. A table's rule updates only the rows that a step
+used, so momentum and weight decay do not move other rows. Every rule accepts `clip_row_norm`, which
+scales the gradient of each table row down to at most that Euclidean norm.
+
+An option that the servers do not apply raises a `TypeError` or a `ValueError` that names it.
+"""
+
+from typing import Any, ClassVar
+
+from downpour import _check, _native
+
+__all__ = ["SGD", "Adagrad", "Adam", "AdamW", "Ftrl", "RMSprop", "RowwiseAdagrad", "Rule"]
+
+# Options of torch.optim that are accepted only with the value that turns them off.
+_OFF = {"amsgrad", "centered", "dampening", "differentiable", "lr_decay", "maximize"}
+# Options of torch.optim that choose an implementation and do not affect the result.
+_IGNORED = {"capturable", "foreach", "fused"}
+
+
+class Rule:
+    """The base class of the update rules.
+
+    Attributes:
+        options: The hyperparameters, under the keys that they have in a parameter group.
+    """
+
+    _tables_only: ClassVar[bool] = False
+
+    def __init__(self, extra: dict[str, Any], **options: Any) -> None:
+        kind = type(self).__name__
+        self.options = options
+        for name, value in extra.items():
+            if name == "clip_row_norm":
+                if value is not None:
+                    self.options[name] = value
+            elif name in _OFF and value:
+                raise ValueError(f"{kind}: the servers do not apply {name}={value!r}; remove it")
+            elif name not in _OFF | _IGNORED:
+                known = ", ".join([*options, "clip_row_norm"])
+                raise TypeError(f"{kind} has no option {name!r}; its options are {known}")
+        _native.check_optimizer(self._definition())
+
+    def _with(self, options: dict[str, Any]) -> "Rule":
+        return type(self)(**{**self.options, **options})  # type: ignore[arg-type]
+
+    def _definition(self) -> tuple[str, dict[str, float]]:
+        values = {}
+        for name, value in self.options.items():
+            if name == "betas":
+                if not isinstance(value, tuple | list) or len(value) != 2:
+                    raise TypeError(f"betas must be a pair of numbers, got {value!r}")
+                betas = (_check.number("betas", beta, 0, 1 - 1e-12) for beta in value)
+                values["beta1"], values["beta2"] = betas
+            elif name == "nesterov":
+                values[name] = float(_check.instance(name, value, bool))
+                if value and not self.options["momentum"]:
+                    raise ValueError("nesterov requires a momentum above 0")
+            else:
+                values[name] = _check.number(name, value, 0)
+        # A scheduler's rate is sent as a multiple of this one, which therefore cannot be 0.
+        values["lr"] = values["lr"] or 1.0
+        return type(self).__name__, values
+
+    def __repr__(self) -> str:
+        options = ", ".join(f"{name}={value!r}" for name, value in self.options.items())
+        return f"{type(self).__name__}({options})"
+
+
+class SGD(Rule):
+    """Stochastic gradient descent with optional momentum, like `torch.optim.SGD`."""
+
+    def __init__(
+        self,
+        lr: float = 1e-3,
+        momentum: float = 0.0,
+        *,
+        weight_decay: float = 0.0,
+        nesterov: bool = False,
+        **extra: Any,
+    ) -> None:
+        super().__init__(
+            extra, lr=lr, momentum=momentum, weight_decay=weight_decay, nesterov=nesterov
+        )
+
+
+class Adagrad(Rule):
+    """Adagrad (Duchi et al., 2011), like `torch.optim.Adagrad`. The usual choice for tables."""
+
+    def __init__(
+        self,
+        lr: float = 1e-2,
+        *,
+        weight_decay: float = 0.0,
+        initial_accumulator_value: float = 0.0,
+        eps: float = 1e-10,
+        **extra: Any,
+    ) -> None:
+        super().__init__(
+            extra,
+            lr=lr,
+            weight_decay=weight_decay,
+            initial_accumulator_value=initial_accumulator_value,
+            eps=eps,
+        )
+
+
+class RowwiseAdagrad(Adagrad):
+    """Adagrad with one accumulator per row, which nearly halves a table's memory. For tables only.
+
+    It matches FBGEMM's `EXACT_ROWWISE_ADAGRAD` if `eps` is the same; FBGEMM's default is 1e-8.
+    """
+
+    _tables_only = True
+
+
+class RMSprop(Rule):
+    """RMSprop (Tieleman and Hinton, 2012), like `torch.optim.RMSprop`."""
+
+    def __init__(
+        self,
+        lr: float = 1e-2,
+        alpha: float = 0.99,
+        eps: float = 1e-8,
+        weight_decay: float = 0.0,
+        momentum: float = 0.0,
+        **extra: Any,
+    ) -> None:
+        super().__init__(
+            extra, lr=lr, alpha=alpha, eps=eps, weight_decay=weight_decay, momentum=momentum
+        )
+
+
+class Adam(Rule):
+    """Adam (Kingma and Ba, 2015), like `torch.optim.Adam`. The usual choice for dense weights.
+
+    `torch.optim.SparseAdam` applies `eps` differently, which matters for very small gradients.
+    """
+
+    def __init__(
+        self,
+        lr: float = 1e-3,
+        betas: tuple[float, float] = (0.9, 0.999),
+        eps: float = 1e-8,
+        weight_decay: float = 0.0,
+        **extra: Any,
+    ) -> None:
+        super().__init__(extra, lr=lr, betas=betas, eps=eps, weight_decay=weight_decay)
+
+
+class AdamW(Rule):
+    """Adam with decoupled weight decay (Loshchilov and Hutter, 2019), like `torch.optim.AdamW`."""
+
+    def __init__(
+        self,
+        lr: float = 1e-3,
+        betas: tuple[float, float] = (0.9, 0.999),
+        eps: float = 1e-8,
+        weight_decay: float = 1e-2,
+        **extra: Any,
+    ) -> None:
+        super().__init__(extra, lr=lr, betas=betas, eps=eps, weight_decay=weight_decay)
+
+
+class Ftrl(Rule):
+    """FTRL-Proximal (McMahan et al., 2013), for sparse linear models that start at zero.
+
+    `lr`, `beta`, `l1` and `l2` are the paper's alpha, beta, lambda 1 and lambda 2.
+    """
+
+    def __init__(
+        self, lr: float = 0.1, *, beta: float = 1.0, l1: float = 0.0, l2: float = 0.0, **extra: Any
+    ) -> None:
+        super().__init__(extra, lr=lr, beta=beta, l1=l1, l2=l2)

@@ -1,0 +1,167 @@
+//! Schemas, hashing and reading, none of which needs a cluster.
+
+use downpour_core::protocol::task_queue::TaskOrder;
+use downpour_data::{BatchOptions, Batches, Encoded, Encoder, Salt};
+use downpour_engine::{Paths, Source as _};
+use parking_lot::Mutex;
+use pyo3::prelude::*;
+use pyo3::pybacked::PyBackedBytes;
+use pyo3::types::PyDict;
+use serde_json::json;
+
+use crate::arrays::{Array, array, key_array};
+use crate::error::{raise, usage};
+use crate::wait::{Local, wait};
+
+#[pyclass(frozen, module = "downpour._native")]
+pub(crate) struct Schema(pub(crate) downpour_data::Schema);
+
+#[pymethods]
+impl Schema {
+    #[staticmethod]
+    fn load(py: Python<'_>, path: std::path::PathBuf) -> PyResult<Self> {
+        wait(py, move || Ok(Self(downpour_data::Schema::load(path)?)))
+    }
+
+    #[staticmethod]
+    fn from_json(py: Python<'_>, text: &str) -> PyResult<Self> {
+        let spec = serde_json::from_str::<serde_json::Value>(text).and_then(serde_json::from_value);
+        let spec = spec.map_err(|error| usage(format!("schema: {error}")));
+        raise(py, spec.and_then(|spec| Ok(Self(downpour_data::Schema::new(spec)?))))
+    }
+
+    /// Returns, as JSON, the schema's source form and its features, numbers and labels.
+    fn describe(&self) -> String {
+        let features = self.0.features().iter().map(|feature| {
+            let (hashed, weighted) = match &feature.source {
+                downpour_data::Source::Column { hash, weights, .. } => {
+                    (hash.is_some(), weights.is_some())
+                }
+                _ => (true, false),
+            };
+            json!({
+                "name": feature.name, "table": feature.table, "dim": feature.dim,
+                "pooling": feature.pooling, "max_len": feature.max_len,
+                "hashed": hashed, "weighted": weighted,
+            })
+        });
+        json!({
+            "spec": self.0.spec(),
+            "features": Vec::from_iter(features),
+            "numbers": Vec::from_iter(self.0.numbers().iter().map(|number| &number.column)),
+            "labels": Vec::from_iter(self.0.labels().iter().map(|label| &label.name)),
+        })
+        .to_string()
+    }
+}
+
+/// Hashes values to the keys of `table`, as a schema does.
+#[pyfunction]
+pub(crate) fn hash<'py>(
+    py: Python<'py>,
+    table: &str,
+    values: Vec<PyBackedBytes>,
+) -> Array<'py, i64> {
+    let salt = Salt::new(table);
+    key_array(py, values.iter().map(|value| salt.key(value)).collect())
+}
+
+/// A batch in the layout of a `KeyedJaggedTensor`: the values of each feature follow those of the
+/// previous one.
+pub(crate) struct Columns {
+    size: usize,
+    epoch: u64,
+    values: Vec<u64>,
+    lengths: Vec<i64>,
+    /// One weight per value, or empty if no feature has weights.
+    value_weights: Vec<f32>,
+    numbers: Vec<f32>,
+    labels: Vec<f32>,
+    weights: Vec<f32>,
+    users: Vec<u64>,
+}
+
+impl Columns {
+    pub(crate) fn new(batch: &Encoded, epoch: u64) -> Self {
+        let weighted = batch.features.iter().any(|feature| !feature.weights.is_empty());
+        let (mut values, mut lengths, mut value_weights) = (Vec::new(), Vec::new(), Vec::new());
+        values.reserve(batch.features.iter().map(|feature| feature.keys.len()).sum());
+        lengths.reserve(batch.features.len() * batch.rows());
+        for feature in &batch.features {
+            values.extend(&feature.keys);
+            lengths.extend(feature.offsets.windows(2).map(|pair| i64::from(pair[1] - pair[0])));
+            if weighted {
+                value_weights.extend(&feature.weights);
+                value_weights.resize(values.len(), 1.0);
+            }
+        }
+        Self {
+            size: batch.rows(),
+            epoch,
+            values,
+            lengths,
+            value_weights,
+            numbers: batch.numbers.clone(),
+            labels: batch.labels.clone(),
+            weights: batch.weights.clone(),
+            users: batch.users.clone(),
+        }
+    }
+
+    pub(crate) fn into_dict(self, py: Python<'_>) -> PyResult<Bound<'_, PyDict>> {
+        let dict = PyDict::new(py);
+        dict.set_item("size", self.size)?;
+        dict.set_item("epoch", self.epoch)?;
+        dict.set_item("values", key_array(py, self.values))?;
+        dict.set_item("lengths", array(py, self.lengths))?;
+        dict.set_item("value_weights", array(py, self.value_weights))?;
+        dict.set_item("numbers", array(py, self.numbers))?;
+        dict.set_item("labels", array(py, self.labels))?;
+        dict.set_item("weights", array(py, self.weights))?;
+        dict.set_item("users", key_array(py, self.users))?;
+        Ok(dict)
+    }
+}
+
+/// One pass over a share of a dataset's tasks.
+#[pyclass(frozen, module = "downpour._native")]
+pub(crate) struct Reader {
+    batches: Local<Mutex<Batches>>,
+    epoch: u64,
+}
+
+#[pymethods]
+impl Reader {
+    #[new]
+    fn new(
+        py: Python<'_>,
+        paths: Vec<String>,
+        schema: &Schema,
+        options: (usize, usize, u64, u64),
+        share: (usize, usize),
+    ) -> PyResult<Self> {
+        let ((batch_size, shuffle_rows, seed, epoch), schema) = (options, schema.0.clone());
+        wait(py, move || {
+            let dataset = Paths::new(paths).open(&schema)?;
+            let tasks = dataset.tasks()?;
+            let count = u32::try_from(tasks.len()).map_err(usage)?;
+            let order = TaskOrder::new(count, (shuffle_rows > 0).then_some(seed), epoch);
+            let own = (0..count).skip(share.0).step_by(share.1);
+            let own = Vec::from_iter(own.map(|at| tasks[order.task(at) as usize].clone()));
+            let seed = downpour_core::hash::mix64(seed).wrapping_add(epoch);
+            let options = BatchOptions { batch_size, shuffle_rows, seed };
+            let batches = Batches::new(dataset, Encoder::new(schema), own, options);
+            Ok(Self { batches: Local::new(Mutex::new(batches)), epoch })
+        })
+    }
+
+    fn next<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyDict>>> {
+        let epoch = self.epoch;
+        let batch = self.batches.wait(py, move |batches| {
+            let has_rows = |batch: &Result<Encoded, _>| !matches!(batch, Ok(it) if it.rows() == 0);
+            let batch = batches.lock().find(has_rows).transpose()?;
+            Ok(batch.map(|batch| Columns::new(&batch, epoch)))
+        })?;
+        batch.map(|batch| batch.into_dict(py)).transpose()
+    }
+}

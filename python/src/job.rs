@@ -1,0 +1,399 @@
+//! A job, and the state of the step that this process is computing.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use downpour_engine::batch::{RowCache, Selection, TableGradient};
+use downpour_engine::{
+    self as engine, CancellationToken, Error, ManualLoop, OnNonFinite, Result, Step, TableHandle,
+    VariableId,
+};
+use parking_lot::Mutex;
+use pyo3::prelude::*;
+
+use crate::arrays::{Array, FloatsIn, KeysIn, array, key_array, to_keys, to_vec};
+use crate::data::Schema;
+use crate::error::{raise, usage};
+use crate::spec::{Optimizer, TableDefinition, consistency};
+use crate::wait::{Local, wait};
+
+/// Time allowed for leaving a job after an exception or Ctrl-C.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The row-major values of each dense variable, in the order of their definition.
+pub(crate) type Dense = Vec<Vec<f32>>;
+
+pub(crate) fn dense_arrays(py: Python<'_>, dense: Option<Dense>) -> Option<Vec<Array<'_, f32>>> {
+    dense.map(|dense| dense.into_iter().map(|values| array(py, values)).collect())
+}
+
+pub(crate) struct Shared {
+    pub(crate) job: engine::Job,
+    stop: CancellationToken,
+    pub(crate) state: Mutex<State>,
+}
+
+#[derive(Default)]
+pub(crate) struct State {
+    /// The rows of the current step, by table name.
+    pub(crate) rows: HashMap<String, RowCache>,
+    pub(crate) dense: Vec<VariableId>,
+    pub(crate) on_nonfinite: OnNonFinite,
+    /// The loader's current step, until it is pushed.
+    pub(crate) step: Option<Step>,
+    /// True while a loader drives training.
+    pub(crate) loading: bool,
+    /// The loop for steps outside a loader, once there has been one.
+    pub(crate) manual: Option<ManualLoop>,
+}
+
+/// The keys that one lookup needs from a table, and the key to treat as padding.
+type Request = (String, Vec<u64>, Option<u64>);
+
+/// The rows for a group of requests.
+#[derive(Default)]
+struct Found {
+    selection: Selection,
+    /// The number of selected rows for each request.
+    counts: Vec<usize>,
+    /// The row of each requested key. Padding points to a row of zeros after the others.
+    positions: Vec<i64>,
+}
+
+impl State {
+    fn manual(&mut self, job: &engine::Job) -> Result<&mut ManualLoop> {
+        Ok(match &mut self.manual {
+            Some(manual) => manual,
+            empty => empty.insert(job.manual_loop(self.on_nonfinite)?),
+        })
+    }
+
+    /// Ends the loop for steps outside a loader.
+    pub(crate) fn end_manual(&mut self) -> Result<()> {
+        self.manual.take().map_or(Ok(()), |mut manual| manual.pause())
+    }
+
+    pub(crate) fn pull_dense(&self, job: &engine::Job) -> Result<Dense> {
+        Ok(job.dense_values(&self.dense)?.into_iter().map(|(_, values)| values).collect())
+    }
+
+    /// Pulls the rows that are not cached, in one round trip. A table may appear once. The new rows
+    /// stay in the cache only if the lookup is part of a training step.
+    fn lookup(
+        &mut self,
+        job: &engine::Job,
+        groups: &[Vec<Request>],
+        trains: bool,
+    ) -> Result<Vec<Found>> {
+        let mut located = Vec::new();
+        for (name, keys, padding) in groups.iter().flatten() {
+            if !self.rows.contains_key(name) {
+                self.rows.insert(name.clone(), RowCache::new(job.existing_table(name)?));
+            }
+            let cache = &self.rows[name];
+            located.push((cache.rows().table.clone(), cache.locate(keys, *padding)));
+        }
+        let wanted = located.iter().map(|(table, (_, missing))| (table, missing.as_slice()));
+        let wanted: Vec<(&TableHandle, &[u64])> = wanted.collect();
+        let pulled = match () {
+            () if wanted.iter().all(|(_, keys)| keys.is_empty()) => vec![Vec::new(); wanted.len()],
+            () if trains && !self.loading => self.manual(job)?.pull(&wanted)?,
+            () if self.step.is_some() => job.pull(&wanted)?,
+            () => job.wait_for_pushes().and_then(|()| job.pull(&wanted))?,
+        };
+        let mut results = located.into_iter().zip(pulled);
+        let select = |group: &Vec<Request>| {
+            let (mut found, mut all, mut dim) = (Found::default(), Vec::new(), 0);
+            for ((table, (mut positions, missing)), values) in results.by_ref().take(group.len()) {
+                let Some(cache) = self.rows.get_mut(table.name()) else { continue };
+                let (cached, selected) = (cache.rows().keys.len(), found.selection.keys.len());
+                cache.extend(&missing, &values);
+                cache.select(&mut positions, &mut found.selection);
+                if !trains {
+                    cache.truncate(cached);
+                }
+                found.counts.push(found.selection.keys.len() - selected);
+                all.append(&mut positions);
+                dim = table.dim() as usize;
+            }
+            let zeros = found.selection.keys.len();
+            if all.contains(&RowCache::PADDING) {
+                found.selection.values.resize((zeros + 1) * dim, 0.0);
+            }
+            found.positions = all.into_iter().map(|at| i64::from(at).min(zeros as i64)).collect();
+            found
+        };
+        Ok(groups.iter().map(select).collect())
+    }
+}
+
+#[pyclass(frozen, module = "downpour._native")]
+pub(crate) struct Job(pub(crate) Local<Shared>);
+
+impl Job {
+    pub(crate) fn new(job: engine::Job, stop: CancellationToken) -> Self {
+        Self(Local::new(Shared { job, stop, state: Mutex::default() }))
+    }
+
+    fn with_job<T: Send + 'static>(
+        &self,
+        py: Python<'_>,
+        call: impl FnOnce(&engine::Job) -> Result<T> + Send + 'static,
+    ) -> PyResult<T> {
+        self.0.wait(py, |shared| shared.explain(call(&shared.job)))
+    }
+
+    fn with_state<T: Send + 'static>(
+        &self,
+        py: Python<'_>,
+        call: impl FnOnce(&engine::Job, &mut State) -> Result<T> + Send + 'static,
+    ) -> PyResult<T> {
+        self.0.wait(py, |shared| shared.explain(call(&shared.job, &mut shared.state.lock())))
+    }
+}
+
+impl Shared {
+    /// Reports a rollback in place of the errors that it causes.
+    pub(crate) fn explain<T>(&self, result: Result<T>) -> Result<T> {
+        match result {
+            Err(Error::Cluster(_)) if self.job.was_recreated() => Err(Error::JobRolledBack),
+            result => result,
+        }
+    }
+}
+
+/// The names and shapes of dense variables, their initial values, and their optimizer.
+type DenseGroup<'py> = (Vec<(String, Vec<u64>)>, Vec<FloatsIn<'py>>, Option<Optimizer>);
+
+type LookupResult<'py> = (Array<'py, i64>, Vec<usize>, Array<'py, f32>, Array<'py, i64>);
+
+#[pymethods]
+impl Job {
+    /// Defines the variables of a model and returns the dense values. Variables without an
+    /// optimizer must exist already.
+    fn define<'py>(
+        &self,
+        py: Python<'py>,
+        tables: Vec<(TableDefinition, Option<Optimizer>)>,
+        dense: Vec<DenseGroup<'py>>,
+        skip_nonfinite: bool,
+    ) -> PyResult<Option<Vec<Array<'py, f32>>>> {
+        let copied = |(shapes, values, optimizer): (_, Vec<_>, _)| {
+            (shapes, Vec::from_iter(values.iter().map(to_vec)), optimizer)
+        };
+        let dense: Vec<(Vec<_>, Dense, Option<Optimizer>)> =
+            dense.into_iter().map(copied).collect();
+        let values = self.with_state(py, move |job, state| {
+            state.end_manual()?;
+            let mut new = Vec::new();
+            for (table, optimizer) in &tables {
+                match optimizer {
+                    Some(rule) => {
+                        new.push((table.0.as_str(), table.table().optimizer(rule.spec()?)));
+                    }
+                    None => drop(job.existing_table(&table.0)?),
+                }
+            }
+            job.tables(new)?;
+            let mut ids = Vec::new();
+            for (shapes, values, optimizer) in &dense {
+                let values = Vec::from_iter(values.iter().map(Vec::as_slice));
+                let defined = match optimizer {
+                    Some(optimizer) => job.dense(shapes, &values, optimizer.spec()?)?,
+                    None => job.existing_dense(shapes)?,
+                };
+                ids.extend(defined.into_iter().map(|(id, _)| id));
+            }
+            job.finish_warm_start()?;
+            let on_nonfinite = if skip_nonfinite { OnNonFinite::Skip } else { OnNonFinite::Stop };
+            *state = State { dense: ids, on_nonfinite, ..State::default() };
+            state.pull_dense(job)
+        })?;
+        Ok(dense_arrays(py, Some(values)))
+    }
+
+    /// Returns the keys, row counts, rows and positions for each group of requests.
+    fn lookup<'py>(
+        &self,
+        py: Python<'py>,
+        groups: Vec<Vec<(String, KeysIn<'py>, Option<i64>)>>,
+        trains: bool,
+    ) -> PyResult<Vec<LookupResult<'py>>> {
+        let request = |(table, keys, padding): (String, KeysIn, Option<i64>)| {
+            (table, to_keys(&keys), padding.map(i64::cast_unsigned))
+        };
+        let groups: Vec<Vec<Request>> =
+            groups.into_iter().map(|group| group.into_iter().map(request).collect()).collect();
+        let found = self.with_state(py, move |job, state| state.lookup(job, &groups, trains))?;
+        let arrays = |Found { selection: Selection { keys, values }, counts, positions }| {
+            (key_array(py, keys), counts, array(py, values), array(py, positions))
+        };
+        Ok(found.into_iter().map(arrays).collect())
+    }
+
+    /// Ends the step. Returns the new dense values, unless a loader's next batch brings them.
+    fn push<'py>(
+        &self,
+        py: Python<'py>,
+        tables: Vec<(String, KeysIn<'py>, FloatsIn<'py>)>,
+        dense: Vec<(usize, FloatsIn<'py>)>,
+        samples: u64,
+        loss: Option<f64>,
+    ) -> PyResult<Option<Vec<Array<'py, f32>>>> {
+        let tables = tables.into_iter().map(|(name, keys, it)| (name, to_keys(&keys), to_vec(&it)));
+        let tables = Vec::from_iter(tables);
+        let dense = Vec::from_iter(dense.iter().map(|(index, values)| (*index, to_vec(values))));
+        let values = self.with_state(py, move |job, state| {
+            state.rows.clear();
+            let table = |(name, keys, gradient): (String, _, _)| {
+                Ok(TableGradient { table: job.existing_table(&name)?, keys, gradient })
+            };
+            let tables = tables.into_iter().map(table).collect::<Result<_>>()?;
+            let dense = dense.into_iter().map(|(index, it)| (state.dense[index], it)).collect();
+            match state.step.take() {
+                Some(step) => return step.push(loss, tables, dense).map(|()| None),
+                None if state.loading => {
+                    return Err(usage(
+                        "optimizer.step() was called twice for one batch of job.loader; \
+                         accumulate the gradients and call it once, or read the data with \
+                         downpour.Dataset",
+                    ));
+                }
+                None => {}
+            }
+            let ids = state.dense.clone();
+            let manual = state.manual(job)?;
+            manual.push(samples, loss, tables, dense)?;
+            Ok(ids.into_iter().map(|id| manual.weights(id).map(<[f32]>::to_vec)).collect())
+        })?;
+        Ok(dense_arrays(py, values))
+    }
+
+    /// Forgets the rows of the step, so that the next lookup pulls them again.
+    fn forget_rows(&self, py: Python<'_>) -> PyResult<()> {
+        self.with_state(py, |_, state| {
+            if state.step.is_none() {
+                state.rows.clear();
+            }
+            Ok(())
+        })
+    }
+
+    /// Lets other workers continue without this one, and returns the current dense values. Returns
+    /// `None` during a loader's step, which has its own.
+    fn refresh<'py>(&self, py: Python<'py>) -> PyResult<Option<Vec<Array<'py, f32>>>> {
+        let values = self.with_state(py, |job, state| {
+            if state.step.is_some() {
+                return Ok(None);
+            }
+            state.manual.as_mut().map(ManualLoop::pause).transpose()?;
+            state.pull_dense(job).map(Some)
+        })?;
+        Ok(dense_arrays(py, values))
+    }
+
+    fn set_lr_scale(&self, py: Python<'_>, variables: Vec<String>, scale: f32) -> PyResult<()> {
+        let job = &self.0.get(py)?.job;
+        raise(py, variables.iter().try_for_each(|variable| job.set_lr_scale(variable, scale)))
+    }
+
+    fn set_optimizer(
+        &self,
+        py: Python<'_>,
+        variables: Vec<String>,
+        optimizer: Optimizer,
+    ) -> PyResult<()> {
+        self.with_job(py, move |job| {
+            let spec = optimizer.spec()?;
+            variables.iter().try_for_each(|name| job.declare_optimizer(name, |_| spec))?;
+            job.apply_optimizers()
+        })
+    }
+
+    /// Returns the job's name on the cluster, which is generated for a job from a checkpoint.
+    fn name(&self, py: Python<'_>) -> PyResult<String> {
+        Ok(self.0.get(py)?.job.job_name())
+    }
+
+    fn table_dim(&self, py: Python<'_>, table: &str) -> PyResult<u32> {
+        raise(py, self.0.get(py)?.job.existing_table(table).map(|table| table.dim()))
+    }
+
+    fn write_rows(
+        &self,
+        py: Python<'_>,
+        table: String,
+        keys: KeysIn<'_>,
+        rows: FloatsIn<'_>,
+    ) -> PyResult<()> {
+        let (keys, rows) = (to_keys(&keys), to_vec(&rows));
+        self.with_state(py, move |job, state| {
+            state.rows.remove(&table);
+            job.wait_for_pushes()?;
+            job.assign_rows(&job.existing_table(&table)?, &keys, &rows)
+        })
+    }
+
+    fn scan_rows<'py>(
+        &self,
+        py: Python<'py>,
+        table: String,
+    ) -> PyResult<(Array<'py, i64>, Array<'py, f32>)> {
+        let all = self.with_job(py, move |job| {
+            let mut all = Selection::default();
+            job.wait_for_pushes()?;
+            job.scan_rows(&job.existing_table(&table)?, |keys, values| {
+                all.keys.extend(keys);
+                all.values.extend(values);
+            })?;
+            Ok(all)
+        })?;
+        Ok((key_array(py, all.keys), array(py, all.values)))
+    }
+
+    fn schema(&self, py: Python<'_>) -> PyResult<Option<Schema>> {
+        self.with_job(py, |job| Ok(job.model()?.schema.map(Schema)))
+    }
+
+    fn save(&self, py: Python<'_>, to: String) -> PyResult<String> {
+        self.with_job(py, move |job| job.save_to(&to))
+    }
+
+    fn consistency(&self, py: Python<'_>) -> PyResult<String> {
+        Ok(self.0.get(py)?.job.consistency().to_string())
+    }
+
+    fn set_consistency(&self, py: Python<'_>, mode: String) -> PyResult<()> {
+        self.with_state(py, move |job, state| {
+            let mode = consistency(&mode)?;
+            state.manual.as_mut().map(ManualLoop::pause).transpose()?;
+            job.set_consistency(&mode)
+        })
+    }
+
+    fn other_workers(&self, py: Python<'_>) -> PyResult<Vec<String>> {
+        self.with_job(py, engine::Job::other_workers)
+    }
+
+    /// Waits for the last pushes and leaves the job.
+    fn finish(&self, py: Python<'_>) -> PyResult<()> {
+        self.with_state(py, |job, state| std::mem::take(state).end_manual().and(job.finish()))
+    }
+
+    /// Ends all waits of this job, including those of abandoned calls, and leaves it if the cluster
+    /// responds within [`ABORT_TIMEOUT`]. Otherwise the session expires.
+    fn abort(&self, py: Python<'_>) -> PyResult<()> {
+        let shared = self.0.get(py)?.clone();
+        shared.stop.cancel();
+        wait(py, move || {
+            let (sender, left) = std::sync::mpsc::channel();
+            std::thread::spawn(move || {
+                // A loader that is closing holds the state while it reports its finished tasks.
+                drop(shared.state.try_lock_for(ABORT_TIMEOUT / 2));
+                sender.send(shared.job.finish())
+            });
+            _ = left.recv_timeout(ABORT_TIMEOUT);
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,62 @@
+//! `downpour._native`, the native module of the Python package.
+//!
+//! It converts between NumPy arrays and the engine's buffers, and knows nothing of PyTorch. The
+//! package validates arguments and documents the API; `python/downpour/_native.pyi` lists the
+//! signatures. Every call that can block goes through [`wait::wait`].
+//!
+//! PyTorch supports few operations on `uint64`, so keys cross the boundary as `int64` with
+//! the same bits.
+
+#![forbid(unsafe_code)]
+
+mod arrays;
+mod cluster;
+mod data;
+mod error;
+mod job;
+mod loader;
+mod logging;
+mod metrics;
+mod spec;
+mod wait;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use pyo3::prelude::*;
+
+/// The module also contains the parameter server, whose memory limit relies on this allocator.
+#[global_allocator]
+static ALLOCATOR: downpour_ps::Allocator = downpour_ps::Allocator;
+
+/// Runs the program that `args[0]` names and returns its exit status. `launcher` is the command
+/// that runs another of these programs.
+#[pyfunction]
+fn run_program(py: Python<'_>, launcher: Vec<OsString>, args: Vec<OsString>) -> u8 {
+    downpour_psctl::local::set_launcher(launcher);
+    let status = py.detach(|| match args.first().and_then(|name| name.to_str()) {
+        Some("downpour-ps") => downpour_ps::cli::main(args),
+        Some("downpour-coordinator") => downpour_coordinator::cli::main(args),
+        _ => downpour_psctl::cli::main(args),
+    });
+    (0..=u8::MAX).find(|&code| ExitCode::from(code) == status).unwrap_or(1)
+}
+
+#[pymodule]
+#[pyo3(name = "_native")]
+fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    module.add("VERSION", env!("CARGO_PKG_VERSION"))?;
+    module.add("PADDING", downpour_engine::batch::PADDING_KEY.cast_signed())?;
+    module.add_class::<cluster::Cluster>()?;
+    module.add_class::<cluster::LocalCluster>()?;
+    module.add_class::<data::Reader>()?;
+    module.add_class::<data::Schema>()?;
+    module.add_class::<job::Job>()?;
+    module.add_class::<loader::Loop>()?;
+    module.add_function(wrap_pyfunction!(run_program, module)?)?;
+    module.add_function(wrap_pyfunction!(data::hash, module)?)?;
+    module.add_function(wrap_pyfunction!(metrics::metric, module)?)?;
+    module.add_function(wrap_pyfunction!(spec::check_consistency, module)?)?;
+    module.add_function(wrap_pyfunction!(spec::check_optimizer, module)?)?;
+    module.add_function(wrap_pyfunction!(spec::check_table, module)?)
+}

@@ -1,0 +1,270 @@
+//! The engine's training and evaluation loops, as seen by `job.loader`.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, channel};
+
+use downpour_engine::batch::RowCache;
+use downpour_engine::{
+    Error, Evaluation, Event, Features, Paths, Plateau, Result, Step, Steps, Validation,
+};
+use parking_lot::Mutex;
+use pyo3::prelude::*;
+use pyo3::types::PyDict;
+use serde_json::json;
+
+use crate::arrays::{FloatsIn, to_vec};
+use crate::data::{Columns, Schema};
+use crate::error::usage;
+use crate::job::{Dense, Job, Shared, State, dense_arrays};
+use crate::wait::{Local, wait};
+
+/// The arguments of `Job.loader`.
+#[derive(FromPyObject)]
+#[pyo3(from_item_all)]
+struct Options {
+    paths: Vec<String>,
+    train: bool,
+    batch_size: usize,
+    epochs: u64,
+    shuffle_rows: usize,
+    seed: u64,
+    pipeline_depth: usize,
+    check_schema: bool,
+    log_dir: Option<PathBuf>,
+    validation: Option<ValidationOptions>,
+}
+
+/// The fields of `downpour.Validation`.
+#[derive(FromPyObject)]
+#[pyo3(from_item_all)]
+struct ValidationOptions {
+    every: String,
+    monitor: Option<String>,
+    min_delta: f64,
+    patience: Option<u32>,
+    keep_best: bool,
+    /// The factor and the patience.
+    plateau: Option<(f64, u32)>,
+}
+
+impl ValidationOptions {
+    fn validation(self) -> Result<Validation> {
+        let Self { every, monitor, min_delta, patience, keep_best, plateau } = self;
+        let every = every.parse().map_err(|error| usage(format!("every: {error}")))?;
+        let monitor = monitor.map(|monitor| monitor.parse()).transpose();
+        let monitor = monitor.map_err(|error| usage(format!("monitor: {error}")))?;
+        let plateau = plateau.map(|(factor, patience)| Plateau { factor, patience, floor: 0.0 });
+        Ok(Validation {
+            monitor,
+            min_delta,
+            patience,
+            keep_best,
+            plateau,
+            ..Validation::every(every)
+        })
+    }
+}
+
+enum Running {
+    Training(Box<Steps>),
+    /// The current step of an evaluation, which must be dropped first, and the evaluation.
+    Evaluating(Box<(Option<Step>, Evaluation)>),
+    Closed,
+}
+
+/// What Python must do next.
+enum Next {
+    Batch { columns: Box<Columns>, dense: Option<Dense>, samples: Option<(u64, Option<u64>)> },
+    Validate,
+    End,
+}
+
+/// Moves the parameters of a step to where lookups find them.
+fn load(step: &mut Step, state: &mut State, samples: Option<(u64, Option<u64>)>) -> Next {
+    let rows = step.rows.drain(..).map(|rows| (rows.table.name().into(), RowCache::from(rows)));
+    state.rows = rows.collect();
+    let dense = step.weights.take().and_then(|weights| {
+        state.dense.iter().map(|&id| weights.values(id).map(<[f32]>::to_vec)).collect()
+    });
+    Next::Batch { columns: Box::new(Columns::new(step.batch(), step.epoch())), dense, samples }
+}
+
+impl Running {
+    fn start(shared: &Shared, schema: &downpour_data::Schema, options: Options) -> Result<Self> {
+        let (job, mut state) = (&shared.job, shared.state.lock());
+        let mut tables = BTreeMap::new();
+        for name in schema.tables()?.into_keys() {
+            tables.insert(name.to_owned(), job.existing_table(name)?);
+        }
+        let mut features = Features::from_schema(schema, tables);
+        if !options.check_schema {
+            features = features.unchecked();
+        }
+        let paths = Paths::new(options.paths);
+        state.end_manual()?;
+        if !options.train {
+            let evaluation = job.evaluation(paths, features).batch_size(options.batch_size);
+            return Ok(Self::Evaluating(Box::new((None, evaluation.start()?))));
+        }
+        let mut builder = (job.train(paths, features).dynamic_sharding())
+            .batch_size(options.batch_size)
+            .epochs(options.epochs)
+            .shuffle_rows(options.shuffle_rows)
+            .seed(options.seed)
+            .pipeline_depth(options.pipeline_depth)
+            .on_nonfinite(state.on_nonfinite);
+        if let Some(dir) = options.log_dir {
+            builder = builder.out(dir);
+        }
+        if let Some(validation) = options.validation {
+            builder = builder.validation(validation.validation()?);
+        }
+        let steps = builder.start()?;
+        state.loading = true;
+        Ok(Self::Training(Box::new(steps)))
+    }
+
+    fn next(&mut self, shared: &Shared) -> Result<Next> {
+        let mut state = shared.state.lock();
+        state.rows.clear();
+        match self {
+            Self::Training(steps) => {
+                // A step that was not pushed is done: its gradients accumulate or were discarded.
+                state.step = None;
+                Ok(match steps.next_event()? {
+                    Some(Event::Step(mut step)) => {
+                        let next = load(&mut step, &mut state, Some(steps.job_samples()));
+                        state.step = Some(step);
+                        next
+                    }
+                    Some(Event::Validate) => Next::Validate,
+                    None if shared.job.stopping() => return Err(Error::Stopped),
+                    None => steps.finish().map(|_| Next::End)?,
+                })
+            }
+            Self::Evaluating(evaluating) => {
+                let (step, evaluation) = &mut **evaluating;
+                *step = None;
+                *step = evaluation.next()?;
+                Ok(step.as_mut().map_or(Next::End, |step| load(step, &mut state, None)))
+            }
+            Self::Closed => Err(usage("the loader was closed, because another one has started")),
+        }
+    }
+
+    /// Ends the loop on another thread, because its last pushes may take long. That thread holds
+    /// the job's state, so later calls wait for it. The receiver disconnects once it does.
+    fn close(&mut self, shared: Arc<Shared>) -> Receiver<()> {
+        let (running, (locked, receiver)) = (std::mem::replace(self, Self::Closed), channel());
+        if !matches!(running, Self::Closed) {
+            _ = std::thread::Builder::new().spawn(move || {
+                let mut state = shared.state.lock();
+                drop(locked);
+                state.rows.clear();
+                // A loop that is dropped with its step leaves that batch for another worker.
+                if matches!(running, Self::Training(_)) {
+                    (state.step, state.loading) = (None, false);
+                }
+                drop(running);
+            });
+        }
+        receiver
+    }
+}
+
+/// A loop that ends when its last handle is dropped, even if its start was interrupted.
+struct Owned {
+    shared: Arc<Shared>,
+    running: Mutex<Running>,
+}
+
+impl Drop for Owned {
+    fn drop(&mut self) {
+        self.running.get_mut().close(self.shared.clone());
+    }
+}
+
+#[pyclass(frozen, module = "downpour._native")]
+pub(crate) struct Loop(Local<Owned>);
+
+impl Loop {
+    fn with<T: Send + 'static>(
+        &self,
+        py: Python<'_>,
+        call: impl FnOnce(&mut Running, &Shared) -> Result<T> + Send + 'static,
+    ) -> PyResult<T> {
+        self.0.wait(py, |it| it.shared.explain(call(&mut it.running.lock(), &it.shared)))
+    }
+}
+
+#[pymethods]
+impl Loop {
+    #[new]
+    fn new(py: Python<'_>, job: &Job, schema: &Schema, options: Options) -> PyResult<Self> {
+        let (shared, schema) = (job.0.get(py)?.clone(), schema.0.clone());
+        wait(py, move || {
+            let running = shared.explain(Running::start(&shared, &schema, options))?.into();
+            Ok(Self(Local::new(Owned { shared, running })))
+        })
+    }
+
+    /// Returns a batch, an empty dictionary if a validation is due, or `None` at the end.
+    fn next<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyDict>>> {
+        Ok(match self.with(py, Running::next)? {
+            Next::Batch { columns, dense, samples } => {
+                let batch = columns.into_dict(py)?;
+                batch.set_item("dense", dense_arrays(py, dense))?;
+                batch.set_item("samples", samples)?;
+                Some(batch)
+            }
+            Next::Validate => Some(PyDict::new(py)),
+            Next::End => None,
+        })
+    }
+
+    /// Answers a validation with a JSON object of metrics.
+    fn validated(&self, py: Python<'_>, metrics: String) -> PyResult<()> {
+        self.with(py, move |running, _| {
+            let metrics: serde_json::Value = serde_json::from_str(&metrics).map_err(usage)?;
+            let Running::Training(steps) = running else { return Ok(()) };
+            steps.validated(&metrics)
+        })
+    }
+
+    /// Adds the model's outputs for the current batch of an evaluation to its metrics.
+    fn score(&self, py: Python<'_>, outputs: FloatsIn<'_>) -> PyResult<()> {
+        let outputs = to_vec(&outputs);
+        self.with(py, move |running, _| {
+            let Running::Evaluating(evaluating) = running else { return Ok(()) };
+            let (step, evaluation) = &mut **evaluating;
+            step.as_ref().map_or(Ok(()), |step| evaluation.scorer.add(step.batch(), &outputs))
+        })
+    }
+
+    /// Returns, as JSON, the metrics of an evaluation or the state of a training loop.
+    fn report(&self, py: Python<'_>) -> PyResult<String> {
+        self.with(py, |running, _| {
+            let report = match running {
+                Running::Training(steps) => {
+                    let (start, summary) = (steps.start_position(), steps.validation_summary());
+                    json!({
+                        "already_done": start.done, "epochs": start.epochs,
+                        "best": summary.best, "stopped_early": summary.stopped_early,
+                    })
+                }
+                Running::Evaluating(evaluating) => json!(evaluating.1.scorer.report()),
+                Running::Closed => json!({}),
+            };
+            Ok(report.to_string())
+        })
+    }
+
+    fn close(&self, py: Python<'_>) -> PyResult<()> {
+        self.0.wait(py, |it| {
+            _ = it.running.lock().close(it.shared.clone()).recv();
+            Ok(())
+        })
+    }
+}

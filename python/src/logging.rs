@@ -1,0 +1,62 @@
+//! Forwards `tracing` events to Python's `logging`.
+//!
+//! Background threads only queue their events. A thread that took the GIL could deadlock with the
+//! caller, or crash while the interpreter exits.
+
+use std::fmt::{Debug, Write as _};
+use std::sync::OnceLock;
+use std::sync::mpsc::{self, Receiver, SyncSender};
+
+use parking_lot::Mutex;
+use pyo3::prelude::*;
+use tracing::field::Field;
+use tracing::{Event, Level, Subscriber};
+use tracing_subscriber::Layer;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::{Context, SubscriberExt as _};
+
+/// Events beyond this many are dropped until Python calls into the module again.
+const QUEUE_MAX: usize = 4096;
+
+/// A level of Python's `logging`, and a message.
+type Record = (u8, String);
+
+static QUEUE: OnceLock<Mutex<Receiver<Record>>> = OnceLock::new();
+
+struct Queue(SyncSender<Record>);
+
+impl<S: Subscriber> Layer<S> for Queue {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let (mut message, mut fields) = (String::new(), String::new());
+        event.record(&mut |field: &Field, value: &dyn Debug| match field.name() {
+            "message" => _ = write!(message, "{value:?}"),
+            name => _ = write!(fields, " {name}={value:?}"),
+        });
+        let level = match *event.metadata().level() {
+            Level::ERROR => 40,
+            Level::WARN => 30,
+            Level::INFO => 20,
+            _ => 10,
+        };
+        _ = self.0.try_send((level, message + &fields));
+    }
+}
+
+/// Logs the queued events. The first call starts collecting them; the module's programs never make
+/// it, because they install their own subscriber.
+pub(crate) fn flush(py: Python<'_>) -> PyResult<()> {
+    let queue = QUEUE.get_or_init(|| {
+        let (sender, receiver) = mpsc::sync_channel(QUEUE_MAX);
+        let own = Targets::new().with_target("downpour", Level::DEBUG);
+        _ = tracing::subscriber::set_global_default(
+            tracing_subscriber::registry().with(Queue(sender)).with(own),
+        );
+        Mutex::new(receiver)
+    });
+    let records = queue.try_lock().map(|queue| Vec::from_iter(queue.try_iter()));
+    for record in records.unwrap_or_default() {
+        let logger = py.import("logging")?.call_method1("getLogger", ("downpour",))?;
+        logger.call_method1("log", record)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,90 @@
+//! Definitions of tables and optimizers, from the dictionaries that the package builds.
+
+use std::collections::HashMap;
+
+use downpour_core::model::spec::InvalidSpec;
+use downpour_core::protocol::consistency::Consistency;
+use downpour_engine::{
+    Adagrad, Adam, AdamW, Average, Ftrl, Init, Momentum, OptimizerSpec, Result, RmsProp,
+    RowwiseAdagrad, Sgd, Table,
+};
+use pyo3::prelude::*;
+
+use crate::error::{raise, usage};
+
+/// The name of a class in `downpour.optim`, and its numeric options.
+#[derive(FromPyObject)]
+pub(crate) struct Optimizer(String, HashMap<String, f64>);
+
+/// A table's name, dimension, and initializer with its two parameters.
+#[derive(FromPyObject)]
+pub(crate) struct TableDefinition(pub(crate) String, u32, (String, f32, f32));
+
+impl Optimizer {
+    pub(crate) fn spec(&self) -> Result<OptimizerSpec> {
+        let double = |name: &str| self.1.get(name).copied().unwrap_or(0.0);
+        let get = |name: &str| double(name) as f32;
+        let (lr, eps, decay) = (get("lr"), get("eps"), get("weight_decay"));
+        let (beta1, beta2) = (double("beta1"), double("beta2"));
+        let (momentum, initial) = (get("momentum"), get("initial_accumulator_value"));
+        let mut spec: OptimizerSpec = match self.0.as_str() {
+            "SGD" if momentum == 0.0 => Sgd::lr(lr).decay(decay).into(),
+            "SGD" => {
+                let nesterov = get("nesterov") != 0.0;
+                Momentum::lr(lr).momentum(momentum).nesterov(nesterov).decay(decay).into()
+            }
+            "Adagrad" => {
+                Adagrad::lr(lr).epsilon(eps).initial_accumulator(initial).decay(decay).into()
+            }
+            "RowwiseAdagrad" => {
+                RowwiseAdagrad::lr(lr).epsilon(eps).initial_accumulator(initial).decay(decay).into()
+            }
+            "RMSprop" => {
+                let rule = RmsProp::lr(lr).alpha(double("alpha")).epsilon(eps);
+                rule.momentum(momentum).decay(decay).into()
+            }
+            "Adam" => Adam::lr(lr).betas(beta1, beta2).epsilon(eps).decay(decay).into(),
+            "AdamW" => AdamW::lr(lr).betas(beta1, beta2).epsilon(eps).decay(decay).into(),
+            "Ftrl" => Ftrl::lr(lr).beta(get("beta")).l1(get("l1")).l2(get("l2")).into(),
+            "Average" => Average { momentum }.into(),
+            other => return Err(usage(format!("the servers have no optimizer {other:?}"))),
+        };
+        spec.clip_row_norm = self.1.get("clip_row_norm").map(|&norm| norm as f32);
+        spec.validate().map_err(|invalid| usage(InvalidSpec::from(invalid)))?;
+        Ok(spec)
+    }
+}
+
+impl TableDefinition {
+    pub(crate) fn table(&self) -> Table {
+        let (kind, first, second) = (self.2.0.as_str(), self.2.1, self.2.2);
+        Table::dim(self.1).init(match kind {
+            "normal" => Init::Normal { mean: first, std: second },
+            "uniform" => Init::Uniform { low: first, high: second },
+            _ if first == 0.0 => Init::Zeros,
+            _ => Init::Constant(first),
+        })
+    }
+}
+
+/// Raises `UsageError` if the servers would reject the optimizer.
+#[pyfunction]
+pub(crate) fn check_optimizer(py: Python<'_>, optimizer: Optimizer) -> PyResult<()> {
+    raise(py, optimizer.spec().map(drop))
+}
+
+/// Raises `UsageError` if the servers would reject the table.
+#[pyfunction]
+pub(crate) fn check_table(py: Python<'_>, table: TableDefinition) -> PyResult<()> {
+    raise(py, table.table().validate(&table.0))
+}
+
+pub(crate) fn consistency(mode: &str) -> Result<Consistency> {
+    mode.parse().map_err(|error| usage(format!("consistency: {error}")))
+}
+
+/// Raises `UsageError` if there is no such mode.
+#[pyfunction]
+pub(crate) fn check_consistency(py: Python<'_>, mode: &str) -> PyResult<()> {
+    raise(py, consistency(mode).map(drop))
+}
