@@ -9,9 +9,11 @@ use crate::steps::{STEPS, Step, Tier};
 
 const EXAMPLES: &str = "\
 Examples:
+  cargo xtask demo --python
   cargo xtask demo -o json
   cargo xtask train -- train --model deepfm --schema schema.toml --train train.parquet
   cargo xtask bench --quick
+  cargo xtask bench --python -o json
   cargo xtask chaos --scenario mixed --seconds 60 --seed 7
   cargo xtask sim --seeds 1..101
   cargo xtask test --full
@@ -21,8 +23,11 @@ Examples:
 #[derive(Parser)]
 #[command(bin_name = "cargo xtask", after_help = EXAMPLES)]
 pub(crate) enum Command {
-    /// Start a local cluster and train DeepFM on it
+    /// Start a local cluster and train a model on it
     Demo {
+        /// Build the Python package and run the README's example, instead of the Rust worker
+        #[arg(long)]
+        python: bool,
         /// Format of the report
         #[arg(short, long, default_value = "text")]
         output: Output,
@@ -61,6 +66,9 @@ pub(crate) struct Bench {
     /// Also benchmark training, which needs LibTorch
     #[arg(long)]
     pub(crate) train: bool,
+    /// Compare the Python package with plain PyTorch instead
+    #[arg(long, conflicts_with = "train")]
+    pub(crate) python: bool,
     /// Format of the report
     #[arg(short, long, default_value = "text")]
     pub(crate) output: Output,
@@ -107,7 +115,7 @@ mod tests {
     fn test_runs_the_steps_of_its_tier_or_the_named_ones() {
         let mut names = Vec::from_iter(STEPS.iter().map(|step| step.name));
         assert_eq!(step_names("test --full"), names);
-        names.retain(|name| *name != "doc");
+        names.retain(|name| !name.starts_with("doc"));
         assert_eq!(step_names("test"), names);
         assert_eq!(step_names("test --only doc"), ["doc"]);
         assert_eq!(step_names("test --only tidy --only fmt"), ["tidy", "fmt"]);
@@ -132,17 +140,19 @@ mod tests {
     #[test]
     fn demo_accepts_every_spelling_of_output() {
         for line in ["demo -o json", "demo --output json", "demo --output=json"] {
-            assert!(matches!(parse_line(line), Ok(Command::Demo { output: Output::Json })));
+            assert!(matches!(parse_line(line), Ok(Command::Demo { output: Output::Json, .. })));
         }
-        assert!(matches!(parse_line("demo"), Ok(Command::Demo { output: Output::Text })));
+        assert!(matches!(parse_line("demo"), Ok(Command::Demo { output: Output::Text, .. })));
+        assert!(matches!(parse_line("demo --python"), Ok(Command::Demo { python: true, .. })));
     }
 
     #[test]
     fn bench_accepts_options_in_any_order() {
-        let bench = |quick, train, output| Bench { quick, train, output };
+        let bench = |quick, train, output| Bench { quick, train, python: false, output };
         for (line, expected) in [
             ("bench", bench(false, false, Output::Text)),
             ("bench -o json --quick", bench(true, false, Output::Json)),
+            ("bench --python", Bench { python: true, ..bench(false, false, Output::Text) }),
             ("bench --train --output=json", bench(false, true, Output::Json)),
         ] {
             assert!(matches!(parse_line(line), Ok(Command::Bench(found)) if found == expected));
@@ -161,6 +171,7 @@ mod tests {
             ("demo -o", "--output"),
             ("demo -o yaml", "yaml"),
             ("bench --slow", "--slow"),
+            ("bench --python --train", "--train"),
             ("bench -o", "--output"),
             ("libtorch now", "now"),
         ] {

@@ -2,6 +2,7 @@
 //!
 //! - [`cli`] parses the command line, and [`process`] runs cargo and the binaries it builds.
 //! - [`cluster`] implements `demo`, `train`, `bench` and `chaos`; [`sim`] builds the simulator.
+//! - [`sdk`] builds, tests and benchmarks the Python package.
 //! - [`steps`] defines the steps of `cargo xtask test`. [`tidy`] checks the source text, using
 //!   [`rules`] for the protocol rules and [`cycles`] for imports.
 //! - [`kubernetes`] checks `deploy/k8s`, and [`mod@reference`] generates `docs/reference`.
@@ -16,6 +17,7 @@ mod process;
 mod python;
 mod reference;
 mod rules;
+mod sdk;
 mod sim;
 mod steps;
 mod tidy;
@@ -44,8 +46,10 @@ fn run(command: Command) -> Result<()> {
     let root =
         Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask is inside the workspace");
     match command {
-        Command::Demo { output } => cluster::demo(root, output)?,
+        Command::Demo { python: true, output } => sdk::demo(root, output)?,
+        Command::Demo { output, .. } => cluster::demo(root, output)?,
         Command::Train { args } => cluster::train(root, &args)?,
+        Command::Bench(bench) if bench.python => sdk::bench(root, bench)?,
         Command::Bench(bench) => cluster::bench(root, bench)?,
         Command::Chaos { args } => cluster::chaos(root, &args)?,
         Command::Sim { args } => {

@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 
 use crate::{Result, libtorch};
 
@@ -46,6 +46,7 @@ pub(crate) fn command(root: &Path, program: impl AsRef<OsStr>) -> Command {
             command.env_remove(name);
         }
     }
+    command.env_remove("PYO3_BUILD_EXTENSION_MODULE").env_remove("PYO3_NO_PYTHON");
     if libtorch::user_override(root).is_none() {
         command.env_remove("LIBTORCH");
     }
@@ -81,6 +82,32 @@ pub(crate) fn exec(command: &mut Command) -> Result<()> {
     use std::os::unix::process::CommandExt;
     let error = command.exec();
     Err(format!("cannot run `{}`: {error}", command_line(command)))
+}
+
+/// A silent process that uses only idle CPU time. Dropping it kills the process.
+pub(crate) struct Background(Child);
+
+impl Background {
+    pub(crate) fn start(command: &Command) -> Result<Self> {
+        let mut nice = Command::new("nice");
+        nice.args(["-n", "19"]).arg(command.get_program()).args(command.get_args());
+        nice.current_dir(command.get_current_dir().unwrap_or_else(|| Path::new(".")));
+        for (name, value) in command.get_envs() {
+            match value {
+                Some(value) => nice.env(name, value),
+                None => nice.env_remove(name),
+            };
+        }
+        let child = nice.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        child.map(Self).map_err(|error| format!("cannot run `{}`: {error}", command_line(&nice)))
+    }
+}
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        _ = self.0.kill();
+        _ = self.0.wait();
+    }
 }
 
 /// Returns the output directory of `cargo build --profile <profile>`. It is derived from the path

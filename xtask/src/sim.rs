@@ -46,7 +46,7 @@ pub(crate) fn build(root: &Path) -> Result<PathBuf> {
     Ok(process::binaries("sim")?.join(PROFILE).join("downpour-sim"))
 }
 
-fn build_command(root: &Path) -> Result<Command> {
+pub(crate) fn build_command(root: &Path) -> Result<Command> {
     let mut cargo = process::linting_cargo(root);
     cargo.args(["build", "--locked", "--package", "downpour-sim", "--profile", PROFILE]);
     // A separate target directory keeps these flags from invalidating the regular build.
@@ -68,6 +68,10 @@ pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
         process::output(sim().args(["--seed", seed, "-o", "json"]))
     })?;
     compare_runs(&runs[0], &runs[1])?;
+    if tier == Tier::Default {
+        eprintln!("The planted bugs were left for `cargo xtask test --full`");
+        return Ok(());
+    }
 
     // Test the simulation itself: it must find every planted bug.
     let bugs = process::stdout(sim().arg("--bugs"))?;

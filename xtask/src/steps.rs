@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::wheels::{self, Keep, Package, Wheel};
-use crate::{Result, kubernetes, libtorch, process, python, reference, sim, tidy};
+use crate::{Result, kubernetes, libtorch, process, python, reference, sdk, sim, tidy};
 
 /// How much to test. CI runs the default tier; `--full` adds the slow checks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,7 +23,7 @@ pub(crate) struct Step {
 }
 
 /// Fast steps come first. Each step builds what it needs, so `--only` can run it alone.
-pub(crate) static STEPS: [Step; 10] = [
+pub(crate) static STEPS: [Step; 11] = [
     Step {
         name: "fmt",
         tier: Tier::Default,
@@ -61,9 +61,15 @@ pub(crate) static STEPS: [Step; 10] = [
         run: test,
     },
     Step {
+        name: "python",
+        tier: Tier::Default,
+        description: "ruff, mypy and pytest (--full adds the slow tests and the newest PyTorch)",
+        run: sdk::check,
+    },
+    Step {
         name: "sim",
         tier: Tier::Default,
-        description: "simulation and planted bugs (--full adds more seeds and all crash points)",
+        description: "simulation (--full adds more seeds, all crash points and the planted bugs)",
         run: sim::check,
     },
     Step {
@@ -74,7 +80,7 @@ pub(crate) static STEPS: [Step; 10] = [
     },
     Step {
         name: "doctest",
-        tier: Tier::Default,
+        tier: Tier::Full,
         description: "examples in the API documentation",
         run: |root, _| {
             libtorch::ensure(root)?;
@@ -113,12 +119,17 @@ pub(crate) fn select(only: Vec<&'static Step>, tier: Tier) -> Vec<&'static Step>
 /// Runs the steps and stops at the first failure.
 pub(crate) fn run(root: &Path, steps: &[&'static Step], tier: Tier) -> Result<()> {
     // Report an unsupported Python version now rather than after the build.
-    if steps.iter().any(|step| ["test", "k8s"].contains(&step.name)) {
+    if steps.iter().any(|step| ["test", "python", "k8s"].contains(&step.name)) {
         python::check()?;
     }
     let started = Instant::now();
     let mut times = Vec::new();
+    let mut _simulator_build = None;
     for (index, step) in steps.iter().enumerate() {
+        // The tests spend much of their time waiting, which is enough to compile the simulator.
+        if step.name == "test" && steps[index..].iter().any(|later| later.name == "sim") {
+            _simulator_build = Some(process::Background::start(&sim::build_command(root)?)?);
+        }
         eprintln!("\n==> {}/{} {}: {}", index + 1, steps.len(), step.name, step.description);
         let step_started = Instant::now();
         (step.run)(root, tier).map_err(|error| {
@@ -213,11 +224,8 @@ const TOOLS: Package = Package {
     ],
     announcement: "Downloading cargo-deny and cargo-nextest into .cache/tools (17 MB, once).",
     finish: |prefix| {
-        use std::os::unix::fs::PermissionsExt;
-        ["cargo-deny", "cargo-nextest"].iter().try_for_each(|tool| {
-            std::fs::set_permissions(prefix.join(tool), PermissionsExt::from_mode(0o755))
-                .map_err(|error| format!("cannot make {tool} executable: {error}"))
-        })
+        wheels::make_executable(&prefix.join("cargo-deny"))?;
+        wheels::make_executable(&prefix.join("cargo-nextest"))
     },
 };
 

@@ -11,7 +11,19 @@ const SOURCE_LINES_MAX: usize = 900;
 const COMMENT_COLUMNS_MAX: usize = 100;
 const MARKDOWN_COLUMNS_MAX: usize = 120;
 const TEST_NAME_CHARS_MAX: usize = 60;
-const SOURCES: [&str; 5] = ["rs", "py", "proto", "sh", "js"];
+const SOURCES: [&str; 6] = ["rs", "py", "pyi", "proto", "sh", "js"];
+/// Build output and caches.
+const GENERATED: [&str; 9] = [
+    ".git",
+    ".cache",
+    ".mypy_cache",
+    ".pytest_cache",
+    ".ruff_cache",
+    ".venv",
+    "__pycache__",
+    "_native.abi3.so",
+    "target",
+];
 
 /// A comment with this marker and a reason exempts a source file from the line limit.
 const LONG_MARKER: &str = concat!("tidy: ", "long because ");
@@ -97,13 +109,13 @@ fn walk(root: &Path, directory: &Path, files: &mut Vec<PathBuf>) -> io::Result<(
     for entry in fs::read_dir(root.join(directory))? {
         let entry = entry?;
         let path = directory.join(entry.file_name());
-        if !entry.file_type()?.is_dir() {
-            files.push(path);
-        } else if ![".git", ".cache", "target", "__pycache__"]
-            .iter()
-            .any(|name| path.ends_with(name))
-        {
+        if GENERATED.iter().any(|name| path.ends_with(name)) {
+            continue;
+        }
+        if entry.file_type()?.is_dir() {
             walk(root, &path, files)?;
+        } else {
+            files.push(path);
         }
     }
     Ok(())

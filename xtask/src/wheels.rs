@@ -9,6 +9,7 @@
 //! have changed, the stamp does not match and the package is installed again.
 
 use std::fs::{self, File};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
@@ -155,7 +156,7 @@ pub(crate) fn create(directory: &Path) -> Result<()> {
 }
 
 /// Removes a directory recursively. Succeeds if the directory does not exist.
-fn remove(directory: &Path) -> Result<()> {
+pub(crate) fn remove(directory: &Path) -> Result<()> {
     match fs::remove_dir_all(directory) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             Err(format!("cannot remove {}: {error}", directory.display()))
@@ -166,6 +167,11 @@ fn remove(directory: &Path) -> Result<()> {
 
 pub(crate) fn write(path: &Path, content: &str) -> Result<()> {
     fs::write(path, content).map_err(|error| format!("cannot write {}: {error}", path.display()))
+}
+
+pub(crate) fn make_executable(path: &Path) -> Result<()> {
+    fs::set_permissions(path, PermissionsExt::from_mode(0o755))
+        .map_err(|error| format!("cannot make {} executable: {error}", path.display()))
 }
 
 pub(crate) fn has_content(path: &Path, content: &str) -> bool {

@@ -1,0 +1,251 @@
+//! Tests, demonstrates and benchmarks the Python package, in virtual environments under `.cache/`.
+//!
+//! uv creates the environments. It is many times faster than pip with PyTorch's gigabytes of CUDA
+//! libraries, and environments with the same packages share their files.
+
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::{env, fs, thread};
+
+use crate::cli::{Bench, Output};
+use crate::steps::{self, Tier};
+use crate::wheels::{self, Keep, Package, Wheel};
+use crate::{Result, process};
+
+const UV: Package = Package {
+    name: "uv",
+    wheels: &[Wheel {
+        requirement: "uv==0.13.15",
+        sha256: "58264a947daa2a6da71cd7d63542c0cb3369e70aec905fa13d936d7c67c93b28",
+    }],
+    keep: &[Keep { from: "uv-0.13.15.data/scripts/uv", to: "uv" }],
+    announcement: "Downloading uv into .cache/uv (18 MB, once).",
+    finish: |prefix| wheels::make_executable(&prefix.join("uv")),
+};
+
+/// uv ignores pip's configuration, so these settings are passed to it as environment variables.
+const PIP_SETTINGS: [(&str, &str); 7] = [
+    ("index-url", "UV_INDEX_URL"),
+    ("extra-index-url", "UV_EXTRA_INDEX_URL"),
+    ("trusted-host", "UV_INSECURE_HOST"),
+    ("cert", "SSL_CERT_FILE"),
+    ("proxy", "HTTPS_PROXY"),
+    ("timeout", "UV_HTTP_TIMEOUT"),
+    ("default-timeout", "UV_HTTP_TIMEOUT"),
+];
+
+/// The demo prefers the PyTorch of the tests, so that it is downloaded only once.
+const DEMO_PACKAGES: [&str; 4] =
+    ["maturin==1.17.0", "pyarrow", "torch", "torch==2.11.0; python_version < '3.15'"];
+
+/// A virtual environment in `.cache/venv/<name>`.
+struct Environment<'a> {
+    root: &'a Path,
+    directory: PathBuf,
+    /// The variables that activate the environment and configure uv, which tests may run too.
+    variables: Vec<(&'static str, std::ffi::OsString)>,
+}
+
+impl<'a> Environment<'a> {
+    fn create(root: &'a Path, name: &str) -> Result<Self> {
+        let python = python()?;
+        let directory = root.join(".cache/venv").join(name);
+        let mut path = vec![directory.join("bin")];
+        // On other platforms, use the uv on PATH.
+        if wheels::SUPPORTED {
+            path.push(UV.ensure(root)?);
+        }
+        path.extend(env::split_paths(&env::var_os("PATH").unwrap_or_default()));
+        let path = env::join_paths(path).map_err(|error| format!("cannot extend PATH: {error}"))?;
+
+        let pip = process::output(Command::new(&python).args(["-m", "pip", "config", "list"]))?;
+        let settings = uv_settings(&String::from_utf8_lossy(&pip.stdout));
+        let mut variables = Vec::from_iter(settings.into_iter().map(|(k, v)| (k, v.into())));
+        variables.push(("UV_CACHE_DIR", root.join(".cache/uv-cache").into()));
+        variables.retain(|(name, _)| env::var_os(name).is_none());
+        variables.extend([("PATH", path), ("VIRTUAL_ENV", directory.clone().into())]);
+
+        let environment = Self { root, directory, variables };
+        let mut venv = environment.command("uv");
+        venv.args(["venv", "--quiet", "--allow-existing", "--python", &python]);
+        process::run_to_stderr(venv.arg(&environment.directory))?;
+        Ok(environment)
+    }
+
+    /// Creates an environment with the packages of `xtask/requirements/<name>.txt`, which imports
+    /// `downpour` from the source tree.
+    fn for_tests(root: &'a Path, name: &str) -> Result<Self> {
+        eprintln!("Updating .cache/venv/{name} (each version of PyTorch downloads 2.6 GB, once).");
+        let environment = Self::create(root, name)?;
+        let pins = format!("xtask/requirements/{name}.txt");
+        environment.run("uv", &["pip", "sync", "--require-hashes", &pins])?;
+
+        let locate = ["-c", "import sysconfig; print(sysconfig.get_path('purelib'))"];
+        let packages = process::stdout(environment.command("python").args(locate))?;
+        let sources = root.join("python").display().to_string();
+        wheels::write(&Path::new(packages.trim_end()).join("downpour.pth"), &sources)?;
+        for (program, module, function) in scripts(include_str!("../../pyproject.toml")) {
+            let path = environment.directory.join("bin").join(program);
+            let code = format!("from {module} import {function}; {function}()");
+            let script = format!("#!/bin/sh\nexec \"${{0%/*}}/python\" -I -c '{code}' \"$@\"\n");
+            wheels::write(&path, &script)?;
+            wheels::make_executable(&path)?;
+        }
+        Ok(environment)
+    }
+
+    /// Creates an environment with an optimized wheel, as `pip install .` builds it.
+    fn with_wheel(root: &'a Path) -> Result<Self> {
+        eprintln!(
+            "The Python package is built and installed in .cache/venv/demo. The first run takes:\n\
+             \x20 download  PyTorch with its CUDA libraries (2.8 GB) and Rust crates (100 MB)\n\
+             \x20 disk      up to 7 GB in .cache/ and target/\n\
+             \x20 time      on 2 cores, 5 to 15 min to compile; 1 min to download at 50 MB/s"
+        );
+        let environment = Self::create(root, "demo")?;
+        process::run_to_stderr(
+            environment.command("uv").args(["pip", "install"]).args(DEMO_PACKAGES),
+        )?;
+        // An installer would hide cargo's progress, so maturin is run directly.
+        let out = environment.directory.join("wheel");
+        wheels::remove(&out)?;
+        let mut maturin = environment.command("maturin");
+        process::run_to_stderr(maturin.args(["build", "--compatibility=linux", "-o"]).arg(&out))?;
+        let wheel = fs::read_dir(&out).ok().and_then(|mut files| files.next()?.ok());
+        let wheel = wheel.ok_or_else(|| format!("maturin wrote no wheel to {}", out.display()))?;
+        let mut install = environment.command("uv");
+        install.args(["pip", "install", "--reinstall-package=downpour"]).arg(wheel.path());
+        process::run_to_stderr(&mut install)?;
+        Ok(environment)
+    }
+
+    fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        let mut command = process::command(self.root, program);
+        command.envs(self.variables.iter().cloned());
+        command
+    }
+
+    fn run(&self, program: &str, args: &[&str]) -> Result<()> {
+        process::run_to_stderr(self.command(program).args(args))
+    }
+}
+
+/// Returns the path of the interpreter behind `python3`, if the package supports it.
+fn python() -> Result<String> {
+    let code = "import sys; print(sys.executable); sys.exit(sys.version_info < (3, 10))";
+    let path = process::stdout(Command::new("python3").args(["-c", code]));
+    path.map(|path| path.trim_end().to_owned())
+        .map_err(|_| "the Python package needs Python 3.10 or later as `python3` on PATH".into())
+}
+
+/// Converts the output of `pip config list`. Later results take precedence, as they do in pip.
+fn uv_settings(config: &str) -> Vec<(&'static str, String)> {
+    let mut settings = Vec::new();
+    for section in ["global", "install", ":env:"] {
+        for (key, variable) in PIP_SETTINGS {
+            let prefix = format!("{section}.{key}=");
+            if let Some(value) = config.lines().find_map(|line| line.strip_prefix(&prefix)) {
+                let value = value.trim_matches(['\'', '"']).replace("\\n", " ");
+                settings.push((variable, value.trim().to_owned()));
+            }
+        }
+    }
+    settings
+}
+
+/// Returns the name, module and function of each console script in `pyproject.toml`.
+fn scripts(pyproject: &str) -> impl Iterator<Item = (&str, &str, &str)> {
+    let table = pyproject.lines().skip_while(|line| *line != "[project.scripts]").skip(1);
+    table.map_while(|line| {
+        let (name, target) = line.split_once(" = ")?;
+        let (module, function) = target.trim_matches('"').split_once(':')?;
+        Some((name, module, function))
+    })
+}
+
+/// Runs the `python` step of `cargo xtask test`, on the native module of the `build` step.
+pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
+    steps::build(root)?;
+    let library = format!("libdownpour_native{}", env::consts::DLL_SUFFIX);
+    let library = process::binaries("debug")?.join(library);
+    // Overwriting the module in place would crash the processes that have loaded it.
+    let partial = root.join("python/downpour/_native.partial.so");
+    fs::copy(&library, &partial)
+        .and_then(|_| fs::rename(&partial, partial.with_file_name("_native.abi3.so")))
+        .map_err(|error| format!("cannot copy {} into the package: {error}", library.display()))?;
+
+    let environment =
+        Environment::for_tests(root, if tier == Tier::Full { "full" } else { "default" })?;
+    environment.run("ruff", &["check"])?;
+    environment.run("ruff", &["format", "--check"])?;
+    let quick = ["-m", "not full"];
+    thread::scope(|scope| {
+        // The tests leave a core idle for much of their time.
+        let mypy =
+            scope.spawn(|| process::output(environment.command("mypy").stdin(Stdio::null())));
+        let tests = environment.run("pytest", if tier == Tier::Full { &[] } else { &quick });
+        let mypy = mypy.join().expect("running mypy panicked")?;
+        let [report, errors] = [&mypy.stdout, &mypy.stderr].map(|it| String::from_utf8_lossy(it));
+        eprint!("mypy: {report}{errors}");
+        tests?;
+        mypy.status.success().then_some(()).ok_or_else(|| "mypy reported errors".to_owned())
+    })?;
+    if tier == Tier::Default {
+        eprintln!("The tests that pytest counts as deselected run with `cargo xtask test --full`");
+        return Ok(());
+    }
+    Environment::for_tests(root, "newest")?.run("pytest", &quick)
+}
+
+pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {
+    let mut python = Environment::with_wheel(root)?.command("python");
+    eprintln!("Training the README's example on the bundled Census-Income dataset");
+    // The demo must not create a job on a cluster that the user happens to have configured.
+    python.arg("python/examples/quickstart.py").env_remove("DOWNPOUR_COORDINATORS");
+    if output == Output::Text {
+        return process::exec(&mut python);
+    }
+    let report = process::stdout(&mut python)?;
+    let auc = report.split_whitespace().last().and_then(|word| word.parse::<f64>().ok());
+    let auc = auc.ok_or_else(|| format!("the example printed no AUC: {report}"))?;
+    println!(r#"{{"auc":{auc}}}"#);
+    Ok(())
+}
+
+pub(crate) fn bench(root: &Path, bench: Bench) -> Result<()> {
+    let mut python = Environment::with_wheel(root)?.command("python");
+    python.arg("bench/python_sdk.py").args(bench.quick.then_some("--quick"));
+    if bench.output == Output::Json {
+        python.args(["-o", "json"]);
+    }
+    process::exec(&mut python)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn uv_is_pinned_by_version_and_checksum() {
+        wheels::tests::assert_pinned(&UV);
+    }
+
+    #[test]
+    fn pip_settings_reach_uv_in_order_of_precedence() {
+        let config = ":env:.index-url='https://b/simple'\nglobal.index-url='https://a/simple'\n\
+                      install.trusted-host='\\na\\nb'\nglobal.retries='3'\n";
+        let expected = [
+            ("UV_INDEX_URL", "https://a/simple"),
+            ("UV_INSECURE_HOST", "a b"),
+            ("UV_INDEX_URL", "https://b/simple"),
+        ];
+        assert_eq!(uv_settings(config), expected.map(|(name, value)| (name, value.to_owned())));
+    }
+
+    #[test]
+    fn every_console_script_is_found() {
+        let found = scripts(include_str!("../../pyproject.toml")).map(|(name, ..)| name);
+        assert_eq!(Vec::from_iter(found), ["psctl", "downpour-ps", "downpour-coordinator"]);
+    }
+}
