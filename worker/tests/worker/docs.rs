@@ -19,10 +19,19 @@ const SLOW: &[&str] = &[
     "docs/getting-started/your-own-data.md",
     "docs/guides/early-stopping.md",
     ELASTIC,
+    "docs/guides/gpus.md",
     "docs/guides/resume.md",
+    "docs/guides/rust-sdk.md",
     "docs/guides/tuning.md",
     "docs/guides/warm-start.md",
     "docs/operations/",
+];
+/// Pages that need the Python package. python/tests runs their blocks.
+const PYTHON: &[&str] = &[
+    "docs/guides/from-pytorch.md",
+    "docs/guides/from-torchrec.md",
+    "docs/guides/launchers.md",
+    "docs/guides/python-sdk.md",
 ];
 /// Rows kept of each bundled dataset, because the test build trains slowly.
 const ROWS: usize = 1000;
@@ -50,6 +59,7 @@ cargo() {
         "xtask demo") psctl $DEMO ;;
         "xtask train "*) psctl local "${@:3}" ;;
         "xtask test") ;; # This test is part of it.
+        "xtask demo --python") ;; # python/tests builds the wheel and runs the example.
         "run --profile demo -p downpour --example "*) "target/demo/examples/$7" "${@:9}" ;;
         *) echo "worker/tests/worker/docs.rs has no replacement for: cargo $*"; return 1 ;;
     esac
@@ -174,6 +184,7 @@ fn run_pages(slow: bool) {
         let files = fs::read_dir(Path::new(ROOT).join(directory)).unwrap();
         pages.extend(files.map(|it| format!("{directory}/{}", it.unwrap().file_name().display())));
     }
+    pages.retain(|page| !PYTHON.contains(&page.as_str()));
     pages.sort();
     let only = std::env::var("DOCS_PAGE").unwrap_or_default();
     pages.retain(|page| page.ends_with(".md") && page.contains(&only));

@@ -1,0 +1,27 @@
+"""Runs the README's example as a reader would."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pyarrow.parquet as pq
+
+ROOT = Path(__file__).parents[2]
+QUICKSTART = ROOT / "python" / "examples" / "quickstart.py"
+
+
+def test_first_example_is_the_quickstart() -> None:
+    example = re.search(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+    assert example and example[1] == QUICKSTART.read_text()
+
+
+def test_example_learns_on_a_sample_of_the_data(tmp_path: Path) -> None:
+    """test_wheel.py checks the AUC on all of the data, with an optimized build."""
+    data = Path("data/datasets/census-income")
+    (tmp_path / data).mkdir(parents=True)
+    (tmp_path / data).with_suffix(".toml").symlink_to((ROOT / data).with_suffix(".toml"))
+    for name, rows in (("train.parquet", 30_000), ("test.parquet", 5_000)):
+        pq.write_table(pq.read_table(ROOT / data / name).slice(0, rows), tmp_path / data / name)
+    output = subprocess.check_output([sys.executable, QUICKSTART], cwd=tmp_path, text=True)
+    assert float(output.removeprefix("Test AUC: ")) > 0.9
