@@ -228,9 +228,11 @@ class AttachedModel:
                 array = array.clip(min=0)
             tensor = variable.tensor
             tensor.copy_(torch.from_numpy(array).view(tensor.shape))
-            variable.version = tensor._version
             if variable.momentum:
                 variable.written = floats(tensor).copy()
+        # Views of one tensor share a counter, so it is read after all writes.
+        for variable in self.parameters:
+            variable.version = variable.tensor._version
 
 
 def _is_statistic(buffer: Tensor, variable: Variable) -> bool:
