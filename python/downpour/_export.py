@@ -1,11 +1,14 @@
 """Exports a job's model through `psctl export`."""
 
+import json
 import os
 import shutil
 import subprocess
 import tempfile
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from downpour import _onnx
 from downpour._programs import LAUNCHER
 from downpour.errors import CheckpointError, UsageError
 
@@ -23,6 +26,9 @@ def export(job: "Job", directory: str, example: Any) -> None:
             "an export is made from a checkpoint; pass a location that the servers can write to "
             "as `checkpoints` to cluster.job()"
         )
+    if example is not None:
+        _onnx.require_packages()
+        job._attached()
     parent = os.path.dirname(os.path.abspath(directory))
     os.makedirs(parent, exist_ok=True)
     # The files appear together, so a failure leaves nothing that looks like a model.
@@ -37,9 +43,10 @@ def export(job: "Job", directory: str, example: Any) -> None:
         if result.returncode != 0:
             raise CheckpointError(f"cannot export job {job.name!r}: {result.stderr.strip()}")
         if example is not None:
-            from downpour import _onnx
-
-            _onnx.export(job._attached(), example, os.path.join(files, "dense.onnx"))
+            graph = _onnx.export(job._attached(), example, os.path.join(files, "dense.onnx"))
+            features = Path(files, "features.json")
+            described = {**json.loads(features.read_bytes()), "onnx": graph}
+            features.write_text(json.dumps(described, indent=2) + "\n")
         os.makedirs(directory, exist_ok=True)
         for name in os.listdir(files):
             shutil.move(os.path.join(files, name), directory)
