@@ -26,13 +26,6 @@ const SLOW: &[&str] = &[
     "docs/guides/warm-start.md",
     "docs/operations/",
 ];
-/// Pages that need the Python package. python/tests runs their blocks.
-const PYTHON: &[&str] = &[
-    "docs/guides/from-pytorch.md",
-    "docs/guides/from-torchrec.md",
-    "docs/guides/launchers.md",
-    "docs/guides/python-sdk.md",
-];
 /// Rows kept of each bundled dataset, because the test build trains slowly.
 const ROWS: usize = 1000;
 /// This page replaces a worker during training, so its data must last longer.
@@ -184,7 +177,6 @@ fn run_pages(slow: bool) {
         let files = fs::read_dir(Path::new(ROOT).join(directory)).unwrap();
         pages.extend(files.map(|it| format!("{directory}/{}", it.unwrap().file_name().display())));
     }
-    pages.retain(|page| !PYTHON.contains(&page.as_str()));
     pages.sort();
     let only = std::env::var("DOCS_PAGE").unwrap_or_default();
     pages.retain(|page| page.ends_with(".md") && page.contains(&only));
