@@ -62,6 +62,16 @@ def paths(name: str, value: object) -> list[str]:
     return found
 
 
+def address(name: str, value: object) -> str | None:
+    """Returns coordinators separated by commas. The default is `DOWNPOUR_COORDINATORS`."""
+    if value is None:
+        return os.environ.get("DOWNPOUR_COORDINATORS") or None
+    several = value if isinstance(value, list | tuple) else [value]
+    if not (joined := ",".join(instance(name, one, str) for one in several)):
+        raise ValueError(f"{name} must name at least one coordinator as host:port")
+    return joined
+
+
 def location(name: str, value: object) -> str:
     """Returns the URI of a checkpoint location, which may be given as a local directory."""
     text = path(name, value)

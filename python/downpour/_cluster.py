@@ -13,7 +13,7 @@ from typing import Any
 from downpour import _check, _environment, _native, _torchrun
 from downpour._job import Job, is_failure
 from downpour._programs import LAUNCHER
-from downpour.errors import ClosedError
+from downpour.errors import EVICTED_STATUS, ClosedError, EvictedError
 
 
 def connect(
@@ -25,7 +25,10 @@ def connect(
     models end with it, unless they are exported or have checkpoints.
 
     Unless the program handles SIGTERM itself, that signal raises `SystemExit` from now on, so that
-    a worker hands its data back to the others before it exits.
+    a worker hands its data back to the others before it exits with status 143. An uncaught
+    `EvictedError` ends the program with status 76.
+
+    Under torchrun, all ranks must call this function, and they share one local cluster.
 
     Args:
         address: The coordinators as `host:port`, in a list or separated by commas. Default: the
@@ -35,13 +38,12 @@ def connect(
 
     Raises:
         ClusterTimeoutError: No coordinator responded in time.
+        UsageError: There is no address, and this is one of several workers that cannot share a
+            local cluster (docs/guides/launchers.md).
     """
     timeout = _check.number("timeout", timeout, 0.001, 1e9)
     servers = _check.integer("servers", servers, 1, 64)
-    if isinstance(address, list | tuple):
-        address = ",".join(_check.instance("address", one, str) for one in address)
-    if address is None:
-        address = os.environ.get("DOWNPOUR_COORDINATORS") or None
+    address = _check.address("address", address)
     with ExitStack() as resources:
 
         def start() -> str:
@@ -51,7 +53,7 @@ def connect(
 
         if address is None:
             address = _torchrun.shared_local_cluster(start, resources, timeout)
-        native = _native.Cluster(_check.instance("address", address, str), timeout)
+        native = _native.Cluster(address, timeout)
         return Cluster(native, address, resources.pop_all())
 
 
@@ -75,6 +77,8 @@ class Cluster:
         is_main = threading.current_thread() is threading.main_thread()
         if is_main and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             signal.signal(signal.SIGTERM, _Terminate())
+        if not isinstance(sys.excepthook, _ReportEviction):
+            sys.excepthook = _ReportEviction()
 
     @property
     def _native(self) -> _native.Cluster:
@@ -245,6 +249,18 @@ class Cluster:
 
     def __repr__(self) -> str:
         return f"<downpour.Cluster {self.address}{', closed' * (self._handle is None)}>"
+
+
+class _ReportEviction:
+    """Prints an uncaught exception, and gives an eviction the exit status that launchers expect."""
+
+    def __init__(self) -> None:
+        self._previous = sys.excepthook
+
+    def __call__(self, kind: type[BaseException], error: BaseException, traceback: Any) -> None:
+        self._previous(kind, error, traceback)
+        if isinstance(error, EvictedError) and not (hasattr(sys, "ps1") or sys.flags.inspect):
+            sys.exit(EVICTED_STATUS)
 
 
 class _Terminate:

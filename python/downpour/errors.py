@@ -1,5 +1,8 @@
 """The exceptions of Downpour. An invalid argument raises a `TypeError` or a `ValueError`."""
 
+#: The exit status of a program that ends with an `EvictedError`.
+EVICTED_STATUS = 76
+
 
 class DownpourError(Exception):
     """The base class of all other exceptions in this module."""
