@@ -46,8 +46,8 @@ def require_packages() -> None:
 
 def export(model: AttachedModel, example: Any, path: str) -> Json:
     """Writes the file into an export, and returns its description for `features.json`."""
-    weights = _read_weights(Path(path).with_name("dense.safetensors"))
-    with _tracing, torch.inference_mode(False), _evaluating(model, weights):
+    weights = Path(path).with_name("dense.safetensors")
+    with _tracing, torch.inference_mode(False), _evaluating(model, _read_weights(weights)):
         dense = _Dense(model, example)
         outputs = dense.record()
         try:

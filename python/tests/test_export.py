@@ -216,7 +216,8 @@ def test_tensor_arguments_become_named_inputs(job, tmp_path):
     model(*arguments)["click"].sum().backward()
     optimizer.step()
     example = (["a", "b"], seen[:2] + 1, tags[:2], torch.arange(2), {"price": price[:2]}, 3.0)
-    job.export(tmp_path / "model", example)
+    with torch.inference_mode():
+        job.export(tmp_path / "model", example)
 
     export = Export(tmp_path / "model")
     assert export.spec["onnx"]["outputs"] == ["output.click", "output.vector"]
