@@ -4,6 +4,7 @@ FBGEMM imports only on one version of PyTorch, so these tests run in an environm
 which the first run installs into `.cache/torchrec`. There, pytest runs the `check_` functions.
 """
 
+import copy
 import fcntl
 import os
 import subprocess
@@ -94,8 +95,9 @@ def features(form, weighted):
 
 
 def contents(jagged):
-    parts = [jagged.values(), jagged.weights_or_none(), jagged.lengths_or_none()]
-    parts.append(jagged.offsets_or_none())
+    # The accessors cache lengths and offsets, which must not spare the module any work.
+    jagged = copy.deepcopy(jagged)
+    parts = [jagged.values(), jagged.weights_or_none(), jagged.lengths(), jagged.offsets()]
     return list(jagged.keys()), [None if it is None else it.tolist() for it in parts]
 
 
