@@ -1,14 +1,37 @@
 # syntax=docker/dockerfile:1
 # Builds one image with all Downpour binaries. Run from the repository root:
 #     docker build -f deploy/k8s/Dockerfile -t downpour:0.1.0 .
+# The target `python` is the image for workers that use the Python SDK:
+#     docker build -f deploy/k8s/Dockerfile --target python -t downpour-python:0.1.0 .
 
-FROM rust:1.90-slim-bookworm AS build
-# pip downloads LibTorch, and g++ provides the linker.
+FROM rust:1.90-slim-bookworm AS source
+# pip downloads LibTorch and builds the wheel, and g++ provides the linker.
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends g++ python3-pip \
     && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
+
+FROM source AS wheel
+RUN --mount=type=cache,id=downpour-wheel,target=/src/target \
+    --mount=type=cache,target=/usr/local/cargo/registry \
+    MATURIN_PEP517_ARGS="--profile release" pip wheel --no-deps --wheel-dir /wheels .
+
+FROM python:3.12-slim-bookworm AS python
+# PyTorch's default wheel includes several gigabytes of CUDA libraries.
+ARG TORCH_INDEX_URL=https://download.pytorch.org/whl/cpu
+RUN pip install --no-cache-dir --index-url "$TORCH_INDEX_URL" torch
+RUN --mount=type=bind,from=wheel,source=/wheels,target=/wheels \
+    pip install --no-cache-dir /wheels/*.whl
+WORKDIR /app
+COPY data/datasets/ data/datasets/
+COPY python/examples/ python/examples/
+ENV PYTHONUNBUFFERED=1
+# PyTorch looks up the user's name for its cache directory.
+RUN useradd --uid 65532 --no-create-home --home-dir /tmp downpour
+USER 65532:65532
+
+FROM source AS build
 # Cache mounts keep LibTorch (about 500 MB) and compiled artifacts between builds.
 RUN --mount=type=cache,target=/src/.cache \
     --mount=type=cache,target=/src/target \

@@ -10,7 +10,7 @@ import tomllib
 
 import kubernetes_validate
 
-from manifests import OVERLAYS, Objects, quantity, render
+from manifests import OVERLAYS, ROOT, Objects, quantity, render
 
 # The oldest supported Kubernetes version and the newest one with schemas.
 VERSIONS = ("1.29", "1.37")
@@ -18,11 +18,13 @@ LABELS = {f"app.kubernetes.io/{name}" for name in ("name", "instance", "version"
 MEMORY_FRACTION = 0.9
 # Exit status of a worker after `psctl worker evict`.
 EVICTED = 76
+# Exit status of a Python worker after SIGTERM.
+TERMINATED = 143
 
 
 def main():
     (kubectl,) = sys.argv[1:]
-    for overlay in OVERLAYS:
+    for overlay in (*OVERLAYS, "python"):
         objects = Objects(render(kubectl, overlay))
         validate_schemas(overlay, objects)
         problems = list(check_overlay(objects))
@@ -73,7 +75,10 @@ def check_overlay(objects):
         if len(counts) != 1:
             yield f"{job['metadata']['name']}: completions and parallelism must be equal, found {counts}"
         ignored = [rule["onExitCodes"]["values"] for rule in spec["podFailurePolicy"]["rules"] if "onExitCodes" in rule]
-        if ignored != [[int_option(spec, "--stopped-status"), EVICTED]]:
+        is_python = spec["template"]["spec"]["containers"][0]["command"][0] == "python"
+        stopped = TERMINATED if is_python else int_option(spec, "--stopped-status")
+        # The API server requires ascending exit codes.
+        if ignored != [sorted([stopped, EVICTED])]:
             yield f"{job['metadata']['name']}: podFailurePolicy must ignore stopped and evicted workers"
 
 
@@ -158,6 +163,27 @@ def check_pod(pod, objects):
             objects.get("ConfigMap", volume["configMap"]["name"])
     if pod.is_server:
         yield from check_server(pod, objects)
+    elif pod.spec["containers"][0]["command"][0] == "python":
+        yield from check_python_worker(pod, objects)
+
+
+def check_python_worker(pod, objects):
+    (container,) = pod.spec["containers"]
+    environment = pod.environment(container, objects)
+    script = ROOT.parent.parent / container["command"][1]
+    for option in (arg.partition("=")[0] for arg in container["args"]):
+        if f'"{option}"' not in script.read_text():
+            yield f"{script.name} has no option {option}"
+    if not environment.get("DOWNPOUR_COORDINATORS"):
+        yield "DOWNPOUR_COORDINATORS is not set"
+    if int(environment["DOWNPOUR_WORKERS"]) != pod.owner["spec"]["completions"]:
+        yield "DOWNPOUR_WORKERS must equal completions"
+    if int(environment["DOWNPOUR_REPLICAS"]) > objects.get("StatefulSet", "downpour-ps")["spec"]["replicas"]:
+        yield "DOWNPOUR_REPLICAS exceeds the number of servers"
+    if int(environment["OMP_NUM_THREADS"]) != max(1, int(quantity(container["resources"]["requests"]["cpu"]))):
+        yield "OMP_NUM_THREADS must equal the CPU request"
+    if not any(mount["mountPath"] == "/tmp" and not mount.get("readOnly") for mount in container["volumeMounts"]):
+        yield "PyTorch needs a writable /tmp"
 
 
 def check_server(pod, objects):

@@ -1,0 +1,50 @@
+# Trains DCN-v2 on the Census-Income data in the image. The SDK takes the worker's index from
+# JOB_COMPLETION_INDEX, and the cluster's address from DOWNPOUR_COORDINATORS in the base Job.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: downpour-worker
+spec:
+  # These pods are replaced without counting against backoffLimit: stopped by SIGTERM (143), evicted
+  # with psctl (76), or disrupted (node loss, preemption, eviction).
+  podFailurePolicy:
+    rules:
+      - action: Ignore
+        onExitCodes:
+          containerName: worker
+          operator: In
+          values: [76, 143]
+      - action: Ignore
+        onPodConditions:
+          - type: DisruptionTarget
+            status: "True"
+  template:
+    spec:
+      initContainers:
+        - name: data
+          $patch: delete
+      containers:
+        - name: worker
+          image: downpour-python
+          command: [python, python/examples/dcn.py]
+          args:
+            - --job=census
+            - --checkpoints=file:///checkpoints
+          env:
+            # Keep it equal to `completions`. Only fixed shares of the data depend on it, such as
+            # those of downpour.Dataset.
+            - name: DOWNPOUR_WORKERS
+              value: "2"
+            - name: DOWNPOUR_REPLICAS
+              value: "2"
+            # Keep it equal to the CPU request. PyTorch would otherwise use every core of the node.
+            - name: OMP_NUM_THREADS
+              value: "1"
+          volumeMounts:
+            - name: tmp
+              mountPath: /tmp
+      volumes:
+        # PyTorch creates a cache directory when the first optimizer is built.
+        - name: tmp
+          emptyDir:
+            sizeLimit: 1Gi
