@@ -24,6 +24,7 @@ from torch import Tensor
 from downpour import _check
 from downpour._jagged import Jagged, KeyedTensor, check_offsets, check_weights
 from downpour._keys import Ids, to_keys
+from downpour._pool import pool
 from downpour._rows import EmbeddingModule, Found, Request, TableDefinition
 from downpour._schema import Schema, SchemaSource
 from downpour.init import Initializer, Uniform
@@ -55,7 +56,10 @@ class _SingleTable(EmbeddingModule):
         self.name, self.embedding_dim, self.padding_idx = table.name, table.dim, padding_idx
         self._padding = None
         if padding_idx is not None:
-            self._padding = int(to_keys([padding_idx], self.name, "padding_idx")[0])
+            key = to_keys(padding_idx, self.name, "padding_idx")
+            if key.ndim:
+                raise TypeError("padding_idx must be one integer or string")
+            self._padding = int(key)
 
     def _find(self, input: Ids) -> Found:
         """Looks up IDs of any shape. The positions have the same shape."""
@@ -112,11 +116,12 @@ class Embedding(_SingleTable):
 
     @torch.compiler.disable
     def forward(self, input: Ids) -> Tensor:
-        rows, positions, _ = self._find(input)
+        found = self._find(input)
+        positions = found.positions
         self._count_samples(len(positions) if positions.ndim else 1)
         if self.scale_grad_by_freq:
-            return F.embedding(positions, rows, scale_grad_by_freq=True)
-        return rows.index_select(0, positions.flatten()).view(*positions.shape, self.embedding_dim)
+            return F.embedding(positions, found.rows, scale_grad_by_freq=True)
+        return pool(found).view(*positions.shape, self.embedding_dim)
 
 
 class EmbeddingBag(_SingleTable):
@@ -188,21 +193,10 @@ class EmbeddingBag(_SingleTable):
         request = Request(self.name, keys.ravel(), self._padding)
         [found] = self._lookup([[request]], device, "input")
         self._count_samples(len(starts))
-        return _pool(found, starts, self.mode, None if weights is None else weights.flatten())
+        return pool(found, starts, self.mode, None if weights is None else weights.flatten())
 
     def extra_repr(self) -> str:
         return f"{super().extra_repr()}, mode={self.mode!r}"
-
-
-def _pool(found: Found, starts: Tensor, mode: str, weights: Tensor | None) -> Tensor:
-    rows, positions, padding = found
-    if len(positions) == 0:
-        # The sum keeps the result in the graph, so that the table counts as having a gradient.
-        return rows.sum(0).expand(len(starts), -1).contiguous()
-    weights = None if weights is None else weights.to(rows.dtype)
-    return F.embedding_bag(
-        positions, rows, starts, mode=mode, per_sample_weights=weights, padding_idx=padding
-    )
 
 
 @dataclass
@@ -336,13 +330,13 @@ class EmbeddingBagCollection(EmbeddingModule):
         for (dim, group), found in zip(self._groups.items(), results, strict=True):
             indices, names, poolings = zip(*(it for uses in group.values() for it in uses))  # noqa: B905
             lengths = jagged.lengths(names)
-            weights = jagged.coefficients(names, poolings, device)
+            weights = jagged.coefficients(names, poolings, found)
             if weights is None and (lengths == 1).all():
-                positions = found.positions.view(lengths.shape).t().flatten()
-                pooled = found.rows.index_select(0, positions)
+                positions = found.positions.view(lengths.shape).t()
+                pooled = pool(found._replace(positions=positions))
             else:
                 starts = torch.from_numpy(lengths.cumsum() - lengths.ravel()).to(device)
-                pooled = _pool(found, starts, "sum", weights).view(*lengths.shape, dim)
+                pooled = pool(found, starts, "sum", weights).view(*lengths.shape, dim)
                 pooled = pooled.transpose(0, 1)
             pooled = pooled.reshape(jagged.batch_size, len(names) * dim)
             if list(indices) == list(range(len(self._names))):

@@ -17,6 +17,7 @@ mod job;
 mod loader;
 mod logging;
 mod metrics;
+mod pool;
 mod spec;
 mod wait;
 
@@ -53,6 +54,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<data::Schema>()?;
     module.add_class::<job::Job>()?;
     module.add_class::<loader::Loop>()?;
+    module.add_class::<pool::Pooling>()?;
     module.add_function(wrap_pyfunction!(run_program, module)?)?;
     module.add_function(wrap_pyfunction!(data::hash, module)?)?;
     module.add_function(wrap_pyfunction!(metrics::metric, module)?)?;

@@ -1,0 +1,51 @@
+"""Arranges and pools the rows of a lookup."""
+
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from downpour import _native
+from downpour._rows import Found
+
+
+class _Sum(torch.autograd.Function):
+    """The engine's pooling, whose backward pass is much faster than PyTorch's on the CPU."""
+
+    @staticmethod
+    def forward(ctx: Any, rows: Tensor, pooling: _native.Pooling) -> Tensor:
+        ctx.pooling = pooling
+        return _apply(pooling.forward, rows)
+
+    @staticmethod
+    @torch.autograd.function.once_differentiable
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
+        return _apply(ctx.pooling.backward, gradient), None
+
+
+def _apply(function: Any, matrix: Tensor) -> Tensor:
+    result = function(matrix.detach().contiguous().numpy().ravel())
+    return torch.from_numpy(result.reshape(-1, matrix.shape[1]))
+
+
+def pool(
+    found: Found, starts: Tensor | None = None, mode: str = "sum", weights: Tensor | None = None
+) -> Tensor:
+    """Returns one row per bag. Without `starts`, each of the flattened positions is a bag."""
+    rows, positions = found.rows, found.positions.flatten()
+    weights = None if weights is None else weights.to(rows.dtype)
+    is_fixed_sum = mode == "sum" and not (weights is not None and weights.requires_grad)
+    if is_fixed_sum and rows.is_cpu and rows.dtype == torch.float32:
+        arrays: Any = [it if it is None else it.contiguous().numpy() for it in (starts, weights)]
+        pooling = _native.Pooling((len(rows), rows.shape[1]), positions.numpy(), *arrays)
+        sums: Tensor = _Sum.apply(rows, pooling)
+        return sums
+    if starts is None:
+        return rows.index_select(0, positions)
+    if len(positions) == 0:
+        # The sum keeps the result in the graph, so that the table counts as having a gradient.
+        return rows.sum(0).expand(len(starts), -1).contiguous()
+    return F.embedding_bag(
+        positions, rows, starts, mode=mode, per_sample_weights=weights, padding_idx=found.padding
+    )
