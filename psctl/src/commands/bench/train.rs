@@ -29,6 +29,9 @@ pub(crate) struct Args {
     /// Directory for the generated data, created if missing [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
+    /// Only generate the data, for the scripts in bench/
+    #[arg(long, requires = "data")]
+    data_only: bool,
     /// Number of repetitions, each training a new model for one epoch; medians are reported
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     repeats: u32,
@@ -62,10 +65,30 @@ impl Default for Model {
 const MARKER_FILE: &str = "e_complete";
 
 pub(super) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
+    if let (true, Some(data)) = (args.data_only, &args.data) {
+        return generate(&args.model, data).map(drop);
+    }
     let interrupt = Interrupt::on_signals().context("cannot install signal handlers")?;
     let report =
         measure(&args.target, &args.model, args.data.as_deref(), args.repeats, &interrupt)?;
     output::properties(format, &report, properties)
+}
+
+/// Writes the dataset to `data`, unless it is already there.
+fn generate(model: &Model, data: &Path) -> anyhow::Result<ClickDataset> {
+    let click = ClickDataset { train_batches: model.batches as usize, ..ClickDataset::STANDARD };
+    let shape = format!("{click:?}");
+    let marker = data.join(MARKER_FILE);
+    if !std::fs::read_to_string(&marker).is_ok_and(|found| found == shape) {
+        print_status!("E: generating {} training batches", click.train_batches);
+        std::fs::create_dir_all(data)
+            .with_context(|| format!("cannot create {}", data.display()))?;
+        // Invalidate the marker first, in case writing the data is interrupted.
+        std::fs::write(&marker, "").context("cannot write the dataset marker file")?;
+        click.write(data)?;
+        std::fs::write(&marker, shape).context("cannot write the dataset marker file")?;
+    }
+    Ok(click)
 }
 
 /// Runs `repeats` one-epoch training runs. With `--local`, each run gets a new cluster.
@@ -80,18 +103,7 @@ pub fn measure(
     let temporary = tempfile::Builder::new().prefix("downpour-bench-").tempdir();
     let temporary = temporary.context("cannot create a temporary directory")?;
     let data = data.unwrap_or_else(|| temporary.path());
-    let click = ClickDataset { train_batches: model.batches as usize, ..ClickDataset::STANDARD };
-    let shape = format!("{click:?}");
-    let marker = data.join(MARKER_FILE);
-    if !std::fs::read_to_string(&marker).is_ok_and(|found| found == shape) {
-        print_status!("E: generating {} training batches", click.train_batches);
-        std::fs::create_dir_all(data)
-            .with_context(|| format!("cannot create {}", data.display()))?;
-        // Invalidate the marker first, in case writing the data is interrupted.
-        std::fs::write(&marker, "").context("cannot write the dataset marker file")?;
-        click.write(data)?;
-        std::fs::write(&marker, shape).context("cannot write the dataset marker file")?;
-    }
+    let click = generate(model, data)?;
     let training = Training {
         program,
         data: data.to_owned(),

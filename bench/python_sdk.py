@@ -1,0 +1,184 @@
+#!/usr/bin/env python3
+"""Compares the Python SDK with one PyTorch process on the click benchmark in docs/benchmarks.md.
+
+    cargo xtask bench --python -o json
+
+Each round runs three programs in turn on the same model and data: pytorch_e.py on two threads, two
+workers with `job.loader`, and two workers with a `DataLoader`. The workers have one thread each and
+share one server. The loader reads Parquet files, while the other two have their batches in memory.
+A ratio is the median over the rounds, and `auc` is the median of the loader's runs.
+
+Requires the `downpour` package and pyarrow.
+"""
+
+import argparse
+import json
+import math
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytorch_e
+import torch
+import torch.nn.functional as F
+from pytorch_e import BATCH_SIZE, EMBEDDING, FIELDS, LAYERS, NUMBERS
+from torch.utils.data import DataLoader
+
+import downpour
+from downpour._programs import LAUNCHER
+
+WORKERS = 2
+WARM_UP_BATCHES = 10
+SCHEMA = {
+    "dim": EMBEDDING + 1,
+    "key": [{"columns": [f"c{n}" for n in range(FIELDS)], "table": "ids", "raw": True}],
+    "number": [{"columns": [f"x{n}" for n in range(NUMBERS)]}],
+    "label": [{"column": "click"}],
+}
+
+
+class DeepFM(torch.nn.Module):
+    def __init__(self, data):
+        super().__init__()
+        self.embedding = downpour.nn.Embedding("ids", EMBEDDING + 1)
+        shapes = [shape for layer in LAYERS for shape in (layer, layer[1:])] + [(1,)]
+        chunks = pytorch_e.read(data, "e_mlp_init.f32").split([math.prod(it) for it in shapes])
+        self.dense = torch.nn.ParameterList(
+            it.view(shape) for it, shape in zip(chunks, shapes, strict=True)
+        )
+
+    def forward(self, ids, numbers):
+        return pytorch_e.logits(self.embedding(ids), numbers, list(self.dense))
+
+
+def prepare(data, batches):
+    """Generates the benchmark's files, and a Parquet copy of the training data."""
+    options = ["--local", "--data", str(data), "--batches", str(batches), "--data-only"]
+    subprocess.run([*LAUNCHER, "psctl", "bench", "train", *options], check=True)
+    ids, numbers, labels = map(torch.cat, zip(*pytorch_e.batches(data, "train"), strict=True))
+    columns = {f"c{n}": ids[:, n] for n in range(FIELDS)}
+    columns |= {f"x{n}": numbers[:, n] for n in range(NUMBERS)} | {"click": labels}
+    table = pa.table({name: column.numpy() for name, column in columns.items()})
+    pq.write_table(table, data / "train.parquet", row_group_size=8 * BATCH_SIZE)
+
+
+def ask(message):
+    """Sends a line to the driver and waits for its answer."""
+    print(json.dumps(message), flush=True)
+    if not sys.stdin.readline():
+        sys.exit()
+
+
+def work(data, kind, depth):
+    torch.set_num_threads(1)
+    with downpour.connect() as cluster:
+        job, model = cluster.job("clicks"), DeepFM(data)
+        rules = downpour.optim.Adagrad(lr=0.02), downpour.optim.Adagrad(lr=0.005)
+        optimizer = job.optimizer(model, *rules)
+        if kind == "loader":
+            options = {"shuffle": False, "pipeline_depth": depth, "progress": False}
+            loader = job.loader(data / "train.parquet", SCHEMA, BATCH_SIZE, **options)
+            batches = ((batch.ids(), batch.numbers, batch.labels) for batch in loader)
+        else:
+            own = pytorch_e.batches(data, "train")[job.worker :: WORKERS]
+            batches = DataLoader(own, batch_size=None)
+        ask("started")
+        samples = 0
+        for step, (ids, numbers, labels) in enumerate(batches):
+            if step == WARM_UP_BATCHES:
+                ask("warm")
+                started, samples = time.time(), 0
+            loss = F.binary_cross_entropy_with_logits(model(ids, numbers), labels)
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step()
+            samples += len(labels)
+        ask({"start_s": started, "end_s": time.time(), "samples": samples})
+        test = pytorch_e.batches(data, "test")
+        model.eval()
+        with torch.no_grad():
+            scores = torch.cat([model(ids, numbers) for ids, numbers, _ in test])
+        ask(downpour.metrics.auc(scores, torch.cat([labels for *_, labels in test])))
+
+
+def measure(data, kind, depth):
+    """Returns the samples per second and the test AUC of one epoch on a new cluster."""
+    with downpour.connect() as cluster:
+        command = [sys.executable, __file__, f"--data={data}", f"--work={kind}", f"--depth={depth}"]
+        with ExitStack() as stack:
+            workers = []
+            for index in range(WORKERS):
+                place = {"DOWNPOUR_COORDINATORS": cluster.address, "DOWNPOUR_WORKER": str(index)}
+                pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+                workers.append(subprocess.Popen(command, env=os.environ | place, **pipes))
+                stack.enter_context(workers[-1])
+
+            def exchange():
+                messages = [json.loads(worker.stdout.readline()) for worker in workers]
+                for worker in workers:
+                    worker.stdin.write(b"go\n")
+                return messages
+
+            _, _, timings, scores = (exchange() for _ in range(4))
+    seconds = max(it["end_s"] for it in timings) - min(it["start_s"] for it in timings)
+    return sum(it["samples"] for it in timings) / seconds, scores[0]
+
+
+def compare(data, rounds, depth):
+    results = []
+    for number in range(rounds):
+        baseline = subprocess.check_output([sys.executable, pytorch_e.__file__, data])
+        pytorch = json.loads(baseline)["samples_s"]
+        loader, auc = measure(data, "loader", depth)
+        dataloader, dataloader_auc = measure(data, "dataloader", depth)
+        print(
+            f"round {number + 1}, samples/s: PyTorch {pytorch:.0f}, loader {loader:.0f} "
+            f"(AUC {auc:.4f}), DataLoader {dataloader:.0f} (AUC {dataloader_auc:.4f})",
+            file=sys.stderr,
+        )
+        results.append(
+            {
+                "pytorch_samples_s": pytorch,
+                "loader_samples_s": loader,
+                "dataloader_samples_s": dataloader,
+                "loader_ratio": loader / pytorch,
+                "dataloader_ratio": dataloader / pytorch,
+                "auc": auc,
+            }
+        )
+    return {name: statistics.median(it[name] for it in results) for name in results[0]}
+
+
+def main():
+    formatter = argparse.RawDescriptionHelpFormatter
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=formatter)
+    parser.add_argument("-o", "--output", choices=["text", "json"], default="text")
+    parser.add_argument("--quick", action="store_true", help="one round of 100 batches")
+    parser.add_argument("--rounds", type=int, default=5, help="default: 5")
+    parser.add_argument("--depth", type=int, default=1, help="the loader's pipeline depth")
+    parser.add_argument("--data", type=Path, help="keep the generated data in this directory")
+    parser.add_argument("--work", help=argparse.SUPPRESS)
+    args = parser.parse_args()
+    if args.work:
+        return work(args.data, args.work, args.depth)
+    os.environ.pop("DOWNPOUR_COORDINATORS", None)
+    with tempfile.TemporaryDirectory() as temporary:
+        data = args.data or Path(temporary)
+        prepare(data, 100 if args.quick else 500)
+        report = compare(data, 1 if args.quick else args.rounds, args.depth)
+    if args.output == "json":
+        print(json.dumps(report))
+    else:
+        for name, value in report.items():
+            print(f"{name:22}{value:10,.{0 if value > 100 else 4}f}")
+
+
+if __name__ == "__main__":
+    main()
