@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import timedelta
+from typing import Any
 
 import torch.distributed as dist
 
@@ -63,21 +64,21 @@ def shared_local_cluster(start: Callable[[], str], resources: ExitStack, timeout
 
     if rank == 0:
         resources.push(outlive_the_others)
-    return store.get("address").decode()
+    return str(store.get("address"), "utf-8")
 
 
-def _store_of_this_call(rank: int, timeout: float) -> "dist.Store":
+def _store_of_this_call(rank: int, timeout: float) -> Any:
     """Returns the part of torchrun's store that belongs to the n-th `connect` of every rank."""
     host, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
     # Without a world size, this client does not count as a member of any process group.
-    store = dist.TCPStore(host, port, timeout=timedelta(seconds=timeout))
+    store = dist.TCPStore(host, port, timeout=timedelta(seconds=timeout))  # type: ignore[attr-defined]
     # The store outlives restarts of the workers, and so do the addresses of earlier clusters.
     prefix = f"downpour/{os.environ['TORCHELASTIC_RESTART_COUNT']}"
     call = store.add(f"{prefix}/calls/{rank}", 1)
-    return dist.PrefixStore(f"{prefix}/{call}", store)
+    return dist.PrefixStore(f"{prefix}/{call}", store)  # type: ignore[attr-defined]
 
 
-def _wait_until_closed(store: "dist.Store", rank: int) -> None:
+def _wait_until_closed(store: Any, rank: int) -> None:
     process = int(store.get(f"process/{rank}"))
     warn_at = time.monotonic() + _QUIET_WAIT_S
     while not store.check([f"closed/{rank}"]):
