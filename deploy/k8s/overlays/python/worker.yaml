@@ -40,6 +40,11 @@ spec:
             # Keep it equal to the CPU request. PyTorch would otherwise use every core of the node.
             - name: OMP_NUM_THREADS
               value: "1"
+          resources:
+            requests:
+              memory: 1Gi
+            limits:
+              memory: 2Gi
           volumeMounts:
             - name: tmp
               mountPath: /tmp
