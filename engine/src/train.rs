@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-use crate::job::{Every, Job, ReadOptions, RunStart, StartPosition, Tasks, TrainProgress};
+use crate::job::{Every, Job, ReadOptions, RunStart, StartPosition, Tasks, TrainProgress, data_id};
 use crate::spec::{Features, Layout, Source};
 use crate::{Error, NonFinite, Result};
 pub use early_stopping::{BestScore, Monitor, Plateau, Validation};
@@ -193,6 +193,18 @@ impl TrainBuilder {
     pub fn restart_schedule(mut self, restart: bool) -> Self {
         self.restart_schedule = restart;
         self
+    }
+
+    /// Identifies the data and its order. With [dynamic sharding](TrainBuilder::dynamic_sharding),
+    /// a loop continues the job's epochs if it has the ID of the previous loop, and otherwise
+    /// starts at epoch 0. The ID is empty if the data cannot be opened.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be read.
+    pub fn plan_id(&self) -> Result<String> {
+        let Ok((_, dataset)) = &self.opened else { return Ok(String::new()) };
+        let seed = (self.read_options.shuffle_rows > 0).then_some(self.read_options.seed);
+        Ok(format!("{} {seed:?}", data_id(dataset.as_ref())?))
     }
 
     /// Starts the reader and the pipeline, and returns the steps.

@@ -64,6 +64,7 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
         if child := torch.utils.data.get_worker_info():
             index, count = index + count * child.id, count * child.num_workers
         options = (self._batch_size, self._shuffle_rows, self._seed, self._epoch)
-        reader = _native.Reader(self._paths, self.schema._native, options, (index, count))
+        schema = Schema(self.schema._native.with_list_lengths(self._paths))
+        reader = _native.Reader(self._paths, schema._native, options, (index, count))
         while arrays := reader.next():
-            yield Batch(self.schema, arrays)
+            yield Batch(schema, arrays)

@@ -46,8 +46,8 @@ class Job:
         self.name, self.worker, self.checkpoints = name, worker, checkpoints
         self._model: AttachedModel | None = None
         self._loop: _native.Loop | None = None
-        #: The data of the last training loader, and the epochs that loaders have finished on it.
-        self._epochs_done: tuple[list[str], int] = ([], 0)
+        #: The ID of the last training loader's data and order, and the epochs finished on them.
+        self._epochs_done = ("", 0)
         self._last_loss: float | None = None
         self._key_kinds = KeyKinds()
         for feature in schema.features if (schema := self.schema) else ():
@@ -163,13 +163,13 @@ class Job:
         train: bool = True,
         shuffle: bool = True,
         seed: int = 0,
-        pipeline_depth: int = 2,
+        pipeline_depth: int = 1,
         validation: Validation | None = None,
         check_schema: bool = True,
         log_dir: _check.Path | None = None,
         progress: bool | None = None,
     ) -> Loader:
-        """Returns an iterable of batches whose rows and dense weights are pulled in advance.
+        """Returns an iterable of batches that come with their rows and dense weights.
 
         All workers of the job share the data, and may join or fail at any time. The job records
         which parts are done, so a restarted program resumes. Each complete iteration trains
@@ -184,7 +184,7 @@ class Job:
             shuffle: Whether to shuffle the files' parts, and rows within a buffer of 65,536.
             seed: The shuffle seed, which must be the same on all workers.
             pipeline_depth: The most steps in flight. With 1, a step waits for the previous update.
-                Above 1, communication overlaps with computation.
+                Above 1, communication overlaps with computation, which pays off on a slow network.
             validation: When and how to validate, keep the best model and stop early.
             check_schema: Whether the schema must match the one that the job was trained with. Pass
                 `False` to predict rows that have no label column.

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import torch
+import torch.distributed as dist
 from tqdm.auto import tqdm
 
 from downpour import _check, _native
@@ -77,7 +78,7 @@ def _plain(value: Any) -> Any:
 
 
 class Loader:
-    """An iterable of `Batch` objects whose rows are prefetched. Returned by `Job.loader`.
+    """An iterable of `Batch` objects that come with their rows. Returned by `Job.loader`.
 
     Attributes:
         schema: The schema of the batches.
@@ -118,13 +119,21 @@ class Loader:
         if options["train"]:
             if not model.trains:
                 raise ValueError("train must be False, unless job.optimizer() was called first")
+            in_group = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
+            if in_group and not model.shares_dense:
+                raise ValueError(
+                    "job.loader gives workers different numbers of batches, which deadlocks "
+                    "DistributedDataParallel; use a DataLoader with a DistributedSampler, or "
+                    "keep the dense weights on the servers instead of passing dense=None"
+                )
             job._close_loop()
-            if job._epochs_done[0] != options["paths"]:
-                job._epochs_done = (options["paths"], 0)
-            options = {**options, "epochs": job._epochs_done[1] + options["epochs"]}
+        self.schema = Schema(self.schema._native.with_list_lengths(options["paths"]))
+        options = {**options, "epochs_done": job._epochs_done}
         loop = _native.Loop(model.native, self.schema._native, options)
         if options["train"]:
             job._loop, job._last_loss = loop, None
+            plan, epochs = loop.target()
+            job._epochs_done = (plan, epochs - options["epochs"])
         return loop
 
     def __iter__(self) -> Generator[Batch, None, None]:
@@ -176,7 +185,7 @@ class Loader:
     def _finish(self, model: AttachedModel) -> None:
         job, report = self._job, self._report
         self.best, self.stopped_early = report["best"], report["stopped_early"]
-        paths, before = job._epochs_done
+        plan, before = job._epochs_done
         if report["already_done"] and before == 0:
             state = "stopped early" if self.stopped_early else f"done {report['epochs']} epochs"
             _log.warning(
@@ -185,8 +194,11 @@ class Loader:
                 job.name,
                 state,
             )
-        job._epochs_done = (paths, before + self._options["epochs"])
-        model.refresh()
+        job._epochs_done = (plan, before + self._options["epochs"])
+        # The statistics of accumulated batches belong to a step that may follow the loop.
+        is_pending = any(rows.parameter.grad is not None for rows in model.tables.values())
+        is_pending &= all(bool(it.tensor.isfinite().all()) for it in model.buffers)
+        model.refresh(keep_buffers=is_pending and self.best is None)
 
     def _score(self, batch: Batch, outputs: Any) -> None:
         assert self._loop is not None

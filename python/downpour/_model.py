@@ -53,6 +53,9 @@ class Variable:
         before, after = self.written, floats(self.tensor)
         if before is None or self.momentum is None or np.array_equal(before, after):
             return None
+        if not np.isfinite(after).all():
+            # An earlier step overflowed and was not pushed. The next write repairs the buffer.
+            return None
         return (before + (after.astype(np.float64) - before) / self.momentum).astype(np.float32)
 
 
@@ -200,8 +203,8 @@ class AttachedModel:
         if is_live and not self.job.closed and not self.in_step and module is self.embeddings[0]:
             self.refresh()
 
-    def refresh(self) -> None:
-        self.load(self.native.refresh())
+    def refresh(self, keep_buffers: bool = False) -> None:
+        self.load(self.native.refresh(), keep_buffers)
 
     def check_unchanged(self) -> None:
         """Fails if a parameter was changed locally, because the next load would undo that."""
@@ -215,14 +218,16 @@ class AttachedModel:
                 "job.optimizer() on a new job, or pass dense=None to use your own optimizer"
             )
 
-    def load(self, values: Sequence[Floats] | None) -> None:
+    def load(self, values: Sequence[Floats] | None, keep_buffers: bool = False) -> None:
         if values is not None:
             self.check_unchanged()
-            self._write(values)
+            self._write(values, keep_buffers)
 
     @torch.no_grad()
-    def _write(self, values: Sequence[Floats]) -> None:
+    def _write(self, values: Sequence[Floats], keep_buffers: bool = False) -> None:
         for variable, array in zip(self.variables, values, strict=True):
+            if keep_buffers and variable.momentum:
+                continue
             if variable.attribute == "running_var":
                 # Steps of several forward passes can overshoot when workers overlap.
                 array = array.clip(min=0)

@@ -30,6 +30,12 @@ impl Schema {
         raise(py, spec.and_then(|spec| Ok(Self(downpour_data::Schema::new(spec)?))))
     }
 
+    /// Returns this schema with the lengths of the number columns that are lists in `paths`.
+    fn with_list_lengths(&self, py: Python<'_>, paths: Vec<String>) -> PyResult<Self> {
+        let schema = self.0.clone();
+        wait(py, move || Ok(Self(schema.with_list_lengths(&paths)?)))
+    }
+
     /// Returns, as JSON, the schema's source form and its features, numbers and labels.
     fn describe(&self) -> String {
         let features = self.0.features().iter().map(|feature| {

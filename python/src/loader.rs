@@ -28,6 +28,8 @@ struct Options {
     train: bool,
     batch_size: usize,
     epochs: u64,
+    /// The plan of the last loader that finished, and the epochs that `epochs` adds to on it.
+    epochs_done: (String, u64),
     shuffle_rows: usize,
     seed: u64,
     pipeline_depth: usize,
@@ -92,7 +94,12 @@ fn load(step: &mut Step, state: &mut State, samples: Option<(u64, Option<u64>)>)
 }
 
 impl Running {
-    fn start(shared: &Shared, schema: &downpour_data::Schema, options: Options) -> Result<Self> {
+    /// Returns the loop, its plan, and the epochs that are done on that plan when it ends.
+    fn start(
+        shared: &Shared,
+        schema: &downpour_data::Schema,
+        options: Options,
+    ) -> Result<(Self, (String, u64))> {
         let (job, mut state) = (&shared.job, shared.state.lock());
         let mut tables = BTreeMap::new();
         for name in schema.tables()?.into_keys() {
@@ -106,11 +113,11 @@ impl Running {
         state.end_manual()?;
         if !options.train {
             let evaluation = job.evaluation(paths, features).batch_size(options.batch_size);
-            return Ok(Self::Evaluating(Box::new((None, evaluation.start()?))));
+            let running = Self::Evaluating(Box::new((None, evaluation.start()?)));
+            return Ok((running, options.epochs_done));
         }
         let mut builder = (job.train(paths, features).dynamic_sharding())
             .batch_size(options.batch_size)
-            .epochs(options.epochs)
             .shuffle_rows(options.shuffle_rows)
             .seed(options.seed)
             .pipeline_depth(options.pipeline_depth)
@@ -121,9 +128,11 @@ impl Running {
         if let Some(validation) = options.validation {
             builder = builder.validation(validation.validation()?);
         }
-        let steps = builder.start()?;
+        let (plan, (previous, done)) = (builder.plan_id()?, options.epochs_done);
+        let epochs = options.epochs + if plan == previous { done } else { 0 };
+        let steps = builder.epochs(epochs).start()?;
         state.loading = true;
-        Ok(Self::Training(Box::new(steps)))
+        Ok((Self::Training(Box::new(steps)), (plan, epochs)))
     }
 
     fn next(&mut self, shared: &Shared) -> Result<Next> {
@@ -178,6 +187,7 @@ impl Running {
 struct Owned {
     shared: Arc<Shared>,
     running: Mutex<Running>,
+    target: (String, u64),
 }
 
 impl Drop for Owned {
@@ -205,9 +215,14 @@ impl Loop {
     fn new(py: Python<'_>, job: &Job, schema: &Schema, options: Options) -> PyResult<Self> {
         let (shared, schema) = (job.0.get(py)?.clone(), schema.0.clone());
         wait(py, move || {
-            let running = shared.explain(Running::start(&shared, &schema, options))?.into();
-            Ok(Self(Local::new(Owned { shared, running })))
+            let (running, target) = shared.explain(Running::start(&shared, &schema, options))?;
+            Ok(Self(Local::new(Owned { shared, running: running.into(), target })))
         })
+    }
+
+    /// Returns the `epochs_done` of the next loader, if this loop runs to its end.
+    fn target(&self, py: Python<'_>) -> PyResult<(String, u64)> {
+        Ok(self.0.get(py)?.target.clone())
     }
 
     /// Returns a batch, an empty dictionary if a validation is due, or `None` at the end.
