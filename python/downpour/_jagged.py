@@ -9,6 +9,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from downpour._keys import Keys, to_keys
+from downpour._rows import Found
 
 
 class KeyedTensor:
@@ -52,7 +53,10 @@ def _integers(name: str, values: Any, device: torch.device | None = None) -> NDA
         if values.is_floating_point():
             raise TypeError(f"{name} must hold integers, got dtype {values.dtype}")
         values = values.cpu()
-    array = np.asarray(values)
+    try:
+        array = np.asarray(values)
+    except (TypeError, ValueError):
+        raise TypeError(f"{name} must be a dense tensor, an array or a flat list") from None
     if array.dtype.kind not in "iu" and array.size:
         raise TypeError(f"{name} must hold integers, got dtype {array.dtype}")
     if array.ndim != 1:
@@ -69,7 +73,7 @@ def check_offsets(offsets: Any, count: int, has_last: bool, device: torch.device
         starts = starts[:-1]
     if (starts[0] if len(starts) else count) != 0:
         raise ValueError("offsets must start with 0")
-    if (np.diff(starts, append=count) < 0).any():
+    if (starts > np.append(starts[1:], count)).any():
         raise ValueError(f"offsets must not decrease, nor exceed the number of IDs, {count}")
     return torch.from_numpy(starts).to(device)
 
@@ -100,7 +104,10 @@ class Jagged:
             )
         if _field(features, "variable_stride_per_key"):
             raise ValueError("features must have the same batch size for every key")
-        self._index = {name: index for index, name in enumerate(_field(features, "keys"))}
+        keys = list(_field(features, "keys"))
+        self._index = {name: index for index, name in enumerate(keys)}
+        if len(self._index) < len(keys):
+            raise ValueError("features.keys has a repeated name")
         self.values = _field(features, "values")
         lengths = _integers("features.lengths", _field(features, "lengths"))
         if not self._index or len(lengths) % len(self._index):
@@ -117,7 +124,9 @@ class Jagged:
             self._ids = to_keys(self.values, "", "features.values")
         if getattr(self._ids, "ndim", 1) != 1:
             raise ValueError("features.values must have 1 dimension")
-        if (lengths < 0).any() or self._starts[-1] != len(self._ids):
+        # A negative length becomes a huge one, and is caught like those that overflow the sum.
+        longest = lengths.view(np.uint64).max(initial=0)
+        if longest > len(self._ids) or self._starts[-1] != len(self._ids):
             raise ValueError(
                 "features.lengths must not be negative, and must add up to the number of values, "
                 f"{len(self._ids)}"
@@ -146,10 +155,10 @@ class Jagged:
         return self._lengths[[self._position(name) for name in names]]
 
     def coefficients(
-        self, names: Sequence[str], poolings: Sequence[str], device: torch.device
+        self, names: Sequence[str], poolings: Sequence[str], found: Found
     ) -> Tensor | None:
         """Returns the factor of each key in the sum of its bag, or `None` if all are 1."""
-        lengths = self.lengths(names)
+        lengths, device = self.lengths(names), found.rows.device
         if self._weights is not None:
             check_weights("features.weights", self._weights, [self._starts[-1]], device)
             weights = torch.cat([self._weights[span] for span in self._spans(names)])
@@ -159,6 +168,8 @@ class Jagged:
             weights = torch.ones(int(lengths.sum()), device=device)
         if set(poolings) == {"sum"}:
             return weights
+        if found.padding is not None:
+            weights = weights * (found.positions != found.padding)
         bags = torch.from_numpy(np.repeat(np.arange(lengths.size), lengths.ravel())).to(device)
 
         def per_bag(values: Tensor) -> Tensor:

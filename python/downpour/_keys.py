@@ -17,16 +17,22 @@ Ids = Any
 _EXPECTED = "integers or strings"
 
 
+def _encode(item: object, argument: str) -> bytes:
+    if not (item is None or isinstance(item, str | bytes)):
+        raise TypeError(
+            f"{argument} must hold only integers or only strings, got {type(item).__name__}"
+        )
+    return item.encode() if isinstance(item, str) else bytes(item or b"")
+
+
 def _hash(table: str, items: list[Any], argument: str) -> Keys:
-    encoded = []
-    for item in items:
-        if not (item is None or isinstance(item, str | bytes)):
-            raise TypeError(
-                f"{argument} must hold only integers or only strings, got {type(item).__name__}"
-            )
-        encoded.append(item.encode() if isinstance(item, str) else bytes(item or b""))
+    try:
+        # The usual input has only strings, for which this is several times faster.
+        encoded = list(map(str.encode, items))
+    except TypeError:
+        encoded = [_encode(item, argument) for item in items]
     keys = _native.hash(table, encoded)
-    keys[[not item for item in encoded]] = _native.PADDING
+    keys[keys == _native.hash(table, [b""])] = _native.PADDING
     return keys
 
 
@@ -43,6 +49,8 @@ def _array(ids: Ids, argument: str) -> NDArray[Any]:
         if ids.is_meta:
             raise ValueError(f"{argument} is on the meta device and has no values")
         return ids.cpu().numpy()
+    if ids is None:
+        raise TypeError(f"{argument} must hold {_EXPECTED}, got None")
     # NumPy would turn a list with large integers into floats, and a mixed one into strings.
     array = np.asarray(ids) if hasattr(ids, "__array__") else np.array(ids, dtype=object)
     if array.dtype.kind not in "iuUSOT":
@@ -54,7 +62,8 @@ def to_keys(ids: Ids, table: str, argument: str) -> Keys:
     """Returns keys in the shape of `ids`. An integer is its own key, and a string is hashed."""
     array = _array(ids, argument)
     if array.dtype.kind in "iu":
-        return array.astype(np.int64, copy=False)
+        # The native module misreads unaligned arrays, such as a field of packed records.
+        return np.require(array, np.int64, "A")
     items = array.ravel().tolist()
     if not all(map(_is_integer, items)):
         return _hash(table, items, argument).reshape(array.shape)

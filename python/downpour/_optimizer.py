@@ -1,6 +1,8 @@
 """The optimizer that pushes gradients to the servers."""
 
+import ctypes
 import logging
+import os
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
@@ -58,8 +60,24 @@ class _Group:
 _OPTIONS = {"amsgrad", "betas", "clip_row_norm", "lr_decay", "maximize", "momentum", "weight_decay"}
 
 
+def _keep_freed_memory() -> None:
+    """Makes glibc reuse the memory of large tensors, unless the user has configured it.
+
+    By default it returns that memory after every step, and the kernel must zero it again.
+    """
+    is_configured = any(name.startswith(("MALLOC_", "GLIBC_TUNABLES")) for name in os.environ)
+    if not is_configured and (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)):
+        trim_threshold, mmap_threshold = -1, -3
+        mallopt(trim_threshold, 256 << 20)
+        mallopt(mmap_threshold, 32 << 20)
+
+
 def _rule(argument: str, rule: object) -> Rule:
     return _check.instance(argument, rule, Rule, "a rule such as downpour.optim.Adam(lr=1e-3)")
+
+
+def _is_several(params: object) -> bool:
+    return isinstance(params, Iterable) and not isinstance(params, Tensor | str)
 
 
 def _groups(
@@ -86,7 +104,7 @@ def _groups(
         options = dict(group)
         params = options.pop("params")
         members: dict[_Member, None] = {}
-        for param in [params] if isinstance(params, Tensor | str) else params:
+        for param in params if _is_several(params) else [params]:
             member = known.get(param if isinstance(param, str) else id(param))
             if member is None:
                 what = repr(param) if isinstance(param, str) else f"a {type(param).__name__}"
@@ -134,6 +152,7 @@ class Optimizer(torch.optim.Optimizer):
         rules: dict[_Member, Definition] = {}
         for group in self._groups:
             rules.update(dict.fromkeys(group.members, group.rule._definition()))
+        _keep_freed_memory()
         model.attach(rules.__getitem__, skip_nonfinite)
         for group in self._groups:
             group.apply(group.entry, model, force=True)

@@ -32,7 +32,8 @@ class TableDefinition(NamedTuple):
             raise TypeError("name must be a string: a table has a name in place of num_embeddings")
         init = Normal() if init is None else init
         _check.instance("init", init, Initializer, "an initializer of downpour.init")
-        name, dim = _check.instance("name", name, str), _check.integer("embedding_dim", dim, 1)
+        name = _check.instance("name", name, str)
+        dim = _check.integer("embedding_dim", dim, 1, 65536)
         table = TableDefinition(name, dim, init._definition())
         _native.check_table(table)
         return table
@@ -45,7 +46,7 @@ class TableRows:
         self.table = table
         self.parameter = parameter
         self.keys: Keys = np.empty(0, np.int64)
-        #: True if a lookup in this step was recorded for the backward pass.
+        #: True if the table was looked up for training in this step.
         self.expects_gradient = False
         self._empty: Tensor | None = None
 
@@ -109,8 +110,11 @@ class EmbeddingModule(nn.Module):
         super().__init__()
         if dtype is not None and not (isinstance(dtype, torch.dtype) and dtype.is_floating_point):
             raise TypeError(f"dtype must be a floating-point torch.dtype, got {dtype!r}")
-        # TorchRec models are built on the meta device, but no rows are allocated here anyway.
-        device = None if device is None or torch.device(device).type == "meta" else device
+        try:
+            # TorchRec models are built on the meta device, but no rows are allocated here anyway.
+            device = None if device is None or torch.device(device).type == "meta" else device
+        except (RuntimeError, TypeError):
+            raise ValueError(f"device must be a torch.device or its name, got {device!r}") from None
         names = ["rows"] if len(tables) == 1 else [f"rows_{n}" for n in range(len(tables))]
         #: The tables, by the name of their parameter.
         self._tables = dict(zip(names, tables, strict=True))
@@ -141,6 +145,12 @@ class EmbeddingModule(nn.Module):
         trains = records or (in_training and _is_checkpointing())
         results = native.lookup(groups, trains)
         model.in_step |= trains
+        if trains:
+            for attribute, definition in self._tables.items():
+                # With dense=None, the optimizer's parameter is not the one that users freeze.
+                table, unfrozen = model.tables[definition.name], self._parameters[attribute]
+                table.parameter.requires_grad = unfrozen is not None and unfrozen.requires_grad
+                table.expects_gradient |= table.parameter.requires_grad
         found = []
         for group, (keys, counts, values, positions) in zip(groups, results, strict=True):
             tables = [model.tables[request.table] for request in group]
@@ -208,6 +218,4 @@ def _track(rows: Tensor, tables: list[TableRows], keys: Keys, counts: list[int])
             if table.parameter.requires_grad:
                 table.accumulate(keys[own], values[own], gradient[own])
 
-    for table in tables:
-        table.expects_gradient |= table.parameter.requires_grad
     rows.requires_grad_().register_post_accumulate_grad_hook(move_gradient)

@@ -17,6 +17,7 @@ __all__ = ["SGD", "Adagrad", "Adam", "AdamW", "Ftrl", "RMSprop", "RowwiseAdagrad
 _OFF = {"amsgrad", "centered", "dampening", "differentiable", "lr_decay", "maximize"}
 # Options of torch.optim that choose an implementation and do not affect the result.
 _IGNORED = {"capturable", "foreach", "fused"}
+_FLOAT32_MAX = 3.4e38
 
 
 class Rule:
@@ -58,7 +59,7 @@ class Rule:
                 if value and not self.options["momentum"]:
                     raise ValueError("nesterov requires a momentum above 0")
             else:
-                values[name] = _check.number(name, value, 0)
+                values[name] = _check.number(name, value, 0, _FLOAT32_MAX)
         # A scheduler's rate is sent as a multiple of this one, which therefore cannot be 0.
         values["lr"] = values["lr"] or 1.0
         return type(self).__name__, values
