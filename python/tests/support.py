@@ -1,0 +1,165 @@
+"""Models, data and comparisons with plain PyTorch that several test files use."""
+
+import copy
+import subprocess
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+import downpour
+from downpour.optim import SGD
+
+#: The number of distinct IDs in test data, and the dimension of their rows.
+IDS, DIM = 40, 4
+INIT = downpour.init.Normal(std=0.5)
+
+#: The schema of `write_clicks`. The only number is the row's index.
+SCHEMA = {
+    "dim": DIM,
+    "key": [{"column": "t", "raw": True}],
+    "number": [{"column": "row"}],
+    "label": [{"column": "click"}],
+}
+
+
+class Net(nn.Module):
+    """The table "t" and an MLP. It takes a `Batch`, or the arguments of an `EmbeddingBag`."""
+
+    def __init__(self, norm: bool = False) -> None:
+        super().__init__()
+        self.bag = downpour.nn.EmbeddingBag("t", DIM, mode="sum", init=INIT)
+        middle = nn.BatchNorm1d(8) if norm else nn.Identity()
+        self.mlp = nn.Sequential(nn.Linear(DIM, 8), middle, nn.Tanh(), nn.Linear(8, 1))
+
+    def forward(self, *inputs: Any) -> Tensor:
+        if isinstance(inputs[0], downpour.Batch):
+            inputs = inputs[0].bags("t")
+        return self.mlp(self.bag(*inputs)).squeeze(1)
+
+
+def batches(count: int, seed: int = 0) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
+    """Yields the IDs, offsets and labels of 16 samples. Some bags are empty."""
+    random = np.random.default_rng(seed)
+    for _ in range(count):
+        lengths = random.integers(0, 4, 16)
+        arrays = random.integers(0, IDS, lengths.sum()), lengths.cumsum() - lengths
+        yield *map(torch.from_numpy, arrays), torch.from_numpy(random.integers(0, 2, 16)).float()
+
+
+def loss_of(model: Callable[..., Tensor], batch: Any) -> Tensor:
+    *inputs, labels = (batch, batch.labels) if isinstance(batch, downpour.Batch) else batch
+    return F.binary_cross_entropy_with_logits(model(*inputs).float(), labels)
+
+
+def train(model: Any, optimizer: Any, data: Any = None) -> None:
+    for batch in batches(5) if data is None else data:
+        loss = loss_of(model, batch)
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+
+
+def twin(job: downpour.Job, model: nn.Module, sparse: bool = False) -> nn.Module:
+    """Returns a copy of an attached model in plain PyTorch, with the current rows."""
+    copied, weights = copy.deepcopy(model), {}
+    for name, module in copied.named_children():
+        if isinstance(module, downpour.nn.Embedding | downpour.nn.EmbeddingBag):
+            is_bag = isinstance(module, downpour.nn.EmbeddingBag)
+            kind, options = (
+                (nn.EmbeddingBag, {"mode": module.mode}) if is_bag else (nn.Embedding, {})
+            )
+            rows = torch.from_numpy(job.table(module.name).read(np.arange(IDS)))
+            plain = kind.from_pretrained(
+                rows, freeze=False, sparse=sparse, padding_idx=module.padding_idx, **options
+            )
+            plain.weight = weights.setdefault(module.name, plain.weight)
+            plain.table = module.name
+            setattr(copied, name, plain)
+    return copied
+
+
+def difference(job: downpour.Job, model: nn.Module, reference: nn.Module) -> float:
+    """Returns the largest difference in any row, dense weight or buffer."""
+    state = {name: value.cpu() for name, value in model.state_dict().items()}
+    for name, module in reference.named_children():
+        if hasattr(module, "table"):
+            state[f"{name}.weight"] = torch.from_numpy(job.table(module.table).read(np.arange(IDS)))
+    gaps = [(state[name] - it.cpu()).abs().max() for name, it in reference.state_dict().items()]
+    return torch.stack(gaps).max().item()
+
+
+def assert_follows(
+    job: downpour.Job, loop: Callable[[Any, Any], None], model: Any = None, tolerance: float = 1e-5
+) -> None:
+    """Runs `loop(model, optimizer)` on the cluster and in plain PyTorch, and compares the results.
+
+    The rule is SGD, because an adaptive one would hide a gradient that has the wrong scale.
+    """
+    model = Net() if model is None else model
+    optimizer = job.optimizer(model, SGD(0.5), SGD(0.5))
+    reference, before = twin(job, model), twin(job, model)
+    loop(model, optimizer)
+    loop(reference, torch.optim.SGD(reference.parameters(), 0.5))
+    assert difference(job, model, reference) < tolerance
+    assert difference(job, model, before) > 1e-3
+
+
+def stored(job: downpour.Job, table: str = "t") -> list[int]:
+    """Returns the keys that have a row on the servers."""
+    return job.table(table).to_numpy()[0].tolist()
+
+
+def write_parquet(path: Path, group: int = 100, **columns: Any) -> Path:
+    """Writes a file in which every `group` rows are a task."""
+    pq.write_table(pa.table(columns), path, row_group_size=group)
+    return path
+
+
+def write_clicks(path: Path, rows: int = 800, seed: int = 0) -> Path:
+    """Writes bags of IDs, and labels that can be learned from them."""
+    random = np.random.default_rng(seed)
+    bags = [random.integers(0, IDS, length) for length in random.integers(1, 4, rows)]
+    clicks = [int(np.mean(bag % 2) + random.normal(0, 0.3) > 0.5) for bag in bags]
+    return write_parquet(path, t=bags, click=clicks, row=np.arange(rows))
+
+
+def in_two_workers(cluster: downpour.Cluster, job: downpour.Job, work: Callable[..., Any]) -> list:
+    """Runs `work(job, barrier)` in two threads, as `job` and as another worker."""
+    barrier = threading.Barrier(2, timeout=60)
+    with ThreadPoolExecutor(1) as pool, cluster.job(job.name, worker=1) as other:
+        second = pool.submit(work, other, barrier)
+        return [work(job, barrier), second.result()]
+
+
+def psctl(cluster: downpour.Cluster, *args: str) -> str:
+    command = ["psctl", *args, "--coordinators", cluster.address]
+    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def processes(address: str) -> dict[int, list[str]]:
+    """Returns the arguments of the live servers and coordinators of a local cluster, by PID."""
+    found = {}
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
+        try:
+            args = path.read_text(errors="replace").split("\0")
+        except OSError:
+            continue
+        is_server = "downpour-ps" in args or "downpour-coordinator" in args
+        if is_server and address in args:
+            found[int(path.parent.name)] = args
+    return found
+
+
+def server(cluster: downpour.Cluster) -> tuple[int, list[str]]:
+    """Returns the PID and the arguments of the only parameter server."""
+    [found] = [it for it in processes(cluster.address).items() if "downpour-ps" in it[1]]
+    return found

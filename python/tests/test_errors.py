@@ -1,0 +1,217 @@
+"""An invalid argument raises a `TypeError` or a `ValueError` that names it, and never a panic."""
+
+import math
+import pickle
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from support import SCHEMA, Net, stored, write_clicks
+from torch import nn, tensor
+
+import downpour
+from downpour import init, metrics, optim
+from downpour.nn import Embedding, EmbeddingBag, EmbeddingBagCollection, EmbeddingBagConfig
+
+IDS, OFFSETS = tensor([1, 2, 3]), tensor([0, 1])
+
+
+def features(**changes):
+    fields = {"keys": ["t"], "values": IDS, "lengths": tensor([1, 2]), **changes}
+    return SimpleNamespace(**fields)
+
+
+@pytest.fixture(scope="module")
+def it(cluster, tmp_path_factory):
+    """A job with one module of each kind, which no failed call may damage."""
+    modules = {
+        "one": Embedding("t", 4),
+        "bag": EmbeddingBag("t", 4, mode="sum"),
+        "mean": EmbeddingBag("t", 4),
+        "all": EmbeddingBagCollection([EmbeddingBagConfig("t", 4)]),
+    }
+    path = write_clicks(tmp_path_factory.mktemp("data") / "clicks.parquet", 10)
+    with cluster.job("errors", shards=2) as job:
+        optimizer, table = job.optimizer(nn.ModuleDict(modules)), job.table("t")
+        yield SimpleNamespace(
+            cluster=cluster, job=job, optimizer=optimizer, table=table, path=path, **modules
+        )
+        optimizer.zero_grad()
+        modules["one"]([77]).sum().backward()
+        optimizer.step()
+        assert 77 in stored(job)
+    cluster.delete_job("errors")
+
+
+INVALID = [
+    ("input", lambda it: it.one(IDS.float())),
+    ("input", lambda it: it.one(IDS.bool())),
+    ("input", lambda it: it.one(IDS.to("meta"))),
+    ("input", lambda it: it.one(IDS.to_sparse())),
+    ("input", lambda it: it.one(np.array([1.5]))),
+    ("input", lambda it: it.one([1, "a"])),
+    ("input", lambda it: it.one([[1], [2, 3]])),
+    ("input", lambda it: it.one([2**64])),
+    ("input", lambda it: it.one(None)),
+    ("input", lambda it: it.bag(IDS.view(1, 1, 3))),
+    ("offsets", lambda it: it.bag(IDS)),
+    ("offsets", lambda it: it.bag(IDS[None], OFFSETS)),
+    ("offsets", lambda it: it.bag(IDS, OFFSETS.float())),
+    ("offsets", lambda it: it.bag(IDS, OFFSETS[None])),
+    ("offsets", lambda it: it.bag(IDS, OFFSETS.to("meta"))),
+    ("offsets", lambda it: it.bag(IDS, OFFSETS.to_sparse())),
+    ("offsets", lambda it: it.bag(IDS, [[0], [1, 2]])),
+    ("offsets", lambda it: it.bag(IDS, tensor([1, 2]))),
+    ("offsets", lambda it: it.bag(IDS, tensor([0, 2, 1]))),
+    ("offsets", lambda it: it.bag(IDS, tensor([0, 4]))),
+    ("offsets", lambda it: it.bag(IDS, tensor([0, 2**63 - 1, -2]))),
+    ("per_sample_weights", lambda it: it.bag(IDS, OFFSETS, IDS)),
+    ("per_sample_weights", lambda it: it.bag(IDS, OFFSETS, torch.ones(2))),
+    ("per_sample_weights", lambda it: it.bag(IDS, OFFSETS, torch.ones(3, device="meta"))),
+    ("per_sample_weights", lambda it: it.mean(IDS, OFFSETS, torch.ones(3))),
+    ("features", lambda it: it.all(IDS)),
+    ("features", lambda it: it.all({"t": IDS})),
+    ("features", lambda it: it.all(features(keys=["other"]))),
+    ("features", lambda it: it.all(features(keys=["t", "t"]))),
+    ("features.values", lambda it: it.all(features(values=IDS.float()))),
+    ("features.lengths", lambda it: it.all(features(lengths=tensor([1, 1])))),
+    ("features.lengths", lambda it: it.all(features(lengths=tensor([4, -1])))),
+    ("features.lengths", lambda it: it.all(features(lengths=tensor([2**63 - 1] * 2 + [5])))),
+    ("name", lambda it: Embedding(1000, 4)),
+    ("name", lambda it: Embedding("a b", 4)),
+    ("embedding_dim", lambda it: Embedding("t", 0)),
+    ("embedding_dim", lambda it: Embedding("t", 2**20)),
+    ("max_norm", lambda it: Embedding("t", 4, max_norm=1.0)),
+    ("padding_idx", lambda it: Embedding("t", 4, padding_idx=0.5)),
+    ("padding_idx", lambda it: Embedding("t", 4, padding_idx=[])),
+    ("dtype", lambda it: Embedding("t", 4, dtype=torch.long)),
+    ("device", lambda it: Embedding("t", 4, device="gpu")),
+    ("init", lambda it: Embedding("t", 4, init=nn.init.zeros_)),
+    ("std", lambda it: Embedding("t", 4, init=init.Normal(std=-1))),
+    ("mode", lambda it: EmbeddingBag("t", 4, mode="sqrtn")),
+    ("tables", lambda it: EmbeddingBagCollection([])),
+    ("pooling", lambda it: EmbeddingBagCollection([EmbeddingBagConfig("t", 4, pooling="max")])),
+    ("model", lambda it: it.job.optimizer(Net().parameters())),
+    ("model", lambda it: it.job.optimizer(nn.LazyLinear(1))),
+    ("sparse", lambda it: it.job.optimizer(Net(), torch.optim.Adagrad)),
+    ("dense", lambda it: it.job.optimizer(Net(), dense=optim.RowwiseAdagrad())),
+    ("groups", lambda it: it.job.optimizer(Net(), groups=[{"params": "other"}])),
+    ("groups", lambda it: it.job.optimizer(Net(), groups=[{"params": 1}])),
+    ("betas", lambda it: it.job.optimizer(Net(), groups=[{"params": "t", "betas": (0, 0)}])),
+    ("on_nonfinite", lambda it: it.job.optimizer(Net(), on_nonfinite="ignore")),
+    ("loss", lambda it: it.optimizer.step(loss=torch.ones(2))),
+    ("rows", lambda it: it.table.write([1], [[1, 2]])),
+    ("rows", lambda it: it.table.write([1], [[math.nan] * 4])),
+    ("ids", lambda it: it.table.write([1, 1], np.ones((2, 4)))),
+    ("other", lambda it: it.job.table("other")),
+    ("batch_size", lambda it: it.job.loader(it.path, SCHEMA, 0)),
+    ("data", lambda it: it.job.loader([], SCHEMA)),
+    ("schema", lambda it: it.job.loader(it.path, {"keys": []})),
+    ("schema", lambda it: list(it.job.loader(it.path, {"dim": 4, "key": [{"column": "row"}]}))),
+    ("predict", lambda it: it.job.evaluate(it.path, SCHEMA, lambda batch: torch.ones(3))),
+    ("location", lambda it: it.job.save()),
+    ("consistency", lambda it: it.cluster.job("new", consistency="fast")),
+    ("checkpoint_every", lambda it: it.cluster.job("new", checkpoints="x", checkpoint_every="?")),
+    ("name", lambda it: it.cluster.job("a b")),
+    ("address", lambda it: downpour.connect(7)),
+    ("labels", lambda it: metrics.auc([1, 2], [0, 2])),
+    ("labels", lambda it: metrics.auc([1, 2], [0])),
+    ("logits", lambda it: metrics.auc([1, math.nan], [0, 1])),
+    ("cannot be pickled", lambda it: pickle.dumps(it.job)),
+    ("cannot be pickled", lambda it: pickle.dumps(it.cluster)),
+    ("cannot be pickled", lambda it: pickle.dumps(it.optimizer)),
+    ("cannot be pickled", lambda it: pickle.dumps(it.job.loader(it.path, SCHEMA))),
+]
+
+
+@pytest.mark.parametrize(("argument", "call"), INVALID, ids=[name for name, _ in INVALID])
+def test_an_error_names_the_argument(it, argument, call):
+    with pytest.raises((TypeError, ValueError), match=argument):
+        call(it)
+
+
+def test_options_that_the_servers_do_not_apply_are_refused_by_name():
+    for rule, option, value in (
+        (optim.SGD, "dampening", 0.1),
+        (optim.SGD, "nesterov", True),
+        (optim.SGD, "maximize", True),
+        (optim.SGD, "lr", -1),
+        (optim.SGD, "lr", 1e300),
+        (optim.SGD, "momentum", 2),
+        (optim.Adagrad, "lr_decay", 0.1),
+        (optim.Adagrad, "momentum", 0.9),
+        (optim.Adagrad, "clip_row_norm", 0),
+        (optim.RMSprop, "centered", True),
+        (optim.RMSprop, "alpha", 2),
+        (optim.Adam, "amsgrad", True),
+        (optim.Adam, "betas", (0.9, 1.0)),
+        (optim.Adam, "eps", "small"),
+        (optim.Adam, "weight_decay", math.inf),
+        (optim.Adam, "weight_decay", 1e300),
+        (optim.Ftrl, "weight_decay", 0.1),
+    ):
+        with pytest.raises((TypeError, ValueError), match=rf"\b{option}\b"):
+            rule(**{option: value})
+
+
+HOSTILE = [None, -1, 0, 2**31 - 1, 2**64, 1e300, math.nan, "", "\0", "\ud800", "é" * 999, b"\xff"]
+HOSTILE += [[], [[]], [None], {}, object(), np.array(1), np.empty((0, 0)), torch.ones(2, 2)]
+
+
+def test_no_argument_causes_a_panic_or_an_obscure_exception(it):
+    def loader(**options):
+        return list(it.job.loader(it.path, SCHEMA, train=False, **options))
+
+    def schedule(lr):
+        it.optimizer.param_groups[0]["lr"] = lr
+        try:
+            it.one([1]).sum().mul(0).backward()
+            it.optimizer.step()
+        finally:
+            it.optimizer.param_groups[0]["lr"] = 0.05
+
+    calls = [
+        it.one,
+        it.bag,
+        it.all,
+        it.table.read,
+        it.job.table,
+        it.cluster.open,
+        it.cluster.delete_job,
+        downpour.Schema,
+        optim.Adam,
+        schedule,
+        lambda x: it.bag(IDS, x),
+        lambda x: it.bag([], x),
+        lambda x: it.all(features(keys=x)),
+        lambda x: it.all(features(values=x)),
+        lambda x: it.all(features(lengths=x)),
+        lambda x: it.table.write(x, x),
+        lambda x: it.table.write([1], x),
+        lambda x: Embedding(x, 4),
+        lambda x: Embedding("t", x),
+        lambda x: Embedding("t", 4, x),
+        lambda x: Embedding("t", 4, init=init.Uniform(x, x)),
+        lambda x: optim.Adam(betas=(x, x)),
+        lambda x: downpour.hash_ids(x, x),
+        lambda x: downpour.hash_ids("t", x),
+        lambda x: downpour.Schema({**SCHEMA, "dim": x}),
+        lambda x: list(downpour.Dataset(x, SCHEMA)),
+        lambda x: list(downpour.Dataset(it.path, SCHEMA, x)),
+        lambda x: metrics.auc([1, 2], [0, 1], x),
+        lambda x: metrics.auc([1, 2], [0, 1], users=x),
+        lambda x: loader(batch_size=x),
+        lambda x: setattr(it.job, "consistency", x),
+        lambda x: it.cluster.job("errors", shards=x, worker=1).close(),
+    ]
+    unexpected = []
+    for index, call in enumerate(calls):
+        for value in HOSTILE:
+            try:
+                call(value)
+            except (TypeError, ValueError, downpour.NotFoundError):
+                pass
+            except BaseException as error:
+                unexpected.append((index, repr(value)[:20], repr(error)[:200]))
+    assert unexpected == []

@@ -1,0 +1,38 @@
+"""`downpour.metrics`, compared with scikit-learn."""
+
+import math
+
+import numpy as np
+import pytest
+import torch
+from sklearn import metrics as reference
+
+from downpour import metrics
+
+
+@pytest.mark.parametrize("weighted", [False, True])
+def test_metrics_match_scikit_learn(weighted):
+    random = np.random.default_rng(0)
+    labels = random.integers(0, 2, 2000)
+    logits = (random.normal(labels - 0.5) * 4).round() / 4 + 0.125
+    weights = random.random(2000) if weighted else None
+    probabilities = 1 / (1 + np.exp(-logits))
+    for ours, theirs, scores in (
+        (metrics.auc, reference.roc_auc_score, logits),
+        (metrics.log_loss, reference.log_loss, probabilities),
+        (metrics.accuracy, reference.accuracy_score, logits > 0),
+        (metrics.rmse, reference.root_mean_squared_error, logits),
+    ):
+        expected = theirs(labels, scores, sample_weight=weights)
+        column = torch.tensor(logits, requires_grad=True)[:, None]
+        assert ours(column, labels.tolist(), weights) == pytest.approx(expected, rel=1e-6)
+
+
+def test_auc_ranks_raw_logits_counts_ties_as_half_and_needs_two_classes():
+    assert metrics.auc([50, 60], [0, 1]) == 1, "a sigmoid would make these equal"
+    assert metrics.auc([1, 1], [0, 1]) == metrics.auc([1, 1], [1, 0]) == 0.5
+    assert metrics.auc([1, 2, 0], [0, 1, math.nan]) == 1
+    assert metrics.auc([1, 2, 4, 3], [0, 1, 0, 1], users=["a", "a", "b", "b"]) == 0.5
+    for logits, labels, cause in (([1, 2], [1, 1], "one class"), ([], [], "no samples")):
+        with pytest.warns(RuntimeWarning, match=cause):
+            assert math.isnan(metrics.auc(logits, labels))
