@@ -128,7 +128,7 @@ def test_word2vec_verifies_and_caches_its_download(
 @pytest.mark.full
 def test_search_prunes_and_deletes_its_jobs(run: Run, cluster: downpour.Cluster) -> None:
     before = cluster.jobs()
-    result = run("optuna_search")
+    result = run("optuna_search", "--trials", 20)
     assert result["auc"] > 0.915
     assert result["pruned"] > 0
     assert cluster.jobs() == before
