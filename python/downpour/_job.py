@@ -162,6 +162,7 @@ class Job:
         epochs: int = 1,
         train: bool = True,
         shuffle: bool = True,
+        drop_last: bool = False,
         seed: int = 0,
         pipeline_depth: int = 1,
         validation: Validation | None = None,
@@ -182,6 +183,8 @@ class Job:
             epochs: The number of passes over the data, by all workers together.
             train: With `False`, this worker reads all of the data once, in order, for predictions.
             shuffle: Whether to shuffle the files' parts, and rows within a buffer of 65,536.
+            drop_last: Whether to skip batches that are smaller than `batch_size`. A leftover single
+                sample is always skipped if the model has BatchNorm, which cannot train on it.
             seed: The shuffle seed, which must be the same on all workers.
             pipeline_depth: The most steps in flight. With 1, a step waits for the previous update.
                 Above 1, communication overlaps with computation, which pays off on a slow network.
@@ -200,11 +203,12 @@ class Job:
             raise ValueError(f"schema is required, because job {self.name!r} has none yet")
         if validation is not None:
             _check.instance("validation", validation, Validation, "a downpour.Validation")
-        if not train and (validation is not None or epochs != 1):
-            raise ValueError("validation and epochs apply only with train=True")
+        if not train and (validation is not None or epochs != 1 or drop_last):
+            raise ValueError("validation, epochs and drop_last apply only with train=True")
         options = {
             "paths": _check.paths("data", data),
             "train": bool(train),
+            "drop_last": bool(drop_last),
             "batch_size": _check.integer("batch_size", batch_size, 1),
             "epochs": _check.integer("epochs", epochs, 1),
             "shuffle_rows": 1 << 16 if shuffle else 0,

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
+from torch.nn.modules.batchnorm import _BatchNorm
 from tqdm.auto import tqdm
 
 from downpour import _check, _native
@@ -140,6 +141,9 @@ class Loader:
         job, trains = self._job, self._options["train"]
         model = job._attached()
         loop = self._loop = self._start(model)
+        smallest = self._options["batch_size"] if self._options["drop_last"] else 1
+        if trains and any(isinstance(it, _BatchNorm) for it in model.module.modules()):
+            smallest = max(smallest, min(2, self._options["batch_size"]))
         # By default, only the chief draws a bar, and only on a terminal or in a notebook.
         hidden = None if job.is_chief else True
         bar = tqdm(
@@ -159,6 +163,9 @@ class Loader:
                     model.load(arrays["dense"])
                 if not bar.disable:
                     _advance(bar, arrays, job._last_loss if trains else None)
+                if arrays["size"] < smallest:
+                    _log.info("skipped a batch of %d samples", arrays["size"])
+                    continue
                 yield Batch(self.schema, arrays)
             self._report = json.loads(loop.report())
             bar.update(max((bar.total or 0) - bar.n, 0) * (not self._report.get("stopped_early")))

@@ -70,8 +70,6 @@ def main(argv: list[str] | None = None) -> dict[str, float] | None:
         )
         scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=args.epochs)
         for batch in job.loader(args.train, schema, batch_size=512, epochs=args.epochs):
-            if len(batch) == 1:
-                continue  # BatchNorm cannot train on a single sample.
             loss = F.binary_cross_entropy_with_logits(model(batch), batch.labels, batch.weights)
             optimizer.zero_grad()
             loss.backward()

@@ -377,7 +377,10 @@ impl Job {
 
     /// Waits for the last pushes and leaves the job.
     fn finish(&self, py: Python<'_>) -> PyResult<()> {
-        self.with_state(py, |job, state| std::mem::take(state).end_manual().and(job.finish()))
+        self.with_state(py, |job, state| {
+            let (ended, finished) = (std::mem::take(state).end_manual(), job.finish());
+            ended.and(finished)
+        })
     }
 
     /// Ends all waits of this job, including those of abandoned calls, and leaves it if the cluster

@@ -113,7 +113,7 @@ impl Running {
         state.end_manual()?;
         if !options.train {
             let evaluation = job.evaluation(paths, features).batch_size(options.batch_size);
-            let running = Self::Evaluating(Box::new((None, evaluation.start()?)));
+            let running = Self::Evaluating(Box::new((None, evaluation.start_during_step()?)));
             return Ok((running, options.epochs_done));
         }
         let mut builder = (job.train(paths, features).dynamic_sharding())

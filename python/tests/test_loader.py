@@ -261,3 +261,24 @@ def test_misuse_of_a_loader_is_reported(job, clicks, tmp_path):
         for batch in job.loader(clicks, SCHEMA):
             train(model, optimizer, [batch, batch])
     train(model, optimizer)
+
+
+def test_evaluation_may_run_before_the_step_of_a_batch(job, clicks):
+    model, rows = Net(), []
+    optimizer = job.optimizer(model)
+    for batch in job.loader(clicks, SCHEMA, 400):
+        assert job.evaluate(clicks)["samples"] == len(ROWS)
+        train(model, optimizer, [batch])
+        rows += rows_of([batch])
+    assert sorted(rows) == ROWS
+    assert stored(job)
+
+
+@pytest.mark.parametrize(
+    ("rows", "norm", "drop_last", "sizes"),
+    [(21, False, False, [20, 1]), (21, True, False, [20]), (25, False, True, [20])],
+)
+def test_short_batches(job, tmp_path, rows, norm, drop_last, sizes):
+    model, path = Net(norm), write_clicks(tmp_path / "short.parquet", rows)
+    optimizer, loader = job.optimizer(model), job.loader(path, SCHEMA, 20, drop_last=drop_last)
+    assert [len(batch) for batch in trained(model, optimizer, loader)] == sizes

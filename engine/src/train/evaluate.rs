@@ -51,16 +51,24 @@ impl EvaluateBuilder {
     ///
     /// # Errors
     /// Returns [`Error::Usage`] if a training step of this job is open.
-    pub fn start(mut self) -> Result<Evaluation> {
-        let job = &self.0.job;
-        if job.open_steps().load(Ordering::Relaxed) > 0 {
+    pub fn start(self) -> Result<Evaluation> {
+        if self.0.job.open_steps().load(Ordering::Relaxed) > 0 {
             return Err(Error::usage(
                 "cannot evaluate while a training step is open, because evaluation overwrites \
                  the dense weights; push or drop the step first",
             ));
         }
+        self.start_during_step()
+    }
+
+    /// Like [`EvaluateBuilder::start`], for a binding that itself detects dense weights that were
+    /// overwritten between a forward and a backward pass.
+    ///
+    /// # Errors
+    /// Fails if the features are invalid or the data cannot be opened.
+    pub fn start_during_step(mut self) -> Result<Evaluation> {
         // The dense weights are pulled with the first batch and must include all earlier pushes.
-        job.wait_for_pushes()?;
+        self.0.job.wait_for_pushes()?;
         let (layout, dataset) = self.0.opened?;
         let scorer = Scorer::new(&layout.schema, self.1);
         self.0.opened = Ok((layout, dataset));
