@@ -148,9 +148,12 @@ class EmbeddingModule(nn.Module):
         if trains:
             for attribute, definition in self._tables.items():
                 # With dense=None, the optimizer's parameter is not the one that users freeze.
-                table, unfrozen = model.tables[definition.name], self._parameters[attribute]
-                table.parameter.requires_grad = unfrozen is not None and unfrozen.requires_grad
-                table.expects_gradient |= table.parameter.requires_grad
+                own, is_trained = (
+                    model.tables[definition.name],
+                    getattr(self, attribute).requires_grad,
+                )
+                own.parameter.requires_grad = is_trained
+                own.expects_gradient |= is_trained
         found = []
         for group, (keys, counts, values, positions) in zip(groups, results, strict=True):
             tables = [model.tables[request.table] for request in group]

@@ -58,7 +58,7 @@ class Table:
         if isinstance(rows, torch.Tensor):
             rows = rows.detach().to("cpu", torch.float32)
         try:
-            rows = np.require(rows, np.float32, "AE")
+            rows = np.require(rows, np.float32, ["A", "E"])
         except (TypeError, ValueError):
             raise TypeError("rows must be a tensor or an array of numbers") from None
         if keys.ndim != 1:

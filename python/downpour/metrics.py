@@ -48,7 +48,7 @@ def _column(name: str, values: Any, count: int | None = None) -> NDArray[np.floa
     if isinstance(values, torch.Tensor):
         values = values.detach().to("cpu", torch.float32)
     try:
-        column = np.require(values, np.float32, "AE")
+        column = np.require(values, np.float32, ["A", "E"])
     except (TypeError, ValueError):
         raise TypeError(f"{name} must be a tensor, an array or a list of numbers") from None
     if column.ndim == 0 or column.size != len(column) or count not in (None, column.size):

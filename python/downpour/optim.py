@@ -44,7 +44,7 @@ class Rule:
         _native.check_optimizer(self._definition())
 
     def _with(self, options: dict[str, Any]) -> "Rule":
-        return type(self)(**{**self.options, **options})  # type: ignore[arg-type]
+        return type(self)(**{**self.options, **options})
 
     def _definition(self) -> tuple[str, dict[str, float]]:
         values = {}
