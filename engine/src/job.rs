@@ -11,6 +11,7 @@ mod model;
 mod optimizers;
 mod resume;
 mod saved;
+mod sequence;
 mod tasks;
 mod temporary;
 mod warm_start;

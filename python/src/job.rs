@@ -31,6 +31,36 @@ pub(crate) struct Shared {
     pub(crate) job: engine::Job,
     stop: CancellationToken,
     pub(crate) state: Mutex<State>,
+    pub(crate) passes: Mutex<Passes>,
+}
+
+/// The training loaders that this process has run. Every worker runs the same sequence of them.
+#[derive(Clone, Default)]
+pub(crate) struct Passes {
+    /// The data and the order of the last loader.
+    plan: String,
+    /// The number of times that the program has switched to each plan.
+    visits: HashMap<String, u64>,
+    /// The epochs that loaders have completed since that switch.
+    pub(crate) epochs_done: u64,
+    /// The value of `epochs_done` once the last loader completes.
+    pub(crate) epochs: u64,
+}
+
+impl Passes {
+    pub(crate) fn with_plan(&self, plan: String) -> Self {
+        let mut next = self.clone();
+        if plan != self.plan {
+            *next.visits.entry(plan.clone()).or_default() += 1;
+            (next.plan, next.epochs_done) = (plan, 0);
+        }
+        next
+    }
+
+    /// Identifies the current plan and visit among all workers.
+    pub(crate) fn id(&self) -> String {
+        format!("{} {}", self.plan, self.visits.get(&self.plan).unwrap_or(&0))
+    }
 }
 
 #[derive(Default)]
@@ -132,7 +162,7 @@ pub(crate) struct Job(pub(crate) Local<Shared>);
 
 impl Job {
     pub(crate) fn new(job: engine::Job, stop: CancellationToken) -> Self {
-        Self(Local::new(Shared { job, stop, state: Mutex::default() }))
+        Self(Local::new(Shared { job, stop, state: Mutex::default(), passes: Mutex::default() }))
     }
 
     fn with_job<T: Send + 'static>(

@@ -28,8 +28,6 @@ struct Options {
     train: bool,
     batch_size: usize,
     epochs: u64,
-    /// The plan of the last loader that finished, and the epochs that `epochs` adds to on it.
-    epochs_done: (String, u64),
     shuffle_rows: usize,
     seed: u64,
     pipeline_depth: usize,
@@ -73,6 +71,8 @@ enum Running {
     Training(Box<Steps>),
     /// The current step of an evaluation, which must be dropped first, and the evaluation.
     Evaluating(Box<(Option<Step>, Evaluation)>),
+    /// The job has moved on from this data.
+    Skipped,
     Closed,
 }
 
@@ -85,8 +85,12 @@ enum Next {
 
 /// Moves the parameters of a step to where lookups find them.
 fn load(step: &mut Step, state: &mut State, samples: Option<(u64, Option<u64>)>) -> Next {
-    let rows = step.rows.drain(..).map(|rows| (rows.table.name().into(), RowCache::from(rows)));
-    state.rows = rows.collect();
+    let mut caches = Vec::from_iter(step.rows.drain(..).map(RowCache::from));
+    let features = step.layout().features.iter().zip(&step.batch().features);
+    for ((feature, keys), gather) in features.zip(&step.gathers) {
+        caches[feature.table].add_feature(&keys.keys, &gather.bags.positions);
+    }
+    state.rows = caches.into_iter().map(|it| (it.rows().table.name().into(), it)).collect();
     let dense = step.weights.take().and_then(|weights| {
         state.dense.iter().map(|&id| weights.values(id).map(<[f32]>::to_vec)).collect()
     });
@@ -94,12 +98,7 @@ fn load(step: &mut Step, state: &mut State, samples: Option<(u64, Option<u64>)>)
 }
 
 impl Running {
-    /// Returns the loop, its plan, and the epochs that are done on that plan when it ends.
-    fn start(
-        shared: &Shared,
-        schema: &downpour_data::Schema,
-        options: Options,
-    ) -> Result<(Self, (String, u64))> {
+    fn start(shared: &Shared, schema: &downpour_data::Schema, options: Options) -> Result<Self> {
         let (job, mut state) = (&shared.job, shared.state.lock());
         let mut tables = BTreeMap::new();
         for name in schema.tables()?.into_keys() {
@@ -113,8 +112,7 @@ impl Running {
         state.end_manual()?;
         if !options.train {
             let evaluation = job.evaluation(paths, features).batch_size(options.batch_size);
-            let running = Self::Evaluating(Box::new((None, evaluation.start_during_step()?)));
-            return Ok((running, options.epochs_done));
+            return Ok(Self::Evaluating(Box::new((None, evaluation.start_during_step()?))));
         }
         let mut builder = (job.train(paths, features).dynamic_sharding())
             .batch_size(options.batch_size)
@@ -125,14 +123,30 @@ impl Running {
         if let Some(dir) = options.log_dir {
             builder = builder.out(dir);
         }
-        if let Some(validation) = options.validation {
-            builder = builder.validation(validation.validation()?);
+        let validation = options.validation.map(ValidationOptions::validation).transpose()?;
+        let keeps_best =
+            validation.as_ref().is_some_and(|it| it.keep_best || it.patience.is_some());
+        if let Some(validation) = validation {
+            builder = builder.validation(validation);
         }
-        let (plan, (previous, done)) = (builder.plan_id()?, options.epochs_done);
-        let epochs = options.epochs + if plan == previous { done } else { 0 };
-        let steps = builder.epochs(epochs).start()?;
-        state.loading = true;
-        Ok((Self::Training(Box::new(steps)), (plan, epochs)))
+        let mut passes = shared.passes.lock().with_plan(builder.plan_id()?);
+        if keeps_best && options.epochs <= passes.epochs_done {
+            return Err(usage(
+                "epochs: a loader that keeps the best model returns to it at the end of every \
+                 iteration; iterate over it once, with `epochs` set to the total",
+            ));
+        }
+        passes.epochs = options.epochs + if keeps_best { 0 } else { passes.epochs_done };
+        let running = if job.has_moved_past(&passes.id())? {
+            Self::Skipped
+        } else {
+            let steps = builder.epochs(passes.epochs).start()?;
+            job.record_dataset(&passes.id())?;
+            state.loading = true;
+            Self::Training(Box::new(steps))
+        };
+        *shared.passes.lock() = passes;
+        Ok(running)
     }
 
     fn next(&mut self, shared: &Shared) -> Result<Next> {
@@ -150,7 +164,12 @@ impl Running {
                     }
                     Some(Event::Validate) => Next::Validate,
                     None if shared.job.stopping() => return Err(Error::Stopped),
-                    None => steps.finish().map(|_| Next::End)?,
+                    None => {
+                        steps.finish()?;
+                        let mut passes = shared.passes.lock();
+                        passes.epochs_done = passes.epochs;
+                        Next::End
+                    }
                 })
             }
             Self::Evaluating(evaluating) => {
@@ -159,6 +178,7 @@ impl Running {
                 *step = evaluation.next()?;
                 Ok(step.as_mut().map_or(Next::End, |step| load(step, &mut state, None)))
             }
+            Self::Skipped => Ok(Next::End),
             Self::Closed => Err(usage("the loader was closed, because another one has started")),
         }
     }
@@ -187,7 +207,6 @@ impl Running {
 struct Owned {
     shared: Arc<Shared>,
     running: Mutex<Running>,
-    target: (String, u64),
 }
 
 impl Drop for Owned {
@@ -215,14 +234,9 @@ impl Loop {
     fn new(py: Python<'_>, job: &Job, schema: &Schema, options: Options) -> PyResult<Self> {
         let (shared, schema) = (job.0.get(py)?.clone(), schema.0.clone());
         wait(py, move || {
-            let (running, target) = shared.explain(Running::start(&shared, &schema, options))?;
-            Ok(Self(Local::new(Owned { shared, running: running.into(), target })))
+            let running = shared.explain(Running::start(&shared, &schema, options))?.into();
+            Ok(Self(Local::new(Owned { shared, running })))
         })
-    }
-
-    /// Returns the `epochs_done` of the next loader, if this loop runs to its end.
-    fn target(&self, py: Python<'_>) -> PyResult<(String, u64)> {
-        Ok(self.0.get(py)?.target.clone())
     }
 
     /// Returns a batch, an empty dictionary if a validation is due, or `None` at the end.
@@ -239,7 +253,7 @@ impl Loop {
         })
     }
 
-    /// Answers a validation with a JSON object of metrics.
+    /// Reports the metrics of a validation, as a JSON object.
     fn validated(&self, py: Python<'_>, metrics: String) -> PyResult<()> {
         self.with(py, move |running, _| {
             let metrics: serde_json::Value = serde_json::from_str(&metrics).map_err(usage)?;
@@ -266,10 +280,12 @@ impl Loop {
                     let (start, summary) = (steps.start_position(), steps.validation_summary());
                     json!({
                         "already_done": start.done, "epochs": start.epochs,
+                        "finished_the_job": steps.finished_the_job(),
                         "best": summary.best, "stopped_early": summary.stopped_early,
                     })
                 }
                 Running::Evaluating(evaluating) => json!(evaluating.1.scorer.report()),
+                Running::Skipped => json!({"skipped": true}),
                 Running::Closed => json!({}),
             };
             Ok(report.to_string())
