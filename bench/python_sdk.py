@@ -36,6 +36,8 @@ from downpour._programs import LAUNCHER
 
 WORKERS = 2
 WARM_UP_BATCHES = 10
+# Data this small is split into 128 tasks. With fewer files, several tasks decode the same pages.
+FILES = 128
 SCHEMA = {
     "dim": EMBEDDING + 1,
     "key": [{"columns": [f"c{n}" for n in range(FIELDS)], "table": "ids", "raw": True}],
@@ -66,7 +68,10 @@ def prepare(data, batches):
     columns = {f"c{n}": ids[:, n] for n in range(FIELDS)}
     columns |= {f"x{n}": numbers[:, n] for n in range(NUMBERS)} | {"click": labels}
     table = pa.table({name: column.numpy() for name, column in columns.items()})
-    pq.write_table(table, data / "train.parquet", row_group_size=8 * BATCH_SIZE)
+    (data / "train").mkdir(exist_ok=True)
+    size = len(table) // FILES
+    for part in range(FILES):
+        pq.write_table(table.slice(part * size, size), data / f"train/part-{part:03}.parquet")
 
 
 def ask(message):
@@ -84,7 +89,7 @@ def work(data, kind, depth):
         optimizer = job.optimizer(model, *rules)
         if kind == "loader":
             options = {"shuffle": False, "pipeline_depth": depth, "progress": False}
-            loader = job.loader(data / "train.parquet", SCHEMA, BATCH_SIZE, **options)
+            loader = job.loader(data / "train", SCHEMA, BATCH_SIZE, **options)
             batches = ((batch.ids(), batch.numbers, batch.labels) for batch in loader)
         else:
             own = pytorch_e.batches(data, "train")[job.worker :: WORKERS]

@@ -33,7 +33,7 @@ def pool(
     found: Found, starts: Tensor | None = None, mode: str = "sum", weights: Tensor | None = None
 ) -> Tensor:
     """Returns one row per bag. Without `starts`, each of the flattened positions is a bag."""
-    rows, positions = found.rows, found.positions.flatten()
+    rows, positions = found.rows, found.positions.contiguous().flatten()
     weights = None if weights is None else weights.to(rows.dtype)
     is_fixed_sum = mode == "sum" and not (weights is not None and weights.requires_grad)
     if is_fixed_sum and rows.is_cpu and rows.dtype == torch.float32:

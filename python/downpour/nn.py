@@ -64,9 +64,13 @@ class _SingleTable(EmbeddingModule):
     def _find(self, input: Ids) -> Found:
         """Looks up IDs of any shape. The positions have the same shape."""
         keys = to_keys(input, self.name, "input")
+        # `Batch.ids()` is a transposed matrix, whose order in memory the loader already knows.
+        is_transposed = keys.ndim == 2 and keys.flags.f_contiguous
+        keys = keys.T if is_transposed else keys
         request = Request(self.name, keys.ravel(), self._padding)
         [found] = self._lookup([[request]], self._device_of(input), "input")
-        return found._replace(positions=found.positions.view(keys.shape))
+        positions = found.positions.view(keys.shape)
+        return found._replace(positions=positions.t() if is_transposed else positions)
 
     def extra_repr(self) -> str:
         padding = "" if self.padding_idx is None else f", padding_idx={self.padding_idx!r}"
@@ -271,10 +275,10 @@ class EmbeddingBagCollection(EmbeddingModule):
         ]
         checked = [TableDefinition.checked(it.name, it.embedding_dim, it.init) for it in configs]
         distinct = {table.name: table for table in checked}
-        if not checked or set(checked) != set(distinct.values()):
-            raise ValueError(
-                "tables must not be empty, nor give one name two different definitions"
-            )
+        if not checked:
+            raise ValueError("tables must not be empty")
+        for table in (it for it in checked if it != distinct[it.name]):
+            raise ValueError(f"tables defines {table.name!r} twice, with another dimension or init")
         super().__init__(list(distinct.values()), device, dtype)
         self._is_weighted = is_weighted
         uses = []

@@ -1,6 +1,8 @@
 //! The rows that a step has pulled, for bindings whose models choose keys in the forward pass.
 //! Does no I/O.
 
+use std::sync::OnceLock;
+
 use foldhash::HashMap;
 
 use super::{Rows, UniqueKeys, unique};
@@ -14,8 +16,10 @@ pub const PADDING_KEY: u64 = 0xD0E5_9AD0_1E55_0001;
 #[derive(Debug)]
 pub struct RowCache {
     rows: Rows,
-    /// The position of each key in `rows`.
-    index: HashMap<u64, u32>,
+    /// The position of each key in `rows`. It is built when a lookup needs it.
+    index: OnceLock<HashMap<u64, u32>>,
+    /// The keys of the batch that the rows were pulled for, and their positions.
+    batch: (Vec<u64>, Vec<u32>),
 }
 
 /// The distinct rows that lookups need, from tables of the same dimension.
@@ -29,7 +33,7 @@ pub struct Selection {
 
 impl From<Rows> for RowCache {
     fn from(rows: Rows) -> Self {
-        Self { index: rows.keys.iter().copied().zip(0..).collect(), rows }
+        Self { rows, index: OnceLock::new(), batch: Default::default() }
     }
 }
 
@@ -43,6 +47,13 @@ impl RowCache {
         Rows { table, keys: Vec::new(), values: Vec::new() }.into()
     }
 
+    /// Adds the positions of a feature's keys. A lookup of exactly the keys of all features, in
+    /// this order, then needs no search.
+    pub fn add_feature(&mut self, keys: &[u64], positions: &[u32]) {
+        self.batch.0.extend_from_slice(keys);
+        self.batch.1.extend_from_slice(positions);
+    }
+
     /// Returns the cached rows.
     #[must_use]
     pub fn rows(&self) -> &Rows {
@@ -54,8 +65,12 @@ impl RowCache {
     /// `padding` have the position [`RowCache::PADDING`].
     #[must_use]
     pub fn locate(&self, keys: &[u64], padding: Option<u64>) -> (Vec<u32>, UniqueKeys) {
+        if padding.is_none() && keys == self.batch.0 && !keys.contains(&PADDING_KEY) {
+            return (self.batch.1.clone(), Vec::new());
+        }
+        let index = self.index.get_or_init(|| self.rows.keys.iter().copied().zip(0..).collect());
         let (mut missing, mut places) = (Vec::new(), Vec::new());
-        let position = |(place, &key): (usize, &u64)| match self.index.get(&key) {
+        let position = |(place, &key): (usize, &u64)| match index.get(&key) {
             _ if key == PADDING_KEY || Some(key) == padding => Self::PADDING,
             Some(&position) => position,
             None => {
@@ -74,15 +89,19 @@ impl RowCache {
 
     /// Adds the rows of keys that are not cached yet.
     pub fn extend(&mut self, keys: &[u64], values: &[f32]) {
-        self.index.extend(keys.iter().copied().zip(self.rows.keys.len() as u32..));
+        if let Some(index) = self.index.get_mut() {
+            index.extend(keys.iter().copied().zip(self.rows.keys.len() as u32..));
+        }
         self.rows.keys.extend_from_slice(keys);
         self.rows.values.extend_from_slice(values);
     }
 
-    /// Keeps only the first `len` rows.
+    /// Removes the rows that were added since the cache had `len` rows.
     pub fn truncate(&mut self, len: usize) {
-        for key in self.rows.keys.drain(len.min(self.rows.keys.len())..) {
-            self.index.remove(&key);
+        let removed = self.rows.keys.drain(len.min(self.rows.keys.len())..);
+        match self.index.get_mut() {
+            Some(index) => removed.for_each(|key| _ = index.remove(&key)),
+            None => drop(removed),
         }
         self.rows.values.truncate(len * self.rows.table.dim() as usize);
     }
@@ -120,6 +139,9 @@ mod tests {
     fn lookups_share_rows_and_select_only_their_own() {
         let table = TableHandle::new("t", 1, VariableId(1), Arrangement { salt: 0, shards: 1 });
         let mut cache = RowCache::from(Rows { table, keys: vec![5, 7], values: vec![0.5, 0.7] });
+        cache.add_feature(&[7, 5, 7], &[1, 0, 1]);
+        assert_eq!(cache.locate(&[7, 5, 7], None), (vec![1, 0, 1], vec![]));
+        assert_eq!(cache.locate(&[7, 5, 7], Some(5)).0, [1, RowCache::PADDING, 1]);
         let (mut positions, missing) = cache.locate(&[9, 7, 0, 9, PADDING_KEY, 8], Some(0));
         assert_eq!(missing, [8, 9]);
         cache.extend(&missing, &[0.8, 0.9]);
