@@ -6,6 +6,7 @@ import signal
 import sys
 import threading
 import traceback
+import weakref
 from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import Any
@@ -14,6 +15,10 @@ from downpour import _check, _environment, _native, _torchrun
 from downpour._job import Job, is_failure
 from downpour._programs import LAUNCHER
 from downpour.errors import EVICTED_STATUS, ClosedError, EvictedError
+
+# The jobs that this process has joined as a worker, on any connection, and their options.
+_workers: weakref.WeakKeyDictionary[Job, object] = weakref.WeakKeyDictionary()
+_lock = threading.Lock()
 
 
 def connect(
@@ -44,6 +49,7 @@ def connect(
     timeout = _check.number("timeout", timeout, 0.001, 1e9)
     servers = _check.integer("servers", servers, 1, 64)
     address = _check.address("address", address)
+    is_local = address is None
     with ExitStack() as resources:
 
         def start() -> str:
@@ -54,7 +60,7 @@ def connect(
         if address is None:
             address = _torchrun.shared_local_cluster(start, resources, timeout)
         native = _native.Cluster(address, timeout)
-        return Cluster(native, address, resources.pop_all())
+        return Cluster(native, address, resources.pop_all(), is_local)
 
 
 class Cluster:
@@ -66,11 +72,13 @@ class Cluster:
         address: The coordinators, in the format of `connect` and `psctl --coordinators`.
     """
 
-    def __init__(self, native: _native.Cluster, address: str, resources: ExitStack) -> None:
+    def __init__(
+        self, native: _native.Cluster, address: str, resources: ExitStack, is_local: bool
+    ) -> None:
+        self._is_local = is_local
         self._handle: _native.Cluster | None = native
         self._resources = resources
         self._jobs: list[Job] = []
-        self._lock = threading.Lock()
         self._process = os.getpid()
         self.address = address
         atexit.register(self._close_at_exit)
@@ -104,6 +112,9 @@ class Cluster:
         timeout: float = 30.0,
     ) -> Job:
         """Joins a job as a worker. Restores it from its checkpoints or creates it if necessary.
+
+        A repeated call returns the same object. A call with other options, or on another
+        connection, closes this process's earlier handle for the same job and worker.
 
         Args:
             name: The job's name, from the characters `A-Z a-z 0-9 . _ - /`.
@@ -151,11 +162,25 @@ class Cluster:
             "checkpoints": location and (location, every, keep),
             "warm_start": source and (source, patterns),
         }
-        # A notebook cell that runs again must not wait for its own earlier session.
-        for job in list(self._jobs):
-            if (job.name, job.worker) == (name, worker) and fresh:
-                job._abort()
-        job = self._open(name, timeout, options, location)
+        # Earlier handles remain when a notebook cell runs again. The new one would wait for them.
+        with _lock:
+            earlier = [it for it in _workers if (it.name, it.worker) == (name, worker)]
+        earlier = [it for it in earlier if it._is_usable()]
+        here = [it for it in earlier if it._cluster.address == self.address]
+        for old in earlier:
+            if old in here and fresh:
+                old._abort()
+            elif old not in here and old._cluster._is_local and location == (old.checkpoints or ""):
+                # Otherwise its next checkpoint would replace the newer ones of this cluster.
+                old.close()
+                old._cluster.delete_job(name)
+        same = [it for it in here if it._cluster is self and _workers[it] == (options, timeout)]
+        job = same[0] if same and not fresh else self._open(name, timeout, options, location)
+        for old in here:
+            if old is not job:
+                old.close()
+        with _lock:
+            _workers[job] = (options, timeout)
         if consistency is not None:
             job.consistency = consistency
         return job
@@ -190,7 +215,7 @@ class Cluster:
             **given,
         }
         job = Job(self._native.open(options), self, name, options["worker"], location)
-        with self._lock:
+        with _lock:
             self._jobs = [one for one in self._jobs if not one.closed] + [job]
         return job
 

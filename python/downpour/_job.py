@@ -46,8 +46,9 @@ class Job:
         self.name, self.worker, self.checkpoints = name, worker, checkpoints
         self._model: AttachedModel | None = None
         self._loop: _native.Loop | None = None
-        #: The ID of the last training loader's data and order, and the epochs finished on them.
-        self._epochs_done = ("", 0)
+        #: Whether this process has changed the model since its last checkpoint, and whether the
+        #: worker that finished a loader's data will save those changes.
+        self._is_changed = self._saved_by_others = False
         self._last_loss: float | None = None
         self._key_kinds = KeyKinds()
         for feature in schema.features if (schema := self.schema) else ():
@@ -128,6 +129,9 @@ class Job:
 
     def attach(self, model: torch.nn.Module, *, dense: bool = True) -> None:
         """Attaches a model to a trained job for predictions, and loads its dense weights.
+
+        Rows are read at each lookup. If the job is still training, call `refresh` to update the
+        dense weights too.
 
         Args:
             model: A module with the same tables and parameter names as the trained one.
@@ -274,7 +278,10 @@ class Job:
         """
         if location is None and self.checkpoints is None:
             raise ValueError("location is required, unless cluster.job() was given `checkpoints`")
-        return self._native.save(_check.location("location", location or self.checkpoints))
+        uri = _check.location("location", location or self.checkpoints)
+        name = self._native.save(uri)
+        self._is_changed &= uri != self.checkpoints
+        return name
 
     def export(self, directory: _check.Path, example: Any = None) -> None:
         """Writes the current model to an empty local directory (docs/reference/export-format.md).
@@ -317,8 +324,8 @@ class Job:
     def close(self) -> None:
         """Waits until this worker's pushes are applied, and leaves the job.
 
-        The model stays on the cluster. If the job has `checkpoints`, the last worker to leave takes
-        a final one.
+        The model stays on the cluster. If the job has `checkpoints`, this takes a final one of any
+        changes. Among the workers of a loader, only the one that finished the data does.
         """
         if not self._is_usable():
             return
@@ -326,8 +333,8 @@ class Job:
         try:
             self._close_loop()
             native.finish()
-            trained = self._model is not None and self._model.trains
-            if trained and self.checkpoints and not native.other_workers():
+            is_due = self._is_changed and not (self._saved_by_others and native.other_workers())
+            if self.checkpoints and is_due:
                 native.save(self.checkpoints)
         except BaseException:
             self._abort()
@@ -339,6 +346,9 @@ class Job:
         if self._is_usable():
             native, self._handle, self._loop = self._native, None, None
             native.abort()
+
+    def _mark_changed(self) -> None:
+        self._is_changed, self._saved_by_others = True, False
 
     def _is_usable(self) -> bool:
         return not self.closed and self._process == os.getpid()

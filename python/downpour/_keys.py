@@ -126,6 +126,7 @@ class KeyKinds:
     def _conflict(table: str, argument: str) -> ValueError:
         return ValueError(
             f"{argument}: the schema hashes the IDs of table {table!r}, but the table was also "
-            f"given plain integers, which name other rows; pass downpour.hash_ids({table!r}, ids) "
-            "in their place, or set `raw = true` for the column in the schema"
+            "given plain integers, which refer to different rows; pass "
+            f"downpour.hash_ids({table!r}, ids) in their place, or set `raw = true` for the column "
+            "in the schema"
         )

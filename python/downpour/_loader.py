@@ -3,6 +3,7 @@
 import json
 import logging
 import math
+import warnings
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -16,6 +17,7 @@ from downpour import _check, _native
 from downpour._batch import Batch
 from downpour._model import AttachedModel
 from downpour._schema import Schema
+from downpour.errors import DownpourError
 
 if TYPE_CHECKING:
     from downpour._job import Job
@@ -99,6 +101,7 @@ class Loader:
         self._job, self._options, self._validation = job, options, validation
         self._progress = progress
         self._loop: _native.Loop | None = None
+        self._was_left_early = False
         self._report: dict[str, Any] = {}
         self.schema = schema
         self.best: dict[str, Any] | None = None
@@ -129,12 +132,9 @@ class Loader:
                 )
             job._close_loop()
         self.schema = Schema(self.schema._native.with_list_lengths(options["paths"]))
-        options = {**options, "epochs_done": job._epochs_done}
         loop = _native.Loop(model.native, self.schema._native, options)
         if options["train"]:
             job._loop, job._last_loss = loop, None
-            plan, epochs = loop.target()
-            job._epochs_done = (plan, epochs - options["epochs"])
         return loop
 
     def __iter__(self) -> Generator[Batch, None, None]:
@@ -144,6 +144,14 @@ class Loader:
         smallest = self._options["batch_size"] if self._options["drop_last"] else 1
         if trains and any(isinstance(it, _BatchNorm) for it in model.module.modules()):
             smallest = max(smallest, min(2, self._options["batch_size"]))
+        if self._was_left_early:
+            warnings.warn(
+                "the previous iteration over this loader was left early, so its unfinished tasks "
+                "are trained again from their start; to continue where it stopped, keep one "
+                "iterator: `batches = iter(loader)`, then `itertools.islice(batches, steps)`",
+                RuntimeWarning,
+                stacklevel=2,
+            )
         # By default, only the chief draws a bar, and only on a terminal or in a notebook.
         hidden = None if job.is_chief else True
         bar = tqdm(
@@ -153,13 +161,19 @@ class Loader:
             leave=trains,
             disable=hidden if self._progress is None else not self._progress,
         )
+        steps_before, is_waiting = model.steps, False
         try:
-            while (arrays := loop.next()) is not None:
+            while True:
+                is_waiting = True
+                arrays = loop.next()
+                is_waiting = False
+                if arrays is None:
+                    break
                 if not arrays:
                     self._validate(loop, model)
                     continue
                 # Gradients that accumulate over several batches refer to the same dense weights.
-                if not (trains and model.in_step):
+                if not trains or model.is_behind or not model.in_step:
                     model.load(arrays["dense"])
                 if not bar.disable:
                     _advance(bar, arrays, job._last_loss if trains else None)
@@ -169,16 +183,20 @@ class Loader:
                 yield Batch(self.schema, arrays)
             self._report = json.loads(loop.report())
             bar.update(max((bar.total or 0) - bar.n, 0) * (not self._report.get("stopped_early")))
-        except (KeyboardInterrupt, SystemExit):
-            # Closing would wait for the interrupted call. The loop ends when that call returns.
-            self._loop = None
-            job._loop = None if job._loop is loop else job._loop
+        except BaseException as error:
+            self._was_left_early = trains and model.steps > steps_before
+            if is_waiting and not isinstance(error, DownpourError):
+                # A signal handler raised this. Closing would wait for the interrupted call, so the
+                # loop ends when that call returns.
+                self._loop = None
+                job._loop = None if job._loop is loop else job._loop
             raise
         finally:
             bar.close()
             if self._loop is not None and job._is_usable():
                 loop.close()
             del loop
+        self._was_left_early = False
         if trains:
             self._finish(model)
 
@@ -191,20 +209,30 @@ class Loader:
 
     def _finish(self, model: AttachedModel) -> None:
         job, report = self._job, self._report
-        self.best, self.stopped_early = report["best"], report["stopped_early"]
-        plan, before = job._epochs_done
-        if report["already_done"] and before == 0:
-            state = "stopped early" if self.stopped_early else f"done {report['epochs']} epochs"
+        self.best, self.stopped_early = report.get("best"), report.get("stopped_early", False)
+        if report.get("skipped") or report["already_done"]:
+            if report.get("skipped"):
+                state, fix = "has moved on from this data", "pass another `seed`"
+            elif self.stopped_early:
+                state, fix = "has already stopped early on this data", "pass another `seed`"
+            else:
+                state, fix = (
+                    f"has already done {report['epochs']} epochs on this data",
+                    "raise `epochs`",
+                )
             _log.warning(
-                "job %r has already %s on this data, so the loader yields nothing; to train "
-                "again, raise `epochs` or pass fresh=True to cluster.job()",
+                "job %r %s, so the loader yields nothing; to train on it again, %s",
                 job.name,
                 state,
+                fix,
             )
-        job._epochs_done = (plan, before + self._options["epochs"])
+        elif not report["finished_the_job"]:
+            job._saved_by_others = True
+        else:
+            job._mark_changed()
         # The statistics of accumulated batches belong to a step that may follow the loop.
-        is_pending = any(rows.parameter.grad is not None for rows in model.tables.values())
-        is_pending &= all(bool(it.tensor.isfinite().all()) for it in model.buffers)
+        is_finite = all(it.tensor.isfinite().all() for it in model.buffers)
+        is_pending = model.has_gradients and is_finite
         model.refresh(keep_buffers=is_pending and self.best is None)
 
     def _score(self, batch: Batch, outputs: Any) -> None:

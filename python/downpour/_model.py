@@ -1,6 +1,5 @@
 """Mirrors a model's dense weights and buffers in the variables of a job."""
 
-import os
 import re
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -38,8 +37,9 @@ class Variable:
         self.module, self.attribute = module, attribute
         #: The tensor's version counter after the last write, which reveals other changes.
         self.version = 0
-        #: For a buffer, the weight of a new observation, and the values of the last write.
+        #: For a buffer, the weight of a new observation.
         self.momentum: float | None = None
+        #: The values of the last write.
         self.written: Floats | None = None
 
     @property
@@ -48,8 +48,16 @@ class Variable:
         tensor: Tensor = getattr(self.module, self.attribute)
         return tensor
 
+    def is_changed(self, by_value: bool) -> bool:
+        tensor = self.tensor
+        if tensor._version != self.version:
+            return True
+        if not by_value or self.written is None:
+            return False
+        return not torch.equal(torch.from_numpy(self.written).to(tensor), tensor.detach().flatten())
+
     def observed(self) -> Floats | None:
-        """Returns the value whose moving average repeats the buffer's change since the write."""
+        """Returns the observation with which the servers' average changes as this buffer did."""
         before, after = self.written, floats(self.tensor)
         if before is None or self.momentum is None or np.array_equal(before, after):
             return None
@@ -67,12 +75,15 @@ class AttachedModel:
         shares_dense: Whether the dense weights and buffers live on the servers.
         in_step: Whether a forward pass has begun a step that has not ended. The dense weights must
             not change until then.
+        is_behind: Whether the dense weights lack this worker's last update.
+        steps: The number of pushes so far.
     """
 
     def __init__(self, job: "Job", module: nn.Module, trains: bool, shares_dense: bool) -> None:
         _check.instance("model", module, nn.Module, "a torch.nn.Module")
         self.job, self.module, self.trains, self.shares_dense = job, module, trains, shares_dense
-        self.in_step = False
+        self.in_step = self.is_behind = False
+        self.steps = 0
         self.samples: Counter[int] = Counter()
         self.embeddings = [it for it in module.modules() if isinstance(it, EmbeddingModule)]
         self.tables: dict[str, TableRows] = {}
@@ -83,7 +94,6 @@ class AttachedModel:
         #: The parameters and buffers, in the order of the native module's arrays.
         self.variables: list[Variable] = []
         self._hooks: list[Any] = []
-        self._process = os.getpid()
         self._find_tables()
         if shares_dense:
             self._find_dense()
@@ -94,8 +104,9 @@ class AttachedModel:
     def native(self) -> _native.Job:
         if self.job._model is not self and not self.job.closed:
             raise UsageError(
-                "the job has been attached to another model or optimizer; a job has one at a "
-                "time, so combine several models with torch.nn.ModuleList"
+                "this model or optimizer was replaced by a later call of job.optimizer() or "
+                "job.attach(); use that one. To train several models in one job, combine them "
+                "with torch.nn.ModuleList"
             )
         return self.job._native
 
@@ -118,8 +129,8 @@ class AttachedModel:
         for prefix, module in self.module.named_modules():
             if isinstance(module, nn.parallel.DistributedDataParallel):
                 raise ValueError(
-                    "dense must be None for a DistributedDataParallel model, which keeps its own "
-                    "dense weights in step"
+                    "dense must be None for a DistributedDataParallel model, which synchronizes "
+                    "its dense weights itself"
                 )
             tensors = [
                 *module.named_parameters(prefix, False),
@@ -197,20 +208,31 @@ class AttachedModel:
             rows.release()
             rows.expects_gradient = False
 
-    def on_mode_change(self, module: nn.Module) -> None:
-        """Brings the dense weights up to date, once per call of `model.eval()` or `train()`."""
-        is_live = self.job._model is self and self._process == os.getpid()
-        if is_live and not self.job.closed and not self.in_step and module is self.embeddings[0]:
+    @property
+    def is_live(self) -> bool:
+        return self.job._model is self and self.job._is_usable()
+
+    @property
+    def has_gradients(self) -> bool:
+        return any(rows.parameter.grad is not None for rows in self.tables.values())
+
+    def catch_up(self, module: nn.Module) -> None:
+        """Brings the dense weights up to date between steps. All embedding modules call this."""
+        if self.is_live and module is self.embeddings[0] and (self.is_behind or not self.in_step):
             self.refresh()
 
     def refresh(self, keep_buffers: bool = False) -> None:
+        self.check_unchanged(by_value=True)
         self.load(self.native.refresh(), keep_buffers)
 
-    def check_unchanged(self) -> None:
-        """Fails if a parameter was changed locally, because the next load would undo that."""
-        changed = [it for it in self.parameters if it.tensor._version != it.version]
+    def check_unchanged(self, by_value: bool = False) -> None:
+        """Fails if a parameter was changed locally, because the next load would undo that.
+
+        Only the values reveal a change through `.data`, but comparing them takes time.
+        """
+        changed = [it for it in self.parameters if it.is_changed(by_value)]
         for variable in changed:
-            variable.version = variable.tensor._version
+            variable.version, variable.written = variable.tensor._version, None
         if changed:
             raise UsageError(
                 f"parameter {changed[0].path} was changed in place, but its value lives on the "
@@ -222,6 +244,9 @@ class AttachedModel:
         if values is not None:
             self.check_unchanged()
             self._write(values, keep_buffers)
+            if self.is_behind:
+                # A forward pass after the step, such as for a metric, does not begin another.
+                self.is_behind, self.in_step = False, self.has_gradients
 
     @torch.no_grad()
     def _write(self, values: Sequence[Floats], keep_buffers: bool = False) -> None:
@@ -233,8 +258,7 @@ class AttachedModel:
                 array = array.clip(min=0)
             tensor = variable.tensor
             tensor.copy_(torch.from_numpy(array).view(tensor.shape))
-            if variable.momentum:
-                variable.written = floats(tensor).copy()
+            variable.written = floats(tensor).copy() if variable.momentum else array
         # Views of one tensor share a counter, so it is read after all writes.
         for variable in self.parameters:
             variable.version = variable.tensor._version

@@ -132,6 +132,9 @@ class Optimizer(torch.optim.Optimizer):
     checkpoints, so `state_dict()` has only the groups.
     """
 
+    # A gradient scaler then calls `step` after an overflow too, which lets it discard the rows.
+    _step_supports_amp_scaling = True
+
     def __init__(
         self,
         model: AttachedModel,
@@ -171,12 +174,13 @@ class Optimizer(torch.optim.Optimizer):
     @torch.compiler.disable
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Discards the gradients. Those of tables are always set to `None`."""
-        model = self._model
-        if any(rows.parameter.grad is not None for rows in model.tables.values()):
-            # The step was abandoned, as a gradient scaler does after an overflow.
-            model.end_step()
-            model.native.forget_rows()
+        if self._model.has_gradients:
+            self._abandon_step()
         super().zero_grad(set_to_none)
+
+    def _abandon_step(self) -> None:
+        self._model.end_step()
+        self._model.native.forget_rows()
 
     @torch.compiler.disable
     def step(self, closure: Callable[[], Any] | None = None, *, loss: Any = None) -> Any:
@@ -209,7 +213,13 @@ class Optimizer(torch.optim.Optimizer):
             loss = _check.number("loss", loss)
         model = self._model
         native = model.native
-        model.check_unchanged()
+        if getattr(self, "found_inf", False):
+            self._abandon_step()
+            return result
+        if (scale := getattr(self, "grad_scale", None)) is not None:
+            for scaled in (it.grad for it in self.parameters() if it.grad is not None):
+                scaled.div_(scale.item())
+        model.check_unchanged(by_value=model.steps < 2 or model.steps % 100 == 0)
         for group, entry in zip(self._groups, self.param_groups, strict=True):
             group.apply(entry, model)
         self._warn_of_missing_gradients()
@@ -227,7 +237,10 @@ class Optimizer(torch.optim.Optimizer):
         samples = min(model.samples.values(), default=1)
         model.end_step()
         model.job._last_loss = loss
-        model.load(native.push(tables, dense, samples, loss))
+        model.job._mark_changed()
+        weights = native.push(tables, dense, samples, loss)
+        model.steps, model.is_behind = model.steps + 1, True
+        model.load(weights)
         return result
 
     def _warn_of_missing_gradients(self) -> None:

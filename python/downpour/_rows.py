@@ -134,7 +134,8 @@ class EmbeddingModule(nn.Module):
         if model is None:
             raise UsageError(
                 f"{self} is not attached to a job; pass the model to job.optimizer() or "
-                "job.attach() first. A copied or unpickled model must be attached again"
+                "job.attach() first. A copy is not attached, and has no rows of its own: to keep "
+                "a version of the model, use job.save()"
             )
         native = model.native
         for group in groups:
@@ -145,7 +146,7 @@ class EmbeddingModule(nn.Module):
         trains = records or (in_training and _is_checkpointing())
         results = native.lookup(groups, trains)
         model.in_step |= trains
-        if trains:
+        if trains or (model.trains and model.module.training and torch.is_grad_enabled()):
             for attribute, definition in self._tables.items():
                 # With dense=None, the optimizer's parameter is not the one that users freeze.
                 own, is_trained = (
@@ -175,7 +176,7 @@ class EmbeddingModule(nn.Module):
 
     def train(self, mode: bool = True) -> Any:
         if self._model is not None and mode != self.training:
-            self._model.on_mode_change(self)
+            self._model.catch_up(self)
         return super().train(mode)
 
     def __getattr__(self, name: str) -> Any:
@@ -197,8 +198,16 @@ class EmbeddingModule(nn.Module):
 
     def _save_to_state_dict(self, *args: Any, **kwargs: Any) -> None:
         """Saves nothing: the rows are in the job's checkpoints."""
+        if self._model is not None and self._model.is_behind:
+            self._model.catch_up(self)
 
     def _load_from_state_dict(self, state_dict: Any, prefix: str, *args: Any) -> None:
+        if self._model is not None and self._model.is_live and self._model.shares_dense:
+            raise UsageError(
+                "load_state_dict cannot restore an attached model, because a state dict has no "
+                "rows and the servers own the dense weights. Keep a model with job.save() or "
+                "Validation(keep_best=True), and load it with cluster.open(checkpoint=...)"
+            )
         # PyTorch treats the last argument as fatal errors, even with `strict=False`.
         errors: list[str] = args[-1]
         errors.extend(

@@ -69,6 +69,7 @@ class Table:
             raise ValueError("rows has a value that is not finite")
         if len(np.unique(keys)) < len(keys) or (keys == _native.PADDING).any():
             raise ValueError("ids has a repeated or missing value")
+        self._job._mark_changed()
         self._job._native.write_rows(self.name, keys, rows.ravel())
 
     def to_numpy(self) -> tuple[Keys, NDArray[np.float32]]:

@@ -176,3 +176,31 @@ def test_failures_have_their_own_exceptions(cluster, job, tmp_path):
         train(model, optimizer, batches(10_000))
     with pytest.raises(downpour.ClosedError, match=job.name):
         model(PROBE)
+
+
+def test_a_job_that_is_opened_again_continues_from_its_earlier_handle(cluster, tmp_path):
+    """This is what happens when a notebook's cells run twice."""
+    with downpour.connect() as earlier:
+        first, model = earlier.job("again", checkpoints=tmp_path, shards=4), Net()
+        train(model, first.optimizer(model))
+        first.attach(model)
+        second = cluster.job("again", checkpoints=tmp_path)
+        assert first.closed and stored(second)
+        assert earlier.jobs() == []
+    second.table("t").write([1000], np.ones((1, 4)))
+    assert cluster.job("again", checkpoints=tmp_path) is second
+    with cluster.job("again", checkpoints=tmp_path, keep_checkpoints=5):
+        assert second.closed
+    cluster.delete_job("again")
+    with cluster.open("again", checkpoint=tmp_path) as saved:
+        assert 1000 in stored(saved)
+
+
+def test_local_changes_of_shared_weights_are_errors(job):
+    model = Net()
+    optimizer = job.optimizer(model)
+    model.mlp[0].weight.data.fill_(7)
+    with pytest.raises(downpour.UsageError, match=r"mlp\.0\.weight was changed"):
+        train(model, optimizer)
+    with pytest.raises(downpour.UsageError, match="load_state_dict"):
+        model.load_state_dict(model.state_dict())

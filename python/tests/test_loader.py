@@ -1,5 +1,6 @@
 """`Job.loader`, `Job.evaluate`, `Dataset` and their batches."""
 
+import itertools
 import json
 import logging
 import pickle
@@ -12,10 +13,12 @@ from support import (
     DIM,
     SCHEMA,
     Net,
+    difference,
     in_two_workers,
     loss_of,
     stored,
     train,
+    twin,
     write_clicks,
     write_parquet,
 )
@@ -23,7 +26,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import downpour
-from downpour.optim import Adagrad, Adam
+from downpour.optim import SGD, Adagrad, Adam
 
 ROWS = list(range(800))
 
@@ -282,3 +285,46 @@ def test_short_batches(job, tmp_path, rows, norm, drop_last, sizes):
     model, path = Net(norm), write_clicks(tmp_path / "short.parquet", rows)
     optimizer, loader = job.optimizer(model), job.loader(path, SCHEMA, 20, drop_last=drop_last)
     assert [len(batch) for batch in trained(model, optimizer, loader)] == sizes
+
+
+def test_a_forward_pass_after_the_step_does_not_freeze_the_dense_weights(job, clicks):
+    model = Net()
+    optimizer = job.optimizer(model, SGD(0.5), SGD(0.5))
+    reference = twin(job, model)
+    plain = torch.optim.SGD(reference.parameters(), 0.5)
+    for batch in trained(model, optimizer, job.loader(clicks, SCHEMA, 100)):
+        model(batch)
+        train(reference, plain, [batch])
+    assert difference(job, model, reference) < 1e-5
+
+
+def test_a_late_worker_skips_the_datasets_that_the_job_has_moved_on_from(cluster, job, tmp_path):
+    first, second, third = (write_clicks(tmp_path / f"{n}.parquet", 100, n) for n in range(3))
+
+    def rows_per_day(job, days):
+        model = Net()
+        optimizer = job.optimizer(model)
+        return [len(rows_of(trained(model, optimizer, job.loader(it, SCHEMA)))) for it in days]
+
+    assert rows_per_day(job, [first, second, first]) == [100, 100, 100]
+    with cluster.job(job.name, worker=1) as late:
+        assert rows_per_day(late, [first, second, first, third]) == [0, 0, 0, 100]
+
+
+def test_leaving_the_loop_warns_of_repeated_rows_and_keeps_the_last_step(job, clicks):
+    model = Net()
+    optimizer, loader = job.optimizer(model), job.loader(clicks, SCHEMA, 10)
+    before = model.mlp[0].weight.clone()
+    train(model, optimizer, itertools.islice(loader, 1))
+    assert not torch.equal(model.state_dict()["mlp.0.weight"], before)
+    with pytest.warns(RuntimeWarning, match="left early"):
+        next(iter(loader))
+
+
+def test_a_loader_that_keeps_the_best_model_refuses_an_outer_loop(job, clicks, tmp_path):
+    model, validation = Net(), downpour.Validation(lambda: {"auc": 0.9}, patience=2)
+    optimizer = job.optimizer(model)
+    loader = job.loader(clicks, SCHEMA, validation=validation, log_dir=tmp_path)
+    train(model, optimizer, loader)
+    with pytest.raises(ValueError, match="epochs"):
+        train(model, optimizer, loader)

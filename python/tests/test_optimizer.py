@@ -329,5 +329,17 @@ def test_changes_that_would_be_lost_are_refused(job):
     with pytest.raises(ValueError, match="does not apply momentum"):
         train(model, optimizer)
     job.optimizer(Net())
-    with pytest.raises(downpour.UsageError, match="another model or optimizer"):
+    with pytest.raises(downpour.UsageError, match="was replaced by a later call"):
         optimizer.step()
+
+
+def test_an_overflow_is_forgotten_if_only_the_model_is_zeroed(job):
+    model, scaler = Net(), torch.amp.GradScaler("cpu")
+    optimizer = job.optimizer(model, dense=None)
+    for factor, batch in zip([torch.inf, 1.0], batches(2), strict=True):
+        assert not stored(job)
+        model.zero_grad()
+        scaler.scale(loss_of(model, batch) * factor).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    assert stored(job)
