@@ -23,6 +23,8 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+// The simulation replaces the sockets that this module binds.
+#[cfg(not(downpour_sim))]
 pub mod cli;
 pub mod config;
 #[cfg(downpour_sim)]

@@ -25,6 +25,8 @@
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
 
+// The simulation replaces the sockets that this module binds.
+#[cfg(not(downpour_sim))]
 pub mod cli;
 mod config;
 pub mod host;
