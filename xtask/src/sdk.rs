@@ -101,7 +101,7 @@ impl<'a> Environment<'a> {
             "The Python package is built and installed in .cache/venv/demo. The first run takes:\n\
              \x20 download  PyTorch with its CUDA libraries (2.8 GB) and Rust crates (100 MB)\n\
              \x20 disk      up to 7 GB in .cache/ and target/\n\
-             \x20 time      on 2 cores, 5 to 15 min to compile; 1 min to download at 50 MB/s"
+             \x20 time      on 2 cores, 8 to 25 min to compile; 1 min to download at 50 MB/s"
         );
         let environment = Self::create(root, "demo")?;
         process::run_to_stderr(
