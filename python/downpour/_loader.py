@@ -204,7 +204,8 @@ class Loader:
         assert self._validation is not None
         model.refresh()
         metrics = self._validation.evaluate()
-        _check.instance("the result of evaluate", metrics, Mapping, "a dictionary of metrics")  # type: ignore[type-abstract]
+        name, expected = "the result of evaluate", "a dictionary of metrics"
+        _check.instance(name, metrics, Mapping, expected)  # type: ignore[type-abstract]
         loop.validated(json.dumps(_plain(metrics)))
 
     def _finish(self, model: AttachedModel) -> None:

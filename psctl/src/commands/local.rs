@@ -46,9 +46,12 @@ const EVICTED: i32 = 76;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-If the command after `--` is `train` or `evaluate`, it is passed to `downpour-worker`. psctl adds the coordinator addresses, the worker index and the output directory. With --test FILE, the model is evaluated once, after all workers have finished.
+If the command after `--` is `train` or `evaluate`, it is passed to `downpour-worker`. psctl \
+adds the coordinator addresses, the worker index and the output directory. With --test FILE, the \
+model is evaluated once, after all workers have finished.
 
-Any other command is your own program, such as a Python script. psctl runs one copy per worker, shows its output and sets these variables:
+Any other command is your own program, such as a Python script. psctl runs one copy per worker, \
+shows its output and sets these variables:
   DOWNPOUR_COORDINATORS, DOWNPOUR_LOCAL    the cluster's addresses and its directory
   DOWNPOUR_WORKER, RANK, LOCAL_RANK        the worker's index, from 0
   DOWNPOUR_WORKERS, WORLD_SIZE, LOCAL_WORLD_SIZE
@@ -57,7 +60,8 @@ Any other command is your own program, such as a Python script. psctl runs one c
   MASTER_ADDR, MASTER_PORT                 a free loopback port for torch.distributed
   OMP_NUM_THREADS                          cores per worker, unless it is already set
   PYTHONUNBUFFERED                         1
-A copy that is killed by a signal is restarted. A copy that exits with a nonzero status stops the run, except with status 76, which means that it was evicted.
+A copy that is killed by a signal is restarted. A copy that exits with a nonzero status stops \
+the run, except with status 76, which means that it was evicted.
 
 Examples:
   psctl local --workers 4 -- python train.py --epochs 3
