@@ -108,19 +108,16 @@ impl Batches {
     /// Encodes as many rows of `chunk` as the batch needs, or all of them into the shuffle buffer.
     fn take_rows(&mut self, chunk: Chunk) -> Result<()> {
         let Some(reading) = &mut self.reading else { return Ok(()) };
-        let Chunk { batch, first_row } = chunk;
         if self.options.shuffle_rows > 0 {
-            return self.shuffle.fill(&self.encoder, &reading.task, &batch, first_row);
+            return self.shuffle.fill(&self.encoder, &reading.task, &chunk);
         }
-        let count = batch.num_rows().min(self.options.batch_size - self.building.rows());
-        let rows = batch.slice(0, count);
-        self.encoder.append(&mut self.building, &reading.task, &rows, first_row)?;
-        if count < batch.num_rows() {
-            reading.chunk = Some(Chunk {
-                batch: batch.slice(count, batch.num_rows() - count),
-                first_row: first_row + count as u64,
-            });
+        let rows = chunk.rows.len();
+        let count = rows.min(self.options.batch_size - self.building.rows());
+        if count == rows {
+            return self.encoder.append(&mut self.building, &reading.task, &chunk);
         }
+        self.encoder.append(&mut self.building, &reading.task, &chunk.slice(0, count))?;
+        reading.chunk = Some(chunk.slice(count, rows - count));
         Ok(())
     }
 
@@ -206,20 +203,14 @@ impl Shuffle {
         self.tasks.iter().rposition(|waiting| Arc::ptr_eq(&waiting.task, task))
     }
 
-    fn fill(
-        &mut self,
-        encoder: &Encoder,
-        task: &Arc<Task>,
-        batch: &arrow_array::RecordBatch,
-        first_row: u64,
-    ) -> Result<()> {
+    fn fill(&mut self, encoder: &Encoder, task: &Arc<Task>, chunk: &Chunk) -> Result<()> {
         let start = self.rows.rows();
-        encoder.append(&mut self.rows, task, batch, first_row)?;
+        encoder.append(&mut self.rows, task, chunk)?;
         self.waiting.extend(start..self.rows.rows());
         self.stored_rows += self.rows.rows() - start;
         if let Some(at) = self.position(task) {
-            self.tasks[at].rows += batch.num_rows();
-            self.tasks[at].all_rows += batch.num_rows() as u64;
+            self.tasks[at].rows += chunk.rows.len();
+            self.tasks[at].all_rows += chunk.rows.len() as u64;
         }
         Ok(())
     }

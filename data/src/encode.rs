@@ -36,20 +36,15 @@ impl Encoder {
     /// Encodes a chunk that was read from `task`.
     pub fn encode(&self, task: &Arc<Task>, chunk: &Chunk) -> Result<Encoded> {
         let mut encoded = Encoded::empty(&self.schema);
-        self.append(&mut encoded, task, &chunk.batch, chunk.first_row)?;
+        self.append(&mut encoded, task, chunk)?;
         Ok(encoded)
     }
 
-    /// Encodes `batch` and appends it to `out`. After an error, `out` is inconsistent and must be
+    /// Encodes `chunk` and appends it to `out`. After an error, `out` is inconsistent and must be
     /// discarded.
-    pub(crate) fn append(
-        &self,
-        out: &mut Encoded,
-        task: &Arc<Task>,
-        batch: &RecordBatch,
-        first_row: u64,
-    ) -> Result<()> {
-        let rows = Rows { schema: &self.schema, task, batch, first_row };
+    pub(crate) fn append(&self, out: &mut Encoded, task: &Arc<Task>, chunk: &Chunk) -> Result<()> {
+        let batch = &chunk.batch;
+        let rows = Rows { schema: &self.schema, task, batch, numbers: &chunk.rows };
         for (feature, keys) in self.schema.features().iter().zip(&mut out.features) {
             rows.keys(feature, keys)?;
         }
@@ -61,8 +56,8 @@ impl Encoder {
         if let Some(name) = &self.schema.spec().user {
             rows.users(name, &mut out.users)?;
         }
-        let origin = |i| crate::Origin { task: task.clone(), row: first_row + i as u64 };
-        out.origins.extend((0..batch.num_rows()).map(origin));
+        let origin = |&row| crate::Origin { task: task.clone(), row };
+        out.origins.extend(chunk.rows.iter().map(origin));
         out.end_rows(batch.num_rows());
         Ok(())
     }
@@ -73,7 +68,7 @@ struct Rows<'a> {
     schema: &'a Schema,
     task: &'a Task,
     batch: &'a RecordBatch,
-    first_row: u64,
+    numbers: &'a [u64],
 }
 
 impl<'a> Rows<'a> {
@@ -88,6 +83,7 @@ impl<'a> Rows<'a> {
                 file: self.task.file.clone(),
                 column: name.into(),
                 present: fields.iter().map(|field| field.name().clone()).collect(),
+                hint: None,
             });
         };
         Column::new(array, &self.schema.spec().missing).map_err(|reason| Error::Column {
@@ -101,7 +97,7 @@ impl<'a> Rows<'a> {
     fn fault<'n>(&'n self, i: usize, column: &'n str) -> impl FnOnce(Fault) -> Error + 'n {
         move |reason| Error::Value {
             file: self.task.file.clone(),
-            row: self.task.row_in_file(self.first_row + i as u64),
+            row: self.task.row_in_file(self.numbers[i]),
             column: column.into(),
             reason,
         }

@@ -16,8 +16,8 @@ pub enum Error {
     #[error("{file}: {reason}")]
     File { file: String, reason: String },
     /// The file lacks a column that the schema uses.
-    #[error("{file}: {}", missing_column(column, present))]
-    MissingColumn { file: String, column: String, present: Vec<String> },
+    #[error("{file}: {}", missing_column(column, present, *hint))]
+    MissingColumn { file: String, column: String, present: Vec<String>, hint: Option<&'static str> },
     /// A column's type cannot be converted to what the schema requires.
     #[error("{file}: column {column:?}: {reason}")]
     Column { file: String, column: String, reason: String },
@@ -42,7 +42,7 @@ impl Error {
     }
 }
 
-fn missing_column(column: &str, present: &[String]) -> String {
+fn missing_column(column: &str, present: &[String], hint: Option<&str>) -> String {
     const NAMED_MAX: usize = 60;
     let mut text = format!("no column {column:?}");
     if let Some(near) = did_you_mean(column, present) {
@@ -54,11 +54,11 @@ fn missing_column(column: &str, present: &[String]) -> String {
     if present.len() > NAMED_MAX {
         text += &format!(" and {} more", present.len() - NAMED_MAX);
     }
-    text
+    text + &hint.map(|hint| format!(". {hint}")).unwrap_or_default()
 }
 
 /// Returns the name in `present` that `wanted` is most likely a misspelling of.
-fn did_you_mean<'a>(wanted: &str, present: &'a [String]) -> Option<&'a str> {
+pub(crate) fn did_you_mean<'a>(wanted: &str, present: &'a [String]) -> Option<&'a str> {
     let wanted = wanted.to_lowercase();
     present
         .iter()

@@ -30,10 +30,7 @@ impl Schema {
                     let Some(Ok(column)) = column else { return false };
                     let first = (0..chunk.batch.num_rows()).find(|&i| !column.is_null(i));
                     if let (Some(i), Some((range, _))) = (first, column.list()) {
-                        lengths.insert(
-                            name,
-                            (range(i).len() as u32, file, chunk.first_row + i as u64),
-                        );
+                        lengths.insert(name, (range(i).len() as u32, file, chunk.rows[i]));
                     }
                     first.is_none() && column.is_list()
                 });

@@ -44,8 +44,8 @@ pub struct VectorTarget {
 pub struct Vectors<'a> {
     /// The file's path.
     pub file: &'a str,
-    /// The number of the first row, counted as in [`Error`].
-    pub first_row: u64,
+    /// The number of the row of each vector, counted as in [`Error`].
+    pub rows: &'a [u64],
     /// The key of each row.
     pub keys: Vec<u64>,
     /// The vectors, row-major with shape `[keys.len(), width]`.
@@ -76,7 +76,7 @@ impl VectorFiles {
         if let Some(repeated) = keys.windows(2).find(|pair| pair[0] == pair[1]) {
             let mut first = HashMap::new();
             self.for_each(target, |rows| {
-                let numbered = rows.keys.iter().zip(rows.first_row..);
+                let numbered = rows.keys.iter().zip(rows.rows.iter().copied());
                 for (key, row) in numbered.filter(|(key, _)| **key == repeated[0]) {
                     if let Some((file, earlier)) = first.insert(*key, (rows.file.to_owned(), row)) {
                         let reason = format!("duplicate ID, which is also in row {earlier} of {file}; keep one row per ID");
@@ -128,7 +128,7 @@ impl VectorFiles {
                     .into_iter()
                     .map(column)
                     .collect::<Result<Vec<_>>>()?;
-                each(convert(file, chunk.first_row, &column(id)?, &columns, target)?)?;
+                each(convert(file, &chunk.rows, &column(id)?, &columns, target)?)?;
             }
         }
         Ok(())
@@ -177,7 +177,8 @@ impl VectorFiles {
                 None => column(id)?,
             };
             let columns = names.iter().copied().map(column).collect::<Result<Vec<_>>>()?;
-            each(convert(file, start + 1, &ids, &columns, target)?)?;
+            let numbers = Vec::from_iter(range.start + 1..=range.end);
+            each(convert(file, &numbers, &ids, &columns, target)?)?;
         }
         Ok(())
     }
@@ -228,7 +229,7 @@ fn is_index(column: &str) -> bool {
 
 fn convert<'a>(
     file: &'a str,
-    first_row: u64,
+    rows: &'a [u64],
     ids: &Named,
     columns: &[Named],
     target: &VectorTarget,
@@ -242,7 +243,7 @@ fn convert<'a>(
         readers.push((*name, Column::new(array, &[]).map_err(|reason| unsupported(name, reason))?));
     }
     let (mut keys, mut values) = (Vec::new(), Vec::new());
-    for (i, row) in (0..ids.1.len()).zip(first_row..) {
+    for (i, &row) in rows.iter().enumerate() {
         let fault = |column: &str, reason| Error::Value {
             file: file.into(),
             row,
@@ -269,7 +270,7 @@ fn convert<'a>(
             return Err(Error::Row { file: file.into(), row, reason });
         }
     }
-    Ok(Vectors { file, first_row, keys, values })
+    Ok(Vectors { file, rows, keys, values })
 }
 
 fn value(column: &Column, i: usize) -> std::result::Result<f32, Fault> {

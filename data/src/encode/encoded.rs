@@ -46,7 +46,7 @@ pub struct Keys {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Origin {
     pub task: Arc<Task>,
-    /// The row number, counted like [`crate::Chunk::first_row`].
+    /// The row number, counted like [`crate::Chunk::rows`].
     pub row: u64,
 }
 

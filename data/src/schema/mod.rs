@@ -14,6 +14,8 @@ pub use spec::{
 
 use crate::{Error, Result, Salt};
 
+/// The newest [`Schema::encoding`], which new jobs use.
+pub const ENCODING_LATEST: u32 = 2;
 /// Maximum `length` of a number that is a list.
 const LENGTH_MAX: u32 = 16_384;
 
@@ -114,12 +116,22 @@ impl Schema {
     pub fn new(spec: Spec) -> Result<Self> {
         let text_columns = spec.file.columns.expand()?;
         unique("file column", &text_columns)?;
-        if let Some(delimiter) =
-            spec.file.delimiter.filter(|c| !c.is_ascii() || matches!(c, '\n' | '\r' | '"'))
+        if let Some(delimiter) = &spec.file.delimiter
+            && (delimiter.is_empty() || delimiter.contains(['\n', '\r', '"']))
         {
             return Err(Error::schema(format!(
-                "[file] delimiter {delimiter:?} must be an ASCII character other than a quote or \
-                 line break"
+                "[file] delimiter {delimiter:?} must not be empty or contain a quote or line break"
+            )));
+        }
+        if let Some(escape) = spec.file.escape.filter(|escape| !matches!(escape, '"' | '\\')) {
+            return Err(Error::schema(format!(
+                "[file] escape {escape:?} must be a double quote or a backslash"
+            )));
+        }
+        if let Some(encoding) = spec.encoding.filter(|it| !(1..=ENCODING_LATEST).contains(it)) {
+            return Err(Error::schema(format!(
+                "encoding {encoding} is unknown; this version of Downpour reads 1 to \
+                 {ENCODING_LATEST}"
             )));
         }
         let features = features(&spec)?;
@@ -162,7 +174,11 @@ impl Schema {
         unique("feature", features.iter().map(|feature| &feature.name))?;
         unique("label", labels.iter().map(|label| &label.name))?;
         let schema = Self { spec, text_columns, features, numbers, labels };
-        schema.check_columns()?;
+        if schema.columns().contains("") {
+            return Err(Error::schema(
+                "a [[key]], [[bucket]], [[number]] or [[label]] names no column",
+            ));
+        }
         schema.tables()?;
         Ok(schema)
     }
@@ -243,26 +259,10 @@ impl Schema {
         columns
     }
 
-    /// Checks the column names. If the schema lists the file's columns, this catches typos before
-    /// any file is opened.
-    fn check_columns(&self) -> Result<()> {
-        let columns = self.columns();
-        if columns.contains("") {
-            return Err(Error::schema(
-                "a [[key]], [[bucket]], [[number]] or [[label]] names no column",
-            ));
-        }
-        if self.text_columns.is_empty() {
-            return Ok(());
-        }
-        match columns.iter().find(|name| !self.text_columns.iter().any(|has| has == *name)) {
-            None => Ok(()),
-            Some(name) => Err(Error::MissingColumn {
-                file: "schema".into(),
-                column: (*name).into(),
-                present: self.text_columns.clone(),
-            }),
-        }
+    /// Returns the version of the rules that turn values into keys and numbers.
+    #[must_use]
+    pub fn encoding(&self) -> u32 {
+        self.spec.encoding.unwrap_or(ENCODING_LATEST)
     }
 }
 

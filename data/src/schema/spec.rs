@@ -8,6 +8,10 @@ use crate::{Error, Objective, Result};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Spec {
+    /// The version of the rules that turn values into keys and numbers. Default: that of the job's
+    /// model, or the newest for a new job.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub encoding: Option<u32>,
     /// Default embedding dimension, for features that do not set their own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dim: Option<u32>,
@@ -45,9 +49,19 @@ pub struct FileSpec {
     /// Whether the first line of a text file is a header. Default: true if `columns` is not set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub header: Option<bool>,
+    /// The text between two fields, of one or more characters. Default: a comma or a tab.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub delimiter: Option<char>,
-    /// Whether fields of a text file may be enclosed in `"`. Default: true for CSV, false for TSV.
+    pub delimiter: Option<String>,
+    /// The character before a quote inside a quoted field: `"` as in RFC 4180, or `\` as Spark
+    /// writes it. Default: the one with which the row is valid.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub escape: Option<char>,
+    /// Whether to search each text file completely for line breaks inside quotes before it is split
+    /// into tasks. Default: false, which searches only the start of a large file.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub multiline: bool,
+    /// Whether fields of a text file may be enclosed in `"`. Default: true, except in the rows of a
+    /// TSV file that are valid only if quotes are ordinary characters.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub quotes: Option<bool>,
     /// Whether to strip whitespace around the fields of a text file. Default: false.

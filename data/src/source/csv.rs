@@ -20,7 +20,7 @@ pub(crate) fn open(
     let (start, end) = byte_range(task)?;
     let dialect = Dialect {
         // Schema validation guarantees that the delimiter is a single byte.
-        delimiter: layout.file.delimiter.map_or(delimiter, |character| character as u8),
+        delimiter: layout.file.delimiter.as_ref().map_or(delimiter, |text| text.as_bytes()[0]),
         quotes: layout.file.quotes.unwrap_or(quotes),
         trim: layout.file.trim,
     };
@@ -109,7 +109,7 @@ impl Reader {
             columns.iter_mut().map(|column| Arc::new(column.finish()) as ArrayRef).collect();
         let batch = RecordBatch::try_new(self.schema.clone(), arrays)
             .map_err(|error| Error::file(&self.task.file, error))?;
-        Ok(Some(Chunk { batch, first_row }))
+        Ok(Some(Chunk::new(batch, first_row)))
     }
 }
 

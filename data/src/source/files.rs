@@ -208,6 +208,7 @@ pub(crate) fn column_index(column: &str, present: &[impl AsRef<str>], file: &str
             file: file.into(),
             column: column.into(),
             present: present.iter().map(|name| name.as_ref().into()).collect(),
+            hint: None,
         }),
     }
 }

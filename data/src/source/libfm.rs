@@ -32,6 +32,7 @@ pub(crate) fn open(task: &Task, layout: &Layout) -> Result<BatchReader> {
                     file: task.file.clone(),
                     column: name.clone(),
                     present: present.map(String::from).to_vec(),
+                    hint: None,
                 });
             }
         }
@@ -111,7 +112,7 @@ impl Reader {
         let named = self.wanted.iter().filter_map(|name| Some((name, arrays.get(name)?.clone())));
         let batch = RecordBatch::try_from_iter(named)
             .map_err(|error| Error::file(&self.task.file, error))?;
-        Ok(Some(Chunk { batch, first_row }))
+        Ok(Some(Chunk::new(batch, first_row)))
     }
 }
 

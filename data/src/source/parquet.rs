@@ -105,7 +105,7 @@ impl Iterator for Reader {
             Some(Ok(batch)) => {
                 let first_row = self.first_row;
                 self.first_row += batch.num_rows() as u64;
-                Some(Ok(Chunk { batch, first_row }))
+                Some(Ok(Chunk::new(batch, first_row)))
             }
             Some(Err(error)) => {
                 self.reader = None;

@@ -153,6 +153,7 @@ impl TensorFile {
             file: self.path.clone(),
             column: name.into(),
             present: self.tensors.keys().cloned().collect(),
+            hint: None,
         })
     }
 

@@ -1,6 +1,7 @@
 use std::fmt;
 
 use arrow_array::RecordBatch;
+use arrow_buffer::ScalarBuffer;
 use serde::{Deserialize, Serialize};
 
 use crate::Result;
@@ -33,9 +34,24 @@ pub type BatchReader = Box<dyn Iterator<Item = Result<Chunk>> + Send>;
 #[derive(Clone, Debug)]
 pub struct Chunk {
     pub batch: RecordBatch,
-    /// The number of the first row, counted from 1. It is relative to the task's first line for
-    /// [`Part::Bytes`], and to the start of the file otherwise.
-    pub first_row: u64,
+    /// The number of each row, counted from 1. It is relative to the task's first line for
+    /// [`Part::Bytes`], and to the start of the file otherwise. Deleted rows and blank lines leave
+    /// gaps.
+    pub rows: ScalarBuffer<u64>,
+}
+
+impl Chunk {
+    /// Creates a chunk whose rows are numbered consecutively from `first_row`.
+    #[must_use]
+    pub fn new(batch: RecordBatch, first_row: u64) -> Self {
+        Self { rows: (first_row..).take(batch.num_rows()).collect(), batch }
+    }
+
+    /// Returns `count` rows from index `start`, without copying them.
+    #[must_use]
+    pub fn slice(&self, start: usize, count: usize) -> Self {
+        Self { batch: self.batch.slice(start, count), rows: self.rows.slice(start, count) }
+    }
 }
 
 /// A part of a dataset that one worker trains on at a time.

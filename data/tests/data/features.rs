@@ -208,7 +208,7 @@ fn invalid_schema_is_rejected_with_reason() {
             "set either a finite `threshold`",
         ),
         ("[file]\ncolumns = [\"age\"]\n[[number]]\ncolumn = \"agee\"", "did you mean \"age\"?"),
-        ("[file]\ndelimiter = \"ü\"", "must be an ASCII character"),
+        ("[file]\ndelimiter = ''", "must not be empty"),
     ] {
         let error = message(Schema::parse(text));
         assert!(error.contains(reason), "{text:?} gave {error:?}");

@@ -92,7 +92,7 @@ fn empty_dictionary_column_is_all_missing() {
     let batch = RecordBatch::try_from_iter(columns).expect("a batch");
     let schema =
         schema("dim = 1\n[[key]]\ncolumn = \"k\"\n[[number]]\ncolumn = \"k\"\ndefault = 3.0");
-    let chunk = Chunk { batch, first_row: 1 };
+    let chunk = Chunk::new(batch, 1);
     let encoded = Encoder::new(schema).encode(&Arc::new(Task::whole("memory")), &chunk);
     let encoded = encoded.expect("encoded");
     assert_eq!(

@@ -120,7 +120,7 @@ fn dictionary_arrays_are_decoded() {
     let values: DictionaryArray<Int32Type> = [Some("7"), None, Some("x")].into_iter().collect();
     let batch = RecordBatch::try_from_iter([("k", Arc::new(values) as ArrayRef)]).expect("a batch");
     let encoder = Encoder::new(schema("dim = 1\n[[key]]\ncolumn = \"k\""));
-    let chunk = downpour_data::Chunk { batch, first_row: 1 };
+    let chunk = downpour_data::Chunk::new(batch, 1);
     let encoded = encoder.encode(&Arc::new(Task::whole("memory")), &chunk).expect("encoded");
     assert_eq!(encoded.features[0].offsets, [0, 1, 1, 2]);
 }
@@ -175,9 +175,9 @@ fn row_group_tasks_cover_all_rows_with_file_row_numbers() {
                 let chunk = chunk.expect("a chunk");
                 let values = chunk.batch.column(0).as_any().downcast_ref::<Int64Array>();
                 let first = values.expect("integers").value(0) as u64;
-                assert_eq!(chunk.first_row, first + 1);
-                assert!(next.is_none_or(|next| next == chunk.first_row));
-                next = Some(chunk.first_row + chunk.batch.num_rows() as u64);
+                assert_eq!(chunk.rows[0], first + 1);
+                assert!(next.is_none_or(|next| next == chunk.rows[0]));
+                next = Some(chunk.rows[0] + chunk.batch.num_rows() as u64);
             }
         }
     }

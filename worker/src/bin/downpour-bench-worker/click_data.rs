@@ -147,7 +147,7 @@ impl Dataset for Clicks {
             let reason = "not a task of this dataset".into();
             return Err(Error::File { file: task.file.clone(), reason });
         };
-        let chunk = self.read((start, end)).map(|batch| Chunk { batch, first_row: start + 1 });
+        let chunk = self.read((start, end)).map(|batch| Chunk::new(batch, start + 1));
         Ok(Box::new(std::iter::once(chunk)))
     }
 }
