@@ -1,16 +1,21 @@
+mod bag;
+pub mod canonical;
 pub(crate) mod column;
 pub(crate) mod encoded;
 pub mod hash;
+pub(crate) mod rules;
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use arrow_array::RecordBatch;
 
-use crate::encode::column::{Column, Fault};
+use crate::encode::bag::Bag;
+use crate::encode::column::{Column, Fault, RowFault, Scratch};
 use crate::encode::hash::fold;
+use crate::encode::rules::{Rules, Words};
 use crate::schema::Part;
 use crate::{
-    Bucket, Chunk, Encoded, Error, Feature, Keys, Label, LabelRule, Result, Salt, Schema, Source,
+    Bucket, Chunk, Encoded, Error, Feature, Keys, LabelRule, Number, Result, Salt, Schema, Source,
     Task, Transform,
 };
 
@@ -21,11 +26,13 @@ const MISSING_LABEL: &str =
 #[derive(Clone, Debug)]
 pub struct Encoder {
     schema: Arc<Schema>,
+    rules: Rules,
 }
 
 impl Encoder {
     pub fn new(schema: impl Into<Arc<Schema>>) -> Self {
-        Self { schema: schema.into() }
+        let schema: Arc<Schema> = schema.into();
+        Self { rules: Rules::new(schema.encoding(), &schema.spec().missing), schema }
     }
 
     #[must_use]
@@ -44,7 +51,8 @@ impl Encoder {
     /// discarded.
     pub(crate) fn append(&self, out: &mut Encoded, task: &Arc<Task>, chunk: &Chunk) -> Result<()> {
         let batch = &chunk.batch;
-        let rows = Rows { schema: &self.schema, task, batch, numbers: &chunk.rows };
+        let rows =
+            Rows { schema: &self.schema, rules: &self.rules, task, batch, numbers: &chunk.rows };
         for (feature, keys) in self.schema.features().iter().zip(&mut out.features) {
             rows.keys(feature, keys)?;
         }
@@ -66,6 +74,7 @@ impl Encoder {
 /// The rows being encoded, with their location for error messages.
 struct Rows<'a> {
     schema: &'a Schema,
+    rules: &'a Rules,
     task: &'a Task,
     batch: &'a RecordBatch,
     numbers: &'a [u64],
@@ -77,8 +86,12 @@ impl<'a> Rows<'a> {
     }
 
     fn column(&self, name: &str) -> Result<Column<'a>> {
-        let Some(array) = self.batch.column_by_name(name) else {
-            let fields = self.batch.schema_ref().fields();
+        self.column_with(name, self.rules)
+    }
+
+    fn column_with(&self, name: &str, rules: &'a Rules) -> Result<Column<'a>> {
+        let fields = self.batch.schema_ref().fields();
+        let Some((index, field)) = fields.find(name) else {
             return Err(Error::MissingColumn {
                 file: self.task.file.clone(),
                 column: name.into(),
@@ -86,7 +99,7 @@ impl<'a> Rows<'a> {
                 hint: None,
             });
         };
-        Column::new(array, &self.schema.spec().missing).map_err(|reason| Error::Column {
+        Column::new(field, self.batch.column(index), rules).map_err(|reason| Error::Column {
             file: self.task.file.clone(),
             column: name.into(),
             reason,
@@ -103,24 +116,27 @@ impl<'a> Rows<'a> {
         }
     }
 
+    fn row_fault<'n>(&'n self, column: &'n str) -> impl FnOnce(RowFault) -> Error + 'n {
+        move |(i, reason)| self.fault(i, column)(reason)
+    }
+
     fn keys(&self, feature: &Feature, out: &mut Keys) -> Result<()> {
         match &feature.source {
             Source::Column { column, hash, separator, weights } => {
+                let weights = weights.as_deref().map(|name| {
+                    self.column_with(name, self.rules.without_missing()).map(|it| (name, it))
+                });
                 let bag = Bag {
                     values: self.column(column)?,
-                    weights: weights.as_ref().map(|name| self.column(name)).transpose()?,
-                    weights_name: weights.as_deref().unwrap_or_default(),
-                    hash: hash.as_ref(),
+                    weights: weights.transpose()?,
+                    separator: separator.as_deref(),
+                    salt: hash.as_ref(),
                     keys_max: feature.max_len.map_or(usize::MAX, |len| len as usize),
+                    keep: feature.keep,
+                    rules: self.rules,
                 };
-                for i in 0..self.count() {
-                    match separator {
-                        Some(separator) => bag.split(i, separator, out),
-                        None if bag.values.is_list() => bag.list(i, out),
-                        None => bag.one(i, out),
-                    }
-                    .map_err(self.fault(i, column))?;
-                    out.end_row();
+                if self.count() > 0 {
+                    bag.append(self.count(), out).map_err(self.row_fault(column))?;
                 }
             }
             Source::Bucket { bucket, salt } => {
@@ -140,7 +156,7 @@ impl<'a> Rows<'a> {
 
     fn cross(&self, parts: &[Part], salt: &Salt, out: &mut Keys) -> Result<()> {
         let mut hashes = vec![Some(salt.start()); self.count()];
-        let mut digits = itoa::Buffer::new();
+        let mut scratch = Scratch::default();
         for part in parts {
             let name = match part {
                 Part::Column(name) | Part::Bucket(Bucket { column: name, .. }) => name,
@@ -148,9 +164,9 @@ impl<'a> Rows<'a> {
             let column = self.column(name)?;
             for (i, hash) in hashes.iter_mut().enumerate() {
                 let value = match part {
-                    Part::Column(_) => column.text(i, &mut digits),
+                    Part::Column(_) => column.text(i, &mut scratch),
                     Part::Bucket(bucket) => bucket_of(bucket, &column, i)
-                        .map(|index| index.map(|index| digits.format(index).as_bytes())),
+                        .map(|index| index.map(|index| scratch.digits.format(index).as_bytes())),
                 }
                 .map_err(self.fault(i, name))?;
                 *hash = value.and_then(|value| hash.map(|hash| fold(hash, value)));
@@ -166,28 +182,26 @@ impl<'a> Rows<'a> {
     fn numbers(&self, out: &mut Vec<f32>) -> Result<()> {
         let (start, width) = (out.len(), self.schema.numbers().len());
         out.resize(start + self.count() * width, 0.0);
-        let mut current = None;
+        let mut values = Vec::new();
         for (j, number) in self.schema.numbers().iter().enumerate() {
-            // The elements of a list share one converted column.
-            let column: &Column = match (number.element, &mut current) {
-                (Some((1.., _)), Some(column)) => column,
-                (_, current) => current.insert(self.column(&number.column)?),
-            };
-            for i in 0..self.count() {
-                let value =
-                    number.element.map_or_else(|| column.number(i), |at| column.element(i, at));
-                let value = value.map_err(self.fault(i, &number.column))?;
-                out[start + i * width + j] = match value {
-                    None => number.default,
-                    Some(x) => {
-                        let x = match number.transform {
-                            Transform::Raw => x,
-                            Transform::Log => x.abs().ln_1p().copysign(x),
-                        };
-                        narrow((x - number.mean) / number.std)
-                            .map_err(self.fault(i, &number.column))?
+            let name = &number.column;
+            match number.element {
+                None => {
+                    self.column(name)?.numbers(&mut values).map_err(self.row_fault(name))?;
+                    let inputs = out[start..].iter_mut().skip(j).step_by(width);
+                    transform(number, &values, inputs).map_err(self.row_fault(name))?;
+                }
+                // The elements of a list are adjacent and have the same settings.
+                Some((0, length)) => {
+                    let column = self.column(name)?;
+                    values.resize(length as usize, 0.0);
+                    for (i, row) in out[start..].chunks_mut(width).enumerate() {
+                        column.elements(i, &mut values).map_err(self.fault(i, name))?;
+                        transform(number, &values, row[j..].iter_mut())
+                            .map_err(|(_, fault)| self.fault(i, name)(fault))?;
                     }
-                };
+                }
+                Some(_) => {}
             }
         }
         Ok(())
@@ -198,8 +212,21 @@ impl<'a> Rows<'a> {
         out.resize(start + self.count() * width, 0.0);
         for (j, label) in self.schema.labels().iter().enumerate() {
             let column = self.column(&label.column)?;
+            let words = match &label.rule {
+                LabelRule::OneOf { positive, negative } => [&positive[..], negative],
+                _ => [&[][..], &[]],
+            };
+            let words = words.map(|words| Words::new(self.schema.encoding(), words));
+            let mut scratch = Scratch::default();
             for i in 0..self.count() {
-                let value = label_of(label, &column, i).map_err(self.fault(i, &label.column))?;
+                let value = match label.rule {
+                    LabelRule::Number => column.number(i).and_then(|x| x.map(narrow).transpose()),
+                    LabelRule::Above(threshold) => {
+                        column.comparable(i).map(|x| x.map(|x| f32::from(x > threshold)))
+                    }
+                    LabelRule::OneOf { .. } => class_of(&words, &column, i, &mut scratch),
+                };
+                let value = value.map_err(self.fault(i, &label.column))?;
                 if value.is_none() && label.optional == Some(false) {
                     return Err(self.fault(i, &label.column)(MISSING_LABEL.into()));
                 }
@@ -239,9 +266,9 @@ impl<'a> Rows<'a> {
 
     fn users(&self, name: &str, out: &mut Vec<u64>) -> Result<()> {
         let column = self.column(name)?;
-        let (salt, mut digits) = (Salt::new(""), itoa::Buffer::new());
+        let (salt, mut scratch) = (Salt::new(""), Scratch::default());
         for i in 0..self.count() {
-            let user = column.text(i, &mut digits).map_err(self.fault(i, name))?;
+            let user = column.text(i, &mut scratch).map_err(self.fault(i, name))?;
             let user = user.ok_or_else(|| self.fault(i, name)("the user ID is missing".into()))?;
             out.push(salt.key(user));
         }
@@ -249,98 +276,34 @@ impl<'a> Rows<'a> {
     }
 }
 
-/// A key column with its optional weights, salt and length limit.
-struct Bag<'a> {
-    values: Column<'a>,
-    weights: Option<Column<'a>>,
-    /// The name of the weight column, for error messages.
-    weights_name: &'a str,
-    hash: Option<&'a Salt>,
-    keys_max: usize,
-}
-
-impl Bag<'_> {
-    /// Validates the weight of one key. An error names the weight column.
-    fn weight(
-        &self,
-        number: std::result::Result<Option<f64>, Fault>,
-    ) -> std::result::Result<f32, Fault> {
-        let weight =
-            number.and_then(|number| narrow(number.ok_or("the weight of a key is missing")?));
-        weight.map_err(|fault| format!("weight column {:?}: {fault}", self.weights_name))
-    }
-
-    fn one(&self, i: usize, out: &mut Keys) -> std::result::Result<(), Fault> {
-        if let Some(key) = self.values.key(i, self.hash)? {
-            out.keys.push(key);
-            if let Some(weights) = &self.weights {
-                out.weights.push(self.weight(weights.number(i))?);
-            }
+/// Converts `values`, in which NaN means missing, to model inputs.
+fn transform<'o>(
+    number: &Number,
+    values: &[f64],
+    inputs: impl Iterator<Item = &'o mut f32>,
+) -> std::result::Result<(), RowFault> {
+    // Most values that take the logarithm are small counts.
+    static LN_1P: LazyLock<Vec<f64>> =
+        LazyLock::new(|| (0..4096).map(|count| f64::from(count).ln_1p()).collect());
+    let table = LN_1P.as_slice();
+    for (at, (&x, input)) in values.iter().zip(inputs).enumerate() {
+        if x.is_nan() {
+            *input = number.default;
+            continue;
         }
-        Ok(())
-    }
-
-    fn list(&self, i: usize, out: &mut Keys) -> std::result::Result<(), Fault> {
-        let (range, items) = self.values.list().ok_or("expected a list")?;
-        let range = range(i);
-        let weights = match &self.weights {
-            None => None,
-            Some(column) => {
-                let (weight_range, weights) = column.list().ok_or("expected a list of weights")?;
-                let weight_range = weight_range(i);
-                same_count(range.len(), weight_range.len())?;
-                Some((weight_range.start, weights))
-            }
+        let count = x.abs() as u32;
+        let x = match (number.transform, table.get(count as usize)) {
+            (Transform::Raw, _) => x,
+            (Transform::Log, Some(log)) if f64::from(count) == x.abs() => log.copysign(x),
+            (Transform::Log, _) => x.abs().ln_1p().copysign(x),
         };
-        let keys_max = out.keys.len().saturating_add(self.keys_max);
-        for (position, item) in range.enumerate() {
-            if out.keys.len() == keys_max {
-                break;
-            }
-            if let Some(key) = items.key(item, self.hash)? {
-                out.keys.push(key);
-                if let Some((start, weights)) = weights {
-                    out.weights.push(self.weight(weights.number(start + position))?);
-                }
-            }
-        }
-        Ok(())
+        *input = narrow((x - number.mean) / number.std).map_err(|fault| (at, fault))?;
     }
-
-    fn split(&self, i: usize, separator: &str, out: &mut Keys) -> std::result::Result<(), Fault> {
-        let Some(text) = self.values.bytes(i)? else { return Ok(()) };
-        let weights = match &self.weights {
-            None => None,
-            Some(column) => {
-                let weights = column.bytes(i)?.unwrap_or_default();
-                let weights: Vec<&[u8]> = split(weights, separator.as_bytes()).collect();
-                same_count(split(text, separator.as_bytes()).count(), weights.len())?;
-                Some(weights)
-            }
-        };
-        let keys_max = out.keys.len().saturating_add(self.keys_max);
-        for (position, item) in split(text, separator.as_bytes()).enumerate() {
-            if out.keys.len() == keys_max {
-                break;
-            }
-            let Some(item) = self.values.present(item) else { continue };
-            out.keys.push(match self.hash {
-                Some(salt) => salt.key(item),
-                None => column::raw_key(item)?,
-            });
-            if let Some(weights) = &weights {
-                out.weights.push(self.weight(column::parse_number(weights[position]).map(Some))?);
-            }
-        }
-        Ok(())
-    }
-}
-
-fn same_count(keys: usize, weights: usize) -> std::result::Result<(), Fault> {
-    if keys == weights { Ok(()) } else { Err(format!("found {keys} keys but {weights} weights")) }
+    Ok(())
 }
 
 /// Converts to `f32`. Fails if the result is not finite.
+#[inline]
 pub(crate) fn narrow(x: f64) -> std::result::Result<f32, Fault> {
     let narrow = x as f32;
     if narrow.is_finite() { Ok(narrow) } else { Err(format!("{x} is not a finite 32-bit float")) }
@@ -351,39 +314,29 @@ fn bucket_of(
     numbers: &Column,
     i: usize,
 ) -> std::result::Result<Option<usize>, Fault> {
-    Ok(numbers.number(i)?.map(|x| bucket.index(x)))
+    Ok(numbers.comparable(i)?.map(|x| bucket.index(x)))
 }
 
-fn label_of(label: &Label, column: &Column, i: usize) -> std::result::Result<Option<f32>, Fault> {
-    match &label.rule {
-        LabelRule::Number => column.number(i)?.map(narrow).transpose(),
-        LabelRule::Above(threshold) => Ok(column.number(i)?.map(|x| f32::from(x > *threshold))),
-        LabelRule::OneOf { positive, negative } => {
-            let mut digits = itoa::Buffer::new();
-            let Some(text) = column.text(i, &mut digits)? else { return Ok(None) };
-            let is_in = |words: &[String]| words.iter().any(|word| word.as_bytes() == text);
-            if is_in(positive) {
-                Ok(Some(1.0))
-            } else if negative.is_empty() || is_in(negative) {
-                Ok(Some(0.0))
-            } else {
-                Err(format!("{} is neither a positive nor a negative label", column::show(text)))
-            }
+/// Returns 1 if row `i` is one of the positive words, and otherwise 0.
+fn class_of(
+    [positive, negative]: &[Words; 2],
+    column: &Column,
+    i: usize,
+    scratch: &mut Scratch,
+) -> std::result::Result<Option<f32>, Fault> {
+    let class = |is_in: &dyn Fn(&Words) -> bool| match is_in(positive) {
+        true => Some(1.0),
+        false => (negative.is_empty() || is_in(negative)).then_some(0.0),
+    };
+    let class = match column.text(i, scratch) {
+        Ok(None) => return Ok(None),
+        Ok(Some(text)) => class(&|words| words.has_text(text)).ok_or_else(|| column::show(text)),
+        // A number such as 4.5 cannot be a key, but it can match the word "4.5".
+        Err(fault) if positive.numbers.is_empty() => return Err(fault),
+        Err(fault) => {
+            let x = column.comparable(i)?.ok_or(fault)?;
+            class(&|words| words.numbers.contains(&x)).ok_or_else(|| x.to_string())
         }
-    }
-}
-
-/// Splits `text` at each occurrence of `separator`.
-fn split<'t>(text: &'t [u8], separator: &'t [u8]) -> impl Iterator<Item = &'t [u8]> {
-    let mut rest = Some(text);
-    std::iter::from_fn(move || {
-        let text = rest?;
-        match memchr::memmem::find(text, separator) {
-            Some(at) => {
-                rest = Some(&text[at + separator.len()..]);
-                Some(&text[..at])
-            }
-            None => rest.take(),
-        }
-    })
+    };
+    class.map(Some).map_err(|value| format!("{value} is neither a positive nor a negative label"))
 }

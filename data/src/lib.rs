@@ -41,8 +41,8 @@ pub use encode::encoded::{Encoded, Finished, Keys, Origin};
 pub use encode::hash::Salt;
 pub use error::{Error, Result};
 pub use schema::{
-    Bucket, BucketSpec, Columns, CrossSpec, Feature, FileSpec, Format, KeySpec, Label, LabelRule,
-    LabelSpec, Number, NumberSpec, Objective, Pooling, Schema, Source, Spec, Transform,
+    Bucket, BucketSpec, Columns, CrossSpec, Feature, FileSpec, Format, Keep, KeySpec, Label,
+    LabelRule, LabelSpec, Number, NumberSpec, Objective, Pooling, Schema, Source, Spec, Transform,
 };
 pub use source::files::{Files, open};
 pub use source::safetensors::TensorFile;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::encode::column::Column;
+use crate::encode::rules::Rules;
 use crate::source::files;
 use crate::{Dataset as _, Error, NumberSpec, Result, Schema, Spec, Task};
 
@@ -15,7 +16,7 @@ impl Schema {
     pub fn with_list_lengths<S: AsRef<str>>(self, paths: &[S]) -> Result<Self> {
         let scalars = self.numbers().iter().filter(|number| number.element.is_none());
         let mut unknown: BTreeSet<&str> = scalars.map(|number| number.column.as_str()).collect();
-        let mut lengths = BTreeMap::new();
+        let (mut lengths, rules) = (BTreeMap::new(), Rules::new(self.encoding(), &[]));
         let data = files::open(paths, &self)?;
         for file in data.parquet_files() {
             if unknown.is_empty() {
@@ -26,13 +27,15 @@ impl Schema {
                 && let Some(chunk) = chunks.next().transpose()?
             {
                 unknown.retain(|&name| {
-                    let column = chunk.batch.column_by_name(name).map(|it| Column::new(it, &[]));
+                    let column = chunk.batch.schema_ref().fields().find(name);
+                    let column =
+                        column.map(|(at, it)| Column::new(it, chunk.batch.column(at), &rules));
                     let Some(Ok(column)) = column else { return false };
                     let first = (0..chunk.batch.num_rows()).find(|&i| !column.is_null(i));
-                    if let (Some(i), Some((range, _))) = (first, column.list()) {
-                        lengths.insert(name, (range(i).len() as u32, file, chunk.rows[i]));
+                    if let Some((i, Ok(Some(length)))) = first.map(|i| (i, column.length(i))) {
+                        lengths.insert(name, (length as u32, file, chunk.rows[i]));
                     }
-                    first.is_none() && column.is_list()
+                    first.is_none() && (column.is_list() || column.is_vector())
                 });
             }
         }

@@ -4,9 +4,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use arrow_array::{ArrayRef, BinaryArray};
+use arrow_schema::{DataType, Field};
 
-use crate::encode::column::{Column, Fault};
+use crate::encode::column::{Column, Fault, Scratch};
 use crate::encode::narrow;
+use crate::encode::rules::Rules;
+use crate::schema::ENCODING_LATEST;
 use crate::source::files;
 use crate::source::lines::Lines;
 use crate::{CHUNK_ROWS_MAX, Dataset as _, Error, Result, Salt, Task, TensorFile};
@@ -31,6 +34,8 @@ pub struct VectorFiles {
 pub struct VectorTarget {
     /// The salt that turns an ID into a key, or `None` if IDs are integer keys.
     pub salt: Option<Salt>,
+    /// The [encoding](crate::Schema::encoding) of the IDs. Default: the newest.
+    pub encoding: Option<u32>,
     /// The strings that count as missing IDs.
     pub missing: Vec<String>,
     /// The usual names of the ID column, most specific first.
@@ -52,8 +57,8 @@ pub struct Vectors<'a> {
     pub values: Vec<f32>,
 }
 
-/// A column's name and values.
-type Named<'a> = (&'a str, ArrayRef);
+/// A column's description and values.
+type Named = (Field, ArrayRef);
 
 impl VectorFiles {
     /// Reads and validates all rows, and returns their number. Needs 8 bytes of memory per row.
@@ -120,7 +125,8 @@ impl VectorFiles {
                     fields.map(|it| (it.name().as_str(), it.data_type().is_nested())).collect();
                 let names: Vec<&str> = present.iter().map(|(name, _)| *name).collect();
                 let column = |name| {
-                    Ok((name, chunk.batch.column(files::column_index(name, &names, file)?).clone()))
+                    let at = files::column_index(name, &names, file)?;
+                    Ok((chunk.batch.schema_ref().field(at).clone(), chunk.batch.column(at).clone()))
                 };
                 let id = self.id_column(file, &present, target)?;
                 let columns = self
@@ -168,11 +174,17 @@ impl VectorFiles {
         }
         for start in (0..rows).step_by(CHUNK_ROWS_MAX) {
             let range = start..rows.min(start + CHUNK_ROWS_MAX as u64);
-            let column = |name| Ok((name, tensors.column(name, range.clone())?));
+            let column = |name| {
+                let array = tensors.column(name, range.clone())?;
+                Ok((Field::new(name, array.data_type().clone(), true), array))
+            };
             let ids = match &mut lines {
                 Some(lines) => {
                     let ids = range.clone().map(|_| Ok(lines.next()?.map(<[u8]>::to_vec)));
-                    (id, Arc::new(ids.collect::<Result<BinaryArray>>()?) as ArrayRef)
+                    (
+                        Field::new(id, DataType::Binary, true),
+                        Arc::new(ids.collect::<Result<BinaryArray>>()?) as ArrayRef,
+                    )
                 }
                 None => column(id)?,
             };
@@ -227,22 +239,27 @@ fn is_index(column: &str) -> bool {
     column.is_empty() || column.starts_with("__index_level_")
 }
 
-fn convert<'a>(
+fn convert<'a, 'c>(
     file: &'a str,
     rows: &'a [u64],
-    ids: &Named,
-    columns: &[Named],
+    ids: &'c Named,
+    columns: &'c [Named],
     target: &VectorTarget,
 ) -> Result<Vectors<'a>> {
-    let unsupported =
-        |name: &str, reason| Error::Column { file: file.into(), column: name.into(), reason };
-    let id_values =
-        Column::new(&ids.1, &target.missing).map_err(|reason| unsupported(ids.0, reason))?;
-    let mut readers = Vec::new();
-    for (name, array) in columns {
-        readers.push((*name, Column::new(array, &[]).map_err(|reason| unsupported(name, reason))?));
-    }
+    let rules = Rules::new(target.encoding.unwrap_or(ENCODING_LATEST), &target.missing);
+    let open = |(field, array): &'c Named, rules| {
+        let column = field.name().clone();
+        Column::new(field, array, rules).map_err(|reason| Error::Column {
+            file: file.into(),
+            column,
+            reason,
+        })
+    };
+    let id_values = open(ids, &rules)?;
+    let readers = columns.iter().map(|it| Ok((it.0.name(), open(it, rules.without_missing())?)));
+    let readers = readers.collect::<Result<Vec<_>>>()?;
     let (mut keys, mut values) = (Vec::new(), Vec::new());
+    let (mut scratch, mut numbers) = (Scratch::default(), Vec::new());
     for (i, &row) in rows.iter().enumerate() {
         let fault = |column: &str, reason| Error::Value {
             file: file.into(),
@@ -250,15 +267,11 @@ fn convert<'a>(
             column: column.into(),
             reason,
         };
-        let key = id_values.key(i, target.salt.as_ref());
+        let key = id_values.key(i, target.salt.as_ref(), &mut scratch);
         let key = key.and_then(|key| key.ok_or_else(|| "the ID is missing; remove the row".into()));
-        keys.push(key.map_err(|reason| fault(ids.0, reason))?);
+        keys.push(key.map_err(|reason| fault(ids.0.name(), reason))?);
         for (name, column) in &readers {
-            let (range, items) =
-                column.list().map_or((i..i + 1, column), |(range, items)| (range(i), items));
-            for item in range {
-                values.push(value(items, item).map_err(|reason| fault(name, reason))?);
-            }
+            append(column, i, &mut numbers, &mut values).map_err(|reason| fault(name, reason))?;
         }
         let width = values.len() - i * target.width;
         if width != target.width {
@@ -273,6 +286,26 @@ fn convert<'a>(
     Ok(Vectors { file, rows, keys, values })
 }
 
-fn value(column: &Column, i: usize) -> std::result::Result<f32, Fault> {
-    narrow(column.number(i)?.ok_or("a value is missing or NaN; replace it or remove the row")?)
+/// Appends the number, list or vector in row `i` to `out`. `numbers` is scratch space.
+fn append(
+    column: &Column,
+    i: usize,
+    numbers: &mut Vec<f64>,
+    out: &mut Vec<f32>,
+) -> std::result::Result<(), Fault> {
+    const LENGTH_MAX: usize = 1 << 20;
+    numbers.clear();
+    if column.is_list() || column.is_vector() {
+        numbers.resize(column.length(i)?.unwrap_or(0).min(LENGTH_MAX), 0.0);
+        column.elements(i, numbers)?;
+    } else {
+        numbers.push(column.number(i)?.unwrap_or(f64::NAN));
+    }
+    for x in numbers {
+        if x.is_nan() {
+            return Err("a value is missing or NaN; replace it or remove the row".into());
+        }
+        out.push(narrow(*x)?);
+    }
+    Ok(())
 }

@@ -1,31 +1,40 @@
 //! Reads an Arrow column as the type the schema needs: bytes to hash, numbers, raw keys or lists.
 
+mod convert;
+
 use std::borrow::Cow;
+use std::fmt::Write as _;
 use std::ops::Range;
 
-use arrow_array::cast::AsArray;
-use arrow_array::types::{self, ArrowPrimitiveType};
-use arrow_array::{Array, ArrayRef};
-use arrow_buffer::NullBuffer;
-use arrow_schema::DataType;
-use arrow_schema::TimeUnit::{Microsecond, Millisecond, Nanosecond, Second};
+use arrow_array::types::{ArrowPrimitiveType, Float16Type};
+use arrow_buffer::{NullBuffer, i256};
 
-use crate::Salt;
+use crate::encode::canonical::{self, Moment, SECOND_NS};
+use crate::encode::rules::Rules;
+use crate::{Keys, Salt};
 
 /// Describes an invalid value. The caller adds the file, row and column.
 pub(crate) type Fault = String;
+/// An invalid value and the index of its row.
+pub(crate) type RowFault = (usize, Fault);
 
 pub(crate) struct Column<'a> {
+    rows: usize,
     nulls: Option<&'a NullBuffer>,
     values: Values<'a>,
-    missing: &'a [String],
+    rules: &'a Rules,
 }
 
 enum Values<'a> {
-    Bytes(Box<dyn Fn(usize) -> &'a [u8] + 'a>),
+    Text(Text<'a>),
     Signed(Cow<'a, [i64]>),
     Unsigned(Cow<'a, [u64]>),
-    Float(Cow<'a, [f64]>),
+    Float(Cow<'a, [f64]>, Width),
+    /// The unscaled integers and their scale.
+    Decimal(Vec<i256>, i8),
+    Boolean(Vec<bool>),
+    Uuid(Vec<&'a [u8]>),
+    Moment(Vec<Moment>),
     Dictionary {
         keys: Vec<usize>,
         values: Box<Column<'a>>,
@@ -34,182 +43,254 @@ enum Values<'a> {
         offsets: Vec<usize>,
         items: Box<Column<'a>>,
     },
+    Map {
+        offsets: Vec<usize>,
+        keys: Box<Column<'a>>,
+        values: Box<Column<'a>>,
+    },
+    Vector(Box<Vector<'a>>),
     /// A column that is entirely null in this file and therefore has no type.
     AllNull,
 }
 
-impl<'a> Column<'a> {
-    /// Wraps `array`. Strings in `missing` are treated as missing values.
-    pub(crate) fn new(array: &'a ArrayRef, missing: &'a [String]) -> Result<Self, Fault> {
-        let nested = |array: &'a ArrayRef| Column::new(array, missing).map(Box::new);
-        let values = match array.data_type() {
-            DataType::Utf8 => bytes(array.as_string::<i32>(), |a, i| a.value(i).as_bytes()),
-            DataType::LargeUtf8 => bytes(array.as_string::<i64>(), |a, i| a.value(i).as_bytes()),
-            DataType::Utf8View => bytes(array.as_string_view(), |a, i| a.value(i).as_bytes()),
-            DataType::Binary => bytes(array.as_binary::<i32>(), |a, i| a.value(i)),
-            DataType::LargeBinary => bytes(array.as_binary::<i64>(), |a, i| a.value(i)),
-            DataType::BinaryView => bytes(array.as_binary_view(), |a, i| a.value(i)),
-            DataType::FixedSizeBinary(_) => bytes(array.as_fixed_size_binary(), |a, i| a.value(i)),
-            DataType::Boolean => {
-                let array = array.as_boolean();
-                Values::Signed((0..array.len()).map(|i| i64::from(array.value(i))).collect())
-            }
-            DataType::Int8 => signed::<types::Int8Type>(array),
-            DataType::Int16 => signed::<types::Int16Type>(array),
-            DataType::Int32 => signed::<types::Int32Type>(array),
-            DataType::Int64 => {
-                Values::Signed(Cow::Borrowed(array.as_primitive::<types::Int64Type>().values()))
-            }
-            DataType::UInt8 => unsigned::<types::UInt8Type>(array),
-            DataType::UInt16 => unsigned::<types::UInt16Type>(array),
-            DataType::UInt32 => unsigned::<types::UInt32Type>(array),
-            DataType::UInt64 => {
-                Values::Unsigned(Cow::Borrowed(array.as_primitive::<types::UInt64Type>().values()))
-            }
-            DataType::Float16 => {
-                let values = array.as_primitive::<types::Float16Type>().values();
-                Values::Float(values.iter().map(|x| x.to_f64()).collect())
-            }
-            DataType::Float32 => {
-                let values = array.as_primitive::<types::Float32Type>().values();
-                Values::Float(values.iter().map(|x| f64::from(*x)).collect())
-            }
-            DataType::Float64 => {
-                Values::Float(Cow::Borrowed(array.as_primitive::<types::Float64Type>().values()))
-            }
-            DataType::Date32 => signed::<types::Date32Type>(array),
-            DataType::Date64 => signed::<types::Date64Type>(array),
-            DataType::Timestamp(unit, _) => match unit {
-                Second => signed::<types::TimestampSecondType>(array),
-                Millisecond => signed::<types::TimestampMillisecondType>(array),
-                Microsecond => signed::<types::TimestampMicrosecondType>(array),
-                Nanosecond => signed::<types::TimestampNanosecondType>(array),
-            },
-            DataType::Time32(Second) => signed::<types::Time32SecondType>(array),
-            DataType::Time32(_) => signed::<types::Time32MillisecondType>(array),
-            DataType::Time64(Microsecond) => signed::<types::Time64MicrosecondType>(array),
-            DataType::Time64(_) => signed::<types::Time64NanosecondType>(array),
-            DataType::Decimal32(_, scale) => decimal::<types::Decimal32Type>(array, *scale),
-            DataType::Decimal64(_, scale) => decimal::<types::Decimal64Type>(array, *scale),
-            DataType::Decimal128(_, scale) => decimal::<types::Decimal128Type>(array, *scale),
-            // All rows are null. `normalized_keys` requires at least one dictionary value.
-            DataType::Dictionary(..) if array.as_any_dictionary().values().is_empty() => {
-                Values::AllNull
-            }
-            DataType::Dictionary(..) => {
-                let dictionary = array.as_any_dictionary();
-                Values::Dictionary {
-                    keys: dictionary.normalized_keys(),
-                    values: nested(dictionary.values())?,
-                }
-            }
-            DataType::List(_) => {
-                let list = array.as_list::<i32>();
-                let offsets = list.value_offsets().iter().map(|offset| *offset as usize).collect();
-                Values::List { offsets, items: nested(list.values())? }
-            }
-            DataType::LargeList(_) => {
-                let list = array.as_list::<i64>();
-                let offsets = list.value_offsets().iter().map(|offset| *offset as usize).collect();
-                Values::List { offsets, items: nested(list.values())? }
-            }
-            DataType::FixedSizeList(_, len) => {
-                let list = array.as_fixed_size_list();
-                let offsets = (0..=list.len()).map(|i| i * *len as usize).collect();
-                Values::List { offsets, items: nested(list.values())? }
-            }
-            DataType::Null => Values::AllNull,
-            other => {
-                return Err(format!("unsupported type {other}; expected text, a number or a list"));
-            }
-        };
-        Ok(Self { nulls: array.nulls(), values, missing })
+enum Text<'a> {
+    Packed { offsets: &'a [i32], data: &'a [u8] },
+    Slices(Vec<&'a [u8]>),
+}
+
+impl<'a> Text<'a> {
+    #[inline]
+    fn get(&self, i: usize) -> &'a [u8] {
+        match self {
+            Self::Packed { offsets, data } => &data[offsets[i] as usize..offsets[i + 1] as usize],
+            Self::Slices(slices) => slices[i],
+        }
+    }
+}
+
+/// The size of the floats that a column stores.
+#[derive(Clone, Copy, PartialEq)]
+enum Width {
+    Half,
+    Single,
+    Double,
+}
+
+impl Width {
+    fn round(self, x: f64) -> f64 {
+        match self {
+            Self::Half => <Float16Type as ArrowPrimitiveType>::Native::from_f64(x).to_f64(),
+            Self::Single => f64::from(x as f32),
+            Self::Double => x,
+        }
     }
 
+    /// Returns the number of bits of the float, and of the integers that it holds exactly.
+    fn bits(self) -> (u32, u32) {
+        match self {
+            Self::Half => (16, 11),
+            Self::Single => (32, 24),
+            Self::Double => (64, 53),
+        }
+    }
+
+    /// Returns the shortest decimal that rounds to `x`, which is what a CSV file has.
+    fn shortest(self, x: f64) -> f64 {
+        let shortest = match self {
+            Self::Half => (0..5)
+                .filter_map(|digits| format!("{x:.digits$e}").parse().ok())
+                .find(|decimal| self.round(*decimal) == x),
+            Self::Single => format!("{:e}", x as f32).parse().ok(),
+            Self::Double => None,
+        };
+        shortest.unwrap_or(x)
+    }
+}
+
+/// The fields of Spark's `VectorUDT`.
+struct Vector<'a> {
+    /// 0 for a sparse row, and 1 for a dense one, which has only `values`.
+    kind: Column<'a>,
+    size: Column<'a>,
+    indices: Column<'a>,
+    values: Column<'a>,
+}
+
+impl Vector<'_> {
+    /// Passes the stored entries of row `i` to `each`, and returns the length of the vector.
+    fn entries(&self, i: usize, mut each: impl FnMut(usize, Option<f64>)) -> Result<usize, Fault> {
+        let invalid = || "the Spark vector is malformed; write the file again".to_owned();
+        let (range, values) = self.values.list().ok_or_else(invalid)?;
+        let range = range(i);
+        if self.kind.number(i)? == Some(1.0) {
+            for (index, at) in range.clone().enumerate() {
+                each(index, values.number(at)?);
+            }
+            return Ok(range.len());
+        }
+        let (positions, indices) = self.indices.list().ok_or_else(invalid)?;
+        let size = self.size.number(i)?.filter(|_| positions(i).len() == range.len());
+        let size = size.ok_or_else(invalid)?;
+        for (position, at) in positions(i).zip(range) {
+            let index = indices.number(position)?.filter(|index| (0.0..size).contains(index));
+            each(index.ok_or_else(invalid)? as usize, values.number(at)?);
+        }
+        Ok(size as usize)
+    }
+}
+
+/// Scratch space for the text of one value.
+#[derive(Default)]
+pub(crate) struct Scratch {
+    pub(crate) digits: itoa::Buffer,
+    pub(crate) text: String,
+}
+
+impl<'a> Column<'a> {
     /// For a list column, returns a function from row index to item range, and the items. A null
     /// list is empty.
     pub(crate) fn list(&self) -> Option<(impl Fn(usize) -> Range<usize> + '_, &Column<'a>)> {
         let Values::List { offsets, items } = &self.values else { return None };
-        let range = |i: usize| if self.is_null(i) { 0..0 } else { offsets[i]..offsets[i + 1] };
-        Some((range, items))
+        Some((|i| self.range(offsets, i), items))
+    }
+
+    /// Like [`Column::list`], but for the keys and values of a map column.
+    pub(crate) fn map(&self) -> Option<(impl Fn(usize) -> Range<usize> + '_, [&Column<'a>; 2])> {
+        let Values::Map { offsets, keys, values } = &self.values else { return None };
+        Some((|i| self.range(offsets, i), [&**keys, &**values]))
+    }
+
+    fn range(&self, offsets: &[usize], i: usize) -> Range<usize> {
+        if self.is_null(i) { 0..0 } else { offsets[i]..offsets[i + 1] }
     }
 
     pub(crate) fn is_list(&self) -> bool {
         matches!(self.values, Values::List { .. })
     }
 
+    pub(crate) fn is_vector(&self) -> bool {
+        matches!(self.values, Values::Vector(_))
+    }
+
+    #[inline]
     pub(crate) fn is_null(&self, i: usize) -> bool {
         matches!(self.values, Values::AllNull) || self.nulls.is_some_and(|nulls| nulls.is_null(i))
     }
 
-    /// Returns `bytes`, or `None` if it is empty or one of the missing-value markers.
-    pub(crate) fn present<'b>(&self, bytes: &'b [u8]) -> Option<&'b [u8]> {
-        let missing = bytes.is_empty() || self.missing.iter().any(|word| word.as_bytes() == bytes);
-        (!missing).then_some(bytes)
-    }
-
-    /// Returns the bytes to hash for row `i`. Integers are formatted as decimal digits.
+    /// Returns the bytes to hash for row `i`, or `None` if the value is missing.
     pub(crate) fn text<'b>(
         &'b self,
         i: usize,
-        digits: &'b mut itoa::Buffer,
+        scratch: &'b mut Scratch,
     ) -> Result<Option<&'b [u8]>, Fault> {
         if self.is_null(i) {
             return Ok(None);
         }
-        Ok(match &self.values {
-            Values::Bytes(get) => self.present(get(i)),
-            Values::Signed(values) => Some(digits.format(values[i]).as_bytes()),
-            Values::Unsigned(values) => Some(digits.format(values[i]).as_bytes()),
-            Values::Float(values) => {
-                to_integer(values[i])?.map(|integer| digits.format(integer).as_bytes())
+        scratch.text.clear();
+        let text: &str = match &self.values {
+            Values::Text(text) => return self.rules.text(text.get(i), &mut scratch.text),
+            Values::Dictionary { keys, values } => return values.text(keys[i], scratch),
+            Values::Signed(values) => scratch.digits.format(values[i]),
+            Values::Unsigned(values) => scratch.digits.format(values[i]),
+            Values::Float(values, width) => {
+                let x = values[i];
+                if x.is_nan() || self.is_missing_number(x, *width) {
+                    return Ok(None);
+                }
+                scratch.digits.format(to_integer(x, *width, self.rules.canonical)?)
             }
-            Values::Dictionary { keys, values } => values.text(keys[i], digits)?,
-            Values::List { .. } => return Err(UNEXPECTED_LIST.into()),
-            Values::AllNull => None,
-        })
+            Values::Decimal(values, scale) => {
+                write_magnitude(values[i], &mut scratch.text);
+                if !canonical::scale_digits(&mut scratch.text, (*scale).into()) {
+                    return self.number(i)?.map_or(Ok(None), |x| Err(not_an_integer(x)));
+                }
+                if values[i].is_negative() {
+                    scratch.text.insert(0, '-');
+                }
+                &scratch.text
+            }
+            Values::Boolean(values) => ["false", "true"][usize::from(values[i])],
+            Values::Uuid(values) => {
+                canonical::write_uuid(values[i], &mut scratch.text);
+                &scratch.text
+            }
+            Values::Moment(values) => {
+                values[i].write(&mut scratch.text)?;
+                &scratch.text
+            }
+            _ => return Err(self.not_a_single_value()),
+        };
+        // In encoding 1, the words in `missing` apply only to text columns.
+        let text = text.as_bytes();
+        Ok(if self.rules.canonical { self.rules.present(text) } else { Some(text) })
     }
 
     /// Returns the key of row `i`: its hash with `salt`, or without one the integer itself.
     #[inline]
-    pub(crate) fn key(&self, i: usize, salt: Option<&Salt>) -> Result<Option<u64>, Fault> {
-        match salt {
-            Some(salt) => Ok(self.text(i, &mut itoa::Buffer::new())?.map(|value| salt.key(value))),
-            None => self.raw(i),
-        }
-    }
-
-    /// Returns element `index` of the list in row `i`, which must be null or of that `length`.
-    pub(crate) fn element(
+    pub(crate) fn key(
         &self,
         i: usize,
-        (index, length): (u32, u32),
-    ) -> Result<Option<f64>, Fault> {
-        if self.is_null(i) {
-            return Ok(None);
-        }
-        let expected = |found| format!("expected a list of {length} numbers, found {found}");
-        let (range, items) = self.list().ok_or_else(|| expected("a single value".into()))?;
-        match range(i) {
-            range if range.len() == length as usize => items.number(range.start + index as usize),
-            range => Err(expected(format!("{}; all lists must have the same length", range.len()))),
+        salt: Option<&Salt>,
+        scratch: &mut Scratch,
+    ) -> Result<Option<u64>, Fault> {
+        match (&self.values, salt) {
+            (Values::Signed(values), None) if self.rules.missing.is_empty() => {
+                Ok((!self.is_null(i)).then_some(values[i] as u64))
+            }
+            (Values::Unsigned(values), None) if self.rules.missing.is_empty() => {
+                Ok((!self.is_null(i)).then_some(values[i]))
+            }
+            _ => self.text(i, scratch)?.map(|text| key_of(text, salt, self.rules)).transpose(),
         }
     }
 
-    /// Returns row `i` as an unhashed key. Negative integers use two's complement.
-    pub(crate) fn raw(&self, i: usize) -> Result<Option<u64>, Fault> {
-        if self.is_null(i) {
-            return Ok(None);
+    /// Appends the keys of a column with one value per row.
+    pub(crate) fn keys(&self, salt: Option<&Salt>, out: &mut Keys) -> Result<(), RowFault> {
+        let mut scratch = Scratch::default();
+        match (&self.values, salt) {
+            (Values::Text(Text::Packed { offsets, data }), Some(salt))
+                if !self.rules.canonical
+                    || !canonical::may_change(
+                        &data[offsets[0] as usize..offsets[self.rows] as usize],
+                    ) =>
+            {
+                self.fill(out, |i| {
+                    let text = &data[offsets[i] as usize..offsets[i + 1] as usize];
+                    Ok(self.rules.present(text).map(|text| salt.key(text)))
+                })
+            }
+            (Values::Text(text), Some(salt)) => self.fill(out, |i| {
+                Ok(self.rules.text(text.get(i), &mut scratch.text)?.map(|text| salt.key(text)))
+            }),
+            (Values::Signed(values), Some(salt)) if self.rules.missing.numbers.is_empty() => {
+                self.fill(out, |i| Ok(Some(salt.key(scratch.digits.format(values[i]).as_bytes()))))
+            }
+            _ => self.fill(out, |i| self.key(i, salt, &mut scratch)),
         }
-        Ok(match &self.values {
-            Values::Bytes(get) => self.present(get(i)).map(raw_key).transpose()?,
-            Values::Signed(values) => Some(values[i] as u64),
-            Values::Unsigned(values) => Some(values[i]),
-            Values::Float(values) => to_integer(values[i])?.map(|integer| integer as u64),
-            Values::Dictionary { keys, values } => values.raw(keys[i])?,
-            Values::List { .. } => return Err(UNEXPECTED_LIST.into()),
-            Values::AllNull => None,
-        })
+    }
+
+    #[inline]
+    fn fill(
+        &self,
+        out: &mut Keys,
+        mut key: impl FnMut(usize) -> Result<Option<u64>, Fault>,
+    ) -> Result<(), RowFault> {
+        let (mut end, first_row) = (out.keys.len(), out.offsets.len());
+        u32::try_from(end + self.rows).expect("the number of keys in a batch fits in u32");
+        out.keys.resize(end + self.rows, 0);
+        out.offsets.resize(first_row + self.rows, 0);
+        let keys = out.keys.as_mut_slice();
+        for (i, offset) in out.offsets[first_row..].iter_mut().enumerate() {
+            if self.nulls.is_none_or(|nulls| nulls.is_valid(i))
+                && let Some(key) = key(i).map_err(|fault| (i, fault))?
+            {
+                keys[end] = key;
+                end += 1;
+            }
+            *offset = end as u32;
+        }
+        out.keys.truncate(end);
+        Ok(())
     }
 
     /// Returns row `i` as a finite number. NaN counts as missing, as in pandas.
@@ -217,82 +298,244 @@ impl<'a> Column<'a> {
         if self.is_null(i) {
             return Ok(None);
         }
-        let number = match &self.values {
-            Values::Bytes(get) => self.present(get(i)).map(parse_number).transpose()?,
-            Values::Signed(values) => Some(values[i] as f64),
-            Values::Unsigned(values) => Some(values[i] as f64),
-            Values::Float(values) => Some(values[i]),
-            Values::Dictionary { keys, values } => values.number(keys[i])?,
-            Values::List { .. } => return Err(UNEXPECTED_LIST.into()),
-            Values::AllNull => None,
+        let (number, width) = match &self.values {
+            Values::Text(text) => {
+                let Some(text) = self.rules.present(text.get(i)) else { return Ok(None) };
+                match parse_float(text) {
+                    Some(number) => (number, Width::Double),
+                    None if self.rules.is_missing(text) => return Ok(None),
+                    None => return parse_number(text, self.rules).map(Some),
+                }
+            }
+            Values::Signed(values) => (values[i] as f64, Width::Double),
+            Values::Unsigned(values) => (values[i] as f64, Width::Double),
+            Values::Float(values, width) => (values[i], *width),
+            Values::Decimal(values, scale) => (decimal_to_f64(values[i], *scale), Width::Double),
+            Values::Boolean(_) | Values::Moment(_)
+                if !self.rules.missing.is_empty()
+                    && matches!(self.text(i, &mut Scratch::default()), Ok(None)) =>
+            {
+                return Ok(None);
+            }
+            Values::Boolean(values) => return Ok(Some(values[i].into())),
+            Values::Moment(values) => return Ok(Some(values[i].number())),
+            Values::Uuid(_) => return Err("a UUID is not a number; use it as a [[key]]".into()),
+            Values::Dictionary { keys, values } => return values.number(keys[i]),
+            _ => return Err(self.not_a_single_value()),
         };
-        match number {
-            Some(number) if number.is_nan() => Ok(None),
-            Some(number) if number.is_infinite() => Err(format!("{number} is not a finite number")),
-            number => Ok(number),
+        if number.is_nan() || self.is_missing_number(number, width) {
+            Ok(None)
+        } else if number.is_infinite() {
+            Err(format!("{number} is not a finite number"))
+        } else {
+            Ok(Some(number))
         }
     }
 
-    /// Returns the text of row `i`, or `None` if it is missing. Fails if the column is not text.
-    pub(crate) fn bytes(&self, i: usize) -> Result<Option<&[u8]>, Fault> {
+    /// Like [`Column::number`], but for a comparison with a number in the schema. The 32-bit float
+    /// 0.7 is slightly below the boundary 0.7, but must be in the same bucket as the text `0.7`.
+    pub(crate) fn comparable(&self, i: usize) -> Result<Option<f64>, Fault> {
         match &self.values {
-            Values::Bytes(get) if !self.is_null(i) => Ok(self.present(get(i))),
-            Values::Dictionary { keys, values } if !self.is_null(i) => values.bytes(keys[i]),
-            Values::Bytes(_) | Values::Dictionary { .. } | Values::AllNull => Ok(None),
-            _ => Err("`separator` is set, but the column is not text".into()),
+            Values::Float(_, width) => Ok(self.number(i)?.map(|x| width.shortest(x))),
+            Values::Dictionary { keys, values } if !self.is_null(i) => values.comparable(keys[i]),
+            _ => self.number(i),
         }
     }
-}
 
-const UNEXPECTED_LIST: &str = "expected a single value, found a list";
+    /// Replaces `out` with the number of every row, or NaN where it is missing.
+    pub(crate) fn numbers(&self, out: &mut Vec<f64>) -> Result<(), RowFault> {
+        out.clear();
+        let slow = |i| self.number(i).map(|x| x.unwrap_or(f64::NAN)).map_err(|fault| (i, fault));
+        let no_words = self.rules.missing.is_empty();
+        match &self.values {
+            Values::Signed(values) if self.rules.missing.numbers.is_empty() => {
+                out.extend(values.iter().map(|x| *x as f64));
+            }
+            Values::Float(values, _) if no_words && !values.iter().any(|x| x.is_infinite()) => {
+                out.extend_from_slice(values);
+            }
+            Values::Text(text) if no_words => {
+                out.resize(self.rows, f64::NAN);
+                for (i, x) in out.iter_mut().enumerate() {
+                    let text = text.get(i);
+                    if !text.is_empty() {
+                        *x = short_integer(text).map_or_else(|| slow(i), Ok)?;
+                    }
+                }
+            }
+            _ => (0..self.rows).try_for_each(|i| slow(i).map(|x| out.push(x)))?,
+        }
+        if let Some(nulls) = self.nulls {
+            for (x, valid) in out.iter_mut().zip(nulls) {
+                *x = if valid { *x } else { f64::NAN };
+            }
+        }
+        Ok(())
+    }
 
-fn bytes<'a, A>(array: &'a A, get: impl Fn(&'a A, usize) -> &'a [u8] + 'a) -> Values<'a> {
-    Values::Bytes(Box::new(move |i| get(array, i)))
-}
+    /// Returns the length of the list or vector in row `i`, or `None` if it is null or neither.
+    pub(crate) fn length(&self, i: usize) -> Result<Option<usize>, Fault> {
+        match &self.values {
+            _ if self.is_null(i) => Ok(None),
+            Values::List { offsets, .. } => Ok(Some(self.range(offsets, i).len())),
+            Values::Vector(vector) => vector.entries(i, |_, _| {}).map(Some),
+            _ => Ok(None),
+        }
+    }
 
-fn signed<T: ArrowPrimitiveType<Native: Into<i64>>>(array: &ArrayRef) -> Values<'_> {
-    Values::Signed(array.as_primitive::<T>().values().iter().map(|x| (*x).into()).collect())
-}
+    /// Fills `out` with the list or vector in row `i`, which must be null or of the same length.
+    /// Missing elements are NaN.
+    pub(crate) fn elements(&self, i: usize, out: &mut [f64]) -> Result<(), Fault> {
+        let length = out.len();
+        let expected = |found| format!("expected a list of {length} numbers, found {found}");
+        let found = match &self.values {
+            _ if self.is_null(i) => {
+                out.fill(f64::NAN);
+                length
+            }
+            Values::List { offsets, items } => {
+                for (x, item) in out.iter_mut().zip(self.range(offsets, i)) {
+                    *x = items.number(item)?.unwrap_or(f64::NAN);
+                }
+                self.range(offsets, i).len()
+            }
+            Values::Vector(vector) => {
+                out.fill(0.0);
+                vector.entries(i, |index, value| {
+                    if let Some(x) = out.get_mut(index) {
+                        *x = value.unwrap_or(f64::NAN);
+                    }
+                })?
+            }
+            Values::Map { .. } => return Err(self.not_a_single_value()),
+            _ => return Err(expected("a single value".into())),
+        };
+        match found == length {
+            true => Ok(()),
+            false => Err(expected(format!("{found}; all lists must have the same length"))),
+        }
+    }
 
-fn unsigned<T: ArrowPrimitiveType<Native: Into<u64>>>(array: &ArrayRef) -> Values<'_> {
-    Values::Unsigned(array.as_primitive::<T>().values().iter().map(|x| (*x).into()).collect())
-}
+    /// Replaces `out` with the indices and values of the vector in row `i`. Zeros are left out, so
+    /// that the sparse and the dense form of a vector give the same result.
+    pub(crate) fn nonzero(&self, i: usize, out: &mut Vec<(usize, f64)>) -> Result<(), Fault> {
+        out.clear();
+        if let (Values::Vector(vector), false) = (&self.values, self.is_null(i)) {
+            vector
+                .entries(i, |index, x| out.extend(x.filter(|x| *x != 0.0).map(|x| (index, x))))?;
+        }
+        Ok(())
+    }
 
-/// Converts decimals to integers if the scale is 0 and all values fit in `i64`, and to floats
-/// otherwise.
-fn decimal<T: ArrowPrimitiveType<Native: Into<i128>>>(array: &ArrayRef, scale: i8) -> Values<'_> {
-    let values = array.as_primitive::<T>().values().iter().map(|x| (*x).into());
-    let to_integer = (scale == 0).then(|| values.clone().map(|x| i64::try_from(x).ok()).collect());
-    match to_integer.flatten() {
-        Some(to_integer) => Values::Signed(Cow::Owned(to_integer)),
-        None => Values::Float(values.map(|x| x as f64 / 10f64.powi(scale.into())).collect()),
+    /// Returns the text of row `i` as it is stored, or `None` if it is missing. Fails if the column
+    /// is not text.
+    pub(crate) fn bytes(&self, i: usize) -> Result<Option<&'a [u8]>, Fault> {
+        match &self.values {
+            Values::Text(_) | Values::Dictionary { .. } | Values::AllNull if self.is_null(i) => {
+                Ok(None)
+            }
+            Values::Text(text) => Ok(Some(text.get(i)).filter(|it| !self.rules.is_missing(it))),
+            Values::Dictionary { keys, values } => values.bytes(keys[i]),
+            _ => Err("`separator` is set, but the column is not text; remove `separator`".into()),
+        }
+    }
+
+    fn is_missing_number(&self, x: f64, width: Width) -> bool {
+        self.rules.missing.numbers.iter().any(|word| width.round(*word) == x)
+    }
+
+    fn not_a_single_value(&self) -> Fault {
+        let (found, uses) = match self.values {
+            Values::Map { .. } => ("map", "a [[key]]"),
+            Values::Vector(_) => ("vector", "a [[key]], or a [[number]] with a `length`"),
+            _ => ("list", "a [[key]], or a [[number]] with a `length`"),
+        };
+        format!("expected a single value, found a {found}; a {found} can only be {uses}")
     }
 }
 
-/// Parses text as an integer key.
-pub(crate) fn raw_key(text: &[u8]) -> Result<u64, Fault> {
-    let parsed = std::str::from_utf8(text).ok().and_then(|text| {
-        text.parse::<u64>().ok().or_else(|| text.parse::<i64>().ok().map(|key| key as u64))
+impl Moment {
+    /// Converts a count of which `per_second` make one second.
+    fn from_ticks(ticks: i64, per_second: i64, has_date: bool) -> Self {
+        let nanos = ticks.rem_euclid(per_second) * (SECOND_NS / per_second);
+        Self { seconds: ticks.div_euclid(per_second), nanos, has_date }
+    }
+}
+
+fn write_magnitude(unscaled: i256, out: &mut String) {
+    match unscaled.to_i128() {
+        Some(small) => out.push_str(itoa::Buffer::new().format(small.unsigned_abs())),
+        None => out.push_str(unscaled.to_string().trim_start_matches('-')),
+    }
+}
+
+/// Returns the float that is nearest to a decimal, as parsing its text does.
+fn decimal_to_f64(unscaled: i256, scale: i8) -> f64 {
+    if let (Some(small), 0..=18) = (unscaled.to_i128(), scale)
+        && small.unsigned_abs() < canonical::EXACT_F64.into()
+    {
+        // Both operands are exact, so the result is rounded only once.
+        return small as f64 / 10_i64.pow(scale as u32) as f64;
+    }
+    let mut text = String::from(if unscaled.is_negative() { "-" } else { "" });
+    write_magnitude(unscaled, &mut text);
+    _ = write!(text, "e{}", -i32::from(scale));
+    text.parse().unwrap_or(f64::INFINITY)
+}
+
+/// Returns the hash of `text` with `salt`, or without one the integer that it spells. Negative
+/// integers use two's complement.
+#[inline]
+pub(crate) fn key_of(text: &[u8], salt: Option<&Salt>, rules: &Rules) -> Result<u64, Fault> {
+    if let Some(salt) = salt {
+        return Ok(salt.key(text));
+    }
+    let parsed = std::str::from_utf8(text).ok().and_then(|text| match text {
+        "true" | "false" if rules.canonical => Some(u64::from(text == "true")),
+        _ => text.parse::<u64>().ok().or_else(|| text.parse::<i64>().ok().map(|key| key as u64)),
     });
     parsed.ok_or_else(|| format!("{} is not a 64-bit integer", show(text)))
 }
 
+/// Parses an integer of up to 15 digits, which a float holds exactly.
+#[inline]
+fn short_integer(text: &[u8]) -> Option<f64> {
+    let digits = text.strip_prefix(b"-").unwrap_or(text);
+    if !(1..=15).contains(&digits.len()) {
+        return None;
+    }
+    let value = digits.iter().try_fold(0, |value: i64, byte| {
+        byte.is_ascii_digit().then(|| value * 10 + i64::from(byte - b'0'))
+    })? as f64;
+    Some(if digits.len() < text.len() { -value } else { value })
+}
+
+fn parse_float(text: &[u8]) -> Option<f64> {
+    short_integer(text).or_else(|| std::str::from_utf8(text.trim_ascii()).ok()?.parse().ok())
+}
+
 /// Parses text as a number, ignoring surrounding whitespace.
-pub(crate) fn parse_number(text: &[u8]) -> Result<f64, Fault> {
-    let parsed = std::str::from_utf8(text.trim_ascii()).ok().and_then(|text| text.parse().ok());
-    parsed.ok_or_else(|| format!("{} is not a number", show(text)))
+pub(crate) fn parse_number(text: &[u8], rules: &Rules) -> Result<f64, Fault> {
+    let other = || canonical::number(text.trim_ascii()).filter(|_| rules.canonical);
+    parse_float(text).or_else(other).ok_or_else(|| format!("{} is not a number", show(text)))
 }
 
 /// Converts a float to an integer. pandas writes integer columns with missing values as floats.
-fn to_integer(x: f64) -> Result<Option<i64>, Fault> {
-    const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
-    if x.is_nan() {
-        Ok(None)
-    } else if x.fract() == 0.0 && x.abs() <= EXACT_MAX {
-        Ok(Some(x as i64))
+fn to_integer(x: f64, width: Width, canonical: bool) -> Result<i64, Fault> {
+    let (bits, exact_bits) = width.bits();
+    let limit = (1_u64 << exact_bits) as f64;
+    if x.fract() != 0.0 {
+        Err(not_an_integer(width.shortest(x)))
+    // The limit itself may be a rounded value, which encoding 1 overlooked.
+    } else if x.abs() < limit || (x.abs() == limit && !canonical) {
+        Ok(x as i64)
     } else {
-        Err(format!("{x} is not an integer and cannot be used as a key; use a [[bucket]] instead"))
+        Err(canonical::lost_digits(x, bits, exact_bits))
     }
+}
+
+fn not_an_integer(x: f64) -> Fault {
+    format!("{x} is not an integer and cannot be used as a key; use a [[bucket]] instead")
 }
 
 /// Quotes a value for an error message, truncating it if it is long.

@@ -38,7 +38,8 @@ pub struct Finished {
 pub struct Keys {
     pub offsets: Vec<u32>,
     pub keys: Vec<u64>,
-    /// One weight per key. Empty if the feature has no weight column.
+    /// One weight per key, or empty if no key of this batch has one. Weights come from a weight
+    /// column, a map or a vector, so the schema alone does not tell whether there are any.
     pub weights: Vec<f32>,
 }
 
@@ -73,15 +74,30 @@ impl Keys {
         );
     }
 
+    /// Gives weight 1 to the last keys, if they have none and earlier keys do.
+    pub(crate) fn pad_weights(&mut self) {
+        if !self.weights.is_empty() {
+            self.weights.resize(self.keys.len(), 1.0);
+        }
+    }
+
     fn push_rows(&mut self, from: &Keys, rows: &[usize]) {
+        if !from.weights.is_empty() {
+            self.weights.resize(self.keys.len(), 1.0);
+            self.weights.extend(rows.iter().flat_map(|row| &from.weights[from.range(*row)]));
+        }
+        self.keys.reserve(rows.len());
+        self.offsets.reserve(rows.len());
         for row in rows {
-            let range = from.range(*row);
-            self.keys.extend_from_slice(&from.keys[range.clone()]);
-            if !from.weights.is_empty() {
-                self.weights.extend_from_slice(&from.weights[range]);
+            // A call of `memcpy` would dominate the cost of copying a single key.
+            match from.row(*row) {
+                [] => {}
+                [key] => self.keys.push(*key),
+                keys => self.keys.extend_from_slice(keys),
             }
             self.end_row();
         }
+        self.pad_weights();
     }
 }
 

@@ -7,6 +7,8 @@
 
 use downpour_core::hash::{FNV_OFFSET, fnv1a, mix64};
 
+use crate::encode::rules::Rules;
+
 /// A per-field hash salt. The same value hashes to unrelated keys under different salts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Salt {
@@ -33,6 +35,15 @@ impl Salt {
     #[must_use]
     pub fn key(&self, value: &[u8]) -> u64 {
         mix64(fnv1a(self.basis, value))
+    }
+
+    /// Returns the key that a text column with this `encoding` gives `text`, or `None` if it is
+    /// empty or NaN. Unlike [`Salt::key`], this hashes the [canonical](super::canonical) text.
+    ///
+    /// # Errors
+    /// Fails as [`super::canonical::text`] does.
+    pub fn encode(&self, text: &[u8], encoding: u32) -> Result<Option<u64>, String> {
+        Ok(Rules::new(encoding, &[]).text(text, &mut String::new())?.map(|text| self.key(text)))
     }
 
     /// Returns the key of a feature cross. The order of `values` matters. Each value is hashed

@@ -8,8 +8,8 @@ use std::path::Path;
 
 pub use label::{Label, LabelRule, Objective};
 pub use spec::{
-    BucketSpec, Columns, CrossSpec, FileSpec, Format, KeySpec, LabelSpec, NumberSpec, Pooling,
-    Spec, Transform,
+    BucketSpec, Columns, CrossSpec, FileSpec, Format, Keep, KeySpec, LabelSpec, NumberSpec,
+    Pooling, Spec, Transform,
 };
 
 use crate::{Error, Result, Salt};
@@ -40,6 +40,8 @@ pub struct Feature {
     /// Maximum number of keys per row. Further keys are dropped. Always set with
     /// [`Pooling::Padded`].
     pub max_len: Option<u32>,
+    /// The end of a list that `max_len` keeps.
+    pub keep: Keep,
     pub source: Source,
 }
 
@@ -153,7 +155,8 @@ impl Schema {
                     }
                     Some(length) => {
                         return Err(Error::schema(format!(
-                            "number {column:?}: length {length} must be between 1 and {LENGTH_MAX}"
+                            "number {column:?}: length {length} must be between 1 and \
+                             {LENGTH_MAX}; use a long sparse vector as a [[key]]"
                         )));
                     }
                 };
@@ -193,6 +196,14 @@ impl Schema {
             label.objective.get_or_insert(objective);
         }
         Self::new(spec)
+    }
+
+    /// Returns the schema with this [`Schema::encoding`], unless it names one itself.
+    ///
+    /// # Errors
+    /// Fails if the encoding is unknown.
+    pub fn with_default_encoding(&self, encoding: u32) -> Result<Self> {
+        Self::new(Spec { encoding: self.spec.encoding.or(Some(encoding)), ..self.spec.clone() })
     }
 
     /// Returns the embedding features: keys, then buckets, then crosses, each in file order.
@@ -304,6 +315,11 @@ fn features(spec: &Spec) -> Result<Vec<Feature>> {
                     "feature {name:?}: max_len must be set to a positive value"
                 )));
             }
+            if key.keep == Keep::Last && key.max_len.is_none() {
+                return Err(Error::schema(format!(
+                    "feature {name:?}: `keep` has no effect without `max_len`; set both"
+                )));
+            }
             if key.raw && key.salt.is_some() {
                 return Err(Error::schema(format!(
                     "feature {name:?}: raw keys cannot have a salt"
@@ -316,6 +332,7 @@ fn features(spec: &Spec) -> Result<Vec<Feature>> {
                 dim: dim(&name, key.dim)?,
                 pooling,
                 max_len: key.max_len,
+                keep: key.keep,
                 source: Source::Column {
                     hash: (!key.raw).then(|| Salt::new(&fill(&key.salt, &table))),
                     separator: key.separator.clone(),
@@ -350,6 +367,7 @@ fn features(spec: &Spec) -> Result<Vec<Feature>> {
                 dim: dim(&name, spec.dim)?,
                 pooling: Pooling::Sum,
                 max_len: None,
+                keep: Keep::First,
                 source: Source::Bucket { bucket, salt },
                 name,
                 table,
@@ -372,6 +390,7 @@ fn features(spec: &Spec) -> Result<Vec<Feature>> {
             dim: dim(&name, spec.dim)?,
             pooling: Pooling::Sum,
             max_len: None,
+            keep: Keep::First,
             source: Source::Cross {
                 parts: parts.collect(),
                 salt: Salt::new(spec.salt.as_ref().unwrap_or(&table)),

@@ -118,9 +118,28 @@ pub struct KeySpec {
     /// Maximum number of keys per row. Further keys are dropped.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_len: Option<u32>,
+    /// Which keys of a list that is longer than `max_len` are kept. Default: the first.
+    #[serde(skip_serializing_if = "Keep::is_first")]
+    pub keep: Keep,
     /// The column that holds one weight per key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weights: Option<String>,
+}
+
+/// The end of a list that `max_len` keeps. The keys stay in their order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Keep {
+    #[default]
+    First,
+    /// The newest items of a history that starts with the oldest.
+    Last,
+}
+
+impl Keep {
+    fn is_first(&self) -> bool {
+        *self == Self::First
+    }
 }
 
 /// How the embeddings of a multi-valued feature are combined.

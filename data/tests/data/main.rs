@@ -9,6 +9,7 @@ mod malformed_input;
 mod parquet;
 mod samples;
 mod text;
+mod values;
 mod vectors;
 
 use std::path::PathBuf;

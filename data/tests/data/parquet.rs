@@ -55,12 +55,15 @@ fn times_and_decimals_are_numbers() {
         ("on", Arc::new(Time64MicrosecondArray::from(vec![3, 4]))),
     ];
     let file = write(&dir, columns, 100);
-    let schema = schema(
-        "dim = 4\n[[number]]\ncolumns = [\"price\", \"at\", \"on\"]\n[[key]]\ncolumn = \"id\"\nraw = true",
-    );
-    let batch = all(&[&file], schema).expect("a batch");
-    assert_eq!(batch.numbers, [12.5, 1500.0, 3.0, -0.05, 0.0, 4.0]);
-    assert_eq!(batch.features[0].keys, [i64::MAX as u64, 7]);
+    let inputs = "[[number]]\ncolumns = ['price', 'at', 'on']\n[[key]]\ncolumn = 'id'\nraw = true";
+    for (encoding, numbers) in
+        [(1, [12.5, 1500.0, 3.0, -0.05, 0.0, 4.0]), (2, [12.5, 1.5, 3e-6, -0.05, 0.0, 4e-6])]
+    {
+        let schema = schema(&format!("encoding = {encoding}\ndim = 4\n{inputs}"));
+        let batch = all(&[&file], schema).expect("a batch");
+        assert_eq!(batch.numbers, numbers);
+        assert_eq!(batch.features[0].keys, [i64::MAX as u64, 7]);
+    }
 }
 
 /// A job that writes one file per day cannot infer the type of a column that is empty that day.

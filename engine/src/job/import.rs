@@ -160,6 +160,7 @@ fn hashing(model: &ModelSpec, table: &str, feature: Option<&str>) -> Result<Vect
         None => Err(refuse("no such [[key]] feature uses it; import keys with --keys")),
         Some(salt) if salts.iter().all(|other| other == salt) => Ok(VectorTarget {
             salt: salt.clone(),
+            encoding: Some(schema.encoding()),
             missing: schema.spec().missing.clone(),
             id_columns,
             width: 0,

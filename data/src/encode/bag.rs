@@ -1,0 +1,164 @@
+//! Encodes a key column with several values per row, or with weights.
+
+use std::ops::Range;
+
+use crate::encode::column::{Column, Fault, RowFault, Scratch, key_of, parse_number};
+use crate::encode::narrow;
+use crate::encode::rules::Rules;
+use crate::{Keep, Keys, Salt};
+
+/// A key and its weight, if it has one. `None` for a missing value.
+type Item = Result<Option<(u64, Option<f32>)>, Fault>;
+
+/// A key column with its optional weights, salt and length limit.
+pub(super) struct Bag<'a> {
+    pub(super) values: Column<'a>,
+    /// The name and the values of the weight column.
+    pub(super) weights: Option<(&'a str, Column<'a>)>,
+    pub(super) separator: Option<&'a str>,
+    pub(super) salt: Option<&'a Salt>,
+    pub(super) keys_max: usize,
+    pub(super) keep: Keep,
+    pub(super) rules: &'a Rules,
+}
+
+impl Bag<'_> {
+    /// Appends all `rows` of the column.
+    pub(super) fn append(&self, rows: usize, out: &mut Keys) -> Result<(), RowFault> {
+        let (salt, scratch) = (self.salt, &mut Scratch::default());
+        let has_own_weights = self.values.is_vector() || self.values.map().is_some();
+        if has_own_weights && (self.weights.is_some() || self.separator.is_some()) {
+            let fault = "a map or vector has its own keys and weights; remove `weights` and \
+                         `separator` from the [[key]]";
+            return Err((0, fault.into()));
+        }
+        if let Some(separator) = self.separator {
+            let (mut items, mut weights) = (Vec::new(), Vec::new());
+            each_row(rows, out, |i, out| {
+                let Some(text) = self.values.bytes(i)? else { return Ok(()) };
+                split(text, separator, &mut items);
+                if let Some((_, column)) = &self.weights {
+                    split(column.bytes(i)?.unwrap_or_default(), separator, &mut weights);
+                    same_count(items.len(), weights.len())?;
+                }
+                self.push(0..items.len(), out, |at| {
+                    let text = self.rules.text(items[at], &mut scratch.text)?;
+                    let key = text.map(|text| key_of(text, salt, self.rules)).transpose()?;
+                    self.weighted(key, |_| parse_number(weights[at], self.rules).map(Some))
+                })
+            })
+        } else if let Some((range, items)) = self.values.list() {
+            each_row(rows, out, |i, out| {
+                let range = range(i);
+                let (mut first_weight, mut weights) = (0, items);
+                if let Some((_, column)) = &self.weights {
+                    let (theirs, list) = column.list().ok_or("expected a list of weights")?;
+                    same_count(range.len(), theirs(i).len())?;
+                    (first_weight, weights) = (theirs(i).start, list);
+                }
+                self.push(0..range.len(), out, |at| {
+                    let key = items.key(range.start + at, salt, scratch)?;
+                    self.weighted(key, |_| weights.number(first_weight + at))
+                })
+            })
+        } else if let Some((range, [keys, values])) = self.values.map() {
+            each_row(rows, out, |i, out| {
+                self.push(range(i), out, |at| {
+                    let Some(key) = keys.key(at, salt, scratch)? else { return Ok(None) };
+                    let weight = values.number(at).and_then(|x| x.map(narrow).transpose());
+                    let weight = weight.map_err(|fault| {
+                        format!("the values of a map are the weights of its keys, but {fault}")
+                    })?;
+                    Ok(weight.map(|weight| (key, Some(weight))))
+                })
+            })
+        } else if self.values.is_vector() {
+            let mut entries = Vec::new();
+            each_row(rows, out, |i, out| {
+                self.values.nonzero(i, &mut entries)?;
+                self.push(0..entries.len(), out, |at| {
+                    let (index, value) = entries[at];
+                    let digits = scratch.digits.format(index).as_bytes();
+                    Ok(Some((key_of(digits, salt, self.rules)?, Some(narrow(value)?))))
+                })
+            })
+        } else if self.weights.is_some() {
+            each_row(rows, out, |i, out| {
+                self.push(i..i + 1, out, |i| {
+                    self.weighted(self.values.key(i, salt, scratch)?, |column| column.number(i))
+                })
+            })
+        } else {
+            self.values.keys(salt, out)
+        }?;
+        out.pad_weights();
+        Ok(())
+    }
+
+    /// Appends the items in `range` that are not missing, up to the length limit.
+    #[inline]
+    fn push(
+        &self,
+        mut range: Range<usize>,
+        out: &mut Keys,
+        mut item: impl FnMut(usize) -> Item,
+    ) -> Result<(), Fault> {
+        let (start, backward) = (out.keys.len(), self.keep == Keep::Last);
+        while out.keys.len() - start < self.keys_max
+            && let Some(at) = if backward { range.next_back() } else { range.next() }
+        {
+            let Some((key, weight)) = item(at)? else { continue };
+            if let Some(weight) = weight {
+                // Earlier rows may come from a file in which the column has no weights.
+                out.weights.resize(out.keys.len(), 1.0);
+                out.weights.push(weight);
+            }
+            out.keys.push(key);
+        }
+        if backward {
+            out.keys[start..].reverse();
+            out.weights.get_mut(start..).unwrap_or_default().reverse();
+        }
+        Ok(())
+    }
+
+    /// Adds the weight that `read` finds, if there is a weight column. An error names that column.
+    #[inline]
+    fn weighted(
+        &self,
+        key: Option<u64>,
+        read: impl FnOnce(&Column) -> Result<Option<f64>, Fault>,
+    ) -> Item {
+        let (Some(key), Some((name, column))) = (key, &self.weights) else {
+            return Ok(key.map(|key| (key, None)));
+        };
+        let weight = read(column).and_then(|x| narrow(x.ok_or("the weight of a key is missing")?));
+        Ok(Some((key, Some(weight.map_err(|fault| format!("weight column {name:?}: {fault}"))?))))
+    }
+}
+
+fn each_row(
+    rows: usize,
+    out: &mut Keys,
+    mut row: impl FnMut(usize, &mut Keys) -> Result<(), Fault>,
+) -> Result<(), RowFault> {
+    for i in 0..rows {
+        row(i, out).map_err(|fault| (i, fault))?;
+        out.end_row();
+    }
+    Ok(())
+}
+
+fn same_count(keys: usize, weights: usize) -> Result<(), Fault> {
+    if keys == weights { Ok(()) } else { Err(format!("found {keys} keys but {weights} weights")) }
+}
+
+/// Replaces `parts` with the parts of `text` between the occurrences of `separator`.
+fn split<'t>(mut text: &'t [u8], separator: &str, parts: &mut Vec<&'t [u8]>) {
+    parts.clear();
+    while let Some(at) = memchr::memmem::find(text, separator.as_bytes()) {
+        parts.push(&text[..at]);
+        text = &text[at + separator.len()..];
+    }
+    parts.push(text);
+}
