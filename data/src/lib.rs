@@ -22,8 +22,8 @@
 //! ```
 //!
 //! [`generate`] produces synthetic data with a known best achievable score. This crate does not
-//! depend on the network, the cluster or LibTorch, and does not assign tasks to workers. See
-//! `docs/reference/schema.md` for the schema file reference.
+//! depend on the cluster or LibTorch, and does not assign tasks to workers. See
+//! `docs/guides/data.md` for paths and formats, and `docs/reference/schema.md` for schema files.
 
 mod batches;
 pub mod encode;
@@ -44,9 +44,9 @@ pub use schema::{
     Bucket, BucketSpec, Columns, CrossSpec, Feature, FileSpec, Format, Keep, KeySpec, Label,
     LabelRule, LabelSpec, Number, NumberSpec, Objective, Pooling, Schema, Source, Spec, Transform,
 };
-pub use source::files::{Files, open};
+pub use source::files::{Files, Summary, open, open_all_columns};
 pub use source::safetensors::TensorFile;
-pub use source::task::{BatchReader, Chunk, Dataset, Part, Task};
+pub use source::task::{BatchReader, Chunk, Dataset, Part, Task, prefetching};
 pub use vectors::{VectorFiles, VectorTarget, Vectors};
 
 /// Maximum number of rows in a [`Chunk`] from the built-in readers.

@@ -41,7 +41,7 @@ impl Schema {
         }
         if let Some((&column, &(_, file, row))) = lengths.iter().find(|(_, found)| found.0 == 0) {
             let reason = "the list is empty; use null for a missing list".into();
-            return Err(Error::Value { file: file.clone(), row, column: column.into(), reason });
+            return Err(Error::Value { file: file.into(), row, column: column.into(), reason });
         }
         let mut numbers = Vec::new();
         for number in &self.spec().numbers {

@@ -1,9 +1,21 @@
-//! Readers that split files into tasks and decode them into Arrow batches.
+//! Finds data files, splits them into tasks and decodes them into Arrow batches.
+//!
+//! `discover` expands paths into files, with `delta` and `filter`. `survey` examines each file, and
+//! `files` plans and opens the tasks. All I/O goes through `storage`.
 
-pub(crate) mod csv;
+mod bucket;
+mod csv;
+mod delta;
+mod dialect;
+mod discover;
 pub(crate) mod files;
-pub(crate) mod libfm;
+mod filter;
+mod format;
+mod libfm;
 pub(crate) mod lines;
-pub(crate) mod parquet;
+mod nested;
+mod parquet;
 pub(crate) mod safetensors;
+pub(crate) mod storage;
+mod survey;
 pub(crate) mod task;

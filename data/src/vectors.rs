@@ -12,7 +12,7 @@ use crate::encode::rules::Rules;
 use crate::schema::ENCODING_LATEST;
 use crate::source::files;
 use crate::source::lines::Lines;
-use crate::{CHUNK_ROWS_MAX, Dataset as _, Error, Result, Salt, Task, TensorFile};
+use crate::{CHUNK_ROWS_MAX, Dataset as _, Error, FileSpec, Result, Salt, Task, TensorFile};
 
 /// Files with one ID and one vector per row. In a safetensors file, a tensor is a column.
 #[derive(Clone, Debug, Default)]
@@ -116,7 +116,7 @@ impl VectorFiles {
         if tables.is_empty() {
             return Ok(());
         }
-        let files = files::open_all_columns(&tables)?;
+        let files = files::open_all_columns(&tables, &FileSpec::default())?;
         for file in files.files() {
             for chunk in files.open(&Task::whole(file))? {
                 let chunk = chunk?;
@@ -149,12 +149,11 @@ impl VectorFiles {
         let tensors = TensorFile::open(file)?;
         let present: Vec<_> =
             tensors.shapes().map(|(name, shape)| (name, shape.len() > 1)).collect();
-        let mut lines =
-            self.id_file.as_ref().map(|ids| Lines::open(ids, 0, u64::MAX)).transpose()?;
+        let mut lines = self.id_file.as_ref().map(|ids| Lines::of_path(ids)).transpose()?;
         let rows_of = |name| Ok::<_, Error>(tensors.shape(name)?.first().copied().unwrap_or(0));
         let (id, rows) = match &self.id_file {
             Some(ids) => {
-                let (mut lines, mut count) = (Lines::open(ids, 0, u64::MAX)?, 0);
+                let (mut lines, mut count) = (Lines::of_path(ids)?, 0);
                 while lines.next()?.is_some() {
                     count += 1;
                 }

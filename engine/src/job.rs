@@ -14,6 +14,7 @@ mod saved;
 mod sequence;
 mod tasks;
 mod temporary;
+mod versions;
 mod warm_start;
 
 use std::path::PathBuf;
@@ -48,6 +49,7 @@ pub use resume::Checkpoints;
 pub use saved::{Piece, SavedModel, SavedVariable, VariableShape};
 pub use tasks::StartPosition;
 pub(crate) use tasks::{NextTask, ReadOptions, Tasks, ValidationPlan, data_id};
+pub(crate) use versions::{unversioned, versioned_id};
 pub use warm_start::WarmStart;
 
 /// A builder that joins a job, or creates it if it does not exist. Returned by [`Cluster::job`].

@@ -28,8 +28,10 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-use crate::job::{Every, Job, ReadOptions, RunStart, StartPosition, Tasks, TrainProgress, data_id};
-use crate::spec::{Features, Layout, Source};
+use crate::job::{
+    Every, Job, ReadOptions, RunStart, StartPosition, Tasks, TrainProgress, ValidationPlan, data_id,
+};
+use crate::spec::{Features, Layout, Paths, Source};
 use crate::{Error, NonFinite, Result};
 pub use early_stopping::{BestScore, Monitor, Plateau, Validation};
 use epoch_progress::EpochProgress;
@@ -52,6 +54,7 @@ pub use validation::{Event, ValidationSummary};
 pub struct TrainBuilder {
     job: Job,
     opened: Result<(Arc<Layout>, Arc<dyn downpour_data::Dataset>)>,
+    paths: Option<Paths>,
     read_options: ReadOptions,
     pipeline_depth: usize,
     in_order: bool,
@@ -78,6 +81,7 @@ pub enum OnNonFinite {
 impl Job {
     /// Returns a builder for a training loop over `source`.
     pub fn train(&self, source: impl Source, features: Features) -> TrainBuilder {
+        let paths = source.paths();
         let opened = features.layout().and_then(|layout| {
             self.check_layout(&layout)?;
             let dataset = source.open(&layout.schema)?;
@@ -88,6 +92,7 @@ impl Job {
         TrainBuilder {
             job: self.clone(),
             opened,
+            paths,
             read_options,
             pipeline_depth: 1,
             in_order: false,
@@ -179,10 +184,50 @@ impl TrainBuilder {
     /// there.
     ///
     /// All workers must use the same files and seed. Starting fails if the job is partway through
-    /// different data. [`Steps::start_position`] returns the job's position.
+    /// different data. [`Steps::start_position`] returns the job's position. Until the job's run
+    /// is complete, Delta tables are read at the version with which it started.
     pub fn dynamic_sharding(mut self) -> Self {
         self.dynamic_sharding = true;
+        if let Err(error) = self.pin_versions() {
+            self.opened = Err(error);
+        }
         self
+    }
+
+    /// Opens the Delta tables at the versions of the job's current run. Returns true if that
+    /// changed the dataset.
+    fn pin_versions(&mut self) -> Result<bool> {
+        let (Ok((layout, dataset)), Some(paths)) = (&mut self.opened, &self.paths) else {
+            return Ok(false);
+        };
+        if dataset.versions().is_empty()
+            || self.job.running_data_id()?.and_then(|id| paths.pin(&id)).is_none()
+        {
+            return Ok(false);
+        }
+        *dataset = Arc::new(paths.files(&layout.schema)?);
+        Ok(true)
+    }
+
+    /// Joins the job's task queue, if the loop shares its data.
+    fn join(
+        &self,
+        validation: Option<ValidationPlan>,
+    ) -> Result<Option<(Arc<Tasks>, StartPosition)>> {
+        let (Ok((_, dataset)), true) = (&self.opened, self.dynamic_sharding) else {
+            return Ok(None);
+        };
+        let (cluster, optimizers) = (self.job.cluster(), self.job.optimizers());
+        let joined = Tasks::join(
+            cluster.coordinators(),
+            self.job.session(),
+            &self.read_options,
+            dataset.as_ref(),
+            self.job.request_seq(),
+            validation,
+            |status, plan| optimizers.check_join(status, plan, self.restart_schedule),
+        );
+        cluster.block_on(joined)?.map(Some)
     }
 
     /// Restarts the learning rate schedules when the loop starts. Default: false, so a schedule in
@@ -213,35 +258,28 @@ impl TrainBuilder {
     /// Fails if the features or options are invalid, if the data cannot be opened, if the data
     /// differs from that of the job's other workers, or if every variable is frozen or has a
     /// learning rate of 0. The job is then unchanged.
-    pub fn start(self) -> Result<Steps> {
+    pub fn start(mut self) -> Result<Steps> {
         let validation = self.validation_plan()?;
         let best_location = match self.validation.as_ref().is_some_and(Validation::keeps_best) {
             true => self.job.missing_best_location(self.out.as_deref())?,
             false => None,
         };
         let (optimizers, restart_schedule) = (self.job.optimizers().clone(), self.restart_schedule);
-        let joined = match &self.opened {
-            Ok((_, dataset)) if self.dynamic_sharding => {
-                let (cluster, session) = (self.job.cluster(), self.job.session());
-                let (coordinators, request_seq) = (cluster.coordinators(), self.job.request_seq());
-                let joined = Tasks::join(
-                    coordinators,
-                    session,
-                    &self.read_options,
-                    dataset.as_ref(),
-                    request_seq,
-                    validation,
-                    |status, plan| optimizers.check_join(status, plan, restart_schedule),
-                );
-                let joined = cluster.block_on(joined)??;
-                self.job.schedule_checkpoints()?;
-                if let (Some(to), false) = (best_location, joined.1.done) {
-                    self.job.set_best_location(to, &joined.0)?;
-                }
-                Some(joined)
-            }
-            _ => None,
+        let joined = match self.join(validation) {
+            // Another worker has just started the run, with another version of a table.
+            Err(_) if self.pin_versions().unwrap_or(false) => self.join(validation)?,
+            joined => joined?,
         };
+        if let Some((tasks, start)) = &joined {
+            if !start.done && !self.job.stopping() {
+                let files = self.paths.as_ref().and_then(Paths::opened);
+                self.job.record_tables(files.as_ref().map_or(&[], |it| &it.summary().tables))?;
+            }
+            self.job.schedule_checkpoints()?;
+            if let (Some(to), false) = (best_location, start.done) {
+                self.job.set_best_location(to, tasks)?;
+            }
+        }
         let (tasks, start_position) = match joined {
             Some((tasks, start)) => (Some(tasks), start),
             None => {

@@ -156,6 +156,7 @@ impl Reader {
             let own = Vec::from_iter(own.map(|at| tasks[order.task(at) as usize].clone()));
             let seed = downpour_core::hash::mix64(seed).wrapping_add(epoch);
             let options = BatchOptions { batch_size, shuffle_rows, seed };
+            let own = downpour_data::prefetching(dataset.clone(), own);
             let batches = Batches::new(dataset, Encoder::new(schema), own, options);
             Ok(Self { batches: Local::new(Mutex::new(batches)), epoch })
         })

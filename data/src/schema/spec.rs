@@ -265,7 +265,7 @@ impl Default for Columns {
 }
 
 impl Columns {
-    fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         matches!(self, Self::Many(names) if names.is_empty())
     }
 

@@ -1,202 +1,136 @@
 //! Streaming CSV and TSV reader. Fields are read as bytes, and an empty field is a missing value.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use arrow_array::builder::BinaryBuilder;
 use arrow_array::{ArrayRef, RecordBatch};
-use arrow_schema::{DataType, Field, Schema as ArrowSchema};
+use arrow_schema::{DataType, Field};
 
-use crate::encode::column::show;
-use crate::source::files::{Layout, byte_range, column_index};
+use crate::source::dialect::{Dialect, MULTILINE, Records};
+use crate::source::files::column_index;
 use crate::source::lines::Lines;
-use crate::{BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, Result, Task};
+use crate::source::task::{self, batch};
+use crate::{BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, FileSpec, Result, Task};
 
+/// The columns and the syntax of one file.
+#[derive(Debug)]
+pub(crate) struct Layout {
+    dialect: Dialect,
+    has_header: bool,
+    /// Number of fields in a record. 0 for a file without a line.
+    width: usize,
+}
+
+impl Layout {
+    /// Reads the first record of a file. Returns the layout and the names of the columns.
+    pub(crate) fn read(
+        lines: Lines,
+        dialect: Dialect,
+        spec: &FileSpec,
+    ) -> Result<(Self, Vec<String>)> {
+        let (mut records, mut first) = (Records::new(lines, dialect.clone(), None), Vec::new());
+        let listed = spec.columns.expand()?;
+        let has_header = spec.header.unwrap_or(listed.is_empty());
+        if !has_header && listed.is_empty() {
+            return Err(Error::schema(
+                "[file] has `header = false`; name the columns in `columns`",
+            ));
+        }
+        let read = records.next(|_, field| first.push(String::from_utf8_lossy(field).into_owned()));
+        // Without a header, the reader reports a malformed row, and may know how to parse it.
+        if has_header && read?.is_none() {
+            return Ok((Self { dialect, has_header, width: 0 }, Vec::new()));
+        }
+        let invalid =
+            |reason: String| Error::Row { file: records.lines.file.clone(), row: 1, reason };
+        let is_same_set = first.len() == listed.len() && listed.iter().all(|it| first.contains(it));
+        let moved =
+            |(at, name): &(usize, &String)| first.get(*at) != Some(name) && first.contains(name);
+        let names = match (has_header, listed.iter().enumerate().find(moved)) {
+            (false, _) if is_same_set && spec.header.is_none() => {
+                let fix = "set `header = true` under [file] in the schema";
+                return Err(invalid(format!("this line holds the names of the columns; {fix}")));
+            }
+            (true, _) if is_same_set || listed.is_empty() => first,
+            (true, Some((at, name))) => {
+                return Err(invalid(format!(
+                    "the schema lists {name:?} as column {}, but the header has it in another \
+                     position; correct or remove `columns` under [file]",
+                    at + 1
+                )));
+            }
+            _ => listed,
+        };
+        Ok((Self { dialect, has_header, width: names.len() }, names))
+    }
+
+    /// Returns a reader of the records after the header.
+    pub(crate) fn records(&self, lines: Lines, range: &Range<u64>) -> Result<Records> {
+        let mut records = Records::new(lines, self.dialect.clone(), None);
+        if self.has_header && range.start == 0 {
+            records.next(|_, _| {})?;
+        }
+        records.width = Some(self.width);
+        Ok(records)
+    }
+}
+
+/// Returns advice for a file whose header lacks a column, if the header looks wrong.
+pub(crate) fn hint(header: &[String], spec: &FileSpec) -> Option<&'static str> {
+    match header {
+        _ if !spec.columns.is_empty() => Some("These are the names in `columns` under [file]"),
+        [only] if only.contains([',', ';', '\t', '|', ':', ' ']) => {
+            Some("If these are several columns, set `delimiter` under [file] in the schema")
+        }
+        _ if header.iter().any(|name| name.parse::<f64>().is_ok()) => {
+            Some("If the file has no header line, list the names in `[file] columns` in the schema")
+        }
+        _ => None,
+    }
+}
+
+/// Reads the columns `wanted` of a file that has the columns `names`.
 pub(crate) fn open(
     task: &Task,
-    layout: &Layout,
-    delimiter: u8,
-    quotes: bool,
+    mut records: Records,
+    names: &[String],
+    wanted: &[&str],
 ) -> Result<BatchReader> {
-    let (start, end) = byte_range(task)?;
-    let dialect = Dialect {
-        // Schema validation guarantees that the delimiter is a single byte.
-        delimiter: layout.file.delimiter.as_ref().map_or(delimiter, |text| text.as_bytes()[0]),
-        quotes: layout.file.quotes.unwrap_or(quotes),
-        trim: layout.file.trim,
-    };
-    let has_header = layout.file.header.unwrap_or(layout.text_columns.is_empty());
-    let mut header = Vec::new();
-    if has_header {
-        let mut lines = Lines::open(&task.file, 0, u64::MAX)?;
-        let line = lines.next()?.ok_or_else(|| Error::file(&task.file, "the file is empty"))?;
-        dialect
-            .split(line, |_, field| header.push(String::from_utf8_lossy(field).into_owned()))
-            .map_err(|reason| Error::Row { file: task.file.clone(), row: 1, reason })?;
+    let mut targets = vec![None; names.len()];
+    for (target, name) in wanted.iter().enumerate() {
+        targets[column_index(name, names, &task.file)?] = Some(target);
     }
-    let names = if layout.text_columns.is_empty() { &header } else { &layout.text_columns };
-    let mut builders: Vec<Option<usize>> = vec![None; names.len()];
-    let mut fields = Vec::new();
-    for name in layout.select(names) {
-        builders[column_index(name, names, &task.file)?] = Some(fields.len());
-        fields.push(Field::new(name, DataType::Binary, false));
-    }
-    let mut lines = Lines::open(&task.file, start, end)?;
-    if has_header && start == 0 {
-        lines.next()?;
-    }
-    Ok(Box::new(Reader {
-        task: task.clone(),
-        lines,
-        dialect,
-        builders,
-        schema: Arc::new(ArrowSchema::new(fields)),
-        failed: false,
+    let fields = Vec::from_iter(wanted.iter().map(|&it| Field::new(it, DataType::Binary, false)));
+    let (schema, task) = (Arc::new(arrow_schema::Schema::new(fields)), task.clone());
+    let mut sizes = vec![0; wanted.len()];
+    Ok(task::reader(move || {
+        let builder =
+            |&bytes: &usize| BinaryBuilder::with_capacity(CHUNK_ROWS_MAX, bytes + bytes / 8);
+        let (mut columns, mut rows) = (Vec::from_iter(sizes.iter().map(builder)), Vec::new());
+        let end = records.lines.position + CHUNK_BYTES_MAX as u64;
+        while rows.len() < CHUNK_ROWS_MAX && records.lines.position < end {
+            let row = records.next(|index, field| {
+                if let Some(&Some(target)) = targets.get(index) {
+                    columns[target].append_value(field);
+                }
+            });
+            let Some(row) = row.map_err(|error| locate(error, &task))? else { break };
+            rows.push(row);
+        }
+        sizes = columns.iter().map(|column| column.values_slice().len()).collect();
+        let arrays = columns.iter_mut().map(|column| Arc::new(column.finish()) as ArrayRef);
+        let batch: RecordBatch = batch(&task.file, schema.clone(), arrays.collect(), rows.len())?;
+        Ok((!rows.is_empty()).then(|| Chunk { batch, rows: rows.into() }))
     }))
 }
 
-struct Reader {
-    task: Task,
-    lines: Lines,
-    dialect: Dialect,
-    /// Maps each column of the file to its column in the batch, or to `None` if it is unused.
-    builders: Vec<Option<usize>>,
-    schema: Arc<ArrowSchema>,
-    failed: bool,
-}
-
-impl Reader {
-    /// Reads one chunk. Stops at the size limits or at a blank line, so that row numbers stay
-    /// contiguous.
-    fn read(&mut self) -> Result<Option<Chunk>> {
-        let mut columns: Vec<BinaryBuilder> =
-            self.schema.fields().iter().map(|_| BinaryBuilder::new()).collect();
-        let (mut rows, mut bytes, mut first_row) = (0, 0, 0);
-        while rows < CHUNK_ROWS_MAX && bytes < CHUNK_BYTES_MAX {
-            let Some(line) = self.lines.next()? else { break };
-            if line.is_empty() && self.builders.len() > 1 {
-                if rows > 0 {
-                    break;
-                }
-                continue;
-            }
-            bytes += line.len();
-            let count = self.dialect.split(line, |index, field| {
-                if let Some(at) = self.builders.get(index).copied().flatten() {
-                    columns[at].append_value(field);
-                }
-            });
-            let fault = match count {
-                Ok(count) if count == self.builders.len() => None,
-                Ok(count) => {
-                    Some(format!("found {count} fields, expected {}", self.builders.len()))
-                }
-                Err(reason) => Some(reason),
-            };
-            let number = self.lines.number();
-            if let Some(reason) = fault {
-                let row = self.task.row_in_file(number);
-                return Err(Error::Row { file: self.task.file.clone(), row, reason });
-            }
-            if rows == 0 {
-                first_row = number;
-            }
-            rows += 1;
-        }
-        if rows == 0 {
-            return Ok(None);
-        }
-        let arrays =
-            columns.iter_mut().map(|column| Arc::new(column.finish()) as ArrayRef).collect();
-        let batch = RecordBatch::try_new(self.schema.clone(), arrays)
-            .map_err(|error| Error::file(&self.task.file, error))?;
-        Ok(Some(Chunk::new(batch, first_row)))
+/// Converts the row of an error from the task's numbering to the file's.
+fn locate(error: Error, task: &Task) -> Error {
+    let Error::Row { file, row, mut reason } = error else { return error };
+    let row_in_file = task.row_in_file(row);
+    if row == 1 && row_in_file > 1 && !reason.contains(MULTILINE) {
+        reason += &format!(". If fields contain line breaks, {MULTILINE}");
     }
-}
-
-impl Iterator for Reader {
-    type Item = Result<Chunk>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        if self.failed {
-            return None;
-        }
-        let chunk = self.read();
-        self.failed = chunk.is_err();
-        chunk.transpose()
-    }
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Dialect {
-    delimiter: u8,
-    quotes: bool,
-    trim: bool,
-}
-
-impl Dialect {
-    /// Strips leading whitespace if `trim` is set. A whitespace delimiter is never stripped.
-    fn trim_start(self, text: &[u8]) -> &[u8] {
-        let space = |byte: &u8| self.trim && byte.is_ascii_whitespace() && *byte != self.delimiter;
-        &text[text.iter().take_while(|byte| space(byte)).count()..]
-    }
-
-    /// Calls `take` for each field of `line` and returns the number of fields.
-    fn split(
-        self,
-        line: &[u8],
-        mut take: impl FnMut(usize, &[u8]),
-    ) -> std::result::Result<usize, String> {
-        let (mut rest, mut index) = (line, 0);
-        let mut unquoted = Vec::new();
-        loop {
-            let start = self.trim_start(rest);
-            let end = if self.quotes && start.first() == Some(&b'"') {
-                let tail = unquote(&start[1..], &mut unquoted)?;
-                let tail = self.trim_start(tail);
-                take(index, &unquoted);
-                match tail.first() {
-                    None => None,
-                    Some(byte) if *byte == self.delimiter => Some(&tail[1..]),
-                    Some(_) => {
-                        return Err(format!(
-                            "unexpected text after the quoted field {}",
-                            show(&unquoted)
-                        ));
-                    }
-                }
-            } else {
-                let delimiter_at = memchr::memchr(self.delimiter, rest);
-                let field = &rest[..delimiter_at.unwrap_or(rest.len())];
-                take(index, if self.trim { field.trim_ascii() } else { field });
-                delimiter_at.map(|delimiter_at| &rest[delimiter_at + 1..])
-            };
-            index += 1;
-            match end {
-                Some(tail) => rest = tail,
-                None => return Ok(index),
-            }
-        }
-    }
-}
-
-/// Unescapes a quoted field into `field`. `text` starts after the opening quote, and `""` is a
-/// literal quote. Returns the text after the closing quote.
-fn unquote<'t>(mut text: &'t [u8], field: &mut Vec<u8>) -> std::result::Result<&'t [u8], String> {
-    field.clear();
-    loop {
-        let Some(quote) = memchr::memchr(b'"', text) else {
-            return Err(
-                "unterminated quoted field (line breaks inside a field are not supported)".into()
-            );
-        };
-        field.extend_from_slice(&text[..quote]);
-        text = &text[quote + 1..];
-        match text.strip_prefix(b"\"") {
-            Some(tail) => {
-                field.push(b'"');
-                text = tail;
-            }
-            None => return Ok(text),
-        }
-    }
+    Error::Row { file, row: row_in_file, reason }
 }

@@ -1,22 +1,25 @@
 use std::collections::{BTreeSet, HashSet};
-use std::fs;
-use std::io::{self, Read as _, Seek as _, SeekFrom};
-use std::path::Path;
-use std::sync::Arc;
+use std::fmt;
+use std::num::NonZeroUsize;
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
 
-use crate::encode::hash;
-use crate::schema::{FileSpec, Format};
-use crate::source::{csv, libfm, parquet};
-use crate::{BatchReader, Dataset, Error, Part, Result, Schema, Task};
+use arrow_array::{ArrayRef, StringArray};
+use arrow_schema::{DataType, Field};
+use downpour_core::hash::mix64;
+use lru::LruCache;
+use parking_lot::Mutex;
 
-/// A [`Dataset`] backed by Parquet, CSV, TSV, libFM or libsvm files. Formats can be mixed.
-pub struct Files {
-    files: Vec<String>,
-    layout: Arc<Layout>,
-    /// Maximum task size as (Parquet rows, text bytes). If `None`, it is derived from
-    /// [`TARGET_TASKS`].
-    task_max: Option<(u64, u64)>,
-}
+use crate::schema::ENCODING_LATEST;
+use crate::source::discover::{Finder, Skipped};
+use crate::source::lines::OVERHANG;
+use crate::source::parquet::{self, Footer};
+use crate::source::storage::{self, Handle, READ_AHEAD, Storage, in_parallel};
+use crate::source::survey::{self, Content, DataFile, Survey};
+use crate::source::{bucket, csv, libfm, task};
+use crate::{
+    BatchReader, CHUNK_ROWS_MAX, Chunk, Dataset, Error, FileSpec, Part, Result, Schema, Task,
+};
 
 /// Minimum number of tasks, unless they would become too small. A task is the unit that workers
 /// share, and the unit that is retrained when a worker fails.
@@ -26,174 +29,430 @@ const TARGET_TASKS: u64 = 128;
 const TASK_ROWS: (u64, u64) = (1024, 1 << 16);
 /// Minimum and maximum bytes of a text task. Text files can be opened at any offset.
 const TASK_BYTES: (u64, u64) = (64 << 10, 16 << 20);
+/// Minimum per file, and total, of the text that is parsed to count rows and to find line breaks
+/// inside quotes, in bytes.
+const SAMPLE_BYTES: (u64, u64) = (128 << 10, 16 << 20);
+const CACHED_FOOTERS: NonZeroUsize = NonZeroUsize::new(32).unwrap();
 
-/// The parts of a schema that the readers need.
-#[derive(Debug, Default)]
-pub(crate) struct Layout {
-    pub(crate) file: FileSpec,
-    /// Column names for text files, if the schema lists them.
-    pub(crate) text_columns: Vec<String>,
-    /// The columns to read.
-    pub(crate) wanted: BTreeSet<String>,
-    /// Whether to read every column of a Parquet or CSV file instead, in file order.
-    all_columns: bool,
+/// A [`Dataset`] of Parquet, CSV, TSV, libFM or libsvm files, which can be mixed. The list of files
+/// is fixed when it is opened, and clones share it.
+#[derive(Clone)]
+pub struct Files {
+    listing: Arc<Listing>,
+    /// The columns to read. `None` stands for all columns of each file.
+    wanted: Option<Arc<[String]>>,
+    /// Maximum task size as (Parquet rows, text bytes).
+    task_max: (u64, u64),
+    tasks: Arc<OnceLock<Vec<Task>>>,
 }
 
-impl Layout {
-    /// Returns the columns to read from a file that has the columns `present`.
-    pub(crate) fn select<'a>(&'a self, present: &'a [impl AsRef<str>]) -> Vec<&'a str> {
-        match self.all_columns {
-            true => present.iter().map(AsRef::as_ref).collect(),
-            false => self.wanted.iter().map(String::as_str).collect(),
+struct Listing {
+    paths: Vec<String>,
+    spec: FileSpec,
+    encoding: u32,
+    storage: Storage,
+    /// Sorted by path.
+    files: Vec<DataFile>,
+    /// See [`Dataset::versions`].
+    versions: Vec<u64>,
+    summary: Summary,
+    /// Recently used Parquet footers, by the index of the file.
+    footers: Mutex<LruCache<usize, Arc<Footer>>>,
+}
+
+/// The name and value of a partition column.
+type Constant<'a> = (&'a str, Option<&'a str>);
+
+/// The size and origin of a dataset.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Summary {
+    pub files: usize,
+    /// Number of rows, without those that a Delta table has deleted.
+    pub rows: u64,
+    /// False if `rows` is extrapolated from the start of large text files.
+    pub exact: bool,
+    /// The size of the files as they are stored.
+    pub bytes: u64,
+    /// The path and version of each Delta table.
+    pub tables: Vec<(String, u64)>,
+    /// The names of the partition columns.
+    pub partitions: Vec<String>,
+    /// Messages that name the files and folders that are not read, except hidden and empty ones.
+    pub warnings: Vec<String>,
+}
+
+/// Opens a dataset, and logs its [`Summary`]. Only the columns that the schema uses are read.
+///
+/// Each path is a file, a folder, a Delta table or a glob pattern, local or in a bucket (`s3://`,
+/// `gs://`, `az://`). `PATH@v12` selects a version of a Delta table, and `PATH where day >=
+/// 2026-12-01` selects partitions. See `docs/guides/data.md`.
+///
+/// # Errors
+/// Fails if a path has no data, is an Iceberg or Hudi table, or includes a file that is damaged or
+/// has an unsupported format or compression.
+pub fn open<S: AsRef<str>>(paths: &[S], schema: &Schema) -> Result<Files> {
+    let paths = paths.iter().map(|path| path.as_ref().into()).collect();
+    let listing = Listing::new(paths, &schema.spec().file, schema.encoding(), Vec::new())?;
+    Ok(Files::new(listing, Some(columns_of(schema))))
+}
+
+/// Like [`open`], but reads every column. The fields of structs become columns with dotted names,
+/// text columns are binary, and the partition columns come last.
+pub fn open_all_columns<S: AsRef<str>>(paths: &[S], spec: &FileSpec) -> Result<Files> {
+    let paths = paths.iter().map(|path| path.as_ref().into()).collect();
+    Ok(Files::new(Listing::new(paths, spec, ENCODING_LATEST, Vec::new())?, None))
+}
+
+fn columns_of(schema: &Schema) -> Arc<[String]> {
+    schema.columns().into_iter().map(String::from).collect()
+}
+
+impl Listing {
+    fn new(paths: Vec<String>, spec: &FileSpec, encoding: u32, pins: Vec<u64>) -> Result<Self> {
+        let no_data = |reason| Error::NoData { path: describe(&paths), reason };
+        if paths.is_empty() {
+            return Err(no_data("no files were specified".into()));
+        }
+        let storage = Storage::default();
+        let mut finder = Finder::new(storage.clone(), pins);
+        paths.iter().try_for_each(|path| finder.add(path))?;
+        let mut found = std::mem::take(&mut finder.found);
+        // Drop duplicates, such as a symlink `latest.csv` next to its target.
+        found.sort_by(|a, b| (&a.object.path, !a.named).cmp(&(&b.object.path, !b.named)));
+        let mut real = HashSet::new();
+        found.retain(|file| real.insert(storage::canonical(&file.object.path)));
+        if let [only] = &found[..]
+            && only.object.size == 0
+        {
+            return Err(Error::file(&only.object.path, "the file is empty"));
+        }
+        found.retain(|file| file.object.size > 0);
+
+        let sample_bytes = (SAMPLE_BYTES.1 / found.len().max(1) as u64).max(SAMPLE_BYTES.0);
+        let survey = Survey { storage: &storage, spec, encoding, sample_bytes };
+        // Most files have the same columns, and there may be millions of files.
+        let names = Mutex::new(HashSet::<Arc<[String]>>::new());
+        let examined = in_parallel(&found, |found| {
+            let mut file = survey.examine(found)?;
+            if let Some(DataFile { columns, .. }) = &mut file {
+                let mut names = names.lock();
+                names.insert(columns.clone());
+                *columns = names.get(columns).unwrap_or(columns).clone();
+            }
+            Ok(file)
+        })?;
+        for (unknown, _) in found.iter().zip(&examined).filter(|(_, file)| file.is_none()) {
+            finder.skip(Skipped::UnknownFormat, &unknown.object.path);
+        }
+        let files = Vec::from_iter(examined.into_iter().flatten());
+        if files.is_empty() {
+            return Err(no_data(finder.why_empty()));
+        }
+        let unpinned = finder.tables.iter().filter(|(_, stated)| stated.is_none());
+        let versions = unpinned.map(|(table, _)| table.version).collect();
+        let summary = Summary::new(&files, finder);
+        tracing::info!("reading {}: {summary}", describe(&paths));
+        summary.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        let (spec, footers) = (spec.clone(), LruCache::new(CACHED_FOOTERS).into());
+        Ok(Self { paths, spec, encoding, storage, files, versions, summary, footers })
+    }
+
+    fn index(&self, path: &str) -> Result<usize> {
+        let found = self.files.binary_search_by(|file| file.path().cmp(path));
+        found.map_err(|_| Error::file(path, "the file is not part of the dataset"))
+    }
+}
+
+/// Names the paths of a dataset in a message.
+fn describe(paths: &[String]) -> String {
+    match paths {
+        [] => "data".into(),
+        [first, _, _, _, ..] => format!("{first} and {} more paths", paths.len() - 1),
+        _ => paths.join(", "),
+    }
+}
+
+impl Summary {
+    fn new(files: &[DataFile], mut finder: Finder) -> Self {
+        // One path may read what another leaves out.
+        let mut read = HashSet::new();
+        for file in files {
+            let folders = std::iter::successors(Some(file.path()), |path| storage::parent(path));
+            _ = folders.take_while(|&path| read.insert(path)).count();
+        }
+        finder
+            .skipped
+            .values_mut()
+            .for_each(|paths| paths.retain(|it| !read.contains(it.as_str())));
+        let skipped = finder.skipped.iter().filter(|(_, paths)| !paths.is_empty());
+        let mut seen = BTreeSet::new();
+        let partitions = files.iter().flat_map(|file| &file.found.partitions).map(|it| &it.0);
+        Self {
+            files: files.len(),
+            rows: files.iter().fold(0, |sum, file| sum.saturating_add(file.rows)),
+            exact: files.iter().all(|file| file.exact),
+            bytes: files.iter().map(|file| file.found.object.size).sum(),
+            tables: finder.tables.iter().map(|(it, _)| (it.path.clone(), it.version)).collect(),
+            partitions: partitions.filter(|name| seen.insert(*name)).cloned().collect(),
+            warnings: skipped.map(|(why, paths)| why.warning(paths)).collect(),
         }
     }
 }
 
-/// Opens a dataset from files, directories and glob patterns (`train/*.parquet`).
-///
-/// Only the columns that the schema uses are read.
-///
-/// # Errors
-/// Fails if a path matches no data, or if a file is compressed or has an unknown format.
-pub fn open<S: AsRef<str>>(paths: &[S], schema: &Schema) -> Result<Files> {
-    let layout = Layout {
-        file: schema.spec().file.clone(),
-        text_columns: schema.text_columns().to_vec(),
-        wanted: schema.columns().into_iter().map(String::from).collect(),
-        all_columns: false,
-    };
-    open_as(paths, layout)
-}
-
-/// Like [`open`], but without a schema.
-pub(crate) fn open_all_columns<S: AsRef<str>>(paths: &[S]) -> Result<Files> {
-    open_as(paths, Layout { all_columns: true, ..Layout::default() })
-}
-
-fn open_as<S: AsRef<str>>(paths: &[S], layout: Layout) -> Result<Files> {
-    let mut files = BTreeSet::new();
-    for path in paths {
-        files.extend(find(path.as_ref(), layout.file.format)?);
+/// Formats a summary such as `3 files, 120 rows, 4120 bytes, Delta version 2`.
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { files, rows, bytes, .. } = self;
+        let (plural, about) =
+            (if *files == 1 { "" } else { "s" }, if self.exact { "" } else { "about " });
+        write!(f, "{files} file{plural}, {about}{rows} rows, {bytes} bytes")?;
+        self.tables.iter().try_for_each(|(_, version)| write!(f, ", Delta version {version}"))
     }
-    if files.is_empty() {
-        return Err(Error::NoData {
-            path: "data".into(),
-            reason: "no files were specified".into(),
-        });
-    }
-    // Drop duplicates, such as a symlink `latest.csv` next to its target.
-    let mut real = HashSet::new();
-    files.retain(|file| real.insert(fs::canonicalize(file).unwrap_or_else(|_| file.into())));
-    let files =
-        Files { files: files.into_iter().collect(), layout: Arc::new(layout), task_max: None };
-    files.files.iter().try_for_each(|file| files.format(file).map(drop))?;
-    Ok(files)
 }
 
 impl Files {
-    /// Returns the file paths in sorted order.
-    #[must_use]
-    pub fn files(&self) -> &[String] {
-        &self.files
-    }
-
-    pub(crate) fn parquet_files(&self) -> impl Iterator<Item = &String> {
-        self.files.iter().filter(|file| matches!(self.format(file), Ok(Format::Parquet)))
-    }
-
-    /// Limits each task to `rows_max` rows (Parquet) or `bytes_max` bytes (text).
-    ///
-    /// By default the data is split into at least 128 tasks, with the size limit clamped to between
-    /// 1,024 and 65,536 rows, or 64 KiB and 16 MiB.
-    #[must_use]
-    pub fn task_size(mut self, rows_max: u64, bytes_max: u64) -> Self {
-        self.task_max = Some((rows_max.max(1), bytes_max.max(1)));
-        self
-    }
-
-    /// Returns the maximum task size as (rows, bytes).
-    fn task_max(&self) -> Result<(u64, u64)> {
-        if let Some(max) = self.task_max {
-            return Ok(max);
-        }
-        let (mut rows, mut bytes) = (0, 0);
-        for file in &self.files {
-            match self.format(file)? {
-                Format::Parquet => rows += parquet::rows(file)?,
-                _ => bytes += size(file)?,
+    fn new(listing: Listing, wanted: Option<Arc<[String]>>) -> Self {
+        let (mut rows, mut bytes) = (0_u64, 0);
+        for file in &listing.files {
+            match file.content {
+                Content::Parquet { .. } => rows = rows.saturating_add(file.rows),
+                _ => bytes += file.found.object.size,
             }
         }
         let share = |of: u64, (min, max): (u64, u64)| (of / TARGET_TASKS).clamp(min, max);
-        Ok((share(rows, TASK_ROWS), share(bytes, TASK_BYTES)))
+        let task_max = (share(rows, TASK_ROWS), share(bytes, TASK_BYTES));
+        Self { listing: Arc::new(listing), wanted, task_max, tasks: Arc::default() }
     }
 
-    fn format(&self, file: &str) -> Result<Format> {
-        let path = Path::new(file);
-        if is_compressed(path) {
-            return Err(Error::file(
-                file,
-                "compressed files are not supported; decompress the file first",
-            ));
+    /// Returns the same files, read for another schema. They are listed again, at the same table
+    /// versions, only if that schema has another `[file]` section or encoding.
+    pub fn with_schema(&self, schema: &Schema) -> Result<Self> {
+        let Listing { paths, spec, encoding, versions, .. } = &*self.listing;
+        let (new_spec, wanted) = (&schema.spec().file, Some(columns_of(schema)));
+        if (spec, *encoding) == (new_spec, schema.encoding()) {
+            return Ok(Self { wanted, ..self.clone() });
         }
-        let known = self.layout.file.format.or_else(|| format_by_name(path));
-        known.ok_or_else(|| {
-            Error::file(
-                file,
-                "cannot infer the format from the file name (.parquet, .csv, .tsv, .libfm, \
-                 .libsvm); set `format` under [file] in the schema",
-            )
-        })
+        let listing = Listing::new(paths.clone(), new_spec, schema.encoding(), versions.clone())?;
+        Ok(Self::new(listing, wanted))
     }
+
+    /// Returns the same paths with their Delta tables at other [versions](Dataset::versions).
+    pub fn at_versions(&self, versions: &[u64]) -> Result<Self> {
+        let Listing { paths, spec, encoding, .. } = &*self.listing;
+        let listing = Listing::new(paths.clone(), spec, *encoding, versions.into())?;
+        Ok(Self::new(listing, self.wanted.clone()))
+    }
+
+    /// Returns the file paths in sorted order.
+    pub fn files(&self) -> impl ExactSizeIterator<Item = &str> {
+        self.listing.files.iter().map(DataFile::path)
+    }
+
+    /// Returns the numbers of files, rows and bytes, and what was left out.
+    #[must_use]
+    pub fn summary(&self) -> &Summary {
+        &self.listing.summary
+    }
+
+    pub(crate) fn parquet_files(&self) -> impl Iterator<Item = &str> {
+        let files = self.listing.files.iter();
+        files.filter(|file| matches!(file.content, Content::Parquet { .. })).map(DataFile::path)
+    }
+
+    /// Limits each task to `rows_max` rows (Parquet) or `bytes_max` bytes (uncompressed text).
+    ///
+    /// By default the data is split into at least 128 tasks, with the size limit clamped to between
+    /// 1,024 and 65,536 rows, or 64 KiB and 16 MiB. A compressed text file is always one task.
+    #[must_use]
+    pub fn task_size(self, rows_max: u64, bytes_max: u64) -> Self {
+        Self { task_max: (rows_max.max(1), bytes_max.max(1)), tasks: Arc::default(), ..self }
+    }
+
+    /// Splits a file into tasks. A line of text belongs to the byte range in which it starts.
+    fn tasks_of(&self, file: &DataFile) -> Result<Vec<Task>> {
+        let mut ends =
+            Vec::from_iter(task::split(file.found.object.size, self.task_max.1).map(|it| it.end));
+        match &file.content {
+            Content::Parquet { groups } => {
+                return Ok(parquet::tasks(&file.found, groups, self.task_max.0));
+            }
+            _ if file.columns.is_empty() && file.exact => return Ok(Vec::new()),
+            _ if file.compression.is_some() => return Ok(vec![Task::whole(file.path())]),
+            Content::Delimited { layout, multiline: true } if ends.len() > 1 => {
+                let (handle, all) = (self.listing.storage.open(&file.found.object)?, 0..u64::MAX);
+                survey::align(layout.records(file.lines(&handle, all.clone())?, &all)?, &mut ends)?;
+                ends.dedup();
+            }
+            _ => {}
+        }
+        let task =
+            |(&start, &end)| Task { part: Part::Bytes { start, end }, ..Task::whole(file.path()) };
+        Ok([0].iter().chain(&ends).zip(&ends).map(task).collect())
+    }
+
+    /// Returns the columns to read from a file, and those to fill with its partition values.
+    fn columns<'a>(&'a self, file: &'a DataFile) -> Result<(Vec<&'a str>, Vec<Constant<'a>>)> {
+        let all = self.wanted.is_none().then(|| names(file));
+        let wanted = self.wanted.iter().flat_map(|it| it.iter().map(String::as_str));
+        let (mut stored, mut constant) = (Vec::new(), Vec::new());
+        for name in wanted.chain(all.into_iter().flatten()) {
+            let is_stored = file.columns.iter().any(|it| it == name);
+            match file.found.partitions.iter().find(|(partition, _)| partition == name) {
+                Some((_, value)) if !is_stored || file.found.table.is_some() => {
+                    constant.push((name, value.as_deref()));
+                }
+                _ if is_stored || matches!(file.content, Content::Libfm) => stored.push(name),
+                _ => return Err(self.missing(file, name)),
+            }
+        }
+        Ok((stored, constant))
+    }
+
+    fn missing(&self, file: &DataFile, column: &str) -> Error {
+        let is_inside =
+            |name: &String| name.strip_prefix(column).is_some_and(|it| it.starts_with('.'));
+        let hint = match file.content {
+            _ if file.columns.iter().any(is_inside) => {
+                Some("This column is a struct or a list of structs; name one of its fields")
+            }
+            _ if self.summary().partitions.iter().any(|name| name == column) => {
+                Some("Other files have it in their folder names; move this file into such a folder")
+            }
+            Content::Delimited { .. } => csv::hint(&file.columns, &self.listing.spec),
+            _ => None,
+        };
+        let present = names(file).into_iter().map(String::from).collect();
+        Error::MissingColumn { file: file.path().into(), column: column.into(), present, hint }
+    }
+
+    fn scan(
+        &self,
+        task: &Task,
+        index: usize,
+        handle: &Handle,
+        stored: &[&str],
+    ) -> Result<parquet::Scan> {
+        let Listing { footers, encoding, files, .. } = &*self.listing;
+        let cached = footers.lock().get(&index).cloned();
+        let footer = match cached {
+            Some(footer) => footer,
+            None => Arc::new(Footer::read(&task.file, handle, *encoding)?),
+        };
+        footers.lock().put(index, footer.clone());
+        parquet::Scan::new(task, &files[index].found, footer, stored)
+    }
+
+    fn start_prefetch(&self, task: &Task) -> Result<()> {
+        let index = self.listing.index(&task.file)?;
+        let file = &self.listing.files[index];
+        let handle = self.listing.storage.open(&file.found.object)?;
+        let Handle::Remote(remote) = &handle else { return Ok(()) };
+        if !matches!(file.content, Content::Parquet { .. }) {
+            let Range { start, end } = byte_range(task, file)?;
+            handle.prefetch(start.saturating_sub(1)..end.min(start + READ_AHEAD) + OVERHANG);
+            return Ok(());
+        }
+        // The ranges depend on the footer, which may have to be downloaded first.
+        let (files, task, runtime) = (self.clone(), task.clone(), remote.runtime.clone());
+        runtime.spawn_blocking(move || {
+            let (stored, _) = files.columns(&files.listing.files[index])?;
+            files.scan(&task, index, &handle, &stored).map(|scan| scan.prefetch(&handle))
+        });
+        Ok(())
+    }
+}
+
+/// Returns the names of a file's stored columns, followed by those of its other partitions.
+fn names(file: &DataFile) -> Vec<&str> {
+    let partitions =
+        file.found.partitions.iter().map(|it| &it.0).filter(|it| !file.columns.contains(it));
+    file.columns.iter().chain(partitions).map(String::as_str).collect()
 }
 
 impl Dataset for Files {
     fn tasks(&self) -> Result<Vec<Task>> {
-        let mut tasks = Vec::new();
-        let (rows_max, bytes_max) = self.task_max()?;
-        for file in &self.files {
-            match self.format(file)? {
-                Format::Parquet => tasks.extend(parquet::tasks(file, rows_max)?),
-                _ => tasks.extend(text_tasks(file, bytes_max)?),
-            }
+        if let Some(tasks) = self.tasks.get() {
+            return Ok(tasks.clone());
         }
+        let tasks = in_parallel(&self.listing.files, |file| self.tasks_of(file))?.concat();
         if tasks.is_empty() {
-            let reason = format!("no rows in any of {} files", self.files.len());
-            return Err(Error::NoData { path: self.files[0].clone(), reason });
+            let reason = format!("no rows in any of {} files", self.listing.files.len());
+            return Err(Error::NoData { path: self.listing.files[0].path().into(), reason });
         }
-        Ok(tasks)
+        Ok(self.tasks.get_or_init(|| tasks).clone())
     }
 
     fn open(&self, task: &Task) -> Result<BatchReader> {
-        match self.format(&task.file)? {
-            Format::Parquet => parquet::open(task, &self.layout),
-            Format::Csv => csv::open(task, &self.layout, b',', true),
-            Format::Tsv => csv::open(task, &self.layout, b'\t', false),
-            Format::Libfm | Format::Libsvm => libfm::open(task, &self.layout),
+        let index = self.listing.index(&task.file)?;
+        let file = &self.listing.files[index];
+        if file.columns.is_empty() && file.exact {
+            return Ok(Box::new(std::iter::empty()));
         }
+        let (stored, constant) = self.columns(file)?;
+        let handle = self.listing.storage.open(&file.found.object)?;
+        let reader = match &file.content {
+            Content::Parquet { .. } => {
+                self.scan(task, index, &handle, &stored)?.open(&file.found, handle)?
+            }
+            Content::Delimited { layout, .. } => {
+                let range = byte_range(task, file)?;
+                let records = layout.records(file.lines(&handle, range.clone())?, &range)?;
+                csv::open(task, records, &file.columns, &stored)?
+            }
+            Content::Libfm => {
+                libfm::open(task, file.lines(&handle, byte_range(task, file)?)?, &stored)?
+            }
+        };
+        Ok(with_constants(reader, task, &constant))
     }
 
     fn fingerprint(&self) -> Result<u64> {
-        let mut sum = 0;
-        for file in &self.files {
-            sum = hash::fold(sum, &ends(file).map_err(|error| Error::file(file, error))?);
+        Ok(self.listing.files.iter().fold(0, |sum, file| mix64(sum ^ file.hash)))
+    }
+
+    fn prefetch(&self, task: &Task) {
+        // Opening the task reports the same error.
+        _ = bucket::split(&task.file).map(|_| self.start_prefetch(task));
+    }
+
+    fn present(&self, file: &str) -> Result<Vec<String>> {
+        let file = &self.listing.files[self.listing.index(file)?];
+        let mut present = names(file);
+        if matches!(file.content, Content::Libfm) {
+            let wanted = self.wanted.iter().flat_map(|it| it.iter().map(String::as_str));
+            let unseen = wanted.filter(|it| libfm::is_column(it) && !present.contains(it));
+            present.extend(Vec::from_iter(unseen));
         }
-        Ok(sum)
+        Ok(present.into_iter().map(String::from).collect())
+    }
+
+    fn estimated_rows(&self) -> Option<u64> {
+        Some(self.summary().rows)
+    }
+
+    fn versions(&self) -> &[u64] {
+        &self.listing.versions
     }
 }
 
-/// Number of bytes that [`Dataset::fingerprint`] reads from each end of a file.
-const FINGERPRINT_BYTES: u64 = 16 << 10;
-
-/// Returns the length, first bytes and last bytes of a file. This detects changed Parquet data,
-/// because the footer holds the sizes and value ranges of the columns.
-fn ends(file: &str) -> io::Result<Vec<u8>> {
-    let mut handle = fs::File::open(file)?;
-    let size = handle.metadata()?.len();
-    let mut ends = size.to_le_bytes().to_vec();
-    handle.by_ref().take(FINGERPRINT_BYTES).read_to_end(&mut ends)?;
-    handle.seek(SeekFrom::Start(size.saturating_sub(FINGERPRINT_BYTES)))?;
-    handle.take(FINGERPRINT_BYTES).read_to_end(&mut ends)?;
-    Ok(ends)
+/// Appends columns that have the same text, or null, in every row.
+fn with_constants(reader: BatchReader, task: &Task, constants: &[Constant]) -> BatchReader {
+    if constants.is_empty() {
+        return reader;
+    }
+    let constant = |&(name, value): &Constant| {
+        let values = StringArray::from(vec![value; CHUNK_ROWS_MAX]);
+        (Arc::new(Field::new(name, DataType::Utf8, true)), Arc::new(values) as ArrayRef)
+    };
+    let (file, constants) = (task.file.clone(), Vec::from_iter(constants.iter().map(constant)));
+    Box::new(reader.map(move |chunk| {
+        let Chunk { batch, rows } = chunk?;
+        let (schema, mut arrays, count) = batch.into_parts();
+        let fields = schema.fields().iter().chain(constants.iter().map(|it| &it.0)).cloned();
+        let schema = Arc::new(arrow_schema::Schema::new(Vec::from_iter(fields)));
+        arrays.extend(constants.iter().map(|(_, values)| values.slice(0, count)));
+        Ok(Chunk { batch: task::batch(&file, schema, arrays, count)?, rows })
+    }))
 }
 
 /// Returns the index of `column` in `present`. Fails if it is missing or duplicated.
@@ -214,146 +473,10 @@ pub(crate) fn column_index(column: &str, present: &[impl AsRef<str>], file: &str
 }
 
 /// Returns the byte range of a text task.
-pub(crate) fn byte_range(task: &Task) -> Result<(u64, u64)> {
+fn byte_range(task: &Task, file: &DataFile) -> Result<Range<u64>> {
     match task.part {
-        Part::Whole => Ok((0, u64::MAX)),
-        Part::Bytes { start, end } => Ok((start, end)),
-        Part::Rows { .. } => Err(Error::file(&task.file, "a text file has no row groups")),
+        Part::Whole => Ok(0..u64::MAX),
+        Part::Bytes { start, end } if file.compression.is_none() => Ok(start..end),
+        _ => Err(task::nonexistent(task)),
     }
-}
-
-fn size(file: &str) -> Result<u64> {
-    Ok(fs::metadata(file).map_err(|error| Error::file(file, error))?.len())
-}
-
-/// Splits a text file into equal byte ranges. A line belongs to the range in which it starts.
-fn text_tasks(file: &str, bytes_max: u64) -> Result<Vec<Task>> {
-    let size = size(file)?;
-    if size == 0 {
-        return Err(Error::file(file, "the file is empty"));
-    }
-    let count = size.div_ceil(bytes_max);
-    let boundary = |i: u64| (u128::from(size) * u128::from(i) / u128::from(count)) as u64;
-    let part = |i| Part::Bytes { start: boundary(i), end: boundary(i + 1) };
-    Ok((0..count).map(|i| Task { file: file.into(), part: part(i), rows: None }).collect())
-}
-
-fn format_by_name(path: &Path) -> Option<Format> {
-    match path.extension()?.to_str()?.to_ascii_lowercase().as_str() {
-        "parquet" | "pq" => Some(Format::Parquet),
-        "csv" => Some(Format::Csv),
-        "tsv" | "tab" => Some(Format::Tsv),
-        "libfm" | "ffm" | "libffm" => Some(Format::Libfm),
-        "libsvm" | "svm" | "svmlight" => Some(Format::Libsvm),
-        _ => None,
-    }
-}
-
-/// Returns true if the extension is that of a compressed file. Parquet's internal compression does
-/// not count.
-fn is_compressed(path: &Path) -> bool {
-    const EXTENSIONS: [&str; 6] = ["gz", "bz2", "xz", "zst", "lz4", "zip"];
-    let extension = path.extension();
-    extension.is_some_and(|extension| {
-        EXTENSIONS.iter().any(|compressed| extension.eq_ignore_ascii_case(compressed))
-    })
-}
-
-/// Returns true if a directory entry should be read as data.
-fn is_data(path: &Path, format: Option<Format>) -> bool {
-    // Spark and similar tools write marker files such as `_SUCCESS` next to the data.
-    let hidden = path
-        .file_name()
-        .is_some_and(|name| matches!(name.as_encoded_bytes().first(), Some(b'.' | b'_')));
-    if hidden || !path.is_file() {
-        return !hidden && is_dataset_dir(path);
-    }
-    let known = |path: &Path| match path.extension() {
-        // Accept names like `part-00000`. Other files next to them (schema.toml, README.md, logs)
-        // have an extension.
-        None => format.is_some(),
-        Some(_) => format_by_name(path).is_some(),
-    };
-    if is_compressed(path) {
-        // Include it so that `Files::format` rejects it, since skipping it would drop its rows
-        // unnoticed. Skip it only if a decompressed version exists too.
-        let decompressed = path.with_extension("");
-        let is_archive =
-            path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("zip"))
-                && decompressed.extension().is_none();
-        return known(&decompressed) && !decompressed.exists() && !is_archive;
-    }
-    known(path)
-}
-
-/// Returns true for a directory named like a data file, as in Spark's
-/// `clicks.parquet/part-00000.parquet`.
-fn is_dataset_dir(path: &Path) -> bool {
-    path.is_dir() && format_by_name(path).is_some()
-}
-
-/// Returns true if `found` is a dotfile that a shell would not match with `pattern`, such as an
-/// editor backup. A dot written in the pattern is honored.
-fn is_hidden(found: &Path, pattern: &str) -> bool {
-    let parts: Vec<&str> = pattern.split('/').collect();
-    let literal = parts.iter().take_while(|part| !part.contains(['*', '?', '['])).count();
-    let (literal, matched) = parts.split_at(literal);
-    let Ok(names) = found.strip_prefix(literal.join("/") + "/") else { return false };
-    let dotted = |name: &[u8]| name.first() == Some(&b'.');
-    !matched.iter().any(|part| dotted(part.as_bytes()))
-        && names.iter().any(|name| dotted(name.as_encoded_bytes()))
-}
-
-/// Expands a file, directory or glob pattern into file paths. `format` is the schema's format, if
-/// set.
-fn find(path: &str, format: Option<Format>) -> Result<Vec<String>> {
-    let no_data = |reason: &str| Error::NoData { path: path.into(), reason: reason.into() };
-    let name = |path: &Path| {
-        let name = path.to_str().map(String::from);
-        name.ok_or_else(|| Error::file(path.to_string_lossy(), "the file name is not valid UTF-8"))
-    };
-    if Path::new(path).is_dir() {
-        let entries = fs::read_dir(path).map_err(|error| Error::file(path, error))?;
-        let mut found = Vec::new();
-        for entry in entries {
-            let entry = entry.map_err(|error| Error::file(path, error))?.path();
-            if is_data(&entry, format) {
-                match entry.is_dir() {
-                    true => found.extend(find(&name(&entry)?, format)?),
-                    false => found.push(name(&entry)?),
-                }
-            }
-        }
-        return match (found.is_empty(), format) {
-            (false, _) => Ok(found),
-            (true, Some(_)) => Err(no_data(
-                "the directory contains no .parquet, .csv, .tsv, .libfm or .libsvm file and no \
-                 file without an extension; specify other files by name or with a pattern",
-            )),
-            (true, None) => Err(no_data(
-                "the directory contains no .parquet, .csv, .tsv, .libfm or .libsvm file; for \
-                 files without an extension, set `format` under [file] in the schema",
-            )),
-        };
-    }
-    if Path::new(path).exists() {
-        return Ok(vec![path.into()]);
-    }
-    if !path.contains(['*', '?', '[']) {
-        return Err(no_data("no such file or directory"));
-    }
-    let matches = glob::glob(path).map_err(|error| no_data(error.msg))?;
-    let mut files = Vec::new();
-    for found in matches {
-        let found = found.map_err(|error| Error::file(path, error))?;
-        if is_hidden(&found, path) {
-            continue;
-        }
-        if is_dataset_dir(&found) {
-            files.extend(find(&name(&found)?, format)?);
-        } else if !found.is_dir() {
-            files.push(name(&found)?);
-        }
-    }
-    if files.is_empty() { Err(no_data("no file matches")) } else { Ok(files) }
 }

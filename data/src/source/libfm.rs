@@ -8,55 +8,77 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use arrow_array::ArrayRef;
 use arrow_array::builder::{BinaryBuilder, Float32Builder, ListBuilder, UInt64Builder};
-use arrow_array::{ArrayRef, RecordBatch};
+use arrow_schema::{Field, Schema};
 
 use crate::encode::column::show;
-use crate::source::files::{Layout, byte_range};
 use crate::source::lines::Lines;
+use crate::source::task::{self, batch};
 use crate::{BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, Result, Task};
 
-pub(crate) fn open(task: &Task, layout: &Layout) -> Result<BatchReader> {
-    let (start, end) = byte_range(task)?;
-    let mut columns = Columns::default();
-    for name in &layout.wanted {
-        let list = name.strip_suffix(".value").unwrap_or(name);
-        match (list, field(list)) {
-            ("label" | "qid", _) if list == name => {}
-            ("index", _) => _ = columns.lists.entry(Vec::new()).or_default(),
-            (_, Some(field)) => _ = columns.lists.entry(field.into()).or_default(),
-            _ => {
-                let present =
-                    ["label", "qid", "index", "index.value", "f<field>", "f<field>.value"];
-                return Err(Error::MissingColumn {
-                    file: task.file.clone(),
-                    column: name.clone(),
-                    present: present.map(String::from).to_vec(),
-                    hint: None,
-                });
-            }
-        }
+pub(crate) fn open(task: &Task, mut lines: Lines, wanted: &[&str]) -> Result<BatchReader> {
+    if let Some(&name) = wanted.iter().find(|name| !is_column(name)) {
+        let present = ["label", "qid", "index", "index.value", "f<field>", "f<field>.value"];
+        let (file, present) = (task.file.clone(), present.map(String::from).to_vec());
+        return Err(Error::MissingColumn { file, column: name.into(), present, hint: None });
     }
-    Ok(Box::new(Reader {
-        lines: Lines::open(&task.file, start, end)?,
-        task: task.clone(),
-        wanted: layout.wanted.iter().cloned().collect(),
-        columns,
-        failed: false,
+    let lists = wanted.iter().filter_map(|name| Some((field(name)?.into(), List::default())));
+    let mut columns = Columns { lists: lists.collect(), ..Columns::default() };
+    let (task, wanted) = (task.clone(), Vec::from_iter(wanted.iter().map(|&name| name.to_owned())));
+    Ok(task::reader(move || {
+        let (mut rows, end) = (Vec::new(), lines.position + CHUNK_BYTES_MAX as u64);
+        while rows.len() < CHUNK_ROWS_MAX && lines.position < end {
+            let row = lines.number + 1;
+            let Some(line) = lines.next()?.map(without_comment) else { break };
+            if line.is_empty() {
+                continue;
+            }
+            columns.append(line).map_err(|(column, reason)| Error::Value {
+                file: task.file.clone(),
+                row: task.row_in_file(row),
+                column: column.into(),
+                reason,
+            })?;
+            rows.push(row);
+        }
+        let arrays = columns.finish();
+        let column = |name: &String| {
+            let array = arrays.get(name)?;
+            Some((Field::new(name, array.data_type().clone(), true), array.clone()))
+        };
+        let (fields, arrays): (Vec<_>, _) = wanted.iter().filter_map(column).unzip();
+        let batch = batch(&task.file, Schema::new(fields).into(), arrays, rows.len())?;
+        Ok((!rows.is_empty()).then(|| Chunk { batch, rows: rows.into() }))
     }))
 }
 
-/// Returns the field name of a column named `f<field>`.
-fn field(column: &str) -> Option<&[u8]> {
-    column.strip_prefix('f').map(str::as_bytes).filter(|field| !field.is_empty())
+/// Returns true if a file in this format can have a column of this name.
+pub(crate) fn is_column(name: &str) -> bool {
+    matches!(name, "label" | "qid") || field(name).is_some()
 }
 
-struct Reader {
-    task: Task,
-    lines: Lines,
-    wanted: Vec<String>,
-    columns: Columns,
-    failed: bool,
+/// Returns the field of a list column. Indices without a field have the empty name.
+fn field(column: &str) -> Option<&[u8]> {
+    match column.strip_suffix(".value").unwrap_or(column) {
+        "index" => Some(b""),
+        list => list.strip_prefix('f').map(str::as_bytes).filter(|field| !field.is_empty()),
+    }
+}
+
+pub(crate) fn without_comment(line: &[u8]) -> &[u8] {
+    line[..memchr::memchr(b'#', line).unwrap_or(line.len())].trim_ascii()
+}
+
+/// Returns the names of the columns that a line has values for.
+pub(crate) fn columns(line: &[u8]) -> Vec<String> {
+    let names = |token: &str| match Vec::from_iter(token.split(':'))[..] {
+        ["qid", _] => vec!["qid".into()],
+        [_, _] => vec!["index".into(), "index.value".into()],
+        [field, _, _] => vec![format!("f{field}"), format!("f{field}.value")],
+        _ => vec!["label".into()],
+    };
+    String::from_utf8_lossy(line).split_ascii_whitespace().flat_map(names).collect()
 }
 
 /// Column builders for the current chunk.
@@ -64,7 +86,7 @@ struct Reader {
 struct Columns {
     label: BinaryBuilder,
     qid: BinaryBuilder,
-    /// List builders by field. Indices without a field use the empty name.
+    /// List builders by field.
     lists: HashMap<Vec<u8>, List>,
 }
 
@@ -76,58 +98,6 @@ struct List {
 
 /// The column name and description of a parse error.
 type Fault = (&'static str, String);
-
-impl Reader {
-    /// Reads one chunk. Stops at the size limits or at a blank or comment line, so that row numbers
-    /// stay contiguous.
-    fn read(&mut self) -> Result<Option<Chunk>> {
-        let (mut rows, mut bytes, mut first_row) = (0, 0, 0);
-        while rows < CHUNK_ROWS_MAX && bytes < CHUNK_BYTES_MAX {
-            let Some(line) = self.lines.next()? else { break };
-            let line = line.split(|byte| *byte == b'#').next().unwrap_or_default().trim_ascii();
-            if line.is_empty() {
-                if rows > 0 {
-                    break;
-                }
-                continue;
-            }
-            bytes += line.len();
-            let parsed = self.columns.append(line);
-            let number = self.lines.number();
-            parsed.map_err(|(column, reason)| Error::Value {
-                file: self.task.file.clone(),
-                row: self.task.row_in_file(number),
-                column: column.into(),
-                reason,
-            })?;
-            if rows == 0 {
-                first_row = number;
-            }
-            rows += 1;
-        }
-        if rows == 0 {
-            return Ok(None);
-        }
-        let arrays = self.columns.finish();
-        let named = self.wanted.iter().filter_map(|name| Some((name, arrays.get(name)?.clone())));
-        let batch = RecordBatch::try_from_iter(named)
-            .map_err(|error| Error::file(&self.task.file, error))?;
-        Ok(Some(Chunk::new(batch, first_row)))
-    }
-}
-
-impl Iterator for Reader {
-    type Item = Result<Chunk>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        if self.failed {
-            return None;
-        }
-        let chunk = self.read();
-        self.failed = chunk.is_err();
-        chunk.transpose()
-    }
-}
 
 impl Columns {
     fn append(&mut self, line: &[u8]) -> std::result::Result<(), Fault> {

@@ -1,98 +1,178 @@
-//! Reads the lines of a text file within an arbitrary byte range.
+//! Reads the lines of a text file within an arbitrary byte range, and decompresses it if needed.
 
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
+use std::io::{self, Read};
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::source::format::Compression;
+use crate::source::storage::{Handle, Storage};
 use crate::{Error, Result};
 
-const BUFFER_BYTES: usize = 256 << 10;
-/// Maximum line length. A longer line suggests that the file is not tabular text.
-const LINE_BYTES_MAX: u64 = 16 << 20;
+const BUFFER_BYTES: usize = 128 << 10;
+/// Maximum length of a row. A longer one suggests that the file is not tabular text.
+const ROW_BYTES_MAX: usize = 16 << 20;
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+/// How far beyond its range a reader prefetches, for the end of the last line.
+pub(crate) const OVERHANG: u64 = 32 << 10;
 
-/// A reader for the lines that start in the byte range `start..end` of a file.
+/// A reader for the lines that start in a byte range of a file.
 pub(crate) struct Lines {
-    file: String,
-    input: BufReader<File>,
-    position: u64,
-    end: u64,
-    /// The number of the last line read, counted from 1 within the range.
-    number: u64,
-    line: Vec<u8>,
+    pub(crate) file: String,
+    input: Box<dyn Read + Send>,
+    /// The offset in the file of the input's next byte, before decompression.
+    stored_position: Arc<AtomicU64>,
+    buffer: Vec<u8>,
+    /// The part of `buffer` that has been read and not yet consumed.
+    unread: Range<usize>,
+    input_ended: bool,
+    /// The offset of the next line, after decompression.
+    pub(crate) position: u64,
+    pub(crate) end: u64,
+    /// Number of lines that have been consumed since the start of the range.
+    pub(crate) number: u64,
 }
 
 impl Lines {
-    pub(crate) fn open(file: &str, start: u64, end: u64) -> Result<Self> {
-        let failed = |error: io::Error| Error::file(file, error);
-        let mut handle = File::open(file).map_err(failed)?;
+    /// Opens a range of a file. The range of a compressed file must start at 0.
+    pub(crate) fn open(
+        file: &str,
+        handle: &Handle,
+        compression: Option<Compression>,
+        range: Range<u64>,
+    ) -> Result<Self> {
         // A line starts at `start` only if the previous byte is a newline.
-        handle.seek(SeekFrom::Start(start.saturating_sub(1))).map_err(failed)?;
+        let position = range.start.saturating_sub(1);
+        let cursor = handle.cursor(position..range.end.saturating_add(OVERHANG));
+        let stored_position = cursor.position.clone();
+        let input: Box<dyn Read + Send> = match compression {
+            None => Box::new(cursor),
+            Some(Compression::Gzip) => Box::new(flate2::read::MultiGzDecoder::new(cursor)),
+            Some(Compression::Zstd) => {
+                Box::new(zstd::Decoder::new(cursor).map_err(|error| Error::file(file, error))?)
+            }
+        };
         let mut lines = Self {
             file: file.into(),
-            input: BufReader::with_capacity(BUFFER_BYTES, handle),
-            position: start.saturating_sub(1),
-            end,
+            input,
+            stored_position,
+            buffer: vec![0; BUFFER_BYTES.min(handle.size().saturating_mul(8).max(64) as usize)],
+            unread: 0..0,
+            input_ended: false,
+            position,
+            end: u64::MAX,
             number: 0,
-            line: Vec::new(),
         };
-        if start > 0 {
-            lines.read()?;
-            lines.number = 0;
-        }
+        let first = lines.peek()?.unwrap_or_default();
+        let skipped = match range.start {
+            0 if first.starts_with(BYTE_ORDER_MARK) => BYTE_ORDER_MARK.len(),
+            0 => 0,
+            _ => first.len(),
+        };
+        lines.consume(skipped, 0);
+        lines.end = range.end;
         Ok(lines)
     }
 
-    /// Returns the next line without its terminator. [`Lines::number`] returns its line number.
+    /// Opens all lines of an uncompressed file.
+    pub(crate) fn of_path(path: &str) -> Result<Self> {
+        Self::open(path, &Storage::default().open_path(path)?, None, 0..u64::MAX)
+    }
+
+    /// Returns the next line without its terminator, and consumes it.
     pub(crate) fn next(&mut self) -> Result<Option<&[u8]>> {
-        if self.position >= self.end || !self.read()? {
+        let Some(length) = self.peek()?.map(<[u8]>::len) else { return Ok(None) };
+        Ok(Some(without_terminator(self.consume(length, 1))))
+    }
+
+    /// Returns the next line with its terminator, or `None` at the end of the range.
+    pub(crate) fn peek(&mut self) -> Result<Option<&[u8]>> {
+        if self.position >= self.end {
             return Ok(None);
         }
-        let mut line = self.line.as_slice();
-        line = line.strip_suffix(b"\n").unwrap_or(line);
-        line = line.strip_suffix(b"\r").unwrap_or(line);
-        if self.position == self.line.len() as u64 {
-            line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line);
+        loop {
+            if let Some(at) = memchr::memchr(b'\n', &self.buffer[self.unread.clone()]) {
+                return Ok(Some(&self.buffer[self.unread.start..][..=at]));
+            }
+            if self.input_ended {
+                return Ok(Some(&self.buffer[self.unread.clone()]).filter(|line| !line.is_empty()));
+            }
+            if !self.fill()? {
+                let limit = ROW_BYTES_MAX >> 20;
+                let reason =
+                    format!("a line is longer than {limit} MiB; check that this is a text file");
+                return Err(Error::file(&self.file, reason));
+            }
         }
-        Ok(Some(line))
     }
 
-    pub(crate) fn number(&self) -> u64 {
-        self.number
+    /// Returns all complete lines that are in the buffer, also those beyond the range.
+    pub(crate) fn buffered(&self) -> &[u8] {
+        let unread = &self.buffer[self.unread.clone()];
+        match self.input_ended {
+            true => unread,
+            false => &unread[..memchr::memrchr(b'\n', unread).map_or(0, |at| at + 1)],
+        }
     }
 
-    fn read(&mut self) -> Result<bool> {
-        self.line.clear();
-        let mut bounded = (&mut self.input).take(LINE_BYTES_MAX);
-        let count = bounded
-            .read_until(b'\n', &mut self.line)
-            .map_err(|error| Error::file(&self.file, error))? as u64;
-        self.position += count;
-        self.number += 1;
-        if count == LINE_BYTES_MAX && self.line.last() != Some(&b'\n') {
-            return Err(Error::file(
-                &self.file,
-                format!(
-                    "a line is longer than {} MiB; check that this is a text file",
-                    LINE_BYTES_MAX >> 20
-                ),
-            ));
+    /// Reads more input into the buffer. Returns false if that cannot change [`Lines::buffered`],
+    /// at the end of the file or at the maximum length of a row.
+    pub(crate) fn fill(&mut self) -> Result<bool> {
+        let kept = self.unread.len();
+        if self.input_ended || kept >= ROW_BYTES_MAX {
+            return Ok(false);
         }
-        Ok(count > 0)
+        self.buffer.copy_within(self.unread.clone(), 0);
+        self.buffer.resize(self.buffer.len().max(2 * kept), 0);
+        self.unread = 0..kept;
+        // Doubling keeps the repeated parsing of a long row linear.
+        while !self.input_ended && self.unread.end < (2 * kept).max(1) {
+            match self.input.read(&mut self.buffer[self.unread.end..]) {
+                Ok(count) => {
+                    (self.unread.end, self.input_ended) = (self.unread.end + count, count == 0);
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(unreadable(&self.file, &error)),
+            }
+        }
+        Ok(true)
+    }
+
+    /// Consumes and returns `bytes` bytes, which make up `lines` lines.
+    pub(crate) fn consume(&mut self, bytes: usize, lines: u64) -> &[u8] {
+        self.unread.start += bytes;
+        self.position += bytes as u64;
+        self.number += lines;
+        &self.buffer[self.unread.start - bytes..self.unread.start]
+    }
+
+    /// Estimates the number of stored bytes that the consumed lines take.
+    pub(crate) fn stored_bytes(&self) -> f64 {
+        let consumed = self.position as f64 / (self.position + self.unread.len() as u64) as f64;
+        self.stored_position.load(Ordering::Relaxed) as f64 * consumed
     }
 }
 
-/// Returns the number of lines that start before byte `start`, which must be greater than 0.
-pub(crate) fn count_before(file: &str, start: u64) -> io::Result<u64> {
-    let mut input =
-        BufReader::with_capacity(BUFFER_BYTES, File::open(file)?).take(start.saturating_sub(1));
-    let mut lines = 1;
-    loop {
-        let buffer = input.fill_buf()?;
-        if buffer.is_empty() {
-            return Ok(lines);
-        }
-        lines += memchr::memchr_iter(b'\n', buffer).count() as u64;
-        let read = buffer.len();
-        input.consume(read);
+fn unreadable(file: &str, error: &io::Error) -> Error {
+    use io::ErrorKind::{InvalidData, InvalidInput, UnexpectedEof};
+    match error.kind() {
+        InvalidData | InvalidInput | UnexpectedEof => Error::file(
+            file,
+            format!("cannot decompress ({error}); check that it was written and copied completely"),
+        ),
+        _ => Error::file(file, error),
     }
+}
+
+pub(crate) fn without_terminator(line: &[u8]) -> &[u8] {
+    let line = line.strip_suffix(b"\n").unwrap_or(line);
+    line.strip_suffix(b"\r").unwrap_or(line)
+}
+
+/// Returns the number of lines of an uncompressed file that start before byte `start`.
+pub(crate) fn count_before(file: &str, start: u64) -> Result<u64> {
+    let mut lines = Lines::of_path(file)?;
+    lines.end = start;
+    while lines.next()?.is_some() {}
+    Ok(lines.number)
 }

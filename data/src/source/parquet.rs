@@ -1,152 +1,295 @@
 //! Streaming Parquet reader. Reads row groups of any size in small chunks, and only the columns in
 //! use.
 
-use std::fs::File;
+use std::io::BufReader;
+use std::ops::Range;
+use std::sync::Arc;
 
+use arrow_array::{ArrayRef, BooleanArray, NullArray, RecordBatch};
+use arrow_schema::{ArrowError, DataType, Field, Schema as ArrowSchema, TimeUnit};
+use bytes::Bytes;
 use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{
-    ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReader,
-    ParquetRecordBatchReaderBuilder,
+    ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReaderBuilder,
 };
-use parquet::basic::Compression;
-use parquet::file::metadata::{ColumnChunkMetaData, RowGroupMetaData};
+use parquet::basic::{Compression, LogicalType, Type as PhysicalType};
+use parquet::errors::ParquetError;
+use parquet::file::metadata::{ColumnChunkMetaData, PageIndexPolicy, ParquetMetaDataReader};
+use parquet::file::reader::{ChunkReader, Length};
 
-use crate::source::files::{Layout, column_index};
+use crate::source::bucket::CACHE_BYTES;
+use crate::source::discover::Found;
+use crate::source::files::column_index;
+use crate::source::nested::{self, Flat};
+use crate::source::storage::{Cursor, Handle};
+use crate::source::task::{self, batch};
 use crate::{BatchReader, CHUNK_ROWS_MAX, Chunk, Error, Part, Result, Task};
 
-/// Returns the number of rows in a file.
-pub(crate) fn rows(file: &str) -> Result<u64> {
-    let (_, metadata) = load(file)?;
-    Ok(metadata.metadata().file_metadata().num_rows().max(0) as u64)
+/// The metadata at the end of a file.
+pub(crate) struct Footer {
+    metadata: ArrowReaderMetadata,
+    pub(crate) columns: Vec<Flat>,
+    /// Number of rows in each row group.
+    pub(crate) groups: Vec<u64>,
+}
+
+impl Footer {
+    /// Reads the footer. The embedded Arrow schema is ignored: plain types are sufficient, and
+    /// pandas categoricals are then read as strings.
+    pub(crate) fn read(file: &str, handle: &Handle, encoding: u32) -> Result<Self> {
+        let load = || {
+            // The offset index lets a task jump to its first page.
+            let reader =
+                ParquetMetaDataReader::new().with_offset_index_policy(PageIndexPolicy::Optional);
+            let parsed = reader.parse_and_finish(handle);
+            let stored = Arc::new(
+                parsed.or_else(|_| ParquetMetaDataReader::new().parse_and_finish(handle))?,
+            );
+            let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
+            let plain = ArrowReaderMetadata::try_new(stored.clone(), options.clone())?;
+            match refined_schema(&plain).filter(|_| encoding > 1) {
+                Some(schema) => {
+                    ArrowReaderMetadata::try_new(stored, options.with_schema(schema.into()))
+                }
+                None => Ok(plain),
+            }
+        };
+        let metadata = load().map_err(|error| unreadable(file, error))?;
+        let groups = metadata.metadata().row_groups().iter().map(|it| u64::try_from(it.num_rows()));
+        let groups = groups.collect::<std::result::Result<_, _>>();
+        let groups = groups.map_err(|_| unreadable(file, "a negative number of rows"))?;
+        Ok(Self { columns: nested::flatten(metadata.schema().fields()), metadata, groups })
+    }
+}
+
+/// Returns a schema that marks UUIDs and reads INT96 in microseconds, if the file has either.
+/// Nanoseconds, the default, overflow outside the years 1677 to 2262.
+fn refined_schema(plain: &ArrowReaderMetadata) -> Option<ArrowSchema> {
+    let mut leaves = plain.parquet_schema().columns().iter();
+    let mut refine = |field: Field| match leaves.next() {
+        Some(leaf) if leaf.physical_type() == PhysicalType::INT96 => {
+            field.with_data_type(DataType::Timestamp(TimeUnit::Microsecond, None))
+        }
+        Some(leaf) if leaf.logical_type_ref() == Some(&LogicalType::Uuid) => {
+            let mut metadata = field.metadata().clone();
+            metadata.insert("ARROW:extension:name".to_owned(), "arrow.uuid".to_owned());
+            field.with_metadata(metadata)
+        }
+        _ => field,
+    };
+    let fields = plain.schema().fields().iter().map(|it| nested::map_leaves(it, &mut refine));
+    Some(ArrowSchema::new(Vec::from_iter(fields)))
+        .filter(|it| it.fields() != plain.schema().fields())
 }
 
 /// Returns one task per row group, splitting groups that have more than `rows_max` rows.
-pub(crate) fn tasks(file: &str, rows_max: u64) -> Result<Vec<Task>> {
-    let (_, metadata) = load(file)?;
-    let mut tasks = Vec::new();
-    for (group, metadata) in metadata.metadata().row_groups().iter().enumerate() {
-        let rows = u64::try_from(metadata.num_rows())
-            .map_err(|_| Error::file(file, "a row group has a negative number of rows"))?;
-        let count = rows.div_ceil(rows_max);
-        let boundary = |i: u64| (u128::from(rows) * u128::from(i) / u128::from(count)) as u64;
-        tasks.extend((0..count).map(|i| Task {
-            file: file.into(),
-            part: Part::Rows { group: group as u32, start: boundary(i), end: boundary(i + 1) },
-            rows: Some(boundary(i + 1) - boundary(i)),
+pub(crate) fn tasks(file: &Found, groups: &[u64], rows_max: u64) -> Vec<Task> {
+    let (mut tasks, mut first) = (Vec::new(), 0);
+    for (group, &rows) in (0..).zip(groups) {
+        tasks.extend(task::split(rows, rows_max).filter_map(|Range { start, end }| {
+            let live = end - start - within(&file.deleted, first + start..first + end).len() as u64;
+            let part = Part::Rows { group, start, end };
+            (live > 0).then(|| Task { file: file.object.path.clone(), part, rows: Some(live) })
         }));
+        first += rows;
     }
-    Ok(tasks)
+    tasks
 }
 
-pub(crate) fn open(task: &Task, layout: &Layout) -> Result<BatchReader> {
-    let (file, metadata) = load(&task.file)?;
-    let fields = metadata.parquet_schema().root_schema().get_fields();
-    let present: Vec<&str> = fields.iter().map(|field| field.name()).collect();
-    let roots =
-        layout.select(&present).into_iter().map(|name| column_index(name, &present, &task.file));
-    let roots = roots.collect::<Result<Vec<_>>>()?;
-    let projection = ProjectionMask::roots(metadata.parquet_schema(), roots);
-    let groups = metadata.metadata().row_groups();
-    let rows_of = |groups: &[RowGroupMetaData]| -> u64 {
-        groups.iter().map(|group| group.num_rows().max(0) as u64).sum()
-    };
-    if let Some(codec) = groups.iter().find_map(unsupported_codec) {
-        let codec = codec.to_string();
-        let codec = codec.split('(').next().unwrap_or_default();
-        let read = "is not supported; use Snappy, Zstandard or no compression";
-        return Err(Error::file(&task.file, format!("compression codec {codec} {read}")));
-    }
-    let mut first_row = 1;
-    let mut builder = ParquetRecordBatchReaderBuilder::new_with_metadata(file, metadata.clone())
-        .with_batch_size(CHUNK_ROWS_MAX)
-        .with_projection(projection);
-    match task.part {
-        Part::Whole => {}
-        Part::Rows { group, start, end } => {
-            let group = group as usize;
-            if start > end
-                || groups.get(group).is_none_or(|g| rows_of(std::slice::from_ref(g)) < end)
+/// Returns the part of `sorted` that is in `range`.
+fn within(sorted: &[u64], range: Range<u64>) -> &[u64] {
+    let [start, end] =
+        [range.start, range.end].map(|bound| sorted.partition_point(|it| *it < bound));
+    &sorted[start..end]
+}
+
+/// The columns and rows that a task reads from a file.
+pub(crate) struct Scan {
+    footer: Arc<Footer>,
+    /// Each column's name, and its source unless a Delta table added it after writing the file.
+    columns: Vec<(String, Option<Flat>)>,
+    /// The row group and the rows of it to read. `None` for the whole file.
+    part: Option<(usize, Range<u64>)>,
+    /// The rows to read, counted from the start of the file.
+    rows: Range<u64>,
+}
+
+impl Scan {
+    pub(crate) fn new(
+        task: &Task,
+        file: &Found,
+        footer: Arc<Footer>,
+        wanted: &[&str],
+    ) -> Result<Self> {
+        let names = Vec::from_iter(footer.columns.iter().map(|column| column.name.as_str()));
+        let source = |name: &str| match &file.table {
+            Some(table) => Ok(table.find(name, &footer.columns).cloned()),
+            None => Ok(Some(footer.columns[column_index(name, &names, &task.file)?].clone())),
+        };
+        let columns = wanted.iter().map(|&name| Ok((name.into(), source(name)?)));
+        let columns = columns.collect::<Result<_>>()?;
+        let (part, rows) = match task.part {
+            Part::Whole => (None, 0..footer.groups.iter().sum()),
+            Part::Rows { group, start, end }
+                if footer
+                    .groups
+                    .get(group as usize)
+                    .is_some_and(|&it| start <= end && end <= it) =>
             {
-                return Err(Error::file(
-                    &task.file,
-                    format!("{task} does not exist; the file may have changed"),
-                ));
+                let first: u64 = footer.groups[..group as usize].iter().sum();
+                (Some((group as usize, start..end)), first + start..first + end)
             }
-            first_row += rows_of(&groups[..group]) + start;
+            _ => return Err(task::nonexistent(task)),
+        };
+        Ok(Self { footer, columns, part, rows })
+    }
+
+    fn leaves(&self) -> impl Iterator<Item = usize> {
+        self.columns.iter().filter_map(|it| it.1.as_ref()).flat_map(|it| it.leaves.clone())
+    }
+
+    /// Starts to download the pages that the task needs.
+    pub(crate) fn prefetch(&self, handle: &Handle) {
+        let metadata = self.footer.metadata.metadata();
+        let (group, rows) = self.part.clone().unwrap_or((0, 0..u64::MAX));
+        let Some(chunks) = metadata.row_groups().get(group) else { return };
+        let (index, mut ranges) = (metadata.page_index_for_row_group(group), Vec::new());
+        for (leaf, chunk) in self.leaves().filter_map(|it| Some((it, chunks.columns().get(it)?))) {
+            let start = chunk.dictionary_page_offset().unwrap_or_else(|| chunk.data_page_offset());
+            let end = start.saturating_add(chunk.compressed_size());
+            // Without an index, the reader visits every page before the task's.
+            let pages = index.page_locations(leaf).map_or(&[][..], Vec::as_slice);
+            let after = |row| pages.partition_point(|page| page.first_row_index as u64 <= row);
+            let offset = |page: usize| pages.get(page).map_or(end, |page| page.offset);
+            ranges.push(start..offset(0));
+            ranges.push(offset(after(rows.start).saturating_sub(1))..offset(after(rows.end)));
+        }
+        // More would evict the blocks of the task that is being read.
+        let limit = CACHE_BYTES / 2 / self.leaves().count().max(1) as u64;
+        let total: i64 =
+            ranges.iter().fold(0, |sum, it| sum.saturating_add(it.end.saturating_sub(it.start)));
+        let limit = if total as u64 > CACHE_BYTES / 2 { limit } else { u64::MAX };
+        let mut ranges =
+            Vec::from_iter(ranges.into_iter().map(|it| it.start as u64..it.end as u64));
+        ranges.iter_mut().for_each(|it| it.end = it.end.min(it.start.saturating_add(limit)));
+        ranges.sort_by_key(|range| range.start);
+        ranges.dedup_by(|next, last| {
+            (next.start <= last.end).then(|| last.end = last.end.max(next.end)).is_some()
+        });
+        ranges
+            .into_iter()
+            .filter(|range| !range.is_empty())
+            .for_each(|range| handle.prefetch(range));
+    }
+
+    pub(crate) fn open(self, file: &Found, handle: Handle) -> Result<BatchReader> {
+        let (path, metadata) = (file.object.path.clone(), &self.footer.metadata);
+        let chunks = metadata.metadata().row_groups().first().map_or(&[][..], |it| it.columns());
+        let is_lzo = |leaf| {
+            chunks
+                .get(leaf)
+                .is_some_and(|it: &ColumnChunkMetaData| it.compression() == Compression::LZO)
+        };
+        if self.leaves().any(is_lzo) {
+            return Err(Error::file(
+                path,
+                "the LZO codec cannot be read; write the file with another",
+            ));
+        }
+        if matches!(handle, Handle::Remote(_)) {
+            self.prefetch(&handle);
+        }
+        let mut builder =
+            ParquetRecordBatchReaderBuilder::new_with_metadata(handle, metadata.clone())
+                .with_batch_size(CHUNK_ROWS_MAX)
+                .with_projection(ProjectionMask::leaves(metadata.parquet_schema(), self.leaves()));
+        if let Some((group, rows)) = &self.part {
             builder = builder
-                .with_row_groups(vec![group])
-                .with_offset(start as usize)
-                .with_limit((end - start) as usize);
+                .with_row_groups(vec![*group])
+                .with_offset(rows.start as usize)
+                .with_limit((rows.end - rows.start) as usize);
         }
-        Part::Bytes { .. } => {
-            return Err(Error::file(&task.file, "a Parquet file cannot be read by byte range"));
-        }
-    }
-    let reader = builder.build().map_err(|error| unreadable(&task.file, error))?;
-    Ok(Box::new(Reader { file: task.file.clone(), reader: Some(reader), first_row }))
-}
-
-struct Reader {
-    file: String,
-    /// `None` after the end of the task or an error.
-    reader: Option<ParquetRecordBatchReader>,
-    first_row: u64,
-}
-
-impl Iterator for Reader {
-    type Item = Result<Chunk>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        match self.reader.as_mut()?.next() {
-            None => {
-                self.reader = None;
-                None
+        let mut batches = builder.build().map_err(|error| unreadable(&path, error))?;
+        let (deleted, mut rows) =
+            (within(&file.deleted, self.rows.clone()).to_vec(), self.rows.clone());
+        Ok(task::reader(move || {
+            loop {
+                let corrupt = |error: ArrowError| corrupt(&path, rows.start + 1, &error);
+                let Some(stored) = batches.next().transpose().map_err(corrupt)? else {
+                    let short =
+                        ArrowError::ParseError("the file has fewer rows than it states".into());
+                    return if rows.is_empty() { Ok(None) } else { Err(corrupt(short)) };
+                };
+                let (fields, arrays) = self.select(&stored).map_err(corrupt)?;
+                let count = stored.num_rows();
+                let selected = batch(&path, ArrowSchema::new(fields).into(), arrays, count)?;
+                let range = rows.start..rows.start + count as u64;
+                let chunk =
+                    without(Chunk::new(selected, range.start + 1), within(&deleted, range.clone()));
+                let chunk = chunk.map_err(corrupt)?;
+                rows.start = range.end;
+                if !chunk.rows.is_empty() {
+                    return Ok(Some(chunk));
+                }
             }
-            Some(Ok(batch)) => {
-                let first_row = self.first_row;
-                self.first_row += batch.num_rows() as u64;
-                Some(Ok(Chunk::new(batch, first_row)))
-            }
-            Some(Err(error)) => {
-                self.reader = None;
-                let row = self.first_row;
-                Some(Err(Error::file(
-                    &self.file,
-                    format!(
-                        "corrupt data near row {row} ({error}); check that the file was written \
-                         and copied completely"
-                    ),
-                )))
-            }
-        }
+        }))
+    }
+
+    /// Returns the wanted columns of a batch that has the file's own names and nesting.
+    fn select(
+        &self,
+        stored: &RecordBatch,
+    ) -> std::result::Result<(Vec<Field>, Vec<ArrayRef>), ArrowError> {
+        let column = |(name, source): &(String, Option<Flat>)| {
+            let Some((top, path)) = source.as_ref().and_then(|it| it.path.split_first()) else {
+                let nulls: ArrayRef = Arc::new(NullArray::new(stored.num_rows()));
+                return Ok((Field::new(name, DataType::Null, true), nulls));
+            };
+            let index = stored.schema_ref().index_of(top.name())?;
+            let (field, array) =
+                nested::extract(stored.schema_ref().field(index), stored.column(index), path)?;
+            Ok((field.with_name(name), array))
+        };
+        self.columns.iter().map(column).collect()
     }
 }
 
-/// Returns the first compression codec in `group` that this build does not support.
-fn unsupported_codec(group: &RowGroupMetaData) -> Option<Compression> {
-    let codecs = group.columns().iter().map(ColumnChunkMetaData::compression);
-    codecs.into_iter().find(|codec| {
-        !matches!(codec, Compression::UNCOMPRESSED | Compression::SNAPPY | Compression::ZSTD(_))
-    })
+/// Removes the rows with the given indices in the file, counted from 0.
+fn without(chunk: Chunk, deleted: &[u64]) -> std::result::Result<Chunk, ArrowError> {
+    if deleted.is_empty() {
+        return Ok(chunk);
+    }
+    let is_live = |row: &u64| deleted.binary_search(&(row - 1)).is_err();
+    let mask = BooleanArray::from(Vec::from_iter(chunk.rows.iter().map(is_live)));
+    let batch = arrow_select::filter::filter_record_batch(&chunk.batch, &mask)?;
+    Ok(Chunk { batch, rows: chunk.rows.iter().copied().filter(is_live).collect() })
 }
 
-/// Opens a file and reads its footer. The embedded Arrow schema is ignored: plain types are
-/// sufficient, and pandas categoricals are then read as strings.
-fn load(file: &str) -> Result<(File, ArrowReaderMetadata)> {
-    let handle = File::open(file).map_err(|error| Error::file(file, error))?;
-    if handle.metadata().map_err(|error| Error::file(file, error))?.len() == 0 {
-        return Err(Error::file(file, "the file is empty"));
+impl Length for Handle {
+    fn len(&self) -> u64 {
+        self.size()
     }
-    let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
-    let metadata = ArrowReaderMetadata::load(&handle, options);
-    Ok((handle, metadata.map_err(|error| unreadable(file, error))?))
+}
+
+impl ChunkReader for Handle {
+    type T = BufReader<Cursor>;
+
+    /// Only page headers are read this way, and most have fewer than 100 bytes.
+    fn get_read(&self, start: u64) -> parquet::errors::Result<Self::T> {
+        Ok(BufReader::with_capacity(256, self.cursor(start..start)))
+    }
+
+    fn get_bytes(&self, start: u64, length: usize) -> parquet::errors::Result<Bytes> {
+        self.read(start..start.saturating_add(length as u64)).map_err(ParquetError::from)
+    }
 }
 
 fn unreadable(file: &str, error: impl std::fmt::Display) -> Error {
-    Error::file(
-        file,
-        format!(
-            "not a valid Parquet file ({error}); check that it was written and copied completely"
-        ),
-    )
+    let fix = "check that it was written and copied completely";
+    Error::file(file, format!("not a valid Parquet file ({error}); {fix}"))
+}
+
+fn corrupt(file: &str, row: u64, error: &ArrowError) -> Error {
+    let fix = "check that the file was written and copied completely";
+    Error::file(file, format!("corrupt data near row {row} ({error}); {fix}"))
 }

@@ -1,10 +1,13 @@
 use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
 
-use arrow_array::RecordBatch;
+use arrow_array::{ArrayRef, RecordBatch, RecordBatchOptions};
 use arrow_buffer::ScalarBuffer;
+use arrow_schema::SchemaRef;
 use serde::{Deserialize, Serialize};
 
-use crate::Result;
+use crate::{Error, Result};
 
 /// A source of training data that is split into tasks, each readable as Arrow record batches.
 ///
@@ -25,6 +28,36 @@ pub trait Dataset: Send + Sync {
     fn fingerprint(&self) -> Result<u64> {
         Ok(0)
     }
+
+    /// Announces that `task` will probably be opened soon, so that its download can start. It must
+    /// not block. The default implementation does nothing.
+    fn prefetch(&self, _task: &Task) {}
+
+    /// Returns the names of all columns of one file, without reading its rows. The default
+    /// implementation returns none, which means that they are unknown.
+    fn present(&self, _file: &str) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
+    /// Returns the approximate number of rows. Default: `None`, for unknown.
+    fn estimated_rows(&self) -> Option<u64> {
+        None
+    }
+
+    /// Returns the version of each table that was opened at its latest version, and that another
+    /// worker might therefore open at a later one. Default: none.
+    fn versions(&self) -> &[u64] {
+        &[]
+    }
+}
+
+/// Yields `tasks` in order, and [prefetches](Dataset::prefetch) each one while the previous one is
+/// being read.
+pub fn prefetching(dataset: Arc<dyn Dataset>, tasks: Vec<Task>) -> impl Iterator<Item = Task> {
+    (0..tasks.len()).map(move |at| {
+        tasks[at..].iter().take(2).for_each(|task| dataset.prefetch(task));
+        tasks[at].clone()
+    })
 }
 
 /// An iterator over the rows of a task, in file order. It ends after the first error.
@@ -102,6 +135,38 @@ impl Task {
             _ => row,
         }
     }
+}
+
+/// Splits `0..total` into the fewest equal ranges of at most `max`.
+pub(crate) fn split(total: u64, max: u64) -> impl Iterator<Item = Range<u64>> {
+    let count = total.div_ceil(max);
+    let boundary = move |i: u64| (u128::from(total) * u128::from(i) / u128::from(count)) as u64;
+    (0..count).map(move |i| boundary(i)..boundary(i + 1))
+}
+
+/// Returns a reader that calls `read` until it fails or returns `None`.
+pub(crate) fn reader(read: impl FnMut() -> Result<Option<Chunk>> + Send + 'static) -> BatchReader {
+    let mut read = Some(read);
+    Box::new(std::iter::from_fn(move || {
+        let chunk = read.as_mut()?().transpose();
+        read.take_if(|_| !matches!(chunk, Some(Ok(_))));
+        chunk
+    }))
+}
+
+/// Creates a batch, which has no columns if a schema uses only partition columns.
+pub(crate) fn batch(
+    file: &str,
+    schema: SchemaRef,
+    columns: Vec<ArrayRef>,
+    rows: usize,
+) -> Result<RecordBatch> {
+    let options = RecordBatchOptions::new().with_row_count(Some(rows));
+    RecordBatch::try_new_with_options(schema, columns, &options).map_err(|it| Error::file(file, it))
+}
+
+pub(crate) fn nonexistent(task: &Task) -> Error {
+    Error::file(&task.file, format!("{task} does not exist; the file may have changed"))
 }
 
 /// Formats a task for logs, such as `train.parquet (row group 3, rows 0 to 65536)`.

@@ -1,6 +1,6 @@
 //! Tests that errors for invalid input name the file, row and column.
 
-use downpour_data::{Dataset, Schema, open};
+use downpour_data::{Schema, open};
 
 use crate::{TestDir, message, schema, text};
 
@@ -80,8 +80,13 @@ fn invalid_or_infinite_number_is_reported() {
 
 #[test]
 fn wrong_field_count_is_reported() {
-    assert_eq!(csv("age,job,y,w\n1,a,1,1\n1,a,1\n"), "in.csv: row 3: found 3 fields, expected 4");
-    assert_eq!(csv("age,job,y,w\n1,a,1,1,9\n"), "in.csv: row 2: found 5 fields, expected 4");
+    let fix =
+        "expected 4; correct the row, or `delimiter` and `columns` under [file] in the schema";
+    assert_eq!(
+        csv("age,job,y,w\n1,a,1,1\n1,a,1\n"),
+        format!("in.csv: row 3: found 3 fields, {fix}")
+    );
+    assert_eq!(csv("age,job,y,w\n1,a,1,1,9\n"), format!("in.csv: row 2: found 5 fields, {fix}"));
 }
 
 #[test]
@@ -91,7 +96,8 @@ fn malformed_quotes_are_reported() {
     );
     assert_eq!(
         csv("age,job,y,w\n1,\"a\"b,1,1\n"),
-        "in.csv: row 2: unexpected text after the quoted field \"a\""
+        "in.csv: row 2: unexpected text after the quoted field \"a\"; double the quotes inside it, \
+         or set `quotes = false` under [file] in the schema"
     );
 }
 
@@ -187,8 +193,7 @@ fn empty_files_are_reported() {
     let schema = schema(SCHEMA);
     let dir = TestDir::new();
     let empty = dir.file("in.parquet", "");
-    let files = open(&[&empty], &schema).expect("files");
-    assert_eq!(message(files.tasks()), "in.parquet: the file is empty");
+    assert_eq!(message(open(&[&empty], &schema)), "in.parquet: the file is empty");
 }
 
 #[test]
@@ -198,36 +203,9 @@ fn paths_without_data_are_reported() {
     let find = |name: &str| message(open(&[dir.name(name)], &schema));
     assert_eq!(find("none.csv"), "none.csv: no such file or directory");
     assert_eq!(find("*.csv"), "*.csv: no file matches");
-    assert!(find("").contains("the directory contains no .parquet"));
-    dir.file("part-0", "");
+    assert!(find("").contains("no data file found"));
+    dir.file("part-0", "1");
     assert!(find("part-0").starts_with("part-0: cannot infer the format from the file name"));
-}
-
-#[test]
-fn directory_scan_skips_non_data_and_rejects_compressed() {
-    const ROW: &str = "age,job,y,w\n1,a,1,1\n";
-    let (by_name, as_csv) =
-        (schema(SCHEMA), schema(&format!("{SCHEMA}\n[file]\nformat = \"csv\"")));
-    let dir = TestDir::new();
-    let files = |schema: &Schema| open(&[dir.name("")], schema).map(|files| files.files().len());
-    for other_file in ["_SUCCESS", ".part-0.crc", "schema.toml", "README.md", "a.tar.gz", "b.zip"] {
-        dir.file(other_file, "");
-    }
-    assert!(message(files(&as_csv)).contains("with a pattern"));
-    dir.file("part-0", ROW);
-    assert!(message(files(&by_name)).contains("set `format` under [file]"));
-    assert_eq!(files(&as_csv).expect("the format is given"), 1);
-    dir.file("a.csv", ROW);
-    dir.file("b.csv.gz", "");
-    let compressed = "b.csv.gz: compressed files are not supported; decompress the file first";
-    assert_eq!(message(files(&by_name)), compressed);
-    assert_eq!(message(files(&as_csv)), compressed);
-    assert_eq!(message(open(&[dir.name("b.csv.gz")], &by_name)), compressed);
-    dir.file("b.csv", ROW);
-    assert_eq!(files(&by_name).expect("a decompressed file exists"), 2);
-    assert_eq!(files(&as_csv).expect("a decompressed file exists"), 3);
-    dir.file("part-1.gz", "");
-    assert!(message(files(&as_csv)).starts_with("part-1.gz: compressed files are not supported"));
 }
 
 #[test]

@@ -207,7 +207,6 @@ fn invalid_schema_is_rejected_with_reason() {
             "[[label]]\ncolumn = \"a\"\nthreshold = 1.0\npositive = [\"x\"]",
             "set either a finite `threshold`",
         ),
-        ("[file]\ncolumns = [\"age\"]\n[[number]]\ncolumn = \"agee\"", "did you mean \"age\"?"),
         ("[file]\ndelimiter = ''", "must not be empty"),
     ] {
         let error = message(Schema::parse(text));

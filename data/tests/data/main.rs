@@ -3,6 +3,7 @@
 mod bad_input;
 mod batches;
 mod features;
+mod folders;
 mod generate;
 mod hash;
 mod malformed_input;
@@ -32,6 +33,7 @@ impl TestDir {
     }
 
     fn file(&self, name: &str, content: impl AsRef<[u8]>) -> String {
+        std::fs::create_dir_all(self.path(name).parent().expect("a folder")).expect("created");
         std::fs::write(self.path(name), content).expect("written");
         self.name(name)
     }

@@ -13,7 +13,7 @@ use crate::{TestDir, schema};
 fn read(name: &str, content: &[u8], schema: &Schema) {
     let dir = TestDir::new();
     let file = dir.file(name, content);
-    let files = open(&[&file], schema).expect("a known name").task_size(5000, 37);
+    let Ok(files) = open(&[&file], schema).map(|files| files.task_size(5000, 37)) else { return };
     let encoder = Encoder::new(schema.clone());
     for task in files.tasks().unwrap_or_default() {
         let Ok(reader) = files.open(&task) else { continue };

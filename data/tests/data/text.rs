@@ -129,3 +129,115 @@ fn value_has_same_key_in_all_formats() {
     let batch = all(&[&csv, &libfm], schema).expect("a batch");
     assert_eq!(batch.features[0].keys[0], batch.features[0].keys[1]);
 }
+
+/// Returns the keys of the texts in the column `a`.
+fn keys_of(texts: &[&str]) -> Vec<u64> {
+    texts.iter().map(|text| downpour_data::Salt::new("a").key(text.as_bytes())).collect()
+}
+
+const KEY: &str = "dim = 1\n[[key]]\ncolumn = 'a'\n";
+
+#[test]
+fn each_writers_quoting_gives_the_written_text() {
+    const SPARK: &str = "part-00000-1-c000.csv";
+    for (name, options, content, expected) in [
+        ("x.csv", "", "a,b\n\"x\\\" y\",1\n\"z\\\"\",1\n", &["x\" y", "z\""][..]),
+        ("x.csv", "", "a,b\n\"C:\\\",1\n\"\\\\,\",1\n", &["C:\\", "\\\\,"]),
+        (SPARK, "", "a,b\n\"\\\\,\",1\n\"x\"\"\",1\n", &["\\,", "x\""]),
+        (SPARK, "escape = '\"'", "a,b\n\"\\\\,\",1\n", &["\\\\,"]),
+        ("x.csv", "escape = '\\'", "a,b\n\"\\\\,\",1\n", &["\\,"]),
+        ("x.csv", "", "b,a\r\n1,\"x\r\n\r\ny\"\r\n1,z", &["x\r\n\r\ny", "z"]),
+        ("x.tsv", "", "a\tb\n\"x\"\"\"\t1\n\"x\" y\t1\n\"z\t1\n", &["x\"", "\"x\" y", "\"z"]),
+        ("x.tsv", "", "a\tb\n\"x\ny\"\t1\n", &["x\ny"]),
+        ("x.tsv", "quotes = false", "a\tb\n\"x\"\t1\n", &["\"x\""]),
+        ("x.csv", "delimiter = '::'", "b::a\n1::x:y\n1::\"u::v\"\n", &["x:y", "u::v"]),
+        ("x.csv", "delimiter = '¦'", "b¦a\n1¦ü\n", &["ü"]),
+    ] {
+        let batch = text(name, content, &format!("{KEY}[file]\n{options}")).expect(content);
+        assert_eq!(batch.features[0].keys, keys_of(expected), "{content}");
+    }
+    let old = text("x.tsv", "a\n\"x\"\n", &format!("encoding = 1\n{KEY}")).expect("a batch");
+    assert_eq!(old.features[0].keys, keys_of(&["\"x\""]));
+}
+
+#[test]
+fn ambiguous_quotes_and_headers_are_errors() {
+    for (name, options, content, expected) in [
+        (
+            "x.tsv",
+            "",
+            "b\ta\n1\t\"x\n2\ty\"\n",
+            "row 2: a quote starts a field and ends on a later",
+        ),
+        ("x.csv", "columns = ['a', 'b']", "a,b\n1,2\n", "set `header = true`"),
+        ("x.csv", "columns = ['a', 'b']\nheader = true", "c,a\n1,2\n", "in another position"),
+        ("x.csv", "", "1,2\n", "`[file] columns`"),
+        ("x.csv", "columns = ['aa']", "1\n", "did you mean \"aa\"?"),
+        ("x.csv", "", "a;b\n1;2\n", "set `delimiter`"),
+    ] {
+        let error = crate::message(text(name, content, &format!("{KEY}[file]\n{options}")));
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+proptest::proptest! {
+    #[test]
+    fn tasks_cover_each_quoted_record_exactly_once(
+        values in proptest::collection::vec("[x,\"\\n\\\\]{0,6}", 1..30),
+        bytes_max in 1_u64..60,
+    ) {
+        let values = Vec::from_iter(values.iter().map(|value| format!("<{value}>")));
+        let rows = values.iter().map(|value| format!("1,\"{}\"\n", value.replace('"', "\"\"")));
+        let dir = TestDir::new();
+        let file = dir.file("x.csv", format!("b,a\n{}", rows.collect::<String>()));
+        let schema = schema(&format!("{KEY}[file]\nescape = '\"'"));
+        let files = open(&[&file], &schema).expect("files").task_size(1, bytes_max);
+        let batch = batches(files, schema, options(1000)).expect("batches").remove(0);
+        assert_eq!(batch.features[0].keys, keys_of(&Vec::from_iter(values.iter().map(String::as_str))));
+    }
+}
+
+#[test]
+fn late_line_break_at_a_task_boundary_is_never_misread() {
+    // With this many files, only the first 128 KiB of each are searched for line breaks.
+    let dir = TestDir::new();
+    (0..130).for_each(|index| _ = dir.file(&format!("{index}.csv"), "b,a\n"));
+    let filler = format!("1,{}\n", "x".repeat(1000)).repeat(140);
+    dir.file("x.csv", format!("b,a\n{filler}1,\"{}\"\n", "1,x\n".repeat(40_000)));
+    let read = |options_text: &str| {
+        let schema = schema(&format!("{KEY}[file]\n{options_text}"));
+        batches(open(&[dir.name("")], &schema)?, schema, options(1 << 20))
+    };
+    let error = crate::message(read(""));
+    assert!(error.starts_with("x.csv: row 142:") && error.contains("multiline = true"), "{error}");
+    assert_eq!(read("multiline = true").expect("batches")[0].rows(), 141);
+}
+
+#[test]
+fn gzip_and_zstd_are_read_and_truncation_is_an_error() {
+    use std::io::Write as _;
+    let gzip = |text: &str| {
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        encoder.write_all(text.as_bytes()).and_then(|()| encoder.finish()).expect("compressed")
+    };
+    let zstd = |text: &str| zstd::encode_all(text.as_bytes(), 1).expect("compressed");
+    let dir = TestDir::new();
+    // Parallel compressors write several members or frames.
+    for (name, bytes) in [
+        ("x.csv.gz", [gzip("a,b\n1,2\n"), gzip("3,4\n")].concat()),
+        ("x.csv.zst", [zstd("a,b\n1,2\n"), zstd("3,4\n")].concat()),
+        ("misnamed.csv", gzip("a,b\n1,2\n3,4\n")),
+    ] {
+        let batch = all(&[&dir.file(name, &bytes)], schema(NUMBERS)).expect(name);
+        assert_eq!(batch.numbers, [1.0, 2.0, 3.0, 4.0]);
+        let cut = all(&[&dir.file(name, &bytes[..bytes.len() - 3])], schema(NUMBERS));
+        assert!(crate::message(cut).contains("cannot decompress"), "{name}");
+    }
+    let empty = dir.file("empty.csv.gz", gzip(""));
+    assert_eq!(
+        all(&[&empty, &dir.file("y.csv", "a,b\n1,2")], schema(NUMBERS)).expect("rows").rows(),
+        1
+    );
+    let refused = all(&[&dir.file("x.csv.bz2", "BZh9")], schema(NUMBERS));
+    assert!(crate::message(refused).contains("compressed with bzip2"));
+}

@@ -5,7 +5,7 @@
 
 use downpour_core::hash::salt;
 
-use super::{Job, resume};
+use super::Job;
 use crate::Result;
 
 /// The job label that lists the hashes of the datasets' IDs, separated by spaces.
@@ -44,9 +44,6 @@ impl Job {
     }
 
     fn datasets(&self) -> Result<String> {
-        let name = self.job_name();
-        let status = resume::status(self.cluster().coordinators(), &name);
-        let status = self.cluster().block_on_interruptible(status)?;
-        Ok(status.and_then(|mut job| job.labels.remove(LABEL)).unwrap_or_default())
+        Ok(self.status()?.labels.remove(LABEL).unwrap_or_default())
     }
 }

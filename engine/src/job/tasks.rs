@@ -26,7 +26,7 @@ use downpour_proto::v1;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{resume, with_session_error};
+use super::{resume, unversioned, versioned_id, with_session_error};
 use crate::{Error, Result};
 use hold::Hold;
 pub(crate) use hold::ValidationPlan;
@@ -128,7 +128,7 @@ impl Tasks {
         let name = session.state().view.spec.name.clone();
         let status = resume::status(coordinators, &name).await?;
         let known = status.as_ref().and_then(|status| status.task_queue.as_ref());
-        let plan = with_legacy_data_id(plan(read_options, dataset)?, known);
+        let plan = with_known_data_id(plan(read_options, dataset)?, known);
         status.as_ref().map_or(Ok(()), |status| check(status, &plan))?;
         let defined = coordinators.define_task_queue(session.job(), session.id(), &plan).await;
         let defined = defined.map_err(|error| match error {
@@ -218,6 +218,12 @@ impl Tasks {
             self.wake_lease_loop.notify_one();
             state = self.granted.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
+    }
+
+    /// Returns the position in `epoch` that the reader will probably get next.
+    pub(crate) fn upcoming(&self, epoch: u64) -> Option<u32> {
+        let leases = &self.state().leases;
+        leases.upcoming().filter(|_| leases.epoch() == epoch)
     }
 
     /// Marks a task as done once all its pushes are acknowledged. `clock` is the step that had its
@@ -437,21 +443,26 @@ fn plan(read_options: &ReadOptions, dataset: &dyn Dataset) -> Result<Plan> {
         return Err(Error::usage(format!("the training data lists the task {twice} twice")));
     }
     let plan = Plan {
-        data: data_id(dataset)?,
+        data: versioned_id(dataset)?,
         tasks: tasks.len().try_into().unwrap_or(u32::MAX),
         epochs: read_options.epochs.min(EPOCHS_MAX),
         seed: read_options.seed,
         shuffled: read_options.shuffle_rows > 0,
     };
-    plan.validate().map_err(|invalid| Error::usage(format!("invalid training data: {invalid}")))?;
+    let fix = match dataset.versions() {
+        [_, _, ..] => "; with this many Delta tables, state their versions, as in PATH@v12",
+        _ => "",
+    };
+    plan.validate().map_err(|it| Error::usage(format!("invalid training data: {it}{fix}")))?;
     Ok(plan)
 }
 
-/// Keeps the data ID of a job that an earlier version started. Those IDs covered only the task list
-/// and are a prefix of the current ID. Without this, all data would be trained again.
-fn with_legacy_data_id(mut plan: Plan, known: Option<&v1::TaskQueueView>) -> Plan {
+/// Keeps the job's data ID if it stands for the same rows, which would otherwise be trained again.
+/// It may name another table version, or come from a release whose IDs covered only the task list
+/// and are a prefix of the current ID.
+fn with_known_data_id(mut plan: Plan, known: Option<&v1::TaskQueueView>) -> Plan {
     if let Some(existing) = known.and_then(|known| known.plan.as_ref())
-        && plan.data.starts_with(&existing.data)
+        && plan.data.starts_with(unversioned(&existing.data))
     {
         plan.data.clone_from(&existing.data);
     }
@@ -493,12 +504,12 @@ mod tests {
         let now = plan_of("1,0\n2,1\n", 1).unwrap();
         let before = Plan { data: now.data[..16].into(), ..now.clone() };
         let existing = v1::TaskQueueView::from(&TaskQueue::new(before.clone(), 1));
-        assert_eq!(with_legacy_data_id(now.clone(), Some(&existing)), before);
+        assert_eq!(with_known_data_id(now.clone(), Some(&existing)), before);
         let over = v1::TaskQueueView { epoch: 1, pending: 0, ..existing };
-        assert_eq!(with_legacy_data_id(now.clone(), Some(&over)), before);
-        assert_eq!(with_legacy_data_id(now.clone(), None), now);
+        assert_eq!(with_known_data_id(now.clone(), Some(&over)), before);
+        assert_eq!(with_known_data_id(now.clone(), None), now);
         let longer = plan_of("1,0\n2,1\n3,0\n", 1).unwrap();
-        assert_eq!(with_legacy_data_id(longer.clone(), Some(&over)), longer, "different data");
+        assert_eq!(with_known_data_id(longer.clone(), Some(&over)), longer, "different data");
     }
 
     #[test]

@@ -1,6 +1,8 @@
+use std::fmt;
 use std::sync::Arc;
 
-use downpour_data::{BatchOptions, Batches, Dataset, Encoder, Schema};
+use downpour_data::{BatchOptions, Batches, Dataset, Encoder, Files, Schema};
+use parking_lot::Mutex;
 
 use crate::Result;
 
@@ -12,6 +14,12 @@ pub trait Source {
     /// # Errors
     /// Fails if a path matches no file or a file cannot be read.
     fn open(self, schema: &Schema) -> Result<Arc<dyn Dataset>>;
+
+    /// Returns the paths, if this source consists of paths. A loop uses them to keep a Delta table
+    /// at the version of the job's run.
+    fn paths(&self) -> Option<Paths> {
+        None
+    }
 
     /// Reads the first row of every file, to find unsuitable data before it is needed.
     ///
@@ -33,32 +41,76 @@ pub trait Source {
     }
 }
 
-/// A list of files, directories and glob patterns (`train/*.parquet`). A file's format is inferred
-/// from its name, unless the schema's `[file]` section sets it.
-#[derive(Clone, Debug)]
-pub struct Paths(Vec<String>);
+/// A list of files, folders, Delta tables and glob patterns, local or in buckets. A path may select
+/// partitions (`clicks where day >= 2026-12-01`) or a table version (`clicks@v12`). See
+/// `docs/guides/data.md`.
+///
+/// The files are listed when the paths are first opened. All clones then read those same files.
+#[derive(Clone)]
+pub struct Paths {
+    paths: Vec<String>,
+    files: Arc<Mutex<Option<Files>>>,
+}
+
+impl fmt::Debug for Paths {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.paths.fmt(f)
+    }
+}
+
+impl PartialEq for Paths {
+    fn eq(&self, other: &Self) -> bool {
+        self.paths == other.paths
+    }
+}
 
 /// A shorthand for reading Parquet files.
 #[derive(Clone, Copy, Debug)]
 pub struct Parquet;
 
 impl Paths {
-    /// Creates a source from files, directories and glob patterns.
+    /// Creates a source from paths, without listing them yet.
     pub fn new<P: Into<String>>(paths: impl IntoIterator<Item = P>) -> Self {
-        Self(paths.into_iter().map(Into::into).collect())
+        Self { paths: paths.into_iter().map(Into::into).collect(), files: Arc::default() }
+    }
+
+    /// Returns the files, opened for the columns of `schema`.
+    ///
+    /// # Errors
+    /// Fails as [`downpour_data::open`] does.
+    pub fn files(&self, schema: &Schema) -> Result<Files> {
+        let mut opened = self.files.lock();
+        let files = match &*opened {
+            Some(files) => files.with_schema(schema)?,
+            None => downpour_data::open(&self.paths, schema)?,
+        };
+        Ok(opened.insert(files).clone())
+    }
+
+    /// Returns the files as they were last opened.
+    pub(crate) fn opened(&self) -> Option<Files> {
+        self.files.lock().clone()
+    }
+
+    pub(crate) fn replace(&self, files: Files) {
+        *self.files.lock() = Some(files);
     }
 }
 
 impl Parquet {
     /// Returns the files that match a glob pattern as a source.
     pub fn glob(pattern: impl Into<String>) -> Paths {
-        Paths(vec![pattern.into()])
+        Paths::new([pattern])
     }
 }
 
 impl Source for Paths {
     fn open(self, schema: &Schema) -> Result<Arc<dyn Dataset>> {
-        Ok(Arc::new(downpour_data::open(&self.0, schema)?))
+        Ok(Arc::new(self.files(schema)?))
+    }
+
+    fn paths(&self) -> Option<Paths> {
+        Some(self.clone())
     }
 }
 

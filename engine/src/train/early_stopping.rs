@@ -6,7 +6,8 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::job::Every;
+use crate::job::{Every, unversioned};
+use crate::spec::Paths;
 use crate::{Error, Result};
 
 /// A plateau does not lower a learning rate by this much or less. This is PyTorch's default `eps`.
@@ -46,6 +47,9 @@ pub struct Validation {
     /// Identifies the validation data. If it differs from that of the previous validation, the best
     /// score and the patience start afresh. See [`Validation::with_data`]. Default: empty.
     pub data: String,
+    /// The paths of the validation data. Before each validation, their Delta tables return to the
+    /// version of the run's earlier validations. See [`Validation::with_data`]. Default: none.
+    pub paths: Option<Paths>,
 }
 
 /// Lowers all learning rates when the score stops improving, as
@@ -207,7 +211,7 @@ pub(super) struct State {
     /// The latest line of `evaluations.jsonl`.
     pub(super) last: Value,
     /// The [`Validation::data`] of the latest validation.
-    data: String,
+    pub(super) data: String,
     /// The [`Observed::import`] of the latest validation.
     import: String,
     /// The [`Rates::id`] that `lr_scale` applies to.
@@ -274,6 +278,7 @@ impl Validation {
             patience: None,
             plateau: None,
             keep_best: false,
+            paths: None,
             data: String::new(),
         }
     }
@@ -329,7 +334,9 @@ impl State {
         self.adopt_rates(Some(options), rates);
         let forgot_best = self.best.as_ref().and_then(|best| match () {
             () if best.monitor != monitor => Some("the monitored metric has changed"),
-            () if self.data != options.data => Some("the validation data has changed"),
+            () if unversioned(&self.data) != unversioned(&options.data) => {
+                Some("the validation data has changed")
+            }
             () if self.import != import => Some("rows have been imported since"),
             () => None,
         });

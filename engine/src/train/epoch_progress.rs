@@ -54,10 +54,13 @@ impl EpochProgress {
     }
 }
 
-/// Returns the number of rows and of tasks. Without row counts, the largest task is read, and the
+/// Returns the number of rows and of tasks. Without an estimate, the largest task is read, and the
 /// others are assumed to have as many rows per byte.
 fn size(dataset: &dyn Dataset) -> downpour_data::Result<(f64, f64)> {
     let tasks = dataset.tasks()?;
+    if let Some(rows) = dataset.estimated_rows() {
+        return Ok((rows.max(1) as f64, tasks.len().max(1) as f64));
+    }
     let bytes = |task: &Task| match task.part {
         Part::Bytes { start, end } => end.saturating_sub(start).max(1),
         _ => std::fs::metadata(&task.file).map_or(1, |file| file.len().max(1)),

@@ -11,7 +11,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use downpour_core::protocol::task_queue::TaskOrder;
-use downpour_data::{BatchOptions, Batches, Dataset, Encoded, Encoder, Task};
+use downpour_data::{BatchOptions, Batches, Dataset, Encoded, Encoder, Task, prefetching};
 use tokio::sync::mpsc;
 
 use super::epoch_progress::EpochProgress;
@@ -104,7 +104,7 @@ impl Reader {
             let order = TaskOrder::new(tasks.len().try_into().unwrap_or(u32::MAX), seed, epoch);
             let task = |position| tasks[order.task(position) as usize].clone();
             let ordered: Vec<Task> = (0..tasks.len() as u32).map(task).collect();
-            for encoded in self.batches(epoch, ordered) {
+            for encoded in self.batches(epoch, prefetching(self.dataset.clone(), ordered)) {
                 self.batch(epoch, encoded?, Vec::new(), None)?;
             }
         }
@@ -119,10 +119,13 @@ impl Reader {
             let order = shared.plan().order(epoch);
             let (sender, first) = std::sync::mpsc::channel();
             _ = sender.send(position);
-            let (leases, list) = (shared.clone(), tasks.clone());
+            let (leases, list, dataset) = (shared.clone(), tasks.clone(), self.dataset.clone());
             let leased = std::iter::from_fn(move || {
                 let position = first.try_recv().ok().or_else(|| leases.next_of(epoch))?;
-                Some(list[order.task(position) as usize].clone())
+                let task = |position| &list[order.task(position) as usize];
+                dataset.prefetch(task(position));
+                leases.upcoming(epoch).into_iter().for_each(|next| dataset.prefetch(task(next)));
+                Some(task(position).clone())
             });
             let positions: HashMap<&Task, u32> = (0..tasks.len() as u32)
                 .map(|position| (&tasks[order.task(position) as usize], position))

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::early_stopping::{BestScore, Decision, Observed, Rates, State, Validation};
 use super::{Step, Steps, TrainBuilder};
-use crate::job::{Job, Tasks, ValidationPlan, data_id};
+use crate::job::{Job, Tasks, ValidationPlan, versioned_id};
 use crate::spec::Source;
 use crate::{Error, Result};
 
@@ -56,7 +56,8 @@ impl Validation {
     /// # Errors
     /// Fails if the data cannot be opened.
     pub fn with_data(self, source: impl Source, schema: &Schema) -> Result<Self> {
-        Ok(Self { data: data_id(source.open(schema)?.as_ref())?, ..self })
+        let paths = source.paths();
+        Ok(Self { data: versioned_id(source.open(schema)?.as_ref())?, paths, ..self })
     }
 }
 
@@ -196,6 +197,11 @@ impl Steps {
                 break (event, validator);
             }
         };
+        if let (Some(Event::Validate), Some(options)) = (&event, &mut validator.options)
+            && options.paths.as_ref().and_then(|paths| paths.pin(&validator.state.data)).is_some()
+        {
+            options.data.clone_from(&validator.state.data);
+        }
         if event.is_none() && !self.job.stopping() && !validator.concluded {
             validator.concluded = true;
             if validator.view.restore_due {

@@ -122,6 +122,11 @@ impl TaskLeases {
         }
     }
 
+    /// Returns the task that [`TaskLeases::take`] would return next.
+    pub(super) fn upcoming(&self) -> Option<u32> {
+        self.queue.first().copied()
+    }
+
     /// Marks a task as done once all its pushes are acknowledged.
     pub(super) fn done(&mut self, task: v1::TaskDone) {
         if self.open.remove(&task.position) {

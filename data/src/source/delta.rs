@@ -1,0 +1,178 @@
+//! Delta Lake tables. The Delta kernel replays the log and reads the deletion vectors. The data
+//! files are then read like other Parquet files.
+
+use std::sync::Arc;
+
+use arrow_schema::Schema as ArrowSchema;
+use delta_kernel::Snapshot;
+use delta_kernel::engine::arrow_conversion::TryIntoArrow as _;
+use delta_kernel::scan::state::{DvInfo, ScanFile};
+use delta_kernel::table_features::ColumnMappingMode;
+use delta_kernel_default_engine::DefaultEngineBuilder;
+use object_store::ObjectStore;
+use object_store::local::LocalFileSystem;
+use percent_encoding::percent_decode_str;
+use url::Url;
+
+use crate::source::bucket;
+use crate::source::filter::Partitions;
+use crate::source::nested::{self, Flat};
+use crate::source::storage::{Object, join};
+use crate::{Error, Result};
+
+const PHYSICAL_NAME: &str = "delta.columnMapping.physicalName";
+const COLUMN_ID: &str = "delta.columnMapping.id";
+
+/// One version of a table, with the means to read its deletion vectors.
+pub(crate) struct Table {
+    pub(crate) path: String,
+    pub(crate) version: u64,
+    pub(crate) schema: Arc<TableSchema>,
+    /// The files of this version, sorted by path.
+    pub(crate) files: Vec<LiveFile>,
+    url: Url,
+    engine: Box<dyn delta_kernel::Engine>,
+}
+
+pub(crate) struct LiveFile {
+    pub(crate) object: Object,
+    pub(crate) partitions: Partitions,
+    deleted: DvInfo,
+}
+
+/// The columns of a table. A data file may lack some, and may store them under other names.
+#[derive(Debug)]
+pub(crate) struct TableSchema {
+    pub(crate) columns: Vec<Flat>,
+    mapping: ColumnMappingMode,
+}
+
+impl TableSchema {
+    /// Finds the table's column `name` among the columns of a data file.
+    pub(crate) fn find<'a>(&self, name: &str, stored: &'a [Flat]) -> Option<&'a Flat> {
+        fn id<'a>(column: &'a Flat, key: &str) -> Option<&'a String> {
+            column.path.last()?.metadata().get(key)
+        }
+        let column = self.columns.iter().find(|column| column.name == name)?;
+        let field_id = |stored| id(stored, parquet::arrow::PARQUET_FIELD_ID_META_KEY);
+        if self.mapping == ColumnMappingMode::Id && stored.iter().any(|it| field_id(it).is_some()) {
+            return stored.iter().find(|it| field_id(it) == id(column, COLUMN_ID));
+        }
+        let physical = self.physical_name(column);
+        let similar = || stored.iter().find(|it| it.name.eq_ignore_ascii_case(&physical));
+        stored.iter().find(|it| it.name == physical).or_else(similar)
+    }
+
+    fn physical_name(&self, column: &Flat) -> String {
+        let names = column.path.iter().map(|field| match field.metadata().get(PHYSICAL_NAME) {
+            Some(name) if self.mapping != ColumnMappingMode::None => name.as_str(),
+            _ => field.name(),
+        });
+        Vec::from_iter(names).join(".")
+    }
+}
+
+impl Table {
+    /// Reads the log of the table in the folder `path`, which must be canonical, up to `version` or
+    /// to its end.
+    pub(crate) fn open(path: &str, version: Option<u64>) -> Result<Self> {
+        let store: Arc<dyn ObjectStore> = match bucket::split(path) {
+            // The kernel has its own runtime, which cannot share connections with ours.
+            Some(_) => bucket::connect(path)?,
+            None => Arc::new(LocalFileSystem::new()),
+        };
+        let url =
+            folder_url(path).ok_or_else(|| Error::file(path, "the path is not a valid URL"))?;
+        Self::replay(path, url, store, version).map_err(|error| {
+            let reason = match version {
+                Some(version) => format!(
+                    "cannot read version {version} of the Delta table ({error}); check that this \
+                     version exists and that its log has not been cleaned up"
+                ),
+                None => format!(
+                    "cannot read the Delta table ({error}); check that its log is complete, or \
+                     write the rows to a new table or folder"
+                ),
+            };
+            Error::file(path, reason)
+        })
+    }
+
+    fn replay(
+        path: &str,
+        url: Url,
+        store: Arc<dyn ObjectStore>,
+        version: Option<u64>,
+    ) -> std::result::Result<Self, Box<dyn std::error::Error>> {
+        let engine = Box::new(DefaultEngineBuilder::new(store).build());
+        let mut builder = Snapshot::builder_for(&url);
+        if let Some(version) = version {
+            builder = builder.at_version(version);
+        }
+        let snapshot = builder.build(engine.as_ref())?;
+        let configuration = snapshot.table_configuration();
+        let fields: ArrowSchema = snapshot.schema().as_ref().try_into_arrow()?;
+        let (columns, mapping) =
+            (nested::flatten(fields.fields()), configuration.column_mapping_mode());
+        let schema = TableSchema { columns, mapping };
+        // The log keys partition values by physical name.
+        let is_partition = |column: &&Flat| {
+            let names = configuration.metadata().partition_columns();
+            names.iter().any(|name| name.eq_ignore_ascii_case(&column.name))
+        };
+        let partitions = schema.columns.iter().filter(is_partition);
+        let partitions = Vec::from_iter(partitions.map(|it| (&it.name, schema.physical_name(it))));
+
+        let scan = snapshot.clone().scan_builder().without_row_transforms().build()?;
+        let mut files = Vec::new();
+        for batch in scan.scan_metadata(engine.as_ref())? {
+            for file in batch?.visit_scan_files(Vec::<ScanFile>::new(), Vec::push)? {
+                let value = |key: &str| {
+                    let mut values = file.partition_values.iter();
+                    let found = values.find(|(name, _)| name.eq_ignore_ascii_case(key));
+                    found.map(|(_, value)| value.clone()).filter(|value| !value.is_empty())
+                };
+                let (path, size) = (file_path(path, &file.path), file.size.try_into()?);
+                files.push(LiveFile {
+                    object: Object { path, size, ..Object::default() },
+                    partitions: partitions.iter().map(|it| (it.0.clone(), value(&it.1))).collect(),
+                    deleted: file.dv_info,
+                });
+            }
+        }
+        files.sort_by(|a, b| a.object.path.cmp(&b.object.path));
+        let (version, schema) = (snapshot.version(), Arc::new(schema));
+        Ok(Self { path: path.into(), version, schema, files, url, engine })
+    }
+
+    /// Returns the indices of the deleted rows of `file`, in increasing order.
+    pub(crate) fn deleted_rows(&self, file: &LiveFile) -> Result<Vec<u64>> {
+        let rows = file.deleted.get_row_indexes(self.engine.as_ref(), &self.url);
+        rows.map(Option::unwrap_or_default).map_err(|error| {
+            let fix = "check that the table was copied completely";
+            Error::file(
+                &file.object.path,
+                format!("cannot read its deletion vector ({error}); {fix}"),
+            )
+        })
+    }
+}
+
+fn folder_url(path: &str) -> Option<Url> {
+    let Some((bucket, key)) = bucket::split(path) else {
+        return Url::from_directory_path(path).ok();
+    };
+    let mut url = Url::parse(bucket).ok()?;
+    url.path_segments_mut().ok()?.extend(key.split('/').filter(|it| !it.is_empty())).push("");
+    Some(url)
+}
+
+/// Converts a path in the log, which is a relative or absolute URI, to an unescaped path.
+fn file_path(table: &str, uri: &str) -> String {
+    let path = percent_decode_str(uri).decode_utf8_lossy();
+    match path.strip_prefix("file:") {
+        Some(local) => format!("/{}", local.trim_start_matches('/')),
+        None if path.starts_with('/') || bucket::split(&path).is_some() => path.into(),
+        None => join(table, &path),
+    }
+}

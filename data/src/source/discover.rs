@@ -1,0 +1,440 @@
+//! Expands the paths that a user gives into data files, and accounts for every file it leaves out.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+use crate::source::delta::{Table, TableSchema};
+use crate::source::filter::{self, Filter, Partitions};
+use crate::source::format::{FileName, is_hidden};
+use crate::source::storage::{self, Entry, Object, Storage, file_name, in_parallel, join, parent};
+use crate::{Error, Result};
+
+/// A file that was selected. Its content has not been examined.
+#[derive(Clone, Debug)]
+pub(crate) struct Found {
+    pub(crate) object: Object,
+    pub(crate) partitions: Partitions,
+    /// The schema of the Delta table that the file belongs to.
+    pub(crate) table: Option<Arc<TableSchema>>,
+    /// The indices of the rows that the Delta table has deleted, in increasing order.
+    pub(crate) deleted: Vec<u64>,
+    /// True if a path or pattern names the file, and false if it names only its folder.
+    pub(crate) named: bool,
+}
+
+/// A reason to warn about a file or folder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Skipped {
+    Folder,
+    UnknownFormat,
+    Underscore,
+    CompressedCopy,
+    NotInTable,
+    Temporary,
+    StreamingLog,
+}
+
+impl Skipped {
+    /// Returns the warning about `paths`.
+    pub(crate) fn warning(self, paths: &BTreeSet<String>) -> String {
+        const NAMED_MAX: usize = 100;
+        let reason = match self {
+            Self::Folder => {
+                "only partition folders (column=value) are entered; to read other folders, name \
+                 them or end the path with /**"
+            }
+            Self::UnknownFormat => {
+                "data files end in .parquet, .csv, .tsv, .libfm or .libsvm; to read other text \
+                 files, name them and set `format` under [file] in the schema"
+            }
+            Self::Underscore => "a name that starts with _ is hidden; to read it, name it",
+            Self::CompressedCopy => "the decompressed file next to it is read instead",
+            Self::NotInTable => "the Delta table's version has no live file there",
+            Self::Temporary => {
+                "a write into this folder is running or has failed, so the data may be incomplete"
+            }
+            Self::StreamingLog => {
+                "this log of Spark Structured Streaming is not used, so files of failed batches \
+                 are read too; write a Delta table to avoid that"
+            }
+        };
+        let mut names = Vec::from_iter(paths.iter().take(NAMED_MAX).cloned()).join(", ");
+        if paths.len() > NAMED_MAX {
+            names += &format!(" and {} more", paths.len() - NAMED_MAX);
+        }
+        format!("not reading {names}: {reason}")
+    }
+}
+
+/// A path as a user writes it: `PATH[@vVERSION][ where CONDITION]`.
+struct Selector<'a> {
+    text: &'a str,
+    path: &'a str,
+    version: Option<u64>,
+    filter: Option<Filter>,
+}
+
+impl<'a> Selector<'a> {
+    fn parse(text: &'a str) -> Result<Self> {
+        const WHERE: &str = " where ";
+        let mut selector = Self { text, path: text, version: None, filter: None };
+        let exists = |path: &str| std::path::Path::new(path).exists();
+        let keywords =
+            Vec::from_iter(text.to_ascii_lowercase().match_indices(WHERE).map(|it| it.0));
+        // A local folder may have the keyword in its name.
+        let keyword = keywords.iter().find(|&&at| exists(&text[..at])).or_else(|| keywords.first());
+        if let Some(&at) = keyword.filter(|_| !exists(text)) {
+            let filter = Filter::parse(&text[at + WHERE.len()..]);
+            selector.filter = Some(filter.map_err(|reason| selector.error(reason))?);
+            selector.path = text[..at].trim_end();
+        }
+        if let Some((path, version)) = selector.path.trim_end_matches('/').rsplit_once("@v")
+            && let (Ok(version), false) = (version.parse(), exists(selector.path))
+        {
+            (selector.path, selector.version) = (path, Some(version));
+        }
+        selector.path = selector.path.strip_prefix("file://").unwrap_or(selector.path);
+        Ok(selector)
+    }
+
+    fn error(&self, reason: impl Into<String>) -> Error {
+        Error::NoData { path: self.text.into(), reason: reason.into() }
+    }
+
+    fn evaluate(&self, partitions: &Partitions) -> Result<Option<bool>> {
+        let Some(filter) = &self.filter else { return Ok(Some(true)) };
+        filter.evaluate(partitions).map_err(|reason| self.error(reason))
+    }
+
+    /// Decides whether a file is selected. Every column of the condition must be one of its
+    /// partitions, because the file could otherwise hold both wanted and unwanted rows.
+    fn selects(&self, file: &str, partitions: &Partitions) -> Result<bool> {
+        let names = || Vec::from_iter(partitions.iter().map(|(name, _)| name.as_str()));
+        let mut columns = self.filter.iter().flat_map(Filter::columns);
+        let Some(column) = columns.find(|column| !names().contains(column)) else {
+            return Ok(self.evaluate(partitions)? == Some(true));
+        };
+        let known = if partitions.is_empty() { "none".into() } else { names().join(", ") };
+        Err(self.error(format!(
+            "{file} is not partitioned by {column:?} (its partition columns: {known}); a condition \
+             selects whole partitions, so use only those columns, or leave this file out"
+        )))
+    }
+}
+
+/// Finds the files of one dataset.
+#[derive(Default)]
+pub(crate) struct Finder {
+    storage: Storage,
+    /// The versions at which to open the next Delta tables whose path states none.
+    pins: std::vec::IntoIter<u64>,
+    listings: HashMap<String, Arc<[Entry]>>,
+    /// For a canonical folder, the Delta table that it is or is inside of.
+    enclosing: HashMap<String, Option<String>>,
+    /// The Delta tables in the order of their discovery, each with the version that a path states.
+    pub(crate) tables: Vec<(Arc<Table>, Option<u64>)>,
+    pub(crate) found: Vec<Found>,
+    pub(crate) skipped: BTreeMap<Skipped, BTreeSet<String>>,
+    /// Number of files and folders that the current path's condition has excluded.
+    excluded: usize,
+}
+
+impl Finder {
+    pub(crate) fn new(storage: Storage, pins: Vec<u64>) -> Self {
+        Self { storage, pins: pins.into_iter(), ..Self::default() }
+    }
+
+    /// Adds the files of a file, folder, table or pattern.
+    pub(crate) fn add(&mut self, text: &str) -> Result<()> {
+        let selector = Selector::parse(text)?;
+        let (path, before) = (selector.path, self.found.len());
+        self.excluded = 0;
+        let is_pattern = path.contains(['*', '?', '[']) && !std::path::Path::new(path).exists();
+        let roots = match is_pattern {
+            true => self.expand(&selector)?,
+            false => Vec::from_iter(self.storage.find(path)?),
+        };
+        if roots.is_empty() {
+            let reason = if is_pattern { "no file matches" } else { "no such file or directory" };
+            return Err(selector.error(reason));
+        }
+        self.visit(&selector, roots)?;
+        let is_table = self.tables.iter().any(|(_, version)| *version == selector.version);
+        if selector.version.is_some() && !is_table {
+            return Err(selector.error("only a Delta table has versions; remove the @v suffix"));
+        }
+        // A shell expands `folder/*` to markers and obsolete files as well.
+        let may_be_empty = !is_pattern && (is_hidden(file_name(path)) || self.is_obsolete(path));
+        if self.found.len() == before && !may_be_empty {
+            return Err(selector.error(self.why_empty()));
+        }
+        Ok(())
+    }
+
+    fn is_obsolete(&self, path: &str) -> bool {
+        self.skipped.get(&Skipped::NotInTable).is_some_and(|paths| paths.contains(path))
+    }
+
+    /// Explains why no file was found.
+    pub(crate) fn why_empty(&self) -> String {
+        if self.excluded > 0 {
+            return "no partition meets the condition; compare it with the folder names".into();
+        }
+        let warnings = self.skipped.iter().map(|(why, paths)| format!("; {}", why.warning(paths)));
+        format!("no data file found{}", warnings.collect::<String>())
+    }
+
+    pub(crate) fn skip(&mut self, why: Skipped, path: &str) {
+        self.skipped.entry(why).or_default().insert(path.into());
+    }
+
+    /// Lists folders that have not been listed yet, several at once.
+    fn list(&mut self, folders: &[String]) -> Result<Vec<Arc<[Entry]>>> {
+        let keys = Vec::from_iter(folders.iter().map(|folder| join(folder, "")));
+        let new = Vec::from_iter(keys.iter().filter(|key| !self.listings.contains_key(*key)));
+        let storage = &self.storage;
+        let listed = in_parallel(&new, |folder| storage.list(folder))?;
+        self.listings.extend(new.into_iter().cloned().zip(listed.into_iter().map(Arc::from)));
+        Ok(keys.iter().map(|key| self.listings[key].clone()).collect())
+    }
+
+    /// Returns the files and folders that a pattern matches.
+    fn expand(&mut self, selector: &Selector) -> Result<Vec<Entry>> {
+        let path = selector.path.trim_end_matches('/');
+        let wildcard = path.find(['*', '?', '[']).unwrap_or(0);
+        let (base, rest) = path.split_at(path[..wildcard].rfind('/').map_or(0, |at| at + 1));
+        let mut matches = vec![Entry::Folder(base.into())];
+        for part in rest.split('/').filter(|part| !matches!(*part, "" | ".")) {
+            let pattern = glob::Pattern::new(part).map_err(|error| selector.error(error.msg))?;
+            // As in a shell, only a pattern that starts like a hidden name matches one.
+            let matching = |entry: &&Entry| {
+                let name = file_name(entry.path());
+                pattern.matches(name) && (!is_hidden(name) || name.get(..1) == part.get(..1))
+            };
+            let mut folders = folders_of(&matches);
+            matches = match part {
+                "**" => folders.iter().cloned().map(Entry::Folder).collect(),
+                _ => Vec::new(),
+            };
+            // Links can form a cycle.
+            let mut seen = BTreeSet::from_iter(folders.iter().map(|it| storage::canonical(it)));
+            while !folders.is_empty() {
+                let listings = self.list(&folders)?;
+                let entries = listings.iter().flat_map(|entries| entries.iter()).filter(matching);
+                if part != "**" {
+                    matches.extend(entries.cloned());
+                    break;
+                }
+                folders = folders_of(entries);
+                folders.retain(|folder| seen.insert(storage::canonical(folder)));
+                matches.extend(folders.iter().cloned().map(Entry::Folder));
+            }
+        }
+        // Beside data files, a folder such as `old` is more likely a backup than more data.
+        let is_data = |entry: &Entry| matches!(entry, Entry::File(file) if file.size > 0);
+        if matches.iter().any(is_data) {
+            let is_other = |it: &mut Entry| matches!(it, Entry::Folder(path) if !is_entered(path));
+            for folder in Vec::from_iter(matches.extract_if(.., is_other)) {
+                self.skip(Skipped::Folder, folder.path());
+            }
+        }
+        Ok(matches)
+    }
+
+    /// Adds `roots` and descends into partition folders, one level at a time.
+    fn visit(&mut self, selector: &Selector, mut entries: Vec<Entry>) -> Result<()> {
+        let mut named = true;
+        while !entries.is_empty() {
+            let mut folders = Vec::new();
+            for entry in entries {
+                folders.extend(self.visit_entry(selector, entry, named)?);
+            }
+            (entries, named) = (Vec::new(), false);
+            for (folder, listing) in folders.iter().zip(self.list(&folders)?) {
+                match self.table_of(folder)? {
+                    Some(table) => self.add_table(selector, &table, folder)?,
+                    None => entries
+                        .extend(listing.iter().filter(|it| self.admit(it, &listing)).cloned()),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a file, or returns a folder that must be listed.
+    fn visit_entry(
+        &mut self,
+        selector: &Selector,
+        entry: Entry,
+        named: bool,
+    ) -> Result<Option<String>> {
+        let object = match entry {
+            Entry::File(object) => object,
+            Entry::Folder(folder) => {
+                // The folder names inside a Delta table are only a convention.
+                let excluded =
+                    !named && selector.evaluate(&filter::partitions(&folder))? == Some(false);
+                self.excluded += usize::from(excluded);
+                return Ok((!excluded).then_some(folder));
+            }
+            Entry::Special(path) => {
+                let reason = "not a regular file, or a broken link; copy the data into a file";
+                return Err(Error::file(path, reason));
+            }
+        };
+        let (name, folder) = (file_name(&object.path), parent(&object.path).unwrap_or_default());
+        let format = FileName::new(name).format;
+        if is_hidden(name) && format.is_none() {
+            return Ok(None);
+        }
+        // Text files are never part of a table.
+        if named
+            && format.is_none_or(|format| format == crate::Format::Parquet)
+            && let Some(table) = self.table_of(folder)?
+        {
+            return self.add_table(selector, &table, &object.path).map(|()| None);
+        }
+        let partitions = filter::partitions(folder);
+        if object.size == 0 || selector.selects(&object.path, &partitions)? {
+            self.found.push(Found { object, partitions, table: None, deleted: Vec::new(), named });
+        } else {
+            self.excluded += 1;
+        }
+        Ok(None)
+    }
+
+    /// Decides whether an entry of a folder is read, and records why if it is not.
+    fn admit(&mut self, entry: &Entry, siblings: &[Entry]) -> bool {
+        let (path, name) = (entry.path(), file_name(entry.path()));
+        let parsed = FileName::new(name);
+        let has_plain_copy = || {
+            let plain = &path[..path.len() - name.len() + parsed.plain.len()];
+            let found = siblings.binary_search_by(|it| it.path().cmp(plain));
+            plain != path
+                && found.is_ok_and(|at| matches!(&siblings[at], Entry::File(it) if it.size > 0))
+        };
+        let why = match entry {
+            Entry::Folder(_) if name == "_temporary" => Skipped::Temporary,
+            Entry::Folder(_) if name == "_spark_metadata" => Skipped::StreamingLog,
+            _ if name.starts_with('_') && parsed.format.is_some() => Skipped::Underscore,
+            _ if is_hidden(name) => return false,
+            Entry::File(file) if file.size == 0 && !parsed.may_be_data() => return false,
+            Entry::Folder(_) if !is_entered(path) => Skipped::Folder,
+            Entry::Folder(_) => return true,
+            _ if !parsed.may_be_data() => Skipped::UnknownFormat,
+            _ if has_plain_copy() => Skipped::CompressedCopy,
+            _ => return true,
+        };
+        self.skip(why, path);
+        false
+    }
+
+    /// Returns the canonical path of the Delta table that `folder` is or is inside of.
+    ///
+    /// # Errors
+    /// Fails inside a table of another format, whose obsolete files look like live ones.
+    fn table_of(&mut self, folder: &str) -> Result<Option<String>> {
+        let folder = storage::canonical(folder);
+        if let Some(known) = self.enclosing.get(&folder) {
+            return Ok(known.clone());
+        }
+        let refuse = |format: &str| {
+            let reason = format!(
+                "this is an Apache {format} table, which Downpour cannot read, and whose data files \
+                 include deleted and overwritten rows; write the table's current rows to a Parquet \
+                 folder or a Delta table"
+            );
+            Err(Error::file(&folder, reason))
+        };
+        let is_iceberg = |entry: &Entry| file_name(entry.path()).contains(".metadata.json");
+        let table = if self.has_folder(&folder, "_delta_log") {
+            Some(folder.clone())
+        } else if self.has_folder(&folder, ".hoodie") {
+            return refuse("Hudi");
+        } else if self.has_folder(&folder, "metadata")
+            && self
+                .storage
+                .list(&join(&folder, "metadata"))
+                .is_ok_and(|it| it.iter().any(is_iceberg))
+        {
+            return refuse("Iceberg");
+        } else {
+            parent(&folder).map(|parent| self.table_of(parent)).transpose()?.flatten()
+        };
+        self.enclosing.insert(folder, table.clone());
+        Ok(table)
+    }
+
+    fn has_folder(&self, folder: &str, name: &str) -> bool {
+        let is_it = |it: &Entry| matches!(it, Entry::Folder(path) if file_name(path) == name);
+        match self.listings.get(&join(folder, "")) {
+            Some(entries) => entries.iter().any(is_it),
+            // The user may lack the right to list the folders above the data.
+            None => {
+                let found = self.storage.find(&join(folder, &format!("{name}/")));
+                found.is_ok_and(|found| found.as_ref().is_some_and(is_it))
+            }
+        }
+    }
+
+    /// Adds the live files of the table at `root` that are at or below `path`.
+    fn add_table(&mut self, selector: &Selector, root: &str, path: &str) -> Result<()> {
+        let is_it = |it: &&(Arc<Table>, _)| it.0.path == root && it.1 == selector.version;
+        let table = match self.tables.iter().find(is_it) {
+            Some((table, _)) => table.clone(),
+            None => {
+                let version = selector.version.or_else(|| self.pins.next());
+                let table = Arc::new(Table::open(root, version)?);
+                self.tables.push((table.clone(), selector.version));
+                table
+            }
+        };
+        let wanted = storage::canonical(path);
+        let (first, prefix) =
+            (table.files.partition_point(|it| it.object.path < wanted), join(&wanted, ""));
+        // A shallow clone has files outside of its folder.
+        let live = if wanted == root {
+            Vec::from_iter(&table.files)
+        } else {
+            let near =
+                table.files[first..].iter().take_while(|it| it.object.path.starts_with(&wanted));
+            near.filter(|it| it.object.path == wanted || it.object.path.starts_with(&prefix))
+                .collect()
+        };
+        if live.is_empty() && wanted == root {
+            let reason = format!("version {} of the Delta table has no rows", table.version);
+            return Err(selector.error(reason));
+        }
+        if live.is_empty() && !is_hidden(file_name(path)) {
+            self.skip(Skipped::NotInTable, path);
+        }
+        let mut selected = Vec::new();
+        for file in live {
+            match selector.selects(&file.object.path, &file.partitions)? {
+                true => selected.push(file),
+                false => self.excluded += 1,
+            }
+        }
+        let deleted = in_parallel(&selected, |file| table.deleted_rows(file))?;
+        self.found.extend(selected.into_iter().zip(deleted).map(|(file, deleted)| Found {
+            object: file.object.clone(),
+            partitions: file.partitions.clone(),
+            table: Some(table.schema.clone()),
+            deleted,
+            named: true,
+        }));
+        Ok(())
+    }
+}
+
+fn folders_of<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> Vec<String> {
+    let folders = entries.into_iter().filter(|entry| matches!(entry, Entry::Folder(_)));
+    folders.map(|folder| folder.path().to_owned()).collect()
+}
+
+/// Returns true for a partition folder, and for a folder that is named like a data file, as in
+/// Spark's `clicks.parquet/part-00000.parquet`.
+fn is_entered(folder: &str) -> bool {
+    let name = file_name(folder);
+    filter::partition(name).is_some() || FileName::new(name).format.is_some()
+}

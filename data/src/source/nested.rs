@@ -1,0 +1,96 @@
+//! Presents the fields of structs as columns with dotted names, such as `user.id`.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use arrow_array::cast::AsArray as _;
+use arrow_array::{Array as _, ArrayRef, BooleanArray, ListArray};
+use arrow_schema::{ArrowError, DataType, Field, FieldRef, Fields};
+
+/// A column that a schema can name: a top-level column, or a field of a struct or of a list of
+/// structs. A Spark ML vector is one column.
+#[derive(Clone, Debug)]
+pub(crate) struct Flat {
+    pub(crate) name: String,
+    /// The fields from the top-level column down to this one.
+    pub(crate) path: Vec<FieldRef>,
+    /// The Parquet columns that store it.
+    pub(crate) leaves: Range<usize>,
+}
+
+/// Lists the columns of `fields` in order.
+pub(crate) fn flatten(fields: &Fields) -> Vec<Flat> {
+    fn visit(fields: &Fields, parents: &[FieldRef], out: &mut Vec<Flat>) {
+        for field in fields {
+            let path = [parents, std::slice::from_ref(field)].concat();
+            if let Some(children) = children(field.data_type()) {
+                visit(children, &path, out);
+                continue;
+            }
+            let name = Vec::from_iter(path.iter().map(|it| it.name().as_str())).join(".");
+            let start = out.last().map_or(0, |last| last.leaves.end);
+            out.push(Flat { name, path, leaves: start..start + leaves(field.data_type()) });
+        }
+    }
+    let mut columns = Vec::new();
+    visit(fields, &[], &mut columns);
+    // A top-level column with a dot in its name hides the field of that name.
+    columns.retain(|it| it.path.len() == 1 || fields.find(&it.name).is_none());
+    columns
+}
+
+fn children(data_type: &DataType) -> Option<&Fields> {
+    const VECTOR: [&str; 4] = ["type", "size", "indices", "values"];
+    match data_type {
+        DataType::Struct(fields) if !fields.iter().map(|it| it.name()).eq(VECTOR) => Some(fields),
+        DataType::List(item) => children(item.data_type()),
+        _ => None,
+    }
+}
+
+fn leaves(data_type: &DataType) -> usize {
+    match data_type {
+        DataType::Struct(fields) => fields.iter().map(|field| leaves(field.data_type())).sum(),
+        DataType::List(item) | DataType::Map(item, _) => leaves(item.data_type()),
+        _ => 1,
+    }
+}
+
+/// Replaces each primitive field of `field`, in the order of the Parquet columns.
+pub(crate) fn map_leaves(field: &Field, change: &mut impl FnMut(Field) -> Field) -> FieldRef {
+    let data_type = match field.data_type() {
+        DataType::Struct(fields) => {
+            DataType::Struct(fields.iter().map(|field| map_leaves(field, change)).collect())
+        }
+        DataType::List(item) => DataType::List(map_leaves(item, change)),
+        DataType::Map(entries, sorted) => DataType::Map(map_leaves(entries, change), *sorted),
+        _ => return Arc::new(change(field.clone())),
+    };
+    Arc::new(field.clone().with_data_type(data_type))
+}
+
+/// Returns the values at `path` inside `array`, which has the type `field`. A field of a null
+/// struct is null, and a field of a list of structs is a list.
+pub(crate) fn extract(
+    field: &Field,
+    array: &ArrayRef,
+    path: &[FieldRef],
+) -> Result<(Field, ArrayRef), ArrowError> {
+    let Some((next, rest)) = path.split_first() else {
+        return Ok((field.clone().with_nullable(true), array.clone()));
+    };
+    if let DataType::List(item) = array.data_type() {
+        let list = array.as_list::<i32>();
+        let (item, items) = extract(item, list.values(), path)?;
+        let (offsets, nulls) = (list.offsets().clone(), list.nulls().cloned());
+        let list = ListArray::try_new(item.into(), offsets, items, nulls)?;
+        return Ok((Field::new("", list.data_type().clone(), true), Arc::new(list)));
+    }
+    let found = array.as_struct_opt().and_then(|it| Some((it, it.fields().find(next.name())?)));
+    let (parent, (index, field)) =
+        found.ok_or_else(|| ArrowError::SchemaError(format!("no field {:?}", next.name())))?;
+    let (field, values) = extract(field, parent.column(index), rest)?;
+    let Some(nulls) = parent.nulls() else { return Ok((field, values)) };
+    let is_null = BooleanArray::new(!nulls.inner(), None);
+    Ok((field, arrow_select::nullif::nullif(&values, &is_null)?))
+}

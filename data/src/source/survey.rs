@@ -1,0 +1,181 @@
+//! Examines each file once when a dataset is opened: its format, its columns and its size in rows.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+
+use downpour_core::hash::{FNV_OFFSET, fnv1a, mix64};
+
+use crate::source::dialect::{Dialect, Records};
+use crate::source::discover::Found;
+use crate::source::format::{Compression, FileName};
+use crate::source::lines::{Lines, OVERHANG};
+use crate::source::storage::{Handle, Storage, file_name};
+use crate::source::{csv, libfm, parquet};
+use crate::{Error, FileSpec, Format, Result};
+
+/// Number of bytes that the fingerprint covers at each end of a file.
+const FINGERPRINT_BYTES: u64 = 16 << 10;
+
+/// A data file, and what is known about it without reading all of it.
+pub(crate) struct DataFile {
+    pub(crate) found: Found,
+    pub(crate) content: Content,
+    pub(crate) compression: Option<Compression>,
+    /// The names of the stored columns. For libFM, those that the first lines use.
+    pub(crate) columns: Arc<[String]>,
+    /// Number of rows. It is an estimate unless `exact` is set.
+    pub(crate) rows: u64,
+    pub(crate) exact: bool,
+    /// A hash of the file's length, its first and last bytes, and its deleted rows. It detects
+    /// changed Parquet data, because the footer holds the sizes and value ranges of the columns.
+    pub(crate) hash: u64,
+}
+
+pub(crate) enum Content {
+    /// `groups` has the number of rows in each row group.
+    Parquet {
+        groups: Vec<u64>,
+    },
+    /// `multiline` is set if a record may have several lines.
+    Delimited {
+        layout: csv::Layout,
+        multiline: bool,
+    },
+    Libfm,
+}
+
+/// Options for examining the files of one dataset.
+pub(crate) struct Survey<'a> {
+    pub(crate) storage: &'a Storage,
+    pub(crate) spec: &'a FileSpec,
+    pub(crate) encoding: u32,
+    /// Number of bytes to parse at the start of a text file.
+    pub(crate) sample_bytes: u64,
+}
+
+impl Survey<'_> {
+    /// Returns `None` for a file of an unknown format that was found in a folder.
+    pub(crate) fn examine(&self, found: &Found) -> Result<Option<DataFile>> {
+        let (path, size) = (found.object.path.as_str(), found.object.size);
+        let handle = self.storage.open(&found.object).map_err(|error| match found.table {
+            Some(_) => Error::file(
+                path,
+                "the Delta table lists this file, but it is missing or damaged; \
+                 check that the table was copied completely and that VACUUM has kept this version",
+            ),
+            None => error,
+        })?;
+        let ends = [0..size.min(FINGERPRINT_BYTES), size.saturating_sub(FINGERPRINT_BYTES)..size];
+        ends.iter().for_each(|range| handle.prefetch(range.clone()));
+        let [head, tail] = ends.map(|it| handle.read(it).map_err(|error| Error::file(path, error)));
+        let (head, tail) = (head?, tail?);
+        let detected = FileName::new(file_name(path)).detect(&head, self.spec.format);
+        let (format, compression) = match detected.map_err(|reason| Error::file(path, reason))? {
+            Some(detected) => detected,
+            None if !found.named => return Ok(None),
+            None => {
+                let reason = "cannot infer the format from the file name (.parquet, .csv, .tsv, \
+                     .libfm, .libsvm); set `format` under [file] in the schema";
+                return Err(Error::file(path, reason));
+            }
+        };
+        let hash = [&size.to_le_bytes()[..], &head, &tail].into_iter().fold(FNV_OFFSET, fnv1a);
+        let mut file = DataFile {
+            found: found.clone(),
+            content: Content::Libfm,
+            compression,
+            columns: Arc::default(),
+            rows: 0,
+            exact: true,
+            hash: found.deleted.iter().fold(mix64(hash), |hash, row| mix64(hash ^ row)),
+        };
+        match format {
+            Format::Parquet => self.parquet(&mut file, &handle)?,
+            Format::Csv | Format::Tsv => self.delimited(&mut file, &handle, format)?,
+            Format::Libfm | Format::Libsvm => self.libfm(&mut file, &handle)?,
+        }
+        Ok(Some(file))
+    }
+
+    fn parquet(&self, file: &mut DataFile, handle: &Handle) -> Result<()> {
+        let footer = parquet::Footer::read(file.path(), handle, self.encoding)?;
+        let columns = file.found.table.as_ref().map_or(&footer.columns, |table| &table.columns);
+        file.columns = columns.iter().map(|column| column.name.clone()).collect();
+        let rows = footer.groups.iter().fold(0, |sum: u64, rows| sum.saturating_add(*rows));
+        file.rows = rows.saturating_sub(file.found.deleted.len() as u64);
+        file.content = Content::Parquet { groups: footer.groups };
+        Ok(())
+    }
+
+    fn delimited(&self, file: &mut DataFile, handle: &Handle, format: Format) -> Result<()> {
+        let dialect = Dialect::new(self.spec, format, file.path(), self.encoding);
+        let (layout, columns) = csv::Layout::read(self.sample(file, handle)?, dialect, self.spec)?;
+        let mut records = layout.records(self.sample(file, handle)?, &(0..u64::MAX))?;
+        // The reader reports a malformed row when it gets there.
+        let (mut rows, mut outcome) = (0, Ok(Some(0)));
+        while matches!(outcome, Ok(Some(_))) && records.lines.position < self.sample_bytes {
+            outcome = records.next(|_, _| {});
+            rows += u64::from(!matches!(outcome, Ok(None)));
+        }
+        file.count(rows, &mut records.lines);
+        file.columns = columns.into();
+        let multiline = records.multiline || self.spec.multiline;
+        file.content = Content::Delimited { layout, multiline };
+        Ok(())
+    }
+
+    fn libfm(&self, file: &mut DataFile, handle: &Handle) -> Result<()> {
+        const NAMING_ROWS: u64 = 1000;
+        let (mut lines, mut rows) = (self.sample(file, handle)?, 0);
+        let mut columns = BTreeSet::new();
+        while lines.position < self.sample_bytes
+            && let Some(line) = lines.next()?.map(libfm::without_comment)
+        {
+            rows += u64::from(!line.is_empty());
+            if rows <= NAMING_ROWS {
+                columns.extend(libfm::columns(line));
+            }
+        }
+        file.count(rows, &mut lines);
+        file.columns = columns.into_iter().collect();
+        Ok(())
+    }
+
+    /// Opens a text file, and prefetches only the sample.
+    fn sample(&self, file: &DataFile, handle: &Handle) -> Result<Lines> {
+        let mut lines = file.lines(handle, 0..self.sample_bytes - OVERHANG)?;
+        lines.end = u64::MAX;
+        Ok(lines)
+    }
+}
+
+impl DataFile {
+    pub(crate) fn path(&self) -> &str {
+        &self.found.object.path
+    }
+
+    pub(crate) fn lines(&self, handle: &Handle, range: Range<u64>) -> Result<Lines> {
+        Lines::open(self.path(), handle, self.compression, range)
+    }
+
+    /// Extrapolates the number of rows from the `rows` that have been read from `lines`.
+    fn count(&mut self, rows: u64, lines: &mut Lines) {
+        self.exact = matches!(lines.peek(), Ok(None));
+        let scale = if self.exact {
+            1.0
+        } else {
+            self.found.object.size as f64 / lines.stored_bytes().max(1.0)
+        };
+        self.rows = (rows as f64 * scale) as u64;
+    }
+}
+
+/// Moves each of the increasing `offsets` to the start of the next record.
+pub(crate) fn align(mut records: Records, offsets: &mut [u64]) -> Result<()> {
+    for offset in offsets {
+        while records.lines.position < *offset && records.next(|_, _| {})?.is_some() {}
+        *offset = records.lines.position;
+    }
+    Ok(())
+}

@@ -1,0 +1,120 @@
+//! Tests of which files a path selects, and of what is said about the others.
+
+use downpour_data::{Dataset as _, Salt, open};
+
+use crate::{TestDir, all, message, schema};
+
+const NUMBER: &str = "[[number]]\ncolumn = 'a'\n";
+
+fn partitioned() -> TestDir {
+    let dir = TestDir::new();
+    dir.file("t/day=2026-12-01/hour=9/part-0.csv", "a\n1\n");
+    dir.file("t/day=2026-12-01/hour=10/part-0.csv", "a\n2\n");
+    dir.file("t/day=2026-12-02/hour=9/part-0.csv", "a\n3\n");
+    dir.file("t/day=2026-12-02/hour=9/part-1.csv", "");
+    dir.file("t/day=__HIVE_DEFAULT_PARTITION__/hour=9/part-0.csv", "a\n4\n");
+    dir.file("t/_SUCCESS", "{}");
+    dir
+}
+
+#[test]
+fn conditions_select_partitions() {
+    let dir = partitioned();
+    for (path, expected) in [
+        ("t", &[2.0, 1.0, 3.0, 4.0][..]),
+        ("t/*", &[2.0, 1.0, 3.0, 4.0]),
+        ("t/**", &[2.0, 1.0, 3.0, 4.0]),
+        ("t where day >= 2026-12-02", &[3.0]),
+        ("t/ WHERE day != 2026-12-02 and hour > 9", &[2.0]),
+        ("t/*/*/*.csv where day is null or hour = 10", &[2.0, 4.0]),
+        ("t/day=2026-12-01 where hour < 10", &[1.0]),
+    ] {
+        assert_eq!(
+            all(&[&dir.name(path)], schema(NUMBER)).expect(path).numbers,
+            expected,
+            "{path}"
+        );
+    }
+    for (path, expected) in [
+        ("t where day > 2027-01-01", "no partition meets the condition"),
+        ("t where a = 1", "is not partitioned by \"a\" (its partition columns: day, hour)"),
+        ("t where day > 20261201", "cannot compare"),
+        ("t@v1", "only a Delta table has versions"),
+    ] {
+        let error = message(open(&[dir.name(path)], &schema(NUMBER)));
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn partition_values_are_columns() {
+    let dir = partitioned();
+    let only_partitions = "dim = 1\n[[key]]\ncolumn = 'day'\n[[number]]\ncolumn = 'hour'";
+    let batch = all(&[&dir.name("t")], schema(only_partitions)).expect("rows");
+    assert_eq!(batch.numbers, [10.0, 9.0, 9.0, 9.0]);
+    assert_eq!(batch.features[0].row(2), [Salt::new("day").key(b"2026-12-02")]);
+    assert!(batch.features[0].row(3).is_empty());
+    dir.file("t/loose.csv", "a\n5\n");
+    let error = message(all(&[&dir.name("t")], schema(only_partitions)));
+    assert!(
+        error.starts_with("t/loose.csv: no column") && error.contains("folder names"),
+        "{error}"
+    );
+    let error = message(open(&[dir.name("t where hour = 9")], &schema(NUMBER)));
+    assert!(error.contains("loose.csv is not partitioned"), "{error}");
+}
+
+#[test]
+fn everything_unread_is_hidden_empty_or_named_in_a_warning() {
+    let dir = TestDir::new();
+    let named = ["README.md", "rows.json", "a.tar.gz", "b.zip", "a.csv.gz", "part-0", "_b.csv"];
+    for name in named.iter().chain(&["a.csv", "old/a.csv", "_temporary/0/a.csv", ".a.csv.crc"]) {
+        dir.file(name, "a\n1\n");
+    }
+    dir.file("empty.parquet", "");
+    let files = open(&[dir.name("")], &schema(NUMBER)).expect("files");
+    assert_eq!(files.summary().to_string(), "1 file, 1 rows, 4 bytes");
+    let warnings = files.summary().warnings.join("\n");
+    for name in named.iter().chain(&["old", "_temporary"]) {
+        assert!(warnings.contains(&dir.name(name)), "{name}: {warnings}");
+    }
+    assert!(!warnings.contains(".crc") && !warnings.contains("empty.parquet"), "{warnings}");
+
+    let as_csv = schema(&format!("{NUMBER}[file]\nformat = 'csv'"));
+    let files = open(&[dir.name(""), dir.name("old")], &as_csv).expect("files");
+    assert_eq!(files.files().len(), 3, "a.csv, part-0 and old/a.csv");
+    assert!(!files.summary().warnings.concat().contains(&dir.name("old")));
+    dir.file("c.csv.snappy", "?");
+    assert!(message(open(&[dir.name("")], &as_csv)).contains("compressed with Snappy"));
+}
+
+#[test]
+fn iceberg_and_hudi_tables_are_refused_at_any_depth() {
+    for (marker, format) in [("metadata/v1.metadata.json", "Iceberg"), (".hoodie/x", "Hudi")] {
+        let dir = TestDir::new();
+        dir.file(&format!("t/{marker}"), "{}");
+        dir.file("t/data/day=1/a.parquet", "PAR1");
+        for path in ["t", "t/data", "t/data/day=1/a.parquet", "t/**/*.parquet", "*"] {
+            let error = message(open(&[dir.name(path)], &schema(NUMBER)));
+            assert!(error.contains(&format!("Apache {format} table")), "{path}: {error}");
+        }
+    }
+}
+
+#[test]
+fn file_that_changes_after_the_listing_is_an_error() {
+    let dir = TestDir::new();
+    let files = open(&[dir.file("a.csv", "a\n1\n")], &schema(NUMBER)).expect("files");
+    dir.file("a.csv", "a\n1\n2\n");
+    let task = &files.tasks().expect("tasks")[0];
+    assert!(message(files.open(task)).starts_with("a.csv: the file changed"));
+}
+
+#[test]
+fn rows_of_large_text_are_estimated() {
+    let dir = TestDir::new();
+    (0..130).for_each(|index| _ = dir.file(&format!("{index}.csv"), "a\n"));
+    dir.file("x.csv", format!("a\n{}", format!("{}\n", "1".repeat(99)).repeat(5000)));
+    let files = open(&[dir.name("")], &schema(NUMBER)).expect("files");
+    assert!(!files.summary().exact && files.summary().rows.abs_diff(5000) < 50);
+}

@@ -1,0 +1,70 @@
+//! Keeps a training run on one version of its Delta tables.
+//!
+//! The versions are part of the data ID in the job's task queue, as in `9f…c3@12`. They are thus
+//! set atomically by the run's first worker, and are in every checkpoint.
+
+use downpour_data::Dataset;
+
+use super::{Job, data_id, resume};
+use crate::Result;
+use crate::spec::Paths;
+
+/// The job label that names the tables and versions of the current run, for people to read.
+const LABEL: &str = "delta-tables";
+
+/// Returns the ID of the data, followed by the versions of its tables.
+pub(crate) fn versioned_id(dataset: &dyn Dataset) -> Result<String> {
+    let versions = dataset.versions().iter().map(|version| format!("@{version}"));
+    Ok(data_id(dataset)? + &versions.collect::<String>())
+}
+
+/// Returns the data ID without the versions. Versions that select the same rows are the same data.
+pub(crate) fn unversioned(id: &str) -> &str {
+    id.split('@').next().unwrap_or(id)
+}
+
+impl Paths {
+    /// Switches these paths and their clones to the versions in `id`, if they then have the data of
+    /// `id`. Returns the new files if they were switched.
+    pub(crate) fn pin(&self, id: &str) -> Option<downpour_data::Files> {
+        let versions = Vec::from_iter(id.split('@').skip(1).filter_map(|it| it.parse().ok()));
+        let latest = self.opened()?;
+        if versions.len() != latest.versions().len() || versions == latest.versions() {
+            return None;
+        }
+        let files = latest.at_versions(&versions).inspect_err(|error| {
+            tracing::warn!("cannot return to the table version of the job's current run: {error}");
+        });
+        let files = files.ok().filter(|it| data_id(it).is_ok_and(|it| it == unversioned(id)))?;
+        tracing::info!("keeping the Delta table version with which the job's current run started");
+        self.replace(files.clone());
+        Some(files)
+    }
+}
+
+impl Job {
+    /// Returns the versioned data ID of the job's run, if one is in progress.
+    pub(crate) fn running_data_id(&self) -> Result<Option<String>> {
+        let queue = self.status()?.task_queue.filter(|queue| !queue.is_finished());
+        Ok(queue.and_then(|queue| queue.plan).map(|plan| plan.data))
+    }
+
+    /// Names the Delta tables of the run that has just been joined in a label of the job.
+    pub(crate) fn record_tables(&self, tables: &[(String, u64)]) -> Result<()> {
+        let tables = tables.iter().map(|(path, version)| format!("{path}@v{version}"));
+        let tables = Vec::from_iter(tables).join(", ");
+        if self.status()?.labels.remove(LABEL).unwrap_or_default() != tables {
+            let (coordinators, job) = (self.cluster().coordinators(), self.session().job());
+            let label = coordinators.label_job(job, LABEL, &tables, None);
+            self.cluster().block_on_interruptible(label)?;
+        }
+        Ok(())
+    }
+
+    /// Fetches the job's status. It is empty if the job no longer exists.
+    pub(super) fn status(&self) -> Result<downpour_proto::v1::JobStatus> {
+        let name = self.job_name();
+        let status = resume::status(self.cluster().coordinators(), &name);
+        Ok(self.cluster().block_on_interruptible(status)?.unwrap_or_default())
+    }
+}
