@@ -127,11 +127,11 @@ fn run(script: &str, number: usize, rows: usize) -> Result<(), String> {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
     let binaries = Path::new(env!("CARGO_BIN_EXE_downpour-worker")).parent().unwrap();
-    for name in ["tmp", "target"] {
+    for name in ["tmp", "target", "data"] {
         fs::create_dir(at(name)).unwrap();
     }
     symlink(binaries, at("target/demo")).unwrap();
-    for name in ["python", "worker"] {
+    for name in ["python", "worker", "data/tests"] {
         symlink(Path::new(ROOT).join(name), at(name)).unwrap();
     }
     copy_samples(&Path::new(ROOT).join("data/datasets"), &at("data/datasets"), rows);
