@@ -2,6 +2,7 @@
 
 mod bad_input;
 mod batches;
+mod cases;
 mod features;
 mod folders;
 mod generate;
