@@ -30,6 +30,7 @@ pub mod encode;
 mod error;
 pub mod generate;
 mod list_lengths;
+pub mod profile;
 pub mod schema;
 mod source;
 mod vectors;

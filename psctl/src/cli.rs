@@ -8,8 +8,8 @@ use clap::{Arg, ArgAction, Args, Parser, Subcommand};
 use downpour_client::Coordinators;
 
 use crate::commands::{
-    bench, checkpoint, completions, coordinator, events, export, job, local, node, scale, shard,
-    status, table, top, verify, worker,
+    bench, checkpoint, completions, coordinator, data, events, export, job, local, node, scale,
+    shard, status, table, top, verify, worker,
 };
 use crate::output::{self, Format};
 use crate::view::Cluster;
@@ -35,6 +35,7 @@ pub(crate) struct Cli {
 
 const EXAMPLES: &str = "\
 Examples:
+  psctl data inspect t.parquet --write-schema s.toml                     # summarize a dataset
   psctl local -- train --model deepfm --schema s.toml --train t.parquet  # train on this machine
   psctl local --workers 4 -- python train.py                             # run a Python script
   psctl status --coordinators 127.0.0.1:7070,127.0.0.1:7071              # show cluster status
@@ -116,6 +117,9 @@ pub(crate) struct TargetArgs {
 enum Command {
     /// Run a cluster on this machine and optionally train on it
     Local(local::Args),
+    /// Inspect training data, without a cluster
+    #[command(subcommand)]
+    Data(data::Command),
     /// Show an overview of the cluster and its health
     Status(status::Args),
     /// Manage the coordinator group
@@ -198,6 +202,7 @@ impl Cli {
         let format = self.output;
         let call = match self.command {
             Command::Local(args) => return local::run(args, format),
+            Command::Data(command) => return command.run(format),
             Command::Completions(args) => return completions::run(&args),
             Command::Bench(command) => return command.run(format),
             Command::Verify(args) => return verify::run(&args, format),
@@ -219,6 +224,7 @@ impl Cli {
                 Command::Events(args) => events::run(args, format).await,
                 Command::Export(args) => export::run(args, format).await,
                 Command::Local(_)
+                | Command::Data(_)
                 | Command::Completions(_)
                 | Command::Bench(_)
                 | Command::Verify(_) => {

@@ -4,6 +4,7 @@ pub mod bench;
 pub(crate) mod checkpoint;
 pub(crate) mod completions;
 pub(crate) mod coordinator;
+pub(crate) mod data;
 pub(crate) mod events;
 pub(crate) mod export;
 pub(crate) mod job;

@@ -17,7 +17,7 @@ use crate::{Error, Result, Salt};
 /// The newest [`Schema::encoding`], which new jobs use.
 pub const ENCODING_LATEST: u32 = 2;
 /// Maximum `length` of a number that is a list.
-const LENGTH_MAX: u32 = 16_384;
+pub(crate) const LENGTH_MAX: u32 = 16_384;
 
 /// A validated schema, with defaults applied and column ranges expanded.
 #[derive(Clone, Debug, PartialEq)]

@@ -9,6 +9,7 @@ mod generate;
 mod hash;
 mod malformed_input;
 mod parquet;
+mod profile;
 mod samples;
 mod text;
 mod values;

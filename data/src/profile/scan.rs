@@ -1,0 +1,106 @@
+//! Reads a dataset on several threads and merges the statistics of its tasks.
+
+use std::num::NonZeroUsize;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
+
+use downpour_core::hash::mix64;
+
+use crate::{Chunk, Dataset, Result, Task};
+
+/// Minimum rows that a sample takes from a task, because opening a task has a cost.
+const SAMPLE_TASK_ROWS_MIN: u64 = 256;
+
+/// Statistics that can be collected for parts of the data and then combined.
+pub trait Statistics: Clone + Send + Sync {
+    /// Adds rows that were read from `task`.
+    fn add(&mut self, task: &Arc<Task>, chunk: &Chunk) -> Result<()>;
+
+    /// Adds the statistics of other rows.
+    fn merge(&mut self, other: &Self);
+}
+
+/// Options for reading a dataset.
+#[derive(Clone, Copy, Debug)]
+pub struct Scan {
+    pub threads: NonZeroUsize,
+    /// Reads only about this many rows, from the starts of pseudo-randomly chosen tasks.
+    pub sample_rows: Option<u64>,
+}
+
+/// The result of a [`Scan`].
+#[derive(Clone, Debug, PartialEq)]
+pub struct Scanned<S> {
+    pub statistics: S,
+    /// Number of rows that were read.
+    pub rows: u64,
+    /// False if a sample left out rows.
+    pub complete: bool,
+}
+
+impl Scan {
+    /// Adds the rows of `data` to `empty`, and calls `progress` with the row count of each chunk.
+    ///
+    /// Tasks are merged in a fixed order, so the result does not depend on the number of threads.
+    /// Each thread holds the statistics of at most two tasks.
+    ///
+    /// # Errors
+    /// Returns the error of the first task that fails.
+    pub fn run<S: Statistics>(
+        self,
+        data: &dyn Dataset,
+        empty: &S,
+        progress: impl Fn(u64) + Sync,
+    ) -> Result<Scanned<S>> {
+        let mut tasks: Vec<(u64, Task)> = (0..).zip(data.tasks()?).collect();
+        let wanted = self.sample_rows.unwrap_or(u64::MAX);
+        let task_rows_max = self.sample_rows.map_or(u64::MAX, |rows| {
+            tasks.sort_by_key(|(index, _)| mix64(!index));
+            rows.div_ceil(tasks.len().max(1) as u64).max(rows.min(SAMPLE_TASK_ROWS_MIN))
+        });
+        let start = || Scanned { statistics: empty.clone(), rows: 0, complete: true };
+        let stopped = AtomicBool::new(false);
+        let read = |task: &Task| -> Result<Scanned<S>> {
+            let (task, mut part) = (Arc::new(task.clone()), start());
+            for chunk in data.open(&task)? {
+                let chunk = chunk?;
+                let rows = (chunk.rows.len() as u64).min(task_rows_max - part.rows);
+                part.statistics.add(&task, &chunk.slice(0, rows as usize))?;
+                part.rows += rows;
+                progress(rows);
+                if rows < chunk.rows.len() as u64 || stopped.load(Ordering::Relaxed) {
+                    return Ok(Scanned { complete: false, ..part });
+                }
+            }
+            Ok(part)
+        };
+        let threads = self.threads.get().min(tasks.len());
+        std::thread::scope(|scope| {
+            let spawn = |first| {
+                let (sender, receiver) = mpsc::sync_channel(1);
+                let (mut own, read) = (tasks.iter().skip(first).step_by(threads), &read);
+                scope.spawn(move || own.all(|(_, task)| sender.send(read(task)).is_ok()));
+                receiver
+            };
+            let receivers: Vec<_> = (0..threads).map(spawn).collect();
+            // A thread that panics closes its channel, and the scope then passes the panic on.
+            let parts = receivers.iter().cycle().map_while(|receiver| receiver.recv().ok());
+            let merge = || {
+                let mut all = start();
+                for (index, part) in parts.enumerate() {
+                    let part = part?;
+                    all.statistics.merge(&part.statistics);
+                    all.rows += part.rows;
+                    all.complete &= part.complete;
+                    if all.rows >= wanted && index + 1 < tasks.len() {
+                        return Ok(Scanned { complete: false, ..all });
+                    }
+                }
+                Ok(all)
+            };
+            let all = merge();
+            stopped.store(true, Ordering::Relaxed);
+            all
+        })
+    }
+}
