@@ -121,9 +121,12 @@ impl VectorFiles {
             for chunk in files.open(&Task::whole(file))? {
                 let chunk = chunk?;
                 let fields = chunk.batch.schema_ref().fields().iter();
-                let present: Vec<_> =
-                    fields.map(|it| (it.name().as_str(), it.data_type().is_nested())).collect();
-                let names: Vec<&str> = present.iter().map(|(name, _)| *name).collect();
+                let names = Vec::from_iter(fields.clone().map(|it| it.name().as_str()));
+                // A folder such as `lr=0.1` is not part of the vectors.
+                let stored = fields.filter(|it| !files.summary().partitions.contains(it.name()));
+                let present = Vec::from_iter(
+                    stored.map(|it| (it.name().as_str(), it.data_type().is_nested())),
+                );
                 let column = |name| {
                     let at = files::column_index(name, &names, file)?;
                     Ok((chunk.batch.schema_ref().field(at).clone(), chunk.batch.column(at).clone()))

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::executor::block_on;
 use futures::future::{BoxFuture, Shared};
 use futures::{FutureExt as _, StreamExt as _};
 use lru::LruCache;
@@ -97,6 +96,11 @@ fn describe(error: &dyn std::error::Error) -> String {
     let (text, root) = (error.to_string(), root.to_string());
     let text = if text.contains(&root) { text } else { format!("{text}: {root}") };
     text.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+/// Waits for `future`. The caller may be inside a runtime, whose task budget would never be renewed.
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    futures::executor::block_on(tokio::task::unconstrained(future))
 }
 
 /// A running or finished request.

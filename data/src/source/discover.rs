@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::source::delta::{Table, TableSchema};
 use crate::source::filter::{self, Filter, Partitions};
-use crate::source::format::{FileName, is_hidden};
+use crate::source::format::{FileName, is_hidden, is_marker};
 use crate::source::storage::{self, Entry, Object, Storage, file_name, in_parallel, join, parent};
 use crate::{Error, Result};
 
@@ -271,7 +271,7 @@ impl Finder {
         let object = match entry {
             Entry::File(object) => object,
             Entry::Folder(folder) => {
-                // The folder names inside a Delta table are only a convention.
+                // A named folder may be inside a Delta table, whose log has the true partitions.
                 let excluded =
                     !named && selector.evaluate(&filter::partitions(&folder))? == Some(false);
                 self.excluded += usize::from(excluded);
@@ -284,7 +284,7 @@ impl Finder {
         };
         let (name, folder) = (file_name(&object.path), parent(&object.path).unwrap_or_default());
         let format = FileName::new(name).format;
-        if is_hidden(name) && format.is_none() {
+        if is_marker(name) {
             return Ok(None);
         }
         // Text files are never part of a table.

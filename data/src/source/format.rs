@@ -99,3 +99,11 @@ impl<'a> FileName<'a> {
 pub(crate) fn is_hidden(name: &str) -> bool {
     name.starts_with(['.', '_']) && filter::partition(name).is_none() || name.ends_with("_$folder$")
 }
+
+/// Returns true for the hidden files that are never data, even if a path names them.
+pub(crate) fn is_marker(name: &str) -> bool {
+    const PREFIXES: [&str; 6] =
+        ["_SUCCESS", "_started_", "_committed_", "_metadata", "_common_metadata", ".DS_Store"];
+    let is_known = PREFIXES.iter().any(|it| name.starts_with(it)) || name.ends_with(".crc");
+    is_known && FileName::new(name).format.is_none() || name.ends_with("_$folder$")
+}
