@@ -1,22 +1,25 @@
 #!/usr/bin/env python3
-"""Scores a Parquet file with an exported model and prints one line per row, with one value per label.
+"""Scores data with an exported model and prints one line per row, with one value per label.
 
-    score.py [--predictions] EXPORT_DIRECTORY FILE
+    score.py [--predictions] EXPORT_DIRECTORY DATA
 
+DATA is a Parquet, CSV or TSV file, or a folder of them, which may have Hive partitions.
 The values are the model's raw outputs. With --predictions, the logits of binary labels become probabilities.
-See docs/reference/export-format.md for the format.
+See docs/reference/export-format.md for the format, and docs/reference/schema.md for how values become keys.
 """
 
-import bisect, functools, json, sys
+import bisect, collections, csv, datetime, decimal, functools, json, math, pathlib, re, sys, urllib.parse, uuid
 import numpy as np, pyarrow as pa, pyarrow.parquet as pq, torch
 from safetensors.numpy import load_file
 
-directory, file = (argument for argument in sys.argv[1:] if argument != "--predictions")
+directory, data = (argument for argument in sys.argv[1:] if argument != "--predictions")
 spec = json.load(open(f"{directory}/features.json"))
 if spec.get("model") not in ("lr", "wide-deep", "deepfm", "mf-bpr"):
     sys.exit(f"{directory} is not a built-in model; for your own PyTorch model, see docs/guides/python-sdk.md")
 dense_weights = {name[4:]: torch.from_numpy(x) for name, x in load_file(f"{directory}/dense.safetensors").items()}
-table, MASK64 = pq.read_table(file), (1 << 64) - 1
+if spec.get("encoding", 1) not in (1, 2):
+    sys.exit(f"{directory} has encoding {spec['encoding']}; use the score.py of the version that exported it")
+CANONICAL, MASK64 = spec.get("encoding", 1) == 2, (1 << 64) - 1
 offset, prime, (m1, m2), stream_increment = (spec["hash"][x] for x in ("offset", "prime", "mix", "stream"))
 
 
@@ -31,66 +34,290 @@ def fnv(data, h=offset):
     return functools.reduce(lambda h, byte: (h ^ byte) * prime & MASK64, data, h)
 
 
-def none_if_missing(v):
-    """Maps nulls, NaN, empty strings and the schema's missing-value markers to None."""
+# Reading. A value is None, bytes, a bool, a number, a Moment, a list, a Bag (from a map) or a dict (from a struct).
+Moment = collections.namedtuple("Moment", "seconds nanos has_date")
+Bag = collections.namedtuple("Bag", "keys weights")
+EPOCH = datetime.datetime(1970, 1, 1)
+
+
+def decode(x, has_uuids):
+    """Converts an Arrow array to a list of values."""
+    t, kind = x.type, pa.types
+    where_valid = lambda values: [v if valid else None for v, valid in zip(values, x.is_valid().to_pylist())]
+    if isinstance(t, pa.BaseExtensionType):
+        return decode(x.storage, has_uuids)
+    if kind.is_dictionary(t):
+        return decode(x.dictionary_decode(), has_uuids)
+    if kind.is_struct(t):
+        fields = [decode(field, has_uuids) for field in x.flatten()]
+        return where_valid(dict(zip((field.name for field in t), row)) for row in zip(*fields))
+    if kind.is_map(t):
+        keys, weights, ends = decode(x.keys, has_uuids), decode(x.items, has_uuids), x.offsets.to_pylist()
+        return where_valid(Bag(keys[a:b], weights[a:b]) for a, b in zip(ends, ends[1:]))
+    if kind.is_nested(t):
+        items = iter(decode(x.flatten(), has_uuids))
+        return where_valid([next(items) for _ in range(n or 0)] for n in x.value_lengths().to_pylist())
+    if kind.is_temporal(t):
+        x = x.cast(pa.date32()) if kind.is_date(t) else x
+        ticks = x.cast(pa.int32() if x.type.bit_width == 32 else pa.int64()).to_pylist()
+        if not CANONICAL or kind.is_duration(t):
+            return ticks
+        nanos = 86400 * 10**9 if kind.is_date(t) else {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}[t.unit]
+        return where_valid(Moment(*divmod((v or 0) * nanos, 10**9), not kind.is_time(t)) for v in ticks)
+    if kind.is_floating(t):
+        values = x.to_numpy(zero_copy_only=False)
+        return where_valid(values if CANONICAL else values.astype(np.float64))
+    values = x.to_pylist()
+    if CANONICAL and has_uuids and t == pa.binary(16):
+        values = [v and str(uuid.UUID(bytes=v)) for v in values]
+    if not CANONICAL and kind.is_boolean(t):
+        values = [None if v is None else int(v) for v in values]
+    if not CANONICAL and kind.is_decimal(t) and t.scale and t.bit_width <= 128:
+        exact = decimal.Context(prec=80)
+        values = [None if v is None else np.float64(int(v.scaleb(t.scale, exact))) / 10.0**t.scale for v in values]
+    return [v.encode() if isinstance(v, str) else v for v in values]
+
+
+def read_parquet(path):
+    """Returns the number of rows, and a function that decodes each column."""
+    file = pq.ParquetFile(path, coerce_int96_timestamp_unit="us" if CANONICAL else "ns")
+    uuids = [column.path + "." for column in file.schema if column.logical_type.type == "UUID"]
+    read = lambda name: [
+        v for x in file.read([name])[name].chunks for v in decode(x, any(it.startswith(name + ".") for it in uuids))
+    ]
+    return file.metadata.num_rows, {name: functools.partial(read, name) for name in file.schema_arrow.names}
+
+
+def expand(names):
+    """Expands ranges of columns, such as C1..C26."""
+    for name in [names] if isinstance(names, str) else names:
+        if m := re.fullmatch(r"(.*?)(\d+)\.\.\1(\d+)", name):
+            width = len(m[2]) if m[2][0] == "0" else 0
+            yield from (m[1] + str(i).zfill(width) for i in range(int(m[2]), int(m[3]) + 1))
+        else:
+            yield name
+
+
+def read_text(path, delimiter, options):
+    """Like read_parquet. Fails on quoting that is ambiguous without `quotes` or `escape` in the schema."""
+    escape = {"escapechar": "\\", "doublequote": False} if options.get("escape") == "\\" else {}
+    quoting = csv.QUOTE_MINIMAL if options.get("quotes", True) else csv.QUOTE_NONE
+    delimiter, trim, names = options.get("delimiter", delimiter), options.get("trim", False), options.get("columns")
+    csv.field_size_limit(1 << 30)
+    with open(path, encoding="utf-8-sig", errors="surrogateescape", newline="") as file:
+        lines = csv.reader(file, delimiter=delimiter, quoting=quoting, skipinitialspace=trim, strict=True, **escape)
+        rows = [[v.strip(" \t") if trim else v for v in row] for row in lines]
+    header = rows.pop(0) if rows and options.get("header", not names) else []
+    names = list(expand(names)) if names else header
+    names = header if sorted(header) == sorted(names) else names
+    rows = [row or [""] for row in rows if row or len(names) == 1]
+    if any(len(row) != len(names) for row in rows):
+        sys.exit(f"{path}: not every row has {len(names)} fields; convert the file to Parquet")
+    read = lambda at: [row[at].encode(errors="surrogateescape") for row in rows]
+    return len(rows), {name: functools.partial(read, at) for at, name in enumerate(names)}
+
+
+def read(path):
+    """Reads one file, and adds the values in the names of its partition folders."""
+    options = spec.get("schema", {}).get("file", {})
+    kind = {".parquet": "parquet", ".pq": "parquet", ".csv": "csv", ".tsv": "tsv", ".tab": "tsv"}.get(path.suffix)
+    kind = "parquet" if kind == "parquet" else options.get("format", kind)
+    if kind not in ("parquet", "csv", "tsv"):
+        sys.exit(f"{path} is not a Parquet, CSV or TSV file; convert it, or remove it from the folder")
+    rows, columns = read_parquet(path) if kind == "parquet" else read_text(path, ",\t"[kind == "tsv"], options)
+    for name, _, value in (folder.partition("=") for folder in path.parent.parts if "=" in folder):
+        value = None if value == "__HIVE_DEFAULT_PARTITION__" else urllib.parse.unquote_to_bytes(value)
+        columns.setdefault(urllib.parse.unquote(name), lambda value=value: [value] * rows)
+    return path, rows, columns
+
+
+def find(path):
+    if not path.is_dir():
+        return [path]
+    if (path / "_delta_log").exists() or any(path.parent.glob("metadata/*.metadata.json")):
+        sys.exit(f"{path} is a Delta or Iceberg table, whose files include deleted rows; write its rows to Parquet")
+    children = [it for it in path.iterdir() if it.name[0] not in "._" or (it.is_dir() and "=" in it.name)]
+    return [file for child in children for file in find(child) if file.stat().st_size]
+
+
+files = [file for file in map(read, sorted(find(pathlib.Path(data)), key=str)) if file[1]]
+row_count = sum(rows for _, rows, _ in files)
+if not row_count:
+    sys.exit(f"{data} has no rows")
+
+
+def field(v, name):
+    """Returns a field of a struct, or of each struct in a list."""
     if isinstance(v, list):
-        return [none_if_missing(item) for item in v]
-    return None if v != v or isinstance(v, (str, bytes)) and (not v or v in spec["missing"]) else v
+        return [field(item, name) for item in v]
+    head, _, rest = name.partition(".")
+    return None if v is None else v[name] if name in v else field(v[head], rest)
 
 
+@functools.cache
 def column(name):
-    x = pa.chunked_array(table[name]).combine_chunks()
-    if pa.types.is_dictionary(x.type):
-        x = x.dictionary_decode()
-    if pa.types.is_temporal(x.type):
-        x = x.cast(pa.int32() if x.type.bit_width == 32 else pa.int64())
-    return [none_if_missing(v) for v in x.to_pylist()]
+    values = []
+    for path, _, columns in files:
+        root = max((it for it in columns if (name + ".").startswith(it + ".")), key=len, default=None)
+        if root is None:
+            sys.exit(f"{path} has no column {name!r}")
+        values += [v if root == name else field(v, name[len(root) + 1 :]) for v in columns[root]()]
+    return values
+
+
+# Values as text and as numbers.
+ZONE = rb"(?:Z| UTC|(?P<sign>[+-])(?P<zh>[01]\d|2[0-3])(?::?(?P<zm>[0-5]\d))?)?"
+CLOCK = rb"(?P<h>[01]\d|2[0-3]):(?P<m>[0-5]\d)(?::(?P<s>[0-5]\d)(?:\.(?P<f>\d{1,9}))?)?" + ZONE
+TIMESTAMP, TIME = re.compile(rb"(?P<date>\d{4}-\d\d-\d\d)(?:[T ]" + CLOCK + rb")?"), re.compile(CLOCK)
+WHOLE = re.compile(rb"-?(?:0|[1-9]\d*)(?:\.\d+(?:[eE][+-]?\d\d?)?|[eE][+-]\d\d?)")
+UUID = re.compile(rb"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
+WORDS = {b"True": b"true", b"TRUE": b"true", b"False": b"false", b"FALSE": b"false", b"-0": b"0"}
+WORDS |= {b"NaN": b"", b"nan": b"", b"-nan": b""}
+
+
+def parse_moment(text):
+    m = TIMESTAMP.fullmatch(text) or TIME.fullmatch(text)
+    if not m or (m.re is TIME and not m["s"]):
+        return None
+    h, minute, s, zh, zm = (int(m[part] or 0) for part in ("h", "m", "s", "zh", "zm"))
+    seconds = h * 3600 + minute * 60 + s + (zh * 3600 + zm * 60) * (1 if m["sign"] == b"-" else -1)
+    nanos = int((m["f"] or b"").ljust(9, b"0"))
+    if m.re is TIME:
+        return Moment(seconds % 86400, nanos, False)
+    try:
+        at = datetime.datetime.fromisoformat(m["date"].decode()) + datetime.timedelta(seconds=seconds)
+    except (ValueError, OverflowError):
+        return None
+    return Moment((at - EPOCH) // datetime.timedelta(seconds=1), nanos, True)
+
+
+def canonical(v):
+    """Returns the bytes that are hashed for a value. They are empty for NaN."""
+    if isinstance(v, Moment):
+        date, time = (EPOCH + datetime.timedelta(seconds=v.seconds)).isoformat().split("T")
+        time += f".{v.nanos:09}".rstrip("0").rstrip(".")
+        return (time if not v.has_date else date if time == "00:00:00" else f"{date} {time}").encode()
+    if isinstance(v, bool):
+        return b"true" if v else b"false"
+    if not isinstance(v, bytes):
+        if v != v:
+            return b""
+        if v != int(v) or isinstance(v, np.floating) and abs(int(v)) >= (2 << np.finfo(v).nmant) + (not CANONICAL):
+            raise ValueError(f"{v} cannot be a key: it is not an integer, or is a float that may have lost digits")
+        return str(int(v)).encode()
+    if not CANONICAL:
+        return v
+    if WHOLE.fullmatch(v) and (x := decimal.Decimal(v.decode())) == int(x):
+        is_float = b"e" in v.lower() or (v.endswith(b".0") and abs(int(x)) < 10**16)
+        if is_float and 2**53 <= abs(int(x)) < 10**20:
+            raise ValueError(f"{v.decode()} cannot be a key: it is a float that may have lost digits")
+        return v if is_float and abs(int(x)) >= 10**20 else str(int(x)).encode()
+    if moment := parse_moment(v):
+        return canonical(moment)
+    return v.lower() if UUID.fullmatch(v) else WORDS.get(v, v)
+
+
+def attempt(function, v):
+    try:
+        return function(v)
+    except (ValueError, OverflowError):
+        return None
+
+
+MISSING = {b"", *(word.encode() for word in spec["missing"])}
+MISSING_NUMBERS = [x for word in spec["missing"] if CANONICAL and (x := attempt(float, word)) is not None]
+if CANONICAL:
+    MISSING |= {attempt(canonical, word) for word in MISSING} - {None}
+    MISSING |= {word for digit, word in ((b"1", b"true"), (b"0", b"false")) if digit in MISSING}
+
+
+def is_missing_number(x):
+    with np.errstate(over="ignore"):
+        return x != x or any(type(x)(word) == x for word in MISSING_NUMBERS)
 
 
 def to_bytes(v):
-    return v if v is None or isinstance(v, bytes) else v.encode() if isinstance(v, str) else str(int(v)).encode()
+    """Returns the bytes to hash, or None if the value is missing."""
+    is_fraction = isinstance(v, decimal.Decimal) and v != int(v)
+    if v is None or (isinstance(v, bytes) and v in MISSING):
+        return None
+    if (isinstance(v, np.floating) and is_missing_number(v)) or (is_fraction and is_missing_number(float(v))):
+        return None
+    text = canonical(v)
+    return None if CANONICAL and text in MISSING else text
 
 
 def to_float(v):
-    return None if v is None or float(v) != float(v) else float(v)
+    """Returns a number in the precision of its column, or NaN for a null."""
+    if isinstance(v, bytes) and CANONICAL and attempt(float, v) is None:
+        word = WORDS.get(v.strip(), v.strip())
+        v = word == b"true" if word in (b"true", b"false") else parse_moment(word) or v
+    if isinstance(v, Moment):
+        return v.seconds + v.nanos / 1e9
+    return math.nan if v is None else v if isinstance(v, np.floating) else float(v)
+
+
+def to_number(v):
+    """Like to_float, but returns None if the value is missing."""
+    is_word = isinstance(v, (bool, Moment)) or (isinstance(v, bytes) and attempt(float, v) is None)
+    if (isinstance(v, bytes) and v in MISSING) or (is_word and attempt(canonical, v) in MISSING):
+        return None
+    x = to_float(v)
+    if not is_word and is_missing_number(x):
+        return None
+    if math.isinf(x):
+        raise ValueError(f"{v} is not a finite number")
+    return x
+
+
+def entries(vector):
+    """Returns the length of a Spark vector, and its (index, value) pairs."""
+    values = list(map(to_float, vector["values"]))
+    if vector["type"] == 1:
+        return len(values), list(enumerate(values))
+    return vector["size"], list(zip(vector["indices"], values))
 
 
 def bucket(b):
-    return [
-        None if v is None else str(bisect.bisect_right(b["boundaries"], v)).encode()
-        for v in map(to_float, column(b["column"]))
-    ]
+    # A 32-bit float is compared as its shortest decimal, which is what a CSV file has.
+    index = lambda x: str(bisect.bisect_right(b["boundaries"], float(str(x)))).encode()
+    return [None if x is None else index(x) for x in map(to_number, column(b["column"]))]
+
+
+def pairs(v, weights, separator):
+    """Returns the (bytes, weight) pairs of one row. The bytes of a missing value are None."""
+    if isinstance(v, dict):
+        return [(str(i).encode(), x) for i, x in entries(v)[1] if x == x and x != 0]
+    if isinstance(v, Bag):
+        return [(to_bytes(key), x) for key, x in zip(v.keys, map(to_float, v.weights)) if x == x]
+    if v is None or (separator and (v in MISSING or attempt(canonical, v) in MISSING)):
+        return []
+    as_list = lambda v: v.split(separator.encode()) if separator else v if isinstance(v, list) else [v]
+    keys = list(map(to_bytes, as_list(v)))
+    weights = [1.0] * len(keys) if weights is None else as_list(weights)
+    if len(keys) != len(weights):
+        raise ValueError(f"found {len(keys)} keys but {len(weights)} weights")
+    return [(key, to_float(w)) for key, w in zip(keys, weights) if key is not None]
 
 
 def values(f):
-    """Returns the (value, weight) pairs of each row. A value is a hash input or a raw key."""
+    """Returns the (value, weight) pairs of each row. A value is the bytes of a key, or a tuple of them for a cross."""
     if "bucket" in f:
-        return [[(v, 1.0)] for v in bucket(f["bucket"])]
-    if "cross" in f:
-        return [
-            [(v if None not in v else None, 1.0)]
-            for v in zip(*(bucket(p) if "boundaries" in p else map(to_bytes, column(p["column"])) for p in f["cross"]))
-        ]
-    rows, split = column(f["column"]), f.get("separator")
-    weights = column(f["weights"]) if "weights" in f else [None] * len(rows)
-    as_list = lambda v: [] if v is None else v.split(split) if split else v if isinstance(v, list) else [v]
-    bags = [
-        list(zip(map(none_if_missing, as_list(v)), as_list(w) or [1.0] * len(as_list(v))))
-        for v, w in zip(rows, weights)
-    ]
-    return [
-        [
-            (to_bytes(v) if f["salt"] is not None else None if v in (None, "") else int(v) & MASK64, float(w))
-            for v, w in bag
-        ]
-        for bag in bags
-    ]
+        bags = [[(v, 1.0)] for v in bucket(f["bucket"])]
+    elif "cross" in f:
+        parts = (bucket(p) if "boundaries" in p else map(to_bytes, column(p["column"])) for p in f["cross"])
+        bags = [[(v if None not in v else None, 1.0)] for v in zip(*parts)]
+    else:
+        weights = column(f["weights"]) if "weights" in f else [None] * row_count
+        bags = [pairs(v, w, f.get("separator")) for v, w in zip(column(f["column"]), weights)]
+    kept = slice(-f["max_len"], None) if f.get("keep") == "last" else slice(f.get("max_len"))
+    return [[(v, float(w)) for v, w in bag if v is not None][kept] for bag in bags]
 
 
 def key_function(f):
     """Returns a memoized function that maps a feature value to its key."""
     if f["salt"] is None:
-        return lambda v: v
+        return lambda v: int({b"true": 1, b"false": 0}.get(v, v)) & MASK64
     basis, cache = mix(fnv(f["salt"].encode())), {}
     hash_value = (
         (lambda v: functools.reduce(lambda h, part: mix(h ^ mix(fnv(part))), v, basis))
@@ -121,7 +348,7 @@ tables = {name: load_file(f"{directory}/{t['file']}") for name, t in spec["table
 
 def pooled(f):
     t, key = spec["tables"][f["table"]], key_function(f)
-    bags = [[(key(v), w) for v, w in bag if v not in (None, b"")][: f.get("max_len")] for bag in values(f)]
+    bags = [[(key(v), w) for v, w in bag] for bag in values(f)]
     row = torch.tensor([i for i, bag in enumerate(bags) for _ in bag], dtype=torch.int64)
     keys, inverse = np.unique(np.array([k for bag in bags for k, _ in bag], np.uint64), return_inverse=True)
     stored_keys, rows = tables[f["table"]]["keys"], initial_rows(t, keys)
@@ -142,9 +369,17 @@ def pooled(f):
 def numbers(n):
     """Returns the inputs of one entry, with shape [rows, length]."""
     length = n.get("length", 1)
-    rows = [[None] * length if v is None else v if "length" in n else [v] for v in column(n["column"])]
+
+    def elements(v):
+        if isinstance(v, dict):
+            size, stored = entries(v)
+            stored = {i: x if x == x else None for i, x in stored}
+            return [stored.get(i, 0.0) for i in range(size)]
+        return [None] * length if v is None else list(map(to_number, v if "length" in n else [v]))
+
+    rows = list(map(elements, column(n["column"])))
     assert all(len(row) == length for row in rows), f"column {n['column']}: expected lists of {length} numbers"
-    x = [to_float(v) for row in rows for v in row]
+    x = [None if v is None else float(v) for row in rows for v in row]
     x = [
         n["default"] if v is None else ((np.sign(v) * np.log1p(abs(v)) if n["log"] else v) - n["mean"]) / n["std"]
         for v in x
@@ -174,7 +409,7 @@ binary = [objective == "binary" for objective in spec.get("objectives", [])]
 shared = torch.tensor(binary, dtype=torch.float) if len(set(binary)) > 1 else 1
 x, dense = (
     [pooled(f) for f in spec["features"]],
-    torch.cat([torch.zeros(len(table), 0)] + [numbers(n) for n in spec["numbers"]], 1),
+    torch.cat([torch.zeros(row_count, 0)] + [numbers(n) for n in spec["numbers"]], 1),
 )
 if spec["model"] == "lr":
     out = torch.cat([*x, dense * dense_weights.get("numbers", 1)], 1).sum(1) + dense_weights["bias"]
@@ -190,7 +425,7 @@ elif spec["model"] == "deepfm":
     )
 else:  # mf-bpr
     out = (x[0] * x[1]).sum(1)
-out = out.detach().reshape(len(table), -1).numpy()
+out = out.detach().reshape(row_count, -1).numpy()
 if "--predictions" in sys.argv and spec["model"] != "mf-bpr":
     if not binary:
         sys.exit(f"{directory}/features.json has no objectives; export the model again, or omit --predictions")

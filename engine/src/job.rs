@@ -18,7 +18,7 @@ mod versions;
 mod warm_start;
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -208,7 +208,7 @@ impl JobBuilder {
         if let Some(Checkpoints { to, .. }) = &self.checkpoints {
             temporary::check_uri(to)?;
         }
-        self.check_warm_start()?;
+        let inherited_encoding = self.check_warm_start()?;
         let (coordinators, options) = (self.cluster.coordinators(), self.session.clone());
         let opening = async {
             match (self.start_over, &self.checkpoints) {
@@ -264,6 +264,7 @@ impl JobBuilder {
             checkpoints: self.checkpoints,
             warm_start: self.warm_start,
             model: Mutex::default(),
+            encoding: AtomicU32::new(1),
             temporary: OnceLock::new(),
             bindings: Mutex::default(),
             optimizers: Optimizers::default(),
@@ -276,6 +277,7 @@ impl JobBuilder {
         };
         let job = Job { inner: Arc::new(inner) };
         job.announce_warm_start()?;
+        job.init_encoding(inherited_encoding)?;
         Ok(job)
     }
 
@@ -314,6 +316,8 @@ struct Inner {
     warm_start: Option<WarmStart>,
     /// The stored model, as last seen.
     model: Mutex<model::Stored>,
+    /// See [`Job::encoding`].
+    encoding: AtomicU32,
     /// Set if the job exists only to evaluate a checkpoint.
     temporary: OnceLock<temporary::TemporaryJob>,
     bindings: Mutex<Bindings>,
@@ -406,9 +410,14 @@ impl Job {
         let handles = specs.iter().zip(defined).map(|(spec, defined)| {
             let id = defined.variable.id;
             self.optimizers().declare(id, spec.optimizer);
-            Ok(TableHandle::new(&spec.name, dim_of(spec), id, self.session().arrangement(id)?))
+            self.handle(spec, id)
         });
         handles.collect()
+    }
+
+    fn handle(&self, spec: &VariableSpec, id: VariableId) -> Result<TableHandle> {
+        let arrangement = self.session().arrangement(id)?;
+        Ok(TableHandle::new(&spec.name, dim_of(spec), id, arrangement, self.encoding()))
     }
 
     /// Defines dense variables, or binds to the existing variables of these names.
@@ -456,9 +465,7 @@ impl Job {
     pub fn existing_table(&self, name: &str) -> Result<TableHandle> {
         let state = self.session().state();
         match state.variable_named(name) {
-            Some(Variable { id, spec, .. }) if dim_of(spec) > 0 => {
-                Ok(TableHandle::new(name, dim_of(spec), *id, self.session().arrangement(*id)?))
-            }
+            Some(Variable { id, spec, .. }) if dim_of(spec) > 0 => self.handle(spec, *id),
             _ => Err(Error::usage(format!(
                 "the job has no table {name:?}: {}",
                 mismatch_hint(&state)

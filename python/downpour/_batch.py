@@ -70,7 +70,9 @@ class Batch:
         size = arrays["size"]
         self._features = schema.features
         values, weights = torch.from_numpy(arrays["values"]), optional("value_weights")
-        if weights is None and any(feature.weighted for feature in schema.features):
+        pairs = zip(schema.features, arrays["weighted"], strict=True)
+        self._weighted: list[bool] = [feature.weighted or found for feature, found in pairs]
+        if weights is None and any(self._weighted):
             weights = torch.ones(len(values))
         names = [feature.name for feature in schema.features]
         self.sparse = SparseFeatures(names, values, torch.from_numpy(arrays["lengths"]), weights)
@@ -120,7 +122,7 @@ class Batch:
                 f"feature {name!r} has several values per sample; use batch.bags({name!r}), or "
                 'set `pool = "padded"` and `max_len` in the schema'
             )
-        if feature.weighted:
+        if self._weighted[index]:
             raise ValueError(f"feature {name!r} has weights; use batch.bags({name!r})")
         if not is_padded and len(values) == len(self):
             return values
@@ -136,7 +138,7 @@ class Batch:
             names: The features. Default: all, in the order of the schema.
         """
         values, count = self.sparse.values(), len(self._features)
-        plain = all(not one.weighted and one.pooling != "padded" for one in self._features)
+        plain = not any(self._weighted) and all(it.pooling != "padded" for it in self._features)
         if names is None and plain and set(self._longest) == {1}:  # noqa: SIM102
             if len(values) == count * len(self):
                 return values.view(count, len(self)).t()
@@ -145,7 +147,7 @@ class Batch:
     def bags(self, name: str) -> Bags:
         """Returns a feature with any number of values per sample, for an `EmbeddingBag`."""
         index, span, lengths = self._find(name)
-        weights = self.sparse.weights_or_none() if self._features[index].weighted else None
+        weights = self.sparse.weights_or_none() if self._weighted[index] else None
         weights = None if weights is None else weights[span]
         return Bags(self.sparse.values()[span], lengths.cumsum(0) - lengths, weights)
 

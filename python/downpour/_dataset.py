@@ -1,12 +1,14 @@
 """Reads data files without a cluster."""
 
 from collections.abc import Iterable, Iterator
+from typing import Any
 
 import torch.utils.data
 
 from downpour import _check, _native
 from downpour._batch import Batch
 from downpour._environment import worker_count, worker_index
+from downpour._keys import default_encoding
 from downpour._schema import Schema, SchemaSource
 
 
@@ -20,7 +22,8 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
 
     Args:
         data: Files, directories or glob patterns.
-        schema: A `Schema`, or its path or dictionary.
+        schema: A `Schema`, or its path or dictionary. If it names no `encoding`, it takes that of
+            the job that this process opened last, or else the newest.
         batch_size: Samples per batch. The last batch of a share may be smaller.
         shuffle: Whether to shuffle the order of the files' parts, and rows within a buffer of
             65,536. Call `set_epoch` to get another order.
@@ -54,6 +57,11 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
                 "to the number of workers"
             )
         self._epoch = 0
+        self._encoding: int | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        # The process that receives the copy has not opened the job.
+        return {**vars(self), "_encoding": self._encoding or default_encoding.of_last_job}
 
     def set_epoch(self, epoch: int) -> None:
         """Selects the order of the next iteration, like `DistributedSampler.set_epoch`."""
@@ -64,7 +72,9 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
         if child := torch.utils.data.get_worker_info():
             index, count = index + count * child.id, count * child.num_workers
         options = (self._batch_size, self._shuffle_rows, self._seed, self._epoch)
-        schema = Schema(self.schema._native.with_list_lengths(self._paths))
+        encoding = self.schema._spec.get("encoding") or self._encoding or default_encoding.get()
+        native = self.schema._native.with_default_encoding(encoding)
+        schema = Schema(native.with_list_lengths(self._paths))
         reader = _native.Reader(self._paths, schema._native, options, (index, count))
         while arrays := reader.next():
             yield Batch(schema, arrays)

@@ -96,7 +96,7 @@ def _field(features: Any, name: str) -> Any:
 class Jagged:
     """A read-only view of a `KeyedJaggedTensor`, whose values are ordered by feature."""
 
-    def __init__(self, features: Any, is_weighted: bool) -> None:
+    def __init__(self, features: Any, is_weighted: bool | None) -> None:
         if not all(hasattr(features, name) for name in ("keys", "values", "lengths")):
             raise TypeError(
                 "features must have keys, values and lengths, as batch.sparse and a "
@@ -133,7 +133,7 @@ class Jagged:
             )
         name = "weights_or_none" if hasattr(features, "weights_or_none") else "weights"
         self._weights: Tensor | None = _field(features, name)
-        if is_weighted != (self._weights is not None):
+        if is_weighted is not None and is_weighted != (self._weights is not None):
             has = "no weights" if is_weighted else "weights"
             raise ValueError(f"features has {has}, but the module has is_weighted={is_weighted}")
 
@@ -145,9 +145,12 @@ class Jagged:
     def _spans(self, names: Sequence[str]) -> list[slice]:
         return [slice(*self._starts[at : at + 2]) for at in map(self._position, names)]
 
-    def keys(self, table: str, names: Sequence[str]) -> Keys:
+    def keys(self, table: str, names: Sequence[str], encoding: int) -> Keys:
         """Returns the keys of these features, one feature after the other."""
-        parts = [to_keys(self._ids[span], table, "features.values") for span in self._spans(names)]
+        parts = [
+            to_keys(self._ids[span], table, "features.values", encoding)
+            for span in self._spans(names)
+        ]
         return parts[0] if len(parts) == 1 else np.concatenate(parts)
 
     def lengths(self, names: Sequence[str]) -> NDArray[np.int64]:

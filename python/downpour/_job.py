@@ -10,7 +10,7 @@ import torch
 
 from downpour import _check, _export, _native
 from downpour._batch import Batch
-from downpour._keys import KeyKinds
+from downpour._keys import KeyKinds, default_encoding
 from downpour._loader import Loader, Validation
 from downpour._model import AttachedModel
 from downpour._optimizer import Optimizer
@@ -35,6 +35,8 @@ class Job:
         name: The job's name.
         worker: The index of this worker.
         checkpoints: The URI of the job's checkpoint location, if it has one.
+        encoding: The version of the rules by which values and strings become the job's keys
+            (docs/reference/schema.md).
     """
 
     def __init__(
@@ -54,6 +56,11 @@ class Job:
         for feature in schema.features if (schema := self.schema) else ():
             if feature.hashed:
                 self._key_kinds.add_hashed(feature.table)
+        self._read_encoding()
+
+    def _read_encoding(self) -> None:
+        self.encoding = self._native.encoding()
+        default_encoding.follow(self.name, self.encoding)
 
     @property
     def _native(self) -> _native.Job:

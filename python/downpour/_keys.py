@@ -1,6 +1,10 @@
 """Converts the IDs that users pass to 64-bit keys, held as `int64`."""
 
+import datetime
+import decimal
 import numbers
+import uuid
+import warnings
 from typing import Any
 
 import numpy as np
@@ -17,6 +21,36 @@ Ids = Any
 _EXPECTED = "integers or strings"
 
 
+class _DefaultEncoding:
+    """The encoding of `hash_ids` and `Dataset`, which have no job to ask.
+
+    It follows the job that this process opened last, so that a script that continues a job of an
+    older version keeps that job's keys.
+    """
+
+    def __init__(self) -> None:
+        self.of_last_job: int | None = None
+        self._was_assumed = False
+
+    def get(self) -> int:
+        self._was_assumed = self.of_last_job is None
+        return self.of_last_job or _native.ENCODING_LATEST
+
+    def follow(self, job: str, encoding: int) -> None:
+        if self._was_assumed and encoding != _native.ENCODING_LATEST:
+            warnings.warn(
+                f"job {job!r} uses encoding {encoding}, but hash_ids or a Dataset has already used "
+                f"encoding {_native.ENCODING_LATEST}, in which some values have other keys; open "
+                f"the job first, or pass encoding={encoding} to hash_ids and set it in the schema",
+                RuntimeWarning,
+                stacklevel=2,
+            )
+        self.of_last_job, self._was_assumed = encoding, False
+
+
+default_encoding = _DefaultEncoding()
+
+
 def _encode(item: object, argument: str) -> bytes:
     if not (item is None or isinstance(item, str | bytes)):
         raise TypeError(
@@ -25,24 +59,51 @@ def _encode(item: object, argument: str) -> bytes:
     return item.encode() if isinstance(item, str) else bytes(item or b"")
 
 
-def _hash(table: str, items: list[Any], argument: str) -> Keys:
+def _hash(table: str, items: list[Any], argument: str, encoding: int) -> Keys:
     try:
         # The usual input has only strings, for which this is several times faster.
         encoded = list(map(str.encode, items))
     except TypeError:
         encoded = [_encode(item, argument) for item in items]
-    keys = _native.hash(table, encoded)
-    keys[keys == _native.hash(table, [b""])] = _native.PADDING
-    return keys
+    try:
+        return _native.hash(table, encoded, encoding)
+    except ValueError as error:
+        raise ValueError(f"{argument}: {error}") from None
+
+
+def _as_text(item: Any) -> Any:
+    """Returns a typed value as a CSV file has it, which the native module makes canonical."""
+    if item is None or isinstance(item, str | bytes):
+        return item
+    if type(item).__name__ in ("NAType", "NaTType"):
+        return None
+    if isinstance(item, np.datetime64):
+        return None if np.isnat(item) else str(item + np.timedelta64(0, "s"))
+    if isinstance(item, datetime.datetime) and item.utcoffset():
+        return item.astimezone(datetime.UTC).isoformat()
+    if isinstance(item, datetime.date | datetime.time):
+        return item.isoformat()
+    if isinstance(item, bool | np.bool_ | uuid.UUID) or _is_integer(item):
+        return str(item)
+    if not isinstance(item, float | np.floating | decimal.Decimal):
+        raise TypeError(f"ids has a value of type {type(item).__name__}, which cannot be a key")
+    if np.isnan(float(item)):
+        return None
+    if np.isinf(float(item)) or item != int(item):
+        raise ValueError(f"ids has {item}, which is not an integer and cannot be a key")
+    if not isinstance(item, decimal.Decimal) and abs(int(item)) >= 2 << np.finfo(type(item)).nmant:
+        raise ValueError(f"ids has the float {item}, which may have lost digits; pass integers")
+    return str(int(item))
 
 
 def _is_integer(item: object) -> bool:
     return isinstance(item, numbers.Integral) and not isinstance(item, bool)
 
 
-def _array(ids: Ids, argument: str) -> NDArray[Any]:
+def _array(ids: Ids, argument: str, kinds: str = "iuUSOT") -> NDArray[Any]:
     if isinstance(ids, torch.Tensor):
-        if ids.is_floating_point() or ids.is_complex() or ids.dtype == torch.bool:
+        is_refused = ids.dtype == torch.bool and "b" not in kinds
+        if ids.is_floating_point() or ids.is_complex() or is_refused:
             raise TypeError(f"{argument} must hold {_EXPECTED}, got dtype {ids.dtype}")
         if ids.layout != torch.strided or ids.is_nested:
             raise TypeError(f"{argument} must be a dense tensor, not a sparse or nested one")
@@ -53,12 +114,12 @@ def _array(ids: Ids, argument: str) -> NDArray[Any]:
         raise TypeError(f"{argument} must hold {_EXPECTED}, got None")
     # NumPy would turn a list with large integers into floats, and a mixed one into strings.
     array = np.asarray(ids) if hasattr(ids, "__array__") else np.array(ids, dtype=object)
-    if array.dtype.kind not in "iuUSOT":
+    if array.dtype.kind not in kinds:
         raise TypeError(f"{argument} must hold {_EXPECTED}, got dtype {array.dtype}")
     return array
 
 
-def to_keys(ids: Ids, table: str, argument: str) -> Keys:
+def to_keys(ids: Ids, table: str, argument: str, encoding: int = 1) -> Keys:
     """Returns keys in the shape of `ids`. An integer is its own key, and a string is hashed."""
     array = _array(ids, argument)
     if array.dtype.kind in "iu":
@@ -66,14 +127,14 @@ def to_keys(ids: Ids, table: str, argument: str) -> Keys:
         return np.require(array, np.int64, "A")
     items = array.ravel().tolist()
     if not all(map(_is_integer, items)):
-        return _hash(table, items, argument).reshape(array.shape)
+        return _hash(table, items, argument, encoding).reshape(array.shape)
     if not all(-(2**63) <= item < 2**64 for item in items):
         raise ValueError(f"{argument} has an integer that does not fit in 64 bits")
     unsigned = np.array([int(item) % 2**64 for item in items], dtype=np.uint64)
     return unsigned.view(np.int64).reshape(array.shape)
 
 
-def hash_ids(table: str, ids: Ids) -> torch.Tensor:
+def hash_ids(table: str, ids: Ids, *, encoding: int | None = None) -> torch.Tensor:
     """Hashes IDs to the keys of a table, as a schema does for a column without `raw = true`.
 
     Use it for integer IDs of a table that `Job.loader` trains, and to hash strings once, for
@@ -81,16 +142,27 @@ def hash_ids(table: str, ids: Ids) -> torch.Tensor:
 
     Args:
         table: The table's name, which salts the hash.
-        ids: Integers or strings of any shape. An integer is hashed as its decimal digits. `None`
-            and the empty string become `downpour.PADDING`.
+        ids: Values of any shape: integers, strings, booleans, UUIDs, dates, times, or whole floats
+            and decimals. `None`, NaN and the empty string become `downpour.PADDING`.
+        encoding: The version of the rules (docs/reference/schema.md). Encoding 1 takes only
+            integers and strings. Default: `Job.encoding` of the job that this process opened last,
+            or else the newest.
 
     Returns:
         An `int64` tensor with the shape of `ids`, on its device if it is a tensor.
     """
     _check.instance("table", table, str)
-    array = _array(ids, "ids")
-    items = [str(item) if _is_integer(item) else item for item in array.ravel().tolist()]
-    keys = torch.from_numpy(_hash(table, items, "ids").reshape(array.shape))
+    if encoding is None:
+        encoding = default_encoding.get()
+    if _check.integer("encoding", encoding, 1, _native.ENCODING_LATEST) == 1:
+        array = _array(ids, "ids")
+        items = [str(item) if _is_integer(item) else item for item in array.ravel().tolist()]
+    else:
+        array = _array(ids, "ids", "iuUSOTbfM")
+        # `tolist` would lose the size of a float and the unit of a time.
+        values = array.ravel() if array.dtype.kind in "fM" else array.ravel().tolist()
+        items = list(map(str if array.dtype.kind in "iu" else _as_text, values))
+    keys = torch.from_numpy(_hash(table, items, "ids", encoding).reshape(array.shape))
     return keys.to(ids.device) if isinstance(ids, torch.Tensor) else keys
 
 

@@ -133,6 +133,8 @@ class Loader:
             job._close_loop()
         self.schema = Schema(self.schema._native.with_list_lengths(options["paths"]))
         loop = _native.Loop(model.native, self.schema._native, options)
+        # The first training loader stores its schema, which may name an encoding.
+        job._read_encoding()
         if options["train"]:
             job._loop, job._last_loss = loop, None
         return loop

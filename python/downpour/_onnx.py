@@ -24,6 +24,7 @@ from torch.utils import _pytree as pytree
 
 from downpour import nn
 from downpour._batch import Bags, Batch, SparseFeatures
+from downpour._jagged import Jagged
 from downpour._model import AttachedModel
 from downpour.errors import DownpourError, UsageError
 
@@ -305,13 +306,14 @@ class _Dense(torch.nn.Module):
         names = [feature.name for feature in self._schema.features] if self._schema else None
         is_known = origin and isinstance(sparse, SparseFeatures) and sparse.keys() == names
         is_known = is_known and (self._has_schema or not self._is_batch)
+        has_weights = Jagged(sparse, None)._weights is not None
         return [
             {
                 "table": config.name,
                 "features": [key] if is_known else None,
                 "key": key,
                 "pool": config.pooling,
-                "weighted": module.is_weighted(),
+                "weighted": module.is_weighted() or has_weights,
                 "padding": None,
             }
             for config in module.embedding_bag_configs()

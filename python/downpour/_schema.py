@@ -18,7 +18,10 @@ class Feature(NamedTuple):
     max_len: int | None
     #: False if the column's integers are used as keys (`raw = true`).
     hashed: bool
+    #: Whether the schema names a weight column. A map or vector column has weights without one.
     weighted: bool
+    #: The end of a list that `max_len` keeps: "first" or "last".
+    keep: str = "first"
 
 
 class Schema:

@@ -21,7 +21,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from downpour import _check
+from downpour import _check, _native
+from downpour._batch import SparseFeatures
 from downpour._jagged import Jagged, KeyedTensor, check_offsets, check_weights
 from downpour._keys import Ids, to_keys
 from downpour._pool import pool
@@ -54,16 +55,21 @@ class _SingleTable(EmbeddingModule):
             raise ValueError("_weight is not supported; use job.table(name).write(ids, rows)")
         super().__init__([table], device, dtype)
         self.name, self.embedding_dim, self.padding_idx = table.name, table.dim, padding_idx
-        self._padding = None
-        if padding_idx is not None:
-            key = to_keys(padding_idx, self.name, "padding_idx")
+        #: The key of `padding_idx` in each encoding, because the job is not known yet.
+        self._paddings: dict[int, int] = {}
+        for encoding in range(1, _native.ENCODING_LATEST + 1) if padding_idx is not None else ():
+            key = to_keys(padding_idx, self.name, "padding_idx", encoding)
             if key.ndim:
                 raise TypeError("padding_idx must be one integer or string")
-            self._padding = int(key)
+            self._paddings[encoding] = int(key)
+
+    @property
+    def _padding(self) -> int | None:
+        return self._paddings.get(self._encoding())
 
     def _find(self, input: Ids) -> Found:
         """Looks up IDs of any shape. The positions have the same shape."""
-        keys = to_keys(input, self.name, "input")
+        keys = to_keys(input, self.name, "input", self._encoding())
         # `Batch.ids()` is a transposed matrix, whose order in memory the loader already knows.
         is_transposed = keys.ndim == 2 and keys.flags.f_contiguous
         keys = keys.T if is_transposed else keys
@@ -181,7 +187,7 @@ class EmbeddingBag(_SingleTable):
         if offsets is None and is_nested and len({len(bag) for bag in input}) != 1:
             offsets, has_last = np.cumsum([0, *map(len, input)]), True
             input = [item for bag in input for item in bag]
-        keys = to_keys(input, self.name, "input")
+        keys = to_keys(input, self.name, "input", self._encoding())
         if keys.ndim not in (1, 2):
             raise ValueError(f"input must have 1 or 2 dimensions, got shape {list(keys.shape)}")
         if (keys.ndim == 2) != (offsets is None):
@@ -281,6 +287,8 @@ class EmbeddingBagCollection(EmbeddingModule):
             raise ValueError(f"tables defines {table.name!r} twice, with another dimension or init")
         super().__init__(list(distinct.values()), device, dtype)
         self._is_weighted = is_weighted
+        #: Whether weights are used whenever the input has them.
+        self._follows_input = False
         uses = []
         for config in configs:
             pooling = _check.choice("pooling", config.pooling, ("sum", "mean", "sqrtn"))
@@ -301,13 +309,19 @@ class EmbeddingBagCollection(EmbeddingModule):
     def from_schema(
         cls, schema: SchemaSource, init: Initializer | None = None
     ) -> "EmbeddingBagCollection":
-        """Creates the tables of a schema's features, except those with `pool = "padded"`."""
+        """Creates the tables of a schema's features, except those with `pool = "padded"`.
+
+        The module uses the weights of a batch whenever it has any, including those of maps and
+        vectors, which the schema does not mention.
+        """
         features = Schema(schema).features
         pooled = [feature for feature in features if feature.pooling != "padded"]
         configs = [
             EmbeddingBagConfig(it.table, it.dim, [it.name], it.pooling, init) for it in pooled
         ]
-        return cls(configs, is_weighted=any(feature.weighted for feature in features))
+        module = cls(configs, is_weighted=any(feature.weighted for feature in features))
+        module._follows_input = not module._is_weighted
+        return module
 
     def embedding_bag_configs(self) -> list[EmbeddingBagConfig]:
         """Returns the configuration of each table."""
@@ -319,11 +333,18 @@ class EmbeddingBagCollection(EmbeddingModule):
 
     @torch.compiler.disable
     def forward(self, features: Any) -> KeyedTensor:
-        jagged = Jagged(features, self._is_weighted)
+        # A batch in which all maps are empty has no weights.
+        is_optional = self._follows_input or (
+            self._is_weighted and isinstance(features, SparseFeatures)
+        )
+        jagged, encoding = (
+            Jagged(features, None if is_optional else self._is_weighted),
+            self._encoding(),
+        )
         device = self._device_of(jagged.values)
         requests = [
             [
-                Request(table, jagged.keys(table, [feature for _, feature, _ in uses]))
+                Request(table, jagged.keys(table, [feature for _, feature, _ in uses], encoding))
                 for table, uses in group.items()
             ]
             for group in self._groups.values()

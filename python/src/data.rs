@@ -2,8 +2,10 @@
 
 use downpour_core::protocol::task_queue::TaskOrder;
 use downpour_data::{BatchOptions, Batches, Encoded, Encoder, Salt};
+use downpour_engine::batch::PADDING_KEY;
 use downpour_engine::{Paths, Source as _};
 use parking_lot::Mutex;
+use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 use pyo3::types::PyDict;
@@ -36,6 +38,10 @@ impl Schema {
         wait(py, move || Ok(Self(schema.with_list_lengths(&paths)?)))
     }
 
+    fn with_default_encoding(&self, py: Python<'_>, encoding: u32) -> PyResult<Self> {
+        raise(py, self.0.with_default_encoding(encoding).map(Self).map_err(Into::into))
+    }
+
     /// Returns, as JSON, the schema's source form and its features, numbers and labels.
     fn describe(&self) -> String {
         let features = self.0.features().iter().map(|feature| {
@@ -48,7 +54,7 @@ impl Schema {
             json!({
                 "name": feature.name, "table": feature.table, "dim": feature.dim,
                 "pooling": feature.pooling, "max_len": feature.max_len,
-                "hashed": hashed, "weighted": weighted,
+                "hashed": hashed, "weighted": weighted, "keep": feature.keep,
             })
         });
         json!({
@@ -61,15 +67,18 @@ impl Schema {
     }
 }
 
-/// Hashes values to the keys of `table`, as a schema does.
+/// Hashes text to the keys of `table`, as a schema does. A missing value becomes the padding key.
 #[pyfunction]
 pub(crate) fn hash<'py>(
     py: Python<'py>,
     table: &str,
     values: Vec<PyBackedBytes>,
-) -> Array<'py, i64> {
+    encoding: u32,
+) -> PyResult<Array<'py, i64>> {
     let salt = Salt::new(table);
-    key_array(py, values.iter().map(|value| salt.key(value)).collect())
+    let keys = values.iter().map(|value| Ok(salt.encode(value, encoding)?.unwrap_or(PADDING_KEY)));
+    let keys = keys.collect::<Result<_, String>>().map_err(PyValueError::new_err)?;
+    Ok(key_array(py, keys))
 }
 
 /// A batch in the layout of a `KeyedJaggedTensor`: the values of each feature follow those of the
@@ -81,6 +90,8 @@ pub(crate) struct Columns {
     lengths: Vec<i64>,
     /// One weight per value, or empty if no feature has weights.
     value_weights: Vec<f32>,
+    /// Whether each feature has weights. For maps and vectors, only the data tells.
+    weighted: Vec<bool>,
     numbers: Vec<f32>,
     labels: Vec<f32>,
     weights: Vec<f32>,
@@ -89,14 +100,15 @@ pub(crate) struct Columns {
 
 impl Columns {
     pub(crate) fn new(batch: &Encoded, epoch: u64) -> Self {
-        let weighted = batch.features.iter().any(|feature| !feature.weights.is_empty());
+        let weighted = Vec::from_iter(batch.features.iter().map(|it| !it.weights.is_empty()));
+        let has_weights = weighted.contains(&true);
         let (mut values, mut lengths, mut value_weights) = (Vec::new(), Vec::new(), Vec::new());
         values.reserve(batch.features.iter().map(|feature| feature.keys.len()).sum());
         lengths.reserve(batch.features.len() * batch.rows());
         for feature in &batch.features {
             values.extend(&feature.keys);
             lengths.extend(feature.offsets.windows(2).map(|pair| i64::from(pair[1] - pair[0])));
-            if weighted {
+            if has_weights {
                 value_weights.extend(&feature.weights);
                 value_weights.resize(values.len(), 1.0);
             }
@@ -107,6 +119,7 @@ impl Columns {
             values,
             lengths,
             value_weights,
+            weighted,
             numbers: batch.numbers.clone(),
             labels: batch.labels.clone(),
             weights: batch.weights.clone(),
@@ -121,6 +134,7 @@ impl Columns {
         dict.set_item("values", key_array(py, self.values))?;
         dict.set_item("lengths", array(py, self.lengths))?;
         dict.set_item("value_weights", array(py, self.value_weights))?;
+        dict.set_item("weighted", self.weighted)?;
         dict.set_item("numbers", array(py, self.numbers))?;
         dict.set_item("labels", array(py, self.labels))?;
         dict.set_item("weights", array(py, self.weights))?;

@@ -385,6 +385,10 @@ impl Job {
         self.with_job(py, |job| Ok(job.model()?.schema.map(Schema)))
     }
 
+    fn encoding(&self, py: Python<'_>) -> PyResult<u32> {
+        Ok(self.0.get(py)?.job.encoding())
+    }
+
     fn save(&self, py: Python<'_>, to: String) -> PyResult<String> {
         self.with_job(py, move |job| job.save_to(&to))
     }

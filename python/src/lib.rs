@@ -47,6 +47,7 @@ fn run_program(py: Python<'_>, launcher: Vec<OsString>, args: Vec<OsString>) -> 
 #[pyo3(name = "_native")]
 fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("VERSION", env!("CARGO_PKG_VERSION"))?;
+    module.add("ENCODING_LATEST", downpour_data::schema::ENCODING_LATEST)?;
     module.add("PADDING", downpour_engine::batch::PADDING_KEY.cast_signed())?;
     module.add_class::<cluster::Cluster>()?;
     module.add_class::<cluster::LocalCluster>()?;

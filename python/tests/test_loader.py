@@ -6,6 +6,7 @@ import logging
 import pickle
 
 import numpy as np
+import pyarrow as pa
 import pytest
 import torch
 from sklearn import metrics
@@ -197,6 +198,33 @@ def test_batches_have_missing_padded_and_weighted_values(job, tmp_path):
     np.testing.assert_equal(pooled["user"].detach().numpy()[0], job.table("user").read("ann"))
     with pytest.raises(ValueError, match="hash_ids"):
         job.table("user").read([7])
+
+
+def test_weights_of_a_map_reach_the_model(job, tmp_path):
+    maps = pa.array([[("x", 9), ("a", 2), ("b", 3)], []], pa.map_(pa.string(), pa.float32()))
+    path = write_parquet(tmp_path / "maps.parquet", m=maps)
+    schema = {"dim": DIM, "key": [{"column": "m", "max_len": 2, "keep": "last"}]}
+    collection = downpour.nn.EmbeddingBagCollection.from_schema(schema)
+    job.optimizer(collection)
+    full, empty = job.loader(path, schema, batch_size=1, shuffle=False)
+    assert full.bags("m").per_sample_weights.tolist() == [2, 3]
+    a, b = job.table("m").read(["a", "b"])
+    np.testing.assert_allclose(collection(full.sparse)["m"].detach(), [2 * a + 3 * b], atol=1e-7)
+    assert not collection(empty.sparse)["m"].any()
+
+
+def test_everything_follows_the_encoding_of_the_job(job, tmp_path):
+    path = write_parquet(tmp_path / "ids.parquet", t=["7.0"])
+    schema, module = {"dim": DIM, "key": [{"column": "t"}]}, downpour.nn.Embedding("t", DIM)
+    job.optimizer(module)
+    assert job.encoding == 2
+    list(job.loader(path, {**schema, "encoding": 1}))
+    key = downpour.hash_ids("t", ["7.0"])
+    assert job.encoding == 1 and key != downpour.hash_ids("t", ["7.0"], encoding=2)
+    dataset = pickle.loads(pickle.dumps(downpour.Dataset(path, schema)))
+    for [batch] in (job.loader(path, schema, train=False), dataset):
+        assert batch["t"] == key
+    assert torch.equal(module(["7.0"]), module(key))
 
 
 def test_rows_without_labels_can_be_predicted_and_a_schema_can_be_a_file(job, clicks, tmp_path):

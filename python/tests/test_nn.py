@@ -1,7 +1,10 @@
 """`Embedding` and `EmbeddingBag`, compared with their counterparts in PyTorch."""
 
 import copy
+import datetime
+import decimal
 import pickle
+import uuid
 
 import numpy as np
 import pytest
@@ -203,3 +206,32 @@ def test_the_rows_of_an_existing_model_are_uploaded_or_refused(job):
     assert loss_of(model, batch).item() == pytest.approx(loss_of(plain, batch).item())
     train(model, optimizer)
     Net().load_state_dict(model.state_dict())
+
+
+def test_typed_ids_and_other_spellings_have_the_keys_of_a_schema(job):
+    module, _ = attached(job, Embedding("item", 2, padding_idx="False"))
+    zone = datetime.timezone(datetime.timedelta(hours=1))
+    identifier = "a9e26254-e651-465c-89ff-715d5733e97c"
+    for text, values in {
+        "42": [42.0, np.float32(42), decimal.Decimal("42.000"), "42.0"],
+        "true": [True, np.True_, "True"],
+        identifier: [uuid.UUID(identifier), identifier.upper()],
+        "2026-01-01": [
+            datetime.date(2026, 1, 1),
+            datetime.datetime(2026, 1, 1, 1, tzinfo=zone),
+            np.datetime64("2026-01-01T00", "ns"),
+        ],
+        "08:30:00.5": [datetime.time(8, 30, 0, 500_000)],
+        "": [float("nan"), np.datetime64("NaT", "s"), "NaN"],
+    }.items():
+        key = downpour.hash_ids("item", [text], encoding=1)
+        for value in values:
+            assert downpour.hash_ids("item", [value]) == key, value
+            assert downpour.hash_ids("item", np.array([value])) == key, value
+            if isinstance(value, str):
+                assert torch.equal(module([value]), module(key))
+                assert downpour.hash_ids("item", [value], encoding=1) != key
+    assert not module(["false"]).any()
+    for value in (1.5, 2.0**53, np.float32(2**24), "1.2345678901234568e+18"):
+        with pytest.raises(ValueError, match=r"ids.*(not an integer|lost digits)"):
+            downpour.hash_ids("item", [value])

@@ -160,6 +160,7 @@ forward!(Job {
         fn was_recreated() -> bool;
         fn stopping() -> bool;
         fn has_variables() -> bool;
+        fn encoding() -> u32;
         fn checkpoint() -> Option<&str>;
     }
     fallible {
@@ -167,6 +168,7 @@ forward!(Job {
         fn tables(tables: Vec<(&str, Table)>) -> Vec<TableHandle>;
         fn existing_table(name: &str) -> TableHandle;
         fn model() -> ModelSpec;
+        fn resolve_schema(schema: &Schema) -> Schema;
         fn check_model(model: &ModelSpec) -> ();
         fn store_model(model: &ModelSpec) -> ();
         fn describe(model: &str, schema: &Schema) -> ();

@@ -4,7 +4,7 @@
 use downpour_core::hash;
 use downpour_core::model::init::ELEMENT_STEP;
 use downpour_data::schema::Part;
-use downpour_data::{Bucket, Feature, Pooling, Salt, Schema, Source, Transform};
+use downpour_data::{Bucket, Feature, Keep, Pooling, Salt, Schema, Source, Transform};
 use serde_json::{Value, json};
 
 pub(super) fn describe(model: &str, schema: &Schema) -> Value {
@@ -20,6 +20,7 @@ pub(super) fn describe(model: &str, schema: &Schema) -> Value {
     });
     json!({
         "model": model,
+        "encoding": schema.encoding(),
         "hash": {"offset": hash::FNV_OFFSET, "prime": hash::FNV_PRIME, "mix": hash::MIX, "stream": ELEMENT_STEP},
         "missing": schema.spec().missing,
         "features": schema.features().iter().map(feature).collect::<Vec<_>>(),
@@ -42,6 +43,9 @@ pub(super) fn feature(feature: &Feature) -> Value {
     set("pool", pool.into());
     if let Some(len) = feature.max_len {
         set("max_len", len.into());
+    }
+    if feature.keep == Keep::Last {
+        set("keep", "last".into());
     }
     match &feature.source {
         Source::Column { column, hash, separator, weights } => {

@@ -6,7 +6,10 @@
 
 pub(super) mod compare;
 
+use std::sync::atomic::Ordering;
+
 use downpour_data::Schema;
+use downpour_data::schema::ENCODING_LATEST;
 use serde_json::{Map, Value};
 
 use super::{Job, describe, resume};
@@ -17,6 +20,9 @@ use crate::{Error, Result};
 const LABEL: &str = "features/0";
 /// The label in which older versions stored the `objective` option.
 const OBJECTIVE_LABEL: &str = "objective";
+/// The label that holds the job's encoding until it has a description. It distinguishes a new job
+/// from one that an older version trained without a schema.
+const ENCODING_LABEL: &str = "encoding";
 
 /// What a job's weights mean. It is stored with the job and in its checkpoints and exports.
 ///
@@ -27,7 +33,8 @@ pub struct ModelSpec {
     pub name: Option<String>,
     /// The options that cannot change once the model is trained, such as `hidden`.
     pub options: Map<String, Value>,
-    /// The schema. Jobs from versions that did not store it have none.
+    /// The schema. Jobs from versions that did not store it have none. A stored schema always names
+    /// its encoding.
     pub schema: Option<Schema>,
 }
 
@@ -38,12 +45,17 @@ pub(super) struct Stored {
     label: String,
     description: Value,
     model: ModelSpec,
+    /// `None` if the job is from a version that knew only encoding 1.
+    encoding: Option<u32>,
 }
 
 impl Stored {
     /// Reads the description from the labels that `get` looks up.
     fn read<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Result<Self> {
-        let Some(label) = get(LABEL) else { return Ok(Self::default()) };
+        let Some(label) = get(LABEL) else {
+            let encoding = get(ENCODING_LABEL).and_then(|it| it.parse().ok());
+            return Ok(Self { encoding, ..Self::default() });
+        };
         let text: String = (0..).map_while(|n| get(&format!("features/{n}"))).collect();
         let invalid = |problem: String| {
             Error::usage(format!(
@@ -61,12 +73,19 @@ impl Stored {
         if let Some(objective) = get(OBJECTIVE_LABEL) {
             options.entry(OBJECTIVE_LABEL).or_insert(objective.into());
         }
+        let encoding = serde_json::from_value::<Option<u32>>(description["encoding"].clone());
+        let encoding = encoding.map_err(|error| invalid(error.to_string()))?;
+        let schema = |spec| Schema::new(spec)?.with_default_encoding(encoding.unwrap_or(1));
         let model = ModelSpec {
             name: description["model"].as_str().filter(|name| !name.is_empty()).map(Into::into),
             options,
-            schema: spec.map(Schema::new).transpose()?,
+            schema: spec.map(schema).transpose()?,
         };
-        Ok(Self { label: label.into(), description, model })
+        Ok(Self { label: label.into(), description, model, encoding })
+    }
+
+    fn encoding(&self) -> u32 {
+        self.encoding.unwrap_or(1)
     }
 
     fn differences(&self, given: &ModelSpec) -> Vec<String> {
@@ -76,6 +95,7 @@ impl Stored {
         {
             // Older versions stored only what an export needs.
             found.extend(compare::inputs(&self.description, &describe::describe("", schema)));
+            found.extend(compare::encoding(self.encoding(), schema));
         }
         found
     }
@@ -103,11 +123,14 @@ impl ModelSpec {
         Ok(Stored::read(get)?.model)
     }
 
-    /// Like [`ModelSpec::from_labels`], but also returns the description, or null without one.
+    /// Like [`ModelSpec::from_labels`], but also returns the description, or null without one, and
+    /// the encoding.
     pub(super) fn with_description<'a>(
         get: impl Fn(&str) -> Option<&'a str>,
-    ) -> Result<(Self, Value)> {
-        Stored::read(get).map(|stored| (stored.model, stored.description))
+    ) -> Result<(Self, Value, u32)> {
+        let stored = Stored::read(get)?;
+        let encoding = stored.encoding();
+        Ok((stored.model, stored.description, encoding))
     }
 
     /// Lists how `given` differs from this model, such as "feature `site` is new". Inputs are
@@ -124,6 +147,7 @@ impl ModelSpec {
         }
         if let (Some(old), Some(new)) = (&self.schema, &given.schema) {
             found.extend(compare::schemas(old, new));
+            found.extend(compare::encoding(old.encoding(), new));
         }
         found
     }
@@ -149,6 +173,41 @@ impl Job {
         Ok(self.stored_model()?.model)
     }
 
+    /// Returns the version of the rules by which values become this job's keys and numbers
+    /// (`docs/reference/schema.md`), as this process last saw it. It is that of the stored schema.
+    /// A new job starts with the newest, or with that of its warm start's source.
+    #[must_use]
+    pub fn encoding(&self) -> u32 {
+        self.inner.encoding.load(Ordering::Relaxed)
+    }
+
+    /// Returns `schema` with the job's [encoding](Job::encoding), unless it names one itself.
+    /// Training and evaluation loops do this themselves. Call it before reading data for this job
+    /// in any other way.
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable.
+    pub fn resolve_schema(&self, schema: &Schema) -> Result<Schema> {
+        Ok(schema.with_default_encoding(self.stored_model()?.encoding())?)
+    }
+
+    /// Reads the job's encoding, and records it if the job is new. `inherited` is that of the
+    /// source of an unfinished warm start.
+    pub(super) fn init_encoding(&self, inherited: Option<u32>) -> Result<()> {
+        let stored = self.fetch_model()?;
+        let is_new = stored.label.is_empty() && !self.has_variables();
+        if is_new && (stored.encoding.is_none() || inherited.is_some()) {
+            let text = inherited.unwrap_or(ENCODING_LATEST).to_string();
+            // A worker with the source overrides one without, but not the other way around.
+            let expected = inherited.is_none().then_some("");
+            let (coordinators, job) = (self.cluster().coordinators(), self.session().job());
+            let set = coordinators.label_job(job, ENCODING_LABEL, &text, expected);
+            self.cluster().block_on_interruptible(set)?;
+            self.fetch_model()?;
+        }
+        Ok(())
+    }
+
     /// Checks that `model` matches the stored one, and changes nothing. Training and evaluation
     /// loops check their schema themselves; call this first to fail before variables are defined.
     ///
@@ -169,7 +228,9 @@ impl Job {
             stored.check(&self.model_source(), model)?;
             let mut merged = stored.model.clone();
             merged.name = model.name.clone().or(merged.name);
-            merged.schema = model.schema.clone().or(merged.schema);
+            if let Some(schema) = &model.schema {
+                merged.schema = Some(schema.with_default_encoding(stored.encoding())?);
+            }
             merged.options.extend(model.options.clone());
             if merged == stored.model {
                 return Ok(());
@@ -178,6 +239,7 @@ impl Job {
             let swap = coordinators.label_job(job, LABEL, &text, Some(&stored.label));
             let (_, now) = self.cluster().block_on_interruptible(swap)?;
             stored = Stored::read(|key| (key == LABEL && !now.is_empty()).then_some(now.as_str()))?;
+            self.inner.encoding.store(stored.encoding(), Ordering::Relaxed);
             *self.inner.model.lock() = stored.clone();
             if now == text {
                 return Ok(());
@@ -225,11 +287,17 @@ impl Job {
         if !cached.label.is_empty() {
             return Ok(cached);
         }
+        let stored = self.fetch_model()?;
+        *self.inner.model.lock() = stored.clone();
+        Ok(stored)
+    }
+
+    fn fetch_model(&self) -> Result<Stored> {
         let name = self.job_name();
         let status = resume::status(self.cluster().coordinators(), &name);
         let labels = self.cluster().block_on_interruptible(status)?.unwrap_or_default().labels;
         let stored = Stored::read(|key| labels.get(key).map(String::as_str))?;
-        *self.inner.model.lock() = stored.clone();
+        self.inner.encoding.store(stored.encoding(), Ordering::Relaxed);
         Ok(stored)
     }
 }
@@ -260,10 +328,32 @@ mod tests {
 
     #[test]
     fn model_is_stored_losslessly() {
-        let text = model(SCHEMA).to_label().unwrap();
+        let given = model(&format!("encoding = 2\n{SCHEMA}"));
+        let text = given.to_label().unwrap();
         let stored = read(&[(LABEL, &text), ("features/1", "old part\"}")]).unwrap();
-        assert_eq!(stored.model, model(SCHEMA));
+        assert_eq!((stored.encoding(), stored.model), (2, given));
         assert!(read(&[(LABEL, &text[..50])]).is_err());
+    }
+
+    #[test]
+    fn job_without_an_encoding_keeps_encoding_1() {
+        let mut old: Value = serde_json::from_str(&model(SCHEMA).to_label().unwrap()).unwrap();
+        old.as_object_mut().unwrap().remove("encoding").unwrap();
+        let with_schema = old.to_string();
+        old.as_object_mut().unwrap().remove("schema").unwrap();
+        for text in [&with_schema, &old.to_string()] {
+            let stored = read(&[(LABEL, text)]).unwrap();
+            assert_eq!(stored.encoding(), 1);
+            assert!(stored.model.schema.iter().all(|it| it.spec().encoding == Some(1)));
+            assert_eq!(stored.differences(&model(SCHEMA)), [""; 0]);
+            let [found] = &stored.differences(&model(&format!("encoding = 2\n{SCHEMA}")))[..]
+            else {
+                panic!("expected one difference");
+            };
+            assert!(found.starts_with("`encoding` was 1 and is 2"), "{found}");
+        }
+        assert_eq!(read(&[]).unwrap().encoding(), 1);
+        assert_eq!(read(&[(ENCODING_LABEL, "2")]).unwrap().encoding(), 2);
     }
 
     #[test]

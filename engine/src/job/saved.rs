@@ -87,6 +87,7 @@ pub struct SavedModel {
     cluster: Cluster,
     name: String,
     model: ModelSpec,
+    encoding: u32,
     /// The description of the inputs (`docs/reference/export-format.md`), or null.
     description: Value,
     variables: BTreeMap<String, SavedVariable>,
@@ -112,6 +113,12 @@ impl SavedModel {
     #[must_use]
     pub fn model(&self) -> &ModelSpec {
         &self.model
+    }
+
+    /// Returns the model's [encoding](super::Job::encoding).
+    #[must_use]
+    pub fn encoding(&self) -> u32 {
+        self.encoding
     }
 
     /// Returns the variables by name.

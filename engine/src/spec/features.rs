@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use downpour_data::{FileSpec, KeySpec, LabelSpec, NumberSpec, Pooling, Schema, Spec};
+use downpour_data::{FileSpec, Keep, KeySpec, LabelSpec, NumberSpec, Pooling, Schema, Spec};
 
 use super::TableHandle;
 use crate::{Error, Result};
@@ -88,6 +88,13 @@ impl Features {
     #[must_use]
     pub fn max_len(self, len: u32) -> Self {
         self.change("max_len", |key| key.max_len = Some(len))
+    }
+
+    /// Truncates the last added feature to its last `len` values, which are the newest ones of a
+    /// history that starts with the oldest.
+    #[must_use]
+    pub fn keep_last(self, len: u32) -> Self {
+        self.change("keep_last", |key| (key.max_len, key.keep) = (Some(len), Keep::Last))
     }
 
     /// Reads one weight per value of the last added feature from `column`.

@@ -110,6 +110,7 @@ struct Inner {
     dim: u32,
     id: downpour_core::id::VariableId,
     arrangement: Arrangement,
+    encoding: u32,
 }
 
 impl TableHandle {
@@ -118,8 +119,9 @@ impl TableHandle {
         dim: u32,
         id: downpour_core::id::VariableId,
         arrangement: Arrangement,
+        encoding: u32,
     ) -> Self {
-        Self { inner: Arc::new(Inner { name: name.into(), dim, id, arrangement }) }
+        Self { inner: Arc::new(Inner { name: name.into(), dim, id, arrangement, encoding }) }
     }
 
     /// Returns the table's name.
@@ -147,6 +149,8 @@ impl TableHandle {
     /// Use it with [`Step::lookup`](crate::Step::lookup). Pass an integer as its decimal digits.
     #[must_use]
     pub fn key(&self, value: impl AsRef<[u8]>) -> u64 {
-        Salt::new(self.name()).key(value.as_ref())
+        let (salt, value) = (Salt::new(self.name()), value.as_ref());
+        // A value that a loop skips or rejects has no trained row, so any key will do.
+        salt.encode(value, self.inner.encoding).ok().flatten().unwrap_or_else(|| salt.key(value))
     }
 }

@@ -168,6 +168,10 @@ fn features(
         };
         tables.insert(&variable.spec.name, self::table(&variable.spec.name, table, written));
     }
+    // A job without a description has its encoding in a label.
+    if let Some(encoding) = manifest.labels.get("encoding").and_then(|it| it.parse::<u32>().ok()) {
+        features.entry("encoding").or_insert(encoding.into());
+    }
     features.insert("tables".into(), json!(tables));
     features.insert("seed".into(), manifest.job.seed.into());
     features.insert("checkpoint".into(), manifest.checkpoint.to_string().into());

@@ -200,3 +200,127 @@ fn exported_model_scores_match_the_worker() {
         assert!(spread > 0.1, "{model}: all rows have nearly the same score (spread {spread})");
     }
 }
+
+/// Generates a partitioned folder with a column of every type, and a CSV file with many spellings.
+const TYPED_DATA: &str = r#"
+import os, sys, uuid
+from decimal import Decimal
+import numpy as np, pyarrow as pa, pyarrow.parquet as pq
+column = lambda value, type=None: pa.array([None if i % 7 == 3 else value(i) for i in range(40)], type)
+vector = pa.struct([("type", pa.int8()), ("size", pa.int32()), ("indices", pa.list_(pa.int32())),
+                    ("values", pa.list_(pa.float64()))])
+table = pa.table({
+    "flag": column(lambda i: i % 2 == 0),
+    "small": column(lambda i: i % 4 - 1, pa.int8()),
+    "whole": column(lambda i: [-1.0, float("nan"), 1e6][i % 3], pa.float32()),
+    "decimal": column(lambda i: Decimal(i - 5), pa.decimal128(38, 2)),
+    "wide": column(lambda i: Decimal(10**40 + i), pa.decimal256(60, 3)),
+    "uuid": column(lambda i: uuid.UUID(int=i * 3**76).bytes, pa.uuid()),
+    "date": column(lambda i: i * 400 - 800, pa.date32()),
+    "at": column(lambda i: i * 43_200_000 - i % 3, pa.timestamp("ms", "Europe/Paris")),
+    "time": column(lambda i: i * 1_000_500_000, pa.time64("us")),
+    "single": column(lambda i: i % 9 / 10, pa.float32()),
+    "half": pa.array(np.arange(40, dtype=np.float16) % 9 / 10),
+    "price": column(lambda i: Decimal(i % 9) / 10, pa.decimal128(38, 18)),
+    "map": column(lambda i: [(f"{j}.0", j or None) for j in range(i % 5)], pa.map_(pa.string(), pa.float32())),
+    "vector": column(lambda i: [(0, 3, [0, 2], [i / 9, 1.5]), (1, None, None, [0, 2, -1])][i % 2], vector),
+    "pair": pa.array([[i / 9, -1] for i in range(40)], pa.list_(pa.float32(), 2)),
+    "history": column(lambda i: [None if j == 2 else j for j in range(i % 6)], pa.large_list(pa.int64())),
+    "st": column(lambda i: {"a": f"a{i % 3}", "b": {"c": i % 2 == 0}}),
+    "ls": column(lambda i: [{"k": j, "w": j / 2} for j in range(i % 3)]),
+    "y": [i % 2 for i in range(40)],
+})
+for day in ("2026-01-01", "2026-01-02 08%3A00%3A00", "__HIVE_DEFAULT_PARTITION__"):
+    os.makedirs(f"{sys.argv[1]}/typed/day={day}")
+    int96 = day == "2026-01-01"
+    pq.write_table(table, f"{sys.argv[1]}/typed/day={day}/0.parquet", use_deprecated_int96_timestamps=int96)
+ids = """42.0 4.2E1 1e+06 0E-18 -0 -1.0 1e5 007 1.10 6.02e23 True FALSE NaN 2026-01-01T00:00:00.000Z 08:30:00.50
+    2026-01-01T01:00:01.250+0100 2026-02-30T08:00 16:10 A9E26254-E651-465C-89FF-715D5733E97C Köln""".split()
+with open(f"{sys.argv[1]}/text.csv", "w", encoding="utf-8") as file:
+    file.write("id,ids,x,y\n")
+    for i, id in enumerate(ids):
+        file.write(f'{id},"{"|".join(ids[i : i + 3])}",{["-1.0", "0.7", "", "nan", "2"][i % 5]},{i % 2}\n')
+"#;
+
+const TYPED: &str = r#"
+[[key]]
+columns = ["flag", "small", "whole", "decimal", "wide", "uuid", "date", "at", "time", "day", "map",
+    "vector", "st.a", "st.b.c"]
+[[key]]
+columns = ["flag", "whole", "vector"]
+name = "raw_{column}"
+raw = true
+[[key]]
+columns = ["history", "map"]
+name = "last_{column}"
+max_len = 2
+keep = "last"
+[[key]]
+column = "ls.k"
+weights = "ls.w"
+[[bucket]]
+column = "single"
+boundaries = [0.1, 0.7]
+[[bucket]]
+column = "half"
+boundaries = [0.1, 0.7]
+[[bucket]]
+column = "price"
+boundaries = [0.1, 0.7]
+[[cross]]
+columns = ["flag", "date", "single_bucket"]
+[[number]]
+columns = ["flag", "small", "whole", "decimal", "date", "at", "time", "price", "vector", "pair"]
+transform = "log"
+std = 10
+"#;
+
+const SPELLED: &str = r#"
+[[key]]
+column = "id"
+[[key]]
+column = "ids"
+separator = "|"
+max_len = 2
+keep = "last"
+[[number]]
+column = "x"
+default = 3
+"#;
+
+#[test]
+fn every_type_scores_as_in_the_worker_in_both_encodings() {
+    let Some(python) = Python::find() else { return };
+    let cluster = TestCluster::start();
+    let dir = cluster.dir.path().display().to_string();
+    succeed(python.command().args(["-c", TYPED_DATA, &dir]));
+    let worker = Path::new(env!("CARGO_BIN_EXE_downpour-worker"));
+    let coordinators = cluster.processes.coordinator_addresses();
+    for (data, inputs, rows) in [("typed", TYPED, 120), ("text.csv", SPELLED, 20)] {
+        let by_encoding = [1, 2].map(|encoding| {
+            let job = format!("{data}-{encoding}");
+            let run = |program: &Path, line: &str| {
+                let mut command = Command::new(program);
+                command.args(line.split(' ')).args(["--coordinators", &coordinators]);
+                succeed(command.current_dir(&dir))
+            };
+            let top = format!("encoding = {encoding}\ndim = 2\nmissing = ['-1']");
+            cluster.file("typed.toml", &format!("{top}{inputs}[[label]]\ncolumn = 'y'"));
+            let model = "--model wide-deep --hidden 8 --init-std 0.3 --schema typed.toml";
+            run(worker, &format!("train --job {job} --shards 1 {model} --train {data}"));
+            run(worker, &format!("evaluate --job {job} --data {data} --scores scores"));
+            let export = format!("export {job} --take --from file://{dir}/saved --to {job}");
+            run(&worker.with_file_name("psctl"), &export);
+            let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../python/score.py");
+            let theirs =
+                numbers(&succeed(python.command().current_dir(&dir).args([script, &job, data])));
+            let ours = numbers(&std::fs::read_to_string(format!("{dir}/scores")).unwrap());
+            assert_eq!((ours.len(), theirs.len()), (rows, rows), "{job}");
+            for (row, (ours, theirs)) in ours.iter().zip(&theirs).enumerate() {
+                assert!((ours - theirs).abs() <= 1e-5, "{job}, row {row}: {ours} and {theirs}");
+            }
+            ours
+        });
+        assert_ne!(by_encoding[0], by_encoding[1]);
+    }
+}

@@ -33,7 +33,17 @@ pub(super) fn flag(name: &str, old: &Value, new: &Value) -> Option<String> {
     (old != new).then(|| format!("`--{name}` was {} and is {}", text(old), text(new)))
 }
 
-/// Lists the differences between two schemas.
+/// Describes the change of encoding, if any. A schema that names none takes the `old` one.
+pub(crate) fn encoding(old: u32, new: &Schema) -> Option<String> {
+    let new = new.spec().encoding.filter(|new| *new != old)?;
+    Some(format!(
+        "`encoding` was {old} and is {new}, which changes the keys of booleans, times and other \
+         values (remove `encoding` from the schema to keep {old}; to migrate, warm-start a new \
+         job with --warm-start-variables '*')"
+    ))
+}
+
+/// Lists the differences between two schemas, except for the [`encoding`].
 pub(super) fn schemas(old: &Schema, new: &Schema) -> Vec<String> {
     inputs(&resolved(old), &resolved(new))
 }
@@ -188,7 +198,7 @@ fn resolved(schema: &Schema) -> Value {
         "numbers": numbers.collect::<Vec<_>>(),
         "labels": labels.collect::<Vec<_>>(),
         "missing": spec.missing,
-        "settings": without(spec, &[&MAY_CHANGE[..], &INPUTS, &["missing"]].concat()),
+        "settings": without(spec, &[&MAY_CHANGE[..], &INPUTS, &["missing", "encoding"]].concat()),
     })
 }
 
@@ -235,6 +245,7 @@ mod tests {
             ("'b']", "'b']\nraw = true", "`raw` was unset and is true"),
             ("'b']", "'b']\nseparator = '|'", r#"`separator` was unset and is "|""#),
             ("'b']", "'b']\npool = 'mean'", r#"`pool` was "sum" and is "mean""#),
+            ("'b']", "'b']\nmax_len = 1\nkeep = 'last'", r#"`keep` was unset and is "last""#),
             ("[1]", "[2]", "in feature `x_bucket`, `boundaries` was [1.0] and is [2.0]"),
             ("[7]", "[8]", "in feature `az`, `columns` was"),
             (
@@ -259,6 +270,7 @@ mod tests {
         for (old, new) in [
             ("columns = ['a', 'b']", "column = 'a'\n[[key]]\ncolumn = 'b'\npool = 'sum'\ndim = 4"),
             ("'b']", "'b']\nsalt = '{column}'\ntable = '{column}'"),
+            ("'b']", "'b']\nkeep = 'first'"),
             ("0.1", "0.1\nstd = 1"),
             ("'p', 'q'", "'q', 'p'"),
             ("dim = 4", "dim = 4\nweight = 'w'\nuser = 'a'\n[file]\ndelimiter = ';'"),

@@ -122,8 +122,16 @@ impl Cluster {
     ) -> Result<SavedModel> {
         let label = |key: &str| labels.get(key).map(String::as_str);
         warm_start::require_finished(&name, label)?;
-        let (model, description) = ModelSpec::with_description(label)?;
-        Ok(SavedModel { cluster: self.clone(), name, model, description, variables, storage })
+        let (model, description, encoding) = ModelSpec::with_description(label)?;
+        Ok(SavedModel {
+            cluster: self.clone(),
+            name,
+            model,
+            encoding,
+            description,
+            variables,
+            storage,
+        })
     }
 }
 

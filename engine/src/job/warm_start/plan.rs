@@ -35,7 +35,11 @@ impl Plan {
         let saved = saved.collect();
         let old = Model { spec: source.model(), inputs: was, variables: &saved };
         let new = Model { spec: model, inputs: is, variables };
-        Self::between(warm_start, &old, &new).map_err(|problem| {
+        // Selecting variables is the way to migrate to another encoding.
+        let is_selected = warm_start.variables.iter().any(|pattern| !pattern.starts_with('!'));
+        let schema = model.schema.as_ref().filter(|_| !is_selected);
+        let encoding = schema.and_then(|schema| compare::encoding(source.encoding(), schema));
+        encoding.map_or_else(|| Self::between(warm_start, &old, &new), Err).map_err(|problem| {
             Error::usage(format!("cannot warm-start from {}: {problem}", source.name()))
         })
     }

@@ -52,13 +52,15 @@ struct LocalSetup {
 }
 
 impl LocalSetup {
-    /// `stored` is the job's schema, which is used if the options name none.
-    fn new(options: &Options, stored: Option<&Schema>, data: &[String]) -> anyhow::Result<Self> {
+    /// An open `job` supplies the schema if the options name none, and its encoding.
+    fn new(options: &Options, job: Option<&Job>, data: &[String]) -> anyhow::Result<Self> {
         let kind = Kind::named(required(&options.model, "--model")?).map_err(to_usage_error)?;
+        let stored = job.map(Job::model).transpose()?.and_then(|model| model.schema);
         let schema = match (&options.schema, stored) {
-            (None, Some(stored)) => stored.clone(),
+            (None, Some(stored)) => stored,
             (path, _) => Schema::load(required(path, "--schema")?)?,
         };
+        let schema = job.map(|job| job.resolve_schema(&schema)).transpose()?.unwrap_or(schema);
         let mut schema = match options.objective.map(Objective::from) {
             // This is the default already. Writing it out would change the stored schema.
             None | Some(Objective::Binary) => schema,
@@ -119,8 +121,8 @@ impl Setup {
             check_columns(local, options, data)?;
             check_monitor(local, validation)
         };
-        let check = |options: &Options, stored| -> anyhow::Result<LocalSetup> {
-            let local = LocalSetup::new(options, stored, data)?;
+        let check = |options: &Options, job: Option<&Job>| -> anyhow::Result<LocalSetup> {
+            let local = LocalSetup::new(options, job, data)?;
             if purpose == Purpose::Train {
                 check_definitions(&local, options)?;
             }
@@ -155,11 +157,14 @@ impl Setup {
         reject_torchscript(false, stored.name.as_deref())?;
         let (given, options) = (options, &options.with_stored(&stored));
         let local = match checked {
-            Some(local) if given.model_options(local.kind) == options.model_options(local.kind) => {
+            Some(local)
+                if given.model_options(local.kind) == options.model_options(local.kind)
+                    && local.schema.encoding() == job.encoding() =>
+            {
                 local
             }
             _ => {
-                let local = check(options, stored.schema.as_ref())?;
+                let local = check(options, Some(&job))?;
                 if purpose == Purpose::Train {
                     check_data(&local, options)?;
                 }

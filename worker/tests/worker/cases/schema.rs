@@ -170,6 +170,43 @@ fn checkpoint_from_an_older_version_is_checked_and_upgraded() {
 }
 
 #[test]
+fn old_job_and_its_warm_start_keep_encoding_1() {
+    let case = Case::start("common");
+    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/../psctl/tests/fixtures/format-1");
+    let schema = "dim = 2\n[[key]]\ncolumns = ['education', 'occupation']\n[[number]]\n\
+        column = 'age'\nmean = 38.6\nstd = 13.7\n[[label]]\ncolumn = 'income'";
+    case.write("old.toml", schema);
+    case.write("new.toml", &format!("encoding = 2\n{schema}"));
+    // These are two keys in encoding 1, and one in encoding 2.
+    case.write("rows.csv", "education,occupation,age,income\n7,Sales,50,1\n7.0,Sales,50,0\n");
+    case.ok(&format!("psctl checkpoint restore file://{fixture}/checkpoints adult"));
+    let flags =
+        |job, schema| format!("--job {job} --model deepfm --hidden 4 --schema {schema}.toml");
+    let keys = |job| {
+        let flags = flags(job, "old");
+        case.ok(&format!("downpour-worker evaluate {flags} --data rows.csv --scores out"));
+        std::collections::BTreeSet::from_iter(case.read("out").lines()).len()
+    };
+    assert_eq!(keys("adult"), 2);
+    let train = "downpour-worker train --train rows.csv";
+    let warm = format!("{train} --shards 1 --warm-start {fixture}/export");
+    for line in
+        [format!("{train} {}", flags("adult", "new")), format!("{warm} {}", flags("b", "new"))]
+    {
+        assert_contains(&case.refused(&line), "`encoding` was 1 and is 2");
+    }
+    case.ok(&format!("{warm} {}", flags("inherited", "old")));
+    case.ok(&format!("{warm} --warm-start-variables * {}", flags("migrated", "new")));
+    assert_eq!((keys("inherited"), keys("migrated")), (2, 1));
+
+    let open = |name| case.cluster().cluster.job(name).shards(1).open().unwrap();
+    let (old, new) = (open("adult"), open("sdk"));
+    let tables = [old.existing_table("education"), new.table("education", Table::dim(2))];
+    let same_key = tables.map(|table| table.map(|it| it.key("7") == it.key("7.0")).unwrap());
+    assert_eq!((same_key, old.encoding(), open("sdk").encoding()), ([false, true], 1, 2));
+}
+
+#[test]
 fn sdk_loops_are_compared_with_the_first_training_loop() {
     let case = Case::start("common");
     let job = case.cluster().cluster.job("sdk").shards(2).open().unwrap();
