@@ -8,7 +8,7 @@ The values are the model's raw outputs. With --predictions, the logits of binary
 See docs/reference/export-format.md for the format, and docs/reference/schema.md for how values become keys.
 """
 
-import bisect, collections, csv, datetime, decimal, functools, json, math, pathlib, re, sys, urllib.parse, uuid
+import bisect, collections, datetime, decimal, functools, json, math, pathlib, re, sys, urllib.parse, uuid
 import numpy as np, pyarrow as pa, pyarrow.parquet as pq, torch
 from safetensors.numpy import load_file
 
@@ -98,21 +98,45 @@ def expand(names):
             yield name
 
 
-def read_text(path, delimiter, options):
-    """Like read_parquet. Fails on quoting that is ambiguous without `quotes` or `escape` in the schema."""
-    escape = {"escapechar": "\\", "doublequote": False} if options.get("escape") == "\\" else {}
-    quoting = csv.QUOTE_MINIMAL if options.get("quotes", True) else csv.QUOTE_NONE
-    delimiter, trim, names = options.get("delimiter", delimiter), options.get("trim", False), options.get("columns")
-    csv.field_size_limit(1 << 30)
-    with open(path, encoding="utf-8-sig", errors="surrogateescape", newline="") as file:
-        lines = csv.reader(file, delimiter=delimiter, quoting=quoting, skipinitialspace=trim, strict=True, **escape)
-        rows = [[v.strip(" \t") if trim else v for v in row] for row in lines]
-    header = rows.pop(0) if rows and options.get("header", not names) else []
-    names = list(expand(names)) if names else header
-    names = header if sorted(header) == sorted(names) else names
-    rows = [row or [""] for row in rows if row or len(names) == 1]
-    if any(len(row) != len(names) for row in rows):
-        sys.exit(f"{path}: not every row has {len(names)} fields; convert the file to Parquet")
+def read_text(path, is_tsv, options):
+    """Like read_parquet. Each row is read with the first kind of quoting that makes it valid."""
+    quotes, escape, trim = options.get("quotes"), options.get("escape"), options.get("trim")
+    is_from_spark = CANONICAL and path.name.startswith("part-") and "c000" in path.name
+    escapes = [escape] if escape else ["\\", '"'] if is_from_spark else ['"', "\\"]
+    if quotes is False or (is_tsv and quotes is None and not escape):
+        escapes = [None] if quotes is False or not CANONICAL else escapes + [None]
+    delimiter = re.escape(options.get("delimiter", "\t" if is_tsv else ","))
+    space, end = rf"(?:(?!{delimiter})[ \t])*" if trim else "", rf"(?:(?P<more>{delimiter})|\r?\n|\r?\Z)"
+    inside = {'"': r'(?:[^"]|"")*', "\\": r'(?:[^"\\]|\\["\\]|\\(?!["\\]))*'}
+    quoted = lambda escape: rf'{space}"(?P<quoted>{inside[escape]})"{space}|(?!{space}")' if escape else ""
+    fields = {it: re.compile(rf"(?:{quoted(it)}(?P<plain>(?:(?!{delimiter}).)*?)){end}") for it in escapes}
+    text = path.read_bytes().decode("utf-8-sig", "surrogateescape")
+
+    def parse(at, escape):
+        row = []
+        while m := fields[escape].match(text, at):
+            if m["plain"] is None:
+                row.append(re.sub('"(")' if escape == '"' else r'\\(["\\])', r"\1", m["quoted"]))
+            else:
+                row.append(m["plain"].strip(" \t\r\f") if trim else m["plain"])
+            at = m.end()
+            if not m["more"]:
+                return row, at
+
+    names, has_header = list(expand(options.get("columns", []))), options.get("header", "columns" not in options)
+    rows, at = [], 0
+    while at < len(text):
+        if len(names) != 1 and text[at] in "\r\n":
+            at += 1
+            continue
+        valid = [it for escape in escapes if (it := parse(at, escape)) and (not names or len(it[0]) == len(names))]
+        if not valid:
+            sys.exit(f"{path}: row {text.count(chr(10), 0, at) + 1} has invalid quotes or the wrong number of fields")
+        row, at = min(valid, key=lambda it: it[1])
+        if has_header:
+            names, has_header = row if not names or sorted(row) == sorted(names) else names, False
+        else:
+            rows.append(row)
     read = lambda at: [row[at].encode(errors="surrogateescape") for row in rows]
     return len(rows), {name: functools.partial(read, at) for at, name in enumerate(names)}
 
@@ -124,7 +148,7 @@ def read(path):
     kind = "parquet" if kind == "parquet" else options.get("format", kind)
     if kind not in ("parquet", "csv", "tsv"):
         sys.exit(f"{path} is not a Parquet, CSV or TSV file; convert it, or remove it from the folder")
-    rows, columns = read_parquet(path) if kind == "parquet" else read_text(path, ",\t"[kind == "tsv"], options)
+    rows, columns = read_parquet(path) if kind == "parquet" else read_text(path, kind == "tsv", options)
     for name, _, value in (folder.partition("=") for folder in path.parent.parts if "=" in folder):
         value = None if value == "__HIVE_DEFAULT_PARTITION__" else urllib.parse.unquote_to_bytes(value)
         columns.setdefault(urllib.parse.unquote(name), lambda value=value: [value] * rows)

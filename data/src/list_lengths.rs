@@ -4,30 +4,35 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::encode::column::Column;
 use crate::encode::rules::Rules;
-use crate::source::files;
-use crate::{Dataset as _, Error, NumberSpec, Result, Schema, Spec, Task};
+use crate::{Dataset as _, Error, Files, NumberSpec, Result, Schema, Spec, Task};
 
 impl Schema {
     /// Returns this schema with a `length` for each `[[number]]` column that has none and is a list
-    /// in the Parquet files among `paths`. It is the length of the first list that is not null.
+    /// or vector in the Parquet files of `data`. It is the length of the first one that is not null.
+    /// `data` must have been opened for those columns.
     ///
     /// # Errors
     /// Fails if the files cannot be read, or if that list is empty.
-    pub fn with_list_lengths<S: AsRef<str>>(self, paths: &[S]) -> Result<Self> {
+    pub fn with_list_lengths(self, data: &Files) -> Result<Self> {
         let scalars = self.numbers().iter().filter(|number| number.element.is_none());
         let mut unknown: BTreeSet<&str> = scalars.map(|number| number.column.as_str()).collect();
         let (mut lengths, rules) = (BTreeMap::new(), Rules::new(self.encoding(), &[]));
-        let data = files::open(paths, &self)?;
         for file in data.parquet_files() {
             if unknown.is_empty() {
                 break;
             }
             let mut chunks = data.open(&Task::whole(file))?;
-            while !unknown.is_empty()
+            // A column without values may have no type in this file, and be a list in the next.
+            let mut untyped = BTreeSet::new();
+            while !unknown.is_subset(&untyped)
                 && let Some(chunk) = chunks.next().transpose()?
             {
                 unknown.retain(|&name| {
                     let column = chunk.batch.schema_ref().fields().find(name);
+                    if column.is_some_and(|(_, field)| field.data_type().is_null()) {
+                        untyped.insert(name);
+                        return true;
+                    }
                     let column =
                         column.map(|(at, it)| Column::new(it, chunk.batch.column(at), &rules));
                     let Some(Ok(column)) = column else { return false };

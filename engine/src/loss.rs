@@ -91,9 +91,17 @@ impl Targets {
 
 fn out_of_range(label: &Label, value: f32, batch: &Encoded, row: usize) -> Error {
     let origin = &batch.origins[row];
+    // Many datasets mark unlabeled rows with -1, which a threshold would turn into negatives.
+    let unlabeled = match value < 0.0 {
+        true => format!(
+            "if it marks unlabeled rows, set `missing = [\"{value}\"]` at the top of the schema \
+             and `optional = true` for the [[label]]; otherwise, "
+        ),
+        false => String::new(),
+    };
     let reason = format!(
-        "label {value} is outside [0, 1]; for this [[label]] in the schema, set `objective = \
-         \"regression\"` to predict the number, or `threshold` to make it binary"
+        "label {value} is outside [0, 1]; {unlabeled}for this [[label]] in the schema, set \
+         `objective = \"regression\"` to predict the number, or `threshold` to make it binary"
     );
     let (file, row) = (origin.task.file.clone(), origin.task.row_in_file(origin.row));
     downpour_data::Error::Value { file, row, column: label.column.clone(), reason }.into()

@@ -35,7 +35,10 @@ impl Schema {
     /// Returns this schema with the lengths of the number columns that are lists in `paths`.
     fn with_list_lengths(&self, py: Python<'_>, paths: Vec<String>) -> PyResult<Self> {
         let schema = self.0.clone();
-        wait(py, move || Ok(Self(schema.with_list_lengths(&paths)?)))
+        wait(py, move || {
+            let files = Paths::new(paths).files(&schema)?;
+            Ok(Self(schema.with_list_lengths(&files)?))
+        })
     }
 
     fn with_default_encoding(&self, py: Python<'_>, encoding: u32) -> PyResult<Self> {

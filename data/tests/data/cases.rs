@@ -49,8 +49,10 @@ fn keys(columns: &str) -> String {
 
 fn read(paths: &str, schema: &str) -> Result<(Schema, Encoded)> {
     let paths = Vec::from_iter(paths.split(" + ").map(|path| format!("{CASES}/{path}")));
-    let schema = Schema::parse(schema)?.with_list_lengths(&paths)?;
-    let batch = batches(open(&paths, &schema)?, schema.clone(), options(1 << 20))?.remove(0);
+    let schema = Schema::parse(schema)?;
+    let files = open(&paths, &schema)?;
+    let schema = schema.with_list_lengths(&files)?;
+    let batch = batches(files, schema.clone(), options(1 << 20))?.remove(0);
     Ok((schema, batch))
 }
 

@@ -134,7 +134,7 @@ pub(crate) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
     }
     if is_estimated {
         let files = files.with_schema(&schema)?;
-        let schema = schema.clone().with_list_lengths(&args.paths)?;
+        let schema = schema.clone().with_list_lengths(&files)?;
         let keys = report.count(args.scan(&files, &TableKeys::new(schema.clone()), "keys")?);
         let estimate = args.job.estimate(&schema, &keys.tables, report.sampled_rows.is_some())?;
         if format == Format::Table {

@@ -68,8 +68,9 @@ impl LocalSetup {
         };
         // Only `init` can do without data. This also checks that the files exist.
         if !data.is_empty() {
+            let files = Paths::new(data).files(&schema).map_err(Error::from)?;
             schema =
-                schema.with_list_lengths(data).map_err(EngineError::from).map_err(Error::from)?;
+                schema.with_list_lengths(&files).map_err(EngineError::from).map_err(Error::from)?;
         }
         let device = parsed(&options.device, "--device", device::Choice::Cpu)?.device()?;
         tch::set_num_threads(options.threads.unwrap_or(1).max(1));
