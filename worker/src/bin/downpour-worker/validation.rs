@@ -48,6 +48,7 @@ impl Options {
             }),
             keep_best: self.keeps_best(),
             data: String::new(),
+            paths: None,
         };
         validation.check().map_err(|error| Usage(error.to_string()))?;
         Ok(Some(validation))
