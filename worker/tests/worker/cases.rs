@@ -6,6 +6,7 @@
 #![allow(dead_code, reason = "each topic uses only some of the helpers")]
 
 mod early_stop;
+mod inspect;
 mod labels;
 mod local;
 mod optimizers;
