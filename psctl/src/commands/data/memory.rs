@@ -29,7 +29,7 @@ const CHUNK_BYTES: u64 = 2 << 20;
 /// Rows per index page: at most, and on average in a large index.
 const INDEX_PAGE_ROWS: (u64, u64) = (676, 600);
 /// The measured memory of a server outside its chunks during training: code, buffers and the log.
-const PROCESS_BYTES: u64 = 32 << 20;
+const PROCESS_BYTES: u64 = 36 << 20;
 
 /// The options of `downpour-worker train` that affect memory, with the same defaults.
 #[derive(Debug, clap::Args)]
