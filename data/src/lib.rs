@@ -26,6 +26,7 @@
 //! `docs/guides/data.md` for paths and formats, and `docs/reference/schema.md` for schema files.
 
 mod batches;
+mod check;
 pub mod encode;
 mod error;
 pub mod generate;
@@ -37,6 +38,7 @@ mod vectors;
 
 pub use arrow_array::RecordBatch;
 pub use batches::{BatchOptions, Batches};
+pub use check::{CheckOptions, DataCheck, LabelUse, LargeValues};
 pub use encode::Encoder;
 pub use encode::encoded::{Encoded, Finished, Keys, Origin};
 pub use encode::hash::Salt;

@@ -16,6 +16,7 @@ mod tasks;
 mod temporary;
 mod versions;
 mod warm_start;
+mod warnings;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize};
@@ -51,6 +52,7 @@ pub use tasks::StartPosition;
 pub(crate) use tasks::{NextTask, ReadOptions, Tasks, ValidationPlan, data_id};
 pub(crate) use versions::{unversioned, versioned_id};
 pub use warm_start::WarmStart;
+pub(crate) use warnings::Warnings;
 
 /// A builder that joins a job, or creates it if it does not exist. Returned by [`Cluster::job`].
 #[must_use = "call `open`"]
@@ -274,6 +276,7 @@ impl JobBuilder {
             active_loops: InFlight::default(),
             progress: Mutex::default(),
             request_seq: Arc::default(),
+            warnings: Warnings::default(),
         };
         let job = Job { inner: Arc::new(inner) };
         job.announce_warm_start()?;
@@ -334,6 +337,7 @@ struct Inner {
     progress: Mutex<TrainProgress>,
     /// The sequence counter for task requests, shared by all loops.
     request_seq: Arc<AtomicU64>,
+    warnings: Warnings,
 }
 
 impl Drop for Inner {

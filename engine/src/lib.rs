@@ -7,9 +7,9 @@
 //!
 //! Each module imports only the modules listed before it:
 //!
+//! - `loss`: the targets and weights of the loss, from the labels of a batch.
 //! - `spec`: definitions of tables, optimizers, features and data sources.
 //! - [`batch`]: key deduplication, pooling, and the gradient of pooling.
-//! - `loss`: the targets and weights of the loss, from the labels of a batch.
 //! - [`metrics`]: AUC, log loss, ranking metrics and evaluation reports.
 //! - `job`: the cluster connection, variables, task leasing, checkpoints and resume.
 //! - `train`: the reader thread, the pull and push pipeline, and the training and evaluation loops.
@@ -68,6 +68,7 @@ pub use downpour_core::id::VariableId;
 pub use downpour_core::model::init::Init;
 pub use downpour_core::model::optimizer::{Average, Length, LrDecay, OptimizerSpec, Schedule};
 pub use downpour_core::model::row_format::RowFormat;
+pub use downpour_data::{CheckOptions, DataCheck, LabelUse};
 pub use downpour_data::{Dataset, Encoded, FileSpec, Pooling, Schema, VectorFiles};
 pub use error::{Error, NonFinite, Result};
 pub use job::{

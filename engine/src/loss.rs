@@ -1,8 +1,7 @@
 //! The loss of a schema's labels, independent of any tensor library.
 
-use downpour_data::{BatchOptions, Batches, Encoded, Encoder, Label, Objective, Schema};
+use downpour_data::{Encoded, Label, Objective, Schema};
 
-use crate::spec::Source;
 use crate::{Error, Result};
 
 /// The targets and weights that define the loss of a batch: `Σ weights[i] · ℓ(outputs[i],
@@ -51,41 +50,6 @@ impl Targets {
             }
         }
         Ok(Self { values, weights })
-    }
-
-    /// Reads training data until every label has had a value, which is usually in the first batch.
-    /// Call it before training, since a label without values would stay untrained.
-    ///
-    /// # Errors
-    /// Fails if a label is missing in every row, unless it is `optional` and another label has
-    /// values. Also fails if the rows that were read are invalid.
-    pub fn check(schema: &Schema, source: impl Source) -> Result<()> {
-        let dataset = source.open(schema)?;
-        let tasks = dataset.tasks()?;
-        let options = BatchOptions { batch_size: 1024, shuffle_rows: 0, seed: 0 };
-        let width = schema.labels().len();
-        let mut unseen: Vec<(usize, &Label)> = schema.labels().iter().enumerate().collect();
-        let mut rows = 0;
-        for batch in Batches::new(dataset, Encoder::new(schema.clone()), tasks, options) {
-            let batch = batch?;
-            Self::new(schema, &batch)?;
-            rows += batch.rows();
-            unseen.retain(|(at, _)| batch.labels.chunks(width).all(|row| row[*at].is_nan()));
-            if unseen.is_empty() {
-                break;
-            }
-        }
-        for (_, Label { name, column, optional, .. }) in unseen.iter().filter(|_| rows > 0) {
-            let problem = format!("label {name:?} is missing in all {rows} training rows");
-            if *optional != Some(true) || unseen.len() == width {
-                return Err(Error::usage(format!(
-                    "{problem}; check column {column:?}, or set `optional = true` for this \
-                     [[label]] to train only the other labels"
-                )));
-            }
-            tracing::warn!("{problem}, so it is not trained");
-        }
-        Ok(())
     }
 }
 

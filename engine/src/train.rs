@@ -4,9 +4,11 @@
 //! gradients on the network thread, and [`Steps::next`] hands each batch to the caller.
 //! [`ManualLoop`] is for callers that read their own data.
 
+mod checks;
 mod early_stopping;
 mod epoch_progress;
 mod evaluate;
+mod loss_check;
 mod manual;
 mod metrics_log;
 mod pipeline;
@@ -24,6 +26,7 @@ use std::time::{Duration, Instant};
 
 use downpour_client::DenseCache;
 use downpour_core::cluster::view::JobView;
+use downpour_data::{CheckOptions, DataCheck};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -36,6 +39,7 @@ use crate::{Error, NonFinite, Result};
 pub use early_stopping::{BestScore, Monitor, Plateau, Validation};
 use epoch_progress::EpochProgress;
 pub use evaluate::{EvaluateBuilder, Evaluation};
+use loss_check::LossCheck;
 pub use manual::ManualLoop;
 use metrics_log::MetricsLogger;
 pub use metrics_log::{GradientStats, Staleness};
@@ -55,6 +59,8 @@ pub struct TrainBuilder {
     job: Job,
     opened: Result<(Arc<Layout>, Arc<dyn downpour_data::Dataset>)>,
     paths: Option<Paths>,
+    source: Box<dyn Source>,
+    checks: CheckOptions,
     read_options: ReadOptions,
     pipeline_depth: usize,
     in_order: bool,
@@ -94,6 +100,8 @@ impl Job {
             job: self.clone(),
             opened,
             paths,
+            source: Box::new(source),
+            checks: CheckOptions::TRAINING,
             read_options,
             pipeline_depth: 1,
             in_order: false,
@@ -256,11 +264,12 @@ impl TrainBuilder {
     /// Starts the reader and the pipeline, and returns the steps.
     ///
     /// # Errors
-    /// Fails if the features or options are invalid, if the data cannot be opened, if the data
-    /// differs from that of the job's other workers, or if every variable is frozen or has a
-    /// learning rate of 0. The job is then unchanged.
+    /// Fails if the features or options are invalid, if the data cannot be opened or fails its
+    /// [checks](TrainBuilder::checks), if the data differs from that of the job's other workers, or
+    /// if every variable is frozen or has a learning rate of 0. The job is then unchanged.
     pub fn start(mut self) -> Result<Steps> {
         let validation = self.validation_plan()?;
+        let (layout, mut data) = self.check_data()?;
         let best_location = match self.validation.as_ref().is_some_and(Validation::keeps_best) {
             true => self.job.missing_best_location(self.out.as_deref())?,
             false => None,
@@ -268,7 +277,10 @@ impl TrainBuilder {
         let (optimizers, restart_schedule) = (self.job.optimizers().clone(), self.restart_schedule);
         let joined = match self.join(validation) {
             // Another worker has just started the run, with another version of a table.
-            Err(_) if self.pin_versions().unwrap_or(false) => self.join(validation)?,
+            Err(_) if self.pin_versions().unwrap_or(false) => {
+                (_, data) = self.check_data()?;
+                self.join(validation)?
+            }
             joined => joined?,
         };
         if let Some((tasks, start)) = &joined {
@@ -296,16 +308,14 @@ impl TrainBuilder {
             shared_epochs: tasks.as_ref().map(|_| start_position.epochs),
         };
         // Changed settings also apply if no data is left to train.
-        if self.opened.is_ok() {
-            if tasks.is_none() {
-                let view = JobView::clone(&self.job.session().state().view);
-                optimizers.check_start(view, run, clock.into())?;
-            }
-            self.job.start_optimizers(run)?;
+        if tasks.is_none() {
+            let view = JobView::clone(&self.job.session().state().view);
+            optimizers.check_start(view, run, clock.into())?;
         }
+        self.job.start_optimizers(run)?;
         // After a stop signal, the loop has no steps and nothing to wait for.
-        if let (Ok((layout, _)), false) = (&self.opened, self.job.stopping()) {
-            self.job.store_layout(layout)?;
+        if !self.job.stopping() {
+            self.job.store_layout(&layout)?;
             self.job.finish_warm_start()?;
         }
         // An existing metrics file is from another run and is overwritten, unless this loop
@@ -320,16 +330,28 @@ impl TrainBuilder {
             self.log_every,
             optimizers,
             (clock, start_position.samples),
-            self.planned_samples(&start_position)?,
+            self.planned_samples(&data, &start_position)?,
         )?;
-        Steps::start(self, Some(metrics), start_position, tasks)
+        Steps::start(self, (layout, data), Some(metrics), start_position, tasks)
+    }
+
+    /// Checks the data and logs the warnings, or returns the error of opening it.
+    fn check_data(&mut self) -> Result<(Arc<Layout>, Arc<DataCheck>)> {
+        let (layout, dataset) = std::mem::replace(&mut self.opened, Err(Error::Stopped))?;
+        self.opened = Ok((layout.clone(), dataset));
+        let data = self.source.check(&layout.schema, self.checks)?;
+        self.job.report_check(&data)?;
+        Ok((layout, data))
     }
 
     /// Estimates the total number of samples at the end of training, if the files have row counts.
     /// With dynamic sharding, this covers all workers.
-    fn planned_samples(&self, start_position: &StartPosition) -> Result<Option<u64>> {
-        let Ok((_, dataset)) = &self.opened else { return Ok(None) };
-        let rows: Option<u64> = dataset.tasks()?.iter().map(|task| task.rows).sum();
+    fn planned_samples(
+        &self,
+        data: &DataCheck,
+        start_position: &StartPosition,
+    ) -> Result<Option<u64>> {
+        let rows: Option<u64> = data.dataset().tasks()?.iter().map(|task| task.rows).sum();
         let before = if self.dynamic_sharding { 0 } else { start_position.samples };
         Ok(rows.map(|rows| {
             rows.saturating_mul(self.read_options.epochs.max(start_position.epochs))
@@ -368,6 +390,7 @@ impl OnNonFinite {
 /// A running training loop. Call [`Steps::next`] to get each step.
 pub struct Steps {
     job: Job,
+    data: Arc<DataCheck>,
     ready: mpsc::Receiver<LoadedBatch>,
     /// `None` once the pipeline is shutting down.
     commands: Option<mpsc::Sender<Command>>,
@@ -399,13 +422,13 @@ impl Steps {
     /// Starts the reader and the pipeline. A loop without `metrics` is an evaluation.
     fn start(
         builder: TrainBuilder,
+        (layout, data): (Arc<Layout>, Arc<DataCheck>),
         metrics: Option<MetricsLogger>,
         start_position: StartPosition,
         tasks: Option<Arc<Tasks>>,
     ) -> Result<Self> {
         let TrainBuilder {
             job,
-            opened,
             read_options,
             pipeline_depth: depth,
             in_order,
@@ -414,7 +437,6 @@ impl Steps {
             validation,
             ..
         } = builder;
-        let (layout, dataset) = opened?;
         if read_options.batch_size == 0 || depth == 0 {
             let batch = read_options.batch_size;
             let problem =
@@ -424,14 +446,16 @@ impl Steps {
         let adapts = metrics.is_some() && depth > 1 && !in_order;
         let context = Arc::new(Context {
             predictor: adapts.then(|| Mutex::new(UpdatePredictor::new(layout.tables.len()))),
+            losses: Mutex::new(LossCheck::new(layout.schema.labels(), data.options().labels)),
             ..Context::new(&job, metrics, on_nonfinite)
         });
         let log = (out.as_deref(), start_position.clock > 0);
         let validator = tasks.clone().map(|tasks| Validator::new(&job, validation, tasks, log));
         let validator = validator.transpose()?;
         let progress = EpochProgress::new(context.trains.then(|| job.session().clone()));
+        let checked = (data.clone(), job.warning_log().clone());
         let prepared =
-            reader::start(dataset, layout, read_options, tasks.clone(), depth + 1, progress)?;
+            reader::start(checked, layout, read_options, tasks.clone(), depth + 1, progress)?;
         let (ready_send, ready) = mpsc::channel(depth);
         // Capacity for the end of every open step, plus one lookup. Lookups block, so there is at
         // most one.
@@ -469,6 +493,7 @@ impl Steps {
         });
         Ok(Self {
             job,
+            data,
             ready,
             commands: Some(commands),
             caches,
@@ -517,6 +542,7 @@ impl Steps {
             self.context.metrics.lock().set_job_samples(tasks.samples());
         }
         self.context.metrics.lock().write_due(self.job.session(), false)?;
+        self.check_training_loss(false);
         self.resize_window();
         let open = self.open() > 0;
         let (ready, stop, blocker) =
@@ -544,7 +570,7 @@ impl Steps {
         self.waited += wait_start.elapsed();
         ended?;
         let (Some(loaded), Some(commands)) = (loaded, self.commands.clone()) else {
-            return Ok(None);
+            return self.check_unseen_data().map(|()| None);
         };
         if loaded.clock != self.clock {
             // The first pull showed that the job is further along.
@@ -675,6 +701,7 @@ impl Steps {
         self.ready.close();
         self.commands = None;
         let Some(mut pipeline) = self.pipeline.take() else { return Ok(()) };
+        self.check_training_loss(true);
         if self.context.trains {
             let samples = self.context.metrics.lock().total_samples();
             self.job.set_progress(TrainProgress {

@@ -3,6 +3,7 @@
 import math
 import numbers
 import os
+import re
 from collections.abc import Iterable
 from typing import Any, TypeVar
 
@@ -59,7 +60,8 @@ def paths(name: str, value: object) -> list[str]:
     found = [path(name, one) for one in value] if several else [path(name, value)]  # type: ignore[attr-defined]
     if not found:
         raise ValueError(f"{name} must name at least one file, directory or glob pattern")
-    return found
+    # `pathlib.Path` collapses the two slashes of a URI.
+    return [re.sub(r"^(s3a?|gs|az|abfss?):/(?!/)", r"\1://", one) for one in found]
 
 
 def address(name: str, value: object) -> str | None:

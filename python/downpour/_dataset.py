@@ -1,5 +1,8 @@
 """Reads data files without a cluster."""
 
+import contextlib
+import logging
+import os
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -12,6 +15,10 @@ from downpour._keys import default_encoding
 from downpour._schema import Schema, SchemaSource
 
 
+def _is_error(record: logging.LogRecord) -> bool:
+    return record.levelno >= logging.ERROR
+
+
 class Dataset(torch.utils.data.IterableDataset[Batch]):
     """Reads Parquet, CSV, TSV or libFM files as `Batch` objects, with the readers of `Job.loader`.
 
@@ -20,8 +27,12 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
     share. Unlike `Job.loader`, it prefetches no rows, does not resume, and has fixed shares, which
     may differ in size.
 
+    It checks its files as `Job.evaluate` does, and logs each problem once to the logger "downpour".
+    Every process lists the files once. To read a Delta table that is being changed with several
+    processes, name its version.
+
     Args:
-        data: Files, directories or glob patterns.
+        data: Files, directories, glob patterns or Delta tables, as for `Job.loader`.
         schema: A `Schema`, or its path or dictionary. If it names no `encoding`, it takes that of
             the job that this process opened last, or else the newest.
         batch_size: Samples per batch. The last batch of a share may be smaller.
@@ -58,10 +69,17 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
             )
         self._epoch = 0
         self._encoding: int | None = None
+        #: The listed files, and the process that listed them.
+        self._listed: tuple[int, _native.Paths] | None = None
+        # A DataLoader starts new processes for every epoch, which only shared memory outlasts.
+        self._has_warned = torch.zeros((), dtype=torch.bool, device="cpu")
+        with contextlib.suppress(RuntimeError):
+            self._has_warned.share_memory_()  # type: ignore[no-untyped-call]
 
     def __getstate__(self) -> dict[str, Any]:
         # The process that receives the copy has not opened the job.
-        return {**vars(self), "_encoding": self._encoding or default_encoding.of_last_job}
+        encoding = self._encoding or default_encoding.of_last_job
+        return {**vars(self), "_encoding": encoding, "_listed": None}
 
     def set_epoch(self, epoch: int) -> None:
         """Selects the order of the next iteration, like `DistributedSampler.set_epoch`."""
@@ -71,10 +89,17 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
         index, count = self._share
         if child := torch.utils.data.get_worker_info():
             index, count = index + count * child.id, count * child.num_workers
+            if child.id > 0 or self._has_warned:
+                logging.getLogger("downpour").addFilter(_is_error)
+        if self._listed is None or self._listed[0] != os.getpid():
+            self._listed = (os.getpid(), _native.Paths(self._paths))
+        paths = self._listed[1]
         options = (self._batch_size, self._shuffle_rows, self._seed, self._epoch)
         encoding = self.schema._spec.get("encoding") or self._encoding or default_encoding.get()
         native = self.schema._native.with_default_encoding(encoding)
-        schema = Schema(native.with_list_lengths(self._paths))
-        reader = _native.Reader(self._paths, schema._native, options, (index, count))
+        schema = Schema(native.with_list_lengths(paths))
+        reader = _native.Reader(paths, schema._native, options, (index, count))
+        if child is None or child.id == 0:
+            self._has_warned.fill_(True)
         while arrays := reader.next():
             yield Batch(schema, arrays)

@@ -52,6 +52,8 @@ class Job:
         #: worker that finished a loader's data will save those changes.
         self._is_changed = self._saved_by_others = False
         self._last_loss: float | None = None
+        #: The inputs to reuse while a loader validates.
+        self._validation_data: dict[tuple[str, ...], _native.Paths] | None = None
         self._key_kinds = KeyKinds()
         for feature in schema.features if (schema := self.schema) else ():
             if feature.hashed:
@@ -86,6 +88,11 @@ class Job:
         """The schema that the job was trained with, or `None` if no loader has trained it."""
         native = self._native.schema()
         return None if native is None else Schema(native)
+
+    @property
+    def warnings(self) -> list[str]:
+        """The warnings about data and loss that this worker's loaders have logged so far."""
+        return self._native.warnings()
 
     @property
     def consistency(self) -> str:
@@ -178,6 +185,7 @@ class Job:
         pipeline_depth: int = 1,
         validation: Validation | None = None,
         check_schema: bool = True,
+        allow_unlearnable: bool = False,
         log_dir: _check.Path | None = None,
         progress: bool | None = None,
     ) -> Loader:
@@ -187,8 +195,14 @@ class Job:
         which parts are done, so a restarted program resumes. Each complete iteration trains
         `epochs` more epochs. Call `optimizer.step()` at most once per batch.
 
+        The loader lists its files once, and checks them before the first batch. It logs each
+        problem of the data or the loss once, to the logger "downpour"
+        (docs/operations/troubleshooting.md).
+
         Args:
-            data: Files, directories or glob patterns of Parquet, CSV, TSV or libFM data.
+            data: Files, directories, glob patterns or Delta tables, local or at `s3://`, `gs://` or
+                `az://`. "PATH where day >= 2026-12-01" selects partitions, and "PATH@v3" a version
+                of a table (docs/guides/data.md).
             schema: A `Schema`, or its path or dictionary. Default: the job's own.
             batch_size: Samples per batch. A batch may be smaller at the end of an epoch.
             epochs: The number of passes over the data, by all workers together.
@@ -202,11 +216,14 @@ class Job:
             validation: When and how to validate, keep the best model and stop early.
             check_schema: Whether the schema must match the one that the job was trained with. Pass
                 `False` to predict rows that have no label column.
+            allow_unlearnable: Whether to only warn if a model cannot learn from the data, for
+                example because a label's `positive` values match no row.
             log_dir: A directory of this worker for `metrics.jsonl` and `evaluations.jsonl`.
             progress: Whether to draw a progress bar. Default: on the chief, if it has a terminal.
 
         Raises:
-            DataError: During iteration, if a file is missing or does not match the schema.
+            DataError: During iteration, if a file is missing or does not match the schema, or if a
+                model cannot learn from the data.
             UsageError: During iteration, if the job is partway through other data.
         """
         resolved = self.schema if schema is None else Schema(schema)
@@ -216,9 +233,14 @@ class Job:
             _check.instance("validation", validation, Validation, "a downpour.Validation")
         if not train and (validation is not None or epochs != 1 or drop_last):
             raise ValueError("validation, epochs and drop_last apply only with train=True")
+        names = tuple(_check.paths("data", data))
+        paths = _native.Paths(names)
+        if self._validation_data is not None:
+            paths = self._validation_data.setdefault(names, paths)
         options = {
-            "paths": _check.paths("data", data),
             "train": bool(train),
+            "has_metrics": False,
+            "allow_unlearnable": bool(allow_unlearnable),
             "drop_last": bool(drop_last),
             "batch_size": _check.integer("batch_size", batch_size, 1),
             "epochs": _check.integer("epochs", epochs, 1),
@@ -229,7 +251,7 @@ class Job:
             "log_dir": None if log_dir is None else _check.path("log_dir", log_dir),
             "validation": None if validation is None else validation._options(),
         }
-        return Loader(self, resolved, options, validation, progress)
+        return Loader(self, paths, resolved, options, validation, progress)
 
     def evaluate(
         self,
@@ -251,10 +273,12 @@ class Job:
         Returns:
             `samples`, `auc`, `logloss`, `accuracy`, `user_auc` and `rmse` of the first label. A
             metric that is undefined is `None`, and `coverage` gives the reason. With several
-            labels, `labels` has the metrics of each.
+            labels, `labels` has the metrics of each. If the data or the loss has problems,
+            `warnings` lists them. Files without the schema's `weight` column have weight 1.
         """
         module = self._attached().module
         loader = self.loader(data, schema, batch_size, train=False, progress=progress)
+        loader._options["has_metrics"] = True
         modes = [(one, one.training) for one in module.modules()]
         module.eval()
         try:

@@ -93,13 +93,16 @@ class Loader:
     def __init__(
         self,
         job: "Job",
+        paths: _native.Paths,
         schema: Schema,
         options: dict[str, Any],
         validation: Validation | None,
         progress: bool | None,
     ) -> None:
         self._job, self._options, self._validation = job, options, validation
-        self._progress = progress
+        self._paths, self._progress = paths, progress
+        #: The data of the validations by its paths, so that all of them read the same files.
+        self._validation_data: dict[tuple[str, ...], _native.Paths] = {}
         self._loop: _native.Loop | None = None
         self._was_left_early = False
         self._report: dict[str, Any] = {}
@@ -131,8 +134,8 @@ class Loader:
                     "keep the dense weights on the servers instead of passing dense=None"
                 )
             job._close_loop()
-        self.schema = Schema(self.schema._native.with_list_lengths(options["paths"]))
-        loop = _native.Loop(model.native, self.schema._native, options)
+        self.schema = Schema(self.schema._native.with_list_lengths(self._paths))
+        loop = _native.Loop(model.native, self._paths, self.schema._native, options)
         # The first training loader stores its schema, which may name an encoding.
         job._read_encoding()
         if options["train"]:
@@ -205,7 +208,11 @@ class Loader:
     def _validate(self, loop: _native.Loop, model: AttachedModel) -> None:
         assert self._validation is not None
         model.refresh()
-        metrics = self._validation.evaluate()
+        self._job._validation_data = self._validation_data
+        try:
+            metrics = self._validation.evaluate()
+        finally:
+            self._job._validation_data = None
         name, expected = "the result of evaluate", "a dictionary of metrics"
         _check.instance(name, metrics, Mapping, expected)  # type: ignore[type-abstract]
         loop.validated(json.dumps(_plain(metrics)))

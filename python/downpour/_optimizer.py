@@ -191,7 +191,8 @@ class Optimizer(torch.optim.Optimizer):
 
         Args:
             closure: A function that computes the gradients and returns the loss.
-            loss: The loss of the step, for the progress bar and `psctl top`.
+            loss: The mean loss of the step, for the progress bar, `psctl top` and the warning about
+                a loss that is far too high.
 
         Returns:
             The result of `closure`.

@@ -21,7 +21,7 @@ class ForkError(DownpourError, RuntimeError):
 
 
 class DataError(DownpourError, ValueError):
-    """The data is missing or does not match the schema. The message names the file."""
+    """The data is missing, does not match the schema, or has nothing to learn from."""
 
 
 class NonFiniteError(DownpourError, FloatingPointError):

@@ -1,9 +1,11 @@
 //! Schemas, hashing and reading, none of which needs a cluster.
 
+use std::sync::Arc;
+
 use downpour_core::protocol::task_queue::TaskOrder;
 use downpour_data::{BatchOptions, Batches, Encoded, Encoder, Salt};
 use downpour_engine::batch::PADDING_KEY;
-use downpour_engine::{Paths, Source as _};
+use downpour_engine::{CheckOptions, DataCheck, Source as _};
 use parking_lot::Mutex;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -14,6 +16,24 @@ use serde_json::json;
 use crate::arrays::{Array, array, key_array};
 use crate::error::{raise, usage};
 use crate::wait::{Local, wait};
+
+/// One input. Its files are listed and checked once, however often it is read.
+#[pyclass(frozen, module = "downpour._native")]
+pub(crate) struct Paths(Local<downpour_engine::Paths>);
+
+impl Paths {
+    pub(crate) fn get(&self, py: Python<'_>) -> PyResult<downpour_engine::Paths> {
+        self.0.get(py).map(|paths| downpour_engine::Paths::clone(paths))
+    }
+}
+
+#[pymethods]
+impl Paths {
+    #[new]
+    fn new(paths: Vec<String>) -> Self {
+        Self(Local::new(downpour_engine::Paths::new(paths)))
+    }
+}
 
 #[pyclass(frozen, module = "downpour._native")]
 pub(crate) struct Schema(pub(crate) downpour_data::Schema);
@@ -33,12 +53,9 @@ impl Schema {
     }
 
     /// Returns this schema with the lengths of the number columns that are lists in `paths`.
-    fn with_list_lengths(&self, py: Python<'_>, paths: Vec<String>) -> PyResult<Self> {
-        let schema = self.0.clone();
-        wait(py, move || {
-            let files = Paths::new(paths).files(&schema)?;
-            Ok(Self(schema.with_list_lengths(&files)?))
-        })
+    fn with_list_lengths(&self, py: Python<'_>, paths: &Paths) -> PyResult<Self> {
+        let (schema, paths) = (self.0.clone(), paths.get(py)?);
+        wait(py, move || Ok(Self(paths.with_list_lengths(schema)?)))
     }
 
     fn with_default_encoding(&self, py: Python<'_>, encoding: u32) -> PyResult<Self> {
@@ -149,8 +166,14 @@ impl Columns {
 /// One pass over a share of a dataset's tasks.
 #[pyclass(frozen, module = "downpour._native")]
 pub(crate) struct Reader {
-    batches: Local<Mutex<Batches>>,
+    batches: Local<(Mutex<Batches>, Arc<DataCheck>)>,
     epoch: u64,
+}
+
+/// Logs the warnings of a dataset without a job. The target keeps them from being repeated.
+fn warn(check: &DataCheck) -> downpour_engine::Result<()> {
+    check.warnings()?.iter().for_each(|it| tracing::warn!(target: "downpour_data", "{it}"));
+    Ok(())
 }
 
 #[pymethods]
@@ -158,14 +181,18 @@ impl Reader {
     #[new]
     fn new(
         py: Python<'_>,
-        paths: Vec<String>,
+        paths: &Paths,
         schema: &Schema,
         options: (usize, usize, u64, u64),
         share: (usize, usize),
     ) -> PyResult<Self> {
         let ((batch_size, shuffle_rows, seed, epoch), schema) = (options, schema.0.clone());
+        let paths = paths.get(py)?;
         wait(py, move || {
-            let dataset = Paths::new(paths).open(&schema)?;
+            // The data may be for training or for evaluation, so the milder rules apply.
+            let check = paths.check(&schema, CheckOptions::EVALUATION)?;
+            warn(&check)?;
+            let dataset = check.dataset().clone();
             let tasks = dataset.tasks()?;
             let count = u32::try_from(tasks.len()).map_err(usage)?;
             let order = TaskOrder::new(count, (shuffle_rows > 0).then_some(seed), epoch);
@@ -175,16 +202,23 @@ impl Reader {
             let options = BatchOptions { batch_size, shuffle_rows, seed };
             let own = downpour_data::prefetching(dataset.clone(), own);
             let batches = Batches::new(dataset, Encoder::new(schema), own, options);
-            Ok(Self { batches: Local::new(Mutex::new(batches)), epoch })
+            Ok(Self { batches: Local::new((Mutex::new(batches), check)), epoch })
         })
     }
 
     fn next<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyDict>>> {
         let epoch = self.epoch;
-        let batch = self.batches.wait(py, move |batches| {
-            let has_rows = |batch: &Result<Encoded, _>| !matches!(batch, Ok(it) if it.rows() == 0);
-            let batch = batches.lock().find(has_rows).transpose()?;
-            Ok(batch.map(|batch| Columns::new(&batch, epoch)))
+        let batch = self.batches.wait(py, move |(batches, check)| {
+            for batch in batches.lock().by_ref() {
+                let batch = batch?;
+                if check.observe(&batch) {
+                    warn(check)?;
+                }
+                if batch.rows() > 0 {
+                    return Ok(Some(Columns::new(&batch, epoch)));
+                }
+            }
+            Ok(None)
         })?;
         batch.map(|batch| batch.into_dict(py)).transpose()
     }

@@ -389,6 +389,10 @@ impl Job {
         Ok(self.0.get(py)?.job.encoding())
     }
 
+    fn warnings(&self, py: Python<'_>) -> PyResult<Vec<String>> {
+        Ok(self.0.get(py)?.job.warnings())
+    }
+
     fn save(&self, py: Python<'_>, to: String) -> PyResult<String> {
         self.with_job(py, move |job| job.save_to(&to))
     }

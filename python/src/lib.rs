@@ -51,6 +51,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("PADDING", downpour_engine::batch::PADDING_KEY.cast_signed())?;
     module.add_class::<cluster::Cluster>()?;
     module.add_class::<cluster::LocalCluster>()?;
+    module.add_class::<data::Paths>()?;
     module.add_class::<data::Reader>()?;
     module.add_class::<data::Schema>()?;
     module.add_class::<job::Job>()?;

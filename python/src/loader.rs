@@ -7,7 +7,8 @@ use std::sync::mpsc::{Receiver, channel};
 
 use downpour_engine::batch::RowCache;
 use downpour_engine::{
-    Error, Evaluation, Event, Features, Paths, Plateau, Result, Step, Steps, Validation,
+    CheckOptions, Error, Evaluation, Event, Features, Paths, Plateau, Result, Step, Steps,
+    Validation,
 };
 use parking_lot::Mutex;
 use pyo3::prelude::*;
@@ -24,8 +25,10 @@ use crate::wait::{Local, wait};
 #[derive(FromPyObject)]
 #[pyo3(from_item_all)]
 struct Options {
-    paths: Vec<String>,
     train: bool,
+    /// Whether a loop that does not train computes metrics.
+    has_metrics: bool,
+    allow_unlearnable: bool,
     batch_size: usize,
     epochs: u64,
     shuffle_rows: usize,
@@ -98,7 +101,12 @@ fn load(step: &mut Step, state: &mut State, samples: Option<(u64, Option<u64>)>)
 }
 
 impl Running {
-    fn start(shared: &Shared, schema: &downpour_data::Schema, options: Options) -> Result<Self> {
+    fn start(
+        shared: &Shared,
+        paths: Paths,
+        schema: &downpour_data::Schema,
+        options: Options,
+    ) -> Result<Self> {
         let (job, mut state) = (&shared.job, shared.state.lock());
         let mut tables = BTreeMap::new();
         for name in schema.tables()?.into_keys() {
@@ -108,13 +116,20 @@ impl Running {
         if !options.check_schema {
             features = features.unchecked();
         }
-        let paths = Paths::new(options.paths);
         state.end_manual()?;
         if !options.train {
-            let evaluation = job.evaluation(paths, features).batch_size(options.batch_size);
+            let checks = if options.has_metrics {
+                CheckOptions::EVALUATION
+            } else {
+                CheckOptions::PREDICTION
+            };
+            let evaluation =
+                job.evaluation(paths, features).checks(checks).batch_size(options.batch_size);
             return Ok(Self::Evaluating(Box::new((None, evaluation.start_during_step()?))));
         }
+        let allow_unlearnable = options.allow_unlearnable;
         let mut builder = (job.train(paths, features).dynamic_sharding())
+            .checks(CheckOptions { allow_unlearnable, ..CheckOptions::TRAINING })
             .batch_size(options.batch_size)
             .shuffle_rows(options.shuffle_rows)
             .seed(options.seed)
@@ -231,10 +246,16 @@ impl Loop {
 #[pymethods]
 impl Loop {
     #[new]
-    fn new(py: Python<'_>, job: &Job, schema: &Schema, options: Options) -> PyResult<Self> {
-        let (shared, schema) = (job.0.get(py)?.clone(), schema.0.clone());
+    fn new(
+        py: Python<'_>,
+        job: &Job,
+        paths: &crate::data::Paths,
+        schema: &Schema,
+        options: Options,
+    ) -> PyResult<Self> {
+        let (shared, paths, schema) = (job.0.get(py)?.clone(), paths.get(py)?, schema.0.clone());
         wait(py, move || {
-            let running = shared.explain(Running::start(&shared, &schema, options))?.into();
+            let running = shared.explain(Running::start(&shared, paths, &schema, options))?.into();
             Ok(Self(Local::new(Owned { shared, running })))
         })
     }
@@ -284,7 +305,7 @@ impl Loop {
                         "best": summary.best, "stopped_early": summary.stopped_early,
                     })
                 }
-                Running::Evaluating(evaluating) => json!(evaluating.1.scorer.report()),
+                Running::Evaluating(evaluating) => json!(evaluating.1.report()?),
                 Running::Skipped => json!({"skipped": true}),
                 Running::Closed => json!({}),
             };

@@ -3,6 +3,7 @@
 //! Background threads only queue their events. A thread that took the GIL could deadlock with the
 //! caller, or crash while the interpreter exits.
 
+use std::collections::BTreeSet;
 use std::fmt::{Debug, Write as _};
 use std::sync::OnceLock;
 use std::sync::mpsc::{self, Receiver, SyncSender};
@@ -23,7 +24,9 @@ type Record = (u8, String);
 
 static QUEUE: OnceLock<Mutex<Receiver<Record>>> = OnceLock::new();
 
-struct Queue(SyncSender<Record>);
+/// The sender, and the warnings about data so far. Every evaluation or epoch that opens the same
+/// files would repeat those.
+struct Queue(SyncSender<Record>, Mutex<BTreeSet<String>>);
 
 impl<S: Subscriber> Layer<S> for Queue {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
@@ -38,7 +41,12 @@ impl<S: Subscriber> Layer<S> for Queue {
             Level::INFO => 20,
             _ => 10,
         };
-        _ = self.0.try_send((level, message + &fields));
+        message += &fields;
+        let is_about_data = level == 30 && event.metadata().target().starts_with("downpour_data");
+        // After a fork, the lock may belong to a thread that no longer exists.
+        if !is_about_data || self.1.try_lock().is_none_or(|mut seen| seen.insert(message.clone())) {
+            _ = self.0.try_send((level, message));
+        }
     }
 }
 
@@ -49,7 +57,7 @@ pub(crate) fn flush(py: Python<'_>) -> PyResult<()> {
         let (sender, receiver) = mpsc::sync_channel(QUEUE_MAX);
         let own = Targets::new().with_target("downpour", Level::DEBUG);
         _ = tracing::subscriber::set_global_default(
-            tracing_subscriber::registry().with(Queue(sender)).with(own),
+            tracing_subscriber::registry().with(Queue(sender, Mutex::default())).with(own),
         );
         Mutex::new(receiver)
     });

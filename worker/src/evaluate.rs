@@ -1,4 +1,5 @@
 use downpour_engine::metrics::Scorer;
+use downpour_engine::{CheckOptions, Evaluation};
 use tch::{Device, Tensor};
 
 use crate::models::Objective;
@@ -55,30 +56,31 @@ impl EvaluateBuilder {
     /// Fails as [`EvaluateBuilder::for_each`] does, or if `predict` returns the wrong number of
     /// values or a non-finite value.
     pub fn run(self, mut predict: impl FnMut(&Step) -> Result<Tensor>) -> Result<Report> {
-        let scorer = self.drive(|step, scorer| {
+        let evaluation = self.drive(|step, scorer| {
             let logits = tch::no_grad(|| predict(step))?;
             Ok(scorer.add(step.batch(), &floats(&logits)?)?)
         })?;
-        Ok(scorer.report())
+        Ok(evaluation.report()?)
     }
 
     /// Calls `each` for every batch of the dataset, for example to compute custom metrics. The
-    /// steps do not track gradients.
+    /// steps do not track gradients, and the labels are not checked.
     ///
     /// # Errors
     /// Fails if a training step is still open, if reading or pulling fails, or with
     /// [`EngineError::Stopped`](crate::EngineError::Stopped) after a stop signal.
     pub fn for_each(self, mut each: impl FnMut(&Step) -> Result<()>) -> Result<()> {
-        self.drive(|step, _| each(step)).map(drop)
+        let inner = self.inner.checks(CheckOptions::PREDICTION);
+        Self { inner, ..self }.drive(|step, _| each(step)).map(drop)
     }
 
-    fn drive(self, mut each: impl FnMut(&Step, &mut Scorer) -> Result<()>) -> Result<Scorer> {
+    fn drive(self, mut each: impl FnMut(&Step, &mut Scorer) -> Result<()>) -> Result<Evaluation> {
         let mut evaluation = self.inner.start()?;
         handle_signals()?;
         let context = Context::new(&self.job, self.device, false);
         while let Some(step) = evaluation.next()? {
             each(&Step::new(step, &context)?, &mut evaluation.scorer)?;
         }
-        Ok(evaluation.scorer)
+        Ok(evaluation)
     }
 }

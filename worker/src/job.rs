@@ -162,6 +162,7 @@ forward!(Job {
         fn has_variables() -> bool;
         fn encoding() -> u32;
         fn checkpoint() -> Option<&str>;
+        fn warnings() -> Vec<String>;
     }
     fallible {
         fn table(name: &str, table: Table) -> TableHandle;
@@ -170,6 +171,7 @@ forward!(Job {
         fn model() -> ModelSpec;
         fn resolve_schema(schema: &Schema) -> Schema;
         fn check_model(model: &ModelSpec) -> ();
+        fn report_check(check: &crate::DataCheck) -> ();
         fn store_model(model: &ModelSpec) -> ();
         fn describe(model: &str, schema: &Schema) -> ();
         fn set_lr_scale(variables: &str, scale: f32) -> ();

@@ -55,6 +55,7 @@ forward!(TrainBuilder {
         fn dynamic_sharding();
         fn validation(validation: Validation);
         fn restart_schedule(restart: bool);
+        fn checks(options: crate::CheckOptions);
     }
 });
 
@@ -71,8 +72,8 @@ impl TrainBuilder {
     /// [`Cluster::connect`](crate::Cluster::connect).
     ///
     /// # Errors
-    /// Fails if the features or options are invalid, if the data cannot be opened, or if the data
-    /// differs from that of the job's other workers.
+    /// Fails if the features or options are invalid, if the data cannot be opened or fails its
+    /// [checks](TrainBuilder::checks), or if it differs from that of the job's other workers.
     pub fn start(self) -> Result<Steps> {
         self.job.set_last_training(self.features, self.device);
         let inner = self.inner.start()?;

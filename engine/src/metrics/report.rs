@@ -19,6 +19,9 @@ pub struct Report {
     /// The metrics of each label, by name. Empty if there is only one label.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, Scores>,
+    /// The problems that an evaluation loop found in its data or its loss.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// The metrics of one label. A metric is `None` where it is undefined, such as the AUC if only one
@@ -93,7 +96,7 @@ impl Scorer {
         let labels: Vec<(String, Scores)> = self.labels.iter().map(score).collect();
         let scores = labels.first().map(|(_, scores)| scores.clone()).unwrap_or_default();
         let labels = if labels.len() < 2 { BTreeMap::new() } else { labels.into_iter().collect() };
-        Report { samples: self.samples, scores, labels }
+        Report { samples: self.samples, scores, labels, warnings: Vec::new() }
     }
 }
 

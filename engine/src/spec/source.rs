@@ -1,19 +1,20 @@
 use std::fmt;
 use std::sync::Arc;
 
-use downpour_data::{BatchOptions, Batches, Dataset, Encoder, Files, Schema};
+use downpour_data::{CheckOptions, DataCheck, Dataset, Encoded, Files, LabelUse, Schema, Spec};
 use parking_lot::Mutex;
 
 use crate::Result;
+use crate::loss::Targets;
 
 /// A source of data that becomes a [`Dataset`] once the schema is known: [`Parquet::glob`],
 /// [`Paths`], or a custom dataset in an `Arc`.
-pub trait Source {
+pub trait Source: Send + Sync + 'static {
     /// Opens the dataset for the columns of `schema`.
     ///
     /// # Errors
     /// Fails if a path matches no file or a file cannot be read.
-    fn open(self, schema: &Schema) -> Result<Arc<dyn Dataset>>;
+    fn open(&self, schema: &Schema) -> Result<Arc<dyn Dataset>>;
 
     /// Returns the paths, if this source consists of paths. A loop uses them to keep a Delta table
     /// at the version of the job's run.
@@ -21,35 +22,41 @@ pub trait Source {
         None
     }
 
-    /// Reads the first row of every file, to find unsuitable data before it is needed.
+    /// Checks the columns of every file and a sample of the rows. Loops do this for their own data;
+    /// call it to find unsuitable data before it is needed. It logs no warnings: pass the result to
+    /// [`Job::report_check`](crate::Job::report_check).
     ///
     /// # Errors
-    /// Fails as [`Source::open`] does, or if a file lacks a column or its first rows are invalid.
-    fn check_columns(self, schema: &Schema) -> Result<()>
-    where
-        Self: Sized,
-    {
-        let dataset = self.open(schema)?;
-        let mut tasks = dataset.tasks()?;
-        tasks.dedup_by(|next, first| next.file == first.file);
-        for task in tasks {
-            let options = BatchOptions { batch_size: 1, shuffle_rows: 0, seed: 0 };
-            let encoder = Encoder::new(schema.clone());
-            Batches::new(dataset.clone(), encoder, [task], options).next().transpose()?;
-        }
-        Ok(())
+    /// Fails as [`Source::open`] and [`DataCheck::run`] do, or if a label does not suit the
+    /// schema's loss.
+    fn check(&self, schema: &Schema, options: CheckOptions) -> Result<Arc<DataCheck>> {
+        check(self, schema, options)
     }
+}
+
+fn check(
+    source: &(impl Source + ?Sized),
+    schema: &Schema,
+    options: CheckOptions,
+) -> Result<Arc<DataCheck>> {
+    let check_labels = |batch: &Encoded| match options.labels {
+        LabelUse::SchemaLoss => Targets::new(schema, batch).map(drop),
+        _ => Ok(()),
+    };
+    DataCheck::run(schema, options, |schema| source.open(schema), check_labels).map(Arc::new)
 }
 
 /// A list of files, folders, Delta tables and glob patterns, local or in buckets. A path may select
 /// partitions (`clicks where day >= 2026-12-01`) or a table version (`clicks@v12`). See
 /// `docs/guides/data.md`.
 ///
-/// The files are listed when the paths are first opened. All clones then read those same files.
+/// The files are listed when the paths are first opened. All clones then read those same files,
+/// and share their [checks](Source::check).
 #[derive(Clone)]
 pub struct Paths {
     paths: Vec<String>,
     files: Arc<Mutex<Option<Files>>>,
+    checks: Arc<Mutex<Vec<Arc<DataCheck>>>>,
 }
 
 impl fmt::Debug for Paths {
@@ -71,7 +78,8 @@ pub struct Parquet;
 impl Paths {
     /// Creates a source from paths, without listing them yet.
     pub fn new<P: Into<String>>(paths: impl IntoIterator<Item = P>) -> Self {
-        Self { paths: paths.into_iter().map(Into::into).collect(), files: Arc::default() }
+        let paths = paths.into_iter().map(Into::into).collect();
+        Self { paths, files: Arc::default(), checks: Arc::default() }
     }
 
     /// Returns the files, opened for the columns of `schema`.
@@ -87,6 +95,16 @@ impl Paths {
         Ok(opened.insert(files).clone())
     }
 
+    /// Returns `schema` with the [lengths of its lists](Schema::with_list_lengths) in these files.
+    ///
+    /// # Errors
+    /// Fails if the files cannot be read.
+    pub fn with_list_lengths(&self, schema: Schema) -> Result<Schema> {
+        // Evaluation data may lack the weight column.
+        let files = self.files(&Schema::new(Spec { weight: None, ..schema.spec().clone() })?)?;
+        Ok(schema.with_list_lengths(&files)?)
+    }
+
     /// Returns the files as they were last opened.
     pub(crate) fn opened(&self) -> Option<Files> {
         self.files.lock().clone()
@@ -94,6 +112,7 @@ impl Paths {
 
     pub(crate) fn replace(&self, files: Files) {
         *self.files.lock() = Some(files);
+        self.checks.lock().clear();
     }
 }
 
@@ -105,17 +124,29 @@ impl Parquet {
 }
 
 impl Source for Paths {
-    fn open(self, schema: &Schema) -> Result<Arc<dyn Dataset>> {
+    fn open(&self, schema: &Schema) -> Result<Arc<dyn Dataset>> {
         Ok(Arc::new(self.files(schema)?))
     }
 
     fn paths(&self) -> Option<Paths> {
         Some(self.clone())
     }
+
+    fn check(&self, schema: &Schema, options: CheckOptions) -> Result<Arc<DataCheck>> {
+        // A schema is the same whether it names its encoding or not.
+        let schema = &schema.with_default_encoding(schema.encoding())?;
+        let is_same = |it: &&Arc<DataCheck>| (it.schema(), it.options()) == (schema, options);
+        if let Some(known) = self.checks.lock().iter().find(is_same) {
+            return Ok(known.clone());
+        }
+        let checked = check(self, schema, options)?;
+        self.checks.lock().push(checked.clone());
+        Ok(checked)
+    }
 }
 
 impl Source for Arc<dyn Dataset> {
-    fn open(self, _: &Schema) -> Result<Arc<dyn Dataset>> {
-        Ok(self)
+    fn open(&self, _: &Schema) -> Result<Arc<dyn Dataset>> {
+        Ok(self.clone())
     }
 }

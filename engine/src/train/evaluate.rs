@@ -2,9 +2,11 @@
 
 use std::sync::atomic::Ordering;
 
+use downpour_data::CheckOptions;
+
 use super::{Step, Steps, TrainBuilder};
 use crate::job::{Job, StartPosition};
-use crate::metrics::{Objective, Scorer};
+use crate::metrics::{Objective, Report, Scorer};
 use crate::spec::{Features, Source};
 use crate::{Error, Result};
 
@@ -28,6 +30,7 @@ impl Job {
         EvaluateBuilder(
             self.train(source, features)
                 .pipeline_depth(PIPELINE_DEPTH)
+                .checks(CheckOptions::EVALUATION)
                 .batch_size(4096)
                 .shuffle_rows(0),
             None,
@@ -45,6 +48,12 @@ impl EvaluateBuilder {
     /// Sets the batch size, in samples. Default: 4096.
     pub fn batch_size(self, samples: usize) -> Self {
         Self(self.0.batch_size(samples), self.1)
+    }
+
+    /// Sets how the data is checked. Default: [`CheckOptions::EVALUATION`], with which files may
+    /// lack the column of sample weights. See [`TrainBuilder::checks`].
+    pub fn checks(self, options: CheckOptions) -> Self {
+        Self(self.0.checks(options), self.1)
     }
 
     /// Waits until earlier pushes are applied, then starts reading and pulling.
@@ -65,15 +74,14 @@ impl EvaluateBuilder {
     /// overwritten between a forward and a backward pass.
     ///
     /// # Errors
-    /// Fails if the features are invalid or the data cannot be opened.
+    /// Fails if the features are invalid or the data cannot be opened, or if a file lacks a column.
     pub fn start_during_step(mut self) -> Result<Evaluation> {
         // The dense weights are pulled with the first batch and must include all earlier pushes.
         self.0.job.wait_for_pushes()?;
-        let (layout, dataset) = self.0.opened?;
+        let (layout, data) = self.0.check_data()?;
         let scorer = Scorer::new(&layout.schema, self.1);
-        self.0.opened = Ok((layout, dataset));
         Ok(Evaluation {
-            steps: Steps::start(self.0, None, StartPosition::default(), None)?,
+            steps: Steps::start(self.0, (layout, data), None, StartPosition::default(), None)?,
             scorer,
         })
     }
@@ -92,7 +100,24 @@ impl Evaluation {
     pub fn next(&mut self) -> Result<Option<Step>> {
         match self.steps.next()? {
             None if self.steps.job.stopping() => Err(Error::Stopped),
-            step => Ok(step),
+            None => Ok(None),
+            Some(step) => {
+                self.steps.context.losses.lock().add_labels(step.batch());
+                Ok(Some(step))
+            }
         }
+    }
+
+    /// Returns the metrics of [`Evaluation::scorer`] with the warnings about the data. Also warns
+    /// if the loss is far above that of a constant prediction.
+    ///
+    /// # Errors
+    /// Fails only if the data was [checked](EvaluateBuilder::checks) as training data.
+    pub fn report(&self) -> Result<Report> {
+        let (mut report, losses) = (self.scorer.report(), self.steps.context.losses.lock());
+        report.warnings = self.steps.data.warnings()?;
+        let loss = self.steps.warn_of_loss(|large| losses.evaluation(&report, large));
+        report.warnings.extend(loss);
+        Ok(report)
     }
 }

@@ -11,12 +11,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use downpour_core::protocol::task_queue::TaskOrder;
-use downpour_data::{BatchOptions, Batches, Dataset, Encoded, Encoder, Task, prefetching};
+use downpour_data::{
+    BatchOptions, Batches, DataCheck, Dataset, Encoded, Encoder, Task, prefetching,
+};
 use tokio::sync::mpsc;
 
 use super::epoch_progress::EpochProgress;
 use crate::batch::{LastRow, PreparedBatch};
-use crate::job::{NextTask, ReadOptions, Tasks};
+use crate::job::{NextTask, ReadOptions, Tasks, Warnings};
 use crate::spec::Layout;
 use crate::{Error, Result};
 
@@ -45,7 +47,7 @@ pub(crate) enum ReaderEvent {
 /// Starts the reader thread. It stops at the end of the data, on an error, or when the receiver is
 /// dropped. Without `shared`, it reads every task itself.
 pub(crate) fn start(
-    dataset: Arc<dyn Dataset>,
+    (check, warnings): (Arc<DataCheck>, Warnings),
     layout: Arc<Layout>,
     read_options: ReadOptions,
     shared: Option<Arc<Tasks>>,
@@ -53,7 +55,8 @@ pub(crate) fn start(
     progress: EpochProgress,
 ) -> Result<mpsc::Receiver<Result<ReaderEvent>>> {
     let (send, receive) = mpsc::channel(ahead);
-    let reader = Reader { dataset, layout, read_options, send, progress: progress.into() };
+    let (dataset, progress) = (check.dataset().clone(), progress.into());
+    let reader = Reader { dataset, check, warnings, layout, read_options, send, progress };
     let read = move || {
         let read = || match shared {
             Some(tasks) => reader.read_shared(&tasks),
@@ -89,6 +92,8 @@ impl From<downpour_data::Error> for ReaderExit {
 
 struct Reader {
     dataset: Arc<dyn Dataset>,
+    check: Arc<DataCheck>,
+    warnings: Warnings,
     layout: Arc<Layout>,
     read_options: ReadOptions,
     send: mpsc::Sender<Result<ReaderEvent>>,
@@ -105,7 +110,7 @@ impl Reader {
             let task = |position| tasks[order.task(position) as usize].clone();
             let ordered: Vec<Task> = (0..tasks.len() as u32).map(task).collect();
             for encoded in self.batches(epoch, prefetching(self.dataset.clone(), ordered)) {
-                self.batch(epoch, encoded?, Vec::new(), None)?;
+                self.batch(epoch, self.observe(encoded?)?, Vec::new(), None)?;
             }
         }
         Ok(())
@@ -134,7 +139,7 @@ impl Reader {
             loop {
                 let mut rest = Vec::new();
                 for encoded in batches.by_ref() {
-                    let encoded = encoded?;
+                    let encoded = self.observe(encoded?)?;
                     let last_row = |one: &downpour_data::Finished| {
                         let position = *positions.get(&*one.task)?;
                         Some(LastRow { position, rows: one.rows })
@@ -161,6 +166,14 @@ impl Reader {
             }
         }
         Ok(())
+    }
+
+    /// Counts a batch for the checks of the data, and reports them once all tasks have been seen.
+    fn observe(&self, encoded: Encoded) -> std::result::Result<Encoded, ReaderExit> {
+        if self.check.observe(&encoded) {
+            self.warnings.report(&self.check).map_err(ReaderExit::Failed)?;
+        }
+        Ok(encoded)
     }
 
     fn batches(

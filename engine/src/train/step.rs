@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::OnNonFinite;
+use super::loss_check::LossCheck;
 use super::metrics_log::{GradientStats, MetricsLogger, StepRecord};
 use super::pipeline::{Command, LoadedBatch, Push};
 use super::predictor::UpdatePredictor;
@@ -55,6 +56,7 @@ pub(crate) struct Context {
     pub(crate) trains: bool,
     pub(crate) on_nonfinite: OnNonFinite,
     pub(crate) metrics: Mutex<MetricsLogger>,
+    pub(crate) losses: Mutex<LossCheck>,
     pub(crate) dense: Vec<DenseVariable>,
     pub(crate) optimizers: Optimizers,
     /// Number of open steps.
@@ -98,6 +100,7 @@ impl Context {
             on_nonfinite: policy,
             open: if metrics.is_some() { job.open_steps().clone() } else { Arc::default() },
             metrics: Mutex::new(metrics.unwrap_or_else(MetricsLogger::disabled)),
+            losses: Mutex::default(),
             dense: job.dense_variables(),
             optimizers: job.optimizers().clone(),
             skipped: Mutex::default(),
@@ -157,6 +160,10 @@ impl Context {
         }
         // The samples of a step that is not pushed do not count as trained.
         let samples = if not_finite.is_none() { source.samples } else { 0 };
+        if not_finite.is_none() {
+            let gradient_norm = (tables.squares() + dense.squares()).sqrt();
+            self.losses.lock().add_step(source.batch, loss, gradient_norm);
+        }
         let record = StepRecord { clock: push.clock, samples, loss, tables, dense };
         self.metrics.lock().step(&record);
         self.metrics.lock().set_rate_inputs(push.epoch, &push.lr_scales);
@@ -279,11 +286,12 @@ impl Step {
     /// Finishes the step and pushes its gradients in the background, without copying them.
     /// [`Steps::next`](super::Steps::next) reports a failed push.
     ///
-    /// `loss` is only logged, and may be `None`. Each table may appear once in `table_gradients`:
-    /// combine the gradients of lookups with [`TableGradient::merge`]. Each dense gradient is
-    /// row-major and has the shape of its variable. Variables without a gradient are not updated.
-    /// For running statistics, `dense_gradients` holds the
-    /// [observed value](crate::Average::observed).
+    /// `loss` is the mean over the batch. It is only logged and checked, and may be `None`.
+    ///
+    /// Each table may appear once in `table_gradients`: combine the gradients of lookups with
+    /// [`TableGradient::merge`]. Each dense gradient is row-major and has the shape of its
+    /// variable. Variables without a gradient are not updated. For running statistics,
+    /// `dense_gradients` holds the [observed value](crate::Average::observed).
     ///
     /// # Errors
     /// Fails for a step of an evaluation. If the loss or a gradient is not finite, the loop's

@@ -240,6 +240,8 @@ impl Steps {
         let Ok(Value::Object(mut line)) = serde_json::to_value(metrics) else {
             return Err(Error::usage("validation metrics must be a map from names to numbers"));
         };
+        // They have been logged once, and would be repeated with every result.
+        line.remove("warnings");
         let (mut state, clock, epoch) = (state.clone(), view.clock, tasks.epochs_done());
         let observed =
             Observed { clock, epoch, import: self.job.last_import()?, rates: rates(&self.job) };

@@ -172,15 +172,18 @@ fn train_and_report(
     format: Format,
 ) -> anyhow::Result<()> {
     print_status!("cluster directory: {}", cluster.dir().display());
-    let trained = train(cluster, control, plan, interrupt)?;
+    let mut messages = Messages::default();
+    let trained = train(cluster, control, plan, &mut messages, interrupt)?;
     let evaluation = plan.evaluation.as_ref();
-    let evaluation =
-        evaluation.map(|args| evaluate(cluster, control, args, interrupt)).transpose()?;
+    let evaluation = evaluation
+        .map(|args| evaluate(cluster, control, args, &mut messages, interrupt))
+        .transpose()?;
     let wall = started.elapsed();
     let state = poll(&cluster.coordinator_addresses());
     let job = state.and_then(|state| state.jobs.into_iter().find(|job| job.name == plan.job));
     let mode = job.as_ref().map(|job| job.consistency.clone());
     let mut report = Report::new(plan, mode, cluster.servers.len(), &trained, evaluation, wall);
+    report.warnings = messages.into_warnings();
     if let Some(job) = job {
         report.add_model(job, Some(cluster.dir()).filter(|_| !keeps_dir));
     }
@@ -194,7 +197,6 @@ struct TrainingTotals {
     /// CPU time of all processes.
     cpu: Duration,
     validations: Vec<serde_json::Value>,
-    warnings: Vec<String>,
     /// The mean staleness in steps, and the mean pipeline depth in effect.
     staleness: Option<(f64, f64)>,
 }
@@ -203,6 +205,7 @@ fn train(
     cluster: &mut LocalCluster,
     control: &mut Control,
     plan: &Plan,
+    messages: &mut Messages,
     interrupt: &Interrupt,
 ) -> anyhow::Result<TrainingTotals> {
     let started = Instant::now();
@@ -210,10 +213,8 @@ fn train(
     let mut workers = Vec::new();
     let mut progress = Progress::new();
     let mut validations = Validations::default();
-    let mut messages = Messages::default();
     for index in 0..plan.workers {
         let out = cluster.subdir(&format!("workers/{index}"))?;
-        plan.write_config(&out)?;
         let args = plan.worker_args(&cluster.coordinator_addresses(), index, &out);
         let name = format!("worker-{index}");
         let worker = cluster.run(&name, plan::BINARY, args)?;
@@ -246,7 +247,6 @@ fn train(
     Ok(TrainingTotals {
         samples: progress.samples(),
         validations: validations.into_results(),
-        warnings: messages.into_warnings(),
         wall: started.elapsed(),
         cpu,
         staleness: progress.staleness(),
@@ -270,11 +270,12 @@ fn evaluate(
     cluster: &mut LocalCluster,
     control: &mut Control,
     args: &[String],
+    messages: &mut Messages,
     interrupt: &Interrupt,
 ) -> anyhow::Result<Evaluation> {
     let path = cluster.dir().join("report.json");
     let args = plan::evaluate_args(args, &cluster.coordinator_addresses(), &path);
-    run_evaluator(cluster, control, args, interrupt)?;
+    run_evaluator(cluster, control, args, messages, interrupt)?;
     read_evaluation(&path)
 }
 
@@ -283,11 +284,11 @@ fn run_evaluator(
     cluster: &mut LocalCluster,
     control: &mut Control,
     args: Vec<String>,
+    messages: &mut Messages,
     interrupt: &Interrupt,
 ) -> anyhow::Result<()> {
     print_status!("evaluating");
     let mut process = [cluster.run("evaluate", plan::BINARY, args)?];
-    let mut messages = Messages::default();
     messages.add("evaluate", process[0].log().to_owned());
     Ok(watch(cluster, control, &mut process, interrupt, |process| {
         let checked = process.iter_mut().try_for_each(Process::check);

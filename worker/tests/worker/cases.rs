@@ -5,6 +5,7 @@
 
 #![allow(dead_code, reason = "each topic uses only some of the helpers")]
 
+mod checks;
 mod early_stop;
 mod inspect;
 mod labels;

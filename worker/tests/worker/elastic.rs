@@ -459,7 +459,7 @@ fn fully_trained_task_is_done_even_if_loop_is_dropped() {
     job.finish().unwrap();
 }
 
-/// A dataset whose tasks panic when opened.
+/// A dataset whose tasks panic when the reader opens them.
 struct PanickingDataset(Vec<Task>);
 
 impl Dataset for PanickingDataset {
@@ -468,7 +468,9 @@ impl Dataset for PanickingDataset {
     }
 
     fn open(&self, task: &Task) -> downpour_data::Result<BatchReader> {
-        panic!("{task:?} is broken")
+        // The caller's thread reads a sample before the reader starts.
+        assert_ne!(std::thread::current().name(), Some("downpour-reader"), "{task:?} is broken");
+        Ok(Box::new(std::iter::empty()))
     }
 }
 

@@ -419,8 +419,8 @@ fn misuse_returns_actionable_errors() {
     let missing = || Features::new().one("nothing", &counting(&job, "t")).label("y");
     let other = job.train(Paths::new([&data]), missing()).start().map(drop).unwrap_err();
     assert!(other.to_string().contains("feature `nothing` is new"), "{other}");
-    let mut steps = job.train(Paths::new([&data]), missing().unchecked()).start().unwrap();
-    let missing = steps.next().unwrap_err().to_string();
+    let missing = job.train(Paths::new([&data]), missing().unchecked()).start().map(drop);
+    let missing = missing.unwrap_err().to_string();
     assert!(missing.contains("nothing") && missing.contains("keys.csv"), "{missing}");
     job.finish().unwrap();
 }

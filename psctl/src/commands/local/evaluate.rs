@@ -52,13 +52,16 @@ impl CheckpointEvaluation {
         if report.is_none() && scores.is_none() {
             args.push("--report", &path.to_string_lossy());
         }
-        run_evaluator(cluster, control, args.0, interrupt)?;
+        run_evaluator(cluster, control, args.0, &mut super::Messages::default(), interrupt)?;
         if let Some(scores) = scores {
             let report = serde_json::json!({"scores": scores});
             return output::properties(format, &report, |_| vec![("scores", scores.clone())]);
         }
         output::properties(format, &read_evaluation(&path)?, |report| {
-            metrics::lines(report, "test")
+            let warnings =
+                report.get("warnings").and_then(|it| it.as_array()).into_iter().flatten();
+            let warnings = warnings.filter_map(|it| Some(("warning", it.as_str()?.to_owned())));
+            metrics::lines(report, "test").into_iter().chain(warnings).collect()
         })
     }
 }

@@ -3,7 +3,6 @@
 use std::fs;
 use std::path::Path;
 
-use anyhow::Context as _;
 use toml::{Table, Value};
 
 use super::Args;
@@ -12,8 +11,6 @@ use crate::output::plural;
 
 /// The binary that trains and evaluates.
 pub(super) const BINARY: &str = "downpour-worker";
-/// Name of the file that [`Plan::write_config`] writes.
-const CONFIG: &str = "config.toml";
 
 /// The parameters of one training run.
 #[derive(Debug, PartialEq)]
@@ -29,9 +26,6 @@ pub(super) struct Plan {
     pub(super) replica_warning: Option<String>,
     /// Arguments for `train`.
     train: Vec<String>,
-    /// The `--config` file without its `test` key, which would make every worker evaluate. `None`
-    /// if the file has no such key. Paths are relative to the working directory.
-    config: Option<Table>,
 }
 
 impl Plan {
@@ -46,7 +40,7 @@ impl Plan {
             }
         }
         // Flags override the config file, so add a default only if the file does not set the key.
-        let mut file = train.file()?;
+        let file = train.file()?;
         if train.value("--job")?.is_none() && !file.contains_key("job") {
             train.push("--job", "local");
         }
@@ -73,11 +67,11 @@ impl Plan {
         let model = train.value("--model")?.or_else(|| text("model"));
         // `evaluate` accepts all arguments of `train` and evaluates on the `--test` files.
         let evaluation = train.clone();
-        let in_file = file.remove("test").is_some();
-        if in_file {
-            train.remove("--config")?;
+        let evaluates = train.value("--test")?.is_some() || file.contains_key("test");
+        if evaluates {
+            // The workers check the test data before they train, but only one process evaluates it.
+            train.0.push("--only-check-test".into());
         }
-        let evaluates = train.remove("--test")? || in_file;
         Ok(Self {
             workers: args.workers.into(),
             job: job.unwrap_or_default(),
@@ -86,7 +80,6 @@ impl Plan {
             evaluation: evaluates.then_some(evaluation.0),
             replica_warning,
             train: train.0,
-            config: in_file.then_some(file),
         })
     }
 
@@ -106,22 +99,11 @@ impl Plan {
         }
     }
 
-    /// Writes the modified config file, if there is one, to a worker's directory.
-    pub(super) fn write_config(&self, out: &Path) -> anyhow::Result<()> {
-        let Some(config) = &self.config else { return Ok(()) };
-        let path = out.join(CONFIG);
-        fs::write(&path, config.to_string())
-            .with_context(|| format!("cannot write {}", path.display()))
-    }
-
     pub(super) fn worker_args(&self, coordinators: &str, index: usize, out: &Path) -> Vec<String> {
         let mut args = ArgList(vec!["train".into()]);
         args.push("--coordinators", coordinators);
         args.push("--worker-index", &index.to_string());
         args.push("--out", &out.to_string_lossy());
-        if self.config.is_some() {
-            args.push("--config", &out.join(CONFIG).to_string_lossy());
-        }
         args.0.extend(self.train.iter().cloned());
         args.0
     }
@@ -149,7 +131,10 @@ pub(super) fn evaluate_args(
 
 /// Returns the default dataset name: the name of the directory that contains the data.
 fn dataset_of(data: &str) -> Option<String> {
-    let path = Path::new(data);
+    // A filter on partitions or the version of a table is not part of the name.
+    let path = data.split(" where ").next()?.trim_end();
+    let version = path.rsplit_once("@v").filter(|(_, version)| version.parse::<u64>().is_ok());
+    let path = Path::new(version.map_or(path, |(table, _)| table));
     let dir = if path.extension().is_some() { path.parent()? } else { path };
     Some(dir.file_name()?.to_string_lossy().into_owned())
 }
@@ -236,12 +221,12 @@ mod tests {
     }
 
     #[test]
-    fn test_files_are_passed_only_to_the_evaluation() {
+    fn workers_check_the_test_files_without_evaluating() {
         let plan = plan("-- train --schema=s.toml --test t1.csv t2.csv --model lr --job j")
             .expect("valid");
         assert_eq!(
             plan.worker_args("a:1", 0, Path::new("out"))[7..].join(" "),
-            "--schema=s.toml --model lr --job j --replicas 2"
+            "--schema=s.toml --test t1.csv t2.csv --model lr --job j --replicas 2 --only-check-test"
         );
         let args = evaluate_args(&plan.evaluation.expect("test files"), "a:1", Path::new("r.json"))
             .join(" ");
@@ -263,16 +248,9 @@ mod tests {
         let plan = plan(&line).expect("valid");
         let out = dir.path();
         let args = plan.worker_args("a:1", 0, out)[7..].join(" ");
-        assert_eq!(args, format!("--config {} --replicas 2", out.join(CONFIG).display()));
+        assert_eq!(args, format!("--config {} --replicas 2 --only-check-test", path.display()));
         assert_eq!((plan.dataset.as_str(), plan.model.as_deref()), ("census", Some("lr")));
         assert_eq!(plan.job, "exp-a");
-        // Only the evaluation gets the test files.
-        plan.write_config(out).expect("written");
-        let written = std::fs::read_to_string(out.join(CONFIG)).expect("written");
-        let [written, mut expected] =
-            [written.as_str(), file].map(|text| text.parse::<Table>().expect("TOML"));
-        expected.remove("test");
-        assert_eq!(written, expected);
         let evaluation = format!("--config {} --replicas 2", path.display());
         assert_eq!(plan.evaluation.map(|args| args.join(" ")), Some(evaluation));
     }
@@ -311,6 +289,9 @@ mod tests {
         for data in
             ["data/census/train.parquet", "data/census/*.parquet", "data/census", "/data/census/"]
         {
+            assert_eq!(dataset_of(data).as_deref(), Some("census"), "{data}");
+        }
+        for data in ["s3://bucket/census", "census@v3", "data/census/ where rate > 0.5"] {
             assert_eq!(dataset_of(data).as_deref(), Some("census"), "{data}");
         }
         assert_eq!(dataset_of("train.parquet"), None);

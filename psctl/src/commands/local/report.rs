@@ -46,8 +46,8 @@ pub(super) struct Report {
     validation: Option<Validation>,
     /// The checkpoint with the final model. `None` if the model was discarded with the cluster.
     saved: Option<Checkpoint>,
-    /// The distinct warnings of the workers.
-    warnings: Vec<String>,
+    /// The distinct warnings of the workers and of the evaluation.
+    pub(super) warnings: Vec<String>,
     /// The whole evaluation report, with every label and what each metric covers.
     #[serde(rename = "test")]
     evaluation: Evaluation,
@@ -62,7 +62,8 @@ impl Report {
         evaluation: Option<Evaluation>,
         wall: Duration,
     ) -> Self {
-        let evaluation = evaluation.unwrap_or_default();
+        let mut evaluation = evaluation.unwrap_or_default();
+        evaluation.remove("warnings");
         let number = |name: &str| evaluation.get(name).and_then(serde_json::Value::as_f64);
         let samples = trained.samples as f64;
         Self {
@@ -82,7 +83,7 @@ impl Report {
             validations: trained.validations.clone(),
             validation: None,
             saved: None,
-            warnings: trained.warnings.clone(),
+            warnings: Vec::new(),
             evaluation,
         }
     }

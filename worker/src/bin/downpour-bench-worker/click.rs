@@ -106,7 +106,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         Tables::PerField | Tables::OneByOne => Ids::Columns,
     };
     let train = Clicks::open(&options.data, "train", ids, BATCH_SIZE, options.batches)?;
-    let train = train.share(options.worker, options.workers);
+    let train: Arc<dyn downpour::Dataset> = Arc::new(train.share(options.worker, options.workers));
     let mut train = job
         .train(train, features.clone())
         .batch_size(BATCH_SIZE)
@@ -142,6 +142,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     if options.worker == 0 {
         parent.wait_for_go()?;
         let test = Clicks::open(&options.data, "test", ids, BATCH_SIZE, usize::MAX)?;
+        let test: Arc<dyn downpour::Dataset> = Arc::new(test);
         let report =
             job.evaluation(test, features).run(|step| model.forward(step, options.tables))?;
         print_json(&json!({"auc": report.auc, "logloss": report.logloss}))?;
@@ -289,10 +290,4 @@ impl Parent {
 fn unix_s() -> anyhow::Result<f64> {
     let since: Duration = SystemTime::now().duration_since(UNIX_EPOCH)?;
     Ok(since.as_secs_f64())
-}
-
-impl downpour::Source for Clicks {
-    fn open(self, _: &downpour::Schema) -> downpour::engine::Result<Arc<dyn downpour::Dataset>> {
-        Ok(Arc::new(self))
-    }
 }

@@ -5,7 +5,9 @@ use std::io::{BufWriter, Write as _};
 use std::path::Path;
 
 use anyhow::{Context as _, bail};
+use downpour::Paths;
 
+use crate::data::Data;
 use crate::options::{Options, Usage};
 use crate::setup::{Purpose, Setup};
 
@@ -20,14 +22,17 @@ pub(crate) fn run(
         ([], None) => bail!(Usage("--data is required: specify the files to evaluate on".into())),
         (data, _) => &data.to_vec(),
     };
-    let setup = Setup::new(options, Purpose::Evaluate, data)?;
+    let data = &Paths::new(data);
+    let inputs =
+        Data { test: Some(data.clone()), only_scores: scores.is_some(), ..Data::default() };
+    let setup = Setup::new(options, Purpose::Evaluate, &inputs, None)?;
     if let Some(path) = scores {
         let file = File::create(path)
             .with_context(|| format!("cannot write --scores {}", path.display()))?;
         setup.scores(data, BufWriter::new(file))?;
         return Ok(setup.job.finish()?);
     }
-    let mut result = setup.evaluate(data)?;
+    let mut result = setup.final_report(data)?;
     result["model"] = setup.kind.name().into();
     if let Some(checkpoint) = setup.job.checkpoint() {
         result["checkpoint"] = checkpoint.into();

@@ -3,6 +3,7 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+mod data;
 mod evaluate;
 mod optimizers;
 mod options;
@@ -38,6 +39,8 @@ enum Command {
   downpour-worker train --coordinators 127.0.0.1:7070 --job ctr --model deepfm --schema ctr.toml \\
       --train 'data/train/*.parquet' --epochs 2 --out runs/ctr
   downpour-worker train --config ctr.toml --lr-dense 0.0005
+  downpour-worker train --config ctr.toml --train 's3://logs/clicks where day < 2026-12-01' \\
+      --test 's3://logs/clicks where day = 2026-12-01'
   downpour-worker train --config ctr.toml --epochs 50 --eval-every 1epoch --eval-data valid.csv \\
       --patience 3 --plateau-patience 1 --checkpoint-to file:///var/lib/downpour/checkpoints
 Exit status: 0 success, 1 failure, 2 usage error, 76 evicted by `psctl worker evict`,
@@ -71,8 +74,9 @@ Options that are not listed here are ignored.
 `mf-bpr` requires the --train files, to exclude each user's training items from the ranking.
 Exit status: 0 success, 1 failure, 2 usage error, 143 stopped before the evaluation finished.")]
     Evaluate {
-        /// Files, directories or patterns to evaluate on [default: the value of --test]
-        #[arg(long, value_name = "FILE", num_args = 1..)]
+        /// Data to evaluate on: files, directories, patterns, s3:// URIs or Delta tables, as for
+        /// --train [default: the value of --test]
+        #[arg(long, value_name = "PATH", num_args = 1..)]
         data: Vec<String>,
         /// Evaluate a checkpoint instead of the job: a location (file:///dir, s3://bucket/prefix or
         /// a directory) for its latest checkpoint, LOCATION/NAME or LOCATION/best. It is loaded
@@ -134,8 +138,8 @@ const EXIT_USAGE: u8 = 2;
 const EXIT_STOPPED: u8 = 143;
 
 fn init(options: &Options) -> anyhow::Result<()> {
-    let data = options.train.as_deref().unwrap_or_default();
-    let setup = setup::Setup::new(options, setup::Purpose::Train, data)?;
+    let data = data::Data { validation: None, test: None, ..data::Data::for_training(options) };
+    let setup = setup::Setup::new(options, setup::Purpose::Train, &data, None)?;
     setup.job.save()?;
     setup.job.schedule_checkpoints()?;
     setup.job.finish()?;

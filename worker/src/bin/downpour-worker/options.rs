@@ -186,13 +186,21 @@ pub(crate) struct Options {
     #[arg(long, value_name = "NORM", help_heading = "Optimizers")]
     pub(crate) clip_norm: Option<f64>,
 
-    /// Files, directories or patterns to train on
-    #[arg(long, value_name = "FILE", num_args = 1.., help_heading = "Data")]
+    /// Data to train on: files, directories, patterns or Delta tables, local or at s3://, gs:// or
+    /// az://. 'PATH where day >= 2026-12-01' selects partitions, and PATH@v3 a version of a table
+    #[arg(long, value_name = "PATH", num_args = 1.., help_heading = "Data")]
     pub(crate) train: Option<Vec<String>>,
-    /// Files, directories or patterns to evaluate on after training. The report is printed to
-    /// stdout
-    #[arg(long, value_name = "FILE", num_args = 1.., help_heading = "Data")]
+    /// Data to evaluate on after training, given like --train. The report is printed to stdout
+    #[arg(long, value_name = "PATH", num_args = 1.., help_heading = "Data")]
     pub(crate) test: Option<Vec<String>>,
+    /// Check --test, but do not evaluate on it. `psctl local` evaluates once for all its workers
+    #[arg(long, hide = true, help_heading = "Data")]
+    #[serde(skip)]
+    pub(crate) only_check_test: bool,
+    /// Only warn if a model cannot learn from the training data, for example because no row is
+    /// positive [default: false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", help_heading = "Data")]
+    pub(crate) allow_unlearnable: Option<bool>,
     /// Batch size, in samples [default: 1024]
     #[arg(long, alias = "batch", value_name = "ROWS", help_heading = "Data")]
     #[serde(alias = "batch")]
@@ -248,8 +256,8 @@ pub(crate) struct Options {
     /// while the others wait
     #[arg(long, value_name = "INTERVAL", help_heading = "Evaluation")]
     pub(crate) eval_every: Option<String>,
-    /// Validation data for --eval-every
-    #[arg(long, value_name = "FILE", num_args = 1.., help_heading = "Evaluation")]
+    /// Validation data for --eval-every, given like --train
+    #[arg(long, value_name = "PATH", num_args = 1.., help_heading = "Evaluation")]
     pub(crate) eval_data: Option<Vec<String>>,
     /// Stop the job after this many consecutive validations without improvement; implies
     /// --keep-best [default: never]
@@ -375,7 +383,8 @@ impl Options {
                 merged[name] = value.clone();
             }
         }
-        Ok(Self { fresh: self.fresh, ..serde_json::from_value(merged)? })
+        let Self { fresh, only_check_test, .. } = self;
+        Ok(Self { fresh, only_check_test, ..serde_json::from_value(merged)? })
     }
 
     pub(crate) fn seed(&self) -> u64 {

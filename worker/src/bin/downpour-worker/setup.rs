@@ -16,12 +16,14 @@ use downpour_core::model::spec::{DenseSpec, Shape, VariableSpec};
 use tch::Device;
 use tch::nn::VarStore;
 
+use crate::data::Data;
 use crate::options::{Options, Usage, parsed, reject_torchscript, required};
 use crate::train::root_cause;
 
 /// The state shared by training and evaluation.
 pub(crate) struct Setup {
     pub(crate) job: Job,
+    pub(crate) data: Data,
     pub(crate) kind: Kind,
     pub(crate) schema: Schema,
     pub(crate) tables: BTreeMap<String, TableHandle>,
@@ -53,7 +55,7 @@ struct LocalSetup {
 
 impl LocalSetup {
     /// An open `job` supplies the schema if the options name none, and its encoding.
-    fn new(options: &Options, job: Option<&Job>, data: &[String]) -> anyhow::Result<Self> {
+    fn new(options: &Options, job: Option<&Job>, data: &Data) -> anyhow::Result<Self> {
         let kind = Kind::named(required(&options.model, "--model")?).map_err(to_usage_error)?;
         let stored = job.map(Job::model).transpose()?.and_then(|model| model.schema);
         let schema = match (&options.schema, stored) {
@@ -61,17 +63,12 @@ impl LocalSetup {
             (path, _) => Schema::load(required(path, "--schema")?)?,
         };
         let schema = job.map(|job| job.resolve_schema(&schema)).transpose()?.unwrap_or(schema);
-        let mut schema = match options.objective.map(Objective::from) {
+        let schema = match options.objective.map(Objective::from) {
             // This is the default already. Writing it out would change the stored schema.
             None | Some(Objective::Binary) => schema,
             Some(objective) => schema.with_default_objective(objective)?,
         };
-        // Only `init` can do without data. This also checks that the files exist.
-        if !data.is_empty() {
-            let files = Paths::new(data).files(&schema).map_err(Error::from)?;
-            schema =
-                schema.with_list_lengths(&files).map_err(EngineError::from).map_err(Error::from)?;
-        }
+        let schema = data.with_list_lengths(schema)?;
         let device = parsed(&options.device, "--device", device::Choice::Cpu)?.device()?;
         tch::set_num_threads(options.threads.unwrap_or(1).max(1));
         // Seeds the initial dense weights and dropout.
@@ -82,6 +79,14 @@ impl LocalSetup {
             _ => Some(predictor(kind, &vars, &schema, options).map_err(to_usage_error)?),
         };
         Ok(Self { kind, schema, device, vars, predictor })
+    }
+
+    fn model(&self, options: &Options) -> ModelSpec {
+        ModelSpec {
+            name: Some(self.kind.name().into()),
+            options: options.model_options(self.kind),
+            schema: Some(self.schema.clone()),
+        }
     }
 
     /// Returns the model and the shapes of the variables that training will define.
@@ -100,27 +105,17 @@ impl LocalSetup {
 }
 
 impl Setup {
-    /// Validates all local inputs before changing anything in the cluster. `data` lists the files
-    /// that will be read.
+    /// Validates all local inputs before changing anything in the cluster, including that
+    /// `validation` suits the model and the cluster.
     pub(crate) fn new(
         options: &Options,
         purpose: Purpose,
-        data: &[String],
-    ) -> anyhow::Result<Self> {
-        Self::with_validation(options, purpose, data, None)
-    }
-
-    /// Like [`Setup::new`], but also checks that `validation` suits the model and the cluster.
-    pub(crate) fn with_validation(
-        options: &Options,
-        purpose: Purpose,
-        data: &[String],
+        data: &Data,
         validation: Option<&Validation>,
     ) -> anyhow::Result<Self> {
-        let check_data = |local: &LocalSetup, options: &Options| -> anyhow::Result<()> {
-            check_labels(local, options)?;
-            check_columns(local, options, data)?;
-            check_monitor(local, validation)
+        let check_data = |local: &LocalSetup, options: &Options| -> anyhow::Result<_> {
+            let checks = data.check(local.kind, &local.schema, options)?;
+            check_monitor(local, validation).map(|()| checks)
         };
         let check = |options: &Options, job: Option<&Job>| -> anyhow::Result<LocalSetup> {
             let local = LocalSetup::new(options, job, data)?;
@@ -164,29 +159,31 @@ impl Setup {
             {
                 local
             }
-            _ => {
-                let local = check(options, Some(&job))?;
-                if purpose == Purpose::Train {
-                    check_data(&local, options)?;
-                }
-                local
-            }
+            _ => check(options, Some(&job))?,
         };
-        Self::on(&job, local, options, purpose).map_err(|error| root_cause(&job, error))
+        // A schema that is not the job's is the better explanation of data that does not suit it.
+        let checks = check_data(&local, options);
+        if checks.is_err() && purpose == Purpose::Evaluate {
+            job.check_model(&local.model(options))?;
+        }
+        for check in checks? {
+            job.report_check(&check)?;
+            if let Some(questions) = check.open_questions() {
+                tracing::info!("{questions}; the check continues with the other rows");
+            }
+        }
+        Self::on(&job, data, local, options, purpose).map_err(|error| root_cause(&job, error))
     }
 
     fn on(
         job: &Job,
+        data: &Data,
         local: LocalSetup,
         options: &Options,
         purpose: Purpose,
     ) -> anyhow::Result<Self> {
+        let model = local.model(options);
         let LocalSetup { kind, schema, device, vars, predictor } = local;
-        let model = ModelSpec {
-            name: Some(kind.name().into()),
-            options: options.model_options(kind),
-            schema: Some(schema.clone()),
-        };
         // Of two workers that start a job with different models, only one may define variables.
         if purpose == Purpose::Train && !job.has_variables() {
             job.store_model(&model)?;
@@ -204,7 +201,7 @@ impl Setup {
                 model,
                 objective: options.objective.map(Into::into).unwrap_or_default(),
             },
-            None => BuiltinModel::Ranker(Box::new(factorization(&schema, &tables, options)?)),
+            None => BuiltinModel::Ranker(Box::new(factorization(&schema, data, &tables, options)?)),
         };
         match purpose {
             Purpose::Train => {
@@ -217,7 +214,7 @@ impl Setup {
             Purpose::Evaluate => job.existing_dense(DENSE_PREFIX, &vars)?,
         }
         job.finish_warm_start()?;
-        Ok(Self { job: job.clone(), kind, schema, tables, device, builtin })
+        Ok(Self { job: job.clone(), data: data.clone(), kind, schema, tables, device, builtin })
     }
 
     pub(crate) fn features(&self) -> Features {
@@ -225,26 +222,37 @@ impl Setup {
     }
 
     /// Evaluates the model and returns the report as a JSON object.
-    pub(crate) fn evaluate(&self, data: &[String]) -> Result<serde_json::Value> {
+    pub(crate) fn evaluate(&self, data: &Paths) -> Result<serde_json::Value> {
         let report = match &self.builtin {
             BuiltinModel::Predictor { model, objective } => {
                 let evaluation = self.evaluation(data).objective(*objective);
                 serde_json::to_value(evaluation.run(|step| model.forward(step, false))?)
             }
             BuiltinModel::Ranker(model) => {
-                let test = Catalog::read(Paths::new(data), &self.schema)?;
+                let check = data.check(&self.schema, self.data.evaluation_checks(self.kind))?;
+                let test = Catalog::read(check.dataset().clone(), &self.schema)?;
                 serde_json::to_value(model.rank(&self.job, &test, &RANKING_CUTOFFS)?)
             }
         };
         report.map_err(|error| Error::usage(error.to_string()))
     }
 
-    fn evaluation(&self, data: &[String]) -> downpour::EvaluateBuilder {
-        self.job.evaluation(Paths::new(data), self.features()).device(self.device)
+    /// Like [`Setup::evaluate`], with all warnings of this process in the report.
+    pub(crate) fn final_report(&self, data: &Paths) -> Result<serde_json::Value> {
+        let mut report = self.evaluate(data)?;
+        let warnings = self.data.warnings(&self.schema, &self.job)?;
+        if !warnings.is_empty() {
+            report["warnings"] = warnings.into();
+        }
+        Ok(report)
+    }
+
+    fn evaluation(&self, data: &Paths) -> downpour::EvaluateBuilder {
+        self.job.evaluation(data.clone(), self.features()).device(self.device)
     }
 
     /// Writes one line per row, in file order, with one prediction per label.
-    pub(crate) fn scores(&self, data: &[String], mut out: impl Write) -> anyhow::Result<()> {
+    pub(crate) fn scores(&self, data: &Paths, mut out: impl Write) -> anyhow::Result<()> {
         let mut written: std::io::Result<()> = Ok(());
         self.evaluation(data).for_each(|step| {
             let scores = tch::no_grad(|| match &self.builtin {
@@ -399,26 +407,6 @@ fn check_definitions(local: &LocalSetup, options: &Options) -> anyhow::Result<()
     options.check_overrides(variables)
 }
 
-/// Checks the first training rows, and that every label occurs.
-fn check_labels(local: &LocalSetup, options: &Options) -> anyhow::Result<()> {
-    // Only `init` can do without data.
-    if let (Some(_), Some(train)) = (&local.predictor, &options.train) {
-        downpour::Targets::check(&local.schema, Paths::new(train)).map_err(Error::from)?;
-    }
-    Ok(())
-}
-
-/// Checks the columns of the files that are read only after the model has changed: the evaluation
-/// data, and with `--fresh` also the training data.
-fn check_columns(local: &LocalSetup, options: &Options, data: &[String]) -> anyhow::Result<()> {
-    let train = options.train.as_deref().unwrap_or_default();
-    let late = Vec::from_iter(data.iter().filter(|path| options.fresh || !train.contains(path)));
-    if !late.is_empty() {
-        Paths::new(late).check_columns(&local.schema).map_err(Error::from)?;
-    }
-    Ok(())
-}
-
 /// Checks that the model's reports will have the monitored metric.
 fn check_monitor(local: &LocalSetup, validation: Option<&Validation>) -> anyhow::Result<()> {
     let Some(monitor) = validation.and_then(|it| it.monitor.as_ref()) else { return Ok(()) };
@@ -482,11 +470,13 @@ fn add_init_std_hint(error: Error) -> anyhow::Error {
 
 fn factorization(
     schema: &Schema,
+    data: &Data,
     tables: &BTreeMap<String, TableHandle>,
     options: &Options,
 ) -> anyhow::Result<MatrixFactorization> {
-    let train = required(&options.train, "--train")?;
-    let seen = Catalog::read(Paths::new(train), schema)?;
+    // `evaluate` reads the training data only here.
+    let train = data.train.clone().or_else(|| options.train.as_ref().map(Paths::new));
+    let seen = Catalog::read(required(&train, "--train")?.clone(), schema)?;
     let table = |feature: usize| tables[&schema.features()[feature].table].clone();
     let worker = options.worker_index.unwrap_or(0) as u64;
     let seed = options.seed().wrapping_add(worker << 32);

@@ -10,6 +10,7 @@ use downpour::{
 };
 use tch::{Kind, Tensor};
 
+use crate::data::{Data, training_checks};
 use crate::options::{Options, Usage, parsed, required};
 use crate::setup::{BuiltinModel, Purpose, Setup};
 use crate::validation;
@@ -26,8 +27,9 @@ struct LostPushes {
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let mut options = options.clone();
     let mut lost = LostPushes::default();
+    let data = Data::for_training(&options);
     loop {
-        match train(&options, &mut lost) {
+        match train(&options, &data, &mut lost) {
             Err(error) if is_rollback(&error) => tracing::warn!("{error}; restarting from there"),
             ended => {
                 let is_refused = ended.as_ref().is_err_and(|error| {
@@ -54,8 +56,8 @@ fn is_rollback(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(Error::Engine(EngineError::JobRolledBack)))
 }
 
-fn train(options: &Options, lost: &mut LostPushes) -> anyhow::Result<()> {
-    let train = required(&options.train, "--train")?;
+fn train(options: &Options, data: &Data, lost: &mut LostPushes) -> anyhow::Result<()> {
+    let train = required(&data.train, "--train")?;
     let log_every = parsed(&options.log_every, "--log-every", Every::Steps(100))?;
     if let Some(norm) = options.clip_norm {
         ensure!(
@@ -64,11 +66,7 @@ fn train(options: &Options, lost: &mut LostPushes) -> anyhow::Result<()> {
         );
     }
     let validation = options.validation()?;
-    // Check the evaluation files now. Otherwise a missing file would only be noticed after
-    // training.
-    let test = options.test.as_deref().unwrap_or_default();
-    let data = [train.as_slice(), test, options.eval_data.as_deref().unwrap_or_default()].concat();
-    let setup = Setup::with_validation(options, Purpose::Train, &data, validation.as_ref())?;
+    let setup = Setup::new(options, Purpose::Train, data, validation.as_ref())?;
     setup.job.inherit_rolled_back(std::mem::take(&mut lost.rolled_back));
     let trained = train_on(&setup, options, (train, log_every), validation);
     lost.unreported = trained.is_err();
@@ -94,12 +92,13 @@ pub(crate) fn root_cause(job: &Job, error: anyhow::Error) -> anyhow::Error {
 fn train_on(
     setup: &Setup,
     options: &Options,
-    (train, log_every): (&[String], Every),
+    (train, log_every): (&Paths, Every),
     validation: Option<Validation>,
 ) -> anyhow::Result<Steps> {
     let mut builder = setup
         .job
-        .train(Paths::new(train), setup.features())
+        .train(train.clone(), setup.features())
+        .checks(training_checks(setup.kind, options))
         .batch_size(options.batch_size.unwrap_or(1024))
         .epochs(options.epochs.map_or(1, NonZeroU64::get))
         .shuffle_rows(options.shuffle_rows.unwrap_or(1 << 16))
@@ -113,8 +112,9 @@ fn train_on(
     if let Some(out) = &options.out {
         builder = builder.out(out);
     }
+    let validation_data = || required(&setup.data.validation, "--eval-data");
     if let Some(validation) = validation {
-        let data = Paths::new(options.eval_data.as_deref().unwrap_or_default());
+        let data = validation_data()?.clone();
         let validation = validation.with_data(data, &setup.schema).map_err(Error::from)?;
         builder = builder.validation(validation);
     }
@@ -129,7 +129,7 @@ fn train_on(
     }
     while let Some(event) = steps.next_event()? {
         let Event::Step(step) = event else {
-            steps.validated(&setup.evaluate(options.eval_data.as_deref().unwrap_or_default())?)?;
+            steps.validated(&setup.evaluate(validation_data()?)?)?;
             continue;
         };
         let loss = loss(setup, &step, l2)?;
@@ -158,6 +158,7 @@ fn finish_training(setup: &Setup, options: &Options, steps: &Steps) -> anyhow::R
         stale_clocks = format!("{:.2}", stale.clocks),
         stale_clocks_max = stale.clocks_max,
         rolled_back_pushes = pushes(&rolled_back),
+        data_warnings = setup.data.warnings(&setup.schema, &setup.job)?.len(),
         "trained"
     );
     rolled_back.iter().for_each(|lost| tracing::warn!(worker, "{lost}"));
@@ -186,8 +187,9 @@ fn finish_training(setup: &Setup, options: &Options, steps: &Steps) -> anyhow::R
     {
         tracing::info!(checkpoint = name, "saved");
     }
-    if let (Some(test), false) = (&options.test, setup.job.stopping()) {
-        let report = setup.evaluate(test)?;
+    if let (Some(test), false) = (&setup.data.test, setup.job.stopping() || options.only_check_test)
+    {
+        let report = setup.final_report(test)?;
         writeln!(std::io::stdout(), "{report}").context("cannot write to stdout")?;
     }
     let stopped = setup.job.stopping();

@@ -1,0 +1,306 @@
+//! Checks that data suits its schema, before and during training.
+//!
+//! [`DataCheck::run`] checks the columns of every file and reads a bounded sample. One row can show
+//! that a label has two classes or that a feature has a value, but only all rows can show the
+//! opposite. Whatever the sample leaves open is therefore reported later, once the caller has
+//! passed the remaining tasks to [`DataCheck::observe`] or [`DataCheck::read_rest`] has read them.
+
+mod columns;
+mod findings;
+mod tally;
+#[cfg(test)]
+mod tests;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use crate::encode::column::{Column, Scratch};
+use crate::encode::rules::Rules;
+use crate::{Chunk, Dataset, Encoded, Encoder, Error, LabelRule, Result, Schema, Spec, Task};
+use findings::Findings;
+pub use tally::LargeValues;
+use tally::Tally;
+
+/// Number of tasks whose first rows are always read.
+const SAMPLE_TASKS: usize = 16;
+/// Limits on the further rows and tasks that are read before training while a question is open.
+const SEARCH_ROWS: u64 = 1 << 18;
+const SEARCH_TASKS: usize = 256;
+/// After training, a question that can only lead to a warning may cost this many rows for each row
+/// that the process has read anyway.
+const REST_ROWS_FACTOR: u64 = 10;
+/// Replaces the `default` of numbers in the sample, to tell missing values from real ones.
+const MISSING: f32 = f32::MIN_POSITIVE / 3.0;
+
+/// What data is used for, which decides what is checked and what is an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CheckOptions {
+    /// True for training data. Other data may lack the column of sample weights, and its findings
+    /// are only warnings.
+    pub trains: bool,
+    pub labels: LabelUse,
+    /// Whether training data from which nothing can be learned gives a warning instead of an error.
+    pub allow_unlearnable: bool,
+}
+
+/// How the labels of a schema are used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LabelUse {
+    /// The model is trained with the loss that the schema defines.
+    SchemaLoss,
+    /// The caller computes the loss, and may not use the labels. A constant label is an error only
+    /// if it sets `positive`, `threshold` or `objective` and is never positive.
+    Custom,
+    /// The labels are not used, and are not checked.
+    Ignored,
+}
+
+impl CheckOptions {
+    /// The default for training data.
+    pub const TRAINING: Self =
+        Self { trains: true, labels: LabelUse::Custom, allow_unlearnable: false };
+    /// The default for validation and test data.
+    pub const EVALUATION: Self = Self { trains: false, ..Self::TRAINING };
+    /// For data that is only scored.
+    pub const PREDICTION: Self = Self { labels: LabelUse::Ignored, ..Self::EVALUATION };
+}
+
+/// A dataset whose columns have been checked, and what is known about its rows so far.
+pub struct DataCheck {
+    dataset: Arc<dyn Dataset>,
+    schema: Schema,
+    options: CheckOptions,
+    /// The first task of each file.
+    files: Vec<Task>,
+    /// Names the data in messages.
+    name: String,
+    weights_warning: Option<String>,
+    tally: Mutex<Tally>,
+}
+
+impl DataCheck {
+    /// Opens a dataset with `open`, checks the columns of every file, and reads a sample that is
+    /// spread over the data. `each` is called with every batch of the sample.
+    ///
+    /// # Errors
+    /// Fails if a file lacks a column, if a sampled row is invalid, as [`DataCheck::warnings`]
+    /// does, or with the error of a callback.
+    pub fn run<E: From<Error>>(
+        schema: &Schema,
+        options: CheckOptions,
+        open: impl Fn(&Schema) -> std::result::Result<Arc<dyn Dataset>, E>,
+        mut each: impl FnMut(&Encoded) -> std::result::Result<(), E>,
+    ) -> std::result::Result<Self, E> {
+        let mut dataset = open(schema)?;
+        let tasks = dataset.tasks()?;
+        let mut files = tasks.clone();
+        files.dedup_by(|next, first| next.file == first.file);
+        let name = columns::name(&files);
+        let mut weights_warning = None;
+        let mut incomplete = columns::incomplete_files(&*dataset, schema, &files)?;
+        if let (Some(column), false) = (&schema.spec().weight, options.trains) {
+            let lacking = incomplete.iter().filter(|(_, absent)| absent.contains(&column.as_str()));
+            let lacking = Vec::from_iter(lacking.map(|(task, _)| Task::clone(task)));
+            if !lacking.is_empty() {
+                weights_warning = (options.labels != LabelUse::Ignored).then(|| {
+                    let name = columns::name(&lacking);
+                    format!("{name}: no weight column {column:?}, so these rows have weight 1")
+                });
+                let unweighted = Schema::new(Spec { weight: None, ..schema.spec().clone() })?;
+                dataset = columns::with_unit_weights(dataset, open(&unweighted)?, column, &lacking);
+                let is_input = unweighted.columns().contains(column.as_str());
+                incomplete.retain(|(_, absent)| is_input || absent[..] != [column.as_str()]);
+            }
+        }
+        // The reader decides whether an absent column is an error, and knows how to explain it.
+        for (task, _) in incomplete {
+            if let Some(chunk) = dataset.open(task)?.next().transpose()? {
+                Encoder::new(schema.clone()).encode(&Arc::new(task.clone()), &chunk)?;
+            }
+        }
+        let tally = Mutex::new(Tally::new(schema, &tasks));
+        let schema = schema.clone();
+        let check = Self { dataset, schema, options, files, name, weights_warning, tally };
+
+        let (tasks, encoder) = (spread(tasks), check.encoder()?);
+        let mut sampled = std::collections::HashSet::new();
+        for task in tasks.iter().take(SAMPLE_TASKS) {
+            if (sampled.insert(&task.file) || check.is_open())
+                && let Some(chunk) = check.dataset.open(task)?.next().transpose()?
+            {
+                each(&check.sample(&encoder, task, &chunk)?)?;
+            }
+        }
+        check.search(&tasks[..tasks.len().min(SEARCH_TASKS)], |read| read >= SEARCH_ROWS, each)?;
+        check.warnings()?;
+        Ok(check)
+    }
+
+    /// Returns the dataset. Unless it is for training, files without the column of sample weights
+    /// are read with a weight of 1.
+    #[must_use]
+    pub fn dataset(&self) -> &Arc<dyn Dataset> {
+        &self.dataset
+    }
+
+    #[must_use]
+    pub fn schema(&self) -> &Schema {
+        &self.schema
+    }
+
+    #[must_use]
+    pub fn options(&self) -> CheckOptions {
+        self.options
+    }
+
+    /// Counts a batch of [`crate::Batches`], which may be empty. Returns true if all tasks have now
+    /// been seen for the first time, so that there may be new [warnings](DataCheck::warnings).
+    pub fn observe(&self, batch: &Encoded) -> bool {
+        let mut tally = self.tally();
+        let was_complete = tally.is_complete();
+        tally.add(&self.schema, batch);
+        batch.finished.iter().for_each(|done| tally.finish(&done.task, done.rows));
+        !was_complete && tally.is_complete()
+    }
+
+    /// Reads the tasks that have not been seen, such as those of other workers, for as long as a
+    /// question is open. It usually reads nothing. Unless the answer could be an error, it reads at
+    /// most ten times the rows that it has seen. `each` is called with every batch.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be read, or with the error of `each`.
+    pub fn read_rest<E: From<Error>>(
+        &self,
+        each: impl FnMut(&Encoded) -> std::result::Result<(), E>,
+    ) -> std::result::Result<(), E> {
+        if !self.is_open() {
+            return Ok(());
+        }
+        let rows = self.tally().rows_seen.saturating_mul(REST_ROWS_FACTOR);
+        let is_enough = |read| read >= rows && !self.findings(&self.tally()).is_fatal();
+        self.search(&spread(self.dataset.tasks()?), is_enough, each)
+    }
+
+    /// Returns the problems that the rows seen so far prove, as messages for the user.
+    ///
+    /// # Errors
+    /// Fails if they prove that a model cannot learn from this training data.
+    pub fn warnings(&self) -> Result<Vec<String>> {
+        let tally = self.tally();
+        let findings = self.findings(&tally);
+        let mut problems = findings.unmatched_positives();
+        if tally.is_complete() && !findings.is_empty() {
+            // A hint is not worth failing for.
+            let present = self.files.first().and_then(|it| self.dataset.present(&it.file).ok());
+            problems.extend(findings.describe(&present.unwrap_or_default()));
+            if findings.is_fatal() {
+                let reason = format!(
+                    "the model cannot learn from this data: {}. To train anyway, pass \
+                     --allow-unlearnable, or `allow_unlearnable` in an SDK",
+                    problems.join(". ")
+                );
+                return Err(Error::NoData { path: self.name.clone(), reason });
+            }
+        }
+        let problems = problems.iter().map(|problem| format!("{}: {problem}", self.name));
+        Ok(self.weights_warning.iter().cloned().chain(problems).collect())
+    }
+
+    /// Describes what the rows seen so far suggest but do not prove, if there is anything.
+    #[must_use]
+    pub fn open_questions(&self) -> Option<String> {
+        let tally = self.tally();
+        let findings = self.findings(&tally);
+        let is_open = !tally.is_complete() && !findings.is_empty();
+        is_open.then(|| format!("{}: in the rows read so far, {}", self.name, findings.summarize()))
+    }
+
+    /// Returns the inputs whose values are too large for a model without normalization.
+    #[must_use]
+    pub fn large_values(&self) -> Option<LargeValues> {
+        self.tally().large_values(&self.schema)
+    }
+
+    fn tally(&self) -> MutexGuard<'_, Tally> {
+        self.tally.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn findings<'a>(&'a self, tally: &'a Tally) -> Findings<'a> {
+        Findings::new(&self.schema, self.options, tally)
+    }
+
+    /// Returns true if further rows could change the warnings.
+    fn is_open(&self) -> bool {
+        let tally = self.tally();
+        let findings = self.findings(&tally);
+        !tally.is_complete() && (!findings.is_empty() || findings.has_unmatched_positive())
+    }
+
+    /// Reads the unseen ones among `tasks` until no question is open, or until `is_enough` accepts
+    /// the number of rows read.
+    fn search<E: From<Error>>(
+        &self,
+        tasks: &[Task],
+        is_enough: impl Fn(u64) -> bool,
+        mut each: impl FnMut(&Encoded) -> std::result::Result<(), E>,
+    ) -> std::result::Result<(), E> {
+        let (encoder, mut total) = (self.encoder()?, 0);
+        let is_over = |total| !self.is_open() || is_enough(total);
+        for task in tasks.iter().filter(|task| !self.tally().has_seen(task)) {
+            if is_over(total) {
+                break;
+            }
+            let mut rows = 0;
+            for chunk in self.dataset.open(task)? {
+                if is_over(total + rows) {
+                    return Ok(());
+                }
+                let batch = self.sample(&encoder, task, &chunk?)?;
+                each(&batch)?;
+                rows += batch.rows() as u64;
+            }
+            total += rows;
+            self.tally().finish_sampled(task, rows);
+        }
+        Ok(())
+    }
+
+    fn encoder(&self) -> Result<Encoder> {
+        let mut spec = self.schema.spec().clone();
+        spec.numbers.iter_mut().for_each(|number| number.default = MISSING);
+        Ok(Encoder::new(Schema::new(spec)?))
+    }
+
+    /// Encodes and counts a chunk, and records the text of labels that have `positive` values.
+    fn sample(&self, encoder: &Encoder, task: &Task, chunk: &Chunk) -> Result<Encoded> {
+        let batch = encoder.encode(&Arc::new(task.clone()), chunk)?;
+        let mut tally = self.tally();
+        tally.add(encoder.schema(), &batch);
+        let labels = self.schema.labels();
+        let rules = Rules::new(self.schema.encoding(), &self.schema.spec().missing);
+        let mut scratch = Scratch::default();
+        for (at, label) in labels.iter().enumerate() {
+            let field = chunk.batch.schema_ref().fields().find(&label.column);
+            let field = field.filter(|_| matches!(label.rule, LabelRule::OneOf { .. }));
+            let column = field.map(|(at, it)| Column::new(it, chunk.batch.column(at), &rules));
+            let Some(Ok(column)) = column else { continue };
+            for (row, classes) in batch.labels.chunks(labels.len()).enumerate() {
+                let (seen, is_positive) = (&mut tally.labels[at], classes[at] == 1.0);
+                match (column.text(row, &mut scratch), column.comparable(row)) {
+                    (Ok(Some(text)), _) => seen.add_text(text, is_positive),
+                    (Err(_), Ok(Some(x))) => seen.add_text(x.to_string().as_bytes(), is_positive),
+                    _ => {}
+                }
+            }
+        }
+        Ok(batch)
+    }
+}
+
+/// Orders tasks so that every prefix is spread over the data: the first, the last, the middle, the
+/// quartiles, and so on. Sorted data then shows both of its ends at once.
+fn spread(tasks: Vec<Task>) -> Vec<Task> {
+    let last = tasks.len().saturating_sub(1);
+    let mut numbered = Vec::from_iter(tasks.into_iter().enumerate());
+    numbered.sort_by_key(|(at, _)| (*at != 0 && *at != last, at.reverse_bits()));
+    numbered.into_iter().map(|(_, task)| task).collect()
+}

@@ -1,0 +1,56 @@
+//! Connects the checks of the data and of the loss to a loop.
+
+use downpour_data::{CheckOptions, LargeValues};
+
+use super::{Steps, TrainBuilder};
+use crate::{Error, Result};
+
+impl TrainBuilder {
+    /// Sets how the data and the loss are checked. Default: [`CheckOptions::TRAINING`].
+    ///
+    /// A loop [checks](crate::Source::check) its data before the first step, and keeps counting
+    /// what a sample cannot decide. It fails once it has seen all rows of data from which nothing
+    /// can be learned. Other problems, and a loss far above that of a constant prediction, are
+    /// logged once and added to [`Job::warnings`](crate::Job::warnings).
+    pub fn checks(mut self, options: CheckOptions) -> Self {
+        self.checks = options;
+        self
+    }
+}
+
+impl Steps {
+    /// Logs the warning that `judge` returns, unless the job has had one with the same cause.
+    pub(super) fn warn_of_loss(
+        &self,
+        judge: impl FnOnce(Option<&LargeValues>) -> Option<String>,
+    ) -> Option<String> {
+        let large = self.data.large_values();
+        let message = judge(large.as_ref())?;
+        let subject = format!("loss {:?}", large.map(|large| large.column));
+        self.job.warning_log().warn(&subject, &message);
+        Some(message)
+    }
+
+    pub(super) fn check_training_loss(&self, has_ended: bool) {
+        let mut losses = self.context.losses.lock();
+        if self.context.trains && (losses.is_due() || has_ended) {
+            self.warn_of_loss(|large| losses.training(large, has_ended));
+        }
+    }
+
+    /// Decides what is still open after the job's last task. No worker may have seen all rows, so
+    /// the one that finished the job reads the others. So does a run that had nothing left to do,
+    /// which must not succeed where the previous one failed.
+    pub(super) fn check_unseen_data(&self) -> Result<()> {
+        if self.job.stopping() || !(self.finished_by_us || self.start_position.done) {
+            return Ok(());
+        }
+        match self
+            .data
+            .read_rest(|_| if self.job.stopping() { Err(Error::Stopped) } else { Ok(()) })
+        {
+            Err(Error::Stopped) => Ok(()),
+            read => read.and_then(|()| self.job.report_check(&self.data)),
+        }
+    }
+}

@@ -1,0 +1,347 @@
+//! Detects a loss that is far above that of a constant prediction. A pure state machine.
+//!
+//! A new model predicts about 0, which can be much worse than the best constant: 50 times if one
+//! row in 500 is positive. The limits are therefore multiples of the loss of predicting 0.
+
+use std::collections::VecDeque;
+use std::f64::consts::LN_2;
+
+use downpour_data::{Encoded, Label, LabelUse, LargeValues, Objective};
+
+use crate::metrics::Report;
+
+/// The loss is far too high at this multiple, or at the lower one if large values explain it.
+const FACTOR: f64 = 3.0;
+const FACTOR_WITH_LARGE_VALUES: f64 = 2.0;
+/// A finished regression is also far too high at this multiple of the variance of its label.
+const VARIANCE_FACTOR: f64 = 25.0;
+/// Number of recent steps that are averaged, and the interval between checks.
+const WINDOW: usize = 100;
+/// Without large values, fewer steps or evaluated rows than this can be high by chance.
+const STEPS_MIN: u64 = 20;
+const ROWS_MIN: u64 = 100;
+/// A custom loss has an unknown scale, so it is judged only if a value is at least this large.
+const CUSTOM_MAGNITUDE_MIN: f32 = 1000.0;
+/// The gradient norm that stands in for a high loss if the caller reports none. Normalized inputs
+/// give norms of about 1.
+const GRADIENT_NORM_MIN: f64 = 100.0;
+
+/// The weighted moments of one label.
+#[derive(Clone, Copy, Debug, Default)]
+struct Moments {
+    weight: f64,
+    sum: f64,
+    squares: f64,
+    is_out_of_range: bool,
+}
+
+impl Moments {
+    fn add(&mut self, batch: &Encoded, label: usize, width: usize) {
+        for (row, labels) in batch.labels.chunks(width).enumerate() {
+            let (y, weight) = (f64::from(labels[label]), batch.weights.get(row));
+            if !y.is_nan() {
+                let weight = weight.map_or(1.0, |&weight| f64::from(weight));
+                self.weight += weight;
+                self.sum += weight * y;
+                self.squares += weight * y * y;
+                self.is_out_of_range |= !(0.0..=1.0).contains(&y);
+            }
+        }
+    }
+
+    fn is_regression(self, label: &Label) -> bool {
+        label.objective.map_or(self.is_out_of_range, |it| it == Objective::Regression)
+    }
+
+    /// Returns the mean losses of predicting 0 and of the best constant. `classes` has the weights
+    /// of the positive and the negative class, or is `None` for a regression.
+    fn baselines(self, classes: Option<[f32; 2]>) -> (f64, f64) {
+        if self.weight <= 0.0 {
+            return (0.0, 0.0);
+        }
+        let (mean, squares) = (self.sum / self.weight, self.squares / self.weight);
+        let Some([positive, negative]) = classes.map(|it| it.map(f64::from)) else {
+            return (squares, (squares - mean * mean).max(0.0));
+        };
+        let shares = [positive * mean, negative * (1.0 - mean)];
+        let total = shares[0] + shares[1];
+        let entropy = shares.map(|it| if it > 0.0 { it * (total / it).ln() } else { 0.0 });
+        (total * LN_2, entropy[0] + entropy[1])
+    }
+
+    /// Like [`Moments::baselines`], for the label's share of the training loss.
+    fn training_baselines(self, label: &Label) -> (f64, f64) {
+        let classes = [label.positive_weight, label.negative_weight];
+        let (zero, constant) = self.baselines((!self.is_regression(label)).then_some(classes));
+        (zero * f64::from(label.loss_weight), constant * f64::from(label.loss_weight))
+    }
+}
+
+/// Sums over steps, each weighted by its number of rows.
+#[derive(Clone, Copy, Debug, Default)]
+struct Sums {
+    rows: f64,
+    loss: f64,
+    /// The loss of predicting 0.
+    zero: f64,
+    gradient_norm: f64,
+}
+
+impl Sums {
+    fn plus(self, other: &Self) -> Self {
+        Self {
+            rows: self.rows + other.rows,
+            loss: self.loss + other.loss,
+            zero: self.zero + other.zero,
+            gradient_norm: self.gradient_norm + other.gradient_norm,
+        }
+    }
+}
+
+/// Follows the labels and the loss of one loop.
+#[derive(Debug, Default)]
+pub(crate) struct LossCheck {
+    labels: Vec<(Label, Moments)>,
+    is_custom: bool,
+    steps: u64,
+    checked_steps: u64,
+    total: Sums,
+    recent: VecDeque<Sums>,
+}
+
+impl LossCheck {
+    pub(crate) fn new(labels: &[Label], label_use: LabelUse) -> Self {
+        let labels = labels.iter().filter(|_| label_use != LabelUse::Ignored);
+        Self {
+            labels: labels.map(|label| (label.clone(), Moments::default())).collect(),
+            is_custom: label_use != LabelUse::SchemaLoss,
+            ..Self::default()
+        }
+    }
+
+    /// Adds the labels of a batch.
+    pub(crate) fn add_labels(&mut self, batch: &Encoded) {
+        let width = self.labels.len();
+        for (at, (_, moments)) in self.labels.iter_mut().enumerate() {
+            moments.add(batch, at, width);
+        }
+    }
+
+    /// Adds a training step, whose loss and gradients are finite.
+    pub(crate) fn add_step(&mut self, batch: &Encoded, loss: Option<f64>, gradient_norm: f64) {
+        self.add_labels(batch);
+        let zero = self.labels.iter().enumerate().map(|(at, (label, all))| {
+            let mut own = Moments { is_out_of_range: all.is_out_of_range, ..Moments::default() };
+            own.add(batch, at, self.labels.len());
+            own.training_baselines(label).0
+        });
+        let (rows, zero) = (batch.rows() as f64, zero.sum::<f64>());
+        let (loss, gradient_norm) = loss.map_or((0.0, gradient_norm), |loss| (loss, 0.0));
+        let step = Sums {
+            rows,
+            loss: loss * rows,
+            zero: zero * rows,
+            gradient_norm: gradient_norm * rows,
+        };
+        (self.steps, self.total) = (self.steps + 1, self.total.plus(&step));
+        if self.recent.len() == WINDOW {
+            self.recent.pop_front();
+        }
+        self.recent.push_back(step);
+    }
+
+    /// Returns true once per [`WINDOW`] steps, except for the first, in which a model may recover.
+    pub(crate) fn is_due(&mut self) -> bool {
+        let is_due = self.steps >= self.checked_steps.max(WINDOW as u64) + WINDOW as u64;
+        if is_due {
+            self.checked_steps = self.steps;
+        }
+        is_due
+    }
+
+    /// Returns a warning if the training loss is far too high, both recently and over the whole
+    /// loop. In sorted data, it is high for a while after each change of the label.
+    pub(crate) fn training(&self, large: Option<&LargeValues>, has_ended: bool) -> Option<String> {
+        let count = self.recent.len().min(self.steps.div_ceil(2) as usize);
+        let recent = self.recent.iter().rev().take(count).fold(Sums::default(), Sums::plus);
+        let has_cause = large.is_some_and(|it| it.magnitude >= CUSTOM_MAGNITUDE_MIN);
+        if recent.rows == 0.0
+            || (self.is_custom && !has_cause)
+            || (large.is_none() && self.steps < STEPS_MIN)
+        {
+            return None;
+        }
+        let (loss, norm) = (recent.loss / recent.rows, recent.gradient_norm / recent.rows);
+        let label_scale = (self.total.zero / self.total.rows).sqrt().max(1.0);
+        if let Some(large) = large.filter(|_| norm > GRADIENT_NORM_MIN * label_scale) {
+            return Some(format!(
+                "the gradients have a norm of {}, and {}",
+                show(norm),
+                large.advice
+            ));
+        }
+        let baselines = self.labels.iter().map(|(label, it)| it.training_baselines(label));
+        let constant = baselines.map(|(_, constant)| constant).sum();
+        let is_high = |sums: Sums| sums.zero > 0.0 && sums.loss > factor(large) * sums.zero;
+        if is_high(recent) && is_high(self.total) {
+            return Some(describe(loss, constant, large, DIVERGED));
+        }
+        let is_regression = self.labels.iter().all(|(label, it)| it.is_regression(label));
+        (has_ended && is_regression && is_far_from_mean(loss, constant))
+            .then(|| describe(loss, constant, large, OFFSET))
+    }
+
+    /// Returns a warning if a label's loss in the `report` of an evaluation is far too high.
+    pub(crate) fn evaluation(
+        &self,
+        report: &Report,
+        large: Option<&LargeValues>,
+    ) -> Option<String> {
+        if large.is_none() && report.samples < ROWS_MIN {
+            return None;
+        }
+        self.labels.iter().find_map(|(label, moments)| {
+            let scores = report.labels.get(&label.name).unwrap_or(&report.scores);
+            let loss = scores.logloss.or_else(|| scores.rmse.map(|rmse| rmse * rmse))?;
+            let (zero, constant) = moments.baselines(scores.logloss.map(|_| [1.0; 2]));
+            if zero > 0.0 && loss > factor(large) * zero {
+                return Some(describe(loss, constant, large, DIVERGED));
+            }
+            (scores.logloss.is_none() && is_far_from_mean(loss, constant))
+                .then(|| describe(loss, constant, large, OFFSET))
+        })
+    }
+}
+
+const DIVERGED: &str = "the model has diverged or is overfit; lower the learning rates, clip the \
+    gradients or train for fewer epochs";
+const OFFSET: &str = "the model has not reached the mean of its label; standardize the label in \
+    the data, raise the learning rates or train for more epochs";
+
+fn factor(large: Option<&LargeValues>) -> f64 {
+    if large.is_some() { FACTOR_WITH_LARGE_VALUES } else { FACTOR }
+}
+
+fn is_far_from_mean(loss: f64, variance: f64) -> bool {
+    variance > 0.0 && loss > VARIANCE_FACTOR * variance
+}
+
+fn describe(loss: f64, constant: f64, large: Option<&LargeValues>, otherwise: &str) -> String {
+    let cause = match large {
+        Some(large) if otherwise == OFFSET => format!("{OFFSET}; also, {}", large.advice),
+        Some(large) => large.advice.clone(),
+        None => otherwise.into(),
+    };
+    let (loss, constant) = (show(loss), show(constant));
+    format!("the loss of {loss} is far above that of a constant prediction ({constant}): {cause}")
+}
+
+fn show(value: f64) -> String {
+    match value {
+        0.0 | 0.01..1e6 => format!("{value:.4}"),
+        _ => format!("{value:.3e}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use downpour_data::{BatchOptions, Batches, Dataset as _, Encoder, Schema};
+
+    use super::*;
+    use crate::metrics::Scorer;
+
+    /// Returns a schema with these label options, and a batch of 100 rows that repeat `labels`.
+    fn batch(options: &str, labels: &[f32]) -> (Schema, Encoded) {
+        let file = tempfile::Builder::new().suffix(".csv").tempfile().unwrap();
+        let rows = Vec::from_iter(labels.iter().cycle().take(100).map(|y| format!("{y}\n")));
+        std::fs::write(&file, format!("y\n{}", rows.concat())).unwrap();
+        let schema = Schema::parse(&format!("[[label]]\ncolumn = 'y'\n{options}")).unwrap();
+        let data = downpour_data::open(&[file.path().to_str().unwrap()], &schema).unwrap();
+        let (tasks, encoder) = (data.tasks().unwrap(), Encoder::new(schema.clone()));
+        let options = BatchOptions { batch_size: 100, shuffle_rows: 0, seed: 0 };
+        let batch = Batches::new(std::sync::Arc::new(data), encoder, tasks, options).next();
+        (schema, batch.unwrap().unwrap())
+    }
+
+    fn trained((schema, batch): &(Schema, Encoded), losses: &[(usize, f64)]) -> LossCheck {
+        let mut check = LossCheck::new(schema.labels(), LabelUse::SchemaLoss);
+        for &(steps, loss) in losses {
+            (0..steps).for_each(|_| check.add_step(batch, Some(loss), 1.0));
+        }
+        check
+    }
+
+    fn large() -> LargeValues {
+        LargeValues { column: "x".into(), magnitude: 9e5, advice: "scale x".into() }
+    }
+
+    #[test]
+    fn high_loss_is_reported_after_two_steps_with_a_cause() {
+        let check = trained(&batch("", &[0.0, 1.0]), &[(1, 0.7), (1, 2919.0)]);
+        assert_eq!(
+            check.training(Some(&large()), true).unwrap(),
+            "the loss of 2919.0000 is far above that of a constant prediction (0.6931): scale x"
+        );
+        assert_eq!(check.training(None, true), None);
+        let check = trained(&batch("", &[0.0, 1.0]), &[(20, 5.0)]);
+        assert!(check.training(None, true).unwrap().contains("diverged"));
+    }
+
+    #[test]
+    fn ordinary_training_raises_no_alarm() {
+        let mut rare = [0.0; 100];
+        rare[0] = 1.0;
+        for (options, losses) in [
+            ("", &[(30, LN_2)][..]),
+            ("", &[(5, 500.0), (50, 0.1)]),
+            ("", &[(2000, 0.01), (100, 8.0)]),
+            ("positive_weight = 1000\nloss_weight = 10", &[(30, 70.0)]),
+        ] {
+            let check = trained(&batch(options, &rare), losses);
+            assert_eq!(check.training(Some(&large()), true), None, "{losses:?}");
+        }
+    }
+
+    #[test]
+    fn regression_is_compared_with_the_variance_at_the_end() {
+        let data = batch("objective = 'regression'", &[999.0, 1001.0]);
+        let slow = trained(&data, &[(30, 9e5)]);
+        assert_eq!(slow.training(None, false), None);
+        assert!(slow.training(None, true).unwrap().contains("(1.0000): the model has not reached"));
+        assert_eq!(trained(&data, &[(15, 9e5), (15, 2.0)]).training(None, true), None);
+        assert!(trained(&data, &[(3, 1e9)]).training(Some(&large()), false).is_some());
+    }
+
+    #[test]
+    fn custom_loss_is_judged_only_with_large_values() {
+        let (schema, batch) = batch("", &[0.0, 1.0]);
+        for (loss, norm, warns) in [(Some(700.0), 1.0, true), (None, 1e5, true), (None, 2.0, false)]
+        {
+            let mut check = LossCheck::new(schema.labels(), LabelUse::Custom);
+            let due = (0..350).filter(|_| {
+                check.add_step(&batch, loss, norm);
+                check.is_due()
+            });
+            assert_eq!(due.count(), 2);
+            assert_eq!(check.training(None, true), None);
+            assert_eq!(check.training(Some(&large()), true).is_some(), warns);
+        }
+    }
+
+    #[test]
+    fn evaluation_is_compared_with_a_constant_prediction() {
+        for (labels, output, warns) in [
+            ([0.0, 1.0], 0.5, false),
+            ([0.0, 1.0], 50.0, true),
+            ([2.0, 4.0], 0.0, false),
+            ([2.0, 4.0], 50.0, true),
+        ] {
+            let (schema, batch) = batch("", &labels);
+            let mut check = LossCheck::new(schema.labels(), LabelUse::Custom);
+            let mut scorer = Scorer::new(&schema, None);
+            check.add_labels(&batch);
+            scorer.add(&batch, &[output; 100]).unwrap();
+            assert_eq!(check.evaluation(&scorer.report(), None).is_some(), warns, "{labels:?}");
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! The data that a command reads.
+
+use std::sync::Arc;
+
+use downpour::models::Kind;
+use downpour::{CheckOptions, DataCheck, Job, LabelUse, Paths, Result, Schema, Source as _};
+
+use crate::options::Options;
+
+/// The inputs of a command. Each is listed once, so the whole run reads the same files and the same
+/// version of a table.
+#[derive(Clone, Default)]
+pub(crate) struct Data {
+    pub(crate) train: Option<Paths>,
+    pub(crate) validation: Option<Paths>,
+    pub(crate) test: Option<Paths>,
+    /// True if the test data is only scored, so that its labels do not matter.
+    pub(crate) only_scores: bool,
+}
+
+impl Data {
+    /// Returns the inputs of `train`. Those with the same paths share their listing.
+    pub(crate) fn for_training(options: &Options) -> Self {
+        let given = [&options.train, &options.eval_data, &options.test];
+        let paths = given.map(|paths| paths.as_ref().map(Paths::new));
+        let [train, validation, test] = given.map(|wanted| {
+            given.iter().position(|it| *it == wanted).and_then(|first| paths[first].clone())
+        });
+        Self { train, validation, test, only_scores: false }
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Paths> {
+        [&self.train, &self.validation, &self.test].into_iter().flatten()
+    }
+
+    /// Lists the files of all inputs, starting with the training data, and returns `schema` with
+    /// the lengths of its lists in the first input. Only `init` has none.
+    pub(crate) fn with_list_lengths(&self, schema: Schema) -> Result<Schema> {
+        self.all().try_for_each(|paths| paths.files(&schema).map(drop))?;
+        Ok(match self.all().next() {
+            Some(paths) => paths.with_list_lengths(schema)?,
+            None => schema,
+        })
+    }
+
+    /// Checks every input. A repeated call reads nothing.
+    pub(crate) fn check(
+        &self,
+        kind: Kind,
+        schema: &Schema,
+        options: &Options,
+    ) -> Result<Vec<Arc<DataCheck>>> {
+        let train = self.train.iter().map(|paths| (paths, training_checks(kind, options)));
+        let others = self.validation.iter().chain(&self.test);
+        let others = others.map(|paths| (paths, self.evaluation_checks(kind)));
+        train.chain(others).map(|(paths, checks)| Ok(paths.check(schema, checks)?)).collect()
+    }
+
+    pub(crate) fn evaluation_checks(&self, kind: Kind) -> CheckOptions {
+        match self.only_scores || kind == Kind::MatrixFactorization {
+            true => CheckOptions::PREDICTION,
+            false => CheckOptions::EVALUATION,
+        }
+    }
+
+    /// Returns the warnings about files that were not read, and those of the job's loops.
+    pub(crate) fn warnings(&self, schema: &Schema, job: &Job) -> Result<Vec<String>> {
+        let mut warnings = Vec::new();
+        for paths in self.all() {
+            for warning in &paths.files(schema)?.summary().warnings {
+                if !warnings.contains(warning) {
+                    warnings.push(warning.clone());
+                }
+            }
+        }
+        Ok([warnings, job.warnings()].concat())
+    }
+}
+
+pub(crate) fn training_checks(kind: Kind, options: &Options) -> CheckOptions {
+    let ranks = kind == Kind::MatrixFactorization;
+    CheckOptions {
+        labels: if ranks { LabelUse::Ignored } else { LabelUse::SchemaLoss },
+        allow_unlearnable: options.allow_unlearnable.unwrap_or(false),
+        ..CheckOptions::TRAINING
+    }
+}
