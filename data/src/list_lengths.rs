@@ -8,8 +8,8 @@ use crate::{Dataset as _, Error, Files, NumberSpec, Result, Schema, Spec, Task};
 
 impl Schema {
     /// Returns this schema with a `length` for each `[[number]]` column that has none and is a list
-    /// or vector in the Parquet files of `data`. It is the length of the first one that is not null.
-    /// `data` must have been opened for those columns.
+    /// or vector in the Parquet files of `data`. It is the length of the first one that is not
+    /// null. `data` must have been opened for those columns.
     ///
     /// # Errors
     /// Fails if the files cannot be read, or if that list is empty.

@@ -12,7 +12,10 @@ pub(super) fn describe(model: &str, schema: &Schema) -> Value {
         schema.numbers().iter().filter(|number| matches!(number.element, None | Some((0, _))));
     let numbers = numbers.map(|number| {
         let log = matches!(number.transform, Transform::Log);
-        let mut described = json!({"column": number.column, "log": log, "mean": number.mean, "std": number.std, "default": number.default});
+        let mut described = json!({
+            "column": number.column, "log": log,
+            "mean": number.mean, "std": number.std, "default": number.default,
+        });
         if let Some((_, length)) = number.element {
             described["length"] = length.into();
         }
@@ -84,8 +87,10 @@ mod tests {
     #[test]
     fn description_is_complete() {
         let schema = Schema::parse(
-            "dim = 4\nmissing = [\"?\"]\n[[key]]\ncolumns = [\"a\", \"b\"]\ntable = \"shared\"\n[[key]]\ncolumn = \"r\"\nraw = true\nseparator = \"|\"\n\
-             pool = \"mean\"\nmax_len = 3\nweights = \"w\"\n[[bucket]]\ncolumn = \"x\"\nboundaries = [1.5, 2]\n[[cross]]\ncolumns = [\"a\", \"x_bucket\"]\n\
+            "dim = 4\nmissing = [\"?\"]\n[[key]]\ncolumns = [\"a\", \"b\"]\ntable = \"shared\"\n\
+             [[key]]\ncolumn = \"r\"\nraw = true\nseparator = \"|\"\n\
+             pool = \"mean\"\nmax_len = 3\nweights = \"w\"\n[[bucket]]\ncolumn = \"x\"\nboundaries = [1.5, 2]\n\
+             [[cross]]\ncolumns = [\"a\", \"x_bucket\"]\n\
              [[number]]\ncolumn = \"x\"\ntransform = \"log\"\nmean = 0.5\n[[label]]\ncolumn = \"y\"",
         )
         .unwrap();

@@ -199,7 +199,7 @@ fn old_job_and_its_warm_start_keep_encoding_1() {
     case.ok(&format!("{warm} --warm-start-variables * {}", flags("migrated", "new")));
     assert_eq!((keys("inherited"), keys("migrated")), (2, 1));
 
-    let open = |name| case.cluster().cluster.job(name).shards(1).open().unwrap();
+    let open = |name| case.cluster().cluster.job(name).shards(2).open().unwrap();
     let (old, new) = (open("adult"), open("sdk"));
     let tables = [old.existing_table("education"), new.table("education", Table::dim(2))];
     let same_key = tables.map(|table| table.map(|it| it.key("7") == it.key("7.0")).unwrap());
