@@ -3,6 +3,7 @@ use std::sync::Arc;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 
+use crate::encode::encoded::Row;
 use crate::{BatchReader, Chunk, Dataset, Encoded, Encoder, Finished, Result, Task};
 
 /// Batching and shuffling options for [`Batches`].
@@ -56,7 +57,7 @@ impl Batches {
         let building = Encoded::empty(encoder.schema());
         Self {
             dataset,
-            shuffle: Shuffle::new(building.clone(), options.seed),
+            shuffle: Shuffle::new(options.seed),
             encoder,
             tasks: Box::new(tasks.into_iter()),
             options: BatchOptions { batch_size: options.batch_size.max(1), ..options },
@@ -101,7 +102,7 @@ impl Batches {
         if self.reading.as_ref().is_some_and(|reading| reading.chunk.is_none()) {
             self.failure = self.read().err();
         }
-        let empty = Encoded::empty(self.encoder.schema());
+        let empty = self.building.empty_like();
         Ok(Some(std::mem::replace(&mut self.building, empty)))
     }
 
@@ -156,15 +157,10 @@ impl Iterator for Batches {
     }
 }
 
-/// A shuffle buffer. Drawn rows are compacted away once they make up more than half of the storage,
-/// so it holds at most twice the pending rows plus one chunk.
+/// A shuffle buffer.
 struct Shuffle {
-    rows: Encoded,
-    empty: Encoded,
-    /// Indices of the rows that have not been drawn.
-    waiting: Vec<usize>,
-    /// Number of stored rows, including drawn ones. Determines when to compact.
-    stored_rows: usize,
+    /// The rows that have not been drawn.
+    waiting: Vec<Row>,
     tasks: Vec<BufferedTask>,
     rng: SplitMix64,
 }
@@ -179,16 +175,8 @@ struct BufferedTask {
 }
 
 impl Shuffle {
-    fn new(empty: Encoded, seed: u64) -> Self {
-        let rows = empty.clone();
-        Self {
-            rows,
-            empty,
-            waiting: Vec::new(),
-            stored_rows: 0,
-            tasks: Vec::new(),
-            rng: SplitMix64::seed_from_u64(seed),
-        }
+    fn new(seed: u64) -> Self {
+        Self { waiting: Vec::new(), tasks: Vec::new(), rng: SplitMix64::seed_from_u64(seed) }
     }
 
     fn rows(&self) -> usize {
@@ -204,10 +192,7 @@ impl Shuffle {
     }
 
     fn fill(&mut self, encoder: &Encoder, task: &Arc<Task>, chunk: &Chunk) -> Result<()> {
-        let start = self.rows.rows();
-        encoder.append(&mut self.rows, task, chunk)?;
-        self.waiting.extend(start..self.rows.rows());
-        self.stored_rows += self.rows.rows() - start;
+        self.waiting.extend(encoder.encode(task, chunk)?.unbatch());
         if let Some(at) = self.position(task) {
             self.tasks[at].rows += chunk.rows.len();
             self.tasks[at].all_rows += chunk.rows.len() as u64;
@@ -222,21 +207,13 @@ impl Shuffle {
         // The high half of a 64 × 64-bit product gives a uniform index without a division.
         let mut below = |n: usize| ((u128::from(rng.next_u64()) * n as u128) >> 64) as usize;
         let mut draw = |_| waiting.swap_remove(below(waiting.len()));
-        let rows: Vec<usize> = (0..count).map(&mut draw).collect();
-        batch.push_rows(&self.rows, &rows);
-        for row in rows {
-            if let Some(at) = self.position(&self.rows.origins[row].task) {
+        // Drawing all rows first lets their cache misses overlap.
+        for row in Vec::from_iter((0..count).map(&mut draw)) {
+            if let Some(at) = self.position(&row.origin.task) {
                 self.tasks[at].rows -= 1;
                 batch.finished.extend(self.take_if_finished(at));
             }
-        }
-        if self.stored_rows > 2 * self.waiting.len().max(COMPACT_ROWS_MIN) {
-            let mut kept = self.empty.clone();
-            self.waiting.sort_unstable();
-            kept.push_rows(&self.rows, &self.waiting);
-            self.waiting = (0..kept.rows()).collect();
-            self.stored_rows = kept.rows();
-            self.rows = kept;
+            batch.push(row);
         }
     }
 
@@ -255,6 +232,3 @@ impl Shuffle {
         })
     }
 }
-
-/// Minimum number of drawn rows that justifies compacting the shuffle buffer.
-const COMPACT_ROWS_MIN: usize = 1024;

@@ -51,6 +51,14 @@ pub struct Origin {
     pub row: u64,
 }
 
+/// One row in one allocation. In a batch's layout, each feature of a random row is a cache miss.
+pub(crate) struct Row {
+    /// For each feature, its numbers of keys and weights, and those. Then the numbers, the labels
+    /// and the sample weight, each after its count, and the user.
+    words: Box<[u64]>,
+    pub(crate) origin: Origin,
+}
+
 impl Default for Keys {
     fn default() -> Self {
         Self { offsets: vec![0], keys: Vec::new(), weights: Vec::new() }
@@ -79,25 +87,6 @@ impl Keys {
         if !self.weights.is_empty() {
             self.weights.resize(self.keys.len(), 1.0);
         }
-    }
-
-    fn push_rows(&mut self, from: &Keys, rows: &[usize]) {
-        if !from.weights.is_empty() {
-            self.weights.resize(self.keys.len(), 1.0);
-            self.weights.extend(rows.iter().flat_map(|row| &from.weights[from.range(*row)]));
-        }
-        self.keys.reserve(rows.len());
-        self.offsets.reserve(rows.len());
-        for row in rows {
-            // A call of `memcpy` would dominate the cost of copying a single key.
-            match from.row(*row) {
-                [] => {}
-                [key] => self.keys.push(*key),
-                keys => self.keys.extend_from_slice(keys),
-            }
-            self.end_row();
-        }
-        self.pad_weights();
     }
 }
 
@@ -147,20 +136,71 @@ impl Encoded {
         words.join("; ")
     }
 
-    /// Appends the given rows of `from`, which must have the same schema. Visits each column once.
-    pub(crate) fn push_rows(&mut self, from: &Encoded, rows: &[usize]) {
-        for (keys, other) in self.features.iter_mut().zip(&from.features) {
-            keys.push_rows(other, rows);
+    /// Creates an empty batch with room for as many rows and keys as this one has.
+    pub(crate) fn empty_like(&self) -> Self {
+        let keys = |like: &Keys| {
+            let mut offsets = Vec::with_capacity(like.offsets.len());
+            offsets.push(0);
+            Keys {
+                offsets,
+                keys: Vec::with_capacity(like.keys.len().max(self.rows)),
+                weights: Vec::new(),
+            }
+        };
+        Self { features: self.features.iter().map(keys).collect(), ..Self::default() }
+    }
+
+    /// Splits the batch into its rows.
+    pub(crate) fn unbatch(mut self) -> impl Iterator<Item = Row> {
+        let mut words = Vec::new();
+        std::mem::take(&mut self.origins).into_iter().enumerate().map(move |(i, origin)| {
+            words.clear();
+            for feature in &self.features {
+                let weights = feature.weights.get(feature.range(i)).unwrap_or_default();
+                words.push(feature.row(i).len() as u64 | (weights.len() as u64) << 32);
+                // A call of `memcpy` would dominate the cost of copying a single key.
+                match feature.row(i) {
+                    [] => {}
+                    [key] => words.push(*key),
+                    keys => words.extend_from_slice(keys),
+                }
+                weights.iter().for_each(|weight| words.push(weight.to_bits().into()));
+            }
+            for floats in [&self.numbers, &self.labels, &self.weights] {
+                let width = floats.len() / self.rows;
+                words.push(width as u64);
+                words.extend(floats[i * width..][..width].iter().map(|x| u64::from(x.to_bits())));
+            }
+            words.extend(self.users.get(i));
+            Row { words: words.as_slice().into(), origin }
+        })
+    }
+
+    /// Appends a row of a batch that has the same schema.
+    pub(crate) fn push(&mut self, row: Row) {
+        let (mut words, float) = (&row.words[..], |word: &u64| f32::from_bits(*word as u32));
+        let mut take = |count: u64| words.split_off(..count as usize).expect("`unbatch` wrote it");
+        for feature in &mut self.features {
+            let (before, counts) = (feature.keys.len(), take(1)[0]);
+            match take(counts & u64::from(u32::MAX)) {
+                [] => {}
+                [key] => feature.keys.push(*key),
+                keys => feature.keys.extend_from_slice(keys),
+            }
+            if counts >> 32 > 0 {
+                feature.weights.resize(before, 1.0);
+                feature.weights.extend(take(counts >> 32).iter().map(float));
+            }
+            feature.pad_weights();
+            feature.end_row();
         }
-        let (numbers, labels) = (from.numbers.len() / from.rows, from.labels.len() / from.rows);
-        for row in rows {
-            self.numbers.extend_from_slice(&from.numbers[row * numbers..(row + 1) * numbers]);
-            self.labels.extend_from_slice(&from.labels[row * labels..(row + 1) * labels]);
-            self.weights.extend(from.weights.get(*row));
-            self.users.extend(from.users.get(*row));
-            self.origins.push(from.origins[*row].clone());
+        for floats in [&mut self.numbers, &mut self.labels, &mut self.weights] {
+            let width = take(1)[0];
+            floats.extend(take(width).iter().map(float));
         }
-        self.rows += rows.len();
+        self.users.extend(words);
+        self.origins.push(row.origin);
+        self.rows += 1;
     }
 
     pub(crate) fn end_rows(&mut self, count: usize) {

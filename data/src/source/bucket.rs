@@ -98,7 +98,7 @@ fn describe(error: &dyn std::error::Error) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// Waits for `future`. The caller may be inside a runtime, whose task budget would never be renewed.
+/// Waits for `future`, even inside a runtime, whose task budget would never be renewed meanwhile.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     futures::executor::block_on(tokio::task::unconstrained(future))
 }

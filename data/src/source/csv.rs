@@ -3,8 +3,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use arrow_array::builder::BinaryBuilder;
-use arrow_array::{ArrayRef, RecordBatch};
+use arrow_array::{ArrayRef, BinaryArray};
+use arrow_buffer::OffsetBuffer;
 use arrow_schema::{DataType, Field};
 
 use crate::source::dialect::{Dialect, MULTILINE, Records};
@@ -105,24 +105,49 @@ pub(crate) fn open(
     let (schema, task) = (Arc::new(arrow_schema::Schema::new(fields)), task.clone());
     let mut sizes = vec![0; wanted.len()];
     Ok(task::reader(move || {
-        let builder =
-            |&bytes: &usize| BinaryBuilder::with_capacity(CHUNK_ROWS_MAX, bytes + bytes / 8);
-        let (mut columns, mut rows) = (Vec::from_iter(sizes.iter().map(builder)), Vec::new());
+        let mut columns =
+            Vec::from_iter(sizes.iter().map(|&bytes| Builder::new(bytes + bytes / 8)));
+        let mut rows = Vec::with_capacity(CHUNK_ROWS_MAX);
         let end = records.lines.position + CHUNK_BYTES_MAX as u64;
         while rows.len() < CHUNK_ROWS_MAX && records.lines.position < end {
             let row = records.next(|index, field| {
                 if let Some(&Some(target)) = targets.get(index) {
-                    columns[target].append_value(field);
+                    columns[target].push(field);
                 }
             });
             let Some(row) = row.map_err(|error| locate(error, &task))? else { break };
             rows.push(row);
         }
-        sizes = columns.iter().map(|column| column.values_slice().len()).collect();
-        let arrays = columns.iter_mut().map(|column| Arc::new(column.finish()) as ArrayRef);
-        let batch: RecordBatch = batch(&task.file, schema.clone(), arrays.collect(), rows.len())?;
+        sizes = columns.iter().map(|column| column.bytes.len()).collect();
+        let arrays = columns.into_iter().map(Builder::finish);
+        let batch = batch(&task.file, schema.clone(), arrays.collect(), rows.len())?;
         Ok((!rows.is_empty()).then(|| Chunk { batch, rows: rows.into() }))
     }))
+}
+
+/// Builds a binary column without nulls. It is faster than Arrow's builder for short values.
+struct Builder {
+    bytes: Vec<u8>,
+    offsets: Vec<i32>,
+}
+
+impl Builder {
+    fn new(bytes: usize) -> Self {
+        let mut offsets = Vec::with_capacity(CHUNK_ROWS_MAX + 1);
+        offsets.push(0);
+        Self { bytes: Vec::with_capacity(bytes), offsets }
+    }
+
+    #[inline]
+    fn push(&mut self, field: &[u8]) {
+        self.bytes.extend_from_slice(field);
+        // The limits on a chunk and a row keep this far below 2^31.
+        self.offsets.push(self.bytes.len() as i32);
+    }
+
+    fn finish(self) -> ArrayRef {
+        Arc::new(BinaryArray::new(OffsetBuffer::new(self.offsets.into()), self.bytes.into(), None))
+    }
 }
 
 /// Converts the row of an error from the task's numbering to the file's.

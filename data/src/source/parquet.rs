@@ -1,13 +1,16 @@
 //! Streaming Parquet reader. Reads row groups of any size in small chunks, and only the columns in
 //! use.
 
-use std::io::BufReader;
+use std::collections::HashMap;
+use std::io::{BufReader, Chain, Read as _};
 use std::ops::Range;
 use std::sync::Arc;
 
 use arrow_array::{ArrayRef, BooleanArray, NullArray, RecordBatch};
 use arrow_schema::{ArrowError, DataType, Field, Schema as ArrowSchema, TimeUnit};
-use bytes::Bytes;
+use bytes::buf::Reader;
+use bytes::{Buf as _, Bytes};
+use parking_lot::Mutex;
 use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{
     ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReaderBuilder,
@@ -31,19 +34,21 @@ pub(crate) struct Footer {
     pub(crate) columns: Vec<Flat>,
     /// Number of rows in each row group.
     pub(crate) groups: Vec<u64>,
+    headers: Headers,
 }
 
 impl Footer {
     /// Reads the footer. The embedded Arrow schema is ignored: plain types are sufficient, and
     /// pandas categoricals are then read as strings.
     pub(crate) fn read(file: &str, handle: &Handle, encoding: u32) -> Result<Self> {
+        let source = Source { handle: handle.clone(), headers: Headers::default() };
         let load = || {
             // The offset index lets a task jump to its first page.
             let reader =
                 ParquetMetaDataReader::new().with_offset_index_policy(PageIndexPolicy::Optional);
-            let parsed = reader.parse_and_finish(handle);
+            let parsed = reader.parse_and_finish(&source);
             let stored = Arc::new(
-                parsed.or_else(|_| ParquetMetaDataReader::new().parse_and_finish(handle))?,
+                parsed.or_else(|_| ParquetMetaDataReader::new().parse_and_finish(&source))?,
             );
             let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
             let plain = ArrowReaderMetadata::try_new(stored.clone(), options.clone())?;
@@ -58,7 +63,12 @@ impl Footer {
         let groups = metadata.metadata().row_groups().iter().map(|it| u64::try_from(it.num_rows()));
         let groups = groups.collect::<std::result::Result<_, _>>();
         let groups = groups.map_err(|_| unreadable(file, "a negative number of rows"))?;
-        Ok(Self { columns: nested::flatten(metadata.schema().fields()), metadata, groups })
+        Ok(Self {
+            columns: nested::flatten(metadata.schema().fields()),
+            metadata,
+            groups,
+            headers: source.headers,
+        })
     }
 }
 
@@ -199,8 +209,9 @@ impl Scan {
         if matches!(handle, Handle::Remote(_)) {
             self.prefetch(&handle);
         }
+        let source = Source { handle, headers: self.footer.headers.clone() };
         let mut builder =
-            ParquetRecordBatchReaderBuilder::new_with_metadata(handle, metadata.clone())
+            ParquetRecordBatchReaderBuilder::new_with_metadata(source, metadata.clone())
                 .with_batch_size(CHUNK_ROWS_MAX)
                 .with_projection(ProjectionMask::leaves(metadata.parquet_schema(), self.leaves()));
         if let Some((group, rows)) = &self.part {
@@ -265,22 +276,42 @@ fn without(chunk: Chunk, deleted: &[u64]) -> std::result::Result<Chunk, ArrowErr
     Ok(Chunk { batch, rows: chunk.rows.iter().copied().filter(is_live).collect() })
 }
 
-impl Length for Handle {
+/// The first bytes of the pages that have been visited, by offset. Without an offset index, every
+/// task reads the headers of all earlier pages in its row group.
+type Headers = Arc<Mutex<HashMap<u64, Bytes>>>;
+
+/// A file as the Parquet library reads it.
+struct Source {
+    handle: Handle,
+    headers: Headers,
+}
+
+impl Length for Source {
     fn len(&self) -> u64 {
-        self.size()
+        self.handle.size()
     }
 }
 
-impl ChunkReader for Handle {
-    type T = BufReader<Cursor>;
+impl ChunkReader for Source {
+    type T = Chain<Reader<Bytes>, BufReader<Cursor>>;
 
-    /// Only page headers are read this way, and most have fewer than 100 bytes.
     fn get_read(&self, start: u64) -> parquet::errors::Result<Self::T> {
-        Ok(BufReader::with_capacity(256, self.cursor(start..start)))
+        const HEADER_BYTES: usize = 128;
+        const HEADERS_MAX: usize = 8192;
+        let end = start.saturating_add(HEADER_BYTES as u64).min(self.len());
+        let cached = self.headers.lock().get(&start).cloned();
+        let header = cached.map_or_else(|| self.handle.read(start..end), Ok)?;
+        let mut headers = self.headers.lock();
+        if headers.len() >= HEADERS_MAX {
+            headers.clear();
+        }
+        headers.entry(start).or_insert_with(|| header.clone());
+        let rest = BufReader::with_capacity(HEADER_BYTES, self.handle.cursor(end..end));
+        Ok(header.reader().chain(rest))
     }
 
     fn get_bytes(&self, start: u64, length: usize) -> parquet::errors::Result<Bytes> {
-        self.read(start..start.saturating_add(length as u64)).map_err(ParquetError::from)
+        self.handle.read(start..start.saturating_add(length as u64)).map_err(ParquetError::from)
     }
 }
 
