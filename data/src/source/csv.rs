@@ -16,7 +16,7 @@ use crate::{BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, FileSpec
 /// The columns and the syntax of one file.
 #[derive(Debug)]
 pub(crate) struct Layout {
-    dialect: Dialect,
+    pub(crate) dialect: Dialect,
     has_header: bool,
     /// Number of fields in a record. 0 for a file without a line.
     width: usize,

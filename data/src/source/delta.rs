@@ -11,6 +11,8 @@ use delta_kernel::table_features::ColumnMappingMode;
 use delta_kernel_default_engine::DefaultEngineBuilder;
 use object_store::ObjectStore;
 use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
 use percent_encoding::percent_decode_str;
 use url::Url;
 
@@ -76,13 +78,19 @@ impl Table {
     /// Reads the log of the table in the folder `path`, which must be canonical, up to `version` or
     /// to its end.
     pub(crate) fn open(path: &str, version: Option<u64>) -> Result<Self> {
-        let store: Arc<dyn ObjectStore> = match bucket::split(path) {
+        let mut store: Arc<dyn ObjectStore> = match bucket::split(path) {
             // The kernel has its own runtime, which cannot share connections with ours.
             Some(_) => bucket::connect(path)?,
             None => Arc::new(LocalFileSystem::new()),
         };
-        let url =
+        let mut url =
             folder_url(path).ok_or_else(|| Error::file(path, "the path is not a valid URL"))?;
+        // The kernel unescapes the paths that it lists, so it must not see a `%` in a folder name.
+        if path.contains('%') {
+            let folder = Path::from_url_path(url.path()).map_err(|it| Error::file(path, it))?;
+            store = Arc::new(PrefixStore::new(store, folder));
+            url.set_path("/");
+        }
         Self::replay(path, url, store, version).map_err(|error| {
             let reason = match version {
                 Some(version) => format!(

@@ -53,6 +53,11 @@ impl Dialect {
         Self { delimiter: delimiter.into(), trim: spec.trim, escapes, lenient }
     }
 
+    /// Makes the second escape character the most likely one.
+    pub(crate) fn swap_escapes(&mut self) {
+        self.escapes = if self.escapes[0] == b'"' { b"\\\"" } else { b"\"\\" };
+    }
+
     /// Strips leading whitespace if `trim` is set. A whitespace delimiter is never stripped.
     fn trim_start<'t>(&self, mut text: &'t [u8]) -> &'t [u8] {
         while self.trim && matches!(text, [b' ' | b'\t', ..]) && !text.starts_with(&self.delimiter)
@@ -140,12 +145,21 @@ pub(crate) struct Records {
     pub(crate) width: Option<usize>,
     /// True once a record had a line break inside quotes.
     pub(crate) multiline: bool,
+    /// True once a record was valid only with the less likely escape character.
+    pub(crate) second_escape: bool,
     fields: Fields,
 }
 
 impl Records {
     pub(crate) fn new(lines: Lines, dialect: Dialect, width: Option<usize>) -> Self {
-        Self { lines, dialect, width, multiline: false, fields: Fields::default() }
+        Self {
+            lines,
+            dialect,
+            width,
+            multiline: false,
+            second_escape: false,
+            fields: Fields::default(),
+        }
     }
 
     /// Passes the index and the value of each field of the next record to `take`, and returns the
@@ -195,7 +209,10 @@ impl Records {
         let mut fault = Malformed::Unterminated;
         for (attempt, &escape) in escapes.iter().enumerate() {
             match self.dialect.parse(line, Some(escape), width, &mut self.fields) {
-                Ok(length) => return Ok((length, 1)),
+                Ok(length) => {
+                    self.second_escape |= attempt > 0;
+                    return Ok((length, 1));
+                }
                 Err(found) if attempt == 0 => fault = found,
                 Err(_) => {}
             }
@@ -213,6 +230,7 @@ impl Records {
                 }
             };
             if let Ok(length) = parsed {
+                self.second_escape |= escape != escapes[0];
                 return self.check_multiline(length).map(|lines| (length, lines));
             }
         }

@@ -110,7 +110,8 @@ impl Survey<'_> {
 
     fn delimited(&self, file: &mut DataFile, handle: &Handle, format: Format) -> Result<()> {
         let dialect = Dialect::new(self.spec, format, file.path(), self.encoding);
-        let (layout, columns) = csv::Layout::read(self.sample(file, handle)?, dialect, self.spec)?;
+        let (mut layout, columns) =
+            csv::Layout::read(self.sample(file, handle)?, dialect, self.spec)?;
         let mut records = layout.records(self.sample(file, handle)?, &(0..u64::MAX))?;
         // The reader reports a malformed row when it gets there.
         let (mut rows, mut outcome) = (0, Ok(Some(0)));
@@ -120,6 +121,10 @@ impl Survey<'_> {
         }
         file.count(rows, &mut records.lines);
         file.columns = columns.into();
+        // The rows that are valid in one way tell how to read those that are valid in both.
+        if records.second_escape {
+            layout.dialect.swap_escapes();
+        }
         let multiline = records.multiline || self.spec.multiline;
         file.content = Content::Delimited { layout, multiline };
         Ok(())

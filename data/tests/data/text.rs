@@ -146,6 +146,8 @@ fn each_writers_quoting_gives_the_written_text() {
         (SPARK, "", "a,b\n\"\\\\,\",1\n\"x\"\"\",1\n", &["\\,", "x\""]),
         (SPARK, "escape = '\"'", "a,b\n\"\\\\,\",1\n", &["\\\\,"]),
         ("x.csv", "escape = '\\'", "a,b\n\"\\\\,\",1\n", &["\\,"]),
+        (SPARK, "", "a,b\n\"\\\\,\",1\n\"x\"\"\",1\n", &["\\\\,", "x\""]),
+        ("x.csv", "", "a,b\n\"\\\\,\",1\n\"x\\\"\",1\n", &["\\,", "x\""]),
         ("x.csv", "", "b,a\r\n1,\"x\r\n\r\ny\"\r\n1,z", &["x\r\n\r\ny", "z"]),
         ("x.tsv", "", "a\tb\n\"x\"\"\"\t1\n\"x\" y\t1\n\"z\t1\n", &["x\"", "\"x\" y", "\"z"]),
         ("x.tsv", "", "a\tb\n\"x\ny\"\t1\n", &["x\ny"]),
