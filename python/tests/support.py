@@ -1,8 +1,13 @@
 """Models, data and comparisons with plain PyTorch that several test files use."""
 
 import copy
+import itertools
+import os
+import shutil
 import subprocess
+import sys
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -11,6 +16,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
+import pytest
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
@@ -130,6 +136,39 @@ def write_clicks(path: Path, rows: int = 800, seed: int = 0) -> Path:
     bags = [random.integers(0, IDS, length) for length in random.integers(1, 4, rows)]
     clicks = [int(np.mean(bag % 2) + random.normal(0, 0.3) > 0.5) for bag in bags]
     return write_parquet(path, t=bags, click=clicks, row=np.arange(rows))
+
+
+def samples(data: Any, schema: Any, **options: Any) -> dict[str, list]:
+    """Reads data with `Dataset`. Returns each input by name, with one item per sample.
+
+    An item of a feature is a list of keys, or of keys and weights. The first feature sorts the
+    samples.
+    """
+    dataset, columns = downpour.Dataset(data, schema, 4096, **options), defaultdict(list)
+    for batch in dataset:
+        for name in batch.sparse.keys():  # noqa: SIM118
+            keys, offsets, weights = batch.bags(name)
+            values = keys.tolist()
+            if weights is not None:
+                values = list(zip(values, weights.tolist(), strict=True))
+            ranges = itertools.pairwise([*offsets.tolist(), len(values)])
+            columns[name] += [values[start:end] for start, end in ranges]
+        columns["numbers"] += batch.numbers.tolist()
+        columns["labels"] += batch.labels.tolist()
+    first = next(iter(columns.values()), [])
+    order = sorted(range(len(first)), key=first.__getitem__)
+    return {name: [column[at] for at in order] for name, column in columns.items()}
+
+
+def start_spark(patch: pytest.MonkeyPatch) -> Any:
+    """Starts a Spark session with two slots, or skips the test."""
+    sql = pytest.importorskip("pyspark.sql")
+    if not (shutil.which("java") or os.environ.get("JAVA_HOME")):
+        pytest.skip("Spark needs Java")
+    patch.setenv("SPARK_LOCAL_IP", "127.0.0.1")
+    patch.setenv("PYSPARK_PYTHON", sys.executable)
+    builder = sql.SparkSession.builder.master("local[2]").config("spark.ui.enabled", "false")
+    return builder.getOrCreate()
 
 
 def in_two_workers(cluster: downpour.Cluster, job: downpour.Job, work: Callable[..., Any]) -> list:

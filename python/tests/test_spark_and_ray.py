@@ -4,13 +4,13 @@ The workers' functions are nested, so that they are pickled by value like those 
 """
 
 import os
-import shutil
 import signal
 import sys
 import time
 from pathlib import Path
 
 import pytest
+from support import start_spark
 
 import downpour
 
@@ -20,13 +20,7 @@ DATA = Path(__file__).resolve().parents[2] / "data" / "datasets"
 
 
 def spark(patch):
-    sql = pytest.importorskip("pyspark.sql")
-    if not (shutil.which("java") or os.environ.get("JAVA_HOME")):
-        pytest.skip("Spark needs Java")
-    patch.setenv("SPARK_LOCAL_IP", "127.0.0.1")
-    patch.setenv("PYSPARK_PYTHON", sys.executable)
-    builder = sql.SparkSession.builder.master("local[2]").config("spark.ui.enabled", "false")
-    return builder.getOrCreate().stop
+    return start_spark(patch).stop
 
 
 def ray(patch):
