@@ -14,6 +14,7 @@ Examples:
   cargo xtask train -- train --model deepfm --schema schema.toml --train train.parquet
   cargo xtask bench --quick
   cargo xtask bench --python -o json
+  cargo xtask bench --data
   cargo xtask chaos --scenario mixed --seconds 60 --seed 7
   cargo xtask sim --seeds 1..101
   cargo xtask test --full
@@ -69,6 +70,9 @@ pub(crate) struct Bench {
     /// Compare the Python package with plain PyTorch instead
     #[arg(long, conflicts_with = "train")]
     pub(crate) python: bool,
+    /// Compare the file readers with pyarrow, and an object store with local files, instead
+    #[arg(long, conflicts_with_all = ["train", "python"])]
+    pub(crate) data: bool,
     /// Format of the report
     #[arg(short, long, default_value = "text")]
     pub(crate) output: Output,
@@ -148,11 +152,13 @@ mod tests {
 
     #[test]
     fn bench_accepts_options_in_any_order() {
-        let bench = |quick, train, output| Bench { quick, train, python: false, output };
+        let bench =
+            |quick, train, output| Bench { quick, train, python: false, data: false, output };
         for (line, expected) in [
             ("bench", bench(false, false, Output::Text)),
             ("bench -o json --quick", bench(true, false, Output::Json)),
             ("bench --python", Bench { python: true, ..bench(false, false, Output::Text) }),
+            ("bench --data", Bench { data: true, ..bench(false, false, Output::Text) }),
             ("bench --train --output=json", bench(false, true, Output::Json)),
         ] {
             assert!(matches!(parse_line(line), Ok(Command::Bench(found)) if found == expected));
@@ -172,6 +178,7 @@ mod tests {
             ("demo -o yaml", "yaml"),
             ("bench --slow", "--slow"),
             ("bench --python --train", "--train"),
+            ("bench --data --python", "--python"),
             ("bench -o", "--output"),
             ("libtorch now", "now"),
         ] {

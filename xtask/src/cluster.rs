@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::cli::{Bench, Output};
-use crate::{Result, libtorch, process};
+use crate::{Result, libtorch, process, python};
 
 /// A package and one of its binaries.
 type Binary = (&'static str, &'static str);
@@ -61,6 +61,21 @@ pub(crate) fn bench(root: &Path, bench: Bench) -> Result<()> {
     psctl.args(["bench", "all", "--local"]);
     psctl.args(bench.quick.then_some("--quick")).args(bench.train.then_some("--train"));
     process::exec(&mut psctl)
+}
+
+pub(crate) fn bench_data(root: &Path, bench: Bench) -> Result<()> {
+    python::check()?;
+    let mut python = process::command(root, "python3");
+    python.env("PYTHONPATH", python::ensure(root)?);
+    build(root, "release", &[WORKER, GENERATOR], "psctl")?;
+    python.args(["bench/data.py", "--bin-dir"]).arg(process::binaries("release")?);
+    if bench.quick {
+        python.args(["--rows=200000", "--rounds=1"]);
+    }
+    if bench.output == Output::Json {
+        python.args(["-o", "json"]);
+    }
+    process::exec(&mut python)
 }
 
 /// Uses release binaries, so that timing matches production.

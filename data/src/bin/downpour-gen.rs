@@ -2,9 +2,13 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Instant;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use downpour_core::protocol::task_queue::TaskOrder;
 use downpour_data::generate::{Clicks, Compression, Shape, write_clicks, write_criteo};
+use downpour_data::{BatchOptions, Batches, Dataset, Encoder, Schema};
 
 /// Generate synthetic training data with a known best achievable AUC
 #[derive(Parser)]
@@ -44,6 +48,17 @@ enum Command {
         /// Output file
         #[arg(long)]
         out: PathBuf,
+    },
+    /// Time reading, hashing and batching on one thread, for bench/data.py
+    #[command(hide = true)]
+    Read {
+        paths: Vec<String>,
+        /// Schema file
+        #[arg(long)]
+        schema: PathBuf,
+        /// Shuffle the tasks and the rows, as training does by default
+        #[arg(long)]
+        shuffle: bool,
     },
 }
 
@@ -121,6 +136,7 @@ fn run(cli: &Cli) -> anyhow::Result<()> {
             write_criteo(*rows, *seed, out)?;
             serde_json::json!({ "files": [out], "train_rows": rows })
         }
+        Command::Read { paths, schema, shuffle } => read(paths, Schema::load(schema)?, *shuffle)?,
     };
     if cli.output == Output::Json {
         println!("{summary}");
@@ -128,6 +144,22 @@ fn run(cli: &Cli) -> anyhow::Result<()> {
         println!("{summary:#}");
     }
     Ok(())
+}
+
+fn read(paths: &[String], schema: Schema, shuffle: bool) -> anyhow::Result<serde_json::Value> {
+    let started = Instant::now();
+    let files = Arc::new(downpour_data::open(paths, &schema)?);
+    let tasks = files.tasks()?;
+    let count = u32::try_from(tasks.len())?;
+    let order = TaskOrder::new(count, shuffle.then_some(0), 0);
+    let tasks = (0..count).map(move |at| tasks[order.task(at) as usize].clone());
+    let shuffle_rows = if shuffle { 1 << 16 } else { 0 };
+    let options = BatchOptions { batch_size: 1024, shuffle_rows, seed: 0 };
+    let mut rows = 0;
+    for batch in Batches::new(files, Encoder::new(schema), tasks, options) {
+        rows += std::hint::black_box(batch?).rows();
+    }
+    Ok(serde_json::json!({ "rows": rows, "seconds": started.elapsed().as_secs_f64() }))
 }
 
 fn clicks(args: &ClicksArgs) -> anyhow::Result<serde_json::Value> {
