@@ -7,6 +7,7 @@
 
 mod checks;
 mod early_stop;
+mod inputs;
 mod inspect;
 mod labels;
 mod local;

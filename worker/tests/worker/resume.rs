@@ -1,6 +1,7 @@
 //! Tests resuming: from the latest checkpoint after the cluster is killed, and from the completed
 //! tasks after only the worker is killed.
 
+use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,7 @@ use downpour_core::id::{JobId, ShardId};
 use downpour_proto::v1;
 use downpour_psctl::local::Process;
 use rustix::process::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::support::{SCHEMA, TestCluster, clicks, wait, write_parts};
 
@@ -411,6 +412,75 @@ fn restarted_worker_resumes_and_other_data_is_rejected() {
     let (log, _) = ended(workspace.train(&cluster, "fresh", "--fresh"));
     assert!(!first_line(&log).contains("resuming"), "{log}");
     assert!(log.contains(&format!("samples={ALL}")), "{log}");
+}
+
+/// Commits a version of the Delta table `table` that adds and removes files of 120 rows.
+fn commit(table: &Path, version: u64, add: Range<u64>, remove: Range<u64>) {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../data/tests/cases");
+    let mut lines = Vec::new();
+    if version == 0 {
+        std::fs::create_dir_all(table.join("_delta_log")).unwrap();
+        let log = text(&source.join("delta/_delta_log/00000000000000000000.json"));
+        lines.extend(log.lines().filter(|line| !line.starts_with("{\"add\"")).map(String::from));
+    }
+    for path in add.map(|part| format!("{part}.parquet")) {
+        let size = std::fs::copy(source.join("unusedgz.parquet"), table.join(&path)).unwrap();
+        let add = json!({"add": {
+            "path": path, "size": size, "partitionValues": {},
+            "modificationTime": 0, "dataChange": true,
+        }});
+        lines.push(add.to_string());
+    }
+    let remove = remove.map(|part| json!({"path": format!("{part}.parquet"), "dataChange": true}));
+    lines.extend(remove.map(|remove| json!({"remove": remove}).to_string()));
+    std::fs::write(table.join(format!("_delta_log/{version:020}.json")), lines.join("\n")).unwrap();
+}
+
+#[test]
+fn delta_version_is_pinned_until_the_run_ends() {
+    const FILES: u64 = ROWS / 120;
+    let workspace = Workspace(tempfile::tempdir().unwrap());
+    let schema = "[[label]]\ncolumn = 'label'\n[[key]]\ncolumn = 'item'\ndim = 4\n";
+    std::fs::write(workspace.path("schema.toml"), schema).unwrap();
+    std::fs::write(workspace.path("test.csv"), "label,item\n0,i0\n1,i1\n").unwrap();
+    let table = workspace.0.path().join("train");
+    commit(&table, 0, 0..FILES, 0..0);
+    let saving = format!("--batch-size 60 --checkpoint-to {}", workspace.uri());
+    // Waits until the workers have trained more samples, and then kills them.
+    let train_some = |cluster: &TestCluster, mut worker: Process| {
+        let before = cluster.samples();
+        wait_until("no task is done", || {
+            assert!(!text(worker.log()).contains("error"), "{}", text(worker.log()));
+            cluster.samples() > before
+        });
+        worker.kill().unwrap();
+        wait_until("the worker's session did not end", || {
+            psctl(cluster, "worker list -o json").as_array().is_some_and(Vec::is_empty)
+        });
+        assert!(cluster.samples() < ALL, "training finished too early for this test");
+    };
+    {
+        let mut cluster = TestCluster::start_with_coordinator(&["--session-timeout-ms", "2000"]);
+        train_some(&cluster, workspace.train(&cluster, "first", &saving));
+        // Every later version has a different number of rows.
+        commit(&table, 1, FILES..FILES + 1, 0..10);
+        train_some(&cluster, workspace.train(&cluster, "restarted", &saving));
+        let second = format!("{saving} --worker-index 1");
+        train_some(&cluster, workspace.train(&cluster, "second", &second));
+        psctl(&cluster, &format!("checkpoint create clicks --to {}", workspace.uri()));
+        cluster.processes.processes().for_each(|process| process.kill().unwrap());
+    }
+    let saved = workspace.checkpoint(|manifest| trained(manifest) > 0);
+    commit(&table, 2, FILES + 1..FILES + 2, 10..FILES);
+
+    let cluster = TestCluster::start();
+    let (log, _) = ended(workspace.train(&cluster, "restored", &saving));
+    assert!(start_line(&log).0.contains(&saved.checkpoint.to_string()), "{log}");
+    assert!(log.contains(&format!("samples={}", ALL - trained(&saved))), "{log}");
+    assert_eq!(cluster.samples(), ALL);
+
+    let (log, _) = ended(workspace.train(&cluster, "next", &saving));
+    assert!(log.contains(&format!("samples={}", 2 * 120 * EPOCHS)), "{log}");
 }
 
 fn psctl(cluster: &TestCluster, arguments: &str) -> Value {
