@@ -24,8 +24,8 @@ fn history_can_keep_its_newest_items() {
     assert!(oldest["auc"].as_f64().unwrap() < 0.6, "{oldest}");
 
     case.write("schema.toml", &(case.read("schema.toml") + "keep = \"last\"\n"));
-    assert_eq!(case.ok(train).json()["auc"], 1.0);
-    case.ok("psctl export history-keeps-oldest --to model");
+    assert_eq!(case.ok(&format!("{train} --checkpoint-to file://$PWD/saved")).json()["auc"], 1.0);
+    case.ok("psctl export history-keeps-oldest --from file://$PWD/saved --to model");
     assert_contains(&case.read("model/features.json"), "\"last\"");
 }
 
@@ -34,7 +34,7 @@ fn history_can_keep_its_newest_items() {
 fn unlabeled_rows_are_not_trained_as_negatives() {
     let case = Case::start("unlabeled");
     let train =
-        "downpour-worker train --model lr --shards 1 --schema schema.toml --train hf.parquet";
+        "downpour-worker train --job unlabeled --model lr --schema schema.toml --train hf.parquet";
     let error = case.refused(train);
     for expected in ["hf.parquet", "row ", "\"label\"", "-1", "missing"] {
         assert_contains(&error, expected);
