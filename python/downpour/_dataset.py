@@ -2,7 +2,6 @@
 
 import contextlib
 import logging
-import os
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -28,8 +27,8 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
     may differ in size.
 
     It checks its files as `Job.evaluate` does, and logs each problem once to the logger "downpour".
-    Every process lists the files once. To read a Delta table that is being changed with several
-    processes, name its version.
+    Every iteration and process lists the files again, so name the version of a Delta table that is
+    being changed.
 
     Args:
         data: Files, directories, glob patterns or Delta tables, as for `Job.loader`.
@@ -69,17 +68,14 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
             )
         self._epoch = 0
         self._encoding: int | None = None
-        #: The listed files, and the process that listed them.
-        self._listed: tuple[int, _native.Paths] | None = None
         # A DataLoader starts new processes for every epoch, which only shared memory outlasts.
         self._has_warned = torch.zeros((), dtype=torch.bool, device="cpu")
         with contextlib.suppress(RuntimeError):
-            self._has_warned.share_memory_()  # type: ignore[no-untyped-call]
+            self._has_warned.share_memory_()
 
     def __getstate__(self) -> dict[str, Any]:
         # The process that receives the copy has not opened the job.
-        encoding = self._encoding or default_encoding.of_last_job
-        return {**vars(self), "_encoding": encoding, "_listed": None}
+        return {**vars(self), "_encoding": self._encoding or default_encoding.of_last_job}
 
     def set_epoch(self, epoch: int) -> None:
         """Selects the order of the next iteration, like `DistributedSampler.set_epoch`."""
@@ -91,9 +87,7 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
             index, count = index + count * child.id, count * child.num_workers
             if child.id > 0 or self._has_warned:
                 logging.getLogger("downpour").addFilter(_is_error)
-        if self._listed is None or self._listed[0] != os.getpid():
-            self._listed = (os.getpid(), _native.Paths(self._paths))
-        paths = self._listed[1]
+        paths = _native.Paths(self._paths)
         options = (self._batch_size, self._shuffle_rows, self._seed, self._epoch)
         encoding = self.schema._spec.get("encoding") or self._encoding or default_encoding.get()
         native = self.schema._native.with_default_encoding(encoding)

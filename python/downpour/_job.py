@@ -195,8 +195,8 @@ class Job:
         which parts are done, so a restarted program resumes. Each complete iteration trains
         `epochs` more epochs. Call `optimizer.step()` at most once per batch.
 
-        The loader lists its files once, and checks them before the first batch. It logs each
-        problem of the data or the loss once, to the logger "downpour"
+        Each iteration lists the files and checks them before its first batch. Each problem of the
+        data or the loss is logged once, to the logger "downpour"
         (docs/operations/troubleshooting.md).
 
         Args:
@@ -233,11 +233,8 @@ class Job:
             _check.instance("validation", validation, Validation, "a downpour.Validation")
         if not train and (validation is not None or epochs != 1 or drop_last):
             raise ValueError("validation, epochs and drop_last apply only with train=True")
-        names = tuple(_check.paths("data", data))
-        paths = _native.Paths(names)
-        if self._validation_data is not None:
-            paths = self._validation_data.setdefault(names, paths)
         options = {
+            "paths": tuple(_check.paths("data", data)),
             "train": bool(train),
             "has_metrics": False,
             "allow_unlearnable": bool(allow_unlearnable),
@@ -251,7 +248,7 @@ class Job:
             "log_dir": None if log_dir is None else _check.path("log_dir", log_dir),
             "validation": None if validation is None else validation._options(),
         }
-        return Loader(self, paths, resolved, options, validation, progress)
+        return Loader(self, resolved, options, validation, progress)
 
     def evaluate(
         self,

@@ -93,14 +93,13 @@ class Loader:
     def __init__(
         self,
         job: "Job",
-        paths: _native.Paths,
         schema: Schema,
         options: dict[str, Any],
         validation: Validation | None,
         progress: bool | None,
     ) -> None:
         self._job, self._options, self._validation = job, options, validation
-        self._paths, self._progress = paths, progress
+        self._progress = progress
         #: The data of the validations by its paths, so that all of them read the same files.
         self._validation_data: dict[tuple[str, ...], _native.Paths] = {}
         self._loop: _native.Loop | None = None
@@ -134,8 +133,11 @@ class Loader:
                     "keep the dense weights on the servers instead of passing dense=None"
                 )
             job._close_loop()
-        self.schema = Schema(self.schema._native.with_list_lengths(self._paths))
-        loop = _native.Loop(model.native, self._paths, self.schema._native, options)
+        paths = _native.Paths(options["paths"])
+        if job._validation_data is not None:
+            paths = job._validation_data.setdefault(options["paths"], paths)
+        self.schema = Schema(self.schema._native.with_list_lengths(paths))
+        loop = _native.Loop(model.native, paths, self.schema._native, options)
         # The first training loader stores its schema, which may name an encoding.
         job._read_encoding()
         if options["train"]:
