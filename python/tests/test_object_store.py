@@ -115,7 +115,8 @@ def test_errors_name_the_path_and_the_cause(cases, monkeypatch, path, variables,
         samples(path, keys("item"))
     done = subprocess.run(["psctl", "data", "inspect", path], capture_output=True, text=True)
     assert done.returncode != 0
-    for word in [path.rstrip("/"), *words]:
+    # The error for an Iceberg table names the table rather than its data folder.
+    for word in [path.rstrip("/").removesuffix("/data"), *words]:
         assert word in str(error.value)
         assert word in done.stderr
 

@@ -16,6 +16,7 @@ import pyarrow.parquet as pq
 import pytest
 from support import DIM, Net, samples, start_spark, stored, train
 
+from downpour.errors import DataError
 from downpour.optim import SGD
 
 pytestmark = pytest.mark.full
@@ -218,13 +219,12 @@ def to_polars(table):
     return pytest.importorskip("polars").from_arrow(table.arrow)
 
 
-def copy_with_duckdb(table, path, options):
+def copy_with_duckdb(table, path, options, i32="integer"):
+    rows = f"select * replace (uuid::uuid as uuid, i32::{i32} as i32) from source"
     with pytest.importorskip("duckdb").connect() as duckdb:
         duckdb.register("source", table.arrow)
         duckdb.sql("set timezone = 'Asia/Kolkata'")
-        duckdb.sql(
-            f"copy (select * replace (uuid::uuid as uuid) from source) to '{path}' ({options})"
-        )
+        duckdb.sql(f"copy ({rows}) to '{path}' ({options})")
 
 
 def cast(table, **types):
@@ -282,10 +282,15 @@ def test_polars_and_duckdb_parquet(nested, tmp_path, codec):
     options = {"compression": codec, "row_group_size": 250, "data_page_size": 256}
     to_polars(nested).write_parquet(tmp_path / "polars.parquet", **options)
     nested.check(tmp_path / "polars.parquet")
-    for version in ["v1", "v2"]:
-        path = tmp_path / f"duckdb-{version}.parquet"
-        copy_with_duckdb(nested, path, f"compression {codec}, parquet_version {version}")
+    path, options = tmp_path / "duckdb.parquet", f"compression {codec}, parquet_version v2"
+    copy_with_duckdb(nested, path, f"compression {codec}")
+    nested.check(path)
+    # pyarrow cannot read this file's 32-bit integers either (findings/duckdb-v2-int32.sh).
+    copy_with_duckdb(nested, path, options)
+    with pytest.raises(DataError, match="without that option"):
         nested.check(path)
+    copy_with_duckdb(nested, path, options, i32="bigint")
+    nested.check(path)
 
 
 def test_spark_parquet(spark, nested, tmp_path):

@@ -321,6 +321,12 @@ fn unreadable(file: &str, error: impl std::fmt::Display) -> Error {
 }
 
 fn corrupt(file: &str, row: u64, error: &ArrowError) -> Error {
-    let fix = "check that the file was written and copied completely";
+    // See findings/duckdb-v2-int32.sh.
+    let fix = match error.to_string() {
+        cause if cause.contains("min_delta") || cause.contains("delta bit width") => {
+            "if DuckDB wrote the file with `parquet_version v2`, write it again without that option"
+        }
+        _ => "check that the file was written and copied completely",
+    };
     Error::file(file, format!("corrupt data near row {row} ({error}); {fix}"))
 }
