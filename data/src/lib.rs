@@ -47,7 +47,7 @@ pub use schema::{
     Bucket, BucketSpec, Columns, CrossSpec, Feature, FileSpec, Format, Keep, KeySpec, Label,
     LabelRule, LabelSpec, Number, NumberSpec, Objective, Pooling, Schema, Source, Spec, Transform,
 };
-pub use source::files::{Files, Summary, open, open_all_columns};
+pub use source::files::{Files, Summary, latest_versions, open, open_all_columns, open_at};
 pub use source::safetensors::TensorFile;
 pub use source::task::{BatchReader, Chunk, Dataset, Part, Task, prefetching};
 pub use vectors::{VectorFiles, VectorTarget, Vectors};

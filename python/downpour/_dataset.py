@@ -12,6 +12,7 @@ from downpour._batch import Batch
 from downpour._environment import worker_count, worker_index
 from downpour._keys import default_encoding
 from downpour._schema import Schema, SchemaSource
+from downpour.errors import DataError
 
 
 def _is_error(record: logging.LogRecord) -> bool:
@@ -27,8 +28,8 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
     may differ in size.
 
     It checks its files as `Job.evaluate` does, and logs each problem once to the logger "downpour".
-    Every iteration and process lists the files again, so name the version of a Delta table that is
-    being changed.
+    Every iteration lists the files again, but a Delta table stays at the version that it had when
+    the dataset was created. With several workers, name the version of a table that is changing.
 
     Args:
         data: Files, directories, glob patterns or Delta tables, as for `Job.loader`.
@@ -67,6 +68,10 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
                 "to the number of workers"
             )
         self._epoch = 0
+        # The processes of a DataLoader must agree on them. Iterating reports an invalid path.
+        self._versions: list[int] = []
+        with contextlib.suppress(DataError):
+            self._versions = _native.Paths(self._paths, []).versions()
         self._encoding: int | None = None
         # A DataLoader starts new processes for every epoch, which only shared memory outlasts.
         self._has_warned = torch.zeros((), dtype=torch.bool, device="cpu")
@@ -87,7 +92,7 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
             index, count = index + count * child.id, count * child.num_workers
             if child.id > 0 or self._has_warned:
                 logging.getLogger("downpour").addFilter(_is_error)
-        paths = _native.Paths(self._paths)
+        paths = _native.Paths(self._paths, self._versions)
         options = (self._batch_size, self._shuffle_rows, self._seed, self._epoch)
         encoding = self.schema._spec.get("encoding") or self._encoding or default_encoding.get()
         native = self.schema._native.with_default_encoding(encoding)

@@ -195,9 +195,9 @@ class Job:
         which parts are done, so a restarted program resumes. Each complete iteration trains
         `epochs` more epochs. Call `optimizer.step()` at most once per batch.
 
-        Each iteration lists the files and checks them before its first batch. Each problem of the
-        data or the loss is logged once, to the logger "downpour"
-        (docs/operations/troubleshooting.md).
+        Each iteration lists the files and checks them before its first batch, but a Delta table
+        stays at the version of the first iteration. Each problem of the data or the loss is logged
+        once, to the logger "downpour" (docs/operations/troubleshooting.md).
 
         Args:
             data: Files, directories, glob patterns or Delta tables, local or at `s3://`, `gs://` or

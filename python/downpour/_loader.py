@@ -102,6 +102,8 @@ class Loader:
         self._progress = progress
         #: The data of the validations by its paths, so that all of them read the same files.
         self._validation_data: dict[tuple[str, ...], _native.Paths] = {}
+        #: The versions of the Delta tables in the first iteration, which later ones keep.
+        self._versions: list[int] = []
         self._loop: _native.Loop | None = None
         self._was_left_early = False
         self._report: dict[str, Any] = {}
@@ -133,11 +135,12 @@ class Loader:
                     "keep the dense weights on the servers instead of passing dense=None"
                 )
             job._close_loop()
-        paths = _native.Paths(options["paths"])
+        paths = _native.Paths(options["paths"], self._versions)
         if job._validation_data is not None:
             paths = job._validation_data.setdefault(options["paths"], paths)
         self.schema = Schema(self.schema._native.with_list_lengths(paths))
         loop = _native.Loop(model.native, paths, self.schema._native, options)
+        self._versions = paths.versions()
         # The first training loader stores its schema, which may name an encoding.
         job._read_encoding()
         if options["train"]:

@@ -30,8 +30,13 @@ impl Paths {
 #[pymethods]
 impl Paths {
     #[new]
-    fn new(paths: Vec<String>) -> Self {
-        Self(Local::new(downpour_engine::Paths::new(paths)))
+    fn new(paths: Vec<String>, versions: Vec<u64>) -> Self {
+        Self(Local::new(downpour_engine::Paths::new(paths).at_versions(versions)))
+    }
+
+    fn versions(&self, py: Python<'_>) -> PyResult<Vec<u64>> {
+        let paths = self.get(py)?;
+        wait(py, move || paths.versions())
     }
 }
 

@@ -4,6 +4,8 @@ import itertools
 import json
 import logging
 import pickle
+import shutil
+from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
@@ -356,3 +358,23 @@ def test_a_loader_that_keeps_the_best_model_refuses_an_outer_loop(job, clicks, t
     train(model, optimizer, loader)
     with pytest.raises(ValueError, match="epochs"):
         train(model, optimizer, loader)
+
+
+def test_loader_and_dataset_keep_their_delta_version(job, tmp_path):
+    table = shutil.copytree(Path(__file__).parents[2] / "data/tests/cases/delta", tmp_path / "t")
+    schema = {"dim": DIM, "key": [{"column": "item", "table": "t"}], "label": [{"column": "label"}]}
+    job.optimizer(Net())
+
+    def readers():
+        return job.loader(table, schema, train=False), downpour.Dataset(table, schema)
+
+    def rows(pair):
+        return [sum(len(batch) for batch in reader) for reader in pair]
+
+    old = readers()
+    assert rows(old) == [108, 108]
+    first_commit = (table / "_delta_log" / f"{0:020}.json").read_text().splitlines()
+    [add] = [line for line in first_commit if "add" in json.loads(line)]
+    (table / "_delta_log" / f"{3:020}.json").write_text(add)
+    assert rows(old) == [108, 108]
+    assert rows(readers()) == [228, 228]

@@ -171,6 +171,11 @@ impl Finder {
         Ok(())
     }
 
+    /// Returns the version of each table whose path states none.
+    pub(crate) fn versions(&self) -> Vec<u64> {
+        self.tables.iter().filter(|(_, stated)| stated.is_none()).map(|it| it.0.version).collect()
+    }
+
     fn is_obsolete(&self, path: &str) -> bool {
         self.skipped.get(&Skipped::NotInTable).is_some_and(|paths| paths.contains(path))
     }

@@ -91,9 +91,22 @@ pub struct Summary {
 /// Fails if a path has no data, is an Iceberg or Hudi table, or includes a file that is damaged or
 /// has an unsupported format or compression.
 pub fn open<S: AsRef<str>>(paths: &[S], schema: &Schema) -> Result<Files> {
+    open_at(paths, schema, &[])
+}
+
+/// Like [`open`], but opens the Delta tables at these [versions](Dataset::versions).
+pub fn open_at<S: AsRef<str>>(paths: &[S], schema: &Schema, versions: &[u64]) -> Result<Files> {
     let paths = paths.iter().map(|path| path.as_ref().into()).collect();
-    let listing = Listing::new(paths, &schema.spec().file, schema.encoding(), Vec::new())?;
+    let listing = Listing::new(paths, &schema.spec().file, schema.encoding(), versions.into())?;
     Ok(Files::new(listing, Some(columns_of(schema))))
+}
+
+/// Returns the [versions](Dataset::versions) that [`open`] would use now, without reading any data
+/// file.
+pub fn latest_versions<S: AsRef<str>>(paths: &[S]) -> Result<Vec<u64>> {
+    let mut finder = Finder::default();
+    paths.iter().try_for_each(|path| finder.add(path.as_ref()))?;
+    Ok(finder.versions())
 }
 
 /// Like [`open`], but reads every column. The fields of structs become columns with dotted names,
@@ -148,8 +161,7 @@ impl Listing {
         if files.is_empty() {
             return Err(no_data(finder.why_empty()));
         }
-        let unpinned = finder.tables.iter().filter(|(_, stated)| stated.is_none());
-        let versions = unpinned.map(|(table, _)| table.version).collect();
+        let versions = finder.versions();
         let summary = Summary::new(&files, finder);
         tracing::info!("reading {}: {summary}", describe(&paths));
         summary.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
@@ -228,12 +240,10 @@ impl Files {
     /// versions, only if that schema has another `[file]` section or encoding.
     pub fn with_schema(&self, schema: &Schema) -> Result<Self> {
         let Listing { paths, spec, encoding, versions, .. } = &*self.listing;
-        let (new_spec, wanted) = (&schema.spec().file, Some(columns_of(schema)));
-        if (spec, *encoding) == (new_spec, schema.encoding()) {
-            return Ok(Self { wanted, ..self.clone() });
+        if (spec, *encoding) == (&schema.spec().file, schema.encoding()) {
+            return Ok(Self { wanted: Some(columns_of(schema)), ..self.clone() });
         }
-        let listing = Listing::new(paths.clone(), new_spec, schema.encoding(), versions.clone())?;
-        Ok(Self::new(listing, wanted))
+        open_at(paths, schema, versions)
     }
 
     /// Returns the same paths with their Delta tables at other [versions](Dataset::versions).

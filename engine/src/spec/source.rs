@@ -55,6 +55,7 @@ fn check(
 #[derive(Clone)]
 pub struct Paths {
     paths: Vec<String>,
+    versions: Vec<u64>,
     files: Arc<Mutex<Option<Files>>>,
     checks: Arc<Mutex<Vec<Arc<DataCheck>>>>,
 }
@@ -79,7 +80,25 @@ impl Paths {
     /// Creates a source from paths, without listing them yet.
     pub fn new<P: Into<String>>(paths: impl IntoIterator<Item = P>) -> Self {
         let paths = paths.into_iter().map(Into::into).collect();
-        Self { paths, files: Arc::default(), checks: Arc::default() }
+        Self { paths, versions: Vec::new(), files: Arc::default(), checks: Arc::default() }
+    }
+
+    /// Returns these paths, to be listed anew with their Delta tables at `versions`.
+    #[must_use]
+    pub fn at_versions(self, versions: Vec<u64>) -> Self {
+        Self { versions, ..Self::new(self.paths) }
+    }
+
+    /// Returns the version of each Delta table whose path states none: the one that has been
+    /// opened, or else the latest.
+    ///
+    /// # Errors
+    /// Fails if the paths cannot be listed.
+    pub fn versions(&self) -> Result<Vec<u64>> {
+        match self.opened() {
+            Some(files) => Ok(files.versions().into()),
+            None => Ok(downpour_data::latest_versions(&self.paths)?),
+        }
     }
 
     /// Returns the files, opened for the columns of `schema`.
@@ -90,7 +109,7 @@ impl Paths {
         let mut opened = self.files.lock();
         let files = match &*opened {
             Some(files) => files.with_schema(schema)?,
-            None => downpour_data::open(&self.paths, schema)?,
+            None => downpour_data::open_at(&self.paths, schema, &self.versions)?,
         };
         Ok(opened.insert(files).clone())
     }
