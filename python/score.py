@@ -302,9 +302,15 @@ def entries(vector):
     return vector["size"], list(zip(vector["indices"], values))
 
 
+def comparable(x):
+    """Returns the decimal that a float stands for, also if it was widened from 32 bits."""
+    x = float(str(x))
+    short = float(f"{x:.5e}")
+    return short if CANONICAL and x % 1 and float(np.float32(short)) == x else x
+
+
 def bucket(b):
-    # A 32-bit float is compared as its shortest decimal, which is what a CSV file has.
-    index = lambda x: str(bisect.bisect_right(b["boundaries"], float(str(x)))).encode()
+    index = lambda x: str(bisect.bisect_right(b["boundaries"], comparable(x))).encode()
     return [None if x is None else index(x) for x in map(to_number, column(b["column"]))]
 
 

@@ -318,9 +318,6 @@ def write_text(writer, table, path):
     elif writer == "pandas":
         # With NumPy's types, pandas would turn integer columns that have nulls into floats.
         frame = table.arrow.to_pandas(types_mapper=pytest.importorskip("pandas").ArrowDtype)
-        # With Arrow's float32, pandas writes 0.7 as 0.699999988079071. That text is a different
-        # number, which is below the boundary 0.7.
-        frame = frame.astype({"share": "Float32", "rating": "Float32"})
         with pa.output_stream(path, compression=codec) as out:
             out.write(frame.to_csv(sep=delimiter, index=False).encode())
     else:

@@ -58,6 +58,15 @@ pub(crate) fn number(text: &[u8]) -> Option<f64> {
     }
 }
 
+/// Returns 0.7 for 0.699999988079071, which is the 32-bit float 0.7 after a cast to 64 bits. Other
+/// numbers are unchanged. Six digits are the most that every 32-bit float preserves.
+pub(crate) fn unwidened(x: f64) -> f64 {
+    if x.fract() == 0.0 || f64::from(x as f32) != x {
+        return x;
+    }
+    format!("{x:.5e}").parse().ok().filter(|&short: &f64| short as f32 == x as f32).unwrap_or(x)
+}
+
 fn is_uuid(text: &[u8]) -> bool {
     let fits = |(at, byte): (usize, &u8)| match at {
         8 | 13 | 18 | 23 => *byte == b'-',

@@ -335,11 +335,14 @@ impl<'a> Column<'a> {
     /// Like [`Column::number`], but for a comparison with a number in the schema. The 32-bit float
     /// 0.7 is slightly below the boundary 0.7, but must be in the same bucket as the text `0.7`.
     pub(crate) fn comparable(&self, i: usize) -> Result<Option<f64>, Fault> {
-        match &self.values {
-            Values::Float(_, width) => Ok(self.number(i)?.map(|x| width.shortest(x))),
-            Values::Dictionary { keys, values } if !self.is_null(i) => values.comparable(keys[i]),
-            _ => self.number(i),
-        }
+        let x = match &self.values {
+            Values::Float(_, width) => self.number(i)?.map(|x| width.shortest(x)),
+            Values::Dictionary { keys, values } if !self.is_null(i) => {
+                values.comparable(keys[i])?
+            }
+            _ => self.number(i)?,
+        };
+        Ok(if self.rules.canonical { x.map(canonical::unwidened) } else { x })
     }
 
     /// Replaces `out` with the number of every row, or NaN where it is missing.

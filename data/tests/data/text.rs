@@ -243,3 +243,11 @@ fn gzip_and_zstd_are_read_and_truncation_is_an_error() {
     let refused = all(&[&dir.file("x.csv.bz2", "BZh9")], schema(NUMBERS));
     assert!(crate::message(refused).contains("compressed with bzip2"));
 }
+
+#[test]
+fn widened_float32_is_in_the_bucket_of_its_decimal() {
+    let schema = "dim = 1\n[[bucket]]\ncolumn = 'a'\nboundaries = [0.7]";
+    let batch = text("x.csv", "a\n0.7\n0.699999988079071\n0.69999999\n", schema).expect("a batch");
+    let keys = &batch.features[0].keys;
+    assert!(keys[0] == keys[1] && keys[1] != keys[2]);
+}
