@@ -8,7 +8,7 @@ file, each in a new process on one core. `train` compares training from SeaweedF
 training from local files. Each round runs all programs in turn, and every figure is the median over
 the rounds.
 
-Requires pyarrow. `train` also needs SeaweedFS, which it installs with micromamba or conda.
+Requires pyarrow and NumPy. `train` also needs SeaweedFS, which it installs with micromamba or conda.
 """
 
 import argparse
@@ -21,6 +21,7 @@ import tempfile
 import time
 from pathlib import Path
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.csv
 import pyarrow.parquet as pq
@@ -51,6 +52,16 @@ def read_with_pyarrow(path):
         pyarrow.csv.ParseOptions(delimiter="\t"),
         pyarrow.csv.ConvertOptions(column_types=COLUMNS, strings_can_be_null=True),
     )
+
+
+def with_many_ids(table):
+    """Replaces the categories by log-uniform IDs from vocabularies of 10 to 10 million."""
+    random = np.random.default_rng(0)
+    for number, size in enumerate(np.geomspace(10, 10**7, 26), 1):
+        ids = (size ** random.random(len(table))).astype(np.uint32) * np.uint32(2654435761)
+        digits = pa.array(np.frombuffer(ids.tobytes().hex().encode(), "S8")).cast(pa.string())
+        table = table.set_column(13 + number, f"C{number}", digits)
+    return table
 
 
 def run(*command, **options):
@@ -118,7 +129,9 @@ def compare(args, directory):
     pq.write_table(read_with_pyarrow(files["tsv"]), files["parquet"])
     report = {}
     if args.only != "train":
-        report |= medians(args, read, {name: (schema, path) for name, path in files.items()})
+        inputs = files | {"many_ids": directory / "many_ids.parquet"}
+        pq.write_table(with_many_ids(pq.read_table(files["parquet"])), inputs["many_ids"])
+        report |= medians(args, read, {name: (schema, path) for name, path in inputs.items()})
     if args.only != "read":
         with seaweedfs.SeaweedFS(directory / "store") as store:
             inputs = {
@@ -133,9 +146,7 @@ def main():
     formatter = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=formatter)
     parser.add_argument("-o", "--output", choices=["text", "json"], default="text")
-    parser.add_argument(
-        "--bin-dir", type=Path, default="target/release", help="Downpour's programs"
-    )
+    parser.add_argument("--bin-dir", type=Path, default="target/demo", help="Downpour's programs")
     parser.add_argument("--rows", type=int, default=1_000_000, help="default: 1,000,000")
     parser.add_argument("--rounds", type=int, default=5, help="default: 5")
     parser.add_argument("--only", choices=["read", "train"], help="default: both")

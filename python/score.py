@@ -60,9 +60,11 @@ def decode(x, has_uuids):
     if kind.is_temporal(t):
         x = x.cast(pa.date32()) if kind.is_date(t) else x
         ticks = x.cast(pa.int32() if x.type.bit_width == 32 else pa.int64()).to_pylist()
-        if not CANONICAL or kind.is_duration(t):
+        if not CANONICAL:
             return ticks
         nanos = 86400 * 10**9 if kind.is_date(t) else {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}[t.unit]
+        if kind.is_duration(t):
+            return where_valid(np.float64(v or 0) / (10**9 // nanos) for v in ticks)
         return where_valid(Moment(*divmod((v or 0) * nanos, 10**9), not kind.is_time(t)) for v in ticks)
     if kind.is_floating(t):
         values = x.to_numpy(zero_copy_only=False)

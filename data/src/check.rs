@@ -13,9 +13,13 @@ mod tests;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::encode::column::{Column, Scratch};
+use arrow_array::cast::AsArray as _;
+
+use crate::encode::column::{Column, Scratch, show};
 use crate::encode::rules::Rules;
-use crate::{Chunk, Dataset, Encoded, Encoder, Error, LabelRule, Result, Schema, Spec, Task};
+use crate::{
+    Chunk, Dataset, Encoded, Encoder, Error, LabelRule, Result, Schema, Source, Spec, Task,
+};
 use findings::Findings;
 pub use tally::LargeValues;
 use tally::Tally;
@@ -188,6 +192,12 @@ impl DataCheck {
         let tally = self.tally();
         let findings = self.findings(&tally);
         let mut problems = findings.unmatched_positives();
+        problems.extend(tally.printed_lists.iter().map(|(column, example)| {
+            format!(
+                "column {column:?} has lists that were written as text, such as {example}, and each \
+                 whole text is one key; use Parquet, or join the items and set `separator`"
+            )
+        }));
         if tally.is_complete() && !findings.is_empty() {
             // A hint is not worth failing for.
             let present = self.files.first().and_then(|it| self.dataset.present(&it.file).ok());
@@ -278,6 +288,13 @@ impl DataCheck {
         let labels = self.schema.labels();
         let rules = Rules::new(self.schema.encoding(), &self.schema.spec().missing);
         let mut scratch = Scratch::default();
+        for feature in self.schema.features() {
+            if let Source::Column { column, .. } = &feature.source
+                && let Some(example) = printed_list(chunk, column)
+            {
+                tally.printed_lists.entry(column.clone()).or_insert(example);
+            }
+        }
         for (at, label) in labels.iter().enumerate() {
             let field = chunk.batch.schema_ref().fields().find(&label.column);
             let field = field.filter(|_| matches!(label.rule, LabelRule::OneOf { .. }));
@@ -294,6 +311,15 @@ impl DataCheck {
         }
         Ok(batch)
     }
+}
+
+/// Returns an example if all values of a text file's column look like `[1, 2]`, as pandas and DuckDB
+/// write lists.
+fn printed_list(chunk: &Chunk, column: &str) -> Option<String> {
+    let texts = chunk.batch.column_by_name(column)?.as_binary_opt::<i32>()?;
+    let mut texts = texts.iter().flatten().filter(|text| !text.is_empty());
+    let example = texts.clone().find(|text| text.contains(&b',') || text.contains(&b' '))?;
+    texts.all(|text| matches!(text, [b'[', .., b']'])).then(|| show(example))
 }
 
 /// Orders tasks so that every prefix is spread over the data: the first, the last, the middle, the

@@ -220,7 +220,13 @@ impl<'a> Rows<'a> {
             let mut scratch = Scratch::default();
             for i in 0..self.count() {
                 let value = match label.rule {
-                    LabelRule::Number => column.number(i).and_then(|x| x.map(narrow).transpose()),
+                    LabelRule::Number => {
+                        let fix = "; for a label of words, list the positive ones in `positive`";
+                        let number = column
+                            .number(i)
+                            .map_err(|it| it.replace(column::NOT_A_NUMBER_FIX, fix));
+                        number.and_then(|x| x.map(narrow).transpose())
+                    }
                     LabelRule::Above(threshold) => {
                         column.comparable(i).map(|x| x.map(|x| f32::from(x > threshold)))
                     }

@@ -63,12 +63,13 @@ pub(crate) fn bench(root: &Path, bench: Bench) -> Result<()> {
     process::exec(&mut psctl)
 }
 
+/// Uses the profile of `cargo xtask train` and of the Python package.
 pub(crate) fn bench_data(root: &Path, bench: Bench) -> Result<()> {
     python::check()?;
     let mut python = process::command(root, "python3");
     python.env("PYTHONPATH", python::ensure(root)?);
-    build(root, "release", &[WORKER, GENERATOR], "psctl")?;
-    python.args(["bench/data.py", "--bin-dir"]).arg(process::binaries("release")?);
+    build(root, "demo", &[WORKER, GENERATOR], "psctl")?;
+    python.args(["bench/data.py", "--bin-dir"]).arg(process::binaries("demo")?);
     if bench.quick {
         python.args(["--rows=200000", "--rounds=1"]);
     }

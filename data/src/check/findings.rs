@@ -140,8 +140,9 @@ impl<'a> Findings<'a> {
         Some(format!("the file also has {unused}, which the schema does not use; {fix}"))
     }
 
-    /// Returns the `positive` values that have not occurred although others have. A label with one
-    /// negative value is exempt, because its schema only lists several spellings.
+    /// Returns the `positive` values that have not occurred although others have, or that also
+    /// occur in another spelling. A label with one negative value is exempt, because its schema
+    /// only lists several spellings.
     fn unmatched(&self) -> impl Iterator<Item = (&'a Label, &'a LabelTally, &'a String)> {
         let checks = self.options.trains && self.options.labels != LabelUse::Ignored;
         let labels = self.schema.labels().iter().zip(&self.tally.labels);
@@ -159,6 +160,7 @@ impl<'a> Findings<'a> {
             let unmatched = positive.iter().filter(move |value| {
                 let words = Words::new(encoding, std::slice::from_ref(value));
                 !seen.texts.keys().any(|text| words.has_text(text))
+                    || negative_spelling(seen, value).is_some()
             });
             unmatched.map(move |value| (label, seen, value))
         })
@@ -171,11 +173,8 @@ impl<'a> Findings<'a> {
     /// Describes the `positive` values that occur in no row, or in another spelling.
     pub(super) fn unmatched_positives(&self) -> Vec<String> {
         let described = self.unmatched().filter_map(|(label, seen, value)| {
-            let is_variant = |(text, is_positive): &(&Vec<u8>, &bool)| {
-                !**is_positive && text.trim_ascii().eq_ignore_ascii_case(value.as_bytes())
-            };
-            let problem = match seen.texts.iter().find(is_variant) {
-                Some((text, _)) => format!("does not match {}, which is negative", show(text)),
+            let problem = match negative_spelling(seen, value) {
+                Some(text) => format!("does not match {}, which is negative", show(text)),
                 None if self.tally.is_complete() && self.tally.has_all_texts => {
                     "matches no row".into()
                 }
@@ -246,4 +245,11 @@ fn list(items: impl Iterator<Item = String>) -> String {
     let items = Vec::from_iter(items);
     let listed = items[..items.len().min(LISTED_MAX)].join(", ");
     if items.len() > LISTED_MAX { listed + " and more" } else { listed }
+}
+
+/// Returns a negative text that differs from the positive `value` only in case or spaces.
+fn negative_spelling<'a>(seen: &'a LabelTally, value: &str) -> Option<&'a [u8]> {
+    let negatives = seen.texts.iter().filter(|(_, is_positive)| !**is_positive);
+    let mut texts = negatives.map(|(text, _)| text.as_slice());
+    texts.find(|text| text.trim_ascii().eq_ignore_ascii_case(value.as_bytes()))
 }

@@ -70,6 +70,8 @@ pub(super) struct Tally {
     pub(super) rows: u64,
     /// True if [`LabelTally::texts`] covers all tasks that have been seen.
     pub(super) has_all_texts: bool,
+    /// The key columns whose text looks like a list, each with an example.
+    pub(super) printed_lists: BTreeMap<String, String>,
     unseen: HashSet<Task>,
 }
 
@@ -95,6 +97,7 @@ impl Tally {
             rows_seen: 0,
             rows: 0,
             has_all_texts: true,
+            printed_lists: BTreeMap::new(),
             unseen: tasks.iter().cloned().collect(),
         }
     }

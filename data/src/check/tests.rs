@@ -72,6 +72,13 @@ fn assert_contains(text: &str, expected: &[&str]) {
     assert!(expected.iter().all(|it| text.contains(it)), "expected {expected:?} in {text:?}");
 }
 
+#[test]
+fn printed_lists_and_other_spellings_of_a_positive_are_warnings() {
+    let data = Data::new("csv", ["y,a\nyes,\"[1, 2]\"\nno,[]\nYes,[3]\n"]);
+    let schema = "key = [{column = 'a'}]\nlabel = [{column = 'y', positive = ['yes']}]";
+    assert_contains(&data.warnings(schema, FIT), &["does not match \"Yes\"", "such as \"[1, 2]\""]);
+}
+
 const PLAIN: &str = "key = [{column = 'a'}]\nlabel = [{column = 'y'}]";
 
 #[test]

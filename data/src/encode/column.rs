@@ -13,6 +13,13 @@ use crate::encode::canonical::{self, Moment, SECOND_NS};
 use crate::encode::rules::Rules;
 use crate::{Keys, Salt};
 
+/// The extension names of 16-byte columns that hold little-endian integers.
+pub(crate) const INT128: &str = "downpour.int128";
+pub(crate) const UINT128: &str = "downpour.uint128";
+
+/// The advice for text that is not a number.
+pub(crate) const NOT_A_NUMBER_FIX: &str = "; correct it, or list it in `missing`";
+
 /// Describes an invalid value. The caller adds the file, row and column.
 pub(crate) type Fault = String;
 /// An invalid value and the index of its row.
@@ -497,7 +504,9 @@ pub(crate) fn key_of(text: &[u8], salt: Option<&Salt>, rules: &Rules) -> Result<
         "true" | "false" if rules.canonical => Some(u64::from(text == "true")),
         _ => text.parse::<u64>().ok().or_else(|| text.parse::<i64>().ok().map(|key| key as u64)),
     });
-    parsed.ok_or_else(|| format!("{} is not a 64-bit integer", show(text)))
+    parsed.ok_or_else(|| {
+        format!("{} is not a 64-bit integer; remove `raw` to hash such values", show(text))
+    })
 }
 
 /// Parses an integer of up to 15 digits, which a float holds exactly.
@@ -520,7 +529,9 @@ fn parse_float(text: &[u8]) -> Option<f64> {
 /// Parses text as a number, ignoring surrounding whitespace.
 pub(crate) fn parse_number(text: &[u8], rules: &Rules) -> Result<f64, Fault> {
     let other = || canonical::number(text.trim_ascii()).filter(|_| rules.canonical);
-    parse_float(text).or_else(other).ok_or_else(|| format!("{} is not a number", show(text)))
+    parse_float(text)
+        .or_else(other)
+        .ok_or_else(|| format!("{} is not a number{NOT_A_NUMBER_FIX}", show(text)))
 }
 
 /// Converts a float to an integer. pandas writes integer columns with missing values as floats.

@@ -104,6 +104,15 @@ impl Profile {
                 missing.extend(column.values.markers.keys());
             }
         }
+        for (column, _) in used.iter().filter(|(column, _)| column.values.kind() == Kind::Text) {
+            let lost = column.values.markers.keys().filter(|word| missing.contains(word));
+            notes.extend(lost.map(|word| {
+                format!(
+                    "`missing` applies to all columns, so {word:?} is no key in {:?}",
+                    column.name
+                )
+            }));
+        }
         body.extend(used.iter().chain(&unused).map(|(column, section)| render(column, section)));
         for (column, section) in &unused {
             notes.extend(
@@ -213,6 +222,8 @@ impl Profile {
 fn obstacle(column: &ColumnProfile, absent_from: Option<&String>) -> Option<String> {
     if let Some(reason) = &column.unsupported {
         Some(reason.clone())
+    } else if column.name.starts_with("__index_level_") || column.name == "Unnamed: 0" {
+        Some("it is the index of a pandas frame".into())
     } else if column.name.is_empty() || column.name.contains("..") {
         Some("a schema cannot refer to a column of this name".into())
     } else if let Some(file) = absent_from {

@@ -163,8 +163,12 @@ impl Finder {
         if selector.version.is_some() && !is_table {
             return Err(selector.error("only a Delta table has versions; remove the @v suffix"));
         }
-        // A shell expands `folder/*` to markers and obsolete files as well.
-        let may_be_empty = !is_pattern && (is_hidden(file_name(path)) || self.is_obsolete(path));
+        // A shell expands `folder/*` to markers, empty partitions and obsolete files as well.
+        let name = file_name(path);
+        let is_output = is_hidden(name) || filter::partition(name).is_some();
+        let may_be_empty = !is_pattern
+            && (is_output || path.contains("/_temporary/") || self.is_obsolete(path))
+            && self.excluded == 0;
         if self.found.len() == before && !may_be_empty {
             return Err(selector.error(self.why_empty()));
         }
@@ -258,8 +262,7 @@ impl Finder {
             for (folder, listing) in folders.iter().zip(self.list(&folders)?) {
                 match self.table_of(folder)? {
                     Some(table) => self.add_table(selector, &table, folder)?,
-                    None => entries
-                        .extend(listing.iter().filter(|it| self.admit(it, &listing)).cloned()),
+                    None => entries.extend(listing.iter().filter(|it| self.admit(it)).cloned()),
                 }
             }
         }
@@ -292,10 +295,15 @@ impl Finder {
         if is_marker(name) {
             return Ok(None);
         }
-        // Text files are never part of a table.
-        if named
-            && format.is_none_or(|format| format == crate::Format::Parquet)
-            && let Some(table) = self.table_of(folder)?
+        // A shell expands `**` to the uncommitted files of a Spark job too.
+        if let Some((output, _)) = object.path.split_once("/_temporary/") {
+            self.skip(Skipped::Temporary, &join(output, "_temporary"));
+            return Ok(None);
+        }
+        // A link may lead into a table. Text files are never part of one.
+        let real = storage::canonical(&object.path);
+        if format.is_none_or(|format| format == crate::Format::Parquet)
+            && let Some(table) = self.table_of(parent(&real).unwrap_or_default())?
         {
             return self.add_table(selector, &table, &object.path).map(|()| None);
         }
@@ -309,25 +317,19 @@ impl Finder {
     }
 
     /// Decides whether an entry of a folder is read, and records why if it is not.
-    fn admit(&mut self, entry: &Entry, siblings: &[Entry]) -> bool {
+    fn admit(&mut self, entry: &Entry) -> bool {
         let (path, name) = (entry.path(), file_name(entry.path()));
         let parsed = FileName::new(name);
-        let has_plain_copy = || {
-            let plain = &path[..path.len() - name.len() + parsed.plain.len()];
-            let found = siblings.binary_search_by(|it| it.path().cmp(plain));
-            plain != path
-                && found.is_ok_and(|at| matches!(&siblings[at], Entry::File(it) if it.size > 0))
-        };
         let why = match entry {
             Entry::Folder(_) if name == "_temporary" => Skipped::Temporary,
             Entry::Folder(_) if name == "_spark_metadata" => Skipped::StreamingLog,
+            Entry::Folder(_) if name.starts_with('_') && is_hidden(name) => Skipped::Underscore,
             _ if name.starts_with('_') && parsed.format.is_some() => Skipped::Underscore,
             _ if is_hidden(name) => return false,
             Entry::File(file) if file.size == 0 && !parsed.may_be_data() => return false,
             Entry::Folder(_) if !is_entered(path) => Skipped::Folder,
             Entry::Folder(_) => return true,
             _ if !parsed.may_be_data() => Skipped::UnknownFormat,
-            _ if has_plain_copy() => Skipped::CompressedCopy,
             _ => return true,
         };
         self.skip(why, path);

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 
 use crate::schema::ENCODING_LATEST;
 use crate::source::discover::{Finder, Skipped};
+use crate::source::format::FileName;
 use crate::source::lines::OVERHANG;
 use crate::source::parquet::{self, Footer};
 use crate::source::storage::{self, Handle, READ_AHEAD, Storage, in_parallel};
@@ -140,6 +141,16 @@ impl Listing {
             return Err(Error::file(&only.object.path, "the file is empty"));
         }
         found.retain(|file| file.object.size > 0);
+        let all = HashSet::<String>::from_iter(found.iter().map(|it| it.object.path.clone()));
+        found.retain(|file| {
+            let (path, name) = (&file.object.path, storage::file_name(&file.object.path));
+            let plain = &path[..path.len() - name.len() + FileName::new(name).plain.len()];
+            let is_copy = plain != path && all.contains(plain);
+            if is_copy {
+                finder.skip(Skipped::CompressedCopy, path);
+            }
+            !is_copy
+        });
 
         let sample_bytes = (SAMPLE_BYTES.1 / found.len().max(1) as u64).max(SAMPLE_BYTES.0);
         let survey = Survey { storage: &storage, spec, encoding, sample_bytes };
@@ -385,7 +396,7 @@ impl Dataset for Files {
             return Ok(tasks.clone());
         }
         let tasks = in_parallel(&self.listing.files, |file| self.tasks_of(file))?.concat();
-        if tasks.is_empty() {
+        if tasks.is_empty() || (self.summary().exact && self.summary().rows == 0) {
             let reason = format!("no rows in any of {} files", self.listing.files.len());
             return Err(Error::NoData { path: self.listing.files[0].path().into(), reason });
         }

@@ -124,7 +124,9 @@ fn compare(value: &str, literal: &str, is_equality: bool) -> Option<Ordering> {
         (Float(a), Integer(b)) => a.partial_cmp(&(b as f64)),
         (a, b) if std::mem::discriminant(&a) == std::mem::discriminant(&b) => a.partial_cmp(&b),
         // Among names, some may look like numbers.
-        (Text(_), Integer(_) | Float(_)) | (_, Text(_)) if is_equality => Some(value.cmp(literal)),
+        (Text(_), Integer(_) | Float(_)) | (Integer(_) | Float(_), Text(_)) if is_equality => {
+            Some(value.cmp(literal))
+        }
         // Hourly folders such as `2026-12-01-23` sort correctly against a date.
         (Text(_), Instant(_))
             if value.get(..10).is_some_and(|it| matches!(Typed::new(it), Instant(_))) =>
@@ -298,6 +300,7 @@ mod tests {
             ("day >= 20261201", "cannot compare the partition day=2026-12-01 with 20261201"),
             ("day != 20261201", "cannot compare"),
             ("day >= 2026-1-5", "cannot compare"),
+            ("day != 2026-12-1", "cannot compare"),
             ("hour > x", "cannot compare"),
             (&"(".repeat(100), "nested more than"),
         ] {

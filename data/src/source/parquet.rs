@@ -8,18 +8,20 @@ use std::sync::Arc;
 
 use arrow_array::{ArrayRef, BooleanArray, NullArray, RecordBatch};
 use arrow_schema::{ArrowError, DataType, Field, Schema as ArrowSchema, TimeUnit};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::buf::Reader;
 use bytes::{Buf as _, Bytes};
 use parking_lot::Mutex;
-use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{
     ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReaderBuilder,
 };
+use parquet::arrow::{ARROW_SCHEMA_META_KEY, ProjectionMask};
 use parquet::basic::{Compression, LogicalType, Type as PhysicalType};
 use parquet::errors::ParquetError;
 use parquet::file::metadata::{ColumnChunkMetaData, PageIndexPolicy, ParquetMetaDataReader};
 use parquet::file::reader::{ChunkReader, Length};
 
+use crate::encode::column::{INT128, UINT128};
 use crate::source::bucket::CACHE_BYTES;
 use crate::source::discover::Found;
 use crate::source::files::column_index;
@@ -38,8 +40,8 @@ pub(crate) struct Footer {
 }
 
 impl Footer {
-    /// Reads the footer. The embedded Arrow schema is ignored: plain types are sufficient, and
-    /// pandas categoricals are then read as strings.
+    /// Reads the footer. The embedded Arrow schema is mostly ignored: plain types are sufficient,
+    /// and pandas categoricals are then read as strings.
     pub(crate) fn read(file: &str, handle: &Handle, encoding: u32) -> Result<Self> {
         let source = Source { handle: handle.clone(), headers: Headers::default() };
         let load = || {
@@ -72,24 +74,71 @@ impl Footer {
     }
 }
 
-/// Returns a schema that marks UUIDs and reads INT96 in microseconds, if the file has either.
-/// Nanoseconds, the default, overflow outside the years 1677 to 2262.
+/// Returns a schema with the types that the plain one gets wrong, if the file has any.
 fn refined_schema(plain: &ArrowReaderMetadata) -> Option<ArrowSchema> {
     let mut leaves = plain.parquet_schema().columns().iter();
-    let mut refine = |field: Field| match leaves.next() {
-        Some(leaf) if leaf.physical_type() == PhysicalType::INT96 => {
+    let declared = declared_types(plain).filter(|types| types.len() == leaves.len());
+    let mut declared = declared.unwrap_or_default().into_iter();
+    let named = |field: Field, extension: &str| {
+        let mut metadata = field.metadata().clone();
+        metadata.insert("ARROW:extension:name".to_owned(), extension.to_owned());
+        field.with_metadata(metadata)
+    };
+    let mut refine = |field: Field| match (leaves.next(), declared.next().flatten()) {
+        // Nanoseconds, the default, overflow outside the years 1677 to 2262.
+        (Some(leaf), _) if leaf.physical_type() == PhysicalType::INT96 => {
             field.with_data_type(DataType::Timestamp(TimeUnit::Microsecond, None))
         }
-        Some(leaf) if leaf.logical_type_ref() == Some(&LogicalType::Uuid) => {
-            let mut metadata = field.metadata().clone();
-            metadata.insert("ARROW:extension:name".to_owned(), "arrow.uuid".to_owned());
-            field.with_metadata(metadata)
+        (Some(leaf), _) if leaf.logical_type_ref() == Some(&LogicalType::Uuid) => {
+            named(field, "arrow.uuid")
+        }
+        (_, Some(Declared::Integer128 { signed })) => {
+            named(field, if signed { INT128 } else { UINT128 })
+        }
+        (_, Some(Declared::Duration(unit))) if field.data_type() == &DataType::Int64 => {
+            field.with_data_type(DataType::Duration(unit))
         }
         _ => field,
     };
     let fields = plain.schema().fields().iter().map(|it| nested::map_leaves(it, &mut refine));
     Some(ArrowSchema::new(Vec::from_iter(fields)))
         .filter(|it| it.fields() != plain.schema().fields())
+}
+
+/// A type that Parquet lacks, so that only the embedded Arrow schema states it.
+enum Declared {
+    /// Polars writes these as 16 bytes, least significant first.
+    Integer128 {
+        signed: bool,
+    },
+    Duration(TimeUnit),
+}
+
+/// Returns the declared type of each Parquet column. Arrow's own parser rejects 128-bit integers.
+fn declared_types(file: &ArrowReaderMetadata) -> Option<Vec<Option<Declared>>> {
+    fn visit(field: arrow_ipc::Field, types: &mut Vec<Option<Declared>>) {
+        if let Some(children) = field.children().filter(|children| !children.is_empty()) {
+            return children.iter().for_each(|child| visit(child, types));
+        }
+        let integer = field.type_as_int().filter(|integer| integer.bitWidth() == 128);
+        let duration = field.type_as_duration().map(|duration| match duration.unit() {
+            arrow_ipc::TimeUnit::SECOND => TimeUnit::Second,
+            arrow_ipc::TimeUnit::MILLISECOND => TimeUnit::Millisecond,
+            arrow_ipc::TimeUnit::MICROSECOND => TimeUnit::Microsecond,
+            _ => TimeUnit::Nanosecond,
+        });
+        let integer = integer.map(|it| Declared::Integer128 { signed: it.is_signed() });
+        types.push(integer.or_else(|| duration.map(Declared::Duration)));
+    }
+    let mut pairs = file.metadata().file_metadata().key_value_metadata()?.iter();
+    let text = pairs.find(|pair| pair.key == ARROW_SCHEMA_META_KEY)?.value.as_ref()?;
+    let bytes = BASE64_STANDARD.decode(text).ok()?;
+    // A continuation marker and a length usually precede the message.
+    let message = if bytes.starts_with(&[0xff; 4]) { bytes.get(8..)? } else { &bytes };
+    let fields = arrow_ipc::root_as_message(message).ok()?.header_as_schema()?.fields()?;
+    let mut types = Vec::new();
+    fields.iter().for_each(|field| visit(field, &mut types));
+    Some(types)
 }
 
 /// Returns one task per row group, splitting groups that have more than `rows_max` rows.

@@ -73,10 +73,11 @@ impl Survey<'_> {
         let detected = FileName::new(file_name(path)).detect(&head, self.spec.format);
         let (format, compression) = match detected.map_err(|reason| Error::file(path, reason))? {
             Some(detected) => detected,
-            None if !found.named => return Ok(None),
+            None if !found.named || is_documentation(path) => return Ok(None),
             None => {
                 let reason = "cannot infer the format from the file name (.parquet, .csv, .tsv, \
-                     .libfm, .libsvm); set `format` under [file] in the schema";
+                     .libfm, .libsvm); set `format` under [file] in the schema, or pass --format to \
+                     `psctl data inspect`";
                 return Err(Error::file(path, reason));
             }
         };
@@ -174,6 +175,11 @@ impl DataFile {
         };
         self.rows = (rows as f64 * scale) as u64;
     }
+}
+
+/// Returns true for the files that a pattern such as `folder/*` matches by accident.
+fn is_documentation(path: &str) -> bool {
+    [".md", ".toml", ".yaml", ".yml", ".log"].iter().any(|extension| path.ends_with(extension))
 }
 
 /// Moves each of the increasing `offsets` to the start of the next record.

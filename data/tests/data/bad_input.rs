@@ -69,7 +69,8 @@ fn invalid_label_weights_are_rejected() {
 fn invalid_or_infinite_number_is_reported() {
     assert_eq!(
         csv("age,job,y,w\n1,a,1,1\nold,a,1,1\n"),
-        "in.csv: row 3, column \"age\": \"old\" is not a number"
+        "in.csv: row 3, column \"age\": \"old\" is not a number; correct it, or list it in \
+         `missing`"
     );
     assert_eq!(
         csv("age,job,y,w\n1e999,a,1,1\n"),
@@ -123,7 +124,11 @@ fn errors_in_byte_ranges_use_file_line_numbers() {
     let schema = schema(SCHEMA);
     let files = open(&[&file], &schema).expect("files").task_size(1, 1000);
     let result = crate::batches(files, schema, crate::options(100));
-    assert_eq!(message(result), "in.csv: row 5002, column \"y\": \"x\" is not a number");
+    assert_eq!(
+        message(result),
+        "in.csv: row 5002, column \"y\": \"x\" is not a number; for a label of words, list the \
+         positive ones in `positive`"
+    );
 }
 
 #[test]
@@ -140,7 +145,8 @@ fn non_integer_raw_key_is_reported() {
     let schema = "dim = 1\n[[key]]\ncolumn = \"k\"\nraw = true\nseparator = \"|\"";
     assert_eq!(
         message(text("in.csv", "k\n1|2\n1|b\n", schema)),
-        "in.csv: row 3, column \"k\": \"b\" is not a 64-bit integer"
+        "in.csv: row 3, column \"k\": \"b\" is not a 64-bit integer; remove `raw` to hash such \
+         values"
     );
 }
 
@@ -180,7 +186,11 @@ fn invalid_libfm_tokens_are_reported() {
         fm("1:1 2:1\n"),
         "in.libfm: row 1, column \"label\": the line starts with \"1:1\" instead of a label"
     );
-    assert_eq!(fm("one 2:1\n"), "in.libfm: row 1, column \"label\": \"one\" is not a number");
+    assert_eq!(
+        fm("one 2:1\n"),
+        "in.libfm: row 1, column \"label\": \"one\" is not a number; for a label of words, list the \
+         positive ones in `positive`"
+    );
     let wrong = schema.replace("\"index\"", "\"idx\"");
     assert!(
         message(text("in.libfm", "1 1:1\n", &wrong)).starts_with("in.libfm: no column \"idx\"")

@@ -117,7 +117,7 @@ fn batches_resume_after_tasks_run_out() {
 #[test]
 fn default_task_size_gives_many_but_not_tiny_tasks() {
     let dir = TestDir::new();
-    for (lines, tasks) in [(1, 1), (200_000, 7), (6_000_000, 128)] {
+    for (lines, tasks) in [(2, 1), (200_000, 7), (6_000_000, 128)] {
         let file = dir.file("x.csv", "1\n".repeat(lines));
         let files = open(&[&file], &schema("[[number]]\ncolumn = \"1\"")).expect("files");
         let found = files.tasks().expect("tasks").len();

@@ -118,3 +118,49 @@ fn rows_of_large_text_are_estimated() {
     let files = open(&[dir.name("")], &schema(NUMBER)).expect("files");
     assert!(!files.summary().exact && files.summary().rows.abs_diff(5000) < 50);
 }
+
+#[test]
+fn expanded_patterns_read_what_the_folder_does() {
+    let dir = TestDir::new();
+    let names = ["a.csv", "a.csv.gz", "README.md", "_temporary/0/b.csv", "day=1/_SUCCESS"];
+    let mut paths = names.map(|name| dir.file(name, "a\n1\n"));
+    paths[4] = dir.name("day=1");
+    let files = open(&paths, &schema(NUMBER)).expect("files");
+    assert_eq!(Vec::from_iter(files.files()), [&paths[0]]);
+    assert_eq!(files.summary().warnings.len(), 3, "{:?}", files.summary().warnings);
+}
+
+#[test]
+fn header_without_rows_is_an_error() {
+    assert!(message(crate::text("x.csv", "a\n", NUMBER)).contains("no rows"));
+}
+
+#[test]
+fn links_into_a_delta_table_select_its_live_files() {
+    let dir = TestDir::new();
+    for entry in
+        std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cases/delta")).unwrap()
+    {
+        let file = entry.expect("an entry").path();
+        if let (true, Some(name)) = (file.is_file(), file.file_name()) {
+            std::os::unix::fs::symlink(&file, dir.0.path().join(name)).expect("a link");
+        }
+    }
+    assert_eq!(open(&[dir.name("")], &schema(NUMBER)).expect("files").summary().rows, 108);
+}
+
+#[test]
+fn polars_integers_and_durations_have_the_keys_of_their_digits() {
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cases/pl_wide.parquet");
+    for (column, expected) in [
+        ("signed", ["-1", "170141183460469231731687303715884105727"]),
+        ("unsigned", ["258", "340282366920938463463374607431768211455"]),
+        ("items", ["-2", "3"]),
+        ("ms", ["1", "3600"]),
+        ("us", ["1", "3600"]),
+    ] {
+        let batch = all(&[file], schema(&format!("dim = 1\n[[key]]\ncolumn = '{column}'")));
+        let keys = expected.map(|text| Salt::new(column).key(text.as_bytes()));
+        assert_eq!(batch.expect(column).features[0].keys, keys, "{column}");
+    }
+}

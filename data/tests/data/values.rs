@@ -7,10 +7,10 @@ use arrow_array::types::{
     ArrowPrimitiveType, Float16Type, Float32Type, Float64Type, Int32Type, Int64Type,
 };
 use arrow_array::{
-    ArrayRef, BooleanArray, Date32Array, Decimal128Array, Decimal256Array, DurationSecondArray,
-    FixedSizeBinaryArray, FixedSizeListArray, Float16Array, Float32Array, Float64Array, Int8Array,
-    Int32Array, LargeListArray, LargeStringArray, ListArray, RecordBatch, StringArray, StructArray,
-    Time64MicrosecondArray, TimestampMillisecondArray, TimestampNanosecondArray,
+    ArrayRef, BooleanArray, Date32Array, Decimal128Array, Decimal256Array, FixedSizeBinaryArray,
+    FixedSizeListArray, Float16Array, Float32Array, Float64Array, Int8Array, Int32Array,
+    IntervalYearMonthArray, LargeListArray, LargeStringArray, ListArray, RecordBatch, StringArray,
+    StructArray, Time64MicrosecondArray, TimestampMillisecondArray, TimestampNanosecondArray,
     TimestampSecondArray,
 };
 use arrow_buffer::{NullBuffer, OffsetBuffer, i256};
@@ -363,7 +363,7 @@ fn unsupported_types_are_named_with_a_fix() {
         (KEY, record.clone(), "it is a struct; name one of its fields instead: \"x.k\""),
         (KEY, list_of(record), "it is a list of structs; name one of its fields instead: \"x.k\""),
         (KEY, list_of(list_of(strings(&["a"]))), "flatten it to one list"),
-        (KEY, array(DurationSecondArray::from(vec![1])), "convert it to a number"),
+        (KEY, array(IntervalYearMonthArray::from(vec![1])), "convert it to a number"),
         (KEY, array(TimestampSecondArray::from(vec![i64::MAX])), "outside the years 1 to 9999"),
         (NUMBER, maps(&[&[]]), "a map can only be a [[key]]"),
         (&format!("{KEY}weights = 'x'"), spark_vectors(), "has its own keys and weights"),

@@ -8,7 +8,7 @@ use arrow_array::{Array, ArrayRef, GenericByteArray};
 use arrow_buffer::{ArrowNativeType, i256};
 use arrow_schema::{DataType, Field, Fields, TimeUnit};
 
-use super::{Column, Fault, Text, Values, Vector, Width};
+use super::{Column, Fault, INT128, Text, UINT128, Values, Vector, Width};
 use crate::encode::canonical::Moment;
 use crate::encode::rules::Rules;
 
@@ -39,6 +39,25 @@ impl<'a> Column<'a> {
             {
                 let values = array.as_fixed_size_binary().iter();
                 Values::Uuid(values.map(Option::unwrap_or_default).collect())
+            }
+            DataType::FixedSizeBinary(16)
+                if exact && matches!(field.extension_type_name(), Some(INT128 | UINT128)) =>
+            {
+                let is_signed = field.extension_type_name() == Some(INT128);
+                let integer = |bytes: Option<&[u8]>| {
+                    let low =
+                        bytes.and_then(|it| it.try_into().ok()).map_or(0, u128::from_le_bytes);
+                    i256::from_parts(low, -i128::from(is_signed && low.cast_signed() < 0))
+                };
+                Values::Decimal(array.as_fixed_size_binary().iter().map(integer).collect(), 0)
+            }
+            DataType::Duration(unit) if exact => {
+                let (data, per_second) = (array.to_data(), ticks_per_second(*unit) as f64);
+                let ticks = &data.buffer::<i64>(0)[..array.len()];
+                Values::Float(
+                    ticks.iter().map(|it| *it as f64 / per_second).collect(),
+                    Width::Double,
+                )
             }
             DataType::FixedSizeBinary(_) => text(array.as_fixed_size_binary().iter()),
             DataType::Boolean if exact => {
@@ -191,14 +210,20 @@ fn moments(array: &ArrayRef, unit: TimeUnit, has_date: bool, exact: bool) -> Val
         DataType::Time32(_) => data.buffer::<i32>(0)[..rows].iter().map(|x| (*x).into()).collect(),
         _ => data.buffer::<i64>(0)[..rows].to_vec(),
     };
-    let per_second = match unit {
-        _ if !exact => return Values::Signed(ticks.into()),
+    if !exact {
+        return Values::Signed(ticks.into());
+    }
+    let per_second = ticks_per_second(unit);
+    Values::Moment(ticks.iter().map(|it| Moment::from_ticks(*it, per_second, has_date)).collect())
+}
+
+fn ticks_per_second(unit: TimeUnit) -> i64 {
+    match unit {
         TimeUnit::Second => 1,
         TimeUnit::Millisecond => 1_000,
         TimeUnit::Microsecond => 1_000_000,
         TimeUnit::Nanosecond => 1_000_000_000,
-    };
-    Values::Moment(ticks.iter().map(|it| Moment::from_ticks(*it, per_second, has_date)).collect())
+    }
 }
 
 /// Uses integers if the scale is 0 and all values fit in `i64`. Encoding 1 rounds other decimals

@@ -267,7 +267,7 @@ mod tests {
     #[test]
     fn small_shards_take_pages_and_large_ones_23_extra_bytes() {
         assert_eq!([0, 1, 28, 29].map(|rows| shard_bytes(rows, 32) / PAGE_BYTES), [0, 2, 2, 3]);
-        assert_eq!(shard_bytes(10_000_000, 32) / 1_000_000, 1509);
+        assert_eq!(shard_bytes(10_000_000, 32) / 1_000_000, 1508);
         assert_eq!(shard_bytes(1, 65_536), 4 * 1024 * 1024 + PAGE_BYTES);
     }
 }
