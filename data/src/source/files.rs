@@ -14,7 +14,7 @@ use crate::schema::ENCODING_LATEST;
 use crate::source::discover::{Finder, Skipped};
 use crate::source::format::FileName;
 use crate::source::lines::OVERHANG;
-use crate::source::parquet::{self, Footer};
+use crate::source::parquet::{self, Footer, Parked};
 use crate::source::storage::{self, Handle, READ_AHEAD, Storage, in_parallel};
 use crate::source::survey::{self, Content, DataFile, Survey};
 use crate::source::{bucket, csv, libfm, task};
@@ -59,6 +59,7 @@ struct Listing {
     summary: Summary,
     /// Recently used Parquet footers, by the index of the file.
     footers: Mutex<LruCache<usize, Arc<Footer>>>,
+    parked: Parked,
 }
 
 /// The name and value of a partition column.
@@ -177,7 +178,17 @@ impl Listing {
         tracing::info!("reading {}: {summary}", describe(&paths));
         summary.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         let (spec, footers) = (spec.clone(), LruCache::new(CACHED_FOOTERS).into());
-        Ok(Self { paths, spec, encoding, storage, files, versions, summary, footers })
+        Ok(Self {
+            paths,
+            spec,
+            encoding,
+            storage,
+            files,
+            versions,
+            summary,
+            footers,
+            parked: Parked::default(),
+        })
     }
 
     fn index(&self, path: &str) -> Result<usize> {
@@ -412,9 +423,11 @@ impl Dataset for Files {
         let (stored, constant) = self.columns(file)?;
         let handle = self.listing.storage.open(&file.found.object)?;
         let reader = match &file.content {
-            Content::Parquet { .. } => {
-                self.scan(task, index, &handle, &stored)?.open(&file.found, handle)?
-            }
+            Content::Parquet { .. } => self.scan(task, index, &handle, &stored)?.open(
+                &file.found,
+                handle,
+                self.listing.parked.clone(),
+            )?,
             Content::Delimited { layout, .. } => {
                 let range = byte_range(task, file)?;
                 let records = layout.records(file.lines(&handle, range.clone())?, &range)?;

@@ -13,12 +13,13 @@ use bytes::buf::Reader;
 use bytes::{Buf as _, Bytes};
 use parking_lot::Mutex;
 use parquet::arrow::arrow_reader::{
-    ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReaderBuilder,
+    ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReader,
+    ParquetRecordBatchReaderBuilder,
 };
 use parquet::arrow::{ARROW_SCHEMA_META_KEY, ProjectionMask};
 use parquet::basic::{Compression, LogicalType, Type as PhysicalType};
 use parquet::errors::ParquetError;
-use parquet::file::metadata::{ColumnChunkMetaData, PageIndexPolicy, ParquetMetaDataReader};
+use parquet::file::metadata::{PageIndexPolicy, ParquetMetaDataReader};
 use parquet::file::reader::{ChunkReader, Length};
 
 use crate::encode::column::{INT128, UINT128};
@@ -241,22 +242,51 @@ impl Scan {
             .for_each(|range| handle.prefetch(range));
     }
 
-    pub(crate) fn open(self, file: &Found, handle: Handle) -> Result<BatchReader> {
-        let (path, metadata) = (file.object.path.clone(), &self.footer.metadata);
-        let chunks = metadata.metadata().row_groups().first().map_or(&[][..], |it| it.columns());
-        let is_lzo = |leaf| {
-            chunks
-                .get(leaf)
-                .is_some_and(|it: &ColumnChunkMetaData| it.compression() == Compression::LZO)
-        };
-        if self.leaves().any(is_lzo) {
-            return Err(Error::file(
-                path,
-                "the LZO codec cannot be read; write the file with another",
-            ));
-        }
+    pub(crate) fn open(self, file: &Found, handle: Handle, parked: Parked) -> Result<BatchReader> {
         if matches!(handle, Handle::Remote(_)) {
             self.prefetch(&handle);
+        }
+        let (path, mut rows) = (file.object.path.clone(), self.rows.clone());
+        let leaves = Vec::from_iter(self.leaves());
+        let before = parked
+            .lock()
+            .take_if(|it| (&it.file, it.row, &it.leaves) == (&path, rows.start, &leaves));
+        let (in_order, continued) = (before.is_some(), before.and_then(|it| it.decoder));
+        let mut decoder =
+            Some(continued.map_or_else(|| self.decoder(&path, handle, in_order), Ok)?);
+        let deleted = within(&file.deleted, rows.clone()).to_vec();
+        let ends_group = self.part.as_ref().is_none_or(|it| it.1.end == self.footer.groups[it.0]);
+        Ok(task::reader(move || {
+            while let Some(decoder) = decoder.as_mut().filter(|_| !rows.is_empty()) {
+                let corrupt = |error: ArrowError| corrupt(&path, rows.start + 1, &error);
+                let stored = decoder.next(rows.end - rows.start).map_err(corrupt)?;
+                let (fields, arrays) = self.select(&stored).map_err(corrupt)?;
+                let read = rows.start..rows.start + stored.num_rows() as u64;
+                let all = batch(&path, ArrowSchema::new(fields).into(), arrays, stored.num_rows())?;
+                let chunk =
+                    without(Chunk::new(all, read.start + 1), within(&deleted, read.clone()));
+                let chunk = chunk.map_err(corrupt)?;
+                rows.start = read.end;
+                if !chunk.rows.is_empty() {
+                    return Ok(Some(chunk));
+                }
+            }
+            let (file, leaves, decoder) =
+                (path.clone(), leaves.clone(), decoder.take().filter(|_| in_order));
+            *parked.lock() =
+                (!ends_group).then_some(TaskEnd { file, row: rows.end, leaves, decoder });
+            Ok(None)
+        }))
+    }
+
+    /// Creates a decoder for the task's rows, or with `continues` for the rest of its row group.
+    fn decoder(&self, path: &str, handle: Handle, continues: bool) -> Result<Decoder> {
+        let metadata = &self.footer.metadata;
+        let chunks = metadata.metadata().row_groups().first().map_or(&[][..], |it| it.columns());
+        let mut used = self.leaves().filter_map(|leaf| chunks.get(leaf));
+        if used.any(|chunk| chunk.compression() == Compression::LZO) {
+            let reason = "the LZO codec cannot be read; write the file with another";
+            return Err(Error::file(path, reason));
         }
         let source = Source { handle, headers: self.footer.headers.clone() };
         let mut builder =
@@ -264,35 +294,14 @@ impl Scan {
                 .with_batch_size(CHUNK_ROWS_MAX)
                 .with_projection(ProjectionMask::leaves(metadata.parquet_schema(), self.leaves()));
         if let Some((group, rows)) = &self.part {
+            let end = if continues { self.footer.groups[*group] } else { rows.end };
             builder = builder
                 .with_row_groups(vec![*group])
                 .with_offset(rows.start as usize)
-                .with_limit((rows.end - rows.start) as usize);
+                .with_limit((end - rows.start) as usize);
         }
-        let mut batches = builder.build().map_err(|error| unreadable(&path, error))?;
-        let (deleted, mut rows) =
-            (within(&file.deleted, self.rows.clone()).to_vec(), self.rows.clone());
-        Ok(task::reader(move || {
-            loop {
-                let corrupt = |error: ArrowError| corrupt(&path, rows.start + 1, &error);
-                let Some(stored) = batches.next().transpose().map_err(corrupt)? else {
-                    let short =
-                        ArrowError::ParseError("the file has fewer rows than it states".into());
-                    return if rows.is_empty() { Ok(None) } else { Err(corrupt(short)) };
-                };
-                let (fields, arrays) = self.select(&stored).map_err(corrupt)?;
-                let count = stored.num_rows();
-                let selected = batch(&path, ArrowSchema::new(fields).into(), arrays, count)?;
-                let range = rows.start..rows.start + count as u64;
-                let chunk =
-                    without(Chunk::new(selected, range.start + 1), within(&deleted, range.clone()));
-                let chunk = chunk.map_err(corrupt)?;
-                rows.start = range.end;
-                if !chunk.rows.is_empty() {
-                    return Ok(Some(chunk));
-                }
-            }
-        }))
+        let batches = builder.build().map_err(|error| unreadable(path, error))?;
+        Ok(Decoder { batches, rest: None })
     }
 
     /// Returns the wanted columns of a batch that has the file's own names and nesting.
@@ -311,6 +320,38 @@ impl Scan {
             Ok((field.with_name(name), array))
         };
         self.columns.iter().map(column).collect()
+    }
+}
+
+/// The end of the latest task that stopped inside a row group. While tasks are read in order, each
+/// continues the decoder of the previous one, instead of decoding the same dictionaries again.
+pub(crate) type Parked = Arc<Mutex<Option<TaskEnd>>>;
+
+pub(crate) struct TaskEnd {
+    file: String,
+    row: u64,
+    leaves: Vec<usize>,
+    /// `None` if the task did not follow another, so that its decoder ended with it.
+    decoder: Option<Decoder>,
+}
+
+struct Decoder {
+    batches: ParquetRecordBatchReader,
+    /// Decoded rows that belong to the next task.
+    rest: Option<RecordBatch>,
+}
+
+impl Decoder {
+    fn next(&mut self, rows_max: u64) -> std::result::Result<RecordBatch, ArrowError> {
+        let short = || Err(ArrowError::ParseError("the file has fewer rows than it states".into()));
+        let batch =
+            self.rest.take().map(Ok).or_else(|| self.batches.next()).unwrap_or_else(short)?;
+        let count = batch.num_rows().min(rows_max as usize);
+        if count == batch.num_rows() {
+            return Ok(batch);
+        }
+        self.rest = Some(batch.slice(count, batch.num_rows() - count));
+        Ok(batch.slice(0, count))
     }
 }
 

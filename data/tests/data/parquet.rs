@@ -183,6 +183,17 @@ fn row_group_tasks_cover_all_rows_with_file_row_numbers() {
                 next = Some(chunk.rows[0] + chunk.batch.num_rows() as u64);
             }
         }
+        // Consecutive tasks share a decoder, and a repeated task must not continue it.
+        for task in tasks.iter().take(20).chain(tasks.iter().take(9).skip(3)) {
+            let mut count = 0;
+            for chunk in files.open(task).expect("a reader").map(Result::unwrap) {
+                let values = chunk.batch.column(0).as_any().downcast_ref::<Int64Array>();
+                let numbers = values.expect("integers").values().iter().map(|it| *it as u64 + 1);
+                assert!(numbers.eq(chunk.rows.iter().copied()), "{task}");
+                count += chunk.rows.len() as u64;
+            }
+            assert_eq!(Some(count), task.rows);
+        }
     }
 }
 
