@@ -313,8 +313,8 @@ impl DataCheck {
     }
 }
 
-/// Returns an example if all values of a text file's column look like `[1, 2]`, as pandas and DuckDB
-/// write lists.
+/// Returns an example if all values of a text file's column look like `[1, 2]`, as pandas and
+/// DuckDB write lists.
 fn printed_list(chunk: &Chunk, column: &str) -> Option<String> {
     let texts = chunk.batch.column_by_name(column)?.as_binary_opt::<i32>()?;
     let mut texts = texts.iter().flatten().filter(|text| !text.is_empty());
