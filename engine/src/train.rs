@@ -34,7 +34,7 @@ use tokio::task::JoinHandle;
 use crate::job::{
     Every, Job, ReadOptions, RunStart, StartPosition, Tasks, TrainProgress, ValidationPlan, data_id,
 };
-use crate::spec::{Features, Layout, Paths, Source};
+use crate::spec::{Features, Layout, Source};
 use crate::{Error, NonFinite, Result};
 pub use early_stopping::{BestScore, Monitor, Plateau, Validation};
 use epoch_progress::EpochProgress;
@@ -58,7 +58,6 @@ pub use validation::{Event, ValidationSummary};
 pub struct TrainBuilder {
     job: Job,
     opened: Result<(Arc<Layout>, Arc<dyn downpour_data::Dataset>)>,
-    paths: Option<Paths>,
     source: Box<dyn Source>,
     checks: CheckOptions,
     read_options: ReadOptions,
@@ -87,7 +86,6 @@ pub enum OnNonFinite {
 impl Job {
     /// Returns a builder for a training loop over `source`.
     pub fn train(&self, source: impl Source, features: Features) -> TrainBuilder {
-        let paths = source.paths();
         let opened = features.layout().and_then(|mut layout| {
             layout.schema = Arc::new(self.resolve_schema(&layout.schema)?);
             self.check_layout(&layout)?;
@@ -99,7 +97,6 @@ impl Job {
         TrainBuilder {
             job: self.clone(),
             opened,
-            paths,
             source: Box::new(source),
             checks: CheckOptions::TRAINING,
             read_options,
@@ -206,7 +203,7 @@ impl TrainBuilder {
     /// Opens the Delta tables at the versions of the job's current run. Returns true if that
     /// changed the dataset.
     fn pin_versions(&mut self) -> Result<bool> {
-        let (Ok((layout, dataset)), Some(paths)) = (&mut self.opened, &self.paths) else {
+        let (Ok((layout, dataset)), Some(paths)) = (&mut self.opened, self.source.paths()) else {
             return Ok(false);
         };
         if dataset.versions().is_empty()
@@ -285,7 +282,7 @@ impl TrainBuilder {
         };
         if let Some((tasks, start)) = &joined {
             if !start.done && !self.job.stopping() {
-                let files = self.paths.as_ref().and_then(Paths::opened);
+                let files = self.source.paths().and_then(|paths| paths.opened());
                 self.job.record_tables(files.as_ref().map_or(&[], |it| &it.summary().tables))?;
             }
             self.job.schedule_checkpoints()?;
