@@ -8,7 +8,7 @@ file, each in a new process on one core. `train` compares training from SeaweedF
 training from local files. Each round runs all programs in turn, and every figure is the median over
 the rounds.
 
-Requires pyarrow and NumPy. `train` also needs SeaweedFS, which it installs with micromamba or conda.
+Requires pyarrow and NumPy. `train` also needs SeaweedFS, which it installs from conda-forge.
 """
 
 import argparse
