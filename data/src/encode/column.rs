@@ -2,6 +2,8 @@
 
 mod convert;
 
+pub(crate) use convert::is_vector;
+
 use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::ops::Range;

@@ -7,6 +7,8 @@ use arrow_array::cast::AsArray as _;
 use arrow_array::{Array as _, ArrayRef, BooleanArray, ListArray};
 use arrow_schema::{ArrowError, DataType, Field, FieldRef, Fields};
 
+use crate::encode::column::is_vector;
+
 /// A column that a schema can name: a top-level column, or a field of a struct or of a list of
 /// structs. A Spark ML vector is one column.
 #[derive(Clone, Debug)]
@@ -40,9 +42,8 @@ pub(crate) fn flatten(fields: &Fields) -> Vec<Flat> {
 }
 
 fn children(data_type: &DataType) -> Option<&Fields> {
-    const VECTOR: [&str; 4] = ["type", "size", "indices", "values"];
     match data_type {
-        DataType::Struct(fields) if !fields.iter().map(|it| it.name()).eq(VECTOR) => Some(fields),
+        DataType::Struct(fields) if !is_vector(fields) => Some(fields),
         DataType::List(item) => children(item.data_type()),
         _ => None,
     }

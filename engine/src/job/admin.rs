@@ -3,7 +3,7 @@
 use downpour_client::SessionKind;
 use downpour_core::protocol::consistency::Consistency;
 
-use super::{Cluster, Job, resume};
+use super::{Cluster, Job};
 use crate::{Error, Result};
 
 impl Cluster {
@@ -65,9 +65,7 @@ impl Job {
     /// # Errors
     /// Fails if the coordinators are unreachable.
     pub fn other_workers(&self) -> Result<Vec<String>> {
-        let (name, own) = (self.job_name(), self.session().id().0);
-        let status = resume::status(self.cluster().coordinators(), &name);
-        let sessions = self.cluster().block_on_interruptible(status)?.unwrap_or_default().sessions;
+        let (sessions, own) = (self.status()?.sessions, self.session().id().0);
         let others = sessions.into_iter().filter(|it| it.session != own);
         Ok(others.filter(|it| it.kind() == SessionKind::Worker).map(|it| it.name).collect())
     }

@@ -12,7 +12,7 @@ use downpour_data::Schema;
 use downpour_data::schema::ENCODING_LATEST;
 use serde_json::{Map, Value};
 
-use super::{Job, describe, resume};
+use super::{Job, describe};
 use crate::spec::Layout;
 use crate::{Error, Result};
 
@@ -293,9 +293,7 @@ impl Job {
     }
 
     fn fetch_model(&self) -> Result<Stored> {
-        let name = self.job_name();
-        let status = resume::status(self.cluster().coordinators(), &name);
-        let labels = self.cluster().block_on_interruptible(status)?.unwrap_or_default().labels;
+        let labels = self.status()?.labels;
         let stored = Stored::read(|key| labels.get(key).map(String::as_str))?;
         self.inner.encoding.store(stored.encoding(), Ordering::Relaxed);
         Ok(stored)

@@ -171,7 +171,7 @@ impl<'a> Column<'a> {
 }
 
 /// Returns true for the struct in which Spark stores the vectors of `ml` and `mllib`.
-fn is_vector(fields: &Fields) -> bool {
+pub(crate) fn is_vector(fields: &Fields) -> bool {
     fields.iter().map(|field| field.name().as_str()).eq(VECTOR_FIELDS)
 }
 
