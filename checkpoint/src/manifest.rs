@@ -27,6 +27,12 @@ pub const CHAIN_MAX: usize = 256;
 /// The job label that names the validation whose model has the best score. The validator sets it
 /// before it takes the checkpoint, because the task queue records that checkpoint only afterward.
 pub const BEST_LABEL: &str = "best-validation";
+/// The job label that holds the paths of the latest training data, as a JSON array of strings.
+pub const DATA_LABEL: &str = "training-data";
+/// The job label that holds the dense network of a Python model (docs/reference/export-format.md).
+pub const GRAPH_LABEL: &str = "graph";
+/// The job label that holds the ID of the job's MLflow run.
+pub const RUN_LABEL: &str = "mlflow-run";
 
 /// Returns the value of [`BEST_LABEL`] for a validation phase of the training data `data`.
 #[must_use]

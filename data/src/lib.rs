@@ -31,6 +31,7 @@ pub mod encode;
 mod error;
 pub mod generate;
 mod list_lengths;
+pub mod pool;
 pub mod profile;
 pub mod schema;
 mod source;
@@ -48,6 +49,7 @@ pub use schema::{
     LabelRule, LabelSpec, Number, NumberSpec, Objective, Pooling, Schema, Source, Spec, Transform,
 };
 pub use source::files::{Files, Summary, latest_versions, open, open_all_columns, open_at};
+pub use source::nested::select_columns;
 pub use source::safetensors::TensorFile;
 pub use source::task::{BatchReader, Chunk, Dataset, Part, Task, prefetching};
 pub use vectors::{VectorFiles, VectorTarget, Vectors};

@@ -4,16 +4,15 @@
 //! feature, and scatters the gradient of that value back into a [`TableGradient`].
 
 mod cache;
-mod gather;
 mod gradient;
 mod keys;
 mod lookup;
 mod prepare;
 
-pub use cache::{PADDING_KEY, RowCache, Selection};
-pub use gather::{Gather, Spacing};
+pub use cache::{RowCache, Selection};
+pub use downpour_data::pool::{Gather, JaggedIndices, PADDING_KEY, Spacing};
 pub use gradient::TableGradient;
-pub use keys::{JaggedIndices, UniqueKeys, unique};
+pub use keys::{UniqueKeys, unique};
 pub use lookup::Rows;
 pub(crate) use lookup::{lookup, pull};
 pub(crate) use prepare::{LastRow, PreparedBatch};

@@ -206,6 +206,16 @@ impl Schema {
         Self::new(Spec { encoding: self.spec.encoding.or(Some(encoding)), ..self.spec.clone() })
     }
 
+    /// Returns the schema of the rows that a trained model scores. It has no labels, sample weight
+    /// or user column, and encodes a missing number as NaN, so that the caller can count it before
+    /// substituting the [default](Number::default).
+    #[must_use]
+    pub fn for_prediction(&self) -> Self {
+        let spec = Spec { labels: Vec::new(), weight: None, user: None, ..self.spec.clone() };
+        let numbers = self.numbers.iter().map(|it| Number { default: f32::NAN, ..it.clone() });
+        Self { spec, numbers: numbers.collect(), labels: Vec::new(), ..self.clone() }
+    }
+
     /// Returns the embedding features: keys, then buckets, then crosses, each in file order.
     #[must_use]
     pub fn features(&self) -> &[Feature] {
@@ -278,7 +288,9 @@ impl Schema {
 }
 
 impl Part {
-    fn column(&self) -> &str {
+    /// Returns the name of the column that this part reads.
+    #[must_use]
+    pub fn column(&self) -> &str {
         match self {
             Self::Column(column) | Self::Bucket(Bucket { column, .. }) => column,
         }

@@ -4,9 +4,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arrow_array::cast::AsArray as _;
-use arrow_array::{Array as _, ArrayRef, BooleanArray, ListArray};
+use arrow_array::{Array as _, ArrayRef, BooleanArray, ListArray, RecordBatch};
 use arrow_schema::{ArrowError, DataType, Field, FieldRef, Fields};
 
+use crate::Error;
 use crate::encode::column::is_vector;
 
 /// A column that a schema can name: a top-level column, or a field of a struct or of a list of
@@ -39,6 +40,34 @@ pub(crate) fn flatten(fields: &Fields) -> Vec<Flat> {
     // A top-level column with a dot in its name hides the field of that name.
     columns.retain(|it| it.path.len() == 1 || fields.find(&it.name).is_none());
     columns
+}
+
+/// Returns the columns `names` of `batch`, where a dotted name selects a field of a struct.
+///
+/// # Errors
+/// Fails if a column is absent. The error calls the batch `source`.
+pub fn select_columns<'a>(
+    source: &str,
+    batch: &RecordBatch,
+    names: impl IntoIterator<Item = &'a str>,
+) -> crate::Result<RecordBatch> {
+    let all = flatten(batch.schema_ref().fields());
+    let (mut fields, mut columns) = (Vec::new(), Vec::new());
+    for name in names {
+        let found = all.iter().find(|it| it.name == name);
+        let found = found.and_then(|it| Some((it, batch.column_by_name(it.path[0].name())?)));
+        let (Flat { path, .. }, top) = found.ok_or_else(|| Error::MissingColumn {
+            file: source.into(),
+            column: name.into(),
+            present: all.iter().map(|it| it.name.clone()).collect(),
+            hint: None,
+        })?;
+        let (field, column) =
+            extract(&path[0], top, &path[1..]).map_err(|error| Error::file(source, error))?;
+        fields.push(field.with_name(name));
+        columns.push(column);
+    }
+    super::task::batch(source, arrow_schema::Schema::new(fields).into(), columns, batch.num_rows())
 }
 
 fn children(data_type: &DataType) -> Option<&Fields> {

@@ -8,10 +8,6 @@ use foldhash::HashMap;
 use super::{Rows, UniqueKeys, unique};
 use crate::spec::TableHandle;
 
-/// The key that marks a missing value in a fixed-size array of keys. It embeds to zeros and has no
-/// row. The value is arbitrary, and avoids likely IDs such as 0, −1 and the limits of `i64`.
-pub const PADDING_KEY: u64 = 0xD0E5_9AD0_1E55_0001;
-
 /// The pulled rows of one table. Repeated lookups of a key in one step read the same row.
 #[derive(Debug)]
 pub struct RowCache {

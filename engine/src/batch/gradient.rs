@@ -1,8 +1,8 @@
 //! Gradients of table rows.
 
-use super::gather::add;
 use super::{UniqueKeys, unique};
 use crate::spec::TableHandle;
+use downpour_data::pool::add;
 
 /// The sparse gradient of a table, with one row per key.
 #[derive(Debug)]

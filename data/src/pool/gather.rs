@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::JaggedIndices;
 
-/// Describes how a feature is built from the [`Rows`](super::Rows) of its table.
+/// Describes how a feature is built from the rows of its table.
 #[derive(Debug)]
 pub struct Gather {
     /// The rows and coefficients of each sample.
@@ -108,7 +108,8 @@ fn copy(out: &mut [f32], row: &[f32]) {
 }
 
 /// Computes `sum += coefficient * row`.
-pub(super) fn add(sum: &mut [f32], row: &[f32], coefficient: f32) {
+#[inline]
+pub fn add(sum: &mut [f32], row: &[f32], coefficient: f32) {
     for (sum, x) in sum.iter_mut().zip(row) {
         *sum += coefficient * x;
     }
