@@ -86,7 +86,8 @@ impl Registry {
         self.register(IntGaugeVec::new(Opts::new(name, help), labels))
     }
 
-    fn register<C: Collector + Clone + 'static>(&self, made: prometheus::Result<C>) -> C {
+    /// Registers a metric of a kind that has no helper here.
+    pub fn register<C: Collector + Clone + 'static>(&self, made: prometheus::Result<C>) -> C {
         let collector = made.expect("metric names, labels and buckets are valid constants");
         self.collectors
             .register(Box::new(collector.clone()))

@@ -27,12 +27,17 @@ pub fn inject(mut request: Request<()>) -> Result<Request<()>, Status> {
 /// `server_builder().trace_fn(downpour_node::trace::server_span)`
 pub fn server_span(request: &http::Request<()>) -> Span {
     let span = tracing::info_span!(parent: None, "rpc", method = request.uri().path());
+    set_parent(&span, request.headers());
+    span
+}
+
+/// Makes `span` a child of the caller's span, if the headers of the request name one.
+pub fn set_parent(span: &Span, headers: &http::HeaderMap) {
     let context = opentelemetry::global::get_text_map_propagator(|propagator| {
-        propagator.extract(&Incoming(request.headers()))
+        propagator.extract(&Incoming(headers))
     });
     // This fails only if the span is disabled or traces are not exported.
     let _ = span.set_parent(context);
-    span
 }
 
 struct Outgoing<'a>(&'a mut MetadataMap);
