@@ -232,7 +232,7 @@ impl Model {
 
 /// Builds the header of a safetensors file from its tensors (name, dtype, shape, bytes), in file
 /// order.
-fn header<'a>(tensors: impl IntoIterator<Item = (&'a str, &'a str, Vec<u64>, u64)>) -> Vec<u8> {
+pub fn header<'a>(tensors: impl IntoIterator<Item = (&'a str, &'a str, Vec<u64>, u64)>) -> Vec<u8> {
     let mut at = 0;
     let entry = |(name, dtype, shape, bytes): (&str, &str, Vec<u64>, u64)| {
         let offsets = [at, at + bytes];

@@ -13,7 +13,7 @@ mod filter;
 mod format;
 mod libfm;
 pub(crate) mod lines;
-mod nested;
+pub(crate) mod nested;
 mod parquet;
 pub(crate) mod safetensors;
 pub(crate) mod storage;

@@ -57,6 +57,8 @@ pub(crate) enum Command {
     Reference,
     /// Download LibTorch into .cache/libtorch, unless LIBTORCH is set
     Libtorch,
+    /// Download ONNX Runtime into .cache/onnxruntime, unless ORT_DYLIB_PATH is set
+    Onnxruntime,
 }
 
 #[derive(Args, Clone, Copy, PartialEq, Eq)]

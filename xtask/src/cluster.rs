@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::cli::{Bench, Output};
-use crate::{Result, libtorch, process, python};
+use crate::{Result, libtorch, onnxruntime, process, python};
 
 /// A package and one of its binaries.
 type Binary = (&'static str, &'static str);
@@ -92,6 +92,7 @@ fn build(root: &Path, profile: &str, extra: &[Binary], program: &str) -> Result<
     let (packages, names): (Vec<_>, Vec<_>) = CLUSTER.iter().chain(extra).copied().unzip();
     if packages.contains(&TORCH_PACKAGE) {
         libtorch::ensure(root)?;
+        onnxruntime::ensure(root)?;
     }
     eprintln!("Building {}", names.join(", "));
     let mut cargo = process::cargo(root);

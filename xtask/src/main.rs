@@ -6,13 +6,14 @@
 //! - [`steps`] defines the steps of `cargo xtask test`. [`tidy`] checks the source text, using
 //!   [`rules`] for the protocol rules and [`cycles`] for imports.
 //! - [`kubernetes`] checks `deploy/k8s`, and [`mod@reference`] generates `docs/reference`.
-//! - [`libtorch`], [`python`] and [`wheels`] download pinned dependencies into `.cache/`.
+//! - [`libtorch`], [`onnxruntime`], [`python`] and [`wheels`] download pinned dependencies.
 
 mod cli;
 mod cluster;
 mod cycles;
 mod kubernetes;
 mod libtorch;
+mod onnxruntime;
 mod process;
 mod python;
 mod reference;
@@ -59,6 +60,9 @@ fn run(command: Command) -> Result<()> {
         Command::Test { list: true, .. } => steps::list(),
         Command::Test { tier, only, .. } => steps::run(root, &steps::select(only, tier), tier)?,
         Command::Reference => reference::write(root)?,
+        Command::Onnxruntime => {
+            eprintln!("ONNX Runtime is ready: {}", onnxruntime::ensure(root)?.display());
+        }
         Command::Libtorch => {
             eprintln!("LibTorch is ready in {}", libtorch::ensure(root)?.display());
         }

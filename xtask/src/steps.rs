@@ -5,7 +5,9 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::wheels::{self, Keep, Package, Wheel};
-use crate::{Result, kubernetes, libtorch, process, python, reference, sdk, sim, tidy};
+use crate::{
+    Result, kubernetes, libtorch, onnxruntime, process, python, reference, sdk, sim, tidy,
+};
 
 /// How much to test. CI runs the default tier; `--full` adds the slow checks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -157,6 +159,7 @@ fn seconds(time: Duration) -> String {
 /// build without the tests would compile many dependencies a second time.
 pub(crate) fn build(root: &Path) -> Result<Command> {
     libtorch::ensure(root)?;
+    onnxruntime::ensure(root)?;
     let mut cargo = process::linting_cargo(root);
     process::run(cargo.args(["build", "--locked", "--workspace", "--all-targets"]))?;
     Ok(cargo)

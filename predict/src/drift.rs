@@ -1,0 +1,355 @@
+//! Compares scored rows with a profile of the training data (docs/guides/drift.md).
+//!
+//! The measure is the population stability index (PSI), `Σ (q - p) ln(q / p)` over the shares `p`
+//! and `q` of each bin. Without drift, it is distributed like `χ² (1/n + 1/m)` for samples of `n`
+//! and `m` rows (Yurdakul and Naranjo, 2020, "Statistical properties of the population stability
+//! index"), so the limit for an alert rises for small samples.
+
+use std::ops::Range;
+
+use downpour_core::hash::mix64;
+use downpour_data::{Encoded, Schema};
+use foldhash::HashMap;
+use serde::{Deserialize, Serialize};
+
+use crate::feed::Lookups;
+use crate::{Output, Predictions};
+
+/// The customary PSI above which a shift is significant.
+const PSI_LIMIT: f64 = 0.2;
+/// How far the share of unseen keys may exceed what the training data predicts.
+const UNSEEN_MARGIN: f64 = 0.2;
+/// Fewer rows than this never raise an alert.
+const ROWS_MIN: u64 = 100;
+/// Numbers are split at the training deciles.
+const QUANTILES: usize = 10;
+/// The most frequent keys get a bin each, if they have at least 1% of the occurrences.
+const FREQUENT_KEYS_MAX: usize = 16;
+/// All other keys are hashed into this many bins.
+const RARE_KEY_BINS: usize = 8;
+
+/// The distributions of the training data, which `profile.json` holds.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Profile {
+    /// The size of the sample, or 0 if the export has no profile.
+    pub(crate) rows: u64,
+    features: Vec<Histogram>,
+    numbers: Vec<Histogram>,
+    scores: Vec<Histogram>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Histogram {
+    name: String,
+    /// The index of the feature or output, or the indices of a column's numbers.
+    at: Range<usize>,
+    /// For numbers and scores, ascending. The bin of a value is the number of edges below it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    edges: Vec<f32>,
+    /// For features, the keys that have a bin of their own.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    keys: Vec<u64>,
+    /// The count in each bin. The last bin holds missing values.
+    counts: Vec<u64>,
+    /// For features, the share of unseen keys to expect in new data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    unseen: Option<f64>,
+}
+
+/// Counts of scored rows, which [`Predictor::report`](crate::Predictor::report) compares with the
+/// training data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Tally {
+    rows: u64,
+    /// The bins of each histogram: features, then numbers, then scores.
+    counts: Vec<Vec<u64>>,
+    lookups: Vec<Lookups>,
+}
+
+/// How scored rows differ from the training data.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Report {
+    /// The number of rows that were counted.
+    pub rows: u64,
+    /// The categorical features, then the numbers. Names are unique: a number that has the name of
+    /// a feature gets the suffix ` (number)`.
+    pub features: Vec<Drift>,
+    /// The outputs that have one value per row.
+    pub scores: Vec<Drift>,
+}
+
+/// The drift of one feature, number or output. Shares are between 0 and 1.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Drift {
+    /// The name of the feature, column or output.
+    pub name: String,
+    /// The population stability index. `None` without a profile or without rows.
+    pub psi: Option<f64>,
+    /// The PSI above which this many rows count as drifted.
+    pub psi_limit: Option<f64>,
+    /// The share of rows without a value.
+    pub missing: f64,
+    /// That share in the training data.
+    pub training_missing: Option<f64>,
+    /// The number of keys that were looked up.
+    pub keys: u64,
+    /// How many of them have no row in the model.
+    pub unseen_keys: u64,
+    /// Their share. `None` for numbers and scores.
+    pub unseen: Option<f64>,
+    /// The share of unseen keys above which this many rows count as drifted.
+    pub unseen_limit: Option<f64>,
+    /// Whether there are at least 100 rows, and `psi` or `unseen` is above its limit.
+    pub drifted: bool,
+}
+
+impl Tally {
+    /// Returns the number of rows.
+    #[must_use]
+    pub fn rows(&self) -> u64 {
+        self.rows
+    }
+
+    /// Adds the counts of another tally of the same model.
+    pub fn merge(&mut self, other: &Self) {
+        self.rows += other.rows;
+        let counts = self.counts.iter_mut().flatten().zip(other.counts.iter().flatten());
+        counts.for_each(|(count, other)| *count += other);
+        self.add_lookups(&other.lookups);
+    }
+
+    /// Forgets all rows.
+    pub fn clear(&mut self) {
+        self.rows = 0;
+        self.counts.iter_mut().for_each(|counts| counts.fill(0));
+        self.lookups.fill((0, 0));
+    }
+
+    fn add_lookups(&mut self, lookups: &[Lookups]) {
+        for (sum, (keys, unseen)) in self.lookups.iter_mut().zip(lookups) {
+            *sum = (sum.0 + keys, sum.1 + unseen);
+        }
+    }
+}
+
+impl Report {
+    /// Describes each drifted feature and output in a sentence.
+    #[must_use]
+    pub fn alerts(&self) -> Vec<String> {
+        let features = self.features.iter().map(|it| ("feature", it));
+        let all = features.chain(self.scores.iter().map(|it| ("output", it)));
+        let describe = |(kind, it): (&str, &Drift)| {
+            let mut causes = Vec::new();
+            if let Some((psi, limit)) = exceeds(it.psi, it.psi_limit) {
+                causes.push(format!("its PSI is {psi:.2}, above the limit of {limit:.2}"));
+            }
+            if let Some((unseen, _)) = exceeds(it.unseen, it.unseen_limit) {
+                causes.push(format!("{:.1}% of its keys are unseen", 100.0 * unseen));
+            }
+            if let Some(was) = it.training_missing.filter(|was| (was - it.missing).abs() > 0.02) {
+                let (now, was) = (100.0 * it.missing, 100.0 * was);
+                causes.push(format!("{now:.1}% of its values are missing ({was:.1}% in training)"));
+            }
+            format!("{kind} {:?} has drifted: {}", it.name, causes.join("; "))
+        };
+        all.filter(|(_, it)| it.drifted).map(describe).collect()
+    }
+}
+
+fn exceeds(value: Option<f64>, limit: Option<f64>) -> Option<(f64, f64)> {
+    value.zip(limit).filter(|(value, limit)| value > limit)
+}
+
+fn share(part: u64, whole: u64) -> f64 {
+    part as f64 / whole.max(1) as f64
+}
+
+/// Returns the numbers at the indices `at` of each row.
+fn numbers<'a>(batch: &'a Encoded, at: &Range<usize>) -> impl Iterator<Item = f32> + use<'a> {
+    let (at, width) = (at.clone(), batch.numbers.len() / batch.rows().max(1));
+    batch.numbers.chunks(width.max(1)).flat_map(move |row| &row[at.clone()]).copied()
+}
+
+impl Profile {
+    /// Returns a profile without training data. Its reports have missing and unseen shares only.
+    pub(crate) fn empty(schema: &Schema, outputs: &[Output]) -> Self {
+        let new = |name: &str, at| Histogram { name: name.into(), at, ..Histogram::default() };
+        let features = schema.features().iter().enumerate();
+        let numbers = schema.numbers().iter().enumerate().filter_map(|(at, number)| {
+            let (index, length) = number.element.unwrap_or((0, 1));
+            (index == 0).then(|| new(&number.column, at..at + length as usize))
+        });
+        let scores = outputs.iter().enumerate().filter(|(_, output)| output.width == 1);
+        let mut profile = Self {
+            rows: 0,
+            features: features.map(|(at, feature)| new(&feature.name, at..at + 1)).collect(),
+            numbers: numbers.collect(),
+            scores: scores.map(|(at, output)| new(&output.name, at..at + 1)).collect(),
+        };
+        let mut names = Vec::from_iter(profile.features.iter().map(|it| it.name.clone()));
+        for number in &mut profile.numbers {
+            while names.contains(&number.name) {
+                number.name += " (number)";
+            }
+            names.push(number.name.clone());
+        }
+        profile
+    }
+
+    fn histograms(&self) -> impl Iterator<Item = &Histogram> {
+        self.features.iter().chain(&self.numbers).chain(&self.scores)
+    }
+
+    /// Returns true if `other` describes the same features and outputs.
+    pub(crate) fn fits(&self, other: &Self) -> bool {
+        let lengths = |it: &Self| (it.features.len(), it.numbers.len(), it.scores.len());
+        let mut pairs = self.histograms().zip(other.histograms());
+        lengths(self) == lengths(other) && pairs.all(|(a, b)| (&a.name, &a.at) == (&b.name, &b.at))
+    }
+
+    /// Chooses the bins for a sample of the training data and its scores.
+    pub(crate) fn with_bins(mut self, sample: &[(Encoded, Predictions)]) -> Self {
+        for it in &mut self.features {
+            let mut counts = HashMap::<u64, u64>::default();
+            let keys = sample.iter().flat_map(|(batch, _)| &batch.features[it.at.start].keys);
+            keys.for_each(|&key| *counts.entry(key).or_default() += 1);
+            let total = counts.values().sum();
+            let mut frequent = Vec::from_iter(counts.iter().filter(|it| it.1 * 100 >= total));
+            frequent.sort_unstable_by_key(|&(key, count)| (std::cmp::Reverse(count), key));
+            it.keys = frequent.iter().take(FREQUENT_KEYS_MAX).map(|it| *it.0).collect();
+            // Good (1953): new keys are about as frequent as the keys that occurred once.
+            it.unseen = Some(share(counts.values().filter(|&&it| it == 1).count() as u64, total));
+        }
+        for it in &mut self.numbers {
+            it.edges = edges(sample.iter().flat_map(|(batch, _)| numbers(batch, &it.at)));
+        }
+        for it in &mut self.scores {
+            let scores = sample.iter().flat_map(|(_, scores)| &scores.values[it.at.start]);
+            it.edges = edges(scores.copied());
+        }
+        self
+    }
+
+    /// Records `tally`, which counts the training sample, as the reference.
+    pub(crate) fn with_counts(mut self, tally: Tally) -> Self {
+        self.rows = tally.rows;
+        for (it, (keys, unseen)) in self.features.iter_mut().zip(tally.lookups) {
+            it.unseen = it.unseen.map(|new| (new + share(unseen, keys)).min(1.0));
+        }
+        let all = self.features.iter_mut().chain(&mut self.numbers).chain(&mut self.scores);
+        all.zip(tally.counts).for_each(|(it, counts)| it.counts = counts);
+        self
+    }
+
+    pub(crate) fn tally(&self) -> Tally {
+        let features = self.features.iter().map(|it| it.keys.len() + RARE_KEY_BINS);
+        let others = self.numbers.iter().chain(&self.scores).map(|it| it.edges.len() + 1);
+        let counts = features.chain(others).map(|bins| vec![0; bins + 1]).collect();
+        Tally { rows: 0, counts, lookups: vec![(0, 0); self.features.len()] }
+    }
+
+    pub(crate) fn count(
+        &self,
+        batches: &[&Encoded],
+        lookups: &[Lookups],
+        predictions: &Predictions,
+        tally: &mut Tally,
+    ) {
+        tally.rows += predictions.rows as u64;
+        tally.add_lookups(lookups);
+        let mut all = tally.counts.iter_mut();
+        for (it, counts) in self.features.iter().zip(&mut all) {
+            let missing = counts.len() - 1;
+            for keys in batches.iter().map(|batch| &batch.features[it.at.start]) {
+                counts[missing] +=
+                    keys.offsets.windows(2).filter(|it| it[0] == it[1]).count() as u64;
+                for &key in &keys.keys {
+                    let rare = || it.keys.len() + mix64(key) as usize % RARE_KEY_BINS;
+                    counts[it.keys.iter().position(|&it| it == key).unwrap_or_else(rare)] += 1;
+                }
+            }
+        }
+        for (it, counts) in self.numbers.iter().zip(&mut all) {
+            let values = batches.iter().flat_map(|batch| numbers(batch, &it.at));
+            values.for_each(|x| counts[it.bin(x)] += 1);
+        }
+        for (it, counts) in self.scores.iter().zip(all) {
+            predictions.values[it.at.start].iter().for_each(|&x| counts[it.bin(x)] += 1);
+        }
+    }
+
+    pub(crate) fn report(&self, tally: &Tally) -> Report {
+        let lookups = tally.lookups.iter().copied().map(Some).chain(std::iter::repeat(None));
+        let all = self.histograms().zip(&tally.counts).zip(lookups);
+        let drift = all.map(|((it, counts), keys)| it.drift(self.rows, counts, tally.rows, keys));
+        let mut features = Vec::from_iter(drift);
+        let scores = features.split_off(features.len().saturating_sub(self.scores.len()));
+        Report { rows: tally.rows, features, scores }
+    }
+}
+
+/// Returns the deciles of `values`, with extra bins for values beyond either end, and for each value
+/// that fills a large part of a decile by itself.
+fn edges(values: impl Iterator<Item = f32>) -> Vec<f32> {
+    let mut sorted = Vec::from_iter(values.filter(|x| x.abs() < f32::MAX));
+    sorted.sort_unstable_by(f32::total_cmp);
+    let mut edges = Vec::from_iter(sorted.first().map(|lowest| lowest.next_down()));
+    for step in (1..=QUANTILES).take_while(|_| !sorted.is_empty()) {
+        let edge = sorted[(sorted.len() - 1) * step / QUANTILES];
+        let ties = sorted.partition_point(|&x| x <= edge) - sorted.partition_point(|&x| x < edge);
+        // A score can differ in its last digits from one batch size or machine to the next.
+        let slack = edge.abs() * 1e-5;
+        if ties * 2 * QUANTILES >= sorted.len() {
+            edges.push((edge - slack).next_down());
+        }
+        edges.push(edge + slack);
+    }
+    edges.retain(|edge| edge.is_finite());
+    edges.sort_unstable_by(f32::total_cmp);
+    edges.dedup();
+    edges
+}
+
+impl Histogram {
+    fn bin(&self, x: f32) -> usize {
+        if x.is_nan() {
+            self.edges.len() + 1
+        } else {
+            self.edges.iter().filter(|&&it| it < x).count()
+        }
+    }
+
+    fn drift(&self, trained: u64, counts: &[u64], rows: u64, lookups: Option<Lookups>) -> Drift {
+        let missing = |counts: &[u64], rows: u64| {
+            share(counts.last().copied().unwrap_or(0), rows * self.at.len() as u64)
+        };
+        let bins = self.counts.iter().zip(counts).filter(|&(p, q)| p + q > 0);
+        // Half a count in each bin keeps the logarithm finite.
+        let bins = Vec::from_iter(bins.map(|(&p, &q)| (p as f64 + 0.5, q as f64 + 0.5)));
+        let (m, n) = bins.iter().fold((0.0, 0.0), |(m, n), (p, q)| (m + p, n + q));
+        let psi = bins.iter().map(|(p, q)| (q / n - p / m) * (q / n / (p / m)).ln()).sum();
+        // Six standard deviations above the mean of χ².
+        let noise = bins.len() as f64 + 6.0 * (2.0 * bins.len() as f64).sqrt();
+        let sizes = 1.0 / rows as f64 + 1.0 / trained as f64;
+        let has_both = trained > 0 && rows > 0;
+        let (keys, unseen_keys) = lookups.unwrap_or_default();
+        // By Hoeffding's inequality, chance exceeds the last term once in a million samples.
+        let unseen_limit = |new: f64| new + UNSEEN_MARGIN + (7.0 / rows.min(keys) as f64).sqrt();
+        let mut drift = Drift {
+            name: self.name.clone(),
+            psi: has_both.then_some(psi),
+            psi_limit: has_both.then_some(PSI_LIMIT + noise * sizes),
+            missing: missing(counts, rows),
+            training_missing: (trained > 0).then(|| missing(&self.counts, trained)),
+            keys,
+            unseen_keys,
+            unseen: lookups.map(|_| share(unseen_keys, keys)),
+            unseen_limit: self.unseen.filter(|_| keys > 0).map(|it| unseen_limit(it).min(1.0)),
+            drifted: false,
+        };
+        let excess = exceeds(drift.psi, drift.psi_limit)
+            .or_else(|| exceeds(drift.unseen, drift.unseen_limit));
+        drift.drifted = rows >= ROWS_MIN && excess.is_some();
+        drift
+    }
+}

@@ -1,0 +1,327 @@
+//! Writes a self-contained model from a checkpoint (docs/reference/export-format.md).
+
+mod sample;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::export::DENSE_FILE;
+use downpour_checkpoint::manifest::{DATA_LABEL, GRAPH_LABEL, Manifest};
+use downpour_checkpoint::write::Scratch;
+use downpour_core::hash::salt;
+use downpour_core::model::row_format::RowFormat;
+use downpour_core::model::spec::Shape;
+use safetensors::SafeTensors;
+use serde::Serialize;
+use serde_json::{Map, Value};
+
+use crate::features::{FEATURES_FILE, Features, ONNX_FILE, Onnx, PROFILE_FILE, TableInfo, columns};
+pub use crate::location::Destination;
+use crate::location::{Files, seal};
+use crate::onnx::proto::{FLOAT, TensorProto};
+use crate::table::Table;
+use crate::{Error, Graph, Predictor, Result, RowType, Unseen, blocking, builtin};
+
+/// Memory limit for sorting a table's rows. Larger tables spill to disk.
+const MEMORY_BYTES_MAX: usize = 256 << 20;
+
+/// Receives the current stage of an export, the work done and the total.
+pub type Progress = Arc<dyn Fn(&'static str, u64, u64) + Send + Sync>;
+
+/// The settings of an export.
+#[derive(Clone, Default)]
+pub struct Options {
+    /// How rows are stored.
+    pub rows: RowType,
+    /// The row of keys that the export does not have.
+    pub unseen: Unseen,
+    /// Drops the rows of keys that occur fewer times than this in `data`. 0 keeps all rows.
+    pub min_count: u16,
+    /// The data to profile and count. `None` stands for the job's training data, if it can be read.
+    /// With an empty list, the export has no profile.
+    pub data: Option<Vec<String>>,
+    /// The dense network. Default: the one stored with the job, or that of a built-in model.
+    pub graph: Option<Graph>,
+    /// Called as the export advances.
+    pub progress: Option<Progress>,
+}
+
+/// What an export contains, and how it was checked.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Summary {
+    /// The embedding tables.
+    pub tables: Vec<downpour_checkpoint::export::ExportedTable>,
+    /// The number of rows in all tables.
+    pub rows: u64,
+    /// The number of rare rows that were left out.
+    pub dropped_rows: u64,
+    /// The size of all files but `features.json`.
+    pub bytes: u64,
+    /// Whether the job describes its feature encoding.
+    pub features: bool,
+    /// Whether a [`Predictor`] can load the export.
+    pub scores_raw_rows: bool,
+    /// The largest difference between the ONNX graph and the training model on test inputs, if the
+    /// job recorded any.
+    pub check_difference: Option<f32>,
+    /// The number of rows in the profile.
+    pub profile_rows: u64,
+    /// The mean and the largest change of those rows' predictions that rounding and dropping rows
+    /// caused.
+    pub prediction_change: Option<[f32; 2]>,
+    /// What the export lacks, and how to add it.
+    pub warnings: Vec<String>,
+}
+
+impl Options {
+    fn advance(&self, stage: &'static str, done: u64, total: u64) {
+        self.progress.iter().for_each(|progress| progress(stage, done, total));
+    }
+}
+
+/// Exports a checkpoint to an empty directory, such as [`Destination::staging`].
+///
+/// # Errors
+/// Fails if the checkpoint is damaged, a file cannot be written, `options.data` cannot be read, or
+/// the ONNX graph disagrees with the training model.
+pub async fn write(
+    catalog: &Catalog,
+    manifest: Manifest,
+    directory: &Path,
+    mut options: Options,
+) -> Result<Summary> {
+    // Invalid labels should fail before the slow part.
+    let description = description(&manifest.labels)?;
+    if options.graph.is_none() {
+        options.graph = graph(&manifest, &description)?;
+    }
+    let chain = catalog.chain(manifest.clone()).await?;
+    let scratch = Scratch { dir: directory.into(), memory_bytes_max: MEMORY_BYTES_MAX };
+    let shards = manifest.job.shards.into();
+    let progress = |shard: downpour_core::id::ShardId| {
+        options.advance("reading shards", u64::from(shard.0) + 1, shards);
+    };
+    let written =
+        downpour_checkpoint::export::export(catalog, &chain, directory, &scratch, progress).await?;
+    let tables = manifest.variables.iter().filter_map(|variable| {
+        let Shape::Table(table) = &variable.spec.shape else { return None };
+        let written = written.iter().find(|it| it.name == variable.spec.name)?;
+        let info = TableInfo {
+            file: written.file.clone(),
+            rows: written.rows,
+            dim: table.dim as usize,
+            salt: salt(&written.name),
+            init: table.init.into(),
+            bf16: table.row_format == RowFormat::Bf16,
+        };
+        Some((written.name.clone(), info))
+    });
+    let features = Features {
+        job: manifest.job.name.clone(),
+        checkpoint: manifest.checkpoint.to_string(),
+        created_ms: manifest.created_ms,
+        seed: manifest.job.seed,
+        unseen: options.unseen,
+        row_type: RowType::F32,
+        tables: tables.collect(),
+        onnx: None,
+        inputs: Vec::new(),
+        files: BTreeMap::new(),
+        description,
+    };
+    let trained_on = manifest.labels.get(DATA_LABEL).and_then(|it| serde_json::from_str(it).ok());
+    let summary = Summary { tables: written, ..Summary::default() };
+    let staged = Staged { directory: directory.into(), features, options, summary };
+    blocking(move || staged.finish(trained_on)).await
+}
+
+/// Parses the description that training stored in the job's labels.
+fn description(labels: &BTreeMap<String, String>) -> Result<Map<String, Value>> {
+    let parts = (0..).map_while(|n| labels.get(&format!("features/{n}")));
+    let text: String = parts.map(String::as_str).collect();
+    // Parts that an older version wrote may follow a complete description.
+    let first = serde_json::Deserializer::from_str(&text).into_iter::<Map<_, _>>().next();
+    let first =
+        first.transpose().map_err(|error| Error::model("the job's label features/0", error));
+    let mut description = first?.unwrap_or_default();
+    // A job without a description has its encoding in a label.
+    if let Some(encoding) = labels.get("encoding").and_then(|it| it.parse::<u32>().ok()) {
+        description.entry("encoding").or_insert(encoding.into());
+    }
+    Ok(description)
+}
+
+/// Returns the dense network that the job stored, or that of its built-in model.
+pub(crate) fn stored_graph(manifest: &Manifest) -> Result<Option<Graph>> {
+    graph(manifest, &description(&manifest.labels)?)
+}
+
+fn graph(manifest: &Manifest, description: &Map<String, Value>) -> Result<Option<Graph>> {
+    if let Some(text) = manifest.labels.get(GRAPH_LABEL).filter(|it| !it.is_empty()) {
+        let graph = serde_json::from_str(text);
+        return graph
+            .map_err(|error| Error::model(format!("the job's label {GRAPH_LABEL}"), error));
+    }
+    let shapes = manifest.variables.iter().filter_map(|variable| match &variable.spec.shape {
+        Shape::Dense(dense) => Some((variable.spec.name.clone(), dense.shape.clone())),
+        Shape::Table(_) => None,
+    });
+    builtin::graph(&description.clone().into(), &shapes.collect())
+}
+
+/// An export that has its dense variables and its tables, in 32-bit floats.
+struct Staged {
+    directory: PathBuf,
+    features: Features,
+    options: Options,
+    summary: Summary,
+}
+
+impl Staged {
+    fn finish(mut self, trained_on: Option<Vec<String>>) -> Result<Summary> {
+        self.summary.features = self.features.description.contains_key("features");
+        let exact = self.add_network()?;
+        let is_required = self.options.data.is_some() || self.options.min_count > 0;
+        let paths = self.options.data.clone().or(trained_on);
+        let opened = exact.as_ref().map(|model| sample::Data::open(model, paths, &self.options));
+        let data = match opened.transpose() {
+            Err(error) if !is_required => {
+                self.summary.warnings.push(format!("the export has no drift profile: {error}"));
+                None
+            }
+            data => data?.flatten(),
+        };
+        let counts = match (&exact, &data) {
+            _ if self.options.min_count == 0 => BTreeMap::new(),
+            (Some(model), Some(data)) => data.count_keys(model, &self.options)?,
+            _ => {
+                let problem =
+                    "rare rows cannot be counted, because the model cannot score raw rows";
+                return Err(Error::model("--min-count", problem));
+            }
+        };
+        let is_lossy = self.options.rows != RowType::F32 || !counts.is_empty();
+        if is_lossy {
+            self.convert_tables(&counts)?;
+        }
+        if let (Some(exact), Some(data)) = (exact, data) {
+            let model = Predictor::open(&self.files())?;
+            let (profile, change) = data.profile(model, is_lossy.then_some(&exact))?;
+            (self.summary.profile_rows, self.summary.prediction_change) = (profile.rows, change);
+            self.write_json(PROFILE_FILE, &profile)?;
+        }
+        self.seal()?;
+        Ok(self.summary)
+    }
+
+    fn files(&self) -> Files {
+        Files::staged(&self.directory, &self.features)
+    }
+
+    /// Writes and checks `dense.onnx`. Returns the model if it can score raw rows.
+    fn add_network(&mut self) -> Result<Option<Predictor>> {
+        let Some(graph) = self.options.graph.take() else {
+            self.summary.warnings.push(
+                "the export has weights but no dense.onnx, so it cannot score rows. Built-in models \
+                 have one, and Python models after `job.export(path, example=batch)`"
+                    .into(),
+            );
+            return Ok(None);
+        };
+        let dense = self.files().read(DENSE_FILE)?;
+        let dense = SafeTensors::deserialize(&dense).map_err(|it| Error::model(DENSE_FILE, it))?;
+        let weight = |name: &String| {
+            let absent =
+                "the model uses it, but the checkpoint lacks it; export a later checkpoint";
+            let tensor = dense.tensor(name);
+            let tensor = tensor.map_err(|_| Error::model(format!("variable {name:?}"), absent))?;
+            let dims = tensor.shape().iter().map(|&length| length as i64).collect();
+            Ok(TensorProto {
+                dims,
+                data_type: FLOAT,
+                name: name.clone(),
+                raw_data: tensor.data().into(),
+            })
+        };
+        let weights = graph.weights.iter().map(weight).collect::<Result<Vec<_>>>()?;
+        self.summary.check_difference = graph.verify(&weights)?;
+        let path = self.directory.join(ONNX_FILE);
+        fs::write(&path, graph.bind(&weights)).map_err(Error::io(&path))?;
+        let template_bytes = graph.template.len();
+        let graph = Graph { template: Vec::new(), ..graph };
+        self.features.description.remove("check");
+        self.features.onnx = Some(Onnx { file: ONNX_FILE.into(), template_bytes, graph });
+        match Predictor::open(&self.files()) {
+            Ok(model) => {
+                (self.summary.scores_raw_rows, self.features.inputs) =
+                    (true, columns(model.schema()));
+                Ok(Some(model))
+            }
+            Err(Error::Model { problem, .. }) => {
+                self.summary.warnings.push(format!("the export cannot score raw rows: {problem}"));
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Rewrites the tables in the requested type, without rare rows. `counts` holds the number of
+    /// occurrences of each row, by table.
+    fn convert_tables(&mut self, counts: &BTreeMap<String, Vec<u16>>) -> Result<()> {
+        let (files, total) = (self.files(), self.summary.tables.len() as u64);
+        for (done, written) in (0..).zip(&mut self.summary.tables) {
+            self.options.advance("converting tables", done, total);
+            let table = Table::open(&written.name, &files.file(&written.file)?, &files.features)?;
+            let path = self.directory.join(&written.file);
+            fs::remove_file(&path).map_err(Error::io(&path))?;
+            let counts = counts.get(&written.name);
+            let keep = |row: usize| counts.is_none_or(|it| it[row] >= self.options.min_count);
+            let rows = table.convert(&path, self.options.rows, keep)?;
+            self.summary.dropped_rows += std::mem::replace(&mut written.rows, rows) - rows;
+            self.features.tables.entry(written.name.clone()).and_modify(|it| it.rows = rows);
+        }
+        self.features.row_type = self.options.rows;
+        Ok(())
+    }
+
+    fn write_json(&self, name: &str, value: &impl Serialize) -> Result<()> {
+        let path = self.directory.join(name);
+        let text = serde_json::to_string_pretty(value).map_err(std::io::Error::from);
+        text.and_then(|text| fs::write(&path, text + "\n")).map_err(Error::io(&path))
+    }
+
+    /// Records the size and checksum of each file in `features.json`.
+    fn seal(&mut self) -> Result<()> {
+        let failed = Error::io(&self.directory);
+        for entry in fs::read_dir(&self.directory).map_err(&failed)? {
+            let entry = entry.map_err(&failed)?;
+            let info = seal(&entry.path()).map_err(&failed)?;
+            self.summary.bytes += info.bytes;
+            self.features.files.insert(entry.file_name().to_string_lossy().into(), info);
+        }
+        self.summary.rows = self.summary.tables.iter().map(|table| table.rows).sum();
+        self.write_json(FEATURES_FILE, &self.features)?;
+        seal(&self.directory.join(FEATURES_FILE)).map(drop).map_err(failed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn feature_labels_must_form_a_json_object() {
+        let parse = |parts: &[&str]| {
+            let label = |(n, text): (usize, &&str)| (format!("features/{n}"), (*text).to_owned());
+            description(&parts.iter().enumerate().map(label).collect())
+        };
+        assert!(parse(&[]).unwrap().is_empty());
+        assert_eq!(parse(&["{\"mod", "el\":\"fm\"}"]).unwrap()["model"], "fm");
+        for other in ["[]", "7", "{"] {
+            assert!(parse(&[other]).is_err(), "{other}");
+        }
+    }
+}

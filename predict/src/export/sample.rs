@@ -1,0 +1,140 @@
+//! Reads the training data of an export, to profile it and to count its keys.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use arrow_array::BooleanArray;
+use arrow_select::filter::filter_record_batch;
+use downpour_core::hash::mix64;
+use downpour_data::{Chunk, Dataset, Encoded, Encoder, Files, Task, prefetching};
+
+use super::Options;
+use crate::drift::Profile;
+use crate::table::position;
+use crate::{Error, Predictor, Result};
+
+/// The approximate size of the sample, in rows.
+const SAMPLE_ROWS: u64 = 50_000;
+/// The sample is drawn from at most this many rows, in tasks spread evenly over the data.
+const READ_ROWS_MAX: u64 = 2_000_000;
+const READ_TASKS_MAX: usize = 256;
+
+pub(super) struct Data {
+    files: Arc<Files>,
+    sample: Vec<Encoded>,
+}
+
+impl Data {
+    /// Opens `paths` and draws a random sample. Returns `None` for an empty list.
+    pub(super) fn open(
+        model: &Predictor,
+        paths: Option<Vec<String>>,
+        options: &Options,
+    ) -> Result<Option<Self>> {
+        let unreadable = |cause: String| match options.data {
+            Some(_) => Error::model("--data", cause),
+            None => Error::model("the training data", cause + "; pass it as --data"),
+        };
+        match paths.ok_or_else(|| unreadable("the job did not record its path".into()))? {
+            paths if paths.is_empty() => Ok(None),
+            paths => match Self::read(model, &paths, options) {
+                Ok(data) if data.sample.is_empty() => Err(unreadable("there are no rows".into())),
+                read => read.map(Some).map_err(|error| unreadable(error.to_string())),
+            },
+        }
+    }
+
+    fn read(model: &Predictor, paths: &[String], options: &Options) -> Result<Self> {
+        let files = Arc::new(downpour_data::open(paths, model.schema())?);
+        let (encoder, all) = (Encoder::new(model.schema().clone()), files.tasks()?);
+        let count = all.len().min(READ_TASKS_MAX);
+        let tasks = Vec::from_iter((0..count).map(|at| all[at * all.len() / count].clone()));
+        // Tasks can differ in size, so each contributes the same fraction of its rows.
+        let rows = (files.summary().rows * count as u64 / all.len().max(1) as u64).max(1);
+        let limit = |task: &Task| match task.rows {
+            _ if rows <= READ_ROWS_MAX => u64::MAX,
+            Some(own) => (own * READ_ROWS_MAX).div_ceil(rows),
+            None => READ_ROWS_MAX / count as u64,
+        };
+        let (read, mut drawn, mut sample) = (rows.min(READ_ROWS_MAX), 0, Vec::new());
+        for (done, task) in (0..).zip(prefetching(files.clone(), tasks)) {
+            options.advance("sampling the data", done, count as u64);
+            let (mut left, task) = (limit(&task), Arc::new(task));
+            for chunk in files.open(&task)? {
+                let Chunk { batch, rows } = chunk?;
+                let mut draw = |_| {
+                    drawn += 1;
+                    left.checked_sub(1).inspect(|&it| left = it).is_some()
+                        && mix64(drawn) % read < SAMPLE_ROWS
+                };
+                let chosen = Vec::from_iter(rows.iter().map(&mut draw));
+                let rows = rows.iter().zip(&chosen).filter(|it| *it.1).map(|it| *it.0).collect();
+                let batch = filter_record_batch(&batch, &BooleanArray::from(chosen));
+                let batch = batch.map_err(|error| Error::model(&task.file, error))?;
+                if batch.num_rows() > 0 {
+                    sample.push(encoder.encode(&task, &Chunk { batch, rows })?);
+                }
+                if left == 0 {
+                    break;
+                }
+            }
+        }
+        Ok(Self { files, sample })
+    }
+
+    /// Counts how often the key of each row occurs in all of the data, for the tables that features
+    /// use.
+    pub(super) fn count_keys(
+        &self,
+        model: &Predictor,
+        options: &Options,
+    ) -> Result<BTreeMap<String, Vec<u16>>> {
+        let (encoder, tasks) = (Encoder::new(model.schema().clone()), self.files.tasks()?);
+        let (total, uses) = (tasks.len() as u64, model.lookups());
+        let mut counts = BTreeMap::<_, Vec<u16>>::new();
+        for (done, task) in (0..).zip(prefetching(self.files.clone(), tasks).map(Arc::new)) {
+            options.advance("counting keys", done, total);
+            for chunk in self.files.open(&task)? {
+                let batch = encoder.encode(&task, &chunk?)?;
+                for &(feature, table) in &uses {
+                    let keys = model.tables[table].keys();
+                    let counts = counts.entry(table).or_insert_with(|| vec![0; keys.len()]);
+                    for row in
+                        batch.features[feature].keys.iter().filter_map(|&it| position(keys, it))
+                    {
+                        counts[row] = counts[row].saturating_add(1);
+                    }
+                }
+            }
+        }
+        Ok(counts.into_iter().map(|(table, it)| (model.tables[table].name.clone(), it)).collect())
+    }
+
+    /// Profiles the sample and its scores. If the model was made smaller, also returns the mean and
+    /// the largest difference from the predictions of the `exact` one.
+    pub(super) fn profile(
+        self,
+        mut model: Predictor,
+        exact: Option<&Predictor>,
+    ) -> Result<(Profile, Option<[f32; 2]>)> {
+        let (mut scored, mut changes) = (Vec::new(), Vec::new());
+        for batch in self.sample {
+            let scores = model.run(&[&batch])?;
+            if let Some(exact) = exact.map(|exact| exact.run(&[&batch])).transpose()? {
+                let outputs = model.outputs().iter().zip(scores.values.iter().zip(&exact.values));
+                let pairs =
+                    outputs.filter(|it| !it.0.optional).flat_map(|(_, (a, b))| a.iter().zip(b));
+                changes.extend(pairs.map(|(a, b)| (a - b).abs()));
+            }
+            scored.push((batch, scores));
+        }
+        model.profile = Profile::clone(&model.profile).with_bins(&scored).into();
+        let mut tally = model.tally();
+        for (batch, _) in &scored {
+            model.run_and_count(&[batch], &mut tally)?;
+        }
+        let mean = changes.iter().sum::<f32>() / changes.len() as f32;
+        let change = changes.into_iter().reduce(f32::max).map(|largest| [mean, largest]);
+        Ok((Profile::clone(&model.profile).with_counts(tally), change))
+    }
+}

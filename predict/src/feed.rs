@@ -1,0 +1,284 @@
+//! Computes the inputs of the dense network from encoded rows.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use downpour_core::model::init::NormalSamples;
+use downpour_data::pool::{Gather, JaggedIndices, PADDING_KEY, Spacing};
+use downpour_data::{Encoded, Pooling, Schema};
+
+use crate::onnx::{Input, Part, Pool, Source};
+use crate::runtime::{Port, Values};
+use crate::table::Table;
+
+/// A feature that is used without pooling, and the number of positions that it fills.
+type Slots = (usize, usize);
+
+/// One input of the network, with names resolved to indices.
+enum Plan {
+    Rows(Vec<Lookup>),
+    Numbers(Range<usize>),
+    Keys(Vec<Slots>),
+}
+
+struct Lookup {
+    table: usize,
+    features: Vec<usize>,
+    combine: Combine,
+    padding: Option<u64>,
+    /// The position in the input's row, in floats.
+    start: usize,
+}
+
+#[derive(Clone, Copy)]
+enum Combine {
+    Pool {
+        pooling: Pooling,
+        weighted: bool,
+    },
+    Max,
+    /// The rows of one feature side by side, in this many positions.
+    Slots(usize),
+}
+
+/// How to compute all inputs of a network.
+pub(crate) struct Feed {
+    /// Each input's plan and number of values per sample, in the network's order.
+    inputs: Vec<(Plan, usize)>,
+    /// The value of each number when it is missing.
+    defaults: Vec<f32>,
+    /// The features that are used without pooling.
+    slots: Vec<Slots>,
+}
+
+/// The number of keys that were looked up for a feature, and how many of them were unseen.
+pub(crate) type Lookups = (u64, u64);
+
+impl Feed {
+    /// Resolves `inputs`, or explains why they cannot be computed from the schema's columns.
+    pub(crate) fn new(
+        schema: &Schema,
+        tables: &[Table],
+        inputs: &[Input],
+        ports: &[Port],
+    ) -> Result<Self, String> {
+        let defaults = schema.numbers().iter().map(|number| number.default).collect();
+        let mut feed = Self { inputs: Vec::new(), defaults, slots: Vec::new() };
+        for Port { name, width, .. } in ports {
+            let input = inputs.iter().find(|input| input.name == *name);
+            let plan = feed.plan(schema, tables, input.map_or(&Source::Argument, |it| &it.source));
+            match plan.map_err(|problem| format!("the model's input {name:?} {problem}"))? {
+                (plan, filled) if filled == *width => feed.inputs.push((plan, filled)),
+                (_, filled) => {
+                    return Err(format!(
+                        "the model's input {name:?} has {width} values per row, but the schema \
+                         gives {filled}"
+                    ));
+                }
+            }
+        }
+        Ok(feed)
+    }
+
+    fn plan(
+        &mut self,
+        schema: &Schema,
+        tables: &[Table],
+        source: &Source,
+    ) -> Result<(Plan, usize), String> {
+        const COMPUTED: &str = "is not a column of the data; pass IDs and numbers to the model and \
+            its embedding modules unchanged, or run dense.onnx yourself";
+        let find = |names: &[String]| -> Result<Vec<usize>, String> {
+            let index = |name: &String| schema.features().iter().position(|it| it.name == *name);
+            let index = |name| index(name).ok_or_else(|| format!("uses no feature {name:?}"));
+            names.iter().map(index).collect()
+        };
+        let mut slots = |index: usize| {
+            let feature = &schema.features()[index];
+            let length = feature.max_len.filter(|_| feature.pooling == Pooling::Padded);
+            let slots = (index, length.unwrap_or(1) as usize);
+            self.slots.push(slots);
+            slots
+        };
+        let parts = match source {
+            Source::Argument => return Err(COMPUTED.into()),
+            Source::Numbers { range } => {
+                let [start, end] = range.unwrap_or([0, schema.numbers().len()]);
+                let numbers = schema.numbers().get(start..end).ok_or("uses unknown numbers")?;
+                return Ok((Plan::Numbers(start..end), numbers.len()));
+            }
+            Source::Keys { features } => {
+                let slots = Vec::from_iter(find(features)?.into_iter().map(slots));
+                let width = slots.iter().map(|(_, length)| length).sum();
+                return Ok((Plan::Keys(slots), width));
+            }
+            Source::Rows { parts } => parts,
+        };
+        let (mut lookups, mut start) = (Vec::new(), 0);
+        for Part { table, features, pool, weighted, padding } in parts {
+            let features = find(features.as_ref().filter(|it| !it.is_empty()).ok_or(COMPUTED)?)?;
+            let found = tables.iter().position(|it| it.name == *table);
+            let table = found.ok_or_else(|| format!("uses no table {table:?}"))?;
+            let mut add = |features, combine, rows: usize| {
+                lookups.push(Lookup { table, features, combine, padding: *padding, start });
+                start += rows * tables[table].dim;
+            };
+            let pooled = |pooling| Combine::Pool { pooling, weighted: *weighted };
+            let combine = match pool {
+                Pool::Feature => Combine::Pool {
+                    pooling: schema.features()[features[0]].pooling,
+                    weighted: true,
+                },
+                Pool::Sum => pooled(Pooling::Sum),
+                Pool::Mean => pooled(Pooling::Mean),
+                Pool::Sqrtn => pooled(Pooling::Sqrtn),
+                Pool::Max => Combine::Max,
+                Pool::None => {
+                    for (feature, length) in features.into_iter().map(&mut slots) {
+                        add(vec![feature], Combine::Slots(length), length);
+                    }
+                    continue;
+                }
+            };
+            add(features, combine, 1);
+        }
+        Ok((Plan::Rows(lookups), start))
+    }
+
+    /// Returns each (feature, table) that the network reads.
+    pub(crate) fn lookups(&self) -> BTreeSet<(usize, usize)> {
+        let lookups = self.inputs.iter().flat_map(|(plan, _)| match plan {
+            Plan::Rows(lookups) => lookups.as_slice(),
+            _ => &[],
+        });
+        lookups.flat_map(|it| it.features.iter().map(|&feature| (feature, it.table))).collect()
+    }
+
+    /// Returns the first (feature, row) that has more keys than the network has positions for.
+    pub(crate) fn overflow(&self, batch: &Encoded) -> Option<(usize, usize)> {
+        self.slots.iter().find_map(|&(feature, length)| {
+            let mut rows = 0..batch.rows();
+            Some((feature, rows.find(|&row| batch.features[feature].row(row).len() > length)?))
+        })
+    }
+
+    /// Computes the inputs for the rows of all `batches`, and sets `counts` for each feature.
+    pub(crate) fn values(
+        &self,
+        tables: &[Table],
+        batches: &[&Encoded],
+        counts: &mut [Lookups],
+    ) -> Vec<Values> {
+        let rows = || batches.iter().flat_map(|&it| (0..it.rows()).map(move |row| (it, row)));
+        let (count, numbers) =
+            (batches.iter().map(|it| it.rows()).sum::<usize>(), self.defaults.len());
+        let mut scratch = Scratch::default();
+        let values = |(plan, width): &(Plan, usize)| match plan {
+            Plan::Rows(lookups) => {
+                let mut out = vec![0.0; count * width];
+                for lookup in lookups {
+                    let table = &tables[lookup.table];
+                    scratch.read(lookup, table, rows(), counts);
+                    scratch.combine(lookup.combine, table.dim, &mut out[lookup.start..], *width);
+                }
+                Values::Floats(out)
+            }
+            Plan::Numbers(range) => {
+                let mut out = Vec::with_capacity(count * width);
+                for (batch, row) in rows() {
+                    let given = batch.numbers[row * numbers..][range.clone()].iter();
+                    let pairs = given.zip(&self.defaults[range.clone()]);
+                    out.extend(pairs.map(|(x, default)| if x.is_nan() { default } else { x }));
+                }
+                Values::Floats(out)
+            }
+            Plan::Keys(slots) => {
+                let mut out = Vec::with_capacity(count * width);
+                for (batch, row) in rows() {
+                    for &(feature, length) in slots {
+                        let keys = batch.features[feature].row(row).iter().copied();
+                        let padded = keys.chain(std::iter::repeat(PADDING_KEY)).take(length);
+                        out.extend(padded.map(u64::cast_signed));
+                    }
+                }
+                Values::Keys(out)
+            }
+        };
+        self.inputs.iter().map(values).collect()
+    }
+}
+
+/// The rows of one lookup, in jagged layout. The buffers are reused for the next lookup.
+#[derive(Default)]
+struct Scratch {
+    rows: Vec<f32>,
+    offsets: Vec<u32>,
+    /// One per key, or empty if all are 1.
+    weights: Vec<f32>,
+    samples: NormalSamples,
+}
+
+impl Scratch {
+    fn read<'a>(
+        &mut self,
+        lookup: &Lookup,
+        table: &Table,
+        rows: impl Iterator<Item = (&'a Encoded, usize)>,
+        counts: &mut [Lookups],
+    ) {
+        self.rows.clear();
+        self.weights.clear();
+        self.offsets.clear();
+        self.offsets.push(0);
+        // A feature that several lookups use is counted once.
+        lookup.features.iter().for_each(|&feature| counts[feature] = (0, 0));
+        let (dim, mut count) = (table.dim, 0);
+        let weighted = matches!(lookup.combine, Combine::Pool { weighted: true, .. });
+        for (batch, row) in rows {
+            for &feature in &lookup.features {
+                let keys = &batch.features[feature];
+                for at in keys.offsets[row] as usize..keys.offsets[row + 1] as usize {
+                    let is_padding = Some(keys.keys[at]) == lookup.padding;
+                    if is_padding && !matches!(lookup.combine, Combine::Slots(_)) {
+                        continue;
+                    }
+                    self.rows.resize((count + 1) * dim, 0.0);
+                    if !is_padding {
+                        let out = &mut self.rows[count * dim..];
+                        counts[feature].0 += 1;
+                        counts[feature].1 +=
+                            u64::from(!table.read(keys.keys[at], &mut self.samples, out));
+                    }
+                    if let Some(&weight) = keys.weights.get(at).filter(|_| weighted) {
+                        self.weights.resize(count, 1.0);
+                        self.weights.push(weight);
+                    }
+                    count += 1;
+                }
+            }
+            self.offsets.push(count as u32);
+        }
+        if !self.weights.is_empty() {
+            self.weights.resize(count, 1.0);
+        }
+    }
+
+    /// Writes each sample's result to `out`, which holds zeros and has `stride` floats per sample.
+    fn combine(&self, combine: Combine, dim: usize, out: &mut [f32], stride: usize) {
+        if let Combine::Pool { pooling, .. } = combine {
+            let positions = (0..(self.rows.len() / dim) as u32).collect();
+            let bags = JaggedIndices::new(pooling, positions, &self.offsets, &self.weights);
+            let gather = Gather { bags, width: None };
+            return gather.gather_into(&self.rows, dim, &(0..dim), out, Spacing::PerBag(stride));
+        }
+        for (out, pair) in out.chunks_mut(stride).zip(self.offsets.windows(2)) {
+            let rows = &self.rows[pair[0] as usize * dim..pair[1] as usize * dim];
+            let length = if let Combine::Slots(length) = combine { length } else { 1 };
+            let (first, rest) = rows.split_at(rows.len().min(length * dim));
+            out[..first.len()].copy_from_slice(first);
+            for row in rest.chunks_exact(dim) {
+                out.iter_mut().zip(row).for_each(|(out, x)| *out = out.max(*x));
+            }
+        }
+    }
+}

@@ -1,0 +1,317 @@
+//! Turns the checkpoints of a running job into new versions of a model.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use downpour_checkpoint::Error as CheckpointError;
+use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::manifest::{GRAPH_LABEL, Manifest};
+use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::read::ShardReader;
+use downpour_checkpoint::store::{Access, Store};
+use downpour_checkpoint::write::Scratch;
+use downpour_core::id::{Lsn, ShardId};
+use downpour_core::model::spec::{Shape, Variable};
+use downpour_proto::v1::snapshot_chunk::Chunk;
+use prost::Message as _;
+
+use crate::export::{self, Options};
+use crate::onnx::proto::{ModelProto, TensorProto};
+use crate::runtime::Network;
+use crate::table::Changes;
+use crate::{Error, Predictor, Result, blocking};
+
+/// Follows the checkpoints of one job.
+///
+/// An incremental checkpoint on top of the current version is applied in memory, and shares all
+/// other rows with that version. Any other checkpoint is exported to a temporary directory, which
+/// also drops the rows that the job no longer has. Either way, a version is returned only once it is
+/// complete, and earlier versions stay usable.
+pub struct Follower {
+    uri: String,
+    job: String,
+    scratch: PathBuf,
+    /// `None` until the location exists.
+    catalog: Option<Catalog>,
+    current: Option<Arc<Predictor>>,
+    /// The manifest of `current`, if it has been read.
+    manifest: Option<Manifest>,
+    refused: BTreeSet<CheckpointName>,
+}
+
+impl Follower {
+    /// Follows `job` at `uri` (`file:///directory` or `s3://bucket/prefix`), which need not exist
+    /// yet.
+    ///
+    /// New versions keep the row type, the rule for unseen keys and the drift profile of `base`.
+    /// `scratch_dir` needs room for three copies of the model's weights.
+    ///
+    /// # Errors
+    /// Fails if `uri` is invalid or `scratch_dir` cannot be written.
+    pub fn new(
+        uri: &str,
+        job: &str,
+        base: Option<Arc<Predictor>>,
+        scratch_dir: &Path,
+    ) -> Result<Self> {
+        tempfile::tempfile_in(scratch_dir).map_err(Error::io(scratch_dir))?;
+        let mut follower = Self {
+            uri: uri.into(),
+            job: job.into(),
+            scratch: scratch_dir.into(),
+            catalog: None,
+            current: base,
+            manifest: None,
+            refused: BTreeSet::new(),
+        };
+        match follower.catalog() {
+            Ok(catalog) => follower.catalog = Some(catalog),
+            Err(Error::Checkpoint(CheckpointError::Missing(_))) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(follower)
+    }
+
+    fn catalog(&self) -> Result<Catalog> {
+        let open = || Ok(Catalog::new(Store::open(&self.uri, Access::Read)?));
+        self.catalog.clone().map_or_else(open, Ok)
+    }
+
+    /// Moves to the newest checkpoint, or returns `None` if there is none after the current one.
+    ///
+    /// # Errors
+    /// Fails if the location cannot be read, or the checkpoint is damaged or belongs to a model with
+    /// other inputs. The current version then stays, and later calls skip that checkpoint.
+    pub async fn poll(&mut self) -> Result<Option<Arc<Predictor>>> {
+        let catalog = self.catalog()?;
+        let mut names = catalog.names(&self.job).await?;
+        let current = self.current.as_ref().map(|model| model.version());
+        names.retain(|name| current.is_none_or(|current| name.as_str() > current));
+        self.refused.retain(|name| names.contains(name));
+        names.retain(|name| !self.refused.contains(name));
+        for name in names.into_iter().rev() {
+            let moved = match catalog.manifest(&self.job, &name).await {
+                // The checkpoint is still being written, or was deleted.
+                Err(CheckpointError::Missing(_)) => continue,
+                Err(error) => Err(error.into()),
+                Ok(manifest) => self.move_to(&catalog, manifest).await,
+            };
+            let is_transient =
+                |error: &Error| matches!(error, Error::Checkpoint(CheckpointError::Store { .. }));
+            if moved.as_ref().is_err_and(|error| !is_transient(error)) {
+                self.refused.insert(name);
+            }
+            return moved.map(Some);
+        }
+        Ok(None)
+    }
+
+    /// Moves to an older or newer checkpoint.
+    ///
+    /// # Errors
+    /// Fails as [`Follower::poll`] does, or if there is no such checkpoint.
+    pub async fn go_to(&mut self, version: &str) -> Result<Arc<Predictor>> {
+        if let Some(current) = self.current.as_ref().filter(|it| it.version() == version) {
+            return Ok(current.clone());
+        }
+        let name = CheckpointName::new(version).map_err(|it| Error::model(version, it.problem))?;
+        let catalog = self.catalog()?;
+        let manifest = catalog.manifest(&self.job, &name).await?;
+        self.move_to(&catalog, manifest).await
+    }
+
+    /// Returns the names of the job's complete checkpoints, oldest first.
+    ///
+    /// # Errors
+    /// Fails if the location cannot be read.
+    pub async fn versions(&self) -> Result<Vec<String>> {
+        let all = self.catalog()?.list(&self.job).await?.into_iter();
+        Ok(all.filter(|(_, manifest)| manifest.is_ok()).map(|it| it.0.to_string()).collect())
+    }
+
+    async fn move_to(&mut self, catalog: &Catalog, target: Manifest) -> Result<Arc<Predictor>> {
+        let model = Arc::new(match (&self.current, self.increments(catalog, &target).await?) {
+            (Some(current), Some(steps)) => self.apply(catalog, current, &steps).await?,
+            _ => self.export(catalog, &target).await?,
+        });
+        let replaced = self.current.replace(model.clone());
+        // Unmapping large tables takes a while.
+        tokio::task::spawn_blocking(move || drop(replaced));
+        self.manifest = Some(target);
+        Ok(model)
+    }
+
+    /// Returns the checkpoints from the current version, exclusive, to `target`, if each holds only
+    /// changes to the same variables.
+    async fn increments(
+        &self,
+        catalog: &Catalog,
+        target: &Manifest,
+    ) -> Result<Option<Vec<Manifest>>> {
+        let version = self.current.as_ref().map(|model| model.version());
+        let Some(at) = target.chain.iter().position(|name| Some(name.as_str()) == version) else {
+            return Ok(None);
+        };
+        let mut chain = match &self.manifest {
+            Some(current) if at + 1 == target.chain.len() => vec![current.clone(), target.clone()],
+            _ => catalog.chain(target.clone()).await?.split_off(at),
+        };
+        let layout = |it: &Variable| (it.id, it.spec.name.clone(), it.spec.shape.clone());
+        let follows = chain.windows(2).all(|pair| {
+            let (old, new) = (&pair[0], &pair[1]);
+            let starts =
+                new.files.iter().map(|file| Some(file.newer_than).filter(|&it| it != Lsn::ZERO));
+            starts.eq(old.files.iter().map(|file| Some(file.lsn)))
+                && old.variables.iter().map(layout).eq(new.variables.iter().map(layout))
+                && old.labels.get(GRAPH_LABEL) == new.labels.get(GRAPH_LABEL)
+        });
+        Ok(follows.then(|| chain.split_off(1)))
+    }
+
+    async fn apply(
+        &self,
+        catalog: &Catalog,
+        current: &Arc<Predictor>,
+        steps: &[Manifest],
+    ) -> Result<Predictor> {
+        let scratch = Scratch { dir: self.scratch.clone(), ..Scratch::default() };
+        let mut delta = Delta::new(current.clone())?;
+        for manifest in steps {
+            delta.variables.clone_from(&manifest.variables);
+            (delta.version, delta.created_ms) =
+                (manifest.checkpoint.to_string(), manifest.created_ms);
+            for (shard, file) in (0..).map(ShardId).zip(&manifest.files) {
+                if file.rows + file.blocks > 0 {
+                    let reader = catalog.open_file(manifest, shard, &scratch).await?;
+                    delta = blocking(move || delta.read(reader)).await?;
+                }
+            }
+        }
+        blocking(move || delta.finish()).await
+    }
+
+    async fn export(&self, catalog: &Catalog, target: &Manifest) -> Result<Predictor> {
+        let mut options = Options { data: Some(Vec::new()), ..Options::default() };
+        if let Some(shared) = self.current.as_ref().map(|model| &model.shared) {
+            (options.rows, options.unseen) = (shared.features.row_type, shared.features.unseen);
+            // A Python model's network may be in the export only.
+            options.graph = export::stored_graph(target)?.or_else(|| Some(shared.graph.clone()));
+        }
+        // The mapped tables outlive their directory.
+        let directory = tempfile::tempdir_in(&self.scratch).map_err(Error::io(&self.scratch))?;
+        let summary = export::write(catalog, target.clone(), directory.path(), options).await?;
+        let object = format!("checkpoint {}", target.checkpoint);
+        if !summary.scores_raw_rows {
+            return Err(Error::model(object, summary.warnings.join("; ")));
+        }
+        let current = self.current.clone();
+        blocking(move || {
+            let mut model = Predictor::load(&directory.path().to_string_lossy())?;
+            let Some(current) = current else { return Ok(model) };
+            if !model.has_interface_of(&current) {
+                let problem = "its features or outputs differ from those of the model in use; \
+                               export it, and start a new server";
+                return Err(Error::model(object, problem));
+            }
+            model.profile = current.profile.clone();
+            model.network.reserve(current.network.callers())?;
+            Ok(model)
+        })
+        .await
+    }
+}
+
+/// The changes since a version, while they are being read.
+struct Delta {
+    base: Arc<Predictor>,
+    version: String,
+    created_ms: u64,
+    variables: Vec<Variable>,
+    /// The changed rows of each table of `base`.
+    tables: Vec<Changes>,
+    weights: Vec<TensorProto>,
+}
+
+impl Delta {
+    fn new(base: Arc<Predictor>) -> Result<Self> {
+        let weights = ModelProto::decode(&base.network.file()[base.shared.graph.template.len()..]);
+        let weights = weights.map_err(|error| Error::model("dense.onnx", error))?;
+        Ok(Self {
+            version: base.version.clone(),
+            created_ms: base.created_ms,
+            variables: Vec::new(),
+            tables: vec![Changes::default(); base.tables.len()],
+            weights: weights.graph.unwrap_or_default().initializer,
+            base,
+        })
+    }
+
+    fn read(mut self, mut reader: ShardReader) -> Result<Self> {
+        while let Some(piece) = reader.next_piece()? {
+            if self.add(&piece).is_none() {
+                let problem = "its variables differ from those of the model in use";
+                return Err(Error::model(format!("checkpoint {}", self.version), problem));
+            }
+        }
+        Ok(self)
+    }
+
+    /// Adds the weights in `piece`, without their optimizer state. Returns `None` if they do not
+    /// fit the model.
+    fn add(&mut self, piece: &Chunk) -> Option<()> {
+        let spec = |id| self.variables.iter().find(|it| it.id.0 == id).map(|it| &it.spec);
+        match piece {
+            Chunk::Rows(rows) => {
+                let name = &spec(rows.variable)?.name;
+                let index = self.base.tables.iter().position(|table| table.name == *name)?;
+                let mut row = vec![0f32; self.base.tables[index].dim];
+                let keys = rows.keys.as_chunks::<8>().0;
+                let stride = (rows.floats.len() / keys.len().max(1)).max(1);
+                for (key, floats) in keys.iter().zip(rows.floats.chunks_exact(stride)) {
+                    let bytes: &mut [u8] = bytemuck::cast_slice_mut(&mut row);
+                    bytes.copy_from_slice(floats.get(..bytes.len())?);
+                    self.tables[index].insert(u64::from_le_bytes(*key), &row);
+                }
+            }
+            Chunk::Blocks(blocks) => {
+                let spec = spec(blocks.variable)?;
+                let Shape::Dense(dense) = &spec.shape else { return None };
+                let Some(weight) = self.weights.iter_mut().find(|it| it.name == spec.name) else {
+                    // The network does not use this variable.
+                    return Some(());
+                };
+                let length = |&block: &u32| dense.block_len(block) * size_of::<f32>();
+                let slots =
+                    blocks.floats.len() / blocks.blocks.iter().map(length).sum::<usize>().max(1);
+                let mut floats = &blocks.floats[..];
+                for block in &blocks.blocks {
+                    let start = *block as usize * dense.block_floats as usize * size_of::<f32>();
+                    let values = floats.split_off(..length(block) * slots)?.get(..length(block))?;
+                    weight.raw_data.get_mut(start..start + values.len())?.copy_from_slice(values);
+                }
+            }
+            _ => {}
+        }
+        Some(())
+    }
+
+    fn finish(self) -> Result<Predictor> {
+        let Self { base, version, created_ms, .. } = self;
+        let tables = base.tables.iter().zip(self.tables).map(|(table, new)| table.with(new));
+        let network = match base.shared.graph.bind(&self.weights) {
+            file if file == base.network.file() => base.network.clone(),
+            file => Network::new(file)?.into(),
+        };
+        network.reserve(base.network.callers())?;
+        let (shared, profile) = (base.shared.clone(), base.profile.clone());
+        Ok(Predictor {
+            shared,
+            version,
+            created_ms,
+            tables: tables.collect::<Result<_>>()?,
+            network,
+            profile,
+        })
+    }
+}

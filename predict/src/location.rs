@@ -1,0 +1,240 @@
+//! Reads and writes the files of an export, in a directory or a bucket.
+//!
+//! `features.json` lists the other files and is written last, so an export exists only once it is
+//! complete.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+
+use downpour_checkpoint::store::{Access, Store, Stored};
+use downpour_checkpoint::write::Scratch;
+use tempfile::TempDir;
+
+use crate::features::{FEATURES_FILE, Features, FileInfo};
+use crate::{Error, Result};
+
+const FEATURES_BYTES_MAX: u64 = 64 << 20;
+
+enum Place {
+    Directory(PathBuf),
+    Bucket(Store),
+}
+
+impl Place {
+    fn parse(path: &str) -> Result<Self> {
+        match path.split_once("://") {
+            Some(("s3", _)) => Ok(Self::Bucket(Store::open(path, Access::Read)?)),
+            Some(("file", directory)) => Ok(Self::Directory(directory.into())),
+            // `Path` would read a mistyped `s3:/bucket` as a directory named `s3:`.
+            None if !path.starts_with("s3:") && !path.is_empty() => {
+                Ok(Self::Directory(path.into()))
+            }
+            _ => {
+                Err(Error::model(format!("{path:?}"), "expected a directory or s3://bucket/prefix"))
+            }
+        }
+    }
+}
+
+/// Waits for a request to a bucket. The caller may be inside another runtime.
+pub(crate) fn block_on<T: Send>(request: impl Future<Output = T> + Send) -> Result<T> {
+    let run = || tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let result = std::thread::scope(|scope| scope.spawn(|| Ok(run()?.block_on(request))).join());
+    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)).map_err(Error::io("runtime"))
+}
+
+/// An export that is open for reading.
+pub(crate) struct Files {
+    pub(crate) path: String,
+    pub(crate) features: Features,
+    place: Place,
+}
+
+impl Files {
+    pub(crate) fn open(path: &str) -> Result<Self> {
+        let (place, name) =
+            (Place::parse(path)?, format!("{}/{FEATURES_FILE}", path.trim_end_matches('/')));
+        let text = match &place {
+            Place::Directory(directory) => match fs::read(directory.join(FEATURES_FILE)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+                read => Some(read.map_err(Error::io(&name))?),
+            },
+            Place::Bucket(store) => {
+                match block_on(store.read(FEATURES_FILE, FEATURES_BYTES_MAX))? {
+                    Err(downpour_checkpoint::Error::Missing(_)) => None,
+                    read => Some(read?.into()),
+                }
+            }
+        };
+        let absent = "not found; pass the location that `psctl export --to` wrote";
+        let features = serde_json::from_slice(&text.ok_or_else(|| Error::model(&name, absent))?);
+        let features = features.map_err(|error| {
+            Error::model(name, format!("{error}; export the model again with this version"))
+        })?;
+        Ok(Self { path: path.into(), features, place })
+    }
+
+    /// Opens an export whose `features.json` has not been written yet.
+    pub(crate) fn staged(directory: &Path, features: &Features) -> Self {
+        let path = format!("job {:?}", features.job);
+        Self { path, features: features.clone(), place: Place::Directory(directory.into()) }
+    }
+
+    fn damaged(&self, name: &str, problem: String) -> Error {
+        let problem = format!("{problem}; copy or export the model again");
+        Error::model(format!("{}/{name}", self.path), problem)
+    }
+
+    /// Opens a file and checks its size. A download is also checked against its checksum.
+    pub(crate) fn file(&self, name: &str) -> Result<File> {
+        if name.contains('/') {
+            return Err(self.damaged(name, "the file is outside of the export".into()));
+        }
+        let expected = self.features.files.get(name);
+        match (&self.place, expected) {
+            (Place::Directory(directory), _) => {
+                let path = directory.join(name);
+                let file = File::open(&path).map_err(Error::io(&path))?;
+                let size = file.metadata().map_err(Error::io(&path))?.len();
+                match expected.map(|it| it.bytes).filter(|&bytes| bytes != size) {
+                    Some(bytes) => {
+                        Err(self.damaged(name, format!("has {size} bytes, not {bytes}")))
+                    }
+                    None => Ok(file),
+                }
+            }
+            (Place::Bucket(store), Some(&FileInfo { bytes, crc32 })) => {
+                let scratch = Scratch { memory_bytes_max: 0, ..Scratch::default() };
+                // Connections belong to the runtime that opened them.
+                let store = Store::open(store.uri(), Access::Read)?;
+                let file = block_on(store.fetch(name, Stored { bytes, crc32 }, &scratch))??;
+                file.into_file().map_err(Error::io(&scratch.dir))
+            }
+            (Place::Bucket(_), None) => Err(self.damaged(name, "the file has no checksum".into())),
+        }
+    }
+
+    /// Reads a whole file and verifies its checksum.
+    pub(crate) fn read(&self, name: &str) -> Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        self.file(name)?.read_to_end(&mut bytes).map_err(Error::io(name))?;
+        match self.features.files.get(name).is_none_or(|it| it.crc32 == crc32fast::hash(&bytes)) {
+            true => Ok(bytes),
+            false => Err(self.damaged(name, "the checksum does not match".into())),
+        }
+    }
+}
+
+/// Flushes a file to disk, and returns its size and checksum.
+pub(crate) fn seal(path: &Path) -> io::Result<FileInfo> {
+    let (mut file, mut buffer) = (File::open(path)?, vec![0; 1 << 20]);
+    let (mut bytes, mut crc32) = (0, crc32fast::Hasher::new());
+    while let count @ 1.. = file.read(&mut buffer)? {
+        crc32.update(&buffer[..count]);
+        bytes += count as u64;
+    }
+    file.sync_all()?;
+    Ok(FileInfo { bytes, crc32: crc32.finalize() })
+}
+
+/// Where an export goes. Files are written to a hidden directory, which is removed on drop.
+pub struct Destination {
+    place: Place,
+    staging: TempDir,
+}
+
+impl Destination {
+    /// Checks that `path`, a directory or `s3://bucket/prefix`, is empty or does not exist.
+    ///
+    /// # Errors
+    /// Fails if `path` is in use or cannot be written.
+    pub async fn new(path: &str) -> Result<Self> {
+        let place = Place::parse(path)?;
+        let (is_empty, parent) = match &place {
+            Place::Bucket(store) => (store.list_sizes("").await?.is_empty(), std::env::temp_dir()),
+            Place::Directory(directory) => match fs::read_dir(directory) {
+                // An existing directory may be a mount point, which a rename cannot replace.
+                Ok(mut entries) => (entries.next().is_none(), directory.clone()),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    let absolute = std::path::absolute(directory).map_err(Error::io(path))?;
+                    (true, absolute.parent().unwrap_or(&absolute).into())
+                }
+                Err(error) => return Err(Error::io(path)(error)),
+            },
+        };
+        if !is_empty {
+            return Err(Error::model(path, "the directory is not empty; choose a new one"));
+        }
+        fs::create_dir_all(&parent).map_err(Error::io(&parent))?;
+        let staging = TempDir::with_prefix_in(".downpour-export-", &parent);
+        let destination = Self { place, staging: staging.map_err(Error::io(&parent))? };
+        fs::create_dir(destination.staging()).map_err(Error::io(&parent))?;
+        Ok(destination)
+    }
+
+    /// Returns the empty local directory to write the export to.
+    #[must_use]
+    pub fn staging(&self) -> PathBuf {
+        self.staging.path().join("model")
+    }
+
+    /// Makes the staged export visible at the destination, and returns a local directory that holds
+    /// it for as long as `self` exists.
+    ///
+    /// # Errors
+    /// Fails if the destination cannot be written, or another export got there first.
+    pub async fn publish(&self) -> Result<PathBuf> {
+        let staged = self.staging();
+        let features = Files::open(&staged.to_string_lossy())?.features;
+        let names = features.files.keys().map(String::as_str).chain([FEATURES_FILE]);
+        match &self.place {
+            Place::Bucket(store) => {
+                upload(store, &staged, names.collect()).await?;
+                Ok(staged)
+            }
+            Place::Directory(directory) => {
+                let moved = match staged.ancestors().nth(2).is_some_and(|it| same(it, directory)) {
+                    true => names.into_iter().try_for_each(|name| {
+                        let flags = rustix::fs::RenameFlags::NOREPLACE;
+                        let (from, to, cwd) =
+                            (staged.join(name), directory.join(name), rustix::fs::CWD);
+                        // Some network file systems do not support the flag.
+                        match rustix::fs::renameat_with(cwd, &from, cwd, &to, flags) {
+                            Err(rustix::io::Errno::INVAL) => fs::rename(from, to),
+                            renamed => Ok(renamed?),
+                        }
+                    }),
+                    false => fs::rename(&staged, directory),
+                };
+                let sync = |path: &Path| File::open(path)?.sync_all();
+                let synced =
+                    moved.and_then(|()| sync(directory)).and_then(|()| sync(&directory.join("..")));
+                synced.map_err(Error::io(directory))?;
+                Ok(directory.clone())
+            }
+        }
+    }
+}
+
+fn same(a: &Path, b: &Path) -> bool {
+    a.canonicalize().is_ok_and(|a| b.canonicalize().is_ok_and(|b| a == b))
+}
+
+/// Uploads files in order. After a failure, it deletes them, so that the export can be retried.
+async fn upload(store: &Store, directory: &Path, names: Vec<&str>) -> Result<()> {
+    for (done, name) in names.iter().enumerate() {
+        let path = directory.join(name);
+        let file = File::open(&path).map_err(Error::io(&path))?;
+        let bytes = file.metadata().map_err(Error::io(&path))?.len();
+        if let Err(error) = store.create(name, bytes, file).await {
+            for name in &names[..done] {
+                if store.delete(name).await.is_err() {
+                    break;
+                }
+            }
+            return Err(error.into());
+        }
+    }
+    Ok(())
+}

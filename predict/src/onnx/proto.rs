@@ -1,0 +1,145 @@
+//! The fields of ONNX's protobuf messages that Downpour writes. See
+//! <https://onnx.ai/onnx/repo-docs/IR.html> for their meaning.
+
+#![allow(missing_docs)]
+
+use prost::Message;
+
+/// The element type of 32-bit floats.
+pub const FLOAT: i32 = 1;
+/// The element type of 64-bit integers.
+pub const INT64: i32 = 7;
+
+#[derive(Clone, PartialEq, Message)]
+pub struct ModelProto {
+    #[prost(int64, tag = 1)]
+    pub ir_version: i64,
+    #[prost(message, optional, tag = 7)]
+    pub graph: Option<GraphProto>,
+    #[prost(message, repeated, tag = 8)]
+    pub opset_import: Vec<OperatorSetIdProto>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct OperatorSetIdProto {
+    #[prost(int64, tag = 2)]
+    pub version: i64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct GraphProto {
+    #[prost(message, repeated, tag = 1)]
+    pub node: Vec<NodeProto>,
+    #[prost(string, tag = 2)]
+    pub name: String,
+    #[prost(message, repeated, tag = 5)]
+    pub initializer: Vec<TensorProto>,
+    #[prost(message, repeated, tag = 11)]
+    pub input: Vec<ValueInfoProto>,
+    #[prost(message, repeated, tag = 12)]
+    pub output: Vec<ValueInfoProto>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct NodeProto {
+    #[prost(string, repeated, tag = 1)]
+    pub input: Vec<String>,
+    #[prost(string, repeated, tag = 2)]
+    pub output: Vec<String>,
+    #[prost(string, tag = 4)]
+    pub op_type: String,
+    #[prost(message, repeated, tag = 5)]
+    pub attribute: Vec<AttributeProto>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct AttributeProto {
+    #[prost(string, tag = 1)]
+    pub name: String,
+    #[prost(float, optional, tag = 2)]
+    pub f: Option<f32>,
+    #[prost(int64, optional, tag = 3)]
+    pub i: Option<i64>,
+    /// 1 if `f` is set, and 2 if `i` is set.
+    #[prost(int32, tag = 20)]
+    pub r#type: i32,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct TensorProto {
+    #[prost(int64, repeated, tag = 1)]
+    pub dims: Vec<i64>,
+    #[prost(int32, tag = 2)]
+    pub data_type: i32,
+    #[prost(string, tag = 8)]
+    pub name: String,
+    #[prost(bytes = "vec", tag = 9)]
+    pub raw_data: Vec<u8>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct ValueInfoProto {
+    #[prost(string, tag = 1)]
+    pub name: String,
+    #[prost(message, optional, tag = 2)]
+    r#type: Option<TypeProto>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct TypeProto {
+    #[prost(message, optional, tag = 1)]
+    tensor_type: Option<TensorType>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct TensorType {
+    #[prost(int32, tag = 1)]
+    elem_type: i32,
+    #[prost(message, optional, tag = 2)]
+    shape: Option<TensorShapeProto>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct TensorShapeProto {
+    #[prost(message, repeated, tag = 1)]
+    dim: Vec<Dimension>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Dimension {
+    #[prost(int64, optional, tag = 1)]
+    dim_value: Option<i64>,
+    #[prost(string, optional, tag = 2)]
+    dim_param: Option<String>,
+}
+
+impl GraphProto {
+    /// Serializes a model of this graph, with operator set 18.
+    #[must_use]
+    pub fn into_model(self) -> Vec<u8> {
+        let opset_import = vec![OperatorSetIdProto { version: 18 }];
+        ModelProto { ir_version: 8, graph: Some(self), opset_import }.encode_to_vec()
+    }
+}
+
+impl TensorProto {
+    /// Creates a tensor of floats from row-major values.
+    #[must_use]
+    pub fn floats(name: &str, shape: &[u64], values: &[f32]) -> Self {
+        let dims = shape.iter().map(|&length| length as i64).collect();
+        let raw_data = bytemuck::cast_slice(values).into();
+        Self { dims, data_type: FLOAT, name: name.into(), raw_data }
+    }
+}
+
+impl ValueInfoProto {
+    /// Declares a tensor of floats whose shape is the batch, followed by `sample`.
+    #[must_use]
+    pub fn batch(name: &str, sample: &[usize]) -> Self {
+        let batch = Dimension { dim_value: None, dim_param: Some("batch".into()) };
+        let fixed = |&length: &usize| Dimension { dim_value: Some(length as i64), dim_param: None };
+        let dim = std::iter::once(batch).chain(sample.iter().map(fixed)).collect();
+        let tensor = TensorType { elem_type: FLOAT, shape: Some(TensorShapeProto { dim }) };
+        Self { name: name.into(), r#type: Some(TypeProto { tensor_type: Some(tensor) }) }
+    }
+}

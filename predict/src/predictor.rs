@@ -1,0 +1,272 @@
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use arrow_array::RecordBatch;
+use downpour_data::{Chunk, Encoded, Encoder, Number, Schema, Task, select_columns};
+
+use crate::drift::Profile;
+use crate::features::{Features, PROFILE_FILE, columns};
+use crate::feed::Feed;
+use crate::location::Files;
+use crate::runtime::Network;
+use crate::table::Table;
+use crate::{Column, Error, Graph, Output, Report, Result, Tally};
+
+/// The number of rows that [`Predictor::predict`] scores at a time, which bounds its memory use.
+const CHUNK_ROWS: usize = 1024;
+/// What errors call a batch that does not come from a file.
+const SOURCE: &str = "input";
+
+/// One version of an exported model. It is immutable, and calls from several threads run in
+/// parallel. All methods block.
+pub struct Predictor {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) version: String,
+    pub(crate) created_ms: u64,
+    pub(crate) tables: Vec<Table>,
+    pub(crate) network: Arc<Network>,
+    pub(crate) profile: Arc<Profile>,
+}
+
+/// The parts that an incremental checkpoint cannot change.
+pub(crate) struct Shared {
+    pub(crate) features: Features,
+    pub(crate) graph: Graph,
+    encoder: Encoder,
+    columns: Vec<Column>,
+    feed: Feed,
+    task: Arc<Task>,
+}
+
+/// The predictions for a batch of rows.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Predictions {
+    /// The number of rows.
+    pub rows: usize,
+    /// For each of [`Predictor::outputs`], its values with shape `[rows, width]`, row-major.
+    pub values: Vec<Vec<f32>>,
+}
+
+impl std::fmt::Debug for Predictor {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Predictor({:?}, {})", self.job(), self.version)
+    }
+}
+
+impl Predictor {
+    /// Loads the export in a directory or at `s3://bucket/prefix`.
+    ///
+    /// Tables are memory-mapped, so their size does not affect the time to load. From a bucket,
+    /// they are first downloaded to the temporary directory (`TMPDIR`).
+    ///
+    /// # Errors
+    /// Fails if the export is incomplete or damaged, if its model cannot score raw rows, or if ONNX
+    /// Runtime is not installed.
+    pub fn load(path: &str) -> Result<Self> {
+        Self::open(&Files::open(path)?)
+    }
+
+    pub(crate) fn open(files: &Files) -> Result<Self> {
+        let features = files.features.clone();
+        let invalid = |problem: &str| Error::model(&files.path, problem);
+        let Some(onnx) = &features.onnx else {
+            return Err(invalid(
+                "the export has no dense network. Export a Python model with `job.export(path, \
+                 example=batch)`, and a built-in model with this version's `psctl export`",
+            ));
+        };
+        let schema = features.schema()?.ok_or_else(|| {
+            invalid("the export has no schema; train the job with this version, and export again")
+        })?;
+        let table =
+            |name: &String| Table::open(name, &files.file(&features.tables[name].file)?, &features);
+        let tables = features.tables.keys().map(table).collect::<Result<Vec<_>>>()?;
+        let network = Network::new(files.read(&onnx.file)?)?;
+        let template = network.file().get(..onnx.template_bytes);
+        let template = template.ok_or_else(|| invalid("dense.onnx is truncated"))?.into();
+        let graph = Graph { template, ..onnx.graph.clone() };
+        let feed = Feed::new(&schema, &tables, &graph.inputs, network.inputs());
+        let feed = feed.map_err(|problem| invalid(&problem))?;
+        let mut profile = Profile::empty(&schema, &graph.predictions);
+        if features.files.contains_key(PROFILE_FILE) {
+            let stored = serde_json::from_slice(&files.read(PROFILE_FILE)?).ok();
+            profile = stored.filter(|stored| profile.fits(stored)).ok_or_else(|| {
+                invalid("profile.json does not describe this model's features; export again")
+            })?;
+        }
+        let (version, created_ms) = (features.checkpoint.clone(), features.created_ms);
+        let (encoder, task) = (Encoder::new(schema.for_prediction()), Task::whole(SOURCE).into());
+        let shared =
+            Shared { columns: columns(&schema), features, graph, encoder, feed, task }.into();
+        Ok(Self {
+            shared,
+            version,
+            created_ms,
+            tables,
+            network: network.into(),
+            profile: profile.into(),
+        })
+    }
+
+    /// Returns the name of the job that trained the model.
+    #[must_use]
+    pub fn job(&self) -> &str {
+        &self.shared.features.job
+    }
+
+    /// Returns the name of the checkpoint that this version was made from.
+    #[must_use]
+    pub fn version(&self) -> &str {
+        &self.version
+    }
+
+    /// Returns when that checkpoint was taken, in milliseconds since the Unix epoch.
+    #[must_use]
+    pub fn created_ms(&self) -> u64 {
+        self.created_ms
+    }
+
+    /// Returns the [schema of the inputs](Schema::for_prediction), which has no labels.
+    #[must_use]
+    pub fn schema(&self) -> &Arc<Schema> {
+        self.shared.encoder.schema()
+    }
+
+    /// Returns the raw columns that the model reads.
+    #[must_use]
+    pub fn columns(&self) -> &[Column] {
+        &self.shared.columns
+    }
+
+    /// Returns what the model predicts.
+    #[must_use]
+    pub fn outputs(&self) -> &[Output] {
+        &self.shared.graph.predictions
+    }
+
+    /// Returns true if `other` encodes rows in the same way and has the same outputs.
+    pub(crate) fn has_interface_of(&self, other: &Self) -> bool {
+        let (a, b) = (self.schema(), other.schema());
+        // Defaults are NaN here, and only the network sees them.
+        let numbers = |schema: &Schema| {
+            Vec::from_iter(schema.numbers().iter().map(|it| Number { default: 0.0, ..it.clone() }))
+        };
+        (a.features(), a.encoding(), &a.spec().missing, numbers(a), self.outputs())
+            == (b.features(), b.encoding(), &b.spec().missing, numbers(b), other.outputs())
+    }
+
+    /// Returns the index of each feature that is looked up, with the index of its table.
+    pub(crate) fn lookups(&self) -> BTreeSet<(usize, usize)> {
+        self.shared.feed.lookups()
+    }
+
+    /// Hashes the keys and converts the numbers of `batch`, as training does. Other columns are
+    /// ignored.
+    ///
+    /// # Errors
+    /// Fails if a column is absent, or a value is invalid. The error names both, and counts rows
+    /// from 1.
+    pub fn encode(&self, batch: &RecordBatch) -> Result<Encoded> {
+        self.encode_from(batch, 1)
+    }
+
+    fn encode_from(&self, batch: &RecordBatch, first_row: u64) -> Result<Encoded> {
+        let names = self.columns().iter().map(|column| column.name.as_str());
+        let batch = match names.clone().any(|name| name.contains('.')) {
+            true => select_columns(SOURCE, batch, names)?,
+            false => batch.clone(),
+        };
+        let encoded =
+            self.shared.encoder.encode(&self.shared.task, &Chunk::new(batch, first_row))?;
+        self.check(&encoded)?;
+        Ok(encoded)
+    }
+
+    fn check(&self, batch: &Encoded) -> Result<()> {
+        let Some((feature, row)) = self.shared.feed.overflow(batch) else { return Ok(()) };
+        let origin = &batch.origins[row];
+        Err(Error::Data(downpour_data::Error::Value {
+            file: origin.task.file.clone(),
+            row: origin.task.row_in_file(origin.row),
+            column: self.schema().features()[feature].name.clone(),
+            reason: "the model takes one value here, but the row has a list".into(),
+        }))
+    }
+
+    /// Scores the rows of all `batches` in one run of the network, on the calling thread.
+    ///
+    /// # Errors
+    /// Fails if the network fails, or a row has a list where the model takes one value.
+    ///
+    /// # Panics
+    /// Panics if a batch was not encoded with [`Predictor::schema`].
+    pub fn run(&self, batches: &[&Encoded]) -> Result<Predictions> {
+        self.score(batches, None)
+    }
+
+    /// Like [`Predictor::run`], but also adds the rows and their scores to `tally`.
+    ///
+    /// # Errors
+    /// See [`Predictor::run`]. After an error, `tally` is unchanged.
+    pub fn run_and_count(&self, batches: &[&Encoded], tally: &mut Tally) -> Result<Predictions> {
+        self.score(batches, Some(tally))
+    }
+
+    fn score(&self, batches: &[&Encoded], tally: Option<&mut Tally>) -> Result<Predictions> {
+        let Shared { graph, feed, .. } = &*self.shared;
+        let rows = batches.iter().map(|batch| batch.rows()).sum();
+        if rows == 0 {
+            return Ok(Predictions { rows, values: vec![Vec::new(); self.outputs().len()] });
+        }
+        batches.iter().try_for_each(|batch| self.check(batch))?;
+        let mut lookups = vec![(0, 0); self.schema().features().len()];
+        let inputs = feed.values(&self.tables, batches, &mut lookups);
+        let results = self.network.run(rows, inputs, &graph.outputs)?;
+        let select = |it: &Output| {
+            let all =
+                graph.outputs.iter().position(|name| *name == it.output).map(|at| &results[at]);
+            let fits = |all: &&Vec<f32>| {
+                all.len().is_multiple_of(rows) && (it.start + it.width).max(1) <= all.len() / rows
+            };
+            let all = all.filter(fits).ok_or_else(|| {
+                Error::model(format!("output {:?}", it.name), "does not have one row per sample")
+            })?;
+            let values = all.chunks(all.len() / rows).flat_map(|row| &row[it.start..][..it.width]);
+            Ok(values.map(|&x| if it.sigmoid { 1.0 / (1.0 + (-x).exp()) } else { x }).collect())
+        };
+        let values = self.outputs().iter().map(select).collect::<Result<_>>()?;
+        let predictions = Predictions { rows, values };
+        if let Some(tally) = tally {
+            self.profile.count(batches, &lookups, &predictions, tally);
+        }
+        Ok(predictions)
+    }
+
+    /// Encodes and scores a batch of any size.
+    ///
+    /// # Errors
+    /// See [`Predictor::encode`] and [`Predictor::run`].
+    pub fn predict(&self, batch: &RecordBatch) -> Result<Predictions> {
+        let (rows, mut values) = (batch.num_rows(), vec![Vec::new(); self.outputs().len()]);
+        // An empty batch is encoded too, which reports absent columns.
+        for start in (0..rows.max(1)).step_by(CHUNK_ROWS) {
+            let chunk = batch.slice(start, CHUNK_ROWS.min(rows - start));
+            let scored = self.run(&[&self.encode_from(&chunk, start as u64 + 1)?])?;
+            values.iter_mut().zip(scored.values).for_each(|(all, new)| all.extend(new));
+        }
+        Ok(Predictions { rows, values })
+    }
+
+    /// Returns an empty tally for [`Predictor::run_and_count`]. It also fits the versions that a
+    /// [`Follower`](crate::Follower) derives from this one.
+    #[must_use]
+    pub fn tally(&self) -> Tally {
+        self.profile.tally()
+    }
+
+    /// Compares the counted rows with the training data.
+    #[must_use]
+    pub fn report(&self, tally: &Tally) -> Report {
+        self.profile.report(tally)
+    }
+}

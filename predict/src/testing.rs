@@ -1,0 +1,195 @@
+//! A tiny job for tests, whose checkpoints are written without a cluster.
+//!
+//! The model reads the key `user`, the list of keys `tags` (pooled by mean) and the number `price`.
+//! It predicts `click = sigmoid(user + tags + price × weight)`, where `user` and `tags` stand for
+//! the first elements of their rows. Unseen keys and a missing price contribute nothing.
+
+#![allow(clippy::missing_panics_doc)]
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::head::ShardIdentity;
+use downpour_checkpoint::manifest::{GRAPH_LABEL, Manifest};
+use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::store::{Access, Store};
+use downpour_checkpoint::write::{Progress, Scratch, ShardWriter};
+use downpour_core::id::{Lsn, PrimaryEpoch, ShardId, VariableId};
+use downpour_core::model::init::Init;
+use downpour_core::model::optimizer::Sgd;
+use downpour_core::model::spec::{DenseSpec, JobSpec, Shape, TableSpec, Variable, VariableSpec};
+use downpour_data::{Salt, Schema};
+use downpour_proto::v1::{self, snapshot_chunk::Chunk};
+use serde_json::json;
+
+use crate::export::{self, Options, Summary};
+use crate::onnx::proto::{GraphProto, NodeProto, ValueInfoProto};
+use crate::{Graph, Result};
+
+/// The job's name.
+pub const JOB: &str = "tiny";
+const SCHEMA: &str = "encoding = 2\ndim = 2\n[[key]]\ncolumn = 'user'\n[[key]]\ncolumn = 'tags'\n\
+    pool = 'mean'\n[[number]]\ncolumn = 'price'\n[[label]]\ncolumn = 'click'";
+
+/// A row to store: its table (`user` or `tags`), the raw value, and the row's first element.
+pub type Row<'a> = (&'a str, &'a str, f32);
+
+/// The rows of [`write_export`].
+pub const ROWS: &[Row] = &[
+    ("user", "ada", 1.0),
+    ("user", "alan", -1.0),
+    ("user", "9007199254740993", 2.0),
+    ("tags", "a", 0.5),
+    ("tags", "b", 0.25),
+];
+
+/// Writes an export with [`ROWS`] and the weight 0.1 to a new directory. It blocks, but may be
+/// called inside a runtime.
+pub fn write_export(directory: &Path) {
+    let write = async {
+        let checkpoints = tempfile::tempdir().expect("a temporary directory");
+        let mut job = TinyJob::new(checkpoints.path());
+        job.save(ROWS, 0.1, false).await;
+        job.export(directory, Options::default()).await.expect("the export succeeds");
+    };
+    crate::location::block_on(write).expect("a runtime starts");
+}
+
+/// Writes the checkpoints of the tiny job.
+pub struct TinyJob {
+    catalog: Catalog,
+    latest: Option<Manifest>,
+    saved: u64,
+}
+
+impl TinyJob {
+    /// Creates a job that saves its checkpoints in an absolute `directory`.
+    #[must_use]
+    pub fn new(directory: &Path) -> Self {
+        let store = Store::open(&format!("file://{}", directory.display()), Access::Write);
+        Self { catalog: Catalog::new(store.expect("a directory")), latest: None, saved: 0 }
+    }
+
+    /// Returns the location of the checkpoints.
+    #[must_use]
+    pub fn uri(&self) -> &str {
+        self.catalog.store().uri()
+    }
+
+    /// Saves a checkpoint that has exactly `rows`, or that adds them to the previous one if it is
+    /// `incremental`. Returns its name.
+    pub async fn save(&mut self, rows: &[Row<'_>], weight: f32, incremental: bool) -> String {
+        self.saved += 1;
+        let base = self.latest.take().filter(|_| incremental);
+        let (lsn, shard) = (Lsn::new(PrimaryEpoch(1), self.saved), ShardId(0));
+        let newer_than = base.as_ref().map_or(Lsn::ZERO, |base| base.files[0].lsn);
+        let owner = ShardIdentity { job: JOB.into(), shard, shards: 1, seed: 7 };
+        let mut progress = Progress::More(ShardWriter::new(owner, Scratch::default()));
+        for piece in snapshot(rows, weight, lsn, newer_than) {
+            let Progress::More(writer) = progress else { unreachable!("the end comes last") };
+            progress = writer.write_piece(piece).expect("a valid snapshot");
+        }
+        let Progress::Complete(file) = progress else { unreachable!("the snapshot has an end") };
+        let checkpoint = CheckpointName::at(self.saved, 0);
+        let entry = self.catalog.create_file(JOB, &checkpoint, shard, 0, file).await;
+        let schema = Schema::parse(SCHEMA).expect("a valid schema");
+        let labels = [
+            ("features/0".into(), json!({"encoding": 2, "schema": schema.spec()}).to_string()),
+            (GRAPH_LABEL.into(), json!(graph()).to_string()),
+        ];
+        let manifest = Manifest {
+            checkpoint,
+            created_ms: self.saved,
+            job: JobSpec { name: JOB.into(), shards: 1, replicas: 1, min_in_sync: 1, seed: 7 },
+            variables: variables(),
+            initialized: vec![VariableId(3)],
+            labels: BTreeMap::from(labels),
+            sessions: Default::default(),
+            chain: base.map_or_else(Vec::new, |it| [it.chain, vec![it.checkpoint]].concat()),
+            files: vec![entry.expect("the file is written")],
+            task_queue: None,
+            consistency: Default::default(),
+        };
+        self.catalog.create_manifest(&manifest).await.expect("the manifest is written");
+        self.latest.insert(manifest).checkpoint.to_string()
+    }
+
+    /// Exports the latest checkpoint to a new directory.
+    ///
+    /// # Errors
+    /// See [`export::write`].
+    pub async fn export(&self, directory: &Path, options: Options) -> Result<Summary> {
+        let destination = export::Destination::new(&directory.to_string_lossy()).await?;
+        let latest = self.latest.clone().expect("a checkpoint was saved");
+        let summary = export::write(&self.catalog, latest, &destination.staging(), options).await?;
+        destination.publish().await?;
+        Ok(summary)
+    }
+}
+
+fn variables() -> Vec<Variable> {
+    let table = Shape::Table(TableSpec::new(2, Init::Zeros, "sparse"));
+    let dense = Shape::Dense(DenseSpec { shape: vec![5, 1], block_floats: 3 });
+    let variable = |(id, (name, shape)): (u32, (&str, Shape))| {
+        let optimizer = Sgd { learning_rate: 0.1 }.into();
+        let spec = VariableSpec { name: name.into(), optimizer, shape };
+        Variable { id: VariableId(id), spec, history: Default::default() }
+    };
+    (1..).zip([("user", table.clone()), ("tags", table), ("weight", dense)]).map(variable).collect()
+}
+
+fn snapshot(rows: &[Row], weight: f32, lsn: Lsn, newer_than: Lsn) -> Vec<Chunk> {
+    let described = |it: &Variable| v1::SnapshotVariable { variable: Some(it.into()), steps: 1 };
+    let mut pieces = vec![Chunk::Metadata(v1::SnapshotMetadata {
+        lsn: lsn.0,
+        newer_than: newer_than.0,
+        variables: variables().iter().map(described).collect(),
+        epochs: vec![v1::SnapshotEpoch { epoch: 1, previous_lsn: 0 }],
+        closed: Some(v1::ClosedSessions::default()),
+        ..Default::default()
+    })];
+    let bytes = |floats: &[f32]| bytemuck::cast_slice(floats).to_vec().into();
+    for (variable, table) in [(1, "user"), (2, "tags")] {
+        pieces.extend(rows.iter().filter(|row| row.0 == table).map(|&(_, value, first)| {
+            let keys = Salt::new(table).key(value.as_bytes()).to_le_bytes().to_vec().into();
+            let (lsns, floats) = (lsn.0.to_le_bytes().to_vec().into(), bytes(&[first, 0.37]));
+            Chunk::Rows(v1::SnapshotRows { variable, keys, lsns, floats })
+        }));
+    }
+    let (blocks, lsns, floats) = (vec![0, 1], vec![lsn.0; 2], bytes(&[1.0, 0.0, 1.0, 0.0, weight]));
+    pieces.push(Chunk::Blocks(v1::SnapshotBlocks { variable: 3, blocks, lsns, floats }));
+    pieces.push(Chunk::End(v1::SnapshotEnd { rows: rows.len() as u64, blocks: 2 }));
+    pieces
+}
+
+/// Returns the network of the tiny job.
+#[must_use]
+pub fn graph() -> Graph {
+    let node = |op_type: &str, input: [&str; 2], output: &str| NodeProto {
+        input: input.map(Into::into).into(),
+        output: vec![output.into()],
+        op_type: op_type.into(),
+        attribute: Vec::new(),
+    };
+    let mut concat = node("Concat", ["rows", "numbers"], "all");
+    let axis =
+        crate::onnx::proto::AttributeProto { name: "axis".into(), f: None, i: Some(1), r#type: 2 };
+    concat.attribute.push(axis);
+    let graph = GraphProto {
+        node: vec![concat, node("MatMul", ["all", "weight"], "output")],
+        name: JOB.into(),
+        initializer: Vec::new(),
+        input: vec![ValueInfoProto::batch("rows", &[4]), ValueInfoProto::batch("numbers", &[1])],
+        output: vec![ValueInfoProto::batch("output", &[1])],
+    };
+    let parts =
+        ["user", "tags"].map(|it| json!({"table": it, "features": [it], "pool": "feature"}));
+    let described = json!({
+        "weights": ["weight"],
+        "inputs": [{"name": "rows", "kind": "rows", "parts": parts}, {"name": "numbers", "kind": "numbers"}],
+        "outputs": ["output"],
+        "predictions": [{"name": "click", "output": "output", "start": 0, "width": 1, "sigmoid": true}],
+    });
+    Graph { template: graph.into_model(), ..serde_json::from_value(described).expect("a graph") }
+}
