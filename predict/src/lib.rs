@@ -33,6 +33,8 @@ mod predictor;
 mod runtime;
 mod table;
 pub mod testing;
+#[cfg(test)]
+mod tests;
 
 use std::fmt::Display;
 

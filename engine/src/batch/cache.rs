@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 use foldhash::HashMap;
 
-use super::{Rows, UniqueKeys, unique};
+use super::{PADDING_KEY, Rows, UniqueKeys, unique};
 use crate::spec::TableHandle;
 
 /// The pulled rows of one table. Repeated lookups of a key in one step read the same row.

@@ -126,7 +126,7 @@ async fn write(args: &Args) -> anyhow::Result<ExportResult> {
     Ok(ExportResult { job: args.job.clone(), checkpoint, directory: args.to.clone(), summary })
 }
 
-fn properties(exported: &ExportResult) -> Vec<(&'static str, String)> {
+fn properties(exported: &ExportResult) -> Vec<(&str, String)> {
     let summary = &exported.summary;
     let check = match summary.check_difference {
         Some(difference) => format!("matches the training model within {difference:.1e}"),

@@ -1,0 +1,307 @@
+//! Tests of whole exports, made from the checkpoints of the [tiny job](crate::testing).
+
+use std::fmt::Write as _;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use arrow_array::builder::{ListBuilder, StringBuilder};
+use arrow_array::{ArrayRef, Float64Array, RecordBatch, StringArray};
+use downpour_core::hash::mix64;
+use tempfile::TempDir;
+
+use crate::export::{Destination, Options, Summary};
+use crate::onnx::Check;
+use crate::testing::{self, JOB, ROWS, TinyJob};
+use crate::{Follower, Graph, Predictor, Report, Result, RowType, probe};
+
+type Sample<'a> = (Option<&'a str>, &'a [&'a str], Option<f64>);
+
+const SAMPLES: &[Sample] = &[
+    (Some("ada"), &["a", "b"], Some(2.0)),
+    (Some("9007199254740993"), &["a", "new"], None),
+    (Some("grace"), &[], Some(-1.0)),
+    (None, &["b"], Some(0.0)),
+];
+
+fn batch(samples: &[Sample]) -> RecordBatch {
+    let mut tags = ListBuilder::new(StringBuilder::new());
+    samples.iter().for_each(|it| tags.append_value(it.1.iter().map(Some)));
+    let users = Arc::new(StringArray::from_iter(samples.iter().map(|it| it.0))) as ArrayRef;
+    let prices = Arc::new(Float64Array::from_iter(samples.iter().map(|it| it.2)));
+    RecordBatch::try_from_iter([
+        ("price", prices as _),
+        ("tags", Arc::new(tags.finish()) as _),
+        ("user", users),
+    ])
+    .unwrap()
+}
+
+fn scores(model: &Predictor) -> Vec<f32> {
+    model.predict(&batch(SAMPLES)).unwrap().values.remove(0)
+}
+
+#[track_caller]
+fn assert_logits(model: &Predictor, expected: [f32; 4], tolerance: f32) {
+    for (score, logit) in scores(model).into_iter().zip(expected) {
+        assert!((score - 1.0 / (1.0 + (-logit).exp())).abs() <= tolerance, "{score} for {logit}");
+    }
+}
+
+struct Fixture {
+    directory: TempDir,
+    job: TinyJob,
+}
+
+impl Fixture {
+    async fn new() -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let mut job = TinyJob::new(&directory.path().join("checkpoints"));
+        job.save(ROWS, 0.1, false).await;
+        Self { directory, job }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    async fn export(&self, name: &str, options: Options) -> Result<(Arc<Predictor>, Summary)> {
+        let summary = self.job.export(&self.path(name), options).await?;
+        Ok((load(&self.path(name))?.into(), summary))
+    }
+
+    fn follow(&self, base: Option<Arc<Predictor>>) -> Follower {
+        Follower::new(self.job.uri(), JOB, base, self.directory.path()).unwrap()
+    }
+
+    /// Writes the users and prices as a CSV file, and returns the options that profile it.
+    fn data(&self, rows: impl Iterator<Item = (String, Option<f64>)>) -> Options {
+        let mut text = String::from("user,tags,price\n");
+        for (user, price) in rows {
+            writeln!(text, "{user},a,{}", price.map(|it| it.to_string()).unwrap_or_default())
+                .unwrap();
+        }
+        fs::write(self.path("data.csv"), text).unwrap();
+        Options {
+            data: Some(vec![self.path("data.csv").display().to_string()]),
+            ..Options::default()
+        }
+    }
+}
+
+fn load(path: &Path) -> Result<Predictor> {
+    Predictor::load(path.to_str().unwrap())
+}
+
+fn names(directory: &Path) -> Vec<String> {
+    let name =
+        |entry: std::io::Result<fs::DirEntry>| entry.unwrap().file_name().into_string().unwrap();
+    let mut names = Vec::from_iter(fs::read_dir(directory).unwrap().map(name));
+    names.sort();
+    names
+}
+
+#[tokio::test]
+async fn export_scores_nulls_lists_and_unseen_keys() {
+    let fixture = Fixture::new().await;
+    for (rows, tolerance) in [(RowType::F32, 1e-6), (RowType::Fp16, 1e-3), (RowType::Int8, 1e-3)] {
+        let options = Options { rows, ..Options::default() };
+        let (model, summary) = fixture.export(&format!("{rows:?}"), options).await.unwrap();
+        assert_logits(&model, [1.575, 2.25, -0.1, 0.25], tolerance);
+        assert!(summary.warnings[0].contains("pass it as --data"), "{summary:?}");
+
+        let (encoded, mut tally) = (model.encode(&batch(SAMPLES)).unwrap(), model.tally());
+        let twice = model.run_and_count(&[&encoded, &encoded], &mut tally).unwrap();
+        assert_eq!(twice.values[0], [scores(&model), scores(&model)].concat());
+        let features = model.report(&tally).features;
+        let found = Vec::from_iter(features.iter().map(|it| (it.unseen_keys, it.missing, it.psi)));
+        assert_eq!(found, [(2, 0.25, None), (2, 0.25, None), (0, 0.25, None)]);
+    }
+}
+
+#[tokio::test]
+async fn errors_name_the_column_and_the_row() {
+    let (model, _) = Fixture::new().await.export("model", Options::default()).await.unwrap();
+    let mut samples = vec![SAMPLES[0]; 1500];
+    samples[1400].2 = Some(f64::INFINITY);
+    let error = model.predict(&batch(&samples)).unwrap_err();
+    assert!(
+        error.is_bad_input() && error.to_string().contains("row 1401, column \"price\""),
+        "{error}"
+    );
+    let error = model.predict(&batch(&[]).project(&[0, 1]).unwrap()).unwrap_err();
+    assert!(error.to_string().contains("no column \"user\""), "{error}");
+}
+
+#[tokio::test]
+async fn export_that_disagrees_with_training_leaves_nothing() {
+    let fixture = Fixture::new().await;
+    let inputs = [probe("rows", &[4], false), probe("numbers", &[1], false)].concat();
+    let logit: f32 = inputs.iter().zip(probe("weight", &[5, 1], true)).map(|(x, w)| x * w).sum();
+    let expecting = |logit| {
+        let check = Some(Check { rows: 1, outputs: vec![vec![logit]], ..Check::default() });
+        Options { graph: Some(Graph { check, ..testing::graph() }), ..Options::default() }
+    };
+    let error = fixture.export("model", expecting(logit + 0.01)).await.unwrap_err().to_string();
+    assert!(error.contains("but the training model returned"), "{error}");
+    assert_eq!(names(fixture.directory.path()), ["checkpoints"]);
+    let (_, summary) = fixture.export("model", expecting(logit)).await.unwrap();
+    assert!(summary.check_difference.unwrap() < 1e-6);
+}
+
+#[tokio::test]
+async fn destination_must_be_an_empty_directory_or_a_bucket() {
+    let fixture = Fixture::new().await;
+    fs::create_dir(fixture.path("model")).unwrap();
+    fixture.export("model", Options::default()).await.unwrap();
+    let files = [
+        "dense.onnx",
+        "dense.safetensors",
+        "features.json",
+        "table-1.safetensors",
+        "table-2.safetensors",
+    ];
+    assert_eq!(names(&fixture.path("model")), files);
+    let error = fixture.export("model", Options::default()).await.unwrap_err();
+    assert!(error.to_string().contains("not empty"), "{error}");
+    for path in ["s3:/bucket/model", "ftp://host/model", ""] {
+        let error = Destination::new(path).await.err().unwrap();
+        assert!(error.to_string().contains("expected a directory or s3://"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn damaged_export_is_refused_by_file_name() {
+    let fixture = Fixture::new().await;
+    fixture.export("model", Options::default()).await.unwrap();
+    let truncate: fn(&mut Vec<u8>) = |bytes| bytes.truncate(bytes.len() - 4);
+    let flip: fn(&mut Vec<u8>) = |bytes| *bytes.last_mut().unwrap() ^= 1;
+    for (name, damage) in
+        [("table-2.safetensors", truncate), ("dense.onnx", flip), ("features.json", truncate)]
+    {
+        let path = fixture.path("model").join(name);
+        let sound = fs::read(&path).unwrap();
+        let mut damaged = sound.clone();
+        damage(&mut damaged);
+        fs::write(&path, damaged).unwrap();
+        let error = load(&fixture.path("model")).unwrap_err().to_string();
+        assert!(error.contains(name) && error.contains("again"), "{error}");
+        fs::write(&path, sound).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn rare_rows_are_dropped_and_count_as_unseen() {
+    let fixture = Fixture::new().await;
+    let users = ["ada", "ada", "alan", "9007199254740993"].map(|it| (it.into(), Some(1.0)));
+    let options = Options { min_count: 2, ..fixture.data(users.into_iter()) };
+    let (model, summary) = fixture.export("model", options).await.unwrap();
+    assert_eq!((summary.rows, summary.dropped_rows, summary.profile_rows), (2, 3, 4));
+    assert!(summary.prediction_change.unwrap()[1] > 0.1);
+    assert_logits(&model, [1.45, 0.25, -0.1, 0.0], 1e-6);
+    let without_data = Options { min_count: 2, ..Options::default() };
+    assert!(
+        fixture.export("other", without_data).await.unwrap_err().to_string().contains("--data")
+    );
+}
+
+#[tokio::test]
+async fn follower_scores_like_a_fresh_export() {
+    for rows in [RowType::F32, RowType::Int8] {
+        let mut fixture = Fixture::new().await;
+        let options = Options { rows, ..Options::default() };
+        let (base, _) = fixture.export("base", options.clone()).await.unwrap();
+        let (before, mut follower) = (scores(&base), fixture.follow(Some(base.clone())));
+        assert!(follower.poll().await.unwrap().is_none());
+        for step in 0..12u8 {
+            let (x, user) =
+                (f32::from(step) / 7.0, ["ada", "grace", "alan"][usize::from(step % 3)]);
+            let changed = [("user", user, x), ("tags", "new", -x), ("tags", "a", x * x)];
+            // The full checkpoint lacks most rows, as if the servers had evicted them.
+            let name = fixture.job.save(&changed[..=usize::from(step % 3)], x, step != 8).await;
+            // The follower also has to catch up with several checkpoints at once.
+            if step % 5 != 1 {
+                let followed = follower.poll().await.unwrap().unwrap();
+                let (fresh, _) = fixture.export(&name, options.clone()).await.unwrap();
+                assert_eq!((followed.version(), scores(&followed)), (&*name, scores(&fresh)));
+            }
+        }
+        assert_eq!(scores(&base), before);
+        assert_eq!(follower.versions().await.unwrap().len(), 13);
+        assert_eq!(scores(&follower.go_to(base.version()).await.unwrap()), before);
+        assert!(follower.go_to("absent").await.unwrap_err().to_string().contains("absent"));
+    }
+}
+
+#[tokio::test]
+async fn follower_skips_a_damaged_increment_and_its_dependents() {
+    let mut fixture = Fixture::new().await;
+    let mut follower = fixture.follow(None);
+    follower.poll().await.unwrap().unwrap();
+    let sound = fixture.job.save(&[("user", "grace", 3.0)], 0.1, true).await;
+    let damaged = fixture.job.save(&[("user", "ada", 9.0)], 0.1, true).await;
+    fixture.job.save(&[("user", "alan", 9.0)], 0.1, true).await;
+    let directory = fixture.path("checkpoints").join(JOB).join(&damaged);
+    let shard = names(&directory).into_iter().find(|it| it.ends_with(".safetensors")).unwrap();
+    let mut bytes = fs::read(directory.join(&shard)).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    fs::write(directory.join(&shard), bytes).unwrap();
+
+    for _ in 0..2 {
+        let error = follower.poll().await.unwrap_err().to_string();
+        assert!(error.contains(&damaged) && error.contains("checksum"), "{error}");
+    }
+    let model = follower.poll().await.unwrap().unwrap();
+    assert_eq!(model.version(), sound);
+    assert_logits(&model, [1.575, 2.25, 2.9, 0.25], 1e-6);
+    assert!(follower.poll().await.unwrap().is_none());
+    let full = fixture.job.save(ROWS, 0.1, false).await;
+    assert_eq!(follower.poll().await.unwrap().unwrap().version(), full);
+}
+
+/// Returns made-up users, of which many are rare, and prices, of which many are 0 or missing.
+fn traffic(seed: u64, rows: u64) -> impl Iterator<Item = (String, Option<f64>)> {
+    (0..rows).map(move |row| {
+        let uniform = |salt| (mix64(mix64(seed * 3 + salt) ^ row) >> 11) as f64 / 2f64.powi(53);
+        let rank = uniform(0).powi(-3) as u64;
+        let price = (uniform(1) > 0.1).then(|| (-uniform(2).ln() - 0.7).max(0.0));
+        (["ada", "alan"].get(rank as usize - 1).map_or(rank.to_string(), |&it| it.into()), price)
+    })
+}
+
+#[tokio::test]
+async fn only_shifted_features_are_reported() {
+    let mut fixture = Fixture::new().await;
+    let mut users = Vec::from_iter(traffic(0, 3000).map(|it| it.0));
+    users.sort();
+    users.dedup();
+    fixture
+        .job
+        .save(&Vec::from_iter(users.iter().map(|it| ("user", &**it, 0.1))), 0.1, false)
+        .await;
+    let (model, _) = fixture.export("model", fixture.data(traffic(0, 3000))).await.unwrap();
+    let report = |rows: Vec<(String, Option<f64>)>| -> Report {
+        let samples = Vec::from_iter(rows.iter().map(|it| (Some(&*it.0), &["a"][..], it.1)));
+        let mut tally = model.tally();
+        model.run_and_count(&[&model.encode(&batch(&samples)).unwrap()], &mut tally).unwrap();
+        model.report(&tally)
+    };
+    for (trial, rows) in (1..=20).flat_map(|trial| [(trial, 100), (trial + 20, 2000)]) {
+        assert_eq!(report(traffic(trial, rows).collect()).alerts(), [""; 0], "trial {trial}");
+    }
+    type Shift = fn((String, Option<f64>)) -> (String, Option<f64>);
+    let shifts: [(Shift, &str, &str); 4] = [
+        (|(user, price)| (user, price.map(|it| it + 0.5)), "price", "PSI"),
+        (|(user, price)| (user, price.map(|it| it * 100.0)), "price", "PSI"),
+        (|(user, price)| (user, price.filter(|&it| it > 0.0)), "price", "missing"),
+        (|(user, price)| (format!("u{user}"), price), "user", "100.0% of its keys are unseen"),
+    ];
+    for (shift, name, cause) in shifts {
+        let report = report(traffic(50, 2000).map(shift).collect());
+        let drifted = report.features.iter().filter(|it| it.drifted).map(|it| &it.name);
+        assert_eq!(Vec::from_iter(drifted), [name]);
+        assert!(report.alerts()[0].contains(cause), "{:?}", report.alerts());
+    }
+    let shifted = report(traffic(50, 2000).map(shifts[1].0).collect());
+    assert!(shifted.scores[0].drifted, "{shifted:?}");
+}
