@@ -5,6 +5,7 @@
 //! and `m` rows (Yurdakul and Naranjo, 2020, "Statistical properties of the population stability
 //! index"), so the limit for an alert rises for small samples.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use downpour_core::hash::mix64;
@@ -51,6 +52,10 @@ struct Histogram {
     keys: Vec<u64>,
     /// The count in each bin. The last bin holds missing values.
     counts: Vec<u64>,
+    /// For scores, the counts when the sample's rarest keys are unseen. New rows have such keys,
+    /// and the model has not memorized their labels, so their scores lie between the two.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    novel_counts: Vec<u64>,
     /// For features, the share of unseen keys to expect in new data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     unseen: Option<f64>,
@@ -164,6 +169,34 @@ fn share(part: u64, whole: u64) -> f64 {
     part as f64 / whole.max(1) as f64
 }
 
+fn key_counts(sample: &[Encoded], feature: usize) -> HashMap<u64, u64> {
+    let mut counts = HashMap::default();
+    let keys = sample.iter().flat_map(|batch| &batch.features[feature].keys);
+    keys.for_each(|&key| *counts.entry(key).or_default() += 1);
+    counts
+}
+
+/// Returns `sample` with unseen keys in place of those that occur once. New data has about as many
+/// unseen keys (Good, 1953, "The population frequencies of species").
+pub(crate) fn with_novel_keys(sample: &[Encoded], features: &BTreeSet<usize>) -> Vec<Encoded> {
+    let mut novel = sample.to_vec();
+    for &feature in features {
+        let counts = key_counts(sample, feature);
+        let keys = novel.iter_mut().flat_map(|batch| &mut batch.features[feature].keys);
+        keys.filter(|key| counts[*key] == 1).for_each(|key| *key = mix64(!*key));
+    }
+    novel
+}
+
+/// Returns the PSI of two histograms, and the number of bins that either uses.
+fn psi(reference: impl Iterator<Item = f64>, counts: &[u64]) -> (f64, usize) {
+    let bins = reference.zip(counts).filter(|&(p, &q)| p > 0.0 || q > 0);
+    // Half a count in each bin keeps the logarithm finite.
+    let bins = Vec::from_iter(bins.map(|(p, &q)| (p + 0.5, q as f64 + 0.5)));
+    let (m, n) = bins.iter().fold((0.0, 0.0), |(m, n), (p, q)| (m + p, n + q));
+    (bins.iter().map(|(p, q)| (q / n - p / m) * (q / n / (p / m)).ln()).sum(), bins.len())
+}
+
 /// Returns the numbers at the indices `at` of each row.
 fn numbers<'a>(batch: &'a Encoded, at: &Range<usize>) -> impl Iterator<Item = f32> + use<'a> {
     let (at, width) = (at.clone(), batch.numbers.len() / batch.rows().max(1));
@@ -207,37 +240,36 @@ impl Profile {
         lengths(self) == lengths(other) && pairs.all(|(a, b)| (&a.name, &a.at) == (&b.name, &b.at))
     }
 
-    /// Chooses the bins for a sample of the training data and its scores.
-    pub(crate) fn with_bins(mut self, sample: &[(Encoded, Predictions)]) -> Self {
+    /// Chooses the bins for a sample of the training data, and for the scores of that sample and of
+    /// its [novel](with_novel_keys) form.
+    pub(crate) fn with_bins(mut self, sample: &[Encoded], scores: &[Predictions]) -> Self {
         for it in &mut self.features {
-            let mut counts = HashMap::<u64, u64>::default();
-            let keys = sample.iter().flat_map(|(batch, _)| &batch.features[it.at.start].keys);
-            keys.for_each(|&key| *counts.entry(key).or_default() += 1);
+            let counts = key_counts(sample, it.at.start);
             let total = counts.values().sum();
             let mut frequent = Vec::from_iter(counts.iter().filter(|it| it.1 * 100 >= total));
             frequent.sort_unstable_by_key(|&(key, count)| (std::cmp::Reverse(count), key));
             it.keys = frequent.iter().take(FREQUENT_KEYS_MAX).map(|it| *it.0).collect();
-            // Good (1953): new keys are about as frequent as the keys that occurred once.
-            it.unseen = Some(share(counts.values().filter(|&&it| it == 1).count() as u64, total));
         }
         for it in &mut self.numbers {
-            it.edges = edges(sample.iter().flat_map(|(batch, _)| numbers(batch, &it.at)));
+            it.edges = edges(sample.iter().flat_map(|batch| numbers(batch, &it.at)));
         }
         for it in &mut self.scores {
-            let scores = sample.iter().flat_map(|(_, scores)| &scores.values[it.at.start]);
-            it.edges = edges(scores.copied());
+            it.edges = edges(scores.iter().flat_map(|scores| &scores.values[it.at.start]).copied());
         }
         self
     }
 
-    /// Records `tally`, which counts the training sample, as the reference.
-    pub(crate) fn with_counts(mut self, tally: Tally) -> Self {
-        self.rows = tally.rows;
-        for (it, (keys, unseen)) in self.features.iter_mut().zip(tally.lookups) {
-            it.unseen = it.unseen.map(|new| (new + share(unseen, keys)).min(1.0));
+    /// Records the tallies of the sample and of its novel form as the reference.
+    pub(crate) fn with_counts(mut self, sample: Tally, mut novel: Tally) -> Self {
+        self.rows = sample.rows;
+        for (it, (keys, unseen)) in self.features.iter_mut().zip(novel.lookups) {
+            it.unseen = Some(share(unseen, keys));
+        }
+        for it in self.scores.iter_mut().rev() {
+            it.novel_counts = novel.counts.pop().unwrap_or_default();
         }
         let all = self.features.iter_mut().chain(&mut self.numbers).chain(&mut self.scores);
-        all.zip(tally.counts).for_each(|(it, counts)| it.counts = counts);
+        all.zip(sample.counts).for_each(|(it, counts)| it.counts = counts);
         self
     }
 
@@ -323,13 +355,17 @@ impl Histogram {
         let missing = |counts: &[u64], rows: u64| {
             share(counts.last().copied().unwrap_or(0), rows * self.at.len() as u64)
         };
-        let bins = self.counts.iter().zip(counts).filter(|&(p, q)| p + q > 0);
-        // Half a count in each bin keeps the logarithm finite.
-        let bins = Vec::from_iter(bins.map(|(&p, &q)| (p as f64 + 0.5, q as f64 + 0.5)));
-        let (m, n) = bins.iter().fold((0.0, 0.0), |(m, n), (p, q)| (m + p, n + q));
-        let psi = bins.iter().map(|(p, q)| (q / n - p / m) * (q / n / (p / m)).ln()).sum();
+        let against = |novelty: f64| {
+            let novel =
+                if self.novel_counts.is_empty() { &self.counts } else { &self.novel_counts };
+            let mixed = |(&a, &b): (&u64, &u64)| a as f64 + novelty * (b as f64 - a as f64);
+            psi(self.counts.iter().zip(novel).map(mixed), counts)
+        };
+        let nearer = |a: (f64, usize), b: (f64, usize)| if b.0 < a.0 { b } else { a };
+        let (psi, bins) =
+            [0.25, 0.5, 0.75, 1.0].into_iter().map(against).fold(against(0.0), nearer);
         // Six standard deviations above the mean of χ².
-        let noise = bins.len() as f64 + 6.0 * (2.0 * bins.len() as f64).sqrt();
+        let noise = bins as f64 + 6.0 * (2.0 * bins as f64).sqrt();
         let sizes = 1.0 / rows as f64 + 1.0 / trained as f64;
         let has_both = trained > 0 && rows > 0;
         let (keys, unseen_keys) = lookups.unwrap_or_default();

@@ -1,4 +1,3 @@
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use arrow_array::RecordBatch;
@@ -34,7 +33,7 @@ pub(crate) struct Shared {
     pub(crate) graph: Graph,
     encoder: Encoder,
     columns: Vec<Column>,
-    feed: Feed,
+    pub(crate) feed: Feed,
     task: Arc<Task>,
 }
 
@@ -153,11 +152,6 @@ impl Predictor {
         };
         (a.features(), a.encoding(), &a.spec().missing, numbers(a), self.outputs())
             == (b.features(), b.encoding(), &b.spec().missing, numbers(b), other.outputs())
-    }
-
-    /// Returns the index of each feature that is looked up, with the index of its table.
-    pub(crate) fn lookups(&self) -> BTreeSet<(usize, usize)> {
-        self.shared.feed.lookups()
     }
 
     /// Hashes the keys and converts the numbers of `batch`, as training does. Other columns are

@@ -265,7 +265,12 @@ fn traffic(seed: u64, rows: u64) -> impl Iterator<Item = (String, Option<f64>)> 
         let uniform = |salt| (mix64(mix64(seed * 3 + salt) ^ row) >> 11) as f64 / 2f64.powi(53);
         let rank = uniform(0).powi(-3) as u64;
         let price = (uniform(1) > 0.1).then(|| (-uniform(2).ln() - 0.7).max(0.0));
-        (["ada", "alan"].get(rank as usize - 1).map_or(rank.to_string(), |&it| it.into()), price)
+        (
+            ["ada", "alan"]
+                .get(rank as usize - 1)
+                .map_or_else(|| rank.to_string(), |&it| it.into()),
+            price,
+        )
     })
 }
 

@@ -9,7 +9,7 @@ use downpour_core::hash::mix64;
 use downpour_data::{Chunk, Dataset, Encoded, Encoder, Files, Task, prefetching};
 
 use super::Options;
-use crate::drift::Profile;
+use crate::drift::{Profile, with_novel_keys};
 use crate::table::position;
 use crate::{Error, Predictor, Result};
 
@@ -90,7 +90,7 @@ impl Data {
         options: &Options,
     ) -> Result<BTreeMap<String, Vec<u16>>> {
         let (encoder, tasks) = (Encoder::new(model.schema().clone()), self.files.tasks()?);
-        let (total, uses) = (tasks.len() as u64, model.lookups());
+        let (total, uses) = (tasks.len() as u64, model.shared.feed.lookups());
         let mut counts = BTreeMap::<_, Vec<u16>>::new();
         for (done, task) in (0..).zip(prefetching(self.files.clone(), tasks).map(Arc::new)) {
             options.advance("counting keys", done, total);
@@ -117,24 +117,30 @@ impl Data {
         mut model: Predictor,
         exact: Option<&Predictor>,
     ) -> Result<(Profile, Option<[f32; 2]>)> {
-        let (mut scored, mut changes) = (Vec::new(), Vec::new());
-        for batch in self.sample {
-            let scores = model.run(&[&batch])?;
-            if let Some(exact) = exact.map(|exact| exact.run(&[&batch])).transpose()? {
-                let outputs = model.outputs().iter().zip(scores.values.iter().zip(&exact.values));
-                let pairs =
-                    outputs.filter(|it| !it.0.optional).flat_map(|(_, (a, b))| a.iter().zip(b));
-                changes.extend(pairs.map(|(a, b)| (a - b).abs()));
+        let score = |model: &Predictor, sample: &[Encoded]| {
+            sample.iter().map(|batch| model.run(&[batch])).collect::<Result<Vec<_>>>()
+        };
+        let mut scores = score(&model, &self.sample)?;
+        let mut changes = Vec::new();
+        for (a, b) in scores.iter().zip(exact.map_or(Ok(Vec::new()), |it| score(it, &self.sample))?)
+        {
+            for (at, _) in model.outputs().iter().enumerate().filter(|(_, it)| !it.optional) {
+                changes.extend(a.values[at].iter().zip(&b.values[at]).map(|(a, b)| (a - b).abs()));
             }
-            scored.push((batch, scores));
-        }
-        model.profile = Profile::clone(&model.profile).with_bins(&scored).into();
-        let mut tally = model.tally();
-        for (batch, _) in &scored {
-            model.run_and_count(&[batch], &mut tally)?;
         }
         let mean = changes.iter().sum::<f32>() / changes.len() as f32;
         let change = changes.into_iter().reduce(f32::max).map(|largest| [mean, largest]);
-        Ok((Profile::clone(&model.profile).with_counts(tally), change))
+
+        let looked_up = model.shared.feed.lookups().into_iter().map(|(feature, _)| feature);
+        let novel = with_novel_keys(&self.sample, &looked_up.collect());
+        scores.extend(score(&model, &novel)?);
+        model.profile = Profile::clone(&model.profile).with_bins(&self.sample, &scores).into();
+        let count = |sample: &[Encoded]| {
+            let mut tally = model.tally();
+            sample.iter().try_for_each(|it| model.run_and_count(&[it], &mut tally).map(drop))?;
+            Result::Ok(tally)
+        };
+        let (sample, novel) = (count(&self.sample)?, count(&novel)?);
+        Ok((Profile::clone(&model.profile).with_counts(sample, novel), change))
     }
 }
