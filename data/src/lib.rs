@@ -48,6 +48,7 @@ pub use schema::{
     Bucket, BucketSpec, Columns, CrossSpec, Feature, FileSpec, Format, Keep, KeySpec, Label,
     LabelRule, LabelSpec, Number, NumberSpec, Objective, Pooling, Schema, Source, Spec, Transform,
 };
+pub use source::files::unlabeled::{Rows, Unlabeled};
 pub use source::files::{Files, Summary, latest_versions, open, open_all_columns, open_at};
 pub use source::nested::select_columns;
 pub use source::safetensors::TensorFile;

@@ -27,6 +27,7 @@ pub struct Schema {
     features: Vec<Feature>,
     numbers: Vec<Number>,
     labels: Vec<Label>,
+    label_columns: Vec<String>,
 }
 
 /// A categorical feature that is looked up in an embedding table.
@@ -176,7 +177,8 @@ impl Schema {
         }
         unique("feature", features.iter().map(|feature| &feature.name))?;
         unique("label", labels.iter().map(|label| &label.name))?;
-        let schema = Self { spec, text_columns, features, numbers, labels };
+        let label_columns = labels.iter().map(|label| label.column.clone()).collect();
+        let schema = Self { spec, text_columns, features, numbers, labels, label_columns };
         if schema.columns().contains("") {
             return Err(Error::schema(
                 "a [[key]], [[bucket]], [[number]] or [[label]] names no column",
@@ -230,6 +232,11 @@ impl Schema {
     #[must_use]
     pub fn labels(&self) -> &[Label] {
         &self.labels
+    }
+
+    /// Returns the columns of the training data's labels, also after [`Schema::for_prediction`].
+    pub(crate) fn label_columns(&self) -> &[String] {
+        &self.label_columns
     }
 
     /// Returns the spec that this schema was built from.

@@ -20,17 +20,21 @@ pub(crate) struct Layout {
     has_header: bool,
     /// Number of fields in a record. 0 for a file without a line.
     width: usize,
+    /// True if only the number of fields shows that the file has no labels.
+    pub(crate) lacks_labels: bool,
 }
 
 impl Layout {
-    /// Reads the first record of a file. Returns the layout and the names of the columns.
+    /// Reads the first record of a file. Returns the layout and the names of the columns. The
+    /// file may lack all of the listed columns that are in `labels`.
     pub(crate) fn read(
         lines: Lines,
         dialect: Dialect,
         spec: &FileSpec,
+        labels: &[String],
     ) -> Result<(Self, Vec<String>)> {
         let (mut records, mut first) = (Records::new(lines, dialect.clone(), None), Vec::new());
-        let listed = spec.columns.expand()?;
+        let mut listed = spec.columns.expand()?;
         let has_header = spec.header.unwrap_or(listed.is_empty());
         if !has_header && listed.is_empty() {
             return Err(Error::schema(
@@ -40,7 +44,12 @@ impl Layout {
         let read = records.next(|_, field| first.push(String::from_utf8_lossy(field).into_owned()));
         // Without a header, the reader reports a malformed row, and may know how to parse it.
         if has_header && read?.is_none() {
-            return Ok((Self { dialect, has_header, width: 0 }, Vec::new()));
+            return Ok((Self { dialect, has_header, width: 0, lacks_labels: false }, Vec::new()));
+        }
+        let inputs = Vec::from_iter(listed.iter().filter(|it| !labels.contains(it)).cloned());
+        let is_shorter = first.len() == inputs.len() && inputs.len() < listed.len();
+        if is_shorter {
+            listed = inputs;
         }
         let invalid =
             |reason: String| Error::Row { file: records.lines.file.clone(), row: 1, reason };
@@ -62,7 +71,8 @@ impl Layout {
             }
             _ => listed,
         };
-        Ok((Self { dialect, has_header, width: names.len() }, names))
+        let lacks_labels = is_shorter && !has_header;
+        Ok((Self { dialect, has_header, width: names.len(), lacks_labels }, names))
     }
 
     /// Returns a reader of the records after the header.

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use arrow_schema::Schema as ArrowSchema;
+use arrow_schema::{DataType, Field, Fields, Schema as ArrowSchema};
 use delta_kernel::Snapshot;
 use delta_kernel::engine::arrow_conversion::TryIntoArrow as _;
 use delta_kernel::scan::state::{DvInfo, ScanFile};
@@ -45,6 +45,7 @@ pub(crate) struct LiveFile {
 /// The columns of a table. A data file may lack some, and may store them under other names.
 #[derive(Debug)]
 pub(crate) struct TableSchema {
+    pub(crate) fields: Fields,
     pub(crate) columns: Vec<Flat>,
     mapping: ColumnMappingMode,
 }
@@ -63,6 +64,17 @@ impl TableSchema {
         let physical = self.physical_name(column);
         let similar = || stored.iter().find(|it| it.name.eq_ignore_ascii_case(&physical));
         stored.iter().find(|it| it.name == physical).or_else(similar)
+    }
+
+    /// Returns true if `field` contains a struct whose fields may have other names in the files.
+    pub(crate) fn renames_inside(&self, field: &Field) -> bool {
+        match field.data_type() {
+            DataType::Struct(_) => self.mapping != ColumnMappingMode::None,
+            DataType::List(item) => self.renames_inside(item),
+            DataType::Map(entries, _) => matches!(entries.data_type(),
+                DataType::Struct(pair) if pair.iter().any(|it| self.renames_inside(it))),
+            _ => false,
+        }
     }
 
     fn physical_name(&self, column: &Flat) -> String {
@@ -122,7 +134,7 @@ impl Table {
         let fields: ArrowSchema = snapshot.schema().as_ref().try_into_arrow()?;
         let (columns, mapping) =
             (nested::flatten(fields.fields()), configuration.column_mapping_mode());
-        let schema = TableSchema { columns, mapping };
+        let schema = TableSchema { fields: fields.fields, columns, mapping };
         // The log keys partition values by physical name.
         let is_partition = |column: &&Flat| {
             let names = configuration.metadata().partition_columns();

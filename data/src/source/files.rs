@@ -1,4 +1,6 @@
-use std::collections::{BTreeSet, HashSet};
+pub(crate) mod unlabeled;
+
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt;
 use std::num::NonZeroUsize;
 use std::ops::Range;
@@ -16,7 +18,7 @@ use crate::source::format::FileName;
 use crate::source::lines::OVERHANG;
 use crate::source::parquet::{self, Footer, Parked};
 use crate::source::storage::{self, Handle, READ_AHEAD, Storage, in_parallel};
-use crate::source::survey::{self, Content, DataFile, Survey};
+use crate::source::survey::{self, Content, DataFile, Expected, Survey};
 use crate::source::{bucket, csv, libfm, task};
 use crate::{
     BatchReader, CHUNK_ROWS_MAX, Chunk, Dataset, Error, FileSpec, Part, Result, Schema, Task,
@@ -42,6 +44,8 @@ pub struct Files {
     listing: Arc<Listing>,
     /// The columns to read. `None` stands for all columns of each file.
     wanted: Option<Arc<[String]>>,
+    /// The wanted columns that may be whole structs.
+    structs: Arc<[String]>,
     /// Maximum task size as (Parquet rows, text bytes).
     task_max: (u64, u64),
     tasks: Arc<OnceLock<Vec<Task>>>,
@@ -54,6 +58,8 @@ struct Listing {
     storage: Storage,
     /// Sorted by path.
     files: Vec<DataFile>,
+    /// For [`unlabeled`] data, the index of the first path that reaches each file.
+    positions: HashMap<String, usize>,
     /// See [`Dataset::versions`].
     versions: Vec<u64>,
     summary: Summary,
@@ -99,7 +105,8 @@ pub fn open<S: AsRef<str>>(paths: &[S], schema: &Schema) -> Result<Files> {
 /// Like [`open`], but opens the Delta tables at these [versions](Dataset::versions).
 pub fn open_at<S: AsRef<str>>(paths: &[S], schema: &Schema, versions: &[u64]) -> Result<Files> {
     let paths = paths.iter().map(|path| path.as_ref().into()).collect();
-    let listing = Listing::new(paths, &schema.spec().file, schema.encoding(), versions.into())?;
+    let listing =
+        Listing::new(paths, &schema.spec().file, schema.encoding(), versions.into(), None)?;
     Ok(Files::new(listing, Some(columns_of(schema))))
 }
 
@@ -115,7 +122,7 @@ pub fn latest_versions<S: AsRef<str>>(paths: &[S]) -> Result<Vec<u64>> {
 /// text columns are binary, and the partition columns come last.
 pub fn open_all_columns<S: AsRef<str>>(paths: &[S], spec: &FileSpec) -> Result<Files> {
     let paths = paths.iter().map(|path| path.as_ref().into()).collect();
-    Ok(Files::new(Listing::new(paths, spec, ENCODING_LATEST, Vec::new())?, None))
+    Ok(Files::new(Listing::new(paths, spec, ENCODING_LATEST, Vec::new(), None)?, None))
 }
 
 fn columns_of(schema: &Schema) -> Arc<[String]> {
@@ -123,14 +130,27 @@ fn columns_of(schema: &Schema) -> Arc<[String]> {
 }
 
 impl Listing {
-    fn new(paths: Vec<String>, spec: &FileSpec, encoding: u32, pins: Vec<u64>) -> Result<Self> {
+    fn new(
+        paths: Vec<String>,
+        spec: &FileSpec,
+        encoding: u32,
+        pins: Vec<u64>,
+        expected: Option<&Expected>,
+    ) -> Result<Self> {
         let no_data = |reason| Error::NoData { path: describe(&paths), reason };
         if paths.is_empty() {
             return Err(no_data("no files were specified".into()));
         }
         let storage = Storage::default();
         let mut finder = Finder::new(storage.clone(), pins);
-        paths.iter().try_for_each(|path| finder.add(path))?;
+        let mut positions = HashMap::new();
+        for (position, path) in paths.iter().enumerate() {
+            let before = finder.found.len();
+            finder.add(path)?;
+            for file in finder.found[before..].iter().filter(|_| expected.is_some()) {
+                positions.entry(file.object.path.clone()).or_insert(position);
+            }
+        }
         let mut found = std::mem::take(&mut finder.found);
         // Drop duplicates, such as a symlink `latest.csv` next to its target.
         found.sort_by(|a, b| (&a.object.path, !a.named).cmp(&(&b.object.path, !b.named)));
@@ -154,7 +174,7 @@ impl Listing {
         });
 
         let sample_bytes = (SAMPLE_BYTES.1 / found.len().max(1) as u64).max(SAMPLE_BYTES.0);
-        let survey = Survey { storage: &storage, spec, encoding, sample_bytes };
+        let survey = Survey { storage: &storage, spec, encoding, sample_bytes, expected };
         // Most files have the same columns, and there may be millions of files.
         let names = Mutex::new(HashSet::<Arc<[String]>>::new());
         let examined = in_parallel(&found, |found| {
@@ -184,6 +204,7 @@ impl Listing {
             encoding,
             storage,
             files,
+            positions,
             versions,
             summary,
             footers,
@@ -221,6 +242,14 @@ impl Summary {
         let skipped = finder.skipped.iter().filter(|(_, paths)| !paths.is_empty());
         let mut seen = BTreeSet::new();
         let partitions = files.iter().flat_map(|file| &file.found.partitions).map(|it| &it.0);
+        let unlabeled = files.iter().find_map(|file| match &file.content {
+            Content::Delimited { layout, .. } if layout.lacks_labels => Some(format!(
+                "{} has no header line and fewer columns than the training data, so the labels \
+                 are assumed to be the absent ones",
+                file.path()
+            )),
+            _ => None,
+        });
         Self {
             files: files.len(),
             rows: files.iter().fold(0, |sum, file| sum.saturating_add(file.rows)),
@@ -228,7 +257,7 @@ impl Summary {
             bytes: files.iter().map(|file| file.found.object.size).sum(),
             tables: finder.tables.iter().map(|(it, _)| (it.path.clone(), it.version)).collect(),
             partitions: partitions.filter(|name| seen.insert(*name)).cloned().collect(),
-            warnings: skipped.map(|(why, paths)| why.warning(paths)).collect(),
+            warnings: skipped.map(|(why, paths)| why.warning(paths)).chain(unlabeled).collect(),
         }
     }
 }
@@ -255,7 +284,8 @@ impl Files {
         }
         let share = |of: u64, (min, max): (u64, u64)| (of / TARGET_TASKS).clamp(min, max);
         let task_max = (share(rows, TASK_ROWS), share(bytes, TASK_BYTES));
-        Self { listing: Arc::new(listing), wanted, task_max, tasks: Arc::default() }
+        let (structs, tasks) = Default::default();
+        Self { listing: Arc::new(listing), wanted, structs, task_max, tasks }
     }
 
     /// Returns the same files, read for another schema. They are listed again, at the same table
@@ -271,7 +301,7 @@ impl Files {
     /// Returns the same paths with their Delta tables at other [versions](Dataset::versions).
     pub fn at_versions(&self, versions: &[u64]) -> Result<Self> {
         let Listing { paths, spec, encoding, .. } = &*self.listing;
-        let listing = Listing::new(paths.clone(), spec, *encoding, versions.into())?;
+        let listing = Listing::new(paths.clone(), spec, *encoding, versions.into(), None)?;
         Ok(Self::new(listing, self.wanted.clone()))
     }
 
@@ -334,6 +364,12 @@ impl Files {
                     constant.push((name, value.as_deref()));
                 }
                 _ if is_stored || matches!(file.content, Content::Libfm) => stored.push(name),
+                _ if self.structs.iter().any(|it| it == name)
+                    && matches!(file.content, Content::Parquet { .. })
+                    && has_fields_of(file, name) =>
+                {
+                    stored.push(name);
+                }
                 _ => return Err(self.missing(file, name)),
             }
         }
@@ -341,10 +377,8 @@ impl Files {
     }
 
     fn missing(&self, file: &DataFile, column: &str) -> Error {
-        let is_inside =
-            |name: &String| name.strip_prefix(column).is_some_and(|it| it.starts_with('.'));
         let hint = match file.content {
-            _ if file.columns.iter().any(is_inside) => {
+            _ if has_fields_of(file, column) => {
                 Some("This column is a struct or a list of structs; name one of its fields")
             }
             _ if self.summary().partitions.iter().any(|name| name == column) => {
@@ -392,6 +426,10 @@ impl Files {
         });
         Ok(())
     }
+}
+
+fn has_fields_of(file: &DataFile, column: &str) -> bool {
+    file.columns.iter().any(|name| name.strip_prefix(column).is_some_and(|it| it.starts_with('.')))
 }
 
 /// Returns the names of a file's stored columns, followed by those of its other partitions.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use arrow_array::ArrayRef;
 use arrow_array::builder::{BinaryBuilder, Float32Builder, ListBuilder, UInt64Builder};
-use arrow_schema::{Field, Schema};
+use arrow_schema::{DataType, Field, Schema};
 
 use crate::encode::column::show;
 use crate::source::lines::Lines;
@@ -24,7 +24,8 @@ pub(crate) fn open(task: &Task, mut lines: Lines, wanted: &[&str]) -> Result<Bat
         return Err(Error::MissingColumn { file, column: name.into(), present, hint: None });
     }
     let lists = wanted.iter().filter_map(|name| Some((field(name)?.into(), List::default())));
-    let mut columns = Columns { lists: lists.collect(), ..Columns::default() };
+    let needs_label = wanted.contains(&"label");
+    let mut columns = Columns { lists: lists.collect(), needs_label, ..Columns::default() };
     let (task, wanted) = (task.clone(), Vec::from_iter(wanted.iter().map(|&name| name.to_owned())));
     Ok(task::reader(move || {
         let (mut rows, end) = (Vec::new(), lines.position + CHUNK_BYTES_MAX as u64);
@@ -58,6 +59,15 @@ pub(crate) fn is_column(name: &str) -> bool {
     matches!(name, "label" | "qid") || field(name).is_some()
 }
 
+/// Returns the type of a column, with text as strings.
+pub(crate) fn data_type(column: &str) -> DataType {
+    match field(column) {
+        None => DataType::Utf8,
+        Some(_) if column.ends_with(".value") => DataType::new_list(DataType::Float32, true),
+        Some(_) => DataType::new_list(DataType::UInt64, true),
+    }
+}
+
 /// Returns the field of a list column. Indices without a field have the empty name.
 fn field(column: &str) -> Option<&[u8]> {
     match column.strip_suffix(".value").unwrap_or(column) {
@@ -84,6 +94,7 @@ pub(crate) fn columns(line: &[u8]) -> Vec<String> {
 /// Column builders for the current chunk.
 #[derive(Default)]
 struct Columns {
+    needs_label: bool,
     label: BinaryBuilder,
     qid: BinaryBuilder,
     /// List builders by field.
@@ -101,8 +112,10 @@ type Fault = (&'static str, String);
 
 impl Columns {
     fn append(&mut self, line: &[u8]) -> std::result::Result<(), Fault> {
-        let mut tokens = line.split(u8::is_ascii_whitespace).filter(|token| !token.is_empty());
-        let label = tokens.next().unwrap_or_default();
+        let mut tokens =
+            line.split(u8::is_ascii_whitespace).filter(|token| !token.is_empty()).peekable();
+        let label =
+            tokens.next_if(|it| self.needs_label || !it.contains(&b':')).unwrap_or_default();
         if label.contains(&b':') {
             return Err((
                 "label",

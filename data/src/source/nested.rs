@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use arrow_array::cast::AsArray as _;
 use arrow_array::{Array as _, ArrayRef, BooleanArray, ListArray, RecordBatch};
+use arrow_cast::cast;
 use arrow_schema::{ArrowError, DataType, Field, FieldRef, Fields};
 
 use crate::Error;
@@ -42,6 +43,23 @@ pub(crate) fn flatten(fields: &Fields) -> Vec<Flat> {
     columns
 }
 
+/// Returns the column of `fields` that has the dotted `name`, which may be a whole struct.
+pub(crate) fn find(fields: &Fields, name: &str) -> Option<Flat> {
+    let start =
+        |index: usize| fields[..index].iter().map(|it| leaves(it.data_type())).sum::<usize>();
+    if let Some((index, field)) = fields.find(name) {
+        let (path, leaves) = (vec![field.clone()], start(index)..start(index + 1));
+        return Some(Flat { name: name.into(), path, leaves });
+    }
+    fields.iter().enumerate().find_map(|(index, field)| {
+        let rest = name.strip_prefix(field.name().as_str())?.strip_prefix('.')?;
+        let Flat { path, leaves, .. } = find(children(field.data_type())?, rest)?;
+        let path = [std::slice::from_ref(field), &path].concat();
+        let leaves = start(index) + leaves.start..start(index) + leaves.end;
+        Some(Flat { name: name.into(), path, leaves })
+    })
+}
+
 /// Returns the columns `names` of `batch`, where a dotted name selects a field of a struct.
 ///
 /// # Errors
@@ -73,7 +91,17 @@ pub fn select_columns<'a>(
 fn children(data_type: &DataType) -> Option<&Fields> {
     match data_type {
         DataType::Struct(fields) if !is_vector(fields) => Some(fields),
-        DataType::List(item) => children(item.data_type()),
+        _ => children(list_item(data_type)?.data_type()),
+    }
+}
+
+fn list_item(data_type: &DataType) -> Option<&FieldRef> {
+    match data_type {
+        DataType::List(item)
+        | DataType::LargeList(item)
+        | DataType::FixedSizeList(item, _)
+        | DataType::ListView(item)
+        | DataType::LargeListView(item) => Some(item),
         _ => None,
     }
 }
@@ -109,8 +137,9 @@ pub(crate) fn extract(
     let Some((next, rest)) = path.split_first() else {
         return Ok((field.clone().with_nullable(true), array.clone()));
     };
-    if let DataType::List(item) = array.data_type() {
-        let list = array.as_list::<i32>();
+    if let Some(item) = list_item(array.data_type()) {
+        let list = cast(array, &DataType::List(item.clone()))?;
+        let list = list.as_list::<i32>();
         let (item, items) = extract(item, list.values(), path)?;
         let (offsets, nulls) = (list.offsets().clone(), list.nulls().cloned());
         let list = ListArray::try_new(item.into(), offsets, items, nulls)?;
@@ -120,7 +149,8 @@ pub(crate) fn extract(
     let (parent, (index, field)) =
         found.ok_or_else(|| ArrowError::SchemaError(format!("no field {:?}", next.name())))?;
     let (field, values) = extract(field, parent.column(index), rest)?;
-    let Some(nulls) = parent.nulls() else { return Ok((field, values)) };
+    let nulls = parent.nulls().filter(|_| !values.data_type().is_null());
+    let Some(nulls) = nulls else { return Ok((field, values)) };
     let is_null = BooleanArray::new(!nulls.inner(), None);
     Ok((field, arrow_select::nullif::nullif(&values, &is_null)?))
 }

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arrow_array::{ArrayRef, BooleanArray, NullArray, RecordBatch};
-use arrow_schema::{ArrowError, DataType, Field, Schema as ArrowSchema, TimeUnit};
+use arrow_schema::{ArrowError, DataType, Field, Fields, Schema as ArrowSchema, TimeUnit};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::buf::Reader;
 use bytes::{Buf as _, Bytes};
@@ -16,7 +16,7 @@ use parquet::arrow::arrow_reader::{
     ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReader,
     ParquetRecordBatchReaderBuilder,
 };
-use parquet::arrow::{ARROW_SCHEMA_META_KEY, ProjectionMask};
+use parquet::arrow::{ARROW_SCHEMA_META_KEY, ProjectionMask, parquet_to_arrow_schema};
 use parquet::basic::{Compression, LogicalType, Type as PhysicalType};
 use parquet::errors::ParquetError;
 use parquet::file::metadata::{PageIndexPolicy, ParquetMetaDataReader};
@@ -72,6 +72,17 @@ impl Footer {
             groups,
             headers: source.headers,
         })
+    }
+
+    /// Returns the columns with the types of the embedded Arrow schema, such as time zones and
+    /// dictionaries, or with the plain types if it is absent or has 128-bit integers.
+    pub(crate) fn declared_fields(&self) -> Fields {
+        let is_known = |it: &Option<Declared>| !matches!(it, Some(Declared::Integer128 { .. }));
+        let types = declared_types(&self.metadata).filter(|types| types.iter().all(is_known));
+        let pairs = self.metadata.metadata().file_metadata().key_value_metadata();
+        let declared =
+            types.and_then(|_| parquet_to_arrow_schema(self.metadata.parquet_schema(), pairs).ok());
+        declared.map_or_else(|| self.metadata.schema().fields.clone(), |schema| schema.fields)
     }
 }
 
@@ -182,9 +193,14 @@ impl Scan {
         wanted: &[&str],
     ) -> Result<Self> {
         let names = Vec::from_iter(footer.columns.iter().map(|column| column.name.as_str()));
+        let whole = |name: &str| nested::find(footer.metadata.schema().fields(), name);
         let source = |name: &str| match &file.table {
+            Some(table) if table.columns.iter().all(|it| it.name != name) => Ok(whole(name)),
             Some(table) => Ok(table.find(name, &footer.columns).cloned()),
-            None => Ok(Some(footer.columns[column_index(name, &names, &task.file)?].clone())),
+            None => match column_index(name, &names, &task.file) {
+                Ok(index) => Ok(Some(footer.columns[index].clone())),
+                Err(error) => whole(name).filter(|_| !names.contains(&name)).map(Some).ok_or(error),
+            },
         };
         let columns = wanted.iter().map(|&name| Ok((name.into(), source(name)?)));
         let columns = columns.collect::<Result<_>>()?;

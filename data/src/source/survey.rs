@@ -12,7 +12,7 @@ use crate::source::format::{Compression, FileName};
 use crate::source::lines::{Lines, OVERHANG};
 use crate::source::storage::{Handle, Storage, file_name};
 use crate::source::{csv, libfm, parquet};
-use crate::{Error, FileSpec, Format, Result};
+use crate::{Columns, Error, FileSpec, Format, Result};
 
 /// Number of bytes that the fingerprint covers at each end of a file.
 const FINGERPRINT_BYTES: u64 = 16 << 10;
@@ -52,6 +52,16 @@ pub(crate) struct Survey<'a> {
     pub(crate) encoding: u32,
     /// Number of bytes to parse at the start of a text file.
     pub(crate) sample_bytes: u64,
+    /// Set for the data of a prediction, whose files need not be like those that `spec` describes.
+    pub(crate) expected: Option<&'a Expected<'a>>,
+}
+
+/// The columns of a trained model.
+pub(crate) struct Expected<'a> {
+    pub(crate) inputs: &'a [&'a str],
+    /// True if the files may have only some of the inputs.
+    pub(crate) partial: bool,
+    pub(crate) labels: &'a [String],
 }
 
 impl Survey<'_> {
@@ -70,7 +80,12 @@ impl Survey<'_> {
         ends.iter().for_each(|range| handle.prefetch(range.clone()));
         let [head, tail] = ends.map(|it| handle.read(it).map_err(|error| Error::file(path, error)));
         let (head, tail) = (head?, tail?);
-        let detected = FileName::new(file_name(path)).detect(&head, self.spec.format);
+        let name = FileName::new(file_name(path));
+        // Parquet is recognized by its content.
+        let declared = self.spec.format.filter(|format| {
+            *format != Format::Parquet || self.expected.is_none() || name.format.is_none()
+        });
+        let detected = name.detect(&head, declared);
         let (format, compression) = match detected.map_err(|reason| Error::file(path, reason))? {
             Some(detected) => detected,
             None if !found.named || is_documentation(path) => return Ok(None),
@@ -91,12 +106,51 @@ impl Survey<'_> {
             exact: true,
             hash: found.deleted.iter().fold(mix64(hash), |hash, row| mix64(hash ^ row)),
         };
-        match format {
-            Format::Parquet => self.parquet(&mut file, &handle)?,
-            Format::Csv | Format::Tsv => self.delimited(&mut file, &handle, format)?,
-            Format::Libfm | Format::Libsvm => self.libfm(&mut file, &handle)?,
+        match (format, self.with_header(&file, &handle, [Some(format), name.format])) {
+            (Format::Parquet, _) => self.parquet(&mut file, &handle)?,
+            (_, Some((format, spec))) => self.delimited(&mut file, &handle, format, &spec)?,
+            (Format::Csv | Format::Tsv, _) => {
+                self.delimited(&mut file, &handle, format, self.spec)?;
+            }
+            (Format::Libfm | Format::Libsvm, _) => self.libfm(&mut file, &handle)?,
         }
         Ok(Some(file))
+    }
+
+    /// Returns the options with which the first line of a file names the expected inputs, if any:
+    /// the schema's format and delimiter, or else those of the file's name.
+    fn with_header(
+        &self,
+        file: &DataFile,
+        handle: &Handle,
+        formats: [Option<Format>; 2],
+    ) -> Option<(Format, FileSpec)> {
+        let expected = self.expected.filter(|_| formats[0] != Some(Format::Parquet))?;
+        let is_listed = !self.spec.columns.is_empty();
+        // A number is more likely a value than a name.
+        let names = Vec::from_iter(expected.inputs.iter().filter(|&name| {
+            file.found.partitions.iter().all(|it| it.0 != *name)
+                && !(is_listed && name.parse::<f64>().is_ok())
+        }));
+        let renames = is_listed && self.spec.header == Some(true);
+        let needed = match (renames, expected.partial) {
+            (true, _) => names.len().max(1),
+            (_, true) => 1,
+            // Following such a header gives the clearest error about the other names.
+            _ => names.len() / 2 + 1,
+        };
+        formats.into_iter().zip([self.spec.delimiter.clone(), None]).find_map(
+            |(format, delimiter)| {
+                let format = format.filter(|it| matches!(it, Format::Csv | Format::Tsv))?;
+                let (columns, header) = (Columns::default(), Some(true));
+                let spec = FileSpec { columns, header, delimiter, ..self.spec.clone() };
+                let dialect = Dialect::new(&spec, format, file.path(), self.encoding);
+                let (_, first) =
+                    csv::Layout::read(self.sample(file, handle).ok()?, dialect, &spec, &[]).ok()?;
+                let found = names.iter().filter(|&&name| first.iter().any(|it| it == name)).count();
+                (found >= needed).then_some((format, spec))
+            },
+        )
     }
 
     fn parquet(&self, file: &mut DataFile, handle: &Handle) -> Result<()> {
@@ -109,10 +163,17 @@ impl Survey<'_> {
         Ok(())
     }
 
-    fn delimited(&self, file: &mut DataFile, handle: &Handle, format: Format) -> Result<()> {
-        let dialect = Dialect::new(self.spec, format, file.path(), self.encoding);
+    fn delimited(
+        &self,
+        file: &mut DataFile,
+        handle: &Handle,
+        format: Format,
+        spec: &FileSpec,
+    ) -> Result<()> {
+        let dialect = Dialect::new(spec, format, file.path(), self.encoding);
+        let labels = self.expected.map_or(&[][..], |expected| expected.labels);
         let (mut layout, columns) =
-            csv::Layout::read(self.sample(file, handle)?, dialect, self.spec)?;
+            csv::Layout::read(self.sample(file, handle)?, dialect, spec, labels)?;
         let mut records = layout.records(self.sample(file, handle)?, &(0..u64::MAX))?;
         // The reader reports a malformed row when it gets there.
         let (mut rows, mut outcome) = (0, Ok(Some(0)));

@@ -12,6 +12,7 @@ mod parquet;
 mod profile;
 mod samples;
 mod text;
+mod unlabeled;
 mod values;
 mod vectors;
 

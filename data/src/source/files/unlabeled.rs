@@ -1,0 +1,196 @@
+//! Reads the rows that a trained model scores, with the columns to copy into its predictions.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use arrow_array::{ArrayRef, new_empty_array};
+use arrow_schema::{DataType, Field, Fields};
+
+use super::{Files, Listing, Summary, TASK_ROWS, names};
+use crate::source::parquet::Footer;
+use crate::source::storage::in_parallel;
+use crate::source::survey::{Content, DataFile, Expected};
+use crate::source::{kept, libfm, nested};
+use crate::{Chunk, Dataset as _, Error, FileSpec, Result, Schema, Task, prefetching};
+
+/// A dataset that needs no labels, and that is read once and in order.
+pub struct Unlabeled {
+    files: Files,
+    kept: Fields,
+}
+
+/// Consecutive rows of an [`Unlabeled`] dataset.
+pub struct Rows {
+    pub task: Arc<Task>,
+    /// The model's input columns, for an [`Encoder`](crate::Encoder).
+    pub chunk: Chunk,
+    /// One array for each of [`Unlabeled::kept`].
+    pub kept: Vec<ArrayRef>,
+}
+
+impl Unlabeled {
+    /// Opens `paths` like [`open`](crate::open), to read the columns `inputs` and `keep`.
+    ///
+    /// `file` describes text files. The data may differ from the training data of `schema`: a
+    /// header line that names the inputs is always followed, and a file without a header may lack
+    /// the label columns. A name in `keep` may also be that of a whole struct.
+    ///
+    /// # Errors
+    /// Also fails if a file lacks a column, or if no type can hold a kept column of all files.
+    pub fn open<S: AsRef<str>>(
+        paths: &[S],
+        schema: &Schema,
+        file: &FileSpec,
+        inputs: &[&str],
+        keep: &[&str],
+    ) -> Result<Self> {
+        let listing = list(paths, schema, file, inputs, false)?;
+        let wanted = BTreeSet::from_iter(inputs.iter().chain(keep));
+        let wanted = wanted.into_iter().map(|&name| name.into()).collect();
+        let structs = keep.iter().map(|&name| name.into()).collect();
+        // One reader has no need to split text, which is unsafe if fields contain line breaks.
+        let files =
+            Files { structs, ..Files::new(listing, Some(wanted)) }.task_size(TASK_ROWS.1, u64::MAX);
+
+        let all = files.listing.files.iter().filter(|it| !(it.columns.is_empty() && it.exact));
+        let mut all = Vec::from_iter(all);
+        // Writers guess the types of a file without rows.
+        if all.iter().any(|file| file.rows > 0) {
+            all.retain(|file| file.rows > 0 || !file.exact);
+        }
+        let mut kept = Vec::from_iter(keep.iter().map(|&it| Field::new(it, DataType::Null, true)));
+        for group in all.chunks(1024) {
+            let found = in_parallel(group, |file| files.fields(file, keep))?;
+            for (file, fields) in group.iter().zip(found) {
+                for (known, field) in kept.iter_mut().zip(fields) {
+                    *known = kept::widen(known, &field).ok_or_else(|| Error::Column {
+                        file: file.path().into(),
+                        column: known.name().clone(),
+                        reason: format!(
+                            "its type is {} here and {} in other files, and no type holds both \
+                             without loss; score these files separately",
+                            field.data_type(),
+                            known.data_type()
+                        ),
+                    })?;
+                }
+            }
+        }
+        Ok(Self { files, kept: kept.into() })
+    }
+
+    /// Returns those of `columns` that at least one of the files has.
+    pub fn present<'a, S: AsRef<str>>(
+        paths: &[S],
+        schema: &Schema,
+        file: &FileSpec,
+        columns: &[&'a str],
+    ) -> Result<Vec<&'a str>> {
+        let files = list(paths, schema, file, columns, true)?.files;
+        let has = |file: &DataFile, name| match file.content {
+            Content::Libfm if libfm::is_column(name) => true,
+            _ => names(file).contains(&name),
+        };
+        Ok(columns.iter().copied().filter(|name| files.iter().any(|it| has(it, name))).collect())
+    }
+
+    #[must_use]
+    pub fn summary(&self) -> &Summary {
+        self.files.summary()
+    }
+
+    /// Returns the paths of the files in sorted order.
+    pub fn files(&self) -> impl Iterator<Item = &str> {
+        self.files.files()
+    }
+
+    /// Returns the kept columns, with the types that their writer declared. Those of text files and
+    /// partition folders are strings. If the files differ, the type is one that holds all values.
+    #[must_use]
+    pub fn kept(&self) -> &Fields {
+        &self.kept
+    }
+
+    /// Returns all rows, in the order of the paths and then of the file names. There may be none.
+    pub fn rows(&self) -> Result<impl Iterator<Item = Result<Rows>> + Send + '_> {
+        let mut tasks = match self.files.tasks() {
+            Err(Error::NoData { .. }) => Vec::new(),
+            tasks => tasks?,
+        };
+        tasks.sort_by_key(|task| self.files.listing.positions.get(&task.file));
+        Ok(prefetching(Arc::new(self.files.clone()), tasks).flat_map(move |task| {
+            let failed = |error| Box::new(std::iter::once(Err(error))) as _;
+            let (chunks, task) = (self.files.open(&task).unwrap_or_else(failed), Arc::new(task));
+            chunks.map(move |chunk| self.with_kept(&task, chunk?))
+        }))
+    }
+
+    fn with_kept(&self, task: &Arc<Task>, chunk: Chunk) -> Result<Rows> {
+        let convert = |field: &Field| {
+            let index = chunk.batch.schema_ref().index_of(field.name())?;
+            let from = chunk.batch.schema_ref().field(index);
+            kept::convert(from, chunk.batch.column(index), field.data_type())
+        };
+        let column = |field: &Arc<Field>| {
+            convert(field).map_err(|error| Error::Column {
+                file: task.file.clone(),
+                column: field.name().clone(),
+                reason: format!(
+                    "a value at or after row {} cannot be copied as {} ({error}); text must be UTF-8",
+                    task.row_in_file(chunk.rows.first().copied().unwrap_or(1)),
+                    field.data_type()
+                ),
+            })
+        };
+        let kept = self.kept.iter().map(column).collect::<Result<_>>()?;
+        Ok(Rows { task: task.clone(), chunk, kept })
+    }
+}
+
+fn list<S: AsRef<str>>(
+    paths: &[S],
+    schema: &Schema,
+    file: &FileSpec,
+    inputs: &[&str],
+    partial: bool,
+) -> Result<Listing> {
+    let expected = Expected { inputs, partial, labels: schema.label_columns() };
+    let paths = paths.iter().map(|path| path.as_ref().into()).collect();
+    Listing::new(paths, file, schema.encoding(), Vec::new(), Some(&expected))
+}
+
+impl Files {
+    /// Checks that `file` has all wanted columns, and returns the types of the columns `keep`.
+    fn fields(&self, file: &DataFile, keep: &[&str]) -> Result<Vec<Field>> {
+        let (stored, _) = self.columns(file)?;
+        let declared = match (&file.found.table, &file.content) {
+            (Some(table), _) => table.fields.clone(),
+            (None, Content::Parquet { .. }) if !keep.is_empty() => {
+                let handle = self.listing.storage.open(&file.found.object)?;
+                Footer::read(file.path(), &handle, self.listing.encoding)?.declared_fields()
+            }
+            _ => Fields::empty(),
+        };
+        let field = |&name: &&str| {
+            let Some(found) = nested::find(&declared, name) else {
+                let is_libfm = matches!(file.content, Content::Libfm) && stored.contains(&name);
+                let data_type = if is_libfm { libfm::data_type(name) } else { DataType::Utf8 };
+                return Ok(Field::new(name, data_type, true));
+            };
+            let empty = new_empty_array(found.path[0].data_type());
+            let (field, _) = nested::extract(&found.path[0], &empty, &found.path[1..])
+                .map_err(|error| Error::file(file.path(), error))?;
+            if file.found.table.as_ref().is_some_and(|table| table.renames_inside(&field)) {
+                let reason = "it has a struct, and the Delta table uses column mapping; keep the \
+                              fields of the struct, such as `user.id`, instead";
+                let (file, column) = (file.path().into(), name.into());
+                return Err(Error::Column { file, column, reason: reason.into() });
+            }
+            let field = nested::map_leaves(&field, &mut kept::without_int128);
+            let mut metadata = field.metadata().clone();
+            metadata.retain(|key, _| !key.starts_with("PARQUET:") && !key.starts_with("delta."));
+            Ok(Field::new(name, field.data_type().clone(), true).with_metadata(metadata))
+        };
+        keep.iter().map(field).collect()
+    }
+}
