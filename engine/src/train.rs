@@ -314,6 +314,9 @@ impl TrainBuilder {
         if !self.job.stopping() {
             self.job.store_layout(&layout)?;
             self.job.finish_warm_start()?;
+            if layout.checked && !start_position.done {
+                self.job.record_data(self.source.paths());
+            }
         }
         // An existing metrics file is from another run and is overwritten, unless this loop
         // continues that run.

@@ -397,6 +397,10 @@ impl Job {
         self.with_job(py, move |job| job.save_to(&to))
     }
 
+    fn store_graph(&self, py: Python<'_>, graph: String) -> PyResult<()> {
+        self.with_job(py, move |job| job.store_graph(&graph))
+    }
+
     fn consistency(&self, py: Python<'_>) -> PyResult<String> {
         Ok(self.0.get(py)?.job.consistency().to_string())
     }

@@ -107,7 +107,7 @@ impl Job {
         Ok(schedule.filter(|schedule| !schedule.uri.is_empty()))
     }
 
-    fn set_label(&self, key: &str, value: &str) -> Result<()> {
+    pub(super) fn set_label(&self, key: &str, value: &str) -> Result<()> {
         let set = self.cluster().coordinators().label_job(self.session().job(), key, value, None);
         self.cluster().block_on(set)??;
         Ok(())

@@ -8,6 +8,7 @@ pub(super) mod compare;
 
 use std::sync::atomic::Ordering;
 
+use downpour_checkpoint::manifest::GRAPH_LABEL;
 use downpour_data::Schema;
 use downpour_data::schema::ENCODING_LATEST;
 use serde_json::{Map, Value};
@@ -36,6 +37,10 @@ pub struct ModelSpec {
     /// The schema. Jobs from versions that did not store it have none. A stored schema always names
     /// its encoding.
     pub schema: Option<Schema>,
+    /// What a built-in model returns for synthetic weights and inputs, against which exports are
+    /// verified (`docs/reference/export-format.md`). It is never compared, because processors round
+    /// differently. The job keeps the first one that is stored.
+    pub check: Option<Value>,
 }
 
 /// The description in a job's labels.
@@ -80,6 +85,7 @@ impl Stored {
             name: description["model"].as_str().filter(|name| !name.is_empty()).map(Into::into),
             options,
             schema: spec.map(schema).transpose()?,
+            check: description.get("check").cloned(),
         };
         Ok(Self { label: label.into(), description, model, encoding })
     }
@@ -160,6 +166,9 @@ impl ModelSpec {
         let mut description = describe::describe(self.name.as_deref().unwrap_or(""), schema);
         description["options"] = self.options.clone().into();
         description["schema"] = serde_json::json!(schema.spec());
+        if let Some(check) = &self.check {
+            description["check"] = check.clone();
+        }
         Ok(description.to_string())
     }
 }
@@ -232,6 +241,7 @@ impl Job {
                 merged.schema = Some(schema.with_default_encoding(stored.encoding())?);
             }
             merged.options.extend(model.options.clone());
+            merged.check = merged.check.or_else(|| model.check.clone());
             if merged == stored.model {
                 return Ok(());
             }
@@ -255,6 +265,15 @@ impl Job {
     pub fn describe(&self, model: &str, schema: &Schema) -> Result<()> {
         let (name, schema) = (Some(model.into()), Some(schema.clone()));
         self.store_model(&ModelSpec { name, schema, ..ModelSpec::default() })
+    }
+
+    /// Stores the dense network of a model that is not built in, as JSON, so that it is in later
+    /// checkpoints (`docs/reference/export-format.md`). An empty string removes it.
+    ///
+    /// # Errors
+    /// Fails if the network is too large for a label, or if the coordinators are unreachable.
+    pub fn store_graph(&self, graph: &str) -> Result<()> {
+        self.set_label(GRAPH_LABEL, graph)
     }
 
     /// Returns true if the job has at least one table or dense variable.
@@ -316,7 +335,8 @@ mod tests {
 
     fn model(schema: &str) -> ModelSpec {
         let options = Map::from_iter([("hidden".to_owned(), serde_json::json!([8]))]);
-        ModelSpec { name: Some("deepfm".into()), options, schema: Schema::parse(schema).ok() }
+        let (schema, check) = (Schema::parse(schema).ok(), Some(serde_json::json!({"rows": 3})));
+        ModelSpec { name: Some("deepfm".into()), options, schema, check }
     }
 
     fn read(labels: &[(&str, &str)]) -> Result<Stored> {

@@ -124,6 +124,11 @@ impl Paths {
         Ok(schema.with_list_lengths(&files)?)
     }
 
+    /// Returns the paths as they were given.
+    pub(crate) fn texts(&self) -> &[String] {
+        &self.paths
+    }
+
     /// Returns the files as they were last opened.
     pub(crate) fn opened(&self) -> Option<Files> {
         self.files.lock().clone()
