@@ -2,7 +2,7 @@ use tch::nn::Path;
 use tch::{Kind, Tensor};
 
 use super::mlp::Mlp;
-use super::{Inputs, Model, Options, SharedTerms, as_labels, common_dim};
+use super::{Batch, Inputs, Model, Network, Options, SharedTerms, as_labels, common_dim};
 use crate::{Result, Step};
 
 /// DeepFM (Guo et al., 2017, <https://arxiv.org/abs/1703.04247>): the sum of a linear model,
@@ -41,14 +41,20 @@ impl DeepFm {
 
 impl Model for DeepFm {
     fn forward(&self, step: &Step, train: bool) -> Result<Tensor> {
-        let parts = step.stacked_embeddings(&[1, self.dim]);
+        self.run(step, train)
+    }
+}
+
+impl Network for DeepFm {
+    fn run(&self, batch: &dyn Batch, train: bool) -> Result<Tensor> {
+        let parts = batch.stacked(&[1, self.dim]);
         let (linear, vectors) = (parts[0].f_sum_dim_intlist(1, false, Kind::Float)?, &parts[1]);
         // Σ_{i<j} ⟨v_i, v_j⟩ = ½ (‖Σ v_i‖² − Σ ‖v_i‖²)
         let square_of_sum = vectors.f_sum_dim_intlist(1, false, Kind::Float)?.f_square()?;
         let sum_of_squares = vectors.f_square()?.f_sum_dim_intlist(1, false, Kind::Float)?;
         let pairs =
             square_of_sum.f_sub(&sum_of_squares)?.f_sum_dim_intlist(1, true, Kind::Float)?;
-        let dense = step.dense();
+        let dense = batch.numbers();
         let deep = Tensor::f_cat(&[vectors.f_flatten(1, 2)?, dense.shallow_clone()], 1)?;
         let logits = self.shared.add(&self.deep.forward(&deep, train)?, &linear)?;
         let mut logits = self.shared.add(&logits, &pairs.f_mul_scalar(0.5)?)?;

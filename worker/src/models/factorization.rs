@@ -70,13 +70,17 @@ impl MatrixFactorization {
         Ok(Self { users, items, seen, candidates, l2, seed })
     }
 
+    /// Returns the score of each pair, with shape `[batch]`, from `[batch, dim]` embeddings.
+    pub fn score(users: &Tensor, items: &Tensor) -> Result<Tensor> {
+        Ok(users.f_mul(items)?.f_sum_dim_intlist(1, false, Kind::Float)?)
+    }
+
     /// Returns the scalar BPR loss: the weighted mean of −ln σ(⟨user, item⟩ − ⟨user, negative⟩),
     /// plus the L2 penalty.
     pub fn loss(&self, step: &Step) -> Result<Tensor> {
         let negatives = step.lookup(&self.items, &self.sample_negatives(step))?;
         let (user, item) = (step.embedding_at(0), step.embedding_at(1));
-        let difference =
-            user.f_mul(&item.f_sub(&negatives)?)?.f_sum_dim_intlist(1, false, Kind::Float)?;
+        let difference = Self::score(&user, &item.f_sub(&negatives)?)?;
         let loss = weighted_mean(&difference.f_log_sigmoid()?.f_neg()?, &step.weights())?;
         if self.l2 == 0.0 {
             return Ok(loss);

@@ -1,7 +1,7 @@
 use tch::Tensor;
 use tch::nn::Path;
 
-use super::{Inputs, Model, pooled};
+use super::{Batch, Inputs, Model, Network};
 use crate::{Error, Result, Step};
 
 /// Logistic regression with one weight per key (tables of dimension 1), one weight per dense
@@ -29,11 +29,17 @@ impl Logistic {
 }
 
 impl Model for Logistic {
-    fn forward(&self, step: &Step, _: bool) -> Result<Tensor> {
-        let rows = pooled(step);
+    fn forward(&self, step: &Step, train: bool) -> Result<Tensor> {
+        self.run(step, train)
+    }
+}
+
+impl Network for Logistic {
+    fn run(&self, batch: &dyn Batch, _: bool) -> Result<Tensor> {
+        let rows = batch.pooled();
         let mut logit = match &self.numbers {
-            Some(weights) => step.dense().f_mv(weights)?,
-            None => step.dense().f_sum_dim_intlist(1, false, tch::Kind::Float)?,
+            Some(weights) => batch.numbers().f_mv(weights)?,
+            None => batch.numbers().f_sum_dim_intlist(1, false, tch::Kind::Float)?,
         };
         if !rows.is_empty() {
             logit = logit.f_add(&Tensor::f_cat(&rows, 1)?.f_sum_dim_intlist(

@@ -5,6 +5,7 @@
 //! linear weight in front of its embedding, so each key needs only one row and one lookup.
 
 mod catalog;
+mod check;
 mod deepfm;
 mod factorization;
 mod logistic;
@@ -18,6 +19,7 @@ use tch::nn::VarStore;
 use tch::{Kind as TensorKind, Tensor};
 
 pub use catalog::Catalog;
+pub use check::check;
 pub use deepfm::DeepFm;
 pub use downpour_engine::metrics::Objective;
 pub use factorization::{MatrixFactorization, RankingReport};
@@ -38,6 +40,35 @@ pub trait Model {
     ///
     /// May panic if the step's features do not match the [`Inputs`] that the model was built for.
     fn forward(&self, step: &Step, train: bool) -> Result<Tensor>;
+}
+
+/// The inputs of a built-in model: those of a step, or the synthetic ones of [`check()`].
+trait Batch {
+    /// Returns the `[batch, dim]` embedding of every feature. Padded features are summed.
+    fn pooled(&self) -> Vec<Tensor>;
+    /// See [`Step::stacked_embeddings`].
+    fn stacked(&self, widths: &[usize]) -> Vec<Tensor>;
+    /// See [`Step::dense`].
+    fn numbers(&self) -> Tensor;
+}
+
+impl Batch for Step {
+    fn pooled(&self) -> Vec<Tensor> {
+        (0..self.features().count()).map(|feature| summed(self.embedding_at(feature))).collect()
+    }
+
+    fn stacked(&self, widths: &[usize]) -> Vec<Tensor> {
+        self.stacked_embeddings(widths)
+    }
+
+    fn numbers(&self) -> Tensor {
+        self.dense()
+    }
+}
+
+/// A built-in [`Model`], which can also run without a cluster.
+trait Network: Model {
+    fn run(&self, batch: &dyn Batch, train: bool) -> Result<Tensor>;
 }
 
 /// The built-in models that `downpour-worker --model` accepts.
@@ -170,6 +201,15 @@ pub fn build(
     inputs: &Inputs,
     options: &Options,
 ) -> Result<Box<dyn Model>> {
+    Ok(network(kind, vars, inputs, options)?)
+}
+
+fn network(
+    kind: Kind,
+    vars: &VarStore,
+    inputs: &Inputs,
+    options: &Options,
+) -> Result<Box<dyn Network>> {
     if let Some(width) = options.hidden.iter().find(|width| !(1..=HIDDEN_MAX).contains(*width)) {
         return Err(Error::usage(format!(
             "--hidden: layer size {width} must be between 1 and {HIDDEN_MAX}"
@@ -221,12 +261,6 @@ impl SharedTerms {
             None => outputs.f_add(term)?,
         })
     }
-}
-
-/// Returns the `[batch, dim]` embedding of every feature. Padded features are summed.
-fn pooled(step: &Step) -> Vec<Tensor> {
-    let count = step.features().count();
-    (0..count).map(|feature| summed(step.embedding_at(feature))).collect()
 }
 
 /// Squeezes `[batch, 1]` to `[batch]`, to match [`Step::labels`].

@@ -2,7 +2,7 @@ use tch::Tensor;
 use tch::nn::Path;
 
 use super::mlp::Mlp;
-use super::{Inputs, Model, Options, SharedTerms, as_labels, pooled};
+use super::{Batch, Inputs, Model, Network, Options, SharedTerms, as_labels};
 use crate::{Error, Result, Step};
 
 /// Wide & Deep (Cheng et al., 2016, <https://arxiv.org/abs/1606.07792>): a linear model over keys
@@ -34,13 +34,19 @@ impl WideDeep {
 
 impl Model for WideDeep {
     fn forward(&self, step: &Step, train: bool) -> Result<Tensor> {
+        self.run(step, train)
+    }
+}
+
+impl Network for WideDeep {
+    fn run(&self, batch: &dyn Batch, train: bool) -> Result<Tensor> {
         let mut wide = Vec::new();
         let mut deep = Vec::new();
-        for rows in pooled(step) {
+        for rows in batch.pooled() {
             wide.push(rows.f_narrow(1, 0, 1)?);
             deep.push(rows.f_narrow(1, 1, rows.size()[1] - 1)?);
         }
-        deep.push(step.dense());
+        deep.push(batch.numbers());
         let wide = Tensor::f_cat(&wide, 1)?.f_sum_dim_intlist(1, true, tch::Kind::Float)?;
         as_labels(&self.shared.add(&self.deep.forward(&Tensor::f_cat(&deep, 1)?, train)?, &wide)?)
     }

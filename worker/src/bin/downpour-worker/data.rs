@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use downpour::models::Kind;
 use downpour::{CheckOptions, DataCheck, Job, LabelUse, Paths, Result, Schema, Source as _};
+use downpour_data::Spec;
 
 use crate::options::Options;
 
@@ -14,7 +15,7 @@ pub(crate) struct Data {
     pub(crate) train: Option<Paths>,
     pub(crate) validation: Option<Paths>,
     pub(crate) test: Option<Paths>,
-    /// True if the test data is only scored, so that its labels do not matter.
+    /// True if the test data is only scored, so that it needs no labels.
     pub(crate) only_scores: bool,
 }
 
@@ -31,6 +32,16 @@ impl Data {
 
     fn all(&self) -> impl Iterator<Item = &Paths> {
         [&self.train, &self.validation, &self.test].into_iter().flatten()
+    }
+
+    /// Returns `schema` without the columns that only losses and metrics use, if the data is only
+    /// scored.
+    pub(crate) fn schema_to_read(&self, schema: &Schema) -> Result<Schema> {
+        if !self.only_scores {
+            return Ok(schema.clone());
+        }
+        let spec = Spec { labels: Vec::new(), weight: None, user: None, ..schema.spec().clone() };
+        Ok(Schema::new(spec)?)
     }
 
     /// Lists the files of all inputs, starting with the training data, and returns `schema` with
@@ -50,6 +61,7 @@ impl Data {
         schema: &Schema,
         options: &Options,
     ) -> Result<Vec<Arc<DataCheck>>> {
+        let schema = &self.schema_to_read(schema)?;
         let train = self.train.iter().map(|paths| (paths, training_checks(kind, options)));
         let others = self.validation.iter().chain(&self.test);
         let others = others.map(|paths| (paths, self.evaluation_checks(kind)));

@@ -88,7 +88,8 @@ Exit status: 0 success, 1 failure, 2 usage error, 143 stopped before the evaluat
         report: Option<PathBuf>,
         /// Write predictions to this file instead of computing metrics: one line per row, with
         /// input files in name order. Predictions are logits, or the user-item dot product for
-        /// `mf-bpr`
+        /// `mf-bpr`. The data needs no labels. For probabilities next to row IDs, export the model
+        /// and run `psctl predict`
         #[arg(long, value_name = "FILE", conflicts_with = "report")]
         scores: Option<PathBuf>,
         #[command(flatten)]

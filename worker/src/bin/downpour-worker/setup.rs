@@ -51,14 +51,15 @@ struct LocalSetup {
     device: Device,
     vars: VarStore,
     predictor: Option<Box<dyn Model>>,
+    check: Option<serde_json::Value>,
 }
 
 impl LocalSetup {
     /// An open `job` supplies the schema if the options name none, and its encoding.
     fn new(options: &Options, job: Option<&Job>, data: &Data) -> anyhow::Result<Self> {
         let kind = Kind::named(required(&options.model, "--model")?).map_err(to_usage_error)?;
-        let stored = job.map(Job::model).transpose()?.and_then(|model| model.schema);
-        let schema = match (&options.schema, stored) {
+        let stored = job.map(Job::model).transpose()?.unwrap_or_default();
+        let schema = match (&options.schema, stored.schema) {
             (None, Some(stored)) => stored,
             (path, _) => Schema::load(required(path, "--schema")?)?,
         };
@@ -71,14 +72,26 @@ impl LocalSetup {
         let schema = data.with_list_lengths(schema)?;
         let device = parsed(&options.device, "--device", device::Choice::Cpu)?.device()?;
         tch::set_num_threads(options.threads.unwrap_or(1).max(1));
+        let model_options = models::Options {
+            hidden: options.hidden(),
+            dropout: options.dropout.unwrap_or(0.0),
+            norm: options.norm.map(Into::into).unwrap_or_default(),
+        };
+        // This draws random numbers, so it comes before the seed. If the options do not suit the
+        // model, the checks that follow explain why.
+        let is_new = stored.name.is_none();
+        let check = is_new.then(|| models::check(kind, &schema, &model_options).ok()).flatten();
         // Seeds the initial dense weights and dropout.
         tch::manual_seed(options.seed() as i64);
         let vars = VarStore::new(device);
         let predictor = match kind {
             Kind::MatrixFactorization => None,
-            _ => Some(predictor(kind, &vars, &schema, options).map_err(to_usage_error)?),
+            _ => {
+                let inputs = Inputs::new(kind, &schema).map_err(to_usage_error)?;
+                Some(models::build(kind, &vars, &inputs, &model_options).map_err(to_usage_error)?)
+            }
         };
-        Ok(Self { kind, schema, device, vars, predictor })
+        Ok(Self { kind, schema, device, vars, predictor, check })
     }
 
     fn model(&self, options: &Options) -> ModelSpec {
@@ -86,6 +99,7 @@ impl LocalSetup {
             name: Some(self.kind.name().into()),
             options: options.model_options(self.kind),
             schema: Some(self.schema.clone()),
+            check: self.check.clone(),
         }
     }
 
@@ -183,7 +197,7 @@ impl Setup {
         purpose: Purpose,
     ) -> anyhow::Result<Self> {
         let model = local.model(options);
-        let LocalSetup { kind, schema, device, vars, predictor } = local;
+        let LocalSetup { kind, schema, device, vars, predictor, .. } = local;
         // Of two workers that start a job with different models, only one may define variables.
         if purpose == Purpose::Train && !job.has_variables() {
             job.store_model(&model)?;
@@ -225,7 +239,8 @@ impl Setup {
     pub(crate) fn evaluate(&self, data: &Paths) -> Result<serde_json::Value> {
         let report = match &self.builtin {
             BuiltinModel::Predictor { model, objective } => {
-                let evaluation = self.evaluation(data).objective(*objective);
+                let evaluation = self.job.evaluation(data.clone(), self.features());
+                let evaluation = evaluation.device(self.device).objective(*objective);
                 serde_json::to_value(evaluation.run(|step| model.forward(step, false))?)
             }
             BuiltinModel::Ranker(model) => {
@@ -247,18 +262,18 @@ impl Setup {
         Ok(report)
     }
 
-    fn evaluation(&self, data: &Paths) -> downpour::EvaluateBuilder {
-        self.job.evaluation(data.clone(), self.features()).device(self.device)
-    }
-
     /// Writes one line per row, in file order, with one prediction per label.
     pub(crate) fn scores(&self, data: &Paths, mut out: impl Write) -> anyhow::Result<()> {
         let mut written: std::io::Result<()> = Ok(());
-        self.evaluation(data).for_each(|step| {
+        // The whole schema has been compared with the job's already.
+        let schema = self.data.schema_to_read(&self.schema)?;
+        let features = Features::from_schema(&schema, self.tables.clone()).unchecked();
+        self.job.evaluation(data.clone(), features).device(self.device).for_each(|step| {
             let scores = tch::no_grad(|| match &self.builtin {
                 BuiltinModel::Predictor { model, .. } => model.forward(step, false),
-                BuiltinModel::Ranker(_) => Ok((step.embedding_at(0) * step.embedding_at(1))
-                    .sum_dim_intlist(1, false, tch::Kind::Float)),
+                BuiltinModel::Ranker(_) => {
+                    MatrixFactorization::score(&step.embedding_at(0), &step.embedding_at(1))
+                }
             })?;
             let scores = scores.f_to_device(Device::Cpu)?.f_view([step.len() as i64, -1])?;
             for row in Vec::<Vec<f32>>::try_from(scores)? {
@@ -289,20 +304,6 @@ fn to_usage_error(error: Error) -> anyhow::Error {
 const DENSE_PREFIX: &str = "net";
 /// The cutoffs `k` of the ranking metrics.
 const RANKING_CUTOFFS: [usize; 3] = [5, 10, 20];
-
-fn predictor(
-    kind: Kind,
-    vars: &VarStore,
-    schema: &Schema,
-    options: &Options,
-) -> Result<Box<dyn Model>> {
-    let model_options = models::Options {
-        hidden: options.hidden(),
-        dropout: options.dropout.unwrap_or(0.0),
-        norm: options.norm.map(Into::into).unwrap_or_default(),
-    };
-    models::build(kind, vars, &Inputs::new(kind, schema)?, &model_options)
-}
 
 fn open(
     cluster: &Cluster,

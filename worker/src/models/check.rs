@@ -1,0 +1,71 @@
+//! Runs a built-in model on synthetic weights and inputs. An export runs its own implementation of
+//! the model on the same values, and fails if the results differ.
+
+use downpour_engine::variable_name;
+use downpour_predict::probe;
+use serde_json::{Value, json};
+use tch::nn::VarStore;
+use tch::{Device, Tensor};
+
+use super::{Batch, Inputs, Kind, MatrixFactorization, Options, network};
+use crate::tensor::dense::floats;
+use crate::{Error, Result, Schema};
+
+/// Number of synthetic samples.
+const ROWS: i64 = 3;
+
+/// Returns the value for [`ModelSpec::check`](crate::ModelSpec::check), for a model whose dense
+/// variables are named `net/…`. It builds a copy of the model, which advances LibTorch's random
+/// number generator, so call it before seeding.
+///
+/// # Errors
+/// Fails as [`build`](super::build) does.
+pub fn check(kind: Kind, schema: &Schema, options: &Options) -> Result<Value> {
+    let outputs = if kind == Kind::MatrixFactorization {
+        let [user, item, ..] = schema.features() else {
+            return Err(Error::usage("mf-bpr needs two key features: the user, then the item"));
+        };
+        let user = synthetic("rows.user", &[ROWS, user.dim.into()], false)?;
+        let item = synthetic("rows.item", &[ROWS, item.dim.into()], false)?;
+        vec![MatrixFactorization::score(&user, &item)?, user, item]
+    } else {
+        let (vars, inputs) = (VarStore::new(Device::Cpu), Inputs::new(kind, schema)?);
+        let model = network(kind, &vars, &inputs, options)?;
+        let _no_grad = tch::no_grad_guard();
+        for (name, mut tensor) in vars.variables() {
+            tensor.f_copy_(&synthetic(&variable_name("net", &name)?, &tensor.size(), true)?)?;
+        }
+        let rows = synthetic("rows", &[ROWS, inputs.dims.iter().sum()], false)?;
+        let batch = Synthetic {
+            rows: rows.f_split_with_sizes(&inputs.dims, 1)?,
+            numbers: synthetic("numbers", &[ROWS, inputs.numbers], false)?,
+        };
+        vec![model.run(&batch, false)?]
+    };
+    Ok(json!({"rows": ROWS, "outputs": outputs.iter().map(floats).collect::<Result<Vec<_>>>()?}))
+}
+
+fn synthetic(name: &str, shape: &[i64], is_weight: bool) -> Result<Tensor> {
+    let sizes = Vec::from_iter(shape.iter().map(|&size| size as u64));
+    Ok(Tensor::f_from_slice(&probe(name, &sizes, is_weight))?.f_view(shape)?)
+}
+
+struct Synthetic {
+    rows: Vec<Tensor>,
+    numbers: Tensor,
+}
+
+impl Batch for Synthetic {
+    fn pooled(&self) -> Vec<Tensor> {
+        self.rows.iter().map(Tensor::shallow_clone).collect()
+    }
+
+    fn stacked(&self, widths: &[usize]) -> Vec<Tensor> {
+        let widths = Vec::from_iter(widths.iter().map(|&width| width as i64));
+        Tensor::stack(&self.rows, 1).split_with_sizes(widths, 2)
+    }
+
+    fn numbers(&self) -> Tensor {
+        self.numbers.shallow_clone()
+    }
+}
