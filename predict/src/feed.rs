@@ -238,7 +238,8 @@ impl Scratch {
             for &feature in &lookup.features {
                 let keys = &batch.features[feature];
                 for at in keys.offsets[row] as usize..keys.offsets[row + 1] as usize {
-                    let is_padding = Some(keys.keys[at]) == lookup.padding;
+                    let is_padding =
+                        [Some(PADDING_KEY), lookup.padding].contains(&Some(keys.keys[at]));
                     if is_padding && !matches!(lookup.combine, Combine::Slots(_)) {
                         continue;
                     }
