@@ -15,7 +15,7 @@ from safetensors.numpy import load_file
 directory, data = (argument for argument in sys.argv[1:] if argument != "--predictions")
 spec = json.load(open(f"{directory}/features.json"))
 if spec.get("model") not in ("lr", "wide-deep", "deepfm", "mf-bpr"):
-    sys.exit(f"{directory} is not a built-in model; for your own PyTorch model, see docs/guides/python-sdk.md")
+    sys.exit(f"{directory} is not a built-in model; score it with `psctl predict`")
 dense_weights = {name[4:]: torch.from_numpy(x) for name, x in load_file(f"{directory}/dense.safetensors").items()}
 if spec.get("encoding", 1) not in (1, 2):
     sys.exit(f"{directory} has encoding {spec['encoding']}; use the score.py of the version that exported it")
@@ -361,7 +361,7 @@ def key_function(f):
 
 def initial_rows(t, keys):
     """Computes the initial rows, which are used for keys that are not in the export."""
-    init, dim = t["init"], t["dim"]
+    init, dim = {"constant": 0} if spec.get("unseen") == "zero" else t["init"], t["dim"]
     if "constant" in init:
         return np.full((len(keys), dim), init["constant"], np.float32)
     bits = mix(
@@ -378,6 +378,12 @@ def initial_rows(t, keys):
 tables = {name: load_file(f"{directory}/{t['file']}") for name, t in spec["tables"].items()}
 
 
+def stored_rows(table, at):
+    """Returns rows as 32-bit floats. An 8-bit row has its own scale and offset."""
+    rows = table["rows"][at].astype(np.float32)
+    return rows * table["scales"][at, :1] + table["scales"][at, 1:] if "scales" in table else rows
+
+
 def pooled(f):
     t, key = spec["tables"][f["table"]], key_function(f)
     bags = [[(key(v), w) for v, w in bag] for bag in values(f)]
@@ -386,7 +392,7 @@ def pooled(f):
     stored_keys, rows = tables[f["table"]]["keys"], initial_rows(t, keys)
     position = np.minimum(np.searchsorted(stored_keys, keys), max(len(stored_keys) - 1, 0))
     if len(stored_keys):
-        rows[stored_keys[position] == keys] = tables[f["table"]]["rows"][position[stored_keys[position] == keys]]
+        rows[stored_keys[position] == keys] = stored_rows(tables[f["table"]], position[stored_keys[position] == keys])
     rows, weight = torch.from_numpy(rows), torch.tensor([w for bag in bags for _, w in bag])
     if t["bf16"]:
         rows = rows.bfloat16().float()

@@ -1,5 +1,5 @@
-//! Tests that a small standalone Python program scores raw rows with an exported model exactly as
-//! the worker does.
+//! Tests that the `Predictor` and a small standalone Python program score raw rows with an exported
+//! model as the worker does.
 //!
 //! The program uses torch if `python3`, or the Python named by `DOWNPOUR_TEST_TORCH_PYTHON`, has
 //! it. Since torch is a very large install, it otherwise falls back to the NumPy stand-in in
@@ -7,6 +7,10 @@
 
 use std::path::Path;
 use std::process::{Command, Output};
+use std::sync::Arc;
+
+use downpour_data::{BatchOptions, Batches, Dataset as _, Encoder};
+use downpour_predict::Predictor;
 
 use crate::support::TestCluster;
 
@@ -15,7 +19,7 @@ use crate::support::TestCluster;
 const DATA: &str = r#"
 import random, sys
 import pyarrow as pa, pyarrow.parquet as pq
-for name, rows, users in [("train", 3000, 60), ("test", 700, 120)]:
+for name, rows, users in [("train", 600, 60), ("test", 300, 120)]:
     r = random.Random(name)
     user = [r.randrange(users) for _ in range(rows)]
     some = lambda value: None if r.random() < 0.1 else value
@@ -34,7 +38,7 @@ for name, rows, users in [("train", 3000, 60), ("test", 700, 120)]:
         "text": pa.array([some([u / 60, some(-1.0), r.random()]) for u in user], pa.list_(pa.float32())),
         "click": clicks,
         "watch": [3.0 + u % 3 if click else None for u, click in zip(user, clicks)],
-    }), f"{sys.argv[1]}/{name}.parquet", row_group_size=1000)
+    }), f"{sys.argv[1]}/{name}.parquet", row_group_size=200)
 "#;
 
 const SCHEMA: &str = r#"
@@ -64,6 +68,14 @@ table = "tags"
 separator = "|"
 weights = "tilt"
 pool = "mean"
+[[key]]
+column = "words"
+name = "padded"
+table = "tags"
+separator = "|"
+weights = "worth"
+pool = "padded"
+max_len = 2
 [[bucket]]
 column = "age"
 boundaries = [10, 18.5, 65]
@@ -83,6 +95,8 @@ column = "click"
 
 const RANKING: &str =
     "dim = 4\n[[key]]\ncolumn = \"user\"\nraw = true\n[[key]]\ncolumn = \"item\"\n";
+
+const SCORE_PY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../python/score.py");
 
 /// A Python interpreter, and whether it has torch.
 struct Python {
@@ -134,71 +148,132 @@ fn numbers(text: &str) -> Vec<f32> {
     text.split_whitespace().map(|word| word.parse().unwrap()).collect()
 }
 
-#[test]
-fn exported_model_scores_match_the_worker() {
+/// Scores `data` with the `Predictor`, and compares each row with the model's raw `outputs`.
+/// `logits` says which of a row's outputs are logits.
+#[track_caller]
+fn assert_predicts(export: &str, data: &str, outputs: &[f32], logits: &[bool]) {
+    let model = Predictor::load(export).unwrap();
+    let files = Arc::new(downpour_data::open(&[data], model.schema()).unwrap());
+    let (tasks, encoder) = (files.tasks().unwrap(), Encoder::new(model.schema().clone()));
+    let options = BatchOptions { batch_size: 128, shuffle_rows: 0, seed: 0 };
+    let mut predictions = Vec::new();
+    for batch in Batches::new(files, encoder, tasks, options) {
+        let scored = model.run(&[&batch.unwrap()]).unwrap();
+        let shown = || model.outputs().iter().zip(&scored.values).filter(|(it, _)| !it.optional);
+        predictions.extend((0..scored.rows).flat_map(|row| shown().map(move |(_, it)| it[row])));
+    }
+    assert_close(export, &predictions, &probabilities(outputs, logits));
+}
+
+fn probabilities(outputs: &[f32], logits: &[bool]) -> Vec<f32> {
+    let pairs = outputs.iter().zip(logits.iter().cycle());
+    pairs.map(|(&x, &is_logit)| if is_logit { 1.0 / (1.0 + (-x).exp()) } else { x }).collect()
+}
+
+#[track_caller]
+fn assert_close(name: &str, actual: &[f32], expected: &[f32]) {
+    assert_eq!(actual.len(), expected.len(), "{name}");
+    for (at, (actual, expected)) in actual.iter().zip(expected).enumerate() {
+        assert!((actual - expected).abs() <= 1e-5, "{name}, value {at}: {actual} and {expected}");
+    }
+}
+
+/// Trains each (model, schema, flags) and compares the scores of its export with the worker's. With
+/// each of the `export_flags`, it also compares the `Predictor` with the Python program.
+fn compare_with_the_worker(models: &[(&str, &str, &str)], export_flags: &[&str]) {
     let Some(python) = Python::find() else { return };
     let cluster = TestCluster::start();
     let dir = cluster.dir.path().display().to_string();
     succeed(python.command().args(["-c", DATA, &dir]));
-    cluster.file("schema.toml", SCHEMA);
     let watch = "[[label]]\ncolumn = 'watch'\nobjective = 'regression'";
-    cluster.file("mixed.toml", &format!("{SCHEMA}{watch}"));
-    cluster.file("ranking.toml", RANKING);
-    let manifest = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let psctl = Path::new(env!("CARGO_BIN_EXE_downpour-worker")).with_file_name("psctl");
+    let (keys, numbers_and_label) = SCHEMA.split_at(SCHEMA.find("[[number]]").unwrap());
+    let worker = Path::new(env!("CARGO_BIN_EXE_downpour-worker"));
     let coordinators = cluster.processes.coordinator_addresses();
-    let models = [
-        ("lr", "schema", "--lr-table 0.1"),
-        ("wide-deep", "schema", "--hidden 16,8"),
-        ("deepfm", "schema", "--hidden 16 --row-format bf16"),
-        ("deepfm", "mixed", "--hidden 16,8 --norm batch"),
-        ("wide-deep", "mixed", "--hidden 16,8 --norm layer"),
-        ("mf-bpr", "ranking", ""),
-    ];
+    let run = |program: &Path, line: &str| {
+        let mut command = Command::new(program);
+        command.args(line.split_whitespace()).args(["--coordinators", &coordinators]);
+        succeed(command.current_dir(&dir))
+    };
     for (model, schema, more) in models {
-        let job = &format!("{model}-{schema}");
-        let common = |verb: &str| {
-            let mut command = Command::new(env!("CARGO_BIN_EXE_downpour-worker"));
-            command.args([verb, "--coordinators", &coordinators, "--job", job, "--model", model]);
-            command.args(["--schema", &format!("{dir}/{schema}.toml"), "--init-std", "0.3"]);
-            command.args(["--train", &format!("{dir}/train.parquet"), "--seed", "11"]);
-            command.args(more.split_whitespace());
-            command
+        let (text, logits): (String, &[bool]) = match *schema {
+            "binary" => (SCHEMA.into(), &[true]),
+            "regression" => (SCHEMA.into(), &[false]),
+            "mixed" => (format!("{SCHEMA}{watch}"), &[true, false]),
+            "dims" => (SCHEMA.replace("raw = true", "raw = true\ndim = 7") + watch, &[true, false]),
+            "keys" => (format!("{keys}[[label]]\ncolumn = 'click'"), &[true]),
+            "numbers" => (numbers_and_label.into(), &[true]),
+            _ => (RANKING.into(), &[false]),
         };
-        let to = format!("file://{dir}/checkpoints");
-        let mut train = common("train");
-        succeed(train.args(["--shards", "5", "--batch-size", "100", "--checkpoint-to", &to]));
-        let scores = format!("{dir}/{job}.scores");
-        let test = format!("{dir}/test.parquet");
-        succeed(common("evaluate").args(["--data", &test, "--scores", &scores]));
-        let export = format!("{dir}/{job}");
-        let mut exporting = Command::new(&psctl);
-        exporting.args(["export", job, "--to", &export, "-o", "json"]);
-        // Export one model from the live job, and the others from their final checkpoints.
-        match model {
-            "lr" => exporting.args(["--take", "--coordinators", &coordinators]),
-            _ => exporting.args(["--from", &to]),
-        };
-        let exported: serde_json::Value = serde_json::from_str(&succeed(&mut exporting)).unwrap();
-        assert_eq!(exported["features"], true, "{exported}");
-        assert!(exported["rows"].as_u64().unwrap() > 60, "{exported}");
-        let mut score = python.command();
-        score.arg(manifest.join("../python/score.py")).args([&export, &test]);
-        let theirs = numbers(&succeed(&mut score));
-        let ours = numbers(&std::fs::read_to_string(&scores).unwrap());
-        let count = if schema == "mixed" { 1400 } else { 700 };
-        assert_eq!((ours.len(), theirs.len()), (count, count), "{job}");
-        if schema == "mixed" {
-            let predictions = numbers(&succeed(score.arg("--predictions")));
-            assert!((predictions[0] - 1.0 / (1.0 + (-theirs[0]).exp())).abs() < 1e-6, "{job}");
-            assert_eq!(predictions[1], theirs[1], "{job}");
-        }
-        let furthest = ours.iter().zip(&theirs).map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
-        assert!(furthest <= 1e-5, "{model}: {furthest}");
+        cluster.file("schema.toml", &text);
+        let (job, to) = (&format!("{model}-{schema}"), format!("file://{dir}/checkpoints"));
+        let common = format!("--job {job} --train train.parquet");
+        let flags = "--schema schema.toml --init-std 0.3 --seed 11 --shards 2 --batch-size 100";
+        run(worker, &format!("train {common} {flags} --model {model} {more} --checkpoint-to {to}"));
+        run(worker, &format!("evaluate {common} --data test.parquet --scores scores"));
+        let ours = numbers(&std::fs::read_to_string(format!("{dir}/scores")).unwrap());
+        assert_eq!(ours.len(), 300 * logits.len(), "{job}");
         let spread = ours.iter().copied().fold(f32::MIN, f32::max)
             - ours.iter().copied().fold(f32::MAX, f32::min);
-        assert!(spread > 0.1, "{model}: all rows have nearly the same score (spread {spread})");
+        assert!(spread > 0.1, "{job}: all rows have nearly the same score (spread {spread})");
+        let test = format!("{dir}/test.parquet");
+        for (index, flags) in [""].iter().chain(export_flags).enumerate() {
+            // Export one model from the live job, and the others from their final checkpoints.
+            let source = if *model == "lr" { "--take".into() } else { format!("--from {to}") };
+            let export = format!("{dir}/{job}-{index}");
+            let line = format!("export {job} {source} --to {export} {flags} -o json");
+            let exported = run(&worker.with_file_name("psctl"), &line);
+            let exported: serde_json::Value = serde_json::from_str(&exported).unwrap();
+            assert!(exported["rows"].as_u64() > Some(60) || *schema == "numbers", "{exported}");
+            assert!(exported["check_difference"].as_f64().unwrap() < 1e-4, "{exported}");
+            assert_eq!(exported["profile_rows"], 600, "{exported}");
+            let mut score = python.command();
+            score.args([SCORE_PY, &export, &test]);
+            let theirs = numbers(&succeed(&mut score));
+            if flags.is_empty() {
+                assert_close(job, &theirs, &ours);
+                assert_predicts(&export, &test, &ours, logits);
+            } else {
+                assert!(theirs.iter().zip(&ours).any(|(a, b)| (a - b).abs() > 1e-5), "{flags}");
+                assert_predicts(&export, &test, &theirs, logits);
+            }
+            if *schema == "mixed" {
+                let predictions = numbers(&succeed(score.arg("--predictions")));
+                assert_close(job, &predictions, &probabilities(&theirs, logits));
+            }
+        }
     }
+}
+
+#[test]
+fn exported_model_scores_match_the_worker() {
+    let models = [
+        ("lr", "binary", "--lr-table 0.1"),
+        ("deepfm", "mixed", "--hidden 16,8 --norm batch --row-format bf16"),
+        ("wide-deep", "dims", "--hidden 16,8 --norm layer"),
+        ("mf-bpr", "ranking", ""),
+    ];
+    compare_with_the_worker(&models, &[]);
+}
+
+#[test]
+fn other_model_options_score_as_in_the_worker() {
+    let models = [
+        ("lr", "keys", ""),
+        ("lr", "numbers", "--lr-dense 0.01"),
+        ("lr", "regression", "--objective regression"),
+        ("wide-deep", "binary", "--hidden 16,8 --dropout 0.5"),
+        ("wide-deep", "keys", "--hidden 8 --norm batch"),
+        ("deepfm", "keys", "--hidden 8 --norm layer"),
+        ("deepfm", "regression", "--hidden 16 --objective regression"),
+    ];
+    compare_with_the_worker(&models, &[]);
+}
+
+#[test]
+fn other_export_options_score_as_in_python() {
+    let models = [("deepfm", "binary", "--hidden 8")];
+    let flags = ["--rows fp16", "--rows int8 --min-count 3", "--unseen zero"];
+    compare_with_the_worker(&models, &flags);
 }
 
 /// Generates a partitioned folder with a column of every type, and a CSV file with many spellings.
@@ -311,14 +386,12 @@ fn every_type_scores_as_in_the_worker_in_both_encodings() {
             run(worker, &format!("evaluate --job {job} --data {data} --scores scores"));
             let export = format!("export {job} --take --from file://{dir}/saved --to {job}");
             run(&worker.with_file_name("psctl"), &export);
-            let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../python/score.py");
             let theirs =
-                numbers(&succeed(python.command().current_dir(&dir).args([script, &job, data])));
+                numbers(&succeed(python.command().current_dir(&dir).args([SCORE_PY, &job, data])));
             let ours = numbers(&std::fs::read_to_string(format!("{dir}/scores")).unwrap());
-            assert_eq!((ours.len(), theirs.len()), (rows, rows), "{job}");
-            for (row, (ours, theirs)) in ours.iter().zip(&theirs).enumerate() {
-                assert!((ours - theirs).abs() <= 1e-5, "{job}, row {row}: {ours} and {theirs}");
-            }
+            assert_eq!(ours.len(), rows, "{job}");
+            assert_close(&job, &theirs, &ours);
+            assert_predicts(&format!("{dir}/{job}"), &format!("{dir}/{data}"), &ours, &[true]);
             ours
         });
         assert_ne!(by_encoding[0], by_encoding[1]);
