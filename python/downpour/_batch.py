@@ -68,7 +68,7 @@ class Batch:
             return torch.from_numpy(arrays[name]) if arrays[name].size else None
 
         size = arrays["size"]
-        self._features = schema.features
+        self._features, self._spec = schema.features, schema._spec
         values, weights = torch.from_numpy(arrays["values"]), optional("value_weights")
         pairs = zip(schema.features, arrays["weighted"], strict=True)
         self._weighted: list[bool] = [feature.weighted or found for feature, found in pairs]

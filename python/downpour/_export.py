@@ -1,52 +1,110 @@
 """Exports a job's model through `psctl export`."""
 
 import json
+import logging
 import os
-import shutil
 import subprocess
 import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from downpour import _onnx
+from downpour import _graph
 from downpour._programs import LAUNCHER
-from downpour.errors import CheckpointError, UsageError
+from downpour.errors import CheckpointError, DownpourError, UsageError
 
 if TYPE_CHECKING:
     from downpour._job import Job
 
+_log = logging.getLogger("downpour")
 
-def export(job: "Job", directory: str, example: Any) -> None:
-    if "://" in directory:
-        raise ValueError(f"directory must be on a local file system, got {directory!r}")
-    if os.path.exists(directory) and (not os.path.isdir(directory) or os.listdir(directory)):
-        raise ValueError(f"directory must be empty or not exist, but {directory!r} is in use")
+#: The coordinators' limit on the length of a label.
+_LABEL_BYTES_MAX = 448 << 10
+
+
+def export(
+    job: "Job", path: str, given: tuple[Any, ...], flags: list[tuple[str, str]]
+) -> dict[str, Any]:
+    """`given` holds the `example`, `predict` and `outputs` of `Job.export`."""
+    if os.path.exists(path) and (not os.path.isdir(path) or os.listdir(path)):
+        raise ValueError(f"path must be empty or not exist, but {path!r} is in use")
     if job.checkpoints is None and not job._cluster._is_on_this_machine():
         raise UsageError(
             "an export is made from a checkpoint; pass a location that the servers can write to "
             "as `checkpoints` to cluster.job()"
         )
-    if example is not None:
-        _onnx.require_packages()
-        job._attached()
-    parent = os.path.dirname(os.path.abspath(directory))
-    os.makedirs(parent, exist_ok=True)
-    # The files appear together, so a failure leaves nothing that looks like a model.
+    if job._model is not None and not job._model.in_step:
+        job.refresh()
+    network, notes = _network(job, given)
+    # The system's temporary directory may be too small for a checkpoint.
+    parent = (
+        None if "://" in path else next(it for it in Path(path).resolve().parents if it.exists())
+    )
     with tempfile.TemporaryDirectory(prefix=".downpour-export-", dir=parent) as scratch:
+        if network is not None:
+            text = json.dumps(network, separators=(",", ":"))
+            Path(scratch, "graph.json").write_text(text)
+            flags = [*flags, ("graph", f"{scratch}/graph.json")]
+            _store(job, text)
         location = job.checkpoints or f"file://{scratch}/checkpoints"
-        files = os.path.join(scratch, "files")
-        if job._model is not None and not job._model.in_step:
-            job.refresh()
-        arguments = [job._native.name(), "--from", location, "--checkpoint", job.save(location)]
-        command = [*LAUNCHER, "psctl", "export", *arguments, "--to", files]
+        flags = [*flags, ("from", location), ("checkpoint", job.save(location)), ("to", path)]
+        command = [*LAUNCHER, "psctl", "export", *(f"--{name}={it}" for name, it in flags)]
+        command += ["-o", "json", "--", job._native.name()]
         result = subprocess.run(command, capture_output=True, text=True, check=False)
-        if result.returncode != 0:
-            raise CheckpointError(f"cannot export job {job.name!r}: {result.stderr.strip()}")
-        if example is not None:
-            graph = _onnx.export(job._attached(), example, os.path.join(files, "dense.onnx"))
-            features = Path(files, "features.json")
-            described = {**json.loads(features.read_bytes()), "onnx": graph}
-            features.write_text(json.dumps(described, indent=2) + "\n")
-        os.makedirs(directory, exist_ok=True)
-        for name in os.listdir(files):
-            shutil.move(os.path.join(files, name), directory)
+    if result.returncode != 0:
+        raise CheckpointError(f"cannot export job {job.name!r}: {result.stderr.strip()}")
+    for line in filter(None, result.stderr.splitlines()):
+        _log.warning("%s", line.removeprefix("warning: "))
+    exported: dict[str, Any] = json.loads(result.stdout)
+    return exported if network is None else exported | {"predictions": notes}
+
+
+def _network(job: "Job", given: tuple[Any, ...]) -> tuple[dict[str, Any] | None, dict[str, str]]:
+    """Converts the model. A failure is only a warning if the caller did not ask for a network."""
+    is_requested = any(it is not None for it in given)
+    if job._model is None and not is_requested:
+        return None, {}
+    model = job._attached()
+    earlier = model.exported or (None, None, None)
+    example, predict, outputs = (
+        given
+        if given[0] is not None
+        else (old if new is None else new for new, old in zip(given, earlier, strict=True))
+    )
+    if example is None and model.batch is not None:
+        example = model.batch.to(next(model.module.parameters()).device)
+    try:
+        if example is None:
+            raise UsageError("`example` is required, because no loader has trained this model")
+        built = _graph.build(model, example, predict, outputs)
+    except Exception as error:
+        if is_requested or model.exported:
+            raise
+        _log.warning(
+            "the model's network is not exported (%s); pass `example`, and `predict` unless the "
+            "model takes a Batch",
+            error,
+        )
+        return None, {}
+    model.exported = (example, predict, outputs) if is_requested else model.exported
+    return built
+
+
+def _store(job: "Job", network: str) -> None:
+    """Stores the network with the job, or else removes an earlier one, which would be outdated."""
+    model, cause = job._attached(), None
+    local = [*model.module.parameters(), *model.module.buffers()] if not model.shares_dense else []
+    if any(id(it) not in model.table_of and it.numel() for it in local):
+        cause = "its dense weights are not on the servers"
+    elif len(network) > _LABEL_BYTES_MAX:
+        cause = f"it takes {len(network)} bytes, and the limit is {_LABEL_BYTES_MAX}"
+    try:
+        job._native.store_graph("" if cause else network)
+    except DownpourError as error:
+        cause = str(error)
+        job._native.store_graph("")
+    if cause:
+        _log.warning(
+            "the network is not stored with the job, because %s; this export is complete, but "
+            "`psctl export` and `downpour-serve --follow` cannot use later checkpoints",
+            cause,
+        )

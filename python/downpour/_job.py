@@ -311,23 +311,67 @@ class Job:
         self._is_changed &= uri != self.checkpoints
         return name
 
-    def export(self, directory: _check.Path, example: Any = None) -> None:
-        """Writes the current model to an empty local directory (docs/reference/export-format.md).
+    def export(
+        self,
+        path: _check.Path,
+        example: Any = None,
+        *,
+        predict: Callable[..., Any] | None = None,
+        outputs: Literal["logits", "values"] | Mapping[str, str] | None = None,
+        rows: Literal["f32", "fp16", "int8"] = "f32",
+        unseen: Literal["initial", "zero"] = "initial",
+        min_count: int = 0,
+        data: _Paths | None = None,
+        register: str | None = None,
+        alias: str | None = None,
+    ) -> dict[str, Any]:
+        """Exports the current model for `downpour.load`, `psctl predict` and `downpour-serve`.
 
-        The export is made from a new checkpoint. A job on a local cluster needs no checkpoint
-        location for that.
+        The export is made from a new checkpoint, for which a job on a local cluster needs no
+        location. The network is converted to ONNX, which requires the `onnx` extra, and is compared
+        with PyTorch. It is also stored with the job, so that `psctl export` and `downpour-serve
+        --follow` can use later checkpoints (docs/guides/python-sdk.md#export).
 
         Args:
-            directory: Receives one safetensors file per table, `dense.safetensors` and
-                `features.json`.
+            path: A directory or an `s3://` URI, which must be empty or not exist.
             example: The arguments of the model for a batch of at least 2 samples, as a tuple or a
-                `Batch`. If given, the dense part is also written to `dense.onnx`, with the outputs
-                of the embedding modules as inputs. Requires the `onnx` extra.
+                `Batch`. Default: the example, `predict` and `outputs` of the previous call, or else
+                a batch of the last training loader. Without any, the export has no new network.
+            predict: A function to call with `example` in place of the model, such as
+                `lambda batch: model(batch.ids(), batch.numbers)`. If the result is a dictionary
+                with the vectors `user` and `item`, the export is a retrieval model, whose `score`
+                is their dot product.
+            outputs: "logits" to turn the model's results into probabilities with the sigmoid, or
+                "values" to keep them as they are, or a dictionary that has one of these for each
+                prediction's name. Default: "logits" for the binary labels of the schema, unless the
+                model returns probabilities already, and "values" for all others.
+            rows: The precision of the exported embedding rows.
+            unseen: Whether a key without a row gets its "initial" value, as in training, or zeros.
+            min_count: Leaves out the rows of keys that occur less often in `data`.
+            data: The data for `min_count` and for the drift profile, as for `loader`. Default: that
+                of the last training loader.
+            register: The name of an MLflow model, to which the export is added as a version.
+            alias: An alias for that version, such as "champion".
+
+        Returns:
+            The result of `psctl export -o json`. If a network was converted, `predictions` maps the
+            name of each prediction to a sentence that says how it is computed.
 
         Raises:
-            CheckpointError: The checkpoint cannot be read, or the files cannot be written.
+            UsageError: The model cannot be converted to ONNX.
+            CheckpointError: The checkpoint cannot be read, or the export cannot be written.
         """
-        _export.export(self, _check.path("directory", directory), example)
+        flags = [
+            ("rows", _check.choice("rows", rows, ("f32", "fp16", "int8"))),
+            ("unseen", _check.choice("unseen", unseen, ("initial", "zero"))),
+            ("min-count", str(_check.integer("min_count", min_count, 0, 65535))),
+        ]
+        flags += [("data", it) for it in (() if data is None else _check.paths("data", data))]
+        if alias is not None and register is None:
+            raise ValueError("alias names a registered version, so it requires `register`")
+        for name, value in (("register", register), ("alias", alias)):
+            flags += [] if value is None else [(name, _check.instance(name, value, str))]
+        return _export.export(self, _check.path("path", path), (example, predict, outputs), flags)
 
     def wait_for_workers(self, timeout: float | None = None) -> None:
         """Waits until all other workers have left the job, then loads the final dense weights.

@@ -1,5 +1,6 @@
 """Iterates over the engine's training and evaluation loops."""
 
+import copy
 import json
 import logging
 import math
@@ -171,7 +172,7 @@ class Loader:
             leave=trains,
             disable=hidden if self._progress is None else not self._progress,
         )
-        steps_before, is_waiting = model.steps, False
+        steps_before, is_waiting, longest = model.steps, False, 1
         try:
             while True:
                 is_waiting = True
@@ -190,7 +191,12 @@ class Loader:
                 if arrays["size"] < smallest:
                     _log.info("skipped a batch of %d samples", arrays["size"])
                     continue
-                yield Batch(self.schema, arrays)
+                batch = Batch(self.schema, arrays)
+                model.observe(self.schema, arrays["labels"])
+                if trains and arrays["size"] > longest:
+                    # The training loop may replace the attributes of the batch that it gets.
+                    model.batch, longest = copy.copy(batch), arrays["size"]
+                yield batch
             self._report = json.loads(loop.report())
             bar.update(max((bar.total or 0) - bar.n, 0) * (not self._report.get("stopped_early")))
         except BaseException as error:

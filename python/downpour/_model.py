@@ -11,7 +11,9 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from downpour import _check, _native
+from downpour._batch import Batch
 from downpour._rows import EmbeddingModule, TableRows
+from downpour._schema import Schema
 from downpour.errors import UsageError
 
 if TYPE_CHECKING:
@@ -84,6 +86,12 @@ class AttachedModel:
         self.job, self.module, self.trains, self.shares_dense = job, module, trains, shares_dense
         self.in_step = self.is_behind = False
         self.steps = 0
+        #: A batch of the last training loader.
+        self.batch: Batch | None = None
+        #: For each label that a loader has read, whether all its values were 0 or 1.
+        self.is_binary: dict[str, bool] = {}
+        #: The `example`, `predict` and `outputs` of the last export that had any.
+        self.exported: tuple[Any, ...] | None = None
         self.samples: Counter[int] = Counter()
         self.embeddings = [it for it in module.modules() if isinstance(it, EmbeddingModule)]
         self.tables: dict[str, TableRows] = {}
@@ -197,6 +205,13 @@ class AttachedModel:
         self.end_step()
         if self.job._model is self:
             self.job._model = None
+
+    def observe(self, schema: Schema, labels: Floats) -> None:
+        """Updates `is_binary` with the flattened labels of a batch."""
+        is_other = (labels != 0) & (labels != 1) & ~np.isnan(labels)
+        for index, name in enumerate(schema.labels):
+            if self.is_binary.get(name, True):
+                self.is_binary[name] = not is_other[index :: len(schema.labels)].any()
 
     def count_samples(self, module: nn.Module, samples: int) -> None:
         self.samples[id(module)] += samples

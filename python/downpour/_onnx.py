@@ -1,32 +1,34 @@
-"""Exports the dense part of a model as one ONNX file (docs/reference/export-format.md).
+"""Converts the dense part of a model to an ONNX graph (docs/reference/export-format.md).
 
 The model runs once on the example, to record what it reads and what its embedding modules return.
 It is then traced with those tensors as the inputs of the graph, and inputs that the graph does not
 use are removed. Every other part of the example is replaced by an object that raises an error when
 the model reads it, so that no sample can become a constant of the graph.
+
+The dense variables are inputs as well, so that those of any checkpoint can be filled in later.
 """
 
 import importlib
 import inspect
-import json
+import math
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils import _pytree as pytree
 
-from downpour import nn
+from downpour import _native, nn
 from downpour._batch import Bags, Batch, SparseFeatures
+from downpour._columns import Ids, Input
 from downpour._jagged import Jagged
 from downpour._model import AttachedModel
-from downpour.errors import DownpourError, UsageError
+from downpour._schema import Schema
+from downpour.errors import UsageError
 
 Json = dict[str, Any]
 
@@ -40,72 +42,32 @@ def require_packages() -> None:
             importlib.import_module(name)
         except ImportError as error:
             raise ImportError(
-                f"an export with `example` needs the onnx extra ({error}); run "
+                f"an export of the network needs the onnx extra ({error}); run "
                 "`pip install onnx onnxruntime onnxscript`"
             ) from error
 
 
-def export(model: AttachedModel, example: Any, path: str) -> Json:
-    """Writes the file into an export, and returns its description for `features.json`."""
-    weights = Path(path).with_name("dense.safetensors")
-    with _tracing, torch.inference_mode(False), _evaluating(model, _read_weights(weights)):
-        dense = _Dense(model, example)
-        outputs = dense.record()
-        try:
-            proto = _convert(dense, list(outputs))
-            content = proto.SerializeToString()
-            _verify(dense, content, outputs)
-        except DownpourError:
-            raise
-        except Exception as error:
-            cause = str(error).strip().partition("\n")[0]
-            raise UsageError(
-                f"model cannot be exported to ONNX ({type(error).__name__}: {cause}); its forward "
-                "method must use only PyTorch operations, and must not branch on the values of "
-                "tensors or on the batch size"
-            ) from error
-    Path(path).write_bytes(content)
-    inputs = [{"name": it.name, **dense.inputs[it.name].description} for it in proto.graph.input]
-    return {"file": Path(path).name, "inputs": inputs, "outputs": list(outputs)}
-
-
-def _read_weights(path: Path) -> dict[str, Tensor]:
-    content = bytearray(path.read_bytes())
-    start = 8 + int.from_bytes(content[:8], "little")
-    data = memoryview(content)[start:]
-    return {
-        name: torch.from_numpy(np.frombuffer(data[slice(*entry["data_offsets"])], "<f4"))
-        for name, entry in json.loads(content[8:start]).items()
-        if name != "__metadata__"
-    }
-
-
 @contextmanager
-def _evaluating(model: AttachedModel, weights: dict[str, Tensor]) -> Iterator[None]:
-    """Gives the model the checkpoint's weights, because other workers may still be training."""
-    with ExitStack() as undo:
+def evaluating(model: AttachedModel) -> Iterator[None]:
+    """Puts the model into evaluation mode, and undoes what its forward passes change."""
+    with _tracing, torch.inference_mode(False), ExitStack() as undo:
         for module in model.module.modules():
             undo.callback(setattr, module, "training", module.training)
         model.module.eval()
-        values = [(buffer, buffer.clone()) for buffer in model.module.buffers()]
-        for variable in model.variables:
-            saved = weights[variable.name].view(variable.tensor.shape).to(variable.tensor)
-            saved = saved.clamp(min=0) if variable.attribute == "running_var" else saved
-            values.append((variable.tensor, saved))
-        for tensor, value in values:
-            undo.callback(setattr, tensor, "data", tensor.data)
-            tensor.data = value
+        undo.enter_context(_replacing([(it, it.clone()) for it in model.module.buffers()]))
         undo.enter_context(torch.random.fork_rng(devices=[]))
         undo.enter_context(torch.compiler.set_stance("force_eager"))
         undo.enter_context(torch.enable_grad())
         yield
 
 
-class _Input(NamedTuple):
-    """A part of the example, or the result of a lookup."""
-
-    value: Any
-    description: Json
+@contextmanager
+def _replacing(values: list[tuple[Tensor, Tensor]]) -> Iterator[None]:
+    with ExitStack() as undo:
+        for tensor, value in values:
+            undo.callback(setattr, tensor, "data", tensor.data)
+            tensor.data = value.to(tensor)
+        yield
 
 
 class _Hidden:
@@ -145,7 +107,11 @@ class _Batch(Batch):
         return self._take(name, self._batch.ids(names), "keys", names)
 
     def bags(self, name: str) -> Bags:
-        parts = zip(Bags._fields, self._batch.bags(name), strict=True)
+        bags = self._batch.bags(name)
+        if not len(bags.input):
+            # The feature may be a map or a vector, whose weights show only if it has entries.
+            bags = bags._replace(per_sample_weights=bags.input.float())
+        parts = zip(Bags._fields, bags, strict=True)
         prefix = f"{self._prefix}bags({name!r})"
         return Bags(*(self._take(f"{prefix}.{part}", it, "bags", [name]) for part, it in parts))
 
@@ -153,17 +119,29 @@ class _Batch(Batch):
         return self
 
 
-class _Dense(torch.nn.Module):
-    """The model as a function of the tensors in `inputs`."""
+class Dense(torch.nn.Module):
+    """The model as a function of the tensors in `inputs`.
 
-    def __init__(self, attached: AttachedModel, example: Any) -> None:
+    Attributes:
+        schema: The schema whose features the inputs name, if they name any.
+        batch: The example's `Batch`, if it has exactly one.
+        derives_schema: Whether the model's arguments are the raw columns.
+        size: The number of samples in the example.
+    """
+
+    def __init__(self, attached: AttachedModel, example: Any, predict: Any) -> None:
         super().__init__()
         model = getattr(attached.module, "_orig_mod", attached.module)
         self.model = model.module if isinstance(model, _DDP) else model
         self.training = False
+        self.variables = {it.name: it for it in attached.variables}
+        # In a list, a module does not become a part of this one.
+        self._predict = [self.model if predict is None else predict]
+        self._functions = [getattr(it, "forward", it) for it in self._predict]
+        self._functions += [module.forward for module in self.model.modules()]
         arguments = example if type(example) is tuple else (example,)
         try:
-            bound = inspect.signature(self.model.forward).bind(*arguments)
+            bound = inspect.signature(self._functions[0]).bind(*arguments)
         except TypeError as error:
             raise TypeError(f"example must be a tuple of the model's arguments: {error}") from None
         self._arguments: Json = {}
@@ -172,15 +150,22 @@ class _Dense(torch.nn.Module):
                 self._arguments |= {f"{name}.{index}": it for index, it in enumerate(value)}
             else:
                 self._arguments[name] = value
-        self._schema = attached.job.schema
-        self._is_batch = len(arguments) == 1 and isinstance(arguments[0], Batch)
+        leaves = pytree.tree_leaves(self._arguments, is_leaf=_is_ids)
+        batches = [it for it in leaves if isinstance(it, Batch)]
+        self.batch = batch = batches[0] if len(batches) == 1 else None
+        self.schema = attached.job.schema or (None if batch is None else Schema(batch._spec))
         self._has_schema = (
-            self._is_batch
-            and self._schema is not None
-            and arguments[0]._features == self._schema.features
-            and arguments[0].numbers.shape[1] == len(self._schema.numbers)
+            batch is not None
+            and self.schema is not None
+            and batch._features == self.schema.features
+            and batch.numbers.shape[1] == len(self.schema.numbers)
         )
-        self.inputs: dict[str, _Input] = {}
+        # Tensors that a schema has hashed or standardized are not raw columns.
+        is_encoded = any(isinstance(it, Batch | SparseFeatures) for it in leaves)
+        self.derives_schema = self.schema is None and not is_encoded
+        self.inputs: dict[str, Input] = {}
+        #: For integer inputs, the value that stands in for a missing one.
+        self._fills: dict[str, int] = {}
         self.size = 0
 
     def _run(self, take: Callable[..., Any], look_up: Callable[..., Any]) -> dict[str, Tensor]:
@@ -190,7 +175,8 @@ class _Dense(torch.nn.Module):
 
         def part(path: Any, value: Any) -> Any:
             if isinstance(value, Batch):
-                return _Batch(value, "" if self._is_batch else _name("input", path) + ".", take)
+                prefix = "" if value is self.batch else _name("input", path) + "."
+                return _Batch(value, prefix, take)
             return take(_name("input", path), value)
 
         def intercept(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -215,13 +201,16 @@ class _Dense(torch.nn.Module):
                 undo.callback(setattr, kind, "forward", kind.forward)
                 kind.forward = intercept(kind.forward)  # type: ignore[method-assign]
             # The built-in len() returns a plain integer, which would fix the batch size.
-            for module in self.model.modules():
-                scope = getattr(inspect.unwrap(module.forward), "__globals__", {})
+            for function in self._functions:
+                scope = getattr(inspect.unwrap(function), "__globals__", {})
                 package = scope.get("__name__", "").partition(".")[0]
                 if "len" not in scope and package not in ("torch", "downpour"):
                     scope["len"] = _len
                     undo.callback(scope.pop, "len")
-            result = self.model(*arguments.values())
+            result = self._predict[0](*arguments.values())
+        if is_retrieval(result):
+            score = (result["user"] * result["item"]).sum(1)
+            result = {"score": score, **result}
         leaves = pytree.tree_flatten_with_path(result)[0]
         return {_name("output", path): it for path, it in leaves if it is not None}
 
@@ -235,15 +224,16 @@ class _Dense(torch.nn.Module):
                 return value
             description: Json = {"kind": kind if self._has_schema else "argument"}
             description |= {"features": features} if features and self._has_schema else {}
-            value = value.detach().clone() if isinstance(value, Tensor) else value
-            self.inputs[name] = _Input(value, description)
+            if isinstance(value, Tensor):
+                value = value.detach().clone(memory_format=torch.contiguous_format)
+            self.inputs[name] = Input(value, description)
             handed.append((name, value))
             if kind == "bags":
                 ragged.add(name)
             return value
 
         def origin(value: Any) -> str | None:
-            return next((name for name, it in handed if it is value), None)
+            return next((name for name, it in handed if _is_same(it, value)), None)
 
         def look_up(name: str, forward: Callable[..., Any], module: Any, *args: Any) -> Any:
             if any(isinstance(it, Tensor) and it.requires_grad for it in args):
@@ -251,15 +241,19 @@ class _Dense(torch.nn.Module):
                     f"model computes the per_sample_weights of {module} from its parameters, which "
                     "cannot be exported; look up the rows with Embedding and pool them yourself"
                 )
-            rows = forward(module, *args)
             origins = [origin(it) for it in args if it is not None]
+            if len(args) == 3 and module.mode != "sum" and origins[-1] in ragged:
+                # This bag takes no weights, so those of a feature without entries are not real.
+                args = args if args[2] is None or args[2].numel() else (*args[:2], None)
+            rows = forward(module, *args)
             if isinstance(module, nn.EmbeddingBagCollection):
-                rows, parts = rows.values(), self._collection_parts(module, args[0], origins[0])
+                rows, found = rows.values(), self._collection_parts(module, args[0], origins[0])
             else:
                 if isinstance(module, nn.EmbeddingBag) and args[1] is not None:
                     ragged.update(origins)
-                parts = [self._part(module, args, origins)]
-            self.inputs[name] = _Input(rows.detach(), {"kind": "rows", "parts": parts})
+                found = [self._part(module, args, origins, rows)]
+            description = {"kind": "rows", "parts": [part for part, _ in found]}
+            self.inputs[name] = Input(rows.detach(), description, [ids for _, ids in found])
             return rows
 
         outputs = self._run(take, look_up)
@@ -273,8 +267,10 @@ class _Dense(torch.nn.Module):
         self.size = len(next(iter(outputs.values())))
         if self.size < 2:
             raise UsageError(f"example must have at least 2 samples, got {self.size}")
+        for name in (name for name, it in outputs.items() if len(it) != self.size):
+            raise UsageError(f"model cannot be exported: {name} must have one row per sample")
         rows, others = {}, {}
-        for name, (value, description) in self.inputs.items():
+        for name, (value, description, _) in self.inputs.items():
             is_batched = isinstance(value, Tensor) and value.shape[:1] == (self.size,)
             if description["kind"] == "rows":
                 if not is_batched or value.ndim < 2:
@@ -282,46 +278,92 @@ class _Dense(torch.nn.Module):
                 rows[name] = self.inputs[name]
             elif is_batched and name not in ragged:
                 others[name] = self.inputs[name]
+                if self.derives_schema and not value.is_floating_point():
+                    self._fills.setdefault(name, 0)
         # The graph reads the batch size from its first input, which should not be one of IDs.
         self.inputs = rows | others
-        return outputs
+        return {name: it.detach() for name, it in outputs.items()}
 
-    def _part(self, module: Any, args: Any, origins: list[str | None]) -> Json:
-        sources = [self.inputs[it].description if it else {} for it in origins]
-        kind, features = sources[0].get("kind"), sources[0].get("features")
-        if kind == "bags":
-            expected = [f"bags({features[0]!r}).{it}" for it in Bags._fields]  # type: ignore[index]
-            is_known = len(origins) > 1 and origins == expected[: len(origins)]
+    def _part(
+        self, module: Any, args: Any, origins: list[str | None], rows: Tensor
+    ) -> tuple[Json, Ids | None]:
+        """Describes a lookup, and which arguments of the model it received unchanged, if any."""
+        is_bag = isinstance(module, nn.EmbeddingBag)
+        is_flat, is_weighted = is_bag and args[1] is not None, is_bag and args[2] is not None
+        first = origins[0] or ""
+        source = self.inputs[first].description if first else {}
+        if source.get("kind") == "bags":
+            expected = [f"{first.rpartition('.')[0]}.{it}" for it in Bags._fields]
+            is_known = is_flat and origins == expected[: len(origins)]
         else:
-            is_known = kind == "keys" and len(origins) == 1
-        return {
+            is_known = source.get("kind") == "keys" and len(origins) == 1
+        part = {
             "table": module.name,
-            "features": features if is_known else None,
-            "pool": module.mode if isinstance(module, nn.EmbeddingBag) else "none",
-            "weighted": len(args) == 3 and args[2] is not None,
+            "features": source["features"] if is_known else None,
+            "pool": module.mode if is_bag else "none",
+            "weighted": is_weighted,
             "padding": None if module._padding is None else module._padding % 2**64,
         }
+        if not (self.derives_schema and all(origins)):
+            return part, None
+        if module._padding is not None:
+            self._fills[first] = module._padding
+        elif getattr(args[0], "dtype", None) == torch.int64:
+            self._fills.setdefault(first, _native.PADDING)
+        return part, Ids(
+            first,
+            args[0],
+            module.embedding_dim,
+            offsets=origins[1] if is_flat else None,
+            weights=origins[-1] if is_weighted else None,
+            length=None if is_bag else math.prod(rows.shape[1:-1]),
+        )
 
-    def _collection_parts(self, module: Any, sparse: Any, origin: str | None) -> list[Json]:
-        names = [feature.name for feature in self._schema.features] if self._schema else None
+    def _collection_parts(
+        self, module: Any, sparse: Any, origin: str | None
+    ) -> list[tuple[Json, Ids | None]]:
+        names = [feature.name for feature in self.schema.features] if self.schema else None
         is_known = origin and isinstance(sparse, SparseFeatures) and sparse.keys() == names
-        is_known = is_known and (self._has_schema or not self._is_batch)
-        has_weights = Jagged(sparse, None)._weights is not None
-        return [
-            {
-                "table": config.name,
-                "features": [key] if is_known else None,
-                "key": key,
-                "pool": config.pooling,
-                "weighted": module.is_weighted() or has_weights,
-                "padding": None,
-            }
-            for config in module.embedding_bag_configs()
-            for key in config.feature_names or [config.name]
-        ]
+        is_known = is_known and (self._has_schema or self.batch is None)
+        jagged, found = Jagged(sparse, None), []
+        for config in module.embedding_bag_configs():
+            for key in config.feature_names or [config.name]:
+                part = {
+                    "table": config.name,
+                    "features": [key] if is_known else None,
+                    "key": key,
+                    "pool": config.pooling,
+                    # The example may have no entries of a map or vector, and then no weights.
+                    "weighted": module.is_weighted() or module._follows_input,
+                    "padding": None,
+                }
+                name = f"{origin}[{key}]"
+                weights = None if jagged._weights is None else f"{origin}[{key}_weights]"
+                ids = Ids(name, jagged.values, config.embedding_dim, name, weights, None)
+                found.append((part, ids if origin and self.derives_schema else None))
+        return found
+
+    def example(self) -> dict[str, Tensor]:
+        """Returns the inputs and weights of the graph for the example, in the graph's types."""
+        tensors = {name: it.value for name, it in self.inputs.items()}
+        tensors |= {name: it.tensor.detach() for name, it in self.variables.items()}
+        return {
+            name: it.to(torch.float32 if it.is_floating_point() else torch.int64).contiguous()
+            for name, it in tensors.items()
+        }
+
+    def run(self, values: Mapping[str, Tensor]) -> list[Tensor]:
+        """Runs the model in PyTorch, on values like those of `example`."""
+        with _replacing([(it.tensor, values[name]) for name, it in self.variables.items()]):
+            tensors = [values[name].to(it.value.device) for name, it in self.inputs.items()]
+            return [it.detach() for it in self(tensors)]
 
     def forward(self, tensors: list[Tensor]) -> tuple[Tensor, ...]:
-        given = dict(zip(self.inputs, tensors, strict=True))
+        given = {}
+        for (name, it), tensor in zip(self.inputs.items(), tensors, strict=True):
+            if name in self._fills:
+                tensor = torch.where(tensor == _native.PADDING, self._fills[name], tensor)
+            given[name] = tensor.to(it.value.dtype)
 
         def take(name: str, value: Any, *_: Any) -> Any:
             if isinstance(value, _SETTING):
@@ -335,7 +377,7 @@ class _Dense(torch.nn.Module):
                 raise _not_batched(name)
             return given[name]
 
-        return tuple(self._run(take, look_up).values())
+        return tuple(it.float() for it in self._run(take, look_up).values())
 
 
 _DDP = torch.nn.parallel.DistributedDataParallel
@@ -347,6 +389,25 @@ def _not_batched(name: str) -> UsageError:
     return UsageError(
         f"model cannot be exported, because the first dimension of {name} is not the batch; look "
         "up IDs of shape [batch, ...], and use torch.nn.Embedding for those that samples share"
+    )
+
+
+def is_retrieval(result: Any) -> bool:
+    """Returns True for a dictionary with the vectors `user` and `item`."""
+    if not isinstance(result, Mapping):
+        return False
+    user, item = result.get("user"), result.get("item")
+    is_pair = isinstance(user, Tensor) and isinstance(item, Tensor)
+    return is_pair and user.ndim == 2 and user.shape == item.shape  # type: ignore[union-attr]
+
+
+def _is_same(argument: Any, value: Any) -> bool:
+    """Returns True if `value` is `argument`, or a view with the same elements for each sample."""
+    if not isinstance(argument, Tensor) or getattr(value, "_base", None) is not argument:
+        return value is argument
+    is_whole = value.is_contiguous() and value.numel() == argument.numel()
+    return bool(
+        is_whole and value.shape[:1] == argument.shape[:1] and value.dtype == argument.dtype
     )
 
 
@@ -366,8 +427,10 @@ def _len(value: Any) -> Any:
     return value.shape[0] if isinstance(value, Tensor) and value.ndim else len(value)
 
 
-def _convert(dense: _Dense, outputs: list[str]) -> Any:
-    tensors = [it.value.contiguous() for it in dense.inputs.values()]
+def convert(dense: Dense, outputs: list[str]) -> Any:
+    """Returns a `ModelProto` whose inputs are those of `dense` that it uses, then its variables."""
+    example = dense.example()
+    tensors = [example[name] for name in dense.inputs]
     shapes = ([{0: torch.export.Dim("batch")}] * len(tensors),)
     with sdpa_kernel(SDPBackend.MATH):
         # Given a module, torch.onnx.export would fix a batch size that cannot be dynamic.
@@ -380,8 +443,11 @@ def _convert(dense: _Dense, outputs: list[str]) -> Any:
             program = program.run_decompositions({attention: decomposed})
     names = list(dense.inputs)
     converted: Any = torch.onnx.export(
-        program, (tensors,), input_names=names, output_names=outputs, verbose=False
+        program, (tensors,), input_names=names, output_names=outputs, verbose=False, optimize=False
     )
+    # The optimizer folds constants, so the variables must have become inputs before it runs.
+    _replace_variables(dense, program, converted.model.graph)
+    converted.optimize()
     graph = converted.model.graph
     for value in [it for it in graph.inputs if not it.uses() and not it.is_graph_output()]:
         graph.inputs.remove(value)
@@ -398,22 +464,32 @@ def _convert(dense: _Dense, outputs: list[str]) -> Any:
     return proto
 
 
-def _verify(dense: _Dense, content: bytes, outputs: dict[str, Tensor]) -> None:
-    """Compares the file with the real model on the example, and with PyTorch at other sizes."""
-    session = importlib.import_module("onnxruntime").InferenceSession(
-        content, providers=["CPUExecutionProvider"]
-    )
-    for size in (dense.size, dense.size + 1, 1):
-        samples = torch.arange(size) % dense.size
-        given = {name: it.value[samples] for name, it in dense.inputs.items()}
-        expected = outputs.values() if size == dense.size else dense(list(given.values()))
-        feed = {it.name: given[it.name].cpu().numpy() for it in session.get_inputs()}
-        for name, actual, tensor in zip(outputs, session.run(None, feed), expected, strict=True):
-            actual, wanted = actual.ravel(), tensor.detach().cpu().numpy().ravel()
-            scale = np.abs(wanted[np.isfinite(wanted)].astype(float)).max(initial=1e-2)
-            if len(actual) != len(wanted) or not np.allclose(actual, wanted, 0, 1e-3 * scale, True):
-                raise UsageError(
-                    f"model cannot be exported, because ONNX Runtime and PyTorch disagree on "
-                    f"{name} for a batch of {size}; in evaluation mode, the model must not draw "
-                    "random numbers or keep state between calls"
-                )
+def _replace_variables(dense: Dense, program: Any, graph: Any) -> None:
+    """Replaces the initializers that hold dense variables by `float32` inputs of the graph."""
+    ir = importlib.import_module("onnxscript").ir
+
+    def place(tensor: Tensor) -> tuple[Any, ...]:
+        return tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype
+
+    # Tied weights have several names, and only their memory shows that they are one variable.
+    names = {place(it.tensor): name for name, it in dense.variables.items()}
+    tensors, inputs = {**program.state_dict, **program.constants}, {}
+    for key, old in list(graph.initializers.items()):
+        tensor: Any = tensors.get(key)
+        is_dense = isinstance(tensor, Tensor) and tensor.layout == torch.strided
+        if not is_dense or (name := names.get(place(tensor))) is None:
+            continue
+        if name not in inputs:
+            kind = ir.TensorType(ir.DataType.FLOAT)
+            inputs[name] = ir.Value(name=name, type=kind, shape=ir.Shape(tensor.shape))
+            graph.inputs.append(inputs[name])
+        nodes = [ir.node("Cast", [inputs[name]], {"to": int(old.dtype)})]
+        if dense.variables[name].attribute == "running_var":
+            # The workers raise a negative average to zero as well.
+            nodes.insert(0, ir.node("Relu", [inputs[name]]))
+            nodes[1].replace_input_with(0, nodes[0].outputs[0])
+        new = nodes[-1].outputs[0]
+        new.type, new.shape = old.type, old.shape
+        graph.insert_before(graph[0], nodes)
+        ir.convenience.replace_all_uses_with(old, new)
+        del graph.initializers[key]

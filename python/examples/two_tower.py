@@ -1,6 +1,6 @@
 """Trains a two-tower retriever with in-batch negatives and the logQ correction.
 
-    python two_tower.py
+    python two_tower.py --export models/two-tower
     psctl local --workers 2 -- python two_tower.py --data ml-100k/u.data
 
 Source: Yi et al., "Sampling-Bias-Corrected Neural Modeling for Large Corpus Item Recommendations",
@@ -34,6 +34,17 @@ class Tower(nn.Module):
         return F.normalize(x + self.mlp(x), dim=-1)
 
 
+class TwoTowers(nn.Module):
+    """Returns the vectors under the names that make an export a retrieval model."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.user, self.item = Tower("user"), Tower("item")
+
+    def forward(self, user: Tensor, item: Tensor) -> dict[str, Tensor]:
+        return {"user": self.user(user), "item": self.item(item)}
+
+
 def synthetic_pairs(users: int, items: int) -> Tensor:
     """Returns 40 (user, item) pairs per user, drawn by hidden tastes and by popularity."""
     affinity = torch.randn(users, 8) @ torch.randn(8, items)
@@ -62,6 +73,7 @@ def main(argv: list[str] | None = None) -> dict[str, float] | None:
     add("--items", metavar="N", type=int, default=2000, help="synthetic items, at least 40")
     add("--epochs", metavar="N", type=int, default=4, help="default: %(default)s")
     add("--job", metavar="NAME", default="two-tower", help="default: %(default)s")
+    add("--export", metavar="PATH", help="export for `psctl recommend`; needs the onnx extra")
     args = parser.parse_args(argv)
     torch.set_num_threads(1)  # The model is small, and a local cluster needs a core too.
     torch.manual_seed(0)  # All workers must make the same data and the same split.
@@ -73,7 +85,7 @@ def main(argv: list[str] | None = None) -> dict[str, float] | None:
     catalog, index, counts = train[:, 1].unique(return_inverse=True, return_counts=True)
     dataset = TensorDataset(train[:, 0], train[:, 1], (counts / len(train)).log()[index])
     sampler = DistributedSampler(dataset, downpour.worker_count(), downpour.worker_index())
-    model = nn.ModuleDict({"user": Tower("user"), "item": Tower("item")})
+    model = TwoTowers()
 
     with downpour.connect() as cluster:
         job = cluster.job(args.job)
@@ -83,7 +95,7 @@ def main(argv: list[str] | None = None) -> dict[str, float] | None:
             for user, item, log_q in DataLoader(dataset, batch_size=512, sampler=sampler):
                 # The other items of the batch are the negatives. Popular items are there more
                 # often, and subtracting the log of their frequency removes that bias.
-                logits = model["user"](user) @ model["item"](item).T / TEMPERATURE - log_q
+                logits = model.user(user) @ model.item(item).T / TEMPERATURE - log_q
                 is_duplicate = (item[:, None] == item).fill_diagonal_(False)
                 logits = logits.masked_fill(is_duplicate, -torch.inf)
                 loss = F.cross_entropy(logits, torch.arange(len(item)))
@@ -96,7 +108,9 @@ def main(argv: list[str] | None = None) -> dict[str, float] | None:
         model.eval()
         users = test[:, 0].unique()[:1000]  # A sample of the users keeps the evaluation short.
         with torch.no_grad():
-            scores = model["user"](users) @ model["item"](catalog).T
+            scores = model.user(users) @ model.item(catalog).T
+        if args.export:
+            job.export(args.export, example=(train[:8, 0], train[:8, 1]))
 
     result = recall(scores, users, catalog, train, test)
     baseline = recall(counts.float().expand_as(scores), users, catalog, train, test)

@@ -1,14 +1,20 @@
-"""`Job.export`. The tests score from the exported files alone, and compare with the live model."""
+"""`Job.export`. The tests score raw rows with `downpour.load`, and compare with the live model."""
 
 import json
+import subprocess
 import sys
+from types import SimpleNamespace
 
 import numpy as np
+import pyarrow as pa
+import pyarrow.csv
+import pyarrow.parquet
 import pytest
 import torch
 from torch import nn
 
 import downpour
+from downpour._programs import LAUNCHER
 from downpour.nn import Embedding, EmbeddingBag, EmbeddingBagCollection, EmbeddingBagConfig
 
 INIT = downpour.init.Normal(std=1.0)
@@ -25,66 +31,32 @@ SCHEMA = {
 }
 
 
-class Export:
-    """Reads an export as docs/reference/export-format.md describes it."""
+def score(path, rows, name):
+    rows = pa.table(rows) if isinstance(rows, dict) else pyarrow.csv.read_csv(rows)
+    return torch.tensor(downpour.load(path).predict(rows)[name].to_pylist())
 
-    def __init__(self, directory):
-        from safetensors.numpy import load_file
 
-        self.directory = directory
-        self.spec = json.loads((directory / "features.json").read_text())
-        self.inputs = {it["name"]: it for it in self.spec["onnx"]["inputs"]}
-        self.rows = {}
-        for name, table in self.spec["tables"].items():
-            file = load_file(directory / table["file"])
-            self.rows[name] = dict(zip(file["keys"].view(np.int64), file["rows"], strict=True))
-            self.rows[name][downpour.PADDING] = np.zeros(table["dim"], np.float32)
+def assert_close(actual, expected, tolerance=1e-5):
+    np.testing.assert_allclose(actual.flatten(), expected.detach().flatten(), atol=tolerance)
 
-    def look_up(self, table, keys):
-        rows = [self.rows[table][key] for key in keys.flatten().tolist()]
-        dim = self.spec["tables"][table]["dim"]
-        return np.array(rows, np.float32).reshape(*keys.shape, dim)
 
-    def part(self, part, batch):
-        if part["pool"] == "none":
-            return np.hstack(
-                [
-                    self.look_up(part["table"], batch[it]).reshape(len(batch), -1)
-                    for it in part["features"]
-                ]
-            )
-        [feature] = part["features"]
-        keys, offsets, weights = batch.bags(feature)
-        weights = (
-            weights.numpy() if part["weighted"] and weights is not None else np.ones(len(keys))
-        )
-        pooled = []
-        for bag in np.split(np.arange(len(keys)), offsets[1:].numpy()):
-            total = weights[bag] @ self.look_up(part["table"], keys[bag])
-            pooled.append(total / (weights[bag].sum() or 1) if part["pool"] == "mean" else total)
-        return np.array(pooled, np.float32)
+def network(path):
+    return json.loads((path / "features.json").read_text())["onnx"]
 
-    def score(self, batch):
-        feed = {}
-        for name, it in self.inputs.items():
-            if it["kind"] == "rows":
-                feed[name] = np.hstack([self.part(part, batch) for part in it["parts"]])
-            elif it["kind"] == "keys":
-                feed[name] = np.stack([batch[feature] for feature in it["features"]], 1)
-            else:
-                assert it["kind"] == "numbers"
-                feed[name] = batch.numbers.numpy()
-        return self.run(feed)
 
-    def run(self, feed):
-        import onnxruntime
+def export_again(job, directory):
+    """Exports a new checkpoint without Python, and so with the network that the job has stored."""
+    location = directory / "checkpoints"
+    job.save(location)
+    arguments = [job.name, "--from", f"file://{location}", "--to", directory / "again"]
+    subprocess.run([*LAUNCHER, "psctl", "export", *arguments], check=True)
+    return directory / "again"
 
-        session = onnxruntime.InferenceSession(self.directory / "dense.onnx")
-        shapes = {it.name: (-1, *it.shape[1:]) for it in session.get_inputs()}
-        assert list(shapes) == list(self.inputs)
-        assert {it.shape[0] for it in session.get_inputs()} == {"batch"}
-        feed = {name: np.asarray(value).reshape(shapes[name]) for name, value in feed.items()}
-        return session.run(self.spec["onnx"]["outputs"], feed)
+
+def step(optimizer, result):
+    optimizer.zero_grad()
+    result.sin().sum().backward()
+    optimizer.step()
 
 
 class Model(nn.Module):
@@ -134,15 +106,15 @@ def data(tmp_path):
     return tmp_path / "data.csv"
 
 
-def train(job, model, data):
+def train(job, model, data, seed=0):
     optimizer = job.optimizer(model)
-    for batch in job.loader(data, SCHEMA, 8):
+    for batch in job.loader(data, SCHEMA, 8, seed=seed):
         optimizer.zero_grad()
         nn.functional.binary_cross_entropy_with_logits(model(batch), batch.labels).backward()
         optimizer.step()
 
 
-def test_export_without_example_has_the_weights(job, tmp_path):
+def test_export_without_example_has_the_weights(job, tmp_path, caplog):
     model = nn.Sequential(Embedding("item", 4), nn.Linear(4, 1))
     optimizer = job.optimizer(model)
     model(torch.tensor([3, 2**40])).sum().backward()
@@ -150,11 +122,12 @@ def test_export_without_example_has_the_weights(job, tmp_path):
     job.export(tmp_path / "model")
     spec = json.loads((tmp_path / "model/features.json").read_text())
     assert "onnx" not in spec
+    assert "network is not exported" in caplog.text
     rows = (tmp_path / "model" / spec["tables"]["item"]["file"]).read_bytes()
     assert job.table("item").read([3, 2**40]).tobytes() in rows
     dense = (tmp_path / "model/dense.safetensors").read_bytes()
     assert model[1].weight.detach().numpy().tobytes() in dense
-    with pytest.raises(ValueError, match="directory must be empty"):
+    with pytest.raises(ValueError, match="path must be empty"):
         job.export(tmp_path / "model")
 
 
@@ -167,30 +140,80 @@ def test_missing_extra_fails_before_the_checkpoint(job, tmp_path, monkeypatch):
     assert not list(tmp_path.iterdir())
 
 
-def test_files_alone_score_like_the_live_model(job, data, tmp_path):
+def test_raw_rows_score_like_the_live_model(job, data, tmp_path):
+    def expected():
+        return model.eval()(next(iter(downpour.Dataset(data, SCHEMA, 40)))).sigmoid()
+
     model = Ranker()
     train(job, model, data)
     model.top[2].eval()
     modes = [it.training for it in model.modules()]
     state = {name: it.clone() for name, it in model.state_dict().items()}
-    job.export(tmp_path / "model", next(iter(downpour.Dataset(data, SCHEMA, 3))))
+    exported = job.export(tmp_path / "model")
+    assert exported["predictions"] == {"click": "the sigmoid of the model's result"}
     assert modes == [it.training for it in model.modules()]
     torch.testing.assert_close(model.state_dict(), state, rtol=0, atol=0)
-    assert [it.name for it in (tmp_path / "model").glob("*onnx*")] == ["dense.onnx"]
     assert __file__.encode() not in (tmp_path / "model/dense.onnx").read_bytes()
-
-    export = Export(tmp_path / "model")
     names = ["rows.item", "rows.item#2", "rows.tables", "rows.tags", "numbers", "keys.seen"]
-    assert list(export.inputs) == names
-    model.eval()
-    for size in (39, 40):
-        for batch in downpour.Dataset(data, SCHEMA, size):
-            np.testing.assert_allclose(export.score(batch)[0], model(batch).detach(), atol=1e-5)
-    train(job, model.train(), data)
+    assert [it["name"] for it in network(tmp_path / "model")["inputs"]] == names
+    before = score(tmp_path / "model", data, "click")
+    assert_close(before, expected())
+
+    train(job, model.train(), data, seed=1)
+    after = score(export_again(job, tmp_path), data, "click")
+    assert_close(after, expected())
+    assert (after - before).abs().max() > 1e-3
 
 
 @pytest.mark.full
-def test_tensor_arguments_become_named_inputs(job, tmp_path):
+def test_only_logits_of_binary_labels_get_the_sigmoid(job, tmp_path, caplog):
+    def forward(self, ids):
+        x = self.top(self.user(ids))
+        columns = [x[:, 0] - 9, 1 / (1 + x[:, 1].exp()), x[:, 2:].softmax(1)[:, 0]]
+        return torch.stack([*columns, nn.functional.logsigmoid(x[:, 3]), x[:, 4], x[:, 5]], 1)
+
+    labels = [{"column": "y", "name": it} for it in ("logit", "by_hand", "softmax", "log")]
+    labels += [{"column": "y", "name": "declared", "objective": "regression"}, {"column": "count"}]
+    schema = {"dim": 4, "key": [{"column": "user"}], "label": labels}
+    data = tmp_path / "data.csv"
+    data.write_text("user,y,count\n" + "".join(f"u{n},{n % 2},{n // 19 * 3}\n" for n in range(20)))
+    model = Model(forward, user=Embedding("user", 4, init=INIT), top=nn.Linear(4, 6))
+    optimizer = job.optimizer(model)
+    for batch in job.loader(data, schema, 4, shuffle=False):
+        step(optimizer, model(batch["user"]))
+    for name, outputs, expected in [
+        ("default", None, ["logit"]),
+        ("chosen", {"logit": "values", "count": "logits"}, ["count"]),
+    ]:
+        job.export(tmp_path / name, predict=lambda batch: model(batch["user"]), outputs=outputs)
+        assert [
+            it["name"] for it in network(tmp_path / name)["predictions"] if it["sigmoid"]
+        ] == expected
+    # The schema has hashed these IDs, so they are not a raw column.
+    job.export(tmp_path / "tensors", batch["user"])
+    assert "cannot score raw rows, because the IDs of rows.user" in caplog.text
+
+
+@pytest.mark.full
+def test_map_without_entries_in_the_example_keeps_its_weights(job, tmp_path):
+    def forward(self, batch):
+        rows = self.all(batch.sparse).values().sum(1) + self.sum(*batch.bags("map")).sum(1)
+        return rows + self.mean(*batch.bags("list")).sum(1)
+
+    maps = pa.array([[], [], [("a", 2), ("b", 5)]], pa.map_(pa.string(), pa.float32()))
+    rows = {"map": maps, "list": [[], [], ["a", "b"]]}
+    pyarrow.parquet.write_table(pa.table(rows), data := tmp_path / "data.parquet")
+    schema = {"dim": 2, "key": [{"columns": list(rows)}]}
+    bags = {"sum": EmbeddingBag("map", 2, mode="sum"), "mean": EmbeddingBag("list", 2)}
+    model = Model(forward, all=EmbeddingBagCollection.from_schema(schema), **bags)
+    job.optimizer(model)
+    empty, whole = (next(iter(downpour.Dataset(data, schema, size))) for size in (2, 3))
+    job.export(tmp_path / "model", empty)
+    assert_close(score(tmp_path / "model", rows, "output"), model.eval()(whole))
+
+
+@pytest.mark.full
+def test_arguments_become_columns(job, tmp_path):
     class Doubled(Embedding):
         def forward(self, input):
             return 2 * super().forward(input)
@@ -199,97 +222,102 @@ def test_tensor_arguments_become_named_inputs(job, tmp_path):
         def __init__(self):
             super().__init__()
             self.seen = Doubled("item", 4, padding_idx=0, init=INIT)
-            self.tags = EmbeddingBag("tags", 4, init=INIT)
+            self.tags = EmbeddingBag("tags", 4, mode="sum", init=INIT)
             self.user = Embedding("user", 4, init=INIT)
-            self.top = nn.Linear(4, 1)
+            self.jagged = EmbeddingBagCollection(
+                [EmbeddingBagConfig("item", 4, ["b"], "mean", INIT)]
+            )
+            self.hour, self.top = nn.Embedding(24, 4), nn.Linear(4, 1)
 
-        def forward(self, user, seen, tags, offsets, extra, scale=1.0):
+        def forward(self, user, seen, tags, offsets, worth, jagged, extra, scale=1.0):
             x = self.seen(seen).sum(1) / (seen != 0).sum(1, keepdim=True)
-            x = x + self.tags(tags, offsets=offsets) + self.user(user) * extra["price"]
+            x = x + self.tags(tags, offsets, worth) + self.user(user) * extra["price"]
+            x = x + self.jagged(jagged).values() + self.hour(extra["hour"]) * extra["text"]
             return {"click": self.top(x).view(len(seen)) * scale, "vector": x}
 
+    big, tensor = 2**53 + 1, torch.tensor
+    rows = {"user": ["a", None, "c"], "seen": [[1], [big, -3], [3, 0]], "tags": [[5, 6], [], [7]]}
+    rows |= {"worth": [[2.0, 0.5], [], [3.0]], "b": [[], [1, big], [9]], "price": [0.5, 2.0, -1.0]}
+    rows |= {"hour": [23, None, 4], "text": torch.rand(3, 4).tolist()}
+    jagged = SimpleNamespace(
+        keys=["a", "b"], values=tensor([8, 1, big, 9]), lengths=[1, 0, 0, 0, 2, 1]
+    )
+    extra = {"price": tensor(rows["price"])[:, None], "text": tensor(rows["text"])}
+    extra["hour"] = tensor([23, 0, 4], dtype=torch.int32)
+    seen = tensor([[1, 0], [big, -3], [3, 0]])
+    bags = (tensor([5, 6, 7]), tensor([0, 2, 2]), tensor([2.0, 0.5, 3.0]))
+    arguments = (rows["user"], seen, *bags, jagged, extra, 3.0)
     model = Plain()
-    optimizer = job.optimizer(torch.compile(model, backend="eager"))
-    seen, price = torch.tensor([[1, 0], [2, 3], [3, 0]]), torch.rand(3, 1)
-    tags = torch.tensor([5, 6, 7])
-    arguments = (["a", "b", "c"], seen, tags, torch.tensor([0, 1, 2]), {"price": price}, 3.0)
-    model(*arguments)["click"].sum().backward()
-    optimizer.step()
-    example = (["a", "b"], seen[:2] + 1, tags[:2], torch.arange(2), {"price": price[:2]}, 3.0)
+    step(job.optimizer(torch.compile(model, backend="eager")), model(*arguments)["click"])
     with torch.inference_mode():
-        job.export(tmp_path / "model", example)
-
-    export = Export(tmp_path / "model")
-    assert export.spec["onnx"]["outputs"] == ["output.click", "output.vector"]
-    part = {"table": "item", "features": None, "pool": "none", "weighted": False, "padding": 0}
-    assert export.inputs["rows.seen"] == {"name": "rows.seen", "kind": "rows", "parts": [part]}
-    assert export.inputs["input.seen"]["kind"] == "argument"
-    feed = {
-        "rows.seen": export.look_up("item", seen.masked_fill(seen == 0, downpour.PADDING)),
-        "rows.tags": export.look_up("tags", tags),
-        "rows.user": export.look_up("user", downpour.hash_ids("user", arguments[0])),
-        "input.seen": seen,
-        "input.extra.price": price,
-    }
-    for actual, expected in zip(export.run(feed), model.eval()(*arguments).values(), strict=True):
-        np.testing.assert_allclose(actual, expected.detach(), atol=1e-5)
+        job.export(tmp_path / "model", arguments, outputs={"click": "logits"})
+    expected = model.eval()(*arguments)
+    assert_close(score(tmp_path / "model", rows, "click"), expected["click"].sigmoid())
+    assert_close(score(export_again(job, tmp_path), rows, "vector"), expected["vector"])
 
 
 @pytest.mark.full
-def test_features_of_changed_ids_are_not_named(job, data, tmp_path):
+def test_changed_ids_cannot_be_scored(job, data, tmp_path, caplog):
     def forward(self, batch):
         keys, offsets, _ = batch.bags("tags")
         rows = self.item(batch["seen"].flip(1))[:, 0] + self.item(batch["item"] + 1)
         rows = rows + self.tags(keys, offsets)
-        return (rows + self.user(batch["user"])).sum(1)
+        return (rows + self.user(batch["user"][:, None])[:, 0]).sum(1)
 
     modules = {name: Embedding(name, 4) for name in ("user", "item")}
-    model = Model(forward, tags=EmbeddingBag("tags", 4), **modules)
-    train(job, model, data)
-    job.export(tmp_path / "model", next(iter(downpour.Dataset(data, SCHEMA, 4))))
-    inputs = Export(tmp_path / "model").inputs
-    assert {name: it["parts"][0]["features"] for name, it in inputs.items()} == {
-        "rows.item": None,
-        "rows.item#2": None,
-        "rows.tags": ["tags"],
-        "rows.user": ["user"],
-    }
-    assert not inputs["rows.tags"]["parts"][0]["weighted"]
+    train(job, Model(forward, tags=EmbeddingBag("tags", 4), **modules), data)
+    job.export(tmp_path / "model")
+    parts = {it["name"]: it["parts"][0] for it in network(tmp_path / "model")["inputs"]}
+    assert [it["features"] for it in parts.values()] == [None, None, ["tags"], ["user"]]
+    assert not parts["rows.tags"]["weighted"]
+    assert "the IDs of rows.item#2 do not come unchanged" in caplog.text
+    with pytest.raises(downpour.DownpourError, match=r"rows\.item"):
+        score(tmp_path / "model", data, "click")
 
 
 @pytest.mark.full
-def test_onnx_has_the_weights_of_the_checkpoint(cluster, job, tmp_path, monkeypatch):
-    model, other = (nn.Sequential(Embedding("item", 4), nn.Linear(4, 1)) for _ in range(2))
-    ids, save = torch.tensor([1, 2]), job.save
-    job.optimizer(model)
+@pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float64, 1e-5), (torch.float16, 2e-2)])
+def test_stored_network_takes_the_weights_of_any_checkpoint(job, tmp_path, dtype, tolerance):
+    def forward(self, ids):
+        x = self.tied(self.norm(self.first(self.item(ids))))
+        return x @ self.first.weight.T.tanh() + self.norm.running_mean
 
-    def save_while_another_worker_trains(location):
-        with cluster.job(job.name, worker=1) as second:
-            optimizer = second.optimizer(other)
-            for step in range(2):
-                if step == 1:
-                    second.refresh()
-                    expected.append(other(ids).detach())
-                    name = save(location)
-                optimizer.zero_grad()
-                other(ids).sum().backward()
-                optimizer.step()
-        return name
-
-    expected = []
-    monkeypatch.setattr(job, "save", save_while_another_worker_trains)
+    layers = {"first": nn.Linear(4, 4), "tied": nn.Linear(4, 4), "norm": nn.BatchNorm1d(4)}
+    layers["tied"].weight = layers["first"].weight
+    model, ids = Model(forward, item=Embedding("item", 4, init=INIT), **layers), torch.arange(5)
+    optimizer = job.optimizer(model.to(dtype), dense=downpour.optim.SGD(lr=0.05))
     job.export(tmp_path / "model", ids)
-    export = Export(tmp_path / "model")
-    [actual] = export.run({"rows.0": export.look_up("item", ids)})
-    np.testing.assert_allclose(actual, expected[0], atol=1e-5)
+    step(optimizer, model(ids))
+    expected = model.eval()(ids).float()
+    actual = score(export_again(job, tmp_path), {"arguments.0": ids.numpy()}, "output")
+    assert_close(actual, expected, tolerance)
 
 
 @pytest.mark.full
-def test_model_without_dense_weights_is_exported(job, tmp_path):
-    job.optimizer(Embedding("item", 4))
+def test_local_dense_weights_are_exported_but_not_stored(job, tmp_path, caplog):
+    model = nn.Sequential(Embedding("item", 4, init=INIT), nn.Linear(4, 1))
+    job.optimizer(model, dense=None)
     job.export(tmp_path / "model", torch.arange(2))
-    rows = np.ones((3, 4), np.float32)
-    np.testing.assert_array_equal(Export(tmp_path / "model").run({"rows": rows})[0], rows)
+    actual = score(tmp_path / "model", {"input": [7]}, "output")
+    assert_close(actual, model.eval()(torch.tensor([7])))
+    assert "not stored with the job" in caplog.text
+    assert not (export_again(job, tmp_path) / "dense.onnx").exists()
+
+
+@pytest.mark.full
+def test_user_and_item_vectors_make_a_retrieval_model(job, tmp_path):
+    model = nn.ModuleDict({name: Embedding(name, 4, init=INIT) for name in ("user", "item")})
+    job.optimizer(model)
+    ids = torch.arange(3)
+
+    def predict(user, item):
+        return {"user": model["user"](user), "item": model["item"](item)}
+
+    job.export(tmp_path / "model", (ids, ids), predict=predict)
+    found = [(it["name"], it["optional"]) for it in network(tmp_path / "model")["predictions"]]
+    assert found == [("score", False), ("user", True), ("item", True)]
+    actual = score(tmp_path / "model", {"user": [0, 1, 2], "item": [5, 6, 7]}, "score")
+    assert_close(actual, (model["user"](ids) * model["item"](ids + 5)).sum(1))
 
 
 @pytest.mark.full
@@ -301,8 +329,7 @@ def test_attention_without_keys_gives_zeros(job, tmp_path):
 
     job.optimizer(Model(forward, item=Embedding("item", 4)))
     job.export(tmp_path / "model", torch.tensor([[1, 2], [3, 0]]))
-    feed = {"rows.item": np.ones((1, 2, 4), np.float32), "input.arguments.0": np.zeros((1, 2), int)}
-    assert not Export(tmp_path / "model").run(feed)[0].any()
+    assert not score(tmp_path / "model", {"arguments.0": [[0, 0]]}, "output").any()
 
 
 IDS, OFFSETS = torch.tensor([1, 2, 3, 4]), torch.arange(4)
@@ -338,6 +365,8 @@ REFUSED = {
         "per_sample_weights",
     ),
     "in place": (lambda m, ids: m.item(ids.add_(1)), (IDS.clone(),), "in place"),
+    "other samples": (lambda m, ids: m.item(ids).softmax(0), (IDS,), "depend on other samples"),
+    "all pairs": (lambda m, ids: m.item(ids) @ m.item(ids).T, (IDS,), "cannot be exported"),
     "random": (lambda m, ids: m.item(ids) + torch.rand(4), (IDS,), "disagree"),
 }
 

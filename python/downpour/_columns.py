@@ -1,0 +1,113 @@
+"""Derives a schema from the arguments of a model that was trained without one.
+
+Each argument is a column of the same name (docs/guides/python-sdk.md#export).
+"""
+
+import logging
+import math
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from downpour._keys import _array, _is_integer
+
+Json = dict[str, Any]
+
+
+class Ids(NamedTuple):
+    """The arguments of the model that an embedding module received unchanged."""
+
+    name: str
+    value: Any
+    dim: int
+    offsets: str | None
+    weights: str | None
+    #: The number of IDs per sample, unless they are pooled.
+    length: int | None
+
+
+class Input(NamedTuple):
+    """A part of the example, or the result of a lookup with the IDs of each of its parts."""
+
+    value: Any
+    description: Json
+    ids: Sequence[Ids | None] = ()
+
+
+def derive_schema(inputs: dict[str, Input], encoding: int) -> Json:
+    """Returns the schema, and makes the descriptions of `inputs` refer to its features."""
+    lookups = [
+        (part, ids)
+        for it in inputs.values()
+        for part, ids in zip(it.description.get("parts", ()), it.ids, strict=True)
+        if ids is not None
+    ]
+    # A column has one list per sample, so it cannot be split into bags in two ways.
+    splits = Counter(name for name, _ in {(ids.name, ids.offsets) for _, ids in lookups})
+    lookups = [(part, ids) for part, ids in lookups if splits[ids.name] == 1]
+    arguments = {name: it for name, it in inputs.items() if it.description["kind"] == "argument"}
+    columns = _column_names(
+        {*arguments, *(name for _, ids in lookups for name in (ids.name, ids.weights) if name)}
+    )
+    lengths = {name: math.prod(it.value.shape[1:]) for name, it in arguments.items()}
+    lengths |= {ids.name: ids.length for _, ids in lookups if ids.length}
+    keys: dict[str, Json] = {}
+    first: dict[str, str] = {}
+
+    def feature(name: str, **key: Any) -> str:
+        key |= {"column": columns[name]}
+        if lengths.get(name, 1) > 1:
+            key |= {"pool": "padded", "max_len": lengths[name]}
+        chosen, uses = columns[name], 1
+        while keys.setdefault(chosen, key) != key:
+            uses += 1
+            chosen = f"{columns[name]}#{uses}"
+        first.setdefault(name, chosen)
+        return chosen
+
+    for part, ids in lookups:
+        weights = {"weights": columns[ids.weights]} if ids.weights else {}
+        is_raw = _is_raw(ids, columns[ids.name], part["padding"])
+        part["features"] = [
+            feature(ids.name, table=part["table"], dim=ids.dim, raw=is_raw, **weights)
+        ]
+    numbers, end = [], 0
+    for name, (value, description, _) in arguments.items():
+        if value.is_floating_point():
+            length = lengths[name]
+            numbers.append({"column": columns[name]} | ({"length": length} if length > 1 else {}))
+            description |= {"kind": "numbers", "range": [end, end := end + length]}
+        else:
+            # The feature of a schema must name a table, although no rows are read for this one.
+            known = first.get(name) or feature(name, table="(none)", dim=1, raw=True)
+            description |= {"kind": "keys", "features": [known]}
+    features = [{"name": name, **key} for name, key in keys.items()]
+    return {"encoding": encoding, "key": features, "number": numbers}
+
+
+def _column_names(arguments: set[str]) -> dict[str, str]:
+    """Names each argument after its parameter or key, or by its whole path if that is unclear."""
+    paths = {it: it.removeprefix("input.").replace("[", ".").rstrip("]") for it in arguments}
+    short = {it: it.partition("[")[2][:-1] or it.rpartition(".")[2] for it in arguments}
+    counts = Counter(short.values())
+    return {
+        it: paths[it] if counts[name] > 1 or name.isdigit() else name for it, name in short.items()
+    }
+
+
+def _is_raw(ids: Ids, column: str, padding: int | None) -> bool:
+    """Returns True for integers, which are keys as they are, and False for strings."""
+    array = _array(ids.value, ids.name)
+    items = array.ravel().tolist()
+    # Bags of different lengths are an array of lists.
+    items = [item for it in items for item in (it if isinstance(it, list | tuple) else [it])]
+    if array.dtype.kind in "iu" or (items and all(map(_is_integer, items))):
+        keys = [it % 2**64 for it in items if it % 2**64 != padding]
+        if keys and min(keys) >= 2**40 and max(keys) < 2**64 - 2**40 and max(keys) >= 2**63:
+            logging.getLogger("downpour").warning(
+                "the export uses the integers of column %r as keys without hashing them; if they "
+                "are from hash_ids or a Dataset, give the example strings or the Batch instead",
+                column,
+            )
+        return True
+    return False

@@ -1,0 +1,292 @@
+"""Builds and verifies the network that `psctl export --graph` takes.
+
+docs/reference/export-format.md describes its fields.
+"""
+
+import base64
+import importlib
+import logging
+import math
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from downpour import _check, _onnx
+from downpour._columns import derive_schema
+from downpour._model import AttachedModel
+from downpour.errors import DownpourError, UsageError
+
+Json = dict[str, Any]
+Values = dict[str, Tensor]
+
+_log = logging.getLogger("downpour")
+
+#: The number of synthetic samples of `check`.
+_CHECK_ROWS = 3
+#: The settings of a label that only a binary one can have.
+_BINARY_SETTINGS = {"positive", "threshold", "positive_weight", "negative_weight"}
+
+
+def build(
+    model: AttachedModel, example: Any, predict: Any, outputs: Any
+) -> tuple[Json, dict[str, str]]:
+    """Returns the network, and for each of its predictions a sentence on how it is computed."""
+    if predict is not None and not callable(predict):
+        raise TypeError(f"predict must be a function, got {type(predict).__name__}")
+    for kind in outputs.values() if isinstance(outputs, Mapping) else [outputs or "values"]:
+        _check.choice("outputs", kind, ("logits", "values"))
+    _onnx.require_packages()
+    with _onnx.evaluating(model):
+        dense = _onnx.Dense(model, example, predict)
+        results = dense.record()
+        try:
+            proto = _onnx.convert(dense, list(results))
+            session = _Session(dense, proto)
+            session.verify(results)
+        except DownpourError:
+            raise
+        except Exception as error:
+            cause = str(error).strip().partition("\n")[0]
+            raise UsageError(
+                f"model cannot be exported to ONNX ({type(error).__name__}: {cause}); its forward "
+                "method must use only PyTorch operations, and must not branch on the values of "
+                "tensors or on the batch size"
+            ) from error
+        predictions, notes = _predictions(model, session, results, outputs)
+        check = session.check()
+    inputs = {name: dense.inputs[name] for name in session.names if name in dense.inputs}
+    weights = [name for name in session.names if name not in inputs]
+    del proto.graph.input[len(inputs) :]
+    graph = {"weights": weights, "outputs": list(results), "predictions": predictions}
+    network: Json = {"template": base64.b64encode(proto.SerializeToString()).decode(), **graph}
+    if dense.derives_schema:
+        network["schema"] = derive_schema(inputs, model.job.encoding)
+    elif dense.schema is not None and model.job.schema is None:
+        network["schema"] = dense.schema._spec
+    network["inputs"] = [{"name": name, **it.description} for name, it in inputs.items()]
+    _warn_of_unknown_inputs(network["inputs"], dense.derives_schema or dense.batch is not None)
+    return network | ({"check": check} if check else {}), notes
+
+
+def _warn_of_unknown_inputs(inputs: list[Json], has_columns: bool) -> None:
+    causes = []
+    for it in inputs:
+        if it["kind"] == "argument":
+            causes.append(f"{it['name']} is not a feature or number of the job's schema")
+        elif any(part["features"] is None for part in it.get("parts", ())):
+            causes.append(f"the IDs of {it['name']} do not come unchanged from a column")
+    fix = (
+        "Pass IDs to the embedding modules as the model receives them"
+        if has_columns
+        else "Pass a Batch as `example`, and a function that calls the model with it as `predict`"
+    )
+    if causes:
+        _log.warning("the export cannot score raw rows, because %s. %s", "; ".join(causes), fix)
+
+
+def _probe(name: str, shape: tuple[int, ...], is_weight: bool) -> Tensor:
+    """Returns the synthetic values of `check`, as `downpour_predict::probe` does."""
+    count, text = math.prod(shape), name.encode()
+    scale = math.sqrt(shape[0] / count) if is_weight and len(shape) > 1 else 0.5
+    values = np.sin(0.37 * len(text) + 1.7 * np.arange(count) + 0.013 * sum(text)) * scale
+    values += is_weight and name.endswith("running_var")
+    return torch.from_numpy(values.astype(np.float32).reshape(shape))
+
+
+class _Session:
+    """The graph in ONNX Runtime, with the dense variables as inputs."""
+
+    def __init__(self, dense: _onnx.Dense, proto: Any) -> None:
+        runtime = importlib.import_module("onnxruntime")
+        options = runtime.SessionOptions()
+        options.intra_op_num_threads, options.log_severity_level = 1, 4
+        self._session = runtime.InferenceSession(
+            proto.SerializeToString(), options, providers=["CPUExecutionProvider"]
+        )
+        self.dense, self.names = dense, [it.name for it in proto.graph.input]
+        self._example = {name: it.cpu() for name, it in dense.example().items()}
+        tensors = [it.value for it in dense.inputs.values()] + list(dense.parameters())
+        is_half = any(it.dtype in (torch.float16, torch.bfloat16) for it in tensors)
+        self._tolerance = 1e-2 if is_half else 1e-3
+
+    def _run(self, values: Values) -> list[NDArray[np.float32]]:
+        feed = {name: values[name].numpy() for name in self.names}
+        return list(self._session.run(None, feed))
+
+    def _values(self, size: int) -> Values:
+        """Returns the example, shortened or repeated to `size` samples, and the weights."""
+        samples = torch.arange(size) % self.dense.size
+        return self._example | {name: self._example[name][samples] for name in self.dense.inputs}
+
+    def _agrees(self, values: Values, expected: list[Tensor], tolerance: float) -> bool:
+        for actual, tensor in zip(self._run(values), expected, strict=True):
+            actual, wanted = actual.ravel(), tensor.float().cpu().numpy().ravel()
+            limit = tolerance * np.abs(wanted[np.isfinite(wanted)]).max(initial=1e-2)
+            if len(actual) != len(wanted) or not np.allclose(actual, wanted, 0, limit, True):
+                return False
+        return True
+
+    def verify(self, results: Values) -> None:
+        """Compares the graph with the real model, also at other sizes and with other weights."""
+        size = self.dense.size
+        if not self._agrees(self._example, list(results.values()), self._tolerance):
+            raise UsageError(
+                "model cannot be exported, because ONNX Runtime and PyTorch disagree on the "
+                "example; in evaluation mode, the model must not draw random numbers or keep state "
+                "between calls"
+            )
+        for other in (size + 1, 1):
+            expected = [it[torch.arange(other) % size] for it in results.values()]
+            if not self._agrees(self._values(other), expected, self._tolerance):
+                raise UsageError(
+                    f"model cannot be exported, because its results for a batch of {other} and one "
+                    f"of {size} disagree; the result for a sample must not depend on other samples"
+                )
+        values = self._example | {name: self._example[name] * 0.9 for name in self.dense.variables}
+        if not self._agrees(values, self.dense.run(values), self._tolerance):
+            raise UsageError(
+                "model cannot be exported, because the graph would keep a copy of its current "
+                "weights; read parameters as attributes of their modules, in every forward pass"
+            )
+
+    def _synthetic(self, size: int) -> Values:
+        return {
+            name: _probe(name, it.shape, name in self.dense.variables)
+            if it.is_floating_point()
+            else it
+            for name, it in self._values(size).items()
+        }
+
+    def check(self) -> Json | None:
+        """Returns PyTorch's results for synthetic values, if they are fit for a comparison.
+
+        They are not if the model needs its inputs in some range, or amplifies rounding errors.
+        """
+        values = self._synthetic(_CHECK_ROWS)
+        try:
+            expected = self.dense.run(values)
+            is_fit = all(it.isfinite().all() for it in expected)
+            is_fit = is_fit and self._agrees(values, expected, 1e-5)
+        except Exception:
+            is_fit = False
+        if not is_fit:
+            _log.info("the network has no check, because synthetic weights do not suit the model")
+            return None
+        keys = [name for name in self.names if not values[name].is_floating_point()]
+        return {
+            "rows": _CHECK_ROWS,
+            "keys": {name: values[name].flatten().tolist() for name in keys},
+            "outputs": [it.flatten().tolist() for it in expected],
+        }
+
+    def could_be_logits(self) -> list[Any]:
+        """Returns for each column of each output whether it behaves like a logit.
+
+        With the trained weights, a probability stays between 0 and 1 for all inputs, however the
+        model computes it. With any weights, a log-probability or a rate has only one sign.
+        """
+        size, generator = 64, torch.Generator().manual_seed(0)
+        real, synthetic = self._values(size), self._synthetic(size)
+        runs = []
+        for draw in range(24):
+            values = dict(real)
+            for name, it in self.dense.inputs.items() if draw else ():
+                if it.description["kind"] == "rows":
+                    noise = torch.randn(real[name].shape, generator=generator)
+                    values[name] = noise * 10.0 ** (draw % 4 - 1)
+                elif it.value.is_floating_point() and draw > 3:
+                    # A negative number could be outside of the model's domain.
+                    values[name] = (
+                        real[name] * 100 * torch.rand(real[name].shape, generator=generator)
+                    )
+            for name, variable in self.dense.variables.items() if draw >= 8 else ():
+                is_flipped = not variable.momentum and torch.rand((), generator=generator) < 0.5
+                values[name] = -synthetic[name] if is_flipped else synthetic[name]
+            try:
+                runs.append((draw < 8, self._run(values)))
+            except Exception:
+                if not draw:
+                    raise
+        found = []
+        for at in range(len(runs[0][1])):
+            trained = np.concatenate([it[at].reshape(size, -1) for is_real, it in runs if is_real])
+            every = np.concatenate([it[at].reshape(size, -1) for _, it in runs])
+            is_unbounded = (np.abs(trained - 0.5) > 0.501).any(0)
+            found.append(is_unbounded & (every < -1e-3).any(0) & (every > 1e-3).any(0))
+        return found
+
+
+def _is_binary(model: AttachedModel, dense: _onnx.Dense, index: int) -> bool | None:
+    """Returns whether a label of the schema is binary, or `None` if that is unknown."""
+    assert dense.schema is not None
+    label, batch = dense.schema._spec["label"][index], dense.batch
+    if "objective" in label or label.keys() & _BINARY_SETTINGS:
+        return bool(label.get("objective") != "regression")
+    # As in `Job.evaluate`, the values decide for a label that names no objective.
+    if (seen := model.is_binary.get(dense.schema.labels[index])) is not None:
+        return seen
+    if batch is None or batch._spec.get("label") != dense.schema._spec["label"]:
+        return None
+    values = set(batch.labels.reshape(len(batch), -1)[:, index].nan_to_num(0).tolist())
+    return False if values - {0, 1} else (1 in values or None)
+
+
+def _predictions(
+    model: AttachedModel, session: _Session, results: Values, outputs: Any
+) -> tuple[list[Json], dict[str, str]]:
+    """Names the results, and decides which of them get the sigmoid."""
+    schema = session.dense.schema
+    labels, specs = (schema.labels, schema._spec.get("label", ())) if schema else ((), ())
+    objectives = zip(labels, (it.get("objective") for it in specs), strict=True)
+    regressions = [name for name, objective in objectives if objective == "regression"]
+    named = {name.removeprefix("output."): it for name, it in results.items()}
+    vectors = ("user", "item") if _onnx.is_retrieval(named) else ()
+    if vectors:
+        product = (named["user"] * named["item"]).sum(1).float()
+        score = named["score"].float().flatten()
+        if score.shape != product.shape or not torch.allclose(score, product, 1e-3, 1e-5, True):
+            raise UsageError(
+                "model returns a `score` that is not the dot product of `user` and `item`, by "
+                "which items are ranked; scale the vectors instead, or give the score another name"
+            )
+    could_be_logits = session.could_be_logits() if labels or outputs else []
+    predictions, notes = [], {}
+    for at, (output, (key, tensor)) in enumerate(zip(results, named.items(), strict=True)):
+        width = tensor[0].numel()
+        spans = [(output if key.isdigit() else key, 0, width)]
+        if len(results) == 1 and width == len(labels):
+            spans = [(label, start, 1) for start, label in enumerate(labels)]
+        for name, start, count in spans:
+            is_label = name in labels and count == 1 and name not in vectors
+            is_binary = _is_binary(model, session.dense, labels.index(name)) if is_label else None
+            is_logit = could_be_logits and could_be_logits[at][start : start + count].all()
+            kind = outputs.get(name) if isinstance(outputs, Mapping) else outputs
+            is_fixed = name in vectors or (vectors and name == "score")
+            if is_fixed or (isinstance(outputs, str) and name in regressions):
+                kind = "values"
+            if kind == "logits" and not is_logit:
+                _log.warning("`outputs` says that %r is a logit, but it does not behave so", name)
+            sigmoid = kind == "logits" if kind else bool(is_binary and is_logit)
+            if sigmoid:
+                notes[name] = "the sigmoid of the model's result"
+            elif kind or is_binary is False:
+                notes[name] = "the model's result"
+            else:
+                cause = "it does not behave like one" if is_binary else "no binary label says so"
+                notes[name] = (
+                    f"the model's result, which is not taken as a logit because {cause}; pass "
+                    "outputs='logits' to apply the sigmoid"
+                )
+            is_in_doubt = is_label and not kind and is_binary is None
+            _log.log(
+                logging.WARNING if is_in_doubt else logging.INFO, "%r is %s", name, notes[name]
+            )
+            span = {"name": name, "output": output, "start": start, "width": count}
+            predictions.append(span | {"sigmoid": sigmoid, "optional": name in vectors})
+    for name in outputs.keys() - notes.keys() if isinstance(outputs, Mapping) else ():
+        raise ValueError(f"outputs names {name!r}, but the predictions are {list(notes)}")
+    return predictions, notes
