@@ -30,6 +30,7 @@ mod follow;
 mod location;
 pub mod onnx;
 mod predictor;
+pub mod recommend;
 mod runtime;
 mod table;
 pub mod testing;
@@ -45,6 +46,10 @@ pub use follow::Follower;
 pub use onnx::{Graph, Output, probe};
 pub use predictor::{Predictions, Predictor};
 pub use table::RowType;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/guides/predict.md")]
+struct Guide;
 
 /// An error from exporting, loading or scoring.
 #[derive(Debug, thiserror::Error)]

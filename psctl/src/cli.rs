@@ -8,8 +8,8 @@ use clap::{Arg, ArgAction, Args, Parser, Subcommand};
 use downpour_client::Coordinators;
 
 use crate::commands::{
-    bench, checkpoint, completions, coordinator, data, events, export, job, local, node, scale,
-    shard, status, table, top, verify, worker,
+    bench, checkpoint, completions, coordinator, data, events, export, job, local, node, predict,
+    recommend, scale, shard, status, table, top, verify, worker,
 };
 use crate::output::{self, Format};
 use crate::view::Cluster;
@@ -152,6 +152,10 @@ enum Command {
     Events(events::Args),
     /// Export a model from a checkpoint for use without a cluster
     Export(export::Args),
+    /// Score rows with an exported model, without a cluster
+    Predict(predict::Args),
+    /// Find the best items for each user with an exported retrieval model
+    Recommend(recommend::Args),
     /// Check that the cluster neither loses nor duplicates pushes
     Verify(verify::Args),
     /// Run benchmarks on an existing or temporary cluster
@@ -206,6 +210,8 @@ impl Cli {
             Command::Completions(args) => return completions::run(&args),
             Command::Bench(command) => return command.run(format),
             Command::Verify(args) => return verify::run(&args, format),
+            Command::Predict(args) => return predict::run(&args, format),
+            Command::Recommend(args) => return recommend::run(&args, format),
             call => call,
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -227,6 +233,8 @@ impl Cli {
                 | Command::Data(_)
                 | Command::Completions(_)
                 | Command::Bench(_)
+                | Command::Predict(_)
+                | Command::Recommend(_)
                 | Command::Verify(_) => {
                     unreachable!("these commands were dispatched before the runtime was built")
                 }

@@ -10,6 +10,8 @@ pub(crate) mod export;
 pub(crate) mod job;
 pub(crate) mod local;
 pub(crate) mod node;
+pub(crate) mod predict;
+pub(crate) mod recommend;
 pub(crate) mod scale;
 pub(crate) mod shard;
 pub(crate) mod status;

@@ -1,6 +1,9 @@
 //! Runs each operator command against a live cluster. Dry runs must change nothing, changes must be
 //! idempotent, and unknown names must be rejected.
 
+#[path = "commands/predict.rs"]
+mod predict;
+
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::process::{Command, Stdio};

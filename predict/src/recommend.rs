@@ -1,0 +1,263 @@
+//! Finds the best items for each user of a retrieval model, by exact search.
+//!
+//! A retrieval model has the outputs `user` and `item`, two vectors whose dot product is the score.
+//! Each distinct user and item is run through the model once, and the scores of all pairs are then
+//! computed as a matrix product.
+
+mod search;
+#[cfg(test)]
+mod tests;
+mod towers;
+
+use std::num::NonZeroUsize;
+use std::ops::Range;
+
+use arrow_array::cast::AsArray as _;
+use arrow_array::{ArrayRef, BooleanArray, new_empty_array};
+use arrow_schema::{ArrowError, DataType, Field};
+use arrow_select::concat::concat;
+use arrow_select::filter::{filter, filter_record_batch};
+use arrow_select::take::take;
+use downpour_data::{
+    Chunk, Columns, Encoder, FileSpec, KeySpec, Rows, Schema, Source, Spec, Unlabeled,
+};
+use foldhash::HashMap;
+
+pub use self::search::Match;
+use self::towers::Towers;
+use crate::{Error, Predictor, Result};
+
+/// The names of the two outputs. Arrays of two elements follow this order.
+const SIDES: [&str; 2] = ["user", "item"];
+
+/// The data that has the users or the items. It may have several rows for each.
+#[derive(Clone, Copy, Debug)]
+pub struct Side<'a> {
+    /// Paths as for [`downpour_data::open`].
+    pub paths: &'a [String],
+    /// The column of IDs. Default: the model's column that is named like `user` or `user_id`, or
+    /// else the only key column that the side's vector depends on.
+    pub id: Option<&'a str>,
+}
+
+/// The distinct users or items, in the order of their first rows.
+pub struct Entities {
+    /// The name and type of the ID column.
+    pub field: Field,
+    /// The IDs, as the data has them.
+    pub ids: ArrayRef,
+    /// Row-major, with shape `[ids.len(), dim]`.
+    vectors: Vec<f32>,
+    /// The position of each ID's hash.
+    positions: HashMap<u64, u32>,
+}
+
+/// The vectors of all users and items, which are held in memory.
+pub struct Recommender {
+    /// The users.
+    pub users: Entities,
+    /// The items.
+    pub items: Entities,
+    /// Messages about files and rows that were left out, and about unseen keys.
+    pub warnings: Vec<String>,
+    /// The paths of the files that were read.
+    pub files: Vec<String>,
+    dim: usize,
+    /// The positions of the user and the item of each excluded pair, sorted.
+    excluded: Vec<(u32, u32)>,
+}
+
+impl Recommender {
+    /// Computes the vector of each user and item from its first row. `exclude` has the pairs to
+    /// leave out, under the same ID columns. `file` describes text files, and `progress` receives
+    /// the number of rows of each chunk that is read.
+    ///
+    /// # Errors
+    /// Fails if the data is invalid, if the model is not a retrieval model, or if its score is not
+    /// the product of a vector of the user's columns and a vector of the item's.
+    pub fn new(
+        model: &Predictor,
+        sides: [Side; 2],
+        exclude: &[String],
+        file: &FileSpec,
+        progress: &dyn Fn(u64),
+    ) -> Result<Self> {
+        let mut towers = Towers::new(model)?;
+        let mut reader = Reader { model, file, progress, warnings: Vec::new(), files: Vec::new() };
+        let (mut present, mut samples) = (Vec::new(), Vec::new());
+        for Side { paths, .. } in sides {
+            let columns = Unlabeled::present(paths, model.schema(), file, &towers.columns())?;
+            let data = Unlabeled::open(paths, model.schema(), file, &columns, &[])?;
+            if let Some(sample) = data.rows()?.next().transpose()? {
+                towers.observe(&sample)?;
+                samples.push(sample);
+            }
+            present.push(columns);
+        }
+        towers.check_columns(&present)?;
+        let mut read = |side: usize| {
+            let Side { paths, id } = sides[side];
+            let id = id.map_or_else(|| towers.id_column(side), Ok)?;
+            reader.entities(&mut towers, side, paths, &present[side], id)
+        };
+        let (users, items) = (read(0)?, read(1)?);
+        towers.check_columns(&present)?;
+        if let [user, item] = &samples[..] {
+            towers.check_pairs([user, item])?;
+        }
+        let excluded = reader.pairs(exclude, [&users, &items])?;
+        let Reader { warnings, files, .. } = reader;
+        Ok(Self { users, items, warnings, files, dim: towers.dim(), excluded })
+    }
+
+    /// Returns the number of distinct pairs that are left out.
+    #[must_use]
+    pub fn excluded(&self) -> usize {
+        self.excluded.len()
+    }
+
+    /// Returns up to `k` items for each of the users at these positions, ordered by user and rank.
+    /// Of two items with the same score, the earlier one ranks first.
+    ///
+    /// # Panics
+    /// Panics if `users` is out of range.
+    #[must_use]
+    pub fn top(&self, users: Range<usize>, k: usize, threads: NonZeroUsize) -> Vec<Match> {
+        let (dim, excluded) = (self.dim, &self.excluded[..]);
+        let (all, items) = (&self.users.vectors, &self.items.vectors);
+        search::Search { users: all, items, dim, excluded, k }.run(users, threads)
+    }
+}
+
+struct Reader<'a> {
+    model: &'a Predictor,
+    file: &'a FileSpec,
+    progress: &'a dyn Fn(u64),
+    warnings: Vec<String>,
+    files: Vec<String>,
+}
+
+impl Reader<'_> {
+    fn open(&mut self, paths: &[String], inputs: &[&str], keep: &[&str]) -> Result<Unlabeled> {
+        let data = Unlabeled::open(paths, self.model.schema(), self.file, inputs, keep)?;
+        let new = data.summary().warnings.iter().filter(|it| !self.warnings.contains(it));
+        self.warnings.extend(Vec::from_iter(new.cloned()));
+        self.files.extend(data.files().map(String::from));
+        Ok(data)
+    }
+
+    fn entities(
+        &mut self,
+        towers: &mut Towers,
+        side: usize,
+        paths: &[String],
+        columns: &[&str],
+        id: &str,
+    ) -> Result<Entities> {
+        let (data, hasher) = (self.open(paths, columns, &[id])?, IdHasher::new(self.model, id)?);
+        let failed = |error: ArrowError| Error::model(format!("column {id:?}"), error);
+        let (mut ids, mut vectors, mut positions) = (Vec::new(), Vec::new(), HashMap::default());
+        let (mut missing, mut tally) = (0, self.model.tally());
+        for rows in data.rows()? {
+            let rows = rows?;
+            (self.progress)(rows.chunk.rows.len() as u64);
+            let mut is_new = Vec::new();
+            for hash in hasher.hash(&rows)? {
+                let next = u32::try_from(positions.len()).map_err(|it| Error::model(id, it))?;
+                missing += u64::from(hash.is_none());
+                is_new.push(hash.is_some_and(|it| *positions.entry(it).or_insert(next) == next));
+            }
+            if !is_new.contains(&true) {
+                continue;
+            }
+            let numbers = rows.chunk.rows.iter().zip(&is_new).filter(|it| *it.1).map(|it| *it.0);
+            let (numbers, mask) = (numbers.collect(), BooleanArray::from(is_new));
+            let batch = filter_record_batch(&rows.chunk.batch, &mask).map_err(failed)?;
+            let new = filter(&rows.kept[0], &mask).map_err(failed)?;
+            // The dictionaries of all chunks together may not fit the type of their indices.
+            ids.push(match new.as_any_dictionary_opt() {
+                Some(it) => take(it.values(), it.keys(), None).map_err(failed)?,
+                None => new,
+            });
+            let rows = Rows { chunk: Chunk { batch, rows: numbers }, ..rows };
+            vectors.extend(towers.vectors(side, &rows, &mut tally)?);
+        }
+        let name = SIDES[side];
+        if missing > 0 {
+            self.warnings.push(format!("skipped {missing} rows whose {name} ID is missing"));
+        }
+        for it in self.model.report(&tally).features.iter().filter(|it| it.unseen_keys > 0) {
+            self.warnings.push(format!(
+                "among the {name}s, {} of {} keys of feature {:?} are unseen",
+                it.unseen_keys, it.keys, it.name
+            ));
+        }
+        let field = match data.kept()[0].data_type() {
+            DataType::Dictionary(_, values) => Field::new(id, DataType::clone(values), true),
+            _ => Field::clone(&data.kept()[0]),
+        };
+        ids.push(new_empty_array(field.data_type()));
+        let ids = concat(&Vec::from_iter(ids.iter().map(AsRef::as_ref))).map_err(failed)?;
+        Ok(Entities { field, ids, vectors, positions })
+    }
+
+    fn pairs(&mut self, paths: &[String], sides: [&Entities; 2]) -> Result<Vec<(u32, u32)>> {
+        let (mut pairs, columns) = (Vec::new(), sides.map(|it| it.field.name().as_str()));
+        if paths.is_empty() {
+            return Ok(pairs);
+        }
+        if columns[0] == columns[1] {
+            let problem = "it has the IDs of both users and items; to exclude pairs, rename one";
+            return Err(Error::model(format!("column {:?}", columns[0]), problem));
+        }
+        let data = self.open(paths, &columns, &[])?;
+        let [users, items] = columns.map(|column| IdHasher::new(self.model, column));
+        let (users, items) = (users?, items?);
+        let position = |side: usize, hash: Option<u64>| sides[side].positions.get(&hash?).copied();
+        for rows in data.rows()? {
+            let rows = rows?;
+            (self.progress)(rows.chunk.rows.len() as u64);
+            let hashes = users.hash(&rows)?.into_iter().zip(items.hash(&rows)?);
+            pairs
+                .extend(hashes.filter_map(|(user, item)| position(0, user).zip(position(1, item))));
+        }
+        if pairs.is_empty() && data.summary().rows > 0 {
+            self.warnings
+                .push("none of the pairs to exclude has one of the users and items".into());
+        }
+        pairs.sort_unstable();
+        pairs.dedup();
+        Ok(pairs)
+    }
+}
+
+/// Hashes IDs as the model hashes keys, so that 42 in Parquet and `42` in CSV are the same ID.
+struct IdHasher(Encoder);
+
+impl IdHasher {
+    fn new(model: &Predictor, id: &str) -> Result<Self> {
+        let schema = model.schema();
+        let raw = schema.features().iter().any(
+            |it| matches!(&it.source, Source::Column { column, hash: None, .. } if column == id),
+        );
+        let key = KeySpec { columns: Columns::One(id.into()), raw, ..KeySpec::default() };
+        let (encoding, missing) = (Some(schema.encoding()), schema.spec().missing.clone());
+        let spec = Spec { encoding, missing, dim: Some(1), keys: vec![key], ..Spec::default() };
+        Ok(Self(Encoder::new(Schema::new(spec)?)))
+    }
+
+    /// Returns `None` for a missing ID.
+    fn hash(&self, rows: &Rows) -> Result<Vec<Option<u64>>> {
+        let encoded = self.0.encode(&rows.task, &rows.chunk)?;
+        let hash = |row| match encoded.features[0].row(row) {
+            keys @ ([] | [_]) => Ok(keys.first().copied()),
+            _ => Err(Error::Data(downpour_data::Error::Column {
+                file: rows.task.file.clone(),
+                column: self.0.schema().features()[0].name.clone(),
+                reason: "it has lists; name a column of single IDs with --user-id or --item-id"
+                    .into(),
+            })),
+        };
+        (0..encoded.rows()).map(hash).collect()
+    }
+}

@@ -1,0 +1,132 @@
+use serde_json::json;
+
+use super::search::Search;
+use super::*;
+use crate::export::Options;
+use crate::onnx::proto::{GraphProto, NodeProto, ValueInfoProto};
+use crate::testing::{self, TinyJob};
+use crate::{Graph, probe};
+
+fn assert_matches_brute_force(users: &[f32], items: &[f32], dim: usize, k: usize) {
+    let count = |vectors: &[f32]| (vectors.len() / dim) as u32;
+    let pairs = (0..count(users)).flat_map(|user| (0..count(items)).map(move |item| (user, item)));
+    let is_excluded = |&(user, item): &(u32, u32)| user == 1 || (user + item) % 7 == 0;
+    let excluded = Vec::from_iter(pairs.filter(is_excluded));
+    let mut expected = Vec::new();
+    for (user, vector) in (0..).zip(users.chunks(dim)) {
+        let dot = |item: &[f32]| item.iter().zip(vector).map(|(a, b)| a * b).sum::<f32>() + 0.0;
+        let all = (0..).zip(items.chunks(dim).map(dot));
+        let mut all = Vec::from_iter(all.filter(|&(item, _)| !is_excluded(&(user, item))));
+        all.sort_by(|a, b| b.1.total_cmp(&a.1));
+        let ranked = (1..).zip(all).take(k);
+        expected.extend(ranked.map(|(rank, (item, score))| Match { user, item, rank, score }));
+    }
+    for threads in [1, 3].map(|it| NonZeroUsize::new(it).expect("positive")) {
+        let search = Search { users, items, dim, excluded: &excluded, k };
+        assert_eq!(search.run(0..count(users) as usize, threads), expected);
+    }
+}
+
+#[test]
+fn search_matches_brute_force_with_ties_and_exclusions() {
+    // Small integers have exact products, and many ties.
+    let vectors = |name: &str, rows: u64| {
+        Vec::from_iter(probe(name, &[rows, 3], false).iter().map(|x| (x * 9.0).round()))
+    };
+    assert_matches_brute_force(&vectors("user", 131), &vectors("item", 40), 3, 5);
+    assert_matches_brute_force(&vectors("user", 4), &vectors("item", 2100), 3, 300);
+    assert_matches_brute_force(&vectors("user", 4), &vectors("item", 6), 3, 10);
+    assert_matches_brute_force(&vectors("user", 4), &[], 3, 10);
+}
+
+#[test]
+fn equal_items_tie_in_every_position_of_a_block() {
+    let (users, item) = (probe("user", &[5, 19], false), probe("item", &[19], false));
+    let search =
+        Search { users: &users, items: &item.repeat(1030), dim: 19, excluded: &[], k: 1030 };
+    assert!(search.run(0..5, NonZeroUsize::MIN).iter().all(|it| it.item + 1 == it.rank));
+}
+
+/// Returns the tiny job as a retrieval model whose items are its tags. The user vector is
+/// `user + user`, or `user + tags` if `second` says so.
+async fn model(directory: &std::path::Path, second: &str) -> Predictor {
+    let node = |input: [&str; 2], output: &str| NodeProto {
+        input: input.map(Into::into).into(),
+        output: vec![output.into()],
+        op_type: "Add".into(),
+        attribute: Vec::new(),
+    };
+    let graph = GraphProto {
+        node: vec![node(["in.user", second], "user"), node(["in.tags", "in.tags"], "item")],
+        name: "towers".into(),
+        initializer: Vec::new(),
+        input: ["in.user", "in.tags"].map(|name| ValueInfoProto::batch(name, &[2])).into(),
+        output: SIDES.map(|name| ValueInfoProto::batch(name, &[2])).into(),
+    };
+    let inputs = ["user", "tags"].map(|it| {
+        let part = json!({"table": it, "features": [it], "pool": "feature"});
+        json!({"name": format!("in.{it}"), "kind": "rows", "parts": [part]})
+    });
+    let predictions =
+        SIDES.map(|it| json!({"name": it, "output": it, "start": 0, "width": 2, "sigmoid": false}));
+    let described =
+        json!({"weights": [], "inputs": inputs, "outputs": SIDES, "predictions": predictions});
+    let graph = Graph {
+        template: graph.into_model(),
+        ..serde_json::from_value(described).expect("a graph")
+    };
+    let mut job = TinyJob::new(&directory.join("checkpoints"));
+    job.save(testing::ROWS, 0.1, false).await;
+    let (path, options) =
+        (directory.join("model"), Options { graph: Some(graph), ..Options::default() });
+    job.export(&path, options).await.expect("the export succeeds");
+    Predictor::load(&path.to_string_lossy()).expect("the export loads")
+}
+
+/// Opens CSV files of users, items and pairs to exclude.
+fn open(model: &Predictor, texts: [&str; 3]) -> Result<Recommender> {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let [users, items, exclude] = [0, 1, 2].map(|at| {
+        let path = directory.path().join(format!("{at}.csv"));
+        std::fs::write(&path, texts[at]).expect("written");
+        [path.to_string_lossy().into_owned()]
+    });
+    let sides = [&users, &items].map(|paths| Side { paths, id: None });
+    Recommender::new(model, sides, &exclude, &FileSpec::default(), &|_| {})
+}
+
+const INTERACTIONS: &str = "user,tags\nalan,b\nada,a\nalan,b\n,c\n";
+const SEPARATE: [&str; 3] = ["user\nalan\nada\n", "tags\nb\na\nc\n", INTERACTIONS];
+
+#[tokio::test]
+async fn interactions_and_separate_files_give_the_same_items() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let model = model(directory.path(), "in.user").await;
+    for texts in [[INTERACTIONS; 3], SEPARATE] {
+        let found = open(&model, texts).expect("a retrieval model");
+        let id = |of: &Entities, at: u32| of.ids.as_string::<i32>().value(at as usize).to_owned();
+        let top = found.top(0..2, 5, NonZeroUsize::MIN).into_iter().map(|it| {
+            format!("{} {} {:.4}", id(&found.users, it.user), id(&found.items, it.item), it.score)
+        });
+        let expected = ["alan c 0.0000", "alan a -1.4524", "ada b 1.5476", "ada c 0.0000"];
+        assert_eq!(Vec::from_iter(top), expected);
+        assert!(found.warnings.iter().any(|it| it.contains("1 of 3 keys of feature \"tags\"")));
+    }
+    let error = open(&model, [SEPARATE[0]; 3]).err().expect("no items").to_string();
+    assert!(error.contains("\"tags\", but neither the users nor the items have it"), "{error}");
+}
+
+#[tokio::test]
+async fn other_models_are_refused() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let entangled = model(directory.path(), "in.tags").await;
+    for texts in [[INTERACTIONS; 3], SEPARATE] {
+        let error = open(&entangled, texts).err().expect("refused").to_string();
+        assert!(error.contains("both vectors depend on \"tags\""), "{error}");
+    }
+    let path = directory.path().join("ranker");
+    testing::write_export(&path);
+    let ranker = Predictor::load(&path.to_string_lossy()).expect("the export loads");
+    let error = open(&ranker, SEPARATE).err().expect("refused").to_string();
+    assert!(error.contains("not a retrieval model"), "{error}");
+}

@@ -1,0 +1,270 @@
+//! Runs one side of a retrieval model, and checks that it does not depend on the other.
+//!
+//! An export does not say which columns feed which vector. A column belongs to the side whose
+//! vector changes when the column is replaced with missing values.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use arrow_array::{ArrayRef, NullArray, RecordBatch};
+use arrow_schema::{DataType, Field};
+use downpour_data::{Chunk, Encoded, Encoder, Feature, Rows, Source};
+
+use super::SIDES;
+use crate::{ColumnKind, Error, Predictions, Predictor, Result, Tally, onnx};
+
+/// The largest accepted difference between a score and the dot product, relative to its terms.
+const SCORE_TOLERANCE: f32 = 1e-4;
+
+pub(super) struct Towers<'a> {
+    model: &'a Predictor,
+    encoder: Encoder,
+    /// The indices of the outputs `user` and `item`.
+    outputs: [usize; 2],
+    /// The features that the network reads.
+    features: Vec<&'a Feature>,
+    /// The columns that the network reads, each with its side once that is known.
+    sides: BTreeMap<&'a str, Option<usize>>,
+    /// The key column of each column of weights.
+    weighted: BTreeMap<&'a str, &'a str>,
+}
+
+fn columns_of(feature: &Feature) -> Vec<&str> {
+    match &feature.source {
+        Source::Column { column, .. } => vec![column],
+        Source::Bucket { bucket, .. } => vec![&bucket.column],
+        Source::Cross { parts, .. } => {
+            parts.iter().map(downpour_data::schema::Part::column).collect()
+        }
+    }
+}
+
+impl<'a> Towers<'a> {
+    pub(super) fn new(model: &'a Predictor) -> Result<Self> {
+        let all = model.outputs();
+        let outputs = match SIDES.map(|side| all.iter().position(|it| it.name == side)) {
+            [Some(user), Some(item)] if all[user].width == all[item].width => [user, item],
+            _ => {
+                let problem = "it is not a retrieval model, because it lacks the vectors `user` and \
+                    `item`. To rank with it, write one row per user and candidate item, and score \
+                    them with `psctl predict`. To search all items, train `mf-bpr` or a two-tower \
+                    model (docs/guides/predict.md)";
+                return Err(Error::model(format!("model {:?}", model.job()), problem));
+            }
+        };
+        let (schema, mut names, mut columns) = (model.schema(), BTreeSet::new(), Vec::new());
+        for input in &model.shared.graph.inputs {
+            match &input.source {
+                onnx::Source::Rows { parts } => {
+                    names.extend(parts.iter().flat_map(|part| part.features.iter().flatten()));
+                }
+                onnx::Source::Keys { features } => names.extend(features),
+                onnx::Source::Numbers { range } => {
+                    let [start, end] = range.unwrap_or([0, usize::MAX]);
+                    let numbers = schema.numbers().iter().take(end).skip(start);
+                    columns.extend(numbers.map(|number| number.column.as_str()));
+                }
+                onnx::Source::Argument => {}
+            }
+        }
+        let features =
+            Vec::from_iter(schema.features().iter().filter(|it| names.contains(&it.name)));
+        columns.extend(features.iter().copied().flat_map(columns_of));
+        let weighted = features.iter().filter_map(|&feature| match &feature.source {
+            Source::Column { column, weights, .. } => Some((weights.as_deref()?, column.as_str())),
+            _ => None,
+        });
+        let weighted = BTreeMap::from_iter(weighted);
+        columns.extend(weighted.keys());
+        let sides = columns.into_iter().map(|column| (column, None)).collect();
+        Ok(Self {
+            model,
+            encoder: Encoder::new(schema.clone()),
+            outputs,
+            features,
+            sides,
+            weighted,
+        })
+    }
+
+    pub(super) fn dim(&self) -> usize {
+        self.model.outputs()[self.outputs[0]].width
+    }
+
+    pub(super) fn columns(&self) -> Vec<&'a str> {
+        self.sides.keys().copied().collect()
+    }
+
+    fn side_of(&self, column: &str) -> Option<usize> {
+        *self.sides.get(self.weighted.get(column).copied().unwrap_or(column))?
+    }
+
+    pub(super) fn id_column(&self, side: usize) -> Result<&'a str> {
+        let (name, columns) = (SIDES[side], self.model.columns());
+        let keys =
+            columns.iter().filter(|it| it.kind == ColumnKind::Key).map(|it| it.name.as_str());
+        let is_named = |column: &&str| {
+            let rest = column.to_lowercase().replace(['_', '.', '-'], "");
+            matches!(rest.strip_prefix(name), Some("" | "id"))
+                && self.side_of(column) != Some(1 - side)
+        };
+        let own = Vec::from_iter(keys.clone().filter(|it| self.side_of(it) == Some(side)));
+        let only = own.first().copied().filter(|_| own.len() == 1);
+        keys.clone().find(is_named).or(only).ok_or_else(|| {
+            let known = Vec::from_iter(keys).join(", ");
+            self.error(format!("it has the keys {known}; name the column of IDs with --{name}-id"))
+        })
+    }
+
+    /// Encodes each column from the rows that `source` selects for it. A column that is not there
+    /// is missing. Errors refer to `rows`, which must not be longer than any source.
+    fn encode<'r>(
+        &self,
+        rows: &Rows,
+        source: impl Fn(&str) -> Option<&'r Rows>,
+    ) -> Result<Encoded> {
+        let count = rows.chunk.rows.len();
+        let (fields, arrays): (Vec<_>, Vec<ArrayRef>) = (self.model.columns().iter())
+            .map(|column| {
+                let name = column.name.as_str();
+                let batch = source(name).map(|rows| &rows.chunk.batch);
+                let batch = batch.filter(|_| self.sides.contains_key(name));
+                match batch.and_then(|it| Some((it, it.schema_ref().column_with_name(name)?))) {
+                    Some((batch, (at, field))) => (field.clone(), batch.column(at).slice(0, count)),
+                    None => (
+                        Field::new(name, DataType::Null, true),
+                        Arc::new(NullArray::new(count)) as _,
+                    ),
+                }
+            })
+            .unzip();
+        let batch = RecordBatch::try_new(arrow_schema::Schema::new(fields).into(), arrays);
+        let batch = batch.map_err(|error| self.error(error))?;
+        Ok(self.encoder.encode(&rows.task, &Chunk { batch, rows: rows.chunk.rows.clone() })?)
+    }
+
+    /// Runs the model on the columns of `rows` that pass the test.
+    fn run(&self, rows: &Rows, is_used: impl Fn(&str) -> bool) -> Result<Predictions> {
+        self.model.run(&[&self.encode(rows, |name| is_used(name).then_some(rows))?])
+    }
+
+    fn differ(&self, side: usize, a: &Predictions, b: &Predictions) -> bool {
+        let [a, b] = [a, b].map(|it| it.values[self.outputs[side]].iter().map(|x| x.to_bits()));
+        a.ne(b)
+    }
+
+    /// Assigns a side to each column of `rows` that has none yet, if it has an effect there.
+    /// Returns the outputs for all columns.
+    pub(super) fn observe(&mut self, rows: &Rows) -> Result<Predictions> {
+        let full = self.run(rows, |_| true)?;
+        for column in self.columns() {
+            let is_known = self.sides[column].is_some() || self.weighted.contains_key(column);
+            if is_known || rows.chunk.batch.column_by_name(column).is_none() {
+                continue;
+            }
+            let without = self.run(rows, |name| name != column)?;
+            let changed = [0, 1].map(|side| self.differ(side, &full, &without));
+            if changed == [true, true] {
+                return Err(self.inseparable(&format!("both vectors depend on {column:?}")));
+            }
+            self.sides.insert(column, changed.iter().position(|&it| it));
+        }
+        Ok(full)
+    }
+
+    /// Returns the vectors of one side, computed without the other side's columns.
+    pub(super) fn vectors(
+        &mut self,
+        side: usize,
+        rows: &Rows,
+        tally: &mut Tally,
+    ) -> Result<Vec<f32>> {
+        let full = self.observe(rows)?;
+        let own =
+            self.encode(rows, |name| (self.side_of(name) != Some(1 - side)).then_some(rows))?;
+        let mut own = self.model.run_and_count(&[&own], tally)?;
+        if self.differ(side, &full, &own) {
+            return Err(self.depends_on_other(side));
+        }
+        let vectors = own.values.swap_remove(self.outputs[side]);
+        if let Some(at) = vectors.iter().position(|x| !x.is_finite()) {
+            let (file, row) = (rows.task.file.clone(), rows.chunk.rows[at / self.dim()]);
+            let reason = format!("the model's `{}` vector is not finite", SIDES[side]);
+            return Err(downpour_data::Error::Row { file, row, reason }.into());
+        }
+        Ok(vectors)
+    }
+
+    /// Checks that the data of each side has all columns of that side.
+    pub(super) fn check_columns(&self, present: &[Vec<&str>]) -> Result<()> {
+        for column in self.columns() {
+            let absent_from =
+                match (self.side_of(column), [0, 1].map(|it| present[it].contains(&column))) {
+                    (_, [false, false]) => "neither the users nor the items have it",
+                    (Some(0), [false, _]) => "the users lack it",
+                    (Some(1), [_, false]) => "the items lack it",
+                    _ => continue,
+                };
+            return Err(self.error(format!(
+                "it reads the column {column:?}, but {absent_from}; add the column, or name the \
+                 columns of a file without a header line with --columns"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Checks that rows made of a user and an item get the scores that the search computes.
+    pub(super) fn check_pairs(&self, samples: [&Rows; 2]) -> Result<()> {
+        for feature in &self.features {
+            let sides = Vec::from_iter(columns_of(feature).into_iter().map(|it| self.side_of(it)));
+            if sides.contains(&Some(0)) && sides.contains(&Some(1)) {
+                return Err(self.inseparable(&format!("the cross {:?} uses both", feature.name)));
+            }
+        }
+        let shorter =
+            samples[usize::from(samples[1].chunk.rows.len() < samples[0].chunk.rows.len())];
+        let side_of = |name: &str| {
+            let in_users = samples[0].chunk.batch.column_by_name(name).is_some();
+            self.side_of(name).unwrap_or_else(|| usize::from(!in_users))
+        };
+        let run = |sides: &[usize]| {
+            let source =
+                |name: &str| sides.contains(&side_of(name)).then(|| samples[side_of(name)]);
+            self.model.run(&[&self.encode(shorter, source)?])
+        };
+        let pairs = run(&[0, 1])?;
+        for side in [0, 1] {
+            if self.differ(side, &pairs, &run(&[side])?) {
+                return Err(self.depends_on_other(side));
+            }
+        }
+        let score = self.model.outputs().iter().position(|it| it.name == "score" && it.width == 1);
+        let [users, items] = self.outputs.map(|at| pairs.values[at].chunks(self.dim()));
+        for ((user, item), score) in
+            users.zip(items).zip(score.iter().flat_map(|&at| &pairs.values[at]))
+        {
+            let terms = user.iter().zip(item).map(|(a, b)| a * b);
+            let limit = SCORE_TOLERANCE * terms.clone().map(f32::abs).sum::<f32>();
+            if (terms.sum::<f32>() - score).abs() > limit + f32::EPSILON {
+                return Err(self.inseparable("`score` is not the dot product of the vectors"));
+            }
+        }
+        Ok(())
+    }
+
+    fn depends_on_other(&self, side: usize) -> Error {
+        let (name, other) = (SIDES[side], SIDES[1 - side]);
+        self.inseparable(&format!("the {name} vector depends on the {other}'s columns"))
+    }
+
+    fn inseparable(&self, cause: &str) -> Error {
+        self.error(format!(
+            "its users and items cannot be scored separately, because {cause}; write one row per \
+             user and candidate item, and score them with `psctl predict`"
+        ))
+    }
+
+    fn error(&self, problem: impl std::fmt::Display) -> Error {
+        Error::model(format!("model {:?}", self.model.job()), problem)
+    }
+}

@@ -1,0 +1,276 @@
+//! Writes a Parquet, CSV or TSV file that appears only when it is complete.
+//!
+//! Rows go to a temporary file without a name, which the kernel deletes however the process ends.
+//! Only the final copy has to react to signals.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, BufWriter, Read, Seek as _, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::{Context as _, bail};
+use arrow_array::{ArrayRef, RecordBatch};
+use arrow_cast::display::{ArrayFormatter, FormatOptions};
+use arrow_schema::{DataType, Field, Schema, SchemaRef};
+use downpour_checkpoint::store::{Access, Store};
+use downpour_data::{Part, Task};
+use parquet::arrow::arrow_writer::ArrowWriterOptions;
+use parquet::arrow::{ArrowSchemaConverter, ArrowWriter};
+use parquet::basic::{Compression, LogicalType};
+use parquet::file::properties::WriterProperties;
+use parquet::schema::types::{SchemaDescriptor, Type, TypePtr};
+
+use crate::cli::Exit;
+use crate::local::Interrupt;
+
+/// A row group is buffered in memory until it has this many bytes, or a million rows.
+const ROW_GROUP_BYTES: usize = 64 << 20;
+
+/// The checked value of `--to`.
+pub(crate) struct Destination {
+    name: String,
+    place: Place,
+    /// `None` for Parquet.
+    delimiter: Option<char>,
+    replace: bool,
+}
+
+enum Place {
+    File(PathBuf),
+    Bucket { store: Store, object: String, runtime: Box<tokio::runtime::Runtime> },
+}
+
+impl Destination {
+    pub(super) fn new(to: &str, replace: bool) -> anyhow::Result<Self> {
+        let usage = |problem: &str| Exit::Usage(format!("--to {to}: {problem}"));
+        let delimiter = match to.rsplit_once('.').map(|it| it.1.to_ascii_lowercase()).as_deref() {
+            Some("parquet" | "parq" | "pq") => None,
+            Some("csv") => Some(','),
+            Some("tsv") => Some('\t'),
+            _ => bail!(usage("the name must end in .parquet, .csv or .tsv")),
+        };
+        let (place, exists) = match to.split_once("://") {
+            Some(("s3", key)) => {
+                let (prefix, object) =
+                    key.rsplit_once('/').ok_or_else(|| usage("name a bucket"))?;
+                let store = Store::open(&format!("s3://{prefix}"), Access::Write)?;
+                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+                let exists = runtime.block_on(store.exists(object))?;
+                (Place::Bucket { store, object: object.into(), runtime: runtime.into() }, exists)
+            }
+            Some(("file", _)) | None => {
+                let path = std::path::absolute(to.strip_prefix("file://").unwrap_or(to))?;
+                if path.exists() && !path.is_file() {
+                    bail!(usage("this is not a regular file; choose another name"));
+                }
+                let exists = path.symlink_metadata().is_ok();
+                (Place::File(path), exists)
+            }
+            Some(_) => bail!(usage("the output must be a local file or in an s3:// bucket")),
+        };
+        if exists && !replace {
+            bail!(usage("the file already exists; pass --force to replace it"));
+        }
+        Ok(Self { name: to.into(), place, delimiter, replace })
+    }
+
+    /// Fails if the output would replace one of the input files.
+    pub(crate) fn check_is_none_of<'a>(
+        &self,
+        mut inputs: impl Iterator<Item = &'a str>,
+    ) -> Result<(), Exit> {
+        let real = match &self.place {
+            Place::File(path) => fs::canonicalize(path).ok(),
+            Place::Bucket { .. } => None,
+        };
+        let is_same = |input: &str| {
+            input == self.name || (real.is_some() && fs::canonicalize(input).ok() == real)
+        };
+        match inputs.any(is_same) {
+            true => Err(Exit::Usage(format!(
+                "--to {}: this file is part of the input; choose another name",
+                self.name
+            ))),
+            false => Ok(()),
+        }
+    }
+
+    fn failed(&self) -> String {
+        format!("cannot write {}", self.name)
+    }
+
+    fn temporary_file(&self) -> io::Result<File> {
+        match &self.place {
+            Place::File(path) => {
+                let existing = path.ancestors().skip(1).find(|folder| folder.exists());
+                tempfile::tempfile_in(existing.unwrap_or(path))
+            }
+            Place::Bucket { .. } => tempfile::tempfile(),
+        }
+    }
+
+    fn publish(&self, mut file: File) -> anyhow::Result<()> {
+        let bytes = file.stream_position()?;
+        file.rewind()?;
+        let mut content = Interruptible(file, Interrupt::on_signals()?);
+        match &self.place {
+            Place::File(path) => {
+                let folder = path.parent().unwrap_or(path);
+                fs::create_dir_all(folder)?;
+                let mut builder = tempfile::Builder::new();
+                let mut copy =
+                    builder.permissions(Permissions::from_mode(0o666)).tempfile_in(folder)?;
+                io::copy(&mut content, &mut copy)?;
+                copy.as_file().sync_all()?;
+                let named =
+                    if self.replace { copy.persist(path) } else { copy.persist_noclobber(path) };
+                named.map_err(|failure| failure.error)?;
+            }
+            Place::Bucket { store, object, runtime } => {
+                // A store never overwrites an object.
+                if self.replace {
+                    runtime.block_on(store.delete(object))?;
+                }
+                runtime.block_on(store.create(object, bytes, content))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A file that cannot be read after a signal.
+struct Interruptible(File, Interrupt);
+
+impl Read for Interruptible {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.1.is_set() { Err(io::Error::other("interrupted")) } else { self.0.read(buffer) }
+    }
+}
+
+/// An output file that is being written.
+pub(crate) struct Sink {
+    destination: Destination,
+    schema: SchemaRef,
+    writer: Writer,
+    task: Option<Arc<Task>>,
+}
+
+enum Writer {
+    Parquet(Box<ArrowWriter<File>>),
+    Text(BufWriter<File>, char),
+}
+
+impl Sink {
+    pub(crate) fn new(destination: Destination, fields: Vec<Field>) -> anyhow::Result<Self> {
+        let schema = Arc::new(Schema::new(fields));
+        let start = || {
+            let file = destination.temporary_file()?;
+            let Some(delimiter) = destination.delimiter else {
+                let properties = WriterProperties::builder().set_compression(Compression::SNAPPY);
+                let options = ArrowWriterOptions::new()
+                    .with_properties(properties.build())
+                    .with_parquet_schema(parquet_schema(&schema)?);
+                let writer = ArrowWriter::try_new_with_options(file, schema.clone(), options)?;
+                return Ok(Writer::Parquet(writer.into()));
+            };
+            let mut file = BufWriter::new(file);
+            let names = schema.fields().iter().map(|field| Ok(field.name().clone()));
+            write_line(&mut file, delimiter, names)?;
+            anyhow::Ok(Writer::Text(file, delimiter))
+        };
+        let writer = start().with_context(|| destination.failed())?;
+        Ok(Self { destination, schema, writer, task: None })
+    }
+
+    /// Announces the origin of the next rows. The dictionaries of two input row groups may together
+    /// have more values than 8-bit or 16-bit indices can address, so they stay apart.
+    pub(super) fn start_task(&mut self, task: Arc<Task>) -> anyhow::Result<()> {
+        let is_narrow = |field: &&Field| matches!(field.data_type(), DataType::Dictionary(key, _) if key.primitive_width() < Some(4));
+        let starts_group = !matches!(task.part, Part::Rows { start: 1.., .. });
+        if let Writer::Parquet(writer) = &mut self.writer
+            && self.task.replace(task.clone()).is_some_and(|last| last != task && starts_group)
+            && self.schema.flattened_fields().iter().any(is_narrow)
+        {
+            writer.flush().with_context(|| self.destination.failed())?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn write(&mut self, columns: Vec<ArrayRef>) -> anyhow::Result<()> {
+        let batch = RecordBatch::try_new(self.schema.clone(), columns)?;
+        self.writer.write(&batch).with_context(|| self.destination.failed())
+    }
+
+    /// Completes the file and gives it its name.
+    pub(crate) fn publish(self) -> anyhow::Result<()> {
+        let published = self.writer.finish().and_then(|file| self.destination.publish(file));
+        published.with_context(|| self.destination.failed())
+    }
+}
+
+impl Writer {
+    fn write(&mut self, batch: &RecordBatch) -> anyhow::Result<()> {
+        match self {
+            Self::Parquet(writer) => {
+                writer.write(batch)?;
+                if writer.memory_size() >= ROW_GROUP_BYTES {
+                    writer.flush()?;
+                }
+            }
+            Self::Text(file, delimiter) => {
+                let options = FormatOptions::new().with_display_error(false);
+                let columns =
+                    batch.columns().iter().map(|it| ArrayFormatter::try_new(it, &options));
+                let columns = columns.collect::<Result<Vec<_>, _>>()?;
+                for row in 0..batch.num_rows() {
+                    let fields = columns.iter().map(|it| Ok(it.value(row).try_to_string()?));
+                    write_line(file, *delimiter, fields)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn finish(self) -> anyhow::Result<File> {
+        Ok(match self {
+            Self::Parquet(writer) => writer.into_inner()?,
+            Self::Text(file, _) => file.into_inner()?,
+        })
+    }
+}
+
+/// Writes one record, with quotes as in RFC 4180.
+fn write_line(
+    file: &mut BufWriter<File>,
+    delimiter: char,
+    fields: impl Iterator<Item = anyhow::Result<String>>,
+) -> anyhow::Result<()> {
+    for (index, field) in fields.enumerate() {
+        let field = field?;
+        if index > 0 {
+            write!(file, "{delimiter}")?;
+        }
+        match field.contains([delimiter, '"', '\n', '\r']) {
+            true => write!(file, "\"{}\"", field.replace('"', "\"\""))?,
+            false => file.write_all(field.as_bytes())?,
+        }
+    }
+    Ok(file.write_all(b"\n")?)
+}
+
+/// Converts `schema`, and marks its UUID columns for readers that ignore Arrow's metadata.
+fn parquet_schema(schema: &Schema) -> anyhow::Result<SchemaDescriptor> {
+    let plain = ArrowSchemaConverter::new().convert(schema)?;
+    let mark = |(column, field): (&TypePtr, &Arc<Field>)| match field.extension_type_name() {
+        Some("arrow.uuid") if field.data_type() == &DataType::FixedSizeBinary(16) => {
+            let uuid = Type::primitive_type_builder(field.name(), column.get_physical_type());
+            uuid.with_length(16).with_logical_type(Some(LogicalType::Uuid)).build().map(Arc::new)
+        }
+        _ => Ok(column.clone()),
+    };
+    let columns = plain.root_schema().get_fields().iter().zip(schema.fields()).map(mark);
+    let root =
+        Type::group_type_builder(plain.name()).with_fields(columns.collect::<Result<_, _>>()?);
+    Ok(SchemaDescriptor::new(root.build()?.into()))
+}
