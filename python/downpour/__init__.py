@@ -1,9 +1,10 @@
 """Train PyTorch models with huge embedding tables on a parameter-server cluster.
 
-Start with `connect`. The guide is docs/guides/python-sdk.md.
+To train, start with `connect` (docs/guides/python-sdk.md). To score rows with an exported model,
+which does not need PyTorch, start with `load` (docs/guides/predict.md).
 """
 
-import importlib
+import importlib.util
 from typing import TYPE_CHECKING, Any
 
 from downpour._native import PADDING
@@ -17,6 +18,7 @@ from downpour.errors import (
     DownpourError,
     EvictedError,
     ForkError,
+    ModelError,
     NonFiniteError,
     NotFoundError,
     RolledBackError,
@@ -33,6 +35,7 @@ if TYPE_CHECKING:
     from downpour._keys import hash_ids
     from downpour._loader import Loader, Validation
     from downpour._optimizer import Optimizer
+    from downpour._predict import Model, load
     from downpour._schema import Schema
     from downpour._table import Table
 
@@ -51,6 +54,8 @@ __all__ = [
     "ForkError",
     "Job",
     "Loader",
+    "Model",
+    "ModelError",
     "NonFiniteError",
     "NotFoundError",
     "Optimizer",
@@ -63,6 +68,7 @@ __all__ = [
     "connect",
     "hash_ids",
     "init",
+    "load",
     "metrics",
     "nn",
     "optim",
@@ -72,7 +78,7 @@ __all__ = [
     "worker_index",
 ]
 
-# psctl and the servers import this package too, and must not wait seconds for PyTorch.
+# PyTorch is optional, and psctl, the servers and `load` must not wait seconds for it.
 _SUBMODULES = {"init", "metrics", "nn", "optim", "ray", "spark"}
 _DEFINED_IN = {
     "Batch": "_batch",
@@ -80,26 +86,41 @@ _DEFINED_IN = {
     "Dataset": "_dataset",
     "Job": "_job",
     "Loader": "_loader",
+    "Model": "_predict",
     "Optimizer": "_optimizer",
     "Schema": "_schema",
     "Table": "_table",
     "Validation": "_loader",
     "connect": "_cluster",
     "hash_ids": "_keys",
+    "load": "_predict",
     "worker_count": "_environment",
     "worker_index": "_environment",
 }
 
 
+_WITHOUT_TORCH = {"Model", "Schema", "init", "load", "optim", "ray", "spark"}
+_WITHOUT_TORCH |= {"worker_count", "worker_index"}
+
+
 def __dir__() -> list[str]:
+    # `help` and `inspect.getmembers` read every listed attribute.
+    if importlib.util.find_spec("torch") is None:
+        return [name for name in __all__ if name in globals() or name in _WITHOUT_TORCH]
     return __all__
 
 
 if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> Any:
-        if name in _SUBMODULES:
-            return importlib.import_module(f"downpour.{name}")
-        if name in _DEFINED_IN:
-            return getattr(importlib.import_module(f"downpour.{_DEFINED_IN[name]}"), name)
+        try:
+            if name in _SUBMODULES:
+                return importlib.import_module(f"downpour.{name}")
+            if name in _DEFINED_IN:
+                return getattr(importlib.import_module(f"downpour.{_DEFINED_IN[name]}"), name)
+        except ModuleNotFoundError as error:
+            if (error.name or "").partition(".")[0] != "torch":
+                raise
+            message = f"downpour.{name} needs PyTorch; run `pip install torch`"
+            raise ModuleNotFoundError(message, name="torch") from None
         raise AttributeError(f"module 'downpour' has no attribute {name!r}")

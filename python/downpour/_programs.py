@@ -1,5 +1,7 @@
 """Runs psctl, the parameter server and the coordinator, which are part of the native module."""
 
+import glob
+import importlib.util
 import os
 import signal
 import sys
@@ -10,6 +12,22 @@ from downpour import _native
 # The child must load this very copy of the package, wherever it is installed.
 _START = "import sys; sys.path[0] = sys.argv.pop(1); from downpour._programs import main; main()"
 _PARENT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+
+
+def _locate_onnx_runtime() -> None:
+    """Points the native module at the library in the `onnxruntime` package, without importing it.
+
+    Child processes inherit the setting. They start without site packages and could not search.
+    """
+    if os.environ.get("ORT_DYLIB_PATH"):
+        return
+    package = importlib.util.find_spec("onnxruntime")
+    for folder in (package and package.submodule_search_locations) or []:
+        for name in glob.glob("capi/libonnxruntime.*", root_dir=folder):
+            os.environ["ORT_DYLIB_PATH"] = os.path.join(folder, name)
+
+
+_locate_onnx_runtime()
 
 #: The command that runs the program named by its next argument.
 LAUNCHER = [sys.executable, "-S", "-c", _START, _PARENT]

@@ -32,6 +32,10 @@ class CheckpointError(DownpourError):
     """A checkpoint cannot be read or exported."""
 
 
+class ModelError(DownpourError):
+    """An exported model cannot be loaded or run."""
+
+
 class ClusterError(DownpourError):
     """A request to the cluster failed."""
 

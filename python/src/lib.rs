@@ -7,7 +7,7 @@
 //! PyTorch supports few operations on `uint64`, so keys cross the boundary as `int64` with
 //! the same bits.
 
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 
 mod arrays;
 mod cluster;
@@ -18,6 +18,7 @@ mod loader;
 mod logging;
 mod metrics;
 mod pool;
+mod predict;
 mod spec;
 mod wait;
 
@@ -57,6 +58,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<job::Job>()?;
     module.add_class::<loader::Loop>()?;
     module.add_class::<pool::Pooling>()?;
+    module.add_class::<predict::Model>()?;
     module.add_function(wrap_pyfunction!(run_program, module)?)?;
     module.add_function(wrap_pyfunction!(data::hash, module)?)?;
     module.add_function(wrap_pyfunction!(metrics::metric, module)?)?;

@@ -1,0 +1,229 @@
+"""Converts the input columns of a frame to Arrow without changing a value, and results back.
+
+pyarrow's own inference is not enough for Python objects: it rejects integers above 64 bits and
+mixed types, and takes an integer beside a date for a date. Such columns become text, which has the
+same keys and numbers (docs/reference/schema.md#values).
+"""
+
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import date, time
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+import numpy as np
+import pyarrow as pa
+
+from downpour.errors import DataError
+
+_LISTS = (list, tuple, np.ndarray)
+_VECTOR_FIELDS = ("type", "size", "indices", "values")
+_NOT_CONVERTIBLE = (pa.ArrowException, OverflowError, TypeError, ValueError)
+
+
+def _is(value: object, module: str, *classes: str) -> bool:
+    """Like `isinstance`, but does not import the module."""
+    loaded = sys.modules.get(module)
+    return loaded is not None and isinstance(value, tuple(getattr(loaded, it) for it in classes))
+
+
+def select(frame: Any, names: Sequence[str], encoding: int) -> Any:
+    """Returns a source of an Arrow stream with the columns `names`, or with their structs."""
+    if isinstance(frame, pa.Table | pa.RecordBatch):
+        present = frame.schema.names
+    elif _is(frame, "pandas", "DataFrame") or _is(frame, "polars", "DataFrame"):
+        present = list(frame.columns)
+    elif isinstance(frame, Mapping):
+        present = list(frame)
+    else:
+        raise TypeError(
+            "frame must be a pandas or Polars DataFrame, an Arrow Table or RecordBatch, or a "
+            f"dictionary of columns, got {type(frame).__name__}"
+        )
+    sources = {name: _source(name, present) for name in names}
+    needed = list(dict.fromkeys(sources.values()))
+    if isinstance(frame, pa.Table | pa.RecordBatch):
+        return frame.select(needed)
+    if _is(frame, "polars", "DataFrame"):
+        frame = type(frame)([frame.get_column(name) for name in needed])
+        types = {name: _polars_type(dtype) for name, dtype in frame.schema.items()}
+        return frame if types == dict(frame.schema) else frame.cast(types)
+
+    columns = {}
+    for name, source in sources.items():
+        try:
+            array = _typed(frame[source], encoding)
+            if array is not None:
+                columns[source] = array
+            else:
+                values = _fields(list(frame[source]), name[len(source) + 1 :])
+                columns[name] = _from_objects(values, encoding)
+        except _NOT_CONVERTIBLE as error:
+            raise DataError(f"frame: column {name!r}: {error}") from None
+    lengths = {name: len(array) for name, array in columns.items()}
+    if len(set(lengths.values())) > 1:
+        raise DataError(f"frame: the columns must have the same length, got {lengths}")
+    return pa.table(columns)
+
+
+def like(frame: Any, columns: Mapping[str, Any]) -> Any:
+    """Returns a frame of the same kind as `frame`, with these arrays of one or two dimensions."""
+    if _is(frame, "pandas", "DataFrame"):
+        data = {name: it if it.ndim == 1 else list(it) for name, it in columns.items()}
+        return sys.modules["pandas"].DataFrame(data, index=frame.index)
+    if _is(frame, "polars", "DataFrame"):
+        polars = sys.modules["polars"]
+        return polars.DataFrame([polars.Series(name, it) for name, it in columns.items()])
+    if isinstance(frame, Mapping):
+        return dict(columns)
+    return type(frame).from_pydict({name: _from_numpy(it) for name, it in columns.items()})
+
+
+def _source(name: str, present: Sequence[Any]) -> str:
+    """Returns the column that is `name`, or that has it as a field."""
+    source = name
+    while source not in present and "." in source:
+        source = source.rpartition(".")[0]
+    if source not in present:
+        known = ", ".join(map(str, present[:60])) + (", ..." if len(present) > 60 else "")
+        raise DataError(f"frame: no column {name!r}. The frame has: {known}")
+    if present.count(source) > 1:
+        raise DataError(f"frame: column {source!r} appears more than once")
+    return source
+
+
+def _polars_type(dtype: Any) -> Any:
+    """Replaces the types that Polars exports in a form that is not valid Arrow (see findings/)."""
+    polars = sys.modules["polars"]
+    if str(dtype) in ("Int128", "UInt128", "Null"):
+        return polars.String
+    if dtype == polars.Object:
+        raise DataError("frame: a column has the Polars type Object; convert it to another type")
+    if isinstance(dtype, polars.List):
+        return polars.List(_polars_type(dtype.inner))
+    if isinstance(dtype, polars.Array):
+        return polars.Array(_polars_type(dtype.inner), dtype.size)
+    if isinstance(dtype, polars.Struct):
+        return polars.Struct({it.name: _polars_type(it.dtype) for it in dtype.fields})
+    return dtype
+
+
+def _typed(column: Any, encoding: int) -> Any:
+    """Converts a column that has one type. Returns None for a column of Python objects."""
+    if isinstance(column, pa.Array | pa.ChunkedArray):
+        return column
+    if isinstance(column, str | bytes | Mapping | set) or not hasattr(column, "__len__"):
+        raise TypeError(f"expected a list or array with a value per row, got {column!r:.40}")
+    if _is(column, "polars", "Series"):
+        return column.cast(_polars_type(column.dtype)).to_arrow()
+    if _is(getattr(column, "dtype", None), "pandas", "CategoricalDtype"):
+        column = sys.modules["pandas"].Categorical(column)
+        values = _typed(column.categories, encoding)
+        if values is None:
+            values = _from_objects(list(column.categories), encoding)
+        return values.take(pa.array(column.codes, mask=column.codes < 0))
+    if not hasattr(column, "dtype") or column.dtype == object:
+        return None
+    with suppress(*_NOT_CONVERTIBLE):
+        if _is(column, "pandas", "Series", "Index") or hasattr(column, "__arrow_array__"):
+            return pa.array(column, from_pandas=True)
+        return _from_numpy(np.asanyarray(column))
+    return None
+
+
+def _from_numpy(array: Any) -> Any:
+    if array.ndim == 2:
+        return pa.FixedSizeListArray.from_arrays(pa.array(array.reshape(-1)), array.shape[1])
+    return pa.array(array)
+
+
+def _fields(values: list[Any], path: str) -> list[Any]:
+    """Returns the field at a dotted path of each dictionary, also inside lists."""
+    found, records = False, False
+
+    def field(value: Any, path: str) -> Any:
+        nonlocal found, records
+        if isinstance(value, _LISTS):
+            return [field(item, path) for item in value]
+        if _is_missing(value):
+            return None
+        if not isinstance(value, Mapping):
+            raise TypeError(f"expected a dictionary with the field {path!r}, got {value!r:.40}")
+        head, _, rest = path.partition(".")
+        if path not in value and head in value:
+            return field(value[head], rest)
+        found, records = found or path in value, True
+        return value.get(path)
+
+    values = [field(value, path) for value in values] if path else values
+    if records and not found:
+        raise ValueError(f"no row has the field {path!r}")
+    return values
+
+
+def _is_missing(value: object) -> bool:
+    if isinstance(value, float | np.floating | Decimal | np.datetime64):
+        return bool(value != value)
+    return value is None or type(value).__name__ in ("NAType", "NaTType")
+
+
+def _from_objects(values: list[Any], encoding: int) -> Any:
+    types = set(map(type, values))
+    if not types <= {str, int, type(None)}:
+        values = [None if _is_missing(value) else value for value in values]
+        types = set(map(type, values))
+    types.discard(type(None))
+    if any(issubclass(it, (Mapping, *_LISTS)) for it in types):
+        return _from_collections(values, encoding)
+    if len(types) <= 1 and UUID not in types:
+        with suppress(*_NOT_CONVERTIBLE):
+            return pa.array(values)
+    return pa.array([_text(value, encoding) for value in values], pa.large_binary())
+
+
+def _from_collections(values: list[Any], encoding: int) -> Any:
+    """Converts lists, maps or Spark vectors. A single value among lists is a list of one."""
+    present = [value for value in values if value is not None]
+    if all(isinstance(it, Mapping) and tuple(it) == _VECTOR_FIELDS for it in present):
+        return pa.array(values)
+
+    def items(value: Any) -> Any:
+        if isinstance(value, Mapping):
+            return value.items()
+        return () if value is None else value if isinstance(value, _LISTS) else (value,)
+
+    rows = list(map(items, values))
+    offsets, mask = np.cumsum([0, *map(len, rows)]), pa.array([it is None for it in values])
+    dtypes = {it.dtype if isinstance(it, np.ndarray) and it.ndim == 1 else None for it in present}
+    if len(dtypes) == 1 and (dtype := dtypes.pop()) is not None and dtype.kind in "biuf":
+        return pa.LargeListArray.from_arrays(offsets, np.concatenate(present), mask=mask)
+    flat = [item for row in rows for item in row]
+    # pyarrow gives pandas a map as a list of pairs.
+    if flat and all(isinstance(item, tuple) and len(item) == 2 for item in flat):
+        keys, weights = (_from_objects(list(it), encoding) for it in zip(*flat, strict=True))
+        if keys.null_count:
+            raise ValueError("the key of a map is missing")
+        return pa.MapArray.from_arrays(pa.array(offsets, pa.int32()), keys, weights, mask=mask)
+    return pa.LargeListArray.from_arrays(offsets, _from_objects(flat, encoding), mask=mask)
+
+
+def _text(value: object, encoding: int) -> str | bytes | None:
+    """Returns the text that has the same key and number as a value."""
+    if value is None or isinstance(value, str | bytes):
+        return value
+    if isinstance(value, bool | np.bool_):
+        return str(int(value)) if encoding == 1 else str(bool(value)).lower()
+    if isinstance(value, int | np.integer):
+        return str(int(value))
+    if isinstance(value, float | np.floating) and float(value).is_integer():
+        # The exponent marks a float that may have lost digits, which cannot be a key.
+        return str(int(value)) if abs(float(value)) < 2**53 else f"{value:.16e}"
+    if isinstance(value, UUID):
+        return value.bytes if encoding == 1 else str(value)
+    if isinstance(value, date | time):
+        return value.isoformat()
+    if isinstance(value, float | np.floating | Decimal):
+        return str(value)
+    raise TypeError(f"a value of type {type(value).__name__} is not supported; convert it to text")

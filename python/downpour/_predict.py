@@ -1,0 +1,136 @@
+"""Scores frames with an exported model. This needs neither PyTorch nor a cluster."""
+
+import json
+import os
+from collections.abc import Sequence
+from typing import Any, NamedTuple, TypeVar
+
+from downpour import _frames, _native, _programs  # noqa: F401 (_programs locates ONNX Runtime)
+from downpour.errors import ModelError, UsageError
+
+Frame = TypeVar("Frame")
+
+
+class Input(NamedTuple):
+    """A column that a model reads."""
+
+    #: A dot in the name selects a field of a struct.
+    name: str
+    #: `key` (one value or a list), `number`, `numbers` (a list) or `weights` (of another column).
+    kind: str
+    #: The length of each list of `numbers`.
+    length: int | None = None
+
+
+class Output(NamedTuple):
+    """A column that a model predicts."""
+
+    name: str
+    #: The number of floats per row.
+    width: int
+    #: Whether `Model.predict` returns it only on request.
+    optional: bool
+
+
+class Model:
+    """One version of an exported model, from `downpour.load`.
+
+    Threads and forked processes can share it. A pickle holds only its path and version.
+
+    Attributes:
+        path: The absolute path or the URL of the export.
+        job: The name of the job that trained the model.
+        version: The name of the checkpoint that was exported.
+        inputs: The columns that a frame must have.
+        outputs: The columns that the model predicts.
+    """
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        path = os.fspath(path)
+        self.path = path if "://" in path else os.path.abspath(path)
+        self._native = _native.Model(self.path)
+        described = json.loads(self._native.describe())
+        self._encoding: int = described["encoding"]
+        self.job: str = described["job"]
+        self.version: str = described["version"]
+        self.inputs = tuple(
+            Input(it["name"], it["kind"], it.get("length")) for it in described["inputs"]
+        )
+        self.outputs = tuple(
+            Output(it["name"], it["width"], it.get("optional", False))
+            for it in described["outputs"]
+        )
+
+    def predict(self, frame: Frame, outputs: str | Sequence[str] | None = None) -> Frame:
+        """Scores each row of a frame, on the calling thread and without holding the GIL.
+
+        Args:
+            frame: A pandas or Polars `DataFrame`, an Arrow `Table` or `RecordBatch`, or a
+                dictionary of lists or arrays. It has the raw columns, as in the training data.
+                Other columns are ignored. None, NaN and NA are missing values.
+            outputs: The names of the outputs to return. Default: all that are not optional.
+
+        Returns:
+            A frame of the same kind with one float32 column per output, and with the index of a
+            pandas frame. A binary label gives a probability. A wide output gives an array per row.
+
+        Raises:
+            DataError: A column is absent, or a value is invalid, such as an ID that has lost digits
+                in a float column. Rows are counted from 1.
+        """
+        names = [output.name for output in self.outputs]
+        if outputs is None:
+            outputs = [output.name for output in self.outputs if not output.optional]
+        wanted = [outputs] if isinstance(outputs, str) else list(outputs)
+        for name in (name for name in wanted if name not in names):
+            raise UsageError(f"the model has no output {name!r}; it has {', '.join(names)}")
+        indices = [names.index(name) for name in wanted]
+        columns = {}
+        flat = self._native.predict(self._stream(frame), indices)
+        for index, values in zip(indices, flat, strict=True):
+            name, width, _ = self.outputs[index]
+            columns[name] = values if width == 1 else values.reshape(-1, width)
+        result: Frame = _frames.like(frame, columns)
+        return result
+
+    def drift(self, frame: object) -> dict[str, Any]:
+        """Compares a frame with the training data. `frame` and errors are as in `predict`.
+
+        Returns:
+            `rows`, the lists `features` and `scores`, and `alerts`, which has a sentence for each
+            entry that has drifted. docs/guides/drift.md describes the entries.
+        """
+        report: dict[str, Any] = json.loads(self._native.drift(self._stream(frame)))
+        return report
+
+    def _stream(self, frame: object) -> object:
+        names = [column.name for column in self.inputs]
+        return _frames.select(frame, names, self._encoding).__arrow_c_stream__()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _reload, (self.path, self.version)
+
+    def __repr__(self) -> str:
+        return f"<downpour.Model {self.job!r}, version {self.version}>"
+
+
+def load(path: str | os.PathLike[str]) -> Model:
+    """Loads the model that `psctl export` or `Job.export` wrote to a directory or an `s3://` URL.
+
+    Tables are memory-mapped, so processes on one machine share them. The export must not be changed
+    in place while it is loaded.
+
+    Raises:
+        ModelError: The export is absent or damaged, or it cannot score raw columns.
+    """
+    return Model(path)
+
+
+def _reload(path: str, version: str) -> Model:
+    model = load(path)
+    if model.version != version:
+        raise ModelError(
+            f"{path} now has version {model.version}, but version {version} was pickled; "
+            "call downpour.load again"
+        )
+    return model
