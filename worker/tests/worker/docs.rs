@@ -20,6 +20,7 @@ const SLOW: &[&str] = &[
     "docs/guides/early-stopping.md",
     ELASTIC,
     "docs/guides/gpus.md",
+    "docs/guides/predict.md",
     "docs/guides/resume.md",
     "docs/guides/rust-sdk.md",
     "docs/guides/tuning.md",
