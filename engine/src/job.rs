@@ -14,6 +14,7 @@ mod saved;
 mod sequence;
 mod tasks;
 mod temporary;
+mod tracking;
 mod versions;
 mod warm_start;
 mod warnings;
@@ -50,6 +51,7 @@ pub use resume::Checkpoints;
 pub use saved::{Piece, SavedModel, SavedVariable, VariableShape};
 pub use tasks::StartPosition;
 pub(crate) use tasks::{NextTask, ReadOptions, Tasks, ValidationPlan, data_id};
+pub(crate) use tracking::Tracker;
 pub(crate) use versions::{unversioned, versioned_id};
 pub use warm_start::WarmStart;
 pub(crate) use warnings::Warnings;
@@ -261,6 +263,7 @@ impl JobBuilder {
         let session = self.cluster.block_on_interruptible(opening)?;
         let inner = Inner {
             cluster: self.cluster.clone(),
+            tracker: Tracker::new(&self.cluster, &session, &self.session.name, self.session.kind),
             sessions: Sessions::new(session),
             session_options: self.session,
             checkpoints: self.checkpoints,
@@ -338,19 +341,25 @@ struct Inner {
     /// The sequence counter for task requests, shared by all loops.
     request_seq: Arc<AtomicU64>,
     warnings: Warnings,
+    tracker: Tracker,
 }
 
 impl Drop for Inner {
     /// Closes the session if [`Job::finish`] was not called, usually after an error, so that its
     /// tasks can be reassigned immediately.
     fn drop(&mut self) {
-        let session = self.sessions.current();
+        let (session, stopped) = (self.sessions.current(), self.cluster.stopping());
+        if !stopped {
+            self.tracker.mark_failed();
+        }
         if session.ended().is_none() {
+            self.tracker.flush(true);
             // If this fails, the session expires because it is no longer renewed.
             _ = self
                 .cluster
                 .block_on(async { tokio::time::timeout(CLOSE_TIMEOUT, session.close()).await });
         }
+        self.tracker.end(stopped);
     }
 }
 
@@ -595,6 +604,15 @@ impl Job {
     /// # Errors
     /// Fails if an earlier push failed or the session cannot be closed.
     pub fn finish(&self) -> Result<()> {
+        let left = self.leave();
+        if left.is_err() && !self.stopping() {
+            self.mark_failed();
+        }
+        self.end_run();
+        left
+    }
+
+    fn leave(&self) -> Result<()> {
         let drained = async {
             // A loop that the caller broke out of may not have been dropped yet.
             self.in_flight().wait_idle().await;
@@ -615,9 +633,10 @@ impl Job {
                     "left the job before the last pushes were acknowledged"
                 ),
             }
-            self.session().close().await
+            Ok::<_, ClientError>(())
         })??;
-        Ok(())
+        self.tracker().flush(self.stopping());
+        Ok(self.cluster().block_on(self.session().close())??)
     }
 
     /// Returns this process's pushes that were acknowledged but later lost, because all replicas of

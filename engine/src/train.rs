@@ -325,10 +325,17 @@ impl TrainBuilder {
         } else {
             self.job.progress().out == self.out
         };
+        let ReadOptions { batch_size, epochs, shuffle_rows, seed } = self.read_options;
+        let params = serde_json::json!({
+            "batch_size": batch_size, "epochs": epochs, "shuffle_rows": shuffle_rows, "seed": seed,
+            "pipeline_depth": self.pipeline_depth,
+            "data": self.source.paths().map(|paths| format!("{paths:?}")),
+        });
+        self.job.track_loop(clock, params);
         let metrics = MetricsLogger::new(
             (self.out.as_deref(), appends),
             self.log_every,
-            optimizers,
+            &self.job,
             (clock, start_position.samples),
             self.planned_samples(&data, &start_position)?,
         )?;

@@ -1,10 +1,11 @@
 """A job: one model on the cluster, and this process's part in training it."""
 
 import os
+import signal
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
-from typing import Any, Literal
+from typing import Any, Literal, SupportsFloat
 
 import torch
 
@@ -93,6 +94,15 @@ class Job:
     def warnings(self) -> list[str]:
         """The warnings about data and loss that this worker's loaders have logged so far."""
         return self._native.warnings()
+
+    @property
+    def run_id(self) -> str | None:
+        """The ID of the job's MLflow run, which is created if necessary (docs/guides/mlflow.md).
+
+        It is `None` without `MLFLOW_TRACKING_URI`, and until the server has answered. The first
+        access waits a few seconds for that.
+        """
+        return self._native.run_id()
 
     @property
     def consistency(self) -> str:
@@ -287,6 +297,37 @@ class Job:
                 one.training = mode
         return loader._report
 
+    def log_metrics(self, metrics: Mapping[str, SupportsFloat], step: int | None = None) -> None:
+        """Adds points to curves of the job's MLflow run, without waiting for the server.
+
+        It does nothing without `MLFLOW_TRACKING_URI`. Call it on one worker, or give each worker
+        names of its own.
+
+        Args:
+            metrics: Numbers or one-element tensors by name. Characters that MLflow rejects are
+                replaced, so "ndcg@10" becomes "ndcg_at_10".
+            step: The position on the curves. Default: the job's current step.
+
+        Raises:
+            TypeError: A value is not a number.
+        """
+        values = []
+        for name, value in metrics.items():
+            if not isinstance(value, SupportsFloat):
+                raise TypeError(f"metrics: {name!r} must be a number, got {type(value).__name__}")
+            number = value.detach() if isinstance(value, torch.Tensor) else value
+            values.append((str(name), float(number)))
+        step = None if step is None else _check.integer("step", step, 0, 2**63 - 1)
+        self._native.log_metrics(values, step)
+
+    def log_params(self, params: Mapping[str, object]) -> None:
+        """Adds parameters to the job's MLflow run, as strings and without waiting for the server.
+
+        It does nothing without `MLFLOW_TRACKING_URI`. If the run has another value for a name, the
+        new one becomes the tag `changed.NAME`.
+        """
+        self._native.log_params([(str(name), str(value)) for name, value in params.items()])
+
     def table(self, name: str) -> Table:
         """Returns an embedding table, to read or write its rows as NumPy arrays.
 
@@ -408,16 +449,19 @@ class Job:
             is_due = self._is_changed and not (self._saved_by_others and native.other_workers())
             if self.checkpoints and is_due:
                 native.save(self.checkpoints)
-        except BaseException:
-            self._abort()
+        except BaseException as error:
+            self._abort(error)
             raise
         self._handle = None
 
-    def _abort(self) -> None:
+    def _abort(self, error: BaseException | None = None) -> None:
         """Leaves the job within seconds, even if the cluster does not respond."""
         if self._is_usable():
             native, self._handle, self._loop = self._native, None, None
-            native.abort()
+            is_terminated = isinstance(error, SystemExit) and error.code == 128 + signal.SIGTERM
+            native.abort(
+                not (error is None or is_terminated or isinstance(error, KeyboardInterrupt))
+            )
 
     def _mark_changed(self) -> None:
         self._is_changed, self._saved_by_others = True, False
@@ -440,7 +484,7 @@ class Job:
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if is_failure(error):
-            self._abort()
+            self._abort(error)
         else:
             self.close()
 

@@ -417,18 +417,45 @@ impl Job {
         self.with_job(py, engine::Job::other_workers)
     }
 
+    fn log_metrics(
+        &self,
+        py: Python<'_>,
+        values: Vec<(String, f64)>,
+        step: Option<u64>,
+    ) -> PyResult<()> {
+        let values = Vec::from_iter(values.iter().map(|(name, it)| (name.as_str(), *it)));
+        self.0.get(py)?.job.log_metrics(&values, step);
+        Ok(())
+    }
+
+    fn log_params(&self, py: Python<'_>, values: Vec<(String, String)>) -> PyResult<()> {
+        let values = Vec::from_iter(values.iter().map(|(name, it)| (name.as_str(), it.clone())));
+        self.0.get(py)?.job.log_params(&values);
+        Ok(())
+    }
+
+    fn run_id(&self, py: Python<'_>) -> PyResult<Option<String>> {
+        self.with_job(py, |job| Ok(job.run_id()))
+    }
+
     /// Waits for the last pushes and leaves the job.
     fn finish(&self, py: Python<'_>) -> PyResult<()> {
         self.with_state(py, |job, state| {
-            let (ended, finished) = (std::mem::take(state).end_manual(), job.finish());
+            let ended = std::mem::take(state).end_manual().inspect_err(|_| job.mark_failed());
+            let finished = job.finish();
             ended.and(finished)
         })
     }
 
     /// Ends all waits of this job, including those of abandoned calls, and leaves it if the cluster
-    /// responds within [`ABORT_TIMEOUT`]. Otherwise the session expires.
-    fn abort(&self, py: Python<'_>) -> PyResult<()> {
+    /// responds within [`ABORT_TIMEOUT`]. Otherwise the session expires. `failed` is false if the
+    /// user or a signal has stopped the program.
+    fn abort(&self, py: Python<'_>, failed: bool) -> PyResult<()> {
         let shared = self.0.get(py)?.clone();
+        let job = shared.job.clone();
+        if failed {
+            job.mark_failed();
+        }
         shared.stop.cancel();
         wait(py, move || {
             let (sender, left) = std::sync::mpsc::channel();
@@ -438,6 +465,7 @@ impl Job {
                 sender.send(shared.job.finish())
             });
             _ = left.recv_timeout(ABORT_TIMEOUT);
+            job.end_run();
             Ok(())
         })
     }

@@ -163,6 +163,11 @@ forward!(Job {
         fn encoding() -> u32;
         fn checkpoint() -> Option<&str>;
         fn warnings() -> Vec<String>;
+        fn log_metrics(values: &[(&str, f64)], step: Option<u64>);
+        fn log_params(values: &[(&str, String)]);
+        fn log_evaluation(report: &impl serde::Serialize);
+        fn run_id() -> Option<String>;
+        fn mark_failed();
     }
     fallible {
         fn table(name: &str, table: Table) -> TableHandle;

@@ -166,6 +166,7 @@ impl Job {
             Session::open(coordinators, &job, self.inner.session_options.clone()).await
         })?;
         session.inherit_rolled_back(before.rolled_back());
+        self.tracker().set_session(&session);
         self.inner.sessions.push(session);
         Ok(())
     }

@@ -292,6 +292,11 @@ impl Job {
         model_of(layout).map_or(Ok(()), |model| self.store_model(&model))
     }
 
+    /// Returns the stored model as this process last saw it.
+    pub(super) fn model_in_use(&self) -> ModelSpec {
+        self.inner.model.lock().model.clone()
+    }
+
     /// Names the job or its checkpoint in error messages.
     fn model_source(&self) -> String {
         match self.checkpoint() {

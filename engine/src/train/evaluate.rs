@@ -118,6 +118,9 @@ impl Evaluation {
         report.warnings = self.steps.data.warnings()?;
         let loss = self.steps.warn_of_loss(|large| losses.evaluation(&report, large));
         report.warnings.extend(loss);
+        if report.samples > 0 {
+            self.steps.job.log_evaluation(&report);
+        }
         Ok(report)
     }
 }

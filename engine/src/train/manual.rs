@@ -45,8 +45,9 @@ impl Job {
         self.schedule_checkpoints()?;
         self.optimizers().set_plateau_scale(1.0);
         let TrainProgress { clock, samples, .. } = self.progress();
-        let (every, optimizers) = (Every::Steps(100), self.optimizers().clone());
-        let metrics = MetricsLogger::new((None, false), every, optimizers, (clock, samples), None)?;
+        self.track_loop(clock, serde_json::Value::Null);
+        let every = Every::Steps(100);
+        let metrics = MetricsLogger::new((None, false), every, self, (clock, samples), None)?;
         let context = Context::new(self, Some(metrics), on_nonfinite);
         let dense: Vec<VariableId> = context.dense.iter().map(|variable| variable.id).collect();
         Ok(ManualLoop {
@@ -127,6 +128,7 @@ impl ManualLoop {
     /// Fails if the servers are unreachable.
     pub fn pause(&mut self) -> Result<()> {
         self.grant = None;
+        self.context.metrics.lock().write_due(&self.context.session, true)?;
         self.run(async |this| Ok(this.clocks.leave().await?))
     }
 

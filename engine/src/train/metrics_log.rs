@@ -10,7 +10,7 @@ use downpour_core::model::optimizer::ScheduleTime;
 use serde::Serialize;
 
 use super::pipeline::PushStats;
-use crate::job::{Every, LrScales, Optimizers};
+use crate::job::{Every, Job, LrScales, Optimizers, Tracker};
 use crate::metrics::Mean;
 use crate::{Error, NonFinite, Result};
 
@@ -106,6 +106,7 @@ pub(crate) struct MetricsLogger {
     /// The epoch of the latest step, counted from 0.
     epoch: u64,
     optimizers: Optimizers,
+    tracker: Tracker,
     /// The progress in epochs and the learning rate multipliers of the last step.
     rate_inputs: (f32, LrScales),
     /// The number of steps so far, and how many of them did not change the model.
@@ -216,12 +217,11 @@ impl Window {
 
 impl MetricsLogger {
     /// Creates a logger that writes to `metrics.jsonl` in `dir`, if given. The file is truncated
-    /// unless `appends` is set. Training resumes at `clock` after `samples` samples. Learning rates
-    /// are reported from `optimizers`.
+    /// unless `appends` is set. Training resumes at `clock` after `samples` samples.
     pub(crate) fn new(
         (dir, appends): (Option<&Path>, bool),
         every: Every,
-        optimizers: Optimizers,
+        job: &Job,
         (clock, samples): (u64, u64),
         planned_samples: Option<u64>,
     ) -> Result<Self> {
@@ -238,7 +238,8 @@ impl MetricsLogger {
         Ok(Self {
             file: file.transpose()?,
             every,
-            optimizers,
+            optimizers: job.optimizers().clone(),
+            tracker: job.tracker().clone(),
             planned_samples,
             window: Window::new(clock),
             clock,
@@ -256,6 +257,7 @@ impl MetricsLogger {
             every: Every::Steps(u64::MAX),
             epoch: 0,
             optimizers: Optimizers::default(),
+            tracker: Tracker::default(),
             rate_inputs: Default::default(),
             idle_steps: (0, 0),
             warned_of_idle_steps: false,
@@ -297,6 +299,7 @@ impl MetricsLogger {
     /// Records a step whose gradients have been computed.
     pub(crate) fn step(&mut self, step: &StepRecord) {
         self.clock = step.clock + 1;
+        self.tracker.set_clock(self.clock);
         if step.samples > 0 {
             self.skipped_in_a_row = 0;
         }
@@ -449,6 +452,16 @@ impl MetricsLogger {
             samples_per_s,
             wall_s: self.started.elapsed().as_secs_f64(),
         };
+        let curves = [
+            ("loss", line.loss),
+            ("epoch", (*epoch > 0.0).then_some(f64::from(*epoch))),
+            ("lr_table", Some(lr_table.into())),
+            ("lr_dense", Some(lr_dense.into())),
+            ("gradient_norm_tables", line.gradient_norm_tables),
+            ("gradient_norm_dense", line.gradient_norm_dense),
+            ("staleness", line.staleness),
+        ];
+        self.tracker.log_curves(self.clock, samples_per_s, &curves);
         if let Some((path, file)) = &mut self.file {
             let mut text = serde_json::to_string(&line).unwrap_or_default();
             text.push('\n');

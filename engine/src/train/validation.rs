@@ -247,6 +247,7 @@ impl Steps {
             Observed { clock, epoch, import: self.job.last_import()?, rates: rates(&self.job) };
         let Decision { metric, value, improved, stop, forgot_best, rate_exhausted } =
             state.observe(options, &line.clone().into(), observed)?;
+        self.job.tracker().log_validation(&json!(line), clock, improved);
         if let Some(reason) = forgot_best {
             tracing::warn!(clock, "forgetting the earlier best score, because {reason}");
         }

@@ -246,7 +246,9 @@ impl Setup {
             BuiltinModel::Ranker(model) => {
                 let check = data.check(&self.schema, self.data.evaluation_checks(self.kind))?;
                 let test = Catalog::read(check.dataset().clone(), &self.schema)?;
-                serde_json::to_value(model.rank(&self.job, &test, &RANKING_CUTOFFS)?)
+                let report = model.rank(&self.job, &test, &RANKING_CUTOFFS)?;
+                self.job.log_evaluation(&report);
+                serde_json::to_value(report)
             }
         };
         report.map_err(|error| Error::usage(error.to_string()))

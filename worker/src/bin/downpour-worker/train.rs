@@ -120,6 +120,12 @@ fn train_on(
     }
     let l2 = options.l2.unwrap_or(0.0);
     let mut steps = builder.dynamic_sharding().start()?;
+    if options.worker_index.unwrap_or(0) == 0 {
+        let params =
+            [("dropout", options.dropout), ("l2", options.l2), ("clip_norm", options.clip_norm)];
+        let params = params.into_iter().filter_map(|(name, it)| Some((name, it?.to_string())));
+        setup.job.log_params(&Vec::from_iter(params));
+    }
     let start = steps.start_position().clone();
     print_start_position(options, &start, steps.validation_summary().stopped_early)?;
     let clock = start.clock;

@@ -1,0 +1,398 @@
+//! The thread that finds or creates the job's run and sends the buffers.
+//!
+//! Workers agree on two roles through job labels. The owner creates the run and sends the job's
+//! parameters. The writer sends the training curves, because the steps of different workers would
+//! interleave. A label holds a worker's name, so a restarted worker has its roles again at once.
+
+use std::collections::BTreeMap;
+use std::io::Cursor;
+use std::sync::Once;
+use std::time::Duration;
+
+use downpour_checkpoint::manifest::RUN_LABEL;
+use downpour_client::{Coordinators, SessionKind};
+use downpour_proto::v1::{JobStatus, SessionView, TaskQueueView};
+use serde_json::{Value, json};
+
+use super::{Shared, State, THROUGHPUT};
+use crate::job::{Cluster, resume};
+use crate::mlflow::batch::{Buffer, Metric, ParamUpdate};
+use crate::mlflow::{self, Client, JOB_TAG, KEY_LABEL, KEY_TAG, Run, now_ms};
+
+const OWNER_LABEL: &str = "mlflow-owner";
+const WRITER_LABEL: &str = "mlflow-writer";
+
+/// Interval between attempts to send the buffers.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// The same while a caller waits for another worker to create the run.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error(transparent)]
+    Mlflow(#[from] mlflow::Error),
+    #[error(transparent)]
+    Cluster(#[from] downpour_client::Error),
+    #[error("{0}")]
+    Other(String),
+}
+
+type Result<T> = std::result::Result<T, Error>;
+
+/// Runs until the process has left the job. `job` and `worker` are names.
+pub(super) fn run(
+    cluster: &Cluster,
+    shared: &Shared,
+    env: BTreeMap<String, String>,
+    (job, worker): (String, String),
+) {
+    shared.changed.wait_while(&mut shared.state.lock(), |it| !it.is_active && it.outcome.is_none());
+    let is_active = shared.state.lock().is_active;
+    match is_active.then(|| Client::new(env)) {
+        Some(Ok(client)) => {
+            let coordinators = cluster.coordinators().clone().with_deadline(COORDINATOR_TIMEOUT);
+            Sender { shared, client, coordinators, job, worker, known: Known::default() }
+                .run(cluster);
+        }
+        Some(Err(error)) => {
+            static WARNING: Once = Once::new();
+            WARNING.call_once(|| tracing::warn!("MLflow tracking is off: {error}"));
+        }
+        None => {}
+    }
+    shared.state.lock().completed = u64::MAX;
+    shared.changed.notify_all();
+}
+
+struct Sender<'a> {
+    shared: &'a Shared,
+    client: Client,
+    coordinators: Coordinators,
+    job: String,
+    worker: String,
+    known: Known,
+}
+
+#[derive(Default)]
+struct Known {
+    /// The value of [`KEY_LABEL`].
+    key: Option<String>,
+    /// True once this worker has set the run's status to `RUNNING`.
+    is_started: bool,
+    /// While this worker is the writer, the first step that the curves did not have yet.
+    first_step: Option<u64>,
+    warned_of_rejection: bool,
+}
+
+impl Sender<'_> {
+    fn state<T>(&self, access: impl FnOnce(&mut State) -> T) -> T {
+        access(&mut self.shared.state.lock())
+    }
+
+    fn run(mut self, cluster: &Cluster) {
+        loop {
+            let (request, trains, outcome) = self.state(|it| (it.requested, it.trains, it.outcome));
+            let Ok(sent) = cluster.block_on(Box::pin(self.send(trains, outcome))) else { return };
+            let mut state = self.shared.state.lock();
+            match &sent {
+                Ok(_) if state.warned && outcome.is_none() => {
+                    tracing::info!("MLflow tracking works again");
+                }
+                Err(error) if !state.warned => tracing::warn!(
+                    "MLflow tracking fails, but training continues, and sends its metrics later if \
+                     it can: {error}"
+                ),
+                _ => {}
+            }
+            (state.is_responsive, state.warned) = (sent.is_ok(), sent.is_err());
+            let has_time = state.leaving.is_none_or(|since| since.elapsed() < super::END_TIMEOUT);
+            let polls = matches!(sent, Ok(false)) && request > state.completed && has_time;
+            if !polls {
+                state.completed = request;
+                self.shared.changed.notify_all();
+                if outcome.is_some() {
+                    return;
+                }
+            }
+            let is_idle = |it: &mut State| (it.requested, it.trains) == (request, trains);
+            let pause = if polls { POLL_INTERVAL } else { INTERVAL };
+            self.shared.changed.wait_while_for(&mut state, is_idle, pause);
+        }
+    }
+
+    /// Sends everything that is due. Returns false if another worker has yet to create the run.
+    async fn send(&mut self, trains: bool, outcome: Option<&str>) -> Result<bool> {
+        // Once the run is known, a failure of the cluster must not keep it from being updated.
+        let mut status = self.status().await;
+        if let Ok(status) = &status {
+            let workers = self.workers(status);
+            let rate = |it: &SessionView| it.progress.as_ref().map(|it| it.samples_per_s);
+            let rates = workers.others().map(|it| rate(it).filter(|rate| *rate > 0.0));
+            self.state(|it| it.others_rate = rates.sum());
+        }
+        let known = self.state(|it| it.run.clone());
+        let run = match (known, &mut status) {
+            (Some(run), _) => run,
+            (None, Ok(status)) => match self.find_or_create(status, trains).await? {
+                Some(run) => run,
+                None => return Ok(!trains),
+            },
+            (None, Err(_)) => return status.map(|_| false),
+        };
+        self.state(|it| it.run = Some(run.clone()));
+        if trains && !self.known.is_started {
+            self.client.post("runs/update", json!({"run_id": run, "status": "RUNNING"})).await?;
+            self.known.is_started = true;
+            tracing::info!("job {:?} is MLflow run {run} at {}", self.job, self.client.url());
+        }
+        let mut status = status.ok();
+        if let Some(status) = status.as_mut().filter(|_| trains) {
+            self.take_roles(status, &run).await?;
+        }
+        self.send_params(&run).await?;
+        self.send_metrics(&run, |it| &mut it.metrics, 0).await?;
+        if let Some(first_step) = self.known.first_step {
+            self.send_metrics(&run, |it| &mut it.curves, first_step).await?;
+        }
+        if let Some(outcome) = outcome.filter(|_| trains)
+            && status.is_none_or(|status| self.workers(&status).ends_run(outcome))
+        {
+            let update = json!({"run_id": run, "status": outcome, "end_time": now_ms()});
+            self.client.post("runs/update", update).await?;
+        }
+        Ok(true)
+    }
+
+    /// Fetches the job's status. A job that has been started over is another job.
+    async fn status(&self) -> Result<JobStatus> {
+        let status = resume::status(&self.coordinators, &self.job).await?;
+        let is_same = |status: &JobStatus| {
+            let keys = status.labels.get(KEY_LABEL).zip(self.known.key.as_ref());
+            keys.is_none_or(|(now, before)| now == before)
+        };
+        status.filter(is_same).ok_or_else(|| Error::Other(format!("job {:?} is gone", self.job)))
+    }
+
+    fn workers<'a>(&'a self, status: &'a JobStatus) -> Workers<'a> {
+        Workers { status, name: &self.worker, session: self.state(|it| it.session) }
+    }
+
+    /// Sets a label, unless it has changed since `status`. Updates `status`.
+    async fn swap(&self, status: &mut JobStatus, label: &str, value: &str) -> Result<()> {
+        let job = resume::id(status);
+        let known = status.labels.entry(label.into()).or_default();
+        if known != value {
+            let (_, now) = self.coordinators.label_job(job, label, value, Some(known)).await?;
+            *known = now;
+        }
+        Ok(())
+    }
+
+    /// Returns true if this worker has the role `label`, which it takes if nobody has it.
+    async fn has_role(&self, status: &mut JobStatus, label: &str) -> Result<bool> {
+        if self.workers(status).may_take(label) {
+            self.swap(status, label, &self.worker).await?;
+        }
+        Ok(self.workers(status).has(label))
+    }
+
+    async fn find_or_create(
+        &mut self,
+        status: &mut JobStatus,
+        trains: bool,
+    ) -> Result<Option<String>> {
+        if trains && !status.labels.contains_key(KEY_LABEL) {
+            self.swap(status, KEY_LABEL, &self.coordinators.request_id()).await?;
+        }
+        self.known.key = status.labels.get(KEY_LABEL).cloned();
+        let tags = json!([
+            {"key": JOB_TAG, "value": self.job}, {"key": KEY_TAG, "value": self.known.key},
+        ]);
+        let run = match self.client.setting("MLFLOW_RUN_ID").filter(|_| trains) {
+            Some(id) => {
+                let missing = || format!("run {id} of MLFLOW_RUN_ID does not exist or is deleted");
+                let run = self.client.run(id).await?.ok_or_else(|| Error::Other(missing()))?;
+                self.client.post("runs/log-batch", json!({"run_id": id, "tags": tags})).await?;
+                Some(run)
+            }
+            None => {
+                // The role comes before the search, which then finds what an earlier owner created,
+                // even if it never got the response.
+                let creates = trains && self.has_role(status, OWNER_LABEL).await?;
+                let labels = BTreeMap::from_iter(status.labels.clone());
+                let found = self.client.run_of_job(&self.job, &labels).await?;
+                self.state(|it| it.is_responsive = true);
+                match found {
+                    None if creates => self.create(tags).await?,
+                    found => found,
+                }
+            }
+        };
+        let Some(Run { id, .. }) = run else { return Ok(None) };
+        self.state(|it| it.is_responsive = true);
+        if trains {
+            self.swap(status, RUN_LABEL, &id).await?;
+            return Ok(status.labels.get(RUN_LABEL).filter(|it| !it.is_empty()).cloned());
+        }
+        Ok(Some(id))
+    }
+
+    async fn create(&self, tags: Value) -> Result<Option<Run>> {
+        let request = json!({
+            "experiment_id": self.client.experiment().await?, "run_name": self.job,
+            "start_time": now_ms(), "tags": tags,
+        });
+        Ok(Run::parse(&self.client.post("runs/create", request).await?["run"]))
+    }
+
+    async fn fetch(&self, run: &str) -> Result<Run> {
+        self.client.run(run).await?.ok_or_else(|| Error::Other(format!("run {run} is deleted")))
+    }
+
+    async fn take_roles(&mut self, status: &mut JobStatus, run: &str) -> Result<()> {
+        if self.state(|it| !it.job_params.is_empty()) && self.has_role(status, OWNER_LABEL).await? {
+            self.state(|it| {
+                // The caller's own parameters take precedence.
+                it.job_params.append(&mut it.params);
+                std::mem::swap(&mut it.params, &mut it.job_params);
+            });
+        }
+        if self.state(|it| it.curves.len() == 0) {
+            return Ok(());
+        }
+        if !self.has_role(status, WRITER_LABEL).await? {
+            self.known.first_step = None;
+        } else if self.known.first_step.is_none() {
+            // This worker may be behind the previous writer, or may have resumed from a checkpoint.
+            let last_step = self.fetch(run).await?.steps.get(THROUGHPUT).copied();
+            self.known.first_step = Some(last_step.map_or(0, |step| step + 1));
+        }
+        Ok(())
+    }
+
+    async fn send_params(&mut self, run: &str) -> Result<()> {
+        let wanted = self.state(|it| it.params.clone());
+        if wanted.is_empty() {
+            return Ok(());
+        }
+        let Run { params, tags, artifacts, .. } = self.fetch(run).await?;
+        let update = ParamUpdate::new(&wanted, &params, &tags);
+        for batch in update.batches {
+            self.log_batch(run, batch).await?;
+        }
+        self.state(|it| it.params.retain(|name, value| wanted.get(name) != Some(value)));
+        for (name, text) in update.artifacts {
+            let upload =
+                self.client.upload(&artifacts, &name, text.len() as u64, Cursor::new(text));
+            if let Err(error) = upload.await {
+                tracing::warn!("MLflow run {run} lacks the artifact {name}: {error}");
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends the metrics of a buffer, except those before `first_step`.
+    async fn send_metrics(
+        &mut self,
+        run: &str,
+        buffer: fn(&mut State) -> &mut Buffer,
+        first_step: u64,
+    ) -> Result<()> {
+        // Metrics that arrive in the meantime wait for the next interval.
+        let mut left = self.state(|it| buffer(it).len());
+        while left > 0 {
+            let taken = self.state(|it| buffer(it).take());
+            left = left.saturating_sub(taken.len().max(1));
+            let metrics = taken.iter().filter(|it| it.step >= first_step).map(Metric::to_json);
+            let metrics = Vec::from_iter(metrics);
+            if !metrics.is_empty()
+                && let Err(error) = self.log_batch(run, json!({"metrics": metrics})).await
+            {
+                self.state(|it| buffer(it).put_back(taken));
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends one batch. A batch that the server finds invalid is dropped, so it cannot block others.
+    async fn log_batch(&mut self, run: &str, mut batch: Value) -> Result<()> {
+        batch["run_id"] = run.into();
+        match self.client.post("runs/log-batch", batch).await {
+            Err(error) if error.code == "INVALID_PARAMETER_VALUE" => {
+                if !std::mem::replace(&mut self.known.warned_of_rejection, true) {
+                    tracing::warn!("MLflow run {run} lacks some values: {error}");
+                }
+                Ok(())
+            }
+            sent => Ok(sent.map(drop)?),
+        }
+    }
+}
+
+/// The workers of a job, as seen by the one with this name and session.
+struct Workers<'a> {
+    status: &'a JobStatus,
+    name: &'a str,
+    session: u64,
+}
+
+impl Workers<'_> {
+    fn all(&self) -> impl Iterator<Item = &SessionView> {
+        self.status.sessions.iter().filter(|it| it.kind() == SessionKind::Worker)
+    }
+
+    /// Leaves out older sessions of the same name, which usually belong to killed processes.
+    fn others(&self) -> impl Iterator<Item = &SessionView> {
+        self.all().filter(|it| it.name != self.name || it.session > self.session)
+    }
+
+    fn has(&self, role: &str) -> bool {
+        let is_named = self.status.labels.get(role).is_some_and(|name| name == self.name);
+        is_named && self.others().all(|it| it.name != self.name)
+    }
+
+    fn may_take(&self, role: &str) -> bool {
+        let holder = self.status.labels.get(role);
+        self.all().any(|it| it.session == self.session)
+            && self.all().all(|it| Some(&it.name) != holder)
+    }
+
+    /// Returns true if a worker that leaves with the status `outcome` gives it to the run. Once the
+    /// data is finished, success does not wait for sessions that may have yet to expire.
+    fn ends_run(&self, outcome: &str) -> bool {
+        let is_finished = self.status.task_queue.as_ref().is_some_and(TaskQueueView::is_finished);
+        self.others().next().is_none() || (is_finished && outcome == "FINISHED")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns whether session 2, named "b", has the role, may take it, and ends the run.
+    fn decisions(holder: &str, sessions: &[(u64, &str)]) -> [bool; 3] {
+        let mut status = JobStatus::default();
+        status.labels.insert("role".into(), holder.into());
+        for &(session, name) in sessions {
+            let (name, kind) = (name.into(), SessionKind::Worker.into());
+            status.sessions.push(SessionView { session, name, kind, ..SessionView::default() });
+        }
+        let workers = Workers { status: &status, name: "b", session: 2 };
+        [workers.has("role"), workers.may_take("role"), workers.ends_run("FAILED")]
+    }
+
+    #[test]
+    fn a_role_passes_on_only_when_its_holder_has_left() {
+        assert_eq!(decisions("a", &[(1, "a"), (2, "b")]), [false, false, false]);
+        assert_eq!(decisions("a", &[(2, "b")]), [false, true, true]);
+        assert_eq!(decisions("a", &[]), [false, false, true], "this worker has left too");
+    }
+
+    #[test]
+    fn the_newest_session_of_a_name_has_its_roles() {
+        assert_eq!(decisions("b", &[(1, "b"), (2, "b")]), [true, false, true]);
+        assert_eq!(decisions("b", &[(2, "b"), (3, "b")]), [false, false, false]);
+    }
+}
