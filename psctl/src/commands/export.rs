@@ -1,5 +1,7 @@
 //! `psctl export`
 
+mod register;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +19,7 @@ use super::checkpoint::find;
 use super::job;
 use crate::cli::{Connection, Exit};
 use crate::output::{self, Format, count};
+use register::{Registered, Registry};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -24,6 +27,7 @@ Examples:
   psctl export ctr --from file:///var/lib/downpour/checkpoints --to models/ctr
   psctl export ctr --take --to s3://models/ctr/v2  # create a checkpoint now and export it
   psctl export ctr --from s3://checkpoints --to models/small --rows int8 --min-count 5 --unseen zero
+  MLFLOW_TRACKING_URI=http://mlflow:5000 psctl export ctr --take --register ctr --alias champion
 
 An export holds everything that `psctl predict`, `downpour-serve` and `downpour.load` need. It appears only once it is complete and its ONNX graph has reproduced results of the training model. See `docs/guides/export.md`.
 
@@ -46,8 +50,14 @@ pub(crate) struct Args {
     #[arg(long, value_name = "TIME", default_value = "15m", value_parser = humantime::parse_duration)]
     within: Duration,
     /// Output directory or s3://bucket/prefix; must be empty or not exist
-    #[arg(long, value_name = "PATH")]
-    to: String,
+    #[arg(long, value_name = "PATH", required_unless_present = "register")]
+    to: Option<String>,
+    /// Add the export as a new version of this model to the MLflow server at MLFLOW_TRACKING_URI
+    #[arg(long, value_name = "NAME", value_parser = register::parse_name)]
+    register: Option<String>,
+    /// Point this alias at the registered version
+    #[arg(long, value_name = "ALIAS", requires = "register", value_parser = register::parse_alias)]
+    alias: Option<String>,
     /// Type of the stored embedding rows
     #[arg(long, value_name = "TYPE", value_enum, default_value_t)]
     rows: RowType,
@@ -71,7 +81,9 @@ pub(crate) struct Args {
 struct ExportResult {
     job: String,
     checkpoint: String,
-    directory: String,
+    directory: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    registered: Option<Registered>,
     #[serde(flatten)]
     summary: Summary,
 }
@@ -92,7 +104,19 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
 }
 
 async fn write(args: &Args) -> anyhow::Result<ExportResult> {
-    let destination = Destination::new(&args.to).await.map_err(|error| match error {
+    let registry = match &args.register {
+        Some(name) => Some(Registry::connect(name, args.alias.clone()).await?),
+        None => None,
+    };
+    let scratch;
+    let to = match &args.to {
+        Some(to) => to.clone(),
+        None => {
+            scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
+            scratch.path().display().to_string()
+        }
+    };
+    let destination = Destination::new(&to).await.map_err(|error| match error {
         downpour_predict::Error::Model { .. } => Exit::Usage(format!("--to {error}")).into(),
         _ => anyhow::anyhow!("--to {error}"),
     })?;
@@ -106,6 +130,10 @@ async fn write(args: &Args) -> anyhow::Result<ExportResult> {
     };
     let (catalog, Latest { manifest, .. }) = find(&uri, &args.job, checkpoint.as_deref()).await?;
     let checkpoint = manifest.checkpoint.to_string();
+    let origin = match &registry {
+        Some(registry) => Some(registry.origin(&manifest).await.context("--register")?),
+        None => None,
+    };
     let style = ProgressStyle::with_template("{msg} {wide_bar} {pos}/{len}")?;
     let bar = ProgressBar::no_length().with_style(style);
     let progress = Arc::new(move |stage, done, total| {
@@ -122,8 +150,19 @@ async fn write(args: &Args) -> anyhow::Result<ExportResult> {
         progress: Some(progress),
     };
     let summary = export::write(&catalog, manifest, &destination.staging(), options).await?;
-    destination.publish().await?;
-    Ok(ExportResult { job: args.job.clone(), checkpoint, directory: args.to.clone(), summary })
+    let files = destination.publish().await?;
+    let registered = match registry.zip(origin) {
+        Some((registry, origin)) => {
+            Some(registry.add(origin, &files).await.with_context(|| {
+                let kept =
+                    args.to.as_ref().map(|to| format!("the export in {to} is complete, but "));
+                format!("{}--register failed", kept.unwrap_or_default())
+            })?)
+        }
+        None => None,
+    };
+    let (job, directory) = (args.job.clone(), args.to.clone());
+    Ok(ExportResult { job, checkpoint, directory, registered, summary })
 }
 
 fn properties(exported: &ExportResult) -> Vec<(&str, String)> {
@@ -132,14 +171,19 @@ fn properties(exported: &ExportResult) -> Vec<(&str, String)> {
         Some(difference) => format!("matches the training model within {difference:.1e}"),
         None => "none, because the job recorded no results to compare with".into(),
     };
-    let mut lines = vec![
-        ("Job", exported.job.clone()),
-        ("Checkpoint", exported.checkpoint.clone()),
-        ("Directory", exported.directory.clone()),
+    let mut lines =
+        vec![("Job", exported.job.clone()), ("Checkpoint", exported.checkpoint.clone())];
+    lines.extend(exported.directory.clone().map(|directory| ("Directory", directory)));
+    if let Some(registered) = &exported.registered {
+        lines.push(("MLflow model", registered.uri.clone()));
+        lines.extend(registered.alias.clone().map(|alias| ("MLflow alias", alias)));
+        lines.extend(registered.run_id.clone().map(|run| ("MLflow run", run)));
+    }
+    lines.extend([
         ("Size", HumanBytes(summary.bytes).to_string()),
         ("Tables", summary.tables.len().to_string()),
         ("Rows", count(summary.rows)),
-    ];
+    ]);
     if summary.dropped_rows > 0 {
         lines.push(("Dropped rows", count(summary.dropped_rows)));
     }
