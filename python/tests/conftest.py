@@ -2,8 +2,10 @@
 
 import itertools
 import os
+import uuid
 from collections.abc import Iterator
 
+import mlflow_server
 import pytest
 import torch
 
@@ -20,6 +22,8 @@ def _one_thread() -> None:
     os.environ["OMP_NUM_THREADS"] = "1"
     for name in ("DOWNPOUR_COORDINATORS", "DOWNPOUR_WORKER", "DOWNPOUR_WORKERS", "RANK"):
         os.environ.pop(name, None)
+    for name in [name for name in os.environ if name.startswith("MLFLOW_")]:
+        del os.environ[name]
 
 
 @pytest.fixture(scope="session")
@@ -38,3 +42,20 @@ def job(cluster: downpour.Cluster) -> Iterator[downpour.Job]:
     default_encoding.of_last_job = None
     if name in cluster.jobs():
         cluster.delete_job(name)
+
+
+@pytest.fixture(scope="session")
+def mlflow_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    os.environ["MLFLOW_DISABLE_TELEMETRY"] = "true"
+    pytest.importorskip("mlflow")
+    with mlflow_server.start(tmp_path_factory.mktemp("mlflow")) as url:
+        yield url
+
+
+@pytest.fixture
+def experiment(mlflow_url: str, monkeypatch: pytest.MonkeyPatch) -> mlflow_server.Experiment:
+    """Turns on tracking for the jobs that the test opens afterward."""
+    name = f"experiment {uuid.uuid4()}"
+    monkeypatch.setenv("MLFLOW_TRACKING_URI", mlflow_url)
+    monkeypatch.setenv("MLFLOW_EXPERIMENT_NAME", name)
+    return mlflow_server.Experiment(mlflow_url, name)

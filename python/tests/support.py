@@ -2,6 +2,7 @@
 
 import copy
 import itertools
+import json
 import os
 import shutil
 import subprocess
@@ -27,6 +28,11 @@ from downpour.optim import SGD
 #: The number of distinct IDs in test data, and the dimension of their rows.
 IDS, DIM = 40, 4
 INIT = downpour.init.Normal(std=0.5)
+
+#: The test build of the programs, which has `downpour-worker` too.
+PROGRAMS = (
+    Path(__file__).resolve().parents[2] / os.environ.get("CARGO_TARGET_DIR", "target") / "debug"
+)
 
 #: The schema of `write_clicks`. The only number is the row's index.
 SCHEMA = {
@@ -182,6 +188,16 @@ def in_two_workers(cluster: downpour.Cluster, job: downpour.Job, work: Callable[
 def psctl(cluster: downpour.Cluster, *args: str) -> str:
     command = ["psctl", *args, "--coordinators", cluster.address]
     return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def train_builtin(directory: Path, schema: str, data: Path, *flags: str) -> dict[str, Any]:
+    """Trains the DeepFM job "ctr" with two workers and `directory / "checkpoints"`."""
+    (directory / "schema.toml").write_text(schema)
+    command = [PROGRAMS / "psctl", "local", "--coordinators=1", "--servers=1", "-o", "json", "--"]
+    command += ["train", "--job=ctr", "--model=deepfm", "--hidden=8", "--shards=2", *flags]
+    command += [f"--schema={directory}/schema.toml", f"--train={data}", "--batch-size=50"]
+    command += [f"--checkpoint-to=file://{directory}/checkpoints"]
+    return json.loads(subprocess.check_output(command))
 
 
 def processes(address: str) -> dict[int, list[str]]:

@@ -1,0 +1,171 @@
+"""The end-to-end guide, and the agreement of all ways to score a model."""
+
+import io
+import json
+import re
+import subprocess
+import sys
+import tempfile
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from mlflow_server import free_port
+from support import PROGRAMS, start_spark, train_builtin, write_parquet
+from test_guides import ROOT, blocks, run
+from test_serve import clients, serve  # noqa: F401
+
+import downpour
+
+pytestmark = pytest.mark.full
+
+EXACT_INTEGERS = "spark.sql.execution.pythonUDF.pandas.preferIntExtensionDtype"
+SCHEMA = """dim = 4
+[[key]]
+columns = ["user", "city"]
+[[key]]
+column = "tags"
+pool = "mean"
+[[number]]
+column = "price"
+[[bucket]]
+column = "price"
+boundaries = [0.3, 0.7]
+[[cross]]
+columns = ["city", "price_bucket"]
+[[label]]
+column = "click"
+"""
+#: Prints the scores of a JSON object of columns over each protocol.
+TRITON = """
+import json, sys, numpy as np, tritonclient.grpc, tritonclient.http
+from tritonclient.utils import np_to_triton_dtype
+arrays = {name: np.array(data, dtype) for name, (dtype, data) in json.load(sys.stdin).items()}
+scores = {}
+for protocol, module in (("HTTP", tritonclient.http), ("gRPC", tritonclient.grpc)):
+    inputs = [
+        module.InferInput(name, it.shape, np_to_triton_dtype(it.dtype)).set_data_from_numpy(it)
+        for name, it in arrays.items()
+    ]
+    with module.InferenceServerClient(sys.argv[1]) as client:
+        scores[protocol] = client.infer("ctr", inputs).as_numpy("click").ravel().tolist()
+json.dump(scores, sys.stdout)
+"""
+
+
+@pytest.fixture(scope="module")
+def spark(mlflow_url):
+    with pytest.MonkeyPatch.context() as patch:
+        session = start_spark(patch)
+        yield session
+        session.stop()
+
+
+def test_guide_runs(spark, experiment, tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    address, servers, start = f"127.0.0.1:{free_port()}", [], subprocess.Popen.__init__
+
+    def record(process, command, *args, **options):
+        servers.extend([process] * (command[0] == "downpour-serve"))
+        start(process, command, *args, **options)
+
+    monkeypatch.setattr(subprocess.Popen, "__init__", record)
+    sources = [it.replace("127.0.0.1:8000", address) for it in blocks("end-to-end.md")]
+    try:
+        scope = run("end-to-end.md", sources)
+    finally:
+        for server in servers:
+            server.kill()
+    tracked = experiment.run()
+    assert tracked.info.status == "FINISHED"
+    assert tracked.data.metrics["final/auc"] == scope["report"]["auc"] > 0.75
+    version = experiment.client.get_model_version_by_alias("clicks", "champion")
+    assert version.run_id == tracked.info.run_id
+    assert scope["means"][1] > scope["means"][0] + 0.3
+    assert scope["before"] < 0.6 and scope["server"].returncode == 0
+
+
+def write_rows(path, rows, ids, seed):
+    """Writes rows whose users are neighbors above 2^53. A tenth of each input is null."""
+    random = np.random.default_rng(seed)
+    users = random.integers(0, ids, rows)
+
+    def with_nulls(values):
+        return [None if random.random() < 0.1 else value for value in values]
+
+    return write_parquet(
+        path,
+        user=pa.array(with_nulls((2**53 + users).tolist()), pa.int64()),
+        city=with_nulls(f"city {it}" for it in random.integers(0, ids, rows)),
+        tags=with_nulls([f"é{it}" for it in random.integers(0, ids, n % 4)] for n in range(rows)),
+        price=with_nulls(random.random(rows).tolist()),
+        click=(random.random(rows) < 0.1 + 0.8 * (users % 2)).astype(int),
+        id=np.arange(rows),
+    )
+
+
+def test_all_ways_to_score_agree(spark, experiment, clients, tmp_path):  # noqa: F811
+    import mlflow
+    import pandas as pd
+    import polars as pl
+    from pyspark.sql import functions as sql
+
+    def output(*command, **options):
+        return subprocess.check_output(command, text=True, **options)
+
+    train_builtin(
+        tmp_path, SCHEMA, write_rows(tmp_path / "train.parquet", 2000, 20, 0), "--epochs=2"
+    )
+    # A third of the keys are unseen.
+    data, export = write_rows(tmp_path / "test.parquet", 300, 30, 1), tmp_path / "export"
+    table, checkpoints = pq.read_table(data), f"file://{tmp_path}/checkpoints"
+    evaluate = ["evaluate", f"--checkpoint={checkpoints}", f"--data={data}"]
+    local = [PROGRAMS / "psctl", "local", "--coordinators=1", "--servers=1", "--"]
+    output(*local, *evaluate, f"--scores={tmp_path}/logits")
+    expected = 1 / (1 + np.exp(-np.loadtxt(tmp_path / "logits")))
+    assert expected.std() > 0.1
+
+    flags = [f"--from={checkpoints}", f"--to={export}", "--register=agreement", "-o", "json"]
+    uri = json.loads(output("psctl", "export", "ctr", *flags))["registered"]["uri"]
+    out = tmp_path / "scores.parquet"
+    output("psctl", "predict", f"--model={export}", f"--data={data}", "--keep=id", f"--to={out}")
+    model, pyfunc = downpour.load(export), mlflow.pyfunc.load_model(uri)
+    frame = table.to_pandas(types_mapper={pa.int64(): pd.Int64Dtype()}.get)
+    printed = output(sys.executable, ROOT / "python/score.py", "--predictions", export, data)
+    scores = {
+        "psctl predict": pq.read_table(out).sort_by("id")["click"],
+        "load, Arrow": model.predict(table)["click"],
+        "load, pandas": model.predict(frame)["click"],
+        "load, Polars": model.predict(pl.read_parquet(data))["click"],
+        "pyfunc": pyfunc.predict(frame)["click"],
+        "score.py": np.loadtxt(io.StringIO(printed)),
+    }
+    with pytest.raises(downpour.DataError, match=r"user.*Int64"):
+        pyfunc.predict(table.to_pandas())
+
+    # The protocol has no null, so a missing key is the empty string.
+    rows = table.to_pydict()
+    columns = {
+        "user": ("object", [str(it or "") for it in rows["user"]]),
+        "city": ("object", [it or "" for it in rows["city"]]),
+        "tags": ("object", [[*(it or []), "", "", ""][:3] for it in rows["tags"]]),
+        "price": ("float64", rows["price"]),
+    }
+    with serve(tmp_path / "log", "--model", export) as [address]:
+        scores |= json.loads(output(clients, "-c", TRITON, address, input=json.dumps(columns)))
+
+    def in_spark(rows):
+        scored = rows.select("id", udf(sql.struct(*columns)).alias("score")).collect()
+        return [it.score for it in sorted(scored)]
+
+    udf, rows = mlflow.pyfunc.spark_udf(spark, uri), spark.read.parquet(str(data))
+    with pytest.raises(Exception, match=re.escape(EXACT_INTEGERS)):
+        in_spark(rows)
+    scores["Spark, strings"] = in_spark(rows.withColumn("user", rows.user.cast("string")))
+    spark.conf.set(EXACT_INTEGERS, "true")
+    scores["Spark, integers"] = in_spark(rows)
+
+    gaps = {way: float(np.abs(np.asarray(it) - expected).max()) for way, it in scores.items()}
+    print(f"largest difference from training: {max(gaps.values()):.1e}; {gaps}")
+    assert all(gap < 1e-5 for gap in gaps.values()), gaps
