@@ -329,7 +329,7 @@ impl TrainBuilder {
         let params = serde_json::json!({
             "batch_size": batch_size, "epochs": epochs, "shuffle_rows": shuffle_rows, "seed": seed,
             "pipeline_depth": self.pipeline_depth,
-            "data": self.source.paths().map(|paths| format!("{paths:?}")),
+            "data": self.source.paths().map(|paths| paths.texts().join(", ")),
         });
         self.job.track_loop(clock, params);
         let metrics = MetricsLogger::new(

@@ -410,6 +410,9 @@ class Job:
         flags += [("data", it) for it in (() if data is None else _check.paths("data", data))]
         if alias is not None and register is None:
             raise ValueError("alias names a registered version, so it requires `register`")
+        if register is not None:
+            # After a short training, the run that the version links to may not exist yet.
+            self._native.run_id()
         for name, value in (("register", register), ("alias", alias)):
             flags += [] if value is None else [(name, _check.instance(name, value, str))]
         return _export.export(self, _check.path("path", path), (example, predict, outputs), flags)

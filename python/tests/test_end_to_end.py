@@ -71,7 +71,7 @@ def test_guide_runs(spark, experiment, tmp_path, monkeypatch):
         start(process, command, *args, **options)
 
     monkeypatch.setattr(subprocess.Popen, "__init__", record)
-    sources = [it.replace("127.0.0.1:8000", address) for it in blocks("end-to-end.md")]
+    sources = [it.replace("127.0.0.1:8080", address) for it in blocks("end-to-end.md")]
     try:
         scope = run("end-to-end.md", sources)
     finally:
