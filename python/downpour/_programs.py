@@ -1,4 +1,4 @@
-"""Runs psctl, the parameter server and the coordinator, which are part of the native module."""
+"""Runs psctl and the servers, which are part of the native module."""
 
 import glob
 import importlib.util
@@ -55,3 +55,7 @@ def server() -> NoReturn:
 
 def coordinator() -> NoReturn:
     _run("downpour-coordinator", sys.argv[1:])
+
+
+def serve() -> NoReturn:
+    _run("downpour-serve", sys.argv[1:])

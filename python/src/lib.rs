@@ -39,6 +39,7 @@ fn run_program(py: Python<'_>, launcher: Vec<OsString>, args: Vec<OsString>) -> 
     let status = py.detach(|| match args.first().and_then(|name| name.to_str()) {
         Some("downpour-ps") => downpour_ps::cli::main(args),
         Some("downpour-coordinator") => downpour_coordinator::cli::main(args),
+        Some("downpour-serve") => downpour_serve::cli::main(args),
         _ => downpour_psctl::cli::main(args),
     });
     (0..=u8::MAX).find(|&code| ExitCode::from(code) == status).unwrap_or(1)

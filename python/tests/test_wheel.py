@@ -76,7 +76,9 @@ def test_wheel_neither_pins_torch_nor_links_it(wheel: Path, tmp_path: Path) -> N
     assert not any(name in libraries for name in ("libtorch", "libc10", "libpython"))
 
 
-@pytest.mark.parametrize("program", ["psctl", "downpour-ps", "downpour-coordinator"])
+@pytest.mark.parametrize(
+    "program", ["psctl", "downpour-ps", "downpour-coordinator", "downpour-serve"]
+)
 def test_wheel_installs_the_programs(programs: Path, program: str) -> None:
     assert downpour.__version__ in run(programs, program, "--version")
 

@@ -1,1 +1,35 @@
+//! `downpour-serve`, which serves an exported model over the Open Inference Protocol (KServe V2).
+//!
+//! `listener` assigns each connection to one of the scoring threads, which has its own runtime and
+//! its own `batcher`. A request never leaves that thread, because a hand-off would cost as much as
+//! scoring a row. `rest` and `grpc` decode a request into `inputs`, the batcher turns the inputs of
+//! all waiting requests into one Arrow batch, and `downpour_predict` scores it.
+//!
+//! The main runtime does everything else: `follow` swaps in new versions of the model, `admin` pins
+//! them, and `drift` keeps the statistics of recent requests.
 
+#![forbid(unsafe_code)]
+
+mod admin;
+mod batcher;
+pub mod cli;
+mod config;
+mod drift;
+mod error;
+mod follow;
+mod grpc;
+mod inputs;
+mod json;
+mod listener;
+mod metrics;
+mod model;
+mod rest;
+mod server;
+mod tls;
+mod transport;
+
+/// The gRPC messages, and a client.
+#[allow(clippy::all, clippy::pedantic, reason = "generated code")]
+pub mod proto {
+    include!(concat!(env!("OUT_DIR"), "/inference.rs"));
+}

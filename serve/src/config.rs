@@ -1,0 +1,176 @@
+//! Configuration of `downpour-serve`.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use downpour_node::config::{Common, Options, Problem, check_host_port};
+use downpour_node::metrics::Registry;
+use serde::{Deserialize, Serialize};
+
+use crate::metrics::Metrics;
+
+const EXAMPLES: &str = "\
+Examples:
+  downpour-serve --model exports/ctr
+  downpour-serve --model exports/ctr --follow s3://bucket/checkpoints --admin 127.0.0.1:8081
+  curl http://127.0.0.1:8080/v2/models/ctr";
+
+/// Serve an exported model over HTTP and gRPC, with the Open Inference Protocol (KServe V2)
+#[derive(Clone, Debug, Args, Serialize, Deserialize)]
+#[serde(default)]
+#[command(
+    after_help = EXAMPLES,
+    mut_arg("listen", |arg| arg.help("Address to serve HTTP and gRPC on; port 0 picks a free port")),
+    mut_arg("advertise", |arg| arg.hide(true))
+)]
+pub(crate) struct Config {
+    /// The export to serve: a folder or s3://bucket/prefix
+    #[arg(long, value_name = "PATH")]
+    pub(crate) model: Option<String>,
+    /// Name of the model in requests (default: the name of its job)
+    #[arg(long, value_name = "NAME")]
+    pub(crate) name: Option<String>,
+    /// Checkpoint location (file:///directory or s3://bucket/prefix) from which to apply each new
+    /// checkpoint of the job
+    #[arg(long, value_name = "URI")]
+    pub(crate) follow: Option<String>,
+    /// The job to follow (default: the job of --model)
+    #[arg(long, value_name = "NAME")]
+    pub(crate) job: Option<String>,
+    /// Serve this checkpoint and no newer one, until the admin API unpins it
+    #[arg(long, value_name = "VERSION")]
+    pub(crate) pin: Option<String>,
+    /// Time between two checks for a new checkpoint, in milliseconds
+    #[arg(long, value_name = "MS")]
+    pub(crate) poll_ms: u64,
+    /// Directory for the tables of followed checkpoints (default: the temporary directory)
+    #[arg(long, value_name = "DIR")]
+    pub(crate) scratch_dir: Option<PathBuf>,
+    /// With --follow, the address of the API that pins and rolls back versions; port 0 picks a free
+    /// port
+    #[arg(long, value_name = "HOST:PORT")]
+    pub(crate) admin: String,
+    /// Number of threads that score requests
+    #[arg(long, value_name = "N")]
+    pub(crate) threads: usize,
+    /// Number of rows at which a batch takes no more requests
+    #[arg(long, value_name = "ROWS")]
+    pub(crate) batch_rows: usize,
+    /// Time that a batch waits for more requests, in milliseconds. With 0, it takes only those that
+    /// are already waiting
+    #[arg(long, value_name = "MS")]
+    pub(crate) batch_delay_ms: u64,
+    /// Maximum number of requests that are waiting to be scored. Further ones get status 429
+    #[arg(long, value_name = "REQUESTS")]
+    pub(crate) queue_size: usize,
+    /// Maximum memory of the requests that are being received or are waiting. Further ones get
+    /// status 429
+    #[arg(long, value_name = "BYTES")]
+    pub(crate) queue_bytes: usize,
+    /// Maximum size of a request's body. Larger ones get status 413
+    #[arg(long, value_name = "BYTES")]
+    pub(crate) request_bytes_max: usize,
+    /// Maximum number of rows in a request. Larger ones get status 413
+    #[arg(long, value_name = "ROWS")]
+    pub(crate) request_rows_max: usize,
+    /// Maximum number of open connections. Further ones wait to be accepted
+    #[arg(long, value_name = "N")]
+    pub(crate) connections_max: usize,
+    /// Time allowed for the first headers of a connection, and for each body, in milliseconds
+    #[arg(long, value_name = "MS")]
+    pub(crate) read_timeout_ms: u64,
+    /// Time that a connection stays open for the headers of a further request, in milliseconds
+    #[arg(long, value_name = "MS")]
+    pub(crate) idle_timeout_ms: u64,
+    /// Time to keep serving after SIGTERM while readiness fails, so that load balancers can remove
+    /// this server, in milliseconds
+    #[arg(long, value_name = "MS")]
+    pub(crate) drain_ms: u64,
+    /// Period over which drift is measured, in milliseconds
+    #[arg(long, value_name = "MS")]
+    pub(crate) drift_window_ms: u64,
+    /// PEM file with the certificate chain. Turns on TLS for --listen
+    #[arg(long, value_name = "FILE")]
+    pub(crate) tls_cert: Option<PathBuf>,
+    /// PEM file with the private key of --tls-cert
+    #[arg(long, value_name = "FILE")]
+    pub(crate) tls_key: Option<PathBuf>,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub(crate) common: Common,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            model: None,
+            name: None,
+            follow: None,
+            job: None,
+            pin: None,
+            poll_ms: 500,
+            scratch_dir: None,
+            admin: "127.0.0.1:0".into(),
+            threads: std::thread::available_parallelism().map_or(1, usize::from),
+            batch_rows: 256,
+            batch_delay_ms: 0,
+            queue_size: 1024,
+            queue_bytes: 256 << 20,
+            request_bytes_max: 8 << 20,
+            request_rows_max: 10_000,
+            connections_max: 4096,
+            read_timeout_ms: 10_000,
+            idle_timeout_ms: 120_000,
+            drain_ms: 0,
+            drift_window_ms: 600_000,
+            tls_cert: None,
+            tls_key: None,
+            common: Common { listen: "127.0.0.1:8080".into(), ..Common::default() },
+        }
+    }
+}
+
+impl Options for Config {
+    const METRICS: Option<fn(&Registry)> = Some(|registry| drop(Metrics::new(registry)));
+
+    fn problems(&self) -> Vec<Problem> {
+        const YEAR_MS: u64 = 365 * 86_400_000;
+        let mut problems = self.common.problems();
+        problems.extend(check_host_port("admin", &self.admin));
+        let (model, follow) = (self.model.is_some(), self.follow.is_some());
+        let (cert, key) = (self.tls_cert.is_some(), self.tls_key.is_some());
+        let too_small = self.queue_bytes < self.request_bytes_max;
+        for (wrong, field, problem) in [
+            (!model && !follow, "model", "is required, unless --follow is set"),
+            (follow && !model && self.job.is_none(), "job", "is required without --model"),
+            (!follow && self.job.is_some(), "job", "needs --follow"),
+            (self.name.as_deref() == Some(""), "name", "must not be empty"),
+            (cert && !key, "tls_key", "is required with --tls-cert"),
+            (key && !cert, "tls_cert", "is required with --tls-key"),
+            (too_small, "queue_bytes", "must be at least --request-bytes-max"),
+        ] {
+            problems.extend(wrong.then(|| Problem::new(field, problem)));
+        }
+        for (field, value, min, max) in [
+            ("poll_ms", self.poll_ms, 1, YEAR_MS),
+            ("threads", self.threads as u64, 1, 1024),
+            ("batch_rows", self.batch_rows as u64, 1, 1 << 20),
+            ("batch_delay_ms", self.batch_delay_ms, 0, YEAR_MS),
+            ("queue_size", self.queue_size as u64, 1, 1 << 20),
+            ("queue_bytes", self.queue_bytes as u64, 1, 1 << 40),
+            // Positions within a request are 32-bit numbers.
+            ("request_bytes_max", self.request_bytes_max as u64, 1, 1 << 28),
+            ("request_rows_max", self.request_rows_max as u64, 1, 1 << 24),
+            ("connections_max", self.connections_max as u64, 1, 1 << 20),
+            ("read_timeout_ms", self.read_timeout_ms, 1, YEAR_MS),
+            ("idle_timeout_ms", self.idle_timeout_ms, 1, YEAR_MS),
+            ("drain_ms", self.drain_ms, 0, YEAR_MS),
+            ("drift_window_ms", self.drift_window_ms, 1, YEAR_MS),
+        ] {
+            if !(min..=max).contains(&value) {
+                problems.push(Problem::new(field, format!("must be from {min} to {max}")));
+            }
+        }
+        problems
+    }
+}

@@ -1,0 +1,167 @@
+//! Accepts connections and serves each on one of the scoring threads.
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use http::{Request, Response, header};
+use http_body_util::Either;
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tracing::{debug, warn};
+
+use crate::batcher::Batcher;
+use crate::server::Server;
+use crate::{grpc, rest};
+
+/// Time that a closing connection gets to deliver its last response.
+const LINGER: Duration = Duration::from_secs(1);
+
+struct Thread {
+    runtime: tokio::runtime::Handle,
+    batcher: Batcher,
+    connections: TaskTracker,
+}
+
+impl Thread {
+    /// Starts a thread, which ends when all copies of its batcher are gone.
+    fn start(server: &Arc<Server>, index: usize) -> std::io::Result<Self> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let (batcher, task) = Batcher::new(server.clone(), server.node.shutdown.token());
+        let (handle, task) = (runtime.handle().clone(), runtime.spawn(task));
+        let thread = std::thread::Builder::new().name(format!("score-{index}"));
+        thread.spawn(move || runtime.block_on(task))?;
+        Ok(Self { runtime: handle, batcher, connections: TaskTracker::new() })
+    }
+}
+
+/// Serves `listener` until the shutdown, and then waits for the requests in flight.
+pub(crate) async fn serve(
+    server: Arc<Server>,
+    listener: TcpListener,
+    tls: Option<TlsAcceptor>,
+) -> anyhow::Result<()> {
+    let threads = (0..server.config.threads).map(|index| Thread::start(&server, index));
+    let threads: Vec<_> = threads.collect::<Result<_, _>>().context("cannot start a thread")?;
+    let stopping = server.node.shutdown.token();
+    let slots = Arc::new(Semaphore::new(server.config.connections_max));
+    let next = async || (slots.clone().acquire_owned().await, accept(&listener).await);
+    while let Some((slot, stream)) = stopping.run_until_cancelled(next()).await {
+        let Some(thread) = threads.iter().min_by_key(|it| it.connections.len()) else { break };
+        let (batcher, tls, stream) = (thread.batcher.clone(), tls.clone(), stream.into_std());
+        let connections = server.metrics.connections.clone();
+        let task = async move {
+            connections.inc();
+            if let Err(error) = Box::pin(connect(batcher, stream, tls)).await {
+                debug!(error = format!("{error:#}"), "a connection failed");
+            }
+            connections.dec();
+            drop(slot);
+        };
+        thread.connections.spawn_on(task, &thread.runtime);
+    }
+    drop(listener);
+    for thread in &threads {
+        thread.connections.close();
+        thread.connections.wait().await;
+    }
+    Ok(())
+}
+
+/// Waits for a connection. Errors such as a lack of file descriptors pass with time.
+pub(crate) async fn accept(listener: &TcpListener) -> TcpStream {
+    loop {
+        match listener.accept().await {
+            Ok((stream, _)) => return stream,
+            Err(error) => warn!(%error, "cannot accept a connection"),
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+async fn connect(
+    batcher: Batcher,
+    stream: std::io::Result<std::net::TcpStream>,
+    tls: Option<TlsAcceptor>,
+) -> anyhow::Result<()> {
+    let stream = TcpStream::from_std(stream?)?;
+    stream.set_nodelay(true)?;
+    let stopping = batcher.server.node.shutdown.token().child_token();
+    let Some(tls) = tls else { return converse(batcher, stream, stopping).await };
+    let limit = Duration::from_millis(batcher.server.config.read_timeout_ms);
+    match stopping.run_until_cancelled(timeout(limit, tls.accept(stream))).await {
+        Some(stream) => converse(batcher, stream?.context("TLS handshake")?, stopping).await,
+        None => Ok(()),
+    }
+}
+
+/// The state of a connection. Each request in flight holds a reference to it.
+struct Connection {
+    batcher: Batcher,
+    /// Set whenever a request ends.
+    used: AtomicBool,
+}
+
+/// Serves HTTP/1.1 or HTTP/2 until the client leaves, is idle for too long or `stopping` fires.
+async fn converse(
+    batcher: Batcher,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    stopping: CancellationToken,
+) -> anyhow::Result<()> {
+    let config = &batcher.server.config;
+    let [first, idle] = [config.read_timeout_ms, config.idle_timeout_ms].map(Duration::from_millis);
+    let state = Arc::new(Connection { batcher, used: AtomicBool::new(false) });
+    let active = || state.used.swap(false, Ordering::Relaxed) || Arc::strong_count(&state) > 1;
+    // One timer per connection costs less than one per request, and covers both protocols.
+    let inactive = async |mut wait, then| {
+        loop {
+            sleep(wait).await;
+            if !active() {
+                break;
+            }
+            wait = then;
+        }
+    };
+    let service = service_fn(|request| respond(state.clone(), request));
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder.http1().writev(false).http2().max_concurrent_streams(1024);
+    let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
+    tokio::select! {
+        biased;
+        result = &mut connection => return result.map_err(anyhow::Error::from_boxed),
+        () = stopping.cancelled() => {}
+        () = inactive(first, idle) => {}
+    }
+    connection.as_mut().graceful_shutdown();
+    tokio::select! {
+        result = connection => result.map_err(anyhow::Error::from_boxed),
+        () = inactive(LINGER, LINGER) => Ok(()),
+    }
+}
+
+async fn respond(
+    connection: Arc<Connection>,
+    request: Request<Incoming>,
+) -> Result<Response<grpc::Body>, Infallible> {
+    let (head, body) = request.into_parts();
+    let content_type = head.headers.get(header::CONTENT_TYPE);
+    let response =
+        match content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc")) {
+            true => grpc::handle(&connection.batcher, head, body).await,
+            false => rest::handle(&connection.batcher, head, body).await.map(Either::Left),
+        };
+    connection.used.store(true, Ordering::Relaxed);
+    Ok(response)
+}

@@ -1,0 +1,98 @@
+//! The Prometheus metrics of the server.
+
+use downpour_node::metrics::{
+    Gauge, Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec,
+    LATENCY_SECONDS, Registry,
+};
+use prometheus::{GaugeVec, HistogramOpts, Opts};
+
+pub(crate) struct Metrics {
+    pub(crate) requests: IntCounterVec,
+    pub(crate) latency: HistogramVec,
+    pub(crate) batch_rows: Histogram,
+    pub(crate) batch_latency: Histogram,
+    pub(crate) queue: IntGauge,
+    pub(crate) connections: IntGauge,
+    pub(crate) model: IntGaugeVec,
+    pub(crate) model_age: Gauge,
+    pub(crate) following: IntGauge,
+    pub(crate) updates: IntCounter,
+    pub(crate) follow_errors: IntCounter,
+    pub(crate) drift_rows: IntGauge,
+    pub(crate) psi: GaugeVec,
+    pub(crate) psi_limit: GaugeVec,
+    pub(crate) missing: GaugeVec,
+    pub(crate) training_missing: GaugeVec,
+    pub(crate) unseen: GaugeVec,
+    pub(crate) unseen_limit: GaugeVec,
+    pub(crate) drifted: GaugeVec,
+}
+
+impl Metrics {
+    pub(crate) fn new(registry: &Registry) -> Self {
+        let drift = |name: &str, help: &str| {
+            registry.register(GaugeVec::new(Opts::new(name, help), &["kind", "name"]))
+        };
+        let sizes = Vec::from_iter((0..8).map(|power| 4_f64.powi(power)));
+        Self {
+            requests: registry.counter_by(
+                "downpour_serve_requests_total",
+                "Inference requests by protocol (http or grpc) and HTTP status, or its equivalent",
+                &["protocol", "status"],
+            ),
+            latency: registry.histogram_by(
+                "downpour_serve_request_seconds",
+                "Time from the headers of a successful inference request to its response",
+                &["protocol"],
+                LATENCY_SECONDS,
+            ),
+            batch_rows: registry.register(Histogram::with_opts(
+                HistogramOpts::new("downpour_serve_batch_rows", "Rows in a batch").buckets(sizes),
+            )),
+            batch_latency: registry
+                .latency("downpour_serve_batch_seconds", "Time to score a batch"),
+            queue: registry
+                .gauge("downpour_serve_queue_requests", "Requests that are waiting to be scored"),
+            connections: registry.gauge("downpour_serve_connections", "Open connections"),
+            model: registry.gauge_by(
+                "downpour_serve_model_info",
+                "1 for the version that is being served",
+                &["model", "version"],
+            ),
+            model_age: registry.register(Gauge::new(
+                "downpour_serve_model_age_seconds",
+                "Time since the served checkpoint was taken",
+            )),
+            following: registry.gauge(
+                "downpour_serve_following",
+                "1 if the server follows a job and is not pinned",
+            ),
+            updates: registry
+                .counter("downpour_serve_model_updates_total", "Versions that were put in service"),
+            follow_errors: registry.counter(
+                "downpour_serve_follow_errors_total",
+                "Checkpoints that were refused, and failed attempts to read the location",
+            ),
+            drift_rows: registry.gauge("downpour_serve_drift_rows", "Rows in the drift window"),
+            psi: drift(
+                "downpour_serve_drift_psi",
+                "Population stability index of a feature or score in the drift window",
+            ),
+            psi_limit: drift(
+                "downpour_serve_drift_psi_limit",
+                "Index above which a feature or score has drifted",
+            ),
+            missing: drift("downpour_serve_drift_missing_ratio", "Share of rows without a value"),
+            training_missing: drift(
+                "downpour_serve_drift_training_missing_ratio",
+                "Share of training rows without a value",
+            ),
+            unseen: drift("downpour_serve_drift_unseen_ratio", "Share of keys without a row"),
+            unseen_limit: drift(
+                "downpour_serve_drift_unseen_limit_ratio",
+                "Share of unseen keys above which a feature has drifted",
+            ),
+            drifted: drift("downpour_serve_drifted", "1 if a feature or score has drifted"),
+        }
+    }
+}

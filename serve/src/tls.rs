@@ -1,0 +1,40 @@
+//! Loads the server's certificate.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context as _, anyhow, ensure};
+use rustls::pki_types::pem::{self, PemObject as _};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::TlsAcceptor;
+
+pub(crate) fn acceptor(cert: &Path, key: &Path) -> anyhow::Result<TlsAcceptor> {
+    let cert_file = format!("{} (--tls-cert)", cert.display());
+    let key_file = format!("{} (--tls-key)", key.display());
+    let chain: Vec<_> = CertificateDer::pem_file_iter(cert)
+        .and_then(Iterator::collect)
+        .with_context(|| format!("cannot read {cert_file}"))?;
+    ensure!(!chain.is_empty(), "{cert_file} has no certificate; it must be in PEM format");
+    let key = PrivateKeyDer::from_pem_file(key).map_err(|error| match error {
+        pem::Error::NoItemsFound => {
+            anyhow!("{key_file} has no private key; it must be in PEM format and not encrypted")
+        }
+        other => anyhow!("cannot read {key_file}: {other}"),
+    })?;
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let mut config = rustls::ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_single_cert(chain, key)
+        .map_err(|error| match error {
+            rustls::Error::InconsistentKeys(_) => {
+                anyhow!("{key_file} is not the key of the first certificate in {cert_file}")
+            }
+            other => anyhow!(
+                "cannot use {cert_file} with {key_file}: {other}; the certificate must be X.509 \
+                 version 3, with an RSA (2048 bits or more), ECDSA or Ed25519 key"
+            ),
+        })?;
+    config.alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
+    Ok(Arc::new(config).into())
+}

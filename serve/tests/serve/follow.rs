@@ -1,0 +1,94 @@
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use downpour_predict::testing::{ROWS, TinyJob};
+use serde_json::json;
+use tempfile::TempDir;
+
+use crate::support::{Client, Response, Server, eventually, user};
+
+/// Waits for `version`, and returns the response for `name` from it.
+fn score(server: &Server, version: &str, name: &str) -> Response {
+    eventually(|| {
+        Some(server.infer(&user(name))).filter(|it| it.json()["model_version"] == version)
+    })
+}
+
+fn admin(server: &mut Server, method: &str, path: &str) -> Response {
+    Client::new(&server.logged_address("listening for admin requests")).call(method, path, "", b"")
+}
+
+#[tokio::test]
+async fn versions_change_under_load_without_a_failure() {
+    let directory = TempDir::new().unwrap();
+    let mut job = TinyJob::new(&directory.path().join("checkpoints"));
+    let flags = format!("--follow={} --job=tiny --poll-ms=10 --threads=2", job.uri());
+    let mut server = Server::start_in(directory, &flags);
+    assert_eq!(server.get("/v2/health/ready").status, 503);
+    server.infer(&user("ada")).assert_error(503, &["first checkpoint"]);
+    let mut versions = vec![job.save(&[("user", "ada", 0.0)], 0.1, false).await];
+    score(&server, &versions[0], "ada").assert_logits(&[0.]);
+    assert_eq!(server.get("/v2/health/ready").status, 200);
+
+    let done = Arc::new(AtomicBool::new(false));
+    let (mut client, stop) = (Client::new(&server.address), done.clone());
+    let load = std::thread::spawn(move || {
+        let next = || (!stop.load(Ordering::Relaxed)).then(|| client.infer(&user("ada")));
+        Vec::from_iter(std::iter::from_fn(next))
+    });
+    for value in [1.0, 2.0, 3.0] {
+        versions.push(job.save(&[("user", "ada", value)], 0.1, value != 2.0).await);
+        score(&server, &versions[value as usize], "ada");
+    }
+    done.store(true, Ordering::Relaxed);
+    for response in load.join().unwrap() {
+        let at = versions.iter().position(|it| response.json()["model_version"] == **it).unwrap();
+        response.assert_logits(&[at as f32]);
+    }
+    server.terminate();
+    assert!(server.exit_status().success());
+    assert_eq!(server.path().join("scratch").read_dir().unwrap().count(), 0);
+}
+
+#[tokio::test]
+async fn versions_can_be_pinned_and_damage_is_refused() {
+    let directory = TempDir::new().unwrap();
+    let mut job = TinyJob::new(&directory.path().join("checkpoints"));
+    let first = job.save(ROWS, 0.1, false).await;
+    job.export(&directory.path().join("model"), Default::default()).await.unwrap();
+    let second = job.save(&[("user", "ada", 2.0)], 0.1, true).await;
+    let third = job.save(&[("user", "ada", 3.0)], 0.1, true).await;
+    let flags = format!("--model=model --follow={} --pin={second} --poll-ms=10", job.uri());
+    let mut server = Server::start_in(directory, &flags);
+    server.infer(&user("ada")).assert_logits(&[2.]);
+    let state = json!({"serving": second, "pinned": true, "versions": [first, second, third]});
+    assert_eq!(admin(&mut server, "GET", "/versions").json(), state);
+    assert_eq!(admin(&mut server, "POST", "/rollback").json()["serving"], *first);
+    server.infer(&user("ada")).assert_logits(&[1.]);
+    admin(&mut server, "POST", "/rollback").assert_error(409, &["no checkpoint before"]);
+    admin(&mut server, "POST", "/pin/absent").assert_error(404, &[&third]);
+    admin(&mut server, "POST", "/pin?version=1").assert_error(400, &["/pin/VERSION"]);
+    let state = json!({"serving": third, "pinned": false});
+    assert_eq!(admin(&mut server, "POST", "/unpin").json(), state);
+    server.infer(&user("ada")).assert_logits(&[3.]);
+
+    assert_eq!(admin(&mut server, "POST", "/pin").json()["pinned"], true);
+    let damaged = job.save(&[("user", "ada", 4.0)], 0.1, true).await;
+    let files = server.path().join("checkpoints/tiny").join(&damaged).read_dir().unwrap();
+    let file =
+        files.map(|it| it.unwrap().path()).find(|it| !it.ends_with("manifest.json")).unwrap();
+    let mut bytes = std::fs::read(&file).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    std::fs::write(&file, bytes).unwrap();
+    admin(&mut server, "POST", &format!("/pin/{damaged}")).assert_error(409, &[&damaged]);
+    assert_eq!(admin(&mut server, "POST", "/unpin").json(), state);
+    assert_eq!(server.metric("follow_errors_total"), Some(1.0));
+    assert!(server.log().contains(&damaged));
+    server.infer(&user("ada")).assert_logits(&[3.]);
+
+    // A full checkpoint does not depend on the damaged one, and drops the rows that it lacks.
+    let full = job.save(&[("user", "ada", 5.0)], 0.1, false).await;
+    score(&server, &full, "ada").assert_logits(&[5.]);
+    server.infer(&user("alan")).assert_logits(&[0.]);
+    server.wait_for(&format!(r#"model_info{{model="tiny",version="{full}"}}"#), 1.0);
+}

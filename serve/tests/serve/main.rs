@@ -1,0 +1,7 @@
+//! Tests of the real server over sockets, with the tiny model of `downpour_predict::testing`.
+
+mod follow;
+mod grpc;
+mod lifecycle;
+mod rest;
+mod support;
