@@ -37,12 +37,16 @@ RUN --mount=type=cache,target=/src/.cache \
     --mount=type=cache,target=/src/target \
     --mount=type=cache,target=/usr/local/cargo/registry \
     cargo xtask libtorch \
+    && cargo xtask onnxruntime \
     && cargo build --release --locked --package downpour-coordinator --package downpour-ps --package downpour \
-        --package downpour-psctl --package downpour-data \
+        --package downpour-psctl --package downpour-data --package downpour-serve \
         --bin downpour-coordinator --bin downpour-ps --bin downpour-worker --bin downpour-gen --bin psctl \
-    && mkdir -p /image/bin /image/lib /image/licenses \
+        --bin downpour-serve \
+    && mkdir -p /image/bin /image/lib /image/licenses/onnxruntime \
     && cd target/release \
-    && cp downpour-coordinator downpour-ps downpour-worker downpour-gen psctl /image/bin/ \
+    && cp downpour-coordinator downpour-ps downpour-worker downpour-gen psctl downpour-serve /image/bin/ \
+    && cp /src/.cache/onnxruntime/libonnxruntime.so /image/bin/ \
+    && cp /src/.cache/onnxruntime/LICENSE /src/.cache/onnxruntime/ThirdPartyNotices.txt /image/licenses/onnxruntime/ \
     && cp -a /src/.cache/libtorch/lib/. /image/lib/ \
     && cp -a /src/.cache/libtorch/licenses/. /src/LICENSE /image/licenses/
 

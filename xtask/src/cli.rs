@@ -75,6 +75,9 @@ pub(crate) struct Bench {
     /// Compare the file readers with pyarrow, and an object store with local files, instead
     #[arg(long, conflicts_with_all = ["train", "python"])]
     pub(crate) data: bool,
+    /// Compare the model server with PyTorch behind FastAPI instead
+    #[arg(long, conflicts_with_all = ["train", "python", "data"])]
+    pub(crate) serve: bool,
     /// Format of the report
     #[arg(short, long, default_value = "text")]
     pub(crate) output: Output,
@@ -154,13 +157,20 @@ mod tests {
 
     #[test]
     fn bench_accepts_options_in_any_order() {
-        let bench =
-            |quick, train, output| Bench { quick, train, python: false, data: false, output };
+        let bench = |quick, train, output| Bench {
+            quick,
+            train,
+            python: false,
+            data: false,
+            serve: false,
+            output,
+        };
         for (line, expected) in [
             ("bench", bench(false, false, Output::Text)),
             ("bench -o json --quick", bench(true, false, Output::Json)),
             ("bench --python", Bench { python: true, ..bench(false, false, Output::Text) }),
             ("bench --data", Bench { data: true, ..bench(false, false, Output::Text) }),
+            ("bench --serve", Bench { serve: true, ..bench(false, false, Output::Text) }),
             ("bench --train --output=json", bench(false, true, Output::Json)),
         ] {
             assert!(matches!(parse_line(line), Ok(Command::Bench(found)) if found == expected));

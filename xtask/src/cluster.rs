@@ -22,8 +22,11 @@ const TORCH_PACKAGE: &str = "downpour";
 const WORKER: Binary = (TORCH_PACKAGE, "downpour-worker");
 const BENCH_WORKER: Binary = (TORCH_PACKAGE, "downpour-bench-worker");
 const GENERATOR: Binary = ("downpour-data", "downpour-gen");
+const SERVE: Binary = ("downpour-serve", "downpour-serve");
 const BENCH: Binary = ("downpour-bench-cli", "downpour-bench");
 const CHAOS: Binary = ("downpour-chaos-tests", "downpour-chaos");
+/// The other programs that users run.
+const PROGRAMS: [Binary; 3] = [WORKER, GENERATOR, SERVE];
 
 /// The `psctl` arguments of the demo. Paths are relative to the repository root.
 const DEMO: &str = "local --coordinators 3 --servers 2 --workers 2 --replicas 2 -- \
@@ -40,7 +43,7 @@ pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {
          \x20 disk      up to 3 GB in .cache/ and target/\n\
          \x20 time      on 2 cores, about 8 min to compile (first run only) and 15 s to train"
     );
-    let mut psctl = build(root, "demo", &[WORKER, GENERATOR], "psctl")?;
+    let mut psctl = build(root, "demo", &PROGRAMS, "psctl")?;
     if output == Output::Json {
         psctl.args(["-o", "json"]);
     }
@@ -48,7 +51,7 @@ pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {
 }
 
 pub(crate) fn train(root: &Path, args: &[OsString]) -> Result<()> {
-    process::exec(build(root, "demo", &[WORKER, GENERATOR], "psctl")?.arg("local").args(args))
+    process::exec(build(root, "demo", &PROGRAMS, "psctl")?.arg("local").args(args))
 }
 
 /// Uses release binaries, because the results are published.
@@ -68,11 +71,23 @@ pub(crate) fn bench_data(root: &Path, bench: Bench) -> Result<()> {
     python::check()?;
     let mut python = process::command(root, "python3");
     python.env("PYTHONPATH", python::ensure(root)?);
-    build(root, "demo", &[WORKER, GENERATOR], "psctl")?;
+    build(root, "demo", &PROGRAMS, "psctl")?;
     python.args(["bench/data.py", "--bin-dir"]).arg(process::binaries("demo")?);
     if bench.quick {
         python.args(["--rows=200000", "--rounds=1"]);
     }
+    if bench.output == Output::Json {
+        python.args(["-o", "json"]);
+    }
+    process::exec(&mut python)
+}
+
+/// Uses the profile of `cargo xtask train` and of the Python package.
+pub(crate) fn bench_serve(root: &Path, bench: Bench) -> Result<()> {
+    let mut python = crate::sdk::with_fastapi(root)?;
+    build(root, "demo", &PROGRAMS, "psctl")?;
+    python.args(["bench/serve.py", "--bin-dir"]).arg(process::binaries("demo")?);
+    python.args(bench.quick.then_some("--quick"));
     if bench.output == Output::Json {
         python.args(["-o", "json"]);
     }

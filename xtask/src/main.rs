@@ -52,6 +52,7 @@ fn run(command: Command) -> Result<()> {
         Command::Train { args } => cluster::train(root, &args)?,
         Command::Bench(bench) if bench.python => sdk::bench(root, bench)?,
         Command::Bench(bench) if bench.data => cluster::bench_data(root, bench)?,
+        Command::Bench(bench) if bench.serve => cluster::bench_serve(root, bench)?,
         Command::Bench(bench) => cluster::bench(root, bench)?,
         Command::Chaos { args } => cluster::chaos(root, &args)?,
         Command::Sim { args } => {

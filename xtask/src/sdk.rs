@@ -39,6 +39,10 @@ const PIP_SETTINGS: [(&str, &str); 7] = [
 const DEMO_PACKAGES: [&str; 4] =
     ["maturin==1.17.0", "pyarrow", "torch", "torch==2.11.0; python_version < '3.15'"];
 
+/// The baseline of `cargo xtask bench --serve`.
+const FASTAPI_PACKAGES: &str = "fastapi==0.168.5 httptools==0.9.0 numpy orjson==3.13.0 safetensors \
+                                torch==2.11.0 uvicorn==0.58.0 uvloop==0.24.0";
+
 /// A virtual environment in `.cache/venv/<name>`.
 struct Environment<'a> {
     root: &'a Path,
@@ -175,6 +179,10 @@ pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
         .and_then(|_| fs::rename(&partial, partial.with_file_name("_native.abi3.so")))
         .map_err(|error| format!("cannot copy {} into the package: {error}", library.display()))?;
 
+    if tier == Tier::Full {
+        // kserve needs older versions of pandas and protobuf than the other tests use.
+        Environment::for_tests(root, "clients")?;
+    }
     let environment =
         Environment::for_tests(root, if tier == Tier::Full { "full" } else { "default" })?;
     environment.run("ruff", &["check"])?;
@@ -196,6 +204,14 @@ pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
         return Ok(());
     }
     Environment::for_tests(root, "newest")?.run("pytest", &quick)
+}
+
+/// Returns a Python that has the packages of the serving benchmark.
+pub(crate) fn with_fastapi(root: &Path) -> Result<Command> {
+    let environment = Environment::create(root, "fastapi")?;
+    let mut install = environment.command("uv");
+    process::run_to_stderr(install.args(["pip", "install"]).args(FASTAPI_PACKAGES.split(' ')))?;
+    Ok(environment.command("python"))
 }
 
 pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {
@@ -246,6 +262,7 @@ mod tests {
     #[test]
     fn every_console_script_is_found() {
         let found = scripts(include_str!("../../pyproject.toml")).map(|(name, ..)| name);
-        assert_eq!(Vec::from_iter(found), ["psctl", "downpour-ps", "downpour-coordinator"]);
+        let expected = ["psctl", "downpour-ps", "downpour-coordinator", "downpour-serve"];
+        assert_eq!(Vec::from_iter(found), expected);
     }
 }

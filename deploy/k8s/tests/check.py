@@ -24,7 +24,7 @@ TERMINATED = 143
 
 def main():
     (kubectl,) = sys.argv[1:]
-    for overlay in (*OVERLAYS, "python"):
+    for overlay in (*OVERLAYS, "python", "serving"):
         objects = Objects(render(kubectl, overlay))
         validate_schemas(overlay, objects)
         problems = list(check_overlay(objects))
@@ -69,6 +69,10 @@ def check_overlay(objects):
                 objects.get("StatefulSet", name)
     for pod in objects.pods():
         yield from (f"{pod.name}: {problem}" for problem in check_pod(pod, objects))
+    for autoscaler in objects.of("HorizontalPodAutoscaler"):
+        target = autoscaler["spec"]["scaleTargetRef"]
+        if "replicas" in objects.get(target["kind"], target["name"])["spec"]:
+            yield f"{target['name']}: remove `replicas`, which the autoscaler sets"
     for job in objects.of("Job"):
         spec = job["spec"]
         counts = {spec["completions"], spec["parallelism"]}
@@ -165,6 +169,28 @@ def check_pod(pod, objects):
         yield from check_server(pod, objects)
     elif pod.spec["containers"][0]["command"][0] == "python":
         yield from check_python_worker(pod, objects)
+    elif pod.spec["containers"][0]["command"][0] == "downpour-serve":
+        yield from check_model_server(pod, objects)
+
+
+def settings_of(pod, objects):
+    (config,) = [volume["configMap"]["name"] for volume in pod.spec["volumes"] if "configMap" in volume]
+    ((_, text),) = objects.get("ConfigMap", config)["data"].items()
+    return tomllib.loads(text)
+
+
+def check_model_server(pod, objects):
+    (container,), settings = pod.spec["containers"], settings_of(pod, objects)
+    if [port["containerPort"] for port in container["ports"]] != [
+        int(settings[name].rpartition(":")[2]) for name in ("listen", "http")
+    ]:
+        yield "the container's ports must be those of `listen` and `http`"
+    if not settings["admin"].startswith("127."):
+        yield "`admin` must be a loopback address"
+    if pod.spec["terminationGracePeriodSeconds"] < (settings["drain_ms"] + settings["shutdown_ms"]) / 1000 + 10:
+        yield "the grace period is shorter than the drain and the shutdown"
+    if settings["threads"] != max(1, int(quantity(container["resources"]["requests"]["cpu"]))):
+        yield "threads must equal the CPU request"
 
 
 def check_python_worker(pod, objects):
@@ -191,9 +217,7 @@ def check_server(pod, objects):
     service = objects.get("Service", pod.owner["spec"]["serviceName"])["spec"]
     if service["clusterIP"] != "None" or not service["publishNotReadyAddresses"]:
         yield "its Service must be headless and set publishNotReadyAddresses"
-    (config,) = [volume["configMap"]["name"] for volume in pod.spec["volumes"] if "configMap" in volume]
-    ((_, text),) = objects.get("ConfigMap", config)["data"].items()
-    settings = tomllib.loads(text)
+    settings = settings_of(pod, objects)
     hook = container.get("lifecycle", {}).get("preStop", {}).get("exec", {}).get("command", [""])[-1]
     drain = 0
     if hook:

@@ -33,13 +33,15 @@ class Objects:
         return found[0]
 
     def pods(self):
-        """Yields the pods of every StatefulSet and Job, named by ordinal or index."""
+        """Yields the pods of every StatefulSet, Job and Deployment, named by ordinal or index."""
         for workload in self.of("StatefulSet"):
             for ordinal in range(workload["spec"]["replicas"]):
                 yield Pod.of(workload, ordinal)
         for workload in self.of("Job"):
             for index in range(workload["spec"]["completions"]):
                 yield Pod.of(workload, index)
+        for workload in self.of("Deployment"):
+            yield Pod.of(workload, 0)
 
 
 @dataclass

@@ -23,6 +23,7 @@ const SLOW: &[&str] = &[
     "docs/guides/predict.md",
     "docs/guides/resume.md",
     "docs/guides/rust-sdk.md",
+    "docs/guides/serving.md",
     "docs/guides/tuning.md",
     "docs/guides/warm-start.md",
     "docs/operations/",
