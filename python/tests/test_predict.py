@@ -217,7 +217,9 @@ def test_psctl_keeps_columns_unchanged(tmp_path):
         "view": pa.array(["007", "", None, "?"], pa.string_view()),
         "cost": pa.array([decimal.Decimal("1.10"), None, 0, 1], pa.decimal128(30, 2)),
         "at": pa.array([1000, None, 0, 4000], pa.timestamp("ns", "America/New_York")),
-        "day": pa.array([1, None, 3, 4], pa.date32()),
+        "second": pa.array([1, None, 3, 4], pa.timestamp("s", "+05:30")),
+        "day": pa.array([0, None, 86_400_000, 0], pa.date64()),
+        "flag": pa.array([True, None, False, True]).dictionary_encode(),
         "took": pa.array([1, None, 3, 4], pa.duration("ms")),
         "site": pa.array(["b", "a", None, "b"], pa.dictionary(pa.int8(), pa.string())),
         "pair": pa.array([[1, 2], [0, 0], [None, 3], [4, 5]], pa.list_(pa.float32(), 2)),
@@ -234,6 +236,20 @@ def test_psctl_keeps_columns_unchanged(tmp_path):
     assert result.select(names).schema == expected.schema
     assert result.select(names).to_pylist() == expected.to_pylist()
     assert_logits(result, LOGITS)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+def test_psctl_leaves_nothing_after_a_signal(tmp_path, number):
+    source = tmp_path / "in.csv"
+    source.write_text("click,user,tags,price\n" + "1,ada,a,1\n" * 3_000_000)
+    arguments = ["--model", MODEL, "--data", source, "--keep", "click", "--to", "out.parquet"]
+    command = [*LAUNCHER, "psctl", "predict", *arguments]
+    with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE) as process:
+        assert b"click_prediction" in process.stderr.readline()
+        process.send_signal(number)
+    assert process.returncode == -number
+    assert list(tmp_path.iterdir()) == [source]
 
 
 @pytest.mark.full

@@ -121,6 +121,10 @@ pub(crate) fn map_leaves(field: &Field, change: &mut impl FnMut(Field) -> Field)
             DataType::Struct(fields.iter().map(|field| map_leaves(field, change)).collect())
         }
         DataType::List(item) => DataType::List(map_leaves(item, change)),
+        DataType::LargeList(item) => DataType::LargeList(map_leaves(item, change)),
+        DataType::ListView(item) => DataType::ListView(map_leaves(item, change)),
+        DataType::LargeListView(item) => DataType::LargeListView(map_leaves(item, change)),
+        DataType::FixedSizeList(item, n) => DataType::FixedSizeList(map_leaves(item, change), *n),
         DataType::Map(entries, sorted) => DataType::Map(map_leaves(entries, change), *sorted),
         _ => return Arc::new(change(field.clone())),
     };

@@ -80,9 +80,42 @@ impl Footer {
         let is_known = |it: &Option<Declared>| !matches!(it, Some(Declared::Integer128 { .. }));
         let types = declared_types(&self.metadata).filter(|types| types.iter().all(is_known));
         let pairs = self.metadata.metadata().file_metadata().key_value_metadata();
-        let declared =
-            types.and_then(|_| parquet_to_arrow_schema(self.metadata.parquet_schema(), pairs).ok());
-        declared.map_or_else(|| self.metadata.schema().fields.clone(), |schema| schema.fields)
+        let plain = self.metadata.schema().fields();
+        let hinted = || parquet_to_arrow_schema(self.metadata.parquet_schema(), pairs).ok();
+        let Some((types, hinted)) = types.and_then(|types| Some((types, hinted()?))) else {
+            return plain.clone();
+        };
+        let mut stored = Vec::new();
+        for field in plain {
+            nested::map_leaves(field, &mut |leaf| {
+                stored.push(leaf.data_type().clone());
+                leaf
+            });
+        }
+        let mut leaves = stored.into_iter().zip(types);
+        let mut restore = |field: Field| match (leaves.next(), field.data_type().clone()) {
+            (Some((stored, declared)), hinted) => {
+                field.with_data_type(restored(stored, hinted, declared))
+            }
+            _ => field,
+        };
+        hinted.fields().iter().map(|field| nested::map_leaves(field, &mut restore)).collect()
+    }
+}
+
+/// Returns the type of a column as pyarrow reads it, given the one that Arrow's reader proposes.
+fn restored(stored: DataType, hinted: DataType, declared: Option<Declared>) -> DataType {
+    use DataType::{Binary, Date32, Dictionary, Timestamp, Utf8};
+    match (&stored, hinted, declared) {
+        // Parquet has no timestamps in seconds, and its dates are in days.
+        (Timestamp(unit, _), Timestamp(hint, zone), declared) => {
+            let zone = if let Some(Declared::Zone(zone)) = declared { Some(zone) } else { zone };
+            Timestamp(if hint == TimeUnit::Second { *unit } else { hint }, zone)
+        }
+        (Date32, ..) => stored,
+        (Utf8 | Binary, hinted, _) => hinted,
+        (_, Dictionary(_, values), declared) => restored(stored, *values, declared),
+        (_, hinted, _) => hinted,
     }
 }
 
@@ -124,6 +157,8 @@ enum Declared {
         signed: bool,
     },
     Duration(TimeUnit),
+    /// The time zone of a timestamp.
+    Zone(Arc<str>),
 }
 
 /// Returns the declared type of each Parquet column. Arrow's own parser rejects 128-bit integers.
@@ -140,7 +175,10 @@ fn declared_types(file: &ArrowReaderMetadata) -> Option<Vec<Option<Declared>>> {
             _ => TimeUnit::Nanosecond,
         });
         let integer = integer.map(|it| Declared::Integer128 { signed: it.is_signed() });
-        types.push(integer.or_else(|| duration.map(Declared::Duration)));
+        let zone =
+            field.type_as_timestamp().and_then(|it| it.timezone()).filter(|it| !it.is_empty());
+        let zone = zone.map(|zone| Declared::Zone(zone.into()));
+        types.push(integer.or(zone).or_else(|| duration.map(Declared::Duration)));
     }
     let mut pairs = file.metadata().file_metadata().key_value_metadata()?.iter();
     let text = pairs.find(|pair| pair.key == ARROW_SCHEMA_META_KEY)?.value.as_ref()?;

@@ -136,7 +136,7 @@ impl Unlabeled {
                 file: task.file.clone(),
                 column: field.name().clone(),
                 reason: format!(
-                    "a value at or after row {} cannot be copied as {} ({error}); text must be UTF-8",
+                    "a value at or after row {} cannot be copied as {} ({error})",
                     task.row_in_file(chunk.rows.first().copied().unwrap_or(1)),
                     field.data_type()
                 ),
