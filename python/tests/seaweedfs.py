@@ -102,6 +102,10 @@ class SeaweedFS:
             list(pool.map(copy, filter(Path.is_file, [local, *local.rglob("*")])))
         return f"s3://data/{local.name}"
 
+    def read(self, key: str) -> bytes:
+        with self._client.open_input_stream(key) as stream:
+            return stream.read()
+
     def __enter__(self) -> "SeaweedFS":
         self._directory.mkdir(exist_ok=True)
         self.start()

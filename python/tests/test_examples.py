@@ -88,6 +88,23 @@ def test_two_towers_beat_popularity(run: Run) -> None:
     assert result["baseline_recall"] < 0.2
 
 
+@pytest.mark.full
+def test_recommend_matches_the_scores_of_all_pairs(run: Run) -> None:
+    rng, items = random.Random(0), range(-60, 0)
+    seen = {2**60 + user: rng.sample(items, 10) for user in range(30)}
+    pairs = "".join(f"{user}\t{item}\n" for user, own in seen.items() for item in own)
+    Path("pairs.tsv").write_text(pairs)
+    run("two_tower", "--data", "pairs.tsv", "--epochs", 1, "--export", "model")
+    command = "psctl recommend --model model --data pairs.tsv --columns user,item -k 3 --to top.csv"
+    subprocess.run(command.split(), check=True)
+    model, expected = downpour.load("model"), ["user,item,rank"]
+    for user, own in seen.items():
+        new = sorted({item for it in seen.values() for item in it} - set(own))
+        scores = model.predict({"user": [user] * len(new), "item": new})["score"]
+        expected += [f"{user},{new[at]},{n + 1}" for n, at in enumerate((-scores).argsort()[:3])]
+    assert [it.rpartition(",")[0] for it in Path("top.csv").read_text().splitlines()] == expected
+
+
 def test_sequence_model_learns(run: Run) -> None:
     result = run("sequence", "--users", 1500, "--items", 100, "--epochs", 3)
     assert result["hit_rate"] > 0.4  # Chance is 0.1.

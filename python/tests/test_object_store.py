@@ -150,3 +150,14 @@ def test_training_survives_a_restart_of_the_store(store, job, tmp_path):
             trained += batch.numbers[:, 0].tolist()
     assert request.result().startswith(b"GET /data/clicks.parquet")
     assert trained == rows.tolist()
+
+
+def test_predict_reads_and_writes_a_bucket(store, tmp_path):
+    model = store.upload(Path(__file__).parent / "tiny-model")
+    (tmp_path / "new.csv").write_text("id,user,tags,price\n007,,,\n")
+    arguments = ["--model", model, "--data", store.upload(tmp_path / "new.csv"), "--keep", "id"]
+    command = ["psctl", "predict", *arguments, "--to", "s3://data/day=1/scores.csv"]
+    statuses = [subprocess.run([*command, *flags]).returncode for flags in ([], [], ["--force"])]
+    assert statuses == [0, 2, 0]
+    assert store.read("data/day=1/scores.csv") == b"id,click\n007,0.5\n"
+    assert downpour.load(model).job == "tiny"
