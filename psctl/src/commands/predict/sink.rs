@@ -186,7 +186,10 @@ impl Sink {
     /// Announces the origin of the next rows. The dictionaries of two input row groups may together
     /// have more values than 8-bit or 16-bit indices can address, so they stay apart.
     pub(super) fn start_task(&mut self, task: Arc<Task>) -> anyhow::Result<()> {
-        let is_narrow = |field: &&Field| matches!(field.data_type(), DataType::Dictionary(key, _) if key.primitive_width() < Some(4));
+        let is_narrow = |field: &&Field| match field.data_type() {
+            DataType::Dictionary(key, _) => key.primitive_width() < Some(4),
+            _ => false,
+        };
         let starts_group = !matches!(task.part, Part::Rows { start: 1.., .. });
         if let Writer::Parquet(writer) = &mut self.writer
             && self.task.replace(task.clone()).is_some_and(|last| last != task && starts_group)
