@@ -12,6 +12,7 @@ mod inspect;
 mod labels;
 mod local;
 mod optimizers;
+mod predict;
 mod schema;
 mod warm_start;
 
@@ -87,7 +88,8 @@ impl Case {
         let mut command = Command::new(program);
         command.args(&words[1..]).current_dir(&dir).stdin(Stdio::null());
         command.env("XDG_STATE_HOME", self.path("state"));
-        if let (Some(cluster), false) = (&self.cluster, line.starts_with("psctl local")) {
+        let is_offline = line.starts_with("psctl local") || line.starts_with("psctl predict");
+        if let (Some(cluster), false) = (&self.cluster, is_offline) {
             command.args(["--coordinators", &cluster.processes.coordinator_addresses()]);
         }
         command
