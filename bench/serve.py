@@ -234,7 +234,11 @@ def follow(args, directory, rows, bodies, train):
                 delays.append(time.monotonic() - start)
             train(seed=2, rows=args.rows // 10)
             run(psctl, "checkpoint", "schedule", JOB, "--off")
-            run(psctl, "checkpoint", "create", JOB, "--to", uri, "--incremental")
+            # This fails while the last scheduled checkpoint is in progress.
+            create = [psctl, "checkpoint", "create", JOB, "--to", uri, "--incremental"]
+            wait_until(
+                lambda: subprocess.run(create, capture_output=True).returncode == 0, "a checkpoint"
+            )
             run(psctl, "export", JOB, "--from", uri, "--to", directory / "final", "--unseen=zero")
             with serving(downpour(args, "--model", directory / "final"), probe) as fresh:
                 version = infer(fresh, probe)[1]

@@ -1,8 +1,9 @@
 """Scores rows with tritonclient and kserve. test_serve.py runs it in the `clients` environment.
 
-    inference_clients.py ADDRESS MODEL [CERTIFICATE] < columns.json
+    inference_clients.py triton|kserve ADDRESS MODEL [CERTIFICATE] < columns.json
 
-Prints the version and the scores that each way of calling the server returns.
+Prints the version and the scores that each way of calling the server returns. One process
+cannot import both libraries, because they define the same protobuf messages.
 """
 
 import asyncio
@@ -10,13 +11,10 @@ import json
 import ssl
 import sys
 
-import kserve
 import numpy as np
-import tritonclient.grpc
-import tritonclient.http
 from tritonclient.utils import InferenceServerException, np_to_triton_dtype
 
-address, model, *certificate = sys.argv[1:]
+library, address, model, *certificate = sys.argv[1:]
 certificate = certificate[0] if certificate else None
 columns = {name: np.array(it["data"], it["dtype"]) for name, it in json.load(sys.stdin).items()}
 results = {}
@@ -78,12 +76,21 @@ async def with_kserve():
     await grpc.close()
 
 
-tls = {"ssl": True, "ssl_options": {"ca_certs": certificate}}
-with tritonclient.http.InferenceServerClient(address, **tls if certificate else {}) as client:
-    for binary in (True, False):
-        results[f"triton HTTP {binary=}"] = triton(tritonclient.http, client, binary_data=binary)
-tls = {"ssl": bool(certificate), "root_certificates": certificate}
-with tritonclient.grpc.InferenceServerClient(address, **tls) as client:
-    results["triton gRPC"] = triton(tritonclient.grpc, client)
-asyncio.run(with_kserve())
+if library == "kserve":
+    import kserve
+
+    asyncio.run(with_kserve())
+else:
+    import tritonclient.grpc
+    import tritonclient.http
+
+    tls = {"ssl": True, "ssl_options": {"ca_certs": certificate}}
+    with tritonclient.http.InferenceServerClient(address, **tls if certificate else {}) as client:
+        for binary in (True, False):
+            results[f"triton HTTP {binary=}"] = triton(
+                tritonclient.http, client, binary_data=binary
+            )
+    tls = {"ssl": bool(certificate), "root_certificates": certificate}
+    with tritonclient.grpc.InferenceServerClient(address, **tls) as client:
+        results["triton gRPC"] = triton(tritonclient.grpc, client)
 json.dump(results, sys.stdout)

@@ -170,9 +170,11 @@ def test_real_clients_get_the_scores_of_training(
     }
     flags = ["--tls-cert", cert, "--tls-key", key] if tls else []
     with serve(tmp_path / "log", "--model", tmp_path / "export", *flags) as [address]:
-        script = Path(__file__).with_name("inference_clients.py")
-        command = [clients, script, address, "ctr", *([cert] if tls else [])]
-        results = json.loads(subprocess.check_output(command, input=json.dumps(columns), text=True))
+        script, results = Path(__file__).with_name("inference_clients.py"), {}
+        for library in ("triton", "kserve"):
+            command = [clients, script, library, address, "ctr", *([cert] if tls else [])]
+            output = subprocess.check_output(command, input=json.dumps(columns), text=True)
+            results |= json.loads(output)
     checkpoint = json.loads((tmp_path / "export/features.json").read_text())["checkpoint"]
     expected = training.scores()
     assert len(results) == 7
