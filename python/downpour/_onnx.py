@@ -403,7 +403,8 @@ def is_retrieval(result: Any) -> bool:
 
 def _is_same(argument: Any, value: Any) -> bool:
     """Returns True if `value` is `argument`, or a view with the same elements for each sample."""
-    if not isinstance(argument, Tensor) or getattr(value, "_base", None) is not argument:
+    is_view: bool = isinstance(value, Tensor) and value._base is argument
+    if not is_view:
         return value is argument
     is_whole = value.is_contiguous() and value.numel() == argument.numel()
     return bool(
