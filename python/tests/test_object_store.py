@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import seaweedfs
-from support import SCHEMA, Net, loss_of, samples, write_parquet
+from support import SCHEMA, Net, loss_of, samples, train, write_parquet
 
 import downpour
 from downpour.optim import SGD
@@ -161,3 +161,21 @@ def test_predict_reads_and_writes_a_bucket(store, tmp_path):
     assert statuses == [0, 2, 0]
     assert store.read("data/day=1/scores.csv") == b"id,click\n007,0.5\n"
     assert downpour.load(model).job == "tiny"
+
+
+def test_export_to_a_bucket_scores_like_a_local_one(store, job, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    rows = np.arange(200)
+    columns = {"t": rows % 40, "click": rows % 2, "row": rows}
+    data = store.upload(write_parquet(tmp_path / "rows.parquet", 50, **columns))
+    model = Net()
+    train(model, job.optimizer(model, SGD(0.1), SGD(0.1)), job.loader(data, SCHEMA, 50))
+    job.export("local")
+    assert job.export("s3://data/models/v1")["profile_rows"] == len(rows)
+    assert sorted(os.listdir()) == ["local", "rows.parquet"]
+    local, remote = (downpour.load(it).predict(columns) for it in ["local", "s3://data/models/v1"])
+    np.testing.assert_array_equal(local["click"], remote["click"])
+    with pytest.raises(downpour.errors.CheckpointError, match="not empty"):
+        job.export("s3://data/models/v1")
+    with pytest.raises(downpour.errors.DownpourError, match=r"models/features\.json: not found"):
+        downpour.load("s3://data/models")
