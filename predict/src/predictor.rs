@@ -1,6 +1,9 @@
+use std::ops::Range;
 use std::sync::Arc;
 
-use arrow_array::RecordBatch;
+use arrow_array::cast::AsArray as _;
+use arrow_array::{ArrayRef, RecordBatch, UInt64Array};
+use arrow_schema::ArrowError;
 use downpour_data::{Chunk, Encoded, Encoder, Number, Schema, Task, select_columns};
 
 use crate::drift::Profile;
@@ -161,15 +164,34 @@ impl Predictor {
     /// Fails if a column is absent, or a value is invalid. The error names both, and counts rows
     /// from 1.
     pub fn encode(&self, batch: &RecordBatch) -> Result<Encoded> {
-        self.encode_from(batch, 1)
+        match self.columns().iter().any(|column| column.name.contains('.')) {
+            true => self.encode_from(self.select(batch)?, 1),
+            false => self.encode_from(batch.clone(), 1),
+        }
     }
 
-    fn encode_from(&self, batch: &RecordBatch, first_row: u64) -> Result<Encoded> {
-        let names = self.columns().iter().map(|column| column.name.as_str());
-        let batch = match names.clone().any(|name| name.contains('.')) {
-            true => select_columns(SOURCE, batch, names)?,
-            false => batch.clone(),
-        };
+    /// Encodes a batch of any size in chunks of 1,024 rows. Errors count rows from `first_row`.
+    ///
+    /// # Errors
+    /// Fails if a column is absent. A chunk fails if it has an invalid value.
+    pub fn encode_chunks(
+        &self,
+        batch: &RecordBatch,
+        first_row: u64,
+    ) -> Result<impl Iterator<Item = Result<Encoded>> + use<'_>> {
+        let (rows, batch) = (batch.num_rows(), self.select(batch)?);
+        Ok((0..rows).step_by(CHUNK_ROWS).map(move |start| {
+            let chunk = compact(&batch, start..rows.min(start + CHUNK_ROWS));
+            let chunk = chunk.map_err(|error| Error::model(SOURCE, error))?;
+            self.encode_from(chunk, first_row + start as u64)
+        }))
+    }
+
+    fn select(&self, batch: &RecordBatch) -> Result<RecordBatch> {
+        Ok(select_columns(SOURCE, batch, self.columns().iter().map(|it| it.name.as_str()))?)
+    }
+
+    fn encode_from(&self, batch: RecordBatch, first_row: u64) -> Result<Encoded> {
         let encoded =
             self.shared.encoder.encode(&self.shared.task, &Chunk::new(batch, first_row))?;
         self.check(&encoded)?;
@@ -242,10 +264,8 @@ impl Predictor {
     /// See [`Predictor::encode`] and [`Predictor::run`].
     pub fn predict(&self, batch: &RecordBatch) -> Result<Predictions> {
         let (rows, mut values) = (batch.num_rows(), vec![Vec::new(); self.outputs().len()]);
-        // An empty batch is encoded too, which reports absent columns.
-        for start in (0..rows.max(1)).step_by(CHUNK_ROWS) {
-            let chunk = batch.slice(start, CHUNK_ROWS.min(rows - start));
-            let scored = self.run(&[&self.encode_from(&chunk, start as u64 + 1)?])?;
+        for chunk in self.encode_chunks(batch, 1)? {
+            let scored = self.run(&[&chunk?])?;
             values.iter_mut().zip(scored.values).for_each(|(all, new)| all.extend(new));
         }
         Ok(Predictions { rows, values })
@@ -263,4 +283,29 @@ impl Predictor {
     pub fn report(&self, tally: &Tally) -> Report {
         self.profile.report(tally)
     }
+}
+
+/// Returns some rows of `batch`. A mere slice of a list or dictionary column would keep the values
+/// of all rows, and encoding would convert them again for every chunk.
+fn compact(
+    batch: &RecordBatch,
+    rows: Range<usize>,
+) -> std::result::Result<RecordBatch, ArrowError> {
+    let indices = UInt64Array::from_iter_values(rows.start as u64..rows.end as u64);
+    let column = |array: &ArrayRef| {
+        let part = match array.data_type().is_nested() {
+            true => arrow_select::take::take(array, &indices, None)?,
+            false => array.slice(rows.start, rows.len()),
+        };
+        match part.as_any_dictionary_opt() {
+            Some(it) if it.values().len() > CHUNK_ROWS => {
+                arrow_select::dictionary::garbage_collect_any_dictionary(it)
+            }
+            _ => Ok(part),
+        }
+    };
+    RecordBatch::try_new(
+        batch.schema(),
+        batch.columns().iter().map(column).collect::<std::result::Result<_, _>>()?,
+    )
 }

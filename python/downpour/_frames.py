@@ -61,10 +61,10 @@ def select(frame: Any, names: Sequence[str], encoding: int) -> Any:
                 values = _fields(list(frame[source]), name[len(source) + 1 :])
                 columns[name] = _from_objects(values, encoding)
         except _NOT_CONVERTIBLE as error:
-            raise DataError(f"frame: column {name!r}: {error}") from None
+            raise DataError(f"input: column {name!r}: {error}") from None
     lengths = {name: len(array) for name, array in columns.items()}
     if len(set(lengths.values())) > 1:
-        raise DataError(f"frame: the columns must have the same length, got {lengths}")
+        raise DataError(f"input: the columns must have the same length, got {lengths}")
     return pa.table(columns)
 
 
@@ -88,9 +88,9 @@ def _source(name: str, present: Sequence[Any]) -> str:
         source = source.rpartition(".")[0]
     if source not in present:
         known = ", ".join(map(str, present[:60])) + (", ..." if len(present) > 60 else "")
-        raise DataError(f"frame: no column {name!r}. The frame has: {known}")
+        raise DataError(f"input: no column {name!r}. The frame has: {known}")
     if present.count(source) > 1:
-        raise DataError(f"frame: column {source!r} appears more than once")
+        raise DataError(f"input: column {source!r} appears more than once")
     return source
 
 
@@ -100,7 +100,7 @@ def _polars_type(dtype: Any) -> Any:
     if str(dtype) in ("Int128", "UInt128", "Null"):
         return polars.String
     if dtype == polars.Object:
-        raise DataError("frame: a column has the Polars type Object; convert it to another type")
+        raise DataError("input: a column has the Polars type Object; convert it to another type")
     if isinstance(dtype, polars.List):
         return polars.List(_polars_type(dtype.inner))
     if isinstance(dtype, polars.Array):
