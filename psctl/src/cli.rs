@@ -215,7 +215,7 @@ impl Cli {
             call => call,
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        runtime.block_on(async {
+        let result = runtime.block_on(async {
             match call {
                 Command::Status(args) => status::run(args, format).await,
                 Command::Coordinator(command) => command.run(format).await,
@@ -239,7 +239,10 @@ impl Cli {
                     unreachable!("these commands were dispatched before the runtime was built")
                 }
             }
-        })
+        });
+        // After Ctrl-C, an export's background task may have much left to do.
+        runtime.shutdown_background();
+        result
     }
 }
 
