@@ -113,7 +113,7 @@ impl Inputs {
     }
 }
 
-/// Collects the inputs of a request. For each one, read its [`Data`] and then [`add`](Self::add) it.
+/// Collects the inputs of a request. Read the [`Data`] of each, and then [`add`](Self::add) it.
 pub(crate) struct Builder {
     inputs: Inputs,
     /// For each column, the tensor of each [`Role`].
