@@ -2,7 +2,6 @@
 
 import io
 import json
-import re
 import subprocess
 import sys
 import tempfile
@@ -160,11 +159,14 @@ def test_all_ways_to_score_agree(spark, experiment, clients, tmp_path):  # noqa:
         return [it.score for it in sorted(scored)]
 
     udf, rows = mlflow.pyfunc.spark_udf(spark, uri), spark.read.parquet(str(data))
-    with pytest.raises(Exception, match=re.escape(EXACT_INTEGERS)):
-        in_spark(rows)
+    # Depending on its version and settings, Spark rounds the IDs of a batch that has a null.
+    for prefers_integers in ("false", "true"):
+        spark.conf.set(EXACT_INTEGERS, prefers_integers)
+        try:
+            scores[f"Spark, {prefers_integers=}"] = in_spark(rows)
+        except Exception as error:
+            assert prefers_integers == "false" and EXACT_INTEGERS in str(error)
     scores["Spark, strings"] = in_spark(rows.withColumn("user", rows.user.cast("string")))
-    spark.conf.set(EXACT_INTEGERS, "true")
-    scores["Spark, integers"] = in_spark(rows)
 
     gaps = {way: float(np.abs(np.asarray(it) - expected).max()) for way, it in scores.items()}
     print(f"largest difference from training: {max(gaps.values()):.1e}; {gaps}")

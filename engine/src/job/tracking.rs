@@ -69,7 +69,7 @@ struct State {
     is_responsive: bool,
     /// True if the user has been told of the current outage.
     warned: bool,
-    /// Numbers the waits of callers. The sender completes a wait with an attempt to send everything.
+    /// Numbers the waits of callers. An attempt to send everything completes a wait.
     requested: u64,
     completed: u64,
     failed: bool,

@@ -316,7 +316,7 @@ impl Sender<'_> {
         Ok(())
     }
 
-    /// Sends one batch. A batch that the server finds invalid is dropped, so it cannot block others.
+    /// Sends one batch. If the server finds it invalid, it is dropped, so it cannot block others.
     async fn log_batch(&mut self, run: &str, mut batch: Value) -> Result<()> {
         batch["run_id"] = run.into();
         match self.client.post("runs/log-batch", batch).await {

@@ -132,7 +132,7 @@ impl Registry {
         let request =
             json!({"name": name, "source": source, "model_id": id, "run_id": run, "tags": tags});
         let version = match client.post("model-versions/create", request).await {
-            // Only the response may have been lost, and a second request would add a second version.
+            // Only the response may be lost, and a second request would add a second version.
             Err(error) if error.code.is_empty() => {
                 let filter = format!("source_path = '{source}'");
                 let found = client.get("model-versions/search", &[("filter", &filter)]).await?;
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn the_signature_allows_struct_fields_and_omits_optional_outputs() {
+    fn signature_allows_struct_fields_and_omits_optional_outputs() {
         let columns = ["id", "user.age", "user.city"]
             .map(|name| Column { name: name.into(), kind: ColumnKind::Key });
         let output = |(name, width, optional): (&str, usize, bool)| {
