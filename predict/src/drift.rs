@@ -320,8 +320,8 @@ impl Profile {
     }
 }
 
-/// Returns the deciles of `values`, with extra bins for values beyond either end, and for each value
-/// that fills a large part of a decile by itself.
+/// Returns the deciles of `values`, with extra bins for values beyond either end, and for each
+/// value that fills a large part of a decile by itself.
 fn edges(values: impl Iterator<Item = f32>) -> Vec<f32> {
     let mut sorted = Vec::from_iter(values.filter(|x| x.abs() < f32::MAX));
     sorted.sort_unstable_by(f32::total_cmp);

@@ -178,8 +178,19 @@ impl Feed {
                 let mut out = vec![0.0; count * width];
                 for lookup in lookups {
                     let table = &tables[lookup.table];
-                    scratch.read(lookup, table, rows(), counts);
-                    scratch.combine(lookup.combine, table.dim, &mut out[lookup.start..], *width);
+                    // A feature that several lookups use is counted once.
+                    lookup.features.iter().for_each(|&feature| counts[feature] = (0, 0));
+                    let out = &mut out[lookup.start..];
+                    match lookup.slots(batches) {
+                        Some(slots) => {
+                            let rows = rows().zip(out.chunks_mut(*width));
+                            scratch.place(lookup, slots, table, rows, counts);
+                        }
+                        None => {
+                            scratch.read(lookup, table, rows(), counts);
+                            scratch.combine(lookup.combine, table.dim, out, *width);
+                        }
+                    }
                 }
                 Values::Floats(out)
             }
@@ -208,6 +219,25 @@ impl Feed {
     }
 }
 
+impl Lookup {
+    fn is_padding(&self, key: u64) -> bool {
+        key == PADDING_KEY || Some(key) == self.padding
+    }
+
+    /// Returns where the rows go if they need no pooling, as with one unweighted key per sample.
+    fn slots(&self, batches: &[&Encoded]) -> Option<Slots> {
+        let &[feature] = self.features.as_slice() else { return None };
+        let is_single = |batch: &&Encoded| {
+            let keys = &batch.features[feature];
+            keys.weights.is_empty() && keys.offsets.windows(2).all(|pair| pair[1] - pair[0] <= 1)
+        };
+        match self.combine {
+            Combine::Slots(length) => Some((feature, length)),
+            _ => batches.iter().all(is_single).then_some((feature, 1)),
+        }
+    }
+}
+
 /// The rows of one lookup, in jagged layout. The buffers are reused for the next lookup.
 #[derive(Default)]
 struct Scratch {
@@ -219,6 +249,27 @@ struct Scratch {
 }
 
 impl Scratch {
+    /// Reads each sample's rows straight into its part of the input, which holds zeros.
+    fn place<'a, 'out>(
+        &mut self,
+        lookup: &Lookup,
+        (feature, length): Slots,
+        table: &Table,
+        rows: impl Iterator<Item = ((&'a Encoded, usize), &'out mut [f32])>,
+        counts: &mut [Lookups],
+    ) {
+        let (keys, unseen) = &mut counts[feature];
+        for ((batch, row), out) in rows {
+            for (slot, &key) in batch.features[feature].row(row).iter().take(length).enumerate() {
+                if !lookup.is_padding(key) {
+                    let out = &mut out[slot * table.dim..][..table.dim];
+                    *keys += 1;
+                    *unseen += u64::from(!table.read(key, &mut self.samples, out));
+                }
+            }
+        }
+    }
+
     fn read<'a>(
         &mut self,
         lookup: &Lookup,
@@ -230,26 +281,18 @@ impl Scratch {
         self.weights.clear();
         self.offsets.clear();
         self.offsets.push(0);
-        // A feature that several lookups use is counted once.
-        lookup.features.iter().for_each(|&feature| counts[feature] = (0, 0));
         let (dim, mut count) = (table.dim, 0);
         let weighted = matches!(lookup.combine, Combine::Pool { weighted: true, .. });
         for (batch, row) in rows {
             for &feature in &lookup.features {
                 let keys = &batch.features[feature];
-                for at in keys.offsets[row] as usize..keys.offsets[row + 1] as usize {
-                    let is_padding =
-                        [Some(PADDING_KEY), lookup.padding].contains(&Some(keys.keys[at]));
-                    if is_padding && !matches!(lookup.combine, Combine::Slots(_)) {
-                        continue;
-                    }
+                let range = keys.offsets[row] as usize..keys.offsets[row + 1] as usize;
+                for at in range.filter(|&at| !lookup.is_padding(keys.keys[at])) {
                     self.rows.resize((count + 1) * dim, 0.0);
-                    if !is_padding {
-                        let out = &mut self.rows[count * dim..];
-                        counts[feature].0 += 1;
-                        counts[feature].1 +=
-                            u64::from(!table.read(keys.keys[at], &mut self.samples, out));
-                    }
+                    let out = &mut self.rows[count * dim..];
+                    let is_seen = table.read(keys.keys[at], &mut self.samples, out);
+                    counts[feature].0 += 1;
+                    counts[feature].1 += u64::from(!is_seen);
                     if let Some(&weight) = keys.weights.get(at).filter(|_| weighted) {
                         self.weights.resize(count, 1.0);
                         self.weights.push(weight);
@@ -274,11 +317,9 @@ impl Scratch {
         }
         for (out, pair) in out.chunks_mut(stride).zip(self.offsets.windows(2)) {
             let rows = &self.rows[pair[0] as usize * dim..pair[1] as usize * dim];
-            let length = if let Combine::Slots(length) = combine { length } else { 1 };
-            let (first, rest) = rows.split_at(rows.len().min(length * dim));
-            out[..first.len()].copy_from_slice(first);
-            for row in rest.chunks_exact(dim) {
-                out.iter_mut().zip(row).for_each(|(out, x)| *out = out.max(*x));
+            for (at, row) in rows.chunks_exact(dim).enumerate() {
+                let larger = |(out, &x): (&mut f32, _)| *out = if at == 0 { x } else { out.max(x) };
+                out.iter_mut().zip(row).for_each(larger);
             }
         }
     }

@@ -26,8 +26,8 @@ use crate::{Error, Predictor, Result, blocking};
 ///
 /// An incremental checkpoint on top of the current version is applied in memory, and shares all
 /// other rows with that version. Any other checkpoint is exported to a temporary directory, which
-/// also drops the rows that the job no longer has. Either way, a version is returned only once it is
-/// complete, and earlier versions stay usable.
+/// also drops the rows that the job no longer has. Either way, a version is returned only once it
+/// is complete, and earlier versions stay usable.
 pub struct Follower {
     uri: String,
     job: String,
@@ -81,8 +81,8 @@ impl Follower {
     /// Moves to the newest checkpoint, or returns `None` if there is none after the current one.
     ///
     /// # Errors
-    /// Fails if the location cannot be read, or the checkpoint is damaged or belongs to a model with
-    /// other inputs. The current version then stays, and later calls skip that checkpoint.
+    /// Fails if the location cannot be read, or the checkpoint is damaged or belongs to a model
+    /// with other inputs. The current version then stays, and later calls skip that checkpoint.
     pub async fn poll(&mut self) -> Result<Option<Arc<Predictor>>> {
         let catalog = self.catalog()?;
         let mut names = catalog.names(&self.job).await?;

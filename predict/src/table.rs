@@ -19,6 +19,10 @@ use serde::{Deserialize, Serialize};
 use crate::features::{Features, TableInfo};
 use crate::{Error, Result, Unseen};
 
+/// Tables of up to this many rows get a hash index, which is several times faster than a search.
+/// Building one for a larger table would delay loading.
+const INDEXED_ROWS_MAX: usize = 1 << 14;
+
 /// How an export stores the rows of its tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "snake_case")]
@@ -116,6 +120,8 @@ pub(crate) struct Table {
     keys: Range<usize>,
     rows: Range<usize>,
     scales: Range<usize>,
+    /// The position of each key, for a small table.
+    index: Option<Arc<HashMap<u64, u32>>>,
     /// Oldest first. Versions share these, and each is more than twice as large as the next, so
     /// there are few, and a new version copies few rows on average.
     changes: Vec<Arc<Changes>>,
@@ -143,14 +149,17 @@ impl Table {
         let (count, row_type, init) =
             (info.rows as usize, features.row_type, Init::from(info.init));
         init.validate().map_err(|error| invalid(error.to_string()))?;
+        let keys = locate("keys", (Dtype::U64, 8), &[count])?;
+        let index = || bytemuck::cast_slice(&file[keys.clone()]).iter().copied().zip(0..).collect();
         Ok(Self {
             name: name.into(),
+            index: (count <= INDEXED_ROWS_MAX).then(|| Arc::new(index())),
             dim: *dim,
             row_type,
             bf16: info.bf16,
             initializer: (features.unseen == Unseen::Initial)
                 .then(|| Initializer::new(init, features.seed, info.salt)),
-            keys: locate("keys", (Dtype::U64, 8), &[count])?,
+            keys,
             rows: locate("rows", row_type.element(), &[count, *dim])?,
             scales: match row_type {
                 RowType::Int8 => locate("scales", (Dtype::F32, 4), &[count, 2])?,
@@ -166,6 +175,14 @@ impl Table {
         bytemuck::cast_slice(&self.file[self.keys.clone()])
     }
 
+    /// Returns the index of `key` in [`Table::keys`].
+    pub(crate) fn position(&self, key: u64) -> Option<usize> {
+        match &self.index {
+            Some(index) => index.get(&key).map(|&at| at as usize),
+            None => position(self.keys(), key),
+        }
+    }
+
     fn stored(&self, index: usize, out: &mut [f32]) {
         let bytes = self.dim * self.row_type.element().1;
         let scales: &[[f32; 2]] = bytemuck::cast_slice(&self.file[self.scales.clone()]);
@@ -179,7 +196,7 @@ impl Table {
         let mut is_seen = true;
         if let Some(row) = changes.find_map(|it| Some(&it.floats[*it.starts.get(&key)?..])) {
             out.copy_from_slice(&row[..self.dim]);
-        } else if let Some(index) = position(self.keys(), key) {
+        } else if let Some(index) = self.position(key) {
             self.stored(index, out);
         } else {
             is_seen = false;
@@ -256,10 +273,10 @@ impl Table {
 
 /// Finds `key` in ascending `keys`.
 ///
-/// Hashed keys are uniform, so interpolation lands within a few entries, and touches far fewer pages
-/// than a binary search. The window around the guess doubles until it holds the key, which bounds
-/// the cost for raw keys at twice that of a binary search.
-pub(crate) fn position(keys: &[u64], key: u64) -> Option<usize> {
+/// Hashed keys are uniform, so interpolation lands within a few entries, and touches far fewer
+/// pages than a binary search. The window around the guess doubles until it holds the key, which
+/// bounds the cost for raw keys at twice that of a binary search.
+fn position(keys: &[u64], key: u64) -> Option<usize> {
     let (&first, &last) = (keys.first()?, keys.last()?);
     let end = keys.len() - 1;
     let density = end as f64 / (last.wrapping_sub(first) as f64).max(1.0);

@@ -10,7 +10,6 @@ use downpour_data::{Chunk, Dataset, Encoded, Encoder, Files, Task, prefetching};
 
 use super::Options;
 use crate::drift::{Profile, with_novel_keys};
-use crate::table::position;
 use crate::{Error, Predictor, Result};
 
 /// The approximate size of the sample, in rows.
@@ -97,10 +96,10 @@ impl Data {
             for chunk in self.files.open(&task)? {
                 let batch = encoder.encode(&task, &chunk?)?;
                 for &(feature, table) in &uses {
-                    let keys = model.tables[table].keys();
-                    let counts = counts.entry(table).or_insert_with(|| vec![0; keys.len()]);
+                    let rows = &model.tables[table];
+                    let counts = counts.entry(table).or_insert_with(|| vec![0; rows.keys().len()]);
                     for row in
-                        batch.features[feature].keys.iter().filter_map(|&it| position(keys, it))
+                        batch.features[feature].keys.iter().filter_map(|&it| rows.position(it))
                     {
                         counts[row] = counts[row].saturating_add(1);
                     }
