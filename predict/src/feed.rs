@@ -9,7 +9,7 @@ use downpour_data::{Encoded, Pooling, Schema};
 
 use crate::onnx::{Input, Part, Pool, Source};
 use crate::runtime::{Port, Values};
-use crate::table::Table;
+use crate::table::{Row, Table};
 
 /// A feature that is used without pooling, and the number of positions that it fills.
 type Slots = (usize, usize);
@@ -178,18 +178,13 @@ impl Feed {
                 let mut out = vec![0.0; count * width];
                 for lookup in lookups {
                     let table = &tables[lookup.table];
-                    // A feature that several lookups use is counted once.
-                    lookup.features.iter().for_each(|&feature| counts[feature] = (0, 0));
                     let out = &mut out[lookup.start..];
-                    match lookup.slots(batches) {
-                        Some(slots) => {
-                            let rows = rows().zip(out.chunks_mut(*width));
-                            scratch.place(lookup, slots, table, rows, counts);
-                        }
-                        None => {
-                            scratch.read(lookup, table, rows(), counts);
-                            scratch.combine(lookup.combine, table.dim, out, *width);
-                        }
+                    let slots = lookup.slots(batches);
+                    scratch.find(lookup, table, rows(), slots.map(|it| (it, *width)), counts);
+                    if slots.is_some() {
+                        scratch.read(table, out);
+                    } else {
+                        scratch.pool(lookup.combine, table, out, *width);
                     }
                 }
                 Values::Floats(out)
@@ -224,100 +219,95 @@ impl Lookup {
         key == PADDING_KEY || Some(key) == self.padding
     }
 
-    /// Returns where the rows go if they need no pooling, as with one unweighted key per sample.
-    fn slots(&self, batches: &[&Encoded]) -> Option<Slots> {
+    /// Returns the number of rows per sample if they need no pooling, as with single keys.
+    fn slots(&self, batches: &[&Encoded]) -> Option<usize> {
         let &[feature] = self.features.as_slice() else { return None };
         let is_single = |batch: &&Encoded| {
             let keys = &batch.features[feature];
             keys.weights.is_empty() && keys.offsets.windows(2).all(|pair| pair[1] - pair[0] <= 1)
         };
         match self.combine {
-            Combine::Slots(length) => Some((feature, length)),
-            _ => batches.iter().all(is_single).then_some((feature, 1)),
+            Combine::Slots(length) => Some(length),
+            _ => batches.iter().all(is_single).then_some(1),
         }
     }
 }
 
 /// The rows of one lookup, in jagged layout. The buffers are reused for the next lookup.
 #[derive(Default)]
-struct Scratch {
-    rows: Vec<f32>,
+struct Scratch<'t> {
+    /// Each row, and where it is read to, in floats.
+    found: Vec<(Row<'t>, usize)>,
     offsets: Vec<u32>,
     /// One per key, or empty if all are 1.
     weights: Vec<f32>,
     samples: NormalSamples,
 }
 
-impl Scratch {
-    /// Reads each sample's rows straight into its part of the input, which holds zeros.
-    fn place<'a, 'out>(
+impl<'t> Scratch<'t> {
+    /// Finds the rows of a lookup. With (slots, stride), they go straight into the network's input.
+    /// Otherwise they go next to each other, for pooling.
+    fn find<'a>(
         &mut self,
         lookup: &Lookup,
-        (feature, length): Slots,
-        table: &Table,
-        rows: impl Iterator<Item = ((&'a Encoded, usize), &'out mut [f32])>,
-        counts: &mut [Lookups],
-    ) {
-        let (keys, unseen) = &mut counts[feature];
-        for ((batch, row), out) in rows {
-            for (slot, &key) in batch.features[feature].row(row).iter().take(length).enumerate() {
-                if !lookup.is_padding(key) {
-                    let out = &mut out[slot * table.dim..][..table.dim];
-                    *keys += 1;
-                    *unseen += u64::from(!table.read(key, &mut self.samples, out));
-                }
-            }
-        }
-    }
-
-    fn read<'a>(
-        &mut self,
-        lookup: &Lookup,
-        table: &Table,
+        table: &'t Table,
         rows: impl Iterator<Item = (&'a Encoded, usize)>,
+        slots: Option<(usize, usize)>,
         counts: &mut [Lookups],
     ) {
-        self.rows.clear();
+        self.found.clear();
         self.weights.clear();
         self.offsets.clear();
         self.offsets.push(0);
-        let (dim, mut count) = (table.dim, 0);
+        // A feature that several lookups use is counted once.
+        lookup.features.iter().for_each(|&feature| counts[feature] = (0, 0));
         let weighted = matches!(lookup.combine, Combine::Pool { weighted: true, .. });
-        for (batch, row) in rows {
+        for (sample, (batch, row)) in rows.enumerate() {
             for &feature in &lookup.features {
                 let keys = &batch.features[feature];
                 let range = keys.offsets[row] as usize..keys.offsets[row + 1] as usize;
-                for at in range.filter(|&at| !lookup.is_padding(keys.keys[at])) {
-                    self.rows.resize((count + 1) * dim, 0.0);
-                    let out = &mut self.rows[count * dim..];
-                    let is_seen = table.read(keys.keys[at], &mut self.samples, out);
-                    counts[feature].0 += 1;
-                    counts[feature].1 += u64::from(!is_seen);
+                let range = range.take(slots.map_or(usize::MAX, |it| it.0)).enumerate();
+                for (slot, at) in range.filter(|it| !lookup.is_padding(keys.keys[it.1])) {
                     if let Some(&weight) = keys.weights.get(at).filter(|_| weighted) {
-                        self.weights.resize(count, 1.0);
+                        self.weights.resize(self.found.len(), 1.0);
                         self.weights.push(weight);
                     }
-                    count += 1;
+                    let target = match slots {
+                        Some((_, stride)) => sample * stride + slot * table.dim,
+                        None => self.found.len() * table.dim,
+                    };
+                    let row = table.find(keys.keys[at]);
+                    counts[feature].0 += 1;
+                    counts[feature].1 += u64::from(matches!(row, Row::Unseen(_)));
+                    self.found.push((row, target));
                 }
             }
-            self.offsets.push(count as u32);
+            self.offsets.push(self.found.len() as u32);
         }
         if !self.weights.is_empty() {
-            self.weights.resize(count, 1.0);
+            self.weights.resize(self.found.len(), 1.0);
+        }
+    }
+
+    fn read(&mut self, table: &Table, out: &mut [f32]) {
+        for &(row, target) in &self.found {
+            table.read(row, &mut self.samples, &mut out[target..][..table.dim]);
         }
     }
 
     /// Writes each sample's result to `out`, which holds zeros and has `stride` floats per sample.
-    fn combine(&self, combine: Combine, dim: usize, out: &mut [f32], stride: usize) {
+    fn pool(&mut self, combine: Combine, table: &Table, out: &mut [f32], stride: usize) {
+        let (dim, mut rows) = (table.dim, vec![0.0; self.found.len() * table.dim]);
+        self.read(table, &mut rows);
         if let Combine::Pool { pooling, .. } = combine {
-            let positions = (0..(self.rows.len() / dim) as u32).collect();
+            let positions = (0..self.found.len() as u32).collect();
             let bags = JaggedIndices::new(pooling, positions, &self.offsets, &self.weights);
             let gather = Gather { bags, width: None };
-            return gather.gather_into(&self.rows, dim, &(0..dim), out, Spacing::PerBag(stride));
+            return gather.gather_into(&rows, dim, &(0..dim), out, Spacing::PerBag(stride));
         }
         for (out, pair) in out.chunks_mut(stride).zip(self.offsets.windows(2)) {
-            let rows = &self.rows[pair[0] as usize * dim..pair[1] as usize * dim];
-            for (at, row) in rows.chunks_exact(dim).enumerate() {
+            let bag = &rows[pair[0] as usize * dim..pair[1] as usize * dim];
+            for (at, row) in bag.chunks_exact(dim).enumerate() {
                 let larger = |(out, &x): (&mut f32, _)| *out = if at == 0 { x } else { out.max(x) };
                 out.iter_mut().zip(row).for_each(larger);
             }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use downpour_checkpoint::export::header;
 use downpour_core::model::init::{Init, Initializer, NormalSamples};
 use downpour_core::model::row_format::{from_bf16, to_bf16};
+use downpour_core::simd::prefetch::prefetch;
 use foldhash::HashMap;
 use half::f16;
 use half::slice::HalfFloatSliceExt as _;
@@ -107,6 +108,16 @@ impl Changes {
     }
 }
 
+/// Where the row of a key is.
+#[derive(Clone, Copy)]
+pub(crate) enum Row<'a> {
+    Changed(&'a [f32]),
+    /// At this index in the file.
+    Stored(usize),
+    /// Nowhere: the table does not have this key.
+    Unseen(u64),
+}
+
 #[derive(Clone)]
 pub(crate) struct Table {
     pub(crate) name: String,
@@ -176,6 +187,7 @@ impl Table {
     }
 
     /// Returns the index of `key` in [`Table::keys`].
+    #[inline]
     pub(crate) fn position(&self, key: u64) -> Option<usize> {
         match &self.index {
             Some(index) => index.get(&key).map(|&at| at as usize),
@@ -183,32 +195,47 @@ impl Table {
         }
     }
 
-    fn stored(&self, index: usize, out: &mut [f32]) {
+    fn bytes(&self, index: usize) -> &[u8] {
         let bytes = self.dim * self.row_type.element().1;
-        let scales: &[[f32; 2]] = bytemuck::cast_slice(&self.file[self.scales.clone()]);
-        let row = &self.file[self.rows.start + index * bytes..][..bytes];
-        self.row_type.decode(row, scales.get(index).copied().unwrap_or_default(), out);
+        &self.file[self.rows.start + index * bytes..][..bytes]
     }
 
-    /// Writes the row of `key` to `out`, whose length is `dim`. Returns false for an unseen key.
-    pub(crate) fn read(&self, key: u64, samples: &mut NormalSamples, out: &mut [f32]) -> bool {
+    fn stored(&self, index: usize, out: &mut [f32]) {
+        let scales: &[[f32; 2]] = bytemuck::cast_slice(&self.file[self.scales.clone()]);
+        self.row_type.decode(
+            self.bytes(index),
+            scales.get(index).copied().unwrap_or_default(),
+            out,
+        );
+    }
+
+    /// Finds the row of `key`, and starts loading it into the CPU's cache. Finding many rows before
+    /// reading any lets their cache misses overlap.
+    #[inline]
+    pub(crate) fn find(&self, key: u64) -> Row<'_> {
         let mut changes = self.changes.iter().rev();
-        let mut is_seen = true;
         if let Some(row) = changes.find_map(|it| Some(&it.floats[*it.starts.get(&key)?..])) {
-            out.copy_from_slice(&row[..self.dim]);
-        } else if let Some(index) = self.position(key) {
-            self.stored(index, out);
-        } else {
-            is_seen = false;
-            match &self.initializer {
-                Some(initializer) => initializer.write(key, samples, out),
-                None => out.fill(0.0),
-            }
+            prefetch(row.as_ptr());
+            return Row::Changed(&row[..self.dim]);
+        }
+        let Some(index) = self.position(key) else { return Row::Unseen(key) };
+        let bytes = self.bytes(index).as_ptr_range();
+        prefetch(bytes.start);
+        prefetch(bytes.end.wrapping_sub(1));
+        Row::Stored(index)
+    }
+
+    /// Writes a row to `out`, whose length is `dim`.
+    pub(crate) fn read(&self, row: Row, samples: &mut NormalSamples, out: &mut [f32]) {
+        match (row, &self.initializer) {
+            (Row::Changed(row), _) => out.copy_from_slice(row),
+            (Row::Stored(index), _) => self.stored(index, out),
+            (Row::Unseen(key), Some(initializer)) => initializer.write(key, samples, out),
+            (Row::Unseen(_), None) => out.fill(0.0),
         }
         if self.bf16 {
             out.iter_mut().for_each(|x| *x = from_bf16(to_bf16(*x)));
         }
-        is_seen
     }
 
     /// Returns the table with `changes`, which are rounded as an export would round them.

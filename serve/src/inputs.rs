@@ -273,6 +273,9 @@ impl Builder {
         let (rows, layout) = self.layout(shape, &data)?;
         let Inputs { elements, text, .. } = &mut self.inputs;
         for (at, element) in elements[data.elements.clone()].iter_mut().enumerate() {
+            if datatype.holds(*element) {
+                continue;
+            }
             *element = datatype.convert(*element, text).ok_or_else(|| {
                 Error::invalid(format!("element {at} is not a valid {}", datatype.name()))
             })?;

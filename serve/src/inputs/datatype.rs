@@ -86,17 +86,26 @@ impl Datatype {
         }
     }
 
+    /// Returns true if `element` needs no conversion.
+    #[inline]
+    pub(super) fn holds(self, element: Element) -> bool {
+        matches!(
+            (self, element),
+            (_, Element::Null)
+                | (Self::Bytes, Element::Text(..))
+                | (Self::Bool, Element::Bool(_))
+                | (Self::Int(8), Element::Int(_))
+                | (Self::Float(_) | Self::Bfloat16, Element::Float(_))
+        )
+    }
+
     /// Converts `element` to the variant of this datatype, or returns `None` if it does not fit.
     #[inline]
     pub(super) fn convert(self, element: Element, text: &mut Vec<u8>) -> Option<Element> {
         let integer =
             |range: RangeInclusive<i128>| integer(element, text).filter(|it| range.contains(it));
         Some(match (self, element) {
-            (_, Element::Null)
-            | (Self::Bytes, Element::Text(..))
-            | (Self::Bool, Element::Bool(_))
-            | (Self::Int(8), Element::Int(_))
-            | (Self::Float(_) | Self::Bfloat16, Element::Float(_)) => element,
+            _ if self.holds(element) => element,
             // pandas marks a missing value of any type with NaN.
             (_, Element::Float(x)) if x.is_nan() => Element::Null,
             (Self::Float(_) | Self::Bfloat16, Element::Int(x)) => Element::Float(x as f64),
