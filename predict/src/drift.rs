@@ -138,7 +138,7 @@ impl Tally {
 }
 
 impl Report {
-    /// Describes each drifted feature and output in a sentence.
+    /// Describes each drifted feature and output, and each output that is not always finite.
     #[must_use]
     pub fn alerts(&self) -> Vec<String> {
         let features = self.features.iter().map(|it| ("feature", it));
@@ -157,7 +157,11 @@ impl Report {
             }
             format!("{kind} {:?} has drifted: {}", it.name, causes.join("; "))
         };
-        all.filter(|(_, it)| it.drifted).map(describe).collect()
+        let not_finite = self.scores.iter().filter(|it| it.missing > 0.0).map(|it| {
+            let (name, rows) = (&it.name, (it.missing * self.rows as f64).round());
+            format!("output {name:?} is not finite for {rows} rows; check them for huge numbers")
+        });
+        all.filter(|(_, it)| it.drifted).map(describe).chain(not_finite).collect()
     }
 }
 
@@ -344,7 +348,7 @@ fn edges(values: impl Iterator<Item = f32>) -> Vec<f32> {
 
 impl Histogram {
     fn bin(&self, x: f32) -> usize {
-        if x.is_nan() {
+        if !x.is_finite() {
             self.edges.len() + 1
         } else {
             self.edges.iter().filter(|&&it| it < x).count()

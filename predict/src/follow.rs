@@ -207,7 +207,7 @@ impl Follower {
         }
         let current = self.current.clone();
         blocking(move || {
-            let mut model = Predictor::load(&directory.path().to_string_lossy())?;
+            let mut model = Predictor::load_verifying(&directory.path().to_string_lossy(), 0)?;
             let Some(current) = current else { return Ok(model) };
             if !model.has_interface_of(&current) {
                 let problem = "its features or outputs differ from those of the model in use; \

@@ -115,6 +115,22 @@ impl Files {
         }
     }
 
+    /// Verifies the checksums of local tables, unless the export is larger than `bytes_max`.
+    pub(crate) fn verify_tables(&self, bytes_max: u64) -> Result<()> {
+        let Features { files, tables, .. } = &self.features;
+        let bytes = files.values().fold(0, |sum: u64, file| sum.saturating_add(file.bytes));
+        if bytes > bytes_max || matches!(self.place, Place::Bucket(_)) {
+            return Ok(());
+        }
+        for name in tables.values().map(|table| &table.file) {
+            let found = checksum(&self.file(name)?).map_err(Error::io(name))?;
+            if files.get(name).is_some_and(|expected| *expected != found) {
+                return Err(self.damaged(name, "the checksum does not match".into()));
+            }
+        }
+        Ok(())
+    }
+
     /// Reads a whole file and verifies its checksum.
     pub(crate) fn read(&self, name: &str) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
@@ -128,13 +144,18 @@ impl Files {
 
 /// Flushes a file to disk, and returns its size and checksum.
 pub(crate) fn seal(path: &Path) -> io::Result<FileInfo> {
-    let (mut file, mut buffer) = (File::open(path)?, vec![0; 1 << 20]);
+    let file = File::open(path)?;
+    file.sync_all()?;
+    checksum(&file)
+}
+
+fn checksum(mut file: &File) -> io::Result<FileInfo> {
+    let mut buffer = vec![0; 1 << 16];
     let (mut bytes, mut crc32) = (0, crc32fast::Hasher::new());
     while let count @ 1.. = file.read(&mut buffer)? {
         crc32.update(&buffer[..count]);
         bytes += count as u64;
     }
-    file.sync_all()?;
     Ok(FileInfo { bytes, crc32: crc32.finalize() })
 }
 

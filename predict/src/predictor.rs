@@ -10,6 +10,7 @@ use crate::drift::Profile;
 use crate::features::{Features, PROFILE_FILE, columns};
 use crate::feed::Feed;
 use crate::location::Files;
+use crate::onnx::Source;
 use crate::runtime::Network;
 use crate::table::Table;
 use crate::{Column, Error, Graph, Output, Report, Result, Tally};
@@ -58,14 +59,25 @@ impl std::fmt::Debug for Predictor {
 impl Predictor {
     /// Loads the export in a directory or at `s3://bucket/prefix`.
     ///
-    /// Tables are memory-mapped, so their size does not affect the time to load. From a bucket,
+    /// Tables are read once to verify their checksums, and are then memory-mapped. From a bucket,
     /// they are first downloaded to the temporary directory (`TMPDIR`).
     ///
     /// # Errors
     /// Fails if the export is incomplete or damaged, if its model cannot score raw rows, or if ONNX
     /// Runtime is not installed.
     pub fn load(path: &str) -> Result<Self> {
-        Self::open(&Files::open(path)?)
+        Self::load_verifying(path, u64::MAX)
+    }
+
+    /// Like [`Predictor::load`], but if a local export is larger than `bytes_max`, only the sizes
+    /// and headers of its tables are checked. Their size then does not affect the time to load.
+    ///
+    /// # Errors
+    /// See [`Predictor::load`].
+    pub fn load_verifying(path: &str, bytes_max: u64) -> Result<Self> {
+        let files = Files::open(path)?;
+        files.verify_tables(bytes_max)?;
+        Self::open(&files)
     }
 
     pub(crate) fn open(files: &Files) -> Result<Self> {
@@ -237,7 +249,8 @@ impl Predictor {
         batches.iter().try_for_each(|batch| self.check(batch))?;
         let mut lookups = vec![(0, 0); self.schema().features().len()];
         let inputs = feed.values(&self.tables, batches, &mut lookups);
-        let results = self.network.run(rows, inputs, &graph.outputs)?;
+        let results =
+            self.network.run(rows, inputs, &graph.outputs).map_err(|it| self.blame(it))?;
         let select = |it: &Output| {
             let all =
                 graph.outputs.iter().position(|name| *name == it.output).map(|at| &results[at]);
@@ -256,6 +269,22 @@ impl Predictor {
             self.profile.count(batches, &lookups, &predictions, tally);
         }
         Ok(predictions)
+    }
+
+    /// Attributes an index that is out of range to the columns that the network takes as integers.
+    fn blame(&self, error: Error) -> Error {
+        let keys = self.shared.graph.inputs.iter().flat_map(|input| match &input.source {
+            Source::Keys { features } => features.as_slice(),
+            _ => &[],
+        });
+        let column = Vec::from_iter(keys.map(String::as_str)).join(", ");
+        match &error {
+            Error::Runtime(cause) if !column.is_empty() && cause.contains("out of data bounds") => {
+                let reason = format!("a value is missing or too large for the model ({cause})");
+                downpour_data::Error::Column { file: SOURCE.into(), column, reason }.into()
+            }
+            _ => error,
+        }
     }
 
     /// Encodes and scores a batch of any size.

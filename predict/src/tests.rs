@@ -176,9 +176,12 @@ async fn damaged_export_is_refused_by_file_name() {
     fixture.export("model", Options::default()).await.unwrap();
     let truncate: fn(&mut Vec<u8>) = |bytes| bytes.truncate(bytes.len() - 4);
     let flip: fn(&mut Vec<u8>) = |bytes| *bytes.last_mut().unwrap() ^= 1;
-    for (name, damage) in
-        [("table-2.safetensors", truncate), ("dense.onnx", flip), ("features.json", truncate)]
-    {
+    for (name, damage) in [
+        ("table-2.safetensors", truncate),
+        ("table-1.safetensors", flip),
+        ("dense.onnx", flip),
+        ("features.json", truncate),
+    ] {
         let path = fixture.path("model").join(name);
         let sound = fs::read(&path).unwrap();
         let mut damaged = sound.clone();

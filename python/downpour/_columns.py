@@ -68,6 +68,13 @@ def derive_schema(inputs: dict[str, Input], encoding: int) -> Json:
     for part, ids in lookups:
         weights = {"weights": columns[ids.weights]} if ids.weights else {}
         is_raw = _is_raw(ids, columns[ids.name], part["padding"])
+        if is_raw and ids.length and _is_padded_on_the_left(ids, part["padding"]):
+            logging.getLogger("downpour").warning(
+                "the example pads column %r at the start, but the export pads short lists at the "
+                "end; score lists of %d IDs that are padded as in training",
+                columns[ids.name],
+                ids.length,
+            )
         part["features"] = [
             feature(ids.name, table=part["table"], dim=ids.dim, raw=is_raw, **weights)
         ]
@@ -93,6 +100,11 @@ def _column_names(arguments: set[str]) -> dict[str, str]:
     return {
         it: paths[it] if counts[name] > 1 or name.isdigit() else name for it, name in short.items()
     }
+
+
+def _is_padded_on_the_left(ids: Ids, padding: int | None) -> bool:
+    rows = _array(ids.value, ids.name).reshape(-1, ids.length or 1).tolist()
+    return any(row[0] % 2**64 == padding != row[-1] % 2**64 for row in rows)
 
 
 def _is_raw(ids: Ids, column: str, padding: int | None) -> bool:

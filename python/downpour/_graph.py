@@ -46,6 +46,8 @@ def build(
         try:
             proto = _onnx.convert(dense, list(results))
             session = _Session(dense, proto)
+            if dense.derives_schema:
+                session.verify_numbers(results)
             session.verify(results)
         except DownpourError:
             raise
@@ -152,6 +154,26 @@ class _Session:
                 "model cannot be exported, because the graph would keep a copy of its current "
                 "weights; read parameters as attributes of their modules, in every forward pass"
             )
+
+    def verify_numbers(self, results: Values) -> None:
+        """Refuses arguments that a column cannot supply: it gives float32, and 0 for NaN."""
+        for name, (value, description, _) in self.dense.inputs.items():
+            if name not in self.names or description["kind"] != "argument":
+                continue
+            if value.dtype == torch.float64 and (value.abs() >= 2**24).any():
+                raise UsageError(
+                    f"model cannot be exported, because {name} has float64 values of 2**24 or "
+                    "more, which the export would round to float32; pass smaller values, such as "
+                    "differences of timestamps, or a float32 tensor if that is precise enough"
+                )
+            if value.isnan().any():
+                filled = self._example | {name: self._example[name].nan_to_num()}
+                if not self._agrees(filled, list(results.values()), self._tolerance):
+                    raise UsageError(
+                        f"model cannot be exported, because it treats NaN in {name} differently "
+                        "from 0, which a missing number becomes; pass a separate argument that "
+                        "marks the missing values"
+                    )
 
     def _synthetic(self, size: int) -> Values:
         return {

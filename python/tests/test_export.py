@@ -336,6 +336,16 @@ IDS, OFFSETS = torch.tensor([1, 2, 3, 4]), torch.arange(4)
 REFUSED = {
     "one sample": (lambda m, ids: m.item(ids), (IDS[:1],), "at least 2 samples"),
     "loss": (lambda m, ids: m.item(ids).sum(), (IDS,), "must return a tensor"),
+    "timestamps": (
+        lambda m, ids, times: m.item(ids) * (times - 1.7e9).float()[:, None],
+        (IDS, IDS.double() + 1.7e9),
+        "would round to float32",
+    ),
+    "NaN": (
+        lambda m, ids, x: m.item(ids) * x.isnan()[:, None],
+        (IDS, torch.full(IDS.shape, torch.nan)),
+        "treats NaN in",
+    ),
     "offsets": (
         lambda m, ids, offsets: m.bag(ids, offsets) * offsets[:, None],
         (IDS, OFFSETS),

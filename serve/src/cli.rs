@@ -18,6 +18,9 @@ use crate::follow::Versions;
 use crate::server::{PROGRAM, Server};
 use crate::{admin, listener, tls};
 
+/// Reading a larger export to verify its checksums would delay the start.
+const VERIFIED_BYTES_MAX: u64 = 512 << 20;
+
 /// Time between updates of the drift window and of the model's age.
 const REFRESH: Duration = Duration::from_secs(1);
 
@@ -43,7 +46,8 @@ async fn start(config: Config, node: Node) -> anyhow::Result<()> {
     let socket = listen::bind("listen", &config.common.listen, exposed).await?;
     let base = match config.model.clone() {
         Some(path) => {
-            let loaded = tokio::task::spawn_blocking(move || Predictor::load(&path)).await?;
+            let load = move || Predictor::load_verifying(&path, VERIFIED_BYTES_MAX);
+            let loaded = tokio::task::spawn_blocking(load).await?;
             Some(Arc::new(loaded.context("cannot load --model")?))
         }
         None => None,

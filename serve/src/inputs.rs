@@ -255,6 +255,16 @@ impl Builder {
         mut data: Data,
     ) -> Result<()> {
         let Some(&(column, role)) = self.inputs.model.inputs.get(name) else {
+            // Ignoring misspelled weights would change the scores.
+            let model = &self.inputs.model;
+            if let Some((column, suffix)) = name.rsplit_once("__")
+                && (suffix.starts_with("weight") || suffix.starts_with("length"))
+                && model.inputs.contains_key(column)
+            {
+                return Err(Error::invalid(format!(
+                    "expected {column}{LENGTHS} or {column}{WEIGHTS}"
+                )));
+            }
             if self.unused.len() < 5 {
                 self.unused.push(quote(name));
             }
@@ -355,7 +365,14 @@ impl Builder {
                 ColumnKind::Number if has_several => {
                     return Err(Error::invalid("it takes one value per row").in_input(name));
                 }
-                ColumnKind::Numbers(_) => true,
+                ColumnKind::Numbers(_) => {
+                    // A lone null stands for the whole list.
+                    let elements = &inputs.elements[values.elements.clone()];
+                    if !has_several && elements.iter().all(|it| *it == Element::Null) {
+                        values.layout = Layout::Fixed(0);
+                    }
+                    true
+                }
                 _ => has_several || weights.is_some(),
             };
             inputs.columns.push(Column { values, is_list, weights });

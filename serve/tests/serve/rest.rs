@@ -146,6 +146,7 @@ fn malformed_inputs_are_named() {
     let lengths = |data| input("tags__lengths", "UINT64", data);
     for (inputs, words) in [
         (vec![shape(json!([2]))], ["price", "1 elements"]),
+        (vec![one(), input("tags__weight", "FP32", json!([1]))], ["tags__weight", "tags__weights"]),
         (vec![shape(json!([1_u64 << 62, 4]))], ["price", "1 elements"]),
         (vec![shape(json!([i64::MAX, i64::MAX]))], ["price", "1 elements"]),
         (vec![shape(json!([u64::MAX]))], ["price", "integer"]),
