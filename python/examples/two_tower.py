@@ -64,9 +64,8 @@ def recall(scores: Tensor, users: Tensor, catalog: Tensor, train: Tensor, test: 
 
 
 def main(argv: list[str] | None = None) -> dict[str, float] | None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    formatter = argparse.RawDescriptionHelpFormatter
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=formatter)
     add = parser.add_argument
     add("--data", metavar="FILE", help="lines that start with two integers: a user and an item")
     add("--users", metavar="N", type=int, default=4000, help="synthetic users, without --data")
@@ -85,10 +84,9 @@ def main(argv: list[str] | None = None) -> dict[str, float] | None:
     catalog, index, counts = train[:, 1].unique(return_inverse=True, return_counts=True)
     dataset = TensorDataset(train[:, 0], train[:, 1], (counts / len(train)).log()[index])
     sampler = DistributedSampler(dataset, downpour.worker_count(), downpour.worker_index())
-    model = TwoTowers()
 
     with downpour.connect() as cluster:
-        job = cluster.job(args.job)
+        job, model = cluster.job(args.job), TwoTowers()
         optimizer = job.optimizer(model, sparse=downpour.optim.Adagrad(lr=0.1))
         for epoch in range(args.epochs):
             sampler.set_epoch(epoch)
@@ -111,7 +109,6 @@ def main(argv: list[str] | None = None) -> dict[str, float] | None:
             scores = model.user(users) @ model.item(catalog).T
         if args.export:
             job.export(args.export, example=(train[:8, 0], train[:8, 1]))
-
     result = recall(scores, users, catalog, train, test)
     baseline = recall(counts.float().expand_as(scores), users, catalog, train, test)
     print(f"Two towers: recall@{K} {result:.3f}\nPopularity: recall@{K} {baseline:.3f}")

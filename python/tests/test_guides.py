@@ -80,4 +80,4 @@ def test_sdk_guide_runs(tmp_path, monkeypatch, request):
     scope = run("python-sdk.md", sources)
     labels = [batch.labels for batch in downpour.Dataset(scope["TEST"], scope["schema"])]
     assert downpour.metrics.auc(scope["scores"], torch.cat(labels)) > 0.8
-    assert (tmp_path / "downpour-sdk/onnx/dense.onnx").exists()
+    assert (tmp_path / "downpour-sdk/shop/dense.onnx").exists()
