@@ -105,6 +105,7 @@ def _store(job: "Job", network: str) -> None:
     if cause:
         _log.warning(
             "the network is not stored with the job, because %s; this export is complete, but "
-            "`psctl export` and `downpour-serve --follow` cannot use later checkpoints",
+            "`psctl export` cannot use later checkpoints, and `downpour-serve --follow` needs "
+            "--model and updates only the weights that are on the servers",
             cause,
         )

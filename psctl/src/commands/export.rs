@@ -29,7 +29,8 @@ Examples:
   psctl export ctr --from s3://checkpoints --to models/small --rows int8 --min-count 5 --unseen zero
   MLFLOW_TRACKING_URI=http://mlflow:5000 psctl export ctr --take --register ctr --alias champion
 
-An export holds everything that `psctl predict`, `downpour-serve` and `downpour.load` need. It appears only once it is complete and its ONNX graph has reproduced results of the training model. See `docs/guides/export.md`.
+An export holds everything that `psctl predict`, `downpour-serve` and `downpour.load` need. It appears only once it \
+is complete and its ONNX graph has reproduced results of the training model. See `docs/guides/export.md`.
 
 The retention limit of scheduled checkpoints may delete the checkpoint during a long export; run `psctl checkpoint schedule JOB --off` first to prevent this.")]
 pub(crate) struct Args {
