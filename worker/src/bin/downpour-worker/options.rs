@@ -266,6 +266,7 @@ pub(crate) struct Options {
     /// Metric that decides which model is best: auc, user_auc, accuracy, logloss, rmse, ndcg@K,
     /// hr@K or recall@K. With several labels, use LABEL.METRIC or mean.METRIC [default: auc,
     /// ndcg@10 or rmse; with several labels, the mean]
+    #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are help text")]
     #[arg(long, value_name = "METRIC", help_heading = "Evaluation")]
     pub(crate) monitor: Option<String>,
     /// A score is an improvement only if it beats the best one by more than this [default: 0]
