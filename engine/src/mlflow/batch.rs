@@ -60,6 +60,11 @@ impl Buffer {
         self.0.drain(..self.0.len().saturating_sub(BUFFER_MAX));
     }
 
+    /// Moves the timestamps that are before `time_ms` up to it.
+    pub(crate) fn postpone(&mut self, time_ms: u64) {
+        self.0.iter_mut().for_each(|metric| metric.time_ms = metric.time_ms.max(time_ms));
+    }
+
     /// Removes the oldest metrics, as many as fit into one request.
     pub(crate) fn take(&mut self) -> Vec<Metric> {
         self.0.drain(..self.0.len().min(METRICS_MAX)).collect()

@@ -267,6 +267,10 @@ impl Sender<'_> {
             // This worker may be behind the previous writer, or may have resumed from a checkpoint.
             let last_step = self.fetch(run).await?.steps.get(THROUGHPUT).copied();
             self.known.first_step = Some(last_step.map_or(0, |step| step + 1));
+            if last_step.is_some() {
+                // Points that waited for the role may be older than the previous writer's last one.
+                self.state(|it| it.curves.postpone(now_ms()));
+            }
         }
         Ok(())
     }
