@@ -263,10 +263,11 @@ impl Profile {
         self
     }
 
-    /// Records the tallies of the sample and of its novel form as the reference.
-    pub(crate) fn with_counts(mut self, sample: Tally, mut novel: Tally) -> Self {
+    /// Records the tallies of the sample and of its novel form as the reference. `keys` has counted
+    /// the lookups of the novel form, before the bins were known.
+    pub(crate) fn with_counts(mut self, sample: Tally, mut novel: Tally, keys: &Tally) -> Self {
         self.rows = sample.rows;
-        for (it, (keys, unseen)) in self.features.iter_mut().zip(novel.lookups) {
+        for (it, &(keys, unseen)) in self.features.iter_mut().zip(&keys.lookups) {
             it.unseen = Some(share(unseen, keys));
         }
         for it in self.scores.iter_mut().rev() {

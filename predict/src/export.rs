@@ -209,7 +209,7 @@ impl Staged {
         }
         if let (Some(exact), Some(data)) = (exact, data) {
             let model = Predictor::open(&self.files())?;
-            let (profile, change) = data.profile(model, is_lossy.then_some(&exact))?;
+            let (profile, change) = data.profile(&model, is_lossy.then_some(&exact))?;
             (self.summary.profile_rows, self.summary.prediction_change) = (profile.rows, change);
             self.write_json(PROFILE_FILE, &profile)?;
         }

@@ -10,7 +10,7 @@ use downpour_data::{Chunk, Dataset, Encoded, Encoder, Files, Task, prefetching};
 
 use super::Options;
 use crate::drift::{Profile, with_novel_keys};
-use crate::{Error, Predictor, Result};
+use crate::{Error, Predictions, Predictor, Result};
 
 /// The approximate size of the sample, in rows.
 const SAMPLE_ROWS: u64 = 50_000;
@@ -113,13 +113,13 @@ impl Data {
     /// the largest difference from the predictions of the `exact` one.
     pub(super) fn profile(
         self,
-        mut model: Predictor,
+        model: &Predictor,
         exact: Option<&Predictor>,
     ) -> Result<(Profile, Option<[f32; 2]>)> {
         let score = |model: &Predictor, sample: &[Encoded]| {
             sample.iter().map(|batch| model.run(&[batch])).collect::<Result<Vec<_>>>()
         };
-        let mut scores = score(&model, &self.sample)?;
+        let mut scores = score(model, &self.sample)?;
         let mut changes = Vec::new();
         for (a, b) in scores.iter().zip(exact.map_or(Ok(Vec::new()), |it| score(it, &self.sample))?)
         {
@@ -132,14 +132,20 @@ impl Data {
 
         let looked_up = model.shared.feed.lookups().into_iter().map(|(feature, _)| feature);
         let novel = with_novel_keys(&self.sample, &looked_up.collect());
-        scores.extend(score(&model, &novel)?);
-        model.profile = Profile::clone(&model.profile).with_bins(&self.sample, &scores).into();
-        let count = |sample: &[Encoded]| {
-            let mut tally = model.tally();
-            sample.iter().try_for_each(|it| model.run_and_count(&[it], &mut tally).map(drop))?;
-            Result::Ok(tally)
+        let mut lookups = model.tally();
+        for batch in &novel {
+            scores.push(model.run_and_count(&[batch], &mut lookups)?);
+        }
+        let profile = Profile::clone(&model.profile).with_bins(&self.sample, &scores);
+        let count = |sample: &[Encoded], scores: &[Predictions]| {
+            let mut tally = profile.tally();
+            for (batch, scores) in sample.iter().zip(scores) {
+                profile.count(&[batch], &[], scores, &mut tally);
+            }
+            tally
         };
-        let (sample, novel) = (count(&self.sample)?, count(&novel)?);
-        Ok((Profile::clone(&model.profile).with_counts(sample, novel), change))
+        let (scores, novel_scores) = scores.split_at(self.sample.len());
+        let (sample, novel) = (count(&self.sample, scores), count(&novel, novel_scores));
+        Ok((profile.with_counts(sample, novel, &lookups), change))
     }
 }

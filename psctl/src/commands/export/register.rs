@@ -101,7 +101,8 @@ impl Registry {
     /// Uploads the export in `directory` and makes it a new version.
     pub(super) async fn add(&self, origin: Origin, directory: &Path) -> anyhow::Result<Registered> {
         let (Self { client, name, alias }, Origin { experiment, run }) = (self, origin);
-        let predictor = Predictor::load(&directory.to_string_lossy())?;
+        // The export has just computed the checksums of its tables.
+        let predictor = Predictor::load_verifying(&directory.to_string_lossy(), 0)?;
         let tags = json!([
             {"key": "downpour.job", "value": predictor.job()},
             {"key": "downpour.checkpoint", "value": predictor.version()},
