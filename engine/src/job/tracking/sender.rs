@@ -189,7 +189,7 @@ impl Sender<'_> {
         Ok(())
     }
 
-    /// Returns true if this worker has the role `label`, which it takes if nobody has it.
+    /// Acquires the role in `label` if it is vacant, and returns true if this worker holds it.
     async fn has_role(&self, status: &mut JobStatus, label: &str) -> Result<bool> {
         if self.workers(status).may_take(label) {
             self.swap(status, label, &self.worker).await?;
