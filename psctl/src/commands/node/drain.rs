@@ -1,11 +1,20 @@
 //! `psctl node drain`
 
+use std::time::Duration;
+
+use downpour_client::Coordinators;
 use downpour_core::cluster::view::Admission;
 use downpour_core::id::NodeId;
+use downpour_proto::v1;
+use downpour_proto::v1::shard_placement::Placing;
+use tokio::time::{Instant, sleep};
 
 use crate::cli::{Connection, Exit};
 use crate::output::{Format, count, plural};
 use crate::plan::{self, Options, Plan};
+
+/// Interval between polls of a partial drain. The coordinator computes a plan for each one.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -13,6 +22,7 @@ Examples:
   psctl node drain ps-1 --dry-run  # show the moves, their size and the estimated time
   psctl node drain ps-1 --yes      # do not prompt
   psctl node drain ps-1 --no-wait  # let the drain continue in the background
+  psctl node drain ps-1 --partial  # before a restart, in a cluster without a spare server
 
 The server accepts no new replicas, and its replicas move to other servers a few at a time while training continues. Use `psctl node uncordon` to cancel the drain.
 
@@ -20,6 +30,10 @@ Exit status: 0 drained, 1 failure, 2 usage error, 3 not finished within --wait (
 pub(crate) struct Args {
     /// Server name
     name: String,
+    /// Do not wait for replicas that have no destination. They stay on the server, and another
+    /// replica becomes the primary where there is one
+    #[arg(long, conflicts_with_all = ["no_wait", "dry_run"])]
+    partial: bool,
     #[command(flatten)]
     options: Options,
     #[command(flatten)]
@@ -46,8 +60,74 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     warning.iter().for_each(|warning| print_status!("{warning}"));
     plan.confirm(&args.options)?;
     coordinators.admit_node(node, Admission::Draining).await?;
-    if !args.options.no_wait {
+    if args.partial {
+        wait_partial(&coordinators, node, &args).await?;
+    } else if !args.options.no_wait {
         plan::wait_drained(&coordinators, &args.name, args.options.wait).await?;
     }
     plan.print_result(format)
+}
+
+/// Waits until the server is empty, or until it has only replicas without a destination and has
+/// handed over their primaries.
+async fn wait_partial(
+    coordinators: &Coordinators,
+    node: NodeId,
+    args: &Args,
+) -> anyhow::Result<()> {
+    let deadline = Instant::now() + args.options.wait;
+    while Instant::now() < deadline {
+        let planned = coordinators.plan_drain(&[node]).await?;
+        let cluster = coordinators.cluster().await?;
+        let mut hosted = hosted(&cluster, node).peekable();
+        if hosted.peek().is_none() {
+            break;
+        }
+        let is_moving = hosted.any(|(_, _, route)| route.moving.is_some());
+        if planned.stuck > 0 && planned.placements.is_empty() && !is_moving {
+            let stuck = plural(count(planned.stuck.into()), "replica");
+            let placements = promotions(&cluster, node);
+            let handover =
+                Plan::new(&cluster, v1::PlanPlacementResponse { placements, ..planned }, &[]);
+            handover.execute(coordinators, &args.options).await?;
+            print_status!("{} is drained except for {stuck} without a destination", args.name);
+            return Ok(());
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    // Whole seconds, because the error message shows this time.
+    let left = Duration::from_secs(deadline.saturating_duration_since(Instant::now()).as_secs());
+    plan::wait_drained(coordinators, &args.name, left).await
+}
+
+/// Returns the job, the index and the route of each shard that has an in-sync replica on `node`.
+fn hosted(
+    cluster: &v1::GetClusterResponse,
+    node: NodeId,
+) -> impl Iterator<Item = (&v1::JobView, u32, &v1::ShardRoute)> {
+    let views = cluster.jobs.iter().filter_map(|status| status.view.as_ref());
+    views
+        .flat_map(|view| (0..).zip(&view.shards).map(move |(shard, route)| (view, shard, route)))
+        .filter(move |(_, _, route)| route.in_sync.iter().any(|server| server.node == node.0))
+}
+
+/// Plans a new primary for each shard that `node` leads, on a live server that is not draining.
+fn promotions(cluster: &v1::GetClusterResponse, node: NodeId) -> Vec<v1::ShardPlacement> {
+    let stays = |server: &&v1::ServerRef| {
+        let view = cluster.nodes.iter().find(|view| view.node == server.node);
+        server.node != node.0
+            && view.is_some_and(|view| view.alive && view.admission() != v1::Admission::Draining)
+    };
+    let promotion = |(view, shard, route): (&v1::JobView, u32, &v1::ShardRoute)| {
+        route.primary.filter(|primary| primary.node == node.0)?;
+        Some(v1::ShardPlacement {
+            job: view.job,
+            shard,
+            epoch: route.epoch,
+            set_version: route.set_version,
+            reason: "its primary is being drained".into(),
+            placing: Some(Placing::Promote(*route.in_sync.iter().find(stays)?)),
+        })
+    };
+    hosted(cluster, node).filter_map(promotion).collect()
 }

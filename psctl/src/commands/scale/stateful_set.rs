@@ -60,6 +60,14 @@ impl StatefulSet {
             ))
             .into());
         }
+        ensure!(
+            !encrypted || args.service_account.join("token").exists(),
+            "cannot resize the StatefulSet, because there is no service account token in {}; run \
+             this command in the pod that has one: `kubectl exec downpour-psctl-0 -- psctl scale \
+             ps {} --yes`",
+            args.service_account.display(),
+            args.count
+        );
         let namespace = match &args.namespace {
             Some(namespace) => namespace.clone(),
             None => read(&args.service_account, "namespace")
@@ -194,6 +202,9 @@ mod tests {
             let error = find(server, account.path()).err().expect(server);
             assert!(matches!(error.downcast_ref(), Some(Exit::Usage(_))), "{server}: {error:#}");
         }
+        let error = find("https://10.0.0.1", account.path()).err().expect("no token");
+        assert!(error.to_string().contains("kubectl exec downpour-psctl-0"), "{error:#}");
+        std::fs::write(account.path().join("token"), "secret\n").expect("write");
         let error = find("https://10.0.0.1", account.path()).err().expect("no CA certificate");
         assert!(format!("{error:#}").contains("ca.crt"), "{error:#}");
     }
