@@ -17,6 +17,7 @@ Examples:
   cargo xtask bench --data
   cargo xtask chaos --scenario mixed --seconds 60 --seed 7
   cargo xtask sim --seeds 1..101
+  KUBECONFIG=~/.kube/config cargo xtask k8s --overlay dev --restarts 1
   cargo xtask test --full
   cargo xtask test --only fmt --only tidy";
 
@@ -41,6 +42,9 @@ pub(crate) enum Command {
     Chaos { args: Vec<OsString> },
     /// Simulate clusters under faults; passes all arguments to `downpour-sim`
     Sim { args: Vec<OsString> },
+    /// Run the commands of deploy/k8s/README.md and a rolling upgrade on the cluster that
+    /// KUBECONFIG names; see `cargo xtask k8s --help`
+    K8s { args: Vec<OsString> },
     /// Run the checks that CI runs, without changing the repository
     Test {
         /// Also run the slow checks that CI skips
@@ -101,7 +105,10 @@ fn step_parser() -> impl TypedValueParser<Value = &'static Step> {
 /// Parses a command line that starts with the program name.
 pub(crate) fn parse(mut args: Vec<OsString>) -> Result<Command, clap::Error> {
     // Without this separator, clap would consume `--help` and a leading `--` itself.
-    if args.get(1).is_some_and(|name| name == "train" || name == "chaos" || name == "sim") {
+    if args
+        .get(1)
+        .is_some_and(|name| ["train", "chaos", "sim", "k8s"].iter().any(|one| name == *one))
+    {
         args.insert(2, "--".into());
     }
     Command::try_parse_from(args)
@@ -131,12 +138,13 @@ mod tests {
     }
 
     #[test]
-    fn train_chaos_and_sim_pass_all_arguments_through() {
+    fn train_chaos_sim_and_k8s_pass_all_arguments_through() {
         for rest in ["", "--help -- -o json --only x", "-- train -h", "--seeds 1..3 --help"] {
-            for name in ["train", "chaos", "sim"] {
+            for name in ["train", "chaos", "sim", "k8s"] {
                 let ((Ok(Command::Train { args }), "train")
                 | (Ok(Command::Chaos { args }), "chaos")
-                | (Ok(Command::Sim { args }), "sim")) =
+                | (Ok(Command::Sim { args }), "sim")
+                | (Ok(Command::K8s { args }), "k8s")) =
                     (parse_line(&format!("{name} {rest}")), name)
                 else {
                     panic!("{name} {rest}")

@@ -58,6 +58,7 @@ fn run(command: Command) -> Result<()> {
         Command::Sim { args } => {
             process::exec(process::command(root, sim::build(root)?).args(args))?;
         }
+        Command::K8s { args } => process::exec(kubernetes::cluster_test(root)?.args(args))?,
         Command::Test { list: true, .. } => steps::list(),
         Command::Test { tier, only, .. } => steps::run(root, &steps::select(only, tier), tier)?,
         Command::Reference => reference::write(root)?,

@@ -77,8 +77,8 @@ pub(crate) static STEPS: [Step; 11] = [
     Step {
         name: "k8s",
         tier: Tier::Default,
-        description: "validate deploy/k8s (--full also runs the pods as processes)",
-        run: |root, tier| build(root).and_then(|_| kubernetes::check(root, tier)),
+        description: "validate deploy/k8s (--full adds `cargo xtask k8s` if KUBECONFIG is set)",
+        run: kubernetes::check,
     },
     Step {
         name: "doctest",
@@ -146,6 +146,9 @@ pub(crate) fn run(root: &Path, steps: &[&'static Step], tier: Tier) -> Result<()
     eprintln!();
     times.iter().for_each(|(name, time)| eprintln!("{name:10} {:>8}", seconds(*time)));
     eprintln!("{:10} {:>8}  all {} steps passed", "total", seconds(started.elapsed()), steps.len());
+    if tier == Tier::Full && times.iter().any(|(name, _)| *name == "k8s") {
+        kubernetes::warn_if_skipped();
+    }
     Ok(())
 }
 

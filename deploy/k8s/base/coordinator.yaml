@@ -41,6 +41,8 @@ metadata:
     app.kubernetes.io/component: coordinator
 spec:
   serviceName: downpour-coordinator
+  # Coordinators are addressed by name, and DNS caches hide a new pod for up to 30 s. With three,
+  # the other two keep the cluster available meanwhile.
   replicas: 3
   # Start all pods together: bootstrapping the Raft group needs every member.
   podManagementPolicy: Parallel
@@ -50,6 +52,8 @@ spec:
       app.kubernetes.io/component: coordinator
   template:
     metadata:
+      annotations:
+        kubectl.kubernetes.io/default-container: coordinator
       labels:
         app.kubernetes.io/component: coordinator
     spec:
@@ -75,6 +79,29 @@ spec:
                   matchLabels:
                     app.kubernetes.io/name: downpour
                     app.kubernetes.io/component: coordinator
+      initContainers:
+        # Only this container has a token for the API server.
+        - name: wait-for-dns
+          image: downpour
+          command: [sh, /startup/startup.sh, wait-for-dns]
+          envFrom:
+            - configMapRef:
+                name: downpour-environment
+          resources:
+            requests:
+              cpu: 10m
+              memory: 32Mi
+            limits:
+              memory: 64Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          volumeMounts:
+            - name: startup
+              mountPath: /startup
+              readOnly: true
       containers:
         - name: coordinator
           image: downpour
@@ -88,6 +115,8 @@ spec:
             - name: DOWNPOUR_ADVERTISE
               value: $(POD_NAME).downpour-coordinator:7070
           envFrom:
+            - configMapRef:
+                name: downpour-environment
             # AWS_* variables for checkpoints in a bucket. Coordinators write the manifests.
             - secretRef:
                 name: downpour-bucket
@@ -126,6 +155,9 @@ spec:
             - name: config
               mountPath: /etc/downpour
               readOnly: true
+            - name: tls
+              mountPath: /etc/downpour-tls
+              readOnly: true
             - name: data
               mountPath: /var/lib/downpour
             - name: checkpoints
@@ -137,6 +169,25 @@ spec:
         - name: checkpoints
           persistentVolumeClaim:
             claimName: downpour-checkpoints
+        - name: tls
+          secret:
+            secretName: downpour-tls-coordinator
+            defaultMode: 0440
+        - name: startup
+          projected:
+            sources:
+              - configMap:
+                  name: downpour-startup
+              - configMap:
+                  name: kube-root-ca.crt
+              - serviceAccountToken:
+                  path: token
+                  expirationSeconds: 600
+              - downwardAPI:
+                  items:
+                    - path: namespace
+                      fieldRef:
+                        fieldPath: metadata.namespace
   volumeClaimTemplates:
     - metadata:
         name: data

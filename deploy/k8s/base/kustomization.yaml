@@ -5,26 +5,28 @@ resources:
   - service-accounts.yaml
   - coordinator.yaml
   - ps.yaml
-  - worker.yaml
-  - checkpoints.yaml
+  - psctl.yaml
   - network.yaml
 
 # kustomize appends a content hash to these names, so a changed setting restarts only the pods that
 # read it. Do not reuse the name of another object: the hash would also be appended to that name in
 # a Role's resourceNames.
 configMapGenerator:
-  - name: downpour-addresses
-    literals:
-      - coordinators=downpour-coordinator-0.downpour-coordinator:7070,downpour-coordinator-1.downpour-coordinator:7070,downpour-coordinator-2.downpour-coordinator:7070
   - name: downpour-coordinator-config
     files:
       - config/coordinator.toml
   - name: downpour-ps-config
     files:
       - config/ps.toml
-  - name: downpour-worker-config
+  - name: downpour-startup
     files:
-      - config/worker.toml
+      - startup.sh
+  # The name has no hash, because training runs refer to it from their own kustomizations.
+  - name: downpour-environment
+    envs:
+      - config/environment.env
+    options:
+      disableNameSuffixHash: true
 
 # Selectors are immutable, so they are written by hand and use only `name` and `component`.
 labels:
@@ -41,8 +43,5 @@ labels:
       app.kubernetes.io/version: 0.1.0
     fields:
       - kind: StatefulSet
-        path: spec/template/metadata/labels
-        create: true
-      - kind: Job
         path: spec/template/metadata/labels
         create: true

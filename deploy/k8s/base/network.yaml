@@ -1,5 +1,5 @@
-# Denies all ingress except what the policies below allow. Downpour has no TLS, so these policies
-# are the only access control. They have no effect unless the network plugin enforces NetworkPolicy.
+# Denies all ingress except what the policies below allow. They are a second line of defense behind
+# mutual TLS, and have no effect unless the network plugin enforces NetworkPolicy.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -40,7 +40,8 @@ metadata:
     app.kubernetes.io/component: parameter-server
 spec:
   serviceName: downpour-ps
-  replicas: 2
+  # `replicas` is left out, so that `kubectl apply` does not undo `psctl scale`. The first value is
+  # SERVERS in psctl.yaml.
   # Servers start independently. Rolling updates still replace one pod at a time.
   podManagementPolicy: Parallel
   selector:
@@ -49,6 +50,8 @@ spec:
       app.kubernetes.io/component: parameter-server
   template:
     metadata:
+      annotations:
+        kubectl.kubernetes.io/default-container: ps
       labels:
         app.kubernetes.io/component: parameter-server
     spec:
@@ -75,6 +78,29 @@ spec:
                   matchLabels:
                     app.kubernetes.io/name: downpour
                     app.kubernetes.io/component: parameter-server
+      initContainers:
+        # Only this container has a token for the API server.
+        - name: wait-for-dns
+          image: downpour
+          command: [sh, /startup/startup.sh, wait-for-dns]
+          envFrom:
+            - configMapRef:
+                name: downpour-environment
+          resources:
+            requests:
+              cpu: 10m
+              memory: 32Mi
+            limits:
+              memory: 64Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          volumeMounts:
+            - name: startup
+              mountPath: /startup
+              readOnly: true
       containers:
         - name: ps
           image: downpour
@@ -99,12 +125,9 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
-            - name: DOWNPOUR_COORDINATORS
-              valueFrom:
-                configMapKeyRef:
-                  name: downpour-addresses
-                  key: coordinators
           envFrom:
+            - configMapRef:
+                name: downpour-environment
             # AWS_* variables for checkpoints in a bucket.
             - secretRef:
                 name: downpour-bucket
@@ -114,12 +137,21 @@ spec:
               containerPort: 7170
             - name: http
               containerPort: 9170
-          # Moves all replicas to other servers while training continues. The server stops even if
-          # the drain fails. --timeout covers an election while coordinators are restarting too.
+          # Moves the replicas to other servers while training continues, or hands over the
+          # primaries if there is no spare server. The server stops even if the drain fails.
+          # --timeout covers an election while coordinators are restarting too.
           lifecycle:
             preStop:
               exec:
-                command: [/bin/sh, -c, exec psctl node drain "$DOWNPOUR_NAME" --yes --timeout 60s --wait 480s]
+                command:
+                  - /bin/sh
+                  - -c
+                  - |
+                    # The coordinators' Service is gone when the whole cluster is being deleted.
+                    deleted() { ! getent hosts downpour-coordinator > /dev/null; }
+                    deleted ||
+                      psctl node drain "$DOWNPOUR_NAME" --yes --partial --timeout 60s --wait 480s ||
+                      deleted
           # A server is ready once it is registered, has finished its promotions and holds every
           # under-replicated shard. Until then, rollouts and evictions stop no other server.
           readinessProbe:
@@ -152,6 +184,9 @@ spec:
             - name: config
               mountPath: /etc/downpour
               readOnly: true
+            - name: tls
+              mountPath: /etc/downpour-tls
+              readOnly: true
             - name: checkpoints
               mountPath: /checkpoints
             # Staging area for shard files larger than 64 MiB or 1% of the memory limit.
@@ -167,3 +202,22 @@ spec:
         - name: checkpoints
           persistentVolumeClaim:
             claimName: downpour-checkpoints
+        - name: tls
+          secret:
+            secretName: downpour-tls-server
+            defaultMode: 0440
+        - name: startup
+          projected:
+            sources:
+              - configMap:
+                  name: downpour-startup
+              - configMap:
+                  name: kube-root-ca.crt
+              - serviceAccountToken:
+                  path: token
+                  expirationSeconds: 600
+              - downwardAPI:
+                  items:
+                    - path: namespace
+                      fieldRef:
+                        fieldPath: metadata.namespace

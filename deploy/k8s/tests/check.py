@@ -1,16 +1,16 @@
-"""Validates the manifests against Kubernetes schemas and Downpour's own rules, without a cluster.
-
-check.py KUBECTL
-"""
+"""Validates the manifests against Kubernetes schemas and Downpour's own rules, without a cluster."""
 
 import copy
+import os
 import re
 import sys
+import tempfile
 import tomllib
+from pathlib import Path
 
 import kubernetes_validate
 
-from manifests import OVERLAYS, ROOT, Objects, quantity, render
+from manifests import ROOT, Objects, Pod, environment, quantity, render
 
 # The oldest supported Kubernetes version and the newest one with schemas.
 VERSIONS = ("1.29", "1.37")
@@ -20,28 +20,42 @@ MEMORY_FRACTION = 0.9
 EVICTED = 76
 # Exit status of a Python worker after SIGTERM.
 TERMINATED = 143
+# Each cluster, and the kustomizations that can run on it.
+COMBINATIONS = (("dev", "dev/training", "serving"), ("dev", "python"), ("prod", "prod/training"))
+# The certificate of each component. Model servers do not connect to the cluster.
+ROLES = {"coordinator": "coordinator", "parameter-server": "server", "worker": "worker", "psctl": "operator"}
 
 
 def main():
-    (kubectl,) = sys.argv[1:]
-    for overlay in (*OVERLAYS, "python", "serving"):
-        objects = Objects(render(kubectl, overlay))
-        validate_schemas(overlay, objects)
-        problems = list(check_overlay(objects))
-        if problems:
-            sys.exit(f"{overlay}:\n  " + "\n  ".join(problems))
-        print(f"{overlay}: {len(objects.documents)} objects are valid for Kubernetes {' and '.join(VERSIONS)}")
+    names = {name for cluster, *rest in COMBINATIONS for name in (cluster, f"{cluster}/setup", *rest)}
+    rendered = {name: render(ROOT / "overlays" / name) for name in sorted(names)}
+    for name, documents in rendered.items():
+        validate_schemas(name, documents)
+        report(name, check_lifetimes(name, {document["kind"] for document in documents}))
+        print(f"{name}: {len(documents)} objects are valid for Kubernetes {' and '.join(VERSIONS)}")
+    check_validation_is_strict(Objects(rendered["dev"]))
+    for combination in COMBINATIONS:
+        names = (f"{combination[0]}/setup", *combination)
+        report(" + ".join(combination), check_overlay(Objects([item for name in names for item in rendered[name]])))
+    report("cert-manager", check_certificates())
 
 
-def validate_schemas(overlay, objects):
+def report(name, problems):
+    if problems := list(problems):
+        sys.exit(f"{name}:\n  " + "\n  ".join(problems))
+
+
+def validate_schemas(overlay, documents):
     for version in VERSIONS:
-        for document in objects.documents:
+        for document in documents:
             name = f"{overlay}: {document['kind']} {document['metadata']['name']}, Kubernetes {version}"
             try:
                 kubernetes_validate.validate(document, version, strict=True)
             except kubernetes_validate.ValidationError as error:
                 sys.exit(f"{name}: {'.'.join(map(str, error.path))}: {error.message}")
-    # Verify that strict validation detects a misspelled field.
+
+
+def check_validation_is_strict(objects):
     misspelled = copy.deepcopy(objects.of("StatefulSet")[0])
     misspelled["spec"]["template"]["spec"]["terminationGracePeriodSecond"] = 1
     for version in VERSIONS:
@@ -50,6 +64,29 @@ def validate_schemas(overlay, objects):
         except kubernetes_validate.ValidationError:
             continue
         sys.exit(f"the schemas of Kubernetes {version} accepted a misspelled field")
+
+
+def check_lifetimes(name, kinds):
+    if not name.endswith("/setup") and kinds & {"Namespace", "PersistentVolumeClaim"}:
+        yield "move the namespace and the claims to setup/, so that `kubectl delete -k` keeps the checkpoints"
+    if {"Job", "StatefulSet"} <= kinds:
+        yield "move the Job to training/, because its immutable template would block upgrades"
+
+
+def check_certificates():
+    with tempfile.TemporaryDirectory() as directory:
+        component = os.path.relpath(ROOT / "components/cert-manager", Path(directory).resolve())
+        Path(directory, "kustomization.yaml").write_text(f"components: [{component}]")
+        objects = Objects(render(directory))
+    for role in (*ROLES.values(), "reader"):
+        spec = objects.get("Certificate", f"downpour-{role}")["spec"]
+        objects.get("Issuer", spec["issuerRef"]["name"])
+        if (spec["secretName"], spec["subject"]["organizationalUnits"]) != (f"downpour-tls-{role}", [role]):
+            yield f"the certificate of {role} has another Secret or role"
+        if "client auth" not in spec["usages"] or ("server auth" in spec["usages"]) != (
+            role in ("coordinator", "server")
+        ):
+            yield f"the certificate of {role} has the wrong usages"
 
 
 def check_overlay(objects):
@@ -65,10 +102,12 @@ def check_overlay(objects):
                 yield f"{item['metadata']['name']}: remove the version label from the immutable volumeClaimTemplates"
     for role in objects.of("Role"):
         for rule in role["rules"]:
-            for name in rule["resourceNames"]:
+            for name in rule.get("resourceNames", []):
                 objects.get("StatefulSet", name)
     for pod in objects.pods():
         yield from (f"{pod.name}: {problem}" for problem in check_pod(pod, objects))
+    if "replicas" in objects.get("StatefulSet", "downpour-ps")["spec"]:
+        yield "downpour-ps: remove `replicas`, which `psctl scale` sets"
     for autoscaler in objects.of("HorizontalPodAutoscaler"):
         target = autoscaler["spec"]["scaleTargetRef"]
         if "replicas" in objects.get(target["kind"], target["name"])["spec"]:
@@ -120,11 +159,10 @@ def check_connectivity(objects):
         ("parameter-server", "parameter-server"),
         ("worker", "coordinator"),
         ("worker", "parameter-server"),
+        ("psctl", "coordinator"),
+        ("psctl", "parameter-server"),
     ]:
-        endpoints = [
-            [pod for pod in objects.pods() if pod.labels["app.kubernetes.io/component"] == name]
-            for name in (source, target)
-        ]
+        endpoints = [[pod for pod in objects.pods() if pod.component == name] for name in (source, target)]
         for caller in endpoints[0]:
             for callee in endpoints[1]:
                 if not any(allows(policy, caller, callee) for policy in objects.of("NetworkPolicy")):
@@ -150,8 +188,8 @@ def check_pod(pod, objects):
     if not LABELS <= set(pod.labels):
         yield f"labels {LABELS - set(pod.labels)} are missing"
     objects.get("ServiceAccount", pod.spec["serviceAccountName"])
-    if pod.spec["automountServiceAccountToken"]:
-        yield "automountServiceAccountToken must be false"
+    if pod.spec["automountServiceAccountToken"] != (pod.component == "psctl"):
+        yield "automountServiceAccountToken must be true for psctl only"
     if not pod.spec["securityContext"]["runAsNonRoot"]:
         yield "runAsNonRoot must be true"
     for container in pod.spec.get("initContainers", []) + pod.spec["containers"]:
@@ -165,12 +203,26 @@ def check_pod(pod, objects):
     for volume in pod.spec["volumes"]:
         if "configMap" in volume:
             objects.get("ConfigMap", volume["configMap"]["name"])
-    if pod.is_server:
+    yield from check_tls(pod, objects)
+    if pod.component in ("coordinator", "parameter-server"):
         yield from check_server(pod, objects)
     elif pod.spec["containers"][0]["command"][0] == "python":
         yield from check_python_worker(pod, objects)
     elif pod.spec["containers"][0]["command"][0] == "downpour-serve":
         yield from check_model_server(pod, objects)
+
+
+def check_tls(pod, objects):
+    (container,), role = pod.spec["containers"], ROLES.get(pod.component)
+    secrets = {volume["name"]: volume["secret"]["secretName"] for volume in pod.spec["volumes"] if "secret" in volume}
+    mounted = {
+        mount["mountPath"]: secrets[mount["name"]] for mount in container["volumeMounts"] if mount["name"] in secrets
+    }
+    expected = {environment(container, objects).get("DOWNPOUR_TLS_DIR"): f"downpour-tls-{role}"} if role else {}
+    if mounted != expected:
+        yield f"it must mount only the Secret of its role, at DOWNPOUR_TLS_DIR: expected {expected}, found {mounted}"
+    if role and any(mount["name"] == "startup" for mount in container["volumeMounts"]):
+        yield "only init containers may mount the token in `startup`"
 
 
 def settings_of(pod, objects):
@@ -195,18 +247,19 @@ def check_model_server(pod, objects):
 
 def check_python_worker(pod, objects):
     (container,) = pod.spec["containers"]
-    environment = pod.environment(container, objects)
+    variables = environment(container, objects)
     script = ROOT.parent.parent / container["command"][1]
     for option in (arg.partition("=")[0] for arg in container["args"]):
         if f'"{option}"' not in script.read_text():
             yield f"{script.name} has no option {option}"
-    if not environment.get("DOWNPOUR_COORDINATORS"):
+    if not variables.get("DOWNPOUR_COORDINATORS"):
         yield "DOWNPOUR_COORDINATORS is not set"
-    if int(environment["DOWNPOUR_WORKERS"]) != pod.owner["spec"]["completions"]:
+    if int(variables["DOWNPOUR_WORKERS"]) != pod.owner["spec"]["completions"]:
         yield "DOWNPOUR_WORKERS must equal completions"
-    if int(environment["DOWNPOUR_REPLICAS"]) > objects.get("StatefulSet", "downpour-ps")["spec"]["replicas"]:
+    (initial_size,) = Pod(objects.get("StatefulSet", "downpour-psctl")).spec["initContainers"]
+    if int(variables["DOWNPOUR_REPLICAS"]) > int(environment(initial_size, objects)["SERVERS"]):
         yield "DOWNPOUR_REPLICAS exceeds the number of servers"
-    if int(environment["OMP_NUM_THREADS"]) != max(1, int(quantity(container["resources"]["requests"]["cpu"]))):
+    if int(variables["OMP_NUM_THREADS"]) != max(1, int(quantity(container["resources"]["requests"]["cpu"]))):
         yield "OMP_NUM_THREADS must equal the CPU request"
     if not any(mount["mountPath"] == "/tmp" and not mount.get("readOnly") for mount in container["volumeMounts"]):
         yield "PyTorch needs a writable /tmp"
@@ -238,10 +291,16 @@ def check_server(pod, objects):
             yield "the memory request must equal the limit"
         if settings["data_threads"] != max(1, int(quantity(resources["requests"]["cpu"]))):
             yield "data_threads must equal the CPU request"
-    peers = settings.get("peers", [])
-    members = pod.owner["spec"]["replicas"]
-    if "coordinator" in pod.labels["app.kubernetes.io/component"] and max(1, len(peers)) != members:
-        yield f"the StatefulSet has {members} replicas, but `peers` lists {len(peers)}"
+    if settings.get("insecure"):
+        yield "remove `insecure`"
+    if pod.component == "coordinator":
+        peers, members = [peer.partition("=")[2] for peer in settings["peers"]], pod.owner["spec"]["replicas"]
+        if len(peers) != members:
+            yield f"the StatefulSet has {members} replicas, but `peers` lists {len(peers)}"
+        if ",".join(peers) != environment(container, objects)["DOWNPOUR_COORDINATORS"]:
+            yield "DOWNPOUR_COORDINATORS must list the addresses in `peers`"
+        if not settings["dashboard"].startswith("127."):
+            yield "`dashboard` must be a loopback address"
 
 
 if __name__ == "__main__":

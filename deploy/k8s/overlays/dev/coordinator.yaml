@@ -3,7 +3,6 @@ kind: StatefulSet
 metadata:
   name: downpour-coordinator
 spec:
-  replicas: 1
   template:
     spec:
       containers:

@@ -1,10 +1,9 @@
-# A production cluster on several nodes in three zones.
+# A production cluster on several nodes in three zones. Run deploy/k8s/setup.sh first.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: downpour
 
 resources:
-  - namespace.yaml
   - ../../base
 
 # To use your registry: kustomize edit set image downpour=registry.example/downpour:0.1.0
@@ -18,13 +17,8 @@ configMapGenerator:
     behavior: replace
     files:
       - config/ps.toml
-  - name: downpour-worker-config
-    behavior: replace
-    files:
-      - config/worker.toml
 
 patches:
   - path: coordinator.yaml
   - path: ps.yaml
-  - path: worker.yaml
-  - path: checkpoints.yaml
+  - path: psctl.yaml

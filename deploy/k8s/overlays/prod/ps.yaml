@@ -5,7 +5,6 @@ kind: StatefulSet
 metadata:
   name: downpour-ps
 spec:
-  replicas: 4
   template:
     spec:
       affinity:

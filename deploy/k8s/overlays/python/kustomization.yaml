@@ -1,9 +1,9 @@
-# The cluster of `dev`, with workers that run a Python script.
+# A training run on the cluster of `dev`, with workers that run a Python script.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 
 resources:
-  - ../dev
+  - ../dev/training
 
 images:
   - name: downpour-python

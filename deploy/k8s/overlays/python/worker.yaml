@@ -1,5 +1,6 @@
 # Trains DCN-v2 on the Census-Income data in the image. The SDK takes the worker's index from
-# JOB_COMPLETION_INDEX, and the cluster's address from DOWNPOUR_COORDINATORS in the base Job.
+# JOB_COMPLETION_INDEX, and the cluster's address and the certificate from the variables in
+# base/config/environment.env.
 apiVersion: batch/v1
 kind: Job
 metadata:

@@ -1,10 +1,9 @@
-# The cluster of `dev`, with model servers that follow its job.
+# Model servers that follow the job on the cluster of `dev`.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: downpour-dev
 
 resources:
-  - ../dev
   - ../../serving
 
 images:

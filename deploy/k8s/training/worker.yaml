@@ -2,8 +2,6 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   name: downpour-worker
-  labels:
-    app.kubernetes.io/component: worker
 spec:
   completionMode: Indexed
   # Keep these equal. Workers share one task queue, so a worker that starts after the others have
@@ -25,9 +23,6 @@ spec:
           - type: DisruptionTarget
             status: "True"
   template:
-    metadata:
-      labels:
-        app.kubernetes.io/component: worker
     spec:
       serviceAccountName: downpour
       automountServiceAccountToken: false
@@ -51,12 +46,15 @@ spec:
             - --coordinators=$(DOWNPOUR_COORDINATORS)
             - --worker-index=$(JOB_COMPLETION_INDEX)
             - --stopped-status=75
+            - --out=/results/$(POD_NAME)
           env:
-            - name: DOWNPOUR_COORDINATORS
+            - name: POD_NAME
               valueFrom:
-                configMapKeyRef:
-                  name: downpour-addresses
-                  key: coordinators
+                fieldRef:
+                  fieldPath: metadata.name
+          envFrom:
+            - configMapRef:
+                name: downpour-environment
           resources:
             requests:
               cpu: "1"
@@ -75,8 +73,11 @@ spec:
             - name: data
               mountPath: /data
               readOnly: true
-            - name: out
-              mountPath: /out
+            - name: results
+              mountPath: /results
+            - name: tls
+              mountPath: /etc/downpour-tls
+              readOnly: true
       volumes:
         - name: config
           configMap:
@@ -85,6 +86,10 @@ spec:
           persistentVolumeClaim:
             claimName: downpour-training-data
             readOnly: true
-        - name: out
-          emptyDir:
-            sizeLimit: 1Gi
+        - name: results
+          persistentVolumeClaim:
+            claimName: downpour-results
+        - name: tls
+          secret:
+            secretName: downpour-tls-worker
+            defaultMode: 0440

@@ -10,12 +10,6 @@ spec:
     spec:
       containers:
         - name: worker
-          args:
-            - train
-            - --config=/etc/downpour/worker.toml
-            - --coordinators=$(DOWNPOUR_COORDINATORS)
-            - --worker-index=$(JOB_COMPLETION_INDEX)
-            - --stopped-status=75
           resources:
             requests:
               cpu: "4"

@@ -9,3 +9,15 @@ spec:
   resources:
     requests:
       storage: 10Gi
+---
+# Output of the workers, and exported models. Workers do not mount the checkpoints, so they can
+# neither modify them nor fill their volume.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: downpour-results
+spec:
+  accessModes: [ReadWriteOnce]
+  resources:
+    requests:
+      storage: 5Gi

@@ -1,0 +1,33 @@
+# A CA for this cluster alone. Downpour trusts the role in any certificate that its CA has signed,
+# so do not replace it with an issuer that other teams or applications can use.
+apiVersion: cert-manager.io/v1
+kind: Issuer
+metadata:
+  name: downpour-self-signed
+spec:
+  selfSigned: {}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: downpour-ca
+spec:
+  isCA: true
+  commonName: Downpour CA
+  secretName: downpour-root-ca
+  duration: 87600h
+  privateKey:
+    algorithm: ECDSA
+    encoding: PKCS8
+    # A new key would invalidate the certificates that running pods have.
+    rotationPolicy: Never
+  issuerRef:
+    name: downpour-self-signed
+---
+apiVersion: cert-manager.io/v1
+kind: Issuer
+metadata:
+  name: downpour
+spec:
+  ca:
+    secretName: downpour-root-ca

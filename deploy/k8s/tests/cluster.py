@@ -1,0 +1,367 @@
+"""Tests deploy/k8s with real pods, on the cluster that KUBECONFIG names.
+
+Runs the commands of deploy/k8s/README.md, then restarts and upgrades a cluster while workers and
+`psctl verify` push to it. Works on a copy of the manifests, in new namespaces that it deletes.
+"""
+
+import argparse
+import json
+import os
+import re
+import secrets
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from pathlib import Path
+
+import yaml
+
+from manifests import ROOT
+
+# The limit for one command or wait, in seconds. A rolling restart on a busy node takes ten minutes.
+TIMEOUT_S = 1800
+IMAGE = "downpour:0.1.0"
+NAMESPACES = {"dev": "downpour-dev", "prod": "downpour"}
+RESTARTED = ("statefulset/downpour-coordinator", "statefulset/downpour-ps")
+WORKERS = "--selector=app.kubernetes.io/component=worker"
+EXAMPLES = f"""examples:
+  kind create cluster --kubeconfig /tmp/kind.yaml && kind load docker-image {IMAGE}
+  KUBECONFIG=/tmp/kind.yaml cargo xtask k8s
+  KUBECONFIG=/tmp/kind.yaml cargo xtask k8s --overlay prod --restarts 1 --next-image downpour:0.2.0
+"""
+
+
+class FailureError(Exception):
+    """A command or an expectation failed."""
+
+
+def parse_arguments():
+    parser = argparse.ArgumentParser(
+        "cargo xtask k8s", description=__doc__, epilog=EXAMPLES, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add = parser.add_argument
+    add("--overlay", choices=NAMESPACES, help="test only this overlay; the README's commands run with dev")
+    add("--restarts", type=int, default=5, metavar="N", help="number of rolling restarts (default: 5)")
+    add("--image", default=IMAGE, help=f"an image that the cluster has or can pull (default: {IMAGE})")
+    add("--next-image", metavar="IMAGE", help="the image to upgrade to (default: --image under its full name)")
+    add("--keep", action="store_true", help="do not delete the namespace after a failure")
+    add("-o", "--output", choices=("text", "json"), default="text", help="format of the figures (default: text)")
+    arguments = parser.parse_args()
+    if not os.environ.get("KUBECONFIG"):
+        parser.error("set KUBECONFIG to the configuration of a test cluster; ~/.kube/config is not used by default")
+    if arguments.restarts < 0:
+        parser.error("--restarts must not be negative")
+    if not arguments.next_image:
+        if "/" in arguments.image:
+            parser.error("--next-image is required for an image in a registry")
+        arguments.next_image = f"docker.io/library/{arguments.image}"
+    if arguments.next_image == arguments.image:
+        parser.error("--next-image must differ from --image")
+    if any(":" not in image.rpartition("/")[2] for image in (arguments.image, arguments.next_image)):
+        parser.error("--image and --next-image need a tag")
+    return arguments
+
+
+def main():
+    arguments = parse_arguments()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    figures = {}
+    for overlay in [arguments.overlay] if arguments.overlay else NAMESPACES:
+        with tempfile.TemporaryDirectory() as directory:
+            cluster = Cluster(Path(directory), overlay, arguments.image)
+            try:
+                figures[overlay] = run_readme(cluster) if overlay == "dev" else {}
+                figures[overlay] |= run_upgrades(cluster, arguments.restarts, arguments.next_image)
+            except BaseException:
+                cluster.print_diagnostics()
+                if not arguments.keep:
+                    cluster.delete()
+                raise
+            cluster.delete()
+        if arguments.output == "text":
+            print(f"{overlay} passed", *(f"  {name:28} {value}" for name, value in figures[overlay].items()), sep="\n")
+    if arguments.output == "json":
+        print(json.dumps(figures))
+
+
+def log(message):
+    print(f"{time.strftime('%H:%M:%S')} {message}", file=sys.stderr, flush=True)
+
+
+def expect(condition, message):
+    if not condition:
+        raise FailureError(message)
+
+
+def wait_for(description, condition):
+    """Returns the first true result of `condition`."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while not (result := condition()):
+        expect(time.monotonic() < deadline, f"timed out waiting until {description}")
+        time.sleep(1)
+    return result
+
+
+def run(*command, **options):
+    """Runs a command and returns its output."""
+    options = {"stdout": subprocess.PIPE, "text": True, "timeout": TIMEOUT_S} | options
+    result = subprocess.run(command, check=False, **options)
+    expect(result.returncode == 0, f"`{' '.join(map(str, command))}` exited with status {result.returncode}")
+    return result.stdout
+
+
+def replace(path, pattern, replacement):
+    text, count = re.subn(pattern, replacement, path.read_text())
+    expect(count, f"{path.name} does not contain {pattern}")
+    path.write_text(text)
+
+
+class Cluster:
+    """A copy of an overlay in `directory`, with a namespace of its own."""
+
+    def __init__(self, directory, overlay, image):
+        self.directory = directory
+        self.namespace = f"downpour-test-{overlay}-{secrets.token_hex(4)}"
+        self.overlay = shutil.copytree(ROOT, directory / "deploy/k8s") / "overlays" / overlay
+        self.training = self.overlay / "training"
+        for path in self.overlay.rglob("kustomization.yaml"):
+            replace(path, r"(?m)^namespace: .*", f"namespace: {self.namespace}")
+        replace(self.overlay / "setup/namespace.yaml", r"(?m)^  name: .*", f"  name: {self.namespace}")
+        if overlay == "prod":
+            self.shrink()
+        self.pin_to_one_node()
+        for path in (self.overlay, self.training):
+            self.set_image(path, image)
+        # This fails if the namespace exists, so the test never uses or deletes one that is not its own.
+        run("kubectl", "create", "--save-config", "--filename", self.overlay / "setup/namespace.yaml")
+        log(f"testing {overlay} in namespace {self.namespace}")
+
+    def shrink(self):
+        """Gives prod the resources, the volumes and the synthetic data of dev."""
+        for name in ("coordinator.yaml", "ps.yaml", "training/worker.yaml"):
+            shutil.copy(self.overlay.with_name("dev") / name, self.overlay / name)
+        shutil.copy(ROOT / "setup/claims.yaml", self.overlay / "setup")
+        replace(self.overlay / "config/ps.toml", r"memory_limit = \d+", f"memory_limit = {460 << 20}")
+        for path in (self.overlay / "config/ps.toml", self.training / "worker.toml"):
+            replace(path, r"threads = \d+", "threads = 1")
+        replace(self.training / "worker.toml", r"checkpoint_every = .*", 'checkpoint_every = "30s"')
+
+    def pin_to_one_node(self):
+        """The pods share ReadWriteOnce volumes."""
+        nodes = json.loads(run("kubectl", "get", "nodes", "--output=json"))["items"]
+        nodes = [node for node in nodes if not node["spec"].get("taints")]
+        expect(nodes, "the cluster has no node without taints")
+        selector = {"kubernetes.io/hostname": nodes[0]["metadata"]["labels"]["kubernetes.io/hostname"]}
+        patch = json.dumps([{"op": "add", "path": "/spec/template/spec/nodeSelector", "value": selector}])
+        for path in (self.overlay / "kustomization.yaml", self.training / "kustomization.yaml"):
+            kustomization = yaml.safe_load(path.read_text())
+            kustomization["patches"].append({"patch": patch, "target": {"kind": "StatefulSet|Job"}})
+            path.write_text(yaml.safe_dump(kustomization))
+
+    @staticmethod
+    def set_image(directory, image):
+        name, _, tag = image.rpartition(":")
+        replace(directory / "kustomization.yaml", "newName: .*", f"newName: {name}")
+        replace(directory / "kustomization.yaml", "newTag: .*", f'newTag: "{tag}"')
+
+    def kubectl(self, *arguments, **options):
+        return run("kubectl", "--namespace", self.namespace, *arguments, **options)
+
+    def get(self, *arguments):
+        return json.loads(self.kubectl("get", *arguments, "--output=json"))
+
+    def psctl(self, *arguments):
+        return json.loads(
+            self.kubectl("exec", "downpour-psctl-0", "--", "psctl", *arguments, "--timeout=60s", "-ojson")
+        )
+
+    def wait_for_rollout(self):
+        self.kubectl("rollout", "status", "statefulset/downpour-psctl", *RESTARTED)
+
+    def is_healthy(self):
+        command = f"kubectl --namespace {self.namespace} exec downpour-psctl-0 -- psctl status --healthy"
+        return subprocess.run(command.split(), check=False, stdout=subprocess.DEVNULL).returncode == 0
+
+    def expect_no_failed_hook(self):
+        events = self.get("events", "--field-selector=reason=FailedPreStopHook")["items"]
+        expect(not events, f"a preStop hook failed in {[event['involvedObject']['name'] for event in events]}")
+
+    def print_diagnostics(self):
+        for arguments in ("get pods,pvc", "events --types=Warning", "logs -l app.kubernetes.io/name --prefix"):
+            command = ["kubectl", "--namespace", self.namespace, *arguments.split()]
+            subprocess.run(command, check=False, stdout=sys.stderr)
+
+    def delete(self):
+        log(f"deleting namespace {self.namespace}")
+        run("kubectl", "delete", "namespace", self.namespace, "--wait=false")
+        # Servers that still have shards would use their whole grace period to look for a coordinator.
+        self.kubectl("delete", "statefulsets,jobs", "--all")
+        self.kubectl("delete", "pods", "--all", "--now", "--ignore-not-found")
+        run("kubectl", "delete", "namespace", self.namespace, "--ignore-not-found")
+
+
+def run_readme(cluster):
+    """Runs every `sh` block of the README, and checks after each section what the README promises."""
+    figures = {}
+    checks = {"Start a cluster": check_start, "Get the results": check_results, "Upgrade": check_scale_is_kept}
+    text = (ROOT / "README.md").read_text().replace(NAMESPACES["dev"], cluster.namespace)
+    for section in text.split("\n## ")[1:]:
+        title, started = section.partition("\n")[0], time.monotonic()
+        log(f"README: {title}")
+        for exempt, block in re.findall(r"(<!-- not tested: [^\n]*\n)?```sh\n(.*?)```", section, re.DOTALL):
+            if "port-forward" in block:
+                check_dashboard(block)
+            elif not exempt:
+                run("bash", "-euxo", "pipefail", "-c", block, cwd=cluster.directory, stdout=sys.stderr)
+        if title in checks:
+            figures |= checks.pop(title)(cluster, time.monotonic() - started) or {}
+    expect(not checks, f"the README has no sections {list(checks)}")
+    wait_for("all pods have stopped", lambda: not cluster.get("pods")["items"])
+    cluster.expect_no_failed_hook()
+    # run_upgrades() checks that the checkpoints are still on the volume.
+    cluster.get("pvc", "downpour-checkpoints", "downpour-results")
+    return figures
+
+
+def check_start(cluster, seconds):
+    logs = cluster.kubectl(
+        "logs", "--selector=app.kubernetes.io/component in (coordinator,parameter-server)", "--tail=-1"
+    )
+    expect("dns error" not in logs, "a pod looked up a coordinator's name before it existed")
+    expect(len(cluster.psctl("node", "list")) == 3, "the cluster did not start with three servers")
+    return {"first_start_s": round(seconds)}
+
+
+def check_dashboard(block):
+    """Runs the block in the background, with a free local port."""
+    command = re.sub(r"(\d+)$", r":\1", block.strip())
+    with subprocess.Popen(["bash", "-c", f"exec {command}"], stdout=subprocess.PIPE, text=True) as forward:
+        try:
+            address = re.search(r"127\.0\.0\.1:\d+", forward.stdout.readline())
+            expect(address, f"`{command}` failed")
+            opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+            with opener.open(f"http://{address[0]}/", timeout=60) as page:
+                expect(b"Downpour" in page.read(), "the forwarded port does not serve the dashboard")
+        finally:
+            forward.terminate()
+
+
+def check_results(cluster, _):
+    results = cluster.directory / "results"
+    expect(any(path.stat().st_size for path in results.glob("downpour-worker-*/metrics.jsonl")), "no metrics were kept")
+    expect(any(results.glob("model/**/*.onnx")), "the exported model was not copied")
+
+
+def check_scale_is_kept(cluster, _):
+    expect(cluster.get("statefulset", "downpour-ps")["spec"]["replicas"] == 4, "`kubectl apply` undid `psctl scale`")
+
+
+def run_upgrades(cluster, restarts, next_image):
+    """Restarts and upgrades the cluster under load, and returns the figures."""
+    log("starting a cluster, the workers and `psctl verify`")
+    run(cluster.directory / "deploy/k8s/setup.sh", cluster.overlay)
+    cluster.kubectl("apply", "--kustomize", cluster.overlay)
+    cluster.wait_for_rollout()
+    # Removes the fourth server of the README's cluster, which the coordinators still remember.
+    cluster.psctl("scale", "ps", str(cluster.get("statefulset", "downpour-ps")["spec"]["replicas"]), "--yes")
+    replace(cluster.training / "worker.toml", r"epochs = \d+", "epochs = 100000")
+    cluster.kubectl("create", "--kustomize", cluster.training)
+    start_verify(cluster)
+    workers = wait_for("both workers train", lambda: len(found := worker_steps(cluster)) == 2 and found)
+    pods = worker_pods(cluster)
+    if (cluster.directory / "results").exists():
+        logs = cluster.kubectl("logs", WORKERS, "--container=worker", "--tail=-1")
+        expect("resuming job" in logs, "training did not resume from the checkpoints of the deleted cluster")
+
+    def disturb(description, *command):
+        """Runs the kubectl command, waits for its rollout and returns how many seconds that took."""
+        log(description)
+        started = time.monotonic()
+        cluster.kubectl(*command)
+        cluster.wait_for_rollout()
+        wait_for("`psctl status` reports no problem", cluster.is_healthy)
+        seconds = round(time.monotonic() - started)
+        before = worker_steps(cluster)
+
+        def workers_advanced():
+            expect(worker_pods(cluster) == pods, f"a worker was restarted: {pods} became {worker_pods(cluster)}")
+            return all(worker_steps(cluster).get(name, 0) > before.get(name, 0) for name in workers)
+
+        wait_for("the workers continue", workers_advanced)
+        cluster.expect_no_failed_hook()
+        return seconds
+
+    figures = {
+        "rolling_restarts_s": [
+            disturb(f"rolling restart {number} of {restarts}", "rollout", "restart", *RESTARTED)
+            for number in range(1, restarts + 1)
+        ]
+    }
+    cluster.set_image(cluster.overlay, next_image)
+    figures["image_change_s"] = disturb(f"changing the image to {next_image}", "apply", "--kustomize", cluster.overlay)
+    for pod in cluster.get("pods", "--selector=statefulset.kubernetes.io/pod-name")["items"]:
+        expect(pod["spec"]["containers"][0]["image"] == next_image, f"{pod['metadata']['name']} has the old image")
+    cluster.psctl("scale", "ps", "2", "--yes")
+    figures["restart_without_spare_s"] = disturb("restarting two servers", "rollout", "restart", RESTARTED[1])
+
+    verdict = stop_verify(cluster)
+    expect(not any(worker["rolled_back"] for worker in cluster.psctl("worker", "list")), "a worker lost pushes")
+    expect(worker_pods(cluster) == pods, "a worker was restarted")
+    return figures | verdict | {"workers_restarted": 0, "worker_steps": sum(worker_steps(cluster).values())}
+
+
+def worker_pods(cluster):
+    """Returns the phase of each worker pod. The Job replaces a worker that exits by a pod with another name."""
+    return {pod["metadata"]["name"]: pod["status"]["phase"] for pod in cluster.get("pods", WORKERS)["items"]}
+
+
+def worker_steps(cluster):
+    return {worker["name"]: worker["clock"] for worker in cluster.psctl("worker", "list") if worker["job"] == "clicks"}
+
+
+def start_verify(cluster):
+    """Starts `psctl verify` in a copy of the psctl pod, because a new image replaces the original."""
+    template = cluster.get("statefulset", "downpour-psctl")["spec"]["template"]
+    del template["spec"]["initContainers"]
+    template["spec"]["restartPolicy"] = "Never"
+    verify = "exec psctl verify --seconds=86400 --timeout=60s -ojson > /dev/termination-log"
+    template["spec"]["containers"][0]["command"] = ["sh", "-c", verify]
+    template["metadata"]["name"] = "verify"
+    cluster.kubectl("create", "--filename=-", input=json.dumps({"apiVersion": "v1", "kind": "Pod", **template}))
+
+    def is_pushing():
+        expect(cluster.get("pod", "verify")["status"]["phase"] != "Failed", "`psctl verify` failed to start")
+        return any(worker["job"].startswith("verify-") for worker in cluster.psctl("worker", "list"))
+
+    wait_for("`psctl verify` pushes", is_pushing)
+
+
+def stop_verify(cluster):
+    """Makes `psctl verify` read back its pushes, and returns its counts."""
+
+    def exit_state():
+        return cluster.get("pod", "verify")["status"]["containerStatuses"][0]["state"].get("terminated")
+
+    expect(not exit_state(), f"`psctl verify` ended early: {exit_state()}")
+    cluster.kubectl("exec", "verify", "--", "sh", "-c", "kill -INT 1")
+    state = wait_for("`psctl verify` exits", exit_state)
+    expect(state["exitCode"] == 0, f"`psctl verify` failed: {state}")
+    verdict = json.loads(state["message"])
+    expect(
+        verdict["pushes_acked"] and not verdict["lost"] and not verdict["duplicated"], f"unexpected counts: {verdict}"
+    )
+    del verdict["job"]
+    return verdict
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except (FailureError, subprocess.TimeoutExpired) as error:
+        sys.exit(f"error: {error}")
+    except KeyboardInterrupt:
+        sys.exit(130)
