@@ -334,13 +334,12 @@ fn cluster_survives_exit_of_a_removed_coordinator() {
 fn partial_drain_moves_what_it_can_and_hands_over_the_rest() {
     let root = tempfile::tempdir().expect("directory");
     let local = Local::start(2, &root.path().join("cluster"));
-    let coordinators = local.coordinators();
     for job in [downpour_probe::job("movable", 2, 1), downpour_probe::job("stuck", 4, 2)] {
-        runtime().block_on(coordinators.create_job(&job)).expect("created");
+        runtime().block_on(local.coordinators().create_job(&job)).expect("created");
     }
     let output = local.run("node drain ps-1 --yes --partial");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    assert_eq!(replica_counts(&coordinators), [("ps-0".into(), 6), ("ps-1".into(), 4)]);
+    assert_eq!(replica_counts(&local.coordinators()), [("ps-0".into(), 6), ("ps-1".into(), 4)]);
     let shards: Value =
         serde_json::from_slice(&local.run("-o json shard list").stdout).expect("JSON");
     let primaries = shards.as_array().expect("a list").iter().map(|shard| &shard["primary"]);
