@@ -40,6 +40,7 @@ impl Child {
         // Use a separate process group so that Ctrl-C reaches only the parent, which then stops its
         // children in order.
         command.args(args).process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped());
+        downpour_client::tls::pass_to(&mut command)?;
         let started = command.spawn();
         let mut process =
             started.with_context(|| format!("cannot start {name} ({})", program.display()))?;

@@ -25,3 +25,14 @@ fn short_run_of_mixed_faults_loses_nothing() -> Result<()> {
     ensure!(report.passed() && report.faults.values().sum::<u64>() > 0, "{report:?}");
     Ok(())
 }
+
+/// Runs in a process of its own, because a process has one TLS identity.
+#[test]
+fn mixed_faults_with_expiring_certificates_lose_nothing() -> Result<()> {
+    let mut chaos = std::process::Command::new(env!("CARGO_BIN_EXE_downpour-chaos"));
+    let output = chaos.args("--tls --seconds 70 --seed 3 -o json".split(' ')).output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout)?;
+    ensure!(report["rotations"].as_u64() >= Some(12), "{report}");
+    Ok(())
+}

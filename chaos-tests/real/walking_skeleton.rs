@@ -9,6 +9,7 @@ use downpour_client::{Job, Session, SessionOptions, TableRows};
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::ShardId;
 use downpour_probe::{Probe, counting_table, wait_for};
+use downpour_proto::access::Role;
 use downpour_proto::v1;
 use downpour_proto::v1::push_part_response::Result as PartResult;
 
@@ -112,7 +113,8 @@ async fn send_until_done(
         let state = session.state();
         let route = state.route(ShardId(0));
         let primary = route.primary?;
-        let channel = downpour_proto::transport::grpc::channel(state.address(primary)?).ok()?;
+        let channel =
+            downpour_proto::transport::grpc::channel(state.address(primary)?, Role::Server).ok()?;
         let request = push(route.epoch.0, primary.incarnation.0, &state.view);
         let requests = tokio_stream::iter([request]);
         let mut client = v1::shard_client::ShardClient::new(channel);

@@ -16,6 +16,7 @@ use crate::disk::SmallDisk;
 use crate::leftovers;
 use crate::network::Network;
 use crate::proxy::Proxy;
+use crate::rotation::Rotation;
 use downpour_probe::{Probe, Tally, wait_for};
 
 const COORDINATORS: usize = 3;
@@ -42,6 +43,8 @@ pub struct Setup {
     pub coordinator_args: Vec<String>,
     /// Extra command-line arguments for the servers.
     pub server_args: Vec<String>,
+    /// Whether the cluster and this process use mutual TLS.
+    pub tls: bool,
     /// Cancels every wait when set.
     pub interrupt: Interrupt,
 }
@@ -52,6 +55,8 @@ pub struct Setup {
 /// are deleted after [`stop`](TestCluster::stop), [`discard`](TestCluster::discard) or an
 /// interrupt.
 pub struct TestCluster {
+    /// Renews the certificates, if the cluster uses TLS. It stops before they are deleted.
+    pub(crate) rotation: Option<Rotation>,
     /// The coordinator and server processes.
     pub processes: LocalCluster,
     /// The runtime for clients in this process.
@@ -109,6 +114,7 @@ impl TestCluster {
                 .chain(setup.coordinator_args.iter().cloned())
                 .collect(),
             server_args: setup.server_args.clone(),
+            tls: setup.tls,
             ..Options::default()
         };
         let processes = LocalCluster::prepare(&options)
@@ -118,6 +124,8 @@ impl TestCluster {
         {
             proxy.forward_to(process.address());
         }
+        processes.install_credentials()?;
+        let rotation = processes.certs().map(Rotation::start).transpose()?;
         let coordinators = Coordinators::parse(&processes.coordinator_addresses())?;
         let runtime = Runtime::new().context("start a runtime")?;
         let mut cluster = TestCluster {
@@ -127,6 +135,7 @@ impl TestCluster {
             network,
             disks: Vec::new(),
             proxies,
+            rotation,
             old_proxies: Vec::new(),
             old_logs: Vec::new(),
             interrupt: setup.interrupt.clone(),

@@ -33,6 +33,7 @@ pub mod monitor;
 pub mod network;
 pub mod proxy;
 pub mod report;
+mod rotation;
 mod scale;
 pub mod scenario;
 pub mod workers;

@@ -34,6 +34,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 Examples:
   downpour-chaos --scenario kill-coordinator --seconds 120 -o json
   downpour-chaos --scenario mixed --seconds 600 --seed 7
+  downpour-chaos --tls --seconds 600
   downpour-chaos --scenario scale --faults mixed --mib 256 --seconds 300 -o json
   downpour-chaos --scenario hot -o json            8 of 64 shards, on one of 4 servers, get 60% of the rows
   downpour-chaos --scenario workers -o json        3 of 6 workers are killed mid-epoch, and 2 join
@@ -41,8 +42,11 @@ The same seed produces the same faults in the same order. Progress is printed to
 without permission to mount. Logs are kept if the run fails.")]
 struct Args {
     /// Scenario to run
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, default_value = "mixed")]
     scenario: Scenario,
+    /// Use mutual TLS, with certificates that are renewed every 5 seconds and expire after 30
+    #[arg(long)]
+    tls: bool,
     /// How long the clients push, in seconds
     #[arg(long, default_value_t = 60)]
     seconds: u64,
@@ -98,6 +102,11 @@ fn run_scenario(args: &Args) -> Result<ExitCode> {
     });
     eprintln!("seed {seed}");
     let interrupt = Interrupt::on_signals().context("install signal handlers")?;
+    let fault_free = [Scenario::Scale, Scenario::Hot, Scenario::Workers];
+    ensure!(
+        !(args.tls && fault_free.contains(&args.scenario)),
+        "--tls cannot be combined with the scenarios scale, hot and workers"
+    );
     if args.scenario == Scenario::Workers {
         let sizes = workers::Sizes { rows: args.rows, ..workers::Sizes::default() };
         let report = workers::run(sizes, seed, args.runs, &interrupt)?;
@@ -108,7 +117,6 @@ fn run_scenario(args: &Args) -> Result<ExitCode> {
         args.faults.is_none() || args.scenario == Scenario::Scale,
         "--faults requires --scenario scale"
     );
-    let fault_free = [Scenario::Scale, Scenario::Hot, Scenario::Workers];
     ensure!(
         args.faults.is_none_or(|faults| !fault_free.contains(&faults)),
         "--faults cannot be scale, hot or workers: these scenarios have no fault schedule"
@@ -121,6 +129,7 @@ fn run_scenario(args: &Args) -> Result<ExitCode> {
         push_rows: args.push_rows,
         faults: args.faults,
         quiet: Duration::from_secs(args.quiet),
+        tls: args.tls,
         interrupt,
     };
     let report = run(args.scenario, &options)?;

@@ -33,6 +33,8 @@ pub struct Report {
     pub during: Overlaps,
     /// Number of checkpoints that were listed and fully verified after the run.
     pub checkpoints: u64,
+    /// Number of times that all certificates were renewed, with `--tls`.
+    pub rotations: u64,
     /// Number of primary changes.
     pub promotions: u64,
     /// Number of coordinator leader changes.
@@ -237,6 +239,7 @@ impl Report {
             faults,
             during: Overlaps::default(),
             checkpoints: 0,
+            rotations: 0,
             promotions: 0,
             leader_changes: 0,
             pushes_acked: tally.acknowledged,

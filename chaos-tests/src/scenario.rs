@@ -19,6 +19,7 @@ use crate::hot;
 use crate::inject::Injector;
 use crate::monitor::Monitor;
 use crate::report::Report;
+use crate::rotation::Rotation;
 use crate::scale;
 use downpour_probe::acks::Acks;
 use downpour_probe::bulk::Bulk;
@@ -45,6 +46,8 @@ pub struct Options {
     pub faults: Option<Scenario>,
     /// How long no shard may move at the end of the `hot` scenario. Default: 300 s.
     pub quiet: Duration,
+    /// Whether to use mutual TLS, with short-lived certificates. Default: false.
+    pub tls: bool,
     /// Aborts the run when set.
     pub interrupt: Interrupt,
 }
@@ -59,6 +62,7 @@ impl Default for Options {
             push_rows: 1024,
             faults: None,
             quiet: Duration::from_secs(300),
+            tls: false,
             interrupt: Interrupt::default(),
         }
     }
@@ -104,6 +108,7 @@ pub(crate) fn setup_for(scenario: Scenario, options: &Options) -> Setup {
         proxied: scenario.has(&network),
         small_disks: scenario.has(&[Kind::DiskFull]) && may_mount,
         interrupt: options.interrupt.clone(),
+        tls: options.tls,
         ..Setup::default()
     }
 }
@@ -149,7 +154,8 @@ fn run_with_faults(
     let counted = cluster.runtime.block_on(verify_clients(clients))?;
     tally = tally.merge(&counted);
     let checkpoints = saved.map_or(Ok(0), |saved| saved.verify(cluster))?;
-    Ok(Report { during, checkpoints, ..Report::of(scenario, options, faults, &tally) }
+    let rotations = cluster.rotation.take().map_or(Ok(0), Rotation::stop)?;
+    Ok(Report { during, checkpoints, rotations, ..Report::of(scenario, options, faults, &tally) }
         .with_observations(&monitor.observed())
         .with_recovery_times(&acks)
         .with_logs(&logs(cluster)?))

@@ -80,6 +80,7 @@ mod transport;
 pub use control::checkpoint::CheckpointProgress;
 pub use control::coordinator::{Coordinators, Member};
 pub use control::state::{JobState, Route};
+pub use downpour_proto::transport::tls;
 pub use downpour_proto::v1::SessionKind;
 pub use error::{Error, RejectionKind, Retry};
 pub use layout::dense::DenseCache;

@@ -110,7 +110,7 @@ impl Puller {
                         Err(AttemptError::Moved) => Some((message.into_work(), "a shard changed its primary".into())),
                         Err(AttemptError::Status(status)) => {
                             let code = status.code();
-                            if matches!(code, Code::InvalidArgument | Code::OutOfRange)
+                            if matches!(code, Code::InvalidArgument | Code::OutOfRange | Code::PermissionDenied)
                                 && let Some(error) = Error::permanent("pull", &status)
                             {
                                 return Err(error);

@@ -4,7 +4,9 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use downpour_node::config::{self, Program};
-use downpour_node::process::{self, Node};
+use downpour_node::{listen, process};
+use downpour_proto::access::Role;
+use downpour_proto::transport::tls;
 
 use crate::config::Config;
 use crate::server::run;
@@ -15,15 +17,15 @@ const PROGRAM: Program = Program {
          every shard",
 };
 
-async fn serve(config: Config, node: Node) -> anyhow::Result<()> {
-    let Config { ref common, .. } = config;
-    let listener = downpour_node::listen::bind("listen", &common.listen, common.insecure).await?;
-    run(config, listener, node).await
-}
-
 /// Runs a coordinator until it is told to stop. `args` starts with the program name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
     let config: Config = config::load(PROGRAM, args);
-    let common = config.common.clone();
-    process::run(PROGRAM.name, &common, move |node| serve(config, node))
+    let mut common = config.common.clone();
+    common.insecure |= config.tls_dir.is_some();
+    let exposed = common.insecure;
+    process::run(PROGRAM.name, &common, move |node| async move {
+        tls::install_as(config.tls_dir.as_deref(), Role::Coordinator)?;
+        let listener = listen::bind("listen", &config.common.listen, exposed).await?;
+        run(config, listener, node).await
+    })
 }

@@ -92,6 +92,10 @@ pub struct Config {
     /// without transferring data (primaries), or also move replicas (all)
     #[arg(long, value_enum, value_name = "MODE")]
     pub auto_rebalance: AutoRebalance,
+    /// Directory with ca.crt, tls.crt and tls.key for mutual TLS; the certificate needs the role
+    /// `coordinator` and is reloaded when it changes (default: no TLS)
+    #[arg(long, value_name = "DIR")]
+    pub tls_dir: Option<PathBuf>,
     /// Options shared by all Downpour servers
     #[command(flatten)]
     #[serde(flatten)]
@@ -132,6 +136,7 @@ impl Default for Config {
             transfers_per_server: 1,
             moves_max: 4,
             auto_rebalance: AutoRebalance::Off,
+            tls_dir: None,
             common: Common { listen: "127.0.0.1:7070".into(), ..Common::default() },
         }
     }

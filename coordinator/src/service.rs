@@ -1,6 +1,7 @@
 //! The gRPC service. It decodes requests, calls the [`Handle`] and encodes responses;
 //! [`crate::state`] implements their semantics.
 
+mod access;
 mod cluster;
 mod membership_guard;
 mod operator;
@@ -15,6 +16,7 @@ use downpour_core::cluster::view::JobView;
 use downpour_core::id::{JobId, ServerRef, ShardId, list};
 use downpour_core::model::spec::check_range;
 use downpour_node::failpoint;
+use downpour_proto::access::Caller;
 use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
 use downpour_proto::v1;
 use downpour_proto::v1::coordinator_server::{Coordinator, CoordinatorServer};
@@ -279,12 +281,13 @@ impl Coordinator for Service {
     }
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> RpcResult<watch::Events> {
+        let request = self.for_job(request, |request| request.job).await?;
         if !self.handle.status().ready {
             return Err(Status::unavailable(
                 "this coordinator has not caught up with the cluster state yet",
             ));
         }
-        let job = Some(request.into_inner().job).filter(|&job| job != 0).map(JobId);
+        let job = Some(request.job).filter(|&job| job != 0).map(JobId);
         let events =
             watch::events(self.handle.watch_cluster(), job, self.group.clone(), self.stop.clone());
         Ok(Response::new(events))
@@ -321,6 +324,9 @@ impl Coordinator for Service {
         &self,
         request: Request<v1::CreateJobRequest>,
     ) -> RpcResult<v1::CreateJobResponse> {
+        if let Some(spec) = &request.get_ref().spec {
+            Caller::of(&request).check_job(&spec.name)?;
+        }
         let reply = self.propose(Body::CreateJob(request.into_inner())).await?;
         let Reply::Created { job, created } = reply else { return Err(mismatch()) };
         let (_, view) = self.view(job)?;
@@ -332,7 +338,7 @@ impl Coordinator for Service {
         &self,
         request: Request<v1::DeleteJobRequest>,
     ) -> RpcResult<v1::DeleteJobResponse> {
-        let request = request.into_inner();
+        let request = self.for_job(request, |request| request.job).await?;
         self.propose(Body::DeleteJob(request)).await?;
         info!(job = request.job, "job deleted");
         Ok(Response::new(v1::DeleteJobResponse {}))
@@ -342,7 +348,10 @@ impl Coordinator for Service {
         &self,
         request: Request<v1::DefineVariablesRequest>,
     ) -> RpcResult<v1::DefineVariablesResponse> {
-        let reply = self.propose(Body::DefineVariables(request.into_inner())).await?;
+        let caller = Caller::of(&request);
+        let request = self.for_job(request, |request| request.job).await?;
+        self.check_definitions(&caller, &request).await?;
+        let reply = self.propose(Body::DefineVariables(request)).await?;
         let Reply::Defined { variables, version } = reply else { return Err(mismatch()) };
         let variables = variables.iter().map(|defined| v1::DefinedVariable {
             variable: Some((&defined.variable).into()),
@@ -356,7 +365,8 @@ impl Coordinator for Service {
         &self,
         request: Request<v1::MarkInitializedRequest>,
     ) -> RpcResult<v1::MarkInitializedResponse> {
-        self.propose(Body::MarkInitialized(request.into_inner())).await?;
+        let request = self.for_job(request, |request| request.job).await?;
+        self.propose(Body::MarkInitialized(request)).await?;
         Ok(Response::new(v1::MarkInitializedResponse {}))
     }
 
@@ -364,7 +374,8 @@ impl Coordinator for Service {
         &self,
         request: Request<v1::LabelJobRequest>,
     ) -> RpcResult<v1::LabelJobResponse> {
-        let reply = self.propose(Body::LabelJob(request.into_inner())).await?;
+        let request = self.for_job(request, |request| request.job).await?;
+        let reply = self.propose(Body::LabelJob(request)).await?;
         let Reply::Labeled { changed, value } = reply else { return Err(mismatch()) };
         Ok(Response::new(v1::LabelJobResponse { changed, value }))
     }
@@ -373,7 +384,9 @@ impl Coordinator for Service {
         &self,
         request: Request<v1::OpenSessionRequest>,
     ) -> RpcResult<v1::OpenSessionResponse> {
-        let request = request.into_inner();
+        let caller = Caller::of(&request);
+        let request = self.for_job(request, |request| request.job).await?;
+        access::check_session_kind(&caller, request.kind())?;
         let (job, name) = (JobId(request.job), request.name.clone());
         let reply = self.propose(Body::OpenSession(request)).await?;
         let Reply::Opened(session) = reply else { return Err(mismatch()) };
@@ -393,7 +406,9 @@ impl Coordinator for Service {
         request: Request<v1::RenewSessionRequest>,
     ) -> RpcResult<v1::RenewSessionResponse> {
         let arrived = Instant::now();
-        let mut request = request.into_inner();
+        let caller = Caller::of(&request);
+        let mut request = self.for_job(request, |request| request.job).await?;
+        self.check_session(&caller, request.job, request.session).await?;
         let (job, session) = (command::job(request.job)?, command::session(request.session)?);
         let lost = request.progress.as_ref().map_or(0, |progress| progress.rolled_back.len());
         let few = check_range("progress.rolled_back", lost as u64, 0, ROLLED_BACK_MAX);
@@ -414,7 +429,11 @@ impl Coordinator for Service {
         &self,
         request: Request<v1::CloseSessionRequest>,
     ) -> RpcResult<v1::CloseSessionResponse> {
-        let request = request.into_inner();
+        let caller = Caller::of(&request);
+        let request = self.for_job(request, |request| request.job).await?;
+        if !self.check_session(&caller, request.job, request.session).await? {
+            return Ok(Response::new(v1::CloseSessionResponse {}));
+        }
         self.propose(Body::CloseSessions(SessionList { sessions: vec![request] })).await?;
         info!(job = request.job, session = request.session, "session closed");
         Ok(Response::new(v1::CloseSessionResponse {}))
@@ -424,8 +443,9 @@ impl Coordinator for Service {
         &self,
         request: Request<v1::CreateCheckpointRequest>,
     ) -> RpcResult<v1::CreateCheckpointResponse> {
+        let request = self.for_job(request, |request| request.job).await?;
         let v1::CreateCheckpointRequest { job, uri, incremental, request_id, barrier_timeout_ms } =
-            request.into_inner();
+            request;
         let (job, request_id) = (command::job(job)?, command::request_id(request_id)?);
         let nonce = crc32fast::hash(request_id.as_bytes());
         let clock = self.liveness.lock().clock(&self.handle.cluster(), job);
@@ -462,7 +482,8 @@ impl Coordinator for Service {
         &self,
         request: Request<v1::ScheduleCheckpointsRequest>,
     ) -> RpcResult<v1::ScheduleCheckpointsResponse> {
-        self.propose(Body::ScheduleCheckpoints(request.into_inner())).await?;
+        let request = self.for_job(request, |request| request.job).await?;
+        self.propose(Body::ScheduleCheckpoints(request)).await?;
         Ok(Response::new(v1::ScheduleCheckpointsResponse {}))
     }
 
@@ -470,6 +491,10 @@ impl Coordinator for Service {
         &self,
         request: Request<v1::RestoreJobRequest>,
     ) -> RpcResult<v1::RestoreJobResponse> {
+        let (caller, v1::RestoreJobRequest { job, name, .. }) =
+            (Caller::of(&request), request.get_ref());
+        caller.check_job(job)?;
+        caller.check_job(if name.is_empty() { job } else { name })?;
         // Confirm leadership first, so that followers do not access the store.
         self.read().await?;
         let restoring = checkpointer::restore(&self.handle, request.into_inner()).await;
@@ -484,22 +509,29 @@ impl Coordinator for Service {
         &self,
         request: Request<v1::DefineTaskQueueRequest>,
     ) -> RpcResult<v1::DefineTaskQueueResponse> {
-        self.define_task_queue(request.into_inner()).await.map(Response::new)
+        let request = self.for_job(request, |request| request.job).await?;
+        self.define_task_queue(request).await.map(Response::new)
     }
 
     async fn advance_task_queue(
         &self,
         request: Request<v1::AdvanceTaskQueueRequest>,
     ) -> RpcResult<v1::AdvanceTaskQueueResponse> {
-        self.advance_task_queue(request.into_inner()).await.map(Response::new)
+        let request = self.for_job(request, |request| request.job).await?;
+        self.advance_task_queue(request).await.map(Response::new)
     }
 
     async fn get_cluster(
         &self,
-        _request: Request<v1::GetClusterRequest>,
+        request: Request<v1::GetClusterRequest>,
     ) -> RpcResult<v1::GetClusterResponse> {
         let cluster = self.read().await?;
-        Ok(Response::new(self.cluster_reply(&cluster)))
+        let (caller, mut reply) = (Caller::of(&request), self.cluster_reply(&cluster));
+        reply.jobs.retain(|job| {
+            let spec = job.view.as_ref().and_then(|view| view.spec.as_ref());
+            spec.is_some_and(|spec| caller.may_access(&spec.name))
+        });
+        Ok(Response::new(reply))
     }
 }
 

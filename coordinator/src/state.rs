@@ -76,7 +76,6 @@ pub struct State {
 struct Counters {
     node: u32,
     incarnation: u64,
-    job: u64,
     session: u64,
 }
 
@@ -89,6 +88,8 @@ pub struct Cluster {
     pub nodes: BTreeMap<NodeId, Arc<Node>>,
     /// Jobs by ID.
     pub jobs: BTreeMap<JobId, Arc<Job>>,
+    /// The most recently assigned job ID. IDs are never reused.
+    pub last_job: u64,
     /// Task queues by job. Stored apart from the jobs because they change with every task, which
     /// must not notify watchers.
     pub task_queues: BTreeMap<JobId, Arc<TaskQueue>>,
@@ -289,6 +290,7 @@ impl State {
             Command::SetConsistency(job, change) => self.set_consistency(job, change),
             Command::SetOptimizers(job, variables) => self.set_optimizers(job, variables),
             Command::MarkForDeletion(checkpoints) => self.mark_for_deletion(checkpoints),
+            Command::TransferLeader(to) => Ok(self.record_transfer(to)),
             Command::Pin(checkpoint) => self.pin(checkpoint),
             Command::ConfirmDeleted(checkpoints) => self.confirm_deleted(&checkpoints),
         }

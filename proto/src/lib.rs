@@ -9,11 +9,13 @@
 //!
 //! [`transport`] has the gRPC settings shared by both ends ([`transport::grpc`]), the metadata of
 //! coordinator calls ([`transport::group`]), and the sockets and threads that the simulation
-//! replaces. [`frame`] builds on it to implement the data plane over plain TCP.
+//! replaces. [`frame`] builds on it to implement the data plane over plain TCP. [`access`] says
+//! which role may make which call.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+pub mod access;
 pub mod convert;
 pub mod frame;
 pub mod tensor;

@@ -5,6 +5,8 @@ use std::process::ExitCode;
 
 use downpour_node::config::{self, Program};
 use downpour_node::{listen, process};
+use downpour_proto::access::Role;
+use downpour_proto::transport::tls;
 
 use crate::config::Config;
 use crate::server::run;
@@ -17,10 +19,12 @@ const PROGRAM: Program = Program {
 /// Runs a server until it is told to stop. `args` starts with the program name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
     let config: Config = config::load(PROGRAM, args);
-    let common = config.common.clone();
+    let mut common = config.common.clone();
+    common.insecure |= config.tls_dir.is_some();
+    let exposed = common.insecure;
     process::run(PROGRAM.name, &common, move |node| async move {
-        let listener =
-            listen::bind("listen", &config.common.listen, config.common.insecure).await?;
+        tls::install_as(config.tls_dir.as_deref(), Role::Server)?;
+        let listener = listen::bind("listen", &config.common.listen, exposed).await?;
         run(config, listener, node).await
     })
 }

@@ -4,6 +4,7 @@ use clap::Args;
 use downpour_node::config::{Common, Options, Problem, check_host_port};
 use downpour_node::metrics::Registry;
 use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
 
 use crate::metrics::ServerMetrics;
 
@@ -96,6 +97,10 @@ pub struct Config {
     /// proportion to this value. 0 derives it from 90% of --memory-limit
     #[arg(long, value_name = "BYTES")]
     pub capacity_bytes: u64,
+    /// Directory with ca.crt, tls.crt and tls.key for mutual TLS; the certificate needs the role
+    /// `server` and is reloaded when it changes (default: no TLS)
+    #[arg(long, value_name = "DIR")]
+    pub tls_dir: Option<PathBuf>,
     /// Options shared by all server binaries
     #[command(flatten)]
     #[serde(flatten)]
@@ -124,6 +129,7 @@ impl Default for Config {
             data_threads: 0,
             memory_limit: 0,
             capacity_bytes: 0,
+            tls_dir: None,
             common: Common::default(),
         }
     }

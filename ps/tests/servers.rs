@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use downpour_core::model::tensor_bytes::floats;
 use downpour_node::metrics::render;
+use downpour_proto::access::Role;
 use downpour_proto::frame::connection::Connection;
 use downpour_proto::frame::{Hello, Kind, SERVER};
 use downpour_proto::transport::grpc::channel;
@@ -396,7 +397,7 @@ async fn replicate(
     check: Option<v1::Check>,
 ) -> Vec<v1::ShardAck> {
     let address = script.address_of(backup);
-    let mut replica = ReplicaClient::new(channel(&address).expect("an address"));
+    let mut replica = ReplicaClient::new(channel(&address, Role::Server).expect("an address"));
     for shard in 0..SHARDS {
         let fence = v1::FenceRequest {
             job: 1,

@@ -1,15 +1,16 @@
 //! The command tree and the arguments that commands share.
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, Args, Parser, Subcommand};
-use downpour_client::Coordinators;
+use downpour_client::{Coordinators, tls};
 
 use crate::commands::{
-    bench, checkpoint, completions, coordinator, data, events, export, job, local, node, predict,
-    recommend, scale, shard, status, table, top, verify, worker,
+    bench, certs, checkpoint, completions, coordinator, data, events, export, job, local, node,
+    predict, recommend, scale, shard, status, table, top, verify, worker,
 };
 use crate::output::{self, Format};
 use crate::view::Cluster;
@@ -29,6 +30,9 @@ pub(crate) struct Cli {
         help_heading = "Output"
     )]
     output: Format,
+    /// Directory with ca.crt, tls.crt and tls.key for mutual TLS [default: DOWNPOUR_TLS_DIR]
+    #[arg(long, global = true, value_name = "DIR", help_heading = "Connection")]
+    tls_dir: Option<PathBuf>,
     #[command(subcommand)]
     command: Command,
 }
@@ -161,6 +165,9 @@ enum Command {
     /// Run benchmarks on an existing or temporary cluster
     #[command(subcommand)]
     Bench(bench::Command),
+    /// Create and renew certificates for mutual TLS
+    #[command(subcommand)]
+    Certs(certs::Command),
     /// Generate a shell completion script
     Completions(completions::Args),
 }
@@ -204,7 +211,11 @@ pub fn exit_code(program: &str, result: anyhow::Result<()>) -> ExitCode {
 impl Cli {
     fn run(self) -> anyhow::Result<()> {
         let format = self.output;
+        if let Some(dir) = &self.tls_dir {
+            tls::install(Some(dir))?;
+        }
         let call = match self.command {
+            Command::Certs(command) => return command.run(format),
             Command::Local(args) => return local::run(args, format),
             Command::Data(command) => return command.run(format),
             Command::Completions(args) => return completions::run(&args),
@@ -230,6 +241,7 @@ impl Cli {
                 Command::Events(args) => events::run(args, format).await,
                 Command::Export(args) => export::run(args, format).await,
                 Command::Local(_)
+                | Command::Certs(_)
                 | Command::Data(_)
                 | Command::Completions(_)
                 | Command::Bench(_)

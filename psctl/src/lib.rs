@@ -33,6 +33,7 @@ macro_rules! print_status {
     }};
 }
 
+pub mod certs;
 pub mod cli;
 mod commands;
 pub mod local;

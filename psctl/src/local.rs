@@ -13,7 +13,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use downpour_proto::access::Role;
+use downpour_proto::transport::tls;
 use tempfile::TempDir;
+
+use crate::certs::{Authority, YEAR};
 
 mod binaries;
 pub mod control;
@@ -57,6 +61,8 @@ pub struct Options {
     pub advertise: Vec<String>,
     /// How long to wait for each process to become ready. Default: 30 seconds.
     pub ready_timeout: Duration,
+    /// Whether the cluster uses mutual TLS, with a new CA in its directory. Default: false.
+    pub tls: bool,
     /// Aborts any wait when set.
     pub interrupt: Interrupt,
 }
@@ -72,6 +78,7 @@ impl Default for Options {
             server_args: Vec::new(),
             advertise: Vec::new(),
             ready_timeout: Duration::from_secs(30),
+            tls: false,
             interrupt: Interrupt::default(),
         }
     }
@@ -95,6 +102,8 @@ pub struct LocalCluster {
     /// CPU time of the processes that were removed.
     removed_cpu: Duration,
     spawner: Spawner,
+    /// The directory of the CA, if the cluster uses TLS.
+    certs: Option<PathBuf>,
     bin_dir: Option<PathBuf>,
     interrupt: Interrupt,
     /// Port reservations of all current and former processes.
@@ -115,7 +124,13 @@ impl LocalCluster {
     /// [`start_all`](Self::start_all) next.
     pub fn prepare(options: &Options) -> Result<Self, Error> {
         let dir = Directory::new(options.dir.as_deref())?;
+        let certs = options.tls.then(|| dir.path().join("certs"));
+        if let Some(certs) = &certs {
+            let created = Authority::init(certs, YEAR).map_err(std::io::Error::other);
+            created.map_err(Error::io("cannot create certificates"))?;
+        }
         let mut cluster = Self {
+            certs,
             coordinators: Vec::new(),
             servers: Vec::new(),
             last_coordinator: options.coordinators,
@@ -363,7 +378,12 @@ impl LocalCluster {
         let (path, mut all) = binaries::command(binary, self.bin_dir.as_deref())?;
         all.extend(args.into_iter().map(Into::into));
         let log = self.log_dir().join(format!("{name}.log"));
-        Ok(Program { name, path, args: all, log, user_env: None })
+        let tls_dir = self.tls_dir(match binary {
+            "downpour-coordinator" => Role::Coordinator,
+            "downpour-ps" => Role::Server,
+            _ => Role::Worker,
+        });
+        Ok(Program { name, path, args: all, log, user_env: None, tls_dir })
     }
 
     /// Starts all processes and waits until they are ready.
@@ -407,7 +427,8 @@ impl LocalCluster {
         env: Vec<(&'static str, OsString)>,
     ) -> Result<Process, Error> {
         let args = args.iter().map(Into::into).collect();
-        self.start_program(Program { name, path, args, log: PathBuf::new(), user_env: Some(env) })
+        let (log, tls_dir) = (PathBuf::new(), self.tls_dir(Role::Worker));
+        self.start_program(Program { name, path, args, log, user_env: Some(env), tls_dir })
     }
 
     fn start_program(&self, program: Program) -> Result<Process, Error> {
@@ -428,6 +449,21 @@ impl LocalCluster {
             [] => self.coordinators.iter().map(Process::address).collect::<Vec<_>>().join(","),
             advertised => advertised.join(","),
         }
+    }
+
+    /// Returns the directory of the CA, if the cluster uses TLS.
+    pub fn certs(&self) -> Option<&Path> {
+        self.certs.as_deref()
+    }
+
+    /// Returns the TLS directory of a role, if the cluster uses TLS.
+    pub fn tls_dir(&self, role: Role) -> Option<PathBuf> {
+        self.certs().map(|certs| certs.join(role.name()))
+    }
+
+    /// Makes this process connect as an operator of this cluster, or without TLS if it has none.
+    pub fn install_credentials(&self) -> Result<(), tls::Refusal> {
+        tls::install(self.tls_dir(Role::Operator).as_deref())
     }
 
     /// Returns all coordinators and servers, in start order.

@@ -3,6 +3,8 @@
 
 #[path = "commands/predict.rs"]
 mod predict;
+#[path = "commands/tls.rs"]
+mod tls;
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;

@@ -14,15 +14,21 @@ from typing import Any
 from downpour import _check, _environment, _native, _torchrun
 from downpour._job import Job, is_failure
 from downpour._programs import LAUNCHER
-from downpour.errors import EVICTED_STATUS, ClosedError, EvictedError
+from downpour.errors import EVICTED_STATUS, ClosedError, EvictedError, UsageError
 
 # The jobs that this process has joined as a worker, on any connection, and their options.
 _workers: weakref.WeakKeyDictionary[Job, object] = weakref.WeakKeyDictionary()
+# The TLS directory of each open connection. They are all the same.
+_tls_dirs: list[str | None] = []
 _lock = threading.Lock()
 
 
 def connect(
-    address: str | Sequence[str] | None = None, *, timeout: float = 30.0, servers: int = 1
+    address: str | Sequence[str] | None = None,
+    *,
+    timeout: float = 30.0,
+    servers: int = 1,
+    tls_dir: _check.Path | None = None,
 ) -> "Cluster":
     """Connects to a cluster, or starts one on this machine.
 
@@ -40,17 +46,25 @@ def connect(
             environment variable `DOWNPOUR_COORDINATORS`, and without it a new local cluster.
         timeout: The seconds to wait for the coordinators, and for servers when a job is created.
         servers: The number of parameter servers, if a local cluster is started.
+        tls_dir: The directory with `ca.crt`, `tls.crt` and `tls.key` for mutual TLS
+            (docs/guides/security.md). Default: `DOWNPOUR_TLS_DIR`. A local cluster has no TLS.
 
     Raises:
         ClusterTimeoutError: No coordinator responded in time.
         UsageError: There is no address, and this is one of several workers that cannot share a
-            local cluster (docs/guides/launchers.md).
+            local cluster (docs/guides/launchers.md). The TLS files are invalid, or another open
+            connection of this process uses other ones.
     """
     timeout = _check.number("timeout", timeout, 0.001, 1e9)
     servers = _check.integer("servers", servers, 1, 64)
     address = _check.address("address", address)
     is_local = address is None
+    if tls_dir is None:
+        tls_dir = None if is_local else os.environ.get("DOWNPOUR_TLS_DIR") or None
+    elif is_local:
+        raise UsageError("tls_dir needs the address of a cluster, or DOWNPOUR_COORDINATORS")
     with ExitStack() as resources:
+        _use_tls(tls_dir, resources)
 
         def start() -> str:
             local = _native.LocalCluster(LAUNCHER, servers)
@@ -61,6 +75,21 @@ def connect(
             address = _torchrun.shared_local_cluster(start, resources, timeout)
         native = _native.Cluster(address, timeout)
         return Cluster(native, address, resources.pop_all(), is_local)
+
+
+def _use_tls(tls_dir: _check.Path | None, resources: ExitStack) -> None:
+    """Sets the TLS identity of this process, which stays fixed until `resources` is closed."""
+    path = None if tls_dir is None else os.path.abspath(_check.path("tls_dir", tls_dir))
+    with _lock:
+        if _tls_dirs and _tls_dirs[0] != path:
+            raise UsageError(
+                f"this process has an open connection with tls_dir={_tls_dirs[0]!r}, and cannot "
+                f"have another with tls_dir={path!r}; close it first"
+            )
+        if not _tls_dirs:
+            _native.install_tls(path)
+        _tls_dirs.append(path)
+    resources.callback(_tls_dirs.pop)
 
 
 class Cluster:

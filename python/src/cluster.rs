@@ -1,6 +1,7 @@
 //! Connections, and the local cluster behind `downpour.connect()`.
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use downpour_engine::{self as engine, CancellationToken, Checkpoints, Result, WarmStart};
@@ -14,6 +15,13 @@ use crate::wait::{Local, wait};
 
 /// Time that a process of a local cluster gets to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Makes later connections use the TLS credentials in `dir`, or no TLS.
+#[pyfunction]
+pub(crate) fn install_tls(py: Python<'_>, dir: Option<PathBuf>) -> PyResult<()> {
+    let installed = downpour_client::tls::install(dir.as_deref());
+    installed.map_err(|error| exception(py, "UsageError", error.to_string()))
+}
 
 #[pyclass(frozen, module = "downpour._native")]
 pub(crate) struct LocalCluster {

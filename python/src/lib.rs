@@ -61,6 +61,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<pool::Pooling>()?;
     module.add_class::<predict::Model>()?;
     module.add_function(wrap_pyfunction!(run_program, module)?)?;
+    module.add_function(wrap_pyfunction!(cluster::install_tls, module)?)?;
     module.add_function(wrap_pyfunction!(data::hash, module)?)?;
     module.add_function(wrap_pyfunction!(metrics::metric, module)?)?;
     module.add_function(wrap_pyfunction!(spec::check_consistency, module)?)?;

@@ -72,8 +72,14 @@ TRAIN_OWN_ROW = """
 SHARED = [{"rows": [1, 1, 2], "worker": worker, "workers": 2} for worker in range(2)]
 
 
-def test_workers_of_psctl_local_train_one_model(tmp_path):
-    assert launch(PSCTL_LOCAL, TRAIN_OWN_ROW, tmp_path) == SHARED
+def test_workers_of_psctl_local_train_one_model_over_tls(tmp_path):
+    launcher = [*PSCTL_LOCAL[:2], "--tls", *PSCTL_LOCAL[2:]]
+    assert launch(launcher, TRAIN_OWN_ROW, tmp_path) == SHARED
+
+
+def test_open_connections_share_one_tls_identity(cluster, tmp_path):
+    with pytest.raises(downpour.UsageError, match="has an open connection with tls_dir=None"):
+        downpour.connect(cluster.address, tls_dir=tmp_path)
 
 
 @pytest.mark.full

@@ -10,9 +10,10 @@ use bytes::BytesMut;
 use downpour_client::{Coordinators, SessionKind};
 use downpour_core::cluster::view::{JobView, NodeView};
 use downpour_core::id::{SessionId, ShardId};
+use downpour_proto::access::Role;
 use downpour_proto::frame::vectored::Segments;
 use downpour_proto::frame::{self, Hello, Kind};
-use downpour_proto::transport::grpc;
+use downpour_proto::transport::stream::{Protocol, Stream};
 use downpour_proto::v1;
 use downpour_proto::v1::push_part_response::Result as Outcome;
 use prost::Message;
@@ -131,7 +132,7 @@ async fn push(coordinators: &Coordinators, session: SessionId, shard: ShardId) -
 }
 
 async fn exchange(address: &str, session: SessionId, request: &v1::PushRequest) -> Result<Outcome> {
-    let mut stream = grpc::connect(address).await?;
+    let mut stream = Stream::connect(address, Role::Server, Protocol::Frames, None).await?;
     let mut segments = Segments::default();
     segments.raw(&Hello { session: session.0, lane: 0 }.to_bytes());
     segments.frame(Kind::Push, 1, request);

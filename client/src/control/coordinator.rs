@@ -3,20 +3,21 @@
 use std::future::Future;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use downpour_core::cluster::view::JobView;
 use downpour_core::hash::mix64;
 use downpour_core::id::{JobId, SessionId, VariableId};
 use downpour_core::model::spec::{JobSpec, VariableSpec};
-use downpour_proto::transport::group::{Connection, Group, client, leader_hint};
+use downpour_proto::transport::group::{Connection, Group, client, leader_hint, tls_refusal};
+use downpour_proto::transport::tls;
 use downpour_proto::v1::{self, coordinator_client::CoordinatorClient};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Response, Status};
 
-use crate::Error;
 use crate::backoff::Backoff;
+use crate::{Error, RejectionKind};
 
 /// The generated gRPC client for one coordinator.
 pub type Member = CoordinatorClient<Connection>;
@@ -44,22 +45,26 @@ struct Shared {
     group: Group,
     seed: u64,
     calls: AtomicU64,
+    /// True once a call has succeeded, which shows that the TLS settings are right.
+    connected: AtomicBool,
 }
 
 impl Coordinators {
     /// Creates a client for the coordinators at `addresses` (`host:port`). A subset of the group is
-    /// enough to find the leader. Connects lazily.
+    /// enough to find the leader. Connects lazily, with the TLS credentials in the directory
+    /// `DOWNPOUR_TLS_DIR` or those given to [`tls::install`].
     ///
     /// # Errors
-    /// Fails if `addresses` is empty.
+    /// Fails if `addresses` is empty or the credentials are invalid.
     pub fn new<A: Into<String>>(addresses: impl IntoIterator<Item = A>) -> Result<Self, Error> {
         let Some(group) = Group::new(addresses.into_iter().map(Into::into).collect()) else {
             return Err(Error::invalid("coordinators", "no address given; expected host:port"));
         };
+        tls::install_default().map_err(|error| Error::invalid("TLS", error.to_string()))?;
         // Jitter only needs a seed that differs between processes and between clients.
         let seed = RandomState::new().hash_one(std::process::id());
         Ok(Coordinators {
-            shared: Arc::new(Shared { group, seed, calls: AtomicU64::new(0) }),
+            shared: Arc::new(Shared { group, seed, calls: 0.into(), connected: false.into() }),
             deadline: DEADLINE_DEFAULT,
             attempt_timeout: ATTEMPT_TIMEOUT,
         })
@@ -115,13 +120,17 @@ impl Coordinators {
         let mut hints_followed = 0;
         let mut attempt = 0;
         let mut last = None;
+        let mut refusals = 0;
         let timed_out = |last| Error::Deadline { what, timeout: self.deadline, last };
         loop {
             let left = end.saturating_duration_since(Instant::now());
             let address = self.shared.group.leader();
             let connection = self.shared.group.connection(&address)?;
             let status = match timeout(left.min(self.attempt_timeout), call(connection)).await {
-                Ok(Ok(response)) => return Ok(response.into_inner()),
+                Ok(Ok(response)) => {
+                    self.shared.connected.store(true, Ordering::Relaxed);
+                    return Ok(response.into_inner());
+                }
                 Ok(Err(status)) => status,
                 // The deadline shortened this attempt, so the previous error is more informative.
                 Err(_) if left < self.attempt_timeout && last.is_some() => {
@@ -133,6 +142,16 @@ impl Coordinators {
                 return Err(error);
             }
             let group = &self.shared.group;
+            if !self.shared.connected.load(Ordering::Relaxed)
+                && let Some(refusal) = tls_refusal(&address, &status).await
+            {
+                // The other members may still accept the connection.
+                refusals += 1;
+                if refusals >= group.addresses().len() {
+                    let message = format!("{address}: {refusal}");
+                    return Err(Error::Rejected { what, code: RejectionKind::Other, message });
+                }
+            }
             let hint = leader_hint(&status).filter(|_| status.code() == Code::Unavailable);
             let hinted = hint.is_some_and(|hint| hint != address && group.accept_hint(hint.into()));
             if !hinted {
@@ -200,7 +219,7 @@ impl Coordinators {
     /// Deletes a job if its view is still at `version`. Version 0 deletes unconditionally.
     ///
     /// # Errors
-    /// Fails with [`RejectionKind::Conflict`](crate::RejectionKind::Conflict) if the view has
+    /// Fails with [`RejectionKind::Conflict`] if the view has
     /// changed. See also [`Coordinators::call`].
     pub async fn delete_job_if(&self, job: JobId, version: u64) -> Result<(), Error> {
         let request = v1::DeleteJobRequest { job: job.0, if_version: version };

@@ -302,10 +302,10 @@ impl Pusher {
     }
 }
 
-/// Returns an error if retrying cannot help, because client and server disagree on the protocol.
+/// Returns an error if retrying cannot help: the push is malformed or not permitted.
 fn permanent_error(status: &Status) -> Option<Error> {
     use tonic::Code;
-    matches!(status.code(), Code::InvalidArgument | Code::OutOfRange)
+    matches!(status.code(), Code::InvalidArgument | Code::OutOfRange | Code::PermissionDenied)
         .then(|| Error::permanent("push", status))
         .flatten()
 }

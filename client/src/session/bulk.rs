@@ -6,6 +6,7 @@ use std::time::Duration;
 use downpour_core::id::{ServerRef, ShardId, VariableId};
 use downpour_core::model::tensor_bytes::floats;
 use downpour_core::protocol::dedup::RejectionReason;
+use downpour_proto::access::Role;
 use downpour_proto::tensor::Keys;
 use downpour_proto::transport::grpc::{self, MESSAGE_BYTES_MAX};
 use downpour_proto::v1::{self, shard_client::ShardClient};
@@ -155,7 +156,8 @@ impl Scan {
             Some(client) => client.clone(),
             None => {
                 let address = state.address(server).ok_or("the server's address is unknown")?;
-                let channel = grpc::channel(address).map_err(|invalid| invalid.to_string())?;
+                let channel =
+                    grpc::channel(address, Role::Server).map_err(|invalid| invalid.to_string())?;
                 let client = ShardClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
                 self.servers.entry(server).or_insert(client).clone()
             }

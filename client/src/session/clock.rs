@@ -11,6 +11,7 @@ use downpour_core::cluster::view::JobView;
 use downpour_core::id::{PrimaryEpoch, ServerRef, ShardId};
 use downpour_core::protocol::clocks::CLOCK_SHARD;
 use downpour_core::protocol::consistency::{Consistency, Mode};
+use downpour_proto::access::Role;
 use downpour_proto::transport::grpc;
 use downpour_proto::v1::advance_response::Result as AdvanceResult;
 use downpour_proto::v1::clock_client::ClockClient;
@@ -418,7 +419,7 @@ impl Clock {
         if let Some(client) = self.servers.get(&server) {
             return Ok((server, route.epoch, client.clone()));
         }
-        let channel = grpc::channel(address);
+        let channel = grpc::channel(address, Role::Server);
         let channel = channel.map_err(|invalid| AttemptError::Retryable(invalid.to_string()))?;
         let client = ClockClient::new(channel);
         self.servers.retain(|server, _| state.address(*server).is_some());

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use downpour_core::id::{ServerRef, SessionId};
+use downpour_proto::access::Role;
 use downpour_proto::frame::{Hello, LANES};
 use downpour_proto::transport::grpc::{self, MESSAGE_BYTES_MAX};
 use downpour_proto::v1;
@@ -133,7 +134,7 @@ impl Servers {
                 Server::Framed(Arc::new(Framed { address, session, pulls }))
             }
             Transport::Grpc => Server::Grpc(
-                ShardClient::new(grpc::channel(address).ok()?)
+                ShardClient::new(grpc::channel(address, Role::Server).ok()?)
                     .max_decoding_message_size(MESSAGE_BYTES_MAX)
                     .max_encoding_message_size(MESSAGE_BYTES_MAX),
             ),

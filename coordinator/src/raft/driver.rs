@@ -314,7 +314,9 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
                 Err(error) => drop(reply.send(Err(error))),
             },
             Input::Read(reply) => self.reads.add(reply),
-            Input::ChangeMembers(request, reply) => self.change_members(request, reply),
+            Input::ChangeMembers(request, caller, reply) => {
+                self.change_members(request, caller, reply);
+            }
             Input::Transfer { from, to, reply } => {
                 let _ = reply.send(self.transfer(from, to));
             }
@@ -586,14 +588,21 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
                 outcomes.push((entry.index, entry.term, None));
                 continue;
             }
-            let (command, at_ms) =
+            let (command, at_ms, caller) =
                 Command::decode(&entry.data).map_err(|error| unreadable(error.to_string()))?;
             debug!(index = entry.index, ?command, "apply");
             self.state.advance_time(at_ms);
-            let outcome = self.state.apply(entry.index, command);
+            let outcome = self.state.apply_for(&caller, entry.index, command);
             outcomes.push((entry.index, entry.term, Some(outcome)));
         }
-        self.cluster.send_replace(Arc::new(self.state.cluster().clone()));
+        let before = self.cluster.send_replace(Arc::new(self.state.cluster().clone())).version;
+        // The event log is short, so the process log keeps a lasting record of who did what.
+        let events = &self.state.cluster().events;
+        for event in events.range(events.partition_point(|event| event.version <= before)..) {
+            if !event.caller.is_empty() {
+                info!(caller = event.caller, kind = event.kind, text = event.text, "audit");
+            }
+        }
         for (index, term, outcome) in outcomes {
             self.proposals.applied(index, term, outcome);
         }

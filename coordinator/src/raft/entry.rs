@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use anyhow::bail;
 use downpour_core::id::list;
-use downpour_proto::transport::grpc::{self, LEADER_METADATA};
+use downpour_proto::transport::group::channel;
+use downpour_proto::transport::grpc::LEADER_METADATA;
 use downpour_proto::v1;
 use downpour_proto::v1::raft_client::RaftClient;
 use tonic::{Code, Status};
@@ -117,7 +118,7 @@ pub(crate) async fn request_join(
 }
 
 async fn join(address: &str, request: v1::JoinRequest) -> Result<v1::JoinResponse, Status> {
-    let mut client = RaftClient::new(grpc::channel(address)?);
+    let mut client = RaftClient::new(channel(address)?);
     match tokio::time::timeout(JOIN_TIMEOUT, client.join(request)).await {
         Ok(reply) => Ok(reply?.into_inner()),
         Err(_) => Err(Status::deadline_exceeded("join request timed out")),

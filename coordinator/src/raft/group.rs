@@ -133,12 +133,19 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         raft.commit_to_current_term() && !raft.has_pending_conf() && raft.lead_transferee.is_none()
     }
 
-    pub(super) fn change_members(&mut self, request: MembershipRequest, reply: Responder) {
+    pub(super) fn change_members(
+        &mut self,
+        request: MembershipRequest,
+        caller: String,
+        reply: Responder,
+    ) {
         match self.validate_request(request) {
-            Ok((MembershipAction::Change(change), false)) => match self.propose_change(&change) {
-                Ok((index, term)) => self.proposals.add(index, term, reply),
-                Err(error) => drop(reply.send(Err(error))),
-            },
+            Ok((MembershipAction::Change(change), false)) => {
+                match self.propose_change(&change, caller) {
+                    Ok((index, term)) => self.proposals.add(index, term, reply),
+                    Err(error) => drop(reply.send(Err(error))),
+                }
+            }
             Ok((due, _)) => {
                 let reply_now = match due {
                     MembershipAction::Unchanged(id) => Reply::Member { id, changed: false },
@@ -188,7 +195,11 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         Ok((due, dry_run))
     }
 
-    fn propose_change(&mut self, change: &MemberChange) -> Result<(u64, u64), Error> {
+    fn propose_change(
+        &mut self,
+        change: &MemberChange,
+        caller: String,
+    ) -> Result<(u64, u64), Error> {
         let founders = self.options.founders.clone();
         let (kind, address) = match change {
             MemberChange::Add(_, address) => (ConfChangeType::AddLearnerNode, address.clone()),
@@ -200,7 +211,7 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         raft_change.node_id = change.member();
         let directory_ids =
             [(self.options.id, self.node.store().image().admission.directory_id)].into();
-        let record = ChangeRecord { address, founders, directory_ids, at_ms: unix_ms() };
+        let record = ChangeRecord { address, founders, directory_ids, at_ms: unix_ms(), caller };
         raft_change.context = record.encode_to_vec().into();
         let full = self.proposals.full();
         if full || self.node.propose_conf_change(Vec::new(), raft_change).is_err() {
@@ -225,7 +236,7 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
             matched + LAG_MAX >= raft.raft_log.committed && matched > 0
         };
         if let Some(change) = self.members().promotion(&group_health, caught_up)
-            && let Err(error) = self.propose_change(&change)
+            && let Err(error) = self.propose_change(&change, String::new())
         {
             warn!(%change, %error, "failed to promote a learner to voter; will retry");
         }
@@ -269,6 +280,7 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         self.node.mut_store().set_members(members);
         self.state.advance_time(record.at_ms);
         self.state.change_members(entry.index, &change, &record.founders, &record.directory_ids);
+        self.state.attribute_events(&record.caller);
         self.snapshot_due = true;
         self.removed |= change == MemberChange::Remove(self.options.id);
         Ok(Ok(Ok(Reply::Member { id: change.member(), changed: true })))

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use downpour_proto::Invalid;
+use downpour_proto::access::Caller;
 use raft::eraftpb::Message;
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -59,7 +60,8 @@ pub(super) enum Input {
     SnapshotSent(u64),
     Propose(Vec<u8>, oneshot::Sender<Result<Outcome, Error>>),
     Read(oneshot::Sender<Result<(), Error>>),
-    ChangeMembers(MembershipRequest, oneshot::Sender<Result<Outcome, Error>>),
+    /// A membership change and the name of its caller.
+    ChangeMembers(MembershipRequest, String, oneshot::Sender<Result<Outcome, Error>>),
     Transfer {
         from: u64,
         to: u64,
@@ -145,7 +147,7 @@ impl Handle {
     /// # Errors
     /// See [`enum@Error`].
     pub async fn propose(&self, body: Body) -> Result<Reply, Error> {
-        let bytes = body.to_log(unix_ms())?;
+        let bytes = body.to_log(unix_ms(), Caller::current_name())?;
         Ok(self.call(|reply| Input::Propose(bytes, reply)).await??)
     }
 
@@ -164,7 +166,9 @@ impl Handle {
     /// # Errors
     /// See [`enum@Error`].
     pub async fn change_members(&self, request: MembershipRequest) -> Result<Reply, Error> {
-        Ok(self.call(|reply| Input::ChangeMembers(request, reply)).await??)
+        Ok(self
+            .call(|reply| Input::ChangeMembers(request, Caller::current_name(), reply))
+            .await??)
     }
 
     /// Starts a leadership transfer to `to` and returns before it completes. If `to` is 0, picks

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use downpour_node::shutdown::Shutdown;
-use downpour_proto::transport::grpc::{self, MESSAGE_BYTES_MAX};
+use downpour_proto::transport::group::channel;
+use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
 use downpour_proto::v1::raft_client::RaftClient;
 use downpour_proto::v1::raft_server::{Raft, RaftServer};
 use downpour_proto::{Invalid, v1};
@@ -136,7 +137,7 @@ impl PeerTransport {
         if stopping || id == self.group.me || queues.contains_key(&id) {
             return Ok(None);
         }
-        let client = client(grpc::channel(address)?);
+        let client = client(channel(address)?);
         let Group { cluster, me, address, .. } = self.group.clone();
         let (directory_id, handle) = (self.directory_id, self.handle.clone());
         let connection = PeerConnection {
@@ -458,7 +459,7 @@ mod tests {
             address: "127.0.0.1:1".into(),
             target: 2,
             directory_id: 1,
-            client: client(grpc::channel("127.0.0.1:2").expect("valid address")),
+            client: client(channel("127.0.0.1:2").expect("valid address")),
             handle: Handle { inputs, cluster, status },
         };
         let (sender, mut queue) = mpsc::channel(4);

@@ -8,6 +8,7 @@ use downpour_core::cluster::view::Admission;
 use downpour_core::id::{JobId, NodeId};
 use downpour_core::model::spec::check_range;
 use downpour_core::routing::Move;
+use downpour_proto::access::Caller;
 use downpour_proto::transport::threads;
 use downpour_proto::v1::operator_server::Operator;
 use downpour_proto::{Invalid, v1};
@@ -127,8 +128,12 @@ impl Operator for Service {
 
     async fn get_events(
         &self,
-        _request: Request<v1::GetEventsRequest>,
+        request: Request<v1::GetEventsRequest>,
     ) -> RpcResult<v1::GetEventsResponse> {
+        let caller = Caller::of(&request);
+        if caller.is_limited() {
+            return Err(caller.denied("read the events, which concern all jobs"));
+        }
         let cluster = self.read().await?;
         let events = cluster.events.iter().map(Into::into).collect();
         Ok(Response::new(v1::GetEventsResponse { events }))
@@ -138,7 +143,7 @@ impl Operator for Service {
         &self,
         request: Request<v1::SetConsistencyRequest>,
     ) -> RpcResult<v1::SetConsistencyResponse> {
-        let request = request.into_inner();
+        let request = self.for_job(request, |request| request.job).await?;
         let job = request.job;
         let reply = self.propose(Body::SetConsistency(request)).await?;
         let Reply::ViewVersion(version) = reply else { return Err(mismatch()) };
@@ -150,7 +155,8 @@ impl Operator for Service {
         &self,
         request: Request<v1::SetOptimizersRequest>,
     ) -> RpcResult<v1::SetOptimizersResponse> {
-        let reply = self.propose(Body::SetOptimizers(request.into_inner())).await?;
+        let request = self.for_job(request, |request| request.job).await?;
+        let reply = self.propose(Body::SetOptimizers(request)).await?;
         let Reply::ViewVersion(version) = reply else { return Err(mismatch()) };
         Ok(Response::new(v1::SetOptimizersResponse { version }))
     }
@@ -198,8 +204,13 @@ impl Operator for Service {
         &self,
         request: Request<v1::TransferLeaderRequest>,
     ) -> RpcResult<v1::TransferLeaderResponse> {
-        let v1::TransferLeaderRequest { from, to } = request.into_inner();
+        let v1::TransferLeaderRequest { from, to } = *request.get_ref();
         check_range("from", from, 1, u64::MAX).map_err(Invalid::from)?;
+        let me = self.handle.status().id;
+        // Without TLS, the group may have members from before this command, which cannot read it.
+        if Caller::of(&request).role().is_some() && to != me && (to != 0 || from == me) {
+            self.propose(Body::TransferLeader(to)).await?;
+        }
         let mut raft_status = self.handle.watch_status();
         let reply = self.handle.transfer_leader(from, to).await;
         let reply = reply.map_err(|error| self.status(error))?;

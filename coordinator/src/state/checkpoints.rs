@@ -208,9 +208,9 @@ impl State {
             self.cluster.jobs.remove(&id);
             self.set_task_queue(id, None);
         }
-        self.last.job += 1;
+        self.cluster.last_job += 1;
         self.last.session = self.last.session.max(high_water);
-        let id = JobId(self.last.job);
+        let id = JobId(self.cluster.last_job);
         let route = |servers: Vec<_>| ShardRoute {
             epoch: request.epoch,
             primary: servers.first().copied(),

@@ -55,13 +55,16 @@ pub struct LoggedCommand {
     /// The command.
     #[prost(
         oneof = "Body",
-        tags = "120, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, 23, 24, 25, 26, 60, 61, 70, 80, 81, 82, 101, 102, 103"
+        tags = "120, 130, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, 23, 24, 25, 26, 60, 61, 70, 80, 81, 82, 101, 102, 103"
     )]
     pub body: Option<Body>,
     /// The proposer's wall-clock time, in milliseconds since the Unix epoch. Shown in the event
     /// log.
     #[prost(uint64, tag = "100")]
     pub at_ms: u64,
+    /// `ROLE:NAME` of the caller that asked for the command, if it is known.
+    #[prost(string, tag = "200")]
+    pub caller: String,
 }
 
 /// The kinds of logged commands: client requests and the leader's own decisions.
@@ -128,6 +131,8 @@ pub enum Body {
     SetConsistency(v1::SetConsistencyRequest),
     #[prost(message, tag = "120")]
     SetOptimizers(v1::SetOptimizersRequest),
+    #[prost(uint64, tag = "130")]
+    TransferLeader(u64),
     #[prost(message, tag = "101")]
     MarkForDeletion(CheckpointList),
     #[prost(message, tag = "102")]
@@ -297,11 +302,11 @@ impl Body {
     ///
     /// # Errors
     /// Fails if the command is invalid or exceeds [`COMMAND_BYTES_MAX`].
-    pub fn to_log(self, at_ms: u64) -> Result<Vec<u8>, Invalid> {
+    pub fn to_log(self, at_ms: u64, caller: String) -> Result<Vec<u8>, Invalid> {
         if let Body::DefineVariables(request) = &self {
             check_range("variables", request.variables.len() as u64, 0, VARIABLES_MAX)?;
         }
-        let logged = LoggedCommand { body: Some(self), at_ms };
+        let logged = LoggedCommand { body: Some(self), at_ms, caller };
         let bytes = logged.encoded_len();
         if bytes > COMMAND_BYTES_MAX {
             let problem = format!("is {bytes} bytes, but the limit is {COMMAND_BYTES_MAX}");
@@ -380,6 +385,8 @@ pub enum Command {
     SetConsistency(JobId, ConsistencyChange),
     /// Changes the optimizers of variables.
     SetOptimizers(JobId, Vec<Variable>),
+    /// Records a request to make this member, or any other for 0, the leader.
+    TransferLeader(u64),
     /// Marks checkpoints for deletion unless they are in use.
     MarkForDeletion(Checkpoints),
     /// Protects a checkpoint from deletion while a job is restored from it.
@@ -460,16 +467,16 @@ pub struct NewSession {
 }
 
 impl Command {
-    /// Decodes a log entry. Returns the command and its proposal time in milliseconds since the
-    /// Unix epoch.
+    /// Decodes a log entry. Returns the command, its proposal time in milliseconds since the Unix
+    /// epoch, and its caller.
     ///
     /// # Errors
     /// Fails if the bytes were not written by [`Body::to_log`].
-    pub fn decode(bytes: &[u8]) -> Result<(Command, u64), Invalid> {
+    pub fn decode(bytes: &[u8]) -> Result<(Command, u64, String), Invalid> {
         let logged = LoggedCommand::decode(bytes);
         let logged = logged.map_err(|error| Invalid::new("command", error.to_string()))?;
-        let at_ms = logged.at_ms;
-        Ok((logged.try_into()?, at_ms))
+        let (at_ms, caller) = (logged.at_ms, logged.caller.clone());
+        Ok((logged.try_into()?, at_ms, caller))
     }
 }
 
@@ -573,6 +580,7 @@ impl TryFrom<Body> for Command {
                 check_range("directory_id", directory_id, 1, u64::MAX)?;
                 Command::StartMember(address, directory_id)
             }
+            Body::TransferLeader(to) => Command::TransferLeader(to),
             Body::PauseJob(request) => Command::PauseJob(job(request.job)?, request.paused),
             Body::EvictSession(request) => {
                 Command::EvictSession(job(request.job)?, session(request.session)?)

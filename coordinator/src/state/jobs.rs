@@ -55,8 +55,8 @@ impl State {
         let to = self.cluster.tally(plan.iter().flatten().copied());
         let text = format!("job {} created; replicas per server: {to}", spec.name);
         self.record_event("placement", text);
-        self.last.job += 1;
-        let job = JobId(self.last.job);
+        self.cluster.last_job += 1;
+        let job = JobId(self.cluster.last_job);
         let view = JobView {
             job,
             spec,
@@ -81,7 +81,7 @@ impl State {
 
     /// Deletes a job. Succeeds if it was already deleted.
     pub(super) fn delete_job(&mut self, job: JobId, if_version: Option<u64>) -> Outcome {
-        if job.0 > self.last.job {
+        if job.0 > self.cluster.last_job {
             return Err(Rejection::NotFound(format!("job {job} has never existed")));
         }
         if let Some(known) = self.cluster.job(job) {

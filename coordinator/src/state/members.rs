@@ -90,6 +90,9 @@ pub(crate) struct ChangeRecord {
     /// Wall-clock time on the proposing leader, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "4")]
     pub(crate) at_ms: u64,
+    /// `ROLE:NAME` of the caller that asked for the change, if it is known.
+    #[prost(string, tag = "5")]
+    pub(crate) caller: String,
 }
 
 /// The group's voters, learners and reachable members, as seen by the leader.

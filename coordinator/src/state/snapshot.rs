@@ -58,8 +58,8 @@ struct JobTaskQueue {
 
 impl From<&Event> for v1::ClusterEvent {
     fn from(event: &Event) -> Self {
-        let Event { version, at_ms, kind, text } = event.clone();
-        v1::ClusterEvent { version, at_ms, kind, text }
+        let Event { version, at_ms, kind, text, caller } = event.clone();
+        v1::ClusterEvent { version, at_ms, kind, text, caller }
     }
 }
 
@@ -134,7 +134,7 @@ impl State {
             version: self.cluster.version,
             last_node: self.last.node,
             last_incarnation: self.last.incarnation,
-            last_job: self.last.job,
+            last_job: self.cluster.last_job,
             last_session: if planted(Bug::ReuseSessionNumbers) { 0 } else { self.last.session },
             nodes: self.cluster.nodes.values().map(node).collect(),
             jobs: self.cluster.jobs.values().map(|job| job.as_ref().into()).collect(),
@@ -163,7 +163,13 @@ impl State {
             Snapshot::decode(bytes).map_err(|error| Invalid::new("snapshot", error.to_string()))?;
         let (version, lease_ms) = (snapshot.version, snapshot.lease_ms);
         let deletions = Arc::new(snapshot.deletions.unwrap_or_default().into());
-        let mut cluster = Cluster { version, lease_ms, deletions, ..Cluster::default() };
+        let mut cluster = Cluster {
+            version,
+            lease_ms,
+            deletions,
+            last_job: snapshot.last_job,
+            ..Cluster::default()
+        };
         for record in snapshot.nodes {
             let view: NodeView = required("snapshot.nodes.view", record.view)?.try_into()?;
             let NodeRecord { version, origin, isolation_ms, .. } = record;
@@ -190,12 +196,11 @@ impl State {
         let last = Counters {
             node: snapshot.last_node,
             incarnation: snapshot.last_incarnation,
-            job: snapshot.last_job,
             session: snapshot.last_session,
         };
         let event = |event: v1::ClusterEvent| {
-            let v1::ClusterEvent { version, at_ms, kind, text } = event;
-            Event { version, at_ms, kind, text }
+            let v1::ClusterEvent { version, at_ms, kind, text, caller } = event;
+            Event { version, at_ms, kind, text, caller }
         };
         cluster.events = Arc::new(snapshot.events.into_iter().map(event).collect());
         let members = snapshot.members.map(Members::try_from).transpose()?;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use downpour_proto::transport::grpc;
+use downpour_proto::transport::group::channel;
 use downpour_proto::v1;
 use downpour_proto::v1::coordinator_client::CoordinatorClient;
 use tonic::transport::Endpoint;
@@ -135,7 +135,7 @@ async fn acknowledged_writes_survive_sigkill() {
     for round in 0..3 {
         let _process = Process::spawn(coordinator(data.path(), &listen).args(["--http", &http]));
         ready(&http);
-        let mut client = CoordinatorClient::new(grpc::channel(&listen).unwrap());
+        let mut client = CoordinatorClient::new(channel(&listen).unwrap());
         let cluster = client.get_cluster(v1::GetClusterRequest {}).await.unwrap().into_inner();
         let newest = cluster.nodes.iter().map(|node| node.incarnation).max();
         assert_eq!((cluster.nodes.len(), newest.unwrap_or(0)), (20 * round, last));

@@ -9,8 +9,8 @@ use std::time::Duration;
 use downpour_coordinator::Config;
 use downpour_node::config::Common;
 use downpour_node::process::Node;
+use downpour_proto::transport::group::channel;
 use downpour_proto::transport::group::{Connection, MembershipVersion};
-use downpour_proto::transport::grpc;
 use downpour_proto::v1;
 use downpour_proto::v1::coordinator_client::CoordinatorClient;
 use downpour_proto::v1::operator_client::OperatorClient;
@@ -227,7 +227,7 @@ impl Group {
 
     /// Returns a client that has seen the membership change at log position `version`.
     pub fn client_at_version(&self, id: u64, version: u64) -> Client {
-        let channel = grpc::channel(&self.members[&id].address).unwrap();
+        let channel = channel(&self.members[&id].address).unwrap();
         let known = MembershipVersion::default();
         known.raise(version);
         CoordinatorClient::new(known.intercept(channel))
@@ -236,7 +236,7 @@ impl Group {
     }
 
     pub fn operator(&self, id: u64) -> OperatorClient<Channel> {
-        OperatorClient::new(grpc::channel(&self.members[&id].address).unwrap())
+        OperatorClient::new(channel(&self.members[&id].address).unwrap())
     }
 
     /// Sends an operator request to each running member in turn, until one returns a non-transient
@@ -261,7 +261,7 @@ impl Group {
     }
 
     pub fn raft_client(&self, id: u64) -> RaftClient<Channel> {
-        RaftClient::new(grpc::channel(&self.members[&id].address).unwrap())
+        RaftClient::new(channel(&self.members[&id].address).unwrap())
     }
 
     /// Waits until one of `ids` serves a linearizable read, and returns that member.

@@ -5,6 +5,7 @@ use downpour_checkpoint::Error as StoreError;
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_client::Error as ClientError;
+use downpour_core::model::spec::NAME_BYTES_MAX;
 use downpour_proto::v1;
 
 use super::{Cluster, Job, JobBuilder, resume};
@@ -49,7 +50,9 @@ impl JobBuilder {
         let cluster = self.cluster.clone();
         let coordinators = cluster.coordinators();
         let found = cluster.block_on_interruptible(locate(location, &self.name))?;
-        let name = format!("evaluate-{}", coordinators.request_id());
+        // A certificate that is limited to the source job also covers a name of this form.
+        let mut name = format!("evaluate-{}.{}", coordinators.request_id(), found.job);
+        name.truncate(name.floor_char_boundary(NAME_BYTES_MAX));
         let request = v1::RestoreJobRequest { name: name.clone(), replicas: 1, ..found };
         cluster.block_on_interruptible(cluster.wait_for_servers(1))?;
         // The request is not interrupted, because the job could then appear after its deletion.

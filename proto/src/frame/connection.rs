@@ -1,7 +1,10 @@
 //! The client side of a framed connection: writes queued requests and splits incoming data into
 //! frames.
 
+use std::future::poll_fn;
 use std::io::{self, IoSlice};
+use std::pin::{Pin, pin};
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -10,10 +13,11 @@ use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Interval, MissedTickBehavior, interval};
 use tonic::{Code, Status};
 
+use crate::access::Role;
 use crate::frame::vectored::{Gather, Outgoing, Segments};
 use crate::frame::{self, Frame, Hello, Kind};
-use crate::transport::grpc;
-use crate::transport::net::TcpStream;
+use crate::transport::stream::{Protocol, Stream};
+use crate::transport::tls;
 use crate::{Invalid, v1};
 
 /// Maximum number of buffers per system call (`IOV_MAX`).
@@ -28,7 +32,7 @@ const IDLE_CHECKS_MAX: u32 = 5;
 /// A framed connection to a server.
 #[derive(Debug)]
 pub struct Connection {
-    stream: TcpStream,
+    stream: Stream,
     out: Segments,
     received: BytesMut,
     /// Number of bytes known to be missing from the next frame.
@@ -41,12 +45,14 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects to `address` (host:port). The first [`Connection::drive`] sends the hello.
+    /// Connects to the server at `address` (host:port). The first [`Connection::drive`] sends the
+    /// hello.
     ///
     /// # Errors
     /// Fails if the connection is refused or times out.
     pub async fn open(address: &str, hello: Hello) -> io::Result<Self> {
-        let stream = grpc::connect(address).await?;
+        let stream =
+            Stream::connect(address, Role::Server, Protocol::Frames, tls::installed()).await?;
         let mut out = Segments::default();
         out.raw(&hello.to_bytes());
         let mut idle_timer = interval(IDLE_CHECK_INTERVAL);
@@ -82,22 +88,29 @@ impl Connection {
     /// Fails if the connection breaks, the server closes it, or responses time out.
     pub async fn drive(&mut self) -> io::Result<()> {
         let mut spare = frame::reserve_for_read(&mut self.received, self.missing);
-        let (mut read, mut write) = self.stream.split();
-        let outgoing = self.out.outgoing();
+        let (stream, outgoing) = (&mut self.stream, self.out.outgoing());
+        // Resolves to true if the server has shown signs of life.
+        let transfer = poll_fn(|cx| {
+            if !outgoing.has_remaining() {
+                // TLS may still hold the end of the last write.
+                _ = Pin::new(&mut *stream).poll_flush(cx)?;
+            } else if pin!(write_some(stream, outgoing)).poll(cx)?.is_ready() {
+                // A large request that is still being written counts, however long it takes.
+                return Poll::Ready(Ok(outgoing.has_remaining()));
+            }
+            pin!(stream.read_buf(&mut spare)).poll(cx).map(|read| match read? {
+                0 => Err(io::Error::new(
+                    io::ErrorKind::UnexpectedEof,
+                    "the server closed the connection",
+                )),
+                _ => Ok(true),
+            })
+        });
         tokio::select! {
-            written = write_some(&mut write, outgoing), if outgoing.has_remaining() => {
-                written?;
-                // A large request that is still being written counts as progress, however long it
-                // takes.
-                if outgoing.has_remaining() {
+            progress = transfer => {
+                if progress? {
                     self.idle_checks = 0;
                 }
-            }
-            read = read.read_buf(&mut spare) => {
-                if read? == 0 {
-                    return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the server closed the connection"));
-                }
-                self.idle_checks = 0;
             }
             _ = self.idle_timer.tick(), if self.outstanding > 0 => {
                 self.idle_checks += 1;

@@ -15,7 +15,9 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use crate::Invalid;
-use crate::transport::grpc::{LEADER_METADATA, MESSAGE_BYTES_MAX, channel};
+use crate::access::Role;
+use crate::transport::grpc::{self, LEADER_METADATA, MESSAGE_BYTES_MAX};
+use crate::transport::{stream, tls};
 use crate::v1::coordinator_client::CoordinatorClient;
 
 /// Request metadata key for the Raft log index of the newest membership change that the caller has
@@ -137,6 +139,22 @@ impl Group {
             change
         });
     }
+}
+
+/// Returns a lazy channel to the coordinator at `address`.
+///
+/// # Errors
+/// Fails if `address` is not host:port.
+pub fn channel(address: &str) -> Result<Channel, Invalid> {
+    grpc::channel(address, Role::Coordinator)
+}
+
+/// Returns the reason if a call to the coordinator at `address` ended with `status` because of TLS.
+/// Takes up to a second.
+pub async fn tls_refusal(address: &str, status: &Status) -> Option<tls::Refusal> {
+    // Only the errors of the transport have a source, and the simulation has no TLS.
+    std::error::Error::source(status).filter(|_| !cfg!(downpour_sim))?;
+    Box::pin(stream::diagnose(address, Role::Coordinator, tls::installed())).await
 }
 
 /// Returns a client for the `Coordinator` service with Downpour's message size limits.

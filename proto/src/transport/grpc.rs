@@ -4,16 +4,23 @@
 //! algorithm on accepted sockets. A partition kills connections without notice, so both sides send
 //! keepalives and connecting has a timeout.
 
+use std::future::ready;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures::stream::{StreamExt as _, unfold};
+use hyper_util::rt::TokioIo;
 #[cfg(not(downpour_sim))]
 use socket2::{SockRef, TcpKeepalive};
-use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint, Server};
+use tower::layer::util::{Identity, Stack};
 
 use crate::Invalid;
-use crate::transport::net::{self, Incoming, TcpListener, TcpStream};
+use crate::access::{Authorize, Role};
+use crate::transport::net::{TcpListener, TcpStream};
+use crate::transport::stream::{Protocol, Stream};
+use crate::transport::tls::{self, Credentials};
 
 /// Maximum message size, in bytes. Set it on every generated client and server
 /// (`max_decoding_message_size`, `max_encoding_message_size`).
@@ -27,29 +34,30 @@ pub const LEADER_METADATA: &str = "downpour-leader";
 const STREAM_WINDOW_BYTES: u32 = 16 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 const FRAME_BYTES: u32 = 1 << 20;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns a gRPC server builder with Downpour's window and keepalive settings.
+/// Returns a gRPC server builder with Downpour's window and keepalive settings, which checks each
+/// call against the permission table. It must be given [`Stream`]s.
 #[must_use]
-pub fn server_builder() -> Server {
+pub fn server_builder() -> Server<Stack<Authorize, Identity>> {
     Server::builder()
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(FRAME_BYTES)
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+        .layer(Authorize)
 }
 
-/// Configures a socket for frames: disables Nagle's algorithm and enables keepalives.
+/// Disables Nagle's algorithm and enables keepalives.
 ///
 /// An unreachable peer is detected after about [`KEEPALIVE_TIMEOUT`] plus [`KEEPALIVE_INTERVAL`].
 ///
 /// # Errors
 /// Fails if the OS rejects a socket option.
 #[cfg(not(downpour_sim))]
-pub fn tune(stream: &TcpStream) -> io::Result<()> {
+pub(super) fn tune(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
     let probes = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(KEEPALIVE_TIMEOUT);
@@ -57,41 +65,45 @@ pub fn tune(stream: &TcpStream) -> io::Result<()> {
     socket.set_tcp_user_timeout(Some(KEEPALIVE_INTERVAL + KEEPALIVE_TIMEOUT))
 }
 
-/// Does nothing, because simulated connections need no tuning. See [`net`].
+/// Does nothing, because simulated connections need no tuning. See [`super::net`].
 ///
 /// # Errors
 /// Never fails.
 #[cfg(downpour_sim)]
-pub fn tune(_: &TcpStream) -> io::Result<()> {
+pub(super) fn tune(_: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens a connection for frames to `address` (host:port). The caller must send the hello.
-///
-/// # Errors
-/// Fails if the connection is refused or times out.
-pub async fn connect(address: &str) -> io::Result<TcpStream> {
-    let timed_out =
-        |_| io::Error::new(io::ErrorKind::TimedOut, format!("timed out connecting to {address}"));
-    let stream =
-        timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.map_err(timed_out)??;
-    tune(&stream)?;
-    Ok(stream)
+/// Returns the authenticated connections of `listener`. A slow handshake delays no other.
+pub fn incoming(listener: TcpListener) -> impl futures::Stream<Item = io::Result<Stream>> {
+    let accept = |listener: TcpListener| async move { Some((listener.accept().await, listener)) };
+    let authenticate = |accepted: io::Result<(TcpStream, _)>| async move {
+        match accepted {
+            Ok((socket, _)) => Stream::accept(socket).await.ok().map(Ok),
+            Err(error) => Some(Err(error)),
+        }
+    };
+    unfold(listener, accept).map(authenticate).buffer_unordered(usize::MAX).filter_map(ready)
 }
 
-/// Returns accepted connections with Nagle's algorithm disabled. `serve_with_incoming` ignores the
-/// builder's own setting.
-#[must_use]
-pub fn incoming(listener: TcpListener) -> Incoming {
-    net::incoming(listener)
-}
-
-/// Returns a channel to `address` that connects lazily and reconnects on failure. Must be called
-/// inside a tokio runtime.
+/// Returns a channel to the process with `role` at `address`, which connects lazily and reconnects
+/// on failure. Must be called inside a tokio runtime.
 ///
 /// # Errors
 /// Fails if the address is not `host:port`.
-pub fn channel(address: &str) -> Result<Channel, Invalid> {
+pub fn channel(address: &str, role: Role) -> Result<Channel, Invalid> {
+    channel_with(address, role, tls::installed())
+}
+
+/// Like [`channel`], but with other credentials than those of the process.
+///
+/// # Errors
+/// Fails if the address is not `host:port`.
+pub fn channel_with(
+    address: &str,
+    role: Role,
+    credentials: Option<Arc<Credentials>>,
+) -> Result<Channel, Invalid> {
     let invalid = |problem: String| Invalid::new("address", format!("{address:?} {problem}"));
     let port = address.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
     if !matches!(port, Some(Ok(1..))) {
@@ -100,15 +112,20 @@ pub fn channel(address: &str) -> Result<Channel, Invalid> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| invalid(format!("is not a valid address: {error}")))?;
     let endpoint = endpoint
-        .connect_timeout(CONNECT_TIMEOUT)
-        .tcp_nodelay(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(FRAME_BYTES)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true);
-    Ok(net::channel(&endpoint))
+    let address = address.to_owned();
+    let connect = move |_| {
+        let (address, credentials) = (address.clone(), credentials.clone());
+        async move {
+            Stream::connect(&address, role, Protocol::Grpc, credentials).await.map(TokioIo::new)
+        }
+    };
+    Ok(endpoint.connect_with_connector_lazy(tower::service_fn(connect)))
 }
 
 #[cfg(test)]
@@ -123,7 +140,7 @@ mod tests {
     async fn client_advertises_the_same_max_frame_size_as_the_server() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let mut client = ShardClient::new(channel(&address).unwrap());
+        let mut client = ShardClient::new(channel(&address, Role::Server).unwrap());
         let settings = async {
             let (mut stream, _) = listener.accept().await.unwrap();
             // Read the HTTP/2 preface and a frame header, which starts with the length.
@@ -144,10 +161,10 @@ mod tests {
 
     #[tokio::test]
     async fn address_without_host_and_port_is_rejected() {
-        assert!(channel("127.0.0.1:7070").is_ok());
-        assert!(channel("[::1]:7070").is_ok());
+        assert!(channel("127.0.0.1:7070", Role::Server).is_ok());
+        assert!(channel("[::1]:7070", Role::Server).is_ok());
         for address in ["", "host", "host:", "host:99999", "host:0", "ho st:1", "http://host"] {
-            assert_eq!(channel(address).unwrap_err().field, "address", "{address}");
+            assert_eq!(channel(address, Role::Server).unwrap_err().field, "address", "{address}");
         }
     }
 }

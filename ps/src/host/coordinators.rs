@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use downpour_proto::transport::group::{Connection, Group, client, leader_hint};
-use downpour_proto::transport::grpc::channel;
+use downpour_proto::transport::group::{
+    Connection, Group, channel, client, leader_hint, tls_refusal,
+};
 use downpour_proto::v1::coordinator_client::CoordinatorClient;
 use tokio::sync::watch;
 use tonic::{Code, Status};
@@ -100,7 +101,11 @@ impl Coordinators {
                 }
                 _ => self.group.skip(&address),
             }
-            last = Some(status);
+            let connected = !self.answered.borrow().is_empty();
+            let refusal = if connected { None } else { tls_refusal(&address, &status).await };
+            last = Some(
+                refusal.map_or(status, |why| Status::unavailable(format!("{address}: {why}"))),
+            );
         }
         let unresponsive =
             unresponsive.map(|address| format!("coordinator {address} did not respond"));

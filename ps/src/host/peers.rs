@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use dashmap::DashMap;
 use downpour_core::cluster::view::{Admission, NodeView};
 use downpour_core::id::{NodeId, ServerRef};
+use downpour_proto::access::Role;
 use downpour_proto::transport::grpc::{MESSAGE_BYTES_MAX, channel};
 use downpour_proto::v1::replica_client::ReplicaClient;
 use foldhash::fast::FixedState;
@@ -59,7 +60,7 @@ impl Peers {
         let channel = match self.channels.get(address).map(|channel| channel.clone()) {
             Some(channel) => channel,
             None => {
-                let channel = channel(address)?;
+                let channel = channel(address, Role::Server)?;
                 self.channels.insert(address.to_owned(), channel.clone());
                 channel
             }

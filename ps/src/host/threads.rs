@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use downpour_node::shutdown::Shutdown;
 use downpour_proto::frame::Hello;
-use downpour_proto::transport::net::{self, TcpStream};
+use downpour_proto::transport::stream::Stream;
 use parking_lot::Mutex;
 use tokio::runtime::{EnterGuard, Handle};
 
@@ -119,15 +119,14 @@ impl DataThreads {
     pub(crate) fn spawn<F: Future<Output = ()> + Send + 'static>(
         &self,
         hello: Hello,
-        stream: TcpStream,
-        serve: impl FnOnce(TcpStream) -> F + Send + 'static,
+        mut stream: Stream,
+        serve: impl FnOnce(Stream) -> F + Send + 'static,
     ) -> std::io::Result<()> {
-        let stream = net::detach(stream)?;
         let Hello { session, lane } = hello;
         let first_thread = self.assignments.lock().enter(session);
         let guard = ConnectionGuard { assignments: Arc::clone(&self.assignments), session };
         let _inside = self.enter(first_thread.wrapping_add(lane as usize));
-        let stream = net::attach(stream)?;
+        stream.reregister()?;
         self.shutdown.spawn("connection", async move {
             let _guard = guard;
             serve(stream).await;

@@ -1,12 +1,12 @@
-//! Accepts gRPC and framed TCP connections on one port. The first byte selects the protocol.
+//! Accepts gRPC and framed TCP connections on one port.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use downpour_proto::frame::{HELLO_BYTES, Hello, MAGIC};
-use downpour_proto::transport::grpc::tune;
-use downpour_proto::transport::net::{TcpListener, TcpStream, peek};
+use downpour_proto::frame::{HELLO_BYTES, Hello};
+use downpour_proto::transport::net::{TcpListener, TcpStream};
+use downpour_proto::transport::stream::{Protocol, Stream};
 use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -26,7 +26,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 pub(crate) struct Dispatcher {
     pub(crate) process: Arc<Process>,
     pub(crate) current: Current,
-    pub(crate) grpc: mpsc::Sender<io::Result<TcpStream>>,
+    pub(crate) grpc: mpsc::Sender<io::Result<Stream>>,
 }
 
 /// Accepts connections until the process stops.
@@ -39,7 +39,10 @@ pub(crate) async fn run(listener: TcpListener, dispatcher: Dispatcher) {
                     let dispatcher = dispatcher.clone();
                     let token = token.clone();
                     dispatcher.process.clone().shutdown.spawn("new connection", async move {
-                        token.run_until_cancelled(dispatcher.dispatch(stream)).await;
+                        let taken = token.run_until_cancelled(dispatcher.dispatch(stream)).await;
+                        if let Some(Err(error)) = taken {
+                            debug!(%error, "connection rejected");
+                        }
                     });
                 }
                 Err(error) => {
@@ -53,25 +56,16 @@ pub(crate) async fn run(listener: TcpListener, dispatcher: Dispatcher) {
 }
 
 impl Dispatcher {
-    async fn dispatch(&self, mut stream: TcpStream) {
-        let mut first = [0];
-        match timeout(FIRST_BYTES_TIMEOUT, peek(&mut stream, &mut first)).await {
-            Ok(Ok(1)) => {}
-            // The peer disconnected, or is a health probe that only checks the port.
-            _ => return,
-        }
-        let taken = match tune(&stream) {
-            Ok(()) if first[0] == MAGIC[0] => self.serve_frames(stream).await,
+    async fn dispatch(&self, socket: TcpStream) -> io::Result<()> {
+        let mut stream = Stream::accept(socket).await?;
+        match timeout(FIRST_BYTES_TIMEOUT, stream.protocol()).await?? {
+            Protocol::Frames => self.serve_frames(stream).await,
             // The queue is full if gRPC is overloaded, and closed if it has stopped.
-            Ok(()) => self.grpc.try_send(Ok(stream)).map_err(io::Error::other),
-            Err(error) => Err(error),
-        };
-        if let Err(error) = taken {
-            debug!(%error, "connection rejected");
+            Protocol::Grpc => self.grpc.try_send(Ok(stream)).map_err(io::Error::other),
         }
     }
 
-    async fn serve_frames(&self, mut stream: TcpStream) -> io::Result<()> {
+    async fn serve_frames(&self, mut stream: Stream) -> io::Result<()> {
         let mut hello = [0; HELLO_BYTES];
         timeout(FIRST_BYTES_TIMEOUT, stream.read_exact(&mut hello)).await??;
         let hello = Hello::from_bytes(hello).map_err(io::Error::other)?;

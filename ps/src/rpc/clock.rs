@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use downpour_core::id::{JobId, PrimaryEpoch, SessionId, ShardId};
 use downpour_core::protocol::clocks::{CLOCK_SHARD, Round};
+use downpour_proto::access::Caller;
 use downpour_proto::convert::clock::{advance_request, end_round_request};
 use downpour_proto::v1;
 use downpour_proto::v1::advance_response::Result as AdvanceResult;
@@ -19,7 +20,7 @@ use tonic::{Request, Response, Status};
 use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::membership::Current;
 use crate::host::server_state::ServerState;
-use crate::rpc::service::is_addressed_to;
+use crate::rpc::service::{check_job, is_addressed_to};
 use crate::shard::{AdvanceOutcome, ClockReport, ClockStatus, NotServed, Redirect, Ticket};
 use crate::throttle::Throttle;
 
@@ -40,6 +41,7 @@ impl Clock for Service {
         &self,
         request: Request<v1::AdvanceRequest>,
     ) -> Result<Response<v1::AdvanceResponse>, Status> {
+        check_job(&Caller::of(&request), &self.current, request.get_ref().job)?;
         let request = request.into_inner();
         advance_request(&request)?;
         let key = ShardKey { job: JobId(request.job), shard: CLOCK_SHARD };
@@ -59,6 +61,7 @@ impl Clock for Service {
         &self,
         request: Request<v1::EndRoundRequest>,
     ) -> Result<Response<v1::EndRoundResponse>, Status> {
+        check_job(&Caller::of(&request), &self.current, request.get_ref().job)?;
         let request = request.into_inner();
         let round = end_round_request(&request)?;
         let job = JobId(request.job);

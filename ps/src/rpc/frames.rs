@@ -6,21 +6,23 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
+use downpour_proto::access::{self, Caller};
 use downpour_proto::frame::connection::write_some;
 use downpour_proto::frame::vectored::{Gather, Segments};
 use downpour_proto::frame::{self, Frame, Kind};
-use downpour_proto::transport::net::TcpStream;
+use downpour_proto::transport::stream::Stream;
 use downpour_proto::{Invalid, v1};
 use futures::future::FutureExt;
 use futures::stream::{FuturesOrdered, StreamExt};
 use thiserror::Error;
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::Status;
 use tracing::debug;
 
 use crate::host::membership::Current;
 use crate::host::server_state::Process;
 use crate::rpc::decode_limits::{self, PULL, PUSH, REPLICATE};
+use crate::rpc::service::check_job;
 use crate::rpc::{pull, push, replica};
 
 /// The reason a connection ended early.
@@ -35,7 +37,8 @@ enum ConnectionError {
 struct Connection {
     process: Arc<Process>,
     current: Current,
-    stream: TcpStream,
+    caller: Caller,
+    stream: Stream,
     received: BytesMut,
     /// Reusable buffer for pulled values.
     values: BytesMut,
@@ -52,11 +55,12 @@ struct Reply {
 
 /// Serves a connection after its hello, until the client disconnects, sends an invalid request, or
 /// the process stops.
-pub(crate) async fn serve(process: Arc<Process>, current: Current, stream: TcpStream) {
+pub(crate) async fn serve(process: Arc<Process>, current: Current, stream: Stream) {
     let token = process.shutdown.token();
     let mut connection = Connection {
         process,
         current,
+        caller: stream.caller(),
         stream,
         received: BytesMut::new(),
         values: BytesMut::new(),
@@ -134,17 +138,22 @@ impl Connection {
 
     async fn pull(&mut self, body: Bytes) -> Result<v1::PullResponse, Status> {
         let _timer = self.process.metrics.pull_seconds.start_timer();
-        let request = decode_limits::decode(PULL, body)?;
+        self.caller.check_call(access::PULL)?;
+        let request: v1::PullRequest = decode_limits::decode(PULL, body)?;
+        check_job(&self.caller, &self.current, request.job)?;
         let server = self.current.load_full();
         pull::serve(server.as_ref(), request, &mut self.values).await
     }
 
     async fn replicate(&mut self, body: Bytes) -> Result<v1::ReplicateResponse, Status> {
+        self.caller.check_call(access::REPLICATE)?;
         replica::apply_records(&self.current, decode_limits::decode(REPLICATE, body)?).await
     }
 
     async fn push(&mut self, request: u64, body: Bytes) -> Result<(), Status> {
-        let message = decode_limits::decode(PUSH, body)?;
+        self.caller.check_call(access::PUSH)?;
+        let message: v1::PushRequest = decode_limits::decode(PUSH, body)?;
+        check_job(&self.caller, &self.current, message.job)?;
         let taken = push::apply(&self.process, &self.current, message).await?;
         let process = Arc::clone(&self.process);
         let settled = async move { Reply { request, reply: taken.settle(&process).await } };
@@ -177,6 +186,6 @@ impl Connection {
         while outgoing.has_remaining() {
             write_some(&mut self.stream, outgoing).await?;
         }
-        Ok(())
+        self.stream.flush().await
     }
 }

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use downpour_core::id::{JobId, PrimaryEpoch, SessionId, ShardId};
+use downpour_proto::access::Caller;
 use downpour_proto::convert::validate;
 use downpour_proto::v1::RetryReason;
 use downpour_proto::v1::push_part_response::Result as PushResult;
@@ -21,7 +22,7 @@ use crate::host::membership::Current;
 use crate::host::round_budget::RoundCapacity;
 use crate::host::server_state::{Process, ServerState};
 use crate::rpc::reply::{outcome, push_done, push_not_served};
-use crate::rpc::service::is_addressed_to;
+use crate::rpc::service::{check_job, is_addressed_to};
 use crate::shard::{NotServed, PushContext, PushOutcome, Redirect, Ticket};
 use crate::storage::record::{Push, Update, checked_part_bytes};
 use crate::throttle::Throttle;
@@ -31,6 +32,7 @@ use crate::throttle::Throttle;
 pub(crate) fn serve(
     process: Arc<Process>,
     current: Current,
+    caller: Caller,
     mut requests: Streaming<v1::PushRequest>,
 ) -> impl Stream<Item = Result<v1::PushResponse, Status>> {
     let (sender, receiver) = mpsc::channel(process.config.push_requests_max);
@@ -40,7 +42,10 @@ pub(crate) fn serve(
     process.shutdown.spawn("push stream", async move {
         let reading = async {
             while let Some(request) = requests.message().await.transpose() {
-                let pending = match request {
+                let permitted = |request: v1::PushRequest| {
+                    check_job(&caller, &current, request.job).map(|()| request)
+                };
+                let pending = match request.and_then(permitted) {
                     Ok(request) => apply(&task_process, &current, request).await,
                     Err(status) => Err(status),
                 };

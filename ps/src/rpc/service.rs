@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use downpour_core::id::{Incarnation, JobId, PrimaryEpoch, ShardId, VariableId};
+use downpour_proto::access::Caller;
 use downpour_proto::v1;
 use downpour_proto::v1::shard_server::Shard;
 use futures::Stream;
@@ -34,6 +35,7 @@ impl Shard for Service {
         request: Request<v1::PullRequest>,
     ) -> Result<Response<v1::PullResponse>, Status> {
         let _timer = self.process.metrics.pull_seconds.start_timer();
+        check_job(&Caller::of(&request), &self.current, request.get_ref().job)?;
         let server = self.current.load_full();
         let reply =
             pull::serve(server.as_ref(), request.into_inner(), &mut BytesMut::new()).await?;
@@ -44,8 +46,9 @@ impl Shard for Service {
         &self,
         request: Request<Streaming<v1::PushRequest>>,
     ) -> Result<Response<Self::PushStream>, Status> {
-        let requests = request.into_inner();
-        let replies = push::serve(Arc::clone(&self.process), Arc::clone(&self.current), requests);
+        let (caller, requests) = (Caller::of(&request), request.into_inner());
+        let replies =
+            push::serve(Arc::clone(&self.process), Arc::clone(&self.current), caller, requests);
         Ok(Response::new(Box::pin(replies)))
     }
 
@@ -53,6 +56,7 @@ impl Shard for Service {
         &self,
         request: Request<v1::ScanRequest>,
     ) -> Result<Response<v1::ScanResponse>, Status> {
+        check_job(&Caller::of(&request), &self.current, request.get_ref().job)?;
         let v1::ScanRequest { job, incarnation, shard, epoch, variable, cursor } =
             request.into_inner();
         let server = self.current.load_full();
@@ -67,6 +71,19 @@ impl Shard for Service {
             Status::unavailable(format!("variable {variable} is not served here in epoch {epoch}"))
         })
     }
+}
+
+/// Checks that the caller's certificate covers the job with this ID.
+///
+/// # Errors
+/// Returns `UNAVAILABLE` if it is limited to named jobs and this server does not know the name yet.
+pub(crate) fn check_job(caller: &Caller, current: &Current, job: u64) -> Result<(), Status> {
+    if !caller.is_limited() {
+        return Ok(());
+    }
+    let view = current.load().as_ref().and_then(|server| server.view(JobId(job)));
+    let unknown = || Status::unavailable(format!("this server does not know job {job}"));
+    caller.check_job(&view.ok_or_else(unknown)?.spec.name)
 }
 
 /// Returns true if a request is addressed to the current incarnation.

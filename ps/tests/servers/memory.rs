@@ -4,6 +4,7 @@ use std::fs;
 use std::process::{Child, Command, Stdio};
 
 use downpour_core::model::tensor_bytes::floats;
+use downpour_proto::access::Role;
 use downpour_proto::transport::grpc::{MESSAGE_BYTES_MAX, channel};
 use downpour_proto::v1;
 use downpour_proto::v1::pull_part_response::Result as PullResult;
@@ -106,7 +107,7 @@ struct Client {
 
 impl Client {
     fn new(script: &Script, server: v1::ServerRef) -> Self {
-        let channel = channel(&script.address_of(server)).expect("host and port");
+        let channel = channel(&script.address_of(server), Role::Server).expect("host and port");
         let shard = ShardClient::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX);
         Client { shard, incarnation: server.incarnation, sequence: 1, round: None }
     }

@@ -42,7 +42,7 @@ impl Rounds {
 
     fn clock(&self, shard: usize) -> ClockClient<Channel> {
         let address = self.script.address_of(self.server_ref(shard));
-        ClockClient::new(channel(&address).expect("host and port"))
+        ClockClient::new(channel(&address, Role::Server).expect("host and port"))
     }
 
     fn epoch(&self, shard: usize) -> u64 {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use downpour_node::process::Node;
+use downpour_proto::access::Role;
 use downpour_proto::transport::grpc::{MESSAGE_BYTES_MAX, channel, incoming, server_builder};
 use downpour_proto::v1;
 use downpour_proto::v1::coordinator_server::{Coordinator, CoordinatorServer};
@@ -303,7 +304,7 @@ impl Server {
         };
         let node = Node::default();
         let running = tokio::spawn(downpour_ps::run(config, listener, node.clone()));
-        let client = ShardClient::new(channel(&address).expect("host and port"))
+        let client = ShardClient::new(channel(&address, Role::Server).expect("host and port"))
             .max_decoding_message_size(MESSAGE_BYTES_MAX);
         wait_for("registration", || script.server(name)).await;
         Server { name: name.into(), node, running, client }

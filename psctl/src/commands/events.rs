@@ -30,14 +30,17 @@ struct Event {
     /// One of `node`, `failover`, `placement` and `move`.
     kind: String,
     text: String,
+    /// `ROLE:NAME` of the caller that caused the event. Empty without TLS.
+    caller: String,
 }
 
 impl Row for Event {
-    const TITLES: &'static [&'static str] = &["TIME", "KIND", "MESSAGE"];
+    const TITLES: &'static [&'static str] = &["TIME", "KIND", "CALLER", "MESSAGE"];
     fn cells(&self) -> Vec<String> {
         let at = UNIX_EPOCH + Duration::from_millis(self.at_ms);
         let at = humantime::format_rfc3339_millis(at).to_string();
-        vec![at, self.kind.clone(), self.text.clone()]
+        let caller = if self.caller.is_empty() { "-" } else { &self.caller };
+        vec![at, self.kind.clone(), caller.into(), self.text.clone()]
     }
 }
 
@@ -45,8 +48,8 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let events = args.connection.coordinators()?.events().await?;
     let older = events.len().saturating_sub(args.limit);
     let events = events.into_iter().skip(older).map(|event| {
-        let downpour_proto::v1::ClusterEvent { version, at_ms, kind, text } = event;
-        Event { version, at_ms, kind, text }
+        let downpour_proto::v1::ClusterEvent { version, at_ms, kind, text, caller } = event;
+        Event { version, at_ms, kind, text, caller }
     });
     output::list(format, &events.collect::<Vec<_>>())
 }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use downpour_client::Coordinators;
+use downpour_proto::access::Role;
 use serde::Serialize;
 
 use crate::local::control::Control;
@@ -56,6 +57,7 @@ shows its output and sets these variables:
   DOWNPOUR_WORKER, RANK, LOCAL_RANK        the worker's index, from 0
   DOWNPOUR_WORKERS, WORLD_SIZE, LOCAL_WORLD_SIZE
                                            the number of workers
+  DOWNPOUR_TLS_DIR                         a worker's certificate, with --tls
   DOWNPOUR_REPLICAS                        --replicas, the default for new jobs
   MASTER_ADDR, MASTER_PORT                 a free loopback port for torch.distributed
   OMP_NUM_THREADS                          cores per worker, unless it is already set
@@ -90,6 +92,9 @@ pub(crate) struct Args {
     /// a temporary directory]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
+    /// Use mutual TLS, with a new CA in the cluster's directory
+    #[arg(long)]
+    pub(crate) tls: bool,
     /// Keep the temporary directory after exit
     #[arg(long)]
     pub(crate) keep: bool,
@@ -126,6 +131,7 @@ pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
         bin_dir: args.bin_dir.clone(),
         dir: args.dir.clone(),
         ready_timeout: args.ready_timeout,
+        tls: args.tls,
         interrupt: interrupt.clone(),
         ..Options::default()
     };
@@ -135,6 +141,7 @@ pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
         print_status!("{warning}");
     }
     let mut cluster = LocalCluster::start(options)?;
+    cluster.install_credentials()?;
     let mut control = Control::open(&cluster, args.ready_timeout)?;
     let keeps_dir = args.keep || args.dir.is_some();
     let result = if let Some(plan) = &plan {
@@ -361,6 +368,9 @@ fn poll(coordinators: &str) -> Option<Cluster> {
 #[derive(Serialize)]
 struct Addresses {
     dir: PathBuf,
+    /// An operator's credentials, with `--tls`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tls_dir: Option<PathBuf>,
     coordinators: Vec<Address>,
     servers: Vec<Address>,
 }
@@ -395,6 +405,7 @@ fn idle(
 ) -> anyhow::Result<()> {
     let addresses = Addresses {
         dir: cluster.dir().to_owned(),
+        tls_dir: cluster.tls_dir(Role::Operator),
         coordinators: cluster.coordinators.iter().map(Address::from).collect(),
         servers: cluster.servers.iter().map(Address::from).collect(),
     };
@@ -408,8 +419,10 @@ fn idle(
                 vec![name.clone(), address.clone(), http.clone(), pid, log.display().to_string()]
             });
             output::line(&output::table(&["NAME", "ADDRESS", "HTTP", ">PID", "LOG"], rows))?;
+            let tls = addresses.tls_dir.map(|dir| format!(" DOWNPOUR_TLS_DIR={}", dir.display()));
+            let tls = tls.unwrap_or_default();
             output::line(&format!(
-                "\nexport DOWNPOUR_COORDINATORS={} DOWNPOUR_LOCAL={}",
+                "\nexport DOWNPOUR_COORDINATORS={} DOWNPOUR_LOCAL={}{tls}",
                 cluster.coordinator_addresses(),
                 cluster.dir().display()
             ))?;

@@ -13,6 +13,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use downpour_proto::access::Role;
 use rustix::fs::{Mode, fchmod};
 use rustix::net::{
     AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, listen, socket_with,
@@ -52,6 +53,9 @@ enum Response<T> {
 pub struct ClusterInfo {
     /// Coordinator addresses, in the format of `--coordinators`.
     pub coordinators: String,
+    /// An operator's credentials, if the cluster uses TLS.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls_dir: Option<PathBuf>,
     /// The servers, in start order.
     pub servers: Vec<Server>,
 }
@@ -167,6 +171,7 @@ fn execute(
     match request {
         Request::Show {} => success(&ClusterInfo {
             coordinators: cluster.coordinator_addresses(),
+            tls_dir: cluster.tls_dir(Role::Operator),
             servers: cluster.servers.iter().map(Server::from).collect(),
         }),
         Request::Start {} => match cluster.add_server(ready_timeout) {

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use downpour_bench::clock::cpu_s;
+use downpour_proto::transport::tls::DIR_VARIABLE;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::flag;
@@ -63,7 +64,7 @@ fn ignores(signal: i32) -> bool {
 }
 
 /// Environment variables that identify one server or cluster. Children must not inherit them.
-const NON_INHERITED_ENV: [&str; 9] = [
+const NON_INHERITED_ENV: [&str; 10] = [
     "DOWNPOUR_ADVERTISE",
     "DOWNPOUR_CONFIG",
     "DOWNPOUR_COORDINATORS",
@@ -72,6 +73,7 @@ const NON_INHERITED_ENV: [&str; 9] = [
     "DOWNPOUR_LISTEN",
     "DOWNPOUR_NAME",
     "DOWNPOUR_PEERS",
+    DIR_VARIABLE,
     "DOWNPOUR_ZONE",
 ];
 
@@ -86,6 +88,8 @@ pub(super) struct Program {
     /// Set for a user's program, which gets these variables, inherits stdout and stderr, and may
     /// have children of its own.
     pub(super) user_env: Option<Vec<(&'static str, OsString)>>,
+    /// The credentials of the process, if its cluster uses TLS.
+    pub(super) tls_dir: Option<PathBuf>,
 }
 
 /// A program with a fixed address that can be killed and restarted. Dropping it kills the process.
@@ -161,10 +165,11 @@ impl Process {
         if self.poll()?.is_none() && self.is_running() {
             return Ok(());
         }
-        let Program { name, path, args, log, user_env } = &self.program;
+        let Program { name, path, args, log, user_env, tls_dir } = &self.program;
         let mut command = Command::new(path);
         command.args(args).stdin(Stdio::null());
         NON_INHERITED_ENV.iter().for_each(|name| _ = command.env_remove(name));
+        command.envs(tls_dir.iter().map(|dir| (DIR_VARIABLE, dir)));
         if let Some(env) = user_env {
             command.envs(env.iter().cloned());
         } else {

@@ -55,7 +55,7 @@ fn mode_change_is_idempotent_and_survives_a_snapshot() {
 fn invalid_mode_change_never_enters_the_log() {
     let field = |change| {
         let request = v1::SetConsistencyRequest { job: 1, change };
-        Body::SetConsistency(request).to_log(0).unwrap_err().field
+        Body::SetConsistency(request).to_log(0, String::new()).unwrap_err().field
     };
     assert_eq!(field(None), "change");
     let mode = |mode| v1::ConsistencyMode { mode: Some(mode) };

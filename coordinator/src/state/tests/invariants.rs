@@ -379,7 +379,7 @@ fn check(
     }
     let counts = |state: &State| {
         let last = &state.last;
-        (last.node, last.incarnation, last.job, last.session)
+        (last.node, last.incarnation, state.cluster.last_job, last.session)
     };
     let (low, high) = (counts(before), counts(after));
     assert!(low.0 <= high.0 && low.1 <= high.1 && low.2 <= high.2 && low.3 <= high.3);

@@ -3,10 +3,8 @@
 
 use std::io;
 
-pub use std::net::TcpStream as Detached;
+use socket2::SockRef;
 pub use tokio::net::{TcpListener, TcpStream};
-pub use tonic::transport::server::TcpIncoming as Incoming;
-use tonic::transport::{Channel, Endpoint};
 
 /// Reads received bytes without consuming them.
 ///
@@ -16,27 +14,13 @@ pub async fn peek(stream: &mut TcpStream, bytes: &mut [u8]) -> io::Result<usize>
     stream.peek(bytes).await
 }
 
-/// Deregisters a connection from its runtime.
-///
-/// # Errors
-/// Returns the OS error on failure.
-pub fn detach(stream: TcpStream) -> io::Result<Detached> {
-    stream.into_std()
+/// Moves a connection to the current runtime.
+pub(crate) fn reregister(stream: &mut TcpStream) -> io::Result<()> {
+    *stream = TcpStream::from_std(SockRef::from(&*stream).try_clone()?.into())?;
+    Ok(())
 }
 
-/// Registers a connection with the current runtime.
-///
-/// # Errors
-/// Returns the OS error on failure.
-pub fn attach(stream: Detached) -> io::Result<TcpStream> {
-    TcpStream::from_std(stream)
-}
-
-/// Returns the stream of accepted connections, with Nagle's algorithm disabled.
-pub(crate) fn incoming(listener: TcpListener) -> Incoming {
-    Incoming::from(listener).with_nodelay(Some(true))
-}
-
-pub(crate) fn channel(endpoint: &Endpoint) -> Channel {
-    endpoint.connect_lazy()
+/// Returns the address of the other end, for log messages.
+pub(crate) fn peer_address(stream: &TcpStream) -> String {
+    stream.peer_addr().map(|address| address.to_string()).unwrap_or_default()
 }

@@ -11,28 +11,18 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use futures::StreamExt as _;
-use futures::stream::{BoxStream, unfold};
-use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf, ReadHalf, WriteHalf, split};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
-use tonic::transport::server::Connected;
-use tonic::transport::{Channel, Endpoint, Uri};
 use turmoil::ToSocketAddrs;
 use turmoil::net;
 
-/// Keepalive interval and timeout, mirroring what [`crate::transport::grpc::tune`] sets on real
+/// Keepalive interval and timeout, mirroring what `grpc::tune` sets on real
 /// sockets.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_millis(4500);
 /// Maximum payload of a length-prefixed chunk, in bytes. A keepalive is an empty chunk.
 const CHUNK_BYTES_MAX: usize = 64 << 10;
 const HEADER_BYTES: usize = 4;
-
-/// A stream of accepted connections.
-pub type Incoming = BoxStream<'static, io::Result<TcpStream>>;
-/// A connection being moved between runtimes. The simulation has only one runtime.
-pub type Detached = TcpStream;
 
 /// Number of resets for each pair of hosts.
 static RESETS: Mutex<BTreeMap<(IpAddr, IpAddr), u64>> = Mutex::new(BTreeMap::new());
@@ -83,11 +73,6 @@ impl TcpStream {
     /// Fails if nothing is listening there.
     pub async fn connect<A: ToSocketAddrs>(address: A) -> io::Result<Self> {
         net::TcpStream::connect(address).await.map(Self::new)
-    }
-
-    /// Splits the stream into halves that can be used concurrently.
-    pub fn split(&mut self) -> (ReadHalf<&mut Self>, WriteHalf<&mut Self>) {
-        split(self)
     }
 
     /// Polls for received data. Yields false at the end of the stream.
@@ -167,12 +152,6 @@ impl AsyncWrite for TcpStream {
     }
 }
 
-impl Connected for TcpStream {
-    type ConnectInfo = ();
-
-    fn connect_info(&self) {}
-}
-
 /// A simulated listener.
 pub struct TcpListener(net::TcpListener);
 
@@ -214,35 +193,12 @@ pub async fn peek(stream: &mut TcpStream, bytes: &mut [u8]) -> io::Result<usize>
     Ok(count)
 }
 
-/// Returns the stream unchanged.
-///
-/// # Errors
-/// Never fails. The signature matches the real network's.
-pub fn detach(stream: TcpStream) -> io::Result<Detached> {
-    Ok(stream)
+/// Does nothing, because a simulated host has one runtime.
+pub(crate) fn reregister(_: &mut TcpStream) -> io::Result<()> {
+    Ok(())
 }
 
-/// Returns the stream unchanged.
-///
-/// # Errors
-/// Never fails. The signature matches the real network's.
-pub fn attach(stream: Detached) -> io::Result<TcpStream> {
-    Ok(stream)
-}
-
-/// Simulated sockets always send keepalives, so they need no tuning.
-pub(crate) fn incoming(listener: TcpListener) -> Incoming {
-    let accept = |listener: TcpListener| async move {
-        let accepted = listener.accept().await;
-        Some((accepted.map(|(stream, _)| stream), listener))
-    };
-    unfold(listener, accept).boxed()
-}
-
-pub(crate) fn channel(endpoint: &Endpoint) -> Channel {
-    let connect = |uri: Uri| async move {
-        let address = uri.authority().map_or("", |authority| authority.as_str());
-        TcpStream::connect(address).await.map(TokioIo::new)
-    };
-    endpoint.connect_with_connector_lazy(tower::service_fn(connect))
+/// Returns the address of the other end, for log messages.
+pub(crate) fn peer_address(stream: &TcpStream) -> String {
+    stream.inner.peer_addr().map(|address| address.to_string()).unwrap_or_default()
 }

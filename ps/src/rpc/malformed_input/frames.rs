@@ -7,6 +7,7 @@ use bytes::BytesMut;
 use downpour_proto::frame::vectored::{Gather, Segments};
 use downpour_proto::frame::{self, Frame, HEADER_BYTES, Kind};
 use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
+use downpour_proto::transport::stream::Stream;
 use proptest::prelude::*;
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -30,7 +31,11 @@ impl Client {
         let stream = TcpStream::connect(listener.local_addr().expect("bound")).await;
         let (served, _) = listener.accept().await.expect("accept");
         let (server, current) = serving();
-        tokio::spawn(crate::rpc::frames::serve(Arc::clone(&server.process), current, served));
+        tokio::spawn(crate::rpc::frames::serve(
+            Arc::clone(&server.process),
+            current,
+            Stream::Plain(served),
+        ));
         Client { stream: stream.expect("connect"), received: BytesMut::new() }
     }
 

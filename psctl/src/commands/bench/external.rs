@@ -58,6 +58,7 @@ pub(super) fn run(
     if format == Format::Json {
         command.args(["-o", "json"]);
     }
+    downpour_client::tls::pass_to(&mut command)?;
     let error = command.arg(name).args(options).exec();
     Err(error).with_context(|| format!("cannot start {}", program.display()))
 }

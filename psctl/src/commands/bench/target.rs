@@ -26,6 +26,9 @@ pub struct Target {
     /// Directory with the Downpour binaries, with --local [default: the directory of this program]
     #[arg(long, value_name = "DIR", conflicts_with = "coordinators")]
     bin_dir: Option<PathBuf>,
+    /// Use mutual TLS, with --local
+    #[arg(long, conflicts_with = "coordinators")]
+    tls: bool,
     /// Number of shards
     #[arg(long, value_name = "COUNT", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     shards: u32,
@@ -53,7 +56,15 @@ impl Target {
     /// of psctl.
     pub fn local(bin_dir: Option<PathBuf>, transport: String, replicas: u16) -> Self {
         let source = ClusterSource { local: true, coordinators: None };
-        Self { source, servers: None, bin_dir, shards: 64, replicas: replicas.into(), transport }
+        Self {
+            source,
+            servers: None,
+            bin_dir,
+            tls: false,
+            shards: 64,
+            replicas: replicas.into(),
+            transport,
+        }
     }
 
     /// Runs `measure` on the cluster. A cluster that was started for the run is stopped afterwards.
@@ -64,6 +75,7 @@ impl Target {
     ) -> anyhow::Result<T> {
         let started =
             self.source.coordinators.is_none().then(|| self.start(interrupt)).transpose()?;
+        started.iter().try_for_each(LocalCluster::install_credentials)?;
         let coordinators = self.source.coordinators.clone();
         let coordinators = coordinators
             .or_else(|| started.as_ref().map(LocalCluster::coordinator_addresses))
@@ -111,6 +123,7 @@ impl Target {
             coordinators: 1,
             servers,
             bin_dir: self.bin_dir.clone(),
+            tls: self.tls,
             interrupt: interrupt.clone(),
             ..Options::default()
         })

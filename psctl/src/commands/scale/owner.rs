@@ -46,6 +46,7 @@ impl ProcessManager {
         // No other task runs on this runtime, so these calls may block.
         let mut client = ControlClient::connect(&dir, RESPONSE_TIMEOUT)?;
         let info = client.show()?;
+        downpour_client::tls::install(info.tls_dir.as_deref())?;
         let coordinators = Coordinators::parse(&info.coordinators)
             .with_context(|| {
                 format!("invalid coordinator addresses for the cluster in {}", dir.display())

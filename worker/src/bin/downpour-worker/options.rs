@@ -33,6 +33,10 @@ pub(crate) struct Options {
     /// Comma-separated coordinator addresses (host:port)
     #[arg(long, value_name = "LIST", help_heading = "Cluster")]
     pub(crate) coordinators: Option<String>,
+    /// Directory with ca.crt, tls.crt and tls.key for mutual TLS [default: DOWNPOUR_TLS_DIR, or no
+    /// TLS]
+    #[arg(long, value_name = "DIR", help_heading = "Cluster")]
+    pub(crate) tls_dir: Option<PathBuf>,
     /// Job name
     #[arg(long, help_heading = "Cluster")]
     pub(crate) job: Option<String>,
@@ -290,8 +294,9 @@ pub(crate) struct Options {
 }
 
 /// The training options that `evaluate` uses.
-const EVALUATE_OPTIONS: [&str; 12] = [
+const EVALUATE_OPTIONS: [&str; 13] = [
     "coordinators",
+    "tls-dir",
     "wait-s",
     "job",
     "deadline-s",

@@ -152,6 +152,9 @@ impl Setup {
             _ => (checked, None),
         };
         let coordinators = required(&options.coordinators, "--coordinators")?;
+        if let Some(dir) = &options.tls_dir {
+            downpour_client::tls::install(Some(dir))?;
+        }
         let timeout = Duration::from_secs(options.wait_s.unwrap_or(10));
         let cluster = Cluster::connect_timeout(coordinators, timeout).map_err(to_usage_error)?;
         // A job that starts over loses the checkpoint location that it had.

@@ -1,0 +1,84 @@
+//! The checks that depend on a request's contents: job limits, and what a reader may do with
+//! sessions. `downpour_proto::access` has already checked the caller's role.
+
+use downpour_core::id::{JobId, SessionId};
+use downpour_proto::access::{Caller, Role};
+use downpour_proto::v1::{self, SessionKind};
+use tonic::{Request, Status};
+
+use super::Service;
+
+impl Service {
+    /// Returns the message of a request, if its caller may access the job that `job_of` finds in it.
+    pub(super) async fn for_job<T>(
+        &self,
+        request: Request<T>,
+        job_of: fn(&T) -> u64,
+    ) -> Result<T, Status> {
+        let (caller, message) = (Caller::of(&request), request.into_inner());
+        if !caller.is_limited() {
+            return Ok(message);
+        }
+        let (id, mut cluster) = (JobId(job_of(&message)), self.handle.cluster());
+        if id.0 > cluster.last_job {
+            cluster = self.read().await?;
+        }
+        match cluster.job(id) {
+            Some(job) => caller.check_job(&job.view.spec.name)?,
+            None if id.0 == 0 => return Err(caller.denied("access all jobs; name one")),
+            // Another job could get this ID before the request is applied.
+            None if id.0 > cluster.last_job => {
+                return Err(Status::not_found(format!("job {id} has never existed")));
+            }
+            // The job was deleted, and IDs are never reused.
+            None => {}
+        }
+        Ok(message)
+    }
+
+    /// Refuses a reader that names a session other than an evaluator's. Returns false for a reader
+    /// whose session is not open.
+    pub(super) async fn check_session(
+        &self,
+        caller: &Caller,
+        job: u64,
+        session: u64,
+    ) -> Result<bool, Status> {
+        if caller.role() != Some(Role::Reader) {
+            return Ok(true);
+        }
+        let cluster = self.read().await?;
+        let session = cluster.job(JobId(job)).and_then(|job| job.sessions.get(&SessionId(session)));
+        let Some(session) = session else { return Ok(false) };
+        check_session_kind(caller, session.kind).map(|()| true)
+    }
+
+    /// Refuses a reader that would add a variable. It may only look up those that exist.
+    pub(super) async fn check_definitions(
+        &self,
+        caller: &Caller,
+        request: &v1::DefineVariablesRequest,
+    ) -> Result<(), Status> {
+        if caller.role() != Some(Role::Reader) {
+            return Ok(());
+        }
+        if !self.check_session(caller, request.job, request.session).await? {
+            return Err(Status::not_found(format!("session {} is not open", request.session)));
+        }
+        let (_, view) = self.view(JobId(request.job))?;
+        let exists = |name: &String| view.variables.iter().any(|known| known.spec.name == *name);
+        match request.variables.iter().map(|spec| &spec.name).find(|name| !exists(name)) {
+            Some(name) => Err(caller.denied(&format!("add the variable {name:?} to the job"))),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Refuses a reader unless `kind` is that of an evaluator, for which training never waits.
+pub(super) fn check_session_kind(caller: &Caller, kind: SessionKind) -> Result<(), Status> {
+    let trains = matches!(kind, SessionKind::Worker | SessionKind::Operator);
+    match trains && caller.role() == Some(Role::Reader) {
+        true => Err(caller.denied("act as a worker or an operator; a reader can only evaluate")),
+        false => Ok(()),
+    }
+}
