@@ -603,7 +603,11 @@ impl Catalog {
         job_dir_name(job).map_err(|bad| bad.in_object(self.store.uri()))
     }
 
-    fn object(&self, job: &str, name: &CheckpointName, file: &str) -> Result<String, Error> {
+    /// Returns the name in the store of a checkpoint's file.
+    ///
+    /// # Errors
+    /// Fails if `job` is not a valid job name.
+    pub fn object(&self, job: &str, name: &CheckpointName, file: &str) -> Result<String, Error> {
         Ok(format!("{}/{file}", self.checkpoint_dir(job, name)?))
     }
 }

@@ -90,12 +90,12 @@ pub enum Error {
         by: String,
     },
     /// An operation on the directory or bucket failed.
-    #[error("{object}: {source}")]
+    #[error("{object}: {problem}")]
     Store {
-        /// The requested object.
+        /// The requested object, or the store if the problem concerns all of its objects.
         object: String,
-        /// The underlying error.
-        source: object_store::Error,
+        /// The cause and the fix.
+        problem: downpour_bucket::Problem,
     },
     /// An operation on a local file failed.
     #[error("{object}: {source}")]
@@ -105,6 +105,14 @@ pub enum Error {
         /// The underlying error.
         source: io::Error,
     },
+}
+
+impl Error {
+    /// Returns true if the store refuses this process, so that retrying will not help.
+    #[must_use]
+    pub fn is_refusal(&self) -> bool {
+        matches!(self, Error::Store { problem, .. } if problem.is_permanent())
+    }
 }
 
 /// An invalid field in a file. [`Malformed::in_object`] adds the file's name.

@@ -6,6 +6,8 @@
 //! S3 implementation can make conditional. For those, the store first checks that the object does
 //! not exist, and the epoch, position and attempt in the name make it unique to one writer.
 
+mod probe;
+
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -15,10 +17,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use downpour_bucket::{Kind, Problem};
 use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::transport::threads;
 use futures::{StreamExt, TryStreamExt};
-use object_store::aws::{AmazonS3Builder, S3CopyIfNotExists};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{
@@ -54,7 +56,7 @@ pub struct Store {
 }
 
 /// The mode in which a store is opened.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {
     /// For reading. The directory must exist.
     Read,
@@ -74,7 +76,8 @@ pub struct Stored {
 impl Store {
     /// Opens `file:///directory` or `s3://bucket/prefix`. A bucket's credentials, region and
     /// endpoint come from the environment (`AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`,
-    /// `AWS_REGION`, `AWS_ENDPOINT`, `AWS_ALLOW_HTTP`, …).
+    /// `AWS_REGION`, `AWS_ENDPOINT`, `AWS_ALLOW_HTTP`, …). Unlike [`Store::connect`], this sends no
+    /// request.
     ///
     /// # Errors
     /// Fails if the URI is invalid or the directory does not exist.
@@ -97,33 +100,29 @@ impl Store {
         if bucket.is_empty() {
             return Err(invalid("the bucket name is missing"));
         }
-        // This fails if the process already has a default provider, which is fine.
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let retry = RetryConfig {
             max_retries: RETRIES_MAX,
             retry_timeout: RETRY_TIMEOUT,
             ..RetryConfig::default()
         };
-        let bucket = AmazonS3Builder::from_env()
-            .with_bucket_name(bucket)
-            .with_copy_if_not_exists(S3CopyIfNotExists::Multipart)
-            .with_retry(retry)
-            .build()
-            .map_err(|error| invalid(&error.to_string()))?;
+        let bucket = downpour_bucket::s3(bucket, retry).map_err(|message| Error::Store {
+            object: trimmed(uri),
+            problem: Problem { kind: Kind::Misconfigured, message },
+        })?;
         let prefix =
             Path::parse(prefix.trim_matches('/')).map_err(|error| invalid(&error.to_string()))?;
         Ok(Store { uri: trimmed(uri), objects: Arc::new(bucket), prefix, files: None })
     }
 
     fn open_dir(uri: &str, dir: PathBuf, access: Access) -> Result<Store, Error> {
-        let failed = |source| Error::Io { object: uri.into(), source };
+        let failed = |problem| Error::Store { object: uri.into(), problem };
         if access == Access::Write {
-            fs::create_dir_all(&dir).map_err(failed)?;
+            fs::create_dir_all(&dir).map_err(|error| failed(Problem::of(&error)))?;
         } else if !dir.is_dir() {
             return Err(Error::Missing(uri.into()));
         }
         let files = LocalFileSystem::new_with_prefix(&dir)
-            .map_err(|source| Error::Store { object: uri.into(), source })?
+            .map_err(|error| failed(Problem::of(&error)))?
             .with_fsync(true)
             .with_automatic_cleanup(true);
         let (files, prefix) = (Arc::new(files), Path::default());
@@ -365,6 +364,7 @@ impl Store {
         Ok(objects
             .iter()
             .filter_map(|one| Some((one.location.filename()?.to_owned(), one.size)))
+            .filter(|(name, _)| !name.starts_with(probe::PREFIX))
             .collect())
     }
 
@@ -426,12 +426,16 @@ impl Store {
     }
 
     fn map_error(&self, object: &str, source: object_store::Error) -> Error {
-        let name = self.full_name(object);
+        let (name, problem) = (self.full_name(object), Problem::of(&source));
         match source {
+            // A missing bucket must not look like a missing object.
+            _ if matches!(problem.kind, Kind::Misconfigured | Kind::Unreachable) => {
+                Error::Store { object: self.uri.clone(), problem }
+            }
             object_store::Error::NotFound { .. } => Error::Missing(name),
             object_store::Error::AlreadyExists { .. }
             | object_store::Error::Precondition { .. } => Error::Exists(name),
-            source => Error::Store { object: name, source },
+            _ => Error::Store { object: name, problem },
         }
     }
 }

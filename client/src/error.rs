@@ -94,9 +94,10 @@ pub enum Error {
     /// The coordinator closed the session. Open a new one to continue.
     #[error("session {0} is closed")]
     SessionClosed(SessionId),
-    /// An operator closed the session with `psctl worker evict`. The worker should exit.
-    #[error("session {0} was evicted by an operator")]
-    Evicted(SessionId),
+    /// The session was closed by `psctl worker evict`, or by the coordinator for the given reason.
+    /// The worker should exit.
+    #[error("session {0} was evicted {why}", why = eviction_cause(.1.as_deref()))]
+    Evicted(SessionId, Option<String>),
     /// The job was deleted.
     #[error("the job was deleted")]
     JobDeleted,
@@ -170,7 +171,7 @@ impl Error {
             Error::Deadline { .. } => Retry::Later,
             Error::SessionClosed(_) | Error::RolledBack { .. } => Retry::NewSession,
             Error::Unknown { .. }
-            | Error::Evicted(_)
+            | Error::Evicted(..)
             | Error::PushRejected { .. }
             | Error::Invalid { .. }
             | Error::JobMismatch { .. }
@@ -208,6 +209,14 @@ impl Error {
         };
         Some(Error::Rejected { what, code, message: message.into() })
     }
+}
+
+fn eviction_cause(reason: Option<&str>) -> String {
+    let Some(reason) = reason else { return "by an operator".into() };
+    format!(
+        "because {reason}; check this worker's data and hardware, lower the learning rate or clip \
+         the gradients, and start it again"
+    )
 }
 
 /// Describes why a server asked the client to retry.

@@ -77,7 +77,7 @@ mod push;
 mod session;
 mod transport;
 
-pub use control::checkpoint::CheckpointProgress;
+pub use control::checkpoint::{CheckpointProgress, fatal_load_failure};
 pub use control::coordinator::{Coordinators, Member};
 pub use control::state::{JobState, Route};
 pub use downpour_proto::transport::tls;

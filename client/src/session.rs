@@ -402,7 +402,7 @@ impl Session {
             }
         };
         match timeout(EXPLAIN_TIMEOUT, explained).await {
-            Ok(Some(why)) if unknown || matches!(why, Error::Evicted(_)) => why,
+            Ok(Some(why)) if unknown || matches!(why, Error::Evicted(..)) => why,
             _ => error,
         }
     }
@@ -784,7 +784,9 @@ fn end_reason(state: &JobState, session: SessionId) -> Option<Error> {
     let view = &state.view;
     match state.deleted {
         true => Some(Error::JobDeleted),
-        false if view.requests.evicted.contains(&session) => Some(Error::Evicted(session)),
+        false if view.requests.evicted.contains(&session) => {
+            Some(Error::Evicted(session, view.requests.eviction_reasons.get(&session).cloned()))
+        }
         false => view.sessions.contains(session).then_some(Error::SessionClosed(session)),
     }
 }

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::leader::balance::AUTO_OPTIONS;
 use crate::leader::learners::Limits;
 use crate::leader::liveness::Timeouts;
+use crate::leader::nonfinite::STEPS_MAX;
 use crate::leader::recovery::RecoveryTimeouts;
 use crate::raft;
 use crate::service::Timing;
@@ -72,6 +73,10 @@ pub struct Config {
     /// Time without a renewal after which a session is closed, in milliseconds
     #[arg(long, value_name = "MS")]
     pub session_timeout_ms: u64,
+    /// Evict a worker once servers have rejected this many of its steps for NaN or infinite
+    /// gradients, within a span of twice as many steps. 0 never evicts
+    #[arg(long, value_name = "STEPS")]
+    pub nonfinite_steps_max: u32,
     /// Length of a Raft tick, in milliseconds. The leader sends a heartbeat every two ticks
     #[arg(long, value_name = "MS")]
     pub raft_tick_ms: u64,
@@ -128,6 +133,7 @@ impl Default for Config {
             lease_ms: 10_000,
             restore_after_ms: 0,
             session_timeout_ms: 30_000,
+            nonfinite_steps_max: 100,
             raft_tick_ms: 50,
             raft_election_ticks: 10,
             compact_entries: 8192,
@@ -165,6 +171,7 @@ impl Options for Config {
             "must be 4 to 999",
         );
         check("transfers_per_server", self.transfers_per_server == 0, "must not be 0");
+        check("nonfinite_steps_max", self.nonfinite_steps_max > STEPS_MAX, "must be 0 to 1000");
         check("moves_max", self.moves_max == 0, "must not be 0");
         check("compact_entries", self.compact_entries == 0, "must not be 0");
         check("heartbeat_ms", self.heartbeat_ms == 0, "must not be 0");

@@ -7,10 +7,12 @@ mod failure_detector;
 pub(crate) mod keyed_tasks;
 pub mod learners;
 pub mod liveness;
+pub mod nonfinite;
 pub mod placer;
 pub mod reconciler;
 pub mod recovery;
 pub mod retention;
+pub mod store_checks;
 
 use crate::raft::Handle;
 use crate::state::command::Body;

@@ -88,6 +88,8 @@ pub struct ClusterMetrics {
     pub learners_planned: IntCounter,
     /// Number of expired sessions that this member closed as leader.
     pub expired: IntCounter,
+    /// Number of sessions that this member evicted as leader for non-finite gradients.
+    pub nonfinite_evictions: IntCounter,
 }
 
 impl ClusterMetrics {
@@ -128,6 +130,10 @@ impl ClusterMetrics {
             expired: counter(
                 "sessions_expired_total",
                 "Sessions closed because they were not renewed",
+            ),
+            nonfinite_evictions: counter(
+                "nonfinite_evictions_total",
+                "Workers that this member evicted as leader for sending non-finite gradients",
             ),
         }
     }

@@ -80,6 +80,7 @@ pub async fn run_on<D: Disk>(
         liveness.clone(),
         config.timeouts(),
         reconciler::MoveOptions { limits: config.limits(), rebalancing: config.rebalancing() },
+        config.nonfinite_steps_max,
         ClusterMetrics::new(&node.registry),
         stop.clone(),
     );

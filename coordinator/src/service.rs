@@ -31,6 +31,7 @@ use tracing::info;
 use crate::leader::checkpointer::{self, Failure};
 use crate::leader::liveness::Liveness;
 use crate::leader::placer::Placer;
+use crate::leader::store_checks;
 use crate::raft::grpc_status::{self, mismatch};
 use crate::raft::peers::Group;
 use crate::raft::{self, Handle};
@@ -203,7 +204,10 @@ impl Service {
             Failure::Invalid(_) | Failure::Store(StoreError::Uri { .. }) => {
                 Status::invalid_argument(failure.to_string())
             }
-            Failure::Store(_) | Failure::Incomplete(..) => {
+            Failure::Store(StoreError::Store { .. }) => {
+                Status::failed_precondition(format!("on the coordinator: {failure}"))
+            }
+            Failure::Store(_) | Failure::Incomplete(..) | Failure::Server(_) => {
                 Status::failed_precondition(failure.to_string())
             }
         }
@@ -243,7 +247,8 @@ impl Coordinator for Service {
         &self,
         request: Request<v1::HeartbeatRequest>,
     ) -> RpcResult<v1::HeartbeatResponse> {
-        let v1::HeartbeatRequest { server, reports, load, file_failures } = request.into_inner();
+        let v1::HeartbeatRequest { server, reports, load, file_failures, nonfinite, store_checks } =
+            request.into_inner();
         let server = convert::server("server", server)?;
         let record_heartbeat = || self.liveness.lock().record_heartbeat(server, Instant::now());
         // Followers record heartbeats too, because they may become the leader soon.
@@ -256,9 +261,8 @@ impl Coordinator for Service {
         record_heartbeat();
         if !self.admit(&cluster, server).await? {
             return Ok(Response::new(v1::HeartbeatResponse {
-                lease_ms: 0,
                 fenced: true,
-                version: 0,
+                ..v1::HeartbeatResponse::default()
             }));
         }
         let mut liveness = self.liveness.lock();
@@ -275,9 +279,11 @@ impl Coordinator for Service {
             liveness.record_load(server, load);
             liveness.record_file_failures(server, file_failures);
         }
+        nonfinite.into_iter().for_each(|report| liveness.nonfinite.record(report));
+        let store_checks = liveness.store_checks.exchange(server, store_checks);
         let lease_ms = self.lease_ms(&cluster);
         let version = last_change(&self.handle.cluster(), server);
-        Ok(Response::new(v1::HeartbeatResponse { lease_ms, fenced: false, version }))
+        Ok(Response::new(v1::HeartbeatResponse { lease_ms, fenced: false, version, store_checks }))
     }
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> RpcResult<watch::Events> {
@@ -482,8 +488,18 @@ impl Coordinator for Service {
         &self,
         request: Request<v1::ScheduleCheckpointsRequest>,
     ) -> RpcResult<v1::ScheduleCheckpointsResponse> {
-        let request = self.for_job(request, |request| request.job).await?;
-        self.propose(Body::ScheduleCheckpoints(request)).await?;
+        if request.get_ref().check_only {
+            self.read().await?;
+            let (handle, liveness) = (self.handle.clone(), Arc::clone(&self.liveness));
+            let uri = request.into_inner().schedule.unwrap_or_default().uri;
+            // Use a task, so that the test object is deleted even if the caller goes away.
+            let checked = tokio::spawn(store_checks::check_location(handle, liveness, uri)).await;
+            let checked = checked.map_err(|error| Status::unavailable(error.to_string()))?;
+            checked.map_err(|failure| self.failure(failure))?;
+        } else {
+            let request = self.for_job(request, |request| request.job).await?;
+            self.propose(Body::ScheduleCheckpoints(request)).await?;
+        }
         Ok(Response::new(v1::ScheduleCheckpointsResponse {}))
     }
 
@@ -497,7 +513,8 @@ impl Coordinator for Service {
         caller.check_job(if name.is_empty() { job } else { name })?;
         // Confirm leadership first, so that followers do not access the store.
         self.read().await?;
-        let restoring = checkpointer::restore(&self.handle, request.into_inner()).await;
+        let restoring =
+            checkpointer::restore(&self.handle, &self.liveness, request.into_inner()).await;
         let (restore, checkpoint) = restoring.map_err(|failure| self.failure(failure))?;
         let reply = self.propose(Body::RestoreJob(restore)).await?;
         let Reply::Created { job, .. } = reply else { return Err(mismatch()) };

@@ -280,7 +280,7 @@ impl State {
                 self.start_member(&address, directory_id)
             }
             Command::PauseJob(job, paused) => self.pause_job(job, paused),
-            Command::EvictSession(job, session) => self.evict_session(job, session),
+            Command::EvictSession(job, session, reason) => self.evict_session(job, session, reason),
             Command::DefineTaskQueue(job, session, plan) => {
                 self.define_task_queue(job, session, plan)
             }

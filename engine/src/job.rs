@@ -206,8 +206,8 @@ impl JobBuilder {
     /// Creates or joins the job.
     ///
     /// # Errors
-    /// Fails if an option that was set conflicts with the existing job, if a restore fails, or if
-    /// the cluster is unreachable.
+    /// Fails if an option that was set conflicts with the existing job, if the cluster cannot write
+    /// to the checkpoint location, if a restore fails, or if the cluster is unreachable.
     pub fn open(self) -> Result<Job> {
         if let Some(Checkpoints { to, .. }) = &self.checkpoints {
             temporary::check_uri(to)?;
@@ -215,6 +215,10 @@ impl JobBuilder {
         let inherited_encoding = self.check_warm_start()?;
         let (coordinators, options) = (self.cluster.coordinators(), self.session.clone());
         let opening = async {
+            if let (Some(checkpoints), SessionKind::Worker) = (&self.checkpoints, options.kind) {
+                let to = &checkpoints.to;
+                resume::check_location(coordinators, &self.name, to, self.start_over).await?;
+            }
             match (self.start_over, &self.checkpoints) {
                 (true, _) => {
                     // The chief will recreate the job. Validate first, so that an invalid spec does

@@ -23,17 +23,48 @@ enum Place {
 
 impl Place {
     fn parse(path: &str) -> Result<Self> {
-        match path.split_once("://") {
-            Some(("s3", _)) => Ok(Self::Bucket(Store::open(path, Access::Read)?)),
-            Some(("file", directory)) => Ok(Self::Directory(directory.into())),
-            // `Path` would read a mistyped `s3:/bucket` as a directory named `s3:`.
-            None if !path.starts_with("s3:") && !path.is_empty() => {
-                Ok(Self::Directory(path.into()))
-            }
-            _ => {
+        match Location::parse(path) {
+            Some(Location::Bucket(uri)) => Ok(Self::Bucket(Store::open(uri, Access::Read)?)),
+            Some(Location::Local(directory)) => Ok(Self::Directory(directory.into())),
+            None => {
                 Err(Error::model(format!("{path:?}"), "expected a directory or s3://bucket/prefix"))
             }
         }
+    }
+}
+
+/// A path that a user gave for a model or an output file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Location<'a> {
+    /// A plain path, or the path of a `file://` URI.
+    Local(&'a Path),
+    /// An `s3://` URI.
+    Bucket(&'a str),
+}
+
+impl<'a> Location<'a> {
+    /// Returns `None` for an empty path, another scheme or a mistyped URI. [`Path`] would read
+    /// `s3:/bucket` as a directory named `s3:`.
+    #[must_use]
+    pub fn parse(path: &'a str) -> Option<Self> {
+        let is_scheme = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        match path.split_once(':') {
+            _ if path.is_empty() => None,
+            Some(("s3", rest)) if rest.starts_with("//") => Some(Self::Bucket(path)),
+            Some(("file", rest)) if rest.starts_with("//") => Some(Self::Local(rest[2..].as_ref())),
+            Some((scheme, _)) if scheme.eq_ignore_ascii_case("s3") => None,
+            Some((scheme, rest)) if is_scheme(scheme) && rest.starts_with('/') => None,
+            _ => Some(Self::Local(path.as_ref())),
+        }
+    }
+}
+
+/// A file whose reads fail once the function returns true, which aborts its upload.
+pub struct Interruptible<F>(pub File, pub F);
+
+impl<F: Fn() -> bool> io::Read for Interruptible<F> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.1() { Err(io::Error::other("interrupted")) } else { self.0.read(buffer) }
     }
 }
 
@@ -61,7 +92,11 @@ impl Files {
                 read => Some(read.map_err(Error::io(&name))?),
             },
             Place::Bucket(store) => {
-                match block_on(store.read(FEATURES_FILE, FEATURES_BYTES_MAX))? {
+                let read = async {
+                    let store = Store::connect(store.uri(), Access::Read).await?;
+                    store.read(FEATURES_FILE, FEATURES_BYTES_MAX).await
+                };
+                match block_on(read)? {
                     Err(downpour_checkpoint::Error::Missing(_)) => None,
                     read => Some(read?.into()),
                 }
@@ -173,13 +208,18 @@ impl Destination {
     pub async fn new(path: &str) -> Result<Self> {
         let place = Place::parse(path)?;
         let (is_empty, parent) = match &place {
-            Place::Bucket(store) => (store.list_sizes("").await?.is_empty(), std::env::temp_dir()),
+            Place::Bucket(store) => {
+                let store = Store::connect(store.uri(), Access::Write).await?;
+                (store.list_sizes("").await?.is_empty(), std::env::temp_dir())
+            }
             Place::Directory(directory) => match fs::read_dir(directory) {
                 // An existing directory may be a mount point, which a rename cannot replace.
                 Ok(mut entries) => (entries.next().is_none(), directory.clone()),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     let absolute = std::path::absolute(directory).map_err(Error::io(path))?;
-                    (true, absolute.parent().unwrap_or(&absolute).into())
+                    // Missing parents are created last, so that a failed export leaves none.
+                    let existing = absolute.ancestors().find(|parent| parent.exists());
+                    (true, existing.unwrap_or(&absolute).into())
                 }
                 Err(error) => return Err(Error::io(path)(error)),
             },
@@ -187,9 +227,11 @@ impl Destination {
         if !is_empty {
             return Err(Error::model(path, "the directory is not empty; choose a new one"));
         }
-        fs::create_dir_all(&parent).map_err(Error::io(&parent))?;
-        let staging = TempDir::with_prefix_in(".downpour-export-", &parent);
-        let destination = Self { place, staging: staging.map_err(Error::io(&parent))? };
+        let staging = TempDir::with_prefix_in(".downpour-export-", &parent).map_err(|error| {
+            let problem = format!("{}; choose a writable directory", error.kind());
+            Error::io(&parent)(io::Error::new(error.kind(), problem))
+        })?;
+        let destination = Self { place, staging };
         fs::create_dir(destination.staging()).map_err(Error::io(&parent))?;
         Ok(destination)
     }
@@ -204,29 +246,25 @@ impl Destination {
     /// it for as long as `self` exists.
     ///
     /// # Errors
-    /// Fails if the destination cannot be written, or another export got there first.
-    pub async fn publish(&self) -> Result<PathBuf> {
+    /// Fails if the destination cannot be written, or another export got there first. An upload
+    /// also fails once `interrupted` returns true. The files that it has written are then deleted.
+    pub async fn publish(
+        &self,
+        interrupted: impl Fn() -> bool + Clone + Send + 'static,
+    ) -> Result<PathBuf> {
         let staged = self.staging();
         let features = Files::open(&staged.to_string_lossy())?.features;
         let names = features.files.keys().map(String::as_str).chain([FEATURES_FILE]);
         match &self.place {
             Place::Bucket(store) => {
-                upload(store, &staged, names.collect()).await?;
+                upload(store, &staged, names.collect(), interrupted).await?;
                 Ok(staged)
             }
             Place::Directory(directory) => {
                 let moved = match staged.ancestors().nth(2).is_some_and(|it| same(it, directory)) {
-                    true => names.into_iter().try_for_each(|name| {
-                        let flags = rustix::fs::RenameFlags::NOREPLACE;
-                        let (from, to, cwd) =
-                            (staged.join(name), directory.join(name), rustix::fs::CWD);
-                        // Some network file systems do not support the flag.
-                        match rustix::fs::renameat_with(cwd, &from, cwd, &to, flags) {
-                            Err(rustix::io::Errno::INVAL) => fs::rename(from, to),
-                            renamed => Ok(renamed?),
-                        }
-                    }),
-                    false => fs::rename(&staged, directory),
+                    true => move_files(&staged, directory, names.collect()),
+                    false => fs::create_dir_all(directory.parent().unwrap_or(directory))
+                        .and_then(|()| fs::rename(&staged, directory)),
                 };
                 let sync = |path: &Path| File::open(path)?.sync_all();
                 let synced =
@@ -242,16 +280,43 @@ fn same(a: &Path, b: &Path) -> bool {
     a.canonicalize().is_ok_and(|a| b.canonicalize().is_ok_and(|b| a == b))
 }
 
+/// Moves files in order. After a failure, it deletes them, so that the export can be retried.
+fn move_files(staged: &Path, directory: &Path, names: Vec<&str>) -> io::Result<()> {
+    for (done, name) in names.iter().enumerate() {
+        let (from, to, cwd) = (staged.join(name), directory.join(name), rustix::fs::CWD);
+        let flags = rustix::fs::RenameFlags::NOREPLACE;
+        let moved = match rustix::fs::renameat_with(cwd, &from, cwd, &to, flags) {
+            // Some network file systems do not support the flag.
+            Err(rustix::io::Errno::INVAL) => fs::rename(from, to),
+            renamed => renamed.map_err(Into::into),
+        };
+        if moved.is_err() {
+            names[..done].iter().for_each(|name| _ = fs::remove_file(directory.join(name)));
+            return moved;
+        }
+    }
+    Ok(())
+}
+
 /// Uploads files in order. After a failure, it deletes them, so that the export can be retried.
-async fn upload(store: &Store, directory: &Path, names: Vec<&str>) -> Result<()> {
+async fn upload(
+    store: &Store,
+    directory: &Path,
+    names: Vec<&str>,
+    interrupted: impl Fn() -> bool + Clone + Send + 'static,
+) -> Result<()> {
     for (done, name) in names.iter().enumerate() {
         let path = directory.join(name);
         let file = File::open(&path).map_err(Error::io(&path))?;
         let bytes = file.metadata().map_err(Error::io(&path))?.len();
-        if let Err(error) = store.create(name, bytes, file).await {
-            for name in &names[..done] {
-                if store.delete(name).await.is_err() {
-                    break;
+        let content = Interruptible(file, interrupted.clone());
+        if let Err(error) = store.create(name, bytes, content).await {
+            // A failed request may have taken effect, but an existing file is someone else's.
+            let is_own = !matches!(error, downpour_checkpoint::Error::Exists(_));
+            for name in names[..done + usize::from(is_own)].iter().rev() {
+                if store.delete(name).await.is_err() && done > 0 {
+                    let problem = format!("{error}; delete the files that were already uploaded");
+                    return Err(Error::model(store.uri(), problem));
                 }
             }
             return Err(error.into());

@@ -123,7 +123,7 @@ impl TinyJob {
         let destination = export::Destination::new(&directory.to_string_lossy()).await?;
         let latest = self.latest.clone().expect("a checkpoint was saved");
         let summary = export::write(&self.catalog, latest, &destination.staging(), options).await?;
-        destination.publish().await?;
+        destination.publish(|| false).await?;
         Ok(summary)
     }
 }

@@ -164,10 +164,13 @@ async fn destination_must_be_an_empty_directory_or_a_bucket() {
     assert_eq!(names(&fixture.path("model")), files);
     let error = fixture.export("model", Options::default()).await.unwrap_err();
     assert!(error.to_string().contains("not empty"), "{error}");
-    for path in ["s3:/bucket/model", "ftp://host/model", ""] {
+    for path in ["s3:/bucket/model", "S3://bucket", "gs:/bucket", "ftp://host/model", ""] {
         let error = Destination::new(path).await.err().unwrap();
         assert!(error.to_string().contains("expected a directory or s3://"), "{error}");
     }
+    drop(Destination::new(&fixture.path("new/model").to_string_lossy()).await.unwrap());
+    assert!(!fixture.path("new").exists(), "an unfinished export leaves no parent directory");
+    fixture.export("new/model", Options::default()).await.unwrap();
 }
 
 #[tokio::test]

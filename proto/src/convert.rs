@@ -410,6 +410,9 @@ impl From<&JobView> for v1::JobView {
             rollbacks: view.requests.rollbacks.iter().map(Into::into).collect(),
             paused: view.requests.paused,
             evicted: view.requests.evicted.iter().map(|session| session.0).collect(),
+            eviction_reasons: (view.requests.eviction_reasons.clone().into_iter())
+                .map(|(session, reason)| v1::EvictionReason { session: session.0, reason })
+                .collect(),
             consistency: Some((&view.consistency).into()),
         }
     }
@@ -449,6 +452,10 @@ impl TryFrom<v1::JobView> for JobView {
                 paused: view.paused,
                 evicted: (view.evicted.into_iter().take(JobRequests::EVICTED_MAX))
                     .map(SessionId)
+                    .collect(),
+                eviction_reasons: (view.eviction_reasons.into_iter())
+                    .take(JobRequests::EVICTED_MAX)
+                    .map(|one| (SessionId(one.session), one.reason))
                     .collect(),
             },
             consistency: view.consistency.unwrap_or_default().try_into()?,
@@ -668,6 +675,7 @@ mod tests {
             requests: JobRequests {
                 paused: true,
                 evicted: vec![SessionId(8)],
+                eviction_reasons: [(SessionId(8), "a reason".into())].into(),
                 ..JobRequests::default()
             },
             consistency: Consistency {

@@ -9,6 +9,7 @@ pub mod inspect;
 pub(crate) mod lease;
 pub(crate) mod membership;
 pub(crate) mod memory_usage;
+pub(crate) mod nonfinite;
 pub(crate) mod origin;
 pub(crate) mod peers;
 pub(crate) mod redundancy;

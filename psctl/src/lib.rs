@@ -39,6 +39,7 @@ mod commands;
 pub mod local;
 pub mod output;
 pub mod plan;
+mod signals;
 mod view;
 
 pub use commands::bench;

@@ -49,7 +49,7 @@ class NotFoundError(ClusterError):
 
 
 class EvictedError(ClusterError):
-    """An operator removed this worker from the job with `psctl worker evict`."""
+    """This worker was removed from the job, by an operator or for non-finite gradients."""
 
 
 class RolledBackError(ClusterError):

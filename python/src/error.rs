@@ -29,7 +29,7 @@ pub(crate) fn to_exception(py: Python<'_>, error: &Error) -> PyErr {
             } => "UsageError",
             ClientError::NotFound { .. } | ClientError::JobDeleted => "NotFoundError",
             ClientError::Deadline { .. } => "ClusterTimeoutError",
-            ClientError::Evicted(_) => "EvictedError",
+            ClientError::Evicted(..) => "EvictedError",
             ClientError::RolledBack { .. } => "RolledBackError",
             _ => "ClusterError",
         },

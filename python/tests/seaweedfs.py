@@ -13,26 +13,27 @@ from pathlib import Path
 from pyarrow import fs
 
 PACKAGE = "seaweedfs=4.18"
-PREFIX = Path(__file__).resolve().parents[2] / ".cache" / "seaweedfs"
+CACHE = Path(__file__).resolve().parents[2] / ".cache"
 #: Each server has an HTTP port and a gRPC port.
 PORTS = [f"{it}.port{kind}" for it in ("s3", "master", "volume", "filer") for kind in ("", ".grpc")]
 
 
 class NotInstalled(Exception):
-    """SeaweedFS is not installed, and there is no program that could install it."""
+    """A server is not installed, and there is no program that could install it."""
 
 
-def install() -> str:
-    """Returns the path of `weed`. If necessary, installs it from conda-forge into `.cache/`."""
-    if found := shutil.which("weed", path=PREFIX / "bin") or shutil.which("weed"):
+def install(program: str = "weed", package: str = PACKAGE) -> str:
+    """Returns the path of `program`. If necessary, installs it from conda-forge into `.cache/`."""
+    prefix = CACHE / package.split("=")[0]
+    if found := shutil.which(program, path=prefix / "bin") or shutil.which(program):
         return found
     conda = next(filter(None, map(shutil.which, ["micromamba", "mamba", "conda"])), None)
     if not conda:
-        raise NotInstalled("SeaweedFS needs `weed` on PATH, or micromamba or conda to install it")
+        raise NotInstalled(f"needs `{program}` on PATH, or micromamba or conda to install it")
     channel = ["--override-channels", "--channel=conda-forge"]
-    command = [conda, "create", "--yes", "--quiet", f"--prefix={PREFIX}", *channel, PACKAGE]
+    command = [conda, "create", "--yes", "--quiet", f"--prefix={prefix}", *channel, package]
     subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
-    return str(PREFIX / "bin" / "weed")
+    return str(prefix / "bin" / program)
 
 
 class SeaweedFS:

@@ -162,8 +162,28 @@ impl Coordinators {
         job: JobId,
         schedule: impl Into<Option<v1::CheckpointSchedule>>,
     ) -> Result<(), Error> {
-        let request = v1::ScheduleCheckpointsRequest { job: job.0, schedule: schedule.into() };
-        self.call("schedule checkpoints", |mut member| {
+        let (job, schedule) = (job.0, schedule.into());
+        let request = v1::ScheduleCheckpointsRequest { job, schedule, check_only: false };
+        self.send_schedule("schedule checkpoints", request).await
+    }
+
+    /// Checks that the leading coordinator and the servers can all write checkpoints to `uri`.
+    ///
+    /// # Errors
+    /// Fails with a message that names the process, the cause and the fix.
+    pub async fn check_location(&self, uri: &str) -> Result<(), Error> {
+        let schedule = Some(v1::CheckpointSchedule { uri: uri.into(), ..Default::default() });
+        let request = v1::ScheduleCheckpointsRequest { job: 0, schedule, check_only: true };
+        let patient = self.with_extra_timeout(STORE_TIMEOUT);
+        patient.send_schedule("check the checkpoint location", request).await
+    }
+
+    async fn send_schedule(
+        &self,
+        what: &'static str,
+        request: v1::ScheduleCheckpointsRequest,
+    ) -> Result<(), Error> {
+        self.call(what, |mut member| {
             let request = request.clone();
             async move { member.schedule_checkpoints(request).await }
         })
@@ -186,6 +206,18 @@ impl Coordinators {
             })
             .await
     }
+}
+
+/// Returns a failure that keeps a restored job from ever loading, preferring a corrupt file.
+///
+/// Failures to save a shard, or to load one that was lost later, do not count: the job has been
+/// trained by then and must not be discarded.
+#[must_use]
+pub fn fatal_load_failure(job: &v1::JobStatus) -> Option<&v1::FileFailure> {
+    let restore = job.view.as_ref()?.restore.as_ref()?;
+    let is_load = |one: &v1::FileFailure| one.permanent && one.checkpoint == restore.checkpoint;
+    let initial = job.file_failures.iter().filter(|one| one.epoch == restore.epoch);
+    initial.filter(|one| one.damaged || is_load(one)).max_by_key(|one| one.damaged)
 }
 
 /// Returns the outcome of the checkpoint `name`, or `None` if it has not finished. Only the last

@@ -168,7 +168,8 @@ impl Coordinators {
     /// # Errors
     /// Fails if the job does not exist or the session never existed.
     pub async fn evict_session(&self, job: JobId, session: SessionId) -> Result<bool, Error> {
-        let request = v1::EvictSessionRequest { job: job.0, session: session.0 };
+        let request =
+            v1::EvictSessionRequest { job: job.0, session: session.0, reason: String::new() };
         Ok(call!(self, "evict the session", evict_session(request))?.evicted)
     }
 

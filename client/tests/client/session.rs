@@ -228,7 +228,7 @@ async fn explain_turns_not_found_into_evicted() {
     let id = session.id();
     let evicted = async { cluster.change_view(|view| view.requests.evicted.push(id)) };
     let (why, ()) = tokio::join!(session.explain(unknown), evicted);
-    assert!(matches!(why, Error::Evicted(session) if session == id), "{why}");
+    assert!(matches!(why, Error::Evicted(session, None) if session == id), "{why}");
 }
 
 #[tokio::test]

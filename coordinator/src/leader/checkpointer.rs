@@ -8,13 +8,12 @@ use std::time::{Duration, Instant};
 use downpour_checkpoint::Error as StoreError;
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::manifest::{CHAIN_MAX, Manifest};
-use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::name::{CheckpointName, MANIFEST};
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::hash::mix64;
 use downpour_core::id::{JobId, ShardId, list};
 use downpour_core::model::spec::JobSpec;
 use downpour_core::protocol::task_queue::TaskQueue;
-use downpour_proto::transport::threads;
 use downpour_proto::v1;
 use parking_lot::Mutex;
 use thiserror::Error;
@@ -24,6 +23,7 @@ use tracing::{info, warn};
 
 use crate::leader::keyed_tasks::KeyedTasks;
 use crate::leader::liveness::Liveness;
+use crate::leader::store_checks::ask_servers;
 use crate::raft::{Error as RaftError, Handle, unix_ms};
 use crate::state::checkpoints::{epoch_after, missing};
 use crate::state::command::deleting::{CHECKPOINTS_MAX, CheckpointEntry, CheckpointList};
@@ -44,6 +44,8 @@ const STORED_BYTES_PER_S_MIN: u64 = 10 << 20;
 const SWEEP_AGE: Duration = CHECKPOINT_TIMEOUT.saturating_mul(4);
 /// Timeout of the final attempt to write the manifest of an overdue checkpoint.
 const FINAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time allowed for the servers' files to become visible to the leader.
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before a failed action is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Minimum time between a failed checkpoint and the next scheduled one.
@@ -67,6 +69,9 @@ pub enum Failure {
     /// The checkpoint exists, but its files, a base checkpoint or its store are missing.
     #[error("checkpoint {0} cannot be used: {1}")]
     Incomplete(CheckpointName, StoreError),
+    /// A server cannot use the checkpoint location.
+    #[error("{0}")]
+    Server(String),
 }
 
 /// Starts and completes checkpoints whenever this member is the leader, until `stop` is canceled.
@@ -86,17 +91,21 @@ pub async fn run(handle: Handle, liveness: Arc<Mutex<Liveness>>, stop: Cancellat
         let cluster = handle.cluster();
         seen.observe(&cluster, Instant::now());
         for (&id, job) in &cluster.jobs {
-            let (clock, shard_bytes) = {
+            let (clock, shard_bytes, refused) = {
                 let liveness = liveness.lock();
-                (liveness.clock(&cluster, id), largest_shard_bytes(&liveness, job))
+                (
+                    liveness.clock(&cluster, id),
+                    largest_shard_bytes(&liveness, job),
+                    refusal(&liveness, job),
+                )
             };
             let known = seen.ages(id, Instant::now());
             let task_queue = cluster.task_queues.get(&id).map(AsRef::as_ref);
             let due = due(job, task_queue, (unix_ms(), known), (clock, shard_bytes));
-            let Some(due) = due else { continue };
+            let Some(due) = due.or_else(|| refused.map(|_| Action::Abort)) else { continue };
             let (handle, liveness) = (handle.clone(), Arc::clone(&liveness));
             jobs.spawn(id, async move {
-                if let Err(error) = execute(&handle, &liveness, id, due, clock).await {
+                if let Err(error) = execute(&handle, &liveness, id, (due, known), clock).await {
                     warn!(job = %id, %error, "checkpoint step failed; will retry");
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
@@ -169,7 +178,7 @@ enum Action {
     Finish {
         late: bool,
     },
-    /// The checkpoint timed out.
+    /// The checkpoint timed out, or a server cannot store it.
     Abort,
     Start {
         incremental: bool,
@@ -181,6 +190,13 @@ fn largest_shard_bytes(liveness: &Liveness, job: &Job) -> u64 {
     let shards = (0..job.view.spec.shards).map(ShardId);
     let reports = shards.filter_map(|shard| liveness.last_report(job.view.job, shard));
     reports.map(|report| report.replica_bytes).max().unwrap_or(0)
+}
+
+/// Returns the problem of a server that cannot store its shard for the open checkpoint.
+fn refusal(liveness: &Liveness, job: &Job) -> Option<String> {
+    let open = &job.view.requests.checkpoint.as_ref()?.checkpoint;
+    let mut failures = liveness.file_failures(&job.view).into_iter();
+    failures.find(|one| one.permanent && one.checkpoint == *open).map(|one| one.problem)
 }
 
 fn due(
@@ -218,20 +234,33 @@ async fn execute(
     handle: &Handle,
     liveness: &Mutex<Liveness>,
     id: JobId,
-    due: Action,
+    (due, known): (Action, CheckpointAges),
     clock: u64,
 ) -> Result<(), Failure> {
     let cluster = handle.cluster();
     let Some(job) = cluster.job(id) else { return Ok(()) };
     match due {
-        Action::Finish { late } => match finish_or_time_out(late, finish(handle, id)).await? {
-            None => Ok(()),
-            Some(error) => end(handle, job, format!("cannot write the manifest: {error}")).await,
-        },
+        Action::Finish { late } => {
+            let error = match finish_or_time_out(late, finish(handle, id)).await {
+                Ok(None) => return Ok(()),
+                Ok(Some(error)) => error,
+                Err(Failure::Store(error)) if error.is_refusal() => error.to_string(),
+                Err(Failure::Store(error @ StoreError::Missing(_)))
+                    if known.stalled > VISIBILITY_TIMEOUT =>
+                {
+                    format!("{error}; the servers and coordinators must share the location")
+                }
+                Err(error) => return Err(error),
+            };
+            end(handle, job, format!("cannot write the manifest: {error}")).await
+        }
         Action::Abort => {
             let Some(open) = &job.checkpoints.open else { return Ok(()) };
             let (awaited, shards) = (job.awaited(), missing(open, job.view.spec.shards));
-            let error = if awaited.is_empty() {
+            let refused = refusal(&liveness.lock(), job);
+            let error = if let Some(problem) = refused {
+                problem
+            } else if awaited.is_empty() {
                 let failures = liveness.lock().file_failures(&job.view);
                 let why =
                     failures.first().map_or_else(String::new, |one| format!(": {}", one.problem));
@@ -369,7 +398,12 @@ pub async fn begin(
     }
     let created_ms = created_ms(job, unix_ms());
     let name = CheckpointName::at(created_ms, nonce);
-    let catalog = Catalog::new(open(uri, Access::Write).await?);
+    // A scheduled checkpoint must start even if the store is broken, so that its failure is
+    // recorded.
+    let catalog = Catalog::new(match request.uri {
+        "" => open(uri, Access::Write).await?,
+        _ => Store::connect(uri, Access::Write).await?,
+    });
     let mut checkpoint_spec = v1::CheckpointSpec {
         uri: uri.into(),
         checkpoint: name.to_string(),
@@ -567,9 +601,10 @@ async fn end(handle: &Handle, job: &Job, mut error: String) -> Result<(), Failur
 /// is rejected.
 ///
 /// # Errors
-/// Fails if the checkpoint or one of its bases is missing.
+/// Fails if the checkpoint or one of its bases is missing, or a server cannot read it.
 pub async fn restore(
     handle: &Handle,
+    liveness: &Mutex<Liveness>,
     request: v1::RestoreJobRequest,
 ) -> Result<(RestoreJob, CheckpointName), Failure> {
     let v1::RestoreJobRequest {
@@ -595,7 +630,7 @@ pub async fn restore(
         (gone @ StoreError::Missing(_), Some(known)) => Failure::Incomplete(known, gone),
         (error, _) => error.into(),
     };
-    let catalog = Catalog::new(open(&uri, Access::Read).await.map_err(none)?);
+    let catalog = Catalog::new(Store::connect(&uri, Access::Read).await.map_err(none)?);
     let newest = checkpoint.is_empty();
     let checkpoint = if newest {
         catalog.latest_before(&job, damaged.as_ref()).await.map_err(none)?.manifest.checkpoint
@@ -622,6 +657,9 @@ pub async fn restore(
     let Some(manifest) = chain.last() else {
         return Err(Failure::Invalid("chain: is empty".into()));
     };
+    let object = catalog.object(&job, &checkpoint, MANIFEST)?;
+    let check = v1::StoreCheck { uri: uri.clone(), object, ..v1::StoreCheck::default() };
+    ask_servers(handle, liveness, check).await?;
     let mut spec = JobSpec { ..manifest.job.clone() };
     if !name.is_empty() {
         spec.name = name;
@@ -688,10 +726,7 @@ pub(crate) fn newest_in_location(
 
 /// Opens a store on a blocking thread, because that accesses the disk or reads certificates.
 pub(crate) async fn open(uri: &str, access: Access) -> Result<Store, StoreError> {
-    let uri = uri.to_owned();
-    let name = uri.clone();
-    let opened = threads::blocking(move || Store::open(&uri, access)).await;
-    opened.map_err(|error| StoreError::Io { object: name, source: std::io::Error::other(error) })?
+    Store::open_async(uri, access).await
 }
 
 #[cfg(test)]

@@ -13,6 +13,8 @@ use downpour_core::cluster::view::JobView;
 use downpour_core::id::{JobId, ServerRef, SessionId, ShardId};
 use downpour_proto::v1;
 
+use crate::leader::nonfinite::NonFiniteSteps;
+use crate::leader::store_checks::StoreChecks;
 use crate::state::Cluster;
 
 /// Maximum number of file failures kept per server.
@@ -50,6 +52,10 @@ pub struct Liveness {
     reports: BTreeMap<(JobId, ShardId), v1::ShardReport>,
     loads: BTreeMap<ServerRef, v1::NodeLoad>,
     file_failures: BTreeMap<ServerRef, Vec<v1::FileFailure>>,
+    /// The non-finite steps that servers have reported.
+    pub nonfinite: NonFiniteSteps,
+    /// The checks of checkpoint locations that servers are asked to run.
+    pub store_checks: StoreChecks,
 }
 
 #[derive(Debug)]
@@ -74,6 +80,8 @@ impl Liveness {
             reports: BTreeMap::new(),
             loads: BTreeMap::new(),
             file_failures: BTreeMap::new(),
+            nonfinite: NonFiniteSteps::default(),
+            store_checks: StoreChecks::default(),
         }
     }
 

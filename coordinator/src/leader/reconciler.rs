@@ -94,6 +94,7 @@ pub async fn run(
     liveness: Arc<Mutex<Liveness>>,
     timeouts: Timeouts,
     move_options: MoveOptions,
+    nonfinite_steps_max: u32,
     metrics: ClusterMetrics,
     stop: CancellationToken,
 ) {
@@ -120,6 +121,7 @@ pub async fn run(
         if detector.check(&status, &cluster, now).await.is_break() {
             continue;
         }
+        super::nonfinite::evict(&handle, &liveness, nonfinite_steps_max, &metrics).await;
         let leads = status.is_leader().then_some(status.term);
         let busy = placing.is_busy(&());
         if let (Some(options), Some(_), false) = (move_options.rebalancing, leads, busy) {

@@ -195,7 +195,8 @@ impl Operator for Service {
         &self,
         request: Request<v1::EvictSessionRequest>,
     ) -> RpcResult<v1::EvictSessionResponse> {
-        let reply = self.propose(Body::EvictSession(request.into_inner())).await?;
+        let request = v1::EvictSessionRequest { reason: String::new(), ..request.into_inner() };
+        let reply = self.propose(Body::EvictSession(request)).await?;
         let Reply::Changed(evicted) = reply else { return Err(mismatch()) };
         Ok(Response::new(v1::EvictSessionResponse { evicted }))
     }

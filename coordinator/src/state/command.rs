@@ -374,8 +374,8 @@ pub enum Command {
     StartMember(String, u64),
     /// Pauses or resumes the workers of a job.
     PauseJob(JobId, bool),
-    /// Closes a session at an operator's request.
-    EvictSession(JobId, SessionId),
+    /// Closes a session for the given reason, or at an operator's request if there is none.
+    EvictSession(JobId, SessionId, Option<String>),
     /// Defines the job's task queue from a worker's plan.
     DefineTaskQueue(JobId, SessionId, Plan),
     /// Reports a worker's finished tasks and requests new ones from the task queue of this
@@ -583,7 +583,8 @@ impl TryFrom<Body> for Command {
             Body::TransferLeader(to) => Command::TransferLeader(to),
             Body::PauseJob(request) => Command::PauseJob(job(request.job)?, request.paused),
             Body::EvictSession(request) => {
-                Command::EvictSession(job(request.job)?, session(request.session)?)
+                let reason = Some(request.reason).filter(|reason| !reason.is_empty());
+                Command::EvictSession(job(request.job)?, session(request.session)?, reason)
             }
             Body::DefineTaskQueue(request) => {
                 let v1::DefineTaskQueueRequest { job: id, session: one, plan } = request;

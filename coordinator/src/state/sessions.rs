@@ -54,7 +54,12 @@ impl State {
 
     /// Closes a session and records the eviction in the view, so that its worker learns the cause.
     /// Succeeds if the session is already closed.
-    pub(super) fn evict_session(&mut self, id: JobId, session: SessionId) -> Outcome {
+    pub(super) fn evict_session(
+        &mut self,
+        id: JobId,
+        session: SessionId,
+        reason: Option<String>,
+    ) -> Outcome {
         let job = self.job(id)?;
         if session.0 > self.last.session {
             return Err(Rejection::NotFound(format!("session {session} has never existed")));
@@ -63,14 +68,16 @@ impl State {
             return Ok(Reply::Changed(false));
         };
         let (name, job_name) = (name.clone(), job.view.spec.name.clone());
-        let evicted = &mut self.job_mut(id).view.requests.evicted;
+        let why = reason.as_ref().map_or_else(String::new, |reason| format!(" because {reason}"));
+        let JobRequests { evicted, eviction_reasons, .. } = &mut self.job_mut(id).view.requests;
         if evicted.len() == JobRequests::EVICTED_MAX {
-            evicted.remove(0);
+            eviction_reasons.remove(&evicted.remove(0));
         }
         evicted.push(session);
+        eviction_reasons.extend(reason.map(|reason| (session, reason)));
         self.record_event(
             "worker",
-            format!("{name} (session {session} of job {job_name}) evicted"),
+            format!("{name} (session {session} of job {job_name}) evicted{why}"),
         );
         self.close_sessions(&[(id, session)])?;
         Ok(Reply::Changed(true))

@@ -64,6 +64,9 @@ impl Job {
             })
             + self.view.requests.rollbacks.iter().map(rollback_bytes).sum::<usize>()
             + self.view.requests.evicted.len() * EVICTED_BYTES
+            + (self.view.requests.eviction_reasons.values())
+                .map(|reason| 2 * EVICTED_BYTES + reason.len())
+                .sum::<usize>()
             + self.labels.iter().map(|(key, value)| label_bytes(key, value)).sum::<usize>()
     }
 }

@@ -303,6 +303,7 @@ async fn only_valid_shard_reports_are_shown() {
         reports: vec![report(job, 1), report(job, 99), report(99, 0)],
         load: Some(v1::NodeLoad::default()),
         file_failures: [&invalid[..], &[failure(job, 0, 1)]].concat(),
+        ..Default::default()
     };
     // A report can be lost if it arrives while the leader prunes the reports of deleted jobs, so
     // retry.

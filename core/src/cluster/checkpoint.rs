@@ -16,8 +16,10 @@ pub struct JobRequests {
     pub rollbacks: Vec<Rollback>,
     /// Whether workers should stop starting new steps.
     pub paused: bool,
-    /// Sessions that an operator evicted, oldest first. Holds at most [`JobRequests::EVICTED_MAX`].
+    /// Evicted sessions, oldest first. Holds at most [`JobRequests::EVICTED_MAX`].
     pub evicted: Vec<SessionId>,
+    /// Why the coordinator evicted a session. Evictions by an operator have no entry.
+    pub eviction_reasons: BTreeMap<SessionId, String>,
 }
 
 impl JobRequests {

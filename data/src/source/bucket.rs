@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use downpour_bucket::{Kind, Problem};
 use futures::future::{BoxFuture, Shared};
 use futures::{FutureExt as _, StreamExt as _};
 use lru::LruCache;
-use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::path::Path;
@@ -60,7 +60,9 @@ pub(crate) fn connect(url: &str) -> Result<Arc<dyn ObjectStore>> {
     let retry = RetryConfig { max_retries: 5, retry_timeout: RETRY_TIMEOUT, ..Default::default() };
     let store = match url.split("://").next().unwrap_or_default() {
         "s3" | "s3a" => {
-            AmazonS3Builder::from_env().with_url(bucket).with_retry(retry).build().map(shared)
+            let name = bucket.split_once("://").map_or(bucket, |(_, name)| name);
+            let store = downpour_bucket::s3(name, retry);
+            return store.map(shared).map_err(|problem| Error::file(url, problem));
         }
         "gs" => {
             let builder = GoogleCloudStorageBuilder::from_env();
@@ -77,7 +79,11 @@ pub(crate) fn connect(url: &str) -> Result<Arc<dyn ObjectStore>> {
     store.map_err(|error| inaccessible(url, &error))
 }
 
-fn inaccessible(url: &str, error: &dyn std::error::Error) -> Error {
+fn inaccessible(url: &str, error: &StoreError) -> Error {
+    let problem = Problem::of(error);
+    if url.starts_with("s3") && problem.kind != Kind::Other {
+        return Error::file(url, problem);
+    }
     let settings = match url.as_bytes().first() {
         Some(b's') => {
             "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, and for another store than \

@@ -1,9 +1,10 @@
 //! Job startup and shutdown: joining a running job, restoring it from a checkpoint, resetting it,
 //! and saving the final checkpoint.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use downpour_client::{Coordinators, Error, RejectionKind};
+use downpour_client::{Coordinators, Error, RejectionKind, fatal_load_failure};
 use downpour_core::id::{JobId, SessionId};
 use downpour_proto::v1;
 use tokio::time::sleep;
@@ -25,6 +26,8 @@ pub struct Checkpoints {
 
 /// Interval between status checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval between progress messages during a restore.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Time allowed for restarted coordinators and servers to discover each other, and for lost shards
 /// to be rolled back to a checkpoint.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -84,11 +87,14 @@ pub(super) fn id(status: &v1::JobStatus) -> JobId {
     JobId(status.view.as_ref().map_or(0, |view| view.job))
 }
 
-/// A corrupt checkpoint that prevents a job from being restored.
-pub(super) struct CorruptCheckpoint {
+/// Why the servers will never load the checkpoint that a job was created from.
+pub(super) struct LoadFailure {
+    job: JobId,
     /// The version of the job's view.
     version: u64,
     checkpoint: String,
+    /// True if a file is corrupt, and false if it is inaccessible.
+    pub(super) damaged: bool,
     /// The error message, which names the file.
     pub(super) problem: String,
 }
@@ -98,7 +104,7 @@ pub(super) struct CorruptCheckpoint {
 ///
 /// The first worker to arrive requests the restore. The others join, including workers that were
 /// already running (see [`was_recreated`]). If the servers find a corrupt file, falls back to the
-/// previous checkpoint.
+/// previous checkpoint. A job that cannot be loaded is deleted.
 pub(crate) async fn restore(
     coordinators: &Coordinators,
     name: &str,
@@ -109,7 +115,10 @@ pub(crate) async fn restore(
         let job = wait_until_settled(coordinators, name, uri).await?;
         let damaged = match &job {
             Some(job) if !is_lost(job) => match wait_until_loaded(coordinators, name).await? {
-                Some(damaged) => Some(damaged),
+                Some(failure) if failure.damaged => Some(failure),
+                Some(failure) => return Err(abandon(coordinators, &failure, "").await),
+                // Another process gave up on the restore. That is no reason to start from scratch.
+                None if status(coordinators, name).await?.is_none() => continue,
                 None => return Ok(()),
             },
             _ => None,
@@ -124,7 +133,7 @@ pub(crate) async fn restore(
             if_version: job.as_ref().map_or(0, version),
             ..v1::RestoreJobRequest::default()
         };
-        if let Some(CorruptCheckpoint { version, checkpoint, problem }) = &damaged {
+        if let Some(LoadFailure { version, checkpoint, problem, .. }) = &damaged {
             tracing::warn!(
                 job = name,
                 checkpoint,
@@ -135,10 +144,9 @@ pub(crate) async fn restore(
         }
         let result = match coordinators.restore_job(&request).await {
             Err(Error::NotFound { .. }) => {
-                if let Some(CorruptCheckpoint { problem, .. }) = damaged {
-                    let message = format!("{problem}; {uri} has no older checkpoint");
-                    let what = "restore job";
-                    return Err(Error::Rejected { what, code: RejectionKind::Other, message });
+                if let Some(failure) = &damaged {
+                    let note = format!("; {uri} has no older checkpoint");
+                    return Err(abandon(coordinators, failure, &note).await);
                 }
                 tracing::debug!(job = name, uri, "no checkpoint found; starting from scratch");
                 let Some(lost) = &job else { return Ok(()) };
@@ -151,9 +159,36 @@ pub(crate) async fn restore(
             Err(Error::Rejected { code: RejectionKind::Conflict, .. }) => {
                 sleep(POLL_INTERVAL).await;
             }
-            Err(error) => return Err(error),
+            Err(error) => {
+                let Some(failure) = &damaged else { return Err(error) };
+                return Err(abandon(coordinators, failure, &format!("; {error}")).await);
+            }
         }
     }
+}
+
+/// Deletes a job that cannot be loaded, and returns the error to report.
+async fn abandon(coordinators: &Coordinators, failure: &LoadFailure, note: &str) -> Error {
+    if let Err(error) = ignore_not_found(coordinators.delete_job(failure.job).await) {
+        tracing::warn!(%error, "cannot delete the partly restored job; run `psctl job delete`");
+    }
+    let message = format!("{}{note}", failure.problem);
+    Error::Rejected { what: "restore job", code: RejectionKind::Other, message }
+}
+
+/// Checks that the cluster can write checkpoints to `uri`. A job that goes on with the same
+/// location is not checked again, so that workers can rejoin it while the store is down.
+pub(crate) async fn check_location(
+    coordinators: &Coordinators,
+    name: &str,
+    uri: &str,
+    start_over: bool,
+) -> Result<(), Error> {
+    let schedule = status(coordinators, name).await?.and_then(|job| job.checkpoints?.schedule);
+    if !start_over && schedule.is_some_and(|schedule| schedule.uri == uri) {
+        return Ok(());
+    }
+    coordinators.check_location(uri).await
 }
 
 /// Returns true if `job` was replaced by a job of the same name that was restored from a
@@ -213,12 +248,12 @@ async fn wait_until_settled(
     }
 }
 
-/// Waits until all shards of a restored job are loaded, or one of them turns out to be corrupt.
+/// Waits until all shards of a restored job are loaded, or one of them cannot be loaded.
 pub(super) async fn wait_until_loaded(
     coordinators: &Coordinators,
     name: &str,
-) -> Result<Option<CorruptCheckpoint>, Error> {
-    let mut logged = Instant::now();
+) -> Result<Option<LoadFailure>, Error> {
+    let (mut logged, mut reported) = (Instant::now(), BTreeSet::new());
     // The highest number of loaded shards so far, and when it was reached.
     let (mut max_loaded, mut last_progress) = (0, logged);
     loop {
@@ -232,33 +267,31 @@ pub(super) async fn wait_until_loaded(
         if loaded > max_loaded {
             (max_loaded, last_progress) = (loaded, Instant::now());
         }
-        if let Some(failure) =
-            job.file_failures.iter().find(|one| one.damaged && is_initial_restore(one, &job))
-        {
-            let (checkpoint, problem) = (checkpoint.into(), failure.problem.clone());
-            return Ok(Some(CorruptCheckpoint { version: version(&job), checkpoint, problem }));
+        if let Some(failure) = fatal_load_failure(&job) {
+            return Ok(Some(LoadFailure {
+                job: id(&job),
+                version: version(&job),
+                checkpoint: checkpoint.into(),
+                damaged: failure.damaged,
+                problem: failure.problem.clone(),
+            }));
         }
-        let failure_text = job.file_failures.first().map_or("no errors", |one| &one.problem);
-        let last = format!(
-            "loaded {loaded} of {shards} shards from checkpoint {checkpoint} in {uri}; remaining \
-             shards: {failure_text}"
-        );
+        for v1::FileFailure { problem, .. } in &job.file_failures {
+            if reported.insert(problem.clone()) {
+                tracing::warn!("{problem}; the server is retrying");
+            }
+        }
+        let last =
+            format!("loaded {loaded} of {shards} shards from checkpoint {checkpoint} in {uri}");
         if last_progress.elapsed() > SHARD_LOAD_TIMEOUT {
             return Err(Error::Deadline { what: "restore job", timeout: SHARD_LOAD_TIMEOUT, last });
         }
-        if logged.elapsed() > Duration::from_secs(10) {
+        if logged.elapsed() > PROGRESS_INTERVAL {
             tracing::info!("{last}");
             logged = Instant::now();
         }
         sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Returns true if the failure happened during the initial restore. A shard that is lost later must
-/// not cause the training since then to be discarded.
-fn is_initial_restore(failure: &v1::FileFailure, job: &v1::JobStatus) -> bool {
-    let restore_request = job.view.as_ref().and_then(|view| view.restore.as_ref());
-    restore_request.is_some_and(|restore_request| restore_request.epoch == failure.epoch)
 }
 
 /// Deletes the job so that training starts from scratch.

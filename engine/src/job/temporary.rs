@@ -63,11 +63,12 @@ impl JobBuilder {
         };
         temporary.checkpoint = cluster.block_on(coordinators.restore_job(&request))??.checkpoint;
         let loaded = resume::wait_until_loaded(coordinators, &name);
-        if let Some(damaged) = cluster.block_on_interruptible(loaded)? {
-            let (checkpoint, problem) = (&temporary.checkpoint, damaged.problem);
-            return Err(Error::usage(format!(
-                "checkpoint {checkpoint} is damaged: {problem}; name an older one"
-            )));
+        if let Some(failure) = cluster.block_on_interruptible(loaded)? {
+            let (checkpoint, problem) = (&temporary.checkpoint, failure.problem);
+            return Err(Error::usage(match failure.damaged {
+                true => format!("checkpoint {checkpoint} is damaged: {problem}; name an older one"),
+                false => format!("cannot load checkpoint {checkpoint}: {problem}"),
+            }));
         }
         let builder = JobBuilder { session: self.session, ..cluster.job(&name) };
         let job = builder.existing().evaluator().open()?;
@@ -141,6 +142,12 @@ async fn find_named(location: &str, job: &str) -> Result<(String, Vec<v1::Restor
     };
     let uri = absolute.trim_end_matches('/');
     check_uri(uri)?;
+    // Report an unusable bucket, unless the coordinators can be asked for the named job instead.
+    if uri.starts_with("s3://")
+        && let Err(error) = Store::connect(uri, Access::Read).await
+    {
+        return if job.is_empty() { Err(error.into()) } else { Ok((uri.into(), Vec::new())) };
+    }
     let (parent, last) = uri.rsplit_once('/').unwrap_or_default();
     let (grandparent, before_last) = parent.rsplit_once('/').unwrap_or_default();
     let request = |uri: &str, job: &str, checkpoint: &str| v1::RestoreJobRequest {

@@ -15,7 +15,7 @@ use tokio::time::MissedTickBehavior;
 use tonic::{Code, Status};
 use tracing::{error, info, warn};
 
-use crate::host::checkpoint::take;
+use crate::host::checkpoint::{checks, take};
 use crate::host::for_job;
 use crate::host::lease::{BootTime, Lease};
 use crate::host::replication::monitor;
@@ -183,7 +183,11 @@ async fn heartbeats(host: &Arc<ServerState>, interval: Duration) {
     let mut reporter = Reporter::new(Instant::now(), &host.process.metrics);
     let mut time_limit = HEARTBEAT_TIMEOUT;
     loop {
-        beats.tick().await;
+        tokio::select! {
+            biased;
+            _ = beats.tick() => {}
+            () = host.store_checks.finished.notified() => {}
+        }
         let (reports, load) = reporter.due(host, Instant::now());
         let file_failures = if load.is_some() {
             host.file_failures.current(|job| host.view(job))
@@ -192,7 +196,12 @@ async fn heartbeats(host: &Arc<ServerState>, interval: Duration) {
         };
         let server = Some(host.me.into());
         notify_followers(host);
-        let request = v1::HeartbeatRequest { server, reports, load, file_failures };
+        let nonfinite = host.nonfinite.take(|job, session| {
+            host.view(job).is_some_and(|view| !view.sessions.contains(session))
+        });
+        let store_checks = host.store_checks.results();
+        let request =
+            v1::HeartbeatRequest { server, reports, load, file_failures, nonfinite, store_checks };
         let calling = host.process.coordinators.call(time_limit, |mut client| {
             let request = request.clone();
             // Each attempt is a separate request, and the lease starts when it is sent.
@@ -206,6 +215,7 @@ async fn heartbeats(host: &Arc<ServerState>, interval: Duration) {
             Ok((.., reply)) if reply.fenced => return,
             Ok((sent, took, reply)) => {
                 host.lease.renew(sent, Duration::from_millis(reply.lease_ms), reply.version);
+                checks::update(host, reply.store_checks);
                 let quick = 2 * took < HEARTBEAT_TIMEOUT;
                 time_limit = if quick { HEARTBEAT_TIMEOUT } else { HEARTBEAT_TIMEOUT_MAX };
             }

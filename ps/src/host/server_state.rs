@@ -27,6 +27,7 @@ use tonic::Status;
 use tracing::{info, warn};
 
 use crate::config::Config;
+use crate::host::checkpoint::checks::StoreChecks;
 use crate::host::checkpoint::failures::FileFailures;
 use crate::host::checkpoint::loads::Loads;
 use crate::host::checkpoint::restore;
@@ -34,6 +35,7 @@ use crate::host::coordinators::Coordinators;
 use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::lease::{BootTime, Lease};
 use crate::host::memory_usage::MemoryUsage;
+use crate::host::nonfinite::NonFinitePushes;
 use crate::host::peers::Peers;
 use crate::host::replication::stream::ReplicationStream;
 use crate::host::replication::{promote, send_snapshot};
@@ -70,6 +72,8 @@ pub(crate) struct ServerState {
     pub(crate) peers: Peers,
     pub(crate) loads: Loads,
     pub(crate) file_failures: FileFailures,
+    pub(crate) store_checks: StoreChecks,
+    pub(crate) nonfinite: NonFinitePushes,
     /// The last round reported by each job's shard 0.
     pub(crate) rounds: RoundCache,
     /// Canceled when this incarnation ends.
@@ -98,6 +102,8 @@ impl ServerState {
             peers: Peers::default(),
             loads: Loads::new(),
             file_failures: FileFailures::default(),
+            store_checks: StoreChecks::default(),
+            nonfinite: NonFinitePushes::default(),
             rounds: RoundCache::default(),
             token,
             shards: DashMap::default(),

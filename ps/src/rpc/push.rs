@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use downpour_core::id::{JobId, PrimaryEpoch, SessionId, ShardId};
+use downpour_core::protocol::dedup::{Rejection, RejectionReason};
 use downpour_proto::access::Caller;
 use downpour_proto::convert::validate;
 use downpour_proto::v1::RetryReason;
@@ -184,6 +185,12 @@ impl Header {
             PushOutcome::Logged(ticket) => {
                 if let Some(staleness) = ticket.staleness {
                     server.observe_staleness(&hosted, staleness);
+                }
+                if let Some(Rejection { reason: RejectionReason::NotFinite, variable }) =
+                    ticket.rejection.filter(|_| !ticket.duplicate)
+                {
+                    let position = (part.sequence, self.clock);
+                    server.nonfinite.record((key, self.session), position, variable);
                 }
                 PartState::Waiting(Arc::clone(server), hosted, ticket)
             }

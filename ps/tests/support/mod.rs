@@ -135,7 +135,7 @@ impl Coordinator for Service {
     ) -> Result<Response<v1::HeartbeatResponse>, Status> {
         let server = request.into_inner().server.unwrap_or_default();
         let fenced = *self.0.fenced.borrow() == server.incarnation;
-        Ok(Response::new(v1::HeartbeatResponse { lease_ms: 10_000, fenced, version: 0 }))
+        Ok(Response::new(v1::HeartbeatResponse { lease_ms: 10_000, fenced, ..Default::default() }))
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<v1::WatchEvent, Status>> + Send>>;

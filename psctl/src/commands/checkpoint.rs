@@ -1,5 +1,7 @@
 //! `psctl checkpoint`
 
+use std::collections::BTreeSet;
+
 use anyhow::{anyhow, bail};
 use downpour_checkpoint::catalog::{Catalog, Latest};
 use downpour_checkpoint::manifest::Manifest;
@@ -79,7 +81,7 @@ pub(super) async fn find(
     job: &str,
     name: Option<&str>,
 ) -> anyhow::Result<(Catalog, Latest)> {
-    let catalog = open(uri)?;
+    let catalog = open(uri).await?;
     let named = |manifest| Latest { manifest, damaged: Vec::new() };
     let found = match name {
         Some("best") => match catalog.latest(job).await.map(|latest| latest.manifest.best()) {
@@ -90,8 +92,9 @@ pub(super) async fn find(
         Some(name) => catalog.manifest(job, &parse_name(name)?).await.map(named),
         None => catalog.latest(job).await,
     };
-    let found = found.map_err(|error| {
-        anyhow!("{error}; run `psctl checkpoint list {uri}` to see the available checkpoints")
+    let found = found.map_err(|error| match error {
+        downpour_checkpoint::Error::Store { .. } => error.into(),
+        _ => anyhow!("{error}; run `psctl checkpoint list {uri}` to see the available checkpoints"),
     })?;
     for (name, problem) in &found.damaged {
         print_status!("skipping damaged checkpoint {name}: {problem}");
@@ -99,8 +102,8 @@ pub(super) async fn find(
     Ok((catalog, found))
 }
 
-fn open(uri: &str) -> anyhow::Result<Catalog> {
-    let opened = Store::open(uri, Access::Read);
+async fn open(uri: &str) -> anyhow::Result<Catalog> {
+    let opened = Store::connect(uri, Access::Read).await;
     Ok(Catalog::new(opened.map_err(|error| match error {
         downpour_checkpoint::Error::Uri { .. } => Exit::Usage(error.to_string()).into(),
         error => anyhow::Error::from(error),
@@ -111,11 +114,10 @@ fn parse_name(name: &str) -> anyhow::Result<CheckpointName> {
     CheckpointName::new(name).map_err(|bad| Exit::Usage(bad.to_string()).into())
 }
 
-/// Prints an error that a server is retrying, unless it equals `last_reported`.
-fn report_retry(bar: &ProgressBar, last_reported: &mut String, problem: &str) {
-    if last_reported != problem {
+/// Prints an error that a server is retrying, unless it is in `reported`.
+fn report_retry(bar: &ProgressBar, reported: &mut BTreeSet<String>, problem: &str) {
+    if reported.insert(problem.into()) {
         bar.suspend(|| print_status!("{problem}; the server is retrying"));
-        problem.clone_into(last_reported);
     }
 }
 

@@ -2,23 +2,25 @@
 
 mod register;
 
+use std::cell::Cell;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use downpour_checkpoint::catalog::Latest;
 use downpour_core::id::JobId;
 use downpour_predict::export::{self, Destination, Options, Summary};
 use downpour_predict::{Graph, RowType, Unseen};
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use serde::Serialize;
-use tokio::signal::unix::{SignalKind, signal};
 
 use super::checkpoint::find;
 use super::job;
 use crate::cli::{Connection, Exit};
+use crate::local::Interrupt;
 use crate::output::{self, Format, count};
+use crate::signals::Signals;
 use register::{Registered, Registry};
 
 #[derive(Debug, clap::Args)]
@@ -90,13 +92,19 @@ struct ExportResult {
 }
 
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
-    let (mut interrupt, mut terminate) =
-        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    // Dropping the export removes its partial files.
-    let exported = tokio::select! {
-        exported = Box::pin(write(&args)) => exported?,
-        _ = interrupt.recv() => bail!("the export was interrupted"),
-        _ = terminate.recv() => bail!("the export was terminated"),
+    let (mut signals, interrupt, publishing) =
+        (Signals::new()?, Interrupt::default(), Cell::new(false));
+    let mut writing = Box::pin(write(&args, &publishing, interrupt.clone()));
+    let exported = loop {
+        tokio::select! {
+            exported = &mut writing => break exported?,
+            what = signals.recv() => {
+                // Dropping the export removes its local files, but an upload must delete its own.
+                ensure!(publishing.get() && !interrupt.is_set(), "the export was {what}");
+                print_status!("deleting the uploaded files; signal again to exit immediately");
+                interrupt.set();
+            }
+        }
     };
     for warning in &exported.summary.warnings {
         print_status!("warning: {warning}");
@@ -104,7 +112,11 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     output::properties(format, &exported, properties)
 }
 
-async fn write(args: &Args) -> anyhow::Result<ExportResult> {
+async fn write(
+    args: &Args,
+    publishing: &Cell<bool>,
+    interrupt: Interrupt,
+) -> anyhow::Result<ExportResult> {
     let registry = match &args.register {
         Some(name) => Some(Registry::connect(name, args.alias.clone()).await?),
         None => None,
@@ -151,7 +163,9 @@ async fn write(args: &Args) -> anyhow::Result<ExportResult> {
         progress: Some(progress),
     };
     let summary = export::write(&catalog, manifest, &destination.staging(), options).await?;
-    let files = destination.publish().await?;
+    publishing.set(true);
+    let files = destination.publish(move || interrupt.is_set()).await?;
+    publishing.set(false);
     let registered = match registry.zip(origin) {
         Some((registry, origin)) => {
             Some(registry.add(origin, &files).await.with_context(|| {

@@ -22,20 +22,23 @@ fn pause_is_idempotent_and_survives_a_snapshot() {
 fn eviction_closes_the_session_and_is_recorded_in_the_view() {
     let (mut machine, _) = Machine::with_job(1, 1);
     let (stays, goes) = (machine.open(JOB), machine.open(JOB));
-    assert_eq!(machine.apply(Command::EvictSession(JOB, goes)), Ok(Reply::Changed(true)));
+    assert_eq!(machine.apply(Command::EvictSession(JOB, goes, None)), Ok(Reply::Changed(true)));
     let view = machine.state.cluster().job(JOB).unwrap().view.clone();
     assert!(view.sessions.contains(goes) && !view.sessions.contains(stays));
     assert_eq!((view.requests.evicted, view.version), (vec![goes], machine.index));
-    assert_eq!(machine.apply(Command::EvictSession(JOB, goes)), Ok(Reply::Changed(false)));
-    let never = machine.apply(Command::EvictSession(JOB, SessionId(99)));
+    assert_eq!(machine.apply(Command::EvictSession(JOB, goes, None)), Ok(Reply::Changed(false)));
+    let never = machine.apply(Command::EvictSession(JOB, SessionId(99), None));
     assert!(matches!(never, Err(Rejection::NotFound(_))));
     assert_eq!(State::restore(&machine.state.snapshot()).unwrap(), machine.state);
 
     // Only the most recent evictions are kept.
     for _ in 0..100 {
         let session = machine.open(JOB);
-        machine.apply(Command::EvictSession(JOB, session)).unwrap();
+        machine.apply(Command::EvictSession(JOB, session, Some("a reason".into()))).unwrap();
     }
     let evicted = &machine.state.cluster().job(JOB).unwrap().view.requests.evicted;
     assert_eq!((evicted.len(), evicted.contains(&goes)), (64, false));
+    let reasons = &machine.state.cluster().job(JOB).unwrap().view.requests.eviction_reasons;
+    assert!(reasons.keys().eq(evicted));
+    assert_eq!(State::restore(&machine.state.snapshot()).unwrap(), machine.state);
 }

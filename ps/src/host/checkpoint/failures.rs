@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use dashmap::DashMap;
+use downpour_checkpoint::Error;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{JobId, PrimaryEpoch};
 use downpour_proto::v1;
@@ -11,6 +12,24 @@ use crate::host::hosted::ShardKey;
 
 /// Maximum number of file failures per heartbeat.
 const FILE_FAILURES_MAX: usize = 100;
+
+/// Whether retrying a failed load or save can help.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Severity {
+    Temporary,
+    /// A file is missing, or the store refuses this server.
+    Permanent,
+    /// A file is corrupt.
+    Damaged,
+}
+
+impl Severity {
+    /// Returns `Permanent` if `is_permanent` holds for the store error that caused `error`.
+    pub(crate) fn of(error: &anyhow::Error, is_permanent: impl Fn(&Error) -> bool) -> Self {
+        let permanent = error.chain().filter_map(|cause| cause.downcast_ref()).any(is_permanent);
+        if permanent { Self::Permanent } else { Self::Temporary }
+    }
+}
 
 /// The most recent error for each shard and checkpoint.
 #[derive(Debug, Default)]
@@ -23,15 +42,17 @@ impl FileFailures {
         &self,
         (key, epoch): (ShardKey, PrimaryEpoch),
         checkpoint: &str,
-        problem: &anyhow::Error,
-        damaged: bool,
+        (server, problem): (&str, &anyhow::Error),
+        severity: Severity,
     ) {
         let failure = v1::FileFailure {
             job: key.job.0,
             shard: key.shard.0,
             epoch: epoch.0,
-            problem: format!("{problem:#}"),
-            damaged,
+            problem: format!("on server {server}: {problem:#}"),
+            checkpoint: checkpoint.into(),
+            damaged: severity == Severity::Damaged,
+            permanent: severity != Severity::Temporary,
         };
         self.0.insert((key, checkpoint.to_owned()), failure);
     }

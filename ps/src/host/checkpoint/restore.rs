@@ -20,6 +20,7 @@ use downpour_proto::transport::threads;
 use tokio::sync::SemaphorePermit;
 use tracing::{info, warn};
 
+use crate::host::checkpoint::failures::Severity;
 use crate::host::hosted::ShardKey;
 use crate::host::server_state::ServerState;
 use crate::shard::snapshot_loader::Loader;
@@ -75,8 +76,9 @@ pub(crate) fn start(
                     return owner.restored(key, restore_spec.epoch, state);
                 }
                 Err(error) => {
-                    let damaged = is_damaged(&error);
-                    owner.file_failures.record((key, restore_spec.epoch), &restore_spec.checkpoint, &error, damaged);
+                    let severity = severity(&error);
+                    let problem = (owner.process.config.name.as_str(), &error);
+                    owner.file_failures.record((key, restore_spec.epoch), &restore_spec.checkpoint, problem, severity);
                     warn!(job = %key.job, shard = %key.shard, error = format!("{error:#}"),
                         "failed to load shard from checkpoint; retrying");
                     tokio::time::sleep(RETRY_DELAY).await;
@@ -84,6 +86,15 @@ pub(crate) fn start(
             }
         }
     });
+}
+
+fn severity(error: &anyhow::Error) -> Severity {
+    if is_damaged(error) {
+        return Severity::Damaged;
+    }
+    Severity::of(error, |error| {
+        error.is_refusal() || matches!(error, downpour_checkpoint::Error::Missing(_))
+    })
 }
 
 /// Returns true if the files are corrupt, as opposed to inaccessible.

@@ -32,6 +32,7 @@ use tokio::sync::watch;
 use tonic::Status;
 use tracing::{info, warn};
 
+use crate::host::checkpoint::failures::Severity;
 use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::server_state::ServerState;
 use crate::shard::Role;
@@ -122,6 +123,15 @@ async fn save_job(server: Arc<ServerState>, job: JobId, uri: String) -> (JobId, 
             done.extend(due.iter().filter(|hosted| is_stored(hosted)).map(|hosted| part(hosted)));
             due.retain(|hosted| !is_stored(hosted));
         }
+        // Probe the store before any snapshot is taken. A store that has never worked for this
+        // server is probably misconfigured, whatever the error is.
+        if let Some(hosted) = due.first()
+            && let Err(error) = super::catalog(&uri, Access::Write).await
+        {
+            failed(&server, part(hosted), &error.into(), Severity::Permanent);
+            tokio::time::sleep(RETRY_DELAY).await;
+            continue;
+        }
         let bytes = due.iter().map(|hosted| hosted.shard.lock().state().snapshot_bytes()).sum();
         let concurrency = concurrency(spec, bytes);
         let saves = due.into_iter().map(|hosted| async {
@@ -137,19 +147,22 @@ async fn save_job(server: Arc<ServerState>, job: JobId, uri: String) -> (JobId, 
                 done.insert(part);
                 continue;
             };
-            let (key, epoch, checkpoint) = part;
-            if has_ended(&server, job, &checkpoint) {
-                continue;
+            if !has_ended(&server, job, &part.2) {
+                failed(&server, part, &error, Severity::of(&error, Error::is_refusal));
+                pause = RETRY_DELAY;
             }
-            server.file_failures.record((key, epoch), &checkpoint, &error, false);
-            let ShardKey { job, shard } = key;
-            warn!(%job, %shard, %epoch, checkpoint, error = format!("{error:#}"),
-                "failed to save shard; retrying");
-            pause = RETRY_DELAY;
         }
         tokio::time::sleep(pause).await;
     }
     (job, uri)
+}
+
+fn failed(server: &ServerState, part: Part, error: &anyhow::Error, severity: Severity) {
+    let (key @ ShardKey { job, shard }, epoch, checkpoint) = part;
+    let problem = (server.process.config.name.as_str(), error);
+    server.file_failures.record((key, epoch), &checkpoint, problem, severity);
+    warn!(%job, %shard, %epoch, checkpoint, error = format!("{error:#}"),
+        "failed to save shard; retrying");
 }
 
 /// Returns how many shards to save concurrently, given their total size in bytes.

@@ -1,5 +1,6 @@
 //! `psctl checkpoint create`
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -77,6 +78,10 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let id = JobId(job.job);
     let within =
         args.within.unwrap_or(if args.barrier { BARRIER_TIMEOUT } else { CHECKPOINT_TIMEOUT });
+    // Without waiting, nothing would report that the servers cannot write there.
+    if args.no_wait && !args.to.is_empty() {
+        coordinators.check_location(&args.to).await?;
+    }
     let response = if args.barrier {
         coordinators.create_checkpoint_with_barrier(id, &args.to, args.incremental, within).await
     } else {
@@ -93,11 +98,11 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     };
     if !args.no_wait {
         let bar = ProgressBar::new(job.shards.into()).with_message("shards");
-        let mut last_reported = String::new();
+        let mut reported = BTreeSet::new();
         let progress = |saving: &CheckpointProgress| {
             bar.set_position(saving.shards.into());
             if let Some(problem) = &saving.problem {
-                super::report_retry(&bar, &mut last_reported, problem);
+                super::report_retry(&bar, &mut reported, problem);
             }
         };
         let name = created.checkpoint.clone();

@@ -35,7 +35,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
-    let catalog = open(&args.from)?;
+    let catalog = open(&args.from).await?;
     if !args.yes {
         return Err(Exit::Usage(
             "deleting checkpoints cannot be undone; pass --yes to confirm".into(),

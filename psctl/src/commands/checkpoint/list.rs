@@ -24,7 +24,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
-    let catalog = open(&args.from)?;
+    let catalog = open(&args.from).await?;
     let jobs = match &args.job {
         Some(job) => vec![job.clone()],
         None => catalog.jobs().await?,

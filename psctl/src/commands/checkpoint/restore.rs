@@ -1,19 +1,22 @@
 //! `psctl checkpoint restore`
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use downpour_checkpoint::catalog::Latest;
-use downpour_client::{Coordinators, Error, RejectionKind};
+use downpour_client::{Coordinators, Error, RejectionKind, fatal_load_failure};
 use downpour_core::cluster::view::JobView;
+use downpour_core::id::JobId;
 use downpour_proto::v1;
-use indicatif::ProgressBar;
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Serialize;
 
 use super::CheckpointSelector;
 use crate::cli::Connection;
 use crate::commands::job::delete;
 use crate::output::{self, Format, count};
+use crate::signals::Signals;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -23,6 +26,8 @@ Examples:
   psctl checkpoint restore s3://models/ctr ctr --replace
 
 The number of servers may differ from when the checkpoint was written. Each server reads its own shards, so a file:// directory must be shared by all servers.
+
+If the restore fails or is interrupted, the partly restored job is deleted.
 
 With --replace, clients must reopen the job, and the job keeps its checkpoint schedule. That schedule may delete the checkpoint while it is being read; run `psctl checkpoint schedule JOB --off` first to prevent this.")]
 pub(crate) struct Args {
@@ -40,13 +45,15 @@ pub(crate) struct Args {
     /// Replicas per shard [default: the value in the checkpoint]
     #[arg(long, value_name = "COUNT")]
     replicas: Option<u32>,
-    /// Time limit for the restore
+    /// Give up if no further shard is loaded for this long
     #[arg(long, value_name = "TIME", default_value = "15m", value_parser = humantime::parse_duration)]
     within: Duration,
     #[command(flatten)]
     connection: Connection,
 }
 
+/// Interval between progress lines when there is no terminal for a progress bar.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 /// How long to retry version conflicts with a job that keeps changing.
 const CONFLICT_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -70,6 +77,54 @@ async fn status_of(coordinators: &Coordinators, id: u64) -> anyhow::Result<v1::J
 fn loaded(job: &v1::JobStatus) -> (usize, usize) {
     let shards = job.view.as_ref().map_or(0, |view| view.shards.len());
     (job.reports.iter().filter(|report| report.last_lsn > 0).count(), shards)
+}
+
+/// The error for a job whose servers will never load its checkpoint.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Unloadable(String);
+
+/// Waits until every shard is loaded, and shows the progress and the servers' errors meanwhile.
+async fn wait_until_loaded(
+    coordinators: &Coordinators,
+    id: u64,
+    within: Duration,
+) -> anyhow::Result<v1::JobStatus> {
+    let style = ProgressStyle::with_template("{bar:40} {pos} of {len} shards loaded")?;
+    let bar = ProgressBar::no_length().with_style(style).with_finish(ProgressFinish::AndClear);
+    let (mut reported, mut printed) = (BTreeSet::new(), Instant::now());
+    let (mut most_loaded, mut progressed) = (0, Instant::now());
+    loop {
+        let job = status_of(coordinators, id).await?;
+        let (loaded, shards) = loaded(&job);
+        if loaded == shards {
+            return Ok(job);
+        }
+        bar.set_length(shards as u64);
+        bar.set_position(loaded as u64);
+        if bar.is_hidden() && printed.elapsed() > PROGRESS_INTERVAL {
+            print_status!("loaded {loaded} of {shards} shards");
+            printed = Instant::now();
+        }
+        if let Some(v1::FileFailure { problem, damaged, .. }) = fatal_load_failure(&job) {
+            let fix = ". Restore an older checkpoint with --checkpoint NAME";
+            bail!(Unloadable(format!("{problem}{}", if *damaged { fix } else { "" })));
+        }
+        // An unreachable store may recover.
+        for failure in &job.file_failures {
+            super::report_retry(&bar, &mut reported, &failure.problem);
+        }
+        if loaded > most_loaded {
+            (most_loaded, progressed) = (loaded, Instant::now());
+        }
+        ensure!(
+            progressed.elapsed() <= within,
+            "timed out with {loaded} of {shards} shards loaded, after {} without progress; check \
+             the servers' logs or raise --within",
+            humantime::format_duration(within)
+        );
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
 }
 
 #[derive(Serialize)]
@@ -98,6 +153,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
              --replace to overwrite it"
         );
     }
+    let existing_id = existing.as_ref().map(|existing| existing.job.0);
     let replaced = existing.filter(|_| args.replace);
     // Replacing a job is irreversible, so verify the entire checkpoint first.
     if replaced.is_some() {
@@ -125,6 +181,8 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         if_version: 0,
         keep_task_queue: false,
     };
+    // A signal takes effect after the request, because the job could otherwise appear later.
+    let mut signals = Signals::new()?;
     let retry_deadline = Instant::now() + CONFLICT_RETRY_TIMEOUT;
     let response = loop {
         if let Some(replaced) = &replaced {
@@ -140,42 +198,36 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         }
         match coordinators.restore_job(&request).await {
             Err(Error::Rejected { code: RejectionKind::Conflict, .. })
-                if replaced.is_some() && Instant::now() < retry_deadline => {}
+                if replaced.is_some() && Instant::now() < retry_deadline =>
+            {
+                if let Ok(what) = tokio::time::timeout(Duration::ZERO, signals.recv()).await {
+                    bail!("the restore was {what}, so the job was not replaced");
+                }
+            }
             response => break response?,
         }
     };
-    let deadline = started + args.within;
-    let mut bar: Option<ProgressBar> = None;
-    let mut last_reported = String::new();
-    let job = loop {
-        let job = status_of(&coordinators, response.job).await?;
-        let (loaded, shards) = loaded(&job);
-        let bar = bar.get_or_insert_with(|| ProgressBar::new(shards as u64));
-        bar.set_position(loaded as u64);
-        if loaded == shards {
-            bar.finish_and_clear();
-            break job;
+    let loading = tokio::select! {
+        loading = wait_until_loaded(&coordinators, response.job, args.within) => loading,
+        what = signals.recv() => Err(anyhow!("the restore was {what}")),
+    };
+    let job = match loading {
+        Ok(job) => job,
+        // An earlier command created this job, and it may have been trained since.
+        Err(error) if existing_id == Some(response.job) && !error.is::<Unloadable>() => {
+            return Err(error);
         }
-        // Servers retry indefinitely. An unreachable store may recover, but a damaged file will
-        // not.
-        if let Some(failure) = job.file_failures.iter().max_by_key(|failure| failure.damaged) {
-            let problem = format!("shard {}: {}", failure.shard, failure.problem);
-            if failure.damaged {
-                bail!(
-                    "{problem}; job {job_name:?} is missing that shard. Restore an older \
-                     checkpoint with `psctl checkpoint restore --replace --checkpoint NAME`, or \
-                     remove the job with `psctl job delete`"
-                );
+        Err(error) => {
+            let deleted = tokio::select! {
+                deleted = coordinators.delete_job(JobId(response.job)) => deleted,
+                _ = signals.recv() => bail!("{error:#}; run `psctl job delete {job_name}`"),
+            };
+            match deleted {
+                Ok(()) => bail!("{error:#}; the partly restored job {job_name:?} was deleted"),
+                Err(Error::NotFound { .. }) => return Err(error),
+                Err(_) => bail!("{error:#}; run `psctl job delete {job_name}` to clean up"),
             }
-            super::report_retry(bar, &mut last_reported, &problem);
         }
-        if Instant::now() > deadline {
-            bail!(
-                "timed out with {loaded} of {shards} shards loaded after {}",
-                humantime::format_duration(args.within)
-            );
-        }
-        tokio::time::sleep(Duration::from_millis(200)).await;
     };
     let schedule = job.checkpoints.as_ref().and_then(|checkpoints| checkpoints.schedule.as_ref());
     if schedule.is_none_or(|schedule| !schedule.is_enabled()) {

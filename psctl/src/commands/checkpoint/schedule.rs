@@ -55,6 +55,9 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     if args.every.is_some_and(|every| every < Duration::from_secs(1)) {
         return Err(Exit::Usage("--every must be at least 1s".into()).into());
     }
+    if let Some(to) = &args.to {
+        coordinators.check_location(to).await?;
+    }
     let schedule = v1::CheckpointSchedule {
         uri: args.to.unwrap_or_default(),
         every_ms: args.every.map_or(0, |every| every.as_millis() as u64),

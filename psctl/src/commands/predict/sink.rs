@@ -4,17 +4,18 @@
 //! Only the final copy has to react to signals.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, BufWriter, Read, Seek as _, Write as _};
+use std::io::{self, BufWriter, Seek as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 use arrow_array::{ArrayRef, RecordBatch};
 use arrow_cast::display::{ArrayFormatter, FormatOptions};
 use arrow_schema::{DataType, Field, Schema, SchemaRef};
 use downpour_checkpoint::store::{Access, Store};
 use downpour_data::{Part, Task};
+use downpour_predict::{Interruptible, Location};
 use parquet::arrow::arrow_writer::ArrowWriterOptions;
 use parquet::arrow::{ArrowSchemaConverter, ArrowWriter};
 use parquet::basic::{Compression, LogicalType};
@@ -50,24 +51,24 @@ impl Destination {
             Some("tsv") => Some('\t'),
             _ => bail!(usage("the name must end in .parquet, .csv or .tsv")),
         };
-        let (place, exists) = match to.split_once("://") {
-            Some(("s3", key)) => {
-                let (prefix, object) =
-                    key.rsplit_once('/').ok_or_else(|| usage("name a bucket"))?;
-                let store = Store::open(&format!("s3://{prefix}"), Access::Write)?;
+        let (place, exists) = match Location::parse(to) {
+            Some(Location::Bucket(uri)) => {
+                let split = uri.rsplit_once('/').filter(|(prefix, _)| *prefix != "s3:/");
+                let (prefix, object) = split.ok_or_else(|| usage("name a bucket"))?;
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+                let store = runtime.block_on(Store::connect(prefix, Access::Write))?;
                 let exists = runtime.block_on(store.exists(object))?;
                 (Place::Bucket { store, object: object.into(), runtime: runtime.into() }, exists)
             }
-            Some(("file", _)) | None => {
-                let path = std::path::absolute(to.strip_prefix("file://").unwrap_or(to))?;
+            Some(Location::Local(path)) => {
+                let path = std::path::absolute(path)?;
                 if path.exists() && !path.is_file() {
                     bail!(usage("this is not a regular file; choose another name"));
                 }
                 let exists = path.symlink_metadata().is_ok();
                 (Place::File(path), exists)
             }
-            Some(_) => bail!(usage("the output must be a local file or in an s3:// bucket")),
+            None => bail!(usage("the output must be a local file or s3://bucket/name")),
         };
         if exists && !replace {
             bail!(usage("the file already exists; pass --force to replace it"));
@@ -113,7 +114,8 @@ impl Destination {
     fn publish(&self, mut file: File) -> anyhow::Result<()> {
         let bytes = file.stream_position()?;
         file.rewind()?;
-        let mut content = Interruptible(file, Interrupt::on_signals()?);
+        let interrupt = Interrupt::on_signals()?;
+        let mut content = Interruptible(file, move || interrupt.is_set());
         match &self.place {
             Place::File(path) => {
                 let folder = path.parent().unwrap_or(path);
@@ -139,15 +141,6 @@ impl Destination {
     }
 }
 
-/// A file that cannot be read after a signal.
-struct Interruptible(File, Interrupt);
-
-impl Read for Interruptible {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.1.is_set() { Err(io::Error::other("interrupted")) } else { self.0.read(buffer) }
-    }
-}
-
 /// An output file that is being written.
 pub(crate) struct Sink {
     destination: Destination,
@@ -165,7 +158,9 @@ impl Sink {
     pub(crate) fn new(destination: Destination, fields: Vec<Field>) -> anyhow::Result<Self> {
         let schema = Arc::new(Schema::new(fields));
         let start = || {
-            let file = destination.temporary_file()?;
+            let file = destination
+                .temporary_file()
+                .map_err(|error| anyhow!("{error}; choose a writable directory"))?;
             let Some(delimiter) = destination.delimiter else {
                 let properties = WriterProperties::builder().set_compression(Compression::SNAPPY);
                 let options = ArrowWriterOptions::new()

@@ -37,12 +37,12 @@ pub(crate) fn exit(outcome: anyhow::Result<()>, stopped: ExitCode, failed: ExitC
     }
 }
 
-/// Exit status after an operator evicts this worker.
+/// Exit status after this worker is evicted.
 const EXIT_EVICTED: u8 = 76;
 
 fn was_evicted(error: &anyhow::Error) -> bool {
     use downpour_client::Error::Evicted;
-    matches!(error.downcast_ref(), Some(Error::Engine(EngineError::Cluster(Evicted(_)))))
+    matches!(error.downcast_ref(), Some(Error::Engine(EngineError::Cluster(Evicted(..)))))
 }
 
 fn was_stopped(error: &anyhow::Error) -> bool {

@@ -43,7 +43,7 @@ enum Command {
       --test 's3://logs/clicks where day = 2026-12-01'
   downpour-worker train --config ctr.toml --epochs 50 --eval-every 1epoch --eval-data valid.csv \\
       --patience 3 --plateau-patience 1 --checkpoint-to file:///var/lib/downpour/checkpoints
-Exit status: 0 success, 1 failure, 2 usage error, 76 evicted by `psctl worker evict`,
+Exit status: 0 success, 1 failure, 2 usage error, 76 evicted from the job,
 143 aborted by a second signal. After a graceful stop, the value of --stopped-status.")]
     Train {
         /// Only check the options. `psctl local` does this before it starts a cluster

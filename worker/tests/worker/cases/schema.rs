@@ -55,6 +55,7 @@ fn add_feature_is_refused_and_changes_nothing() {
         ("--fresh --out day1.csv", "--out"),
         ("--fresh --replicas 3 --wait-s 1", "3 replicas"),
         ("--fresh --checkpoint-to ftp://host/dir", "ftp"),
+        ("--fresh --checkpoint-to file://$PWD/day1.csv/saved", "check the path"),
     ] {
         assert_contains(&case.refused(&format!("{TRAIN} --train day2.csv {flags}")), expected);
         assert_eq!(state(&case), before, "{flags}");
