@@ -56,6 +56,7 @@ fn acked_push_survives_failover_and_retry_is_deduplicated() -> Result<()> {
             updates: vec![update.clone()],
             ..Default::default()
         }],
+        ..Default::default()
     };
 
     let first = cluster.runtime.block_on(send_until_done(&session, &push))?;

@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, VariableId};
 use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::v1::{self, pull_part_response::Result as PartResult};
@@ -67,6 +68,7 @@ impl Puller {
         &self,
         tables: &mut [TableRows<'_>],
         mut dense: Option<&mut DenseCache>,
+        traceparent: Bytes,
     ) -> Result<PullPosition, Error> {
         let mut changes = self.watched.subscribe();
         let mut ended = self.ended.subscribe();
@@ -94,7 +96,8 @@ impl Puller {
             while in_flight.len() < RESPONSE_BYTES_MAX / self.servers.message_bytes()
                 && let Some(message) = queue.pop_front()
             {
-                let request = plan.request(self.job, &message, tables, dense.as_deref());
+                let mut request = plan.request(self.job, &message, tables, dense.as_deref());
+                request.traceparent = traceparent.clone();
                 in_flight.push(self.send(message, request));
             }
             if in_flight.is_empty() && work.is_empty() {

@@ -84,6 +84,8 @@ pub struct PushBatch<'a> {
     /// Progress through the current data, in epochs. It drives the schedules that are given in
     /// epochs.
     pub epoch: f32,
+    /// The W3C `traceparent` under which the servers record this push. Default: empty, not traced.
+    pub traceparent: bytes::Bytes,
 }
 
 impl PushBatch<'_> {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use bytes::Bytes;
 use downpour_core::cluster::checkpoint::JobRequests;
 use downpour_core::cluster::view::{JobView, NodeView};
 use downpour_core::id::{JobId, SessionId, ShardId, VariableId};
@@ -530,7 +531,21 @@ impl Session {
         tables: &mut [TableRows<'_>],
         dense: Option<&mut DenseCache>,
     ) -> Result<PullPosition, Error> {
-        self.0.puller.pull(tables, dense).await
+        self.pull_traced(tables, dense, Bytes::new()).await
+    }
+
+    /// Like [`Session::pull`]. The servers record their spans under the W3C `traceparent`, unless
+    /// it is empty.
+    ///
+    /// # Errors
+    /// See [`Session::pull`].
+    pub async fn pull_traced(
+        &self,
+        tables: &mut [TableRows<'_>],
+        dense: Option<&mut DenseCache>,
+        traceparent: Bytes,
+    ) -> Result<PullPosition, Error> {
+        self.0.puller.pull(tables, dense, traceparent).await
     }
 
     /// Queues a batch of gradients and returns a ticket for the outcome. Waits while
@@ -566,7 +581,9 @@ impl Session {
             let (outcome, pending) = oneshot::channel();
             let (clock, view_version) = (batch.clock, state.view.version);
             let (permit, read) = (Arc::clone(&permit), batch.read.clone());
-            let accepted = Accepted { clock, view_version, read, parts, lanes, outcome, permit };
+            let traceparent = batch.traceparent.clone();
+            let accepted =
+                Accepted { clock, view_version, read, traceparent, parts, lanes, outcome, permit };
             let closed = inner.pusher.send(Input::Push(accepted)).await.is_err();
             if closed && outcomes.is_empty() {
                 return Err(self.ended().unwrap_or(Error::SessionClosed(inner.id)));

@@ -13,6 +13,7 @@ pub mod reconciler;
 pub mod recovery;
 pub mod retention;
 pub mod store_checks;
+pub mod traces;
 
 use crate::raft::Handle;
 use crate::state::command::Body;

@@ -18,6 +18,7 @@ use crate::config::Config;
 use crate::leader::liveness::Liveness;
 use crate::leader::placer::Placer;
 use crate::leader::reconciler;
+use crate::leader::traces::Traces;
 use crate::metrics::{ClusterMetrics, RaftMetrics};
 use crate::raft::entry::{self, Directory};
 use crate::raft::log::{self, Admission, Disk, Identity, Log};
@@ -94,6 +95,10 @@ pub async fn run_on<D: Disk>(
     let recovering =
         crate::leader::recovery::run(handle.clone(), config.recovery_timeouts(), stop.clone());
     node.shutdown.spawn("recovery", recovering);
+    let traces = Traces::new(handle.clone(), liveness.clone());
+    if downpour_node::trace::is_enabled() {
+        node.shutdown.spawn("traces", traces.clone().run(stop.clone()));
+    }
 
     // Raft streams must stay open until leadership is transferred, so they close after `stop`.
     let closed = CancellationToken::new();
@@ -103,12 +108,13 @@ pub async fn run_on<D: Disk>(
         liveness,
         group.clone(),
         placer,
+        traces,
         config.timing(),
         closed.clone(),
     );
     let receiver = Receiver::service(peers, closed.clone());
     let serving = grpc::server_builder()
-        .trace_fn(downpour_node::trace::server_span)
+        .layer(downpour_node::trace::GrpcLayer)
         .add_service(service)
         .add_service(operator)
         .add_service(receiver)

@@ -32,6 +32,7 @@ use crate::leader::checkpointer::{self, Failure};
 use crate::leader::liveness::Liveness;
 use crate::leader::placer::Placer;
 use crate::leader::store_checks;
+use crate::leader::traces::Traces;
 use crate::raft::grpc_status::{self, mismatch};
 use crate::raft::peers::Group;
 use crate::raft::{self, Handle};
@@ -67,6 +68,7 @@ pub struct Service {
     liveness: Arc<Mutex<Liveness>>,
     group: Group,
     placer: Placer,
+    traces: Traces,
     timing: Timing,
     stop: CancellationToken,
 }
@@ -84,11 +86,12 @@ impl Service {
         liveness: Arc<Mutex<Liveness>>,
         group: Group,
         placer: Placer,
+        traces: Traces,
         timing: Timing,
         stop: CancellationToken,
     ) -> (Guarded<CoordinatorServer<Service>>, Guarded<OperatorServer<Service>>) {
         let guard = MembershipGuard(handle.clone());
-        let service = Service { handle, liveness, group, placer, timing, stop };
+        let service = Service { handle, liveness, group, placer, traces, timing, stop };
         let operator = OperatorServer::new(service.clone())
             .max_decoding_message_size(REQUEST_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -294,8 +297,9 @@ impl Coordinator for Service {
             ));
         }
         let job = Some(request.job).filter(|&job| job != 0).map(JobId);
+        let (group, traces) = (self.group.clone(), self.traces.clone());
         let events =
-            watch::events(self.handle.watch_cluster(), job, self.group.clone(), self.stop.clone());
+            watch::events(self.handle.watch_cluster(), job, group, traces, self.stop.clone());
         Ok(Response::new(events))
     }
 

@@ -212,6 +212,9 @@ impl JobBuilder {
         if let Some(Checkpoints { to, .. }) = &self.checkpoints {
             temporary::check_uri(to)?;
         }
+        if self.session.kind == SessionKind::Worker {
+            downpour_node::trace::init("downpour-worker", Some(&self.session.name), None);
+        }
         let inherited_encoding = self.check_warm_start()?;
         let (coordinators, options) = (self.cluster.coordinators(), self.session.clone());
         let opening = async {
@@ -364,6 +367,7 @@ impl Drop for Inner {
                 .block_on(async { tokio::time::timeout(CLOSE_TIMEOUT, session.close()).await });
         }
         self.tracker.end(stopped);
+        downpour_node::trace::flush();
     }
 }
 
@@ -584,8 +588,21 @@ impl Job {
     /// # Errors
     /// Fails if the pull does not complete within [`JobBuilder::deadline`].
     pub fn pull(&self, tables: &[(&TableHandle, &[u64])]) -> Result<Vec<Vec<f32>>> {
+        self.pull_traced(tables, &[])
+    }
+
+    /// Like [`Job::pull`], as part of the trace that `traceparent` names.
+    pub(crate) fn pull_traced(
+        &self,
+        tables: &[(&TableHandle, &[u64])],
+        traceparent: &[u8],
+    ) -> Result<Vec<Vec<f32>>> {
         let pulled = async {
-            with_session_error(self.session(), pull(self.session(), tables, None).await).await
+            with_session_error(
+                self.session(),
+                pull(self.session(), tables, None, traceparent).await,
+            )
+            .await
         };
         Ok(self.cluster().block_on_interruptible(pulled)?.0)
     }

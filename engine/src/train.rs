@@ -17,6 +17,7 @@ mod prefetch;
 mod progress;
 mod reader;
 mod step;
+mod traces;
 mod validation;
 
 use std::path::PathBuf;

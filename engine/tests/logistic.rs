@@ -1,5 +1,8 @@
 //! Trains a logistic model with hand-written gradients through the buffer API, on a real cluster.
 
+#[path = "logistic/traces.rs"]
+mod traces;
+
 use std::collections::BTreeMap;
 use std::process::Command;
 
@@ -17,13 +20,17 @@ fn logits(step: &Step, bias: f32) -> Vec<f32> {
 }
 
 fn start_cluster() -> Result<LocalCluster, Box<dyn std::error::Error>> {
+    start_cluster_with(Options { coordinators: 1, ..Options::default() })
+}
+
+fn start_cluster_with(options: Options) -> Result<LocalCluster, Box<dyn std::error::Error>> {
     // Cargo does not build the binaries of other packages for `cargo test -p downpour-engine`.
     for name in ["downpour-coordinator", "downpour-ps"] {
         if binary(name, None).is_err() {
             assert!(Command::new(env!("CARGO")).args(["build", "-p", name]).status()?.success());
         }
     }
-    Ok(LocalCluster::start(Options { coordinators: 1, ..Options::default() })?)
+    Ok(LocalCluster::start(options)?)
 }
 
 #[test]

@@ -49,8 +49,8 @@
 //! }
 //! ```
 //!
-//! The crate also provides [`metrics`] (Prometheus helpers), [`trace`] (W3C trace context over
-//! gRPC) and, for the simulation, [`failpoint`]. It has no knowledge of shards or jobs.
+//! The crate also provides [`metrics`] (Prometheus helpers), [`trace`] (distributed traces, which
+//! workers use too) and, for the simulation, [`failpoint`]. It has no knowledge of shards or jobs.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]

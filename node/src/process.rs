@@ -11,7 +11,7 @@ use crate::config::Common;
 use crate::http::{self, Readiness};
 use crate::metrics::Registry;
 use crate::shutdown::Shutdown;
-use crate::{listen, telemetry};
+use crate::{listen, telemetry, trace};
 
 /// Time allowed for blocking threads to finish after all tasks have finished or timed out.
 const BLOCKING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -64,14 +64,14 @@ where
     S: FnOnce(Node) -> F,
     F: Future<Output = anyhow::Result<()>>,
 {
-    let guard = telemetry::init(service, common)?;
+    telemetry::init(common)?;
     let node = Node::default();
     let ended = serve_and_stop(service, common, node, serve).await;
     match &ended {
         Ok(()) => info!(service, "stopped"),
         Err(error) => error!(service, error = format!("{error:#}"), "stopped"),
     }
-    guard.flush().await;
+    _ = tokio::task::spawn_blocking(trace::flush).await;
     ended
 }
 

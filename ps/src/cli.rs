@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use downpour_node::config::{self, Program};
-use downpour_node::{listen, process};
+use downpour_node::{listen, process, trace};
 use downpour_proto::access::Role;
 use downpour_proto::transport::tls;
 
@@ -23,6 +23,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     common.insecure |= config.tls_dir.is_some();
     let exposed = common.insecure;
     process::run(PROGRAM.name, &common, move |node| async move {
+        trace::init(PROGRAM.name, Some(&config.name), config.common.otlp_endpoint.as_deref());
         tls::install_as(config.tls_dir.as_deref(), Role::Server)?;
         let listener = listen::bind("listen", &config.common.listen, exposed).await?;
         run(config, listener, node).await

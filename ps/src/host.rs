@@ -19,3 +19,4 @@ pub(crate) mod round_budget;
 pub(crate) mod round_cache;
 pub(crate) mod server_state;
 pub(crate) mod threads;
+pub(crate) mod traces;

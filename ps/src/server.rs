@@ -124,7 +124,7 @@ pub async fn run(config: Config, listener: TcpListener, node: Node) -> anyhow::R
     let serving = server_builder()
         .concurrency_limit_per_connection(UNARY_REQUESTS_MAX)
         .max_concurrent_streams(STREAMS_MAX)
-        .trace_fn(trace::server_span)
+        .layer(trace::GrpcLayer)
         .add_service(BoundedServer(shards))
         .add_service(replicas)
         .add_service(clocks)

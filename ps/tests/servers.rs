@@ -164,8 +164,12 @@ impl Client<'_> {
             dense: Vec::new(),
         };
         let incarnation = self.incarnation();
-        let request =
-            v1::PullRequest { job: 1, incarnation, parts: (0..SHARDS).map(part).collect() };
+        let request = v1::PullRequest {
+            job: 1,
+            incarnation,
+            parts: (0..SHARDS).map(part).collect(),
+            ..Default::default()
+        };
         let reply = self.server.client().pull(request).await?.into_inner();
         Ok(reply.parts.into_iter().filter_map(|part| part.result).collect())
     }
@@ -455,6 +459,7 @@ fn records(shard: u32, variable: v1::Variable) -> v1::ShardRecords {
         lsn: 1 << 40 | count,
         previous_lsn: if count == 1 { 0 } else { 1 << 40 | (count - 1) },
         body: Some(body),
+        ..Default::default()
     };
     let records = vec![
         record(1, v1::record::Body::Define(variable)),

@@ -125,11 +125,11 @@ impl State {
         }
         let wanted = located.iter().map(|(table, (_, missing))| (table, missing.as_slice()));
         let wanted: Vec<(&TableHandle, &[u64])> = wanted.collect();
-        let pulled = match () {
-            () if wanted.iter().all(|(_, keys)| keys.is_empty()) => vec![Vec::new(); wanted.len()],
-            () if trains && !self.loading => self.manual(job)?.pull(&wanted)?,
-            () if self.step.is_some() => job.pull(&wanted)?,
-            () => job.wait_for_pushes().and_then(|()| job.pull(&wanted))?,
+        let pulled = match &self.step {
+            _ if wanted.iter().all(|(_, keys)| keys.is_empty()) => vec![Vec::new(); wanted.len()],
+            _ if trains && !self.loading => self.manual(job)?.pull(&wanted)?,
+            Some(step) => job.pull_during(step, &wanted)?,
+            None => job.wait_for_pushes().and_then(|()| job.pull(&wanted))?,
         };
         let mut results = located.into_iter().zip(pulled);
         let select = |group: &Vec<Request>| {

@@ -29,6 +29,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     let program = Program { name: PROGRAM, about: "Downpour model server" };
     let config: Config = config::load(program, args);
     process::run(PROGRAM, &config.common.clone(), async move |node| {
+        downpour_node::trace::init(PROGRAM, None, config.common.otlp_endpoint.as_deref());
         let stopping = node.shutdown.token();
         // A signal also ends a long download.
         if let Some(started) = stopping.run_until_cancelled(Box::pin(start(config, node))).await {

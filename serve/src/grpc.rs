@@ -42,7 +42,7 @@ pub(crate) async fn handle(batcher: &Batcher, head: Parts, body: Incoming) -> Re
     let server = &batcher.server;
     let result = match head.uri.path().strip_prefix(SERVICE).unwrap_or_default() {
         "ModelInfer" => {
-            let call = Call::start(server, "grpc", &head.uri.path()[1..], &head);
+            let call = Call::start("grpc", &head.uri.path()[1..], &head);
             let result = infer(batcher, body, &call).await;
             call.finish(server, result.as_ref().err());
             result
@@ -131,7 +131,7 @@ async fn infer(batcher: &Batcher, body: Incoming, call: &Call) -> Result<Reply> 
     let server = &batcher.server;
     let mut request: ModelInferRequest = decode(receive(server, body).await?)?;
     let model = server.model(&request.model_name, &request.model_version)?;
-    call.span.record("model.version", model.version());
+    call.span.text("model.version", model.version());
     let mut outputs = Vec::new();
     for output in &request.outputs {
         outputs.push(model.output(&output.name, outputs.iter().copied())?);
@@ -141,7 +141,7 @@ async fn infer(batcher: &Batcher, body: Incoming, call: &Call) -> Result<Reply> 
     }
     let inputs = inputs(&model, &request, server.config.request_rows_max)?;
     let (rows, is_raw) = (inputs.rows as i64, !request.raw_input_contents.is_empty());
-    call.span.record("rows", rows);
+    call.span.int("rows", rows);
     let mut response = ModelInferResponse {
         model_name: model.name.clone(),
         model_version: model.version().into(),

@@ -28,7 +28,7 @@ pub(crate) async fn handle(batcher: &Batcher, head: Parts, body: Incoming) -> Re
     if let Some(route) =
         route.as_ref().filter(|it| it.action == "infer" && head.method == Method::POST)
     {
-        let call = Call::start(server, "http", "POST /v2/models/{model}/infer", &head);
+        let call = Call::start("http", "POST /v2/models/{model}/infer", &head);
         let result = infer(batcher, route, &head, body, &call).await;
         call.finish(server, result.as_ref().err());
         return result.unwrap_or_else(|error| error_reply(&error));
@@ -150,7 +150,7 @@ async fn infer(
     let server = &batcher.server;
     let (body, received) = transport::read(server, body).await;
     let model = server.model(&route.name, &route.version)?;
-    call.span.record("model.version", model.version());
+    call.span.text("model.version", model.version());
     let request = decode(&model, head, &body, server.config.request_rows_max);
     drop(body);
     if let Err(mut error) = received {
@@ -161,7 +161,7 @@ async fn infer(
         return Err(error);
     }
     let (inputs, wanted) = request?;
-    call.span.record("rows", inputs.rows as i64);
+    call.span.int("rows", inputs.rows);
     Ok(encode(&model, &wanted, &batcher.score(inputs).await?))
 }
 

@@ -3,12 +3,11 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use downpour_node::trace::Span;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body as _, Incoming};
-use tracing::Span;
-use tracing::field::Empty;
 
 use crate::error::{Error, Result};
 use crate::server::Server;
@@ -84,23 +83,9 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// `name` is the name of the span, which exists only if traces are exported.
-    pub(crate) fn start(server: &Server, protocol: &'static str, name: &str, head: &Parts) -> Self {
-        let span = server.config.common.otlp_endpoint.as_ref().map_or_else(Span::none, |_| {
-            let span = tracing::info_span!(
-                parent: None,
-                "infer",
-                otel.name = name,
-                otel.kind = "server",
-                otel.status_code = Empty,
-                status = Empty,
-                model.version = Empty,
-                rows = Empty,
-            );
-            downpour_node::trace::set_parent(&span, &head.headers);
-            span
-        });
-        Self { protocol, start: Instant::now(), span }
+    /// `name` is the name of the span.
+    pub(crate) fn start(protocol: &'static str, name: &str, head: &Parts) -> Self {
+        Self { protocol, start: Instant::now(), span: Span::request(&head.headers, name) }
     }
 
     pub(crate) fn finish(self, server: &Server, error: Option<&Error>) {
@@ -110,8 +95,10 @@ impl Call {
             let latency = server.metrics.latency.with_label_values(&[self.protocol]);
             latency.observe(self.start.elapsed().as_secs_f64());
         }
-        self.span.record("status", i64::from(status.as_u16()));
-        self.span.record("otel.status_code", if error.is_some() { "error" } else { "ok" });
+        self.span.int("status", status.as_u16());
+        if let Some(error) = error {
+            self.span.fail(&error.message);
+        }
     }
 }
 

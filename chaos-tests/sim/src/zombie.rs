@@ -127,6 +127,7 @@ async fn push(coordinators: &Coordinators, session: SessionId, shard: ShardId) -
         view_version: view.version,
         clock: 0,
         parts: vec![part],
+        ..Default::default()
     };
     timeout(RESPONSE_TIMEOUT, exchange(&node.address, session, &request)).await?
 }

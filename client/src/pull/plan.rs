@@ -230,6 +230,7 @@ impl Plan {
             job: job.0,
             incarnation: message.server.incarnation.0,
             parts: parts.collect(),
+            ..Default::default()
         }
     }
 

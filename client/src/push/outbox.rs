@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, SessionId, ShardId};
 use downpour_core::protocol::dedup::{OUTCOME_WINDOW, Rejection};
 use downpour_proto::v1::{self, push_part_response::Result as PartResult};
@@ -146,6 +147,7 @@ struct Pending {
     view_version: u64,
     /// The pull that the gradients were computed from.
     read: Option<Arc<PullPosition>>,
+    traceparent: Bytes,
     parts_left: usize,
     outcome: PushOutcome,
 }
@@ -258,7 +260,7 @@ impl Outbox {
 
     /// Accepts a push that is not based on a pull.
     pub(crate) fn push(&mut self, clock: u64, view_version: u64, parts: Vec<OutPart>) -> PushId {
-        self.push_read(clock, view_version, None, parts)
+        self.push_read(clock, view_version, None, Bytes::new(), parts)
     }
 
     /// Accepts a push and assigns each part the next sequence number of its shard.
@@ -267,6 +269,7 @@ impl Outbox {
         clock: u64,
         view_version: u64,
         read: Option<Arc<PullPosition>>,
+        traceparent: Bytes,
         parts: Vec<OutPart>,
     ) -> PushId {
         let push = PushId(self.next_push);
@@ -280,7 +283,8 @@ impl Outbox {
             self.completed.push((push, Ok(outcome)));
             return push;
         }
-        let pending = Pending { clock, view_version, read, parts_left: parts.len(), outcome };
+        let pending =
+            Pending { clock, view_version, read, traceparent, parts_left: parts.len(), outcome };
         self.pushes.insert(push, pending);
         for part in parts {
             let OutPart { shard, updates, bytes } = part;
@@ -378,6 +382,7 @@ impl Outbox {
             view_version: pending.map_or(0, |pending| pending.view_version),
             clock: pending.map_or(0, |pending| pending.clock),
             parts: Vec::new(),
+            traceparent: pending.map(|pending| pending.traceparent.clone()).unwrap_or_default(),
         };
         OutRequest { stream: stream.id, server, lane, request }
     }

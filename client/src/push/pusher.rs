@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use downpour_core::id::ServerRef;
 use downpour_proto::v1;
 use parking_lot::Mutex;
@@ -44,6 +45,7 @@ pub(crate) struct Accepted {
     pub(crate) clock: u64,
     pub(crate) view_version: u64,
     pub(crate) read: Option<Arc<PullPosition>>,
+    pub(crate) traceparent: Bytes,
     pub(crate) parts: Vec<OutPart>,
     /// The number of lanes that pulls use, so that a push is served by the thread that read its
     /// rows.
@@ -181,9 +183,9 @@ impl Pusher {
     fn input(&mut self, input: Input) {
         match input {
             Input::Push(push) => {
-                let Accepted { clock, view_version, read, parts, lanes, .. } = push;
+                let Accepted { clock, view_version, read, traceparent, parts, lanes, .. } = push;
                 self.outbox.use_lanes(lanes);
-                let id = self.outbox.push_read(clock, view_version, read, parts);
+                let id = self.outbox.push_read(clock, view_version, read, traceparent, parts);
                 self.waiting.insert(id, (push.outcome, push.permit));
             }
             Input::Flush(done) => self.flushes.push((self.outbox.newest(), done)),

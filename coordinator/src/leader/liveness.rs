@@ -124,6 +124,12 @@ impl Liveness {
         self.last_heartbeat.insert(server, now);
     }
 
+    /// Returns the time of the last heartbeat from `server`.
+    #[must_use]
+    pub fn last_heartbeat(&self, server: ServerRef) -> Option<Instant> {
+        self.last_heartbeat.get(&server).copied()
+    }
+
     /// Returns true if `server` sent a heartbeat after `since`.
     #[must_use]
     pub fn has_heartbeat_since(&self, server: ServerRef, since: Instant) -> bool {

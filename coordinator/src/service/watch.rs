@@ -14,6 +14,7 @@ use tokio::sync::watch::Receiver;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use crate::leader::traces::Traces;
 use crate::raft::peers::Group;
 use crate::state::{Cluster, Job};
 
@@ -27,11 +28,12 @@ pub fn events(
     mut clusters: Receiver<Arc<Cluster>>,
     job: Option<JobId>,
     group: Group,
+    traces: Traces,
     stop: CancellationToken,
 ) -> Events {
     clusters.mark_changed();
     let watcher =
-        (clusters, WatchCursor { job, group, version: None, jobs: BTreeSet::new() }, stop);
+        (clusters, WatchCursor { job, group, traces, version: None, jobs: BTreeSet::new() }, stop);
     Box::pin(futures::stream::unfold(watcher, async |(mut clusters, mut cursor, stop)| {
         loop {
             tokio::select! {
@@ -51,6 +53,7 @@ struct WatchCursor {
     /// The watched job, or `None` for all jobs.
     job: Option<JobId>,
     group: Group,
+    traces: Traces,
     /// The last version sent, or `None` before the first event.
     version: Option<u64>,
     jobs: BTreeSet<JobId>,
@@ -86,12 +89,15 @@ impl WatchCursor {
             nodes: nodes.map(|node| (&node.view).into()).collect(),
             coordinators,
             coordinators_version: cluster.members.version,
+            traced: Vec::new(),
         };
         self.version = Some(cluster.version);
         self.jobs = ids;
         let has_changes = full
             || membership_changed
             || !(event.jobs.is_empty() && event.deleted_jobs.is_empty() && event.nodes.is_empty());
-        has_changes.then_some(event)
+        // Only servers watch all jobs.
+        let traced = || if self.job.is_none() { self.traces.work() } else { Vec::new() };
+        has_changes.then(|| v1::WatchEvent { traced: traced(), ..event })
     }
 }

@@ -1,6 +1,7 @@
 //! Rows pulled from a table.
 
 use downpour_client::{DenseCache, PullPosition, Session, TableRows};
+use downpour_node::trace::Span;
 
 use super::{Gather, JaggedIndices, UniqueKeys, unique};
 use crate::Result;
@@ -37,21 +38,25 @@ pub(crate) async fn lookup(
     table: &TableHandle,
     keys: &[u64],
 ) -> Result<Vec<f32>> {
-    Ok(pull(session, &[(table, keys)], None).await?.0.remove(0))
+    Ok(pull(session, &[(table, keys)], None, &[]).await?.0.remove(0))
 }
 
-/// Pulls the rows of several tables, and the changed blocks of `dense`, in one round trip.
+/// Pulls the rows of several tables, and the changed blocks of `dense`, in one round trip. The pull
+/// is traced under `traceparent`, unless that is empty.
 pub(crate) async fn pull(
     session: &Session,
     tables: &[(&TableHandle, &[u64])],
     dense: Option<&mut DenseCache>,
+    traceparent: &[u8],
 ) -> Result<(Vec<Vec<f32>>, PullPosition)> {
+    let span = Span::client(traceparent, "pull");
+    span.int("downpour.rows", tables.iter().map(|(_, keys)| keys.len()).sum::<usize>());
     let zeros = tables.iter().map(|(table, keys)| vec![0.0; keys.len() * table.dim() as usize]);
     let mut rows: Vec<Vec<f32>> = zeros.collect();
     let mut requests: Vec<TableRows> = (tables.iter().zip(&mut rows))
         .filter(|((_, keys), _)| !keys.is_empty())
         .map(|((table, keys), values)| TableRows { variable: table.id(), keys, values })
         .collect();
-    let pulled = session.pull(&mut requests, dense).await?;
+    let pulled = span.check(session.pull_traced(&mut requests, dense, span.traceparent()).await)?;
     Ok((rows, pulled))
 }

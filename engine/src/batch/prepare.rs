@@ -1,7 +1,9 @@
 //! Deduplicates the keys of a batch and builds its pooling indices. Does no I/O and runs on the
 //! reader thread.
 
+use std::ops::Range;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use downpour_data::Encoded;
 
@@ -30,10 +32,17 @@ pub(crate) struct PreparedBatch {
     pub(crate) keys: Vec<UniqueKeys>,
     /// The pooling indices of each feature.
     pub(crate) bags: Vec<JaggedIndices>,
+    /// When the batch was read and prepared.
+    pub(crate) read: Range<SystemTime>,
 }
 
 impl PreparedBatch {
-    pub(crate) fn new(layout: &Arc<Layout>, encoded: Encoded, last_rows: Vec<LastRow>) -> Self {
+    pub(crate) fn new(
+        layout: &Arc<Layout>,
+        encoded: Encoded,
+        last_rows: Vec<LastRow>,
+        started: SystemTime,
+    ) -> Self {
         let mut positions: Vec<Vec<u32>> = vec![Vec::new(); layout.features.len()];
         let mut keys = Vec::new();
         for table in 0..layout.tables.len() {
@@ -51,6 +60,7 @@ impl PreparedBatch {
                 JaggedIndices::new(feature.pooling, positions, &keys.offsets, &keys.weights)
             })
             .collect();
-        Self { layout: layout.clone(), encoded, epoch: 0, last_rows, progress: 0.0, keys, bags }
+        let (layout, read) = (layout.clone(), started..SystemTime::now());
+        Self { layout, encoded, epoch: 0, last_rows, progress: 0.0, keys, bags, read }
     }
 }

@@ -251,9 +251,10 @@ impl Job {
     }
 
     /// Ends this process's part in the job's MLflow run, and waits at most 10 seconds for the
-    /// server. [`Job::finish`] does this itself.
+    /// server. Also exports the remaining traces. [`Job::finish`] does this itself.
     pub fn end_run(&self) {
         self.tracker().end(self.stopping());
+        downpour_node::trace::flush();
     }
 
     pub(crate) fn tracker(&self) -> &Tracker {

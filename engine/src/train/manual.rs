@@ -1,15 +1,18 @@
 //! A training loop for callers that read their own data, and so cannot prefetch.
 
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use downpour_client::{Clock, DenseCache, PullPosition, StepInfo};
 use downpour_core::id::VariableId;
 use downpour_data::Encoded;
+use downpour_node::trace::Span;
 
 use super::OnNonFinite;
 use super::metrics_log::MetricsLogger;
 use super::pipeline::{Push, PushStats, clock_after};
-use super::step::{Context, GradientSource};
+use super::step::{Context, GradientSource, NOT_FINITE};
+use super::traces;
 use crate::Result;
 use crate::batch::{TableGradient, pull};
 use crate::job::{Every, Job, TrainProgress, with_session_error};
@@ -32,6 +35,10 @@ pub struct ManualLoop {
     dense: DenseCache,
     /// The state of the shards at the time of the last pull.
     pulled: Arc<PullPosition>,
+    /// The span of the current step, from its first pull on.
+    span: Option<Span>,
+    /// When the caller last got control: after the previous step, or after this step's first pull.
+    returned: SystemTime,
 }
 
 impl Job {
@@ -59,6 +66,8 @@ impl Job {
             adopt_job_clock: true,
             dense: self.session().dense_cache(&dense)?,
             pulled: Arc::default(),
+            span: None,
+            returned: SystemTime::now(),
         })
     }
 }
@@ -70,12 +79,20 @@ impl ManualLoop {
     /// # Errors
     /// Fails if the pull fails or the session has ended.
     pub fn pull(&mut self, tables: &[(&TableHandle, &[u64])]) -> Result<Vec<Vec<f32>>> {
-        self.run(async |this| {
+        let is_first = self.span.is_none();
+        // The caller has presumably read its batch since the previous step.
+        let sample = || traces::step(&self.context.session, self.returned..SystemTime::now());
+        let traceparent = self.span.get_or_insert_with(sample).traceparent();
+        let rows = self.run(async |this| {
             this.start_step().await?;
-            let (rows, pulled) = pull(&this.context.session, tables, None).await?;
+            let (rows, pulled) = pull(&this.context.session, tables, None, &traceparent).await?;
             this.pulled = Arc::new(pulled);
             Ok(rows)
-        })
+        });
+        if is_first {
+            self.returned = SystemTime::now();
+        }
+        rows
     }
 
     /// Ends the step: pushes its gradients, waits until they take effect and the next step may
@@ -92,6 +109,22 @@ impl ManualLoop {
         table_gradients: Vec<TableGradient>,
         dense_gradients: Vec<(VariableId, Vec<f32>)>,
     ) -> Result<()> {
+        let sample = || traces::step(&self.context.session, self.returned..self.returned);
+        let span = self.span.take().unwrap_or_else(sample);
+        span.past_child("compute", self.returned..SystemTime::now());
+        let ended = self.end_step(&span, samples, loss, table_gradients, dense_gradients);
+        self.returned = SystemTime::now();
+        span.check(ended)
+    }
+
+    fn end_step(
+        &mut self,
+        span: &Span,
+        samples: u64,
+        loss: Option<f64>,
+        table_gradients: Vec<TableGradient>,
+        dense_gradients: Vec<(VariableId, Vec<f32>)>,
+    ) -> Result<()> {
         let grant = self.run(Self::start_step)?;
         // Schedules follow the highest clock of any push, so a late joiner starts at the job's.
         if std::mem::take(&mut self.adopt_job_clock) {
@@ -100,17 +133,24 @@ impl ManualLoop {
         }
         let batch = &Encoded::default();
         let source = GradientSource { clock: self.clock, progress: 0.0, samples, batch };
-        if let Some(push) = self.context.check(source, loss, table_gradients, dense_gradients)? {
-            self.send(&push, &grant)?;
+        span.int("downpour.step", self.clock).int("downpour.samples", samples);
+        match self.context.check(source, loss, table_gradients, dense_gradients)? {
+            Some(push) => {
+                let span = Span::client(&span.traceparent(), "push");
+                span.check(self.send(&push, &grant, &span))?;
+            }
+            None => span.fail(NOT_FINITE),
         }
         self.clock += 1;
         let samples = self.context.metrics.lock().total_samples();
         self.job.set_progress(TrainProgress { clock: self.clock, samples, out: None });
         self.context.metrics.lock().write_due(&self.context.session, false)?;
         self.run(async |this| {
+            let waiting = span.child("wait");
             this.start_step().await?;
-            this.pulled =
-                Arc::new(this.context.session.pull(&mut [], Some(&mut this.dense)).await?);
+            drop(waiting);
+            let (dense, traceparent) = (Some(&mut this.dense), span.traceparent());
+            this.pulled = Arc::new(pull(&this.context.session, &[], dense, &traceparent).await?.1);
             Ok(())
         })
     }
@@ -127,16 +167,16 @@ impl ManualLoop {
     /// # Errors
     /// Fails if the servers are unreachable.
     pub fn pause(&mut self) -> Result<()> {
-        self.grant = None;
+        (self.grant, self.span) = (None, None);
         self.context.metrics.lock().write_due(&self.context.session, true)?;
         self.run(async |this| Ok(this.clocks.leave().await?))
     }
 
-    fn send(&mut self, push: &Push, grant: &StepInfo) -> Result<()> {
+    fn send(&mut self, push: &Push, grant: &StepInfo, span: &Span) -> Result<()> {
         let session = self.context.session.clone();
         let round = grant.round(&session.state().view);
         // A stop signal must not interrupt this call, or only some shards would get the push.
-        let sent = push.send(&session, (round.as_ref(), false), self.pulled.clone());
+        let sent = push.send(&session, (round.as_ref(), false), self.pulled.clone(), span);
         let ticket = self.job.cluster().block_on(sent)?;
         self.grant = None;
         let outcome = self.run(async |_| Ok(ticket?.await?.applied_to_known_keys()?))?;

@@ -29,14 +29,16 @@
 mod scheduler;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
+use bytes::Bytes;
 use downpour_client::{
     Clock, DenseCache, DenseTensor, PullPosition, PushBatch, PushOutcome, PushTicket, RowGradients,
     Session, SharedFloats, StepRound, WorkGuard,
 };
 use downpour_core::id::VariableId;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
+use downpour_node::trace::Span;
 use futures::StreamExt as _;
 use futures::stream::{FuturesOrdered, FuturesUnordered};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -45,8 +47,9 @@ use tokio::time::timeout;
 use super::predictor::Receipt;
 use super::progress::{Batch, Progress};
 use super::reader::ReaderEvent;
+use super::traces;
 use crate::Result;
-use crate::batch::{PreparedBatch, UniqueKeys, lookup, pull};
+use crate::batch::{PreparedBatch, UniqueKeys, pull};
 use crate::job::{InFlightGuard, LrScales, with_session_error};
 use crate::spec::TableHandle;
 pub(super) use scheduler::clock_after;
@@ -74,6 +77,8 @@ pub(crate) struct LoadedBatch {
     pub(crate) latency: Duration,
     /// The outcomes of pushes acknowledged since the previous batch.
     pub(crate) finished: Vec<PushStats>,
+    /// The context of the step's span. Empty unless the step is sampled.
+    pub(crate) traceparent: Bytes,
 }
 
 /// The outcome of an acknowledged push.
@@ -98,7 +103,12 @@ pub(crate) struct PushStats {
 #[derive(Debug)]
 pub(crate) enum Command {
     /// Pulls the rows of keys that were chosen during the step.
-    Lookup { table: TableHandle, keys: UniqueKeys, reply: oneshot::Sender<Result<Vec<f32>>> },
+    Lookup {
+        table: TableHandle,
+        keys: UniqueKeys,
+        traceparent: Bytes,
+        reply: oneshot::Sender<Result<Vec<f32>>>,
+    },
     /// Ends a step and pushes its gradients.
     Push(Push, InFlightGuard),
     /// Ends the step with this clock without a push.
@@ -175,6 +185,7 @@ struct OpenStep {
     ahead: u64,
     /// Set if the step contributes to a synchronous round.
     round: Option<Contribution>,
+    span: Span,
 }
 
 /// The round that a step contributes to, and the batch to retry if the contribution is late.
@@ -194,6 +205,7 @@ struct AckedStep {
     round: Option<Contribution>,
     /// True if the round had already ended on some shard.
     late: bool,
+    span: Span,
     /// Kept until the push takes effect or the batch is queued for a retry.
     in_flight: InFlightGuard,
 }
@@ -256,7 +268,11 @@ impl TrainPipeline {
                 let round = grant.round(&self.session.state().view);
                 let cache = self.cache()?;
                 let session = self.session.clone();
-                pulls.push_back(load(session, work, batch_read, (grant.ahead, round), cache));
+                let span = match self.dense_once {
+                    true => Span::default(),
+                    false => traces::step(&session, work.prepared.read.clone()),
+                };
+                pulls.push_back(load(session, work, batch_read, (grant.ahead, round), cache, span));
                 continue;
             }
             tokio::select! {
@@ -301,15 +317,18 @@ impl TrainPipeline {
                         let Some(step) = scheduler.on_push(push.clock) else { continue };
                         // Submit pushes one at a time to keep them in step order.
                         let round = step.round.as_ref().map_or((None, false), |it| (Some(&it.round), it.retry));
-                        let ticket = push.send(&self.session, round, step.pulled.clone()).await?;
+                        let span = Span::client(&step.span.traceparent(), "push");
+                        let sent = push.send(&self.session, round, step.pulled.clone(), &span).await;
+                        let ticket = step.span.check(span.check(sent))?;
                         _ = push.receipt.sent.set(Instant::now());
-                        pushes.push(acknowledged(ticket, step, push.receipt, in_flight));
+                        pushes.push(acknowledged((ticket, span), step, push.receipt, in_flight));
                     }
-                    Some(Command::Lookup { table, keys, reply }) => {
+                    Some(Command::Lookup { table, keys, traceparent, reply }) => {
                         let session = self.session.clone();
                         lookups.push(async move {
                             // The receiver is gone if the step was dropped in the meantime.
-                            let rows = lookup(&session, &table, &keys).await;
+                            let rows = pull(&session, &[(&table, &keys)], None, &traceparent).await;
+                            let rows = rows.map(|(mut rows, _)| rows.remove(0));
                             _ = reply.send(with_session_error(&session, rows).await);
                         });
                     }
@@ -330,7 +349,8 @@ impl TrainPipeline {
     fn complete_step(&mut self, step: AckedStep) -> PushStats {
         self.progress.complete(step.number, step.batch, step.elapsed);
         self.session.set_step_times(self.progress.step_times());
-        drop(step.in_flight);
+        // The span ends first, because the job flushes its spans once nothing is in flight.
+        drop((step.span, step.in_flight));
         step.stats
     }
 
@@ -359,6 +379,7 @@ impl Push {
         session: &Session,
         (round, retry): (Option<&StepRound>, bool),
         pulled: Arc<PullPosition>,
+        span: &Span,
     ) -> Result<PushTicket> {
         let state = session.state();
         let is_pushed = |variable: &VariableId| {
@@ -386,7 +407,9 @@ impl Push {
             read: Some(pulled),
             lr_scales: self.lr_scales.clone(),
             epoch: self.epoch,
+            traceparent: span.traceparent(),
         };
+        span.int("downpour.rows", batch.rows.iter().map(|rows| rows.keys.len()).sum::<usize>());
         Ok(session.push(&batch).await?)
     }
 }
@@ -419,32 +442,50 @@ async fn load(
     batch_read: Instant,
     (ahead, round): (u64, Option<StepRound>),
     mut dense: Option<DenseCache>,
+    span: Span,
 ) -> Result<(LoadedBatch, OpenStep)> {
     let started = Instant::now();
     let round = round.map(|round| Contribution { round, prepared: prepared.clone(), retry });
     let samples = prepared.encoded.rows() as u64;
+    if span.is_recorded() {
+        span.int("downpour.samples", samples).int("downpour.epoch", prepared.epoch);
+        span.past_child("wait", prepared.read.end..SystemTime::now());
+    }
     let batch = Batch { samples, last_rows: std::mem::take(&mut prepared.last_rows) };
     let tables = prepared.layout.tables.iter().zip(prepared.keys.iter().map(Vec::as_slice));
-    let (rows, pulled) = pull(&session, &Vec::from_iter(tables), dense.as_mut()).await?;
+    let (tables, traceparent) = (Vec::from_iter(tables), span.traceparent());
+    let (rows, pulled) = span.check(pull(&session, &tables, dense.as_mut(), &traceparent).await)?;
     let (pulled, since) = (Arc::new(pulled), Instant::now());
-    let step = OpenStep { pulled: pulled.clone(), number, batch, since, ahead, round };
+    let step = OpenStep { pulled: pulled.clone(), number, batch, since, ahead, round, span };
     let (latency, finished) = (since - batch_read, Vec::new());
-    Ok((LoadedBatch { clock: 0, prepared, rows, dense, pulled, started, latency, finished }, step))
+    let loaded = LoadedBatch {
+        clock: 0,
+        prepared,
+        rows,
+        dense,
+        pulled,
+        started,
+        latency,
+        finished,
+        traceparent,
+    };
+    Ok((loaded, step))
 }
 
 /// Waits until the push of `step` is acknowledged.
 async fn acknowledged(
-    ticket: PushTicket,
+    (ticket, push_span): (PushTicket, Span),
     step: OpenStep,
     receipt: Arc<Receipt>,
     in_flight: InFlightGuard,
 ) -> Result<AckedStep> {
-    let outcome = ticket.await?.applied_to_known_keys()?;
-    let OpenStep { pulled, number, batch, since, ahead, round } = step;
+    let OpenStep { pulled, number, batch, since, ahead, round, span } = step;
+    let outcome = ticket.await.and_then(PushOutcome::applied_to_known_keys);
+    let outcome = span.check(push_span.check(outcome))?;
     let (stats, late) = (PushStats::new(&pulled, &outcome, ahead, round.is_some()), outcome.late());
     _ = receipt.acknowledged.set((Instant::now(), outcome.lsns));
     let elapsed = since.elapsed();
-    Ok(AckedStep { number, batch, elapsed, stats, round, late, in_flight })
+    Ok(AckedStep { number, batch, elapsed, stats, round, late, span, in_flight })
 }
 
 fn staleness(pulled: &PullPosition, outcome: &PushOutcome) -> f64 {

@@ -5,10 +5,11 @@
 //! epoch or because other workers hold the rest, the buffered rows are flushed as a shorter batch
 //! so that other workers do not wait for them.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use downpour_core::protocol::task_queue::TaskOrder;
 use downpour_data::{
@@ -56,7 +57,8 @@ pub(crate) fn start(
 ) -> Result<mpsc::Receiver<Result<ReaderEvent>>> {
     let (send, receive) = mpsc::channel(ahead);
     let (dataset, progress) = (check.dataset().clone(), progress.into());
-    let reader = Reader { dataset, check, warnings, layout, read_options, send, progress };
+    let started = Cell::new(SystemTime::now());
+    let reader = Reader { dataset, check, warnings, layout, read_options, send, progress, started };
     let read = move || {
         let read = || match shared {
             Some(tasks) => reader.read_shared(&tasks),
@@ -98,6 +100,8 @@ struct Reader {
     read_options: ReadOptions,
     send: mpsc::Sender<Result<ReaderEvent>>,
     progress: RefCell<EpochProgress>,
+    /// When the reader started on its current batch.
+    started: Cell<SystemTime>,
 }
 
 impl Reader {
@@ -158,6 +162,7 @@ impl Reader {
                 }
                 self.send(ReaderEvent::Pause(rest))?;
                 next = shared.next();
+                self.started.set(SystemTime::now());
                 match next {
                     // Another worker released a task of this epoch.
                     Some(next) if next.epoch == epoch => _ = sender.send(next.position),
@@ -197,11 +202,13 @@ impl Reader {
         }
         let progress =
             self.progress.borrow_mut().advance((epoch, encoded.rows()), &*self.dataset, shared)?;
-        let prepared = PreparedBatch::new(&self.layout, encoded, last_rows);
+        let prepared = PreparedBatch::new(&self.layout, encoded, last_rows, self.started.get());
         self.send(ReaderEvent::Batch(PreparedBatch { epoch, progress, ..prepared }))
     }
 
     fn send(&self, read: ReaderEvent) -> std::result::Result<(), ReaderExit> {
-        self.send.blocking_send(Ok(read)).map_err(|_| ReaderExit::ReceiverGone)
+        self.send.blocking_send(Ok(read)).map_err(|_| ReaderExit::ReceiverGone)?;
+        self.started.set(SystemTime::now());
+        Ok(())
     }
 }

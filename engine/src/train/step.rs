@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use downpour_client::{DenseCache, Session};
 use downpour_core::id::VariableId;
 use downpour_data::{Encoded, Pooling};
+use downpour_node::trace::Span;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
@@ -19,6 +20,9 @@ use crate::batch::{Gather, PreparedBatch, Rows, TableGradient};
 use crate::job::{DenseVariable, InFlight, Job, Optimizers};
 use crate::spec::{Layout, TableHandle};
 use crate::{Error, NonFinite, Result};
+
+/// The error in the trace of a step that [`OnNonFinite::Skip`] skips.
+pub(super) const NOT_FINITE: &str = "skipped: the loss or a gradient is not finite";
 
 /// A batch with its parameters pulled. Finish it with [`Step::push`], or drop it to skip the batch.
 ///
@@ -77,6 +81,8 @@ struct StepGuard {
     context: Arc<Context>,
     clock: u64,
     pushed: bool,
+    /// Covers the time that the caller has the step.
+    span: Span,
 }
 
 /// The step that gradients come from.
@@ -201,8 +207,9 @@ impl Step {
         context: Arc<Context>,
     ) -> Self {
         context.open.fetch_add(1, Ordering::Relaxed);
+        let span = Span::internal(&loaded.traceparent, "compute");
         let refreshed = context.refresh(&mut loaded);
-        let guard = StepGuard { commands, context, clock: loaded.clock, pushed: false };
+        let guard = StepGuard { commands, context, clock: loaded.clock, pushed: false, span };
         let PreparedBatch { layout, encoded: batch, epoch, progress, keys, bags, .. } =
             loaded.prepared;
         let rows = (layout.tables.iter().zip(keys).zip(loaded.rows))
@@ -261,7 +268,8 @@ impl Step {
     pub fn lookup(&self, table: &TableHandle, keys: &[u64]) -> Result<(Rows, Gather)> {
         Rows::fetch(table, keys, |keys| {
             let (reply, response) = oneshot::channel();
-            let command = Command::Lookup { table: table.clone(), keys: keys.to_vec(), reply };
+            let (keys, traceparent) = (keys.to_vec(), self.guard.span.traceparent());
+            let command = Command::Lookup { table: table.clone(), keys, traceparent, reply };
             let loop_ended =
                 || Error::usage("the loop of this step has ended; `Steps::next` returns the cause");
             self.guard.commands.blocking_send(command).map_err(|_| loop_ended())?;
@@ -275,7 +283,7 @@ impl Step {
     /// A non-finite loss is handled by the loop's [`OnNonFinite`] policy: this either fails with
     /// [`Error::NonFinite`] or returns false, in which case the step must be dropped.
     pub fn check_loss(&self, loss: f64) -> Result<bool> {
-        self.guard.context.check_loss(self.source(), loss)
+        self.guard.span.check(self.guard.context.check_loss(self.source(), loss))
     }
 
     fn source(&self) -> GradientSource<'_> {
@@ -306,11 +314,26 @@ impl Step {
         if !context.trains {
             return Err(Error::usage("cannot push a step of an evaluation: drop it instead"));
         }
-        let push = context.check(self.source(), loss.into(), table_gradients, dense_gradients)?;
-        if let Some(push) = push {
-            self.guard.push(push);
+        let push = context.check(self.source(), loss.into(), table_gradients, dense_gradients);
+        match self.guard.span.check(push)? {
+            Some(push) => self.guard.push(push),
+            None => self.guard.span.fail(NOT_FINITE),
         }
         Ok(())
+    }
+}
+
+impl Job {
+    /// Like [`Job::pull`], but the pull is part of the trace of `step`.
+    ///
+    /// # Errors
+    /// Fails as [`Job::pull`] does.
+    pub fn pull_during(
+        &self,
+        step: &Step,
+        tables: &[(&TableHandle, &[u64])],
+    ) -> Result<Vec<Vec<f32>>> {
+        self.pull_traced(tables, &step.guard.span.traceparent())
     }
 }
 
@@ -338,7 +361,7 @@ impl StepGuard {
         if let Some(predictor) = &self.context.predictor {
             predictor.lock().record(&self.context.session.state().view, &push);
         }
-        self.pushed = true;
+        (self.pushed, self.span) = (true, Span::default());
         self.context.open.fetch_sub(1, Ordering::Relaxed);
         // The channel has capacity for every open step, so it is never full. If it is closed, the
         // pipeline has failed and `next` reports the error.

@@ -28,8 +28,8 @@ pub struct Common {
     /// Format of the log on stderr
     #[arg(long, value_enum, value_name = "FORMAT")]
     pub log_format: LogFormat,
-    /// OTLP collector to export traces to over gRPC without TLS, for example http://127.0.0.1:4317
-    /// (default: tracing disabled)
+    /// OTLP collector to export traces to, for example http://127.0.0.1:4317 (default: the value
+    /// of OTEL_EXPORTER_OTLP_ENDPOINT, or no tracing)
     #[arg(long, value_name = "URL")]
     pub otlp_endpoint: Option<String>,
     /// Grace period for tasks to finish after SIGTERM, in milliseconds
@@ -75,14 +75,11 @@ impl Common {
             problems.push(Problem::new("log_level", format!("is not a valid log filter: {error}")));
         }
         if let Some(endpoint) = &self.otlp_endpoint
-            && !endpoint.starts_with("http://")
+            && !(endpoint.starts_with("http://") || endpoint.starts_with("https://"))
         {
             problems.push(Problem::new(
                 "otlp_endpoint",
-                format!(
-                    "must start with http://, not {endpoint:?}: traces are exported without TLS, \
-                     so use a local collector"
-                ),
+                format!("must start with http:// or https://, not {endpoint:?}"),
             ));
         }
         problems

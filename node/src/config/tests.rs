@@ -141,8 +141,8 @@ fn validation_returns_every_problem_with_its_source() {
 }
 
 #[test]
-fn otlp_endpoint_must_be_plain_http() {
-    let text = errors(&["--otlp-endpoint", "https://collector:4317"], &[]);
+fn otlp_endpoint_must_be_a_url() {
+    let text = errors(&["--otlp-endpoint", "collector:4317"], &[]);
     assert!(text.contains("otlp_endpoint must start with http://"), "{text}");
     let parsed = options(&["--otlp-endpoint", "http://127.0.0.1:4317"], &[]);
     assert_eq!(parsed.common.otlp_endpoint.as_deref(), Some("http://127.0.0.1:4317"));

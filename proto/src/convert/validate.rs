@@ -287,7 +287,8 @@ mod tests {
         let rejected = |(first_block, end_block)| {
             let dense = vec![v1::PullDense { variable: 1, have_lsn: 0, first_block, end_block }];
             let part = v1::PullPart { epoch: 1, dense, ..Default::default() };
-            let request = v1::PullRequest { job: 1, incarnation: 1, parts: vec![part] };
+            let request =
+                v1::PullRequest { job: 1, incarnation: 1, parts: vec![part], ..Default::default() };
             pull_request(&request).err().map(|invalid| invalid.field)
         };
         assert_eq!([(0, 0), (7, 0), (7, 8)].map(rejected), [None; 3]);

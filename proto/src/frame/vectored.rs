@@ -229,6 +229,7 @@ impl Gather for v1::PullRequest {
         out.uint(1, self.job);
         out.uint(2, self.incarnation);
         self.parts.iter().for_each(|part| out.message(3, part));
+        out.bytes(4, &self.traceparent);
     }
 }
 
@@ -293,6 +294,7 @@ impl Gather for v1::PushRequest {
         out.uint(5, self.view_version);
         out.uint(6, self.clock);
         self.parts.iter().for_each(|part| out.message(7, part));
+        out.bytes(8, &self.traceparent);
     }
 }
 
@@ -390,6 +392,7 @@ impl Gather for v1::Record {
             Some(other) => other.encode(&mut out.open),
             None => {}
         }
+        out.bytes(130, &self.traceparent);
     }
 }
 
@@ -524,16 +527,20 @@ mod tests {
             updates in prop::collection::vec((any::<u32>(), body()), 0..4),
             tensors in prop::collection::vec((any::<u32>(), tensor()), 0..4),
             shard: u32,
+            traceparent in tensor(),
         ) {
             let [request, job, session, incarnation, view_version, clock] = numbers;
             let updates = updates.into_iter().map(|(variable, body)| v1::Update { variable, body, lr_scale: (shard % 2 == 0).then_some(0.0), epoch: (shard % 3) as f32 });
             let part = v1::PushPart { shard, epoch: clock, sequence: job, updates: updates.collect(), rollback_epoch: job, read: Some(v1::Read { lsn: clock, clock: job }) };
             let parts = vec![part, v1::PushPart::default()];
-            assert_same_encoding(&v1::PushRequest { request, job, session, incarnation, view_version, clock, parts })?;
+            assert_same_encoding(&v1::PushRequest {
+                request, job, session, incarnation, view_version, clock, parts, traceparent: traceparent.clone(),
+            })?;
             let rows = tensors.into_iter().map(|(variable, keys)| v1::PullRows { variable, keys });
             let dense = vec![v1::PullDense { variable: shard, have_lsn: clock, first_block: 1, end_block: shard }; 2];
             let part = v1::PullPart { shard, epoch: clock, rows: rows.collect(), dense };
-            assert_same_encoding(&v1::PullRequest { job, incarnation, parts: vec![part, v1::PullPart::default()] })?;
+            let parts = vec![part, v1::PullPart::default()];
+            assert_same_encoding(&v1::PullRequest { job, incarnation, parts, traceparent })?;
         }
 
         #[test]
@@ -556,6 +563,7 @@ mod tests {
             powers: (f32, f64, f64),
             updates in prop::collection::vec((any::<u32>(), body()), 0..4),
             rejected: bool,
+            traceparent in tensor(),
         ) {
             let [lsn, previous_lsn, session, clock] = numbers;
             let (learning_rate, beta1_power, beta2_power) = powers;
@@ -572,7 +580,8 @@ mod tests {
                 Some(record::Body::Left(v1::ParticipantLeft { session, participant_id: clock })),
                 Some(record::Body::RolledBack(v1::RolledBack {})),
             ];
-            let records = bodies.map(|body| v1::Record { lsn, previous_lsn, body }).to_vec();
+            let record = |body| v1::Record { lsn, previous_lsn, body, traceparent: traceparent.clone() };
+            let records = bodies.map(record).to_vec();
             let check = rejected.then_some(v1::Check { lsn, digest: clock });
             let shard = v1::ShardRecords { job: clock, shard: 3, epoch: lsn, commit_lsn: lsn, records, check };
             let source = Some(v1::ServerRef { node: 1, incarnation: clock });

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::host::memory_usage::RoundBytes;
+use crate::host::traces::TracedRecords;
 use crate::metrics::staleness::StalenessMetrics;
 use crate::shard::{CommitStatus, Contact, NotServed, Role, Shard, Ticket};
 
@@ -65,6 +66,7 @@ pub(crate) struct Hosted {
     pub(crate) removed_at: OnceLock<Instant>,
     /// This replica's share of the server's memory for rounds.
     pub(crate) round_bytes: RoundBytes,
+    pub(crate) traced: TracedRecords,
 }
 
 /// Counts attempts per (epoch, set version). A new learner has a new set version, so it starts at
@@ -109,6 +111,7 @@ impl Hosted {
             staleness: OnceLock::new(),
             removed_at: OnceLock::new(),
             round_bytes: RoundBytes::default(),
+            traced: TracedRecords::default(),
         })
     }
 

@@ -278,6 +278,7 @@ async fn follow(host: &Arc<ServerState>, address: &str, position: &mut u64) -> R
 
 fn apply_event(host: &Arc<ServerState>, event: v1::WatchEvent) -> Result<(), Invalid> {
     host.process.coordinators.group.update_members(event.coordinators, event.coordinators_version);
+    host.traced.replace(event.traced);
     // Apply nodes first, because role changes need their addresses.
     for node in event.nodes {
         host.peers.on_node(NodeView::try_from(node)?);

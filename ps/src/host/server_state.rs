@@ -16,10 +16,11 @@ use downpour_core::routing::ShardRoute;
 use downpour_core::simd::prefetch::Prefetcher;
 use downpour_node::failpoint;
 use downpour_node::shutdown::Shutdown;
+use downpour_node::trace::Span;
 use downpour_proto::transport::net::TcpStream;
 use downpour_proto::transport::threads;
 use downpour_proto::v1;
-use downpour_proto::v1::RetryReason;
+use downpour_proto::v1::{RetryReason, WorkKind};
 use foldhash::fast::FixedState;
 use parking_lot::RwLock;
 use tokio_util::sync::CancellationToken;
@@ -41,6 +42,7 @@ use crate::host::replication::stream::ReplicationStream;
 use crate::host::replication::{promote, send_snapshot};
 use crate::host::round_cache::RoundCache;
 use crate::host::threads::DataThreads;
+use crate::host::traces::TracedWork;
 use crate::metrics::ServerMetrics;
 use crate::metrics::staleness::StalenessMetrics;
 use crate::shard::state::{RejectedNewKeys, ShardState, Staleness};
@@ -76,6 +78,7 @@ pub(crate) struct ServerState {
     pub(crate) nonfinite: NonFinitePushes,
     /// The last round reported by each job's shard 0.
     pub(crate) rounds: RoundCache,
+    pub(crate) traced: TracedWork,
     /// Canceled when this incarnation ends.
     pub(crate) token: CancellationToken,
     /// The hosted replicas, looked up for each request part. Keys are few and come from the
@@ -105,6 +108,7 @@ impl ServerState {
             store_checks: StoreChecks::default(),
             nonfinite: NonFinitePushes::default(),
             rounds: RoundCache::default(),
+            traced: TracedWork::default(),
             token,
             shards: DashMap::default(),
             jobs: RwLock::default(),
@@ -349,6 +353,11 @@ impl ServerState {
         if effects.serving {
             info!(job = %hosted.key.job, shard = %hosted.key.shard, %epoch, "serving as primary");
             self.process.metrics.promotions.inc();
+            // A shard without other replicas is promoted at once, without the task that traces it.
+            if !effects.promote && !hosted.promoting.load(Ordering::Acquire) {
+                self.span(WorkKind::Promotion, hosted.key, "promote")
+                    .int("downpour.epoch", epoch.0);
+            }
         }
         if effects.promote {
             promote::start(self, hosted);
@@ -400,6 +409,26 @@ impl ServerState {
     /// Returns the latest view of a job.
     pub(crate) fn view(&self, job: JobId) -> Option<Arc<JobView>> {
         self.jobs.read().get(&job).cloned()
+    }
+
+    /// Starts a span for work on a shard, if the leader traces the operation that it belongs to.
+    pub(crate) fn span(&self, kind: WorkKind, key: ShardKey, name: &'static str) -> Span {
+        let parent = self.traced.parent(kind, key);
+        // Each span of a transfer is one call to the learner or the coordinator.
+        let start = if kind == WorkKind::Transfer { Span::client } else { Span::internal };
+        let span = start(&parent, name);
+        self.name_job(&span, key.job);
+        span.int("downpour.shard", key.shard.0);
+        span
+    }
+
+    /// Adds the name of a job to a span.
+    pub(crate) fn name_job(&self, span: &Span, job: JobId) {
+        if span.is_recorded()
+            && let Some(view) = self.view(job)
+        {
+            span.text("downpour.job", &view.spec.name);
+        }
     }
 
     /// Prepares to install a snapshot by removing any replica that it supersedes.
@@ -540,14 +569,14 @@ impl ServerState {
         hosted: &Arc<Hosted>,
         request: v1::ChangeInSyncRequest,
     ) -> Result<bool, Status> {
+        let name = if request.add.is_empty() { "remove replica" } else { "add replica" };
+        let span = self.span(WorkKind::Transfer, hosted.key, name);
         let sent = BootTime::now();
-        let reply = (self.process.coordinators)
-            .call(CHANGE_TIMEOUT, |mut client| {
-                let request = request.clone();
-                async move { client.change_in_sync(request).await }
-            })
-            .await?
-            .into_inner();
+        let calling = self.process.coordinators.call(CHANGE_TIMEOUT, |mut client| {
+            let request = span.grpc(request.clone());
+            async move { client.change_in_sync(request).await }
+        });
+        let reply = span.check(calling.await)?.into_inner();
         // Renew the lease first, because a primary that becomes the only replica needs it.
         self.lease.renew(sent, Duration::from_millis(reply.lease_ms), reply.version);
         let route = reply

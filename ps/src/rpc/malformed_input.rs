@@ -61,6 +61,7 @@ fn a_push() -> v1::PushRequest {
             read: Some(v1::Read { lsn: 1 << 40 | 1, clock: 1 }),
             ..Default::default()
         }],
+        ..Default::default()
     }
 }
 
@@ -75,6 +76,7 @@ fn a_pull() -> v1::PullRequest {
             rows: vec![v1::PullRows { variable: COUNTS.0, keys }],
             dense: vec![v1::PullDense { variable: DENSE.0, ..Default::default() }],
         }],
+        ..Default::default()
     }
 }
 
@@ -99,6 +101,7 @@ fn some_records() -> v1::ShardRecords {
         lsn: 1 << 40 | count,
         previous_lsn: if count == 1 { 0 } else { 1 << 40 | (count - 1) },
         body: Some(body),
+        ..Default::default()
     });
     let check = Some(v1::Check { lsn: 1 << 40 | 2, digest: 3 });
     v1::ShardRecords {

@@ -5,11 +5,13 @@ use std::sync::atomic::Ordering;
 
 use bytes::{Bytes, BytesMut};
 use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ShardId, VariableId};
+use downpour_node::trace::Span;
 use downpour_proto::convert::validate;
 use downpour_proto::tensor::{KEY_BYTES, Keys};
 use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
 use downpour_proto::v1::pull_part_response::Result as PullResult;
 use downpour_proto::{Invalid, v1};
+use prost::Message as _;
 use tonic::Status;
 
 use crate::host::hosted::ShardKey;
@@ -40,6 +42,32 @@ const DENSE_BYTES_MAX: usize = 21;
 /// # Errors
 /// Fails if the request is malformed or its response would exceed the message size limit.
 pub(crate) async fn serve(
+    host: Option<&Arc<ServerState>>,
+    request: v1::PullRequest,
+    out: &mut BytesMut,
+) -> Result<v1::PullResponse, Status> {
+    let span = Span::server(&request.traceparent, "downpour.v1.Shard/Pull");
+    if span.is_recorded() {
+        host.inspect(|host| host.name_job(&span, JobId(request.job)));
+        let tables = request.parts.iter().flat_map(|part| &part.rows);
+        span.int("downpour.rows", tables.map(|rows| rows.keys.len() / KEY_BYTES).sum::<usize>());
+        span.shards(request.parts.iter().map(|part| part.shard));
+    }
+    let response = span.check(respond(host, request, out).await)?;
+    if span.is_recorded() {
+        span.int("downpour.bytes", response.encoded_len());
+        for v1::PullPartResponse { shard, result } in &response.parts {
+            match result {
+                Some(PullResult::Redirect(_)) => span.fail(format_args!("shard {shard}: redirect")),
+                Some(PullResult::Retry(_)) => span.fail(format_args!("shard {shard}: retry")),
+                _ => {}
+            }
+        }
+    }
+    Ok(response)
+}
+
+async fn respond(
     host: Option<&Arc<ServerState>>,
     request: v1::PullRequest,
     out: &mut BytesMut,
@@ -267,6 +295,7 @@ mod tests {
             incarnation: server(1).incarnation.0,
             // The first part takes longer than one time slice.
             parts: vec![keys_of(0, 200 * KEYS_PER_LOCK), keys_of(1, 3)],
+            ..Default::default()
         };
         let key = ShardKey { job: JobId(2), shard: ShardId(0) };
         let first = host.hosted(key).expect("the shard is hosted");

@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use bytes::Bytes;
 use downpour_core::id::{JobId, PrimaryEpoch, SessionId, ShardId};
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
 use downpour_proto::access::Caller;
+use downpour_node::trace::Span;
 use downpour_proto::convert::validate;
 use downpour_proto::v1::RetryReason;
 use downpour_proto::v1::push_part_response::Result as PushResult;
@@ -72,6 +74,7 @@ pub(crate) struct PendingPush {
     request: u64,
     arrived: Instant,
     parts: Vec<PendingPart>,
+    span: Span,
 }
 
 #[derive(Debug)]
@@ -98,23 +101,29 @@ pub(crate) async fn apply(
     request: v1::PushRequest,
 ) -> Result<PendingPush, Status> {
     let arrived = Instant::now();
-    validate::push_request(&request)?;
-    let bytes = request.parts.iter().map(checked_part_bytes).sum::<Result<usize, _>>()?;
+    let span = Span::server(&request.traceparent, "downpour.v1.Shard/Push");
+    let _applying = span.child("apply");
+    span.check(validate::push_request(&request))?;
+    let bytes =
+        span.check(request.parts.iter().map(checked_part_bytes).sum::<Result<usize, _>>())?;
     process.metrics.pushed_bytes.inc_by(bytes as u64);
     let server = current.load_full();
     let parts = Vec::with_capacity(request.parts.len());
-    let mut pending = PendingPush { request: request.request, arrived, parts };
+    server.as_ref().inspect(|server| server.name_job(&span, JobId(request.job)));
+    span.int("downpour.bytes", bytes).shards(request.parts.iter().map(|part| part.shard));
+    let mut pending = PendingPush { request: request.request, arrived, parts, span };
     let header = Header {
         job: JobId(request.job),
         session: SessionId(request.session),
         clock: request.clock,
         view_version: request.view_version,
         for_this_incarnation: is_addressed_to(server.as_ref(), request.incarnation),
+        traceparent: pending.span.traceparent(),
     };
     let mut throttle = Throttle::start();
     for part in request.parts {
         let (shard, sequence) = (part.shard, part.sequence);
-        let state = header.apply_part(server.as_ref(), part)?;
+        let state = pending.span.check(header.apply_part(server.as_ref(), part))?;
         pending.parts.push(PendingPart { shard, sequence, state });
         throttle.maybe_yield().await;
     }
@@ -129,6 +138,8 @@ struct Header {
     clock: u64,
     view_version: u64,
     for_this_incarnation: bool,
+    /// The parent of the backups' spans.
+    traceparent: Bytes,
 }
 
 impl Header {
@@ -179,7 +190,13 @@ impl Header {
                 return PushOutcome::NotServed(NotServed::Retry(RetryReason::NotReady));
             }
             let headroom = headroom.min(server.peers.headroom(shard));
-            shard.push(context, push, contact, headroom)
+            let pushed = shard.push(context, push, contact, headroom);
+            if !self.traceparent.is_empty()
+                && let PushOutcome::Logged(ticket) = &pushed
+            {
+                hosted.traced.insert(ticket.lsn, self.traceparent.clone());
+            }
+            pushed
         });
         Ok(match pushed {
             PushOutcome::Logged(ticket) => {
@@ -218,10 +235,17 @@ impl PendingPush {
                 PartState::Done(result) => result,
                 PartState::Waiting(server, hosted, ticket) => {
                     let settled = hosted.settled(&ticket, || server.lease.contact()).await;
+                    if self.span.is_recorded() {
+                        hosted.traced.remove(ticket.lsn);
+                    }
                     settled.map_or_else(push_not_served, |()| push_done(&ticket))
                 }
             };
-            *outcomes.entry(outcome(&result)).or_default() += 1;
+            let outcome = outcome(&result);
+            if self.span.is_recorded() && !matches!(outcome, "applied" | "repeated") {
+                self.span.fail(format_args!("shard {shard}: {outcome}"));
+            }
+            *outcomes.entry(outcome).or_default() += 1;
             parts.push(v1::PushPartResponse { shard, sequence, result: Some(result) });
         }
         for (outcome, count) in outcomes {

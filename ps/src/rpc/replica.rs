@@ -1,15 +1,18 @@
 //! Handles requests from other servers: replication over frames, and fencing, log fetches and
 //! snapshots over the `Replica` service.
 
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 
 use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, ShardId};
 use downpour_node::failpoint;
+use downpour_node::trace::Span;
 use downpour_proto::transport::grpc::MESSAGE_BYTES_TARGET;
 use downpour_proto::v1::replica_server::Replica;
 use downpour_proto::{Invalid, convert, v1};
 use futures::{Stream, stream};
+use prost::Message as _;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
@@ -21,6 +24,9 @@ use crate::rpc::service::is_addressed_to;
 use crate::shard::{Ack, Contact, DigestCheck, IncomingBatch, NotServed};
 use crate::storage::record::Record;
 use crate::throttle::Throttle;
+
+/// Maximum number of pushes that are traced in one replication message.
+const SPANS_MAX: usize = 256;
 
 /// Implements the `Replica` service.
 #[derive(Clone, Debug)]
@@ -159,14 +165,43 @@ pub(crate) async fn apply_records(
 ) -> Result<v1::ReplicateResponse, Status> {
     let server = addressed(current, request.incarnation)?;
     let source = convert::server("source", request.source)?;
+    let spans = replication_spans(&server, &request.shards);
     let mut shards = Vec::with_capacity(request.shards.len());
     let mut throttle = Throttle::start();
     for shard in request.shards {
         shards.push(replicate(&server, source, server.lease.contact(), shard));
         throttle.maybe_yield().await;
     }
+    for (span, indices) in spans {
+        let mut acks = indices.into_iter().map(|index| &shards[index]);
+        if let Some(ack) = acks.find(|ack| ack.not_ready || ack.diverged) {
+            let problem = if ack.diverged { "has diverged" } else { "is not ready" };
+            span.fail(format_args!("the replica of shard {} {problem}", ack.shard));
+        }
+    }
     let headroom = server.process.memory.is_limited().then(|| server.headroom());
     Ok(v1::ReplicateResponse { shards, headroom })
+}
+
+/// Starts a span for each traced push in a message. Returns it with the push's indices in `shards`.
+fn replication_spans(server: &ServerState, shards: &[v1::ShardRecords]) -> Vec<(Span, Vec<usize>)> {
+    let mut pushes = BTreeMap::<&[u8], (Vec<usize>, usize)>::new();
+    for (index, shard) in shards.iter().enumerate() {
+        for record in shard.records.iter().filter(|record| !record.traceparent.is_empty()) {
+            if pushes.len() < SPANS_MAX {
+                let (indices, bytes) = pushes.entry(&record.traceparent).or_default();
+                indices.push(index);
+                *bytes += record.encoded_len();
+            }
+        }
+    }
+    let spans = pushes.into_iter().map(|(parent, (indices, bytes))| {
+        let span = Span::server(parent, "replicate");
+        server.name_job(&span, JobId(shards[indices[0]].job));
+        span.int("downpour.bytes", bytes).shards(indices.iter().map(|&index| shards[index].shard));
+        (span, indices)
+    });
+    spans.collect()
 }
 
 pub(crate) fn replicate(

@@ -461,7 +461,12 @@ impl From<&Record> for v1::Record {
             Body::ModeChange(mode_change) => v1::record::Body::ModeChange(mode_change.into()),
             Body::EndRound(end) => v1::record::Body::EndRound(end.into()),
         };
-        v1::Record { lsn: record.lsn.0, previous_lsn: record.previous.0, body: Some(body) }
+        v1::Record {
+            lsn: record.lsn.0,
+            previous_lsn: record.previous.0,
+            body: Some(body),
+            ..Default::default()
+        }
     }
 }
 
@@ -692,7 +697,12 @@ mod tests {
                 shard: part.shard,
                 epoch: max,
                 commit_lsn: max,
-                records: vec![v1::Record { lsn: max, previous_lsn: max, body }],
+                records: vec![v1::Record {
+                    lsn: max,
+                    previous_lsn: max,
+                    body,
+                    ..Default::default()
+                }],
                 check: Some(v1::Check { lsn: max, digest: max }),
             };
             let message = v1::ReplicateRequest {
@@ -718,7 +728,12 @@ mod tests {
         let record = |lsn: (u64, u64), previous: (u64, u64)| {
             let lsn_of = |(epoch, count)| Lsn(epoch << 40 | count).0;
             let body = Some(v1::record::Body::Close(v1::ClosedSessions::default()));
-            Record::try_from(v1::Record { lsn: lsn_of(lsn), previous_lsn: lsn_of(previous), body })
+            Record::try_from(v1::Record {
+                lsn: lsn_of(lsn),
+                previous_lsn: lsn_of(previous),
+                body,
+                ..Default::default()
+            })
         };
         assert!(record((1, 1), (0, 0)).is_ok());
         assert!(record((3, 1), (1, 7)).is_ok());

@@ -179,7 +179,12 @@ impl Client {
     async fn pull(&mut self, key: u64) -> f32 {
         let rows = vec![v1::PullRows { variable: 1, keys: key.to_le_bytes().to_vec().into() }];
         let part = v1::PullPart { shard: 0, epoch: 1, rows, dense: Vec::new() };
-        let request = v1::PullRequest { job: 1, incarnation: self.incarnation, parts: vec![part] };
+        let request = v1::PullRequest {
+            job: 1,
+            incarnation: self.incarnation,
+            parts: vec![part],
+            ..Default::default()
+        };
         let reply = self.shard.pull(request).await.expect("a reply").into_inner();
         match &reply.parts[0].result {
             Some(PullResult::Pulled(pulled)) => floats(&pulled.rows[0]).next().expect("a row"),

@@ -133,7 +133,8 @@ impl Rounds {
             dense: Vec::new(),
         };
         let incarnation = self.server_ref(1).incarnation;
-        let request = v1::PullRequest { job: 1, incarnation, parts: vec![part] };
+        let request =
+            v1::PullRequest { job: 1, incarnation, parts: vec![part], ..Default::default() };
         let reply = self.servers[1].client().pull(request).await.expect("served").into_inner();
         match &reply.parts[0].result {
             Some(PullResult::Pulled(pulled)) => floats(&pulled.rows[0]).next().expect("a row"),

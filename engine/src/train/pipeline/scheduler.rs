@@ -210,6 +210,7 @@ impl Scheduler {
             self.clock = self.clock.max(clock_after(&step.pulled));
         }
         self.pulls -= 1;
+        step.span.int("downpour.step", self.clock);
         self.open_steps.insert(self.clock, step);
         self.clock += 1;
         self.clock - 1

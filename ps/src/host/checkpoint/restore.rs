@@ -17,6 +17,7 @@ use downpour_core::cluster::checkpoint::RestoreSpec;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{ServerRef, ShardId};
 use downpour_proto::transport::threads;
+use downpour_proto::v1::WorkKind;
 use tokio::sync::SemaphorePermit;
 use tracing::{info, warn};
 
@@ -54,6 +55,7 @@ pub(crate) fn start(
     restore_spec: RestoreSpec,
 ) {
     let (owner, view) = (Arc::clone(server), Arc::clone(view));
+    let span = server.span(WorkKind::Promotion, key, "load shard");
     server.spawn("restore", async move {
         let location = owner.loads.for_location(&restore_spec.uri);
         loop {
@@ -70,12 +72,14 @@ pub(crate) fn start(
             drop((location_permit, permit));
             match loaded {
                 Ok(state) => {
+                    span.int("downpour.rows", state.rows());
                     info!(job = %key.job, shard = %key.shard, checkpoint = restore_spec.checkpoint, lsn = %state.last(),
                         rows = state.rows(), seconds = started.elapsed().as_secs_f64(), "loaded shard from checkpoint");
                     owner.file_failures.clear(key, &restore_spec.checkpoint);
                     return owner.restored(key, restore_spec.epoch, state);
                 }
                 Err(error) => {
+                    span.child("failed attempt").fail(&error);
                     let severity = severity(&error);
                     let problem = (owner.process.config.name.as_str(), &error);
                     owner.file_failures.record((key, restore_spec.epoch), &restore_spec.checkpoint, problem, severity);

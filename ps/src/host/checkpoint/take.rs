@@ -24,8 +24,9 @@ use downpour_checkpoint::write::{Progress, Scratch, ShardFile, ShardWriter};
 use downpour_core::cluster::checkpoint::{BarrierState, CheckpointSpec};
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{JobId, Lsn, PrimaryEpoch};
+use downpour_node::trace::Span;
 use downpour_proto::transport::threads;
-use downpour_proto::v1;
+use downpour_proto::v1::{self, WorkKind};
 use futures::StreamExt as _;
 use futures::stream::{self, FuturesUnordered};
 use tokio::sync::watch;
@@ -137,7 +138,9 @@ async fn save_job(server: Arc<ServerState>, job: JobId, uri: String) -> (JobId, 
         let saves = due.into_iter().map(|hosted| async {
             let hosted = hosted;
             let part = part(&hosted);
-            (save(&server, &hosted, &view, (spec, concurrency), part.1).await, part)
+            let span = server.span(WorkKind::Checkpoint, hosted.key, "save shard");
+            let saved = save(&server, &hosted, &view, (spec, concurrency), part.1, &span).await;
+            (span.check(saved), part)
         });
         let mut saves = pin!(stream::iter(saves).buffer_unordered(concurrency));
         let mut pause = POLL_INTERVAL;
@@ -192,6 +195,7 @@ async fn save(
     view: &JobView,
     (spec, concurrency): (&CheckpointSpec, usize),
     epoch: PrimaryEpoch,
+    span: &Span,
 ) -> anyhow::Result<()> {
     let started = Instant::now();
     let shard = hosted.key.shard;
@@ -202,6 +206,7 @@ async fn save(
         shards: view.spec.shards,
         seed: view.spec.seed,
     };
+    let read_span = span.child("read snapshot");
     let snapshot = SnapshotGuard::new(hosted, epoch, newer_than)?;
     let (progress, chunk) = watch::channel(());
     // All concurrent saves share the scratch memory.
@@ -220,13 +225,16 @@ async fn save(
         file = reading => file.context("cannot read the shard")??,
         () = stalled(chunk) => bail!("writing the temporary file made no progress for {STALL_TIMEOUT:?}"),
     };
-    drop(snapshot);
+    drop((snapshot, read_span));
+    let store_span = span.child("store file");
     let lsn = file.lsn;
     let catalog = super::catalog(&spec.uri, Access::Write).await?;
     let name = CheckpointName::new(spec.checkpoint.as_str())?;
     let entry = store(&catalog, &view.spec.name, &name, hosted, epoch, file).await?;
+    drop(store_span);
     committed(hosted, epoch, lsn).await?;
     let ShardEntry { lsn, newer_than, attempt, bytes, crc32, rows, blocks } = entry;
+    span.int("downpour.rows", rows).int("downpour.bytes", bytes);
     let saved = v1::ShardSaved {
         shard: shard.0,
         epoch: epoch.0,

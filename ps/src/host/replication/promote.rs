@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use downpour_core::id::{Lsn, PrimaryEpoch, ServerRef};
 use downpour_node::failpoint;
-use downpour_proto::v1;
+use downpour_node::trace::Span;
+use downpour_proto::v1::{self, WorkKind};
 use futures::future::join_all;
 use tonic::{Code, Status};
 use tracing::{info, warn};
@@ -34,7 +35,11 @@ pub(crate) fn start(server: &Arc<ServerState>, hosted: &Arc<Hosted>) {
     let (owner, hosted) = (Arc::clone(server), Arc::clone(hosted));
     server.spawn("promote", async move {
         loop {
-            Driver { server: &owner, hosted: &hosted, waiting_since: BTreeMap::new() }.run().await;
+            let span = owner.span(WorkKind::Promotion, hosted.key, "promote");
+            span.int("downpour.epoch", hosted.shard.lock().epoch().0);
+            Driver { server: &owner, hosted: &hosted, waiting_since: BTreeMap::new(), span }
+                .run()
+                .await;
             hosted.promoting.store(false, Ordering::Release);
             // A promotion that started while this task was finishing saw the flag still set.
             let over = hosted.shard.lock().promotion() == Promotion::Done;
@@ -50,6 +55,7 @@ struct Driver<'a> {
     hosted: &'a Arc<Hosted>,
     /// When the wait for each replica's response started.
     waiting_since: BTreeMap<ServerRef, Instant>,
+    span: Span,
 }
 
 /// The outcome of a fence request to one replica.
@@ -155,8 +161,11 @@ impl Driver<'_> {
             incarnation: replica.incarnation.0,
         };
         let timeout = Duration::from_millis(self.server.process.config.backup_timeout_ms);
-        let request_future = async { self.server.peers.replica(&address)?.fence(request).await };
-        match tokio::time::timeout(timeout, request_future).await {
+        let span = Span::client(&self.span.traceparent(), "fence");
+        let request = span.text("server.address", &address).grpc(request);
+        let request_future =
+            async { span.check(self.server.peers.replica(&address)?.fence(request).await) };
+        match span.check(tokio::time::timeout(timeout, request_future).await) {
             Ok(Ok(reply)) => {
                 let v1::FenceResponse { epoch, last_lsn, not_ready } = reply.into_inner();
                 FenceOutcome::Fenced(FenceResult {
@@ -179,7 +188,8 @@ impl Driver<'_> {
     async fn fetch(&mut self, epoch: PrimaryEpoch, from: ServerRef, after: Lsn) -> bool {
         let since = *self.waiting_since.entry(from).or_insert_with(Instant::now);
         let time_limit = Duration::from_millis(self.server.process.config.backup_timeout_ms);
-        let fetched = self.fetch_log(epoch, from, after, time_limit).await;
+        let span = Span::client(&self.span.traceparent(), "fetch log");
+        let fetched = span.check(self.fetch_log(epoch, from, after, time_limit, &span).await);
         let problem = match fetched {
             Ok(()) => {
                 self.waiting_since.remove(&from);
@@ -207,6 +217,7 @@ impl Driver<'_> {
         from: ServerRef,
         after: Lsn,
         time_limit: Duration,
+        span: &Span,
     ) -> Result<(), Status> {
         let address = self.server.peers.address(from)?;
         let request = v1::FetchLogRequest {
@@ -219,7 +230,7 @@ impl Driver<'_> {
         let timed_out =
             |_| Status::deadline_exceeded("timed out fetching the log from the replica");
         let request_future =
-            async { self.server.peers.replica(&address)?.fetch_log(request).await };
+            async { self.server.peers.replica(&address)?.fetch_log(span.grpc(request)).await };
         let mut replies = tokio::time::timeout(time_limit, request_future)
             .await
             .map_err(timed_out)??

@@ -6,8 +6,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use downpour_node::failpoint;
-use downpour_proto::v1;
+use downpour_node::trace::Span;
 use downpour_proto::v1::snapshot_chunk::Chunk;
+use downpour_proto::v1::{self, WorkKind};
 use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -80,7 +81,10 @@ async fn transfer_while_needed(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
         }
         *hosted.transfer_attempts.lock().for_set(set) = attempts + 1;
         info!(%job, %shard, %server, epoch = %transfer.epoch, "sending snapshot to learner");
-        match send(host, hosted, &transfer).await {
+        let span = host.span(WorkKind::Transfer, hosted.key, "send snapshot");
+        let sent = span.check(send(host, hosted, &transfer, &span).await);
+        drop(span);
+        match sent {
             Ok(()) => {
                 info!(%job, %shard, %server, "snapshot sent");
                 failpoint::pass("before-log").await;
@@ -99,6 +103,7 @@ async fn send(
     host: &Arc<ServerState>,
     hosted: &Hosted,
     transfer: &SnapshotTransfer,
+    span: &Span,
 ) -> Result<(), Status> {
     let address = host.peers.address(transfer.server)?;
     let mut client = host.peers.replica(&address)?;
@@ -113,12 +118,13 @@ async fn send(
         attempt: transfer.snapshot.number(),
     };
     let header = v1::InstallSnapshotRequest { header: Some(header), chunk: None };
-    let calling = client.install_snapshot(ReceiverStream::new(receiver));
+    let calling = client.install_snapshot(span.grpc(ReceiverStream::new(receiver)));
     tokio::pin!(calling);
     let timed_out = |_| Status::deadline_exceeded("timed out sending the snapshot to the learner");
     let sending = async {
         let closed = |_| Status::unavailable("the stream was closed");
         timeout(STALL_TIMEOUT, chunks.send(header)).await.map_err(timed_out)?.map_err(closed)?;
+        let mut total_bytes = 0;
         loop {
             let chunk = hosted.shard.lock().read_snapshot(transfer.snapshot, CHUNK_BYTES);
             let chunk = chunk.map_err(|gone| Status::aborted(gone.to_string()))?;
@@ -126,6 +132,7 @@ async fn send(
             let chunk = Some(v1::SnapshotChunk { chunk: Some(chunk) });
             let request = v1::InstallSnapshotRequest { header: None, chunk };
             let bytes = request.encoded_len();
+            total_bytes += bytes;
             host.process.metrics.transferred_bytes.inc_by(bytes as u64);
             let is_urgent = || {
                 host.log_exceeds_fraction(URGENT_LOG_FRACTION)
@@ -137,6 +144,7 @@ async fn send(
                 .map_err(timed_out)?
                 .map_err(closed)?;
             if end {
+                span.int("downpour.bytes", total_bytes);
                 return Ok::<(), Status>(());
             }
         }

@@ -244,6 +244,9 @@ impl ReplicationStream {
             }
             let bytes: usize = batch.records.iter().map(|record| record.bytes()).sum();
             left = left.saturating_sub(bytes + SHARD_BYTES);
+            let mut records: Vec<_> =
+                batch.records.iter().map(|record| (&**record).into()).collect();
+            hosted.traced.attach(&mut records);
             shards.push(v1::ShardRecords {
                 job: key.job.0,
                 shard: key.shard.0,
@@ -252,7 +255,7 @@ impl ReplicationStream {
                 check: batch
                     .check
                     .map(|check| v1::Check { lsn: check.lsn.0, digest: check.digest }),
-                records: batch.records.iter().map(|record| (&**record).into()).collect(),
+                records,
             });
         }
         shards
