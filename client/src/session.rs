@@ -41,6 +41,8 @@ use crate::{Coordinators, Error, RejectionKind};
 
 /// The number of renewals per session timeout.
 const RENEWALS_PER_TIMEOUT: u32 = 4;
+/// Maximum interval between renewals, which also carry the progress that the dashboard shows.
+const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of rolled-back push ranges in one renewal. The newest are sent.
 const REPORTED_ROLLBACKS_MAX: usize = 64;
 /// How long to wait for a view that is known to exist before switching the watch to another
@@ -765,7 +767,7 @@ async fn renew(
     ended: watch::Sender<Option<Error>>,
 ) {
     loop {
-        sleep(timeout / RENEWALS_PER_TIMEOUT).await;
+        sleep(RENEWAL_INTERVAL_MAX.min(timeout / RENEWALS_PER_TIMEOUT)).await;
         let mut progress = report.progress.lock().clone();
         let lost: Vec<_> =
             report.rolled_back.lock().iter().rev().take(REPORTED_ROLLBACKS_MAX).map(wire).collect();

@@ -101,6 +101,10 @@ pub struct Config {
     /// `coordinator` and is reloaded when it changes (default: no TLS)
     #[arg(long, value_name = "DIR")]
     pub tls_dir: Option<PathBuf>,
+    /// Address to serve the read-only web dashboard on. It has no encryption or authentication, so
+    /// an address other than loopback requires --insecure (default: disabled)
+    #[arg(long, value_name = "HOST:PORT")]
+    pub dashboard: Option<String>,
     /// Options shared by all Downpour servers
     #[command(flatten)]
     #[serde(flatten)]
@@ -143,6 +147,7 @@ impl Default for Config {
             moves_max: 4,
             auto_rebalance: AutoRebalance::Off,
             tls_dir: None,
+            dashboard: None,
             common: Common { listen: "127.0.0.1:7070".into(), ..Common::default() },
         }
     }
@@ -153,6 +158,7 @@ impl Options for Config {
 
     fn problems(&self) -> Vec<Problem> {
         let mut problems = self.common.problems();
+        problems.extend(self.dashboard.iter().filter_map(|at| check_host_port("dashboard", at)));
         let mut check = |field, wrong: bool, problem: &str| {
             if wrong {
                 problems.push(Problem::new(field, problem));

@@ -18,6 +18,8 @@
 //! [`leader::checkpointer`] starts checkpoints and writes their manifests, [`leader::retention`]
 //! deletes old ones, and [`leader::recovery`] rolls lost shards back to the newest one.
 //!
+//! `dashboard` serves a read-only web page. It is a client of the leader's [`service`].
+//!
 //! Model parameters and gradients never pass through this crate.
 
 #![forbid(unsafe_code)]
@@ -27,6 +29,8 @@
 #[cfg(not(downpour_sim))]
 pub mod cli;
 pub mod config;
+#[cfg(not(downpour_sim))]
+mod dashboard;
 #[cfg(downpour_sim)]
 pub mod inspect;
 pub mod leader;

@@ -51,6 +51,8 @@ pub async fn run_on<D: Disk>(
     node: Node,
 ) -> anyhow::Result<()> {
     let stop = node.shutdown.token();
+    #[cfg(not(downpour_sim))]
+    let dashboard = crate::dashboard::Dashboard::bind(&config, listener.local_addr()?).await?;
     let opening = open_log(open, &config, &listener);
     let Some(opened) = stop.run_until_cancelled(opening).await else { return Ok(()) };
     let (log, group) = opened?;
@@ -98,6 +100,11 @@ pub async fn run_on<D: Disk>(
     let traces = Traces::new(handle.clone(), liveness.clone());
     if downpour_node::trace::is_enabled() {
         node.shutdown.spawn("traces", traces.clone().run(stop.clone()));
+    }
+
+    #[cfg(not(downpour_sim))]
+    if let Some(dashboard) = dashboard {
+        dashboard.start(handle.clone(), group.clone(), &node.shutdown);
     }
 
     // Raft streams must stay open until leadership is transferred, so they close after `stop`.

@@ -121,9 +121,19 @@ pub async fn serve(
     readiness: Readiness,
     stop: CancellationToken,
 ) -> io::Result<()> {
+    serve_router(listener, router(registry, readiness), stop).await
+}
+
+/// Serves `router` until `stop` is canceled. Limits the number of connections, and allows each of
+/// them one request of at most 10 seconds.
+pub async fn serve_router(
+    listener: TcpListener,
+    router: Router,
+    stop: CancellationToken,
+) -> io::Result<()> {
     let listener =
         BoundedListener::new(listener, CONNECTIONS_MAX, IDLE_TIMEOUT, CONNECTION_TIMEOUT);
-    let serving = axum::serve(listener, router(registry, readiness));
+    let serving = axum::serve(listener, router.layer(map_response(close_connection)));
     // Avoid axum's graceful shutdown, which waits for idle connections. An interrupted scrape is
     // harmless.
     tokio::select! {
@@ -153,7 +163,6 @@ fn router(registry: Registry, readiness: Readiness) -> Router {
         .route("/metrics", metrics)
         .route("/healthz", get(async || "alive\n"))
         .route("/readyz", ready)
-        .layer(map_response(close_connection))
 }
 
 /// Adds `Connection: close`, so that clients do not reuse a connection that is about to time out.
@@ -319,6 +328,7 @@ mod tests {
         let address = listener.local_addr().expect("bound");
         let listener = BoundedListener::new(listener, connections, idle, 2 * TEST_TIMEOUT);
         let router = router(Registry::new(), Readiness::default());
+        let router = router.layer(map_response(close_connection));
         (address, tokio::spawn(axum::serve(listener, router).into_future()))
     }
 

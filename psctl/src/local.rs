@@ -59,6 +59,8 @@ pub struct Options {
     /// Advertised address of each process, coordinators first, for use with proxies. If empty,
     /// processes advertise their listen addresses.
     pub advertise: Vec<String>,
+    /// Whether the first coordinator serves the dashboard, on a free port. Default: false.
+    pub dashboard: bool,
     /// How long to wait for each process to become ready. Default: 30 seconds.
     pub ready_timeout: Duration,
     /// Whether the cluster uses mutual TLS, with a new CA in its directory. Default: false.
@@ -77,6 +79,7 @@ impl Default for Options {
             coordinator_args: Vec::new(),
             server_args: Vec::new(),
             advertise: Vec::new(),
+            dashboard: false,
             ready_timeout: Duration::from_secs(30),
             tls: false,
             interrupt: Interrupt::default(),
@@ -93,6 +96,8 @@ pub struct LocalCluster {
     pub coordinators: Vec<Process>,
     /// The servers, named `ps-0` and so on.
     pub servers: Vec<Process>,
+    /// The URL of the dashboard, if [`Options::dashboard`] is set.
+    pub dashboard: Option<String>,
     /// The highest coordinator ID used so far.
     last_coordinator: usize,
     /// Advertised address of each coordinator. Empty if they advertise their listen addresses.
@@ -133,6 +138,7 @@ impl LocalCluster {
             certs,
             coordinators: Vec::new(),
             servers: Vec::new(),
+            dashboard: None,
             last_coordinator: options.coordinators,
             advertise: options.advertise.iter().take(options.coordinators).cloned().collect(),
             coordinator_args: options.coordinator_args.clone(),
@@ -171,6 +177,11 @@ impl LocalCluster {
                 "--data-dir",
             ]);
             args.push(data_dir.to_string_lossy().into_owned());
+            if options.dashboard && i == 0 {
+                let address = cluster.addresses(1)?.remove(0);
+                cluster.dashboard = Some(format!("http://{address}/"));
+                args.extend(["--dashboard".to_owned(), address]);
+            }
             args.extend(options.coordinator_args.iter().cloned());
             let process = cluster.server_process(
                 format!("coordinator-{id}"),

@@ -264,6 +264,8 @@ fn idle_cluster_prints_addresses_and_exits_cleanly() {
     if status == Some(0) {
         let addresses: serde_json::Value = serde_json::from_str(&stdout).expect("one JSON value");
         assert_eq!(addresses["servers"][0]["name"], "ps-0");
+        let dashboard = addresses["dashboard"].as_str().expect("a URL");
+        assert!(stderr.contains(&format!("dashboard: {dashboard}")), "{stderr}");
         assert_eq!(fixture.left_in_temporary(), 0);
     } else {
         assert!(stderr.contains("interrupted"), "{stderr}");

@@ -63,18 +63,21 @@ def connect(
         tls_dir = None if is_local else os.environ.get("DOWNPOUR_TLS_DIR") or None
     elif is_local:
         raise UsageError("tls_dir needs the address of a cluster, or DOWNPOUR_COORDINATORS")
+    dashboard: str | None = None
     with ExitStack() as resources:
         _use_tls(tls_dir, resources)
 
         def start() -> str:
+            nonlocal dashboard
             local = _native.LocalCluster(LAUNCHER, servers)
             resources.callback(local.stop)
+            dashboard = local.dashboard
             return local.address
 
         if address is None:
             address = _torchrun.shared_local_cluster(start, resources, timeout)
         native = _native.Cluster(address, timeout)
-        return Cluster(native, address, resources.pop_all(), is_local)
+        return Cluster(native, address, resources.pop_all(), is_local, dashboard)
 
 
 def _use_tls(tls_dir: _check.Path | None, resources: ExitStack) -> None:
@@ -99,10 +102,16 @@ class Cluster:
 
     Attributes:
         address: The coordinators, in the format of `connect` and `psctl --coordinators`.
+        dashboard: The URL of the dashboard if this process started the cluster, and otherwise None.
     """
 
     def __init__(
-        self, native: _native.Cluster, address: str, resources: ExitStack, is_local: bool
+        self,
+        native: _native.Cluster,
+        address: str,
+        resources: ExitStack,
+        is_local: bool,
+        dashboard: str | None,
     ) -> None:
         self._is_local = is_local
         self._handle: _native.Cluster | None = native
@@ -110,6 +119,7 @@ class Cluster:
         self._jobs: list[Job] = []
         self._process = os.getpid()
         self.address = address
+        self.dashboard = dashboard
         atexit.register(self._close_at_exit)
         is_main = threading.current_thread() is threading.main_thread()
         if is_main and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:

@@ -28,6 +28,8 @@ pub(crate) struct LocalCluster {
     cluster: Local<Mutex<Option<local::LocalCluster>>>,
     #[pyo3(get)]
     address: String,
+    #[pyo3(get)]
+    dashboard: Option<String>,
 }
 
 #[pymethods]
@@ -35,14 +37,19 @@ impl LocalCluster {
     #[new]
     fn new(py: Python<'_>, launcher: Vec<OsString>, servers: usize) -> PyResult<Self> {
         local::set_launcher(launcher);
-        let options = local::Options { coordinators: 1, servers, ..local::Options::default() };
+        let options = local::Options {
+            coordinators: 1,
+            servers,
+            dashboard: true,
+            ..local::Options::default()
+        };
         let interrupt = options.interrupt.clone();
         let started = wait(py, || Ok(local::LocalCluster::start(options)));
         let cluster = started.inspect_err(|_| interrupt.set())?.map_err(|error| {
             exception(py, "ClusterError", format!("cannot start a local cluster: {error}"))
         })?;
-        let address = cluster.coordinator_addresses();
-        Ok(Self { cluster: Local::new(Mutex::new(Some(cluster))), address })
+        let (address, dashboard) = (cluster.coordinator_addresses(), cluster.dashboard.clone());
+        Ok(Self { cluster: Local::new(Mutex::new(Some(cluster))), address, dashboard })
     }
 
     /// Stops the processes. The logs are kept if one of them had failed.

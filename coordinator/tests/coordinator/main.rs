@@ -5,6 +5,7 @@
 mod catch_up;
 mod checker;
 mod checkpoints;
+mod dashboard;
 mod group;
 mod joining_group;
 mod linearizability;

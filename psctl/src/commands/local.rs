@@ -74,6 +74,8 @@ Examples:
   psctl local  # print the cluster's addresses and run until Ctrl-C
   psctl local -o json > cluster.json
 
+psctl prints the address of the cluster's dashboard, which runs on a free loopback port.
+
 To change the number of servers while the cluster runs, use `psctl scale ps COUNT --dir DIR` in another terminal.")]
 pub(crate) struct Args {
     /// Number of coordinators
@@ -130,6 +132,7 @@ pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
         servers: args.servers.into(),
         bin_dir: args.bin_dir.clone(),
         dir: args.dir.clone(),
+        dashboard: true,
         ready_timeout: args.ready_timeout,
         tls: args.tls,
         interrupt: interrupt.clone(),
@@ -142,6 +145,7 @@ pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
     }
     let mut cluster = LocalCluster::start(options)?;
     cluster.install_credentials()?;
+    cluster.dashboard.iter().for_each(|url| print_status!("dashboard: {url}"));
     let mut control = Control::open(&cluster, args.ready_timeout)?;
     let keeps_dir = args.keep || args.dir.is_some();
     let result = if let Some(plan) = &plan {
@@ -371,6 +375,7 @@ struct Addresses {
     /// An operator's credentials, with `--tls`.
     #[serde(skip_serializing_if = "Option::is_none")]
     tls_dir: Option<PathBuf>,
+    dashboard: Option<String>,
     coordinators: Vec<Address>,
     servers: Vec<Address>,
 }
@@ -406,6 +411,7 @@ fn idle(
     let addresses = Addresses {
         dir: cluster.dir().to_owned(),
         tls_dir: cluster.tls_dir(Role::Operator),
+        dashboard: cluster.dashboard.clone(),
         coordinators: cluster.coordinators.iter().map(Address::from).collect(),
         servers: cluster.servers.iter().map(Address::from).collect(),
     };

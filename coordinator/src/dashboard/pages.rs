@@ -1,0 +1,541 @@
+//! The pages. All of them are in one directory and use relative URLs, so they work under any prefix.
+
+use super::Model;
+use super::chart::{BLUE, Chart, ORANGE, RED, Window};
+use super::format::{self, age, bytes, count, latency, plural, quantity, score};
+use super::history::{History, SPAN_MS};
+use super::html::{Html, Query, html, url};
+use super::snapshot::{Checkpoint, Health, Job, Server, Shard, Snapshot, Worker, sum};
+use super::table::{Cell, Table, badge};
+
+/// The path and the title of each page in the navigation bar.
+pub(super) const PAGES: [(&str, &str); 6] = [
+    ("", "Overview"),
+    ("jobs", "Jobs"),
+    ("servers", "Servers"),
+    ("shards", "Shards"),
+    ("workers", "Workers"),
+    ("events", "Events"),
+];
+/// Maximum number of rows of a table that another page shows in full.
+const PREVIEW_ROWS: usize = 8;
+/// Maximum number of squares in a job's shard map. With more shards, each square covers several.
+const SQUARES_MAX: usize = 256;
+const PROBLEMS_MAX: usize = 6;
+
+/// Returns `None` if there is no page at `path`.
+pub(super) fn render(model: &Model, path: &str, query: &Query, now_ms: u64) -> Option<Html> {
+    let tab = if path == "job" { "jobs" } else { path };
+    let (_, title) = PAGES.iter().find(|(page, _)| *page == tab)?;
+    let tabs = PAGES.iter().map(|(page, title)| {
+        html!("<a href='./{}' aria-current='{}'>{}</a>", page, *page == tab, title)
+    });
+    let content = model.snapshot.as_ref().map(|snapshot| {
+        let page = Page { snapshot, history: &model.history, query, now_ms };
+        match path {
+            "jobs" => section("Jobs", page.jobs().browse(query)),
+            "job" => page.job(),
+            "servers" => page.servers_page(),
+            "shards" => page.shards_page(),
+            "workers" => section("Workers", page.workers(query.get("job")).browse(query)),
+            "events" => section("Events", page.events().browse(query)),
+            _ => page.overview(),
+        }
+    });
+    let problems = model.snapshot.as_ref().map_or(&[][..], |snapshot| &snapshot.problems);
+    let (state, alerts) = match (&model.error, &model.snapshot) {
+        (Some(error), Some(snapshot)) => {
+            let since = age(snapshot.at_ms, now_ms);
+            ("no leader", alert(true, &format!("{error} The data below was updated {since}.")))
+        }
+        (Some(error), None) => ("no leader", alert(true, error)),
+        (None, _) => {
+            let shown = problems.iter().take(PROBLEMS_MAX).map(|it| alert(it.critical, &it.text));
+            let more = problems.len().saturating_sub(PROBLEMS_MAX);
+            let more = (more > 0).then(|| alert(false, &plural(more, "more problem")));
+            let state = |critical| if critical { "unavailable" } else { "degraded" };
+            (
+                problems.first().map_or("healthy", |it| state(it.critical)),
+                shown.chain(more).collect(),
+            )
+        }
+    };
+    Some(html!(
+        "<!doctype html><html lang='en'><head><meta charset='utf-8'>\
+         <meta name='viewport' content='width=device-width, initial-scale=1'>\
+         <title>{} · {} · Downpour</title><link rel='icon' href='icon.svg'>\
+         <link rel='stylesheet' href='style.css'><script src='refresh.js' defer></script></head>\
+         <body><header><a class='brand' href='./'><img src='icon.svg' alt=''>Downpour</a>\
+         <nav>{}</nav><div id='status'><span>{}</span>{}</div>\
+         <label><input id='live' type='checkbox' checked> Live</label></header>\
+         <p id='offline' class='alert critical' role='alert' hidden></p>\
+         <main id='main'><div role='alert'>{}</div><div class='{}'>{}</div></main>\
+         <footer>Served by coordinator {} · Downpour {} · <a href='api/state'>State</a> and \
+         <a href='api/history'>history</a> as JSON</footer></body></html>",
+        title,
+        model.cluster,
+        tabs.collect::<Html>(),
+        model.cluster,
+        badge(state),
+        alerts,
+        if model.error.is_some() { "stale" } else { "current" },
+        content.unwrap_or_default(),
+        model.coordinator,
+        env!("CARGO_PKG_VERSION"),
+    ))
+}
+
+fn alert(critical: bool, text: &str) -> Html {
+    html!("<p class='alert {}'>{}</p>", if critical { "critical" } else { "warning" }, text)
+}
+
+fn section(title: &str, content: Html) -> Html {
+    html!("<section><h2>{}</h2>{}</section>", title, content)
+}
+
+fn tile(title: &str, value: &str, note: &str) -> Html {
+    html!("<div><h3>{}</h3><b>{}</b><span>{}</span></div>", title, value, note)
+}
+
+fn job_link(job: &Job) -> Cell {
+    Cell::link(&job.name, &url("job", "name", &job.name))
+}
+
+fn servers_cell(names: &[String]) -> Cell {
+    let link = |name: &String| html!("<a href='{}'>{}</a> ", url("shards", "server", name), name);
+    Cell::new(&names.join(" "), names.iter().map(link).collect())
+}
+
+fn epochs(job: &Job) -> String {
+    if job.epochs.is_nan() {
+        return "–".into();
+    }
+    format!("{} of {}", score((job.epochs_done * 10.0).floor() / 10.0), count(job.epochs))
+}
+
+/// Draws one square per shard, in the color of its health.
+fn shard_map(job: &Job) -> Html {
+    let size = job.shards.len().div_ceil(SQUARES_MAX).max(1);
+    let squares = job.shards.chunks(size).filter_map(|shards| {
+        let worst = shards.iter().rev().max_by_key(|shard| shard.state)?;
+        let (state, primary) = (worst.state.name(), worst.primary.as_deref().unwrap_or("none"));
+        let title = match shards {
+            [first, .., last] => format!("Shards {} to {}: {state}", first.shard, last.shard),
+            _ => format!("Shard {}: {state}, primary {primary}", worst.shard),
+        };
+        Some(html!("<i data-state='{}' title='{}'></i>", state, title))
+    });
+    let all = Query::default().with("job", &job.name);
+    let legend = Health::ALL.into_iter().map(|health| (health.name(), job.count(health)));
+    let legend = legend.filter(|(_, shards)| *shards > 0).map(|(state, shards)| {
+        let (url, shards) = (all.with("state", state).url("shards"), count(shards as f64));
+        html!("<a href='{}'><i data-state='{}'></i>{} {}</a>", url, state, shards, state)
+    });
+    html!(
+        "<div class='map'><div class='legend'><b>{}, {} each</b>{}</div>\
+         <div class='squares'>{}</div></div>",
+        format!("{}: {}", job.name, plural(job.shards.len(), "shard")),
+        plural(job.replicas as usize, "replica"),
+        legend.collect::<Html>(),
+        squares.collect::<Html>()
+    )
+}
+
+struct Page<'a> {
+    snapshot: &'a Snapshot,
+    history: &'a History,
+    query: &'a Query,
+    now_ms: u64,
+}
+
+impl Page<'_> {
+    fn overview(&self) -> Html {
+        let Snapshot { servers, coordinators, jobs, .. } = self.snapshot;
+        let alive = servers.iter().filter(|server| server.state != "dead").count();
+        let reachable = coordinators.iter().filter(|one| one.state != "unreachable").count();
+        let leader = coordinators.iter().find(|one| one.state == "leader");
+        let leader = leader.map_or_else(String::new, |one| format!("{} is the leader", one.id));
+        let shards = self.snapshot.shards().count();
+        let replicated = self.snapshot.shards().filter(|it| it.state <= Health::Moving).count();
+        let total = |of: fn(&Shard) -> f64| sum(self.snapshot.shards().map(of));
+        let of = |part, all| format!("{} of {}", count(part as f64), count(all as f64));
+        let workers = jobs.iter().map(Job::worker_count).sum::<usize>();
+        let tiles = [
+            tile("Coordinators", &of(reachable, coordinators.len()), &leader),
+            tile("Servers", &of(alive, servers.len()), "alive"),
+            tile("Shards", &of(replicated, shards), "fully replicated"),
+            tile("Workers", &count(workers as f64), &format!("in {}", plural(jobs.len(), "job"))),
+            tile("Samples/s", &quantity(sum(jobs.iter().map(|job| job.samples_per_s))), "all jobs"),
+            tile("Rows", &quantity(total(|it| it.rows)), &bytes(total(|it| it.bytes))),
+        ];
+        let featured = jobs.iter().max_by_key(|job| (job.worker_count() > 0, job.id));
+        let training = featured.map_or_else(
+            || section("Jobs", self.jobs().preview(0, "jobs")),
+            |job| self.training(job),
+        );
+        html!(
+            "<div class='tiles'>{}</div>{}{}{}{}{}{}",
+            Html::from_iter(tiles),
+            training,
+            self.cluster_charts(),
+            section("Servers", self.servers().preview(PREVIEW_ROWS, "servers")),
+            self.replication(""),
+            if jobs.is_empty() {
+                Html::default()
+            } else {
+                section("Jobs", self.jobs().preview(PREVIEW_ROWS, "jobs"))
+            },
+            section("Recent events", self.events().preview(PREVIEW_ROWS, "events")),
+        )
+    }
+
+    fn job(&self) -> Html {
+        let name = self.query.get("name");
+        let Some(job) = self.snapshot.jobs.iter().find(|job| job.name == name) else {
+            return html!("<p class='empty'>The cluster has no job named “{}”.</p>", name);
+        };
+        let best = job.best_validation.as_ref().map_or_else(
+            || tile("Best validation", "–", "not validated"),
+            |best| {
+                let note = format!("{} at step {}", best.metric, count(best.step as f64));
+                tile("Best validation", &score(best.value), &note)
+            },
+        );
+        let total = |of: fn(&Shard) -> f64| sum(job.shards.iter().map(of));
+        let tiles = [
+            tile("Epochs", &epochs(job), "trained"),
+            tile("Step", &count(job.step as f64), "of the fastest worker"),
+            tile("Workers", &count(job.worker_count() as f64), &job.consistency),
+            tile("Samples/s", &quantity(job.samples_per_s), "all workers"),
+            best,
+            tile("Rows", &quantity(total(|it| it.rows)), &bytes(total(|it| it.bytes))),
+        ];
+        let checkpoints = self.history.jobs.get(name).map_or(&[][..], |job| &job.checkpoints);
+        let workers = self.workers(name).preview(2 * PREVIEW_ROWS, &url("workers", "job", name));
+        html!(
+            "<div class='tiles'>{}</div>{}{}{}{}",
+            Html::from_iter(tiles),
+            self.training(job),
+            section("Workers", workers),
+            section("Checkpoints", self.checkpoints(checkpoints).preview(usize::MAX, "")),
+            self.replication(name),
+        )
+    }
+
+    fn servers_page(&self) -> Html {
+        let coordinators = self.snapshot.coordinators.iter().map(|one| {
+            [
+                Cell::text(&one.id.to_string()),
+                Cell::state(one.state),
+                Cell::text(&one.address),
+                Cell::number(one.log_index as f64, count),
+            ]
+        });
+        let coordinators = Table::new(&["ID", "State", "Address", ">Log index"], coordinators, "");
+        html!(
+            "{}{}",
+            section("Servers", self.servers().browse(self.query)),
+            section("Coordinators", coordinators.preview(usize::MAX, ""))
+        )
+    }
+
+    fn shards_page(&self) -> Html {
+        let [job, server, state] = ["job", "server", "state"].map(|key| self.query.get(key));
+        let is_selected = |shard: &Shard| {
+            let mut hosts = shard.primary.iter().chain(&shard.backups).chain(&shard.learner);
+            (server.is_empty() || hosts.any(|name| name == server))
+                && (state.is_empty() || state == shard.state.name())
+        };
+        let rows = self.shards(job).filter(|(_, shard)| is_selected(shard)).map(|(job, shard)| {
+            [
+                job_link(job),
+                Cell::number(shard.shard.into(), count),
+                Cell::state(shard.state.name()).sorted_by(f64::from(shard.state as u8)),
+                servers_cell(shard.primary.as_slice()),
+                servers_cell(&shard.backups),
+                servers_cell(shard.learner.as_slice()),
+                Cell::number(shard.rows, count),
+                Cell::number(shard.bytes, bytes),
+                Cell::number(shard.pulled_rows_per_s, quantity),
+                Cell::number(shard.pushed_rows_per_s, quantity),
+                Cell::number(shard.staleness, quantity),
+            ]
+        });
+        let titles = &[
+            "Job",
+            ">Shard",
+            "State",
+            "Primary",
+            "Backups",
+            "Learner",
+            ">Rows",
+            ">Size",
+            ">Pulled rows/s",
+            ">Pushed rows/s",
+            ">Staleness",
+        ];
+        let table = Table::new(titles, rows, "There are no such shards.").browse(self.query);
+        let conditions = [(" of job ", job), (" on server ", server), (" that are ", state)];
+        let conditions = conditions.iter().filter(|(_, value)| !value.is_empty());
+        let title = conditions.fold("Shards".to_owned(), |all, (words, it)| all + words + it);
+        html!("{}{}", self.replication(job), section(&title, table))
+    }
+
+    /// Returns the job with this name, or all jobs if the name is empty.
+    fn selected(&self, name: &str) -> impl Iterator<Item = &Job> {
+        self.snapshot.jobs.iter().filter(move |job| name.is_empty() || job.name == name)
+    }
+
+    fn shards(&self, job: &str) -> impl Iterator<Item = (&Job, &Shard)> {
+        self.selected(job).flat_map(|job| job.shards.iter().map(move |shard| (job, shard)))
+    }
+
+    /// Returns the selected time range, shortened to the history that there is.
+    fn window(&self) -> Window {
+        let span_ms = if self.query.get("range") == "1h" { SPAN_MS } else { 300_000 };
+        let first_ms = self.history.shards.0.front().map_or(self.now_ms, |(at_ms, _)| *at_ms);
+        let span_ms = self.now_ms.saturating_sub(first_ms).clamp(30_000, span_ms);
+        Window { end_ms: self.now_ms, span_ms }
+    }
+
+    fn charts(&self, title: Html, charts: [Html; 4]) -> Html {
+        let ranges = [("", "5 min"), ("1h", "1 h")].into_iter().map(|(range, text)| {
+            let (url, current) = (self.query.with("range", range).url(""), self.query.get("range"));
+            html!("<a href='{}' aria-current='{}'>{}</a>", url, current == range, text)
+        });
+        html!(
+            "<section><div class='heading'><h2>{}</h2><nav>{}</nav></div>\
+             <div class='charts'>{}</div></section>",
+            title,
+            ranges.collect::<Html>(),
+            Html::from_iter(charts)
+        )
+    }
+
+    fn training(&self, job: &Job) -> Html {
+        let Some(history) = self.history.jobs.get(&job.name) else { return Html::default() };
+        let chart = |title, name, format| Chart { title, lines: [(name, BLUE)], format };
+        let charts = [
+            chart("Training loss by step", "loss", score as fn(f64) -> String)
+                .by_step(&history.loss),
+            chart("Validation by step", &history.validation_metric, score)
+                .by_step(&history.validation),
+            chart("Throughput", "samples/s", quantity)
+                .by_time(&history.samples_per_s, self.window()),
+            chart("Staleness", "steps", quantity).by_time(&history.staleness, self.window()),
+        ];
+        let link = url("job", "name", &job.name);
+        self.charts(html!("Job <a href='{}'>{}</a> {}", link, job.name, badge(job.state)), charts)
+    }
+
+    fn cluster_charts(&self) -> Html {
+        let (history, window) = (self.history, self.window());
+        let percentiles =
+            |title| Chart { title, lines: [("p50", BLUE), ("p99", ORANGE)], format: latency };
+        let rows = [("pulled", BLUE), ("pushed", ORANGE)];
+        let shards = [("moving", BLUE), ("under-replicated", ORANGE), ("lost", RED)];
+        let charts = [
+            Chart { title: "Rows per second", lines: rows, format: quantity }
+                .by_time(&history.rows_per_s, window),
+            percentiles("Pull latency, slowest server").by_time(&history.pull_latency_s, window),
+            percentiles("Push latency, slowest server").by_time(&history.push_latency_s, window),
+            Chart { title: "Shards", lines: shards, format: count }
+                .by_time(&history.shards, window),
+        ];
+        self.charts(html!("Cluster"), charts)
+    }
+
+    /// Returns the shard maps, with the least healthy first, and the moves in progress.
+    fn replication(&self, job: &str) -> Html {
+        let mut jobs: Vec<&Job> = self.selected(job).collect();
+        jobs.sort_by_cached_key(|job| {
+            std::cmp::Reverse((job.shards.iter().map(|shard| shard.state).max(), job.id))
+        });
+        let maps: Html = jobs.into_iter().take(PREVIEW_ROWS).map(shard_map).collect();
+        if maps.is_empty() {
+            return maps;
+        }
+        let moves = self.shards(job).filter_map(|(job, shard)| {
+            let (from, to, step) = match &shard.moving {
+                Some(moving) => (&moving.from, &moving.to, moving.step),
+                None => (shard.primary.as_ref()?, shard.learner.as_ref()?, "re-replicating"),
+            };
+            Some((step, job, shard, from, to))
+        });
+        let mut moves: Vec<_> = moves.collect();
+        moves.sort_by_key(|(step, ..)| *step == "queued");
+        let moves = moves.into_iter().map(|(step, job, shard, from, to)| {
+            [
+                job_link(job),
+                Cell::number(shard.shard.into(), count),
+                Cell::state(step),
+                servers_cell(std::slice::from_ref(from)),
+                servers_cell(std::slice::from_ref(to)),
+                Cell::number(shard.bytes, bytes),
+            ]
+        });
+        let titles = &["Job", ">Shard", "Transfer", "From", "To", ">Size"];
+        let all = Query::default().with("job", job).with("sort", 2).with("order", "desc");
+        let moves = Table::new(titles, moves, "No shard is being moved or copied.");
+        section("Replication", html!("{}{}", maps, moves.preview(PREVIEW_ROWS, &all.url("shards"))))
+    }
+
+    fn jobs(&self) -> Table {
+        let rows = self.snapshot.jobs.iter().rev().map(|job| {
+            let done = job.epochs_done / job.epochs;
+            let bar = done.is_finite().then(|| html!("<progress value='{}'></progress>", done));
+            let health = job.shards.iter().map(|shard| shard.state).max();
+            let saved = job.checkpoints.iter().find(|one| one.state == "complete");
+            let saved_ms = saved.map(|checkpoint| checkpoint.started_ms);
+            let saved = saved_ms.map_or_else(|| "none".into(), |at_ms| age(at_ms, self.now_ms));
+            [
+                job_link(job),
+                Cell::state(job.state),
+                Cell::new("", html!("{}{}", bar.unwrap_or_default(), epochs(job))).sorted_by(done),
+                Cell::number(job.step as f64, count),
+                Cell::number(job.worker_count() as f64, count),
+                Cell::number(job.samples_per_s, quantity),
+                Cell::number(job.loss, score),
+                Cell::text(&job.consistency),
+                Cell::state(health.unwrap_or(Health::Healthy).name()),
+                Cell::text(&saved).sorted_by(saved_ms.unwrap_or(0) as f64),
+            ]
+        });
+        let titles = &[
+            "Job",
+            "State",
+            "Epochs",
+            ">Step",
+            ">Workers",
+            ">Samples/s",
+            ">Loss",
+            "Consistency",
+            "Shards",
+            "Last checkpoint",
+        ];
+        Table::new(titles, rows, "There are no jobs. A job appears when its first worker starts.")
+    }
+
+    fn servers(&self) -> Table {
+        let replicas = |server: &Server| server.primaries + server.backups + server.learners;
+        let most = self.snapshot.servers.iter().map(replicas).max().unwrap_or(0).max(1);
+        let rows = self.snapshot.servers.iter().map(|server| {
+            let Server { name, primaries, backups, learners, memory_bytes, .. } = server;
+            let bar = html!(
+                "<svg class='bar' viewBox='0 0 {} 1' preserveAspectRatio='none'>\
+                 <title>Primaries, backups and learners: {}, {}, {}</title>\
+                 <path class='learners' d='M0 0h{}v1H0'/><path class='backups' d='M0 0h{}v1H0'/>\
+                 <path class='primaries' d='M0 0h{}v1H0'/></svg>{} + {}",
+                most,
+                primaries,
+                backups,
+                learners,
+                replicas(server),
+                primaries + backups,
+                primaries,
+                primaries,
+                backups
+            );
+            let memory = match server.memory_limit {
+                limit if limit > 0.0 => format!("{} of {}", bytes(*memory_bytes), bytes(limit)),
+                _ => bytes(*memory_bytes),
+            };
+            [
+                Cell::link(name, &url("shards", "server", name)),
+                Cell::state(server.state),
+                Cell::text(&server.address),
+                Cell::text(&server.zone),
+                Cell::new("", bar).sorted_by(replicas(server) as f64),
+                Cell::text(&memory).sorted_by(*memory_bytes),
+                Cell::number(server.pulled_bytes_per_s, bytes),
+                Cell::number(server.pushed_bytes_per_s, bytes),
+                Cell::number(server.pull_p50_s, latency),
+                Cell::number(server.pull_p99_s, latency),
+                Cell::number(server.push_p50_s, latency),
+                Cell::number(server.push_p99_s, latency),
+            ]
+        });
+        let titles = &[
+            "Server",
+            "State",
+            "Address",
+            "Zone",
+            "Primaries + backups",
+            ">Memory",
+            ">Pulled/s",
+            ">Pushed/s",
+            ">Pull p50",
+            ">Pull p99",
+            ">Push p50",
+            ">Push p99",
+        ];
+        Table::new(titles, rows, "No server has registered.")
+    }
+
+    fn workers(&self, job: &str) -> Table {
+        let row = |job: &Job, worker: &Worker| {
+            [
+                Cell::text(&worker.name),
+                Cell::state(worker.state),
+                job_link(job),
+                Cell::text(worker.kind),
+                Cell::number(worker.session as f64, count),
+                Cell::number(worker.step as f64, count),
+                Cell::number(worker.samples as f64, count),
+                Cell::number(worker.samples_per_s, quantity),
+                Cell::number(worker.loss, score),
+                Cell::number(worker.step_p50_s, latency),
+                Cell::number(worker.step_p95_s, latency),
+                Cell::number(worker.tasks_done as f64, count),
+            ]
+        };
+        let rows =
+            self.selected(job).flat_map(|job| job.workers.iter().map(move |it| row(job, it)));
+        let titles = &[
+            "Worker",
+            "State",
+            "Job",
+            "Kind",
+            ">Session",
+            ">Step",
+            ">Samples",
+            ">Samples/s",
+            ">Loss",
+            ">Step p50",
+            ">Step p95",
+            ">Tasks done",
+        ];
+        Table::new(titles, rows, "No worker is connected.")
+    }
+
+    fn checkpoints(&self, checkpoints: &[Checkpoint]) -> Table {
+        let rows = checkpoints.iter().map(|one| {
+            let took_ms = one.ended_ms.unwrap_or(self.now_ms).saturating_sub(one.started_ms);
+            [
+                Cell::text(&one.name),
+                Cell::state(one.state),
+                Cell::text(&age(one.started_ms, self.now_ms)),
+                Cell::text(&format::duration(took_ms)),
+                Cell::number(one.step as f64, count),
+                Cell::number(one.bytes, bytes),
+                Cell::text(&one.uri),
+                Cell::text(&one.detail),
+            ]
+        });
+        let titles =
+            &["Checkpoint", "State", ">Started", ">Took", ">Step", ">Size", "Location", "~Detail"];
+        Table::new(titles, rows, "The job has taken no checkpoint.")
+    }
+
+    fn events(&self) -> Table {
+        let rows = self.snapshot.events.iter().map(|event| {
+            [
+                Cell::text(&format::timestamp(event.at_ms)).sorted_by(event.at_ms as f64),
+                Cell::text(&age(event.at_ms, self.now_ms)).sorted_by(-(event.at_ms as f64)),
+                Cell::state(&event.kind),
+                Cell::text(&event.text),
+            ]
+        });
+        Table::new(&["Time (UTC)", ">Age", "Kind", "~Event"], rows, "There are no events.")
+    }
+}

@@ -1,0 +1,311 @@
+"""The dashboard in Chromium, and the alerts and Grafana queries on a real Prometheus."""
+
+import http.server
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import threading
+import time
+import urllib.parse
+import urllib.request
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support import PROGRAMS
+
+import downpour
+
+ROOT = Path(__file__).resolve().parents[2]
+RULES = ROOT / "deploy/prometheus/cluster-alerts.yaml"
+ALERTS = re.findall(r"alert: (\w+)", RULES.read_text())
+# Requests to loopback must not go through a proxy.
+OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+
+def needs(program: str, package: str) -> pytest.MarkDecorator:
+    reason = f"needs {program} (Debian: {package})"
+    return pytest.mark.skipif(not shutil.which(program), reason=reason)
+
+
+def call(url: str, body: Any = None, method: str | None = None) -> Any:
+    data = None if body is None else json.dumps(body).encode()
+    with OPENER.open(urllib.request.Request(url, data, method=method), timeout=120) as response:
+        return json.load(response)
+
+
+def wait_for(what: str, condition: Callable[[], Any]) -> Any:
+    deadline = time.monotonic() + 120
+    while time.monotonic() < deadline:
+        with suppress(OSError):
+            if result := condition():
+                return result
+        time.sleep(0.2)
+    pytest.fail(f"timed out waiting for {what}")
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return listener.getsockname()[1]
+
+
+@contextmanager
+def running(*command: Any, **options: Any) -> Iterator[subprocess.Popen]:
+    with subprocess.Popen(command, **options) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+@contextmanager
+def frozen(*pids: int) -> Iterator[None]:
+    """Makes processes unresponsive. `psctl local` would stop the cluster if one of them died."""
+    for pid in pids:
+        os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        for pid in pids:
+            os.kill(pid, signal.SIGCONT)
+
+
+class Cluster:
+    """Three coordinators and three servers."""
+
+    def __init__(self, addresses: dict[str, Any]) -> None:
+        self.dashboard, self.directory = addresses["dashboard"], Path(addresses["dir"])
+        self.coordinators, self.servers = addresses["coordinators"], addresses["servers"]
+        self.flag = "--coordinators=" + ",".join(one["address"] for one in self.coordinators)
+
+    def psctl(self, *args: str) -> int:
+        return subprocess.run([PROGRAMS / "psctl", *args, self.flag]).returncode
+
+    @contextmanager
+    def training(self) -> Iterator[subprocess.Popen]:
+        data = ROOT / "data/datasets/adult"
+        command = [PROGRAMS / "downpour-worker", "train", self.flag, "--job=team/adult"]
+        command += ["--model=lr", "--replicas=2", "--shards=6", "--epochs=100000"]
+        command += [f"--schema={data}.toml", f"--train={data}/train.parquet"]
+        command += [f"--eval-data={data}/test.parquet", "--eval-every=1epoch"]
+        command += [f"--checkpoint-to=file://{self.directory}/saved", "--checkpoint-every=5s"]
+        with running(*command) as worker:
+            yield worker
+
+    def job(self) -> dict[str, Any]:
+        return next(iter(call(f"{self.dashboard}api/state")["jobs"]), {})
+
+
+@pytest.fixture
+def local(tmp_path: Path) -> Iterator[Cluster]:
+    command = [
+        PROGRAMS / "psctl",
+        "local",
+        "--servers=3",
+        f"--dir={tmp_path}/cluster",
+        "-o",
+        "json",
+    ]
+    with running(*command, stdout=subprocess.PIPE, text=True) as psctl:
+        text = ""
+        while not text.endswith("\n}\n"):
+            text += psctl.stdout.readline() or pytest.fail("psctl local has exited")
+        yield Cluster(json.loads(text))
+
+
+class Browser:
+    """A WebDriver session."""
+
+    def __init__(self, url: str) -> None:
+        self.url = url
+
+    def open(self, url: str) -> None:
+        call(f"{self.url}/url", {"url": url})
+
+    def evaluate(self, expression: str) -> Any:
+        return call(f"{self.url}/execute/sync", {"script": f"return {expression}", "args": []})
+
+    def wait_for(self, text: str) -> None:
+        wait_for(repr(text), lambda: text in self.evaluate("document.body.innerText"))
+
+    def click(self, text: str) -> None:
+        found = call(f"{self.url}/element", {"using": "link text", "value": text})["value"]
+        call(f"{self.url}/element/{next(iter(found.values()))}/click", {})
+
+    def emulate(self, command: str, **params: Any) -> None:
+        call(f"{self.url}/goog/cdp/execute", {"cmd": f"Emulation.{command}", "params": params})
+
+    def errors(self) -> list[Any]:
+        """Returns failed requests, script errors and violations of the security policy."""
+        return call(f"{self.url}/se/log", {"type": "browser"})["value"]
+
+
+@pytest.fixture
+def browser(tmp_path: Path) -> Iterator[Browser]:
+    flags = ["headless", "disable-gpu", "disable-quic", "no-first-run", "disable-sync"]
+    flags += ["disable-background-networking", "disable-component-update", "no-proxy-server"]
+    flags += [f"user-data-dir={tmp_path}/chromium", "window-size=1400,1000"]
+    flags += ["no-sandbox"] if os.geteuid() == 0 else []
+    port = free_port()
+    driver = f"http://127.0.0.1:{port}"
+    with running("chromedriver", f"--port={port}"):
+        wait_for("chromedriver", lambda: call(f"{driver}/status"))
+        options = {"capabilities": {"alwaysMatch": {"goog:chromeOptions": {"args": flags}}}}
+        session = f"{driver}/session/" + call(f"{driver}/session", options)["value"]["sessionId"]
+        try:
+            yield Browser(session)
+        finally:
+            call(session, method="DELETE")
+
+
+@contextmanager
+def behind_prefix(target: str) -> Iterator[str]:
+    """Serves `target` under a path prefix, as a reverse proxy does, and nothing outside of it."""
+
+    class Proxy(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            if not self.path.startswith("/some/prefix/"):
+                return self.send_error(404)
+            with OPENER.open(target + self.path.removeprefix("/some/prefix/")) as response:
+                self.send_response(response.status)
+                for name, value in response.headers.items():
+                    self.send_header(name, value)
+                self.end_headers()
+                self.wfile.write(response.read())
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Proxy) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}/some/prefix/"
+        finally:
+            server.shutdown()
+
+
+def test_local_cluster_has_a_dashboard(cluster: downpour.Cluster, job: downpour.Job) -> None:
+    url = f"{cluster.dashboard}api/state"
+    wait_for("the job", lambda: job.name in [one["name"] for one in call(url)["jobs"]])
+
+
+def test_every_alert_has_a_unit_test_and_a_runbook() -> None:
+    fired = re.findall(r"alertname: (\w+)\n", RULES.with_suffix(".test.yaml").read_text())
+    page = (ROOT / "docs/operations/monitoring.md").read_text()
+    assert set(ALERTS) == set(fired) == set(re.findall(r"^### (Downpour\w+)$", page, re.M))
+
+
+@pytest.mark.full
+@needs("promtool", "prometheus")
+def test_alert_rules_pass_their_unit_tests() -> None:
+    subprocess.run(["promtool", "test", "rules", RULES.with_suffix(".test.yaml")], check=True)
+
+
+@pytest.mark.full
+@needs("chromedriver", "chromium-driver")
+def test_pages_follow_training_behind_a_prefix(local: Cluster, browser: Browser) -> None:
+    with behind_prefix(local.dashboard) as url:
+        browser.open(url)
+        browser.wait_for("There are no jobs")
+        with local.training():
+            curves = "document.querySelectorAll('figure:has(.tip)').length"
+            wait_for("data in all charts", lambda: browser.evaluate(curves) == 8)
+            browser.click("team/adult")
+            for text in ["auc at step", "training", "complete", "6 healthy"]:
+                browser.wait_for(text)
+        browser.emulate(
+            "setDeviceMetricsOverride", width=360, height=700, deviceScaleFactor=1, mobile=False
+        )
+        for tab, text in [
+            ("Overview", "3 of 3"),
+            ("Jobs", "team/adult"),
+            ("Servers", "follower"),
+            ("Shards", "6 rows"),
+            ("Workers", "Workers"),
+            ("Events", "ps-2 registered"),
+        ]:
+            browser.click(tab)
+            browser.wait_for(text)
+            assert browser.evaluate("document.documentElement.scrollWidth") <= 360, tab
+        backgrounds = set()
+        for scheme in ["light", "dark"]:
+            features = [{"name": "prefers-color-scheme", "value": scheme}]
+            browser.emulate("setEmulatedMedia", features=features)
+            backgrounds.add(browser.evaluate("getComputedStyle(document.body).backgroundColor"))
+        assert len(backgrounds) == 2
+        assert browser.errors() == []
+
+
+@pytest.mark.full
+@needs("chromedriver", "chromium-driver")
+def test_open_page_reports_failures_and_recovery(local: Cluster, browser: Browser) -> None:
+    def wait_until_healthy() -> None:
+        status = "document.getElementById('status').innerText"
+        wait_for("a healthy cluster", lambda: "healthy" in browser.evaluate(status))
+
+    browser.open(local.dashboard)
+    with local.training():
+        browser.wait_for("6 healthy")
+        with frozen(*(server["pid"] for server in local.servers)):
+            browser.wait_for("3 servers are dead: ps-0, ps-1, ps-2.")
+            browser.wait_for("6 of 6 shards are lost.")
+        wait_until_healthy()
+    with frozen(*(coordinator["pid"] for coordinator in local.coordinators[1:])):
+        browser.wait_for("There is no leader.")
+    wait_until_healthy()
+    with frozen(local.coordinators[0]["pid"]):
+        browser.wait_for("The connection to the coordinator is lost")
+    wait_until_healthy()
+
+
+@pytest.mark.full
+@needs("prometheus", "prometheus")
+def test_every_query_returns_data_from_prometheus(local: Cluster, tmp_path: Path) -> None:
+    targets = [process["http"] for process in local.coordinators + local.servers]
+    config = {
+        "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
+        "rule_files": [str(RULES)],
+        "scrape_configs": [{"job_name": "downpour", "static_configs": [{"targets": targets}]}],
+    }
+    (tmp_path / "prometheus.yml").write_text(json.dumps(config))
+    address = f"127.0.0.1:{free_port()}"
+
+    def has_data(query: str) -> bool:
+        url = f"http://{address}/api/v1/query?" + urllib.parse.urlencode({"query": query})
+        return any(one["value"][1] != "NaN" for one in call(url)["data"]["result"])
+
+    def rules() -> list[dict[str, Any]]:
+        return call(f"http://{address}/api/v1/rules")["data"]["groups"][0]["rules"]
+
+    def active() -> set[str]:
+        return {rule["name"] for rule in rules() if rule["alerts"]}
+
+    panels = json.loads((ROOT / "deploy/grafana/cluster.json").read_text())["panels"]
+    queries = [target["expr"] for panel in panels for target in panel.get("targets", [])]
+    queries = [it.replace("$namespace", ".*").replace("$__rate_interval", "1m") for it in queries]
+    queries += sorted(set(re.findall(r"\bdownpour_\w+", RULES.read_text())))
+    prometheus = running("prometheus", f"--web.listen-address={address}", cwd=tmp_path)
+    with prometheus, local.training() as worker:
+        wait_for("a validation", lambda: local.job().get("validation"))
+        wait_for("a checkpoint", lambda: local.job()["checkpoints"])
+        assert local.psctl("checkpoint", "schedule", "team/adult", "--off") == 0
+        wait_for("its end", lambda: all(one["ended_ms"] for one in local.job()["checkpoints"]))
+        # One metric exists only after a checkpoint has failed.
+        with frozen(worker.pid):
+            assert local.psctl(
+                "checkpoint",
+                "create",
+                "team/adult",
+                "--barrier",
+                "--within=2s",
+                f"--to=file://{tmp_path}/other",
+            )
+        for query in queries:
+            wait_for(f"data from {query}", lambda query=query: has_data(query))
+        with frozen(*(server["pid"] for server in local.servers)):
+            expected = {"DownpourShardsLost", "DownpourServerDead", "DownpourUnderReplicated"}
+            wait_for("the alerts", lambda: expected <= active())
+        assert {rule["name"]: rule["health"] for rule in rules()} == dict.fromkeys(ALERTS, "ok")
