@@ -163,7 +163,7 @@ impl Sampler {
             let polled = self.poll().await;
             // A cluster whose state takes long to fetch is sampled less often.
             let pause = match polled {
-                Ok(_) => INTERVAL.max(5 * started.elapsed()),
+                Ok(_) => INTERVAL.max(2 * started.elapsed()),
                 Err(_) => RETRY_INTERVAL,
             };
             model.with(move |model| model.record(now_ms(), polled)).await;

@@ -101,7 +101,8 @@ impl<const N: usize> Chart<'_, N> {
         axis: Axis,
         x: (f64, f64),
     ) -> Result<Option<Html>, Box<dyn Error>> {
-        let limit = |value: f64| value.clamp(-VALUE_MAX, VALUE_MAX);
+        let floor = if axis == Axis::Steps { -VALUE_MAX } else { 0.0 };
+        let limit = |value: f64| value.clamp(floor, VALUE_MAX);
         let values = points.iter().flat_map(|(_, values)| *values).filter(|it| it.is_finite());
         let Some(high) = values.clone().map(limit).reduce(f64::max) else { return Ok(None) };
         let low = values.map(limit).fold(high, f64::min);
@@ -151,7 +152,7 @@ impl<const N: usize> Chart<'_, N> {
     /// Returns invisible strips that show the values under the pointer.
     fn tooltips(&self, points: &[(f64, [f64; N])], axis: Axis, pixel: impl Fn(f64) -> i32) -> Html {
         let every = points.len().div_ceil(TOOLTIPS_MAX);
-        let strips = points.iter().step_by(every).map(|(x, values)| {
+        let strips = points.iter().rev().step_by(every).map(|(x, values)| {
             let place = match axis {
                 Axis::Steps => format!("step {}", format::count(*x)),
                 _ => axis.label(*x),

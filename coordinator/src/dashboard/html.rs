@@ -91,7 +91,7 @@ impl Query {
         self.0.iter().filter(|(_, value)| !value.is_empty())
     }
 
-    /// Returns the relative URL of `page` with these parameters. An empty `page` is the current one.
+    /// Returns the relative URL of `page` with these parameters. "" is the current page.
     pub(super) fn url(&self, page: &str) -> String {
         let pairs = self.pairs().map(|(key, value)| format!("{}={}", encode(key), encode(value)));
         format!("{page}?{}", pairs.collect::<Vec<_>>().join("&"))

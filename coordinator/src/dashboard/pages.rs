@@ -1,4 +1,4 @@
-//! The pages. All of them are in one directory and use relative URLs, so they work under any prefix.
+//! The pages. All of them are in one directory and use relative URLs, so a prefix works.
 
 use super::Model;
 use super::chart::{BLUE, Chart, ORANGE, RED, Window};
@@ -178,8 +178,8 @@ impl Page<'_> {
             Html::from_iter(tiles),
             training,
             self.cluster_charts(),
-            section("Servers", self.servers().preview(PREVIEW_ROWS, "servers")),
             self.replication(""),
+            section("Servers", self.servers().preview(PREVIEW_ROWS, "servers")),
             if jobs.is_empty() {
                 Html::default()
             } else {

@@ -71,7 +71,8 @@ pub(super) struct Server {
 pub(super) struct Job {
     pub(super) id: u64,
     pub(super) name: String,
-    /// One of `training`, `paused`, `finished`, `stopped early`, `idle` and `unavailable`.
+    /// One of `training`, `validating`, `paused`, `finished`, `stopped early`, `idle` and
+    /// `unavailable`.
     pub(super) state: &'static str,
     pub(super) restored: bool,
     pub(super) replicas: u32,
@@ -338,7 +339,10 @@ fn servers(cluster: &v1::GetClusterResponse, jobs: &[Job]) -> Vec<Server> {
         }
     };
     let mut servers: Vec<Server> = cluster.nodes.iter().map(server).collect();
-    servers.sort_by_cached_key(|server| (server.state == "alive", natural_order(&server.name)));
+    // The servers that need attention come first, because the overview shows only a few.
+    servers.sort_by_cached_key(|one| {
+        (one.state != "dead", one.state == "alive", natural_order(&one.name))
+    });
     servers
 }
 
@@ -380,6 +384,7 @@ impl Context<'_> {
             state: match () {
                 () if shards.iter().any(|shard| shard.state == Health::Lost) => "unavailable",
                 () if view.paused => "paused",
+                () if validation.is_some_and(v1::Validation::is_held) => "validating",
                 () if validation.is_some_and(|validation| validation.stopped) => "stopped early",
                 () if queue.is_some_and(v1::TaskQueueView::is_finished) => "finished",
                 () if has_workers => "training",
