@@ -288,7 +288,9 @@ fn read_header(
     let mut offsets = Vec::new();
     for (index, variable) in head.variables().iter().enumerate() {
         let (lines, values, tensors) = take_tensors(variable, &mut entries)?;
-        let starts = tensors.iter().map(|tensor| 8 + length + tensor.data_offsets[0]).collect();
+        // `check_offsets` rejects an offset that saturates.
+        let start = |tensor: &Tensor| tensor.data_offsets[0].saturating_add(8 + length);
+        let starts = tensors.iter().map(start).collect();
         offsets.extend(tensors.iter().map(|tensor| tensor.data_offsets));
         left.push(Tensors { index, entry_count: lines, values, starts });
     }

@@ -74,6 +74,29 @@ fn malformed_file_is_rejected_with_the_field_name() {
     assert!(matches!(opened.and_then(ShardReader::check), Err(Error::Structure { .. })));
 }
 
+#[test]
+fn tensor_offset_near_the_maximum_is_rejected() {
+    let written = pieces(ShardId(1), Lsn(0), 50);
+    let file = bytes_of(write(ShardId(1), &written, Scratch::default()));
+    let length = u64::from_le_bytes(file[..8].try_into().unwrap()) as usize;
+    let mut header: serde_json::Value = serde_json::from_slice(&file[8..8 + length]).unwrap();
+    let offsets = &mut header["data.0/keys"]["data_offsets"];
+    let size = offsets[1].as_u64().unwrap() - offsets[0].as_u64().unwrap();
+    *offsets = serde_json::json!([u64::MAX - size, u64::MAX]);
+    let header = header.to_string().into_bytes();
+    let broken = [&(header.len() as u64).to_le_bytes()[..], &header, &file[8 + length..]].concat();
+    let opened = ShardReader::open("f", broken.len() as u64, Cursor::new(broken));
+    assert!(matches!(opened, Err(Error::Structure { field, .. }) if field == "data_offsets"));
+}
+
+#[tokio::test]
+async fn manifest_totals_do_not_overflow() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut manifest = checkpoint(&Catalog::new(store_in(dir.path())), 1, &[], 4).await;
+    manifest.files.iter_mut().for_each(|file| (file.bytes, file.rows) = (u64::MAX, u64::MAX));
+    assert_eq!((manifest.bytes(), manifest.rows()), (u64::MAX, u64::MAX));
+}
+
 #[tokio::test]
 async fn damaged_file_is_rejected_and_latest_falls_back() {
     let dir = tempfile::tempdir().unwrap();

@@ -119,7 +119,9 @@ impl TryFrom<v1::TaskQueueRecord> for TaskQueue {
     type Error = Invalid;
 
     fn try_from(record: v1::TaskQueueRecord) -> Result<Self, Invalid> {
-        let mut holders = BTreeMap::new();
+        check_range("tasks_done", record.tasks_done, 0, u64::MAX / 2)?;
+        let (mut holders, mut count) = (BTreeMap::new(), 0);
+        let mut positions = |field, ranges| positions(field, ranges, &mut count);
         for holder in record.holders {
             let v1::TaskQueueHolder {
                 session,
@@ -130,6 +132,7 @@ impl TryFrom<v1::TaskQueueRecord> for TaskQueue {
                 done,
                 validates,
             } = holder;
+            check_range("holders.done", done, 0, u64::MAX / 2)?;
             let (started, ahead) = (positions("started", started)?, positions("ahead", ahead)?);
             let validates = validates.map(Into::into);
             let holder = WorkerLeases { turn, step_us, started, ahead, done, validates };
@@ -164,12 +167,14 @@ fn ranges(positions: &BTreeSet<u32>) -> Vec<v1::PositionRange> {
     ranges
 }
 
-/// Expands ranges into positions, checking their total size before allocating.
+/// Expands ranges into positions, and adds their number to `count`, the total of the record. The
+/// total is checked before anything is allocated.
 fn positions(
     field: &'static str,
     ranges: Vec<v1::PositionRange>,
+    count: &mut u64,
 ) -> Result<BTreeSet<u32>, Invalid> {
-    let (mut end, mut count) = (0, 0);
+    let mut end = 0;
     for range in &ranges {
         if range.first < end || range.last < range.first || range.last >= TASKS_MAX {
             return Err(Invalid::new(
@@ -178,9 +183,9 @@ fn positions(
             ));
         }
         end = range.last + 1;
-        count += u64::from(end - range.first);
+        *count += u64::from(end - range.first);
     }
-    check_range(field, count, 0, OUTSTANDING_MAX as u64)?;
+    check_range(field, *count, 0, OUTSTANDING_MAX as u64)?;
     Ok(ranges.into_iter().flat_map(|range| range.first..=range.last).collect())
 }
 
@@ -225,12 +230,22 @@ mod tests {
         let huge = range(0, u32::MAX);
         let many = range(0, OUTSTANDING_MAX as u32);
         assert_eq!(rejected(|record| record.returned[0].last = u32::MAX), "returned");
-        assert_eq!(positions("ahead", huge).unwrap_err().field, "ahead");
-        assert_eq!(positions("ahead", many).unwrap_err().field, "ahead");
-        assert_eq!(positions("ahead", range(3, 2)).unwrap_err().field, "ahead");
+        assert_eq!(positions("ahead", huge, &mut 0).unwrap_err().field, "ahead");
+        assert_eq!(positions("ahead", many, &mut 0).unwrap_err().field, "ahead");
+        assert_eq!(positions("ahead", range(3, 2), &mut 0).unwrap_err().field, "ahead");
         let twice =
             |record: &mut v1::TaskQueueRecord| record.holders.push(record.holders[0].clone());
         assert_eq!(rejected(twice), "holders");
+        // The limit applies to all holders together, before their ranges are expanded.
+        let each_at_the_limit = |record: &mut v1::TaskQueueRecord| {
+            let all = v1::PositionRange { first: 0, last: OUTSTANDING_MAX as u32 - 1 };
+            for holder in &mut record.holders {
+                (holder.started, holder.ahead) = (vec![all], Vec::new());
+            }
+        };
+        assert_eq!(rejected(each_at_the_limit), "started");
+        assert_eq!(rejected(|record| record.tasks_done = u64::MAX), "tasks_done");
+        assert_eq!(rejected(|record| record.holders[0].done = u64::MAX), "holders.done");
 
         let request = v1::AdvanceTaskQueueRequest { sequence: 1, ..Default::default() };
         assert!(Advance::try_from(request.clone()).is_ok());
