@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 pub use label::{Label, LabelRule, Objective};
+use spec::Budget;
 pub use spec::{
     BucketSpec, Columns, CrossSpec, FileSpec, Format, Keep, KeySpec, LabelSpec, NumberSpec,
     Pooling, Spec, Transform,
@@ -117,27 +118,17 @@ impl Schema {
 
     /// Validates `spec`, applies defaults and expands column ranges.
     pub fn new(spec: Spec) -> Result<Self> {
-        let text_columns = spec.file.columns.expand()?;
+        let budget = &mut Budget::default();
+        let text_columns = spec.file.columns.expand_within(budget)?;
         unique("file column", &text_columns)?;
-        if let Some(delimiter) = &spec.file.delimiter
-            && (delimiter.is_empty() || delimiter.contains(['\n', '\r', '"']))
-        {
-            return Err(Error::schema(format!(
-                "[file] delimiter {delimiter:?} must not be empty or contain a quote or line break"
-            )));
-        }
-        if let Some(escape) = spec.file.escape.filter(|escape| !matches!(escape, '"' | '\\')) {
-            return Err(Error::schema(format!(
-                "[file] escape {escape:?} must be a double quote or a backslash"
-            )));
-        }
+        spec.file.check_syntax()?;
         if let Some(encoding) = spec.encoding.filter(|it| !(1..=ENCODING_LATEST).contains(it)) {
             return Err(Error::schema(format!(
                 "encoding {encoding} is unknown; this version of Downpour reads 1 to \
                  {ENCODING_LATEST}"
             )));
         }
-        let features = features(&spec)?;
+        let features = features(&spec, budget)?;
         let mut numbers = Vec::new();
         for number in &spec.numbers {
             let std = number.std.unwrap_or(1.0);
@@ -148,7 +139,7 @@ impl Schema {
                     number.columns.expand()?
                 )));
             }
-            for column in number.columns.expand()? {
+            for column in number.columns.expand_within(budget)? {
                 let elements = match number.length {
                     None => vec![None],
                     Some(length @ 1..=LENGTH_MAX) => {
@@ -161,6 +152,7 @@ impl Schema {
                         )));
                     }
                 };
+                budget.spend(&column, elements.len(), size_of::<Number>() + column.len())?;
                 numbers.extend(elements.into_iter().map(|element| Number {
                     column: column.clone(),
                     transform: number.transform,
@@ -304,7 +296,7 @@ impl Part {
     }
 }
 
-fn features(spec: &Spec) -> Result<Vec<Feature>> {
+fn features(spec: &Spec, budget: &mut Budget) -> Result<Vec<Feature>> {
     const DIM_MAX: u32 = 65_536;
     let dim = |name: &str, own: Option<u32>| match own.or(spec.dim) {
         Some(dim @ 1..=DIM_MAX) => Ok(dim),
@@ -318,16 +310,22 @@ fn features(spec: &Spec) -> Result<Vec<Feature>> {
     };
     let mut features = Vec::new();
     for key in &spec.keys {
-        let columns = key.columns.expand()?;
+        let columns = key.columns.expand_within(budget)?;
         if columns.is_empty() {
             return Err(Error::schema("a [[key]] names no column"));
         }
         for column in columns {
-            let fill = |text: &Option<String>, otherwise: &str| {
-                text.as_deref().unwrap_or(otherwise).replace("{column}", &column)
+            let separator_bytes = key.separator.as_ref().map_or(0, String::len);
+            budget.spend(&column, 1, size_of::<Feature>() + separator_bytes)?;
+            let mut fill = |text: &str| {
+                budget.spend(&column, 1, text.len())?;
+                budget.spend(&column, text.matches("{column}").count(), column.len())?;
+                Ok::<_, Error>(text.replace("{column}", &column))
             };
-            let name = fill(&key.name, "{column}");
-            let table = fill(&key.table, &name);
+            let name = fill(key.name.as_deref().unwrap_or("{column}"))?;
+            let table = fill(key.table.as_deref().unwrap_or(&name))?;
+            let salt = fill(key.salt.as_deref().unwrap_or(&table))?;
+            let weights = key.weights.as_deref().map(fill).transpose()?;
             let pooling = key.pool.unwrap_or_default();
             if key.max_len == Some(0) || (pooling == Pooling::Padded && key.max_len.is_none()) {
                 return Err(Error::schema(format!(
@@ -353,9 +351,9 @@ fn features(spec: &Spec) -> Result<Vec<Feature>> {
                 max_len: key.max_len,
                 keep: key.keep,
                 source: Source::Column {
-                    hash: (!key.raw).then(|| Salt::new(&fill(&key.salt, &table))),
+                    hash: (!key.raw).then(|| Salt::new(&salt)),
                     separator: key.separator.clone(),
-                    weights: key.weights.as_ref().map(|text| text.replace("{column}", &column)),
+                    weights,
                     column,
                 },
                 name,
@@ -401,6 +399,13 @@ fn features(spec: &Spec) -> Result<Vec<Feature>> {
             )));
         }
         let table = spec.table.clone().unwrap_or_else(|| name.clone());
+        for bucket in spec.columns.iter().filter_map(|part| buckets.get(part)) {
+            budget.spend(
+                &bucket.column,
+                1,
+                size_of_val(&*bucket.boundaries) + bucket.column.len(),
+            )?;
+        }
         let parts = spec.columns.iter().map(|part| match buckets.get(part) {
             Some(bucket) => Part::Bucket(bucket.clone()),
             None => Part::Column(part.clone()),

@@ -258,6 +258,25 @@ pub struct LabelSpec {
     pub optional: Option<bool>,
 }
 
+impl FileSpec {
+    /// Checks the delimiter and the escape character, which may also come from flags.
+    pub(crate) fn check_syntax(&self) -> Result<()> {
+        if let Some(delimiter) = &self.delimiter
+            && (delimiter.is_empty() || delimiter.contains(['\n', '\r', '"']))
+        {
+            return Err(Error::schema(format!(
+                "[file] delimiter {delimiter:?} must not be empty or contain a quote or line break"
+            )));
+        }
+        if let Some(escape) = self.escape.filter(|escape| !matches!(escape, '"' | '\\')) {
+            return Err(Error::schema(format!(
+                "[file] escape {escape:?} must be a double quote or a backslash"
+            )));
+        }
+        Ok(())
+    }
+}
+
 impl Default for Columns {
     fn default() -> Self {
         Self::Many(Vec::new())
@@ -271,13 +290,17 @@ impl Columns {
 
     /// Returns the column names with ranges expanded.
     pub fn expand(&self) -> Result<Vec<String>> {
+        self.expand_within(&mut Budget::default())
+    }
+
+    pub(super) fn expand_within(&self, budget: &mut Budget) -> Result<Vec<String>> {
         let names = match self {
             Self::One(name) => std::slice::from_ref(name),
             Self::Many(names) => names,
         };
         names
             .iter()
-            .map(|name| expand_range(name))
+            .map(|name| expand_range(name, budget))
             .collect::<Result<Vec<_>>>()
             .map(|all| all.concat())
     }
@@ -295,9 +318,31 @@ impl From<&str> for Columns {
     }
 }
 
+/// The memory that a schema has used so far, in bytes. Ranges, lengths and `{column}` multiply, so
+/// a few lines could otherwise expand to many gigabytes.
+#[derive(Default)]
+pub(super) struct Budget(usize);
+
+impl Budget {
+    const BYTES_MAX: usize = 64 << 20;
+
+    /// Accounts for `count` items of `bytes` each, before they are allocated for `column`.
+    pub(super) fn spend(&mut self, column: &str, count: usize, bytes: usize) -> Result<()> {
+        self.0 = self.0.saturating_add(count.saturating_mul(bytes));
+        if self.0 > Self::BYTES_MAX {
+            return Err(Error::schema(format!(
+                "column {column:?}: the names and inputs of the schema expand to more than {} MiB; \
+                 use smaller column ranges or a smaller `length`",
+                Self::BYTES_MAX >> 20
+            )));
+        }
+        Ok(())
+    }
+}
+
 /// Expands `C1..C26` to C1, C2, …, C26. Zero padding, as in `x01..x12`, is preserved. Other names
 /// are returned unchanged.
-fn expand_range(name: &str) -> Result<Vec<String>> {
+fn expand_range(name: &str, budget: &mut Budget) -> Result<Vec<String>> {
     const NAMES_MAX: u64 = 100_000;
     let Some((first, last)) = name.split_once("..") else { return Ok(vec![name.into()]) };
     let bad = || {
@@ -311,6 +356,9 @@ fn expand_range(name: &str) -> Result<Vec<String>> {
     if prefix != prefix_last || end < start || end - start >= NAMES_MAX {
         return Err(bad());
     }
+    budget.spend(name, (end - start + 1) as usize, size_of::<String>() + name.len())?;
+    // `format!` panics on a width that does not fit in 16 bits.
     let width = if from.starts_with('0') { from.len() } else { 0 };
+    let width = usize::from(u16::try_from(width).map_err(|_| bad())?);
     Ok((start..=end).map(|i| format!("{prefix}{i:0width$}")).collect())
 }

@@ -137,6 +137,7 @@ impl Listing {
         pins: Vec<u64>,
         expected: Option<&Expected>,
     ) -> Result<Self> {
+        spec.check_syntax()?;
         let no_data = |reason| Error::NoData { path: describe(&paths), reason };
         if paths.is_empty() {
             return Err(no_data("no files were specified".into()));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use arrow_array::types::Int32Type;
 use arrow_array::{ArrayRef, DictionaryArray, RecordBatch};
-use downpour_data::{Chunk, Dataset, Encoder, Schema, Task, open};
+use downpour_data::{Chunk, Dataset, Encoder, FileSpec, Schema, Task, open, open_all_columns};
 use proptest::prelude::*;
 
 use crate::{TestDir, schema};
@@ -99,4 +99,29 @@ fn empty_dictionary_column_is_all_missing() {
         (&encoded.features[0].offsets[..], &encoded.numbers[..]),
         (&[0, 0, 0][..], &[3.0, 3.0][..])
     );
+}
+
+#[test]
+fn schema_that_expands_without_bound_is_rejected() {
+    let (long, names) = ("c".repeat(10_000), "{column}".repeat(10_000));
+    for text in [
+        "[[number]]\ncolumns = 'c1..c999'\nlength = 16384".to_owned(),
+        format!("[file]\ncolumns = '{long}1..{long}99999'"),
+        format!("dim = 1\n[[key]]\ncolumn = '{long}'\nname = '{names}'"),
+    ] {
+        let error = Schema::parse(&text).map(drop).expect_err("too large").to_string();
+        assert!(error.contains("expand to more than 64 MiB"), "{error}");
+    }
+    let padded = format!("[file]\ncolumns = 'c{}..c1'", "0".repeat(70_000));
+    assert!(Schema::parse(&padded).is_err());
+    let wide = schema("dim = 1\n[[key]]\ncolumns = 'c1..c20000'");
+    assert_eq!(wide.features().len(), 20_000);
+}
+
+#[test]
+fn empty_delimiter_is_rejected_without_a_schema() {
+    let (dir, delimiter) = (TestDir::new(), Some(String::new()));
+    let spec = FileSpec { delimiter, ..FileSpec::default() };
+    let opened = open_all_columns(&[dir.file("x.csv", "a,b\n1,2\n")], &spec);
+    assert!(crate::message(opened).contains("must not be empty"));
 }
