@@ -2,7 +2,7 @@
 //! checked for consistency.
 
 use downpour_core::id::{Lsn, PrimaryEpoch, SessionId, VariableId};
-use downpour_core::model::spec::Variable;
+use downpour_core::model::spec::{Variable, check_range};
 use downpour_core::model::tensor_bytes::all_finite;
 use downpour_core::protocol::clocks::ClockTable;
 use downpour_core::protocol::dedup::{DedupTable, Rejection, SessionState};
@@ -137,6 +137,7 @@ impl Loader {
     fn load_sessions(&mut self, sessions: v1::SnapshotSessions) -> Result<(), Invalid> {
         for v1::SnapshotSession { session, last, lsn, rejections } in sessions.sessions {
             self.check_in_history(Lsn(lsn), "sessions.lsn")?;
+            check_range("sessions.last", last, 0, u64::MAX / 2)?;
             let rejection = |one: v1::SnapshotRejection| {
                 let missing = || Invalid::new("sessions.rejections.rejection", "is missing");
                 let rejection = Rejection::try_from(one.rejection.ok_or_else(missing)?)?;

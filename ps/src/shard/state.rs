@@ -249,7 +249,7 @@ impl ShardState {
 
     fn apply_from(&mut self, source: Source, record: &Record) -> Result<ApplyStats, ApplyError> {
         let (lsn, previous, last) = (record.lsn, record.previous, self.last());
-        if previous != last || lsn != last.next_in(lsn.epoch()) || lsn <= last {
+        if previous != last || lsn <= last || lsn != last.next_in(lsn.epoch()) {
             return Err(ApplyError::OutOfOrder { record: lsn, previous, last });
         }
         let applied = match &record.body {

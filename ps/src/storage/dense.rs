@@ -1,5 +1,6 @@
 //! The blocks of one dense variable on one shard.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -26,8 +27,9 @@ pub(crate) struct Dense {
     spec: DenseSpec,
     optimizer: OptimizerSpec,
     partition: Partition,
-    /// Numbers of the blocks that belong to this shard, ascending.
-    owned: Vec<u32>,
+    /// Number of blocks that belong to this shard. It is counted on first use, because a definition
+    /// of a few bytes can declare millions of blocks.
+    owned: OnceCell<usize>,
     blocks: BTreeMap<u32, Block>,
     snapshots: Vec<BlockSnapshot>,
 }
@@ -126,7 +128,7 @@ impl AsRef<[u8]> for Weights {
 
 impl Dense {
     pub(crate) fn new(spec: DenseSpec, optimizer: OptimizerSpec, partition: Partition) -> Self {
-        let owned = (0..spec.blocks()).filter(|&block| partition.contains(block.into())).collect();
+        let owned = OnceCell::new();
         Dense { spec, optimizer, partition, owned, blocks: BTreeMap::new(), snapshots: Vec::new() }
     }
 
@@ -148,9 +150,14 @@ impl Dense {
 
     /// Returns how many of this shard's blocks in `range` have no values yet.
     fn uninitialized(&self, range: &Range<u32>) -> u32 {
-        let below = |end: u32| self.owned.partition_point(|&block| block < end);
-        let owned = below(range.end) - below(range.start);
-        (owned - self.blocks.range(range.clone()).count()) as u32
+        let owned = |range: &Range<u32>| {
+            let blocks = range.start..range.end.min(self.spec.blocks());
+            blocks.filter(|&block| self.partition.contains(block.into())).count()
+        };
+        if self.blocks.len() == *self.owned.get_or_init(|| owned(&(0..u32::MAX))) {
+            return 0;
+        }
+        (owned(range) - self.blocks.range(range.clone()).count()) as u32
     }
 
     /// Returns true if all of `numbers` (ascending) belong to this shard and `values` has the
@@ -419,6 +426,19 @@ mod tests {
         assert_eq!(without, [1, 1, 0]);
         let expected = [vec![4.0; 8], vec![7.0; 5]].concat();
         assert_eq!(pulled(&dense, 0, ALL_BLOCKS), (vec![1, 2], expected));
+    }
+
+    #[test]
+    fn blocks_are_counted_only_when_they_are_pulled() {
+        let mut dense = dense();
+        dense.partition.shards = 2;
+        dense.spec = DenseSpec { shape: vec![100], block_floats: 1 };
+        let owned = Vec::from_iter((0..100).filter(|&at| dense.partition.contains(at.into())));
+        dense.put(&owned[1..], &raw(1.0, owned.len() - 1), Lsn(1));
+        assert_eq!(dense.owned.get(), None);
+        assert_eq!([ALL_BLOCKS, 200..300].map(|range| dense.uninitialized(&range)), [1, 0]);
+        dense.put(&owned[..1], &raw(1.0, 1), Lsn(2));
+        assert_eq!(dense.uninitialized(&ALL_BLOCKS), 0);
     }
 
     #[test]

@@ -56,7 +56,7 @@ impl ShardState {
             if let Some(variable) = self.variable(update.variable)
                 && !matches!(update.change, Change::Contribution { .. } | Change::Assignment(_))
             {
-                update.step = variable.steps + 1;
+                update.step = variable.steps.saturating_add(1);
                 update.scalars = variable.variable.scalars(update.step, clock, update.rate);
             }
         }

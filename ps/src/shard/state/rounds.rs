@@ -101,7 +101,7 @@ impl ShardState {
         let variables = self.contributions.variables(&round);
         let step = |id: VariableId| {
             let variable = self.variable(id).filter(|_| !self.is_frozen(id))?;
-            let step = variable.steps + 1;
+            let step = variable.steps.saturating_add(1);
             let rate = self.contributions.rate(&round, id);
             let scalars = variable.variable.scalars(step, self.clock, rate);
             Some(RoundStep { variable: id, step, scalars })

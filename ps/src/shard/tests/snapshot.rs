@@ -289,6 +289,34 @@ fn loader_names_the_missing_duplicate_or_invalid_field() {
 }
 
 #[test]
+fn counters_at_their_maximum_do_not_overflow() {
+    let changed = |change: fn(&mut Chunk)| {
+        let mut chunks = chunks();
+        chunks.iter_mut().filter_map(|one| one.chunk.as_mut()).for_each(change);
+        load(chunks)
+    };
+    let last_sequence = changed(|chunk| {
+        if let Chunk::Sessions(all) = chunk {
+            all.sessions.iter_mut().for_each(|session| session.last = u64::MAX);
+        }
+    });
+    assert_eq!(last_sequence.map(|_| ()).map_err(|invalid| invalid.field), Err("sessions.last"));
+
+    let state = changed(|chunk| {
+        if let Chunk::Metadata(metadata) = chunk {
+            metadata.variables.iter_mut().for_each(|variable| variable.steps = u64::MAX);
+            let previous_lsn = std::mem::replace(&mut metadata.lsn, u64::MAX);
+            metadata.epochs.push(v1::SnapshotEpoch { epoch: Lsn::EPOCH_MAX.0, previous_lsn });
+        }
+    });
+    let mut state = state.expect("the snapshot is valid");
+    assert_eq!(state.resolve(counting(1, &[1]), u64::MAX).0.updates[0].step, u64::MAX);
+    let (last, body) = (state.last(), crate::storage::record::Body::RolledBack);
+    let record = crate::storage::record::Record { lsn: last, previous: last, body };
+    assert!(state.apply(&record).is_err());
+}
+
+#[test]
 fn pushes_are_retried_while_snapshot_buffer_is_full() {
     let [mut shard] = cluster();
     let keys: Vec<u64> = (0..LOG_BYTES_MAX as u64 / 20 + 1).collect();
