@@ -29,13 +29,15 @@
 #[cfg(not(downpour_sim))]
 pub mod cli;
 mod config;
+#[cfg(fuzzing)]
+pub mod fuzzing;
 pub mod host;
 mod metrics;
 mod rpc;
 mod server;
 pub mod shard;
 pub mod storage;
-#[cfg(test)]
+#[cfg(any(test, fuzzing))]
 mod test_support;
 mod throttle;
 

@@ -19,6 +19,11 @@ pub mod snapshot_loader;
 pub mod state;
 #[cfg(test)]
 pub(crate) mod tests;
+#[cfg(fuzzing)]
+#[allow(dead_code)]
+pub(crate) mod tests {
+    pub(crate) mod fixture;
+}
 mod wait_set;
 
 use std::sync::Arc;

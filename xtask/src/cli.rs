@@ -18,6 +18,7 @@ Examples:
   cargo xtask chaos --scenario mixed --seconds 60 --seed 7
   cargo xtask sim --seeds 1..101
   KUBECONFIG=~/.kube/config cargo xtask k8s --overlay dev --restarts 1
+  cargo xtask fuzz requests --minutes 5
   cargo xtask test --full
   cargo xtask test --only fmt --only tidy";
 
@@ -57,6 +58,17 @@ pub(crate) enum Command {
         #[arg(long)]
         list: bool,
     },
+    /// Fuzz the decoders of frames, requests and files; needs nightly Rust
+    Fuzz {
+        /// Run only this target, instead of all in turn
+        #[arg(value_parser = crate::fuzz::TARGETS)]
+        target: Option<String>,
+        /// Time for each target
+        #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..))]
+        minutes: u32,
+    },
+    /// Run the unit tests of the server and the core under AddressSanitizer
+    Asan,
     /// Regenerate the CLI, configuration and metrics pages in docs/reference
     Reference,
     /// Download LibTorch into .cache/libtorch, unless LIBTORCH is set
@@ -200,6 +212,8 @@ mod tests {
             ("bench --python --train", "--train"),
             ("bench --data --python", "--python"),
             ("bench -o", "--output"),
+            ("fuzz parquet", "parquet"),
+            ("fuzz --minutes 0", "--minutes"),
             ("libtorch now", "now"),
         ] {
             let error = parse_line(line).err().unwrap_or_else(|| panic!("accepted `{line}`"));

@@ -2,6 +2,7 @@
 //!
 //! - [`cli`] parses the command line, and [`process`] runs cargo and the binaries it builds.
 //! - [`cluster`] implements `demo`, `train`, `bench` and `chaos`; [`sim`] builds the simulator.
+//! - [`fuzz`] implements `fuzz` and `asan`.
 //! - [`sdk`] builds, tests and benchmarks the Python package.
 //! - [`steps`] defines the steps of `cargo xtask test`. [`tidy`] checks the source text, using
 //!   [`rules`] for the protocol rules and [`cycles`] for imports.
@@ -11,6 +12,7 @@
 mod cli;
 mod cluster;
 mod cycles;
+mod fuzz;
 mod kubernetes;
 mod libtorch;
 mod onnxruntime;
@@ -61,6 +63,8 @@ fn run(command: Command) -> Result<()> {
         Command::K8s { args } => process::exec(kubernetes::cluster_test(root)?.args(args))?,
         Command::Test { list: true, .. } => steps::list(),
         Command::Test { tier, only, .. } => steps::run(root, &steps::select(only, tier), tier)?,
+        Command::Fuzz { target, minutes } => fuzz::run(root, target.as_deref(), minutes)?,
+        Command::Asan => fuzz::asan(root)?,
         Command::Reference => reference::write(root)?,
         Command::Onnxruntime => {
             eprintln!("ONNX Runtime is ready: {}", onnxruntime::ensure(root)?.display());

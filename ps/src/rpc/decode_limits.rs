@@ -59,7 +59,7 @@ const RECORD: &[List] = &[
 
 /// A snapshot chunk: metadata (variables, epochs and the clock table), sessions with their
 /// rejections, or a session's contributions.
-const INSTALL_SNAPSHOT: Lists = Lists {
+pub(crate) const INSTALL_SNAPSHOT: Lists = Lists {
     parts: 2,
     items: &[
         list(1, &[list(4, &[]), list(5, &[]), list(70, CLOCK_TABLE)]),

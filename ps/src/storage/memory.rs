@@ -86,7 +86,7 @@ impl Memory {
         Ok(memory)
     }
 
-    #[cfg(test)]
+    #[cfg(any(test, fuzzing))]
     pub(crate) fn unlimited() -> Self {
         Memory::new(0, 1).expect("cannot fail without a limit")
     }

@@ -12,6 +12,7 @@
 
 mod chunk;
 
+use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ptr::NonNull;
 
@@ -52,11 +53,8 @@ unsafe impl Sync for Slab {}
 impl Slab {
     /// Allocates a page-aligned slab of [`slab_bytes`]`(bytes)` bytes.
     pub(crate) fn new(bytes: usize) -> Slab {
-        let start = match SizeClass::for_size(bytes) {
-            Some(class) => class.pool().lock().allocate(class),
-            None => Mapping::new(slab_bytes(bytes), PageSize::Small).into_start(),
-        };
-        Slab { start: start.cast(), bytes: slab_bytes(bytes) }
+        let bytes = slab_bytes(bytes);
+        Slab { start: allocate(bytes).cast(), bytes }
     }
 
     /// Returns the slab's size, in bytes.
@@ -100,7 +98,7 @@ unsafe impl Sync for Page {}
 impl Page {
     /// Allocates a zeroed page.
     pub(crate) fn new() -> Page {
-        let mut page = Page(SizeClass::Page.pool().lock().allocate(SizeClass::Page).cast());
+        let mut page = Page(allocate(PAGE_BYTES).cast());
         page.lines_mut().as_flattened_mut().fill(0);
         page
     }
@@ -123,17 +121,46 @@ impl Page {
 
 impl Drop for Page {
     fn drop(&mut self) {
-        SizeClass::Page.pool().lock().free(SizeClass::Page, self.0.cast());
+        // SAFETY: `new` allocated exactly this range, and no reference outlives `self`.
+        unsafe { free(self.0.cast(), PAGE_BYTES) };
     }
 }
 
 impl Drop for Slab {
     fn drop(&mut self) {
-        match SizeClass::for_size(self.bytes) {
-            Some(class) => class.pool().lock().free(class, self.start.cast()),
-            // SAFETY: `new` mapped exactly this range, and no reference outlives `self`.
-            None => drop(unsafe { Mapping::from_start(self.start.cast(), self.bytes) }),
-        }
+        // SAFETY: `new` allocated exactly this range, and no reference outlives `self`.
+        unsafe { free(self.start.cast(), self.bytes) };
+    }
+}
+
+/// AddressSanitizer knows no bounds within mapped memory. In its builds, each slab is a heap
+/// allocation instead, so that an overrun or a use after free is reported.
+const ON_HEAP: bool = cfg!(any(downpour_asan, fuzzing));
+
+fn heap_layout(bytes: usize) -> Layout {
+    Layout::from_size_align(bytes, PAGE_BYTES).expect("a slab is a valid layout")
+}
+
+/// Allocates initialized, page-aligned memory. `bytes` must be a result of [`slab_bytes`].
+fn allocate(bytes: usize) -> NonNull<u8> {
+    match SizeClass::for_size(bytes) {
+        // SAFETY: the layout has a nonzero size.
+        _ if ON_HEAP => NonNull::new(unsafe { alloc_zeroed(heap_layout(bytes)) })
+            .unwrap_or_else(|| handle_alloc_error(heap_layout(bytes))),
+        Some(class) => class.pool().lock().allocate(class),
+        None => Mapping::new(bytes, PageSize::Small).into_start(),
+    }
+}
+
+/// # Safety
+/// `start` must come from [`allocate`]`(bytes)`, and its memory must no longer be in use.
+unsafe fn free(start: NonNull<u8>, bytes: usize) {
+    match SizeClass::for_size(bytes) {
+        // SAFETY: guaranteed by the caller.
+        _ if ON_HEAP => unsafe { dealloc(start.as_ptr(), heap_layout(bytes)) },
+        Some(class) => class.pool().lock().free(class, start),
+        // SAFETY: guaranteed by the caller.
+        None => drop(unsafe { Mapping::from_start(start, bytes) }),
     }
 }
 

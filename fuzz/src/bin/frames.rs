@@ -1,0 +1,135 @@
+//! Fuzzes the framed protocol. The input is read as a hello, as a stream of frames, and as each
+//! kind of message. The handwritten codecs must agree with prost.
+
+#![no_main]
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use downpour_fuzz::{job, mutate, write_seeds};
+use downpour_proto::frame::vectored::{Gather, OWN_BUFFER_BYTES, Segments};
+use downpour_proto::frame::{self, Frame, HELLO_BYTES, Hello, Kind};
+use downpour_proto::{Invalid, v1};
+use libfuzzer_sys::{fuzz_mutator, fuzz_target};
+use prost::Message;
+
+fuzz_target!(init: write_seeds("frames", seeds()), |data: &[u8]| run(data));
+fuzz_mutator!(|data: &mut [u8], size: usize, size_max: usize, seed: u32| {
+    mutate::protobuf(data, size, size_max, seed)
+});
+
+fn run(data: &[u8]) {
+    if let Some((&bytes, stream)) = data.split_first_chunk::<HELLO_BYTES>()
+        && let Ok(hello) = Hello::from_bytes(bytes)
+    {
+        assert_eq!(hello.to_bytes(), bytes);
+        let read_bytes = 1 + hello.lane as usize % 64;
+        assert_eq!(split(stream, read_bytes), split(stream, usize::MAX));
+    }
+    let body = Bytes::copy_from_slice(data);
+    reencode::<v1::PullRequest>(Kind::Pull, &body);
+    reencode::<v1::PushRequest>(Kind::Push, &body);
+    reencode::<v1::PullResponse>(Kind::Pulled, &body);
+    reencode::<v1::PushResponse>(Kind::Pushed, &body);
+    reencode::<v1::ReplicateRequest>(Kind::Replicate, &body);
+    reencode::<v1::ReplicateResponse>(Kind::Replicated, &body);
+    reencode::<v1::Failure>(Kind::Failed, &body);
+    scattered(&body);
+}
+
+/// Splits a stream that arrives in reads of at most `read_bytes`, as a connection does.
+fn split(mut stream: &[u8], read_bytes: usize) -> (Vec<Frame>, Result<usize, Invalid>) {
+    let (mut buffer, mut frames) = (BytesMut::new(), Vec::new());
+    loop {
+        match frame::take(&mut buffer) {
+            Ok(Ok(frame)) => frames.push(frame),
+            Ok(Err(missing)) if stream.is_empty() => return (frames, Ok(missing)),
+            Ok(Err(missing)) => {
+                let mut spare = frame::reserve_for_read(&mut buffer, missing);
+                let count = read_bytes.min(stream.len()).min(spare.remaining_mut());
+                assert!(missing > 0 && count > 0, "the connection would hang");
+                spare.put_slice(stream.split_off(..count).expect("the stream has these bytes"));
+            }
+            Err(invalid) => return (frames, Err(invalid)),
+        }
+    }
+}
+
+/// Checks that the vectored encoding of a message, if it decodes, is that of prost.
+fn reencode<M: Gather + Default>(kind: Kind, body: &Bytes) {
+    if let Ok(message) = M::decode(body.clone()) {
+        assert_frame(kind, &message, message.encode_to_vec());
+    }
+}
+
+fn assert_frame(kind: Kind, message: &impl Gather, expected: Vec<u8>) {
+    thread_local!(static SEGMENTS: std::cell::RefCell<Segments> = Default::default());
+    let mut wire = BytesMut::new();
+    SEGMENTS.with_borrow_mut(|segments| {
+        segments.frame(kind, 7, message);
+        let outgoing = segments.outgoing();
+        while outgoing.has_remaining() {
+            wire.put(outgoing.take(1000));
+        }
+    });
+    assert_eq!(frame::take(&mut wire), Ok(Ok(Frame { kind, request: 7, body: expected.into() })));
+    assert!(wire.is_empty());
+}
+
+/// The struct that prost would generate for `PulledDense`.
+#[derive(Message)]
+struct Generated {
+    #[prost(uint32, repeated, tag = "1")]
+    blocks: Vec<u32>,
+    #[prost(bytes = "bytes", tag = "2")]
+    values: Bytes,
+    #[prost(uint32, tag = "3")]
+    uninitialized: u32,
+}
+
+fn scattered(body: &Bytes) {
+    let (ours, generated) =
+        (v1::PulledDense::decode(body.clone()), Generated::decode(body.clone()));
+    assert_eq!(ours.is_ok(), generated.is_ok());
+    let (Ok(mut ours), Ok(generated)) = (ours, generated) else { return };
+    assert_eq!(ours.encode_to_vec(), generated.encode_to_vec());
+    let pieces = generated.values.chunks(1 + generated.uninitialized as usize);
+    ours.values = pieces.map(Bytes::copy_from_slice).collect();
+    assert_eq!(ours.values.clone().into_contiguous(), generated.values);
+    assert_frame(Kind::Pulled, &ours, generated.encode_to_vec());
+    let blocks = v1::DenseBlocks::decode(body.clone()).expect("it has a subset of the fields");
+    assert_frame(Kind::Push, &blocks, Generated { uninitialized: 0, ..generated }.encode_to_vec());
+}
+
+fn seeds() -> Vec<Vec<u8>> {
+    let (pushes, keys) = (job::training(0), job::raw_keys([1, 2]));
+    let from = v1::JobView { variables: job::variables(0), ..Default::default() };
+    let mut replicas = job::Replicas::new(&from);
+    pushes.iter().for_each(|push| job::apply(&mut replicas.primary, push.clone(), u64::MAX));
+    let records = replicas.replicate();
+    let shards = vec![v1::ShardRecords { job: 1, epoch: 1, records, ..Default::default() }];
+    let replicate = v1::ReplicateRequest { shards, ..Default::default() };
+
+    let rows = vec![v1::PullRows { variable: 1, keys: keys.clone() }];
+    let parts = vec![v1::PullPart { epoch: 1, rows, ..Default::default() }];
+    let pull = v1::PullRequest { job: 1, parts, ..Default::default() };
+    let values = job::raw_values(OWN_BUFFER_BYTES + 4).into();
+    let dense = v1::PulledDense { blocks: vec![0, 300], values, uninitialized: 99 };
+    let pulled = v1::PulledPart { lsn: 1, rows: vec![keys], dense: vec![dense.clone()], clock: 1 };
+    let result = Some(v1::pull_part_response::Result::Pulled(pulled));
+    let parts = vec![v1::PullPartResponse { shard: 1, result }];
+    let response = v1::PullResponse { parts, ..Default::default() };
+
+    let mut stream = Segments::default();
+    stream.raw(&Hello { session: 1, lane: 4 }.to_bytes());
+    stream.frame(Kind::Pull, 1, &pull);
+    stream.frame(Kind::Push, 2, &pushes[0]);
+    let stream = stream.outgoing();
+    let mut seeds = vec![
+        stream.copy_to_bytes(stream.remaining()).into(),
+        pull.encode_to_vec(),
+        response.encode_to_vec(),
+        dense.encode_to_vec(),
+        replicate.encode_to_vec(),
+    ];
+    seeds.extend(pushes.iter().map(Message::encode_to_vec));
+    seeds
+}
