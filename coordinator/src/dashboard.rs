@@ -25,6 +25,7 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use downpour_node::shutdown::Shutdown;
+use downpour_proto::transport::group::channel;
 use downpour_proto::transport::{grpc, threads};
 use downpour_proto::v1;
 use downpour_proto::v1::coordinator_client::CoordinatorClient;
@@ -189,7 +190,7 @@ impl Sampler {
             |cause: &str| format!("The leader, coordinator {id}, did not respond: {cause}");
         let channel = match self.leader.take() {
             Some((known, channel)) if known == address => channel,
-            _ => grpc::channel(&address).map_err(|error| failed(&error.to_string()))?,
+            _ => channel(&address).map_err(|error| failed(&error.to_string()))?,
         };
         let mut coordinator = CoordinatorClient::new(channel.clone())
             .max_decoding_message_size(grpc::MESSAGE_BYTES_MAX);

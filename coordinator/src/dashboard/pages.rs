@@ -533,9 +533,10 @@ impl Page<'_> {
                 Cell::text(&format::timestamp(event.at_ms)).sorted_by(event.at_ms as f64),
                 Cell::text(&age(event.at_ms, self.now_ms)).sorted_by(-(event.at_ms as f64)),
                 Cell::state(&event.kind),
+                Cell::text(&event.caller),
                 Cell::text(&event.text),
             ]
         });
-        Table::new(&["Time (UTC)", ">Age", "Kind", "~Event"], rows, "There are no events.")
+        Table::new(&["Time (UTC)", ">Age", "Kind", "Caller", "~Event"], rows, "There are no events.")
     }
 }

@@ -184,6 +184,7 @@ pub(super) struct Event {
     pub(super) at_ms: u64,
     pub(super) kind: String,
     pub(super) text: String,
+    pub(super) caller: String,
 }
 
 /// Returns the sum of the known values, or NaN if there are none.
@@ -228,6 +229,7 @@ impl Snapshot {
             at_ms: event.at_ms,
             kind: event.kind,
             text: event.text,
+            caller: event.caller,
         };
         let mut snapshot = Self {
             at_ms,
