@@ -271,8 +271,10 @@ def run_upgrades(cluster, restarts, next_image):
     replace(cluster.training / "worker.toml", r"epochs = \d+", "epochs = 100000")
     cluster.kubectl("create", "--kustomize", cluster.training)
     start_verify(cluster)
-    workers = wait_for("both workers train", lambda: len(found := worker_steps(cluster)) == 2 and found)
+    workers = wait_for("both workers have joined", lambda: len(found := worker_steps(cluster)) == 2 and found)
     pods = worker_pods(cluster)
+    # A worker opens its session before it restores the job.
+    wait_for("both workers have finished a step", lambda: all(worker_steps(cluster).values()))
     if (cluster.directory / "results").exists():
         logs = cluster.kubectl("logs", WORKERS, "--container=worker", "--tail=-1")
         expect("resuming job" in logs, "training did not resume from the checkpoints of the deleted cluster")
