@@ -62,8 +62,8 @@ pub const PERMISSIONS: &[(&str, &[Role])] = &[
     // A server drains itself before its pod stops.
     ("Operator/PlanPlacement", &[Server, Operator]),
     ("Operator/AdmitNode", &[Server, Operator]),
+    ("Operator/PlaceShards", &[Server, Operator]),
     ("Operator/CheckPlacements", &[Operator]),
-    ("Operator/PlaceShards", &[Operator]),
     ("Operator/RemoveNode", &[Operator]),
     ("Operator/PauseJob", &[Operator]),
     ("Operator/EvictSession", &[Operator]),

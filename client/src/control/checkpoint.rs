@@ -111,7 +111,9 @@ impl Coordinators {
             |status: &v1::JobStatus| status.view.as_ref().is_some_and(|view| view.job == job.0);
         let missing = || Error::NotFound { what: "find job", message: format!("no job {job}") };
         let status = cluster.jobs.into_iter().find(is_job).ok_or_else(missing)?;
-        let problem = status.file_failures.into_iter().next().map(|failure| failure.problem);
+        // A permanent failure aborts the checkpoint, whose error then reports it.
+        let retried = status.file_failures.into_iter().find(|failure| !failure.permanent);
+        let problem = retried.map(|failure| failure.problem);
         let current = CheckpointProgress { shards: status.saved_shards, problem };
         Ok((status.checkpoints.unwrap_or_default(), current))
     }

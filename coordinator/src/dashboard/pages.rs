@@ -537,6 +537,10 @@ impl Page<'_> {
                 Cell::text(&event.text),
             ]
         });
-        Table::new(&["Time (UTC)", ">Age", "Kind", "Caller", "~Event"], rows, "There are no events.")
+        Table::new(
+            &["Time (UTC)", ">Age", "Kind", "Caller", "~Event"],
+            rows,
+            "There are no events.",
+        )
     }
 }

@@ -11,6 +11,7 @@ use downpour_node::config::Common;
 use downpour_node::process::Node;
 use downpour_proto::transport::group::channel;
 use downpour_proto::transport::group::{Connection, MembershipVersion};
+use downpour_proto::transport::grpc;
 use downpour_proto::v1;
 use downpour_proto::v1::coordinator_client::CoordinatorClient;
 use downpour_proto::v1::operator_client::OperatorClient;

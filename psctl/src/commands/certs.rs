@@ -20,7 +20,7 @@ Examples:
   psctl status --tls-dir certs/operator
 
 Writes the CA to DIR/ca, and ca.crt, tls.crt and tls.key to DIR/ROLE. Give each process only the directory of its role. \
-Anyone who has DIR/ca/ca.key can issue certificates, so keep it off the cluster.")]
+Anyone who has DIR/ca/ca.key can issue certificates, so keep it private.")]
     Init(Args),
     /// Issue a certificate for one person, team or job
     #[command(after_help = "\

@@ -64,7 +64,7 @@ fn ignores(signal: i32) -> bool {
 }
 
 /// Environment variables that identify one server or cluster. Children must not inherit them.
-const NON_INHERITED_ENV: [&str; 10] = [
+const NON_INHERITED_ENV: [&str; 11] = [
     "DOWNPOUR_ADVERTISE",
     "DOWNPOUR_CONFIG",
     "DOWNPOUR_COORDINATORS",

@@ -17,6 +17,7 @@ fn named(name: &str, http: &str, dir: &Path, script: &str) -> Process {
         args: vec!["-c".into(), script.into()],
         log: dir.join("log"),
         user_env: None,
+        tls_dir: None,
     };
     let spawner = Spawner::new().expect("a thread");
     Process::new(program, String::new(), http.into(), spawner, Interrupt::default())

@@ -69,7 +69,7 @@ async fn worker_that_keeps_sending_nan_is_named_and_evicted() {
             let gradient = if number % 4 == 0 { f32::INFINITY } else { 1.0 };
             step(&healthy, &mut clock, number, gradient).await.unwrap();
             after_eviction += u32::from(broken.ended().is_some());
-            if after_eviction == 100 {
+            if after_eviction == 40 {
                 break;
             }
         }

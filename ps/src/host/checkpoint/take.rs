@@ -508,8 +508,11 @@ mod tests {
             stored(directory.path(), 1).await;
             server.with(&hosted, |shard| shard.on_route(&route(2, 1, 2, &[1, 2])));
         };
-        let (saved, ()) =
-            tokio::join!(save(&server, &hosted, &view, (spec, 1), PrimaryEpoch(1)), replaced);
+        let span = Span::default();
+        let (saved, ()) = tokio::join!(
+            save(&server, &hosted, &view, (spec, 1), PrimaryEpoch(1), &span),
+            replaced
+        );
         let error = saved.expect_err("the push may have been lost in the failover");
         assert_eq!(error.to_string(), "this server is no longer the shard's primary");
     }
@@ -521,7 +524,8 @@ mod tests {
         let hosted = server.all().pop().expect("one shard");
         let before = checkpoint_view(directory.path(), 1, &[1]);
         let spec = active_checkpoint(&before).expect("a checkpoint was in progress");
-        let saved = save(&server, &hosted, &before, (spec, 1), PrimaryEpoch(1)).await;
+        let saved =
+            save(&server, &hosted, &before, (spec, 1), PrimaryEpoch(1), &Span::default()).await;
         assert!(saved.is_err_and(|error| error.to_string().contains("has ended")));
         assert_eq!(directory.path().read_dir().expect("readable").count(), 0);
     }
