@@ -7,12 +7,15 @@ mod identity;
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
 
 use futures::future::{Either, Ready, ready};
+use parking_lot::Mutex;
 use tokio::task::futures::TaskLocalFuture;
 use tonic::codegen::http;
 use tonic::{Request, Status};
 use tower::{Layer, Service};
+use tracing::warn;
 
 pub use identity::{Identity, JOB_URI, ROLE_URI, Role};
 
@@ -26,6 +29,9 @@ pub const PULL: &str = "Shard/Pull";
 pub const PUSH: &str = "Shard/Push";
 /// The name of a replication request, which only exists over framed TCP.
 pub const REPLICATE: &str = "Replica/Replicate";
+
+/// Minimum interval between warnings about refused peers, which anyone can cause.
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 const READ: &[Role] = &[Worker, Operator, Reader];
 const TRAIN: &[Role] = &[Worker, Operator];
@@ -204,10 +210,20 @@ where
         match caller.and_then(|caller| caller.check_call(call).map(|()| caller)) {
             Ok(caller) => Either::Left(CURRENT.scope(caller, self.0.call(request))),
             Err(status) => {
-                crate::transport::tls::log_refusal(status.message());
+                log_refusal(status.message());
                 Either::Right(ready(Ok(status.into_http())))
             }
         }
+    }
+}
+
+/// Logs why a connection or call was refused, unless another refusal has just been logged.
+pub(crate) fn log_refusal(reason: &str) {
+    static LOGGED: Mutex<Option<Instant>> = Mutex::new(None);
+    let mut logged = LOGGED.lock();
+    if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+        *logged = Some(Instant::now());
+        warn!(reason, "refused a caller");
     }
 }
 

@@ -18,9 +18,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::Invalid;
 use crate::transport::grpc::MESSAGE_BYTES_MAX;
-
-/// Prefix of a [`Hello`]. Its first byte distinguishes it from the HTTP/2 preface, `PRI`.
-pub const MAGIC: [u8; 8] = *b"DOWNPOU1";
+pub use crate::transport::stream::MAGIC;
 
 /// Encoded size of a [`Hello`], in bytes.
 pub const HELLO_BYTES: usize = MAGIC.len() + size_of::<u64>() + size_of::<u32>();

@@ -9,7 +9,7 @@ use tonic::{Request, Status};
 use super::Service;
 
 impl Service {
-    /// Returns the message of a request, if its caller may access the job that `job_of` finds in it.
+    /// Returns the message of a request, if its caller may access the job that it names.
     pub(super) async fn for_job<T>(
         &self,
         request: Request<T>,

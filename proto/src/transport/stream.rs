@@ -13,11 +13,13 @@ use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tonic::transport::server::Connected;
 
-use crate::access::{Caller, Identity, Role};
-use crate::frame::MAGIC;
+use crate::access::{Caller, Identity, Role, log_refusal};
 use crate::transport::grpc::tune;
 use crate::transport::net::{self, TcpStream};
 use crate::transport::tls::{self, Credentials, Refusal, Verifier};
+
+/// The start of a framed connection. Its first byte distinguishes it from HTTP/2's `PRI`.
+pub const MAGIC: [u8; 8] = *b"DOWNPOU1";
 
 /// Timeout for connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,7 +40,7 @@ const TLS_REQUIRED: &str = "the cluster requires mutual TLS, but no certificate 
 pub enum Protocol {
     /// HTTP/2.
     Grpc,
-    /// See [`crate::frame`].
+    /// The frames of the data plane.
     Frames,
 }
 
@@ -122,7 +124,7 @@ impl Stream {
         let from = net::peer_address(&socket);
         let accepted = timeout(HANDSHAKE_TIMEOUT, Box::pin(accept(socket, credentials))).await?;
         if let Some(refusal) = accepted.as_ref().err().and_then(refusal) {
-            tls::log_refusal(&format!("{from}: {refusal}"));
+            log_refusal(&format!("{from}: {refusal}"));
         }
         accepted
     }

@@ -9,7 +9,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fs, io, thread};
 
 use arc_swap::ArcSwap;
@@ -43,8 +43,6 @@ pub(super) const FRAMES: &[u8] = b"downpour";
 
 /// Interval between checks for new files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum interval between warnings about refused peers, which anyone can cause.
-const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The credentials of this process. The outer `None` means that nothing was chosen yet.
 static INSTALLED: Mutex<Option<Option<Arc<Credentials>>>> = Mutex::new(None);
@@ -401,16 +399,6 @@ pub(super) fn explain(error: io::Error) -> io::Error {
 
 pub(super) fn untrusted(problem: &str) -> String {
     format!("the certificate of the peer is not trusted: {problem}")
-}
-
-/// Logs why a connection or call was refused, unless another refusal has just been logged.
-pub(crate) fn log_refusal(reason: &str) {
-    static LOGGED: Mutex<Option<Instant>> = Mutex::new(None);
-    let mut logged = LOGGED.lock();
-    if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
-        *logged = Some(Instant::now());
-        warn!(reason, "refused a caller");
-    }
 }
 
 fn date(time: SystemTime) -> String {
