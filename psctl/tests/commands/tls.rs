@@ -103,7 +103,7 @@ impl Secured {
         let mut command = psctl(line);
         command.env("DOWNPOUR_COORDINATORS", self.cluster.coordinator_addresses());
         let output =
-            command.env("DOWNPOUR_TLS_DIR", dir.unwrap_or(Path::new(""))).output().unwrap();
+            command.env("DOWNPOUR_TLS_DIR", dir.unwrap_or_else(|| Path::new(""))).output().unwrap();
         match output.status.success() {
             true => Ok(serde_json::from_slice(&output.stdout).unwrap()),
             false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
