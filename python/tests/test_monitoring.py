@@ -129,7 +129,8 @@ class Browser:
         call(f"{self.url}/url", {"url": url})
 
     def evaluate(self, expression: str) -> Any:
-        return call(f"{self.url}/execute/sync", {"script": f"return {expression}", "args": []})
+        script = {"script": f"return {expression}", "args": []}
+        return call(f"{self.url}/execute/sync", script)["value"]
 
     def wait_for(self, text: str) -> None:
         wait_for(repr(text), lambda: text in self.evaluate("document.body.innerText"))
