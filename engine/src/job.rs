@@ -249,11 +249,15 @@ impl JobBuilder {
                 Err(error) => return Err(error),
             };
             let is_new = known.is_none();
-            let spec = self.spec(known);
+            let spec = self.spec(known.clone());
             if is_new {
                 self.cluster.wait_for_servers(spec.replicas).await?;
             }
-            let target = ClientJob::Create(spec);
+            // A reader may not ask to create a job, even one that exists.
+            let target = match self.must_exist && known.as_ref() == Some(&spec) {
+                true => ClientJob::Existing(spec.name),
+                false => ClientJob::Create(spec),
+            };
             let session = match Session::open(coordinators, &target, options.clone()).await {
                 // Another process replaced the job in the meantime. Retry once.
                 Err(ClientError::NotFound { .. }) => {

@@ -99,8 +99,13 @@ impl Authority {
         let key = KeyPair::generate()?;
         let certificate = parameters.signed_by(&key, &self.issuer)?;
         Identity::from_certificate(certificate.der()).map_err(anyhow::Error::msg)?;
-        let files = [&self.certificate, &certificate.pem(), &key.serialize_pem()];
-        write(&self.dir.join(name), &[0, 1, 2].map(|index| (FILES[index], files[index])))
+        // While a CA is being replaced, the directory trusts another one too.
+        let dir = self.dir.join(name);
+        let trusted = fs::read_to_string(dir.join(FILES[0])).ok();
+        let trusted = trusted.filter(|trusted| trusted.contains(self.certificate.trim()));
+        let trusted = trusted.as_ref().unwrap_or(&self.certificate);
+        let files = [trusted, &certificate.pem(), &key.serialize_pem()];
+        write(&dir, &[0, 1, 2].map(|index| (FILES[index], files[index])))
     }
 
     /// Replaces every key and certificate with new ones that are valid for `valid`.

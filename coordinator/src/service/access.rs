@@ -53,7 +53,7 @@ impl Service {
         check_session_kind(caller, session.kind).map(|()| true)
     }
 
-    /// Refuses a reader that would add a variable. It may only look up those that exist.
+    /// Refuses a reader that would add a variable or become its initializer.
     pub(super) async fn check_definitions(
         &self,
         caller: &Caller,
@@ -65,10 +65,11 @@ impl Service {
         if !self.check_session(caller, request.job, request.session).await? {
             return Err(Status::not_found(format!("session {} is not open", request.session)));
         }
-        let (_, view) = self.view(JobId(request.job))?;
-        let exists = |name: &String| view.variables.iter().any(|known| known.spec.name == *name);
-        match request.variables.iter().map(|spec| &spec.name).find(|name| !exists(name)) {
-            Some(name) => Err(caller.denied(&format!("add the variable {name:?} to the job"))),
+        let cluster = self.handle.cluster();
+        let job = cluster.job(JobId(request.job));
+        let is_ready = |name: &str| job.is_some_and(|job| job.is_initialized(name));
+        match request.variables.iter().map(|spec| &spec.name).find(|name| !is_ready(name)) {
+            Some(name) => Err(caller.denied(&format!("add or initialize the variable {name:?}"))),
             None => Ok(()),
         }
     }

@@ -34,7 +34,9 @@ pub struct Event {
 impl State {
     /// Like [`State::apply`], but names `caller` in the events of the command.
     pub fn apply_for(&mut self, caller: &str, index: u64, command: Command) -> Outcome {
-        let action = caller.starts_with("operator:").then(|| self.routine_action(&command));
+        let replaces = matches!(&command, Command::RestoreJob(restore) if restore.replace);
+        let notable = caller.starts_with("operator:") || (replaces && !caller.is_empty());
+        let action = notable.then(|| self.routine_action(&command));
         let outcome = self.apply(index, command);
         if let (Ok(_), Some((kind, text))) = (&outcome, action.flatten()) {
             self.record_event(kind, text);
@@ -54,8 +56,8 @@ impl State {
         }
     }
 
-    /// Describes a command that is an event only if an operator sent it. Workers send these so
-    /// often that they would push everything else out of the log.
+    /// Describes a command that records no event itself. Workers send most of these so often that
+    /// they would push everything else out of the log.
     fn routine_action(&self, command: &Command) -> Option<(&'static str, String)> {
         let name = |job: &JobId| self.cluster.job(*job).map(|job| &job.view.spec.name);
         Some(match command {

@@ -265,6 +265,14 @@ fn check_open(job: &Job, session: SessionId) -> Result<(), Rejection> {
     Err(Rejection::NotFound(format!("job {} has no open session {session}", job.view.job)))
 }
 
+impl Job {
+    /// Returns true if the variable with this name exists and has its initial values.
+    pub(crate) fn is_initialized(&self, name: &str) -> bool {
+        let variable = self.view.variables.iter().find(|variable| variable.spec.name == name);
+        variable.is_some_and(|one| self.dense.get(&one.id).is_none_or(|dense| dense.initialized))
+    }
+}
+
 /// Returns a variable with its initializer. The first session to define a dense variable
 /// initializes it. If that session closes before finishing, the next one takes over.
 fn define_one(job: &mut Job, number: VariableId, session: SessionId) -> Defined {

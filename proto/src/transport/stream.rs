@@ -233,12 +233,12 @@ async fn close_with(mut io: impl AsyncRead + AsyncWrite + Unpin, last: &[u8]) {
     _ = timeout(LINGER, closing).await;
 }
 
-/// Returns an empty SETTINGS frame and a GOAWAY frame with the code INADEQUATE_SECURITY (RFC 9113,
-/// section 6.8). gRPC clients show its `reason`.
+/// Returns an empty SETTINGS frame and a GOAWAY frame with the code REFUSED_STREAM (RFC 9113,
+/// section 6.8), which gRPC clients report as `UNAVAILABLE`.
 fn go_away(reason: &str) -> Vec<u8> {
     let header =
         |bytes: usize, kind| [&(bytes as u32).to_be_bytes()[1..], &[kind], &[0; 5]].concat();
-    let body = [&0_u32.to_be_bytes(), &12_u32.to_be_bytes(), reason.as_bytes()].concat();
+    let body = [&0_u32.to_be_bytes(), &7_u32.to_be_bytes(), reason.as_bytes()].concat();
     [header(0, 4), header(body.len(), 7), body].concat()
 }
 

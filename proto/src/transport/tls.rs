@@ -371,7 +371,10 @@ fn certificate_problem(error: &CertificateError) -> String {
              coordinators and servers also need server authentication"
                 .into()
         }
-        other => other.to_string(),
+        other => format!(
+            "it must be an X.509 version 3 certificate with CA:FALSE and an extended key usage \
+             ({other})"
+        ),
     }
 }
 
