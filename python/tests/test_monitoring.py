@@ -288,7 +288,8 @@ def test_every_query_returns_data_from_prometheus(local: Cluster, tmp_path: Path
     queries = [target["expr"] for panel in panels for target in panel.get("targets", [])]
     queries = [it.replace("$namespace", ".*").replace("$__rate_interval", "1m") for it in queries]
     queries += sorted(set(re.findall(r"\bdownpour_\w+", RULES.read_text())))
-    prometheus = running("prometheus", f"--web.listen-address={address}", cwd=tmp_path)
+    flags = [f"--config.file={tmp_path}/prometheus.yml", f"--storage.tsdb.path={tmp_path}/data"]
+    prometheus = running("prometheus", f"--web.listen-address={address}", *flags)
     with prometheus, local.training() as worker:
         wait_for("a validation", lambda: local.job().get("validation"))
         wait_for("a checkpoint", lambda: local.job()["checkpoints"])
