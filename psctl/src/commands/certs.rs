@@ -19,8 +19,8 @@ Examples:
   psctl certs init certs
   psctl status --tls-dir certs/operator
 
-Writes the CA to DIR/ca, and ca.crt, tls.crt and tls.key to DIR/ROLE. Give each process only the directory of its role. \
-Anyone who has DIR/ca/ca.key can issue certificates, so keep it private.")]
+Writes the CA to DIR/ca, and ca.crt, tls.crt and tls.key to DIR/ROLE. Give each process only the directory of its \
+role. Anyone who has DIR/ca/ca.key can issue certificates, so keep it private.")]
     Init(Args),
     /// Issue a certificate for one person, team or job
     #[command(after_help = "\

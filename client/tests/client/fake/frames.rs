@@ -5,6 +5,7 @@ use std::io;
 use bytes::{Buf, BytesMut};
 use downpour_proto::frame::vectored::{Gather, Segments};
 use downpour_proto::frame::{self, Frame, HELLO_BYTES, Hello, Kind, MAGIC};
+use downpour_proto::transport::stream::Stream;
 use downpour_proto::v1::shard_server::Shard;
 use downpour_proto::v1::{Failure, PullRequest, PushRequest};
 use prost::Message;
@@ -19,7 +20,7 @@ use super::shard::{Server, handle};
 pub(crate) async fn accept(
     listener: TcpListener,
     server: Server,
-    grpc: mpsc::Sender<io::Result<TcpStream>>,
+    grpc: mpsc::Sender<io::Result<Stream>>,
 ) {
     while let Ok((stream, _)) = listener.accept().await {
         let (server, grpc) = (server.clone(), grpc.clone());
@@ -30,7 +31,7 @@ pub(crate) async fn accept(
                 if first[0] == MAGIC[0] {
                     _ = serve(stream, server).await;
                 } else {
-                    _ = grpc.send(Ok(stream)).await;
+                    _ = grpc.send(Ok(Stream::Plain(stream))).await;
                 }
             }
         });
