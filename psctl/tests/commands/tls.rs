@@ -281,7 +281,8 @@ async fn missing_foreign_and_expired_certificates_are_refused() {
     for role in [Role::Coordinator, Role::Server] {
         for (certificate, alert) in [
             (None, "CertificateRequired"),
-            (Some(&*foreign), "UnknownCA"),
+            // Both CAs have the same name, so it is the signature that does not fit.
+            (Some(&*foreign), "DecryptError"),
             (Some(&*expired), "CertificateExpired"),
         ] {
             let error = refusal(&secured, role, certificate).await;
@@ -339,7 +340,14 @@ async fn events_name_the_operator_of_each_action() {
     let (certs, saved) = (secured.dir(""), secured.dir("../saved"));
     let (certs, saved) = (certs.display(), saved.display());
     secured.psctl(None, &format!("certs issue {certs} --role operator --name alice")).unwrap();
-    secured.create_job("worker", "ctr").await.unwrap();
+    let job = secured.create_job("worker", "ctr").await.unwrap();
+    let (kind, request_id) = (v1::SessionKind::Worker.into(), "1".into());
+    let open = v1::OpenSessionRequest { job, name: "worker".into(), kind, request_id };
+    let v1::OpenSessionResponse { session, .. } =
+        secured.call("worker", "Coordinator/OpenSession", open).await.unwrap();
+    let variables = vec![(&downpour_probe::counting_table("rows")).into()];
+    let define = v1::DefineVariablesRequest { job, session, variables };
+    secured.call::<()>("worker", "Coordinator/DefineVariables", define).await.unwrap();
     let alice = secured.dir("alice");
     for (line, text) in [
         ("node cordon ps-0 --yes".to_owned(), "ps-0 cordoned"),
@@ -349,7 +357,7 @@ async fn events_name_the_operator_of_each_action() {
         (format!("checkpoint create ctr --to file://{saved}"), "of job ctr started"),
         (format!("checkpoint schedule ctr --to file://{saved} --every 1h --yes"), "schedule"),
         ("job delete ctr --yes".into(), "job ctr deleted"),
-        (format!("checkpoint restore ctr --from file://{saved} --yes"), "job ctr restored"),
+        (format!("checkpoint restore file://{saved} ctr --yes"), "job ctr restored"),
     ] {
         secured.psctl(Some(&alice), &line).unwrap();
         let events = secured.psctl(Some(&alice), "events").unwrap();
