@@ -1,5 +1,6 @@
 //! Mutual TLS against real processes: who may connect, and what each role may do.
 
+use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,11 +14,13 @@ use downpour_proto::transport::{grpc, tls::Credentials};
 use downpour_proto::v1;
 use downpour_psctl::certs::{Authority, YEAR};
 use downpour_psctl::local::{LocalCluster, Options};
+use parking_lot::Mutex;
 use prost::Message;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use super::{psctl, wait_for};
@@ -25,13 +28,16 @@ use super::{psctl, wait_for};
 struct Secured {
     cluster: LocalCluster,
     authority: Authority,
+    /// Connections by certificate and peer, because unoptimized handshakes are slow.
+    channels: Mutex<HashMap<(String, bool), Channel>>,
 }
 
 impl Secured {
     fn start() -> Secured {
         let options = Options { coordinators: 1, servers: 1, tls: true, ..Options::default() };
         let cluster = LocalCluster::start(options).unwrap();
-        Secured { authority: Authority::open(cluster.certs().unwrap()).unwrap(), cluster }
+        let authority = Authority::open(cluster.certs().unwrap()).unwrap();
+        Secured { cluster, authority, channels: Mutex::default() }
     }
 
     fn dir(&self, name: &str) -> PathBuf {
@@ -61,8 +67,10 @@ impl Secured {
     ) -> Result<Out, Status> {
         let on_server = ["Shard/", "Clock/", "Replica/"].iter().any(|one| call.starts_with(one));
         let role = if on_server { Role::Server } else { Role::Coordinator };
-        let channel = grpc::channel_with(self.address(role), role, self.credentials(name));
-        let mut client = tonic::client::Grpc::new(channel.unwrap());
+        let open = || grpc::channel_with(self.address(role), role, self.credentials(name)).unwrap();
+        let channel =
+            self.channels.lock().entry((name.into(), on_server)).or_insert_with(open).clone();
+        let mut client = tonic::client::Grpc::new(channel);
         client.ready().await.unwrap();
         let path = format!("{PATH_PREFIX}{call}").try_into().unwrap();
         let request = Request::new(tonic::codegen::tokio_stream::once(request));
