@@ -44,6 +44,9 @@ pub(super) const FRAMES: &[u8] = b"downpour";
 /// Interval between checks for new files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Time that a renewal gets to replace all files before they are read a second time.
+const RENEWAL_TIME: Duration = Duration::from_millis(500);
+
 /// The credentials of this process. The outer `None` means that nothing was chosen yet.
 static INSTALLED: Mutex<Option<Option<Arc<Credentials>>>> = Mutex::new(None);
 
@@ -129,7 +132,13 @@ impl Credentials {
     pub fn load(dir: &Path) -> Result<Arc<Credentials>, Refusal> {
         // The working directory may change before the next reload.
         let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
-        let current = ArcSwap::from_pointee(Loaded::new(&dir, read(&dir)?)?);
+        let load = || Loaded::new(&dir, read(&dir)?);
+        // A renewal may have replaced the certificate but not yet its key.
+        let loaded = load().or_else(|_| {
+            thread::sleep(RENEWAL_TIME);
+            load()
+        });
+        let current = ArcSwap::from_pointee(loaded?);
         let credentials = Arc::new(Credentials { dir, current });
         let weak = Arc::downgrade(&credentials);
         let started = thread::Builder::new().name("tls-reload".into()).spawn(move || follow(&weak));
