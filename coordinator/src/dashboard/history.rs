@@ -10,7 +10,7 @@ use super::snapshot::{Checkpoint, Health, Job, Server, Shard, Snapshot, sum};
 
 /// The span of a [`Series`], in milliseconds.
 pub(super) const SPAN_MS: u64 = 3_600_000;
-/// Maximum number of points of a [`Series`]. It matters only if the clock is set back.
+/// Maximum number of points of a [`Series`]. Bounds its memory if the system clock is set back.
 const SERIES_POINTS_MAX: usize = 2048;
 /// Maximum number of points of a [`Curve`].
 pub(super) const CURVE_POINTS_MAX: usize = 512;
