@@ -64,27 +64,24 @@ pub struct Secured {
 }
 
 impl Secured {
-    fn new(io: TlsStream<BufReader<TcpStream>>, credentials: Arc<Credentials>) -> io::Result<Self> {
-        let verifier = credentials.current.load().verifier.clone();
-        Ok(Secured { peer: identify(&io, &verifier)?, io, credentials, verifier })
-    }
-
     /// Fails once the peer's certificate has expired or its CA is no longer trusted, so that a
     /// connection does not outlive either. The client then connects with its new certificate.
     fn check_peer(&mut self) -> io::Result<()> {
         let verifier = &self.credentials.current.load().verifier;
         if !Arc::ptr_eq(verifier, &self.verifier) || SystemTime::now() > self.peer.expires {
-            identify(&self.io, verifier)?;
+            let chain = self.io.get_ref().1.peer_certificates().unwrap_or_default();
+            let verified = verifier.identify(chain, matches!(self.io, TlsStream::Client(_)));
+            verified.map_err(|problem| Refusal(tls::untrusted(&problem)))?;
             self.verifier = verifier.clone();
         }
         Ok(())
     }
 }
 
-fn identify(io: &TlsStream<BufReader<TcpStream>>, verifier: &Verifier) -> io::Result<Identity> {
-    let chain = io.get_ref().1.peer_certificates().unwrap_or_default();
-    let identity = verifier.identify(chain, matches!(io, TlsStream::Client(_)));
-    Ok(identity.map_err(|problem| Refusal(tls::untrusted(&problem)))?)
+/// Reads the identity from the certificate that the handshake has verified.
+fn peer_identity(io: &TlsStream<BufReader<TcpStream>>) -> Result<Identity, String> {
+    let leaf = io.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    Identity::from_certificate(leaf.ok_or("there is no certificate")?)
 }
 
 impl Stream {
@@ -175,18 +172,19 @@ async fn connect(
     protocol: Protocol,
     credentials: Arc<Credentials>,
 ) -> io::Result<Stream> {
-    let connector = TlsConnector::from(credentials.current.load().client.clone());
+    let current = credentials.current.load_full();
+    let connector = TlsConnector::from(current.client.clone());
     let alpn = if protocol == Protocol::Grpc { tls::GRPC } else { tls::FRAMES };
     // Host names are not verified, and an address is not sent to the peer.
     let name = ServerName::from(Ipv4Addr::UNSPECIFIED);
     let socket = BufReader::with_capacity(READ_BYTES, socket);
     let io = connector.with_alpn(vec![alpn.into()]).connect(name, socket).await;
-    let secured = Secured::new(io.map_err(tls::explain)?.into(), credentials)?;
-    if secured.peer.role != role {
-        let problem = format!("the peer is {}, not a {role}; check the address", secured.peer);
-        return Err(Refusal(problem).into());
+    let io = TlsStream::from(io.map_err(tls::explain)?);
+    let peer = peer_identity(&io).map_err(|problem| Refusal(tls::untrusted(&problem)))?;
+    if peer.role != role {
+        return Err(Refusal(format!("the peer is {peer}, not a {role}; check the address")).into());
     }
-    Ok(Stream::Tls(Box::new(secured)))
+    Ok(Stream::Tls(Box::new(Secured { io, credentials, verifier: current.verifier.clone(), peer })))
 }
 
 async fn accept(mut socket: TcpStream, credentials: Arc<Credentials>) -> io::Result<Stream> {
@@ -194,7 +192,8 @@ async fn accept(mut socket: TcpStream, credentials: Arc<Credentials>) -> io::Res
         close_with(socket, &go_away(TLS_REQUIRED)).await;
         return Err(Refusal("the peer does not use TLS".into()).into());
     }
-    let acceptor = TlsAcceptor::from(credentials.current.load().server.clone());
+    let current = credentials.current.load_full();
+    let acceptor = TlsAcceptor::from(current.server.clone());
     let socket = BufReader::with_capacity(READ_BYTES, socket);
     let io = match acceptor.accept(socket).into_fallible().await {
         Ok(io) => TlsStream::from(io),
@@ -204,13 +203,15 @@ async fn accept(mut socket: TcpStream, credentials: Arc<Credentials>) -> io::Res
             return Err(tls::explain(error));
         }
     };
-    // No alert can say that a certificate has no role.
-    let leaf = io.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    if let Some(Err(problem)) = leaf.map(|leaf| Identity::from_certificate(leaf)) {
-        close_with(io, &go_away(&format!("the certificate is refused: {problem}"))).await;
-        return Err(Refusal(tls::untrusted(&problem)).into());
-    }
-    Ok(Stream::Tls(Box::new(Secured::new(io, credentials)?)))
+    let peer = match peer_identity(&io) {
+        Ok(peer) => peer,
+        // No alert can say that a certificate has no role.
+        Err(problem) => {
+            close_with(io, &go_away(&format!("the certificate is refused: {problem}"))).await;
+            return Err(Refusal(tls::untrusted(&problem)).into());
+        }
+    };
+    Ok(Stream::Tls(Box::new(Secured { io, credentials, verifier: current.verifier.clone(), peer })))
 }
 
 /// Fails if the peer disconnects first, as a health probe does that only checks the port.
